@@ -4,31 +4,20 @@
 use bytes::Bytes;
 use callring_proto::app::TaskRun;
 use callring_proto::base::limits::TASK_BYTES_MAX;
+use callring_proto::base::task::Post;
 use hyper::{Method, Uri};
-use serde::{Deserialize, Serialize};
 
 use super::TaskResult;
 use crate::http;
 
 /// What the function is called.
-pub const NAME: &str = "http-post";
-
-#[derive(Serialize, Deserialize)]
-struct Payload {
-    url: String,
-    #[serde(with = "serde_bytes")]
-    body: Vec<u8>,
-}
+pub const NAME: &str = Post::NAME;
 
 /// The payload of a task that posts `json` to `url`.
 #[must_use]
 pub fn payload(url: &str, json: Vec<u8>) -> Bytes {
-    let payload = Payload {
-        url: url.to_owned(),
-        body: json,
-    };
-    // A string and bytes: nothing in it can't be written.
-    postcard::to_stdvec(&payload).map_or_else(|_| Bytes::new(), Bytes::from)
+    let url = url.to_owned();
+    Post { url, body: json }.payload()
 }
 
 /// Where `url` leads: `host:port`, and the path with its query.
@@ -54,8 +43,7 @@ pub(crate) fn place(url: &str) -> Result<(String, String), &'static str> {
 
 /// One run: the body of a 200, or why there is none.
 pub(crate) async fn run(run: TaskRun) -> TaskResult {
-    let Payload { url, body } =
-        postcard::from_bytes(&run.task.payload).map_err(|error| error.to_string())?;
+    let Post { url, body } = Post::read(&run.task.payload).ok_or("the payload is no post")?;
     let (authority, path) = place(&url).map_err(str::to_owned)?;
     let request = (Method::POST, &*path);
     let (status, answer) = http::exchange(&authority, request, body.into(), TASK_BYTES_MAX).await?;

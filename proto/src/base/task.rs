@@ -38,6 +38,17 @@ impl Task {
         }
     }
 
+    /// Posts `body` to `url`, as JSON; its result is the body of a 2xx. The function is the
+    /// product's own, [`Post::NAME`].
+    #[must_use]
+    pub fn post(url: &str, body: &impl Serialize) -> Self {
+        let post = Post {
+            url: url.to_owned(),
+            body: serde_json::to_vec(body).unwrap_or_default(),
+        };
+        Self::new(Post::NAME, post.payload())
+    }
+
     /// May take so long.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
@@ -49,6 +60,34 @@ impl Task {
     #[must_use]
     pub fn size(&self) -> usize {
         self.name.len().saturating_add(self.payload.len())
+    }
+}
+
+/// What the function is given that posts to a URL.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Post {
+    /// Where to.
+    pub url: String,
+    /// JSON.
+    #[serde(with = "serde_bytes")]
+    pub body: Vec<u8>,
+}
+
+impl Post {
+    /// What the function is called.
+    pub const NAME: &'static str = "http-post";
+
+    /// As a task's payload.
+    #[must_use]
+    pub fn payload(&self) -> Bytes {
+        // A string and bytes: nothing in it can't be written.
+        postcard::to_stdvec(self).unwrap_or_default().into()
+    }
+
+    /// Reads such a payload; none if it is something else.
+    #[must_use]
+    pub fn read(payload: &[u8]) -> Option<Self> {
+        postcard::from_bytes(payload).ok()
     }
 }
 

@@ -10,7 +10,6 @@ use callring_proto::app::{Message, Reply, Task, TaskOutcome};
 use serde::{Deserialize, Serialize};
 
 use super::routes::uri_of;
-use crate::tasks::post;
 
 /// Fields that say nothing about where a call goes, or are told apart from the rest.
 const UNTOLD: [&str; 8] = [
@@ -95,9 +94,7 @@ pub fn task(
             .map(|field| (field.name_text, field.value))
             .collect(),
     };
-    // Strings and an address are JSON.
-    let body = serde_json::to_vec(&question).unwrap_or_default();
-    Task::new(post::NAME, post::payload(url, body)).timeout(timeout)
+    Task::post(url, &question).timeout(timeout)
 }
 
 /// What was answered.

@@ -127,7 +127,7 @@ fn the_books_are_told_when_they_change_and_not_too_often() {
         assert!(looks < 10, "it never ends");
         last = books.tell(at).unwrap_or(last);
     }
-    assert_eq!(last["trunk"].rates, []);
+    assert_eq!(last["trunk"].rates, [0; 0]);
 }
 
 /// Goal: who asks has the word, and an address that somebody hears is there.

@@ -98,7 +98,7 @@ fn rule_04_a_promise_fences_lower_ballots() {
         world.owners(KEY).is_empty(),
         "the fenced owner yields at once (rule 8)"
     );
-    assert_eq!(log(&world, 0), []);
+    assert_eq!(log(&world, 0), [0; 0]);
     // Rule 15: it comes back above the promise, and the phone's repetition is served.
     assert!(world.run_until(MS * 400, |world| !world.owners(KEY).is_empty()));
     bring(&mut world, 0, 2);
