@@ -92,12 +92,33 @@ impl Baresip {
     /// # Panics
     /// As above, and if it can't register.
     #[must_use]
-    pub fn registered(dir: &Path, [called, name, password]: [&str; 3], by: &str) -> Self {
-        let account =
-            format!(";regint=60;auth_user={name};auth_pass={password};outbound=\"sip:{by}\"");
+    pub fn registered(dir: &Path, names: [&str; 3], by: &str) -> Self {
+        Self::register(dir, names, "", &format!(";outbound=\"sip:{by}\""))
+    }
+
+    /// The same by each of one or two ways, as RFC 5626 has it.
+    ///
+    /// # Panics
+    /// As above.
+    #[must_use]
+    pub fn outbound(dir: &Path, names: [&str; 3], by: &[String]) -> Self {
+        let ways = (1..)
+            .zip(by)
+            .map(|(at, by)| format!(";outbound{at}=\"sip:{by}\""));
+        let ways = ways.collect::<String>() + ";sipnat=outbound";
+        Self::register(dir, names, "module uuid.so\n", &ways)
+    }
+
+    fn register(
+        dir: &Path,
+        [called, name, password]: [&str; 3],
+        further: &str,
+        ways: &str,
+    ) -> Self {
+        let account = format!(";regint=60;auth_user={name};auth_pass={password}{ways}");
         let setup = Setup {
             domain: Some("example.com"),
-            ..Setup::new(false, "", &account)
+            ..Setup::new(false, further, &account)
         };
         let phone = Self::run(&dir.join(called), name, setup);
         // It may be sooner than its control port, which says such things to who is there.

@@ -68,6 +68,19 @@ impl Kamailio {
         Self::run(dir, "trunk.cfg", at, &defines)
     }
 
+    /// Starts a proxy at `at` that phones register through with `node`, by `tests/path.cfg`.
+    ///
+    /// # Panics
+    /// As above.
+    #[must_use]
+    pub fn in_front(dir: &Path, at: SocketAddr, node: SocketAddr) -> Self {
+        let defines = [
+            ("PROXY", at.to_string()),
+            ("NODE", format!("\"sip:{node}\"")),
+        ];
+        Self::run(dir, "path.cfg", at, &defines)
+    }
+
     fn run(dir: &Path, config: &str, at: SocketAddr, defines: &[(&str, String)]) -> Self {
         let log = dir.join("kamailio.log");
         let output = File::create(&log).expect("a log");

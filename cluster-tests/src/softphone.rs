@@ -131,6 +131,7 @@ impl Softphone {
         let account = format!(
             "[proxy_0]\nreg_proxy=sip:example.com;transport=tcp\n\
              reg_identity=sip:{name}@example.com\nreg_expires=60\nreg_sendregister=1\n\
+             contact_uri_parameters=pn-provider=fcm;pn-prid={name}\n\
              [auth_info_0]\nusername={name}\npasswd={PASSWORD}\nrealm=example.com\n"
         );
         let account = domain.map_or("", |_| &account);

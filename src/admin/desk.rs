@@ -105,6 +105,7 @@ impl Desk {
             members: &members,
             unreachable: &replies.unreachable,
             silent: &silent,
+            other_users: &names(&view, replies.other_users(own.summary.users_hash)),
             shards_mute: own.shards_mute,
             copies: self.about.copies,
             under_replicated: sum.under_replicated,

@@ -73,6 +73,16 @@ impl Replies {
             _ => NodeSummary::default(),
         }
     }
+
+    /// Members that know other users or passwords than those of this hash.
+    pub(super) fn other_users(&self, own: Option<u64>) -> impl Iterator<Item = NodeId> {
+        self.by_node
+            .iter()
+            .filter_map(move |(node, reply)| match reply {
+                Reply::Summary(theirs) => (theirs.summary.users_hash? != own?).then_some(*node),
+                _ => None,
+            })
+    }
 }
 
 /// Asks around.

@@ -30,6 +30,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         registrations,
         names_merged_total,
         registers,
+        users_hash,
         held,
         transactions,
         connections_left,
@@ -74,6 +75,7 @@ fn add(sum: &mut Summary, part: &Summary) {
     add_labelled(&mut sum.sip_rejected, sip_rejected);
     add_labelled(&mut sum.auth, auth);
     add_labelled(&mut sum.registers, registers);
+    sum.users_hash = sum.users_hash.or(*users_hash);
     add_histogram(&mut sum.gate_hold, gate_hold);
     add_histogram(&mut sum.takeover, takeover);
     add_histogram(&mut sum.batch_records, batch_records);

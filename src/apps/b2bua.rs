@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use callring_proto::app::{
-    App, Call, Dial, Event, LegId, Message, Method, PeerRules, Reply, RequestId, TaskId,
+    App, Call, Callee, Dial, Event, LegId, Message, Method, PeerRules, Reply, RequestId, TaskId,
     TaskOutcome,
 };
 use callring_proto::sip::HeaderName;
@@ -263,8 +263,8 @@ fn try_target(
     }
     call.state.trail.goes(target);
     target.clone_into(&mut call.state.trying);
-    if let Some(user) = target.strip_prefix(phones::SCHEME) {
-        phones::begin(call, user);
+    if let Some(callee) = Callee::of(target) {
+        phones::begin(call, callee.user);
         return true;
     }
     let caller = call.state.caller;
@@ -373,12 +373,16 @@ fn on_adopted(call: &mut Call<'_, State>) {
 impl App for B2bua {
     type State = State;
 
-    const STATE_VERSION: u16 = 2;
+    const STATE_VERSION: u16 = 3;
 
     const PASSES_ON: bool = true;
 
     fn upgrade(version: u16, state: &[u8]) -> Option<State> {
-        (version == 1).then(|| older::read(state)).flatten()
+        match version {
+            1 => older::read(state),
+            2 => older::read_second(state),
+            _ => None,
+        }
     }
 
     fn peers(&self) -> Vec<PeerRules> {
@@ -414,6 +418,10 @@ impl App for B2bua {
             Event::Adopted => on_adopted(call),
             Event::Ack { message } => on_ack(call, &message),
             Event::Task { id: ASK, outcome } => on_asked(&*self.router, call, outcome),
+            Event::Task {
+                id: id @ phones::WAKE..,
+                outcome: Err(why),
+            } => phones::on_not_woken(call, id, &why),
             Event::Cancelled(id) => inside::on_cancelled(call, id),
             Event::Signal(body) => match named::on_signal(call, &body) {
                 Some(found) => on_found(&*self.router, call, found),

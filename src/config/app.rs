@@ -94,6 +94,9 @@ impl AppConfig {
         }
         if let Some(users) = &self.users {
             text += &format!(" {:?} {:?}", users.domains, users.rules);
+            // Each member may have a server of its own beside it.
+            let urls = [&users.urls.users, &users.urls.push, &users.urls.events];
+            text += &format!(" {:?}", urls.map(Option::is_some));
         }
         for PeerLogin { peer, user, .. } in &self.logins {
             text += &format!(" {peer:?} {user:?}"); // each member may keep its file elsewhere
@@ -123,6 +126,7 @@ impl AppConfig {
         let mut apps = apps.session_expires(self.session_expires);
         if let Some(users) = &self.users {
             apps = apps.users(users.read()?.into()).registrar(users.rules);
+            apps = apps.registrar_urls(users.urls.clone());
         }
         if joins || !self.routes.routes.is_empty() || self.users.is_some() {
             apps = apps.chosen_by(self.routes.clone());

@@ -14,8 +14,8 @@ use super::tree::{Document, Section};
 /// What a setting of the design is answered that this version does not have.
 pub(crate) const NOT_YET: &str = "not supported by this version of callring";
 
-/// What `[registrar]` will have.
-const REGISTRAR_LATER: [&str; 3] = ["url", "push_url", "events_url"];
+/// What `[registrar]` posts to.
+const REGISTRAR_URLS: [&str; 3] = ["url", "push_url", "events_url"];
 /// What `expires_s` may say.
 const EXPIRES: [&str; 4] = ["min", "default", "max", "nat"];
 
@@ -68,6 +68,7 @@ pub(crate) struct Draft {
     pub(crate) open: Option<Given<bool>>,
     pub(crate) domains: Vec<Given<String>>,
     pub(crate) users: Option<Given<String>>,
+    pub(crate) registrar_urls: [Option<Given<String>>; 3],
     /// `min`, `default`, `max`, `nat`.
     pub(crate) expires_s: [Option<Given<u64>>; 4],
     pub(crate) contacts: Option<Given<u64>>,
@@ -124,7 +125,7 @@ impl Draft {
             }
             draft.contacts = registrar.number("contacts");
             draft.over = registrar.string("over");
-            registrar.refuse(&REGISTRAR_LATER, NOT_YET);
+            draft.registrar_urls = REGISTRAR_URLS.map(|key| registrar.string(key));
             registrar.finish();
         }
         draft.peers = top.tables("peer").into_iter().map(read_peer).collect();

@@ -3,28 +3,29 @@
 
 use std::path::PathBuf;
 
-use callring_proto::app::{RegistrarRules, Users};
+use callring_proto::app::{RegistrarRules, RegistrarUrls, Users};
+use callring_proto::base::limits::CONTACTS_MAX;
 
 use super::address::is_host;
 use super::check::Judge;
 use super::draft::Draft;
 use super::peering::{DraftPeer, within};
 use super::place::Given;
-use super::words;
+use super::{routing, words};
 use crate::pki::{self, PkiError};
 
 /// Longest that a phone may register for: a day.
 const EXPIRES_S_MAX: u64 = 86_400;
-/// Most contacts of one user.
-const CONTACTS_MAX: u64 = 100;
 
 /// Who has a password here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UsersFile {
     /// What passwords are for.
     pub domains: Vec<String>,
-    /// A line `user:realm:HA1` for each of them.
-    pub path: PathBuf,
+    /// A line `user:realm:HA1` for each of them; none: a URL knows them all.
+    pub path: Option<PathBuf>,
+    /// What is asked for users, wakes phones, and hears of changes.
+    pub urls: RegistrarUrls,
     /// By which rules their phones register.
     pub rules: RegistrarRules,
 }
@@ -44,9 +45,14 @@ impl UsersFile {
     /// # Errors
     /// If the file can't be read, is open to others, or has a line that can't be taken.
     pub fn read(&self) -> Result<Users, PkiError> {
-        let text = pki::secret(&self.path)?;
+        let text = self
+            .path
+            .as_deref()
+            .map(pki::secret)
+            .transpose()?
+            .unwrap_or_default();
         Users::read(&text, &self.domains).map_err(|bad| PkiError {
-            path: self.path.clone(),
+            path: self.path.clone().unwrap_or_default(),
             text: bad.to_string(),
         })
     }
@@ -61,7 +67,13 @@ impl Judge {
                 self.problems.push(domain.problem(text));
             }
         }
-        let users = draft.users.as_ref();
+        let [url, push, events] = draft.registrar_urls.each_ref().map(Option::as_ref);
+        let users = draft.users.as_ref().or(url);
+        let idle = [push, events]
+            .into_iter()
+            .flatten()
+            .filter(|_| users.is_none());
+        self.problems.extend(idle.map(|url| url.problem(NO_USERS)));
         if let Some(users) = users.filter(|_| draft.domains.is_empty()) {
             let text = "needs the domains that the passwords are for: domains = [\"example.com\"]";
             self.problems.push(users.problem(text));
@@ -71,9 +83,14 @@ impl Judge {
             self.belongs(peer, &draft.domains);
         }
         let domains = draft.domains.iter().map(|domain| domain.value.clone());
-        Some(UsersFile {
+        users.map(|_| UsersFile {
             domains: domains.collect(),
-            path: users?.value.clone().into(),
+            path: draft.users.as_ref().map(|path| path.value.clone().into()),
+            urls: RegistrarUrls {
+                users: routing::url(url, &mut self.problems),
+                push: routing::url(push, &mut self.problems),
+                events: routing::url(events, &mut self.problems),
+            },
             rules: self.registrar(draft),
         })
     }
@@ -98,7 +115,11 @@ impl Judge {
             let text = "`min` is the least, and `max` the most: `default` lies between them";
             self.problems.push(given.problem(text));
         }
-        let contacts = within(draft.contacts.as_ref(), CONTACTS_MAX, &mut self.problems);
+        let contacts = within(
+            draft.contacts.as_ref(),
+            CONTACTS_MAX as u64,
+            &mut self.problems,
+        );
         RegistrarRules {
             contacts: contacts.map_or(usual.contacts, |count| count as usize),
             replaces: self.word(draft.over.as_ref(), &words::OVER, usual.replaces),
@@ -154,8 +175,9 @@ mod tests {
                 "c.toml:2: registrar.domains: \"a b\" is no domain, e.g. example.com",
             ),
             (
-                "url = \"http://127.0.0.1/\"",
-                "c.toml:2: registrar.url: not supported by this version of callring",
+                "push_url = \"http://127.0.0.1/\"",
+                "c.toml:2: registrar.push_url: nobody has a password here: [registrar] needs \
+                 users = \"FILE\"",
             ),
         ] {
             assert_eq!(

@@ -31,7 +31,12 @@ fn by(node: &Node, config: Arc<Config>) -> Reload {
     Arc::new(move || {
         // All are read before anything is changed.
         let certificates = config.certificates()?;
-        let users = config.app.users.as_ref().map(UsersFile::read).transpose();
+        let file = config
+            .app
+            .users
+            .as_ref()
+            .filter(|users| users.path.is_some());
+        let users = file.map(UsersFile::read).transpose();
         let users = users.map_err(|error| error.to_string())?;
         if users.as_ref().is_some_and(|users| users.count() == 0) {
             // Somebody writes it just now, most likely.
@@ -85,7 +90,11 @@ fn changed(config: &Config) -> Vec<Option<SystemTime>> {
         .certificates
         .iter()
         .flat_map(|path| certificate_files(path));
-    let users = config.app.users.iter().map(|users| users.path.clone());
+    let users = config
+        .app
+        .users
+        .iter()
+        .filter_map(|users| users.path.clone());
     let times = files.chain(users).map(|file| {
         std::fs::metadata(file)
             .and_then(|data| data.modified())

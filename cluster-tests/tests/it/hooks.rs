@@ -15,8 +15,8 @@ const SOON: Duration = Duration::from_secs(5);
 const LONG: Duration = Duration::from_secs(30);
 
 /// Who is asked: each question as it comes, to be answered or not.
-struct Oracle {
-    local: SocketAddr,
+pub(super) struct Oracle {
+    pub(super) local: SocketAddr,
     questions: Receiver<(String, TcpStream)>,
 }
 
@@ -41,7 +41,7 @@ fn question(stream: &mut TcpStream) -> Option<String> {
 }
 
 impl Oracle {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let socket = TcpListener::bind("127.0.0.1:0").expect("a port");
         let local = socket.local_addr().expect("bound");
         let (say, questions): (Sender<_>, _) = channel();
@@ -57,12 +57,20 @@ impl Oracle {
         Self { local, questions }
     }
 
-    fn next(&self) -> (String, TcpStream) {
+    /// Answers everybody the same from now on.
+    pub(super) fn always(self, json: String) {
+        let questions = self.questions.into_iter();
+        std::thread::spawn(move || {
+            questions.for_each(|(_, stream)| answer(stream, "200 OK", &json));
+        });
+    }
+
+    pub(super) fn next(&self) -> (String, TcpStream) {
         self.questions.recv_timeout(LONG).expect("it is asked")
     }
 }
 
-fn answer(mut stream: TcpStream, status: &str, json: &str) {
+pub(super) fn answer(mut stream: TcpStream, status: &str, json: &str) {
     let length = json.len();
     let text = format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n{json}");
     let _ = stream.write_all(text.as_bytes()); // the asker may be dead

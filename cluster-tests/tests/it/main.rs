@@ -24,6 +24,7 @@ mod pjsip;
 mod probes;
 mod proxies;
 mod registered;
+mod registrar;
 mod relay;
 mod scenarios;
 mod setup;

@@ -59,6 +59,17 @@ impl<F: Fn(&Message, Source<'_>) -> Result<Choice, u16> + Send + Sync + 'static>
     }
 }
 
+/// URLs that the registrar posts JSON to; docs/registrar.md says what.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RegistrarUrls {
+    /// Knows the users that [`Apps::users`] does not.
+    pub users: Option<String>,
+    /// Wakes phones by push notifications (RFC 8599).
+    pub push: Option<String>,
+    /// Hears whenever a user's phones are others than before.
+    pub events: Option<String>,
+}
+
 /// The applications of a node, by name.
 #[derive(Clone)]
 pub struct Apps {
@@ -69,6 +80,7 @@ pub struct Apps {
     logins: Option<Arc<Logins>>,
     users: Option<Arc<Users>>,
     registrar: Option<RegistrarRules>,
+    urls: Arc<RegistrarUrls>,
 }
 
 impl fmt::Debug for Apps {
@@ -88,6 +100,7 @@ impl<A: App> From<A> for Apps {
             logins: None,
             users: None,
             registrar: None,
+            urls: Arc::default(),
         }
     }
 }
@@ -143,6 +156,17 @@ impl Apps {
     pub fn registrar(mut self, rules: RegistrarRules) -> Self {
         self.registrar = Some(rules);
         self
+    }
+
+    /// Has the registrar ask and tell these. The same at every member.
+    #[must_use]
+    pub fn registrar_urls(mut self, urls: RegistrarUrls) -> Self {
+        self.urls = urls.into();
+        self
+    }
+
+    pub(crate) fn urls(&self) -> &RegistrarUrls {
+        &self.urls
     }
 
     /// By which rules phones register, if they can.

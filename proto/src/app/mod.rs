@@ -23,7 +23,7 @@ mod source;
 use std::fmt::Debug;
 use std::time::Duration;
 
-pub use apps::{Apps, Choice, Choose, Passage};
+pub use apps::{Apps, Choice, Choose, Passage, RegistrarUrls};
 pub use books::{Books, Called, Full};
 use bytes::Bytes;
 pub use erased::{AnyApp, AppStateError};
@@ -46,7 +46,7 @@ pub use crate::sip::leg::{Dial, Farewell, Leg, Reliability, Reply};
 use crate::sip::locator::Sealer;
 pub use crate::sip::message::Message;
 pub use crate::sip::method::Method;
-pub use crate::sip::registrar::{Phone, Rules as RegistrarRules};
+pub use crate::sip::registrar::{Callee, Phone, Rules as RegistrarRules};
 
 /// Names an application's timer within one call.
 pub type TimerId = u16;

@@ -123,3 +123,6 @@ pub const SEEKS_MAX: usize = 4_096;
 /// Requests without a final response that an ingress keeps to submit them again. Above: the oldest
 /// goes.
 pub const KEPT_MAX: usize = 16_384;
+
+/// Most phones that one user can be allowed: they all lie in one record. Above: not taken.
+pub const CONTACTS_MAX: usize = 100;

@@ -258,6 +258,8 @@ pub struct Summary {
     /// Senders that were asked for their password, and what they showed.
     #[serde(default)]
     pub auth: Vec<(String, u64)>,
+    /// A hash of who has which password here; none: nobody is asked for one.
+    pub users_hash: Option<u64>,
     /// Frames that could not be decoded.
     pub frames_bad_total: u64,
     /// Outputs released by the gate.

@@ -175,6 +175,9 @@ pub(super) fn serving(
     request: &Message,
     flow: &Flow,
 ) -> Option<Serving> {
+    if !ground.can_judge(request, flow) {
+        return None;
+    }
     let (shown, user) = ground.shown(request, flow);
     let source = Source {
         user: user.as_deref(),

@@ -2,15 +2,18 @@
 
 use super::engine::Shard;
 use super::ground::NOBODY;
+use super::ground::directory::DIRECTORY;
 use super::ground::gate::Held;
+use super::ground::names::is_user;
 use super::{births, registrar};
 use crate::app::Signal;
 use crate::base::flow::Flow;
 use crate::base::ids::{CallId, MemberId};
 use crate::base::refused::SignalError;
+use crate::base::task::TaskOutcome;
 use crate::base::time::Instant;
 use crate::cluster::effect::Effect;
-use crate::io::Answer;
+use crate::io::{Answer, Output};
 use crate::sip::message::Message;
 use crate::wire::{self, Judgement, SignalAnswer, Submit};
 
@@ -21,6 +24,9 @@ impl Shard {
             Effect::Release { key, output, .. } => self.release(key, output, now),
             Effect::Drop { .. } => {}
             Effect::Deliver { key, message } => self.on_deliver(key, message, now),
+            Effect::Activated { key, .. } if is_user(key) => {
+                self.registrar.on_owned(&self.ground, key, now);
+            }
             // What lies in the cluster room is all there is of a name.
             Effect::Activated { key, .. } | Effect::Yielded { key } if key.is_name() => {}
             Effect::Grown { key } => self.registrar.on_grown(&mut self.ground, key, now),
@@ -81,7 +87,29 @@ impl Shard {
                 self.asks.answer(&mut self.ground, ask, answer);
             }
             Held::Bare(flow, bytes) => self.ground.send_sip(Some(key), flow, bytes),
+            Held::Run(run) => self.ground.output(Output::Task(*run)),
             Held::Word(call, body) => self.ground.pass_signal(call, body, now),
+        }
+    }
+
+    /// A task that the gate has let out, or that needed none, has come back.
+    pub(super) fn on_task_done(
+        &mut self,
+        key: CallId,
+        (number, epoch): (u32, u32),
+        outcome: TaskOutcome,
+        now: Instant,
+    ) {
+        if key == DIRECTORY {
+            let directory = self.ground.trust.directory.as_mut();
+            let waited = directory.and_then(|one| one.on_answer(number, outcome));
+            self.bring(Vec::from_iter(waited), now);
+        } else if is_user(key) {
+            self.registrar
+                .on_task_done(&mut self.ground, (key, number), &outcome, now);
+        } else {
+            self.calls()
+                .on_task_done(key, (number, epoch), outcome, now);
         }
     }
 
@@ -106,8 +134,8 @@ impl Shard {
                     return;
                 };
                 if key.is_name() {
-                    let ground = &mut self.ground;
-                    self.registrar.register(ground, key, (&message, &flow), now);
+                    let known = (&mut self.ground, &self.books);
+                    self.registrar.on_sip(known, key, (&message, &flow), now);
                 } else if self.calls.has(key) {
                     self.deliver(key, message, &flow, now);
                 } else if self.calls.is_buried(key) {
@@ -123,8 +151,8 @@ impl Shard {
                 body,
             } => {
                 let done = if key.is_name() {
-                    let ground = &mut self.ground;
-                    self.registrar.on_question(ground, key, &body, now)
+                    let known = (&mut self.ground, &self.books);
+                    self.registrar.on_question(known, key, &body, now)
                 } else {
                     self.calls().on_signal(key, body, now)
                 };

@@ -207,10 +207,7 @@ impl Shard {
                 number,
                 epoch,
                 outcome,
-            } => {
-                let run = (number, epoch);
-                self.calls().on_task_done(key, run, outcome, now);
-            }
+            } => self.on_task_done(key, (number, epoch), outcome, now),
             Input::Resolved { question, reply } => {
                 self.ground.searches.on_reply(&question, reply, now);
             }
@@ -246,6 +243,7 @@ impl Shard {
             let quietly = true;
             self.ground.output(Output::Close { flow, quietly });
         }
+        self.registrar.on_timeout(&mut self.ground, now);
         self.farewells.repeat(&mut self.ground, now);
         self.asks.answer_late(&mut self.ground, now);
         if self.looks.next_deadline().is_some_and(|at| at <= now) {
@@ -287,6 +285,7 @@ impl Shard {
             self.moves.next_deadline(),
             self.streams.next_deadline(),
             self.asks.next_deadline(),
+            self.registrar.next_deadline(),
             self.farewells.next_deadline(),
             self.watches.next_deadline(),
             self.trunks.next_deadline(),
@@ -313,7 +312,7 @@ impl Shard {
     }
 
     /// What phones have said over connections comes once more.
-    fn bring(&mut self, brought: Vec<Brought>, now: Instant) {
+    pub(super) fn bring(&mut self, brought: Vec<Brought>, now: Instant) {
         for (flow, bytes) in brought {
             let read = Message::parse(bytes.clone());
             let whose = self.front().on_sip(flow, (bytes, read), now);

@@ -54,6 +54,12 @@ impl Shard {
             births: self.ground.cluster.births_held(),
             registrations: gauges.names,
             names_merged_total: stats.names_merged,
+            users_hash: self
+                .ground
+                .trust
+                .users
+                .as_ref()
+                .map(|users| users.fingerprint()),
             registers: self.ground.counts.registers.list(),
             degraded_total: stats.degraded,
             takeovers_total: stats.takeovers,

@@ -21,7 +21,7 @@
 //! | `tasks` | one call's durable tasks | | which run, and what came of them; not what they do |
 //! | `streams` | what was said over connections | ground | written once, brought until heard |
 //! | `moves` | phones to be told | ground | where calls are, after a takeover |
-//! | `registrar` | calls that wait for phones | ground | where a user's phones are |
+//! | `registrar` | what waits for phones, or to be posted | ground | where a user's phones are |
 //! | `asks` | who waits for an outcome | ground | each ask is answered once |
 //! | `farewells` | dialogs that nobody wants | ground | they are acknowledged and ended |
 //! | `options` | questions to peers | ground, books | whether peers are there |

@@ -17,6 +17,8 @@ use crate::base::flow::Flow;
 pub struct Onward<'a> {
     /// Request-URI.
     pub target: &'a str,
+    /// Route values.
+    pub routes: &'a [String],
     /// The way out.
     pub flow: &'a Flow,
     /// The branch of our Via.
@@ -39,6 +41,7 @@ pub fn onward(
     let echo = Message::parse(echo).map_err(|_| Refused::Missing("Via"))?;
     let Onward {
         target,
+        routes,
         flow,
         branch,
         headers,
@@ -53,6 +56,7 @@ pub fn onward(
     let hops = request.max_forwards().unwrap_or(70).saturating_sub(1);
     let mut builder = RequestBuilder::new(request.method().clone(), *target)
         .via_value(vias)
+        .routes(routes.iter().map(String::as_str))
         .from(field(HeaderName::From))
         .to(field(HeaderName::To))
         .call_id(request.call_id())

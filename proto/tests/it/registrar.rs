@@ -1,6 +1,11 @@
 //! Goal: what a phone was told 200 for is in every later answer, whichever member it asks and
 //! whichever dies (NAMES.md 1). Method: a phone that asks one member after the other.
 
+mod device;
+mod directory;
+mod events;
+mod messages;
+
 use std::sync::Arc;
 
 use callring_proto::app::Users;
@@ -167,4 +172,39 @@ fn who_is_no_user_any_more_is_not_registered() {
         world.give(node, Input::Users(Arc::clone(&none)));
     }
     assert!(!listed(&mut world));
+}
+
+/// A phone is added on each side of a partition, and a third one removed on one of them.
+#[test]
+fn both_sides_of_a_partition_are_kept() {
+    for other in 1..4 {
+        let mut world = World::early(4);
+        let far = if other == 1 { 2 } else { 1 };
+        let mut old = device::Device::new("old", 4_000, 0);
+        old.registers(&mut world);
+        world.split(&[0, other]);
+        old.fields += "Expires: 0\n";
+        for mut phone in [
+            old,
+            device::Device::new("near", 4_001, 0),
+            device::Device::new("far", 4_002, far),
+        ] {
+            assert_eq!(
+                phone.registers(&mut world) + &world.pass(SECOND),
+                "200 REGISTER"
+            );
+        }
+        world.heal();
+        world.pass(60 * SECOND);
+        let mut phones: Vec<_> = (0..4)
+            .flat_map(|node| world.users(node))
+            .flat_map(|user| user.1)
+            .collect();
+        phones.sort();
+        assert_eq!(
+            phones,
+            ["sip:far@192.0.2.9:4002", "sip:near@192.0.2.9:4001"],
+            "with {other}"
+        );
+    }
 }

@@ -99,10 +99,8 @@ fn facts() -> Facts {
                 counts: vec![5, 0, 0],
                 sum: 5,
             },
-            silent: Vec::new(),
-            rtt_us: Vec::new(),
             peers: peers(),
-            trunks: Vec::new(),
+            ..Summary::default()
         },
         shards_mute: 0,
         draining: true,

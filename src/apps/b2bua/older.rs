@@ -66,3 +66,8 @@ pub(super) fn read(state: &[u8]) -> Option<State> {
         ..State::default()
     })
 }
+
+/// Version 2 lacks the last two lists of a user who is called.
+pub(super) fn read_second(state: &[u8]) -> Option<State> {
+    postcard::from_bytes(&[state, &[0, 0]].concat()).ok()
+}

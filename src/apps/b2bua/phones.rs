@@ -1,20 +1,22 @@
 //! Calling a registered user: all of his phones ring, the best first, and who picks up has the call
 //! (NAMES.md N16 to N18; RFC 3261 16.7). One whose connection is gone is waited for: it rings as
-//! soon as it registers again.
+//! soon as it registers again. Meanwhile it is connected to if it listens, and woken if it sleeps.
 //!
 //! Where the phones are the core says, whenever one has come. This part asks again and again while
 //! the call waits: whoever had the question may have died with it.
 
 use std::time::Duration;
 
-use callring_proto::app::{Call, Cause, Dial, Farewell, LegId, Message, Phone, Reply, TimerId};
+use callring_proto::app::{
+    Call, Callee, Cause, Dial, Farewell, LegId, Message, Phone, Reply, TaskError, TaskId, TimerId,
+};
 use serde::{Deserialize, Serialize};
 
 use super::tried::note_refusal;
 use super::{Router, State, completed, dial_next};
 
-/// What a target begins with that is a user of ours.
-pub(super) const SCHEME: &str = "registered:";
+/// The first of the tasks that wake phones.
+pub(super) const WAKE: TaskId = 2;
 /// Goes off when it is time to ask again.
 pub(super) const ASK: TimerId = 4;
 /// Goes off when nobody is waited for any longer.
@@ -45,6 +47,23 @@ pub(super) struct Ringing {
     asked: u8,
     /// Whose description the caller has heard before the answer.
     heard: Option<LegId>,
+    /// Phones that a push notification was sent for.
+    woken: Vec<u64>,
+    /// Legs to the Contacts of registrations whose connection is gone, over or not.
+    sought: Vec<(LegId, u64)>,
+}
+
+impl Ringing {
+    /// The least weight of those that ring from now on; `there` have not been called.
+    fn next_level(&mut self, there: &[&Phone]) -> u16 {
+        let best = there.iter().map(|one| one.weight).max().unwrap_or(0);
+        if self.legs.is_empty() {
+            (self.level, self.asked) = (best, 0);
+        } else if self.asked >= JOIN {
+            (self.level, self.asked) = (best.min(self.level), 0);
+        }
+        self.level
+    }
 }
 
 /// A leg that rings.
@@ -89,6 +108,11 @@ pub(super) fn on_phones(
     (user, is_user): (&str, bool),
     phones: &[Phone],
 ) {
+    let callee = Callee::of(&call.state.trying).filter(|callee| callee.user == user);
+    let meant = |phone: &&Phone| callee.is_some_and(|callee| callee.means(phone));
+    let phones: &[Phone] = &phones.iter().filter(meant).cloned().collect::<Vec<_>>();
+    stop_seeking(call, phones);
+    let silent = silent(call);
     let caller = call.state.caller;
     let invite = call.at(caller).open_invite();
     let ours = |ringing: &&mut Ringing| ringing.user == user;
@@ -105,18 +129,12 @@ pub(super) fn on_phones(
         .collect();
     let gone = |one: &Phone| ringing.gone.contains(&one.id);
     let absent = |one: &Phone| gone(one) || fresh(&one) && !one.is_there;
-    let waits = !ringing.refused && phones.iter().any(absent);
-    let none_rings = ringing.legs.is_empty();
-    if none_rings || ringing.asked >= JOIN {
-        let best = there.iter().map(|one| one.weight).max().unwrap_or(0);
-        ringing.level = if none_rings {
-            best
-        } else {
-            best.min(ringing.level)
-        };
-        ringing.asked = 0;
-    }
-    let level = ringing.level;
+    let away: Vec<&Phone> = phones
+        .iter()
+        .filter(|one| !ringing.refused && absent(one))
+        .collect();
+    let waits = !away.is_empty();
+    let level = ringing.next_level(&there);
     let room = CALLED_MAX.saturating_sub(ringing.called.len());
     let next = there
         .into_iter()
@@ -124,6 +142,17 @@ pub(super) fn on_phones(
         .take(room);
     for phone in next {
         ring(call, phone, &invite);
+    }
+    for phone in away.into_iter().filter(|one| one.weight >= level) {
+        seek(call, phone, &invite);
+        wake(call, phone);
+    }
+    // A phone that was put to sleep leaves its connection open.
+    for phone in phones
+        .iter()
+        .filter(|one| silent.iter().any(|leg| leg.by == one.id))
+    {
+        wake(call, phone);
     }
     let idle = |ringing: &Ringing| ringing.legs.is_empty();
     if call.state.ringing.as_ref().is_some_and(idle) && !waits {
@@ -148,11 +177,64 @@ fn follow(ringing: &mut Ringing, phones: &[Phone]) {
     }
 }
 
+/// The legs whose phones have not said that they ring.
+fn silent(call: &Call<'_, State>) -> Vec<Rings> {
+    let heard = |id| {
+        call.legs()
+            .any(|(one, leg)| one == id && !leg.dialog().remote_tag.is_empty())
+    };
+    let legs = call.state.ringing.iter().flat_map(|ringing| &ringing.legs);
+    legs.filter(|one| !heard(one.leg)).copied().collect()
+}
+
 /// A phone is called, by the way that it has registered by.
 fn ring(call: &mut Call<'_, State>, phone: &Phone, invite: &Message) {
+    dial(call, phone, invite, |from| Dial::to_phone(phone, from));
+    if let Some(ringing) = &mut call.state.ringing {
+        ringing.called.push(phone.id);
+    }
+}
+
+/// A phone whose connection is gone is called at its Contact, once, if it listens there.
+fn seek(call: &mut Call<'_, State>, phone: &Phone, invite: &Message) {
+    let fresh = |ringing: &Ringing| {
+        ringing.sought.len() < CALLED_MAX
+            && ringing.sought.iter().all(|(_, id)| *id != phone.id)
+            && ringing.legs.iter().all(|one| one.phone != phone.phone)
+    };
+    if phone.listens() && call.state.ringing.as_ref().is_some_and(fresh) {
+        let leg = dial(call, phone, invite, |from| Dial::new(&phone.uri, from));
+        if let Some(ringing) = &mut call.state.ringing {
+            ringing.sought.push((leg, phone.id));
+        }
+    }
+}
+
+/// A phone that is back need not wait for a connection to it that may never stand.
+fn stop_seeking(call: &mut Call<'_, State>, phones: &[Phone]) {
+    for Rings { leg, by, phone } in silent(call) {
+        let back = phones
+            .iter()
+            .any(|one| one.is_there && one.phone == phone && one.id != by);
+        let seeks = |ringing: &&mut Ringing| back && ringing.sought.contains(&(leg, by));
+        if let Some(ringing) = call.state.ringing.as_mut().filter(seeks) {
+            ringing.legs.retain(|one| one.leg != leg);
+            call.at(leg).hang_up_with(Farewell::elsewhere());
+        }
+    }
+}
+
+/// Begins a leg to a phone; `to` is given the caller's From.
+fn dial(
+    call: &mut Call<'_, State>,
+    phone: &Phone,
+    invite: &Message,
+    to: impl FnOnce(&str) -> Dial,
+) -> LegId {
     let caller = call.state.caller;
-    let from = call.at(caller).dialog().remote_uri.clone();
-    let mut dial = completed(call, Dial::to_phone(phone, &from), invite);
+    let dial = to(&call.at(caller).dialog().remote_uri);
+    let mut dial = completed(call, dial, invite);
+    dial.others &= phone.wake.is_none(); // waking up takes longer than a silent target is given
     if let Some(ringing) = &call.state.ringing {
         dial.to = format!("<sip:{}>", ringing.user); // a phone with several accounts knows which
     }
@@ -163,7 +245,31 @@ fn ring(call: &mut Call<'_, State>, phone: &Phone, invite: &Message) {
             by: phone.id,
             phone: phone.phone,
         });
-        ringing.called.push(phone.id);
+    }
+    leg
+}
+
+/// Has a push notification sent to a phone that asked for them, once (RFC 8599 5.6.2).
+fn wake(call: &mut Call<'_, State>, phone: &Phone) {
+    let fresh =
+        |one: &&mut Ringing| one.woken.len() < CALLED_MAX && !one.woken.contains(&phone.phone);
+    if let (Some(task), Some(ringing)) = (&phone.wake, call.state.ringing.as_mut().filter(fresh)) {
+        let id = WAKE + TaskId::try_from(ringing.woken.len()).unwrap_or_default();
+        ringing.woken.push(phone.phone);
+        call.run_task(id, task.clone());
+    }
+}
+
+/// The push service was not reached: it is tried again when the call next asks for phones.
+pub(super) fn on_not_woken(call: &mut Call<'_, State>, id: TaskId, why: &TaskError) {
+    tracing::warn!(
+        key = ?call.id(),
+        %why,
+        "`push_url` did not take a notification; it is posted again while the call waits"
+    );
+    let ringing = call.state.ringing.as_mut();
+    if let Some(phone) = ringing.and_then(|one| one.woken.get_mut(usize::from(id - WAKE))) {
+        *phone = 0; // the places of the others are the names of their tasks
     }
 }
 

@@ -4,7 +4,9 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use callring_proto::app::{Choice, Choose, Message, Method, Passage, PeerRules, Reply, Source};
+use callring_proto::app::{
+    Callee, Choice, Choose, Message, Method, Passage, PeerRules, Reply, Source,
+};
 use callring_proto::sip::dialog::next_hop_of;
 use callring_proto::sip::uri::escaped_byte;
 use callring_proto::sip::{NameAddr, Uri};
@@ -12,7 +14,7 @@ use ipnet::IpNet;
 use regex_lite::{Captures, Regex};
 
 use super::expand::IN_USER;
-use super::{Plan, Redirects, Router, Rules, ask, expand, phones};
+use super::{Plan, Redirects, Router, Rules, ask, expand};
 
 /// Who may call, by where its messages come from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -267,7 +269,14 @@ impl Routes {
         let ours = |one: &&String| one.eq_ignore_ascii_case(uri.host.as_str());
         let first = self.domains.first().filter(|_| uri.host.ip().is_some());
         let domain = self.domains.iter().find(ours).or(first).ok_or(404_u16)?;
-        Ok(format!("{}{user}@{domain}", phones::SCHEME))
+        let user = &format!("{user}@{}", domain.to_ascii_lowercase());
+        // RFC 5627 6.1: one of his phones is meant, unless the route leads to somebody else.
+        let dialled = invite
+            .uri()
+            .ok()
+            .filter(|one| one.user_text() == uri.user_text());
+        let instance = dialled.and_then(|one| one.param("gr"));
+        Ok(Callee { user, instance }.to_string())
     }
 
     fn find<'m>(

@@ -7,29 +7,42 @@ use std::sync::Arc;
 
 use callring::apps::B2bua;
 use callring::apps::b2bua::{Plan, Rules};
-use callring_proto::app::{Apps, Login, Message, Method, RegistrarRules, Source, Users};
+use callring_proto::app::{
+    Apps, Login, Message, Method, RegistrarRules, RegistrarUrls, Source, TaskError, Users,
+};
 use callring_proto::base::flow::{Connection, Flow, Proven, Transport};
 use callring_proto::base::ids::{Incarnation, NodeId};
+use callring_proto::base::task::Post;
 use callring_proto::io::{FlowEnd, Input};
 use callring_proto::sip::ResponseBuilder;
 use callring_proto::sip::digest::{Hash, Heard, Proof, Signed};
 
-use super::desk::{ANSWER, CALLEE, Desk, OFFER, OTHER, SECOND};
+use super::desk::{ANSWER, CALLEE, Desk, OFFER, OTHER, SECOND, URL};
 
 const REALM: &str = "example.com";
 
 fn desk() -> Desk {
+    desk_for("")
+}
+
+/// Calls go to the user, with this behind his address.
+fn desk_for(gr: &'static str) -> Desk {
     let secret = Hash::Md5.secret("b", REALM, "builder");
     let users = Users::read(&format!("b:{REALM}:{secret}\n"), &[REALM.to_owned()]);
-    let route = |_: &Message, _: Source<'_>| {
+    let route = move |_: &Message, _: Source<'_>| {
         Ok(Plan {
-            targets: vec![format!("registered:b@{REALM}")],
+            targets: vec![format!("registered:b@{REALM}{gr}")],
             ring_timeout: SECOND * 60,
             rules: Rules::default(),
             ..Plan::default()
         })
     };
     let apps = Apps::from(B2bua::new(route)).registrar(RegistrarRules::default());
+    let push = Some(URL.to_owned());
+    let apps = apps.registrar_urls(RegistrarUrls {
+        push,
+        ..RegistrarUrls::default()
+    });
     Desk::running(apps.users(users.expect("they are right").into()))
 }
 
@@ -60,7 +73,12 @@ fn says(desk: &mut Desk, flow: &Flow, bytes: impl Into<bytes::Bytes>) -> String 
 }
 
 /// The phone registers by `flow`, and learns its address from the answer to the first REGISTER.
-fn register(desk: &mut Desk, flow: &Flow, mut cseq: u32) {
+fn register(desk: &mut Desk, flow: &Flow, cseq: u32) {
+    register_with(desk, flow, cseq, "");
+}
+
+/// The same with parameters in its URI.
+fn register_with(desk: &mut Desk, flow: &Flow, mut cseq: u32, params: &str) {
     let login = Login::new("b", "builder").expect("a plain name");
     let mut proof = Proof::new(Arc::new(login));
     let uri = format!("sip:{REALM}");
@@ -79,7 +97,7 @@ fn register(desk: &mut Desk, flow: &Flow, mut cseq: u32) {
                 "REGISTER {uri} SIP/2.0\r\nVia: SIP/2.0/TCP {contact};branch={branch}\r\n\
                  From: <sip:b@{REALM}>;tag=b\r\nTo: <sip:b@{REALM}>\r\nCall-ID: phone\r\n\
                  CSeq: {cseq} REGISTER\r\nMax-Forwards: 70\r\n{}\
-                 Contact: <sip:b@{contact}>;+sip.instance=\"<urn:uuid:1>\"\r\n\
+                 Contact: <sip:b@{contact}{params}>;+sip.instance=\"<urn:uuid:1>\"\r\n\
                  Content-Length: 0\r\n\r\n",
                 shown.collect::<String>()
             );
@@ -207,4 +225,80 @@ fn who_picks_up_before_he_registers_anew_is_heard() {
             "200 BYE to caller, BYE to other"
         );
     }
+}
+
+/// RFC 8599: it is woken if its connection is gone, or if nothing comes by it; once, unless the
+/// push service fails.
+#[test]
+fn a_phone_that_sleeps_is_woken() {
+    let params = ";pn-provider=apns;pn-prid=77;pn-param=app.voip";
+    for case in ["closed", "silent", "awake"] {
+        let mut desk = desk();
+        let before = connect(&mut desk, (1, 5060), Transport::Tcp, CALLEE);
+        register_with(&mut desk, &before, 0, params);
+        if case == "closed" {
+            let (flow, why) = (before.clone(), FlowEnd::Closed);
+            desk.give(Input::Ended { flow, why });
+        }
+        desk.caller("INVITE", 1, "", OFFER);
+        assert_eq!(desk.tasks.len(), usize::from(case == "closed"));
+        if case == "awake" {
+            let invite = desk.asked(CALLEE, &Method::Invite);
+            answer(&mut desk, &before, &invite, 180);
+            desk.pass(SECOND * 10);
+            assert!(desk.tasks.is_empty());
+            continue;
+        }
+        desk.pass(SECOND * 2);
+        let post = Post::read(&desk.tasks[0].task.payload).expect("a post");
+        let notice: serde_json::Value = serde_json::from_slice(&post.body).expect("JSON");
+        let said = ["reason", "prid", "param", "from"].map(|name| &notice[name]);
+        assert_eq!(said, ["call", "77", "app.voip", "sip:a@192.0.2.9"]);
+        desk.outside(Err(TaskError::TimedOut));
+        desk.pass(SECOND * 3);
+        desk.outside(Ok("".into()));
+        desk.pass(SECOND * 10);
+        assert_eq!(desk.tasks.len(), 2, "{case}");
+
+        let after = connect(&mut desk, (2, 5060), Transport::Tcp, OTHER);
+        register_with(&mut desk, &after, 10, params);
+        let invite = desk.asked(OTHER, &Method::Invite);
+        let told = answer(&mut desk, &after, &invite, 200);
+        assert_eq!(told, "ACK to other, 200 INVITE to caller", "{case}");
+    }
+}
+
+#[test]
+fn a_gruu_rings_its_phone_and_no_other() {
+    for (gr, told) in [
+        (";gr=urn%3Auuid:1", "INVITE to callee"),
+        (";gr=urn:uuid:2", "480 INVITE to caller"),
+    ] {
+        let mut desk = desk_for(gr);
+        let flow = connect(&mut desk, (1, 5060), Transport::Tcp, CALLEE);
+        register(&mut desk, &flow, 0);
+        assert_eq!(desk.caller("INVITE", 1, "", OFFER), told);
+    }
+}
+
+/// The domain in a GRUU leads to somebody else than the phone.
+#[test]
+fn who_answers_with_a_gruu_is_spoken_to_where_he_is() {
+    let mut desk = Desk::new();
+    desk.caller("INVITE", 1, "", OFFER);
+    let invite = desk.asked(CALLEE, &Method::Invite);
+    let reply = ResponseBuilder::new(&invite, 200).to_tag("b");
+    let reply = reply.contact("<sip:b@office.example;gr=urn:uuid:1>");
+    desk.receive(
+        CALLEE,
+        reply
+            .body("application/sdp", ANSWER.as_bytes())
+            .build()
+            .unwrap(),
+    );
+    desk.caller("ACK", 1, "", "");
+    assert_eq!(
+        desk.caller("BYE", 2, "", ""),
+        "200 BYE to caller, BYE to callee"
+    );
 }

@@ -128,3 +128,13 @@ fn patterns_see_what_is_meant() {
         assert_eq!(asked(text, uri), expected, "{uri}");
     }
 }
+
+#[test]
+fn a_gruu_counts_for_its_own_user() {
+    let text = "open = true\n[registrar]\ndomains = [\"Example.com\"]\nusers = \"u\"\n[[route]]\n\
+                to = [\"registered\", \"registered:desk\"]\n";
+    assert_eq!(
+        asked(text, "sip:bob@example.com;gr=urn:x:1"),
+        "registered:bob@example.com;gr=urn:x:1 registered:desk@example.com"
+    );
+}

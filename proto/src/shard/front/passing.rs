@@ -5,12 +5,12 @@
 use bytes::Bytes;
 
 use super::Handler;
-use crate::app::{Passage, Source};
+use crate::app::{Callee, Passage, Source};
 use crate::base::flow::{Flow, Transport};
-use crate::base::rng::Seed;
 use crate::base::time::Instant;
 use crate::shard::ground::lines::Whither;
 use crate::shard::ground::searches::{Found, Seeker};
+use crate::shard::registrar::send_message;
 use crate::sip::dialog::datagrams_to;
 use crate::sip::header::Via;
 use crate::sip::leg::ALLOW;
@@ -44,6 +44,9 @@ impl Handler<'_> {
     }
 
     pub(super) fn pass(&mut self, request: &Message, flow: &Flow, now: Instant) {
+        if !self.ground.can_judge(request, flow) {
+            return;
+        }
         let passed = self.try_to_pass(request, flow, now);
         self.say_why_not(request, flow, passed);
     }
@@ -83,6 +86,13 @@ impl Handler<'_> {
         let target = targets.find(|target| !self.books.is_target_down(target));
         let target = target.or_else(|| passage.targets.first());
         let target = target.ok_or(NOWHERE)?;
+        if let Some(callee) = Callee::of(target) {
+            if !self.ground.trust.has_user(callee.user) {
+                return Err((404, "no_route"));
+            }
+            send_message(self.ground, callee, (request, flow), passage.headers, now);
+            return Ok(());
+        }
         match datagrams_to(target, &[]) {
             Some(address) => {
                 let to = Target {
@@ -94,15 +104,7 @@ impl Handler<'_> {
             None => {
                 // Whoever gets the repetition, and looks it up too, has to draw the same.
                 let branch = self.passing_branch(request, &via);
-                let seed = self
-                    .ground
-                    .sealer()
-                    .fingerprint(&[b"passing", branch.as_bytes()]);
-                let mut alike = Seed::default();
-                alike
-                    .iter_mut()
-                    .zip(seed.to_be_bytes())
-                    .for_each(|(to, from)| *to = from);
+                let alike = self.ground.seed_of(&[b"passing", branch.as_bytes()]);
                 let passing = Box::new((request.clone(), flow.clone(), target.clone()));
                 let searches = &mut self.ground.searches;
                 searches.begin(target, Seeker::Passing(passing), Some(alike), now);
@@ -169,6 +171,7 @@ impl Handler<'_> {
         }
         let onwards = Onward {
             target,
+            routes: &[],
             flow: &way,
             branch: &branch,
             headers,

@@ -3,8 +3,11 @@
 
 use super::Handler;
 use super::tagless::Came;
+use crate::base::ids::CallId;
 use crate::base::time::Instant;
+use crate::shard::ground::directory::Consulted;
 use crate::shard::ground::names::key_of_user;
+use crate::shard::registrar::{ask_to_refresh, with_allowance};
 use crate::sip::registrar::screen;
 use crate::wire;
 
@@ -38,21 +41,32 @@ impl Handler<'_> {
             self.ground.forward(shard, flow, bytes, false);
             return true;
         }
-        match self.ground.shown(request, flow) {
-            (_, Some(shown)) if shown == user => {
-                let (flow, bytes) = (flow.clone(), came.bytes.clone());
-                let message = wire::Message::Sip { flow, bytes };
-                self.ground.cluster.bring(key, None, message, now);
-            }
-            // RFC 3261 10.3 step 4: nobody registers for somebody else.
-            (_, Some(_)) => {
-                self.ground.turn_down(request, flow, 403, "not_registered");
-                self.ground.answer_bare(request, flow, 403, None, &[]);
-            }
-            (shown, None) => {
-                self.ground.ask_who(request, flow, &shown);
-            }
+        match self.ground.consult(request, flow) {
+            Consulted::Ready => self.judge(came, (key, &aor), now),
+            Consulted::Waits => {}
+            Consulted::NoAnswer => ask_to_refresh(self.ground, key, (request, flow), now),
         }
         true
+    }
+
+    /// It goes to the owner of its name, if its sender may register that.
+    fn judge(&mut self, came: &Came, (key, aor): (CallId, &str), now: Instant) {
+        let (request, flow) = (&came.request, &came.flow);
+        let (shown, user) = self.ground.shown(request, flow);
+        if user.is_none() {
+            self.ground.ask_who(request, flow, &shown);
+            return;
+        }
+        let account = self.ground.account(request, flow);
+        let may = account.and_then(|account| account.may_register(aor));
+        // RFC 3261 10.3 step 4: nobody registers for somebody else.
+        if !may.unwrap_or(user.as_deref() == aor.strip_prefix("sip:")) {
+            self.ground.turn_down(request, flow, 403, "not_registered");
+            return self.ground.answer_bare(request, flow, 403, None, &[]);
+        }
+        let bytes = with_allowance(request, account.and_then(|account| account.contacts));
+        let flow = flow.clone();
+        let message = wire::Message::Sip { flow, bytes };
+        self.ground.cluster.bring(key, None, message, now);
     }
 }

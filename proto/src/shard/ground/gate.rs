@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::Ground;
 use crate::base::flow::Flow;
 use crate::base::ids::CallId;
+use crate::base::task::TaskRun;
 use crate::base::time::Instant;
 use crate::shard::policy::{TASK, Wait, wait};
 use crate::sip::effect::{Class, LegId, Outgoing};
@@ -24,6 +25,8 @@ pub(in crate::shard) enum Held {
     Bare(Flow, Bytes),
     /// A word to a call.
     Word(CallId, Bytes),
+    /// A task of a name's.
+    Run(Box<TaskRun>),
 }
 
 impl Ground {
@@ -47,7 +50,7 @@ impl Ground {
             }
             Held::Task(_) => (TASK, true),
             Held::Begun(_) => (wait(Class::Answer, true), true),
-            Held::Bare(..) | Held::Word(..) => (Wait::Replicated, true),
+            Held::Bare(..) | Held::Word(..) | Held::Run(_) => (Wait::Replicated, true),
         };
         match held {
             Held::Sip(leg, outgoing) if waits == Wait::InOrder && !self.cluster.is_holding(key) => {

@@ -19,9 +19,11 @@
 //! | `replies` | answers that nothing need be kept for |
 //! | `refusals` | why somebody is turned away, for the log and the counters |
 //! | `trust` | who a request is from, and the question for it |
+//! | `directory` | users that a URL knows, and requests that wait for its answer |
 //! | `counts` | counters |
 
 pub(super) mod counts;
+pub(super) mod directory;
 mod egress;
 pub(super) mod gate;
 pub(super) mod lines;
@@ -40,6 +42,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::counts::{Counts, label};
+use self::directory::Directory;
 use self::gate::Held;
 use self::searches::Searches;
 use self::trust::Trust;
@@ -103,6 +106,7 @@ impl Ground {
             users: config.apps.known_users(),
             era: 0,
             failed: BTreeMap::new(),
+            directory: config.apps.urls().users.clone().map(Directory::new),
         };
         let mut ground = Self {
             shard: config.shard,

@@ -5,6 +5,7 @@ use rand::Rng as _;
 
 use super::Ground;
 use crate::base::ids::{CallId, KINDS};
+use crate::base::rng::Seed;
 use crate::sip::locator::{Locator, Sealer, owner_hint};
 use crate::sip::transaction::key::TransactionKey;
 
@@ -20,7 +21,20 @@ pub(in crate::shard) fn key_of_user(sealer: &Sealer, user: &str) -> CallId {
     }
 }
 
+/// Whether a key is such a one.
+pub(in crate::shard) fn is_user(key: CallId) -> bool {
+    key.kind() == Some(USER)
+}
+
 impl Ground {
+    /// A seed that every member draws alike for these parts, and nobody else can tell.
+    pub(in crate::shard) fn seed_of(&self, parts: &[&[u8]]) -> Seed {
+        let mut seed = Seed::default();
+        let print = self.sealer.fingerprint(parts).to_be_bytes();
+        seed.iter_mut().zip(print).for_each(|(to, from)| *to = from);
+        seed
+    }
+
     pub(in crate::shard) fn sealer(&self) -> &Sealer {
         &self.sealer
     }

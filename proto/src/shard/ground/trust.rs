@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::Ground;
+use super::directory::{Account, Directory};
 use crate::app::Command;
 use crate::base::flow::Flow;
 use crate::base::users::Users;
@@ -36,20 +37,24 @@ pub(in crate::shard) struct Trust {
     pub(in crate::shard) era: u32,
     /// Where logins have failed in this era, and how often.
     pub(in crate::shard) failed: BTreeMap<IpAddr, u8>,
+    /// Knows further users.
+    pub(in crate::shard) directory: Option<Directory>,
 }
 
 impl Trust {
     /// Whether `alice@example.com` has a password here: nobody else can register, or be registered
-    /// any longer (NAMES.md N11).
+    /// any longer (NAMES.md N11). Where a URL is asked, anybody may have one.
     pub(in crate::shard) fn has_user(&self, user: &str) -> bool {
         let known = self.users.as_ref().zip(user.rsplit_once('@'));
-        known.is_some_and(|(users, (name, domain))| users.get(name, domain).is_some())
+        self.directory.is_some()
+            || known.is_some_and(|(users, (name, domain))| users.get(name, domain).is_some())
     }
 
     /// A new era begins.
     pub(in crate::shard) fn turn(&mut self, era: u32) {
         self.era = era;
         self.failed.clear();
+        self.directory.iter_mut().for_each(Directory::turn);
     }
 
     /// A login has failed. Whether that is worth a line.
@@ -89,7 +94,16 @@ impl Ground {
             request,
             address: flow.remote.ip(),
         };
-        let secret = |user: &str, hash| users.secret(user, guard.realm, hash).cloned();
+        let account = self.account(request, flow);
+        if let Some(claim) = self.claim_for_url(request, flow)
+            && account.is_none_or(|one| one.hash().is_some_and(|hash| hash != claim.hash))
+        {
+            return (Shown::Stale, None); // it is asked anew, and for the right algorithm
+        }
+        let secret = |user: &str, hash| {
+            let listed = users.secret(user, guard.realm, hash);
+            listed.or(account.and_then(Account::secret)).cloned()
+        };
         let shown = guard.check(&source, HeaderName::Authorization, secret);
         let name = name_of(&shown, guard.realm);
         if name.is_some() {
@@ -98,7 +112,7 @@ impl Ground {
         (shown, name)
     }
 
-    fn guard<'a>(&'a self, users: &'a Users, request: &Message) -> Option<Guard<'a>> {
+    pub(super) fn guard<'a>(&'a self, users: &'a Users, request: &Message) -> Option<Guard<'a>> {
         Some(Guard {
             realm: users.realm(request)?,
             era: self.trust.era,
@@ -125,7 +139,8 @@ impl Ground {
             request,
             address: flow.remote.ip(),
         };
-        let hashes = users.hashes(request, guard.realm);
+        let known = self.account(request, flow).and_then(Account::hash);
+        let hashes = known.map_or_else(|| users.hashes(request, guard.realm), |hash| vec![hash]);
         let stale = *shown == Shown::Stale;
         let asked = guard.challenges(&source, &hashes, stale, &mut rng);
         self.counts.auth.count(match shown {

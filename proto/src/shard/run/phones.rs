@@ -5,7 +5,7 @@
 use super::Running;
 use crate::app::{Event, Phone, Phones};
 use crate::base::time::Instant;
-use crate::shard::registrar::ask_for_phones;
+use crate::shard::registrar::{Why, ask_for_phones, one_way_each, wake};
 use crate::sip::effect::LegId;
 use crate::sip::header::NameAddr;
 use crate::sip::leg::{CallError, Dial, Leg};
@@ -17,6 +17,8 @@ impl Running<'_> {
         let Phones { user, mut phones } = found;
         for phone in &mut phones {
             phone.is_there &= self.ground.reaches(phone, Some(self.key));
+            let from = &self.call.sip.first().dialog().remote_uri;
+            phone.wake = wake(self.ground, (&user, phone), Why::Call(self.key, from));
         }
         let returned = self.follow(&phones, now);
         one_way_each(&mut phones);
@@ -77,27 +79,4 @@ impl Running<'_> {
         let flow = flow.ok_or_else(|| CallError::NoAddress(dial.target.clone()))?;
         self.begin_on(id, dial, flow)
     }
-}
-
-/// N18: of several ways to one phone one is tried: the best that is there, and if none is, the
-/// best.
-fn one_way_each(phones: &mut Vec<Phone>) {
-    let all = phones.clone();
-    let same = |one: &Phone, other: &Phone| {
-        let ways = one.reg_id.is_some() && other.reg_id.is_some() && one.reg_id != other.reg_id;
-        ways && one.instance.is_some() && one.instance == other.instance
-    };
-    let mut place = 0;
-    phones.retain(|phone| {
-        let at = place;
-        place += 1;
-        let mut others = all
-            .iter()
-            .enumerate()
-            .filter(|(_, other)| same(phone, other));
-        let better = |(there, other): (usize, &Phone)| {
-            (other.is_there && !phone.is_there) || (other.is_there == phone.is_there && there < at)
-        };
-        !others.any(better)
-    });
 }

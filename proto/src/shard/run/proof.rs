@@ -44,6 +44,9 @@ fn refuse(ground: &mut Ground, request: &Message, flow: &Flow) -> bool {
 
 /// Whether `request` shows the password of `user`. If not its sender has been asked for it.
 fn shows_password(ground: &mut Ground, user: &str, request: &Message, flow: &Flow) -> bool {
+    if !ground.can_judge(request, flow) {
+        return false;
+    }
     let (shown, name) = ground.shown(request, flow);
     if name.as_deref() == Some(user) {
         return true;

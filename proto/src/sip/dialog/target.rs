@@ -34,6 +34,9 @@ pub(in crate::sip) const BACK: &str = "back";
 
 /// The route set of a peer that named `contact` without a Record-Route, and is at `source`.
 pub(super) fn back_to(contact: &str, source: IpAddr) -> Option<String> {
+    if is_gruu(contact) {
+        return Some(BACK.to_owned());
+    }
     let contact = Uri::parse(contact).ok()?.host.ip()?;
     is_translated(contact.to_canonical(), source.to_canonical()).then(|| BACK.to_owned())
 }
@@ -45,7 +48,12 @@ pub(super) fn back_to_callee(contact: &str, asked: IpAddr) -> Option<String> {
         IpAddr::V4(asked) => is_inside(asked),
         IpAddr::V6(asked) => asked.is_unique_local(),
     };
-    back_to(contact, asked).filter(|_| !inside)
+    back_to(contact, asked).filter(|_| !inside || is_gruu(contact))
+}
+
+/// A GRUU names a phone's domain, which may be ours, and not where the phone is (RFC 5627 3.4).
+fn is_gruu(contact: &str) -> bool {
+    contact.contains(";gr") && Uri::parse(contact).is_ok_and(|uri| uri.param("gr").is_some())
 }
 
 fn is_inside(address: Ipv4Addr) -> bool {

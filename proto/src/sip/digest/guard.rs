@@ -39,6 +39,17 @@ pub struct Source<'a> {
     pub address: IpAddr,
 }
 
+/// What a request says of its sender, unchecked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claim {
+    /// His name.
+    pub user: String,
+    /// The algorithm of his answer.
+    pub hash: Hash,
+    /// He answers a good nonce: so he is at the address that the request came from.
+    pub was_asked: bool,
+}
+
 /// What a request shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shown {
@@ -111,6 +122,26 @@ impl Guard<'_> {
         hashes.into_iter().map(value).collect()
     }
 
+    /// Who a request says that it is from, by which algorithm, and whether it answers a question
+    /// that was put to its address a moment ago. No password is needed to tell.
+    #[must_use]
+    pub fn claim(&self, source: &Source<'_>) -> Option<Claim> {
+        let fields = self.answer_in(source.request, HeaderName::Authorization)?;
+        let nonce = self
+            .sealer
+            .open_nonce(fields.get("nonce").unwrap_or_default());
+        Some(Claim {
+            user: fields.get("username")?.to_owned(),
+            hash: Algorithm::read(fields.get("algorithm"))?.hash,
+            was_asked: nonce.is_some_and(|nonce| nonce.is_good_for(Nonce::of(self, source))),
+        })
+    }
+
+    fn answer_in<'m>(&self, request: &'m Message, field: HeaderName) -> Option<Fields<'m>> {
+        let mut answers = request.headers(field).filter_map(Fields::read);
+        answers.find(|fields| fields.get("realm") == Some(self.realm))
+    }
+
     /// What a request shows in its fields called `field`, Authorization or Proxy-Authorization.
     /// `secret` says by what a user is known; for who is not, as much is computed.
     pub fn check(
@@ -119,9 +150,7 @@ impl Guard<'_> {
         field: HeaderName,
         secret: impl Fn(&str, Hash) -> Option<Secret>,
     ) -> Shown {
-        let mut answers = source.request.headers(field).filter_map(Fields::read);
-        let ours = |fields: &Fields<'_>| fields.get("realm") == Some(self.realm);
-        let Some(fields) = answers.find(ours) else {
+        let Some(fields) = self.answer_in(source.request, field) else {
             return Shown::Nothing;
         };
         let Some(user) = fields.get("username") else {

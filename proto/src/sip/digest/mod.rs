@@ -21,6 +21,6 @@ mod proof;
 mod users;
 
 pub use fields::realm_of;
-pub use guard::{Guard, Shown, Source};
+pub use guard::{Claim, Guard, Shown, Source};
 pub use hash::{Hash, Signed};
 pub use proof::{BadLogin, Heard, Login, Proof};

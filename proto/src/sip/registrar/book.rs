@@ -11,12 +11,19 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::base::flow::{Flow, FlowId};
+use crate::base::flow::{Flow, FlowId, Transport};
+use crate::base::task::Task;
+use crate::sip::resolve::target_of;
+use crate::sip::uri::Uri;
 
 /// Version of the layout, its first byte.
 const VERSION: u8 = 1;
 /// Bytes before the rest: the version, and for how many milliseconds the book is worth keeping.
 const HEAD: usize = 5;
+/// Follows a book whose change nobody outside has heard of. Earlier builds do not read so far.
+const UNTOLD: u8 = 1;
+/// Such a book is kept for a day, even if it is empty.
+const UNTOLD_MS: u32 = 86_400_000;
 /// What is left for less than this somebody else may have forgotten already.
 const FADING_MS: u32 = 5_000;
 
@@ -119,6 +126,12 @@ pub struct Book {
     pub(super) entries: Vec<Entry>,
     /// Connections that are known to be gone. No copy need know of them.
     pub(super) lost: Vec<FlowId>,
+    /// Whoever wants to hear of changes has not taken the last one.
+    #[serde(skip)]
+    pub untold: bool,
+    /// A registration was over, and not worth keeping either, when the book was read.
+    #[serde(skip)]
+    faded: bool,
 }
 
 /// A phone that is registered, and how it is reached.
@@ -148,9 +161,30 @@ pub struct Phone {
     before: Vec<u64>,
     /// Whether it can be reached, as far as the member knows that calls it.
     pub is_there: bool,
+    /// What has it woken for the call that asks, so that it registers again (RFC 8599); none if it
+    /// has not asked for that, or nobody pushes.
+    #[serde(skip)]
+    pub wake: Option<Task>,
 }
 
 impl Phone {
+    /// Whether it says that it takes connections at the address that it came from (NAMES.md N16).
+    /// One that names the port of its own connection has only learnt that from us.
+    #[must_use]
+    pub fn listens(&self) -> bool {
+        let uri = Uri::parse(&self.uri)
+            .ok()
+            .filter(|uri| uri.param("ob").is_none());
+        let (from, plain) = (self.flow.remote, self.flow.transport() == Transport::Tcp);
+        uri.as_ref().and_then(target_of).is_some_and(|target| {
+            plain
+                && self.reg_id.is_none()
+                && target.transport == Transport::Tcp
+                && target.address.ip().to_canonical() == from.ip().to_canonical()
+                && target.address.port() != from.port()
+        })
+    }
+
     /// Whether the phone came by this way before, and has registered by another one since.
     #[must_use]
     pub fn came_by(&self, flow: &Flow) -> bool {
@@ -193,20 +227,24 @@ impl Book {
         if head.first() != Some(&VERSION) {
             return None;
         }
-        let mut book: Self = postcard::from_bytes(body).ok()?;
+        let (mut book, rest): (Self, _) = postcard::take_from_bytes(body).ok()?;
+        book.untold = rest.first() == Some(&UNTOLD);
         book.entries.iter_mut().for_each(|one| one.pass(age_ms));
-        book.entries.retain(|one| one.kept_ms > 0);
+        let gone = book.entries.extract_if(.., |one| one.kept_ms == 0);
+        book.faded = gone.filter(|one| one.bound.is_some()).count() > 0;
         Some(book)
     }
 
     /// The book as bytes.
     #[must_use]
     pub fn write(&self) -> Bytes {
-        let lasts = self.entries.iter().map(|one| one.kept_ms).max();
+        let lasts = self.entries.iter().map(|one| one.kept_ms);
+        let lasts = lasts.chain(self.untold.then_some(UNTOLD_MS)).max();
         let mut out = Vec::with_capacity(256);
         out.push(VERSION);
         out.extend_from_slice(&lasts.unwrap_or(0).to_le_bytes());
-        let written = postcard::to_extend(self, out).unwrap_or_default();
+        let mut written = postcard::to_extend(self, out).unwrap_or_default();
+        written.extend(self.untold.then_some(UNTOLD));
         Bytes::from(written.into_boxed_slice())
     }
 
@@ -238,6 +276,8 @@ impl Book {
             aor,
             entries: all.into_values().collect(),
             lost,
+            untold: self.untold || other.untold,
+            faded: self.faded || other.faded,
         }
     }
 
@@ -312,10 +352,46 @@ impl Book {
                 reg_id: bound.reg_id,
                 agent: bound.agent.clone(),
                 before: bound.before.clone(),
-                is_there: !self.has_lost(flow),
+                is_there: !bound.path.is_empty() || !self.has_lost(flow),
+                wake: None,
             })
         })
         .collect()
+    }
+
+    /// Forgets the contacts whose time is over, so that no heir takes them for refreshed. Whether
+    /// there were any.
+    pub fn sweep(&mut self) -> bool {
+        let mut any = std::mem::take(&mut self.faded);
+        for entry in &mut self.entries {
+            let Some(bound) = &mut entry.bound else {
+                continue;
+            };
+            any |= bound
+                .contacts
+                .extract_if(.., |one| one.left_ms == 0)
+                .count()
+                > 0;
+            if bound.contacts.is_empty() {
+                entry.turn_to_stone(entry.kept_ms);
+            }
+        }
+        any
+    }
+
+    /// Whether the phone of this instance has registered by several ways (RFC 5626 4.2).
+    #[must_use]
+    pub fn has_ways(&self, instance: &str) -> bool {
+        let mut bound = self.entries.iter().flat_map(|one| &one.bound);
+        bound.any(|one| one.instance.as_deref() == Some(instance) && one.reg_id > Some(1))
+    }
+
+    /// A hash of which phones there are and where, whatever their lifetimes.
+    #[must_use]
+    pub fn print(&self) -> u64 {
+        let each = self.entries.iter().flat_map(Entry::live);
+        each.map(|(bound, one)| super::register::print_of(&(&one.value, bound.flow.remote)))
+            .fold(0, u64::wrapping_add)
     }
 
     /// Takes registrations away, as an operator says: all, or that of one URI. How many.

@@ -4,13 +4,19 @@
 //! | file | what |
 //! |---|---|
 //! | `book` | the registrations of one user, in bytes and back, and two books joined |
+//! | `gruu` | the URI that names one phone of a user |
+//! | `push` | how a phone that sleeps is woken |
 //! | `register` | what a REGISTER says: read, and refused where it says nothing that can be done |
 //! | `take` | a REGISTER is taken into the book, and answered |
 
 mod book;
+mod gruu;
+mod push;
 mod register;
 mod take;
 
 pub use book::{Book, Phone};
+pub use gruu::Callee;
+pub use push::Push;
 pub use register::{Refusal, aor_among, aor_in, aor_of, screen};
-pub use take::{Answer, Change, Rules};
+pub use take::{Answer, Change, Rules, Terms};

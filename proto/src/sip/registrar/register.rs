@@ -11,7 +11,7 @@ use crate::sip::message::Message;
 use crate::sip::uri::Uri;
 
 /// Extensions that a phone may require of a registrar.
-const KNOWN: [&str; 2] = ["path", "outbound"];
+const KNOWN: [&str; 3] = ["path", "outbound", "gruu"];
 /// Contacts of one request. Above: 400.
 const CONTACTS_MAX: usize = 16;
 /// What a phone says of itself, in bytes. More is cut off.
@@ -183,6 +183,23 @@ impl Register {
         })
     }
 
+    /// The contacts that it names.
+    pub(super) fn wishes(&self) -> &[Wish] {
+        match &self.asks {
+            Asks::For(wishes) => wishes,
+            Asks::Nothing => &[],
+        }
+    }
+
+    /// Whether the phone, and the proxy that it speaks to if there is one, keep its way open (RFC
+    /// 5626 6).
+    pub(super) fn has_outbound(&self) -> bool {
+        let keeps = |value: &String| {
+            NameAddr::parse(value).is_ok_and(|proxy| proxy.uri.param("ob").is_some())
+        };
+        self.outbound && self.reg_id.is_some() && self.path.last().is_none_or(keeps)
+    }
+
     /// A Path counts if it leads to who has brought the REGISTER: else anybody with a password
     /// could have us call whomever he names. Without it the way back is as good.
     pub(super) fn heed_path(&mut self, flow: &Flow) {
@@ -197,15 +214,12 @@ impl Register {
     /// Whether the phone can only be reached by the way that it has opened: it names another
     /// address than it came from.
     pub(super) fn is_behind_nat(&self, flow: &Flow) -> bool {
-        let Asks::For(wishes) = &self.asks else {
-            return false;
-        };
         let elsewhere = |wish: &Wish| {
             let address = NameAddr::parse(&wish.value).ok();
             let host = address.and_then(|address| address.uri.host.ip());
             host.is_some_and(|ip| ip.to_canonical() != flow.remote.ip().to_canonical())
         };
-        wishes.iter().any(elsewhere)
+        self.wishes().iter().any(elsewhere)
     }
 }
 
@@ -227,7 +241,12 @@ fn wish(value: &str, expires: Option<u32>) -> Result<Said, Refusal> {
         None => expires,
     };
     let mut kept = format!("<{}>", address.uri.as_str());
-    for param in address.params.iter().filter(|param| !param.is("expires")) {
+    let ours = ["expires", "pub-gruu", "temp-gruu"];
+    for param in address
+        .params
+        .iter()
+        .filter(|param| !ours.iter().any(|name| param.is(name)))
+    {
         kept.push(';');
         kept.push_str(param.raw);
     }

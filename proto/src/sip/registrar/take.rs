@@ -2,6 +2,8 @@
 //! 8; NAMES.md N12 to N15.
 
 use super::book::{Book, Bound, Contact, Entry, STONE_MS, way_of};
+use super::gruu;
+use super::push::{self, Push};
 use super::register::{Asks, Refusal, Register, Wish};
 use crate::base::flow::Flow;
 use crate::sip::header::{HeaderName, NameAddr};
@@ -49,6 +51,27 @@ impl Default for Rules {
     }
 }
 
+/// What holds for one REGISTER.
+#[derive(Clone, Copy, Debug)]
+pub struct Terms {
+    /// The rules of its user.
+    pub rules: Rules,
+    /// Phones can be woken by push notifications.
+    pub pushes: bool,
+    /// A peer has brought it: its Path may lead anywhere.
+    pub by_peer: bool,
+}
+
+impl From<&Rules> for Terms {
+    fn from(rules: &Rules) -> Self {
+        Self {
+            rules: *rules,
+            pushes: false,
+            by_peer: false,
+        }
+    }
+}
+
 /// What has become of the book.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
@@ -92,55 +115,102 @@ impl Book {
         &mut self,
         request: &Message,
         flow: &Flow,
-        rules: &Rules,
+        terms: impl Into<Terms>,
         is_lost: impl Fn(&Flow) -> bool,
     ) -> Answer {
+        let terms = terms.into();
         let mut register = match Register::read(request) {
             Ok(register) => register,
             Err(refusal) => return refusal.into(),
         };
-        register.heed_path(flow);
+        if !terms.by_peer {
+            register.heed_path(flow);
+        }
         let mut after = self.clone();
         let is_lost = |flow: &Flow| self.has_lost(flow) || is_lost(flow);
-        match after.follow(&register, flow, rules, is_lost) {
+        match after.follow(&register, flow, &terms, is_lost) {
             Ok(change) => {
                 if change != Change::None {
                     *self = after;
                 }
-                self.accept(request, &register, change)
+                Answer {
+                    status: 200,
+                    reason: None,
+                    fields: self.accept(request, &register, &terms),
+                    change,
+                }
             }
             Err(refusal) => refusal.into(),
         }
     }
 
+    /// Whether a REGISTER asks for nothing but that what its sender has registered from there lasts
+    /// longer.
+    #[must_use]
+    pub fn is_refreshed_by(&self, request: &Message, flow: &Flow) -> bool {
+        let Ok(register) = Register::read(request) else {
+            return false;
+        };
+        let own = self.entries.iter().find(|one| one.id == register.id);
+        let stands = |wish: &Wish| {
+            own.iter()
+                .flat_map(|own| own.live())
+                .any(|(bound, contact)| {
+                    let path = bound.path == register.path;
+                    bound.flow.remote == flow.remote && path && contact.value == wish.value
+                })
+        };
+        let wishes = register.wishes();
+        !wishes.is_empty()
+            && wishes
+                .iter()
+                .all(|one| one.expires != Some(0) && stands(one))
+    }
+
     /// RFC 3261 10.3 step 8: all that is bound, whoever asked.
-    fn accept(&self, request: &Message, register: &Register, change: Change) -> Answer {
+    fn accept(
+        &self,
+        request: &Message,
+        register: &Register,
+        terms: &Terms,
+    ) -> Vec<(&'static str, String)> {
         let mut fields: Vec<(&'static str, String)> = Vec::new();
-        for (_, _, contact) in self.bound() {
+        // A phone that has a GRUU names nothing else in its calls, and a proxy between us could
+        // not tell where that is.
+        let gruus = request.lists(HeaderName::Supported, "gruu")
+            && request.values(HeaderName::Via).count() == 1;
+        for (entry, bound, contact) in self.bound() {
+            let mut value = if entry.id == register.id {
+                contact.value.clone()
+            } else {
+                push::concealed(&contact.value)
+            };
+            let instance = bound.instance.as_ref().filter(|_| gruus);
+            if let Some(uri) = instance.and_then(|one| gruu::public(&self.aor, one)) {
+                value = format!("{value};pub-gruu=\"{uri}\"");
+            }
             let seconds = contact.left_ms.div_ceil(1_000);
-            fields.push(("Contact", format!("{};expires={seconds}", contact.value)));
+            fields.push(("Contact", format!("{value};expires={seconds}")));
+        }
+        let mut pushed = register.wishes().iter().filter(|_| terms.pushes);
+        if let Some(value) = pushed.find_map(|wish| push::capability(&wish.value)) {
+            fields.push(("Feature-Caps", value));
         }
         if !register.path.is_empty() && request.lists(HeaderName::Supported, "path") {
             fields.push(("Path", register.path.join(", "))); // RFC 3327 5.3
         }
-        let direct = register.path.is_empty() && register.reg_id.is_some();
-        if direct && register.outbound {
+        if register.has_outbound() {
             fields.push(("Require", "outbound".to_owned()));
             fields.push(("Flow-Timer", FLOW_TIMER_S.to_owned()));
         }
-        Answer {
-            status: 200,
-            reason: None,
-            fields,
-            change,
-        }
+        fields
     }
 
     fn follow(
         &mut self,
         register: &Register,
         flow: &Flow,
-        rules: &Rules,
+        Terms { rules, pushes, .. }: &Terms,
         is_lost: impl Fn(&Flow) -> bool,
     ) -> Result<Change, Refusal> {
         let wishes = match &register.asks {
@@ -176,6 +246,7 @@ impl Book {
         let grants = Grants {
             rules,
             crowded,
+            pushes: *pushes,
             nat: !flow.is_stream() && register.reg_id.is_none() && register.is_behind_nat(flow),
         };
         let asked: Result<Vec<Contact>, Refusal> =
@@ -220,8 +291,8 @@ impl Book {
     }
 
     /// A phone that was started anew has another Call-ID: what it had registered before is over. It
-    /// is known by its Contact, or by what it calls itself if nobody is reached there any more: two
-    /// phones may say the same of themselves (FLOWS.md F3.2).
+    /// is known by its Contact, by what it is woken by, or by what it calls itself if nobody is
+    /// reached there any more: two phones may say the same of themselves (FLOWS.md F3.2).
     fn succeed(&mut self, entry: &Entry, is_lost: impl Fn(&Flow) -> bool) {
         let Some(new) = &entry.bound else { return };
         // RFC 5626 6: of a phone that has several ways each is one, whatever its Contact says.
@@ -230,7 +301,13 @@ impl Book {
             named && new.reg_id.is_some() && old.reg_id.is_some() && new.reg_id != old.reg_id
         };
         let same_contact = |old: &Bound| {
-            let has = |one: &Contact| new.contacts.iter().any(|own| same(&own.value, &one.value));
+            let has = |one: &Contact| {
+                let push = Push::of_contact(&one.value);
+                new.contacts.iter().any(|own| {
+                    same(&own.value, &one.value)
+                        || push.is_some() && push == Push::of_contact(&own.value)
+                })
+            };
             old.contacts.iter().any(has)
         };
         for other in &mut self.entries {
@@ -276,6 +353,7 @@ struct Grants<'a> {
     /// So many have gone that new ones have to be short.
     crowded: bool,
     nat: bool,
+    pushes: bool,
 }
 
 impl Grants<'_> {
@@ -293,7 +371,13 @@ impl Grants<'_> {
             return Err(refusal.with("Min-Expires", min_s.to_string()));
         }
         let most = if self.crowded { min_s } else { max_s };
-        let most = if self.nat { most.min(nat_s) } else { most };
+        // Who is woken keeps no way open.
+        let woken = self.pushes && Push::of_contact(&wish.value).is_some();
+        let most = if self.nat && !woken {
+            most.min(nat_s)
+        } else {
+            most
+        };
         Ok(Contact {
             value: wish.value.clone(),
             weight: wish.weight,

@@ -15,7 +15,7 @@ const ARROWS: [(&str, &[&str]); 7] = [
 
 /// What the core is built from. None of these waits, asks the clock or opens anything; one that
 /// does has no place here, whatever it is good for.
-const CORE_CRATES: [&str; 22] = [
+const CORE_CRATES: [&str; 23] = [
     "aes-siv",
     "bytes",
     "bytestring",
@@ -31,6 +31,7 @@ const CORE_CRATES: [&str; 22] = [
     "rsip",
     "serde",
     "serde_bytes",
+    "serde_json",
     "sha2",
     "siphasher",
     "smallvec",

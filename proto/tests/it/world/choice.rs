@@ -7,11 +7,12 @@ use std::sync::Arc;
 
 use callring_proto::app::{
     App, Apps, Call, Choice, Choose, Dial, Event, Login, Message, Method, Passage, RegistrarRules,
-    Reply, Source, Users,
+    RegistrarUrls, Reply, Source, Users,
 };
 use callring_proto::sip::digest::Hash;
 
 use super::app::Ring;
+use super::{Replication, SECOND, Scope, Shard, World, config, pairs};
 
 /// What these worlds are known by, and the password.
 pub(crate) const LOGIN: (&str, &str) = ("us", "secret");
@@ -119,4 +120,22 @@ pub(super) fn apps() -> Apps {
         .users(users())
         .registrar(RegistrarRules::default())
         .logins(move |from| known.contains(&from.address).then(|| Arc::clone(&login)))
+}
+
+impl World {
+    /// Nodes whose registrar posts to these.
+    pub(crate) fn posting(count: usize, urls: &RegistrarUrls) -> Self {
+        let replication = Replication::default();
+        let mut world = Self::new(count, &replication, |_, _| {});
+        let infos: Vec<_> = world.nodes.iter().map(|node| node.info.clone()).collect();
+        world.queue.clear();
+        for (index, node) in world.nodes.iter_mut().enumerate() {
+            let mut config = config(index, Scope::Cluster, &infos, &replication);
+            config.apps = config.apps.registrar_urls(urls.clone());
+            node.shard = Shard::new(config);
+        }
+        pairs(count).for_each(|(one, other)| world.link(one, other));
+        world.pass(SECOND);
+        world
+    }
 }

@@ -370,7 +370,7 @@ fn whose_it_is_says_to() {
         "it knows us by address"
     );
     assert_eq!(
-        text("sip:alice@example.com", "Require: gruu, path\r\n"),
+        text("sip:alice@example.com", "Require: magic, path\r\n"),
         Err(420)
     );
     assert_eq!(text("sip:alice@example.org", ""), Err(404));

@@ -1,0 +1,119 @@
+//! Phones that sleep are woken by a push notification, so that they register (RFC 8599 5.5, 5.6.2):
+//! what `push_url` is told for that, and the reminders before a registration runs out.
+//!
+//! May touch the ground and its own list. Knows no push service: the URL does.
+
+use serde::Serialize;
+
+use super::agenda::Agenda;
+use super::{DUE_MAX, book_of, run, user_of};
+use crate::base::ids::CallId;
+use crate::base::task::{Task, TaskOutcome};
+use crate::base::time::{Duration, Instant};
+use crate::shard::ground::Ground;
+use crate::sip::header::NameAddr;
+use crate::sip::registrar::{Book, Phone, Push};
+
+/// What all pushes of a name are numbered: nothing waits for one.
+pub(super) const NUMBER: u32 = 0;
+/// Seconds before the end of its registration at which a phone is reminded.
+const REMINDERS_S: [u32; 2] = [120, 60];
+
+/// What a phone is woken for.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::shard) enum Why<'a> {
+    /// This call, with this From.
+    Call(CallId, &'a str),
+    /// A MESSAGE with this From.
+    Message(&'a str),
+    /// Its registration is about to run out.
+    Refresh,
+}
+
+#[derive(Serialize)]
+struct Notice<'a> {
+    reason: &'static str,
+    aor: String,
+    #[serde(flatten)]
+    push: Push,
+    call: Option<String>,
+    from: Option<&'a str>,
+    from_name: Option<String>,
+}
+
+/// What wakes a phone of `alice@example.com`; none if it has not asked for that, or nobody pushes.
+pub(in crate::shard) fn wake(
+    ground: &Ground,
+    (user, phone): (&str, &Phone),
+    why: Why<'_>,
+) -> Option<Task> {
+    let url = ground.apps().urls().push.as_ref()?;
+    let push = Push::of(&phone.uri)?;
+    let (reason, call, from) = match why {
+        Why::Call(call, from) => ("call", Some(call.to_string()), Some(from)),
+        Why::Message(from) => ("message", None, Some(from)),
+        Why::Refresh => ("refresh", None, None),
+    };
+    let from = from.and_then(|from| NameAddr::parse(from).ok());
+    let notice = Notice {
+        reason,
+        aor: format!("sip:{user}"),
+        push,
+        call,
+        from: from.as_ref().map(|from| from.uri.as_str()),
+        from_name: from.and_then(|from| Some(from.display_text()?.into_owned())),
+    };
+    Some(Task::post(url, &notice))
+}
+
+/// The URL has answered, or not.
+pub(super) fn on_done(outcome: &TaskOutcome) {
+    if let Err(why) = outcome {
+        tracing::warn!(%why, "`push_url` did not take a notification: a phone may sleep on");
+    }
+}
+
+/// Users of whom a phone is to be reminded.
+#[derive(Debug, Default)]
+pub(super) struct Reminders(Agenda<CallId>);
+
+impl Reminders {
+    pub(super) fn plan(&mut self, ground: &Ground, (key, book): (CallId, &Book), now: Instant) {
+        if ground.apps().urls().push.is_none() {
+            return;
+        }
+        let phones = book.phones();
+        let sleeping = phones.iter().filter(|phone| Push::of(&phone.uri).is_some());
+        let spans =
+            sleeping.flat_map(|one| REMINDERS_S.map(|before| one.expires_s.saturating_sub(before)));
+        // However briefly a phone registers, it is not woken more often than this.
+        let next = spans.filter(|span| *span >= REMINDERS_S[1] / 2).min();
+        let next = next.map(|span| now + Duration::from_secs(span.into()));
+        let planned = self.0.times().get(&key).copied();
+        self.0.set(key, next.into_iter().chain(planned).min());
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.0.next()
+    }
+
+    pub(super) fn on_timeout(&mut self, ground: &mut Ground, now: Instant) {
+        for _ in 0..DUE_MAX {
+            let Some(key) = self.0.pop(now) else { return };
+            let book = book_of(ground, key, now);
+            let Some(book) = book.filter(|book| ground.trust.has_user(user_of(book))) else {
+                continue;
+            };
+            for phone in book
+                .phones()
+                .iter()
+                .filter(|one| one.expires_s <= REMINDERS_S[0])
+            {
+                if let Some(task) = wake(ground, (user_of(&book), phone), Why::Refresh) {
+                    run(ground, (key, NUMBER), task, now);
+                }
+            }
+            self.plan(ground, (key, &book), now);
+        }
+    }
+}
