@@ -158,7 +158,7 @@ impl B2bua {
         let source = call.source();
         let plan = match self.router.route(invite, source) {
             // Who takes a phone's place in a call goes where that call has gone.
-            Err(refusal) if refusal.status == 404 && named::ask(call, id, invite) => {
+            Err(refusal) if matches!(refusal.status, 404 | 484) && named::ask(call, id, invite) => {
                 return;
             }
             plan => plan,

@@ -85,7 +85,7 @@ pub(super) fn unregister(args: &UnregisterArgs, env: &Env) -> Outcome {
 fn render(users: &[Registration]) -> String {
     let headings = ["USER", "CONTACT", "Q", "EXPIRES", "MEMBER", "OVER", "AGENT"];
     // `unregister` wants the whole URI.
-    let mut table = Table::new(&headings, &[2, 3]).soft(&[0, 6]);
+    let mut table = Table::new(&headings, &[2, 3]).soft(&[6]);
     for user in users {
         for phone in &user.contacts {
             let lost = if phone.reachable { "" } else { " lost" };

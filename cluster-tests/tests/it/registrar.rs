@@ -58,8 +58,18 @@ fn asked(node: SocketAddr, q: &str) -> (Hand, String) {
     (phone, text)
 }
 
-/// Alice calls bob by way of the third member; he picks up, she hangs up.
+/// Bob takes a MESSAGE. Then alice calls him by way of the third member; he picks up, she hangs up.
 fn talk(troupe: Troupe, dir: &Path, bob: &mut Baresip) {
+    let mut writer = Hand::new();
+    let body = "Content-Type: text/plain\r\nContent-Length: 2\r\n\r\nhi";
+    let text = to_bob(&writer, "MESSAGE", 1).replace("Content-Length: 0\r\n\r\n", body);
+    let taken = wait_until(PATIENCE, || {
+        writer.send(troupe.sip(1), &text);
+        writer
+            .expect_more("200 MESSAGE", 0, PATIENCE / 20)
+            .then_some(())
+    });
+    assert!(taken.is_some(), "{:?}", writer.lines());
     let mut alice = Baresip::with_password(dir, "alice", PASSWORD);
     alice.order("dial", &format!("sip:bob@{}", troupe.sip(2)));
     bob.wait("CALL_INCOMING");
@@ -147,16 +157,6 @@ fn a_phone_behind_kamailio_is_reached_by_its_path() {
     let mut bob = Baresip::outbound(&dir, BOB, &[at.to_string()]);
     assert!(bob.told().contains("Require: outbound"), "{}", bob.told());
     troupe.kill(0);
-    let mut writer = Hand::new();
-    let body = "Content-Type: text/plain\r\nContent-Length: 2\r\n\r\nhi";
-    let text = to_bob(&writer, "MESSAGE", 1).replace("Content-Length: 0\r\n\r\n", body);
-    let taken = wait_until(PATIENCE, || {
-        writer.send(troupe.sip(1), &text);
-        writer
-            .expect_more("200 MESSAGE", 0, PATIENCE / 20)
-            .then_some(())
-    });
-    assert!(taken.is_some(), "{:?}", writer.lines());
     talk(troupe, &dir, &mut bob);
     for method in ["MESSAGE", "INVITE"] {
         assert!(

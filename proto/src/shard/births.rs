@@ -184,6 +184,9 @@ pub(super) fn serving(
         ..books.source_of(flow)
     };
     let choose = || {
+        if ground.poses(request, flow, source) {
+            return Err(403);
+        }
         let chosen = ground.apps().choose(request, source);
         chosen.map(|(app, early)| (Arc::clone(app), early))
     };

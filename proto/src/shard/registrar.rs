@@ -256,7 +256,8 @@ impl Registrar {
                 let request = Message::parse(bytes).map_err(|_| SignalError::NoCall)?;
                 if book.is_refreshed_by(&request, &flow) {
                     // However many phones he may have: it is none more.
-                    let terms = terms_of((ground, books), &flow, Some(CONTACTS_MAX));
+                    let mut terms = terms_of((ground, books), &flow, Some(CONTACTS_MAX));
+                    terms.proven = false;
                     self.register(ground, key, (&request, &flow, terms), now);
                 } else {
                     ground.answer_unjudged(&request, &flow);
@@ -403,6 +404,7 @@ fn terms_of((ground, books): (&Ground, &Books), flow: &Flow, contacts: Option<us
     Terms {
         rules,
         pushes: apps.urls().push.is_some(),
+        proven: true,
         by_peer: apps.peer(books.source_of(flow)).is_some(),
     }
 }

@@ -67,7 +67,7 @@ pub(super) fn read(state: &[u8]) -> Option<State> {
     })
 }
 
-/// Version 2 lacks the last two lists of a user who is called.
+/// Version 2 lacks the last three lists of a user who is called.
 pub(super) fn read_second(state: &[u8]) -> Option<State> {
-    postcard::from_bytes(&[state, &[0, 0]].concat()).ok()
+    postcard::from_bytes(&[state, &[0; 3]].concat()).ok()
 }

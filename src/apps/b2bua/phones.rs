@@ -47,6 +47,8 @@ pub(super) struct Ringing {
     asked: u8,
     /// Whose description the caller has heard before the answer.
     heard: Option<LegId>,
+    /// Phones that were called and can be woken.
+    sleepers: Vec<u64>,
     /// Phones that a push notification was sent for.
     woken: Vec<u64>,
     /// Legs to the Contacts of registrations whose connection is gone, over or not.
@@ -111,7 +113,7 @@ pub(super) fn on_phones(
     let callee = Callee::of(&call.state.trying).filter(|callee| callee.user == user);
     let meant = |phone: &&Phone| callee.is_some_and(|callee| callee.means(phone));
     let phones: &[Phone] = &phones.iter().filter(meant).cloned().collect::<Vec<_>>();
-    stop_seeking(call, phones);
+    follow_silent(call, phones);
     let silent = silent(call);
     let caller = call.state.caller;
     let invite = call.at(caller).open_invite();
@@ -133,7 +135,9 @@ pub(super) fn on_phones(
         .iter()
         .filter(|one| !ringing.refused && absent(one))
         .collect();
-    let waits = !away.is_empty();
+    // One that wakes up may take its old registration back before it makes the new one.
+    let waking = phones.is_empty() && !ringing.woken.is_empty() && !ringing.refused;
+    let waits = waking || !away.is_empty();
     let level = ringing.next_level(&there);
     let room = CALLED_MAX.saturating_sub(ringing.called.len());
     let next = there
@@ -192,6 +196,9 @@ fn ring(call: &mut Call<'_, State>, phone: &Phone, invite: &Message) {
     dial(call, phone, invite, |from| Dial::to_phone(phone, from));
     if let Some(ringing) = &mut call.state.ringing {
         ringing.called.push(phone.id);
+        if phone.wake.is_some() && !ringing.sleepers.contains(&phone.phone) {
+            ringing.sleepers.push(phone.phone);
+        }
     }
 }
 
@@ -210,14 +217,27 @@ fn seek(call: &mut Call<'_, State>, phone: &Phone, invite: &Message) {
     }
 }
 
-/// A phone that is back need not wait for a connection to it that may never stand.
-fn stop_seeking(call: &mut Call<'_, State>, phones: &[Phone]) {
+/// A phone that had said nothing has registered anew. It rings once, and without waiting for a way
+/// that may lead nowhere: a connection of ours, or a proxy's old one.
+fn follow_silent(call: &mut Call<'_, State>, phones: &[Phone]) {
     for Rings { leg, by, phone } in silent(call) {
-        let back = phones
+        let way = call.at(leg).dialog().flow.clone();
+        let replaced = phones.iter().all(|one| one.id != by);
+        let Some(ringing) = call.state.ringing.as_mut().filter(|_| replaced) else {
+            continue;
+        };
+        let mut fresh = phones
             .iter()
-            .any(|one| one.is_there && one.phone == phone && one.id != by);
-        let seeks = |ringing: &&mut Ringing| back && ringing.sought.contains(&(leg, by));
-        if let Some(ringing) = call.state.ringing.as_mut().filter(seeks) {
+            .filter(|one| one.is_there && !ringing.called.contains(&one.id));
+        let sought = ringing.sought.contains(&(leg, by));
+        let hears = |one: &&Phone| {
+            !way.is_stream() && one.routes.is_empty() && one.flow.remote == way.remote
+        };
+        if let Some(restarted) = fresh.clone().find(hears) {
+            // Our INVITE is still being repeated to that port.
+            let own = ringing.legs.iter_mut().filter(|one| one.leg == leg);
+            own.for_each(|one| one.phone = restarted.phone);
+        } else if fresh.any(|one| one.phone == phone && (sought || !one.routes.is_empty())) {
             ringing.legs.retain(|one| one.leg != leg);
             call.at(leg).hang_up_with(Farewell::elsewhere());
         }
@@ -265,9 +285,10 @@ pub(super) fn on_not_woken(call: &mut Call<'_, State>, id: TaskId, why: &TaskErr
     tracing::warn!(
         key = ?call.id(),
         %why,
-        "`push_url` did not take a notification; it is posted again while the call waits"
+        "`push_url` did not take a notification; a call tries three times"
     );
-    let ringing = call.state.ringing.as_mut();
+    let tries = |one: &&mut Ringing| one.woken.iter().filter(|phone| **phone == 0).count() < 2;
+    let ringing = call.state.ringing.as_mut().filter(tries);
     if let Some(phone) = ringing.and_then(|one| one.woken.get_mut(usize::from(id - WAKE))) {
         *phone = 0; // the places of the others are the names of their tasks
     }
@@ -298,14 +319,29 @@ pub(super) fn on_picked_up(call: &mut Call<'_, State>, by: LegId) {
     }
 }
 
-/// A phone does not want the call; without a refusal it could not be reached, or was called by a
-/// member that has died. Others may ring on, or be next.
-pub(super) fn on_refused(
+/// The INVITE to a phone was refused, or had no answer in time.
+pub(super) fn on_failed(
     router: &dyn Router,
     call: &mut Call<'_, State>,
     leg: LegId,
     refusal: Option<Reply>,
 ) {
+    let sleeps = call.state.ringing.as_ref().is_some_and(|ringing| {
+        let mut legs = ringing.legs.iter();
+        legs.any(|one| one.leg == leg && ringing.sleepers.contains(&one.phone))
+    });
+    match refusal {
+        None if sleeps => on_ended(router, &mut call.at(leg), Cause::Lost),
+        Some(refusal) if Phone::is_unreached(refusal.status, sleeps) => {
+            on_ended(router, &mut call.at(leg), Cause::Rejected);
+        }
+        _ => on_refused(router, call, leg, refusal.or_else(|| Some(Reply::new(408)))),
+    }
+}
+
+/// A phone does not want the call; without a refusal it could not be reached, or was called by a
+/// member that has died. Others may ring on, or be next.
+fn on_refused(router: &dyn Router, call: &mut Call<'_, State>, leg: LegId, refusal: Option<Reply>) {
     let Some(ringing) = &mut call.state.ringing else {
         return;
     };

@@ -74,8 +74,8 @@ pub(super) fn on_tried(router: &dyn Router, call: &mut Call<'_, State>, message:
     }
     let leg = call.dialled();
     if phones::rings(call.state, leg) {
-        let refusal = message.map_or_else(|| Reply::new(status), |message| said(call, message));
-        return phones::on_refused(router, call, leg, Some(refusal));
+        let refusal = message.map(|message| said(call, message));
+        return phones::on_failed(router, call, leg, refusal);
     }
     call.state.callee = None;
     let caller = call.state.caller;

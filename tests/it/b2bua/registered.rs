@@ -3,6 +3,7 @@
 //! phone whose connection ends at every moment of it, over TCP and over a WebSocket, with which
 //! phones forget what rang.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use callring::apps::B2bua;
@@ -74,11 +75,11 @@ fn says(desk: &mut Desk, flow: &Flow, bytes: impl Into<bytes::Bytes>) -> String 
 
 /// The phone registers by `flow`, and learns its address from the answer to the first REGISTER.
 fn register(desk: &mut Desk, flow: &Flow, cseq: u32) {
-    register_with(desk, flow, cseq, "");
+    register_with(desk, flow, cseq, |text| text);
 }
 
-/// The same with parameters in its URI.
-fn register_with(desk: &mut Desk, flow: &Flow, mut cseq: u32, params: &str) {
+/// The same with something changed in what it says.
+fn register_with(desk: &mut Desk, flow: &Flow, mut cseq: u32, change: impl Fn(String) -> String) {
     let login = Login::new("b", "builder").expect("a plain name");
     let mut proof = Proof::new(Arc::new(login));
     let uri = format!("sip:{REALM}");
@@ -97,11 +98,11 @@ fn register_with(desk: &mut Desk, flow: &Flow, mut cseq: u32, params: &str) {
                 "REGISTER {uri} SIP/2.0\r\nVia: SIP/2.0/TCP {contact};branch={branch}\r\n\
                  From: <sip:b@{REALM}>;tag=b\r\nTo: <sip:b@{REALM}>\r\nCall-ID: phone\r\n\
                  CSeq: {cseq} REGISTER\r\nMax-Forwards: 70\r\n{}\
-                 Contact: <sip:b@{contact}{params}>;+sip.instance=\"<urn:uuid:1>\"\r\n\
+                 Contact: <sip:b@{contact}>;+sip.instance=\"<urn:uuid:1>\"\r\n\
                  Content-Length: 0\r\n\r\n",
                 shown.collect::<String>()
             );
-            let told = says(desk, flow, text);
+            let told = says(desk, flow, change(text));
             if told.starts_with("200") {
                 break; // it is known already
             }
@@ -231,11 +232,10 @@ fn who_picks_up_before_he_registers_anew_is_heard() {
 /// push service fails.
 #[test]
 fn a_phone_that_sleeps_is_woken() {
-    let params = ";pn-provider=apns;pn-prid=77;pn-param=app.voip";
     for case in ["closed", "silent", "awake"] {
         let mut desk = desk();
         let before = connect(&mut desk, (1, 5060), Transport::Tcp, CALLEE);
-        register_with(&mut desk, &before, 0, params);
+        register_with(&mut desk, &before, 0, pushed);
         if case == "closed" {
             let (flow, why) = (before.clone(), FlowEnd::Closed);
             desk.give(Input::Ended { flow, why });
@@ -261,7 +261,7 @@ fn a_phone_that_sleeps_is_woken() {
         assert_eq!(desk.tasks.len(), 2, "{case}");
 
         let after = connect(&mut desk, (2, 5060), Transport::Tcp, OTHER);
-        register_with(&mut desk, &after, 10, params);
+        register_with(&mut desk, &after, 10, pushed);
         let invite = desk.asked(OTHER, &Method::Invite);
         let told = answer(&mut desk, &after, &invite, 200);
         assert_eq!(told, "ACK to other, 200 INVITE to caller", "{case}");
@@ -301,4 +301,83 @@ fn who_answers_with_a_gruu_is_spoken_to_where_he_is() {
         desk.caller("BYE", 2, "", ""),
         "200 BYE to caller, BYE to callee"
     );
+}
+
+/// A REGISTER that asks for push notifications.
+fn pushed(text: String) -> String {
+    text.replace(
+        ">;+sip",
+        ";pn-provider=apns;pn-prid=77;pn-param=app.voip>;+sip",
+    )
+}
+
+/// A phone that sleeps has registered over UDP, changed so, and is called.
+fn asleep(change: impl Fn(String) -> String) -> (Desk, Flow) {
+    let mut desk = desk();
+    let mut flow = connect(&mut desk, (1, 5060), Transport::Tcp, CALLEE);
+    flow.connection = None;
+    register_with(&mut desk, &flow, 0, |text| change(pushed(text)));
+    assert_eq!(desk.caller("INVITE", 1, "", OFFER), "INVITE to callee");
+    (desk, flow)
+}
+
+/// It picks up the newest call. How many it was offered.
+fn picks_up(desk: &mut Desk, flow: &Flow) -> usize {
+    let invite = desk.asked(CALLEE, &Method::Invite);
+    assert_eq!(
+        answer(desk, flow, &invite, 200),
+        "ACK to callee, 200 INVITE to caller"
+    );
+    let offered = desk.said_to(CALLEE).into_iter().filter(Message::is_request);
+    offered
+        .map(|one| one.call_id().to_owned())
+        .collect::<BTreeSet<_>>()
+        .len()
+}
+
+#[test]
+fn a_phone_that_its_proxy_has_lost_is_woken_and_waited_for() {
+    let by = |way: &str, text: String| {
+        text.replace("Max-", &format!("Path: <sip:{way}@{CALLEE};lr>\r\nMax-"))
+    };
+    for status in [100, 430, 477, 408, 503] {
+        let (mut desk, flow) = asleep(|text| by("old", text));
+        let invite = desk.asked(CALLEE, &Method::Invite);
+        answer(&mut desk, &flow, &invite, status);
+        desk.pass(SECOND * 3);
+        assert_eq!(desk.tasks.len(), 1, "{status}");
+        register_with(&mut desk, &flow, 10, |text| by("new", pushed(text)));
+        assert!(picks_up(&mut desk, &flow) > 1, "{status}");
+    }
+}
+
+#[test]
+fn a_woken_phone_rings_once_however_it_comes_back() {
+    let (mut desk, flow) = asleep(|text| text);
+    desk.pass(SECOND * 3);
+    register_with(&mut desk, &flow, 10, |text| {
+        pushed(text).replace("ID: phone", "ID: anew")
+    });
+    assert_eq!(
+        picks_up(&mut desk, &flow),
+        1,
+        "started anew at the same port"
+    );
+
+    let (mut desk, flow) = asleep(|text| text);
+    desk.pass(SECOND * 40);
+    assert_eq!(
+        picks_up(&mut desk, &flow),
+        2,
+        "after the first INVITE's time"
+    );
+
+    let (mut desk, flow) = asleep(|text| text);
+    let invite = desk.asked(CALLEE, &Method::Invite);
+    answer(&mut desk, &flow, &invite, 430);
+    register_with(&mut desk, &flow, 10, |text| {
+        pushed(text).replace("Max-", "Expires: 0\r\nMax-")
+    });
+    register_with(&mut desk, &flow, 20, pushed);
+    assert_eq!(picks_up(&mut desk, &flow), 2, "by way of no registration");
 }

@@ -119,6 +119,9 @@ impl Handler<'_> {
             user: user.as_deref(),
             ..self.books.source_of(flow)
         };
+        if self.ground.poses(request, flow, source) {
+            return Err((403, "not_served"));
+        }
         let passage = self.ground.apps().pass(request, source);
         let mut passage = passage.map_err(|status| (status, "no_route"))?;
         self.ground.keep_ours(&mut passage.headers);

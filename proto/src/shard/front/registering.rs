@@ -58,7 +58,7 @@ impl Handler<'_> {
             return;
         }
         let account = self.ground.account(request, flow);
-        let may = account.and_then(|account| account.may_register(aor));
+        let may = account.and_then(|account| account.may_be(aor));
         // RFC 3261 10.3 step 4: nobody registers for somebody else.
         if !may.unwrap_or(user.as_deref() == aor.strip_prefix("sip:")) {
             self.ground.turn_down(request, flow, 403, "not_registered");

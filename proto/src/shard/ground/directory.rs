@@ -68,7 +68,12 @@ impl Account {
             .ha1
             .iter_mut()
             .for_each(|ha1| ha1.make_ascii_lowercase());
-        if account.ha1.is_some() && account.hash().is_none() {
+        // Whatever else lacks one is the report of an error, most likely.
+        let nobody = body
+            .iter()
+            .filter(|byte| !byte.is_ascii_whitespace())
+            .eq(b"{}");
+        if !nobody && account.hash().is_none() {
             return Err("ha1 needs 32 hexadecimal digits (MD5) or 64 (SHA-256)".to_owned());
         }
         if account
@@ -94,8 +99,8 @@ impl Account {
         self.ha1.as_ref()
     }
 
-    /// Whether he may register `aor`, if that was said.
-    pub(in crate::shard) fn may_register(&self, aor: &str) -> Option<bool> {
+    /// Whether he may register `aor` and call as that, if that was said.
+    pub(in crate::shard) fn may_be(&self, aor: &str) -> Option<bool> {
         let is = |one: &String| {
             let uri = format!("sip:{}", one.strip_prefix("sip:").unwrap_or(one));
             Uri::parse(&uri).is_ok_and(|uri| aor_of(&uri).as_deref() == Some(aor))

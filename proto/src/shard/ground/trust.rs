@@ -9,12 +9,13 @@ use std::sync::Arc;
 
 use super::Ground;
 use super::directory::{Account, Directory};
-use crate::app::Command;
+use crate::app::{self, Command};
 use crate::base::flow::Flow;
 use crate::base::users::Users;
 use crate::sip::digest::{Guard, Shown, Source, realm_of};
 use crate::sip::header::HeaderName;
 use crate::sip::message::Message;
+use crate::sip::registrar::aor_among;
 
 /// Fields that ask for a password, or show one.
 const SECRETS: [HeaderName; 4] = [
@@ -71,7 +72,14 @@ impl Trust {
 /// A user, as applications know him.
 pub(in crate::shard) fn name_of(shown: &Shown, realm: &str) -> Option<String> {
     match shown {
-        Shown::Known { user, .. } => Some(format!("{user}@{realm}")),
+        Shown::Known { user, .. } => {
+            // Some phones log in with the domain behind the name.
+            let own = user.rsplit_once('@').filter(|(_, domain)| *domain == realm);
+            Some(format!(
+                "{}@{realm}",
+                own.map_or(user.as_str(), |(name, _)| name)
+            ))
+        }
         _ => None,
     }
 }
@@ -110,6 +118,33 @@ impl Ground {
             self.counts.auth.count("right");
         }
         (shown, name)
+    }
+
+    /// Whether a user writes another one's address into From. A peer may: it passes calls on.
+    pub(in crate::shard) fn poses(
+        &self,
+        request: &Message,
+        flow: &Flow,
+        source: app::Source<'_>,
+    ) -> bool {
+        let (Some(user), Some(users)) = (source.user, &self.trust.users) else {
+            return false;
+        };
+        let from = request
+            .from()
+            .ok()
+            .and_then(|from| aor_among(&from.uri, users.domains()));
+        let Some(aor) = from.filter(|aor| aor.strip_prefix("sip:") != Some(user)) else {
+            return false;
+        };
+        let named = aor.trim_start_matches("sip:").rsplit_once('@');
+        let listed = named.is_some_and(|(name, domain)| users.get(name, domain).is_some());
+        let may = self
+            .account(request, flow)
+            .and_then(|account| account.may_be(&aor));
+        // By where he is or who he is, and not for having just any password.
+        let peer = |user| self.apps.peer(app::Source { user, ..source });
+        !may.unwrap_or(!listed) && peer(None).is_none() && peer(Some(user)) == peer(Some(""))
     }
 
     pub(super) fn guard<'a>(&'a self, users: &'a Users, request: &Message) -> Option<Guard<'a>> {

@@ -13,20 +13,21 @@ use serde::{Deserialize, Serialize};
 use super::agenda::Agenda;
 use super::pushes::{self, Why, wake};
 use super::{DUE_MAX, book_of, let_out, one_way_each, run, user_of};
-use crate::base::flow::Flow;
+use crate::base::flow::{Flow, Transport};
 use crate::base::ids::CallId;
 use crate::base::limits::{T1, T2};
 use crate::base::rng;
 use crate::base::time::{Duration, Instant};
 use crate::shard::ground::Ground;
 use crate::shard::ground::gate::Held;
-use crate::sip::dialog::datagrams_to;
+use crate::shard::ground::lines::Whither;
+use crate::sip::dialog::next_hop_of;
 use crate::sip::header::{HeaderName, Via};
 use crate::sip::leg::reply_flow;
 use crate::sip::locator::Locator;
 use crate::sip::message::Message;
 use crate::sip::passing::{Onward, back, onward, sender};
-use crate::sip::registrar::{Callee, Phone};
+use crate::sip::registrar::{Book, Callee, Phone};
 
 /// How long phones are waited for: less than their sender waits for us, 64*T1.
 const PATIENCE: Duration = Duration::from_secs(24);
@@ -65,6 +66,9 @@ struct Branch {
     text: Box<str>,
     /// The registration that it was sent by last.
     sent_by: Option<u64>,
+    /// A proxy has said that nobody is reached by that one.
+    unreached: bool,
+    sleeps: bool,
     woken: bool,
     done: bool,
 }
@@ -102,23 +106,10 @@ impl Fork {
             user: user_of(&book),
             instance: self.letter.instance.as_deref(),
         };
-        let mut phones = book.phones();
-        phones.retain(|phone| callee.means(phone));
-        for phone in &mut phones {
-            phone.is_there &= way_to(ground, key, phone).is_some();
-        }
-        one_way_each(&mut phones);
-        // Whichever of its ways a phone is reached by, it is one phone.
-        let which = |phone: &Phone| match phone.reg_id.and(phone.instance.as_ref()) {
-            Some(instance) if book.has_ways(instance) => {
-                ground.sealer().position(instance.as_bytes())
-            }
-            _ => phone.phone,
-        };
-        let phones: Vec<(u64, &Phone)> = phones.iter().map(|one| (which(one), one)).collect();
+        let phones = phones_of(ground, (key, &book), callee);
         self.branches
             .retain(|known, _| phones.iter().any(|(one, _)| one == known));
-        for (which, phone) in phones {
+        for &(which, ref phone) in &phones {
             let new = || Branch {
                 text: branch_of(ground, (name, which), &self.request),
                 ..Branch::default()
@@ -128,13 +119,17 @@ impl Fork {
                 continue;
             }
             let from = self.request.header(HeaderName::From).unwrap_or_default();
-            if !branch.woken
-                && (again || !phone.is_there)
-                && let Some(task) = wake(ground, (callee.user, phone), Why::Message(from))
-            {
+            if branch.unreached && branch.sent_by != Some(phone.id) {
+                // The proxy would only repeat what it has said in the old transaction.
+                branch.text = branch_of(ground, (name, phone.id), &self.request);
+                branch.unreached = false;
+            }
+            let task = wake(ground, (callee.user, phone), Why::Message(from));
+            branch.sleeps = task.is_some();
+            if let Some(task) = task.filter(|_| !branch.woken && (again || !phone.is_there)) {
                 branch.woken = run(ground, (key, pushes::NUMBER), task, now);
             }
-            let due = phone.is_there && (again || branch.sent_by != Some(phone.id));
+            let due = !branch.unreached && (again || branch.sent_by != Some(phone.id));
             let Some(way) = way_to(ground, key, phone).filter(|_| due) else {
                 continue;
             };
@@ -173,6 +168,25 @@ impl Fork {
     }
 }
 
+/// The phones that are meant, each with a number that is the same whichever of its ways is taken.
+fn phones_of(
+    ground: &Ground,
+    (key, book): (CallId, &Book),
+    callee: Callee<'_>,
+) -> Vec<(u64, Phone)> {
+    let mut phones = book.phones();
+    phones.retain(|phone| callee.means(phone));
+    for phone in &mut phones {
+        phone.is_there &= ground.reaches(phone, Some(key));
+    }
+    one_way_each(&mut phones);
+    let which = |phone: &Phone| match phone.reg_id.and(phone.instance.as_ref()) {
+        Some(instance) if book.has_ways(instance) => ground.sealer().position(instance.as_bytes()),
+        _ => phone.phone,
+    };
+    phones.into_iter().map(|one| (which(&one), one)).collect()
+}
+
 /// Leads the answer to the name's owner, and is the same whoever that is.
 fn branch_of(ground: &Ground, ((call, print), phone): (Name, u64), request: &Message) -> Box<str> {
     let seed = ground.seed_of(&[b"fork", &print.to_be_bytes(), &phone.to_be_bytes()]);
@@ -182,11 +196,27 @@ fn branch_of(ground: &Ground, ((call, print), phone): (Name, u64), request: &Mes
         .seal_branch(request.call_id().as_bytes(), locator, &mut rng)
 }
 
-/// To the first proxy of its Path, or back the way that it has registered by.
+/// To the first proxy of its Path, back the way that it has registered by, or to where it listens.
 fn way_to(ground: &Ground, key: CallId, phone: &Phone) -> Option<Flow> {
-    match datagrams_to(&phone.uri, &phone.routes) {
-        Some(proxy) if !phone.routes.is_empty() => ground.way_from(&phone.flow, proxy, Some(key)),
-        _ => ground.way_to_phone(&phone.flow, Some(key)),
+    let (key, proxied) = (Some(key), !phone.routes.is_empty());
+    let back = ground
+        .way_to_phone(&phone.flow, key)
+        .filter(|_| phone.is_there);
+    let hop = next_hop_of(&phone.uri, &phone.routes).target;
+    match hop.filter(|_| proxied || back.is_none() && phone.listens()) {
+        Some(hop) if hop.transport == Transport::Udp => {
+            ground.way_from(&phone.flow, hop.address, key)
+        }
+        Some(target) if target.transport == Transport::Tcp => ground.line_to(
+            Some(&phone.flow),
+            Whither {
+                target,
+                name: "",
+                identity: None,
+            },
+            key,
+        ),
+        _ => back,
     }
 }
 
@@ -290,6 +320,10 @@ impl Messages {
         let Some(branch) = branches.find(|one| response.branch() == Some(&one.text)) else {
             return;
         };
+        if Phone::is_unreached(response.status().unwrap_or_default(), branch.sleeps) {
+            branch.unreached = true;
+            return;
+        }
         branch.done = true;
         // RFC 3261 16.7: 2xx, then 6xx, then the lowest class.
         let rank = |one: &Message| {

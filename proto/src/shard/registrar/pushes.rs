@@ -18,6 +18,8 @@ use crate::sip::registrar::{Book, Phone, Push};
 pub(super) const NUMBER: u32 = 0;
 /// Seconds before the end of its registration at which a phone is reminded.
 const REMINDERS_S: [u32; 2] = [120, 60];
+/// However briefly a phone registers, reminders are so many seconds apart.
+const APART_S: u32 = 30;
 
 /// What a phone is woken for.
 #[derive(Clone, Copy, Debug)]
@@ -86,8 +88,7 @@ impl Reminders {
         let sleeping = phones.iter().filter(|phone| Push::of(&phone.uri).is_some());
         let spans =
             sleeping.flat_map(|one| REMINDERS_S.map(|before| one.expires_s.saturating_sub(before)));
-        // However briefly a phone registers, it is not woken more often than this.
-        let next = spans.filter(|span| *span >= REMINDERS_S[1] / 2).min();
+        let next = spans.filter(|span| *span >= APART_S).min();
         let next = next.map(|span| now + Duration::from_secs(span.into()));
         let planned = self.0.times().get(&key).copied();
         self.0.set(key, next.into_iter().chain(planned).min());
@@ -107,7 +108,7 @@ impl Reminders {
             for phone in book
                 .phones()
                 .iter()
-                .filter(|one| one.expires_s <= REMINDERS_S[0])
+                .filter(|one| one.expires_s < REMINDERS_S[0] + APART_S)
             {
                 if let Some(task) = wake(ground, (user_of(&book), phone), Why::Refresh) {
                     run(ground, (key, NUMBER), task, now);

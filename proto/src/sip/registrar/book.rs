@@ -92,7 +92,7 @@ impl Entry {
     }
 
     /// Two copies of the same word: whichever has more of something. They differ by little.
-    fn merge(self, other: Self) -> Self {
+    pub(super) fn merge(self, other: Self) -> Self {
         let kept_ms = self.kept_ms.max(other.kept_ms);
         let values = |one: &Self| -> Vec<(String, u16)> {
             let bound = one.bound.iter().flat_map(|bound| &bound.contacts);
@@ -168,6 +168,13 @@ pub struct Phone {
 }
 
 impl Phone {
+    /// Whether a status is a proxy's word that it has no way to a phone, and not the phone's own:
+    /// 430 (RFC 5626 5.3), Kamailio's 477, and for one that `sleeps` what proxies say otherwise.
+    #[must_use]
+    pub const fn is_unreached(status: u16, sleeps: bool) -> bool {
+        matches!(status, 430 | 477) || sleeps && matches!(status, 408 | 500 | 503)
+    }
+
     /// Whether it says that it takes connections at the address that it came from (NAMES.md N16).
     /// One that names the port of its own connection has only learnt that from us.
     #[must_use]
@@ -337,7 +344,7 @@ impl Book {
         all.filter_map(|(entry, bound, contact)| {
             let flow = contact.flow.as_deref().unwrap_or(&bound.flow);
             // Datagrams reach it by whichever member: it is the same phone then.
-            let way = (flow.remote, flow.id(), &contact.value);
+            let way = (flow.remote, flow.id(), &contact.value, &bound.path);
             // One that does not say which it is may speak for several.
             let one = bound.instance.is_none().then_some(&contact.value);
             Some(Phone {

@@ -60,6 +60,8 @@ pub struct Terms {
     pub pushes: bool,
     /// A peer has brought it: its Path may lead anywhere.
     pub by_peer: bool,
+    /// Its password was checked. If not it makes nothing shorter, and no later REGISTER a late one.
+    pub proven: bool,
 }
 
 impl From<&Rules> for Terms {
@@ -68,6 +70,7 @@ impl From<&Rules> for Terms {
             rules: *rules,
             pushes: false,
             by_peer: false,
+            proven: true,
         }
     }
 }
@@ -130,17 +133,30 @@ impl Book {
         let is_lost = |flow: &Flow| self.has_lost(flow) || is_lost(flow);
         match after.follow(&register, flow, &terms, is_lost) {
             Ok(change) => {
+                let fields = after.accept(request, &register, &terms);
+                if !terms.proven {
+                    after.only_prolongs(self, register.id);
+                }
                 if change != Change::None {
                     *self = after;
                 }
                 Answer {
                     status: 200,
                     reason: None,
-                    fields: self.accept(request, &register, &terms),
+                    fields,
                     change,
                 }
             }
             Err(refusal) => refusal.into(),
+        }
+    }
+
+    /// An entry has the order that it had `before`, and lasts as long at least.
+    fn only_prolongs(&mut self, before: &Self, id: u64) {
+        let old = before.entries.iter().find(|one| one.id == id);
+        if let Some((old, new)) = old.zip(self.entries.iter_mut().find(|one| one.id == id)) {
+            new.order = old.order;
+            *new = new.clone().merge(old.clone());
         }
     }
 

@@ -21,7 +21,7 @@ pub(super) struct Device {
     pub(super) line: Option<Line>,
     /// Its Contact, and other fields.
     pub(super) fields: String,
-    cseq: u32,
+    pub(super) cseq: u32,
 }
 
 impl Device {

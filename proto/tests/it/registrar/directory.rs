@@ -8,7 +8,7 @@ use serde_json::json;
 use super::bound;
 use super::device::{Device, URL, serve};
 use crate::logins::answer;
-use crate::world::{MS, World, request};
+use crate::world::{MS, SECOND, USERS, World, request};
 
 const CAROL: (&str, &str) = ("carol", "singer");
 
@@ -51,6 +51,7 @@ fn the_url_says_who_may_register_what() {
         ("carol", "{}".to_owned(), 401),
         ("carol", format!(r#"{{"ha1":"{:032}"}}"#, 0), 401),
         ("carol", r#"{"ha1":"singer"}"#.to_owned(), 503),
+        ("carol", r#"{"error":"db down"}"#.to_owned(), 503),
         ("carol", "<html>".to_owned(), 503),
         ("carol", md5(r#","contacts":0"#), 503),
         ("sales", md5(""), 403),
@@ -172,5 +173,49 @@ fn a_caller_is_known_by_the_url() {
             "once, however often it is repeated"
         );
         assert_eq!(world.pass(100 * MS), format!("401 INVITE, {heard} INVITE"));
+    }
+}
+
+#[test]
+fn an_unchecked_refresh_harms_nobody() {
+    let (mut world, mut desk, mut thief) = (world(), carol("desk", 4_000), carol("desk", 4_000));
+    let said = account(Hash::Md5, "");
+    hears(&mut world, &mut desk, Some(&said));
+    thief.cseq = 1_000_000;
+    thief.fields += "Expires: 60\n";
+    hears(&mut world, &mut thief, None);
+    world.pass(100 * SECOND);
+    assert_eq!(hears(&mut world, &mut desk, None), "200 REGISTER");
+}
+
+#[test]
+fn nobody_calls_or_writes_as_another_user() {
+    let fields = "X-Turned-Away: 401\nX-App: porter\nX-Pass: sip:b@192.0.2.20\n";
+    let said = account(Hash::Md5, r#","aors":["sales@example.com"]"#);
+    for (login, from, may) in [
+        (USERS[0], "alice", true),
+        (USERS[0], "+4930123", true),
+        (USERS[0], "bob", false),
+        (CAROL, "sales", true),
+        (CAROL, "dave", false),
+    ] {
+        for (method, served) in [("INVITE", "200 INVITE"), ("MESSAGE", "MESSAGE")] {
+            let mut world = world();
+            world.datagram(0, &request("INVITE", "a", 1, "i1", fields));
+            world.pass(MS);
+            let shown = answer(&world.sent[0].message, method, login);
+            let text = request(method, "a", 2, "i2", &format!("{fields}{shown}"));
+            world.datagram(
+                0,
+                &text.replace("a@192.0.2.9>", &format!("{from}@example.com>")),
+            );
+            serve(&mut world, Some(&said));
+            let expected = if may {
+                served.to_owned()
+            } else {
+                format!("403 {method}")
+            };
+            assert_eq!(world.pass(100 * MS), expected, "{} as {from}", login.0);
+        }
     }
 }

@@ -140,3 +140,19 @@ fn a_phone_without_a_connection_is_woken_and_waited_for() {
     assert_eq!(world.pass(5 * SECOND), "", "a connection has it once");
     assert_eq!(phone.answers(&mut world, 200), "200 MESSAGE");
 }
+
+#[test]
+fn a_phone_that_its_proxy_has_lost_is_waited_for() {
+    let (mut world, mut phone) = (World::early(3), Device::new("mobile", 4_001, 1));
+    phone.fields += "Path: <sip:old@192.0.2.9:4001;lr>\n";
+    phone.registers(&mut world);
+    write(&mut world, 2, (ALICE, 1));
+    assert_eq!(phone.answers(&mut world, 430) + &world.pass(5 * SECOND), "");
+    phone.fields = phone.fields.replace("old", "new");
+    phone.registers(&mut world);
+    let [first, second] = &phone.got(&world)[..] else {
+        panic!("once by each way")
+    };
+    assert_ne!(first.branch(), second.branch());
+    assert_eq!(phone.answers(&mut world, 200), "200 MESSAGE");
+}
