@@ -381,3 +381,24 @@ fn a_woken_phone_rings_once_however_it_comes_back() {
     register_with(&mut desk, &flow, 20, pushed);
     assert_eq!(picks_up(&mut desk, &flow), 2, "by way of no registration");
 }
+
+#[test]
+fn a_call_follows_a_phone_on_udp_into_another_network() {
+    for method in [Method::Invite, Method::Bye] {
+        let (mut desk, before) = asleep(|text| text);
+        picks_up(&mut desk, &before);
+        desk.caller("ACK", 1, "", "");
+        desk.pass(SECOND * 100);
+        let after = before.toward(OTHER.parse().unwrap());
+        register_with(&mut desk, &after, 10, pushed);
+        let holds = method == Method::Invite;
+        desk.caller(method.as_str(), 2, "", if holds { OFFER } else { "" });
+        desk.pass(SECOND);
+        let request = desk.asked(OTHER, &method);
+        let told = answer(&mut desk, &after, &request, 200);
+        assert!(
+            !holds || told.starts_with("ACK to other, 200 INVITE to caller"),
+            "{told}"
+        );
+    }
+}

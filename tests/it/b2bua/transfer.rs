@@ -2,7 +2,7 @@
 //! knows another name of the dialog that is to be replaced (RFC 3891). Method: a standing call, and
 //! a third phone that is sent into it.
 
-use callring_proto::app::{Message, Method};
+use callring_proto::app::{Message, Method, Reply, Source};
 use callring_proto::sip::HeaderName;
 
 use super::desk::{ANSWER, CALLEE, Desk, OFFER, OTHER, SECOND};
@@ -98,4 +98,18 @@ fn who_can_be_transferred_is_known_to_the_other() {
         let invite = desk.asked(CALLEE, &Method::Invite);
         assert_eq!(invite.lists(HeaderName::Supported, "replaces"), expected);
     }
+}
+
+/// RFC 5589 7.3: who is transferred calls our Contact, which names no user.
+#[test]
+fn a_transfer_needs_no_user() {
+    let route = |invite: &Message, source: Source<'_>| {
+        super::desk::route(invite, source).map_err(|_| Reply::new(484))
+    };
+    let mut desk = Desk::with(route);
+    desk.caller("INVITE", 1, "", OFFER);
+    desk.answers(CALLEE, &desk.asked(CALLEE, &Method::Invite), 200, ANSWER);
+    desk.caller("ACK", 1, "", "");
+    let (_, caller) = names(&desk);
+    assert_eq!(comes(&mut desk, "192.0.2.1", &caller), "INVITE to callee");
 }

@@ -39,7 +39,9 @@ impl Running<'_> {
         let mut returned = Vec::new();
         let there = |phone: &&Phone| phone.is_there && !phone.came_by(&phone.flow);
         for phone in phones.iter().filter(there) {
-            let came = |leg: &Leg| phone.came_by(&leg.dialog().flow);
+            // Others than this phone come from the address of a proxy.
+            let own = |leg: &Leg| leg.dialog().flow.is_stream() || leg.is_direct();
+            let came = |leg: &Leg| own(leg) && phone.came_by(&leg.dialog().flow);
             while let Some(id) = self.call.sip.find(came) {
                 let way = self.ground.way_to_phone(&phone.flow, Some(self.key));
                 let leg = self.call.sip.leg_mut(id);
@@ -69,6 +71,15 @@ impl Running<'_> {
         });
         if let Some(user) = user {
             ask_for_phones(self.ground, self.key, &user, now);
+        }
+    }
+
+    /// Nothing tells of a phone on UDP that it has changed its network, but its silence and its
+    /// next REGISTER.
+    pub(super) fn ask_for_the_unheard(&mut self, now: Instant) {
+        let unheard = self.call.sip.legs().filter(|(_, leg)| leg.is_unheard());
+        for id in unheard.map(|(id, _)| id).collect::<Vec<_>>() {
+            self.ask_for_peer(id, now);
         }
     }
 

@@ -53,6 +53,7 @@ impl Running<'_> {
         for event in events {
             self.tell_first(event, now);
         }
+        self.ask_for_the_unheard(now);
         self.retry_deferred();
         touched |= self.give_up_deferred(now);
         if touched {

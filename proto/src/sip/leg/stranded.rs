@@ -151,6 +151,22 @@ impl Leg {
         self.stranded = None;
     }
 
+    /// Whether a request of ours in the dialog is being repeated over UDP, straight to the peer.
+    #[must_use]
+    pub fn is_unheard(&self) -> bool {
+        let open = |one: &ClientTx| one.is_open() && one.is_out() && !one.is_heard_of();
+        !self.dialog.flow.is_stream()
+            && !self.is_dialing()
+            && self.is_direct()
+            && self.clients.iter().any(open)
+    }
+
+    /// Whether no proxy stays between the peer and us.
+    #[must_use]
+    pub fn is_direct(&self) -> bool {
+        self.dialog.route_set.is_empty() || self.dialog.is_behind_nat()
+    }
+
     /// The peer has registered by another connection: what we have to say goes there.
     pub fn comes_by(&mut self, flow: &Flow, now: Instant) {
         if self.dialog.flow == *flow {
@@ -159,6 +175,9 @@ impl Leg {
         // If it rings it answers to the address that our INVITE named (RFC 3261 18.2.2), and that
         // is most likely gone if it has turned to another one.
         let answers = self.dialog.flow.advertise == flow.advertise;
+        if !flow.is_stream() && self.is_direct() {
+            self.dialog.go_as_before(); // its Contact names where it was
+        }
         self.servers.follow(&self.dialog.flow, flow);
         self.dialog.flow = flow.clone();
         self.out.change();
