@@ -437,6 +437,7 @@ impl App for B2bua {
                 phones,
                 is_user,
             } => phones::on_phones(&*self.router, call, (&user, is_user), &phones),
+            Event::Timer(phones::SOUNDED) => phones::on_sounded(call),
             Event::Timer(phones::ASK) => phones::on_ask(call),
             Event::Timer(phones::LATE) => phones::on_late(&*self.router, call),
             Event::Timer(inside::OVERDUE) => inside::on_overdue(call),

@@ -58,8 +58,15 @@ fn asked(node: SocketAddr, q: &str) -> (Hand, String) {
     (phone, text)
 }
 
-/// Bob takes a MESSAGE. Then alice calls him by way of the third member; he picks up, she hangs up.
+/// Alice calls bob by way of the third member; he picks up, she hangs up. He takes a MESSAGE.
 fn talk(troupe: Troupe, dir: &Path, bob: &mut Baresip) {
+    let mut alice = Baresip::with_password(dir, "alice", PASSWORD);
+    alice.order("dial", &format!("sip:bob@{}", troupe.sip(2)));
+    bob.wait("CALL_INCOMING");
+    bob.order("accept", "");
+    alice.wait("CALL_ESTABLISHED");
+    alice.order("hangup", "");
+    bob.wait("CALL_CLOSED");
     let mut writer = Hand::new();
     let body = "Content-Type: text/plain\r\nContent-Length: 2\r\n\r\nhi";
     let text = to_bob(&writer, "MESSAGE", 1).replace("Content-Length: 0\r\n\r\n", body);
@@ -70,13 +77,6 @@ fn talk(troupe: Troupe, dir: &Path, bob: &mut Baresip) {
             .then_some(())
     });
     assert!(taken.is_some(), "{:?}", writer.lines());
-    let mut alice = Baresip::with_password(dir, "alice", PASSWORD);
-    alice.order("dial", &format!("sip:bob@{}", troupe.sip(2)));
-    bob.wait("CALL_INCOMING");
-    bob.order("accept", "");
-    alice.wait("CALL_ESTABLISHED");
-    alice.order("hangup", "");
-    bob.wait("CALL_CLOSED");
     troupe.finish();
 }
 

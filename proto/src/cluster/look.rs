@@ -299,6 +299,14 @@ impl<H> Cluster<H> {
         (self.ground.view().is_live(member) && linked && !silent).then_some(member)
     }
 
+    /// Asks a member for a sign of life, so that [`Cluster::reachable`] soon knows of its death.
+    pub fn sound(&mut self, node: NodeId, key: CallId, now: Instant) {
+        let member = self.reachable(node, Some(key));
+        if let Some(member) = member.filter(|member| *member != self.ground.me()) {
+            self.ground.ask_life(member, key, now);
+        }
+    }
+
     /// Lets a SIP message leave from another member's socket. It goes to the shard that has to do
     /// with `key`: that one may have brought the request.
     pub fn send_egress(&mut self, member: MemberId, key: Option<CallId>, egress: Egress) {

@@ -5,18 +5,20 @@
 //! Where the phones are the core says, whenever one has come. This part asks again and again while
 //! the call waits: whoever had the question may have died with it.
 
+mod away;
+
 use std::time::Duration;
 
 use callring_proto::app::{
-    Call, Callee, Cause, Dial, Farewell, LegId, Message, Phone, Reply, TaskError, TaskId, TimerId,
+    Call, Callee, Cause, Dial, Farewell, LegId, Message, Phone, Reply, TimerId,
 };
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::away::{SOUNDED, WAKE, on_not_woken, on_sounded};
+use self::away::{SOUNDING, follow_silent, seek, silent, wake};
 use super::tried::note_refusal;
 use super::{Router, State, completed, dial_next};
 
-/// The first of the tasks that wake phones.
-pub(super) const WAKE: TaskId = 2;
 /// Goes off when it is time to ask again.
 pub(super) const ASK: TimerId = 4;
 /// Goes off when nobody is waited for any longer.
@@ -114,7 +116,7 @@ pub(super) fn on_phones(
     let meant = |phone: &&Phone| callee.is_some_and(|callee| callee.means(phone));
     let phones: &[Phone] = &phones.iter().filter(meant).cloned().collect::<Vec<_>>();
     follow_silent(call, phones);
-    let silent = silent(call);
+    let mut silent = silent(call);
     let caller = call.state.caller;
     let invite = call.at(caller).open_invite();
     let ours = |ringing: &&mut Ringing| ringing.user == user;
@@ -122,6 +124,7 @@ pub(super) fn on_phones(
     else {
         return; // it was taken back, or somebody has answered
     };
+    silent.retain(|_| ringing.asked > 0); // it has had no time yet
     follow(ringing, phones);
     let fresh = |phone: &&Phone| !ringing.called.contains(&phone.id);
     let there: Vec<&Phone> = phones
@@ -181,65 +184,14 @@ fn follow(ringing: &mut Ringing, phones: &[Phone]) {
     }
 }
 
-/// The legs whose phones have not said that they ring.
-fn silent(call: &Call<'_, State>) -> Vec<Rings> {
-    let heard = |id| {
-        call.legs()
-            .any(|(one, leg)| one == id && !leg.dialog().remote_tag.is_empty())
-    };
-    let legs = call.state.ringing.iter().flat_map(|ringing| &ringing.legs);
-    legs.filter(|one| !heard(one.leg)).copied().collect()
-}
-
 /// A phone is called, by the way that it has registered by.
 fn ring(call: &mut Call<'_, State>, phone: &Phone, invite: &Message) {
     dial(call, phone, invite, |from| Dial::to_phone(phone, from));
+    call.set_timer(SOUNDED, SOUNDING);
     if let Some(ringing) = &mut call.state.ringing {
         ringing.called.push(phone.id);
         if phone.wake.is_some() && !ringing.sleepers.contains(&phone.phone) {
             ringing.sleepers.push(phone.phone);
-        }
-    }
-}
-
-/// A phone whose connection is gone is called at its Contact, once, if it listens there.
-fn seek(call: &mut Call<'_, State>, phone: &Phone, invite: &Message) {
-    let fresh = |ringing: &Ringing| {
-        ringing.sought.len() < CALLED_MAX
-            && ringing.sought.iter().all(|(_, id)| *id != phone.id)
-            && ringing.legs.iter().all(|one| one.phone != phone.phone)
-    };
-    if phone.listens() && call.state.ringing.as_ref().is_some_and(fresh) {
-        let leg = dial(call, phone, invite, |from| Dial::new(&phone.uri, from));
-        if let Some(ringing) = &mut call.state.ringing {
-            ringing.sought.push((leg, phone.id));
-        }
-    }
-}
-
-/// A phone that had said nothing has registered anew. It rings once, and without waiting for a way
-/// that may lead nowhere: a connection of ours, or a proxy's old one.
-fn follow_silent(call: &mut Call<'_, State>, phones: &[Phone]) {
-    for Rings { leg, by, phone } in silent(call) {
-        let way = call.at(leg).dialog().flow.clone();
-        let replaced = phones.iter().all(|one| one.id != by);
-        let Some(ringing) = call.state.ringing.as_mut().filter(|_| replaced) else {
-            continue;
-        };
-        let mut fresh = phones
-            .iter()
-            .filter(|one| one.is_there && !ringing.called.contains(&one.id));
-        let sought = ringing.sought.contains(&(leg, by));
-        let hears = |one: &&Phone| {
-            !way.is_stream() && one.routes.is_empty() && one.flow.remote == way.remote
-        };
-        if let Some(restarted) = fresh.clone().find(hears) {
-            // Our INVITE is still being repeated to that port.
-            let own = ringing.legs.iter_mut().filter(|one| one.leg == leg);
-            own.for_each(|one| one.phone = restarted.phone);
-        } else if fresh.any(|one| one.phone == phone && (sought || !one.routes.is_empty())) {
-            ringing.legs.retain(|one| one.leg != leg);
-            call.at(leg).hang_up_with(Farewell::elsewhere());
         }
     }
 }
@@ -269,31 +221,6 @@ fn dial(
     leg
 }
 
-/// Has a push notification sent to a phone that asked for them, once (RFC 8599 5.6.2).
-fn wake(call: &mut Call<'_, State>, phone: &Phone) {
-    let fresh =
-        |one: &&mut Ringing| one.woken.len() < CALLED_MAX && !one.woken.contains(&phone.phone);
-    if let (Some(task), Some(ringing)) = (&phone.wake, call.state.ringing.as_mut().filter(fresh)) {
-        let id = WAKE + TaskId::try_from(ringing.woken.len()).unwrap_or_default();
-        ringing.woken.push(phone.phone);
-        call.run_task(id, task.clone());
-    }
-}
-
-/// The push service was not reached: it is tried again when the call next asks for phones.
-pub(super) fn on_not_woken(call: &mut Call<'_, State>, id: TaskId, why: &TaskError) {
-    tracing::warn!(
-        key = ?call.id(),
-        %why,
-        "`push_url` did not take a notification; a call tries three times"
-    );
-    let tries = |one: &&mut Ringing| one.woken.iter().filter(|phone| **phone == 0).count() < 2;
-    let ringing = call.state.ringing.as_mut().filter(tries);
-    if let Some(phone) = ringing.and_then(|one| one.woken.get_mut(usize::from(id - WAKE))) {
-        *phone = 0; // the places of the others are the names of their tasks
-    }
-}
-
 /// Nobody is there who could pick up.
 fn give_up(router: &dyn Router, call: &mut Call<'_, State>, invite: &Message) {
     forget(call);
@@ -306,6 +233,7 @@ fn give_up(router: &dyn Router, call: &mut Call<'_, State>, invite: &Message) {
 /// The user is not called any longer. The legs that still ring.
 fn forget(call: &mut Call<'_, State>) -> Vec<LegId> {
     call.cancel_timer(ASK);
+    call.cancel_timer(SOUNDED);
     call.cancel_timer(LATE);
     let ringing = call.state.ringing.take();
     let legs = ringing.map_or_else(Vec::new, |ringing| ringing.legs);

@@ -146,6 +146,7 @@ impl Fork {
             };
             if let_out(ground, key, Held::Bare(way, bytes), now) {
                 branch.sent_by = Some(phone.id);
+                ground.cluster.sound(phone.flow.ingress, key, now);
             }
         }
         self.branches.values().any(|branch| !branch.done)

@@ -19,6 +19,8 @@ impl Running<'_> {
             phone.is_there &= self.ground.reaches(phone, Some(self.key));
             let from = &self.call.sip.first().dialog().remote_uri;
             phone.wake = wake(self.ground, (&user, phone), Why::Call(self.key, from));
+            // Nothing else that is sent by way of its member is answered by that one.
+            self.ground.cluster.sound(phone.flow.ingress, self.key, now);
         }
         let returned = self.follow(&phones, now);
         one_way_each(&mut phones);

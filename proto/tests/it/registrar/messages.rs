@@ -156,3 +156,18 @@ fn a_phone_that_its_proxy_has_lost_is_waited_for() {
     assert_ne!(first.branch(), second.branch());
     assert_eq!(phone.answers(&mut world, 200), "200 MESSAGE");
 }
+
+/// Whichever member a phone has registered at: one of them has no part in the name, and nobody but
+/// the MESSAGE has a reason to find out that it is dead.
+#[test]
+fn a_dead_member_is_soon_no_way_any_more() {
+    for dead in 0..5 {
+        let (mut world, mut phone) = (World::early(5), Device::new("desk", 4_000, dead));
+        phone.registers(&mut world);
+        world.pass(5 * SECOND);
+        world.kill(dead);
+        write(&mut world, (dead + 1) % 5, (ALICE, 1));
+        world.pass(SECOND);
+        assert!(!phone.got(&world).is_empty(), "{dead}");
+    }
+}
