@@ -154,6 +154,7 @@ impl World {
         match said {
             Ok(Some((node, bytes))) => {
                 let from = self.bindings.phones[index].address;
+                self.note(|| format!("phone {index} -> {}", name(node)));
                 self.reaches_node(from, node, &bytes);
             }
             Ok(None) => {}

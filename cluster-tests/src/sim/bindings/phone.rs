@@ -191,7 +191,10 @@ impl Phone {
             return Err(format!("{}: nobody answers {:?}", self.name, self.wish));
         }
         if now.since(open.since) > TURNS_AWAY {
-            return Ok(self.say(now, live, rng));
+            // One that stands still counts as live, and chance may pick it again and again.
+            let mut others = live.to_vec();
+            others.retain(|node| *node != open.node || self.at.is_some() || live.len() == 1);
+            return Ok(self.say(now, &others, rng));
         }
         open.interval = (open.interval * 2).min(T2);
         open.again = now + open.interval;

@@ -1,6 +1,6 @@
 //! The registrations of one user. What was registered under one Call-ID is one entry, and a later
-//! REGISTER's word on it counts (NAMES.md N12); what removes an entry stays in its place, a stone,
-//! for as long as somebody may have a copy of it (N6).
+//! REGISTER's word on a contact counts (NAMES.md N12); what removes an entry stays in its place, a
+//! stone, for as long as somebody may have a copy of it (N6).
 //!
 //! Lifetimes are what is left of them when the book is written; whoever reads it says how long ago
 //! that was.
@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::order::{Orders, Removed};
 use crate::base::flow::{Flow, FlowId, Transport};
 use crate::base::task::Task;
 use crate::sip::resolve::target_of;
@@ -25,7 +26,7 @@ const UNTOLD: u8 = 1;
 /// Such a book is kept for a day, even if it is empty.
 const UNTOLD_MS: u32 = 86_400_000;
 /// What is left for less than this somebody else may have forgotten already.
-const FADING_MS: u32 = 5_000;
+pub(super) const FADING_MS: u32 = 5_000;
 
 /// Connections that one user's phones may have lost and be known to. Of others calls find out.
 const LOST_MAX: usize = 32;
@@ -41,6 +42,9 @@ pub(super) struct Contact {
     pub(super) left_ms: u32,
     /// The way that it came by, if that is not the one of the latest REGISTER.
     pub(super) flow: Option<Box<Flow>>,
+    /// CSeq of the latest REGISTER that named it. Written with [`Orders`].
+    #[serde(skip)]
+    pub(super) order: u32,
 }
 
 /// What a phone has registered.
@@ -70,14 +74,12 @@ pub(super) struct Entry {
     pub(super) kept_ms: u32,
     /// None: a stone.
     pub(super) bound: Option<Bound>,
+    /// Contacts that must not come back. Written with [`Orders`].
+    #[serde(skip)]
+    pub(super) removed: Removed,
 }
 
 impl Entry {
-    /// The later word is higher, and of the same word what unbinds.
-    fn rank(&self) -> (u32, bool) {
-        (self.order, self.bound.is_none())
-    }
-
     fn pass(&mut self, ms: u32) {
         self.kept_ms = self.kept_ms.saturating_sub(ms);
         let contacts = self.bound.iter_mut().flat_map(|bound| &mut bound.contacts);
@@ -89,32 +91,6 @@ impl Entry {
         let bound = self.bound.iter();
         let all = bound.flat_map(|bound| bound.contacts.iter().map(move |one| (bound, one)));
         all.filter(|(_, contact)| contact.left_ms > 0)
-    }
-
-    /// Two copies of the same word: whichever has more of something. They differ by little.
-    pub(super) fn merge(self, other: Self) -> Self {
-        let kept_ms = self.kept_ms.max(other.kept_ms);
-        let values = |one: &Self| -> Vec<(String, u16)> {
-            let bound = one.bound.iter().flat_map(|bound| &bound.contacts);
-            bound.map(|one| (one.value.clone(), one.weight)).collect()
-        };
-        let (mut higher, lower) = if values(&self) >= values(&other) {
-            (self, other)
-        } else {
-            (other, self)
-        };
-        higher.kept_ms = kept_ms;
-        let others = lower.bound.map_or_else(Vec::new, |bound| bound.contacts);
-        for contact in higher
-            .bound
-            .iter_mut()
-            .flat_map(|bound| &mut bound.contacts)
-        {
-            let same = others.iter().find(|one| one.value == contact.value);
-            let left = same.map_or(0, |one| one.left_ms);
-            contact.left_ms = contact.left_ms.max(left);
-        }
-        higher
     }
 }
 
@@ -236,6 +212,7 @@ impl Book {
         }
         let (mut book, rest): (Self, _) = postcard::take_from_bytes(body).ok()?;
         book.untold = rest.first() == Some(&UNTOLD);
+        Orders::read(rest.get(1..).unwrap_or_default(), &mut book.entries);
         book.entries.iter_mut().for_each(|one| one.pass(age_ms));
         let gone = book.entries.extract_if(.., |one| one.kept_ms == 0);
         book.faded = gone.filter(|one| one.bound.is_some()).count() > 0;
@@ -251,7 +228,8 @@ impl Book {
         out.push(VERSION);
         out.extend_from_slice(&lasts.unwrap_or(0).to_le_bytes());
         let mut written = postcard::to_extend(self, out).unwrap_or_default();
-        written.extend(self.untold.then_some(UNTOLD));
+        written.push(if self.untold { UNTOLD } else { 0 });
+        let written = Orders::write(&self.entries, written);
         Bytes::from(written.into_boxed_slice())
     }
 
@@ -273,9 +251,8 @@ impl Book {
         let mut all: BTreeMap<u64, Entry> = BTreeMap::new();
         for entry in self.entries.into_iter().chain(other.entries) {
             let joined = match all.remove(&entry.id) {
-                Some(known) if known.rank() == entry.rank() => known.merge(entry),
-                Some(known) if known.rank() > entry.rank() => known,
-                _ => entry,
+                Some(known) => known.join(entry),
+                None => entry,
             };
             all.insert(joined.id, joined);
         }
@@ -294,7 +271,7 @@ impl Book {
         let lasting = other.entries.iter().filter(|one| one.kept_ms > FADING_MS);
         lasting.into_iter().all(|entry| {
             let known = self.entries.iter().find(|one| one.id == entry.id);
-            known.is_some_and(|known| known.rank() >= entry.rank())
+            known.is_some_and(|known| known.has_all(entry))
         })
     }
 
@@ -371,17 +348,7 @@ impl Book {
     pub fn sweep(&mut self) -> bool {
         let mut any = std::mem::take(&mut self.faded);
         for entry in &mut self.entries {
-            let Some(bound) = &mut entry.bound else {
-                continue;
-            };
-            any |= bound
-                .contacts
-                .extract_if(.., |one| one.left_ms == 0)
-                .count()
-                > 0;
-            if bound.contacts.is_empty() {
-                entry.turn_to_stone(entry.kept_ms);
-            }
+            any |= entry.remove(|one| one.left_ms == 0) > 0;
         }
         any
     }
@@ -411,33 +378,11 @@ impl Book {
 
     /// Takes these contacts away, each with the name of its entry. How many.
     pub(super) fn let_go(&mut self, goes: impl Fn(u64, &Contact) -> bool) -> usize {
-        let mut gone = 0_usize;
-        for entry in &mut self.entries {
+        let each = self.entries.iter_mut().map(|entry| {
             let id = entry.id;
-            let kept = entry.kept_ms;
-            let Some(bound) = &mut entry.bound else {
-                continue;
-            };
-            let before = bound.contacts.len();
-            bound.contacts.retain(|one| !goes(id, one));
-            gone = before
-                .saturating_sub(bound.contacts.len())
-                .saturating_add(gone);
-            if bound.contacts.is_empty() {
-                entry.turn_to_stone(kept);
-            } else if bound.contacts.len() < before {
-                entry.order = entry.order.saturating_add(1);
-            }
-        }
-        gone
-    }
-}
-
-impl Entry {
-    /// It is unbound. The stone outlives every copy of what it was.
-    pub(super) fn turn_to_stone(&mut self, kept_ms: u32) {
-        self.bound = None;
-        self.kept_ms = kept_ms.saturating_add(STONE_MS);
+            entry.remove(|one| goes(id, one))
+        });
+        each.sum()
     }
 }
 

@@ -6,11 +6,13 @@
 //! | `book` | the registrations of one user, in bytes and back, and two books joined |
 //! | `gruu` | the URI that names one phone of a user |
 //! | `push` | how a phone that sleeps is woken |
+//! | `order` | which word on a contact is the latest, and two copies of an entry joined by that |
 //! | `register` | what a REGISTER says: read, and refused where it says nothing that can be done |
 //! | `take` | a REGISTER is taken into the book, and answered |
 
 mod book;
 mod gruu;
+mod order;
 mod push;
 mod register;
 mod take;

@@ -155,8 +155,7 @@ impl Book {
     fn only_prolongs(&mut self, before: &Self, id: u64) {
         let old = before.entries.iter().find(|one| one.id == id);
         if let Some((old, new)) = old.zip(self.entries.iter_mut().find(|one| one.id == id)) {
-            new.order = old.order;
-            *new = new.clone().merge(old.clone());
+            new.only_prolong(old);
         }
     }
 
@@ -289,18 +288,17 @@ impl Book {
 
     /// `Contact: *`.
     fn unbind_all(&mut self, register: &Register) -> Change {
-        for entry in self.entries.iter_mut().filter(|one| one.bound.is_some()) {
-            entry.turn_to_stone(entry.kept_ms);
-        }
         // An older REGISTER of this phone's may still come.
-        match self.entries.iter_mut().find(|one| one.id == register.id) {
-            Some(own) => own.order = register.order,
-            None => self.entries.push(Entry {
-                id: register.id,
-                order: register.order,
-                kept_ms: STONE_MS,
-                bound: None,
-            }),
+        if self.entries.iter().all(|one| one.id != register.id) {
+            self.entries.push(Entry::new(register.id));
+        }
+        for entry in &mut self.entries {
+            if entry.id == register.id {
+                entry.order = register.order;
+            } else if entry.bound.is_none() {
+                continue;
+            }
+            entry.turn_to_stone(entry.kept_ms);
         }
         self.entries.sort_unstable_by_key(|one| one.id);
         Change::Fresh
@@ -351,11 +349,10 @@ impl Book {
                 Some(oldest) if rules.replaces => oldest.turn_to_stone(oldest.kept_ms),
                 None if rules.replaces && count > asked => {
                     let own = self.entries.iter_mut().find(|one| one.id == newest);
-                    let own = own.and_then(|one| one.bound.as_mut());
-                    let Some(bound) = own.filter(|bound| !bound.contacts.is_empty()) else {
+                    let mut first = true;
+                    if own.is_none_or(|own| own.remove(|_| std::mem::take(&mut first)) == 0) {
                         return Ok(());
-                    };
-                    bound.contacts.remove(0);
+                    }
                 }
                 _ => return Err(Refusal::new(403, "Too Many Contacts")),
             }
@@ -399,12 +396,13 @@ impl Grants<'_> {
             weight: wish.weight,
             left_ms: asked.min(most).saturating_mul(1_000),
             flow: None,
+            order: 0,
         })
     }
 }
 
 /// Whether two Contacts name the same (RFC 3261 19.1.4).
-fn same(one: &str, other: &str) -> bool {
+pub(super) fn same(one: &str, other: &str) -> bool {
     let read = |text| NameAddr::parse(text).ok();
     match (read(one), read(other)) {
         (Some(one), Some(other)) => one.uri.is_equivalent(&other.uri),
@@ -421,10 +419,14 @@ fn renewed(
     register: &Register,
     flow: &Flow,
 ) -> (Entry, Change) {
-    let (old, kept_ms) = match before {
-        Some(entry) => (entry.bound, entry.kept_ms),
-        None => (None, 0),
-    };
+    let mut entry = before.unwrap_or_else(|| Entry::new(register.id));
+    let (old, kept_ms, order) = (entry.bound.take(), entry.kept_ms, register.order);
+    entry.order = order;
+    if register.instance.is_some() {
+        entry.removed.all_below(order.into());
+    } else {
+        entry.removed.note(&asked, old.as_ref(), order);
+    }
     let stays = |one: &&Contact| {
         let told = asked.iter().any(|other| same(&other.value, &one.value));
         one.left_ms > 0 && !told
@@ -443,19 +445,15 @@ fn renewed(
         })
     });
     let others: Vec<Contact> = others.collect();
+    let longest = asked.iter().map(|one| one.left_ms).max().unwrap_or(0);
     let fresh = asked.into_iter().filter(|one| one.left_ms > 0);
-    let contacts: Vec<Contact> = others.into_iter().chain(fresh).collect();
-    let mut entry = Entry {
-        id: register.id,
-        order: register.order,
-        kept_ms,
-        bound: None,
-    };
-    let longest = contacts.iter().map(|one| one.left_ms).max();
-    let Some(longest) = longest else {
-        entry.turn_to_stone(kept_ms);
+    let fresh = fresh.map(|one| Contact { order, ..one });
+    let mut contacts: Vec<Contact> = others.into_iter().chain(fresh).collect();
+    entry.removed.trim(order, &mut contacts);
+    if contacts.is_empty() {
+        entry.kept_ms = kept_ms.saturating_add(STONE_MS);
         return (entry, Change::Fresh);
-    };
+    }
     let mut before = old.as_ref().map_or_else(Vec::new, |old| old.before.clone());
     before.extend(old.as_ref().map(|old| way_of(&old.flow)));
     before.retain(|one| *one != way_of(flow));
@@ -471,7 +469,7 @@ fn renewed(
     };
     let quiet = old.is_some_and(|old| says_the_same(&old, &bound)) && longest <= kept_ms;
     if !quiet {
-        entry.kept_ms = longest.saturating_add(longest.max(KEPT_MORE_MS));
+        entry.kept_ms = kept_ms.max(longest.saturating_add(longest.max(KEPT_MORE_MS)));
     }
     entry.bound = Some(bound);
     let change = if quiet { Change::Quiet } else { Change::Fresh };

@@ -391,7 +391,10 @@ fn the_layout_is_frozen() {
     let layout = "0120120a00157369703a616c696365406578616d706c652e636f6d01f7ca8384a0dfcbe64f01a0a4\
                   280101173c7369703a61403139322e302e322e393e3b713d302e35f403e0d4030000fa96e9e6fbb7\
                   81bc86010000c0000209c427093139322e302e322e31000000000000";
-    assert_eq!(written, layout);
+    assert_eq!(written, format!("{layout}0001010000"));
+    let earlier = Book::read(&desk.0.write()[..layout.len() / 2], 0).unwrap();
+    assert_eq!(earlier.phones(), desk.0.phones());
+    assert!(earlier.has_all(&desk.0));
 }
 
 /// Whatever two sides have heard in whatever order, joined they say the same, and nothing that one
@@ -425,5 +428,38 @@ fn two_sides_become_one() {
         let all = joined.join(third.clone());
         assert_eq!(all, one.clone().join(other.clone().join(third.clone())));
         assert_eq!(Book::read(&all.write(), 0), Some(all.clone()));
+    }
+}
+
+/// One phone binds and removes single contacts at sides that hear of each other now and then: in
+/// the end its latest word on each counts. Of more removals than are kept, no copy brings one back.
+#[test]
+fn the_latest_word_on_each_contact_counts() {
+    let mut rng = from_seed([6; 32]);
+    let rules = Rules {
+        contacts: 40,
+        ..RULES
+    };
+    for (contacts, speaking) in [(4, 3), (40, 1)].repeat(100) {
+        let mut sides = [(); 3].map(|()| Desk::new().0);
+        let mut latest = BTreeMap::new();
+        for order in 1..contacts * 3 {
+            let uri = format!("sip:{}@192.0.2.9", rng.random_range(0..contacts));
+            let expires = rng.random_range(0..2) * 600;
+            let request = with("a", order, &[&format!("<{uri}>;expires={expires}")]);
+            let (side, other) = (rng.random_range(0..speaking), rng.random_range(0..9));
+            let before = sides[side].clone();
+            sides[side].take(&request, &flow(5_060), &rules, |_| false);
+            let sent = Book::read(&sides[side].write(), 0).unwrap();
+            assert!(sent.has_all(&before) && !before.has_all(&sent));
+            if let Some(other) = sides.get_mut(other).filter(|one| !one.has_all(&sent)) {
+                *other = other.clone().join(sent);
+            }
+            latest.insert(uri, expires);
+        }
+        let all = sides.into_iter().reduce(Book::join).unwrap().phones();
+        latest.retain(|_, expires| *expires > 0);
+        assert_eq!(all.len(), latest.len());
+        assert!(all.iter().all(|one| latest.contains_key(&one.uri)));
     }
 }
