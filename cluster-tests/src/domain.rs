@@ -27,6 +27,16 @@ const START: Duration = Duration::from_secs(10);
 /// If it can't be written.
 #[must_use]
 pub fn registrar(files: &Path, users: &[&str]) -> String {
+    let table = registrar_table(files, users);
+    format!("kind = \"b2bua\"\nopen = true\n{table}[[route]]\nto = [\"registered\"]\n")
+}
+
+/// The table `[registrar]` of that alone.
+///
+/// # Panics
+/// As above.
+#[must_use]
+pub fn registrar_table(files: &Path, users: &[&str]) -> String {
     fs::create_dir_all(files).expect("a directory");
     let list = files.join("users");
     let line = |user: &&str| {
@@ -35,10 +45,7 @@ pub fn registrar(files: &Path, users: &[&str]) -> String {
     };
     fs::write(&list, users.iter().map(line).collect::<String>()).expect("a file");
     fs::set_permissions(&list, Permissions::from_mode(0o600)).expect("it is ours");
-    format!(
-        "kind = \"b2bua\"\nopen = true\n[registrar]\ndomains = [\"example.com\"]\n\
-         users = {list:?}\n[[route]]\nto = [\"registered\"]\n"
-    )
+    format!("[registrar]\ndomains = [\"example.com\"]\nusers = {list:?}\n")
 }
 
 /// A DNS server that knows the domain's members. It needs a network of the test's own

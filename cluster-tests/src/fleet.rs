@@ -49,6 +49,8 @@ pub struct Common {
     pub relay: Option<(Weather, u64)>,
     /// The table `[app]` of every node, and what follows it, instead of `answer`.
     pub app: Option<String>,
+    /// The nodes' program, if not the one that is built from these sources.
+    pub binary: Option<PathBuf>,
 }
 
 impl Default for Common {
@@ -61,6 +63,7 @@ impl Default for Common {
             membership: "lan",
             relay: None,
             app: None,
+            binary: None,
         }
     }
 }
@@ -188,7 +191,7 @@ impl Fleet {
         let log = self.dir.path().join(format!("{name}-{life}.log"));
         self.logs.push(log.clone());
         let level = std::env::var("CALLRING_TEST_LOG").unwrap_or_else(|_| "info".into());
-        let binary = binary::callring();
+        let binary = self.common.binary.clone().unwrap_or_else(binary::callring);
         let program = callring_node(&binary);
         let node = NodeProcess::start(&self.brood, program, &config, &level, &log, PATIENCE);
         let node = node.expect("a node starts");
@@ -319,7 +322,12 @@ impl Fleet {
         self.node(at).sip()
     }
 
-    fn node(&self, at: usize) -> &NodeProcess {
+    /// A node's process.
+    ///
+    /// # Panics
+    /// If it does not run.
+    #[must_use]
+    pub fn node(&self, at: usize) -> &NodeProcess {
         let node = self.places[at].node.as_ref();
         node.unwrap_or_else(|| panic!("{} does not run", self.name(at)))
     }

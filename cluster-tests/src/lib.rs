@@ -6,6 +6,7 @@
 //! | `referee` | judges what was on the wire of a run with real processes |
 //! | `arena`, `troupe`, `fleet` | clusters of real processes: alike, unlike, under load |
 //! | `fire`, `load` | experiments that kill nodes under load, and the calls for that |
+//! | `swarm` | a hundred thousand phones that register |
 //! | `swim` | membership of a thousand nodes on a simulated network |
 //! | `weigh` | what calls cost a shard |
 //! | `crowd` | a million calls on little memory |
@@ -38,6 +39,7 @@ pub mod relay;
 pub mod sim;
 pub mod sipp;
 pub mod softphone;
+pub mod swarm;
 pub mod swim;
 pub mod troupe;
 pub mod weigh;

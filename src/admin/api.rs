@@ -407,6 +407,9 @@ pub struct Draining {
     /// Connections of phones; of a node that drains, those that it has still to close.
     #[serde(default)]
     pub connections_left: u64,
+    /// Users whose registrations it has still to hand over.
+    #[serde(default)]
+    pub registrations_left: u64,
     /// Shards that did not answer, so what they own is not counted.
     pub shards_mute: usize,
     /// How long it hands calls over at most when it is told to leave, seconds.

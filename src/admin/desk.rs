@@ -351,6 +351,7 @@ impl Desk {
             } else {
                 0
             },
+            registrations_left: own.summary.registrations_left(),
             shards_mute: own.shards_mute,
             stop_timeout_s: self.about.stop_timeout.as_secs(),
         }
@@ -374,6 +375,8 @@ impl Desk {
             owned: own.summary.calls_owned,
             in_setup: own.summary.in_setup,
             uncovered: own.summary.uncovered,
+            users_uncovered: own.summary.registrations_uncovered,
+            copies_come: own.summary.has_heirs,
         });
         SafeToStop {
             name: view.name(view.me.node).to_string(),

@@ -220,6 +220,9 @@ fn render_registrar(text: &mut Text, summary: &Summary) {
         "Users whose registrations this member answers for.",
     );
     text.sample("registrations_owned", &[], summary.registrations);
+    let name = "registrations_uncovered";
+    text.gauge(name, "Users whose registrations no other live member has.");
+    text.sample(name, &[], summary.registrations_uncovered);
     text.counter("registers_total", "REGISTERs answered, by status.");
     for (code, count) in &summary.registers {
         text.sample("registers_total", &[("code", code)], count);

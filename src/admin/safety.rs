@@ -1,4 +1,5 @@
-//! Whether a node's end just now, even by SIGKILL, would lose an answered call. Pure.
+//! Whether a node's end just now, even by SIGKILL, would lose an answered call, or registrations
+//! that another member could keep. Pure.
 
 use super::verdict::counted;
 
@@ -17,15 +18,25 @@ pub(crate) struct Holdings {
     pub(crate) in_setup: u64,
     /// Answered calls of which no other live member has the latest state.
     pub(crate) uncovered: u64,
+    /// The same of users' registrations.
+    pub(crate) users_uncovered: u64,
+    /// Whether those can get a copy: else waiting is of no use, for phones never stop registering.
+    pub(crate) copies_come: bool,
 }
 
 /// Whether it is safe, why, and what would happen besides.
 pub(crate) fn judge(holdings: &Holdings) -> (bool, String, Vec<String>) {
     let lost = counted(holdings.uncovered, "call", "calls");
+    let users = counted(holdings.users_uncovered, "user", "users");
     let (safe, reason) = if holdings.shards_mute > 0 {
         let mute = holdings.shards_mute;
         let why = format!("shards that do not answer: {mute}; what they hold is not known");
         (false, why)
+    } else if holdings.uncovered == 0 && holdings.users_uncovered > 0 && holdings.copies_come {
+        (
+            false,
+            format!("registrations of {users} have no copy at another live member"),
+        )
     } else if holdings.uncovered == 0 {
         (
             true,
@@ -47,10 +58,13 @@ pub(crate) fn judge(holdings: &Holdings) -> (bool, String, Vec<String>) {
         (false, why)
     };
     let dropped = counted(holdings.in_setup, "call", "calls");
-    let notes = match holdings.in_setup {
+    let mut notes = match holdings.in_setup {
         0 => Vec::new(),
         _ => vec![format!("{dropped} in set-up would be dropped")],
     };
+    if holdings.users_uncovered > 0 && !holdings.copies_come {
+        notes.push(format!("phones of {users} would have to register again"));
+    }
     (safe, reason, notes)
 }
 
@@ -65,6 +79,19 @@ fn covered(answered: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn registrations_are_waited_for_where_they_can_get_a_copy() {
+        for copies_come in [false, true] {
+            let (safe, reason, notes) = judge(&Holdings {
+                users_uncovered: 2,
+                copies_come,
+                ..Holdings::default()
+            });
+            assert_eq!(safe, !copies_come);
+            assert!(notes.first().unwrap_or(&reason).contains("of 2 users"));
+        }
+    }
 
     /// Every verdict and its words; calls in set-up are a note, never a refusal.
     #[test]

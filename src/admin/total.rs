@@ -28,6 +28,8 @@ fn add(sum: &mut Summary, part: &Summary) {
         in_minority,
         births,
         registrations,
+        registrations_uncovered,
+        has_heirs,
         names_merged_total,
         registers,
         users_hash,
@@ -64,12 +66,13 @@ fn add(sum: &mut Summary, part: &Summary) {
     } = part;
     plain! { sum;
         calls_owned calls_replica under_replicated in_setup uncovered in_minority births held
-        transactions connections_left registrations names_merged_total
+        transactions connections_left registrations registrations_uncovered names_merged_total
         degraded_total takeovers_total claimed_total adopted_total invited_total
         handed_over_total repaired_total gaps_total claims_refused_total relayed_total
         submitted_total resubmitted_total births_ended_total fenced_total frames_bad_total
         gate_released_total
     }
+    sum.has_heirs |= has_heirs;
     add_labelled(&mut sum.sip_in, sip_in);
     add_labelled(&mut sum.sip_out, sip_out);
     add_labelled(&mut sum.sip_rejected, sip_rejected);
@@ -79,12 +82,16 @@ fn add(sum: &mut Summary, part: &Summary) {
     add_histogram(&mut sum.gate_hold, gate_hold);
     add_histogram(&mut sum.takeover, takeover);
     add_histogram(&mut sum.batch_records, batch_records);
-    sum.silent.extend(silent);
-    sum.silent.sort_unstable();
-    sum.silent.dedup();
+    add_members(&mut sum.silent, silent);
     peers.iter().for_each(|peer| add_peer(&mut sum.peers, peer));
     sum.trunks.extend_from_slice(trunks);
     add_round_trips(&mut sum.rtt_us, rtt_us);
+}
+
+fn add_members(sum: &mut Vec<MemberId>, part: &[MemberId]) {
+    sum.extend(part);
+    sum.sort_unstable();
+    sum.dedup();
 }
 
 /// Shards measure the same link: the slowest answer is the one that matters.

@@ -103,7 +103,8 @@ fn look(client: &Client) -> Result<Option<Draining>, ClientError> {
 }
 
 fn is_done(state: &Draining) -> bool {
-    state.calls_owned == 0 && state.connections_left == 0 && state.shards_mute == 0
+    let owned = state.calls_owned + state.registrations_left;
+    owned == 0 && state.connections_left == 0 && state.shards_mute == 0
 }
 
 fn left(state: &Draining) -> String {
@@ -113,6 +114,9 @@ fn left(state: &Draining) -> String {
     };
     if state.in_setup > 0 {
         text.push_str(&format!(", {} of them in set-up", state.in_setup));
+    }
+    if state.registrations_left > 0 {
+        text.push_str(&format!(", {} registered users", state.registrations_left));
     }
     if state.connections_left > 0 {
         text.push_str(&format!(", {} connections", state.connections_left));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use callring_proto::cluster::view::View;
-use callring_proto::io::{Answer, Ask, CallFilter};
+use callring_proto::io::{Answer, Ask, CallFilter, Summary};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Running;
@@ -44,8 +44,20 @@ impl Running {
             sleep(LOOK.min(until - Instant::now())).await;
             self.wait_for_phones(until).await;
         }
+        self.hand_users_over(until).await;
         self.part(until).await;
         Ok(())
+    }
+
+    /// Users that are left here would have one copy only, perhaps at the member that stops next.
+    async fn hand_users_over(&self, until: Instant) {
+        let users = self.wait_for_none(Summary::registrations_left, until).await;
+        if users > 0 {
+            tracing::warn!(
+                users,
+                "the node stops before all registrations are handed over: their copies take over"
+            );
+        }
     }
 
     /// Connections of phones are closed one by one: who comes to another member at a pace finds it
@@ -54,31 +66,40 @@ impl Running {
         if !self.views().borrow().leads_elsewhere() {
             return; // nobody is there to go to
         }
-        let mut left = self.connections_left().await;
-        if left > 0 {
-            tracing::info!(connections = left, "phones are sent to the other members");
+        let connections = |summary: &Summary| summary.connections_left;
+        let left = self.count(connections).await;
+        if left == 0 {
+            return;
         }
-        while left > 0 {
-            if Instant::now() >= until {
-                tracing::warn!(
-                    connections = left,
-                    "the node stops before all phones have gone elsewhere: `stop_timeout_s` has to \
-                     be 5 s and a second more for each `move_rate` of them"
-                );
-                return;
-            }
-            sleep(LOOK.min(until - Instant::now())).await;
-            left = self.connections_left().await;
+        tracing::info!(connections = left, "phones are sent to the other members");
+        let left = self.wait_for_none(connections, until).await;
+        if left > 0 {
+            tracing::warn!(
+                connections = left,
+                "the node stops before all phones have gone elsewhere: `stop_timeout_s` has to be \
+                 5 s and a second more for each `move_rate` of them"
+            );
         }
     }
 
-    async fn connections_left(&self) -> u64 {
+    /// Waits until a gauge is 0, or the time is up. What is left.
+    async fn wait_for_none(&self, gauge: fn(&Summary) -> u64, until: Instant) -> u64 {
+        loop {
+            let left = self.count(gauge).await;
+            if left == 0 || Instant::now() >= until {
+                return left;
+            }
+            sleep(LOOK.min(until - Instant::now())).await;
+        }
+    }
+
+    async fn count(&self, gauge: fn(&Summary) -> u64) -> u64 {
         let answers = self.ask(Ask::Summary).await.into_iter();
-        let left = answers.map(|answer| match answer {
-            Answer::Summary(summary) => summary.connections_left,
+        let counts = answers.map(|answer| match answer {
+            Answer::Summary(summary) => gauge(&summary),
             _ => 0,
         });
-        left.sum()
+        counts.sum()
     }
 
     fn is_alone(&self) -> bool {

@@ -50,6 +50,8 @@ const FRAMES_PER_TURN: usize = 512;
 const LOCALS_PER_TURN: usize = 256;
 const DATAGRAMS_PER_TURN: usize = 64;
 const STREAMS_PER_TURN: usize = 64;
+/// Datagrams of a turn while the machine has a backlog: it can choose among them, a socket can't.
+const DATAGRAMS_TO_BACKLOG: usize = 1_024;
 /// Turns without a pause after which the runtime looks at its sockets.
 const TURNS_PER_YIELD: u32 = 2;
 /// Asks that may be open; more than that were forgotten by their askers.
@@ -71,6 +73,10 @@ pub(crate) trait Machine {
     }
     /// Whether phones are still to be told that they have moved from a member that drains.
     fn is_telling(&self) -> bool {
+        false
+    }
+    /// Whether most of what comes is only put into a queue.
+    fn has_backlog(&self) -> bool {
         false
     }
     /// The ends of calls are wanted.
@@ -95,6 +101,9 @@ impl Machine for Shard {
     }
     fn is_telling(&self) -> bool {
         self.is_telling()
+    }
+    fn has_backlog(&self) -> bool {
+        self.has_backlog()
     }
     fn tell_ends(&mut self) {
         self.tell_ends();

@@ -10,6 +10,7 @@
 //! | `join` | a sixth node joins, a killed one comes back |
 //! | `rolling` | members leave and come back in turn behind two edges, one of which is killed |
 //! | `partition` | two of five are cut off for a while |
+//! | `registrar` | the same and more to a cluster that phones register with, by `--bin phones` |
 //! | this one | options, the report, what all have in common |
 //!
 //! May touch: fleets, loads, the referee. What is a violation never depends on speed, but where
@@ -19,6 +20,7 @@ mod count;
 mod hold;
 mod join;
 mod partition;
+pub mod registrar;
 mod rolling;
 mod takeover;
 
@@ -134,13 +136,18 @@ impl Report {
         self.tell(format!(
             "referee: {datagrams} datagrams, broken: {broken:?}"
         ));
+        self.judge_nodes(fleet);
+        tally
+    }
+
+    /// No node has died by itself or logged an ERROR. Logs stay if anything was wrong.
+    fn judge_nodes(&mut self, fleet: &mut Fleet) {
         let faults = fleet.faults();
         self.expect(faults.is_empty(), || faults.join("\n"));
         if !self.violations.is_empty() {
             let path = fleet.keep();
             self.tell(format!("logs and configuration are in {}", path.display()));
         }
-        tally
     }
 }
 

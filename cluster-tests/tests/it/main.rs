@@ -20,6 +20,7 @@ mod linphone;
 mod load;
 mod members;
 mod peers;
+mod phones;
 mod pjsip;
 mod probes;
 mod proxies;

@@ -28,6 +28,8 @@ pub struct Gauges {
     pub held: u64,
     /// Names owned; nothing else here counts them.
     pub names: u64,
+    /// Those names, and copies of such, that would be lost if this member ended just now.
+    pub names_uncovered: u64,
 }
 
 impl Gauges {
@@ -40,6 +42,7 @@ impl Gauges {
         self.uncovered += other.uncovered;
         self.held += other.held;
         self.names += other.names;
+        self.names_uncovered += other.names_uncovered;
     }
 }
 
@@ -149,17 +152,26 @@ impl<H> Cluster<H> {
         let (mut gauges, mut looks) = (Gauges::default(), 0);
         for (key, entry) in self.calls.stretch(stretch, of) {
             looks += 1;
-            match &entry.role {
-                role if key.is_name() => {
-                    gauges.names += u64::from(matches!(role, Role::Owned(_)));
-                }
-                Role::Owned(owned) => self.gauge_owned(owned, &mut gauges),
-                Role::Copy(copy) => self.gauge_copy(&copy.record, &mut gauges),
-                Role::Claiming(claiming) => self.gauge_copy(claiming.best(), &mut gauges),
-                Role::None => {}
+            if !key.is_name() {
+                self.gauge(&entry.role, &mut gauges);
+            } else {
+                let mut name = Gauges::default();
+                self.gauge(&entry.role, &mut name);
+                gauges.names += name.owned;
+                gauges.names_uncovered += name.uncovered;
             }
         }
         (gauges, looks)
+    }
+
+    fn gauge(&self, role: &Role<H>, gauges: &mut Gauges) {
+        match role {
+            Role::Owned(owned) => self.gauge_owned(owned, gauges),
+            Role::Copy(copy) => self.gauge_copy(&copy.record, gauges),
+            Role::Claiming(claiming) if claiming.best().is_nothing() => {}
+            Role::Claiming(claiming) => self.gauge_copy(claiming.best(), gauges),
+            Role::None => {}
+        }
     }
 
     fn gauge_owned(&self, owned: &Owned<H>, gauges: &mut Gauges) {
@@ -170,7 +182,8 @@ impl<H> Cluster<H> {
         }
         gauges.owned += 1;
         // Nobody was told of an answer yet, so none can be lost.
-        let untold = owned.is_active() && owned.committed() == 0;
+        let unborn = record.key.is_name() && record.state.is_empty();
+        let untold = unborn || (owned.is_active() && owned.committed() == 0);
         let early = owned.is_early() && !owned.is_unshared();
         gauges.in_setup += u64::from(untold || early);
         if early {
@@ -253,6 +266,14 @@ impl<H> Cluster<H> {
     #[must_use]
     pub fn holds_majority(&self, key: CallId) -> bool {
         self.ground.holds_majority(key)
+    }
+
+    /// Whether another member could get copies of what this one owns, and take it over.
+    #[must_use]
+    pub fn has_heirs(&self) -> bool {
+        let mut members = self.ground.view().live();
+        self.ground.policy().copies > 1
+            && members.any(|info| info.id != self.ground.me() && info.takes_calls())
     }
 
     /// Whether too few can be heard to act for the cluster, whichever call it is about.

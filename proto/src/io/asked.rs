@@ -209,6 +209,10 @@ pub struct Summary {
     /// Gauge: users whose registrations are owned.
     #[serde(default)]
     pub registrations: u64,
+    /// Gauge: users whose registrations no other live member has.
+    pub registrations_uncovered: u64,
+    /// Another member could take over what is owned.
+    pub has_heirs: bool,
     /// Names that grew by what another member knew: two had told phones 200 for one user.
     #[serde(default)]
     pub names_merged_total: u64,
@@ -278,6 +282,20 @@ pub struct Summary {
     pub peers: Vec<PeerSummary>,
     /// Registrations with peers that this shard sees to.
     pub trunks: Vec<TrunkSummary>,
+}
+
+impl Summary {
+    /// Users that a member which drains has still to hand over, at least: its own, and those of
+    /// which it has the last copy. Unlike calls they never end, so they are not waited for where
+    /// nobody can take them.
+    #[must_use]
+    pub fn registrations_left(&self) -> u64 {
+        if self.has_heirs {
+            self.registrations.max(self.registrations_uncovered)
+        } else {
+            0
+        }
+    }
 }
 
 /// A registration with a peer.

@@ -12,6 +12,7 @@ use super::ShardConfig;
 use super::asks::{Asked, Asks};
 use super::calls::{self, Calls};
 use super::farewells::Farewells;
+use super::front::backlog::Backlog;
 use super::front::joining::Joining;
 use super::front::returns::Returns;
 use super::front::{self, Whose};
@@ -58,6 +59,7 @@ pub struct Shard {
     pub(super) trunks: Trunks,
     pub(super) whereabouts: Whereabouts,
     pub(super) joining: Joining,
+    pub(super) backlog: Backlog,
     pub(super) returns: Returns,
     pub(super) looks: Looks,
 }
@@ -94,6 +96,7 @@ impl Shard {
             registrar: Registrar::default(),
             farewells: Farewells::default(),
             joining,
+            backlog: Backlog::new(hasher),
             returns: Returns::default(),
             looks: Looks::default(),
         }
@@ -128,6 +131,12 @@ impl Shard {
         self.moves.is_telling()
     }
 
+    /// Whether REGISTERs wait for their turn: further ones cost next to nothing to take in.
+    #[must_use]
+    pub fn has_backlog(&self) -> bool {
+        self.backlog.next_deadline().is_some()
+    }
+
     // ---- what each part may touch ---------------------------------------------------------
 
     pub(super) fn calls(&mut self) -> calls::Handler<'_> {
@@ -144,6 +153,7 @@ impl Shard {
             ground: &mut self.ground,
             farewells: &mut self.farewells,
             joining: &mut self.joining,
+            backlog: &mut self.backlog,
             returns: &mut self.returns,
             calls: &self.calls,
             books: &self.books,
@@ -231,6 +241,7 @@ impl Shard {
             self.calls().on_deadline(key, now);
         }
         self.calls.forget_old(now);
+        self.front().serve_backlog(now);
         for key in self.moves.take_due(&self.calls, now) {
             self.calls().look_at_address(key, now);
         }
@@ -292,6 +303,7 @@ impl Shard {
             self.whereabouts.next_deadline(),
             self.books.next_deadline(),
             self.looks.next_deadline(),
+            self.backlog.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()
     }

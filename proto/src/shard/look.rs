@@ -53,6 +53,8 @@ impl Shard {
             connections_left: u64::try_from(self.streams.left()).unwrap_or(u64::MAX),
             births: self.ground.cluster.births_held(),
             registrations: gauges.names,
+            registrations_uncovered: gauges.names_uncovered,
+            has_heirs: self.ground.cluster.has_heirs(),
             names_merged_total: stats.names_merged,
             users_hash: self
                 .ground

@@ -112,6 +112,72 @@ fn a_hundred_questions_in_a_row_are_answered() {
     }
 }
 
+/// A crowd is served some at a time, each REGISTER once though it is repeated while it waits, and
+/// other requests do not wait behind it.
+#[test]
+fn a_crowd_waits_and_holds_nobody_up() {
+    let mut world = World::early(3);
+    let mut phone = Phone::new(&mut world);
+    let before = world.sent.len();
+    phone.shown.clear();
+    for first in [0, 100] {
+        phone.cseq = first;
+        (first..1_000).for_each(|_| phone.says(&mut world, 0, ""));
+    }
+    world.datagram(0, &request("OPTIONS", "o", 1, "o", ""));
+    world.pass(SECOND);
+    let lines: Vec<_> = world.sent[before..]
+        .iter()
+        .map(super::world::Sent::line)
+        .collect();
+    assert!(lines[..100].iter().any(|line| line.contains("OPTIONS")));
+    assert_eq!(lines.len(), 1_001);
+}
+
+/// Who has waited for its challenge does not wait again with the answer.
+#[test]
+fn a_password_goes_before_the_crowd() {
+    let mut world = World::early(3);
+    let mut phone = Phone::new(&mut world);
+    let shown = std::mem::take(&mut phone.shown);
+    for nth in 1..5_000 {
+        phone.cseq = 2 * nth;
+        phone.says(&mut world, 0, "");
+    }
+    world.pass(2 * MS);
+    phone.cseq = world.sent.last().expect("some").message.cseq_number();
+    phone.shown = shown;
+    phone.says(&mut world, 0, "");
+    world.pass(2 * MS);
+    let counts = world.summary(0).auth;
+    assert!(counts.contains(&("right".to_owned(), 1)), "{counts:?}");
+    assert!(world.sent.len() < 4_000, "the others still wait");
+}
+
+/// A member says what would be lost with it, and what it has still to hand over.
+#[test]
+fn registrations_without_a_copy_are_counted() {
+    for dead in 0..2 {
+        let mut world = World::early(2);
+        let mut phone = Phone::new(&mut world);
+        phone.hears(&mut world, 0, "Contact: <sip:desk@192.0.2.9>\n");
+        let [one, other] = [0, 1].map(|node| world.summary(node));
+        assert_eq!(one.registrations_left() + other.registrations_left(), 1);
+        assert_eq!(
+            one.registrations_uncovered + other.registrations_uncovered,
+            0
+        );
+        world.kill(dead);
+        world.declare_down(dead);
+        world.pass(SECOND);
+        let last = world.summary(1 - dead);
+        assert_eq!(
+            (last.registrations_uncovered, last.registrations_left()),
+            (1, 0)
+        );
+    }
+}
+
 /// Whoever was only asked after can be registered, and is known by his name.
 #[test]
 fn a_user_is_known_whatever_was_asked_before() {

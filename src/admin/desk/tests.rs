@@ -108,6 +108,7 @@ async fn a_node_drains_and_leaves() {
     let state = serde_json::to_value(desk.set_draining(true).await).unwrap();
     let expected = json!({
         "name": "a", "draining": true, "calls_owned": 10, "in_setup": 2, "connections_left": 0,
+        "registrations_left": 0,
         "shards_mute": 1, "stop_timeout_s": 10
     });
     assert_eq!(state, expected);

@@ -77,6 +77,8 @@ fn facts() -> Facts {
             fenced_total: 10,
             births: 17,
             registrations: 28,
+            registrations_uncovered: 3,
+            has_heirs: true,
             names_merged_total: 29,
             registers: labelled(&[("200", 30)]),
             submitted_total: 18,

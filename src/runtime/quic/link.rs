@@ -229,6 +229,15 @@ impl End {
     }
 }
 
+/// Frames as one chunk. For each chunk in a packet quinn goes through all earlier ones that are not
+/// acknowledged: with thousands of small ones a link gets slower the further it is behind.
+fn joined(frames: &[Bytes]) -> Bytes {
+    match frames {
+        [one] => one.clone(),
+        _ => frames.concat().into(),
+    }
+}
+
 async fn write_lane(
     mut stream: quinn::SendStream,
     mut queue: mpsc::Receiver<Bytes>,
@@ -237,7 +246,7 @@ async fn write_lane(
     let mut frames = Vec::with_capacity(FRAMES_PER_WRITE);
     while queue.recv_many(&mut frames, FRAMES_PER_WRITE).await > 0 {
         counters.lane_frames_out.add(frames.len() as u64);
-        if let Err(error) = stream.write_all_chunks(&mut frames).await {
+        if let Err(error) = stream.write_chunk(joined(&frames)).await {
             return End::stream(error);
         }
         frames.clear();
@@ -262,7 +271,7 @@ async fn write_short(
         if count == 0 {
             return End(CloseCode::Stopping, "stopping".into());
         }
-        if let Err(error) = stream.write_all_chunks(&mut frames).await {
+        if let Err(error) = stream.write_chunk(joined(&frames)).await {
             return End::stream(error);
         }
         counters.short_frames_out.add(count as u64);

@@ -10,8 +10,8 @@ use callring_proto::base::time::Instant;
 use callring_proto::io::{Input, stood_still};
 
 use super::{
-    ASKS_MAX, DATAGRAMS_PER_TURN, FabricInput, LocalInput, Loop, Machine, OVERLOADED_AFTER,
-    STREAMS_PER_TURN, SipSocket, StreamInput,
+    ASKS_MAX, DATAGRAMS_PER_TURN, DATAGRAMS_TO_BACKLOG, FabricInput, LocalInput, Loop, Machine,
+    OVERLOADED_AFTER, STREAMS_PER_TURN, SipSocket, StreamInput,
 };
 
 impl<M: Machine> Loop<M> {
@@ -130,10 +130,15 @@ impl<M: Machine> Loop<M> {
     /// `more` of other things wait as well.
     pub(super) fn take_datagrams(&mut self, more: bool, now: Instant) {
         let mut behind = more;
+        let most = if self.machine.has_backlog() {
+            DATAGRAMS_TO_BACKLOG
+        } else {
+            DATAGRAMS_PER_TURN
+        };
         let mut stood_since = None;
         for socket in &mut self.sockets {
             let mut taken = 0;
-            while taken < DATAGRAMS_PER_TURN {
+            while taken < most {
                 let Some((remote, length, listener)) =
                     socket.receive(&mut self.scratch, &self.counters)
                 else {
@@ -156,7 +161,7 @@ impl<M: Machine> Loop<M> {
                 let bytes = Bytes::copy_from_slice(self.scratch.get(..length).unwrap_or_default());
                 self.machine.handle(now, Input::Sip { flow, bytes });
             }
-            behind |= taken == DATAGRAMS_PER_TURN;
+            behind |= taken == most;
         }
         if let Some(late) = stood_since {
             self.forget_datagrams(late);

@@ -17,6 +17,9 @@ use crate::wire::{Claim, Frame, Members, PromiseRecord, Record};
 
 /// A claim is repeated to those that have not answered after this long: an answer may be lost.
 const REPEAT: Duration = Duration::from_millis(100);
+/// The pause is that much longer for each so many calls that wait for members: answers are late
+/// then, not lost, and repetitions would make them later still.
+const REPEATS_MAX: usize = 256;
 /// An invitation of an owner that has not promised for this long is void.
 const INVITATION: Duration = Duration::from_millis(500);
 /// A claim that could not be decided for this long is given up; whoever needs the call asks again.
@@ -31,7 +34,7 @@ pub(in crate::cluster) struct Claiming {
     /// The highest record heard of.
     best: Copy,
     asked: Members,
-    asked_at: Instant,
+    again_at: Instant,
     granted: Members,
     /// Granted without a record, for copies up to this position were released (rule 13).
     lapsed: SmallVec<[(MemberId, (Ballot, Version)); 2]>,
@@ -72,7 +75,7 @@ impl Claiming {
             best: copy.clone(),
             copy,
             asked: Members::new(),
-            asked_at: now,
+            again_at: now + REPEAT,
             granted: Members::new(),
             lapsed: SmallVec::new(),
             holders: Members::new(),
@@ -154,8 +157,9 @@ impl Claiming {
                 self.asked.push(member);
             }
         }
-        self.asked_at = now;
-        ground.wake_at(now + REPEAT, Wake::Key(key));
+        let pauses = u32::try_from(ground.under_way() / REPEATS_MAX + 1).unwrap_or(u32::MAX);
+        self.again_at = now + (REPEAT * pauses).min(GIVE_UP);
+        ground.wake_at(self.again_at, Wake::Key(key));
     }
 
     /// Who owns it, as far as is known: a name may be nobody's.
@@ -237,7 +241,7 @@ impl Claiming {
         for member in must {
             ground.watch(member, key);
         }
-        if now.since(self.asked_at) >= REPEAT {
+        if now >= self.again_at {
             self.ask(ground, true, now);
         }
         Standing::Open

@@ -14,6 +14,8 @@ use crate::wire::{Deaf, Frame, Ping};
 const PINGS_PER_SECOND: u32 = 40;
 /// Calls that wait for members, above which upkeep slows down.
 const WAITING_MAX: usize = 2_048;
+/// The same, above which REGISTERs and invitations wait: some milliseconds of work.
+const CONGESTED: usize = 1_024;
 /// How many are asked at once whether this member hears anybody.
 const ASKED: usize = 4;
 
@@ -89,12 +91,21 @@ impl<H> Ground<H> {
     /// that wait for it, so few wait at a time. Who is silent says none. Some always may, for
     /// whoever is waited for may never answer.
     pub(in crate::cluster) fn room_for(&self, most: usize) -> usize {
-        let waiting = self.watch.count(|seat| !self.liveness.is_silent(seat));
-        if waiting < WAITING_MAX {
+        if self.under_way() < WAITING_MAX {
             most
         } else {
             most / 16
         }
+    }
+
+    /// How many calls wait for members that are not silent.
+    pub(in crate::cluster) fn under_way(&self) -> usize {
+        self.watch.count(|seat| !self.liveness.is_silent(seat))
+    }
+
+    /// Whether that is so many that nothing should be begun which can wait.
+    pub(in crate::cluster) fn is_congested(&self) -> bool {
+        self.under_way() >= CONGESTED
     }
 
     /// How many calls wait for members.

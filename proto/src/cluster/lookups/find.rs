@@ -22,7 +22,7 @@ const RELAY_KEEP: Duration = Duration::from_millis(250);
 const ROUTE_KEEP: Duration = Duration::from_secs(64);
 /// How long a look-up may last; after that its messages are dropped, not refused.
 const GIVE_UP: Duration = Duration::from_secs(8);
-/// Look-ups kept as routes at most; above, idle ones go early.
+/// Look-ups kept as routes at most; above, one goes as soon as it is idle.
 const LOOKUPS_MAX: usize = 65_536;
 
 impl<H> Handler<'_, H> {
@@ -81,7 +81,6 @@ impl<H> Handler<'_, H> {
                 {
                     return self.ground.then(Work::Nobody(key, brought));
                 }
-                self.trim_lookups(now);
                 let lookup = self
                     .lookups
                     .open
@@ -119,11 +118,18 @@ impl<H> Handler<'_, H> {
         }
     }
 
-    fn trim_lookups(&mut self, now: Instant) {
-        if self.lookups.open.len() >= LOOKUPS_MAX {
-            self.lookups
-                .open
-                .retain(|_, lookup| !lookup.is_idle() || now.since(lookup.used) < ROUTE_KEEP / 8);
+    /// Nothing waits any more: the look-up stays as a route, if that is of any use. Most names are
+    /// found by the ring, or by their copy.
+    fn rest(&mut self, key: CallId, now: Instant) {
+        let Some(lookup) = self.lookups.open.get(&key) else {
+            return;
+        };
+        let until = lookup.used + ROUTE_KEEP;
+        let plain = key.is_name() && (lookup.known.is_none() || self.calls.record(key).is_some());
+        if plain || now >= until || self.lookups.open.len() > LOOKUPS_MAX {
+            self.lookups.open.remove(&key);
+        } else {
+            self.ground.wake_at(until, Wake::Key(key));
         }
     }
 
@@ -152,21 +158,12 @@ impl<H> Handler<'_, H> {
             lookup.learn(ballot, Some(&members));
         }
         if lookup.queue.is_empty() {
-            let until = lookup.used + ROUTE_KEEP;
-            if now >= until {
-                self.lookups.open.remove(&key);
-            } else {
-                self.ground.wake_at(until, Wake::Key(key));
-            }
-            return;
+            return self.rest(key, now);
         }
         if now.since(lookup.since) >= GIVE_UP {
-            let dropped = lookup.queue.take().len() as u64;
+            self.ground.stats.dropped += lookup.queue.take().len() as u64;
             lookup.again();
-            let until = lookup.used + ROUTE_KEEP;
-            self.ground.stats.dropped += dropped;
-            self.ground.wake_at(until, Wake::Key(key));
-            return;
+            return self.rest(key, now);
         }
         match lookup.step {
             Step::Paused(until) if now < until => {}
@@ -210,7 +207,7 @@ impl<H> Handler<'_, H> {
                 };
                 lookup.queue.take();
                 lookup.step = Step::Idle;
-                self.ground.wake_at(now + ROUTE_KEEP, Wake::Key(key));
+                self.rest(key, now);
             } else {
                 self.ground.wake_at(stamp + RELAY_KEEP, Wake::Key(key));
             }

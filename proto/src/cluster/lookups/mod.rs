@@ -17,7 +17,7 @@ mod find;
 mod lookup;
 mod names;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use self::lookup::Lookup;
 use super::bucket::Bucket;
@@ -31,6 +31,9 @@ use crate::base::map::{KeyedState, Map};
 use crate::base::time::Instant;
 use crate::wire::{Frame, Message, SignalAnswer};
 
+/// Messages for names that may follow one that its owner has not served yet.
+const NAMES_WINDOW: usize = 512;
+
 /// All look-ups of one shard.
 #[derive(Debug)]
 pub(super) struct Lookups {
@@ -39,6 +42,8 @@ pub(super) struct Lookups {
     nobody: BTreeMap<CallId, Instant>,
     /// Questions to every member.
     everybody: Bucket,
+    /// The names that the last messages were brought to, oldest first.
+    names: VecDeque<CallId>,
 }
 
 impl Lookups {
@@ -47,6 +52,7 @@ impl Lookups {
             open: Map::with_hasher(hasher),
             nobody: BTreeMap::new(),
             everybody: Bucket::new(100, 100),
+            names: VecDeque::new(),
         }
     }
 
@@ -87,8 +93,26 @@ impl<H> Cluster<H> {
     pub fn bring(&mut self, key: CallId, hint: Option<u16>, message: Message, now: Instant) {
         let hint = hint.and_then(|hint| self.ground.view().by_hint(hint));
         let brought = Brought::here(message, true, now);
+        if key.is_name() {
+            if self.lookups.names.len() >= NAMES_WINDOW {
+                self.lookups.names.pop_front();
+            }
+            self.lookups.names.push_back(key);
+        }
         self.lookups().bring_one(key, (hint, false), brought, now);
         self.settle(now);
+    }
+
+    /// Whether other members are so far behind that messages for names should wait here: on the
+    /// links they would be in the way of those for calls.
+    #[must_use]
+    pub fn is_congested(&self) -> bool {
+        let Lookups { names, open, .. } = &self.lookups;
+        let unserved = |key: &CallId| {
+            self.calls.claiming(*key).is_some() || open.get(key).is_some_and(|one| !one.is_idle())
+        };
+        self.ground.is_congested()
+            || (names.len() >= NAMES_WINDOW && names.front().is_some_and(unserved))
     }
 
     /// Brings `message` to the owner of `key`, which has a ballot at least this high.

@@ -15,10 +15,11 @@ use crate::base::flow::Flow;
 use crate::base::ids::{CallId, MemberId};
 use crate::base::time::Duration;
 use crate::cluster::Sabotage;
+use crate::cluster::effect::Effect;
 use crate::cluster::names::{Aged, Kinds};
 use crate::cluster::policy::{AckPolicy, Replication};
 use crate::cluster::view::MemberState;
-use crate::wire::{Ending, Message};
+use crate::wire::{Ending, Frame, Message};
 
 const NAME: CallId = CallId {
     position: 0x1234_5678_9abc_def0,
@@ -261,6 +262,12 @@ fn born_at_all_members_at_once_it_is_one() {
         let first = world.cluster(0).ground.view().places(NAME.position, 1)[0];
         let owner = world.owners(NAME)[0];
         assert_eq!(world.nodes[owner].member, first, "it is where it belongs");
+        let routes = (0..4).map(|nth| world.cluster(nth).kept().lookups);
+        assert_eq!(
+            routes.sum::<usize>(),
+            0,
+            "the ring leads there: seed {seed}"
+        );
     }
 }
 
@@ -276,6 +283,33 @@ fn what_has_faded_goes_and_comes_again() {
         assert_eq!(world.holders(BRIEF), 0, "{}", world.describe(BRIEF));
         world.phones.told.clear();
     }
+}
+
+/// Goal: a member that is behind with thousands of claims is not buried in their repetitions.
+#[test]
+fn many_claims_are_seldom_repeated() {
+    let mut policy = policy(2, AckPolicy::All);
+    policy.silence = Duration::from_secs(5);
+    let mut world = World::new(2, policy, 1, Sabotage::default());
+    let (now, me) = (world.node_now(0), world.nodes[0].member);
+    let cluster = world.cluster(0);
+    for nth in 0..10_000 {
+        assert_eq!(cluster.is_congested(), nth >= 512);
+        let position = u64::MAX / 10_000 * nth;
+        let key = CallId { position, ..NAME };
+        cluster.bring(key, None, message(key, nth, me), now);
+    }
+    let mut sent = 0;
+    for now in (0..100).map(|nth| now + MS * 10 * nth) {
+        cluster.on_timeout(now);
+        while let Some(effect) = cluster.poll_effect(now) {
+            if let Effect::Frame { frame, .. } = effect {
+                sent += u64::from(matches!(frame, Frame::Claim(_)));
+            }
+        }
+    }
+    let begun = cluster.stats().claimed;
+    assert!(begun < sent && sent < 2 * begun, "{sent} for {begun}");
 }
 
 /// What may happen in a run.

@@ -116,6 +116,9 @@ impl<H> Handler<'_, H> {
         if own.is_none_or(|info| !info.takes_calls()) {
             return;
         }
+        if key.is_name() && self.ground.is_congested() {
+            return; // it is offered again
+        }
         let ours = match self.calls.role(key) {
             Some(Role::Copy(copy)) => copy.record.ballot == invite.ballot,
             _ => false,

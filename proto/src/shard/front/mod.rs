@@ -10,9 +10,11 @@
 //! | `tagless` | requests that carry nothing of ours: a new call, a known transaction, or neither |
 //! | `passing` | MESSAGEs outside a call pass through, and nothing is kept of them |
 //! | `registering` | REGISTERs: who sends them, and whose name they are for |
+//! | `backlog` | REGISTERs that come faster than they are served |
 //! | `returns` | where the answers to those go that came by a connection |
 //! | `joining` | a node that has just started takes no SIP before it can ask others |
 
+pub(super) mod backlog;
 pub(super) mod joining;
 mod passing;
 mod registering;
@@ -21,6 +23,7 @@ mod tagless;
 
 use bytes::Bytes;
 
+use self::backlog::Backlog;
 use self::joining::Joining;
 use self::returns::Returns;
 use self::tagless::Came;
@@ -55,6 +58,7 @@ pub(super) enum Whose {
 pub(super) struct Handler<'a> {
     pub(super) ground: &'a mut Ground,
     pub(super) farewells: &'a mut Farewells,
+    pub(super) backlog: &'a mut Backlog,
     pub(super) joining: &'a mut Joining,
     pub(super) returns: &'a mut Returns,
     pub(super) calls: &'a Calls,

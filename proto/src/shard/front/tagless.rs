@@ -33,7 +33,7 @@ pub(super) struct Came {
 
 impl Handler<'_> {
     pub(super) fn on_tagless(&mut self, came: Came, now: Instant) -> Option<Whose> {
-        if *came.request.method() == Method::Register && self.register(&came, now) {
+        if *came.request.method() == Method::Register && self.register_in_turn(&came, now) {
             return None;
         }
         let call_id = came.request.call_id().as_bytes();

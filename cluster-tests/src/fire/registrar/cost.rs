@@ -1,0 +1,106 @@
+//! What registrations cost, by the kernel's accounts of the nodes' processes: all their threads,
+//! user and system time, and whatever else they do meanwhile.
+
+use std::collections::HashMap;
+use std::fs;
+
+use callring::admin::api::RegistrationsAnswer;
+use callring_proto::base::limits::{T1_X64, T4};
+
+use super::{NODES, Report, Scene, Size, number_after};
+use crate::swarm::{Act, Order, user};
+
+impl Scene<'_> {
+    fn sum(&self, of_process: impl Fn(u32) -> Option<usize>) -> usize {
+        let of_node = |at| of_process(self.fleet.node(at).pid()).expect("/proc tells of a node");
+        self.fleet.running().into_iter().map(of_node).sum()
+    }
+
+    fn cpu_ns(&self) -> usize {
+        self.sum(|pid| {
+            let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
+            let texts = threads.flat_map(|one| fs::read_to_string(one.path().join("schedstat")));
+            texts.map(|text| number_after(&text, "")).sum()
+        })
+    }
+
+    fn resident_bytes(&self) -> usize {
+        self.sum(|pid| {
+            let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+            Some(number_after(&status, "RssAnon:")? * 1_024)
+        })
+    }
+
+    fn measure(&mut self, what: &str, order: &Order) {
+        let counts = |scene: &Self| {
+            let counts = scene.metrics(["replication_batch_records_sum", "relayed_total"]);
+            counts.expect("nodes have metrics")
+        };
+        let (before, began) = (counts(self), self.cpu_ns());
+        self.run(what, order, |_| {});
+        let each = ((self.cpu_ns() - began) / order.phones.len()).max(1);
+        let after = counts(self);
+        self.report.tell(format!(
+            "=> {what}: {each} ns each, {} per core and second; {} records, {} relayed",
+            1_000_000_000 / each,
+            after[0] - before[0],
+            after[1] - before[1],
+        ));
+    }
+
+    /// As many phones as the nodes list, each with the node that owns its user.
+    fn owners(&self) -> Vec<(usize, usize)> {
+        let mut owners = HashMap::new();
+        let listed = self.fleet.client(0).get("/v1/registrations?limit=10000");
+        let listed: RegistrationsAnswer = listed.expect("a node lists users");
+        for one in listed.registrations {
+            let owner = (0..NODES).find(|at| self.fleet.name(*at) == one.owner);
+            owners.extend(owner.map(|owner| (one.aor, owner)));
+        }
+        let owner = |one| Some((one, *owners.get(&format!("sip:{}@example.com", user(one)))?));
+        (0..self.size.phones).filter_map(owner).collect()
+    }
+}
+
+/// CPU time of births, changes and refreshes, with two copies.
+pub fn cpu(size: &Size) -> Report {
+    let mut scene = Scene::start(size, 2);
+    let challenged = |order| Order {
+        anew: true,
+        ..order
+    };
+    scene.measure("birth with its 401", &scene.order(Act::Change));
+    let order = challenged(scene.order(Act::Refresh));
+    scene.measure("refresh with its 401", &order);
+    scene.measure("changed binding", &scene.order(Act::Change));
+    let owners = scene.owners();
+    for (what, shift) in [("refresh at the owner", 0), ("refresh by another", 1)] {
+        let phones = owners.iter().map(|(one, owner)| (*one, owner + shift));
+        let order = scene.order_of(Act::Refresh, phones.collect());
+        // The first REGISTER by another node is a change, and gets a fresh nonce.
+        scene.run("moved", &challenged(order.clone()), |_| {});
+        scene.measure(what, &order);
+    }
+    scene.finish()
+}
+
+/// Resident memory for each user: with one copy that is the owner's, and what a second adds is the
+/// replica's.
+pub fn memory(size: &Size) -> Report {
+    let mut report = Report::default();
+    let [one, two] = [1, 2].map(|copies| {
+        let mut scene = Scene::start(size, copies);
+        scene.report = std::mem::take(&mut report);
+        let before = scene.resident_bytes();
+        scene.all(&format!("copies = {copies}"), Act::Change);
+        if size.strict {
+            std::thread::sleep(T1_X64 + T4); // promises of the births go
+        }
+        let grown = scene.resident_bytes().saturating_sub(before);
+        report = scene.finish();
+        grown / size.phones
+    });
+    let replica = two.saturating_sub(one);
+    report.tell(format!("=> bytes per user: owner {one}, replica {replica}"));
+    report
+}

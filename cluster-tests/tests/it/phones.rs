@@ -1,0 +1,18 @@
+//! The registrar under load, reduced: a node is killed while 500 phones change their bindings.
+//! Speed is judged by nothing; a binding that is lost, and a refusal, fail.
+
+use std::process::Command;
+
+use cluster_tests::arena::turn;
+use cluster_tests::binary;
+
+#[test]
+fn phones_are_known_after_a_kill() {
+    let _turn = turn();
+    let mut phones = Command::new(env!("CARGO_BIN_EXE_phones"));
+    phones.args(["kills", "--lenient"]);
+    phones.args(["--phones", "500", "--kills", "1", "--binary"]);
+    let ran = phones.arg(binary::callring()).output().unwrap();
+    let told = String::from_utf8_lossy(&ran.stderr);
+    assert!(ran.status.success(), "{told}");
+}
