@@ -56,6 +56,7 @@ mod upkeep;
 pub mod view;
 mod work;
 
+pub use births::PROVEN;
 pub use engine::Cluster;
 pub use look::{Gauges, Holding, Kept};
 pub use sabotage::{Break, Sabotage};

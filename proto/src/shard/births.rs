@@ -20,8 +20,10 @@ use crate::base::flow::Flow;
 use crate::base::ids::CallId;
 use crate::base::limits::HELD_OUTPUTS_MAX;
 use crate::base::time::Instant;
+use crate::cluster::PROVEN;
 use crate::cluster::policy::AlonePolicy;
 use crate::sip::call::SipCall;
+use crate::sip::digest::Shown;
 use crate::sip::leg::reply_flow;
 use crate::sip::message::Message;
 use crate::sip::transaction::key::TransactionKey;
@@ -41,6 +43,8 @@ pub(super) struct Unsure {
     pub(super) held: Vec<(Held, bool)>,
     /// Requests that came meanwhile.
     later: Vec<(Flow, Bytes)>,
+    /// The INVITE shows a password.
+    proven: bool,
 }
 
 impl Unsure {
@@ -61,6 +65,7 @@ impl Unsure {
             transaction,
             invite: self.invite,
             later: self.later,
+            proven: self.proven,
         }
     }
 }
@@ -70,6 +75,7 @@ pub(super) struct Lost {
     transaction: Option<TransactionKey>,
     invite: Option<(Flow, Bytes)>,
     later: Vec<(Flow, Bytes)>,
+    proven: bool,
 }
 
 /// An INVITE that may begin a call.
@@ -95,20 +101,25 @@ pub(super) fn begin(
     newborn: Newborn,
     now: Instant,
 ) -> Option<(CallId, Box<LiveCall>)> {
-    let Serving { app, early, user } = serving(ground, books, &newborn.invite, &newborn.flow)?;
+    let Serving {
+        app,
+        early,
+        user,
+        proof,
+    } = serving(ground, books, &newborn.invite, &newborn.flow)?;
     let call_id = newborn.invite.call_id();
     let position = ground.sealer().position(call_id.as_bytes());
     let nonce = ground.draw_nonce();
     let key = CallId { position, nonce };
-    let birth = birth(ground, key, &newborn, Bytes::new());
+    let birth = birth(ground, key, &newborn, proof);
+    if ground.cluster.is_merged_here(&birth) {
+        refuse_rival(ground, &newborn.invite, &newborn.flow, proof.is_some());
+        return None;
+    }
     let source = newborn.flow.remote.ip();
-    if let Some((status, why)) = refusal(ground, calls, &birth, source) {
-        ground.turn_down(&newborn.invite, &newborn.flow, status, why);
-        if status == 503 {
-            ground.answer_busy(&newborn.invite, &newborn.flow);
-        } else {
-            ground.answer_bare(&newborn.invite, &newborn.flow, status, None, &[]);
-        }
+    if let Some(why) = refusal(ground, calls, &birth, source) {
+        ground.turn_down(&newborn.invite, &newborn.flow, 503, why);
+        ground.answer_busy(&newborn.invite, &newborn.flow);
         return None;
     }
     let tag = ground.seal_tag(key, call_id);
@@ -127,6 +138,7 @@ pub(super) fn begin(
     ground.cluster.post_birth(Birth { end, ..birth }, now);
     let unsure = Unsure {
         invite: Some((flow.clone(), invite.bytes().clone())),
+        proven: proof.is_some(),
         ..Unsure::default()
     };
     let sip = SipCall::incoming(invite, &flow, &tag, now);
@@ -138,7 +150,7 @@ pub(super) fn begin(
     Some((key, call))
 }
 
-fn birth(ground: &Ground, key: CallId, newborn: &Newborn, end: Bytes) -> Birth {
+fn birth(ground: &Ground, key: CallId, newborn: &Newborn, proof: Option<u64>) -> Birth {
     let (sealer, invite) = (ground.sealer(), &newborn.invite);
     let low = |hash: u128| u64::try_from(hash & u128::from(u64::MAX)).unwrap_or_default();
     let attempt = sealer.fingerprint(&[
@@ -151,11 +163,21 @@ fn birth(ground: &Ground, key: CallId, newborn: &Newborn, end: Bytes) -> Birth {
     Birth {
         key,
         transaction: ground.transaction_hash(&newborn.transaction),
-        attempt: low(attempt),
-        target: low(sealer.fingerprint(&target)),
+        attempt: proof.unwrap_or(low(attempt)),
+        target: proof.map_or_else(|| low(sealer.fingerprint(&target)), |_| PROVEN),
         instead: newborn.instead,
-        end,
+        end: Bytes::new(),
     }
+}
+
+/// Another call has begun with the same request, which came by two ways (RFC 3261 8.2.2.2), or with
+/// the same proof: who knows the password can show another one (FLOWS.md F8.4).
+fn refuse_rival(ground: &mut Ground, invite: &Message, flow: &Flow, proven: bool) {
+    if proven && ground.ask_who(invite, flow, &Shown::Stale) {
+        return ground.turn_down(invite, flow, 401, "replayed");
+    }
+    ground.turn_down(invite, flow, 482, "merged");
+    ground.answer_bare(invite, flow, 482, None, &[]);
 }
 
 /// Who serves a call, and for whom.
@@ -165,6 +187,8 @@ pub(super) struct Serving {
     pub(super) early: Option<bool>,
     /// The user who has shown his password.
     pub(super) user: Option<String>,
+    /// Names the nonce that he has answered.
+    proof: Option<u64>,
 }
 
 /// Who serves the call that `request` begins. If nobody does, it is refused here, or its sender is
@@ -194,8 +218,17 @@ pub(super) fn serving(
         tracing::error!("choosing an application panicked; the call is refused with 500");
         Err(500)
     });
+    let proof = match shown {
+        Shown::Known { nonce, .. } => Some(nonce),
+        _ => None,
+    };
     match chosen {
-        Ok((app, early)) => Some(Serving { app, early, user }),
+        Ok((app, early)) => Some(Serving {
+            app,
+            early,
+            user,
+            proof,
+        }),
         Err(401) if ground.ask_who(request, flow, &shown) => None,
         Err(status) => {
             ground.turn_down(request, flow, status, "not_served");
@@ -205,26 +238,18 @@ pub(super) fn serving(
     }
 }
 
-/// Why a birth must not be: a status and its reason in the counters.
-fn refusal(
-    ground: &Ground,
-    calls: &Calls,
-    birth: &Birth,
-    source: IpAddr,
-) -> Option<(u16, &'static str)> {
+/// Why a birth must not be now: its name in the counters.
+fn refusal(ground: &Ground, calls: &Calls, birth: &Birth, source: IpAddr) -> Option<&'static str> {
     let (cluster, policy) = (&ground.cluster, ground.policy());
-    if cluster.is_merged_here(birth) {
-        // RFC 3261 8.2.2.2: the same request by two ways.
-        Some((482, "merged"))
-    } else if calls.at_position(birth.key.position) >= policy.calls_per_position {
-        Some((503, "calls_per_position"))
+    if calls.at_position(birth.key.position) >= policy.calls_per_position {
+        Some("calls_per_position")
     } else if policy.alone == AlonePolicy::Refuse && cluster.is_alone(birth.key) {
-        Some((503, "alone"))
+        Some("alone")
     } else if cluster.held_in_all() >= HELD_OUTPUTS_MAX {
         // What stands goes first: its requests wait at the gate, new ones are turned away.
-        Some((503, "gate"))
+        Some("gate")
     } else {
-        calls.no_setup(source).map(|why| (503, why))
+        calls.no_setup(source)
     }
 }
 
@@ -234,6 +259,7 @@ pub(super) fn give_away(ground: &mut Ground, lost: Lost, judgement: Judgement, n
         transaction,
         invite,
         later,
+        proven,
     } = lost;
     match judgement {
         Judgement::Taken { key, owner } => {
@@ -248,11 +274,10 @@ pub(super) fn give_away(ground: &mut Ground, lost: Lost, judgement: Judgement, n
             }
         }
         Judgement::Merged => {
-            ground.counts.rejected.count("merged");
             if let Some((flow, bytes)) = invite
                 && let Ok(invite) = Message::parse(bytes)
             {
-                ground.answer_bare(&invite, &flow, 482, None, &[]);
+                refuse_rival(ground, &invite, &flow, proven);
             }
         }
         Judgement::Ended | Judgement::First => {}

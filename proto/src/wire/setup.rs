@@ -26,8 +26,9 @@ pub struct Birth {
     /// Keyed hash of the INVITE's transaction: branch, sent-by, method.
     pub transaction: u128,
     /// Keyed hash of what two ways of one INVITE have in common: Call-ID, From tag, CSeq number.
+    /// Of one that shows a password: of its nonce.
     pub attempt: u64,
-    /// Keyed hash of the Request-URI.
+    /// Keyed hash of the Request-URI; 0 if it shows a password.
     pub target: u64,
     /// The sender found that nobody has this call, to which the transaction belonged before.
     pub instead: Option<CallId>,

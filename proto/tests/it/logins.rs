@@ -139,3 +139,65 @@ fn a_call_moves_only_with_who_began_it() {
         assert_eq!(world.pass(SECOND), "200 BYE");
     }
 }
+
+/// Whoever has overheard a proof says it again from another port, in a request of his own, at each
+/// member that lives. He is asked anew, and no call begins.
+fn replay(world: &mut World, field: &str, when: &str) {
+    for node in (0..5).filter(|node| world.is_up(*node)).collect::<Vec<_>>() {
+        let (branch, thief) = (format!("{when}{node}"), "192.0.2.9:6000");
+        let text = request("INVITE", "a", 9, &branch, &format!("{AWAY}{field}"));
+        let text = text.replace("tag=fa", &format!("tag={branch}"));
+        let text = text.replace(PHONE, thief).replace('\n', "\r\n");
+        let before = world.sent.len();
+        world.packet_from(thief, node, text.into());
+        world.pass(400 * MS);
+        let his = world.sent[before..]
+            .iter()
+            .filter(|one| one.to.port() == 6000);
+        let told: Vec<_> = his.filter(|one| one.message.status() > Some(100)).collect();
+        assert_eq!(told.len(), 1, "{branch}");
+        let asked = told[0].message.header(HeaderName::WwwAuthenticate);
+        assert!(
+            asked.is_some_and(|one| one.ends_with("stale=true")),
+            "{branch}"
+        );
+    }
+}
+
+#[test]
+fn a_proof_is_good_for_one_call() {
+    for (owner, dies) in (0..5).flat_map(|owner| [(owner, false), (owner, true)]) {
+        let mut world = World::early(5);
+        let field = asked(&mut world, 0, USERS[0]);
+        let extra = format!("X-Turned-Away: 401\nX-Ring: 3000\n{field}");
+        world.datagram(owner, &request("INVITE", "a", 2, "i2", &extra));
+        assert_eq!(world.pass(100 * MS), "180 INVITE");
+        let tag = format!("To-tag: {}\n", last(&world).to_tag().expect("a dialog"));
+        replay(&mut world, &field, "rings");
+        assert_eq!(world.pass(920 * MS), "200 INVITE");
+        if dies {
+            world.kill(owner);
+        }
+        let other = (owner + 1) % 5;
+        world.datagram(other, &request("ACK", "a", 2, "k", &tag));
+        replay(&mut world, &field, "stands");
+        world.datagram(other, &request("BYE", "a", 3, "b", &tag));
+        assert_eq!(world.pass(SECOND), "200 BYE");
+        replay(&mut world, &field, "ended");
+        world.pass(35 * SECOND);
+        replay(&mut world, &field, "forgotten");
+    }
+}
+
+/// Phones try again with the same nonce after 422, 488, a redirection.
+#[test]
+fn a_proof_is_not_spent_by_a_refusal() {
+    let mut world = World::early(3);
+    let field = asked(&mut world, 0, USERS[0]);
+    let extra = format!("X-Refuse: 488\n{field}");
+    world.datagram(0, &request("INVITE", "a", 2, "i2", &extra));
+    assert_eq!(world.pass(20 * MS), "488 INVITE");
+    let extra = format!("{AWAY}{field}");
+    world.datagram(1, &request("INVITE", "a", 3, "i3", &extra));
+    assert_eq!(world.pass(100 * MS), "200 INVITE");
+}

@@ -3,6 +3,7 @@
 
 use smallvec::SmallVec;
 
+use super::PROVEN;
 use crate::base::ids::{CallId, MemberId};
 use crate::base::time::Instant;
 use crate::wire::{Birth, Judgement};
@@ -74,6 +75,7 @@ impl Own {
                 Judgement::First
             }
             Judgement::Taken { .. } | Judgement::Ended => word,
+            Judgement::Merged if self.birth.target == PROVEN => word,
             Judgement::First | Judgement::Merged => Judgement::First,
         }
     }

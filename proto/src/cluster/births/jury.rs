@@ -2,8 +2,8 @@
 //!
 //! It knows what lies here and who is silent, and nothing of the calls themselves.
 
-use super::Handler;
 use super::birth::{Holders, Own};
+use super::{Handler, PROVEN};
 use crate::base::ids::{CallId, MemberId};
 use crate::base::time::Instant;
 use crate::cluster::ground::liveness::Seat;
@@ -212,7 +212,10 @@ impl<H> Handler<'_, H> {
                 });
             }
         }
-        let rejects = self.ground.policy().merged == MergedPolicy::Reject;
+        if register.is_replayed(birth) {
+            return Some(Judgement::Merged);
+        }
+        let rejects = birth.target == PROVEN || self.ground.policy().merged == MergedPolicy::Reject;
         let rival = register.rival(birth).filter(|_| rejects)?;
         let merged = rival.outcome != Some(Outcome::Refused)
             && rival.ended.is_none()

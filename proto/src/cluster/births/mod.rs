@@ -14,6 +14,7 @@
 //! | `post` | the owner's side: notices out, verdicts in |
 //! | `jury` | the holder's side: notices in, verdicts out |
 //! | `register` | the notices that lie here |
+//! | `spent` | proofs that a call was answered with |
 //! | `away` | births of before a standstill |
 //! | `seek` | requests of a transaction that others know |
 //! | `place` | who serves a new call, and requests that were given to others |
@@ -29,6 +30,7 @@ mod place;
 mod post;
 mod register;
 mod seek;
+mod spent;
 mod vouch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +39,7 @@ use self::birth::Own;
 use self::place::KeptRequests;
 use self::register::Register;
 use self::seek::Seeks;
+pub use self::spent::PROVEN;
 use self::vouch::Absence;
 use super::effect::Effect;
 use super::ground::liveness::Seat;
@@ -62,7 +65,7 @@ pub(super) struct Births {
     posting: BTreeMap<(Seat, bool), Vec<Birth>>,
     verdicts: BTreeMap<Seat, Vec<Verdict>>,
     settling: BTreeMap<Seat, Vec<(CallId, Outcome)>>,
-    /// A failure is among them: whoever failed over with it comes at once.
+    /// A failure is among them: whoever failed over with it comes at once. Or a proof is spent.
     urgent: bool,
     seeks: Seeks,
     kept: KeptRequests,

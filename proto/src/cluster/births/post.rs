@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 
-use super::Handler;
 use super::birth::{Holders, Own};
+use super::{Handler, PROVEN};
 use crate::base::ids::{CallId, MemberId};
 use crate::base::time::{Duration, Instant};
 use crate::cluster::effect::Effect;
@@ -233,8 +233,10 @@ impl<H> Handler<'_, H> {
 
     /// How far the INVITE's transaction of a call that we own has come.
     pub(in crate::cluster) fn settle_birth(&mut self, key: CallId, outcome: Outcome, now: Instant) {
+        let mut urgent = outcome == Outcome::Refused;
         let holders = match self.births.own.get_mut(&key) {
             Some(own) => {
+                urgent |= outcome == Outcome::Answered && own.birth.target == PROVEN;
                 own.birth.end = Bytes::new();
                 own.holders.clone()
             }
@@ -254,7 +256,7 @@ impl<H> Handler<'_, H> {
                 let seat = self.ground.seat(member, key);
                 let settling = self.births.settling.entry(seat).or_default();
                 settling.push((key, outcome));
-                self.births.urgent |= outcome == Outcome::Refused;
+                self.births.urgent |= urgent;
             }
         }
         self.start_ticking(now);

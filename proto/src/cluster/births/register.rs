@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use super::Births;
+use super::spent::{PROVEN, Spent};
 use crate::base::ids::{CallId, MemberId};
 use crate::base::limits::{BIRTHS_MAX, T1_X64};
 use crate::base::map::{KeyedState, Map};
@@ -51,6 +52,7 @@ pub(super) struct Register {
     /// Those that are over, by their numbers, and until when they are remembered.
     over: VecDeque<(Instant, u64)>,
     next: u64,
+    spent: Spent,
 }
 
 impl Register {
@@ -63,6 +65,7 @@ impl Register {
             order: BTreeMap::new(),
             over: VecDeque::new(),
             next: 0,
+            spent: Spent::new(hasher),
         }
     }
 
@@ -107,6 +110,11 @@ impl Register {
         let transaction = self.attempts.get(&(birth.attempt, birth.target))?;
         let rival = self.notices.get(transaction)?;
         (*transaction != birth.transaction).then_some(rival)
+    }
+
+    /// Whether it shows a proof that another call was answered with.
+    pub(super) fn is_replayed(&self, birth: &Birth) -> bool {
+        birth.target == PROVEN && self.spent.by_another(birth.attempt, birth.key)
     }
 
     /// Puts a notice in, in place of any earlier one of its transaction. Full: the oldest goes.
@@ -179,6 +187,9 @@ impl Register {
         let Some(notice) = self.notices.get_mut(&transaction) else {
             return;
         };
+        if let (Outcome::Answered, (proof, PROVEN)) = (outcome, notice.attempt) {
+            self.spent.note(proof, key, now);
+        }
         if outcome != Outcome::Over {
             notice.outcome = Some(outcome);
             notice.end = Bytes::new();
