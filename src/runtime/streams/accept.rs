@@ -2,9 +2,12 @@
 //! it is asked who is there, then it has to find a place, and then its turn comes for what costs
 //! most.
 
+use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -16,7 +19,7 @@ use callring_proto::sip::stream::Assembler;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, SemaphorePermit, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
@@ -159,9 +162,7 @@ async fn receive(
             _ = place.ending.wait() => return hall.tally.refused("full"),
         }
     }
-    let Ok(turn) = hall.handshakes.acquire().await else {
-        return;
-    };
+    drop(hall.handshakes.acquire().await); // behind those that have begun
     drop(arrival);
     let caller = Caller {
         hall: hall.clone(),
@@ -172,15 +173,26 @@ async fn receive(
         begun: hall.clock.now(),
     };
     let Some(tls) = &listener.tls else {
-        return caller.meet(stream, Proven::default(), turn).await;
+        return caller.meet(stream, Proven::default()).await;
     };
-    match timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
-        Ok(Ok(stream)) => {
-            let tls_names = tls::names(stream.get_ref().1.peer_certificates());
-            caller.meet(stream, Proven { tls_names }, turn).await;
+    // In a box: who waits, or speaks no TLS, has no room for it.
+    Box::pin(caller.secure(tls, stream)).await;
+}
+
+/// Does each step of a handshake in a turn of its own. Who waits for the other end has none: a few
+/// that say nothing would keep everybody out.
+async fn in_turns<F: Future + Unpin>(turns: &Semaphore, mut work: F) -> F::Output {
+    loop {
+        let turn = turns.acquire().await;
+        tokio::task::yield_now().await; // links and standing connections go first
+        let step = poll_fn(|cx| Poll::Ready(Pin::new(&mut work).poll(cx))).await;
+        drop(turn);
+        if let Poll::Ready(done) = step {
+            return done;
         }
-        Ok(Err(error)) => refuse(&hall, "tls", remote, &error.to_string()),
-        Err(_) => refuse(&hall, "slow", remote, "its TLS handshake takes too long"),
+        // Until what it waits for wakes this task.
+        let mut woken = Poll::Pending;
+        poll_fn(|_| std::mem::replace(&mut woken, Poll::Ready(()))).await;
     }
 }
 
@@ -196,16 +208,35 @@ struct Caller {
 }
 
 impl Caller {
+    /// The handshake of TLS, and all that follows it.
+    async fn secure(self, tls: &TlsAcceptor, stream: TcpStream) {
+        let (hall, [_, remote]) = (&self.hall, self.ends);
+        let shakes = in_turns(&hall.handshakes, Box::pin(tls.accept(stream)));
+        let shaken = tokio::select! {
+            shaken = timeout(HANDSHAKE_TIMEOUT, shakes) => shaken,
+            _ = self.place.ending.wait() => return hall.tally.refused("full"),
+        };
+        match shaken {
+            Ok(Ok(stream)) => {
+                let tls_names = tls::names(stream.get_ref().1.peer_certificates());
+                self.meet(stream, Proven { tls_names }).await;
+            }
+            Ok(Err(error)) => refuse(hall, "tls", remote, &error.to_string()),
+            Err(_) => refuse(hall, "slow", remote, "its TLS handshake takes too long"),
+        }
+    }
+
     /// All that is left before it can speak; then it does.
     async fn meet(
         self,
         mut stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         proven: Proven,
-        turn: SemaphorePermit<'_>,
     ) {
         let (hall, [_, remote]) = (&self.hall, self.ends);
-        let greeted = timeout(HANDSHAKE_TIMEOUT, self.greet(&mut stream)).await;
-        drop(turn);
+        let greeted = tokio::select! {
+            greeted = timeout(HANDSHAKE_TIMEOUT, self.greet(&mut stream)) => greeted,
+            _ = self.place.ending.wait() => return hall.tally.refused("full"),
+        };
         let framing = match greeted {
             Ok(Ok(framing)) => framing,
             Ok(Err(why)) => return refuse(hall, "websocket", remote, &why),

@@ -123,6 +123,10 @@ impl Framing {
 
 #[cfg(test)]
 mod tests {
+    use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
+    use callring_proto::base::rng::Rng;
+    use rand::{RngExt as _, SeedableRng as _};
+
     use super::super::web::Rules;
     use super::*;
 
@@ -173,5 +177,85 @@ mod tests {
             come(&mut framing, &frame(0x80, b"sip:a")),
             (vec![whole], false)
         );
+    }
+
+    /// Frames of all kinds and lengths, some bytes of them damaged.
+    fn hostile(rng: &mut Rng) -> Vec<u8> {
+        const KINDS: [u8; 10] = [0x81, 0x81, 0x82, 0x01, 0x02, 0x00, 0x80, 0x89, 0x8a, 0x88];
+        let mut bytes = Vec::new();
+        for _ in 0..rng.random_range(1..8) {
+            let kind = KINDS[rng.random_range(0..KINDS.len())];
+            if rng.random_ratio(1, 16) {
+                let length: u16 = rng.random();
+                bytes.extend([kind, 0xfe]);
+                bytes.extend(length.to_be_bytes());
+                bytes.resize(bytes.len() + 4 + usize::from(length), b'x');
+            } else {
+                bytes.extend(frame(kind, &HEAD[14..rng.random_range(14..40)]));
+            }
+        }
+        damage(&mut bytes, rng);
+        bytes
+    }
+
+    fn damage(bytes: &mut [u8], rng: &mut Rng) {
+        for _ in 0..rng.random_range(0..3) {
+            bytes[rng.random_range(0..bytes.len())] = rng.random();
+        }
+    }
+
+    /// What comes of a stream in pieces of this size, and whether it ends with a fault.
+    fn read_in(bytes: &[u8], piece: usize) -> (Vec<Item>, bool) {
+        let web = Web::open(HEAD, &Rules::default()).1.expect("it is right");
+        let (mut framing, mut items) = (Framing::web(web), Vec::new());
+        for piece in bytes.chunks(piece) {
+            framing.push(piece, Instant::START);
+            while let Some(came) = framing.poll().transpose() {
+                match came {
+                    Ok(Item::Closed(_)) | Err(_) => return (items, came.is_err()),
+                    Ok(item) => items.push(item),
+                }
+            }
+        }
+        (items, false)
+    }
+
+    /// Nothing panics, no message is too large, and where a stream is cut changes nothing.
+    fn fuzz(seeds: std::ops::Range<u64>) {
+        let (mut messages, mut faults) = (0, 0);
+        for seed in seeds {
+            let mut rng = Rng::seed_from_u64(seed);
+            let mut head = HEAD.to_vec();
+            damage(&mut head, &mut rng);
+            let (answer, opened) = Web::open(&head, &Rules::default());
+            assert_eq!(
+                answer.starts_with(b"HTTP/1.1 101"),
+                opened.is_ok(),
+                "{seed}"
+            );
+            let bytes = hostile(&mut rng);
+            let whole = read_in(&bytes, 4_096);
+            let piece = rng.random_range(1..9) + bytes.len() / 200;
+            assert_eq!(whole, read_in(&bytes, piece), "{seed}");
+            for item in &whole.0 {
+                if let Item::Message(message) = item {
+                    assert!(message.len() <= SIP_MESSAGE_BYTES_MAX, "{seed}");
+                    messages += 1;
+                }
+            }
+            faults += u32::from(whole.1);
+        }
+        assert!(messages > 500 && faults > 500, "{messages} {faults}");
+    }
+
+    #[test]
+    fn damaged_frames_are_read_alike_however_they_are_cut() {
+        fuzz(0..5_000);
+    }
+
+    #[test]
+    #[ignore = "takes minutes: cargo test --lib framing -- --ignored"]
+    fn millions_of_damaged_frames() {
+        fuzz(5_000..2_000_000);
     }
 }

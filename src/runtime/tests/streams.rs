@@ -211,3 +211,23 @@ async fn a_shard_closes_a_connection_quietly() {
     eventually(|| node.stream_stats().lost == [("ours", 1)]).await;
     node.shutdown().await;
 }
+
+/// Those that begin a handshake and say no more keep nobody out.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_is_silent_in_a_handshake_has_no_turn() {
+    let ca = Ca::new("test");
+    let (node, at) = listening(&ca, &[Transport::Tls, Transport::Ws], |_| ()).await;
+    let mut silent = Vec::new();
+    for door in at.iter().cycle().take(60) {
+        let mut stream = TcpStream::connect(door).await.unwrap();
+        stream.write_all(&[22]).await.unwrap();
+        silent.push(stream);
+    }
+    let connector = TlsConnector::from(Arc::new(ca.phone(&rustls::version::TLS13)));
+    let stream = TcpStream::connect(at[0]).await.unwrap();
+    let name = ServerName::try_from("one.example.com").unwrap();
+    talks(connector.connect(name, stream).await.unwrap()).await;
+    let ended = node.stream_stats().handshakes;
+    assert!(ended.iter().all(|(how, _)| *how != "slow"), "{ended:?}");
+    node.shutdown().await;
+}
