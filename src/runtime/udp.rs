@@ -66,8 +66,29 @@ pub(super) fn bind(
         for socket in &sockets {
             pktinfo::enable(socket, address.is_ipv6())?;
         }
+    } else if !address.ip().is_loopback() {
+        let may = sockets
+            .iter()
+            .try_for_each(|one| speak_from_afar(one, address));
+        if may.is_err() && !here {
+            tracing::warn!(
+                %address,
+                "calls that this node takes over can send no requests while another one has the \
+                 address: this process needs CAP_NET_RAW (AmbientCapabilities in the unit)"
+            );
+        }
     }
     Ok((address, sockets))
+}
+
+/// Lets a socket send while its address is at another machine: any member may own a call, and only
+/// one has the virtual address. Answers arrive there, and are brought to the call.
+fn speak_from_afar(socket: &std::net::UdpSocket, address: SocketAddr) -> io::Result<()> {
+    let socket = SockRef::from(socket);
+    match address {
+        SocketAddr::V4(_) => socket.set_ip_transparent_v4(true),
+        SocketAddr::V6(_) => socket.set_freebind_v6(true),
+    }
 }
 
 /// How a socket is bound.
