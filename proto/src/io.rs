@@ -37,8 +37,8 @@ use crate::base::time::{Duration, Instant};
 use crate::base::users::Users;
 use crate::cluster::view::View;
 pub use asked::{
-    Answer, Ask, CallDetail, CallFilter, CallState, CallSummary, Histogram, PeerSummary,
-    SEARCH_TIMEOUT, Summary, TrunkSummary,
+    Answer, Ask, CallDetail, CallFilter, CallState, CallSummary, FlowSummary, Histogram,
+    PeerSummary, SEARCH_TIMEOUT, Summary, TrunkSummary,
 };
 pub use registered::{PhoneSummary, UserFilter, UserSummary};
 
@@ -161,6 +161,8 @@ pub enum FlowEnd {
     Ours,
     /// One of ours never stood: nothing was written of what was to leave by it.
     Unreached,
+    /// Its address has moved to another machine: the other end hears nothing of the end.
+    Moved,
 }
 
 impl FlowEnd {
@@ -173,6 +175,7 @@ impl FlowEnd {
             Self::Misused => "misused",
             Self::Ours => "ours",
             Self::Unreached => "unreached",
+            Self::Moved => "moved",
         }
     }
 }

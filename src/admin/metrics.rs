@@ -59,7 +59,7 @@ pub(crate) fn render(facts: &Facts) -> String {
     render_peers(&mut text, &facts.summary);
     render_members(&mut text, facts);
     render_shell(&mut text, facts);
-    streams::render(&mut text, &facts.streams);
+    streams::render(&mut text, &facts.streams, &facts.summary.flows);
     text.0
 }
 

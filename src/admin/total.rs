@@ -1,7 +1,7 @@
 //! Sums of what shards, or members, count. Pure.
 
 use callring_proto::base::ids::MemberId;
-use callring_proto::io::{Histogram, PeerSummary, Summary};
+use callring_proto::io::{FlowSummary, Histogram, PeerSummary, Summary};
 
 /// The sum of `parts`.
 pub(crate) fn total<'a>(parts: impl IntoIterator<Item = &'a Summary>) -> Summary {
@@ -15,6 +15,18 @@ pub(crate) fn total<'a>(parts: impl IntoIterator<Item = &'a Summary>) -> Summary
 /// Numbers that are just added.
 macro_rules! plain {
     ($sum:ident; $($field:ident)+) => { $($sum.$field += $field;)+ };
+}
+
+/// Numbers that are added label by label.
+macro_rules! labelled {
+    ($sum:ident; $($field:ident)+) => { $(add_labelled(&mut $sum.$field, $field);)+ };
+}
+
+fn add_flows(sum: &mut FlowSummary, part: &FlowSummary) {
+    sum.legs_unreachable += part.legs_unreachable;
+    sum.hung_up_unheard_total += part.hung_up_unheard_total;
+    add_labelled(&mut sum.repaired, &part.repaired);
+    add_histogram(&mut sum.repair, &part.repair);
 }
 
 fn add(sum: &mut Summary, part: &Summary) {
@@ -54,6 +66,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         sip_out,
         sip_rejected,
         auth,
+        flows,
         frames_bad_total,
         gate_released_total,
         gate_hold,
@@ -73,11 +86,8 @@ fn add(sum: &mut Summary, part: &Summary) {
         gate_released_total
     }
     sum.has_heirs |= has_heirs;
-    add_labelled(&mut sum.sip_in, sip_in);
-    add_labelled(&mut sum.sip_out, sip_out);
-    add_labelled(&mut sum.sip_rejected, sip_rejected);
-    add_labelled(&mut sum.auth, auth);
-    add_labelled(&mut sum.registers, registers);
+    labelled! { sum; sip_in sip_out sip_rejected auth registers }
+    add_flows(&mut sum.flows, flows);
     sum.users_hash = sum.users_hash.or(*users_hash);
     add_histogram(&mut sum.gate_hold, gate_hold);
     add_histogram(&mut sum.takeover, takeover);

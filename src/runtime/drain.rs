@@ -80,6 +80,7 @@ impl Running {
                  5 s and a second more for each `move_rate` of them"
             );
         }
+        sleep(LOOK.min(until - Instant::now())).await; // their last words are being passed on
     }
 
     /// Waits until a gauge is 0, or the time is up. What is left.

@@ -264,6 +264,9 @@ pub struct Summary {
     pub auth: Vec<(String, u64)>,
     /// A hash of who has which password here; none: nobody is asked for one.
     pub users_hash: Option<u64>,
+    /// Calls whose connections were lost.
+    #[serde(default)]
+    pub flows: FlowSummary,
     /// Frames that could not be decoded.
     pub frames_bad_total: u64,
     /// Outputs released by the gate.
@@ -341,4 +344,17 @@ pub struct Histogram {
     pub counts: Vec<u64>,
     /// Sum of all values.
     pub sum: u64,
+}
+
+/// What has become of legs whose connections were lost.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlowSummary {
+    /// Gauge: legs whose phones are being waited for.
+    pub legs_unreachable: u64,
+    /// Legs that went on by another connection, by what has brought it.
+    pub repaired: Vec<(String, u64)>,
+    /// Time from when the loss was known until then, microseconds.
+    pub repair: Histogram,
+    /// Phones that were asked about a call, and had hung up while nobody heard it.
+    pub hung_up_unheard_total: u64,
 }

@@ -25,7 +25,7 @@ use super::looks::Looks;
 use super::moves::Moves;
 use super::options::Watches;
 use super::registrar::{Registrar, tell_gone};
-use super::streams::{Brought, Streams};
+use super::streams::{Brought, Parted, Streams};
 use super::trunks::Trunks;
 use super::whereabouts::Whereabouts;
 use super::{births, orders};
@@ -167,20 +167,7 @@ impl Shard {
         match input {
             Input::Sip { flow, bytes } => self.on_sip(flow, bytes, now),
             Input::Opened(flow) => self.streams.opened(&flow),
-            Input::Ended { flow, why } => {
-                if flow.is_ours() && why != FlowEnd::Ours {
-                    self.trunks.on_lost(&flow, now);
-                    self.ground.pass_end(&flow, why);
-                }
-                if let Some(gone) = flow.id() {
-                    for user in self.streams.take_users(gone) {
-                        tell_gone(&mut self.ground, user, gone, now);
-                    }
-                }
-                for (call, unsaid) in self.streams.ended(&mut self.ground, &flow, why) {
-                    self.ground.tell_lost(call, &flow, unsaid, now);
-                }
-            }
+            Input::Ended { flow, why } => self.on_ended(&flow, why, now),
             Input::Leaving { flow, bytes } => self.ground.output(Output::Sip { flow, bytes }),
             Input::Frame {
                 from,
@@ -247,12 +234,8 @@ impl Shard {
         }
         let brought = self.streams.take_due(now);
         self.bring(brought, now);
-        for (flow, calls) in self.streams.take_parted(now) {
-            for (call, unsaid) in calls {
-                self.ground.tell_lost(call, &flow, unsaid, now);
-            }
-            let quietly = true;
-            self.ground.output(Output::Close { flow, quietly });
+        for parted in self.streams.take_parted(now) {
+            self.close(parted, now);
         }
         self.registrar.on_timeout(&mut self.ground, now);
         self.farewells.repeat(&mut self.ground, now);
@@ -323,6 +306,24 @@ impl Shard {
         self.give(whose, now);
     }
 
+    fn on_ended(&mut self, flow: &Flow, why: FlowEnd, now: Instant) {
+        if why == FlowEnd::Moved {
+            self.ground.wake_by_others(flow, None);
+        }
+        if flow.is_ours() && why != FlowEnd::Ours {
+            self.trunks.on_lost(flow, now);
+            self.ground.pass_end(flow, why);
+        }
+        if let Some(gone) = flow.id() {
+            for user in self.streams.take_users(gone) {
+                tell_gone(&mut self.ground, user, gone, now);
+            }
+        }
+        for (call, unsaid) in self.streams.ended(&mut self.ground, flow, why) {
+            self.ground.tell_lost(call, flow, unsaid, now);
+        }
+    }
+
     /// What phones have said over connections comes once more.
     pub(super) fn bring(&mut self, brought: Vec<Brought>, now: Instant) {
         for (flow, bytes) in brought {
@@ -343,12 +344,25 @@ impl Shard {
                 fresh: false,
             });
         }
+        if bytes.is_empty() && !flow.is_ours() {
+            let left = self.streams.take_left(&flow)?;
+            self.close(left, now);
+            return None;
+        }
         let leaves = self.streams.leave(&mut self.ground, &flow, &bytes, now);
         self.bring(leaves.brought, now);
         if let Some((call, unsaid)) = leaves.stranded {
             self.ground.tell_lost(call, &flow, unsaid, now);
         }
         leaves.written.then_some(Output::Sip { flow, bytes })
+    }
+
+    fn close(&mut self, (flow, calls): Parted, now: Instant) {
+        for (call, unsaid) in calls {
+            self.ground.tell_lost(call, &flow, unsaid, now);
+        }
+        let quietly = true;
+        self.ground.output(Output::Close { flow, quietly });
     }
 
     // ---- who goes on ----------------------------------------------------------------------

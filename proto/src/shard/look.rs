@@ -81,6 +81,7 @@ impl Shard {
             sip_out: self.ground.counts.sip_out.list(),
             sip_rejected: self.ground.counts.rejected.list(),
             auth: self.ground.counts.auth.list(),
+            flows: self.ground.counts.flows(sums.unreachable),
             frames_bad_total: self.ground.counts.frames_bad,
             gate_released_total: stats.released,
             gate_hold: histogram(&stats.gate_hold),

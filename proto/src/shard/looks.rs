@@ -28,6 +28,7 @@ const GLANCES: usize = 4_096;
 pub(super) struct Sums {
     pub(super) gauges: Gauges,
     pub(super) transactions: u64,
+    pub(super) unreachable: u64,
 }
 
 /// What was found out, and by whom it was asked.
@@ -222,6 +223,11 @@ impl Count {
             counted = counted.saturating_add(looks);
             for call in inside.calls.moving_in(self.next, STRETCHES) {
                 self.sums.transactions += call.sip.transactions() as u64;
+                let legs = call
+                    .sip
+                    .legs()
+                    .filter(|(_, leg)| leg.is_stranded() && leg.ended().is_none());
+                self.sums.unreachable += legs.count() as u64;
             }
             self.next += 1;
         }

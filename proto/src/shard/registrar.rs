@@ -305,6 +305,7 @@ impl Registrar {
         let mut book = book_of(ground, key, now).unwrap_or_default();
         book.belongs_to(&aor);
         let before = events::are_wanted(ground).then(|| (book.sweep(), book.print()));
+        let phones = flow.is_stream().then(|| book.phones());
         let Answer {
             status,
             reason,
@@ -318,6 +319,9 @@ impl Registrar {
             Change::None => {}
             Change::Quiet => ground.cluster.keep_state(key, book.write(), now),
             Change::Fresh => ground.cluster.changed(key, book.write(), Ending::No, now),
+        }
+        if let Some(phones) = phones.filter(|_| change == Change::Fresh) {
+            ground.close_left(phones, &book.phones(), key);
         }
         ground.counts.registers.count(label(status));
         let fields = fields.iter().map(|(name, value)| (*name, value.as_str()));

@@ -119,6 +119,7 @@ impl Assembler {
                             return Ok(Some(Framed::Ping));
                         }
                     } else if self.buffer.is_empty() {
+                        self.buffer = BytesMut::new(); // it would hold on to the last message
                         return Ok(None);
                     } else {
                         self.begun = self.begun.or(Some(self.newest));

@@ -54,7 +54,7 @@ pub struct NotOwner {
 pub struct Egress {
     /// Socket and remote address.
     pub flow: Flow,
-    /// The message. None: its connection has died, and the phone is to notice.
+    /// The message. None: one end of its connection has died, and the other is to notice.
     pub bytes: Bytes,
 }
 

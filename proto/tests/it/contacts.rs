@@ -292,3 +292,21 @@ fn a_caller_who_is_gone_with_its_member_is_waited_for_a_while() {
     let said = went(&mut world, before, 3_000);
     assert!(said.contains(&cancel), "{said:?}");
 }
+
+/// Goal: a call outlives the proxy that it came by, where that has recorded a name which it shares
+/// with another. Method: nobody answers our BYE.
+#[test]
+fn the_other_proxy_of_a_pair_takes_the_place_of_a_dead_one() {
+    for (name, then) in [("pair", "192.0.2.22"), ("one", "192.0.2.9")] {
+        let mut world = world();
+        let extra = format!("Record-Route: <sip:{name}.example;lr>\nX-Hang-Up: 1000\n");
+        world.datagram(0, &request("INVITE", "a", 1, "i", &extra));
+        world.pass(50 * MS);
+        let tag = format!("To-tag: {}\n", world.tag_of("a"));
+        world.datagram(0, &request("ACK", "a", 1, "k", &tag));
+        for (span, to) in [(8_000, "192.0.2.9"), (1_000, then)] {
+            let said = went(&mut world, 0, span);
+            assert_eq!(said.last(), Some(&format!("BYE to {to}:5070 by udp")));
+        }
+    }
+}

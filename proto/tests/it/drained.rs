@@ -92,3 +92,15 @@ fn nobody_leaves_who_would_come_back() {
     world.pass(10 * SECOND);
     assert_eq!(world.closed.len(), 0);
 }
+
+/// A node that stopped as soon as it had closed its side would not hear a BYE that crosses that.
+#[test]
+fn a_connection_is_left_until_it_has_ended() {
+    let (mut world, _lines) = world(1);
+    drain(&mut world, true);
+    world.pass(5 * SECOND);
+    assert_eq!(world.closed.len(), 1);
+    assert_eq!(world.summary(0).connections_left, 1);
+    world.pass(SECOND);
+    assert_eq!(world.summary(0).connections_left, 0);
+}

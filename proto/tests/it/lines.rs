@@ -17,6 +17,9 @@ _sip._tcp.trunk.example SRV 10 0 5081 one.example
 _sip._tcp.trunk.example SRV 20 0 5082 two.example
 one.example A 192.0.2.21
 two.example A 192.0.2.22
+_sip._udp.pair.example SRV 10 0 5070 caller.example
+_sip._udp.pair.example SRV 10 0 5070 two.example
+caller.example A 192.0.2.9
 tls.example A 192.0.2.23
 callee.example A 192.0.2.20";
 

@@ -2,6 +2,9 @@
 //! more than that (FLOWS.md F4.2, F5). Method: phones over connections to members that die, or that
 //! live on while the connection ends.
 
+use std::sync::Arc;
+
+use callring_proto::io::{Answer, Ask, FlowSummary, Input, UserFilter};
 use callring_proto::sip::Message;
 
 use super::logins::answer;
@@ -82,16 +85,9 @@ fn a_call_goes_on_by_the_connection_that_its_phone_registers_by() {
         let mut line = world.connect(1, 2);
         register(&mut world, &mut line, 2);
         let told = world.pass(3 * SECOND);
-        if dies {
-            assert_eq!(
-                told, "200 REGISTER, UPDATE",
-                "it is told where its call is now"
-            );
-            let says = accept(&world);
-            world.write(&mut line, &says);
-        } else {
-            assert_eq!(told, "200 REGISTER");
-        }
+        assert_eq!(told, "200 REGISTER, UPDATE", "it is told where its call is");
+        let says = accept(&world);
+        world.write(&mut line, &says);
         assert_eq!(world.pass(20 * SECOND), "BYE", "{dies}");
         let says = accept(&world);
         world.write(&mut line, &says);
@@ -130,9 +126,7 @@ fn a_phone_that_is_back_at_once_finds_its_call_too() {
     register(&mut world, &mut line, 2);
     assert_eq!(world.pass(50 * MS), "200 REGISTER");
     world.signal_call(2, key, "done 9 SIP/2.0 200 OK"); // it has an heir now
-    assert_eq!(world.pass(2 * SECOND), "");
-    world.declare_down(0);
-    assert_eq!(world.pass(3 * SECOND), "UPDATE");
+    assert_eq!(world.pass(500 * MS), "UPDATE");
 }
 
 /// A way leads to where it said it was, and it is back after a minute only.
@@ -147,4 +141,146 @@ fn a_phone_that_is_away_for_long_finds_its_call_too() {
     let mut line = world.connect(1, 2);
     register(&mut world, &mut line, 2);
     assert_eq!(world.pass(3 * SECOND), "200 REGISTER, UPDATE");
+}
+
+/// The phone has another address, and nothing ends the connection that it had (F3.2).
+#[test]
+fn a_connection_that_its_phone_has_left_is_closed() {
+    for node in 0..4 {
+        let mut world = World::early(4);
+        let (old, _) = calls(&mut world, "X-Ring: 3000\n");
+        let mut line = world.connect(node, 2);
+        register(&mut world, &mut line, 2);
+        assert_eq!(world.pass(3 * SECOND), "200 REGISTER, 200 INVITE");
+        assert_eq!(world.sent.last().unwrap().line, Some(line.flow));
+        assert_eq!(world.closed, [old.flow]);
+    }
+}
+
+/// Strangers of one address take turns, and an office has more phones than that (F9).
+#[test]
+fn who_has_registered_is_no_stranger_and_who_only_says_200_is() {
+    let mut world = World::early(1);
+    let mut line = world.connect(0, 1);
+    let unasked = invite("").replace("INVITE sip:ivr@192.0.2.1 SIP/2.0", "SIP/2.0 200 OK");
+    register(&mut world, &mut line, 1);
+    world.pass(100 * MS);
+    let mut stranger = world.connect(0, 2);
+    world.write(&mut stranger, &unasked);
+    assert_eq!(world.known, [line.flow]);
+}
+
+/// The sum of something that living nodes count.
+fn counted(world: &mut World, what: impl Fn(&FlowSummary) -> u64) -> u64 {
+    let living: Vec<usize> = (0..4).filter(|node| world.is_up(*node)).collect();
+    living
+        .into_iter()
+        .map(|node| what(&world.summary(node).flows))
+        .sum()
+}
+
+#[test]
+fn a_bye_that_the_connection_has_eaten_is_found_out() {
+    for dies in [true, false] {
+        let mut world = World::early(4);
+        let line = talks(&mut world, "Allow: UPDATE, BYE\n");
+        world.pass(60 * SECOND);
+        cut(&mut world, &line, dies);
+        world.pass(5 * SECOND);
+        assert_eq!(counted(&mut world, |flows| flows.legs_unreachable), 1);
+        let mut line = world.connect(1, 2);
+        register(&mut world, &mut line, 2);
+        assert_eq!(world.pass(500 * MS), "200 REGISTER, UPDATE");
+        let says = accept(&world).replace("200 OK", "481 Gone");
+        world.write(&mut line, &says);
+        assert_eq!(world.pass(100 * MS), "BYE");
+        assert_eq!(counted(&mut world, |flows| flows.hung_up_unheard_total), 1);
+        assert_eq!(counted(&mut world, |flows| flows.legs_unreachable), 0);
+        let away = counted(&mut world, |flows| flows.repair.sum);
+        assert!((3_000_000..6_000_000).contains(&away), "{away}");
+    }
+}
+
+/// What must not be heard twice waits too, if it is sure that it was not heard once (F5.2).
+#[test]
+fn what_was_asked_of_a_phone_that_was_away_reaches_it() {
+    for (method, known) in [("REFER", true), ("REFER", false), ("INFO", true)] {
+        let mut world = World::early(4);
+        talks(&mut world, "");
+        let key = sealer().open_tag(b"c1", &world.tag()).expect("ours").call;
+        world.pass(SECOND);
+        world.kill(0);
+        if known {
+            world.declare_down(0);
+        }
+        world.signal_call(2, key, method);
+        assert_eq!(world.pass(2 * SECOND), "");
+        let mut line = world.connect(1, 2);
+        register(&mut world, &mut line, 2);
+        assert_eq!(world.pass(150 * MS), format!("200 REGISTER, {method}"));
+    }
+}
+
+/// A node that was started anew gives the numbers of its connections to other phones.
+#[test]
+fn nothing_is_said_to_who_has_the_number_of_an_earlier_connection() {
+    let mut world = World::early(1);
+    let line = world.connect(0, 1);
+    let mut flow = line.flow.clone();
+    Arc::make_mut(flow.connection.as_mut().unwrap()).life.boot += 1;
+    let bytes = request("INFO", "c", 1, "x", "").replace('\n', "\r\n");
+    for (flow, said) in [(flow, ""), (line.flow, "INFO")] {
+        let bytes = bytes.clone().into();
+        world.give(0, Input::Leaving { flow, bytes });
+        assert_eq!(world.pass(MS), said);
+    }
+}
+
+/// A member that was taken for dead goes on in another life, with the connections that it has.
+#[test]
+fn a_connection_outlives_a_false_alarm() {
+    let mut world = World::early(1);
+    let mut line = world.connect(0, 1);
+    Arc::make_mut(line.flow.connection.as_mut().unwrap())
+        .life
+        .number -= 1;
+    register(&mut world, &mut line, 1);
+    assert_eq!(world.pass(100 * MS), "200 REGISTER");
+    let request = Ask::Users(
+        UserFilter {
+            limit: 1,
+            ..UserFilter::default()
+        }
+        .into(),
+    );
+    world.give(0, Input::Ask { ask: 1, request });
+    let Some(Answer::Users(users)) = world.answers.pop_back() else {
+        panic!("no answer");
+    };
+    assert!(users[0].phones[0].is_there);
+}
+
+/// Linphone does not say again an ACK that its connection has eaten; PJSIP has given up a call that
+/// rang. Both are silent at our 200, and are asked.
+#[test]
+fn who_comes_back_and_sends_no_ack_is_asked() {
+    for (rings, status, then) in [
+        ("", "200", ""),
+        ("", "481", "BYE"),
+        ("X-Ring: 4300\n", "481", "BYE"),
+    ] {
+        let mut world = World::early(4);
+        let (line, _) = calls(&mut world, &format!("{rings}Allow: UPDATE, BYE\n"));
+        cut(&mut world, &line, false);
+        world.pass(4 * SECOND);
+        let mut line = world.connect(0, 2);
+        register(&mut world, &mut line, 2);
+        assert_eq!(world.pass(300 * MS), "200 REGISTER, 200 INVITE");
+        let told = world.pass(2 * SECOND);
+        assert!(told.ends_with("UPDATE"), "{told}");
+        let says = accept(&world).replace("200 OK", &format!("{status} So"));
+        world.write(&mut line, &says);
+        assert_eq!(world.pass(100 * MS), then);
+        assert_eq!(world.pass(40 * SECOND), "");
+    }
 }

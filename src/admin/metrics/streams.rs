@@ -1,13 +1,16 @@
 //! Metrics of connections, and of the certificates that are shown over them.
 
+use callring_proto::io::FlowSummary;
+
 use super::{Text, micros};
 use crate::runtime::StreamStats;
 
 /// Connections of phones: TCP, TLS, WebSockets.
-pub(super) fn render(text: &mut Text, streams: &StreamStats) {
+pub(super) fn render(text: &mut Text, streams: &StreamStats, flows: &FlowSummary) {
+    render_legs(text, flows);
     text.gauge(
         "connections",
-        "Connections of phones; proven: they have had a call.",
+        "Connections of phones; proven: they have registered or had a call.",
     );
     for one in &streams.connections {
         let proven = if one.proven { "true" } else { "false" };
@@ -43,4 +46,31 @@ pub(super) fn render(text: &mut Text, streams: &StreamStats) {
     for (name, left) in &streams.certificates {
         text.sample("certificate_expiry_seconds", &[("name", name)], left);
     }
+}
+
+/// Legs whose connections were lost.
+fn render_legs(text: &mut Text, flows: &FlowSummary) {
+    text.gauge(
+        "legs_unreachable",
+        "Legs that wait for their phone's next connection.",
+    );
+    text.sample("legs_unreachable", &[], flows.legs_unreachable);
+    text.counter(
+        "flows_repaired_total",
+        "Legs that went on by another connection, by what brought it.",
+    );
+    for (how, count) in &flows.repaired {
+        text.sample("flows_repaired_total", &[("how", how)], count);
+    }
+    text.histogram(
+        "flow_repair_seconds",
+        "Time for which such a leg was known to have no connection.",
+        &flows.repair,
+        micros,
+    );
+    text.counter(
+        "hung_up_unheard_total",
+        "Phones that had hung up while their connection was dead.",
+    );
+    text.sample("hung_up_unheard_total", &[], flows.hung_up_unheard_total);
 }

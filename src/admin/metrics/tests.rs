@@ -44,13 +44,14 @@ fn streams() -> StreamStats {
     }
 }
 
+fn labelled(pairs: &[(&str, u64)]) -> Vec<(String, u64)> {
+    let owned = pairs
+        .iter()
+        .map(|(label, count)| ((*label).to_owned(), *count));
+    owned.collect()
+}
+
 fn facts() -> Facts {
-    let labelled = |pairs: &[(&str, u64)]| {
-        let owned = pairs
-            .iter()
-            .map(|(label, count)| ((*label).to_owned(), *count));
-        owned.collect()
-    };
     Facts {
         version: "0.1.0".into(),
         uptime_s: 90,
@@ -88,6 +89,7 @@ fn facts() -> Facts {
             sip_out: labelled(&[("200", 13)]),
             sip_rejected: labelled(&[("a \"quoted\\\nreason", 14)]),
             auth: labelled(&[("right", 27)]),
+            flows: flows(),
             frames_bad_total: 15,
             gate_released_total: 16,
             gate_hold: Histogram {
@@ -112,6 +114,15 @@ fn facts() -> Facts {
         fabric: FabricTotals::default(),
         node: NodeStats::default(),
         streams: streams(),
+    }
+}
+
+fn flows() -> callring_proto::io::FlowSummary {
+    callring_proto::io::FlowSummary {
+        legs_unreachable: 31,
+        repaired: vec![("register".into(), 32)],
+        repair: Histogram::default(),
+        hung_up_unheard_total: 33,
     }
 }
 

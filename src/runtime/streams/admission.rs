@@ -1,6 +1,6 @@
-//! How many connections there may be (FLOWS.md F9). Who has had a call counts only in total. Of the
-//! others so many are served for each source, and the next ones wait, accepted and unread; they are
-//! the first to go when somebody else needs the place.
+//! How many connections there may be (FLOWS.md F9). Who has registered or had a call counts only in
+//! total. Of the others so many are served for each source, and the next ones wait, accepted and
+//! unread; they are the first to go when somebody else needs the place.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv6Addr};

@@ -1,8 +1,8 @@
 //! A connection that stands: what comes is cut into messages and given to its shard, what the shard
 //! says is written, and one of many things ends it (FLOWS.md F1.3, F9).
 //!
-//! An idle one holds no buffers. What it says to its shard begins with that it stands and ends with
-//! why it does not any more.
+//! An idle one holds no buffers, and no room for what it does not wait for: that is in boxes. What
+//! it says to its shard begins with that it stands and ends with why it does not any more.
 
 use std::future::poll_fn;
 use std::io;
@@ -35,8 +35,6 @@ const WAITING_MAX: usize = 8;
 const READ_BYTES: usize = 4 << 10;
 /// Words that are written in one go.
 const WORDS: usize = 64;
-/// Buffers above this are given back when all is written.
-const KEPT_BYTES: usize = 4 << 10;
 /// Bytes of messages that are not whole, of all connections. Strangers may have three quarters.
 const UNFINISHED_MAX: usize = 64 << 20;
 /// Browsers can't ping: we do.
@@ -95,13 +93,13 @@ pub(super) async fn speak<S: AsyncRead + AsyncWrite + Send>(
         flow: flow.clone(),
         writer: writer.clone(),
     };
-    if port.streams.send(opened).await.is_err() {
+    if Box::pin(port.streams.send(opened)).await.is_err() {
         return FlowEnd::Ours;
     }
     let web = matches!(framing, Framing::Web { .. });
     let mut reader = pin!(read(hall, reading, framing, (place, &flow, &writer)));
     let now = hall.clock.now();
-    let listed = hall.standing.enter(&flow, place.is_known(), now);
+    let listed = hall.standing.enter(&flow, place, now);
     let mut scribe = pin!(write(writing, words, web, || {
         listed.know();
         if place.know() {
@@ -113,7 +111,7 @@ pub(super) async fn speak<S: AsyncRead + AsyncWrite + Send>(
             // What we have to say to that, or to what came before, is still written.
             last.into_iter().for_each(|bytes| writer.send_raw(bytes));
             writer.finish();
-            let _ = timeout(PROGRESS_TIMEOUT, &mut scribe).await;
+            let _ = Box::pin(timeout(PROGRESS_TIMEOUT, &mut scribe)).await;
             why
         }
         wrote = &mut scribe => match wrote {
@@ -130,7 +128,7 @@ pub(super) async fn speak<S: AsyncRead + AsyncWrite + Send>(
         () = port.streams.closed() => FlowEnd::Ours,
     };
     let flow = flow.clone();
-    let _ = port.streams.send(StreamInput::Ended { flow, why }).await;
+    let _ = Box::pin(port.streams.send(StreamInput::Ended { flow, why })).await;
     why
 }
 
@@ -169,7 +167,10 @@ async fn read(
                 }
                 Item::Message(bytes) => {
                     first = None;
-                    if deliver(hall, (flow, bytes), &waiting).await.is_none() {
+                    if Box::pin(deliver(hall, (flow, bytes), &waiting))
+                        .await
+                        .is_none()
+                    {
                         return (FlowEnd::Ours, None);
                     }
                 }
@@ -183,7 +184,7 @@ async fn read(
         let deadline = framing.deadline().into_iter().chain(first).min();
         let some = read_some(&mut stream, |bytes| framing.push(bytes, hall.clock.now()));
         let came = match deadline {
-            Some(at) => timeout_at(hall.clock.wake_at(at), some).await,
+            Some(at) => Box::pin(timeout_at(hall.clock.wake_at(at), some)).await,
             None => Ok(some.await),
         };
         match came {
@@ -256,9 +257,9 @@ async fn write(
 ) -> Wrote {
     let mut pings = interval(PING_EVERY);
     pings.reset();
-    let mut list = Vec::new();
-    let mut buffer = BytesMut::new();
     loop {
+        let mut list = Vec::new();
+        let mut buffer = BytesMut::new();
         let count = tokio::select! {
             count = words.words.recv_many(&mut list, WORDS) => count,
             _ = pings.tick(), if web => {
@@ -267,7 +268,7 @@ async fn write(
             }
         };
         let (mut length, mut end) = (0, None);
-        for word in list.drain(..) {
+        for word in list {
             match *word {
                 Word::Message(bytes) => {
                     length += bytes.len();
@@ -304,9 +305,6 @@ async fn write(
             return Wrote::Broken;
         }
         words.wrote(length);
-        if buffer.capacity() > KEPT_BYTES {
-            buffer = BytesMut::new();
-        }
         if let Some(quietly) = end {
             let _ = timeout(PROGRESS_TIMEOUT, stream.shutdown()).await;
             return Wrote::All { quietly };

@@ -64,7 +64,7 @@ use super::clock::Clock;
 use super::shard_loop::ShardPort;
 use crate::node::{SipCertificate, SipLimits, SipListener, StartError};
 
-/// Handshakes at a time, for each core: more would only make all of them slower.
+/// Handshakes that compute at a time, for each core: more would only make all of them slower.
 const HANDSHAKES_PER_CORE: usize = 2;
 /// Connections that wait for one. The rest waits in the kernel.
 const ARRIVALS: usize = 1_024;
@@ -233,7 +233,9 @@ impl Streams {
             return Self(Vec::new());
         }
         let beating = hall.clone();
-        let pulse = tokio::spawn(async move { beating.pulse.beat().await });
+        let pulse = tokio::spawn(async move {
+            tokio::join!(beating.pulse.beat(), beating.standing.watch_addresses())
+        });
         let mut tasks = vec![pulse.abort_handle()];
         for Shut { listener, socket } in doors.shut {
             let (hall, views) = (hall.clone(), views.clone());

@@ -1,12 +1,21 @@
-//! Which connections stand, for whoever looks inside.
+//! Which connections stand, for whoever looks inside; and which of them have lost their address.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::{IpAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use callring_proto::base::flow::Flow;
 use callring_proto::base::time::Instant;
+use callring_proto::io::FlowEnd;
+
+use super::admission::Place;
+use super::writer::Ending;
+
+/// So often it is looked whether the addresses of connections are still here.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// A connection that stands.
 #[derive(Clone, Debug)]
@@ -25,6 +34,7 @@ struct Entry {
     flow: Flow,
     known: AtomicBool,
     since: Instant,
+    ending: Arc<Ending>,
 }
 
 type Entries = BTreeMap<u64, Arc<Entry>>;
@@ -45,11 +55,12 @@ impl List {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn enter(&self, flow: &Flow, known: bool, now: Instant) -> Listed<'_> {
+    pub(super) fn enter(&self, flow: &Flow, place: &Place, now: Instant) -> Listed<'_> {
         let number = flow.connection.as_ref().map_or(0, |one| one.number);
         let entry = Arc::new(Entry {
             flow: flow.clone(),
-            known: known.into(),
+            known: place.is_known().into(),
+            ending: place.ending.clone(),
             since: now,
         });
         self.entries().insert(number, entry.clone());
@@ -57,6 +68,23 @@ impl List {
             list: self,
             number,
             entry,
+        }
+    }
+
+    /// Ends connections of phones whose address has left this machine (FLOWS.md F2.3), as long as
+    /// it is polled. The kernel keeps them, and takes what is written, for a quarter of an hour.
+    pub(super) async fn watch_addresses(&self) {
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let mut gone = BTreeMap::new();
+            for entry in self.entries().values() {
+                let theirs = entry.flow.connection.as_ref().filter(|one| !one.is_ours());
+                if let Some(address) = theirs.map(|one| one.local.ip().to_canonical())
+                    && *gone.entry(address).or_insert_with(|| has_left(address))
+                {
+                    entry.ending.end(FlowEnd::Moved);
+                }
+            }
         }
     }
 
@@ -69,6 +97,17 @@ impl List {
         });
         all.collect()
     }
+}
+
+/// Whether an address is no longer this machine's. With `ip_nonlocal_bind` it can still be bound,
+/// but no route begins there. Nothing is sent.
+fn has_left(address: IpAddr) -> bool {
+    let routed = UdpSocket::bind((address, 0)).and_then(|socket| socket.connect((address, 9)));
+    let kind = routed.err().map(|error| error.kind());
+    matches!(
+        kind,
+        Some(ErrorKind::AddrNotAvailable | ErrorKind::NetworkUnreachable)
+    )
 }
 
 impl Listed<'_> {

@@ -1,8 +1,8 @@
 //! Proofs that a call was answered with: each is good for one (FLOWS.md F8.4). State only.
 //!
-//! The notice of a request with a proof has [`PROVEN`] for its target, and the hash of the nonce for
-//! its attempt. So all requests with one nonce are rivals, as two ways of one request are, whatever
-//! else they say; and a member of an earlier release judges them as such.
+//! The notice of a request with a proof has [`PROVEN`] for its target, and the hash of the nonce
+//! for its attempt. So all requests with one nonce are rivals, as two ways of one request are,
+//! whatever else they say; and a member of an earlier release judges them as such.
 
 use std::collections::VecDeque;
 

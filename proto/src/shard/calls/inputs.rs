@@ -47,7 +47,7 @@ impl Handler<'_> {
         if let Some(unsure) = &mut one.call.unsure {
             unsure.remember(flow, &request);
         }
-        one.call.sip.on_request(request, flow, now);
+        one.hear_request(request, flow, now);
         true
     }
 
@@ -66,6 +66,9 @@ impl Handler<'_> {
             let legs = call.sip.legs_mut();
             legs.filter(|leg| leg.dialled_with(branch))
                 .for_each(|leg| leg.answers_by(flow));
+            if call.sip.find(|leg| leg.has_hung_up(response)).is_some() {
+                self.ground.counts.hung_up_unheard += 1;
+            }
         }
         if matches!(response.status(), Some(401 | 407)) {
             let (apps, books) = (self.ground.apps(), &*self.books);
@@ -125,8 +128,9 @@ impl Handler<'_> {
         now: Instant,
     ) -> Result<(), SignalError> {
         let signal = Signal::read(body);
-        if matches!(signal, Signal::FlowLost(_)) && self.calls.is_resting(key) {
-            return Ok(()); // nothing waits for an answer
+        let registers = self.ground.apps().registers().is_some();
+        if matches!(signal, Signal::FlowLost(_)) && self.calls.is_resting(key) && !registers {
+            return Ok(()); // nothing waits for an answer, and nothing tells of the phone's return
         }
         self.wake(key, now);
         let buried = self.calls.is_buried(key);

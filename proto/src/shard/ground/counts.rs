@@ -2,8 +2,21 @@
 
 use std::collections::BTreeMap;
 
+use crate::base::time::Duration;
 use crate::cluster::stats::{Buckets, MICROS};
-use crate::io::Histogram;
+use crate::io::{FlowSummary, Histogram};
+
+/// Bounds in microseconds for how long phones stay away: 0.1 s to 3 minutes.
+const AWAY: &[u64] = &[
+    100_000,
+    500_000,
+    1_000_000,
+    2_000_000,
+    5_000_000,
+    10_000_000,
+    30_000_000,
+    180_000_000,
+];
 
 /// Counters by name; names are ours, so their number is bounded.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +54,29 @@ pub(in crate::shard) struct Counts {
     pub(in crate::shard) auth: ByName,
     pub(in crate::shard) frames_bad: u64,
     pub(in crate::shard) takeover: Buckets,
+    /// Legs that went on by another connection, by what has brought it; how long they had none.
+    repaired: ByName,
+    repair: Buckets,
+    /// Phones that no longer had a call which they were asked about.
+    pub(in crate::shard) hung_up_unheard: u64,
+}
+
+impl Counts {
+    pub(in crate::shard) fn repair(&mut self, how: &'static str, away: Duration) {
+        self.repaired.count(how);
+        self.repair
+            .record(u64::try_from(away.as_micros()).unwrap_or(u64::MAX));
+    }
+
+    /// What became of lost connections, while so many legs wait for one.
+    pub(in crate::shard) fn flows(&self, legs_unreachable: u64) -> FlowSummary {
+        FlowSummary {
+            legs_unreachable,
+            repaired: self.repaired.list(),
+            repair: histogram(&self.repair),
+            hung_up_unheard_total: self.hung_up_unheard,
+        }
+    }
 }
 
 impl Default for Counts {
@@ -53,6 +89,9 @@ impl Default for Counts {
             auth: ByName::default(),
             frames_bad: 0,
             takeover: Buckets::new(MICROS),
+            repaired: ByName::default(),
+            repair: Buckets::new(AWAY),
+            hung_up_unheard: 0,
         }
     }
 }

@@ -17,7 +17,7 @@ impl Ground {
     pub(in crate::shard) fn send_for_owner(&mut self, egress: wire::Egress) {
         let wire::Egress { flow, bytes } = egress;
         if bytes.is_empty() {
-            return self.output(Output::Wake(flow)); // there is nothing to say but that
+            return self.on_dead(flow); // there is nothing to say but that
         }
         self.note_answer(&bytes);
         self.output(Output::Sip { flow, bytes });

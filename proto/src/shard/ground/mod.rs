@@ -148,10 +148,11 @@ impl Ground {
     }
 
     /// The shard of this node that has a connection; none for datagrams, and for what another
-    /// member has.
+    /// member has, or this node had before it was started anew.
     pub(super) fn holder(&self, flow: &Flow) -> Option<u16> {
         let connection = flow.connection.as_ref()?;
-        (flow.ingress == self.view.me.node).then(|| connection.shard(self.shards))
+        let here = flow.ingress == self.view.me.node && !self.has_lost(flow);
+        here.then(|| connection.shard(self.shards))
     }
 
     /// A connection to a peer has ended, and another shard may have registered by it.
@@ -300,13 +301,30 @@ impl Ground {
         self.shard_at(position) == self.shard && first == Some(self.view.me)
     }
 
-    /// Whether a connection is gone with its member.
+    /// Whether a connection is gone with its process. One that was started anew counts its
+    /// connections from the beginning; one that was taken for dead has them still, in its next
+    /// life.
     pub(super) fn has_lost(&self, flow: &Flow) -> bool {
-        let node = self.view.node(flow.ingress);
-        flow.is_stream()
-            && !flow.is_ours()
-            && flow.ingress != self.view.me.node
-            && node.is_none_or(|info| !info.state.is_live())
+        let Some(connection) = flow.connection.as_ref().filter(|one| !one.is_ours()) else {
+            return false;
+        };
+        let other = || {
+            let info = self.view.node(flow.ingress)?;
+            info.state.is_live().then_some(info.id)
+        };
+        let me = Some(self.view.me).filter(|me| me.node == flow.ingress);
+        let member = me.or_else(other);
+        member.is_none_or(|member| member.incarnation.boot != connection.life.boot)
+    }
+
+    /// Whether nothing can be said by a phone's connection just now: it is gone with its process,
+    /// or that is silent.
+    pub(super) fn is_out_of_reach(&self, flow: &Flow, key: CallId) -> bool {
+        let silent = || {
+            flow.ingress != self.view.me.node
+                && self.cluster.reachable(flow.ingress, Some(key)).is_none()
+        };
+        flow.is_stream() && !flow.is_ours() && (self.has_lost(flow) || silent())
     }
 
     /// One call says something to another, which may be another shard's.

@@ -1,39 +1,85 @@
 //! Phones whose connection has died with its machine. Nothing tells them: they wait for an answer
 //! for minutes, and what we have to say waits for them. Whoever has the address that they speak to
-//! now makes them notice (FLOWS.md F4.1).
+//! now makes them notice (FLOWS.md F4.1). And connections that have died at the phone's end, which
+//! nothing tells their member (F3.2).
 
 use bytes::Bytes;
 
 use super::Ground;
 use crate::base::flow::Flow;
-use crate::base::ids::CallId;
+use crate::base::ids::{CallId, NodeId};
 use crate::io::Output;
+use crate::sip::registrar::Phone;
 use crate::wire;
 
 impl Ground {
     /// Has the phone of a lost connection woken. Which member has the address now nobody knows but
     /// its own machine, so all are asked that are known by it.
     pub(in crate::shard) fn wake_phone(&mut self, flow: &Flow, key: CallId) {
+        // The end of any other has reached the phone.
+        if self.has_lost(flow) {
+            self.wake_by_others(flow, Some(key));
+        }
+    }
+
+    /// The same whether its member lives or not.
+    pub(in crate::shard) fn wake_by_others(&mut self, flow: &Flow, key: Option<CallId>) {
         let connection = flow.connection.as_ref();
         // Behind a proxy it is not the phone that holds the other end.
         let proxied = connection.is_none_or(|one| one.proxied);
-        if proxied || !self.has_lost(flow) {
-            return; // the end of any other has reached the phone
+        if proxied {
+            return;
         }
-        let me = self.view.me;
         let url = format!("{}://{}", flow.transport().uri_name(), flow.advertise);
         let known_by_it = self.view.live().filter(|info| {
             let mut urls = info.meta.sip.iter();
             urls.any(|one| **one == *url)
         });
-        let members: Vec<_> = known_by_it.map(|info| info.id).collect();
+        let members: Vec<_> = known_by_it.map(|info| info.id.node).collect();
         for member in members {
-            if member == me {
-                self.output(Output::Wake(flow.clone()));
-            } else if self.cluster.reachable(member.node, Some(key)).is_some() {
-                let (flow, bytes) = (flow.clone(), Bytes::new());
-                let egress = wire::Egress { flow, bytes };
-                self.cluster.send_egress(member, Some(key), egress);
+            self.tell_dead(member, flow.clone(), key);
+        }
+    }
+
+    /// Tells a member that one end of a connection is gone.
+    fn tell_dead(&mut self, node: NodeId, flow: Flow, key: Option<CallId>) {
+        if node == self.view.me.node {
+            self.on_dead(flow);
+        } else if let Some(member) = self.cluster.reachable(node, key) {
+            let bytes = Bytes::new();
+            let egress = wire::Egress { flow, bytes };
+            self.cluster.send_egress(member, key, egress);
+        }
+    }
+
+    /// If the connection is here it is the phone's end, and the shard that has it hears of that by
+    /// an empty message.
+    pub(super) fn on_dead(&mut self, flow: Flow) {
+        let bytes = Bytes::new();
+        self.output(match self.holder(&flow) {
+            Some(_) => Output::Sip { flow, bytes },
+            None => Output::Wake(flow),
+        });
+    }
+
+    /// A phone has registered, and these are its user's phones `before` and `after`. The connection
+    /// that it has left may look alive for a minute, and calls would speak into it.
+    pub(in crate::shard) fn close_left(
+        &mut self,
+        before: Vec<Phone>,
+        after: &[Phone],
+        key: CallId,
+    ) {
+        let direct = before
+            .into_iter()
+            .filter(|one| one.is_there && one.routes.is_empty());
+        let mut flows: Vec<Flow> = direct.map(|phone| phone.flow).collect();
+        flows.dedup();
+        for flow in flows {
+            let left = after.iter().any(|phone| phone.came_by(&flow))
+                && after.iter().all(|phone| phone.flow != flow);
+            if left && flow.is_stream() && !flow.is_ours() && !self.has_lost(&flow) {
+                self.tell_dead(flow.ingress, flow, Some(key));
             }
         }
     }

@@ -128,7 +128,7 @@ impl Ground {
         let me = self.view.me.node;
         let here = flow.ingress == me || self.cluster.reachable(flow.ingress, key).is_some();
         match flow.id() {
-            Some(id) => (here && self.view.is_live(id.member)).then(|| flow.clone()),
+            Some(_) => (here && !self.has_lost(flow)).then(|| flow.clone()),
             None if here => Some(flow.clone()),
             None => self.same_address(flow, key).or_else(|| self.own_flow(flow)),
         }

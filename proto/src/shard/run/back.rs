@@ -11,10 +11,54 @@ use crate::shard::ground::searches::{Found, Seeker};
 use crate::sip::dialog::Dialog;
 use crate::sip::effect::LegId;
 use crate::sip::leg::Leg;
+use crate::sip::message::Message;
 use crate::sip::resolve::{Target, Targets};
 use crate::sip::uri::Uri;
 
 impl Running<'_> {
+    /// A request has come, perhaps by the connection that its leg waits for.
+    pub(in crate::shard) fn hear_request(&mut self, request: Message, flow: &Flow, now: Instant) {
+        let sip = &mut self.call.sip;
+        let id = flow.is_stream().then(|| sip.leg_of(&request));
+        let leg = id.and_then(|id| sip.leg(id));
+        let moves = leg.filter(|leg| leg.dialog().flow.is_stream() && leg.dialog().flow != *flow);
+        let away = moves.map(|leg| leg.away_for(now));
+        sip.on_request(request, flow, now);
+        let leg = id.and_then(|id| sip.leg(id));
+        if let Some(away) = away.filter(|_| leg.is_some_and(|leg| leg.dialog().flow == *flow)) {
+            self.ground.counts.repair("request", away);
+        }
+    }
+
+    /// Looks for other servers of those peers that do not answer.
+    pub(super) fn seek_other_servers(&mut self, now: Instant) {
+        while let Some(id) = self.call.sip.find(Leg::is_ignored) {
+            let leg = self.call.sip.leg_mut(id);
+            if let Some(hop) = leg.and_then(Leg::take_ignored) {
+                let seeker = Seeker::Back(self.key, id, hop.clone());
+                self.ground.searches.begin(&hop, seeker, None, now);
+            }
+        }
+    }
+
+    /// RFC 3263 4.3 inside a dialog: where the name of the next hop stands for the silent server
+    /// and for others, the next of them has its turn.
+    fn try_next_server(&mut self, id: LegId, silent: &Flow, targets: &Targets) {
+        let all = targets.found().iter().map(|found| found.target);
+        let all = all.filter(|target| target.transport == silent.transport());
+        let mut all: Vec<_> = all.map(|target| target.address).collect();
+        all.sort_unstable();
+        let host = silent.remote.ip().to_canonical();
+        let at = all.iter().position(|one| *one == silent.remote);
+        let at = at.or_else(|| all.iter().position(|one| one.ip() == host));
+        let next = at.and_then(|at| all.iter().cycle().nth(at + 1));
+        let next = next.filter(|_| all.len() > 1);
+        let way = next.and_then(|next| self.ground.way_from(silent, *next, Some(self.key)));
+        if let (Some(way), Some(leg)) = (way, self.call.sip.leg_mut(id)) {
+            leg.try_server(way);
+        }
+    }
+
     /// Finds what leads to the peers that have just lost their connections.
     pub(super) fn seek_ways_back(&mut self, now: Instant) {
         let wants = |leg: &Leg| leg.wants_way_back().is_some_and(|at| at <= now);
@@ -81,7 +125,10 @@ impl Running<'_> {
         };
         let (turns, like) = (leg.is_turning(), leg.dialog().flow.clone());
         if !turns && !leg.is_stranded() {
-            return; // it has come by itself
+            if let (Ok(targets), false) = (found, like.is_stream()) {
+                self.try_next_server(id, &like, &targets);
+            }
+            return; // else it has come by itself
         }
         let way = match found {
             Ok(targets) => self.way_to_one(&like, hop, &targets, turns),

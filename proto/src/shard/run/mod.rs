@@ -121,8 +121,13 @@ impl Running<'_> {
             let micros = u64::try_from(now.since(asked).as_micros()).unwrap_or(u64::MAX);
             self.ground.counts.takeover.record(micros);
         }
-        for (_, effect) in self.call.sip.take_effects() {
+        for (id, effect) in self.call.sip.take_effects() {
             if let Effect::Send { flow, bytes } = effect {
+                if self.ground.is_out_of_reach(&flow, self.key)
+                    && let Some(leg) = self.call.sip.leg_mut(id)
+                {
+                    leg.on_unsent(&bytes);
+                }
                 self.ground.send_sip(Some(self.key), flow, bytes);
             }
         }

@@ -16,6 +16,9 @@ impl Running<'_> {
     pub(in crate::shard) fn on_phones(&mut self, found: Phones, now: Instant) -> Vec<LegId> {
         let Phones { user, mut phones } = found;
         for phone in &mut phones {
+            if phone.is_there {
+                self.ground.wake_phone(&phone.flow, self.key); // if its machine has died
+            }
             phone.is_there &= self.ground.reaches(phone, Some(self.key));
             let from = &self.call.sip.first().dialog().remote_uri;
             phone.wake = wake(self.ground, (&user, phone), Why::Call(self.key, from));
@@ -50,6 +53,7 @@ impl Running<'_> {
                 let (Some(way), Some(leg)) = (way, leg) else {
                     break;
                 };
+                self.ground.counts.repair("register", leg.away_for(now));
                 leg.comes_by(&way, now);
                 returned.push(id);
             }

@@ -12,7 +12,8 @@ const ROUNDS_MAX: u8 = 100;
 const POSTPONE: Duration = Duration::from_secs(1);
 
 impl Running<'_> {
-    /// Connections that are gone with their members: nobody says so.
+    /// Connections that are gone with their members: nobody says so. Where a member is only silent
+    /// its phones may have registered elsewhere already: they are quicker than membership.
     pub(in crate::shard) fn notice_lost(&mut self, now: Instant) {
         for leg in self.call.sip.legs_mut() {
             let gone = leg.connections().into_iter();
@@ -20,6 +21,20 @@ impl Running<'_> {
                 if let Some(lost) = flow.id() {
                     leg.on_flow_lost(lost, None, now);
                 }
+            }
+        }
+        let mut connected = Vec::new();
+        for (id, leg) in self.call.sip.legs() {
+            let flow = &leg.dialog().flow;
+            if flow.is_stream() && !flow.is_ours() && !leg.is_stranded() {
+                connected.push((id, self.ground.is_out_of_reach(flow, self.key)));
+            }
+        }
+        for (id, is_silent) in connected {
+            if is_silent {
+                self.ask_for_peer(id, now);
+            } else if let Some(leg) = self.call.sip.leg_mut(id) {
+                leg.on_in_reach();
             }
         }
     }
@@ -41,6 +56,7 @@ impl Running<'_> {
         }
         self.notice_lost(now);
         self.call.sip.on_timeout(now);
+        self.seek_other_servers(now);
         let ends = self.call.has_due(now) || self.call.sip.owes_bye();
         let postponed = ends && !self.ground.cluster.holds_majority(self.key);
         self.call.postponed = postponed.then(|| now + POSTPONE);

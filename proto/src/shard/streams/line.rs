@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use super::Unsaid;
 use crate::base::flow::Flow;
 use crate::base::ids::CallId;
+use crate::io::Output;
+use crate::shard::ground::Ground;
 use crate::sip::locator::Locator;
 
 /// Users who registered by a connection last, and whose names' owners hear of its end.
@@ -13,12 +15,16 @@ const USERS_TOLD: usize = 8;
 /// A connection that stands; one of ours, as soon as something is to leave by it.
 #[derive(Debug, Default)]
 pub(super) struct Line {
-    /// Who is there has had a call.
+    /// Who is there has had a call, or has registered.
     pub(super) known: bool,
     /// The last calls that it has carried, and of whose end it has not heard.
     pub(super) calls: VecDeque<Locator>,
     /// The last users whose phones have registered by it.
     pub(super) users: Vec<CallId>,
+    /// Registrations that have moved to other connections since the last one by this.
+    pub(super) moved: usize,
+    /// It is a proxy's, or has had more users than are remembered: nobody knows who still needs it.
+    pub(super) shared: bool,
     /// What we have asked over a connection of ours, and in which call.
     pub(super) asked: BTreeMap<u128, Option<Unsaid>>,
     /// A phone's own; none: it is one of ours.
@@ -45,5 +51,20 @@ impl Line {
         self.users.push(user);
         let more = self.users.len().saturating_sub(USERS_TOLD);
         self.users.drain(..more);
+        self.shared |= more > 0;
+        self.moved = 0;
+    }
+
+    /// A registration has moved to another connection. Whether it was the last one.
+    pub(super) fn is_left(&mut self) -> bool {
+        self.moved = self.moved.saturating_add(1);
+        !self.shared && self.moved == self.users.len()
+    }
+
+    /// Who is there is no stranger any more.
+    pub(super) fn know(&mut self, ground: &mut Ground, flow: &Flow) {
+        if !std::mem::replace(&mut self.known, true) {
+            ground.output(Output::Known(flow.clone()));
+        }
     }
 }

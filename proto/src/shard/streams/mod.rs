@@ -27,6 +27,7 @@ use bytes::Bytes;
 
 use self::exchange::{Cut, Exchange, Told};
 use self::line::{Line, Stay};
+pub(super) use self::parting::Parted;
 use self::parting::Parting;
 use super::ground::Ground;
 use super::ground::names::key_of_user;
@@ -36,6 +37,7 @@ use crate::base::limits::{EXCHANGES_MAX, TURNS_MAX};
 use crate::base::map::{KeyedState, Map};
 use crate::base::time::Instant;
 use crate::io::{FlowEnd, Output};
+use crate::sip::header::HeaderName;
 use crate::sip::locator::Locator;
 use crate::sip::message::Message;
 use crate::sip::method::Method;
@@ -162,8 +164,10 @@ impl Streams {
         message: &Message,
         now: Instant,
     ) -> bool {
-        self.note_call(ground, flow, message);
-        self.note_carried(ground, flow, message, message.is_request());
+        let call = self.note_carried(ground, flow, message, message.is_request());
+        if call.is_some() {
+            self.note_call(ground, flow, message); // anybody can say 200
+        }
         let Some(key) = key(ground, flow, message) else {
             return true;
         };
@@ -274,14 +278,13 @@ impl Streams {
         }
         let number = flow.connection.as_ref().map(|connection| connection.number);
         let known = number.and_then(|number| self.open.get_mut(&number));
-        if let Some(line) = known.filter(|line| !line.known) {
-            line.known = true;
-            ground.output(Output::Known(flow.clone()));
+        if let Some(line) = known {
+            line.know(ground, flow);
         }
     }
 
     /// A phone is told that it is registered.
-    fn note_registered(&mut self, ground: &Ground, flow: &Flow, response: &Message) {
+    fn note_registered(&mut self, ground: &mut Ground, flow: &Flow, response: &Message) {
         if *response.method() != Method::Register || response.status() != Some(200) {
             return;
         }
@@ -292,6 +295,8 @@ impl Streams {
         if let (Some(aor), Some(line)) = (aor, line) {
             let user = key_of_user(ground.sealer(), aor.trim_start_matches("sip:"));
             line.registers(user);
+            line.shared |= response.values(HeaderName::Via).nth(1).is_some();
+            line.know(ground, flow);
         }
     }
 

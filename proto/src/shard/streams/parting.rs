@@ -81,15 +81,14 @@ impl Streams {
         }
     }
 
-    /// Connections of phones that have not been closed yet; while the member does not drain, all.
+    /// Connections of phones that are to go and have not ended yet, for a BYE may cross our
+    /// closing; while the member does not drain, all.
     pub(in crate::shard) fn left(&self) -> usize {
-        let stay = if self.parting.is_begun() {
-            Stay::Leaves
-        } else {
-            Stay::Stays
-        };
+        let drains = self.parting.is_begun();
         let phones = self.open.values().filter(|line| line.flow.is_some());
-        phones.filter(|line| line.stay == stay).count()
+        phones
+            .filter(|line| (line.stay != Stay::Stays) == drains)
+            .count()
     }
 
     /// Those whose time has come.
@@ -108,15 +107,22 @@ impl Streams {
             .map(|(number, line)| (!line.calls.is_empty(), *number))
             .collect();
         quiet.sort_unstable();
-        let mut parted = Vec::new();
-        for (_, number) in quiet.into_iter().take(count) {
-            if let Some(line) = self.open.get_mut(&number)
-                && let Some(flow) = line.flow.clone()
-            {
-                line.stay = Stay::Closed;
-                parted.push((flow, told(std::mem::take(&mut line.calls))));
-            }
-        }
-        parted
+        let first = quiet.into_iter().take(count);
+        first.filter_map(|(_, number)| self.close(number)).collect()
+    }
+
+    /// A phone that had registered by this connection has done so by another. It is closed if
+    /// nobody is left there (F3.2).
+    pub(in crate::shard) fn take_left(&mut self, flow: &Flow) -> Option<Parted> {
+        let number = flow.id()?.number;
+        let left = self.open.get_mut(&number)?.is_left();
+        left.then(|| self.close(number))?
+    }
+
+    fn close(&mut self, number: u64) -> Option<Parted> {
+        let line = self.open.get_mut(&number)?;
+        let flow = line.flow.clone()?;
+        line.stay = Stay::Closed;
+        Some((flow, told(std::mem::take(&mut line.calls))))
     }
 }

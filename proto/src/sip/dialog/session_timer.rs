@@ -54,10 +54,13 @@ impl SessionTimer {
     pub fn answer(request: &Message) -> Option<Self> {
         let (seconds, uac) = session_expires(request)?;
         let supported = request.lists(HeaderName::Supported, "timer");
+        // FLOWS.md F3.4: a browser ends a call whose refresh meets a dead connection.
+        let by = request.top_via().map_or("", |via| via.transport);
+        let browser = by.eq_ignore_ascii_case("WS") || by.eq_ignore_ascii_case("WSS");
         Some(Self {
             interval: seconds.max(MIN_SE),
             // RFC 4028 9, table 2: who does not know timers can't refresh; a wish is followed.
-            ours: !supported || uac == Some(false),
+            ours: !supported || uac.map_or(browser, |uac| !uac),
             ends: None,
         })
     }
@@ -172,6 +175,16 @@ mod tests {
              From: <sip:a@h>;tag=1\r\nTo: <sip:b@h>\r\nCall-ID: c\r\nCSeq: 1 INVITE\r\n{extra}\r\n"
         );
         Message::parse(text.into()).unwrap()
+    }
+
+    #[test]
+    fn a_browser_that_leaves_the_choice_does_not_refresh() {
+        for (wish, ours) in [("", true), (";refresher=uac", false)] {
+            let request = message(&format!("x: 90{wish}\r\nk: timer\r\n"));
+            let text = String::from_utf8_lossy(request.bytes()).replace("/UDP", "/WSS");
+            let request = Message::parse(text.into()).unwrap();
+            assert_eq!(SessionTimer::answer(&request).unwrap().ours, ours);
+        }
     }
 
     // Goal: both sides agree on who refreshes. Method: RFC 4028 table 2, row by row.

@@ -25,6 +25,10 @@ use crate::sip::transaction::key::ClientKey;
 use crate::sip::transaction::{Action, RELIABLE};
 use crate::sip::write::ack_of;
 
+/// Repetitions after which a server is taken for dead: 7.5 s. One that lives says 100 after 3.5 s
+/// (RFC 4320 4.1).
+const REPEATS_MAX: u8 = 4;
+
 /// On whose behalf a request was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Purpose {
@@ -101,6 +105,8 @@ pub(super) struct ClientTx {
     pub(super) proof: Option<Box<Proof>>,
     /// The peer has not heard it, for there was no connection. In no record.
     pub(super) unsaid: bool,
+    /// How often it was repeated to one server. In no record.
+    pub(super) repeats: u8,
     pub(super) kind: Kind,
 }
 
@@ -136,6 +142,7 @@ impl ClientTx {
             mark: 0,
             proof: None,
             unsaid: false,
+            repeats: 0,
             kind,
         }
     }
@@ -249,6 +256,23 @@ impl ClientTx {
     pub(super) fn is_heard_of(&self) -> bool {
         let machine = self.invite().and_then(|invite| invite.machine.as_ref());
         machine.is_some_and(|one| matches!(one.state(), client_invite::State::Proceeding))
+    }
+
+    /// Whether it has left inside the dialog as a datagram, and nothing at all was said to it.
+    pub(super) fn is_unheard(&self) -> bool {
+        let silence = match &self.kind {
+            Kind::Invite(_) => self.is_out() && self.is_open() && !self.is_heard_of(),
+            Kind::Other(machine) => machine
+                .as_ref()
+                .is_some_and(|one| matches!(one.state(), State::Trying(_))),
+        };
+        let inside = !matches!(self.purpose, Purpose::Dial | Purpose::Cancel);
+        silence && inside && !self.flow.is_stream()
+    }
+
+    /// The same, for too long.
+    pub(super) fn is_ignored(&self) -> bool {
+        self.repeats >= REPEATS_MAX && self.is_unheard()
     }
 
     /// Whether its final response has come, and was acknowledged if it had to be.
@@ -388,6 +412,7 @@ impl ClientTx {
             mark: 0,
             proof: None,
             unsaid: false,
+            repeats: 0,
             kind: Kind::Other(machine.map(|one| ClientOther::restore(one, written))),
         }
     }
@@ -411,6 +436,7 @@ impl ClientTx {
             mark: 0,
             proof: None,
             unsaid: false,
+            repeats: 0,
             kind: Kind::Invite(OwnInvite {
                 machine: Some(machine),
                 ack_branch: image.ack_branch,

@@ -190,6 +190,7 @@ impl Clients {
         for client in &mut self.list {
             let mut actions = Vec::new();
             client.on_timeout(now, &mut actions);
+            client.repeats = client.repeats.saturating_add((!actions.is_empty()).into());
             let failed = |action: &Action| matches!(action, Action::Failed(_));
             if actions.iter().any(failed) {
                 if gone.is_some() && client.flow.id() == gone && client.may_wait() {
@@ -201,6 +202,16 @@ impl Clients {
             out.act(&client.flow, actions);
         }
         lost
+    }
+
+    /// Repetitions are counted from here on.
+    pub(super) fn count_anew(&mut self) {
+        self.list.iter_mut().for_each(|one| one.repeats = 0);
+    }
+
+    /// What is repeated from now on may be heard.
+    pub(super) fn forget_unsaid(&mut self) {
+        self.list.iter_mut().for_each(|one| one.unsaid = false);
     }
 
     /// The request with this branch found no connection: the peer has not heard it.
@@ -231,6 +242,7 @@ impl Clients {
                 continue; // it leaves when it is let out
             }
             if client.may_go_again() {
+                client.unsaid = false;
                 let mut actions = Vec::new();
                 client.start(now, &mut actions);
                 out.act(&client.flow, actions);

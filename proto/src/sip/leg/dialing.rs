@@ -98,8 +98,13 @@ impl Dial {
     }
 
     pub(super) fn fields(&self) -> Vec<(String, String)> {
+        let browser = self
+            .way
+            .as_ref()
+            .is_some_and(|way| way.transport().is_web());
+        let role = if browser { ";refresher=uac" } else { "" }; // FLOWS.md F3.4
         let timer = self.session_expires.into_iter().flat_map(|seconds| {
-            let seconds = seconds.max(MIN_SE).to_string();
+            let seconds = format!("{}{role}", seconds.max(MIN_SE));
             let least = MIN_SE.to_string();
             [("Session-Expires", seconds), ("Min-SE", least)]
         });

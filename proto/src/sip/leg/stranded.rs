@@ -5,13 +5,16 @@
 //! Which connections are gone is told from outside. It is computed, never recorded: an heir finds
 //! out for itself.
 
-use super::client::ClientTx;
+use bytes::Bytes;
+
+use super::client::{ClientTx, Purpose};
 use super::life::{Life, Origin};
 use super::parting::Farewell;
 use super::{Leg, Stage};
 use crate::base::flow::{Flow, FlowId, Transport};
 use crate::base::time::{Duration, Instant};
 use crate::sip::effect::{Cause, OwnRequestId};
+use crate::sip::message::Message;
 use crate::sip::method::Method;
 use crate::sip::transaction::timer::after;
 
@@ -28,6 +31,7 @@ const LOOKS_MAX: u32 = 10;
 pub(super) struct Stranded {
     /// Until when a caller is waited for who has no answer yet.
     pub(super) until: Instant,
+    since: Instant,
     /// A connection of ours that leads there.
     back: Option<Flow>,
     /// When one is looked for, and how often that was done.
@@ -39,6 +43,7 @@ impl Stranded {
     fn new(until: Instant, now: Instant) -> Box<Self> {
         Box::new(Self {
             until,
+            since: now,
             back: None,
             look_at: now,
             looks: 0,
@@ -51,6 +56,41 @@ impl Leg {
     #[must_use]
     pub fn is_stranded(&self) -> bool {
         self.stranded.is_some()
+    }
+
+    /// For how long that is known.
+    #[must_use]
+    pub fn away_for(&self, now: Instant) -> Duration {
+        let stranded = self.stranded.as_ref();
+        stranded.map_or(Duration::ZERO, |stranded| now.since(stranded.since))
+    }
+
+    /// Whether this answers our question whether the peer still has the call, and says no.
+    #[must_use]
+    pub fn has_hung_up(&self, response: &Message) -> bool {
+        let asked = |one: &ClientTx| {
+            one.purpose == Purpose::Refresh
+                && one.is_open()
+                && response.branch() == Some(&one.key.branch)
+        };
+        response.status() == Some(481) && !self.is_unacked() && self.clients.iter().any(asked)
+    }
+
+    /// These bytes have just been let out, and got no further than this member. If they are a
+    /// request that must not be heard twice, it can wait for the next connection all the same.
+    pub fn on_unsent(&mut self, bytes: &Bytes) {
+        let is = |one: &&ClientTx| counts_twice(&one.method) && one.request == *bytes;
+        let branch = self
+            .clients
+            .iter()
+            .find(is)
+            .map(|one| one.key.branch.clone());
+        self.clients.note_unsaid(branch.as_deref());
+    }
+
+    /// The member with the peer's connection is heard, perhaps again.
+    pub fn on_in_reach(&mut self) {
+        self.clients.forget_unsaid();
     }
 
     /// The connections that something here would leave by.
@@ -228,8 +268,9 @@ impl Leg {
 
     /// Our 2xx goes by another flow, and so do unanswered requests that are so.
     fn carry(&mut self, flow: &Flow, is: impl Fn(&ClientTx) -> bool, now: Instant) {
+        let rings = self.is_waiting_caller() || self.servers.decided_success().is_some();
         if let Life::Up(up) = &mut self.life {
-            up.unacked.go_by(flow);
+            up.unacked.go_by(flow, rings, now);
         }
         for id in self.clients.carry_over(flow, is, now, &mut self.out) {
             self.own_request_done(id, None, now);
@@ -246,8 +287,11 @@ impl Leg {
 
     pub(super) fn caller_gone_at(&self) -> Option<Instant> {
         let stranded = self.up().and(self.stranded.as_ref())?;
-        let rings = self.dialog.stage == Stage::Early && matches!(self.origin, Origin::Called);
-        rings.then_some(stranded.until)
+        self.is_waiting_caller().then_some(stranded.until)
+    }
+
+    fn is_waiting_caller(&self) -> bool {
+        self.dialog.stage == Stage::Early && matches!(self.origin, Origin::Called)
     }
 }
 

@@ -1,10 +1,12 @@
 //! A callee whose Contact, or a proxy whose Record-Route, names a host: where that is has to be
 //! looked up before the ACK of its 2xx can go there (RFC 3261 12.2.1.1, RFC 3263). The callee
-//! repeats its 2xx meanwhile.
+//! repeats its 2xx meanwhile. And a host that stands for several servers, of which the one that a
+//! leg speaks to has died.
 //!
 //! In no record: an heir goes on by the way that the INVITE went.
 
 use super::Leg;
+use super::client::ClientTx;
 use crate::base::flow::{Flow, FlowId};
 use crate::sip::dialog::hop_of;
 use crate::sip::uri::Uri;
@@ -87,6 +89,34 @@ impl Leg {
                 false
             }
         }
+    }
+
+    /// Whether a request inside the dialog was said so often that a server that lives would have
+    /// answered.
+    #[must_use]
+    pub fn is_ignored(&self) -> bool {
+        self.clients.iter().any(ClientTx::is_ignored)
+    }
+
+    /// That is seen to: what is to be looked up, if the next hop is a host.
+    pub fn take_ignored(&mut self) -> Option<String> {
+        self.clients.count_anew();
+        let hop = hop_of(&self.dialog.remote_target, &self.dialog.route_set);
+        let named = Uri::parse(&hop).is_ok_and(|uri| uri.is_sip() && uri.host.ip().is_none());
+        (named && !self.dialog.is_behind_nat()).then_some(hop)
+    }
+
+    /// What still has no answer goes to another server of that host, and so does all that follows.
+    pub fn try_server(&mut self, way: Flow) {
+        if !self.clients.iter().any(ClientTx::is_unheard) {
+            return;
+        }
+        self.clients.follow(&way, ClientTx::is_unheard);
+        for client in self.clients.iter().filter(|one| one.is_unheard()) {
+            self.out.send(way.clone(), client.request.clone());
+        }
+        self.dialog.flow = way;
+        self.out.change();
     }
 
     /// The way to it, if it is another one than the INVITE's.

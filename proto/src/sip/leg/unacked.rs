@@ -9,14 +9,27 @@
 use bytes::Bytes;
 
 use super::image::UnackedTxImage;
+use super::life::sooner;
 use super::outbox::Outbox;
 use super::server::LetOut;
 use crate::base::flow::Flow;
-use crate::base::time::Instant;
+use crate::base::time::{Duration, Instant};
 use crate::sip::header::HeaderName;
 use crate::sip::message::Message;
 use crate::sip::transaction::success::UnackedSuccess;
+use crate::sip::transaction::timer::after;
 use crate::sip::transaction::{Action, Failure};
+
+/// How long the ACK of a phone is waited for that has come by another connection; then it is asked.
+/// Some have given up, and linphone repeats no ACK over a connection.
+const ASK_AFTER: Duration = Duration::from_secs(2);
+
+/// What is to be done, and when, for a phone that has come by another connection.
+#[derive(Clone, Copy, Debug)]
+enum Haste {
+    Repeat(Instant),
+    Ask(Instant),
+}
 
 /// What is known of an ACK that has not come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +50,7 @@ pub(super) struct Success {
     flow: Flow,
     machine: UnackedSuccess,
     astray: Astray,
+    haste: Option<Haste>,
 }
 
 /// What has become of our last 2xx to an INVITE.
@@ -45,6 +59,8 @@ pub(super) enum Unacked {
     /// Nothing is open.
     #[default]
     No,
+    /// There is none yet, and the caller was away: he may have given up.
+    Doubted,
     /// It waits for its ACK.
     Waits(Success),
     /// The wait was in vain, for the ACK may have gone to a dead member; the peer is being asked.
@@ -69,13 +85,14 @@ impl Unacked {
             flow: sent.flow,
             machine: UnackedSuccess::new(sent.response, now),
             astray: Astray::No,
+            haste: matches!(self, Self::Doubted).then(|| Haste::Ask(after(now, ASK_AFTER))),
         });
     }
 
     fn waits(&self) -> Option<&Success> {
         match self {
             Self::Waits(one) => Some(one),
-            Self::No | Self::Asked => None,
+            Self::No | Self::Doubted | Self::Asked => None,
         }
     }
 
@@ -102,7 +119,7 @@ impl Unacked {
     /// Whether the ACK may have gone to a dead address.
     pub(super) fn is_astray(&self) -> bool {
         match self {
-            Self::No => false,
+            Self::No | Self::Doubted => false,
             Self::Waits(one) => one.astray != Astray::No,
             Self::Asked => true,
         }
@@ -130,10 +147,16 @@ impl Unacked {
         }
     }
 
-    /// The peer is to be found there now.
-    pub(super) fn go_by(&mut self, flow: &Flow) {
-        if let Self::Waits(one) = self {
-            one.flow = flow.clone();
+    /// The peer is to be found there now. `rings`: it has called, and has no answer yet.
+    pub(super) fn go_by(&mut self, flow: &Flow, rings: bool, now: Instant) {
+        let returned = flow.is_stream() && !flow.is_ours();
+        match self {
+            Self::Waits(one) if one.flow != *flow => {
+                one.flow = flow.clone();
+                one.haste = returned.then_some(Haste::Repeat(now));
+            }
+            Self::No if returned && rings => *self = Self::Doubted,
+            _ => {}
         }
     }
 
@@ -142,7 +165,7 @@ impl Unacked {
         match self {
             Self::Waits(one) if one.astray == Astray::Maybe => one.astray = Astray::Known,
             Self::Asked => *self = Self::No,
-            Self::No | Self::Waits(_) => {}
+            Self::No | Self::Doubted | Self::Waits(_) => {}
         }
     }
 
@@ -168,7 +191,18 @@ impl Unacked {
         };
         let mut actions = Vec::new();
         one.machine.on_timeout(now, &mut actions);
-        let over = actions.contains(&Action::Failed(Failure::Timeout));
+        let mut over = actions.contains(&Action::Failed(Failure::Timeout));
+        match one.haste {
+            Some(Haste::Repeat(_)) if !over => {
+                actions = Vec::from_iter(one.machine.response().cloned().map(Action::Send));
+                one.haste = Some(Haste::Ask(after(now, ASK_AFTER)));
+            }
+            Some(Haste::Ask(at)) => over |= at <= now,
+            Some(Haste::Repeat(_)) | None => {}
+        }
+        if over && one.haste.is_some() && one.astray == Astray::No {
+            one.astray = Astray::Maybe;
+        }
         out.act(&one.flow, actions);
         if !over {
             return None;
@@ -184,7 +218,9 @@ impl Unacked {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.waits()?.machine.next_deadline()
+        let one = self.waits()?;
+        let haste = one.haste.map(|(Haste::Repeat(at) | Haste::Ask(at))| at);
+        sooner(one.machine.next_deadline(), haste)
     }
 
     // ---- in a record ----------------------------------------------------------------------
@@ -204,6 +240,7 @@ impl Unacked {
                 flow: image.flow,
                 machine: UnackedSuccess::restore(&image.machine, written),
                 astray: Astray::No,
+                haste: None,
             })
         })
     }

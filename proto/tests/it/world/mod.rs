@@ -9,6 +9,7 @@ mod looks;
 mod phone;
 mod stream;
 mod strict;
+mod texts;
 mod views;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -34,6 +35,7 @@ use callring_proto::wire;
 use super::resolve::Zone;
 pub(crate) use choice::{LOGIN, USERS};
 pub(crate) use phone::Phone;
+pub(crate) use texts::{request, with_body};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -84,6 +86,8 @@ pub(crate) struct World {
     pub(crate) woken: Vec<(usize, Flow)>,
     /// Connections that were to be opened though there was nothing to say.
     pub(crate) opened: Vec<Flow>,
+    /// Connections that are no strangers' any more.
+    pub(crate) known: Vec<Flow>,
     /// Connections that were closed.
     pub(crate) closed: Vec<Flow>,
     /// The most frames that a node has sent in one go.
@@ -179,6 +183,7 @@ impl World {
             answers: VecDeque::new(),
             woken: Vec::new(),
             opened: Vec::new(),
+            known: Vec::new(),
             closed: Vec::new(),
             most_frames: 0,
             ended: Vec::new(),
@@ -242,7 +247,7 @@ impl World {
                 Output::Task(run) => self.tasks.push((node, run)),
                 Output::Peers(_) => {} // no application here names any
                 Output::Wake(flow) => self.woken.push((node, flow)),
-                Output::Known(_) => {} // every phone has a place here
+                Output::Known(flow) => self.known.push(flow),
                 Output::Close { flow, .. } => {
                     self.closed.push(flow.clone());
                     let why = FlowEnd::Ours;
@@ -469,31 +474,4 @@ pub(crate) fn config(
         joined_by: None,
         move_rate: 10,
     }
-}
-
-/// A request of one call: `call` names Call-ID and tag, `branch` its transaction.
-pub(crate) fn request(method: &str, call: &str, cseq: u32, branch: &str, extra: &str) -> String {
-    let tag = extra.strip_prefix("To-tag: ").map(|rest| {
-        let end = rest.find('\n').unwrap();
-        (format!(";tag={}", &rest[..end]), &rest[end + 1..])
-    });
-    let (tag, extra) = tag.unwrap_or((String::new(), extra));
-    format!(
-        "{method} sip:ivr@192.0.2.1 SIP/2.0\nVia: SIP/2.0/UDP {PHONE};branch=z9hG4bK{branch}\n\
-         From: <sip:a@192.0.2.9>;tag=f{call}\nTo: <sip:ivr@192.0.2.1>{tag}\nCall-ID: {call}\n\
-         CSeq: {cseq} {method}\nMax-Forwards: 70\nContact: <sip:a@{PHONE}>\n{extra}\
-         Content-Length: 0\n\n"
-    )
-}
-
-/// A request with a description.
-pub(crate) fn with_body(text: &str, body: &str) -> String {
-    if body.is_empty() {
-        return text.to_owned();
-    }
-    let length = format!(
-        "Content-Type: application/sdp\nContent-Length: {}\n",
-        body.len()
-    );
-    text.replace("Content-Length: 0\n", &length) + &body.replace("\r\n", "\n")
 }
