@@ -6,19 +6,21 @@ const options = { mediaConstraints: { audio: true, video: false }, pcConfig: { i
 const phones = {};
 
 // A phone of this user's that goes to one of these members, to whichever lives.
-function start(user, password, members) {
+function start(user, password, members, scheme = "ws", seconds = 60) {
   const say = (what) => console.log(`${user}: ${what}`);
   const phone = (phones[user] = { call: (uri) => agent.call(uri, options) });
   const agent = new JsSIP.UA({
-    sockets: members.map((member) => new JsSIP.WebSocketInterface(`ws://${member}`)),
+    sockets: members.map((member) => new JsSIP.WebSocketInterface(`${scheme}://${member}`)),
     uri: `sip:${user}@example.com`,
     password,
-    register_expires: 60,
+    register_expires: seconds,
   });
   for (const event of ["registered", "registrationFailed", "disconnected"])
     agent.on(event, () => say(event));
   agent.on("newRTCSession", ({ originator, session }) => {
     phone.answer = () => session.answer(options);
+    phone.hold = () => session.hold({}, () => say("changed"));
+    phone.resume = () => session.unhold({}, () => say("changed"));
     phone.hangUp = () => session.terminate();
     for (const event of ["confirmed", "ended", "failed"])
       session.on(event, ({ cause }) => say(`${event} ${cause ?? ""}`));

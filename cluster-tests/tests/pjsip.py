@@ -2,7 +2,7 @@
 SIP message among it. Reliable provisionals are required (RFC 3262), and session timers (RFC 4028).
 
 With a password it registers as NAME of example.com over TCP, with whichever member the DNS server at
-127.0.0.1 names.
+127.0.0.1 names; unless PHONE_UNREGISTERED is set. PHONE_ADDRESS is its own, if not 127.0.0.1.
 
 usage: pjsip.py PORT NAME FIRST_RTP LAST_RTP [PASSWORD]        (0 0: any RTP port)
 """
@@ -16,6 +16,7 @@ import pjsua2 as pj
 port, name = int(sys.argv[1]), sys.argv[2]
 rtp, last_rtp = map(int, sys.argv[3:5])
 password = sys.argv[5] if len(sys.argv) > 5 else None
+address = os.environ.get("PHONE_ADDRESS", "127.0.0.1")
 
 
 calls = []  # the library does not keep them
@@ -116,7 +117,7 @@ if password:
     config.uaConfig.nameserver.append("127.0.0.1")
 endpoint.libInit(config)
 transport = pj.TransportConfig()
-transport.boundAddress = "127.0.0.1"
+transport.boundAddress = address
 transport.port = port
 kind = pj.PJSIP_TRANSPORT_TCP if password else pj.PJSIP_TRANSPORT_UDP
 endpoint.transportCreate(kind, transport)
@@ -130,11 +131,12 @@ config.callConfig.timerUse = pj.PJSUA_SIP_TIMER_ALWAYS
 # The shortest there are.
 config.callConfig.timerMinSESec = config.callConfig.timerSessExpiresSec = 90
 media = config.mediaConfig.transportConfig
-media.boundAddress, media.port, media.portRange = "127.0.0.1", rtp, last_rtp - rtp
+media.boundAddress, media.port, media.portRange = address, rtp, last_rtp - rtp
 if password:
     config.idUri = f"sip:{name}@example.com"
     registration = config.regConfig
     registration.registrarUri = "sip:example.com;transport=tcp"
+    registration.registerOnAdd = "PHONE_UNREGISTERED" not in os.environ
     # By default it stays away for minutes where it is refused once.
     registration.firstRetryIntervalSec = registration.retryIntervalSec = 1
     registration.randomRetryIntervalSec = 0

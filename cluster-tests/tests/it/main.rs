@@ -30,6 +30,7 @@ mod relay;
 mod scenarios;
 mod setup;
 mod sim;
+mod site;
 mod softphones;
 mod story;
 mod strangers;

@@ -110,8 +110,11 @@ fn a_trunk_that_knows_its_customers_by_name_is_served() {
     let text = recipe(
         "Microsoft Teams",
         &[
-            ("[[sip.listener]]\nlisten = \"udp://127.0.0.1:5060\"\n", ""),
-            ("tls://127.0.0.1:5061", "tls://127.0.0.1:0"),
+            (
+                "[[sip.listener]]\nlisten = \"udp://203.0.113.5:5060\"\n",
+                "",
+            ),
+            ("tls://203.0.113.5:5061", "tls://127.0.0.1:0"),
             (
                 "/etc/callring/microsoft-ca.pem",
                 &authority.display().to_string(),

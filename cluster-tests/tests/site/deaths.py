@@ -1,0 +1,268 @@
+"""Real phones whose connections die, as numbered in docs/connections.md. The other end of their
+calls speaks UDP. Times are printed; they decide nothing."""
+
+import asyncio
+import signal
+import time
+from functools import partial
+
+from agent import Agent, beside
+from hosts import FAR, VIRTUAL, run, until, written
+from phones import Chromium, Linphone, Pjsip
+
+
+class Scene:
+    """Three members, a phone that has registered with the first, and the far end."""
+
+    def __init__(self, site, make, virtual=True):
+        self.site, self.phone, self.virtual = site, make(), virtual
+
+    async def begin(self):
+        self.n1, self.n2, _ = await self.site.cluster(["alice", "far"], virtual=self.virtual)
+        self.far = await Agent("far", doors=lambda: [VIRTUAL if self.virtual else self.site.living()[-1].address]).listen(FAR)
+
+    async def registered(self):
+        await self.begin()
+        await self.phone.start(self.site)
+        await self.phone.says("registered")
+        if not self.virtual:  # JsSIP draws lots
+            self.n1 = next(node for node in self.site.nodes if node.metric("connections"))
+
+    async def talks(self, phone=None):
+        if not phone:
+            await self.registered()
+        phone = phone or self.phone
+        phone.call("far")
+        call = await self.far.call_for("far")
+        await phone.says("talks")
+        await call.hears("ACK")
+        await asyncio.sleep(1)  # in mid-call: c6 has the death that eats an ACK
+        return call
+
+    async def is_called(self):
+        calls = beside(self.far.call("sip:alice@example.com", self.phone.web))
+        await self.phone.says("rings")
+        self.phone.order("answer")
+        return await calls
+
+    def dies(self, how):
+        """The address is at the next member before the phone can find nobody there."""
+        self.before, self.since = self.phone.count("registered"), time.monotonic()
+        self.phone.process.send_signal(signal.SIGSTOP)
+        how()
+        if self.virtual:
+            self.site.move_to(self.n2)
+        self.phone.process.send_signal(signal.SIGCONT)
+
+    def then(self, what):
+        print(f"  {what} {time.monotonic() - self.since:.1f} s later")
+        self.since = time.monotonic()
+
+    async def back(self, patience=60):
+        await self.phone.says("registered", self.before + 1, patience)
+        self.then("registered")
+
+    async def kept(self, call, phone=None):
+        """Both sides hold and resume, and the phone hangs up."""
+        phone = phone or self.phone
+        for offer, answer in ("sendonly", "recvonly"), ("sendrecv", "sendrecv"):
+            said = (await call.does("INVITE", offer)).body
+            assert ("a=recvonly" in said) == (answer == "recvonly"), said
+            if offer == "sendonly":
+                self.then("reached")
+        await asyncio.sleep(3)  # phones drop orders while they answer our question
+        for order in "hold", "resume":
+            held, acks = call.count("INVITE", "a=sendonly"), phone.count("acks")
+            phone.order(order)
+            await phone.says("acks", acks + 1)
+            assert (call.count("INVITE", "a=sendonly") > held) == (order == "hold")
+        assert not call.count("BYE")
+        phone.order("hangup")
+        await call.hears("BYE")
+
+
+async def c1(scene):
+    call = await scene.talks()
+    scene.dies(scene.n1.kill)
+    await scene.back()
+    await scene.kept(call)
+    assert scene.site.metric("flows_repaired_total") >= 1
+
+
+async def c2(scene):
+    call = await scene.talks()
+    scene.dies(scene.n1.kill)
+    await call.does("BYE")
+    await scene.back()
+    await scene.phone.says("over")
+    scene.then("BYE")
+
+
+async def c3(scene):
+    run(f"""ip address add 10.9.0.101/24 dev switch; nft add table ip door
+        nft 'add chain ip door out {{ type nat hook postrouting priority 100; }}'
+        nft add rule ip door out ip daddr {VIRTUAL} ip protocol tcp snat to 10.9.0.101:20000-30000""")
+    call = await scene.talks()
+    scene.dies(scene.n1.away)
+    await scene.back()
+    assert scene.site.metric("woken_total") >= 1
+    await scene.kept(call)
+
+
+async def c3_idle(scene):
+    await scene.registered()
+    scene.dies(scene.n1.away)
+    await (await scene.is_called()).does("BYE")
+    scene.then("called")
+    assert scene.site.metric("woken_total") >= 1
+
+
+async def c4(scene, called=False):
+    """Nobody may wake it, and the refresh is due in the dark."""
+    scene.site.further = ", session_expires_s = 90"
+    scene.site.under = ["setpriv", "--bounding-set=-net_raw"]
+    if called:
+        await scene.registered()
+    call = await (scene.is_called() if called else scene.talks())
+    await asyncio.sleep(43)
+    scene.dies(scene.n1.away)
+    await scene.back()
+    await asyncio.sleep(50)  # the session's first time is over
+    assert scene.site.metric("woken_total") == 0
+    await scene.kept(call)
+
+
+async def c4_called(scene):
+    await c4(scene, True)
+
+
+async def c5(scene):
+    call = await scene.talks()
+    scene.n1.freeze()
+    scene.phone.order("hangup")
+    unread = "ip netns exec n1 ss -Htn state established"
+    await until("the BYE lies unread", lambda: any(int(line.split()[0]) > 200 for line in run(unread).splitlines()))
+    scene.dies(scene.n1.kill)
+    await scene.back()
+    await call.hears("BYE")
+    scene.then("BYE")
+    assert scene.site.metric("hung_up_unheard_total") == 1
+
+
+async def c6(scene):
+    """The phone has our 200; its ACK is what dies."""
+    call, phone = await scene.talks(), scene.phone
+    scene.far.answers = False
+    acks = phone.count("acks")
+    phone.order("hold")
+    await call.hears("INVITE", "a=sendonly")
+    run("""ip netns exec n1 nft 'add table ip deaf; add chain ip deaf in { type filter hook input priority 0; }
+        add rule ip deaf in ip protocol tcp ip length > 200 drop'""")
+    scene.far.answers = True
+    call.accept(call.heard[-1])
+    await phone.says("acks", acks + 1)
+    scene.dies(scene.n1.kill)
+    await scene.back()
+    await asyncio.sleep(35)  # a 200 without an ACK has ended its call by then
+    acks = phone.count("acks")
+    phone.order("resume")
+    await phone.says("acks", acks + 1)
+    await scene.kept(call)
+
+
+async def c7(scene):
+    """A caller talks, or has given up: then the callee is not left alone."""
+    await scene.registered()
+    phone, scene.far.answers = scene.phone, False
+    phone.call("far")
+    call = await scene.far.call_for("far")
+    scene.dies(scene.n1.kill)
+    await asyncio.sleep(2)
+    scene.far.answers = True
+    call.accept(call.heard[0])
+    await scene.back()
+    await until("it talks or has given up", lambda: phone.count("talks") or phone.count("over"))
+    if phone.count("talks"):
+        return await scene.kept(call)
+    await call.hears("BYE", patience=20)  # sooner than for want of an ACK
+    scene.then("it has given up: BYE")
+
+
+async def c8(scene):
+    await scene.registered()
+    phone = scene.phone
+    calls = beside(scene.far.call("sip:alice@example.com", phone.web))
+    await phone.says("rings")
+    await asyncio.sleep(1)
+    scene.dies(scene.n1.kill)
+    await scene.back()
+    await asyncio.sleep(2)
+    await until("it rings, on or anew", lambda: phone.count("rings") > phone.count("over"))
+    phone.order("answer")
+    await scene.kept(await calls)
+    assert phone.count("talks") == 1
+
+
+async def c9(scene):
+    await scene.begin()
+    await scene.phone.start(scene.site, PHONE_UNREGISTERED="1")
+    await until("it is ready", lambda: "ready" in written(scene.phone.log))
+    call = await scene.talks(scene.phone)
+    await asyncio.sleep(40)
+    scene.dies(scene.n1.kill)
+    await call.does("BYE")
+    await scene.phone.says("over", patience=90)
+    scene.then("over")
+
+
+async def c14(scene):
+    call, twin = await scene.talks(), Pjsip(1)
+    shut = "add table ip shut; add chain ip shut in { type filter hook input priority 0; }"
+    run(f"ip netns exec n1 nft '{shut}; add rule ip shut in tcp flags syn reject with tcp reset'")
+    await twin.start(scene.site)
+    await twin.says("registered")
+    other = await scene.talks(twin)
+    scene.dies(scene.n1.kill)
+    await scene.back()
+    await scene.kept(call)
+    await scene.kept(other, twin)
+    assert scene.site.metric("flows_lost_total") == 0
+
+
+async def c20_moved(scene):
+    call = await scene.talks()
+    scene.dies(lambda: None)
+    await call.does("BYE")
+    await scene.phone.says("over")
+    scene.then("BYE")
+
+
+async def c20_cut(scene):
+    """The others take the phone's member for dead, and then hear it again."""
+    call = await scene.talks()
+    run("""ip netns exec n1 nft 'add table ip cut; add chain ip cut in { type filter hook input priority 0; }
+        add rule ip cut in udp dport 7060 drop'
+        for host in n2 n3; do ip -n $host route add blackhole 10.9.0.1; done""")
+    await until("it is given up", lambda: scene.site.nodes[1].metric("takeovers_total") + scene.site.nodes[2].metric("takeovers_total"))
+    run("ip netns exec n1 nft delete table ip cut; for host in n2 n3; do ip -n $host route del 10.9.0.1; done")
+    await scene.site.meet()
+    scene.since = time.monotonic()
+    await scene.kept(call)
+    await (await scene.is_called()).does("BYE")
+
+
+async def play(story, make, virtual, site):
+    await story(Scene(site, make, virtual))
+    await site.rest()
+
+
+ALL = Pjsip, Linphone, Chromium
+BY_ADDRESS = {c1: ALL, c2: ALL, c3: ALL, c4: [Chromium], c5: ALL, c6: ALL, c7: ALL, c8: ALL, c9: [Pjsip]}
+BY_ADDRESS.update({c4_called: [Chromium], c3_idle: [Linphone], c20_moved: ALL, c20_cut: [Linphone]})
+BY_DNS = {c1: ALL, c14: [Pjsip]}
+SCENES = {
+    f"{story.__name__}-{make.__name__.lower()}{'' if virtual else '-srv'}": partial(play, story, make, virtual)
+    for stories, virtual in ((BY_ADDRESS, True), (BY_DNS, False))
+    for story, makes in stories.items()
+    for make in makes
+}

@@ -1,0 +1,210 @@
+"""A site: one switch, a host for each node, DNS, and a virtual address. Phones and peers are on the
+switch's own host. All files lie in the working directory. Knows no SIP."""
+
+import asyncio
+import hashlib
+import json
+import os
+import re
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+HERE, VIRTUAL, PASSWORD = "10.9.0.100", "10.9.0.50", "wonder"
+PORTS = {"udp": 5060, "tcp": 5060, "tls": 5061, "wss": 8443}
+FAR = (HERE, 5080)
+# What anything may take where much else runs.
+PATIENCE = 60
+
+
+def run(script):
+    done = subprocess.run(["sh", "-ec", script], capture_output=True, text=True)
+    assert done.returncode == 0, f"{script}: {done.stderr}"
+    return done.stdout
+
+
+def spawn(log, *words, **environment):
+    output = open(f"{log}.log", "a")
+    pipes = dict(stdin=subprocess.PIPE, stdout=output, stderr=output)
+    return subprocess.Popen(words, env={**os.environ, **environment}, **pipes)
+
+
+def written(log):
+    return Path(f"{log}.log").read_text(errors="replace")
+
+
+def secret(file, text):
+    Path(file).write_text(text)
+    os.chmod(file, 0o600)
+
+
+def md5(*parts):
+    return hashlib.md5(":".join(parts).encode()).hexdigest()
+
+
+def certificate(file, host):
+    run(f"""openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 \
+        -subj '/CN={host}' -addext 'subjectAltName=DNS:{host}' \
+        -addext basicConstraints=critical,CA:FALSE -keyout {file}.key -out {file}.pem""")
+
+
+async def until(what, ask, patience=PATIENCE):
+    """Waits until `ask` gives something, and gives that."""
+    end = time.monotonic() + patience
+    while True:
+        answer = ask()
+        if asyncio.iscoroutine(answer):
+            answer = await answer
+        if answer:
+            return answer
+        assert time.monotonic() < end, f"not in time: {what}"
+        await asyncio.sleep(0.05)
+
+
+class Node:
+    """A node, on the host of its name if it has an address of its own."""
+
+    def __init__(self, site, name, config, address=None):
+        self.site, self.name, self.address = site, name, address
+        self.on_host = ["ip", "netns", "exec", name] if address else []
+        Path(f"{name}.toml").write_text(config)
+        site.nodes.append(self)
+        self.start()
+
+    def start(self):
+        words = [*self.site.under, self.site.binary, "node", "--config", f"{self.name}.toml"]
+        self.process, self.lives = spawn(self.name, *self.on_host, *words), True
+
+    async def command(self, *words):
+        """What a command of callring's says there; nothing if it fails."""
+        pipes = dict(stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        child = await asyncio.create_subprocess_exec(*self.on_host, self.site.binary, *words, **pipes)
+        said, _ = await child.communicate()
+        return said.decode() if child.returncode == 0 else ""
+
+    async def rows(self, what):
+        """Those of `callring calls` or `members`; None if it does not tell."""
+        return json.loads(await self.command(what, "--json") or "null")
+
+    def metric(self, name):
+        fetch = "import urllib.request as u; print(u.urlopen('http://127.0.0.1:8060/metrics').read().decode())"
+        text = run(f'{" ".join(self.on_host)} env no_proxy=127.0.0.1 python3 -c "{fetch}"')
+        return sum(map(float, re.findall(rf"(?m)^callring_{name}(?:{{.*}})? (\S+)$", text)))
+
+    def kilobytes(self):
+        return int(re.search(r"RssAnon:\s*(\d+)", Path(f"/proc/{self.process.pid}/status").read_text())[1])
+
+    def freeze(self):
+        self.process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)  # until then its threads read on
+
+    def kill(self):
+        self.lives = False
+        self.process.kill()
+        self.process.wait()
+
+    def away(self):
+        """Its host dies without a word."""
+        run(f"ip link set {self.name} down")
+        self.kill()
+
+    async def leave(self):
+        self.lives = False
+        self.process.terminate()
+        await until(f"{self.name} ends", lambda: self.process.poll() is not None, 2 * PATIENCE)
+
+
+class Site:
+    def __init__(self, binary):
+        self.binary, self.nodes, self.holder = binary, [], None
+        # More keys of [sip], those of [limits], and what nodes are run under.
+        self.further, self.limits, self.under = "", "", []
+        self.libraries = Path(binary).parent.parent
+        Path("resolv.conf").write_text(f"nameserver {HERE}\n")
+        run(f"""mount --bind resolv.conf /etc/resolv.conf; mount -t tmpfs none /run
+            [ -e /etc/resolv.conf ] || install -D resolv.conf "$(readlink -m /etc/resolv.conf)"
+            ip link set lo up; ip link add name switch address 02:00:00:00:00:01 type bridge
+            ip link set switch up; ip address add {HERE}/24 dev switch; ip route add default dev switch""")
+
+    def has(self, *addresses):
+        run(";".join(f"ip address add {address}/32 dev lo" for address in addresses))
+
+    async def dns(self, *records):
+        plain = "--no-daemon --conf-file=/dev/null --no-hosts --no-resolv --local=/#/".split()
+        spawn("dns", "dnsmasq", *plain, *(f"--{record}" for record in records))
+        await until("DNS", lambda: "started" in written("dns"))
+
+    async def cluster(self, users, roles=("member",) * 3, virtual=True):
+        """Nodes that these users register with, and that join them to FAR. They are known by the
+        virtual address, which the first one has; or each by its own, in the order of SRV records."""
+        lines = (f"{user}:example.com:{md5(user, 'example.com', PASSWORD)}\n" for user in users)
+        secret("users", "".join(lines))
+        certificate("sip", "example.com")
+        run(f"{self.binary} pki init --dir pki --cluster site")
+        addresses = [f"10.9.0.{number + 1}" for number in range(len(roles))]
+        self.doors = [VIRTUAL] if virtual else addresses
+        records = []
+        for at, door in enumerate(self.doors):
+            records.append(f"host-record=d{at}.example.com,{door}")
+            for service, port in ("sip", 5060), ("sips", 5061):
+                records.append(f"srv-host=_{service}._tcp.example.com,d{at}.example.com,{port},{at}")
+        await self.dns(*records)
+        for number, (role, address) in enumerate(zip(roles, addresses), 1):
+            name = f"n{number}"
+            run(f"""{self.binary} pki issue --dir pki --name {name}; ip netns add {name}
+                ip link add name {name} type veth peer name eth0 netns {name}
+                ip link set {name} master switch up; ip -n {name} address add {address}/24 dev eth0
+                ip -n {name} link set eth0 up; ip -n {name} link set lo up""")
+            Node(self, name, configuration(self, name, role, address, addresses, virtual), address)
+        if virtual:
+            self.move_to(self.nodes[0])
+        await self.meet()
+        return self.nodes
+
+    def move_to(self, node):
+        """The virtual address moves, as keepalived has it."""
+        if self.holder:
+            run(f"ip -n {self.holder.name} address del {VIRTUAL}/32 dev eth0")
+        run(f"ip -n {node.name} address add {VIRTUAL}/32 dev eth0; ip neighbour flush to {VIRTUAL}")
+        self.holder = node
+
+    def living(self):
+        return [node for node in self.nodes if node.lives]
+
+    async def meet(self):
+        async def sees_all(node):
+            members = await node.rows("members") or []
+            return sum(one["state"] == "alive" and bool(one["version"]) for one in members) == len(self.living())
+
+        for node in self.living():
+            await until(f"{node.name} sees all", lambda: sees_all(node))
+
+    async def rest(self):
+        async def is_quiet():
+            calls = await self.living()[-1].rows("calls")
+            return calls is not None and all(call["state"] == "ending" for call in calls)
+
+        await until("no call is left", is_quiet)
+
+    def metric(self, name):
+        return sum(node.metric(name) for node in self.living())
+
+    def finish(self):
+        for node in self.nodes:
+            assert not node.lives or node.process.poll() is None, f"{node.name} has died"
+            assert not re.search(" ERROR |panicked at", written(node.name)), f"see {node.name}.log"
+
+
+def configuration(site, name, role, address, seeds, virtual):
+    door, scope = (VIRTUAL, "cluster") if virtual else (address, "node")
+    listeners = (f'{{ listen = "{by}://{door}:{port}", scope = "{scope}" }}' for by, port in PORTS.items())
+    return f"""
+        node = {{ name = "{name}", role = "{role}", shards = 2, stop_timeout_s = 60 }}
+        cluster = {{ listen = "{address}:7060", seeds = {[f"{seed}:7060" for seed in seeds]}, pki = "pki" }}
+        sip = {{ certificates = ["sip"], listener = [{", ".join(listeners)}]{site.further} }}
+        limits = {{ {site.limits} }}
+        app = {{ kind = "b2bua" }}
+        registrar = {{ domains = ["example.com"], users = "users" }}
+        route = [{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{FAR[0]}:{FAR[1]}"] }}, {{ to = ["registered"] }}]
+    """

@@ -1,0 +1,57 @@
+"""Plays scenes on a site of their own: each node on a host with its own network stack, so that a
+host can vanish and an address can move. docs/connections.md and docs/trunks.md say what they show.
+
+usage: play.py BINARY [BEGINNING_OF_A_NAME]...        (none: all scenes)
+
+BINARY lies where cargo has built it, beside what cluster-tests/setup.sh has fetched. Needs root or
+user namespaces. All processes of a scene end with it; the files of one that fails stay.
+"""
+
+import asyncio
+import os
+import resource
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+
+sys.dont_write_bytecode = True
+
+import crowds
+import deaths
+import recipes
+from hosts import Site
+
+SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES}
+APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+
+
+async def play(binary, name):
+    site = Site(binary)
+    await SCENES[name](site)
+    site.finish()
+    os._exit(0)  # without waiting for thousands of connections to be closed
+
+
+def main(binary, *wanted):
+    if os.getpid() == 1:
+        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        asyncio.run(play(binary, *wanted))
+    names = [name for name in SCENES if name.startswith(wanted or "")]
+    user = ["--map-root-user"] if os.geteuid() else []
+    failed = not names
+    for name in names:
+        files, begun = tempfile.mkdtemp(prefix=f"callring-{name}-"), time.monotonic()
+        again = [sys.executable, "-u", os.path.abspath(__file__), os.path.abspath(binary), name]
+        if subprocess.call(APART + user + again, cwd=files):
+            failed = True
+            print(f"FAILED {name}: see {files}", flush=True)
+        else:
+            shutil.rmtree(files)
+            print(f"ok {name} ({time.monotonic() - begun:.0f} s)", flush=True)
+    sys.exit(failed)
+
+
+main(*sys.argv[1:])

@@ -1,0 +1,165 @@
+"""The configurations of docs/trunks.md as they are printed, with their real names and addresses,
+against stand-ins that refuse what the real ones are known to refuse. Only /etc/callring is elsewhere."""
+
+import os
+import re
+import secrets
+import ssl
+from pathlib import Path
+
+from agent import ALLOW, Agent, digest, inside, parameters
+from hosts import Node, certificate, secret, until
+
+PAGE = (Path(__file__).parents[3] / "docs/trunks.md").read_text()
+NODE, OFFICE, OURS, THEIRS = "203.0.113.5", "10.0.0.10", "+15550100", "+15550199"
+PASSWORD = "s3cret word"
+
+
+def recipe(title):
+    section = PAGE.split(f"\n## {title}")[1]
+    return section.split("```toml\n")[1].split("```")[0].replace("/etc/callring/", "")
+
+
+async def start(site, config, user, address):
+    """The node, and who is on the other side of it."""
+    site.has(NODE, address)
+    Node(site, "n1", config)
+    await site.meet()
+    return await Agent(user).listen((address, 5060))
+
+
+async def both_ways(caller, dialled, callee, number):
+    """Two calls: each side holds one, and hangs it up."""
+    for turn in 1, -1:
+        ends = [await caller.call(f"sip:{dialled}@{NODE}"), await callee.call_for(number)]
+        await ends[1].hears("ACK")
+        one, other = ends[::turn]
+        assert "a=recvonly" in (await one.does("INVITE", "sendonly")).body
+        await one.does("BYE")
+        await other.hears("BYE")
+
+
+async def strangers_are_refused(site):
+    site.has("192.0.2.66")
+    stranger = await Agent(OURS).listen(("192.0.2.66", 5060))
+    assert (await stranger.dial(f"sip:{THEIRS}@{NODE}").ask("INVITE")).status == 403
+
+
+class Proxy(Agent):
+    """Stays in its calls, before a server whose address nobody else reaches."""
+
+    def about(self):
+        self.route = f"<sip:{self.place};transport={self.by};lr>"
+        return [f"Record-Route: {self.route}", "Contact: <sip:172.18.7.7:5060>", ALLOW]
+
+    def objection(self, request):
+        if ";tag=" in request["To"] and (request.uri, request["Route"]) != ("sip:172.18.7.7:5060", self.route):
+            return (404,)
+
+
+class Carrier(Proxy):
+    """Wants its own domain, numbers in E.164, a caller's number that it has sold, and a password."""
+
+    def __init__(self, domain, realm, login, by="udp"):
+        super().__init__(THEIRS, by)
+        self.domain, self.realm, self.login, self.nonces, self.busy = domain, realm, login, set(), False
+
+    def objection(self, request):
+        if request.method != "INVITE" or ";tag=" in request["To"]:
+            return super().objection(request)
+        if self.busy:
+            return (503,)
+        if not re.fullmatch(rf"sip:\+\d+@{re.escape(self.domain)}(;.*)?", request.uri):
+            return (404,)
+        said = parameters(request["Proxy-Authorization"])
+        if said.get("nonce") not in self.nonces:
+            self.nonces.add(nonce := secrets.token_hex(8))
+            return 407, [f'Proxy-Authenticate: Digest realm="{self.realm}", nonce="{nonce}", opaque="o", qop="auth"']
+        self.nonces.remove(said["nonce"])
+        wanted = dict(username=self.login, realm=self.realm, uri=request.uri, opaque="o")
+        wanted["response"] = digest(said, "INVITE", PASSWORD)
+        if not wanted.items() <= said.items() or f"sip:{OURS}@" not in request["From"]:
+            return (403,)
+        if NODE not in inside(request["Contact"]):
+            return (400,)
+
+
+TWILIO = ("example.pstn.twilio.com", "sip.twilio.com", "user-of-the-credential-list")
+
+
+async def with_twilio(site, config):
+    site.has("54.172.60.1", "54.244.51.2")
+    await site.dns("host-record=example.pstn.twilio.com,54.172.60.1")
+    secret("twilio", PASSWORD)
+    return await start(site, config, OURS, OFFICE)
+
+
+async def twilio(site):
+    office = await with_twilio(site, recipe("Twilio"))
+    virginia, oregon = [await Carrier(*TWILIO).listen((at, 5060)) for at in ("54.172.60.1", "54.244.51.2")]
+    await both_ways(office, THEIRS, virginia, THEIRS)
+    await both_ways(oregon, OURS, office, OURS)
+    await strangers_are_refused(site)
+
+
+async def twilio_secure(site):
+    """With what the page says to add. Twilio has one certificate for all trunks."""
+    certificate("theirs", "*.pstn.twilio.com")
+    certificate("sip", "sbc.example.com")
+    os.environ["SSL_CERT_FILE"] = "theirs.pem"
+    config = recipe("Twilio").replace("twilio.com", "twilio.com;transport=tls")
+    config += f'[[sip.listener]]\nlisten = "tls://{NODE}:5061"\n[sip]\ncertificates = ["sip"]\n'
+    office = await with_twilio(site, config)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain("theirs.pem", "theirs.key")
+    await both_ways(office, THEIRS, await Carrier(*TWILIO, "tls").listen(("54.172.60.1", 5061), context), THEIRS)
+
+
+async def telnyx(site):
+    addresses = ["192.76.120.10", "64.16.250.10"]
+    site.has(*addresses)
+    records = ["naptr-record=sip.telnyx.com,10,10,S,SIP+D2U,,_sip._udp.sip.telnyx.com"]
+    for at, address in enumerate(addresses):
+        records += [f"host-record=p{at}.telnyx.com,{address}"]
+        records += [f"srv-host=_sip._udp.sip.telnyx.com,p{at}.telnyx.com,5060,{at}"]
+    await site.dns(*records)
+    secret("telnyx", PASSWORD)
+    known = ("sip.telnyx.com", "sip.telnyx.com", "user-of-the-connection")
+    first, second = [await Carrier(*known).listen((address, 5060)) for address in addresses]
+    office = await start(site, recipe("Telnyx"), OURS, OFFICE)
+    await both_ways(office, THEIRS, first, THEIRS)
+    await both_ways(first, OURS, office, OURS)
+    await both_ways(second, OURS.lstrip("+"), office, OURS)
+    first.busy = True
+    await both_ways(office, THEIRS, second, THEIRS)
+    await strangers_are_refused(site)
+
+
+class Exchange(Agent):
+    """Knows the node by its address, and asks anybody else for a password that nobody has."""
+
+    def objection(self, request):
+        if request.source != (NODE, 5060):
+            return 401, ['WWW-Authenticate: Digest realm="asterisk", nonce="n"']
+
+
+async def exchange(site):
+    site.has("10.0.0.8")
+    pbx = await Exchange("200").listen(("10.0.0.8", 5060))
+    gateway = await start(site, recipe("Asterisk"), THEIRS, "10.0.0.20")
+    await pbx.dial(f"sip:{NODE}:5060").does("OPTIONS")  # `qualify`, `ping`: else it sends no calls
+    await both_ways(gateway, "200", pbx, "200")
+    await both_ways(pbx, THEIRS, gateway, THEIRS)
+    await strangers_are_refused(site)
+
+
+async def proxy(site):
+    site.has("10.0.0.7", NODE)
+    kamailio = await Proxy("alice", "tcp").listen(("10.0.0.7", 5060))
+    Node(site, "n1", recipe("Kamailio"))
+    await until("it is asked by OPTIONS", lambda: kamailio.said)
+    await both_ways(kamailio, "bob", kamailio, "bob")
+    await strangers_are_refused(site)
+
+
+SCENES = {f"recipe-{one.__name__}": one for one in (twilio, twilio_secure, telnyx, exchange, proxy)}
