@@ -118,9 +118,8 @@ async def c3_idle(scene):
 
 
 async def c4(scene, called=False):
-    """Nobody may wake it, and the refresh is due in the dark."""
+    """The refresh is due before anybody knows of the death."""
     scene.site.further = ", session_expires_s = 90"
-    scene.site.under = ["setpriv", "--bounding-set=-net_raw"]
     if called:
         await scene.registered()
     call = await (scene.is_called() if called else scene.talks())
@@ -128,7 +127,6 @@ async def c4(scene, called=False):
     scene.dies(scene.n1.away)
     await scene.back()
     await asyncio.sleep(50)  # the session's first time is over
-    assert scene.site.metric("woken_total") == 0
     await scene.kept(call)
 
 

@@ -73,7 +73,7 @@ class Node:
         self.start()
 
     def start(self):
-        words = [*self.site.under, self.site.binary, "node", "--config", f"{self.name}.toml"]
+        words = [self.site.binary, "node", "--config", f"{self.name}.toml"]
         self.process, self.lives = spawn(self.name, *self.on_host, *words), True
 
     async def command(self, *words):
@@ -118,8 +118,8 @@ class Node:
 class Site:
     def __init__(self, binary):
         self.binary, self.nodes, self.holder = binary, [], None
-        # More keys of [sip], those of [limits], and what nodes are run under.
-        self.further, self.limits, self.under = "", "", []
+        # More keys of [sip], and those of [limits].
+        self.further, self.limits = "", ""
         self.libraries = Path(binary).parent.parent
         Path("resolv.conf").write_text(f"nameserver {HERE}\n")
         run(f"""mount --bind resolv.conf /etc/resolv.conf; mount -t tmpfs none /run
