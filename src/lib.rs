@@ -75,6 +75,8 @@ pub use callring_proto::app::{
 };
 #[doc(inline)]
 pub use callring_proto::base::ids::CallId;
+#[doc(inline)]
+pub use callring_proto::base::task::{Periodic, Tick};
 #[cfg(feature = "rsip")]
 #[doc(no_inline)]
 pub use callring_proto::rsip;

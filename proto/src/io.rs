@@ -15,12 +15,13 @@
 //! leave by it.
 //!
 //! What can be asked of a shard, and what it answers, stands in `asked`, and in `registered` what
-//! it says of registered users.
+//! it says of registered users, in `duties` of those.
 //!
 //! [`Connection`]: crate::base::flow::Connection
 //! [`Connection::is_ours`]: crate::base::flow::Connection::is_ours
 
 mod asked;
+mod duties;
 mod registered;
 
 use std::sync::Arc;
@@ -38,8 +39,9 @@ use crate::base::users::Users;
 use crate::cluster::view::View;
 pub use asked::{
     Answer, Ask, CallDetail, CallFilter, CallState, CallSummary, FlowSummary, Histogram,
-    PeerSummary, SEARCH_TIMEOUT, Summary, TrunkSummary,
+    PeerSummary, SEARCH_TIMEOUT, Summary,
 };
+pub use duties::{DutyKind, DutyState, DutySummary};
 pub use registered::{PhoneSummary, UserFilter, UserSummary};
 
 /// Whether a shell, woken only `now` by what was `due` long before, stood still for so long that a

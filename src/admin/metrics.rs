@@ -1,6 +1,8 @@
 //! The Prometheus text of `/metrics` (exposition format 0.0.4), of this node alone. Pure: counters
 //! in, text out. Base units; `_total` for what only rises.
 
+mod duties;
+mod registrar;
 mod streams;
 
 use std::fmt::{Display, Write as _};
@@ -210,28 +212,8 @@ fn render_summary(text: &mut Text, summary: &Summary) {
     for (result, count) in &summary.auth {
         text.sample("auth_total", &[("result", result)], count);
     }
-    render_registrar(text, summary);
-}
-
-/// Users whose phones register.
-fn render_registrar(text: &mut Text, summary: &Summary) {
-    text.gauge(
-        "registrations_owned",
-        "Users whose registrations this member answers for.",
-    );
-    text.sample("registrations_owned", &[], summary.registrations);
-    let name = "registrations_uncovered";
-    text.gauge(name, "Users whose registrations no other live member has.");
-    text.sample(name, &[], summary.registrations_uncovered);
-    text.counter("registers_total", "REGISTERs answered, by status.");
-    for (code, count) in &summary.registers {
-        text.sample("registers_total", &[("code", code)], count);
-    }
-    text.counter(
-        "names_merged_total",
-        "Users of whom two members had known different phones, after a partition for one.",
-    );
-    text.sample("names_merged_total", &[], summary.names_merged_total);
+    registrar::render(text, summary);
+    duties::render(text, summary);
 }
 
 /// Peers with a name. One that nobody asks is neither up nor down.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `api` | the JSON, as a contract |
 //! | `desk` | puts the members' replies together into answers |
-//! | `flows`, `registrations` | connections, and registered users, of all members |
+//! | `flows`, `registrations`, `duties` | connections, registered users and duties of all members |
 //! | `renew` | files that are read anew |
 //! | `gather` | asks this node's shards and the other members, and answers theirs |
 //! | `health` | whether the shards answer, for whoever may ask |
@@ -27,6 +27,7 @@ pub mod api;
 mod client;
 mod desk;
 mod door;
+mod duties;
 mod flows;
 mod gather;
 mod guard;

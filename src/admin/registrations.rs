@@ -1,11 +1,10 @@
-//! Registered users and their phones, and what is registered with peers, over the whole cluster.
+//! Registered users and their phones, over the whole cluster.
 
 use callring_proto::app::SignalError;
-use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::view::View;
-use callring_proto::io::{TrunkSummary, UserFilter, UserSummary};
+use callring_proto::io::{UserFilter, UserSummary};
 
-use super::api::{Contact, DutiesAnswer, Duty, Registration, RegistrationsAnswer};
+use super::api::{Contact, Registration, RegistrationsAnswer};
 use super::desk::Desk;
 use super::gather::{Question, Reply};
 use super::lines::newest;
@@ -40,47 +39,7 @@ fn line(view: &View, user: UserSummary) -> Registration {
     }
 }
 
-fn duty(view: &View, owner: NodeId, trunk: &TrunkSummary) -> Duty {
-    let error = match trunk.status {
-        0 if trunk.error.is_empty() => None,
-        0 => Some(trunk.error.clone()),
-        200..=299 => None,
-        status => Some(format!("{status} {}", trunk.error)),
-    };
-    let state = match (trunk.registered_s, &error) {
-        (Some(_), _) => "done",
-        (None, None) => "tried",
-        (None, Some(_)) => "failed",
-    };
-    Duty {
-        name: format!("register:{}", trunk.peer),
-        owner: view.name(owner).to_string(),
-        state: state.to_owned(),
-        left_s: trunk.registered_s,
-        next_s: trunk.next_s,
-        error,
-    }
-}
-
 impl Desk {
-    /// What single members do for all.
-    pub(super) async fn duties(&self) -> DutiesAnswer {
-        let view = self.gather.door.view();
-        let replies = self.gather.ask_all(&view, Question::Summary).await;
-        let mut duties = Vec::new();
-        for (node, reply) in &replies.by_node {
-            if let Reply::Summary(told) = reply {
-                let trunks = told.summary.trunks.iter();
-                duties.extend(trunks.map(|trunk| duty(&view, *node, trunk)));
-            }
-        }
-        duties.sort_by(|one, other| one.name.cmp(&other.name));
-        DutiesAnswer {
-            duties,
-            unreachable: replies.unreachable,
-        }
-    }
-
     /// Who is registered, over all members.
     pub(super) async fn registrations(&self, filter: UserFilter) -> RegistrationsAnswer {
         let (limit, view) = (filter.limit, self.gather.door.view());

@@ -75,7 +75,8 @@ fn add(sum: &mut Summary, part: &Summary) {
         silent,
         rtt_us,
         peers,
-        trunks,
+        duties,
+        duty_runs,
     } = part;
     plain! { sum;
         calls_owned calls_replica under_replicated in_setup uncovered in_minority births held
@@ -86,7 +87,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         gate_released_total
     }
     sum.has_heirs |= has_heirs;
-    labelled! { sum; sip_in sip_out sip_rejected auth registers }
+    labelled! { sum; sip_in sip_out sip_rejected auth registers duty_runs }
     add_flows(&mut sum.flows, flows);
     sum.users_hash = sum.users_hash.or(*users_hash);
     add_histogram(&mut sum.gate_hold, gate_hold);
@@ -94,7 +95,7 @@ fn add(sum: &mut Summary, part: &Summary) {
     add_histogram(&mut sum.batch_records, batch_records);
     add_members(&mut sum.silent, silent);
     peers.iter().for_each(|peer| add_peer(&mut sum.peers, peer));
-    sum.trunks.extend_from_slice(trunks);
+    sum.duties.extend_from_slice(duties);
     add_round_trips(&mut sum.rtt_us, rtt_us);
 }
 

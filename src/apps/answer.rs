@@ -173,7 +173,7 @@ impl Answer {
             }
             Method::Invite if initial => {
                 let source = call.source();
-                let peer = self.peers.peer_from(source);
+                let peer = self.peers.caller(message, source);
                 if let Some(refusal) = refusal(call, peer) {
                     return call.respond(id, refusal);
                 }

@@ -8,6 +8,7 @@
 //! | `plan`, `routes`, `ask` | where a call goes: the choice, the table, a router elsewhere |
 //! | `expand` | what of a caller's text may stand in a target |
 //! | `peers`, `redirect` | peers that are full or gone; callees that name another address |
+//! | `accounts` | whose a call is where several peers have one address |
 //! | `conversation` | what each phone was told of the other's media |
 //! | `inside`, `reinvite` | requests inside a call; a re-INVITE of our own |
 //! | `refer`, `named` | REFER; what each phone calls a dialog |
@@ -42,6 +43,7 @@ use refer::{Outcome, Referred};
 use reinvite::Renewal;
 use tried::{is_tried, note_refusal, on_progress, on_tried};
 
+pub(crate) mod accounts;
 pub mod ask;
 mod conversation;
 mod ended;
@@ -165,7 +167,7 @@ impl B2bua {
         };
         match plan {
             Ok(plan) => {
-                let peer = self.router.peer_from(source);
+                let peer = self.router.caller(invite, source);
                 if let Some(refusal) = peers::refusal(call, peer) {
                     return call.respond(id, refusal);
                 }
@@ -255,7 +257,8 @@ fn try_target(
     invite: &Message,
     target: &str,
 ) -> bool {
-    if call.state.came_back && target == invite.request_uri() {
+    let (uri, _) = accounts::split(target);
+    if call.state.came_back && uri == invite.request_uri() {
         // RFC 3261 16.3: it would be the same INVITE that it was before.
         call.state.targets.clear();
         answer_caller(call, &Reply::new(482));
@@ -269,7 +272,7 @@ fn try_target(
     }
     let caller = call.state.caller;
     let from = call.at(caller).dialog().remote_uri.clone();
-    let mut dial = completed(call, Dial::new(target, &from), invite);
+    let mut dial = completed(call, Dial::new(uri, &from), invite);
     if let Some(place) = &call.state.replaces {
         dial.headers = named::renamed(dial.headers, place);
         if invite.lists(HeaderName::Require, "replaces") {

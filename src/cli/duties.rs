@@ -17,15 +17,20 @@ fn ask(query: &Query, env: &Env) -> Result<Page, Failure> {
 }
 
 fn render(duties: &[Duty]) -> String {
-    let headings = ["DUTY", "MEMBER", "STATE", "LEFT", "NEXT", "ERROR"];
-    let mut table = Table::new(&headings, &[3, 4]).soft(&[5]);
+    let headings = [
+        "DUTY", "MEMBER", "EPOCH", "STATE", "LAST", "LEFT", "NEXT", "ERROR",
+    ];
+    let mut table = Table::new(&headings, &[2, 4, 5, 6]).soft(&[7]);
     for duty in duties {
         table.row([
             duty.name.clone(),
-            duty.owner.clone(),
+            duty.owner.clone().unwrap_or_default(),
+            duty.epoch
+                .map_or_else(String::new, |epoch| epoch.to_string()),
             duty.state.clone(),
+            duty.last.map_or_else(String::new, age),
             duty.left_s.map_or_else(String::new, age),
-            age(duty.next_s),
+            duty.next_s.map_or_else(String::new, age),
             duty.error.clone().unwrap_or_default(),
         ]);
     }
@@ -40,16 +45,19 @@ mod tests {
     fn a_line_says_who_does_what() {
         let duty = Duty {
             name: "register:carrier".to_owned(),
-            owner: "n1".to_owned(),
+            owner: Some("n1".to_owned()),
+            epoch: None,
+            number: None,
+            last: Some(3),
             state: "failed".to_owned(),
             left_s: None,
-            next_s: 600,
+            next_s: Some(600),
             error: Some("403 Forbidden".to_owned()),
         };
         assert_eq!(
             render(&[duty]),
-            "DUTY              MEMBER  STATE   LEFT    NEXT  ERROR\n\
-             register:carrier  n1      failed     -  10m00s  403 Forbidden\n"
+            "DUTY              MEMBER  EPOCH  STATE   LAST  LEFT    NEXT  ERROR\n\
+             register:carrier  n1          -  failed    3s     -  10m00s  403 Forbidden\n"
         );
     }
 }

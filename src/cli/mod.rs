@@ -7,7 +7,7 @@
 //! | `calls`, `call` | all calls; one in full |
 //! | `hangup`, `signal` | ending calls; telling a call's application something |
 //! | `peers`, `flows` | trunks and other peers with a name; connections |
-//! | `registrations`, `duties` | phones that have registered; what is registered with peers |
+//! | `registrations`, `duties` | phones that have registered; what one member does for all |
 //! | `drain`, `safe_to_stop` | taking a node out, and whether it may be stopped |
 //! | `reload` | certificates are read anew |
 //! | `resolve` | where requests to a URI go |
@@ -120,7 +120,7 @@ enum Command {
     /// List registered users and their phones
     #[command(after_help = examples::REGISTRATIONS)]
     Registrations(registrations::RegistrationsArgs),
-    /// List what one member does for all: registrations with peers
+    /// List what one member does for all: tasks, registrations with peers, OPTIONS
     #[command(after_help = examples::DUTIES)]
     Duties(Watched),
     /// Take away what a user's phones have registered; they may register again

@@ -12,6 +12,7 @@ use callring_proto::sip::dialog::session_timer::MIN_SE;
 use super::check::Judge;
 use super::draft::Draft;
 use super::known::{self, PeerLogin};
+use super::periodic::{self, TaskConfig};
 use super::place::{Place, Problem};
 use super::routing::{self, Usual};
 use super::users::UsersFile;
@@ -40,7 +41,7 @@ pub enum AppKind {
     B2bua,
 }
 
-/// `[app]`, `[[peer]]` and `[[route]]`, validated.
+/// `[app]`, `[[peer]]`, `[[route]]` and `[[task]]`, validated.
 #[derive(Clone, Debug)]
 pub struct AppConfig {
     /// Who serves what no route gives to another.
@@ -49,6 +50,8 @@ pub struct AppConfig {
     pub answer: AnswerOptions,
     /// Who may call, and where calls go.
     pub routes: Routes,
+    /// What one member runs for all, again and again.
+    pub tasks: Vec<TaskConfig>,
     /// Seconds after which a session ends that nobody refreshes; none: only where phones wish so.
     pub session_expires: Option<u32>,
     /// What peers know us by.
@@ -101,6 +104,9 @@ impl AppConfig {
         for PeerLogin { peer, user, .. } in &self.logins {
             text += &format!(" {peer:?} {user:?}"); // each member may keep its file elsewhere
         }
+        for task in &self.tasks {
+            text += &format!(" {task:?}");
+        }
         text
     }
 
@@ -123,6 +129,7 @@ impl AppConfig {
             AppKind::Answer => Apps::from(answer).with(b2bua),
             AppKind::B2bua => Apps::from(b2bua).with(answer),
         };
+        let apps = self.tasks.iter().fold(apps, TaskConfig::add);
         let mut apps = apps.session_expires(self.session_expires);
         if let Some(users) = &self.users {
             apps = apps.users(users.read()?.into()).registrar(users.rules);
@@ -140,7 +147,7 @@ impl AppConfig {
         }
         let routes = self.routes.clone();
         Ok(apps.logins(move |source| {
-            // Of two trunks at one address a REGISTER names its own.
+            // Of two trunks at one address a REGISTER, or a leg, names its own.
             let peer = source.peer.or_else(|| routes.peer_at(source.address));
             logins.get(peer?).cloned()
         }))
@@ -159,6 +166,7 @@ impl Judge {
             kind,
             answer: self.answer(draft),
             routes,
+            tasks: periodic::judge(&draft.tasks, &mut self.problems),
             session_expires: self.session_expires(draft),
             logins: known::judge_logins(&draft.peers, &mut self.problems),
             users: self.users(draft),

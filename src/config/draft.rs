@@ -7,6 +7,7 @@ use super::Flags;
 use super::admin::DraftAdmin;
 use super::env::Env;
 use super::peering::{DraftPeer, read_peer};
+use super::periodic::{DraftTask, read_task};
 use super::place::{Given, Place, Problem, Problems};
 use super::routing::{DraftRoute, read_route};
 use super::tree::{Document, Section};
@@ -75,6 +76,7 @@ pub(crate) struct Draft {
     pub(crate) over: Option<Given<String>>,
     pub(super) peers: Vec<DraftPeer>,
     pub(super) routes: Vec<DraftRoute>,
+    pub(super) tasks: Vec<DraftTask>,
 }
 
 impl Draft {
@@ -131,6 +133,7 @@ impl Draft {
         draft.peers = top.tables("peer").into_iter().map(read_peer).collect();
         let routes = top.tables("route").into_iter();
         draft.routes = routes.map(read_route).collect();
+        draft.tasks = top.tables("task").into_iter().map(read_task).collect();
         if let Some(mut limits) = top.table("limits") {
             draft.calls_per_position = limits.number("calls_per_position");
             draft.connections = limits.number("connections");

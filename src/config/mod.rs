@@ -9,7 +9,7 @@
 //! | `draft` | the settings as written, layer over layer |
 //! | `check` | the settings judged, all defaults |
 //! | `app`, `admin` | the same for `[app]`, `[admin]` |
-//! | `peering`, `routing` | the same for `[[peer]]`, `[[route]]` |
+//! | `peering`, `routing`, `periodic` | the same for `[[peer]]`, `[[route]]`, `[[task]]` |
 //! | `known` | what peers know us by |
 //! | `users` | who has a password here |
 //! | `address` | listener and host:port syntax |
@@ -27,6 +27,7 @@ mod draft;
 mod env;
 mod known;
 mod peering;
+mod periodic;
 mod place;
 mod routing;
 mod show;
@@ -50,6 +51,7 @@ pub use self::app::{AppConfig, AppKind};
 use self::draft::Draft;
 pub use self::env::Env;
 pub use self::known::PeerLogin;
+pub use self::periodic::TaskConfig;
 pub use self::place::{Place, Problem, Problems};
 pub use self::show::Setting;
 pub use self::users::UsersFile;

@@ -13,8 +13,8 @@ use super::place::{Given, Place, Problem};
 use super::tree::Section;
 use super::words;
 use crate::apps::b2bua::Rules;
-use crate::apps::b2bua::is_reserved;
 use crate::apps::b2bua::routes::{Hook, Matches, REGISTERED, Route, Routes};
+use crate::apps::b2bua::{accounts, is_reserved};
 use crate::tasks::post;
 
 /// Longest a target may ring: an hour, for what queues.
@@ -112,11 +112,20 @@ pub(super) fn judge(
     let drafts = peers;
     let mut peers = judge_peers(drafts, problems);
     let names: Vec<&str> = peers.iter().map(|peer| peer.rules.name.as_str()).collect();
+    let targets = routes.iter().flat_map(|route| &route.to);
     let routes: Vec<Route> = routes
         .iter()
         .map(|one| judge_route(one, &names, usual, problems))
         .collect();
     find_addresses((drafts, &mut peers), &routes, problems);
+    for target in targets {
+        let plain = without_groups(&target.value);
+        let found = accounts::called(&peers, &plain).map(|peer| peer.rules.name.as_str());
+        if let Some(name) = accounts::split(&plain).1.filter(|name| found != Some(name)) {
+            let text = format!("no [[peer]] \"{}\" is called there", name.escape_debug());
+            problems.push(target.problem(text));
+        }
+    }
     Routes {
         routes,
         peers,

@@ -15,7 +15,7 @@ use super::{AppKind, Config, words};
 use crate::apps::AnswerOptions;
 
 /// Tables in the order of the example.
-const TABLES: [&str; 11] = [
+const TABLES: [&str; 12] = [
     "node",
     "sip",
     "sip.listener",
@@ -27,6 +27,7 @@ const TABLES: [&str; 11] = [
     "registrar",
     "peer",
     "route",
+    "task",
 ];
 /// A key whose name has one of these holds a secret, unless it names the file that does.
 const SECRETS: [&str; 5] = ["password", "secret", "token", "credential", "passphrase"];
@@ -118,7 +119,7 @@ impl List {
     fn add_written(&mut self, file: &str, written: Written) {
         let known =
             |setting: &Setting| setting.table == written.table && setting.key == written.key;
-        let repeated = matches!(written.table.as_str(), "peer" | "route");
+        let repeated = matches!(written.table.as_str(), "peer" | "route" | "task");
         if repeated || written.table != "sip.listener" && !self.0.iter().any(known) {
             self.0.push(Setting {
                 table: written.table,

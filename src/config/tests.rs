@@ -277,20 +277,7 @@ fn example_is_accepted_with_every_key() {
     let env = Env::default();
     let written = Config::load(Some(("example", EXAMPLE)), &env, &Flags::default()).unwrap();
     assert_eq!(written.warnings, [""; 0]);
-    let full: String = EXAMPLE
-        .lines()
-        .map(|line| match line.strip_prefix("# ") {
-            Some(rest)
-                if rest
-                    .split_once(" = ")
-                    .is_some_and(|(key, _)| !key.contains(' ')) =>
-            {
-                rest
-            }
-            _ => line,
-        })
-        .flat_map(|line| [line, "\n"])
-        .collect();
+    let full = example::full();
     let full = Config::load(Some(("example", &full)), &env, &Flags::default()).unwrap();
     assert_eq!(full.cluster.as_ref().unwrap().listen.port(), 7060);
     assert_eq!(full.shards, Some(4));

@@ -14,7 +14,7 @@ use tracing::{info, warn};
 use super::settings::Settings;
 use super::{Own, log, manager, renew};
 use crate::admin::{About, Access, Desk, serve};
-use crate::config::{Config, Env, Setting};
+use crate::config::{Config, Env, Setting, TaskConfig};
 use crate::files;
 use crate::pki::{self, Identity};
 use crate::{Node, NodeConfig};
@@ -179,7 +179,8 @@ fn node_config(
     node.limits.connections = files::make_room(node.limits.connections);
     if let Some(own) = own {
         node.config_hash ^= own.fingerprint();
-        (node.apps, node.tasks) = (own.apps, own.tasks);
+        node.apps = config.app.tasks.iter().fold(own.apps, TaskConfig::add);
+        node.tasks = own.tasks;
     }
     Ok(node)
 }

@@ -1,6 +1,7 @@
 //! Goal: two legs are one call: answers, refusals, requests and ends pass from one to the other,
 //! and targets are tried in turn. Method: one shard without sockets; this test is both phones.
 
+mod accounts;
 mod apps;
 mod desk;
 mod early;

@@ -189,3 +189,55 @@ fn how_long_a_call_lasts_is_asked_by_the_heir_too_and_said_by_a_signal() {
     caller.answer("BYE", 200, "");
     troupe.finish();
 }
+
+/// Goal: a `[[task]]` goes on when its member is killed in the middle of a run, and when the next
+/// one leaves. Method: runs are answered until one is that of the member which `duties` names.
+#[test]
+fn a_periodic_task_outlives_its_members() {
+    let oracle = Oracle::new();
+    let app = format!(
+        "kind = \"answer\"\n[[task]]\nname = \"bill\"\nevery_s = 1\nurl = \"http://{}/bill\"\n",
+        oracle.local
+    );
+    let part = Part {
+        copies: 3,
+        membership: "local",
+        ..Part::default()
+    };
+    let mut troupe = Troupe::start_with(&app, &[part; 3]);
+    let next = || {
+        let (text, stream) = oracle.next();
+        assert!(text.contains(r#"{"name":"bill","#), "{text}");
+        let field = |name: &str| {
+            let (_, rest) = text.split_once(&format!("\"{name}\":"))?;
+            rest.split([',', '}']).next()?.parse::<u64>().ok()
+        };
+        let run = ["series", "epoch", "number"].map(|name| field(name).expect(name));
+        (run, stream)
+    };
+    for killed in [true, false] {
+        let found = wait_until(LONG, || {
+            let (run, stream) = next();
+            if let [duty] = &troupe.duties()[..]
+                && [duty.epoch, duty.number].map(|one| one.map_or(0, u64::from)) == run[1..]
+                && (&*duty.name, &*duty.state) == ("task:bill", "done")
+            {
+                let owner = duty.owner.as_ref()?.strip_prefix('n')?;
+                return Some((owner.parse::<usize>().ok()? - 1, run, stream));
+            }
+            answer(stream, "200 OK", "");
+            None
+        });
+        let (owner, [series, epoch, number], _unanswered) = found.expect("one member runs it");
+        if killed {
+            troupe.kill(owner);
+        } else {
+            troupe.leave(owner);
+        }
+        let (again, stream) = next();
+        assert_eq!((again[0], again[2]), (series, number));
+        assert!(again[1] > epoch, "{again:?}");
+        answer(stream, "200 OK", "");
+    }
+    troupe.finish();
+}

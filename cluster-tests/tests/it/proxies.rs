@@ -151,7 +151,13 @@ fn one_member_at_a_time_is_registered() {
         let owner = wait_until(PATIENCE, || {
             let duties = troupe.duties();
             let done = duties.iter().find(|duty| duty.state == "done")?;
-            let place = done.owner.strip_prefix('n')?.parse::<usize>().ok()? - 1;
+            let place = done
+                .owner
+                .as_ref()?
+                .strip_prefix('n')?
+                .parse::<usize>()
+                .ok()?
+                - 1;
             troupe.living().contains(&place).then_some(place)
         });
         let owner = owner.unwrap_or_else(|| panic!("nobody registers: {}", trunk.told()));

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::{AnyApp, App, Command, Login, Message, PeerRules, RegistrarRules, Source, Users};
+use crate::base::task::Periodic;
 
 /// What we are known by at an address.
 type Logins = dyn Fn(Source<'_>) -> Option<Arc<Login>> + Send + Sync;
@@ -76,6 +77,7 @@ pub struct Apps {
     first: Arc<dyn AnyApp>,
     others: Vec<Arc<dyn AnyApp>>,
     choose: Option<Arc<dyn Choose>>,
+    periodic: Vec<Periodic>,
     session_expires: Option<u32>,
     logins: Option<Arc<Logins>>,
     users: Option<Arc<Users>>,
@@ -96,6 +98,7 @@ impl<A: App> From<A> for Apps {
             first: Arc::new(app),
             others: Vec::new(),
             choose: None,
+            periodic: Vec::new(),
             session_expires: None,
             logins: None,
             users: None,
@@ -119,6 +122,19 @@ impl Apps {
     pub fn chosen_by(mut self, choose: impl Choose) -> Self {
         self.choose = Some(Arc::new(choose));
         self
+    }
+
+    /// Has one member run `task` for the whole cluster; every member has to be given it. It takes
+    /// the place of another of the same name.
+    #[must_use]
+    pub fn periodic(mut self, task: Periodic) -> Self {
+        self.periodic.retain(|one| one.name != task.name);
+        self.periodic.push(task);
+        self
+    }
+
+    pub(crate) fn periodic_tasks(&self) -> &[Periodic] {
+        &self.periodic
     }
 
     /// Has every session end that nobody refreshes for so many seconds (RFC 4028), also where a

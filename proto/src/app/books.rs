@@ -321,6 +321,21 @@ impl Books {
         }
     }
 
+    /// The same for a leg that counts as a call of `peer`: of several there it is that one.
+    #[must_use]
+    pub fn source_as<'b>(&'b self, peer: Option<&'b str>, address: IpAddr) -> Source<'b> {
+        let named = self
+            .peers
+            .iter()
+            .find(|book| Some(&*book.rules.name) == peer);
+        let there = |one: &Called| one.target.address.ip() == address.to_canonical();
+        let mut source = self.source(address);
+        if named.is_some_and(|book| book.addresses().iter().any(there)) {
+            source.peer = peer;
+        }
+        source
+    }
+
     /// Who is at the other end of a way.
     #[must_use]
     pub fn source_of<'b>(&'b self, flow: &'b Flow) -> Source<'b> {

@@ -90,6 +90,10 @@ pub struct CallId {
 
 /// Nonces below this are no call's: they say of what kind a name is.
 pub const KINDS: u64 = 256;
+/// The kind of names that are users.
+pub const USER: u8 = 1;
+/// The kind of names that are periodic tasks.
+pub const TASK: u8 = 2;
 
 impl CallId {
     /// What kind of thing has this identity, if it is a name that everybody can compute (NAMES.md

@@ -1,6 +1,8 @@
 //! Durable tasks: work outside the core whose payload lies in a call's record, so that whoever owns
 //! the call next begins it anew. Plain data; who runs them, and how, is the shell's.
 
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -98,7 +100,7 @@ impl Post {
 /// `epoch` (PROTOCOL.md rule 24).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskRun {
-    /// Of which call.
+    /// Of which call, or periodic task.
     pub key: CallId,
     /// The task's number in its call: the same at every owner, never used twice.
     pub number: u32,
@@ -106,6 +108,55 @@ pub struct TaskRun {
     pub epoch: u32,
     /// What to run.
     pub task: Task,
+}
+
+/// A task that belongs to no call: one member runs it for the whole cluster, again and again.
+#[derive(Clone)]
+pub struct Periodic {
+    pub(crate) name: String,
+    pub(crate) every: Duration,
+    pub(crate) task: Arc<dyn Fn(Tick<'_>) -> Task + Send + Sync>,
+}
+
+impl Periodic {
+    /// The longest time from one run to the next: a week.
+    pub const EVERY_MAX: Duration = Duration::from_secs(7 * 86_400);
+
+    /// `name` is the same at every member. `every` is the time from the start of one run to that of
+    /// the next, held between a second and [`Periodic::EVERY_MAX`]. `task` says what to run; it is
+    /// called on a shard's thread and must neither wait nor panic.
+    #[must_use]
+    pub fn new(
+        name: &str,
+        every: Duration,
+        task: impl Fn(Tick<'_>) -> Task + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            name: name.to_owned(),
+            every: every.clamp(Duration::from_secs(1), Self::EVERY_MAX),
+            task: Arc::new(task),
+        }
+    }
+}
+
+impl fmt::Debug for Periodic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} every {:?}", self.name, self.every)
+    }
+}
+
+/// Which run of a [`Periodic`] task this is. Its receiver tells repeated and late runs by it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Tick<'a> {
+    /// The task's name.
+    pub name: &'a str,
+    /// Drawn when no member in reach has a record of the task: the two counts begin anew then.
+    pub series: u32,
+    /// Rises with each change of the member that runs it.
+    pub epoch: u32,
+    /// Counts runs from 1. One whose end the next member does not know is repeated with its number.
+    pub number: u32,
 }
 
 /// What has become of a task: what its function returned, or why there is nothing.

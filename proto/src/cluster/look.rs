@@ -5,7 +5,7 @@ use super::entry::{Entry, Role};
 use super::owner::Owned;
 use super::stats::Stats;
 use super::upkeep::is_heir;
-use crate::base::ids::{Ballot, CallId, MemberId, NodeId, Version};
+use crate::base::ids::{Ballot, CallId, MemberId, NodeId, USER, Version};
 use crate::base::time::{Duration, Instant};
 use crate::wire::{Egress, Frame, Members, Record};
 
@@ -26,7 +26,7 @@ pub struct Gauges {
     pub uncovered: u64,
     /// Outputs at the gate.
     pub held: u64,
-    /// Names owned; nothing else here counts them.
+    /// Names of users owned; nothing else here counts names.
     pub names: u64,
     /// Those names, and copies of such, that would be lost if this member ended just now.
     pub names_uncovered: u64,
@@ -154,7 +154,7 @@ impl<H> Cluster<H> {
             looks += 1;
             if !key.is_name() {
                 self.gauge(&entry.role, &mut gauges);
-            } else {
+            } else if key.kind() == Some(USER) {
                 let mut name = Gauges::default();
                 self.gauge(&entry.role, &mut name);
                 gauges.names += name.owned;

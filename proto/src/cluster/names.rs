@@ -11,6 +11,7 @@ use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 
+use super::Cluster;
 use super::entry::Copy;
 use super::ground::Ground;
 use crate::base::ids::{CallId, MemberId};
@@ -77,6 +78,20 @@ impl<'a> From<&'a Offer> for Aged<'a> {
             state: &offer.state,
             age_ms: offer.age_ms,
         }
+    }
+}
+
+impl<H> Cluster<H> {
+    /// Whether this member is the first at a name's place, and has no record of it.
+    #[must_use]
+    pub fn misses(&self, key: CallId) -> bool {
+        self.record(key).is_none() && self.ground.first_at(key, &[]) == Some(self.ground.me())
+    }
+
+    /// Claims a name that no message asks for: it is born here, unless somebody has it (N2).
+    pub fn claim_name(&mut self, key: CallId, now: Instant) {
+        self.ground.claim(key, None);
+        self.settle(now);
     }
 }
 

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{UserFilter, UserSummary};
+use super::{DutySummary, UserFilter, UserSummary};
 use crate::base::ids::{CallId, MemberId, NodeId, Version};
 use crate::base::refused::{BeginError, SignalError};
 use crate::base::time::Duration;
@@ -283,8 +283,10 @@ pub struct Summary {
     pub rtt_us: Vec<(MemberId, u64)>,
     /// Peers with a name, in the order of the configuration.
     pub peers: Vec<PeerSummary>,
-    /// Registrations with peers that this shard sees to.
-    pub trunks: Vec<TrunkSummary>,
+    /// What this shard does for the whole cluster, and the tasks that it would do.
+    pub duties: Vec<DutySummary>,
+    /// Attempts at duties, by kind and outcome with a blank between them.
+    pub duty_runs: Vec<(String, u64)>,
 }
 
 impl Summary {
@@ -299,21 +301,6 @@ impl Summary {
             0
         }
     }
-}
-
-/// A registration with a peer.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrunkSummary {
-    /// The peer's name.
-    pub peer: String,
-    /// For how many seconds it stands yet; none: it does not.
-    pub registered_s: Option<u64>,
-    /// What the peer said last; 0: nothing.
-    pub status: u16,
-    /// Its words, if it has refused.
-    pub error: String,
-    /// Seconds until the next REGISTER.
-    pub next_s: u64,
 }
 
 /// What is known of a peer.

@@ -29,7 +29,10 @@ impl Shard {
             }
             // What lies in the cluster room is all there is of a name.
             Effect::Activated { key, .. } | Effect::Yielded { key } if key.is_name() => {}
-            Effect::Grown { key } => self.registrar.on_grown(&mut self.ground, key, now),
+            Effect::Grown { key } if is_user(key) => {
+                self.registrar.on_grown(&mut self.ground, key, now);
+            }
+            Effect::Grown { .. } => {}
             Effect::Activated {
                 key,
                 record,
@@ -81,7 +84,10 @@ impl Shard {
     fn release(&mut self, key: CallId, output: Held, now: Instant) {
         match output {
             Held::Sip(leg, outgoing) => self.calls().release(key, leg, outgoing, now),
-            Held::Task(number) => self.calls().begin_task(key, number, now),
+            Held::Task(number) => match self.duties.schedules.find(key) {
+                Some(task) => task.on_release(&mut self.ground, number, now),
+                None => self.calls().begin_task(key, number, now),
+            },
             Held::Begun(ask) => {
                 let answer = Answer::Begun(Ok(key));
                 self.asks.answer(&mut self.ground, ask, answer);
@@ -96,10 +102,14 @@ impl Shard {
     pub(super) fn on_task_done(
         &mut self,
         key: CallId,
-        (number, epoch): (u32, u32),
+        run: (u32, u32),
         outcome: TaskOutcome,
         now: Instant,
     ) {
+        if let Some(task) = self.duties.schedules.find(key) {
+            return task.on_end(&mut self.ground, run, outcome.as_ref().err(), now);
+        }
+        let (number, _) = run;
         if key == DIRECTORY {
             let directory = self.ground.trust.directory.as_mut();
             let waited = directory.and_then(|one| one.on_answer(number, outcome));
@@ -108,8 +118,7 @@ impl Shard {
             self.registrar
                 .on_task_done(&mut self.ground, (key, number), &outcome, now);
         } else {
-            self.calls()
-                .on_task_done(key, (number, epoch), outcome, now);
+            self.calls().on_task_done(key, run, outcome, now);
         }
     }
 
@@ -150,7 +159,7 @@ impl Shard {
                 ask,
                 body,
             } => {
-                let done = if key.is_name() {
+                let done = if is_user(key) {
                     let known = (&mut self.ground, &self.books);
                     self.registrar.on_question(known, key, &body, now)
                 } else {

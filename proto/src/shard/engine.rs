@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::ShardConfig;
 use super::asks::{Asked, Asks};
 use super::calls::{self, Calls};
+use super::duties::Duties;
 use super::farewells::Farewells;
 use super::front::backlog::Backlog;
 use super::front::joining::Joining;
@@ -23,10 +24,8 @@ use super::ground::{Ground, NOBODY};
 use super::look::Inside;
 use super::looks::Looks;
 use super::moves::Moves;
-use super::options::Watches;
 use super::registrar::{Registrar, tell_gone};
 use super::streams::{Brought, Parted, Streams};
-use super::trunks::Trunks;
 use super::whereabouts::Whereabouts;
 use super::{births, orders};
 use crate::app::Books;
@@ -39,7 +38,6 @@ use crate::cluster::Sabotage;
 use crate::io::{Answer, Ask, FlowEnd, Input, Output};
 use crate::sip::call::Reception;
 use crate::sip::message::Message;
-use crate::sip::method::Method;
 
 /// Calls in whose life something is due that are looked at in one go: many end at once.
 const DUE_MAX: usize = 200;
@@ -55,8 +53,7 @@ pub struct Shard {
     pub(super) asks: Asks,
     pub(super) registrar: Registrar,
     pub(super) farewells: Farewells,
-    pub(super) watches: Watches,
-    pub(super) trunks: Trunks,
+    pub(super) duties: Duties,
     pub(super) whereabouts: Whereabouts,
     pub(super) joining: Joining,
     pub(super) backlog: Backlog,
@@ -84,8 +81,7 @@ impl Shard {
         let streams = Streams::new(hasher, config.move_rate);
         let ground = Ground::new(config, rng);
         Self {
-            watches: Watches::new(&ground, &books),
-            trunks: Trunks::new(&ground, &books),
+            duties: Duties::new(&ground, &books, joining.0),
             whereabouts: Whereabouts::new(&books),
             ground,
             calls: Calls::new(hasher),
@@ -166,7 +162,7 @@ impl Shard {
     pub fn handle(&mut self, now: Instant, input: Input) {
         match input {
             Input::Sip { flow, bytes } => self.on_sip(flow, bytes, now),
-            Input::Opened(flow) => self.streams.opened(&flow),
+            Input::Opened(flow) => self.streams.opened(&self.ground, &flow, now),
             Input::Ended { flow, why } => self.on_ended(&flow, why, now),
             Input::Leaving { flow, bytes } => self.ground.output(Output::Sip { flow, bytes }),
             Input::Frame {
@@ -177,8 +173,7 @@ impl Shard {
             Input::View(view) => {
                 let before = self.ground.look_around(view, now);
                 self.moves.on_view(&self.ground, &before, now);
-                self.watches.share(&self.ground, &mut self.books, now);
-                self.trunks.share(&mut self.ground, &self.books, now);
+                self.duties.share(&mut self.ground, &mut self.books, now);
                 self.streams.part(self.ground.leaves(), now);
             }
             Input::LinkUp {
@@ -216,8 +211,8 @@ impl Shard {
     pub fn handle_timeout(&mut self, now: Instant) {
         self.ground.cluster.on_timeout(now);
         self.ground.searches.on_timeout(now);
-        self.watches.ask(&mut self.ground, &mut self.books, now);
-        self.trunks.go_on(&mut self.ground, &self.books, now);
+        self.duties.go_on(&mut self.ground, &mut self.books, now);
+        self.streams.close_spare(&mut self.ground, now);
         self.whereabouts.look(&mut self.ground, now);
         self.calls.look(now);
         // What is left is due at once, after what has come in meanwhile.
@@ -281,8 +276,7 @@ impl Shard {
             self.asks.next_deadline(),
             self.registrar.next_deadline(),
             self.farewells.next_deadline(),
-            self.watches.next_deadline(),
-            self.trunks.next_deadline(),
+            self.duties.next_deadline(),
             self.whereabouts.next_deadline(),
             self.books.next_deadline(),
             self.looks.next_deadline(),
@@ -311,7 +305,7 @@ impl Shard {
             self.ground.wake_by_others(flow, None);
         }
         if flow.is_ours() && why != FlowEnd::Ours {
-            self.trunks.on_lost(flow, now);
+            self.duties.trunks.on_lost(flow, now);
             self.ground.pass_end(flow, why);
         }
         if let Some(gone) = flow.id() {
@@ -372,13 +366,9 @@ impl Shard {
         match whose {
             None => {}
             Some(Whose::Call(key, message, flow)) => self.deliver(key, message, &flow, now),
-            Some(Whose::Peer(name, answer)) if *answer.method() == Method::Register => {
-                let known = (&mut self.ground, &self.books);
-                self.trunks.on_answer(known, name, &answer, now);
-            }
             Some(Whose::Peer(name, answer)) => {
-                let books = &mut self.books;
-                self.watches.on_answer(books, name, &answer, now);
+                let known = (&mut self.ground, &mut self.books);
+                self.duties.on_answer(known, name, &answer, now);
             }
             Some(Whose::Newborn(newborn)) => {
                 let known = (&self.calls, &self.books);
@@ -401,8 +391,8 @@ impl Shard {
             Seeker::Peers(place) => {
                 self.whereabouts
                     .on_found(&mut self.books, place, found, now);
-                self.watches.follow(&self.ground, &mut self.books, now);
-                self.trunks.share(&mut self.ground, &self.books, now);
+                self.ground.follow_singles(&self.books);
+                self.duties.share(&mut self.ground, &mut self.books, now);
             }
             Seeker::Passing(passing) => self.front().pass_on(*passing, found, now),
         }

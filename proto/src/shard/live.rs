@@ -52,6 +52,8 @@ pub(super) struct LiveCall {
     pub(super) early: Option<bool>,
     /// Legs that count as calls of a peer.
     pub(super) peers: Vec<(LegId, String)>,
+    /// The same of legs that have ended, whose BYE may be challenged. Not in the record.
+    pub(super) left_peers: Vec<(LegId, String)>,
     /// The leg whose peer has shown a password, and whose: see [`crate::app::Source::user`].
     pub(super) user: Option<Box<(LegId, String)>>,
     /// What the application has kept of the requests that an owner before left open.
@@ -192,6 +194,7 @@ impl LiveCall {
             looked: (now, 0),
             broken: false,
             deferred: Vec::new(),
+            left_peers: Vec::new(),
             asked: None,
             drawn: Vec::new(),
             astray: (now, 0),
@@ -327,6 +330,7 @@ impl LiveCall {
             looked: (now, 0),
             broken: false,
             deferred: Vec::new(),
+            left_peers: Vec::new(),
             asked: None,
             drawn: Vec::new(),
             astray: (now, 0),

@@ -90,7 +90,8 @@ impl Shard {
             silent: self.ground.cluster.silent_members(),
             rtt_us: self.ground.cluster.round_trips(),
             peers: self.peer_summaries(now),
-            trunks: self.trunks.describe(&self.books, now),
+            duties: self.duties.describe(&self.ground, &self.books, now),
+            duty_runs: self.ground.counts.duties.list(),
         }
     }
 
@@ -100,7 +101,7 @@ impl Shard {
             let rules = peer.rules;
             let asked = peer.addresses.iter();
             let asked = asked.filter(|_| rules.options_interval.is_some());
-            let answered = self.watches.answered(place).map(|at| now.since(at));
+            let answered = self.duties.watches.answered(place).map(|at| now.since(at));
             summaries.push(PeerSummary {
                 name: rules.name.clone(),
                 calls: peer.calls.into(),

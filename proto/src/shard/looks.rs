@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use super::ground::names::is_user;
 use super::look::Inside;
 use super::registrar;
 use crate::base::ids::CallId;
@@ -76,7 +77,7 @@ impl Wanted for UserFilter {
     }
 
     fn shows(&self, inside: &Inside<'_>, key: CallId) -> bool {
-        inside.owner(key).is_some()
+        is_user(key) && inside.owner(key).is_some()
     }
 
     fn read(&self, inside: &Inside<'_>, key: CallId, now: Instant) -> Option<UserSummary> {

@@ -24,6 +24,9 @@
 //! | `registrar` | what waits for phones, or to be posted | ground | where a user's phones are |
 //! | `asks` | who waits for an outcome | ground | each ask is answered once |
 //! | `farewells` | dialogs that nobody wants | ground | they are acknowledged and ended |
+//! | `kinds` | | | who reads the states of which names |
+//! | `duties` | the next three | ground, books | what one member does for all |
+//! | `periodic` | periodic tasks | ground | the owner of a task's name runs it |
 //! | `options` | questions to peers | ground, books | whether peers are there |
 //! | `trunks` | registrations with peers | ground, books | one member has them for all |
 //! | `looks` | what is looked for among all calls | ground, calls, to read | some at a time |
@@ -53,11 +56,13 @@
 mod asks;
 mod births;
 mod calls;
+mod duties;
 mod effects;
 mod engine;
 mod farewells;
 mod front;
 mod ground;
+mod kinds;
 mod live;
 mod look;
 mod looks;
@@ -65,6 +70,7 @@ mod moves;
 mod options;
 mod orders;
 mod packed;
+mod periodic;
 pub mod policy;
 mod probe;
 mod registrar;

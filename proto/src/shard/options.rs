@@ -7,6 +7,8 @@
 //!
 //! May touch its own list, the books on peers, and what leaves.
 
+use std::net::SocketAddr;
+
 use bytes::Bytes;
 
 use super::ground::Ground;
@@ -14,6 +16,7 @@ use crate::app::{Books, Called};
 use crate::base::flow::Flow;
 use crate::base::ids::CallId;
 use crate::base::time::{Duration, Instant};
+use crate::io::{DutyKind, DutyState, DutySummary};
 use crate::shard::ground::lines::Whither;
 use crate::sip::dialog::contact_value;
 use crate::sip::message::Message;
@@ -40,6 +43,8 @@ struct Watch {
     /// When the next question is due; none while somebody else asks.
     due: Option<Instant>,
     asked: Option<Asked>,
+    /// When the latest question began.
+    begun: Option<Instant>,
     missed: u8,
     answered: Option<Instant>,
 }
@@ -78,16 +83,10 @@ pub(super) fn way_to(ground: &mut Ground, books: &Books, called: &Called) -> Opt
 }
 
 /// All of one shard.
+#[derive(Default)]
 pub(super) struct Watches(Vec<Watch>);
 
 impl Watches {
-    /// What there is to watch.
-    pub(super) fn new(ground: &Ground, books: &Books) -> Self {
-        let mut watches = Self(Vec::new());
-        watches.add(ground, books);
-        watches
-    }
-
     /// Addresses of peers that are not watched yet.
     fn add(&mut self, ground: &Ground, books: &Books) {
         for (peer, standing) in books.all().enumerate() {
@@ -106,6 +105,7 @@ impl Watches {
                         interval,
                         due: None,
                         asked: None,
+                        begun: None,
                         missed: 0,
                         answered: None,
                     });
@@ -127,7 +127,7 @@ impl Watches {
     }
 
     /// The members have changed, and with them who asks whom.
-    pub(super) fn share(&mut self, ground: &Ground, books: &mut Books, now: Instant) {
+    fn share(&mut self, ground: &Ground, books: &mut Books, now: Instant) {
         let count = u32::try_from(self.0.len()).unwrap_or(u32::MAX);
         for (place, watch) in (0..count).zip(&mut self.0) {
             let mine = ground.is_first_at(watch.position);
@@ -152,6 +152,26 @@ impl Watches {
         of_peer.filter_map(|watch| watch.answered).max()
     }
 
+    /// Completes the line on a peer, of whose addresses those in `down` do not answer.
+    pub(super) fn describe(
+        &self,
+        (peer, down): (usize, &[SocketAddr]),
+        line: DutySummary,
+        now: Instant,
+    ) -> DutySummary {
+        let own = || self.0.iter().filter(|watch| watch.peer == peer);
+        let last = own().filter_map(|watch| watch.begun).max();
+        let next = own().filter_map(|watch| watch.due).min();
+        let down: Vec<String> = down.iter().map(SocketAddr::to_string).collect();
+        DutySummary {
+            state: DutyState::of(self.answered(peer).is_some(), !down.is_empty()),
+            last_s: last.map(|at| now.since(at).as_secs()),
+            next_s: next.map(|at| at.since(now).as_secs()),
+            error: (!down.is_empty()).then(|| format!("down: {}", down.join(", "))),
+            ..line
+        }
+    }
+
     /// Asks whoever is due, and gives up what is late.
     pub(super) fn ask(&mut self, ground: &mut Ground, books: &mut Books, now: Instant) {
         for watch in &mut self.0 {
@@ -160,32 +180,35 @@ impl Watches {
     }
 
     /// Somebody has answered. Who says 503 wants no calls (RFC 3261 21.5.4); any other word is one
-    /// of somebody who is there.
+    /// of somebody who is there. The peer, if it is back after it was missed.
     pub(super) fn on_answer(
         &mut self,
-        books: &mut Books,
+        (ground, books): (&mut Ground, &mut Books),
         position: u64,
         response: &Message,
         now: Instant,
-    ) {
+    ) -> Option<usize> {
         let status = response.status().unwrap_or_default();
-        let Some(watch) = self.0.iter_mut().find(|watch| {
+        // None: it was answered, or given up.
+        let watch = self.0.iter_mut().find(|watch| {
             let asked = watch.asked.as_ref();
             asked.is_some_and(|asked| asked.position == position)
-        }) else {
-            return; // it was answered, or given up
-        };
+        })?;
         if status < 200 {
             if let Some(asked) = &mut watch.asked {
                 asked.transaction.on_response(status, now, &mut Vec::new());
             }
-            return;
+            return None;
         }
         watch.asked = None;
         let down = status == 503;
+        let address = watch.called.target.address;
+        let back = !down && (watch.missed > 0 || books.is_down(address));
+        ground.counts.duty(DutyKind::Options, !down);
         watch.missed = if down { MISSED_MAX } else { 0 };
         watch.answered = Some(now);
-        books.set_down(watch.peer, watch.called.target.address, down, now);
+        books.set_down(watch.peer, address, down, now);
+        back.then_some(watch.peer)
     }
 }
 
@@ -202,6 +225,7 @@ impl Watch {
         if let Some(asked) = &mut self.asked {
             if asked.until <= now {
                 self.asked = None;
+                ground.counts.duty(DutyKind::Options, false);
                 self.missed = self.missed.saturating_add(1);
                 if self.missed < MISSED_MAX {
                     self.due = Some(now);
@@ -228,7 +252,7 @@ impl Watch {
         actions: &mut Vec<Action>,
         now: Instant,
     ) -> Option<Flow> {
-        self.due = Some(now + self.interval);
+        (self.begun, self.due) = (Some(now), Some(now + self.interval));
         let flow = way_to(ground, books, &self.called)?;
         let host = self.called.host.as_deref();
         let (position, request) = question(ground, &flow, host)?;

@@ -8,16 +8,19 @@
 use super::ground::Ground;
 use super::options::{Asked, WAIT, way_to};
 use crate::app::{Books, Source};
-use crate::base::flow::{Flow, FlowId};
+use crate::base::flow::Flow;
 use crate::base::ids::CallId;
 use crate::base::limits::T1_X64;
-use crate::base::time::Instant;
+use crate::base::time::{Duration, Instant};
 use crate::cluster::view::MemberState;
-use crate::io::TrunkSummary;
+use crate::io::{DutyKind, DutyState, DutySummary};
 use crate::sip::message::Message;
 use crate::sip::registrant::{Next, Registrant, Standing};
 use crate::sip::transaction::client_other::ClientOther;
 use crate::sip::transaction::{Action, RELIABLE};
+
+/// For so long what another member registers from now on stands beside what this one has.
+const HANDOVER: Duration = Duration::from_secs(3);
 
 /// One peer that wants a registration.
 #[derive(Debug)]
@@ -31,8 +34,9 @@ struct Trunk {
     /// What names its requests.
     key: CallId,
     asked: Option<Asked>,
-    /// The connection that the latest one left by.
-    way: Option<FlowId>,
+    /// The way that the latest one left by, and when.
+    way: Option<Flow>,
+    begun: Option<Instant>,
     /// Which of its addresses is spoken to, and how many have been in vain.
     place: usize,
     vain: usize,
@@ -69,6 +73,7 @@ impl Trunks {
             key: CallId::default(),
             asked: None,
             way: None,
+            begun: None,
             place: 0,
             vain: 0,
         });
@@ -83,15 +88,14 @@ impl Trunks {
             if mine && has.is_none_or(Registrant::is_leaving) {
                 trunk.begin(ground, books, now);
             } else if !mine {
-                trunk.registrant.iter_mut().for_each(|one| one.leave(now));
-                trunk.forget_gone();
+                trunk.leave(ground, now);
             }
         }
     }
 
     /// A connection of ours has ended.
     pub(super) fn on_lost(&mut self, flow: &Flow, now: Instant) {
-        let by = |trunk: &&mut Trunk| trunk.way.is_some() && trunk.way == flow.id();
+        let by = |trunk: &&mut Trunk| trunk.way.as_ref().is_some_and(|way| way.id() == flow.id());
         for trunk in self.0.iter_mut().filter(by) {
             trunk.registrant.iter_mut().for_each(|one| one.on_lost(now));
         }
@@ -125,28 +129,39 @@ impl Trunks {
         }
     }
 
-    /// How those stand for which this shard speaks.
-    pub(super) fn describe(&self, books: &Books, now: Instant) -> Vec<TrunkSummary> {
-        let line = |trunk: &Trunk| {
-            let registrant = trunk.registrant.as_ref();
-            let registrant = registrant.filter(|one| !one.is_leaving())?;
-            let standing = books.all().nth(trunk.peer)?;
-            let (registered_s, status, error) = match registrant.standing() {
-                Standing::Tried => (None, 0, String::new()),
-                Standing::Registered(until) => {
-                    (Some(until.since(now).as_secs()), 200, String::new())
-                }
-                Standing::Refused(status, why) => (None, *status, why.clone()),
-            };
-            Some(TrunkSummary {
-                peer: standing.rules.name.clone(),
-                registered_s,
-                status,
-                error,
-                next_s: registrant.due().since(now).as_secs(),
-            })
+    /// A peer that was missed answers OPTIONS again.
+    pub(super) fn on_return(&mut self, peer: usize, now: Instant) {
+        let trunk = self.0.iter_mut().find(|trunk| trunk.peer == peer);
+        if let Some(registrant) = trunk.and_then(|trunk| trunk.registrant.as_mut()) {
+            registrant.on_return(now);
+        }
+    }
+
+    /// Completes the line on a peer.
+    pub(super) fn describe(&self, peer: usize, line: DutySummary, now: Instant) -> DutySummary {
+        let trunk = self.0.iter().find(|trunk| trunk.peer == peer);
+        let Some(Trunk {
+            registrant: Some(registrant),
+            begun,
+            ..
+        }) = trunk
+        else {
+            return line;
         };
-        self.0.iter().filter_map(line).collect()
+        let (left_s, error) = match registrant.standing() {
+            Standing::Tried => (None, None),
+            Standing::Registered(until) => (Some(until.since(now).as_secs()), None),
+            Standing::Refused(0, why) => (None, Some(why.clone())),
+            Standing::Refused(status, why) => (None, Some(format!("{status} {why}"))),
+        };
+        DutySummary {
+            state: DutyState::of(left_s.is_some(), error.is_some()),
+            last_s: begun.map(|at| now.since(at).as_secs()),
+            next_s: Some(registrant.due().since(now).as_secs()),
+            left_s,
+            error,
+            ..line
+        }
     }
 }
 
@@ -195,11 +210,40 @@ impl Trunk {
                 return ground.carry_out(None, &way, actions);
             }
             self.asked = None;
+            ground.counts.duty(DutyKind::Register, false);
             let next = self.registrant.as_mut().map(|one| one.on_silence(now));
             self.follow((ground, books), next, now);
         } else if self.registrant.as_ref().is_some_and(|one| one.due() <= now) {
             self.vain = 0;
             self.ask(ground, books, now);
+        }
+    }
+
+    /// It is another member's turn from now on.
+    fn leave(&mut self, ground: &Ground, now: Instant) {
+        let view = ground.view();
+        let next = view.holders(self.position, 1);
+        let next = next.first().and_then(|next| view.member(*next));
+        // The next one registers the same Contact: to take ours back would take away its own.
+        let is_shared = |way: &Flow| {
+            let mut urls = next.iter().flat_map(|info| &info.meta.sip);
+            urls.any(|url| {
+                url.split_once("://")
+                    .is_some_and(|(_, at)| *at == *way.advertise)
+            })
+        };
+        match (&mut self.registrant, &self.way) {
+            (Some(registrant), Some(way)) if !is_shared(way) => {
+                // The next one may not be let in before our connection is closed.
+                let at = if ground.is_single(way) {
+                    now
+                } else {
+                    now + HANDOVER
+                };
+                registrant.leave(at);
+                self.forget_gone();
+            }
+            _ => (self.registrant, self.asked) = (None, None),
         }
     }
 
@@ -258,7 +302,10 @@ impl Trunk {
             .place
             .checked_rem(addresses.len())
             .and_then(|at| addresses.get(at));
-        let flow = called.and_then(|called| way_to(ground, books, called));
+        // What is taken back is the Contact of the way that it was registered by.
+        let leaves = self.registrant.as_ref().is_some_and(Registrant::is_leaving);
+        let flow = self.way.clone().filter(|_| leaves);
+        let flow = flow.or_else(|| way_to(ground, books, called?));
         // With nobody else to ask, a slow one has the time of RFC 3261 17.1.2.2.
         let wait = if addresses.len() > 1 { WAIT } else { T1_X64 };
         let (Some(registrant), Some(flow)) = (&mut self.registrant, flow) else {
@@ -273,7 +320,7 @@ impl Trunk {
             registrant.on_silence(now);
             return;
         };
-        self.way = flow.id();
+        (self.way, self.begun) = (Some(flow.clone()), Some(now));
         let mut actions: Vec<Action> = Vec::new();
         let transaction = ClientOther::new(RELIABLE, request, now, &mut actions);
         self.asked = Some(Asked {
@@ -306,6 +353,9 @@ impl Trunk {
         let ours = |place: &str| own.iter().any(|one| one.split(';').next() == Some(place));
         let draw = ground.draw();
         let next = registrant.on_answer(answer, &asked.flow, ours, (draw, now));
+        if next != Next::Again {
+            ground.counts.duty(DutyKind::Register, status < 300);
+        }
         self.follow((ground, books), Some(next), now);
     }
 }

@@ -21,8 +21,6 @@ use crate::sip::write::RequestBuilder;
 const REFUSED: [Duration; 2] = [Duration::from_secs(600), Duration::from_secs(3_600)];
 /// The same after nobody has answered.
 const SILENT: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(1_800)];
-/// For so long what another member registers from now on stands beside what this one has.
-const HANDOVER: Duration = Duration::from_secs(3);
 /// From the end of a connection to the next REGISTER: whoever restarts is back by then.
 const LOST: Duration = Duration::from_secs(1);
 /// With less time left a registration counts as lost.
@@ -80,6 +78,8 @@ pub struct Registrant {
     /// The last pause after a failure.
     pause: Duration,
     due: Instant,
+    /// The registrar has asked not to be spoken to before.
+    not_before: Instant,
     standing: Standing,
 }
 
@@ -88,6 +88,11 @@ fn place_of(uri: &Uri<'_>) -> String {
     let host = uri.host.as_str();
     uri.port
         .map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))
+}
+
+/// Whether a failure with this status may end without anybody's doing. 0: there was no answer.
+const fn is_passing(status: u16) -> bool {
+    matches!(status, 0 | 408 | 430 | 500..)
 }
 
 impl Registrant {
@@ -116,16 +121,17 @@ impl Registrant {
             steps: 0,
             pause: Duration::ZERO,
             due: now,
+            not_before: now,
             standing: Standing::Tried,
         }
     }
 
-    /// Another member registers from now on: what this one has registered is taken back, once the
-    /// other has had its time. It may have found nothing to take back: both began at once.
-    pub fn leave(&mut self, now: Instant) {
+    /// Another member registers from now on: what this one has registered is taken back `at` that
+    /// time. The other may have found nothing to take back: both began at once.
+    pub fn leave(&mut self, at: Instant) {
         if self.leaves == Leaves::No {
             (self.leaves, self.steps) = (Leaves::Wanted, 0);
-            self.due = after(now, HANDOVER);
+            self.due = at;
         }
     }
 
@@ -150,6 +156,15 @@ impl Registrant {
     pub fn on_lost(&mut self, now: Instant) {
         if matches!(self.standing, Standing::Registered(_)) {
             self.due = self.due.min(after(now, LOST));
+        }
+    }
+
+    /// The registrar is back after it was away, and may have forgotten us. A password that it has
+    /// refused is no better for that.
+    pub fn on_return(&mut self, now: Instant) {
+        if !matches!(self.standing, Standing::Refused(status, _) if !is_passing(status)) {
+            self.due = self.due.min(now.max(self.not_before));
+            self.pause = Duration::ZERO;
         }
     }
 
@@ -256,14 +271,13 @@ impl Registrant {
                     None => self.refused(answer, REFUSED, now),
                 }
             }
-            408 | 430 | 500.. => {
+            _ if is_passing(status) => {
                 self.refused(answer, SILENT, now);
                 let later = answer.header_named("Retry-After");
                 let later = later.and_then(|text| text.split([';', '(', ' ']).next());
                 if let Some(seconds) = later.and_then(|text| text.parse::<u32>().ok()) {
-                    self.due = self
-                        .due
-                        .max(after(now, Duration::from_secs(seconds.into())));
+                    self.not_before = after(now, Duration::from_secs(seconds.into()));
+                    self.due = self.due.max(self.not_before);
                 }
                 Next::Elsewhere
             }

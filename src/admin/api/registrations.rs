@@ -46,20 +46,26 @@ pub struct Registration {
     pub contacts: Vec<Contact>,
 }
 
-/// Something that one member does for all: a registration with a peer.
+/// Something that one member does for all.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Duty {
-    /// `register:PEER`.
+    /// `task:NAME`, `register:PEER` or `options:PEER`.
     pub name: String,
-    /// The member that does it.
-    pub owner: String,
-    /// `done`, `tried`, or `failed`.
+    /// The member that does it; null while a task has none.
+    pub owner: Option<String>,
+    /// Of a task: rises with each change of its member.
+    pub epoch: Option<u32>,
+    /// Of a task: the number of its latest run.
+    pub number: Option<u32>,
+    /// `done`, `tried`, `failed` or `waiting`.
     pub state: String,
-    /// Seconds that it stands yet; null if it does not.
+    /// Seconds since the latest attempt began.
+    pub last: Option<u64>,
+    /// Of a registration: seconds that it stands yet.
     pub left_s: Option<u64>,
-    /// Seconds until it is due again.
-    pub next_s: u64,
-    /// Why it failed: the peer's status and words, or `no answer`.
+    /// Seconds until it is due again; null if that is not known.
+    pub next_s: Option<u64>,
+    /// Why it has failed, or waits.
     pub error: Option<String>,
 }
 

@@ -1,6 +1,6 @@
 //! The exposition text against a golden file: metric names are a contract with dashboards.
 
-use callring_proto::io::PeerSummary;
+use callring_proto::io::{DutyKind, DutySummary, PeerSummary};
 
 use super::*;
 use crate::runtime::Connections;
@@ -104,6 +104,8 @@ fn facts() -> Facts {
                 sum: 5,
             },
             peers: peers(),
+            duties: vec![DutySummary::new(DutyKind::Task, "bill")],
+            duty_runs: labelled(&[("task done", 31)]),
             ..Summary::default()
         },
         shards_mute: 0,

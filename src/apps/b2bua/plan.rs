@@ -117,6 +117,12 @@ pub trait Router: Send + Sync + 'static {
         self.peer_at(source.address).or(source.peer)
     }
 
+    /// The same for a request that begins a call: of several at one address it may name one.
+    fn caller<'a>(&'a self, request: &Message, source: Source<'a>) -> Option<&'a str> {
+        let _ = request;
+        self.peer_from(source)
+    }
+
     /// Which of them is called at `target`, a Request-URI.
     fn peer_of(&self, target: &str) -> Option<&str> {
         self.peer_at(next_hop_of(target, &[]).address()?.ip())

@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use regex_lite::{Captures, Regex};
 
 use super::expand::IN_USER;
-use super::{Plan, Redirects, Router, Rules, ask, expand};
+use super::{Plan, Redirects, Router, Rules, accounts, ask, expand};
 
 /// Who may call, by where its messages come from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Peer {
 
 impl Peer {
     /// Whether it is who has sent something: it has to fit all that it names.
-    fn fits(&self, source: Source<'_>) -> bool {
+    pub(super) fn fits(&self, source: Source<'_>) -> bool {
         let named = self.rules.names.iter().any(|name| !name.called);
         let somewhere = !self.sources.is_empty() || named;
         let known = source.peer == Some(self.rules.name.as_str());
@@ -48,7 +48,7 @@ impl Peer {
     }
 
     /// How much it names: of two who fit the one that names more is meant.
-    const fn weight(&self) -> u8 {
+    pub(super) const fn weight(&self) -> u8 {
         let user = if self.user.is_some() { 2 } else { 0 };
         let names = if self.tls_names.is_empty() { 0 } else { 4 };
         user + names + self.registered as u8
@@ -68,7 +68,7 @@ impl Peer {
     }
 
     /// Whether it is at an address, by what was said of it.
-    fn is_at(&self, address: IpAddr) -> bool {
+    pub(super) fn is_at(&self, address: IpAddr) -> bool {
         let mut asked = self.rules.addresses.iter();
         let mut sources = self.sources.iter();
         sources.any(|net| net.contains(&address)) || asked.any(|one| one.ip() == address)
@@ -301,7 +301,7 @@ impl Choose for Routes {
             return Ok(Choice::default());
         }
         let asked = Asked::new(request);
-        let found = self.find(&asked, peer);
+        let found = self.find(&asked, peer.and_then(|_| self.caller(request, source)));
         Ok(found.map_or_else(Choice::default, |(route, _)| Choice {
             app: route.app,
             early: route.early,
@@ -312,8 +312,10 @@ impl Choose for Routes {
         let plan = self.route(request, source).map_err(|reply| reply.status)?;
         // Any member draws the same for the same MESSAGE.
         let drawn = |sum: u64, byte: u8| sum.wrapping_mul(31).wrapping_add(byte.into());
+        let targets = plan.in_turn(request.call_id().bytes().fold(7, drawn));
+        let sent = |target: &String| accounts::split(target).0.to_owned();
         Ok(Passage {
-            targets: plan.in_turn(request.call_id().bytes().fold(7, drawn)),
+            targets: targets.iter().map(sent).collect(),
             headers: plan.rules.invite(request),
         })
     }
@@ -322,6 +324,7 @@ impl Choose for Routes {
 impl Router for Routes {
     fn route(&self, invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
         let peer = self.admit(source).map_err(Reply::new)?;
+        let peer = peer.and_then(|_| self.caller(invite, source));
         let asked = Asked::new(invite);
         let (route, found) = self.find(&asked, peer).ok_or_else(|| Reply::new(404))?;
         // RFC 3261 21.4.22: what was dialled makes no address.
@@ -383,14 +386,14 @@ impl Router for Routes {
     }
 
     fn peer_of(&self, target: &str) -> Option<&str> {
-        if let Some(address) = next_hop_of(target, &[]).address() {
-            return self.peer_at(address.ip());
-        }
-        let uri = Uri::parse(target).ok()?;
-        let host = uri.host.as_str();
-        let has = |peer: &&Peer| peer.rules.names.iter().any(|name| name.is_of(host));
-        let found = self.peers.iter().find(has);
-        found.map(|peer| peer.rules.name.as_str())
+        accounts::called(&self.peers, target).map(|peer| peer.rules.name.as_str())
+    }
+
+    fn caller<'a>(&'a self, request: &Message, source: Source<'a>) -> Option<&'a str> {
+        let name = self.peer_from(source)?;
+        let first = self.peers.iter().find(|peer| peer.rules.name == name)?;
+        let peer = accounts::calling(&self.peers, first, request, source);
+        Some(&peer.unwrap_or(first).rules.name)
     }
 }
 

@@ -3,13 +3,13 @@
 use super::super::*;
 
 /// The example with every key taken out of its remark.
-fn full() -> String {
+pub(super) fn full() -> String {
     let is_key = |rest: &str| {
         let key = rest.split_once(" = ").map(|(key, _)| key);
         key.is_some_and(|key| !key.contains(' '))
     };
     let line = |line| match str::strip_prefix(line, "# ") {
-        Some(rest) if is_key(rest) => rest,
+        Some(rest) if is_key(rest) || rest == "[[task]]" => rest,
         _ => line,
     };
     EXAMPLE

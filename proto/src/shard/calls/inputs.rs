@@ -72,7 +72,12 @@ impl Handler<'_> {
         }
         if matches!(response.status(), Some(401 | 407)) {
             let (apps, books) = (self.ground.apps(), &*self.books);
-            let login = |way: &Flow| apps.login(books.source(way.remote.ip()));
+            let mut peers = call.peers.iter().chain(&call.left_peers);
+            let peer = peers.find_map(|(leg, peer)| {
+                let own = call.sip.leg(*leg)?.dialog().call_id == response.call_id();
+                own.then_some(peer.as_str())
+            });
+            let login = |way: &Flow| apps.login(books.source_as(peer, way.remote.ip()));
             match call.sip.on_challenge(response, &login) {
                 None | Some(Heard::Asked) => {}
                 Some(Heard::Refused) => tracing::warn!(

@@ -12,7 +12,7 @@ pub(in crate::shard) struct Joining(pub(in crate::shard) Option<Instant>);
 impl Joining {
     /// Whether SIP comes too early. A datagram is not missed: who sent it repeats it (RFC 3261
     /// 17.1.1.2), and by then the members that keep what an earlier life told can be asked.
-    pub(super) fn is_on(&mut self, ground: &Ground, now: Instant) -> bool {
+    pub(in crate::shard) fn is_on(&mut self, ground: &Ground, now: Instant) -> bool {
         let Some(until) = self.0 else {
             return false;
         };

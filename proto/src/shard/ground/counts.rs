@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::base::time::Duration;
 use crate::cluster::stats::{Buckets, MICROS};
-use crate::io::{FlowSummary, Histogram};
+use crate::io::{DutyKind, FlowSummary, Histogram};
 
 /// Bounds in microseconds for how long phones stay away: 0.1 s to 3 minutes.
 const AWAY: &[u64] = &[
@@ -52,6 +52,8 @@ pub(in crate::shard) struct Counts {
     pub(in crate::shard) registers: ByName,
     /// What became of asking who sends a request.
     pub(in crate::shard) auth: ByName,
+    /// Attempts at duties, by kind and outcome.
+    pub(in crate::shard) duties: ByName,
     pub(in crate::shard) frames_bad: u64,
     pub(in crate::shard) takeover: Buckets,
     /// Legs that went on by another connection, by what has brought it; how long they had none.
@@ -77,6 +79,16 @@ impl Counts {
             hung_up_unheard_total: self.hung_up_unheard,
         }
     }
+
+    /// An attempt at a duty is over.
+    pub(in crate::shard) fn duty(&mut self, kind: DutyKind, done: bool) {
+        let (good, bad) = match kind {
+            DutyKind::Options => ("options done", "options failed"),
+            DutyKind::Register => ("register done", "register failed"),
+            DutyKind::Task => ("task done", "task failed"),
+        };
+        self.duties.count(if done { good } else { bad });
+    }
 }
 
 impl Default for Counts {
@@ -87,6 +99,7 @@ impl Default for Counts {
             rejected: ByName::default(),
             registers: ByName::default(),
             auth: ByName::default(),
+            duties: ByName::default(),
             frames_bad: 0,
             takeover: Buckets::new(MICROS),
             repaired: ByName::default(),

@@ -17,7 +17,7 @@ use crate::sip::effect::{Class, LegId, Outgoing};
 pub(in crate::shard) enum Held {
     /// A message, and whose it is.
     Sip(LegId, Outgoing),
-    /// A task of the call's, by its number.
+    /// A task of the call's, or a run of a periodic one, by its number.
     Task(u32),
     /// The word to an asker that the call has begun.
     Begun(u64),

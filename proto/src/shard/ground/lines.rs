@@ -27,6 +27,22 @@ pub(in crate::shard) struct Whither<'a> {
     pub(in crate::shard) identity: Option<&'a str>,
 }
 
+impl<'a> Whither<'a> {
+    /// Whom this connection leads to.
+    fn of(flow: &'a Flow) -> Option<Self> {
+        let connection = flow.connection.as_ref()?;
+        let names = &connection.proven.tls_names;
+        Some(Self {
+            target: Target {
+                transport: connection.transport,
+                address: flow.remote,
+            },
+            name: names.first().map_or("", String::as_str),
+            identity: None,
+        })
+    }
+}
+
 /// What leads to a peer whose own connection is gone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::shard) enum WayBack {
@@ -113,29 +129,47 @@ impl Ground {
     /// The same connection from where it can be had now: that of a member that is gone, or no
     /// longer has the call, from here.
     pub(super) fn line_like(&self, like: &Flow, key: Option<CallId>) -> Option<Flow> {
-        let connection = like.connection.as_ref()?;
-        let host = host_of(&like.advertise);
-        let to = |identity| Whither {
-            target: Target {
-                transport: connection.transport,
-                address: like.remote,
-            },
-            name: connection
-                .proven
-                .tls_names
-                .first()
-                .map_or("", String::as_str),
-            identity,
-        };
+        if let Some(kept) = self.kept_line(like, key) {
+            return Some(kept);
+        }
         let stands = like.ingress == self.view.me.node || self.edge(like.ingress, key).is_some();
-        // One that another member keeps for all stays there as long as that is there.
+        // It may be kept for all under a name that the flow does not say.
         let kept =
             || !self.singles.is_empty() && self.cluster.reachable(like.ingress, key).is_some();
         if stands || kept() {
             return Some(like.clone());
         }
-        let same = self.line_to(None, to(Some(host)), key);
-        same.or_else(|| self.line_to(None, to(None), key))
+        let to = Whither::of(like)?;
+        let identity = Some(host_of(&like.advertise));
+        let same = self.line_to(None, Whither { identity, ..to }, key);
+        same.or_else(|| self.line_to(None, to, key))
+    }
+
+    /// Whether it is a connection of ours to a peer that one member alone connects to.
+    pub(in crate::shard) fn is_single(&self, flow: &Flow) -> bool {
+        flow.is_ours() && Whither::of(flow).is_some_and(|to| self.single(to).is_some())
+    }
+
+    /// Of such a connection: the same at the member whose turn it is now.
+    pub(in crate::shard) fn kept_line(&self, like: &Flow, key: Option<CallId>) -> Option<Flow> {
+        let mut to = Whither::of(like)?;
+        let peer = self.single(to)?;
+        to.identity = peer.identity.as_deref();
+        self.line_of(self.keeper(peer, to, key)?, to)
+    }
+
+    /// Such peers are known by the addresses that their names lead to as well.
+    pub(in crate::shard) fn follow_singles(&mut self, books: &Books) {
+        let singles = books.all().filter(|peer| peer.rules.single);
+        let found = singles.map(|peer| PeerRules {
+            addresses: peer
+                .addresses
+                .iter()
+                .map(|one| one.target.address)
+                .collect(),
+            ..peer.rules.clone()
+        });
+        self.singles = found.collect();
     }
 
     /// What leads to a peer whose connection is gone, if it can be connected to: it has named the

@@ -46,7 +46,7 @@ use self::directory::Directory;
 use self::gate::Held;
 use self::searches::Searches;
 use self::trust::Trust;
-use super::registrar::Registrations;
+use super::kinds::AllKinds;
 use super::{Listener, ShardConfig};
 use crate::app::{Apps, FlowLost, PeerRules};
 use crate::base::flow::Flow;
@@ -96,7 +96,7 @@ impl Ground {
         let cluster = Cluster::new(
             (Arc::clone(&config.view), config.shard),
             config.replication.clone(),
-            &Registrations,
+            &AllKinds,
             rng::fork(&mut rng),
         );
         let searches = Searches::new(rng::fork(&mut rng), &config.listeners);

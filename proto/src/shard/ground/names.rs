@@ -4,13 +4,10 @@
 use rand::Rng as _;
 
 use super::Ground;
-use crate::base::ids::{CallId, KINDS};
+use crate::base::ids::{CallId, KINDS, USER};
 use crate::base::rng::Seed;
 use crate::sip::locator::{Locator, Sealer, owner_hint};
 use crate::sip::transaction::key::TransactionKey;
-
-/// The kind of names that are users (NAMES.md N1).
-const USER: u8 = 1;
 
 /// What the registrations of `alice@example.com` lie under.
 pub(in crate::shard) fn key_of_user(sealer: &Sealer, user: &str) -> CallId {

@@ -27,6 +27,9 @@ impl Running<'_> {
             if !stands && counted {
                 self.books.end(peer, now);
             }
+            if !stands && self.call.left_peers.len() < PEERS_PER_CALL_MAX {
+                self.call.left_peers.push((*leg, peer.clone()));
+            }
             stands
         });
     }

@@ -20,6 +20,7 @@
 mod exchange;
 mod line;
 mod parting;
+mod spare;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -29,6 +30,7 @@ use self::exchange::{Cut, Exchange, Told};
 use self::line::{Line, Stay};
 pub(super) use self::parting::Parted;
 use self::parting::Parting;
+use self::spare::Singles;
 use super::ground::Ground;
 use super::ground::names::key_of_user;
 use crate::base::flow::{Flow, FlowId};
@@ -77,6 +79,7 @@ pub(super) struct Streams {
     /// By dialog: the request that has no answer at all yet, and those that wait for that.
     turns: Map<u128, VecDeque<u128>>,
     parting: Parting,
+    singles: Singles,
 }
 
 impl Streams {
@@ -84,6 +87,7 @@ impl Streams {
     pub(super) fn new(hasher: KeyedState, move_rate: u32) -> Self {
         Self {
             parting: Parting::new(move_rate),
+            singles: Singles::default(),
             open: BTreeMap::new(),
             exchanges: Map::with_hasher(hasher),
             due: BTreeSet::new(),
@@ -93,10 +97,12 @@ impl Streams {
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let due = self.due.first().map(|(at, _)| *at);
-        due.into_iter().chain(self.parting.next_deadline()).min()
+        let due = due.into_iter().chain(self.singles.next_deadline());
+        due.chain(self.parting.next_deadline()).min()
     }
 
-    pub(super) fn opened(&mut self, flow: &Flow) {
+    pub(super) fn opened(&mut self, ground: &Ground, flow: &Flow, now: Instant) {
+        self.singles.opened(ground, flow, now);
         if let Some(connection) = flow.connection.as_ref().filter(|one| !one.is_ours()) {
             let line = Line {
                 flow: Some(flow.clone()),
@@ -114,6 +120,7 @@ impl Streams {
     /// written anew, once, when it is repeated. That nobody could be reached is news, and so is it
     /// if that one ends as well (F6.4).
     pub(super) fn ended(&mut self, ground: &mut Ground, flow: &Flow, why: FlowEnd) -> Vec<Unsaid> {
+        self.singles.ended(flow);
         let number = flow.connection.as_ref().map(|connection| connection.number);
         let Some(line) = number.and_then(|number| self.open.remove(&number)) else {
             return Vec::new();

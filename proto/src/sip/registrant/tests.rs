@@ -174,7 +174,8 @@ fn who_hands_over_takes_its_own_back() {
     assert_eq!(desk.hears(200, &[("Contact", own)]), Next::Rest);
     desk.registrant.on_lost(desk.now);
     assert_eq!(desk.rests(), 1, "its calls would come by the connection");
-    desk.registrant.leave(desk.now);
+    desk.registrant
+        .leave(after(desk.now, Duration::from_secs(3)));
     assert!(!desk.registrant.has_left());
     assert_eq!(desk.rests(), 3);
     desk.request = asks(&mut desk.registrant);

@@ -2,12 +2,34 @@
 
 use std::sync::Arc;
 
+use callring_proto::app::Apps;
+use callring_proto::cluster::policy::Replication;
 use callring_proto::cluster::view::{MemberInfo, MemberState, View};
 use callring_proto::io::{Answer, Ask, CallFilter, Input};
+use callring_proto::shard::{Scope, Shard, ShardConfig};
 
-use super::{SECOND, World, member};
+use super::{SECOND, World, config, member};
 
 impl World {
+    /// All nodes start anew with these applications, as processes do: each knows that there are
+    /// others, and sees itself alone at first.
+    pub(crate) fn start_with(&mut self, apps: &Apps, replication: &Replication) {
+        let infos: Vec<MemberInfo> = self.nodes.iter().map(|node| node.info.clone()).collect();
+        self.queue.clear();
+        for (at, info) in infos.iter().enumerate() {
+            let view = Arc::new(View::new(1, member(at), vec![info.clone()]));
+            self.nodes[at].shard = Shard::new(ShardConfig {
+                apps: apps.clone(),
+                view: Arc::clone(&view),
+                joined_by: Some(self.now + 2 * SECOND),
+                ..config(at, Scope::Node, &infos, replication)
+            });
+            self.give(at, Input::View(view));
+        }
+        self.pass(SECOND / 10);
+        self.heal();
+    }
+
     /// Membership has found out that a node is dead.
     pub(crate) fn declare_down(&mut self, index: usize) {
         self.change(index, |info| info.state = MemberState::Down);

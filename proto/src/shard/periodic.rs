@@ -1,0 +1,241 @@
+//! Periodic tasks (NAMES.md N21, N22). Each is a name, and its owner runs it: a run is written into
+//! the record, passes the gate, and only then begins. The cluster room moves the name; its next
+//! owner repeats a run whose end is not in the record, and keeps the pace.
+//!
+//! May touch its own list and the ground. What a task does is the shell's to know.
+
+mod progress;
+
+use self::progress::Progress;
+pub(super) use self::progress::Progresses;
+use super::ground::Ground;
+use super::ground::gate::Held;
+use crate::base::ids::{CallId, TASK};
+use crate::base::task::{Periodic, TaskError, TaskRun, Tick};
+use crate::base::time::{Duration, Instant, millis};
+use crate::cluster::names::Aged;
+use crate::io::{DutyKind, DutyState, DutySummary, Output};
+use crate::wire::Ending;
+
+/// How often it is checked that a task has an owner, or that the majority is back.
+const LOOK: Duration = Duration::from_secs(1);
+/// Looks in a row that find no record at the first member of its place, before that one claims it.
+/// A member that has just started has met the others by then, and been handed what is its own.
+const MISSED_MAX: u8 = 5;
+/// Characters of an error that are kept in the record.
+const ERROR_MAX: usize = 200;
+
+/// A run by its number and epoch.
+type Run = (u32, u32);
+
+/// What this shard does about a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// Nothing is under way here.
+    Idle,
+    /// A run waits at the gate.
+    Held(Run),
+    /// The shell has it, and it is given up then.
+    Running(Run, Instant),
+}
+
+/// A task whose name lies at this shard, whichever member owns it.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    rules: Periodic,
+    key: CallId,
+    step: Step,
+    /// Looks in a row at which its record should have been here and was not.
+    missed: u8,
+    /// When it is looked at next.
+    due: Instant,
+}
+
+/// All of one shard.
+#[derive(Debug)]
+pub(super) struct Schedules(Vec<Schedule>);
+
+impl Schedules {
+    pub(super) fn new(ground: &Ground) -> Self {
+        let all = ground.apps().periodic_tasks().iter().map(|rules| {
+            let named = [b"task", rules.name.as_bytes()].concat();
+            Schedule {
+                rules: rules.clone(),
+                key: CallId {
+                    position: ground.sealer().position(&named),
+                    nonce: TASK.into(),
+                },
+                step: Step::Idle,
+                missed: 0,
+                due: Instant::START,
+            }
+        });
+        let here = |one: &Schedule| ground.shard_at(one.key.position) == ground.shard();
+        Self(all.filter(here).collect())
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.0.iter().map(|one| one.due).min()
+    }
+
+    /// Looks at those that are due.
+    pub(super) fn go_on(&mut self, ground: &mut Ground, now: Instant) {
+        for one in self.0.iter_mut().filter(|one| one.due <= now) {
+            one.look(ground, now);
+        }
+    }
+
+    /// The task that has this name.
+    pub(super) fn find(&mut self, key: CallId) -> Option<&mut Schedule> {
+        self.0.iter_mut().find(|one| one.key == key)
+    }
+
+    /// How they stand, as far as this shard knows.
+    pub(super) fn describe(&self, ground: &Ground, now: Instant) -> Vec<DutySummary> {
+        self.0.iter().map(|one| one.describe(ground, now)).collect()
+    }
+}
+
+impl Schedule {
+    /// How far it has come, and the epoch, if this member may act for it.
+    fn owned(&self, ground: &Ground, now: Instant) -> Option<(Progress, u32)> {
+        let cluster = &ground.cluster;
+        let (state, age) = cluster.state(self.key, now)?;
+        let (state, age_ms) = (&*state, millis(age));
+        let owned = (
+            Progress::read(Aged { state, age_ms }),
+            cluster.epoch(self.key)?,
+        );
+        cluster.is_active(self.key).then_some(owned)
+    }
+
+    /// The time until the run after this one.
+    fn pause(&self, progress: &Progress) -> Duration {
+        let since = Duration::from_millis(progress.since_ms.into());
+        self.rules.every.saturating_sub(since)
+    }
+
+    fn look(&mut self, ground: &mut Ground, now: Instant) {
+        self.due = now + LOOK;
+        let may = ground.cluster.holds_majority(self.key);
+        let missing = may && ground.cluster.misses(self.key);
+        self.missed = if missing { self.missed + 1 } else { 0 };
+        if self.missed == MISSED_MAX {
+            self.missed = 0;
+            ground.cluster.claim_name(self.key, now);
+        }
+        let Some((progress, epoch)) = self.owned(ground, now) else {
+            return;
+        };
+        let pause = self.pause(&progress);
+        match self.step {
+            Step::Running(run, until) if until <= now => {
+                self.on_end(ground, run, Some(&TaskError::TimedOut), now);
+            }
+            Step::Running(..) => {}
+            _ if !may => {}
+            // The gate hears only of those who have copies, and the majority may be back without.
+            Step::Held((_, at)) if at == epoch => ground.cluster.publish(self.key, now),
+            _ if progress.ended && !pause.is_zero() => self.due = now + pause.min(LOOK),
+            _ => self.begin(ground, (progress, epoch), now),
+        }
+    }
+
+    /// Writes down the next run, or the latest one again if nobody has seen its end.
+    fn begin(&mut self, ground: &mut Ground, (mut progress, epoch): (Progress, u32), now: Instant) {
+        if progress.number == 0 {
+            progress.series = u32::try_from(ground.draw() >> 32).unwrap_or_default();
+        }
+        if progress.ended || progress.number == 0 {
+            progress.number = progress.number.saturating_add(1);
+        }
+        (progress.ended, progress.since_ms) = (false, 0);
+        self.step = Step::Held((progress.number, epoch));
+        let cluster = &mut ground.cluster;
+        cluster.changed(self.key, progress.write(), Ending::No, now);
+        cluster.hold(self.key, Held::Task(progress.number), true, now);
+    }
+
+    /// The gate has let a run out.
+    pub(super) fn on_release(&mut self, ground: &mut Ground, number: u32, now: Instant) {
+        let Some((progress, epoch)) = self.owned(ground, now) else {
+            return;
+        };
+        if self.step != Step::Held((number, epoch)) {
+            return;
+        }
+        if progress.number != number || progress.ended {
+            self.step = Step::Idle; // a former owner has told since that it had come further
+            return;
+        }
+        let task = (self.rules.task)(Tick {
+            name: &self.rules.name,
+            series: progress.series,
+            epoch,
+            number,
+        });
+        self.step = Step::Running((number, epoch), now + task.timeout);
+        let key = self.key;
+        ground.output(Output::Task(TaskRun {
+            key,
+            number,
+            epoch,
+            task,
+        }));
+    }
+
+    /// A run is over, and has failed if there is an `error`.
+    pub(super) fn on_end(
+        &mut self,
+        ground: &mut Ground,
+        run: Run,
+        error: Option<&TaskError>,
+        now: Instant,
+    ) {
+        if !matches!(self.step, Step::Running(own, _) if own == run) {
+            return;
+        }
+        (self.step, self.due) = (Step::Idle, now);
+        ground.counts.duty(DutyKind::Task, error.is_none());
+        let owned = self.owned(ground, now);
+        let Some((mut progress, _)) = owned.filter(|(one, _)| one.number == run.0 && !one.ended)
+        else {
+            return;
+        };
+        let error = error.map(|why| why.to_string().chars().take(ERROR_MAX).collect::<String>());
+        if let Some(why) = error.as_ref().filter(|_| error != progress.error) {
+            let task = &self.rules.name;
+            tracing::warn!(
+                task,
+                why,
+                "a periodic task has failed; it runs again at its next time"
+            );
+        }
+        (progress.ended, progress.error) = (true, error);
+        let cluster = &mut ground.cluster;
+        cluster.changed(self.key, progress.write(), Ending::No, now);
+    }
+
+    fn describe(&self, ground: &Ground, now: Instant) -> DutySummary {
+        let line = DutySummary::new(DutyKind::Task, &self.rules.name);
+        let Some((progress, epoch)) = self.owned(ground, now) else {
+            return line.put_off(DutyState::Unowned, "no member runs it just now");
+        };
+        let line = DutySummary {
+            state: DutyState::of(
+                progress.ended || progress.number > 1,
+                progress.error.is_some(),
+            ),
+            epoch: Some(epoch),
+            number: Some(progress.number),
+            last_s: (progress.number > 0).then(|| u64::from(progress.since_ms / 1_000)),
+            next_s: Some(self.pause(&progress).as_secs()),
+            error: progress.error,
+            ..line
+        };
+        if ground.cluster.holds_majority(self.key) {
+            return line;
+        }
+        line.put_off(DutyState::Waiting, "its member hears too few of the others")
+    }
+}

@@ -1,0 +1,190 @@
+//! Goal: one member registers with a carrier and asks it, and the carrier knows a Contact that
+//! works. Method: three nodes wired by hand; the test is the carrier, and keeps what is bound.
+
+use std::collections::BTreeSet;
+
+use callring_proto::app::{App, Apps, Call, Event, Method, PeerName, PeerRules};
+use callring_proto::base::flow::Flow;
+use callring_proto::base::peer::Registration;
+use callring_proto::cluster::policy::Replication;
+use callring_proto::io::{DutyState, DutySummary, Input};
+use callring_proto::sip::{HeaderName, ResponseBuilder};
+
+use super::lines;
+use super::world::{MS, World};
+
+struct Idle(Vec<PeerRules>);
+
+impl App for Idle {
+    type State = ();
+
+    fn name(&self) -> &'static str {
+        "idle"
+    }
+
+    fn peers(&self) -> Vec<PeerRules> {
+        self.0.clone()
+    }
+
+    fn on_event(&self, _: &mut Call<'_, ()>, _: Event) {}
+}
+
+/// An application that has these peers and does nothing.
+pub(super) fn idle(peers: Vec<PeerRules>) -> Apps {
+    Idle(peers).into()
+}
+
+struct Carrier {
+    world: World,
+    /// What REGISTER is answered; none: it answers nothing at all.
+    status: Option<u16>,
+    registers: usize,
+    bound: BTreeSet<String>,
+    /// Connections that stand.
+    lines: Vec<(usize, Flow)>,
+    /// How much of what was sent it has read.
+    read: usize,
+}
+
+impl Carrier {
+    fn new(mut world: World, uri: &str) -> Self {
+        let rules = PeerRules {
+            name: "carrier".to_owned(),
+            names: vec![PeerName {
+                uri: uri.to_owned(),
+                called: true,
+            }],
+            options_interval: Some(5_000 * MS),
+            single: true,
+            register: Some(Registration {
+                aor: "sip:acct@one.example".to_owned(),
+                expires_s: 600,
+            }),
+            ..PeerRules::default()
+        };
+        world.start_with(&idle(vec![rules]), &Replication::default());
+        Self {
+            world,
+            status: Some(200),
+            registers: 0,
+            bound: BTreeSet::new(),
+            lines: Vec::new(),
+            read: 0,
+        }
+    }
+
+    fn pass(&mut self, seconds: u32) {
+        for _ in 0..seconds * 10 {
+            self.world.pass(100 * MS);
+            let closed = std::mem::take(&mut self.world.closed);
+            self.lines.retain(|(_, flow)| !closed.contains(flow));
+            while self.read < self.world.sent.len() {
+                self.answer();
+                self.read += 1;
+            }
+        }
+    }
+
+    fn answer(&mut self) {
+        let Some(status) = self.status else {
+            return;
+        };
+        let sent = &self.world.sent[self.read];
+        let registers = *sent.message.method() == Method::Register;
+        self.registers += usize::from(registers);
+        for contact in sent.message.values(HeaderName::Contact) {
+            match contact.split_once(";expires=") {
+                Some((uri, "0")) => drop(self.bound.remove(uri)),
+                Some((uri, _)) => drop(self.bound.insert(uri.to_owned())),
+                None => {}
+            }
+        }
+        let reply = ResponseBuilder::new(&sent.message, if registers { status } else { 200 });
+        let reply = reply.to_tag("c").header("Retry-After", "300");
+        let (node, bytes) = (sent.node, reply.build().expect("a response"));
+        let Some(flow) = sent.line.clone() else {
+            return self.world.packet_from(&sent.to.to_string(), node, bytes);
+        };
+        if !self.lines.contains(&(node, flow.clone())) {
+            self.lines.push((node, flow.clone()));
+            self.world.give(node, Input::Opened(flow.clone()));
+        }
+        self.world.give(node, Input::Sip { flow, bytes });
+    }
+
+    /// OPTIONS and the registration, as all members tell.
+    fn duties(&mut self) -> [DutySummary; 2] {
+        let all: Vec<_> = (0..3)
+            .flat_map(|at| self.world.summary(at).duties)
+            .collect();
+        all.try_into().expect("each is one member's")
+    }
+}
+
+#[test]
+fn who_allows_one_connection_has_one_and_its_contact() {
+    let mut carrier = Carrier::new(lines::world(), "sip:one.example;transport=tcp");
+    carrier.pass(10);
+    assert_eq!(
+        carrier.registers, 1,
+        "nobody registers before it has met the others"
+    );
+    let first = carrier.lines[0].0;
+    for drains in [true, false] {
+        carrier
+            .world
+            .change(first, |info| info.meta.draining = drains);
+        carrier.pass(5);
+        let [(node, flow)] = &carrier.lines[..] else {
+            panic!("{:?}", carrier.lines);
+        };
+        assert_eq!(*node != first, drains);
+        let contact = format!("<sip:acct@{};transport=tcp>", flow.advertise);
+        assert_eq!(carrier.bound, [contact].into());
+    }
+}
+
+#[test]
+fn an_address_that_members_share_is_not_taken_back() {
+    let world = World::new(3, &Replication::default(), |_, meta| {
+        meta.sip = vec!["udp://192.0.2.1:5060".into()];
+    });
+    let mut carrier = Carrier::new(world, "sip:192.0.2.21");
+    carrier.pass(5);
+    let first = carrier.world.sent[0].node;
+    carrier
+        .world
+        .change(first, |info| info.meta.draining = true);
+    carrier.pass(10);
+    assert_eq!((carrier.registers, carrier.bound.len()), (2, 1));
+}
+
+// Not with a password that it has refused, nor before its Retry-After.
+#[test]
+fn a_carrier_that_returns_is_registered_with_anew() {
+    for (status, anew) in [(200, 1), (403, 0), (503, 0)] {
+        let mut carrier = Carrier::new(lines::world(), "sip:one.example");
+        carrier.status = Some(status);
+        carrier.pass(20);
+        assert_eq!(carrier.registers, 1);
+        carrier.status = None;
+        carrier.pass(20);
+        let [options, _] = carrier.duties();
+        assert_eq!(options.error.as_deref(), Some("down: 192.0.2.21:5060"));
+        carrier.status = Some(200);
+        carrier.pass(20);
+        assert_eq!(carrier.registers, 1 + anew, "{status}");
+        let done = carrier.duties().map(|duty| duty.state == DutyState::Done);
+        assert_eq!(done, [true, anew == 1]);
+    }
+}
+
+#[test]
+fn a_carrier_whose_name_leads_nowhere_is_listed() {
+    let mut carrier = Carrier::new(lines::world(), "sip:nowhere.example");
+    carrier.pass(5);
+    for duty in carrier.duties() {
+        assert_eq!(duty.state, DutyState::Failed);
+        assert!(duty.error.is_some_and(|why| why.contains("DNS")));
+    }
+}

@@ -1,0 +1,42 @@
+//! What single members do for the whole cluster, gathered from all.
+
+use callring_proto::io::DutySummary;
+
+use super::api::{DutiesAnswer, Duty};
+use super::desk::Desk;
+use super::gather::{Question, Reply};
+
+fn line(member: &str, duty: &DutySummary) -> Duty {
+    Duty {
+        name: format!("{}:{}", duty.kind.as_str(), duty.name),
+        owner: duty.is_owned().then(|| member.to_owned()),
+        epoch: duty.epoch,
+        number: duty.number,
+        state: duty.state.as_str().to_owned(),
+        last: duty.last_s,
+        left_s: duty.left_s,
+        next_s: duty.next_s,
+        error: duty.error.clone(),
+    }
+}
+
+impl Desk {
+    /// A line for each member that does a duty, and one for each task that nobody runs.
+    pub(super) async fn duties(&self) -> DutiesAnswer {
+        let view = self.gather.door.view();
+        let replies = self.gather.ask_all(&view, Question::Summary).await;
+        let mut duties = Vec::new();
+        for (node, reply) in &replies.by_node {
+            if let Reply::Summary(told) = reply {
+                let member = view.name(*node);
+                duties.extend(told.summary.duties.iter().map(|duty| line(&member, duty)));
+            }
+        }
+        duties.sort_by_cached_key(|duty| (duty.name.clone(), duty.owner.is_none()));
+        duties.dedup_by(|next, first| next.name == first.name && next.owner.is_none());
+        DutiesAnswer {
+            duties,
+            unreachable: replies.unreachable,
+        }
+    }
+}

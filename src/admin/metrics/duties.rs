@@ -1,0 +1,20 @@
+//! Metrics of what one member does for the whole cluster.
+
+use callring_proto::io::Summary;
+
+use super::Text;
+
+pub(super) fn render(text: &mut Text, summary: &Summary) {
+    text.gauge("duties_owned", "Duties that this member does for all.");
+    let owned = summary.duties.iter().filter(|duty| duty.is_owned());
+    text.sample("duties_owned", &[], owned.count());
+    text.counter("duty_runs_total", "Attempts at duties that have ended.");
+    for (labels, count) in &summary.duty_runs {
+        let (kind, outcome) = labels.split_once(' ').unwrap_or_default();
+        text.sample(
+            "duty_runs_total",
+            &[("kind", kind), ("outcome", outcome)],
+            count,
+        );
+    }
+}

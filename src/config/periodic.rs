@@ -1,0 +1,121 @@
+//! `[[task]]`: read, judged, and made into periodic tasks that post to a URL.
+
+use std::time::Duration;
+
+use super::address::is_dns_label;
+use super::peering::within;
+use super::place::{Given, Place, Problem};
+use super::routing;
+use super::tree::Section;
+use crate::{Apps, Periodic, Task};
+
+/// Most tasks: a shard looks at each of its own once a second.
+const TASKS_MAX: usize = 256;
+/// How long the answer is waited for, if nothing is said.
+const TIMEOUT_S: u32 = 30;
+/// The same at most.
+const TIMEOUT_S_MAX: u64 = 3_600;
+
+/// A `[[task]]` as written.
+#[derive(Clone, Debug)]
+pub(super) struct DraftTask {
+    place: Place,
+    name: Option<Given<String>>,
+    every_s: Option<Given<u64>>,
+    url: Option<Given<String>>,
+    timeout_s: Option<Given<u64>>,
+}
+
+/// A `[[task]]`, validated.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TaskConfig {
+    /// What it is called: the same at every member.
+    pub name: String,
+    /// From the start of one run to that of the next.
+    pub every: Duration,
+    /// What each run posts to.
+    pub url: String,
+    /// How long the answer is waited for.
+    pub timeout: Duration,
+}
+
+impl TaskConfig {
+    /// `apps`, with this task.
+    pub(crate) fn add(apps: Apps, task: &Self) -> Apps {
+        let (url, timeout) = (task.url.clone(), task.timeout);
+        apps.periodic(Periodic::new(&task.name, task.every, move |tick| {
+            Task::post(&url, &tick).timeout(timeout)
+        }))
+    }
+}
+
+pub(super) fn read_task(mut task: Section<'_, '_>) -> DraftTask {
+    let draft = DraftTask {
+        place: task.place(),
+        name: task.string("name"),
+        every_s: task.number("every_s"),
+        url: task.string("url"),
+        timeout_s: task.number("timeout_s"),
+    };
+    task.finish();
+    draft
+}
+
+pub(super) fn judge(drafts: &[DraftTask], problems: &mut Vec<Problem>) -> Vec<TaskConfig> {
+    let mut tasks: Vec<TaskConfig> = Vec::new();
+    for draft in drafts {
+        let every = within(
+            draft.every_s.as_ref(),
+            Periodic::EVERY_MAX.as_secs(),
+            problems,
+        );
+        let timeout = within(draft.timeout_s.as_ref(), TIMEOUT_S_MAX, problems);
+        let url = routing::url(draft.url.as_ref(), problems);
+        let (Some(name), Some(every), Some(url)) = (&draft.name, every, url) else {
+            problems.push(Problem {
+                place: draft.place.clone(),
+                text: "a task needs `name`, `every_s` and `url`".to_owned(),
+            });
+            continue;
+        };
+        if !is_dns_label(&name.value) {
+            let text = "a task's name has letters, digits and inner hyphens, at most 63";
+            problems.push(name.problem(text));
+        } else if tasks.iter().any(|other| other.name == name.value) {
+            problems.push(name.problem(format!("there are two tasks \"{}\"", name.value)));
+        } else if tasks.len() == TASKS_MAX {
+            problems.push(name.problem(format!("there are more than {TASKS_MAX} tasks")));
+        }
+        tasks.push(TaskConfig {
+            name: name.value.clone(),
+            every: Duration::from_secs(every.into()),
+            url,
+            timeout: Duration::from_secs(timeout.unwrap_or(TIMEOUT_S).into()),
+        });
+    }
+    tasks
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::{Config, Env, Flags};
+
+    const TASK: &str = "[[task]]\nname = \"bill\"\nevery_s = 60\nurl = \"http://a/b\"\n";
+
+    #[test]
+    fn a_task_is_whole_and_counts_among_what_members_share() {
+        let load = |text: &str| Config::load(Some(("c", text)), &Env::default(), &Flags::default());
+        for (text, expected) in [
+            (TASK.replace("60", "0"), "out of range: 1 to 604800"),
+            (TASK.replace("url", "#"), "a task needs"),
+            (TASK.replace("http", "ftp"), "has to begin with http://"),
+            (TASK.replace("bill", "a b"), "a task's name"),
+            (TASK.repeat(2), "two tasks"),
+        ] {
+            let problems = load(&text).expect_err(expected).0;
+            assert!(problems[0].text.contains(expected), "{problems:?}");
+        }
+        let hash = |text: &str| load(text).expect("it is right").shared_hash();
+        assert_ne!(hash(TASK), hash(&TASK.replace("60", "61")));
+    }
+}
