@@ -90,10 +90,13 @@ fn identity(config: &Config) -> Result<Option<Identity>, String> {
 
 /// Refuses settings of an application where the program has its own.
 fn no_other_app(settings: &[Setting]) -> Outcome {
-    let of_app = |table: &str| ["app", "peer", "route"].contains(&table);
+    let of_app = |one: &Setting| {
+        ["app", "peer", "route", "registrar"].contains(&&*one.table)
+            || one.key == "session_expires_s"
+    };
     let given = settings
         .iter()
-        .find(|one| of_app(&one.table) && one.from != "default");
+        .find(|one| of_app(one) && one.from != "default");
     given.map_or(Ok(()), |one| {
         Err(format!(
             "{}: {}.{} has no meaning here: this program brings its own application; leave it out",

@@ -210,6 +210,16 @@ fn settings_of_another_application_are_refused() {
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1));
     assert!(said.contains("--app has no meaning here"), "{said}");
+    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join("of-another-application.toml");
+    // Were it taken, the address would end the node, with other words.
+    let text = "[sip]\nsession_expires_s = 90\n[[sip.listener]]\nlisten = \"udp://192.0.2.1:5060\"";
+    std::fs::write(&file, text).expect("a file");
+    let output = Command::new(example("digits"))
+        .arg("--config")
+        .arg(file)
+        .output();
+    let said = String::from_utf8(output.expect("it runs").stderr).expect("text");
+    assert!(said.contains("session_expires_s has no meaning"), "{said}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Goal: an application that panics, or keeps too much, loses that call, and nothing else. Method:
 //! nodes wired by hand, whose application does so when a header field or a signal asks for it.
 
+use callring_proto::app::{App, Call, Event, Reply};
 use callring_proto::cluster::policy::Replication;
 
 use super::world::{MS, SECOND, World, request};
@@ -101,4 +102,42 @@ fn an_application_that_never_stops_loses_its_call() {
     let mut world = world();
     assert_eq!(invite(&mut world, "bad", "X-App: stubborn\n"), "500 INVITE");
     assert_eq!(invite(&mut world, "next", ""), "200 INVITE");
+}
+
+/// Keeps what serde writes and postcard can't read; answers INFO with a field that is none.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+#[serde(tag = "kind")]
+enum Newcomer {
+    #[default]
+    Careless,
+}
+
+impl App for Newcomer {
+    type State = Option<Self>;
+
+    fn name(&self) -> &'static str {
+        "newcomer"
+    }
+
+    fn on_event(&self, call: &mut Call<'_, Self::State>, event: Event) {
+        if let Event::Request { id, initial, .. } = event {
+            *call.state = Some(Self::Careless);
+            let value = if initial { "a" } else { "a\r\nX-Other: b" };
+            let reply = Reply::new(200).header("X-Said", value);
+            call.respond(id, reply.body("application/sdp", "v=0\r\n"));
+        }
+    }
+}
+
+#[test]
+fn what_cannot_be_written_or_read_back_leaves_no_phone_waiting() {
+    let mut world = world();
+    world.start_with(&Newcomer::Careless.into(), &Replication::default());
+    world.pass(3 * SECOND);
+    assert_eq!(invite(&mut world, "c", ""), "200 INVITE");
+    let tag = tag(&world);
+    ask(&mut world, 0, "ACK", "c", 1, &tag);
+    assert_eq!(ask(&mut world, 0, "INFO", "c", 2, &tag), "500 INFO");
+    let said = world.pass(40 * SECOND);
+    assert!(said.starts_with("BYE"), "{said}");
 }

@@ -77,7 +77,7 @@ impl Handler<'_> {
             return Rest::Rests;
         };
         let (app_state, faulty) = one.app_state();
-        if faulty {
+        if faulty || !one.reads_back(&app_state) {
             return Rest::Faulty;
         }
         let (call, ground) = (&*one.call, &mut *one.ground);

@@ -70,6 +70,24 @@ impl Running<'_> {
         (self.call.app_state(), true)
     }
 
+    /// Whether the application can read what it has written of the call. If not, the call ends
+    /// while its phones can still be told.
+    pub(in crate::shard) fn reads_back(&mut self, app_state: &[u8]) -> bool {
+        let app = &self.call.app;
+        let read = app.decode(app.state_version(), app_state);
+        let Some(error) = read.err().filter(|_| !self.call.broken) else {
+            return true;
+        };
+        tracing::error!(
+            key = ?self.key,
+            %error,
+            "the application's State can't be read back; the call ends. It must do without \
+             serde_json::Value and serde's tag, untagged, flatten and skip_serializing_if"
+        );
+        self.on_app_fault("app_state");
+        false
+    }
+
     /// The application's state or timers changed outside an event of the SIP side.
     pub(in crate::shard) fn touch(&mut self, now: Instant) {
         // A change that also ends the call is written once, when the call settles.

@@ -187,7 +187,16 @@ impl Running<'_> {
 /// What a command asks of one leg.
 fn tell_leg(leg: &mut Leg, command: Command) -> Result<(), CallError> {
     match command {
-        Command::Respond(id, reply) => leg.respond(id, &reply),
+        Command::Respond(id, reply) => {
+            let done = leg.respond(id, &reply);
+            if let Err(CallError::Write(error)) = &done
+                && !(100..200).contains(&reply.status)
+            {
+                tracing::warn!(%error, "an application's answer can't be written; 500 is sent");
+                return leg.respond(id, &Reply::new(500));
+            }
+            done
+        }
         Command::Notify(refer, line, last) => {
             leg.notify(refer, &line, last);
             Ok(())
