@@ -151,11 +151,13 @@ async def c17(site):
 
 
 async def c18(site):
-    (phone,), far = await crowd(site, 1, ["tcp"])
+    (known,), far = await crowd(site, 1, ["tcp"])
+    # On the connection that has registered nobody is asked for a password.
+    phone = await Agent(known.user, doors=lambda: [known.door]).listen((HERE, 5999))
     near, other = await talk(phone, far)
     for dies in False, True:
         if dies:
-            next(node for node in site.nodes if node.address == phone.door).kill()
+            next(node for node in site.nodes if node.address == known.door).kill()
         for at, node in enumerate(site.living()):
             thief = await Agent(phone.user, doors=lambda: [node.address]).listen((HERE, 6000 + 10 * dies + at))
             call = thief.dial("sip:faru0@example.com")

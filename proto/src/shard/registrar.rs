@@ -42,6 +42,7 @@ use crate::cluster::names::{Aged, Kinds};
 use crate::io::{Ask, PhoneSummary, UserSummary};
 use crate::sip::locator::Sealer;
 use crate::sip::message::Message;
+use crate::sip::passing::with_field;
 use crate::sip::registrar::{Answer, Book, Callee, Change, Phone, Terms, aor_in};
 use crate::wire::Ending;
 
@@ -158,11 +159,8 @@ pub(super) fn with_allowance(request: &Message, contacts: Option<usize>) -> Byte
     if contacts.is_none() && request.header_named(ALLOWANCE).is_none() {
         return request.bytes().clone();
     }
-    let bytes = request.bytes().trim_ascii_start();
-    let (line, rest) = bytes.split_at(memchr::memchr(b'\n', bytes).map_or(0, |end| end + 1));
     let contacts = contacts.map_or_else(|| "usual".to_owned(), |most| most.to_string());
-    let field = format!("{ALLOWANCE}: {contacts}\r\n");
-    [line, field.as_bytes(), rest].concat().into()
+    with_field(request, ALLOWANCE, &contacts)
 }
 
 /// Nobody can check the password of a REGISTER: it may refresh what stands, and nothing else.

@@ -71,6 +71,20 @@ pub fn onward(
     builder.build()
 }
 
+/// `request` as it came, with one more header field before all others: what one member tells
+/// another of it.
+#[must_use]
+pub fn with_field(request: &Message, name: &str, value: &str) -> Bytes {
+    let mut parts = request
+        .bytes()
+        .trim_ascii_start()
+        .splitn(2, |byte| *byte == b'\n');
+    let [line, rest] = [(); 2].map(|()| parts.next().unwrap_or_default());
+    [line, format!("\n{name}: {value}\r\n").as_bytes(), rest]
+        .concat()
+        .into()
+}
+
 /// The Via of who sent the request that `response` answers to us.
 #[must_use]
 pub fn sender(response: &Message) -> Option<Via<'_>> {

@@ -402,3 +402,17 @@ fn a_call_follows_a_phone_on_udp_into_another_network() {
         );
     }
 }
+
+#[test]
+fn what_vouches_for_a_caller_goes_no_further() {
+    let mut desk = desk();
+    let flow = connect(&mut desk, (1, 5060), Transport::Tcp, CALLEE);
+    register(&mut desk, &flow, 0);
+    let invite = format!(
+        "INVITE sip:b@{REALM} SIP/2.0\r\nVia: SIP/2.0/TCP {CALLEE};branch=z9hG4bKi\r\n\
+         From: <sip:b@{REALM}>;tag=b\r\nTo: <sip:b@{REALM}>\r\nCall-ID: own\r\nCSeq: 1 INVITE\r\n\
+         Contact: <sip:b@{CALLEE}>\r\nContent-Length: 0\r\n\r\n"
+    );
+    assert_eq!(says(&mut desk, &flow, invite), "INVITE to callee");
+    assert_eq!(desk.newest().header_named("Authorization"), None);
+}

@@ -98,10 +98,14 @@ impl Handler<'_> {
             return self.on_response(flow, bytes, message, now);
         }
         let Some(tag) = message.to_tag() else {
+            let (bytes, request) = match self.ground.vouch(&message, &flow, now) {
+                Some(vouched) => (vouched.bytes().clone(), vouched),
+                None => (bytes, message),
+            };
             let came = Came {
                 flow,
                 bytes,
-                request: message,
+                request,
                 hops: 0,
             };
             return self.on_tagless(came, now);

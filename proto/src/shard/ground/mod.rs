@@ -19,6 +19,7 @@
 //! | `replies` | answers that nothing need be kept for |
 //! | `refusals` | why somebody is turned away, for the log and the counters |
 //! | `trust` | who a request is from, and the question for it |
+//! | `vouched` | who has registered over a connection is known there |
 //! | `directory` | users that a URL knows, and requests that wait for its answer |
 //! | `counts` | counters |
 
@@ -33,6 +34,7 @@ mod refusals;
 mod replies;
 pub(super) mod searches;
 pub(super) mod trust;
+mod vouched;
 mod wakes;
 mod ways;
 
@@ -104,6 +106,7 @@ impl Ground {
         singles.retain(|peer| peer.single);
         let trust = Trust {
             users: config.apps.known_users(),
+            logins: vouched::Logins::default(),
             era: 0,
             failed: BTreeMap::new(),
             directory: config.apps.urls().users.clone().map(Directory::new),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::Ground;
 use super::directory::{Account, Directory};
+use super::vouched::Logins;
 use crate::app::{self, Command};
 use crate::base::flow::Flow;
 use crate::base::users::Users;
@@ -38,6 +39,8 @@ pub(in crate::shard) struct Trust {
     pub(in crate::shard) era: u32,
     /// Where logins have failed in this era, and how often.
     pub(in crate::shard) failed: BTreeMap<IpAddr, u8>,
+    /// Who has registered over the connections of this shard.
+    pub(in crate::shard) logins: Logins,
     /// Knows further users.
     pub(in crate::shard) directory: Option<Directory>,
 }
@@ -72,16 +75,15 @@ impl Trust {
 /// A user, as applications know him.
 pub(in crate::shard) fn name_of(shown: &Shown, realm: &str) -> Option<String> {
     match shown {
-        Shown::Known { user, .. } => {
-            // Some phones log in with the domain behind the name.
-            let own = user.rsplit_once('@').filter(|(_, domain)| *domain == realm);
-            Some(format!(
-                "{}@{realm}",
-                own.map_or(user.as_str(), |(name, _)| name)
-            ))
-        }
+        Shown::Known { user, .. } => Some(full_name(user, realm)),
         _ => None,
     }
+}
+
+/// `alice@example.com`. Some phones log in with the domain behind the name.
+pub(super) fn full_name(user: &str, realm: &str) -> String {
+    let own = user.rsplit_once('@').filter(|(_, domain)| *domain == realm);
+    format!("{}@{realm}", own.map_or(user, |(name, _)| name))
 }
 
 impl Ground {
@@ -95,6 +97,10 @@ impl Ground {
         let Some(users) = self.trust.users.clone().filter(|_| said) else {
             return (Shown::Nothing, None);
         };
+        if let Some((user, nonce)) = self.vouched(request, flow) {
+            let name = Some(user.clone());
+            return (Shown::Known { user, nonce }, name);
+        }
         let Some(guard) = self.guard(&users, request) else {
             return (Shown::Nothing, None);
         };

@@ -121,6 +121,7 @@ impl Streams {
     /// if that one ends as well (F6.4).
     pub(super) fn ended(&mut self, ground: &mut Ground, flow: &Flow, why: FlowEnd) -> Vec<Unsaid> {
         self.singles.ended(flow);
+        ground.trust.logins.forget(flow);
         let number = flow.connection.as_ref().map(|connection| connection.number);
         let Some(line) = number.and_then(|number| self.open.remove(&number)) else {
             return Vec::new();
@@ -175,6 +176,7 @@ impl Streams {
         if call.is_some() {
             self.note_call(ground, flow, message); // anybody can say 200
         }
+        ground.note_login(message, flow);
         let Some(key) = key(ground, flow, message) else {
             return true;
         };
@@ -224,6 +226,7 @@ impl Streams {
         if let Ok(message) = Message::parse(bytes.clone()) {
             self.note_call(ground, flow, &message);
             self.note_registered(ground, flow, &message);
+            ground.note_bound(&message, flow, now);
             let call = self.note_carried(ground, flow, &message, !message.is_request());
             let asks = message.is_request().then(|| message.branch());
             carried = call.map(|call| (call, asks.flatten().map(str::to_owned)));

@@ -172,7 +172,7 @@ impl Book {
                 .flat_map(|own| own.live())
                 .any(|(bound, contact)| {
                     let path = bound.path == register.path;
-                    bound.flow.remote == flow.remote && path && contact.value == wish.value
+                    way_of(&bound.flow) == way_of(flow) && path && contact.value == wish.value
                 })
         };
         let wishes = register.wishes();

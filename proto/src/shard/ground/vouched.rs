@@ -1,0 +1,151 @@
+//! Who has registered over a connection need not show his password there again (NAMES.md N20).
+//!
+//! Only the shard that has the connection knows of it. It vouches for a request by a field with a
+//! seal, which any member can judge and none passes on, as with all that is shown for our realms.
+
+use std::collections::BTreeMap;
+
+use super::Ground;
+use super::trust::full_name;
+use crate::base::flow::Flow;
+use crate::base::time::{Duration, Instant};
+use crate::sip::digest::Source;
+use crate::sip::header::{HeaderName, NameAddr};
+use crate::sip::message::Message;
+use crate::sip::method::Method;
+use crate::sip::passing::with_field;
+use crate::sip::registrar::{aor_among, aor_in};
+
+/// What is known of who is at the other end of one connection.
+#[derive(Debug, Default)]
+struct Login {
+    /// A hash of the Contact that was last asked for.
+    contact: u64,
+    /// A hash of the address that it is bound to, and until when.
+    bound: Option<(u64, Instant)>,
+    /// It has spoken for somebody else: a proxy, or a user with several addresses.
+    shared: bool,
+}
+
+/// By the numbers of their connections.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct Logins(BTreeMap<u64, Login>);
+
+impl Logins {
+    /// A connection is gone.
+    pub(in crate::shard) fn forget(&mut self, gone: &Flow) {
+        if let Some(gone) = gone.id() {
+            self.0.remove(&gone.number);
+        }
+    }
+}
+
+impl Ground {
+    /// Names an address with the passwords that count now: after a change everybody shows his anew.
+    fn print_of_aor(&self, aor: &str) -> Option<u64> {
+        Some(self.sealer.position(aor.as_bytes()) ^ self.trust.users.as_ref()?.fingerprint())
+    }
+
+    /// A request has come over a connection of this shard, for the first time.
+    pub(in crate::shard) fn note_login(&mut self, request: &Message, flow: &Flow) -> Option<()> {
+        let registers = request.is_request() && *request.method() == Method::Register;
+        let users = self.trust.users.as_ref().filter(|_| registers)?;
+        let (guard, address) = (self.guard(users, request)?, flow.remote.ip());
+        let user = full_name(
+            &guard.claim(&Source { request, address })?.user,
+            guard.realm,
+        );
+        let own = aor_in(request, users.domains())?.strip_prefix("sip:") == Some(&user);
+        let contact = request
+            .contact()
+            .map(|one| self.sealer.position(one.uri.as_str().as_bytes()));
+        let login = self.trust.logins.0.entry(flow.id()?.number).or_default();
+        login.shared |= !own || is_passed_on(request);
+        login.contact = contact.unwrap_or(login.contact);
+        Some(())
+    }
+
+    /// A message leaves by such a connection: it may say for how long its phone is registered.
+    pub(in crate::shard) fn note_bound(
+        &mut self,
+        response: &Message,
+        flow: &Flow,
+        now: Instant,
+    ) -> Option<()> {
+        let judged =
+            *response.method() == Method::Register && matches!(response.status(), Some(200 | 403));
+        let users = self.trust.users.as_ref().filter(|_| judged)?;
+        let aor = self.print_of_aor(&aor_in(response, users.domains())?)?;
+        let login = self.trust.logins.0.get_mut(&flow.id()?.number)?;
+        let mut listed = response
+            .values(HeaderName::Contact)
+            .flat_map(NameAddr::parse);
+        let own =
+            listed.find(|one| self.sealer.position(one.uri.as_str().as_bytes()) == login.contact);
+        let seconds = own.and_then(|one| one.params.value("expires")?.parse().ok());
+        login.bound = seconds.map(|seconds| (aor, now + Duration::from_secs(seconds)));
+        Some(())
+    }
+
+    /// The address in From, and the field that vouches for it in this request on this connection.
+    fn voucher(&self, request: &Message, flow: &Flow) -> Option<(String, String)> {
+        let users = self.trust.users.as_ref()?;
+        let aor = aor_among(&request.from().ok()?.uri, users.domains())?;
+        let names = (
+            flow.id()?,
+            &aor,
+            request.call_id(),
+            request.from_tag(),
+            request.cseq_number(),
+        );
+        let seal = self
+            .sealer
+            .fingerprint(&[b"vouched", &postcard::to_stdvec(&names).ok()?]);
+        let value = format!(
+            "Digest realm=\"{}\", vouched={seal:x}",
+            aor.rsplit_once('@')?.1
+        );
+        Some((aor, value))
+    }
+
+    /// A request outside a call as it goes on, if its sender has registered by this connection.
+    pub(in crate::shard) fn vouch(
+        &self,
+        request: &Message,
+        flow: &Flow,
+        now: Instant,
+    ) -> Option<Message> {
+        let asked = request.method().may_begin() || *request.method() == Method::Message;
+        let here = flow
+            .id()
+            .filter(|_| asked && self.holder(flow) == Some(self.shard))?;
+        let login = self.trust.logins.0.get(&here.number)?;
+        let shows = request.header(HeaderName::Authorization).is_some();
+        let (bound, until) = login
+            .bound
+            .filter(|_| !login.shared && !shows && !is_passed_on(request))?;
+        let (aor, value) = self.voucher(request, flow)?;
+        if now >= until || self.print_of_aor(&aor) != Some(bound) {
+            return None;
+        }
+        Message::parse(with_field(request, "Authorization", &value)).ok()
+    }
+
+    /// The user that a member vouches for, and a number that names the request as a nonce would.
+    pub(super) fn vouched(&self, request: &Message, flow: &Flow) -> Option<(String, u64)> {
+        let said = request
+            .header(HeaderName::Authorization)
+            .filter(|said| said.contains("vouched="))?;
+        let (aor, value) = self.voucher(request, flow)?;
+        // Compared by hashes that nobody can aim at, so that the time it takes says nothing.
+        let print = |text: &str| self.sealer.fingerprint(&[text.as_bytes()]);
+        let user = aor
+            .strip_prefix("sip:")
+            .filter(|_| print(said) == print(&value))?;
+        Some((user.to_owned(), self.sealer.position(value.as_bytes())))
+    }
+}
+
+fn is_passed_on(request: &Message) -> bool {
+    request.values(HeaderName::Via).nth(1).is_some()
+}
