@@ -31,6 +31,8 @@ const HANGUP_AFTER_S_MAX: u64 = 86_400;
 /// What RFC 4028 4 recommends.
 const SESSION_EXPIRES_S: u64 = 1_800;
 const SESSION_EXPIRES_S_MAX: u64 = 86_400;
+/// A call stops looking for its phone soon after this.
+const FLOW_WAIT_S_MAX: u64 = 150;
 
 /// An application that ships in the binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +56,8 @@ pub struct AppConfig {
     pub tasks: Vec<TaskConfig>,
     /// Seconds after which a session ends that nobody refreshes; none: only where phones wish so.
     pub session_expires: Option<u32>,
+    /// See [`Apps::flow_wait`].
+    pub flow_wait: Duration,
     /// What peers know us by.
     pub logins: Vec<PeerLogin>,
     /// Who has a password here; none: nobody is asked for one.
@@ -130,12 +134,15 @@ impl AppConfig {
             AppKind::B2bua => Apps::from(b2bua).with(answer),
         };
         let apps = self.tasks.iter().fold(apps, TaskConfig::add);
-        let mut apps = apps.session_expires(self.session_expires);
+        let mut apps = apps
+            .session_expires(self.session_expires)
+            .flow_wait(self.flow_wait);
+        let accepts = self.routes.peers.iter().any(|peer| !peer.accept.is_empty());
         if let Some(users) = &self.users {
             apps = apps.users(users.read()?.into()).registrar(users.rules);
             apps = apps.registrar_urls(users.urls.clone());
         }
-        if joins || !self.routes.routes.is_empty() || self.users.is_some() {
+        if joins || accepts || !self.routes.routes.is_empty() || self.users.is_some() {
             apps = apps.chosen_by(self.routes.clone());
         }
         if self.logins.is_empty() {
@@ -168,6 +175,7 @@ impl Judge {
             routes,
             tasks: periodic::judge(&draft.tasks, &mut self.problems),
             session_expires: self.session_expires(draft),
+            flow_wait: self.flow_wait(draft),
             logins: known::judge_logins(&draft.peers, &mut self.problems),
             users: self.users(draft),
         };
@@ -216,6 +224,11 @@ impl Judge {
         }
         let least = u64::from(MIN_SE);
         Some(self.number(given, least, SESSION_EXPIRES_S_MAX, SESSION_EXPIRES_S))
+    }
+
+    fn flow_wait(&mut self, draft: &Draft) -> Duration {
+        let (given, usual) = (draft.flow_wait_s.as_ref(), Apps::FLOW_WAIT.as_secs());
+        Duration::from_secs(self.number(given, 1, FLOW_WAIT_S_MAX, usual))
     }
 
     fn answer(&mut self, draft: &Draft) -> AnswerOptions {

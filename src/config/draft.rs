@@ -54,6 +54,7 @@ pub(crate) struct Draft {
     pub(crate) silence_ms: Option<Given<u64>>,
     pub(crate) alone: Option<Given<String>>,
     pub(crate) merged: Option<Given<String>>,
+    pub(crate) flow_wait_s: Option<Given<u64>>,
     pub(crate) session_expires_s: Option<Given<u64>>,
     pub(crate) certificates: Vec<Given<String>>,
     pub(crate) connections: Option<Given<u64>>,
@@ -93,6 +94,7 @@ impl Draft {
         if let Some(mut sip) = top.table("sip") {
             draft.merged = sip.string("merged");
             draft.session_expires_s = sip.number("session_expires_s");
+            draft.flow_wait_s = sip.number("flow_wait_s");
             draft.move_rate = sip.number("move_rate");
             draft.certificates = sip.strings("certificates").unwrap_or_default();
             for listener in sip.tables("listener") {

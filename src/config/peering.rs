@@ -52,6 +52,7 @@ pub(super) struct DraftPeer {
     pub(super) user: Option<Given<String>>,
     pub(super) registered: Option<Given<bool>>,
     udp_max: Option<Given<u64>>,
+    accept: Vec<Given<String>>,
     pub(super) connect: Option<Given<String>>,
 }
 
@@ -96,6 +97,7 @@ pub(super) fn read_peer(mut peer: Section<'_, '_>) -> DraftPeer {
         user: peer.string("user"),
         registered: peer.boolean("registered"),
         udp_max: peer.number("udp_max"),
+        accept: peer.strings("accept").unwrap_or_default(),
         connect: peer.string("connect"),
     };
     peer.refuse(&["tls"], NOT_YET);
@@ -204,6 +206,7 @@ fn judge_peer(draft: &DraftPeer, problems: &mut Vec<Problem>) -> Peer {
         tls_names: names.collect(),
         user: text(draft.user.as_ref()),
         registered: draft.is_registered(),
+        accept: draft.accept.iter().map(|tag| tag.value.clone()).collect(),
     }
 }
 

@@ -215,6 +215,8 @@ fn replication(list: &mut List, draft: &Draft, config: &Config) {
         json!(config.app.session_expires.unwrap_or(0)),
         &draft.session_expires_s,
     );
+    let wait = json!(config.app.flow_wait.as_secs());
+    list.add("sip", "flow_wait_s", wait, &draft.flow_wait_s);
     let limits = &config.limits;
     list.add(
         "sip",

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{AnyApp, App, Command, Login, Message, PeerRules, RegistrarRules, Source, Users};
 use crate::base::task::Periodic;
@@ -33,6 +34,12 @@ pub trait Choose: Send + Sync + 'static {
     fn peer<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
         let _ = source;
         None
+    }
+
+    /// Whether an INVITE from there may require this extension, which callring does not know.
+    fn accepts(&self, source: Source<'_>, tag: &str) -> bool {
+        let _ = (source, tag);
+        false
     }
 
     /// Where a MESSAGE outside a call goes (RFC 3428).
@@ -79,6 +86,7 @@ pub struct Apps {
     choose: Option<Arc<dyn Choose>>,
     periodic: Vec<Periodic>,
     session_expires: Option<u32>,
+    flow_wait: Duration,
     logins: Option<Arc<Logins>>,
     users: Option<Arc<Users>>,
     registrar: Option<RegistrarRules>,
@@ -100,6 +108,7 @@ impl<A: App> From<A> for Apps {
             choose: None,
             periodic: Vec::new(),
             session_expires: None,
+            flow_wait: Self::FLOW_WAIT,
             logins: None,
             users: None,
             registrar: None,
@@ -109,6 +118,9 @@ impl<A: App> From<A> for Apps {
 }
 
 impl Apps {
+    /// What [`Apps::flow_wait`] is unless it is said.
+    pub const FLOW_WAIT: Duration = Duration::from_mins(1);
+
     /// Adds an application: for calls that [`Apps::chosen_by`] gives it, and those that it has at
     /// other members.
     #[must_use]
@@ -144,6 +156,26 @@ impl Apps {
     pub fn session_expires(mut self, seconds: Option<u32>) -> Self {
         self.session_expires = seconds;
         self
+    }
+
+    /// How long a call waits at least for a registered phone that has lost its connection, before
+    /// it asks one that has registered in its place. If that one knows no such call, it ends. It
+    /// looks for three minutes.
+    #[must_use]
+    pub fn flow_wait(mut self, span: Duration) -> Self {
+        self.flow_wait = span;
+        self
+    }
+
+    pub(crate) const fn waits_for_flows(&self) -> Duration {
+        self.flow_wait
+    }
+
+    /// As [`Choose::accepts`].
+    pub(crate) fn accepts(&self, source: Source<'_>, tag: &str) -> bool {
+        self.choose
+            .as_ref()
+            .is_some_and(|one| one.accepts(source, tag))
     }
 
     /// Has requests of ours show who we are, where somebody asks for that (RFC 3261 22): `find`

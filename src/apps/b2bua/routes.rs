@@ -30,6 +30,8 @@ pub struct Peer {
     pub user: Option<String>,
     /// It is whoever shows the password of any user.
     pub registered: bool,
+    /// Option tags that its INVITEs may require, whichever application serves them.
+    pub accept: Vec<String>,
 }
 
 impl Peer {
@@ -294,6 +296,16 @@ impl Choose for Routes {
         self.peer_from(source)
     }
 
+    fn accepts(&self, source: Source<'_>, tag: &str) -> bool {
+        let name = self.peer_from(source);
+        let own = self
+            .peers
+            .iter()
+            .filter(|peer| Some(peer.rules.name.as_str()) == name);
+        own.flat_map(|peer| &peer.accept)
+            .any(|one| one.eq_ignore_ascii_case(tag))
+    }
+
     fn choose(&self, request: &Message, source: Source<'_>) -> Result<Choice, u16> {
         let peer = self.admit(source)?;
         let mut routes = self.routes.iter();
@@ -416,6 +428,7 @@ mod tests {
             tls_names: tls_names.iter().map(|name| (*name).to_owned()).collect(),
             user: Some(user.to_owned()).filter(|user| !matches!(user.as_str(), "" | "*")),
             registered: user == "*",
+            accept: Vec::new(),
         };
         let routes = Routes {
             peers: vec![

@@ -127,3 +127,17 @@ fn a_message_outside_a_call_is_passed_on() {
     assert_eq!(desk.newest().header_named("Unsupported"), Some("x"));
     desk.is_empty();
 }
+
+#[test]
+fn a_peer_may_require_what_it_is_allowed_to() {
+    for (source, required, status) in [
+        ("192.0.2.9", "siprec", 200),
+        ("192.0.2.9", "siprec, magic", 420),
+        ("192.0.2.77", "siprec", 420),
+    ] {
+        let peer = format!("name = \"sbc\"\nsources = [\"{source}\"]\naccept = [\"siprec\"]");
+        let mut desk = desk(&format!("[[peer]]\n{peer}\n"));
+        desk.caller("INVITE", 1, &format!("Require: {required}\r\n"), OFFER);
+        assert_eq!(desk.newest().status(), Some(status), "{source} {required}");
+    }
+}

@@ -416,3 +416,26 @@ fn what_vouches_for_a_caller_goes_no_further() {
     assert_eq!(says(&mut desk, &flow, invite), "INVITE to callee");
     assert_eq!(desk.newest().header_named("Authorization"), None);
 }
+
+/// FLOWS.md F4.5: not at once, for it may be another phone that says the same of itself.
+#[test]
+fn the_call_of_a_phone_that_was_restarted_ends() {
+    let mut desk = desk();
+    let before = connect(&mut desk, (1, 5060), Transport::Tcp, CALLEE);
+    register(&mut desk, &before, 0);
+    desk.caller("INVITE", 1, "", OFFER);
+    picks_up(&mut desk, &before);
+    desk.caller("ACK", 1, "", "");
+    let (flow, why) = (before, FlowEnd::Closed);
+    desk.give(Input::Ended { flow, why });
+    let after = connect(&mut desk, (2, 5060), Transport::Tcp, OTHER);
+    register_with(&mut desk, &after, 0, |text| {
+        text.replace("ID: phone", "ID: anew")
+    });
+    assert_eq!(desk.pass(SECOND * 59), "");
+    let said = desk.pass(SECOND * 6);
+    assert!(said.ends_with(" to other"), "{said}");
+    let question = desk.newest().clone();
+    let said = answer(&mut desk, &after, &question, 481);
+    assert!(said.contains("BYE to caller"), "{said}");
+}

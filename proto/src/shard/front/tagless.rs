@@ -5,6 +5,7 @@
 use bytes::Bytes;
 
 use super::{Handler, Whose};
+use crate::app::Source;
 use crate::base::flow::Flow;
 use crate::base::ids::CallId;
 use crate::base::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use crate::shard::births::{Newborn, serving};
 use crate::sip::leg::server_key;
 use crate::sip::message::Message;
 use crate::sip::method::Method;
-use crate::sip::reception::{Verdict, screen};
+use crate::sip::reception::{Verdict, screen, unsupported};
 use crate::sip::transaction::key::TransactionKey;
 use crate::wire::{self, Submit};
 
@@ -112,9 +113,7 @@ impl Handler<'_> {
                     ..
                 }
             )
-            && serving(self.ground, self.books, request, flow)?
-                .app
-                .passes_on()
+            && self.takes_strange(request, flow)?
         {
             verdict = screen(request, events, true);
         }
@@ -131,6 +130,24 @@ impl Handler<'_> {
                 None
             }
         }
+    }
+
+    /// Whether an INVITE is served that requires or brings what nobody here knows. None: it was
+    /// answered.
+    fn takes_strange(&mut self, invite: &Message, flow: &Flow) -> Option<bool> {
+        let serving = serving(self.ground, self.books, invite, flow)?;
+        let source = Source {
+            user: serving.user.as_deref(),
+            ..self.books.source_of(flow)
+        };
+        let accepted = |tag| self.ground.apps().accepts(source, tag);
+        let required = unsupported(invite);
+        Some(
+            serving.app.passes_on()
+                || required
+                    .as_ref()
+                    .is_some_and(|tags| tags.split(", ").all(accepted)),
+        )
     }
 
     /// A new call: here, or at a member that takes calls.

@@ -46,7 +46,14 @@ impl Running<'_> {
         for phone in phones.iter().filter(there) {
             // Others than this phone come from the address of a proxy.
             let own = |leg: &Leg| leg.dialog().flow.is_stream() || leg.is_direct();
-            let came = |leg: &Leg| own(leg) && phone.came_by(&leg.dialog().flow);
+            // F4.5: a namesake would say 481 too, so the phone itself has time to come back first.
+            let wait = self.ground.apps().waits_for_flows();
+            let given_up =
+                |leg: &Leg| leg.is_stranded() && !leg.is_dialing() && leg.away_for(now) >= wait;
+            let came = |leg: &Leg| {
+                let flow = &leg.dialog().flow;
+                own(leg) && (phone.came_by(flow) || given_up(leg) && phone.succeeds(flow))
+            };
             while let Some(id) = self.call.sip.find(came) {
                 let way = self.ground.way_to_phone(&phone.flow, Some(self.key));
                 let leg = self.call.sip.leg_mut(id);

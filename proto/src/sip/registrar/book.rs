@@ -59,7 +59,8 @@ pub(super) struct Bound {
     pub(super) instance: Option<String>,
     pub(super) reg_id: Option<u32>,
     pub(super) agent: String,
-    /// The ways that it came by before, the latest last: see [`Phone::came_by`].
+    /// The ways that it came by before, the latest last: see [`Phone::came_by`]. Inverted: those of
+    /// registrations that it has replaced.
     pub(super) before: Vec<u64>,
 }
 
@@ -166,6 +167,13 @@ impl Phone {
                 && target.address.ip().to_canonical() == from.ip().to_canonical()
                 && target.address.port() != from.port()
         })
+    }
+
+    /// Whether it has taken the place of a registration that came by this way: it is that phone,
+    /// started anew, or one that says the same of itself (FLOWS.md F3.2).
+    #[must_use]
+    pub fn succeeds(&self, flow: &Flow) -> bool {
+        self.before.contains(&!way_of(flow)) && way_of(flow) != way_of(&self.flow)
     }
 
     /// Whether the phone came by this way before, and has registered by another one since.

@@ -275,10 +275,10 @@ impl Book {
         };
         let gone = self.let_go(|_, one| one.left_ms > 0 && goes(one)) > 0;
         let asked_for = asked.len();
-        let (entry, change) = renewed(before, asked, register, flow);
+        let (mut entry, change) = renewed(before, asked, register, flow);
         let change = if gone { Change::Fresh } else { change };
         if entry.bound.is_some() && change == Change::Fresh {
-            self.succeed(&entry, is_lost);
+            self.succeed(&mut entry, is_lost);
         }
         self.entries.push(entry);
         self.entries.sort_unstable_by_key(|one| one.id);
@@ -307,8 +307,8 @@ impl Book {
     /// A phone that was started anew has another Call-ID: what it had registered before is over. It
     /// is known by its Contact, by what it is woken by, or by what it calls itself if nobody is
     /// reached there any more: two phones may say the same of themselves (FLOWS.md F3.2).
-    fn succeed(&mut self, entry: &Entry, is_lost: impl Fn(&Flow) -> bool) {
-        let Some(new) = &entry.bound else { return };
+    fn succeed(&mut self, entry: &mut Entry, is_lost: impl Fn(&Flow) -> bool) {
+        let Some(new) = &mut entry.bound else { return };
         // RFC 5626 6: of a phone that has several ways each is one, whatever its Contact says.
         let ways = |old: &Bound| {
             let named = new.instance.is_some() && new.instance == old.instance;
@@ -329,6 +329,7 @@ impl Book {
             let same_phone = old.instance.is_some()
                 && (&old.instance, old.reg_id) == (&new.instance, new.reg_id);
             if !ways(old) && same_contact(old) || same_phone && is_lost(&old.flow) {
+                new.before.push(!way_of(&old.flow));
                 other.turn_to_stone(other.kept_ms);
             }
         }
