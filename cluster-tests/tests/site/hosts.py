@@ -120,6 +120,8 @@ class Site:
         self.binary, self.nodes, self.holder = binary, [], None
         # More keys of [sip], and those of [limits].
         self.further, self.limits = "", ""
+        # More keys of the listener for TLS, more of the configuration, more options of dnsmasq.
+        self.tls, self.tables, self.records = "", "", []
         self.libraries = Path(binary).parent.parent
         Path("resolv.conf").write_text(f"nameserver {HERE}\n")
         run(f"""mount --bind resolv.conf /etc/resolv.conf; mount -t tmpfs none /run
@@ -144,7 +146,7 @@ class Site:
         run(f"{self.binary} pki init --dir pki --cluster site")
         addresses = [f"10.9.0.{number + 1}" for number in range(len(roles))]
         self.doors = [VIRTUAL] if virtual else addresses
-        records = []
+        records = list(self.records)
         for at, door in enumerate(self.doors):
             records.append(f"host-record=d{at}.example.com,{door}")
             for service, port in ("sip", 5060), ("sips", 5061):
@@ -198,7 +200,8 @@ class Site:
 
 def configuration(site, name, role, address, seeds, virtual):
     door, scope = (VIRTUAL, "cluster") if virtual else (address, "node")
-    listeners = (f'{{ listen = "{by}://{door}:{port}", scope = "{scope}" }}' for by, port in PORTS.items())
+    more = {by: f'scope = "{scope}"' + site.tls * (by == "tls") for by in PORTS}
+    listeners = (f'{{ listen = "{by}://{door}:{port}", {more[by]} }}' for by, port in PORTS.items())
     return f"""
         node = {{ name = "{name}", role = "{role}", shards = 2, stop_timeout_s = 60 }}
         cluster = {{ listen = "{address}:7060", seeds = {[f"{seed}:7060" for seed in seeds]}, pki = "pki" }}
@@ -207,4 +210,5 @@ def configuration(site, name, role, address, seeds, virtual):
         app = {{ kind = "b2bua" }}
         registrar = {{ domains = ["example.com"], users = "users" }}
         route = [{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{FAR[0]}:{FAR[1]}"] }}, {{ to = ["registered"] }}]
+        {site.tables}
     """

@@ -1,14 +1,16 @@
 """The configurations of docs/trunks.md as they are printed, with their real names and addresses,
 against stand-ins that refuse what the real ones are known to refuse. Only /etc/callring is elsewhere."""
 
+import asyncio
 import os
 import re
 import secrets
 import ssl
+import time
 from pathlib import Path
 
-from agent import ALLOW, Agent, digest, inside, parameters
-from hosts import Node, certificate, secret, until
+from agent import ALLOW, Agent, beside, digest, inside, parameters
+from hosts import FAR, HERE, Node, certificate, run, secret, until
 
 PAGE = (Path(__file__).parents[3] / "docs/trunks.md").read_text()
 NODE, OFFICE, OURS, THEIRS = "203.0.113.5", "10.0.0.10", "+15550100", "+15550199"
@@ -162,4 +164,53 @@ async def proxy(site):
     await strangers_are_refused(site)
 
 
+class Hub(Agent):
+    """Notes the addresses whose OPTIONS name the host of their certificate."""
+
+    def objection(self, request):
+        (_, name), = self.writer.get_extra_info("peercert")["subjectAltName"]
+        if not all(name in request[field] for field in ("Contact", "From")):
+            return (403,)
+        self.askers.append(self.writer.get_extra_info("peername")[0])
+
+
+async def c16(site):
+    for name in "hub", "other":
+        certificate(name, f"{name}.example.net")
+    run("cat hub.pem other.pem > clients.pem")
+    os.environ["SSL_CERT_FILE"] = "hub.pem"
+    site.records = [f"host-record=hub.example.net,{HERE}"]
+    site.tls = ', advertise = "example.com:5061", clients = "clients.pem"'
+    site.tables = """[[peer]]
+        name = "hub"
+        address = ["sip:hub.example.net:5061;transport=tls"]
+        tls_names = ["hub.example.net"]
+        identity = "example.com"
+        options_interval_s = 5"""
+    await site.cluster(["nobody"], virtual=False)
+
+    def context(side, name):
+        made = ssl.SSLContext(side)
+        made.load_cert_chain(f"{name}.pem", f"{name}.key")
+        made.load_verify_locations("sip.pem")
+        made.verify_mode = ssl.CERT_REQUIRED
+        return made
+
+    hub = await Hub(THEIRS, "tls").listen((HERE, 5061), context(ssl.PROTOCOL_TLS_SERVER, "hub"))
+    hub.askers = []
+    first = (await until("it is asked", lambda: hub.askers))[0]
+    next(node for node in site.nodes if node.address == first).kill()
+    killed = time.monotonic()
+    await until("another member asks", lambda: hub.askers[-1] != first)
+    print(f"asked again after {time.monotonic() - killed:.1f} s")
+    await Agent("far").listen(FAR)
+    for name, status in ("hub", 200), ("other", 401):  # a stranger may still be a user here
+        caller, shown = Agent(name, "tls"), context(ssl.PROTOCOL_TLS_CLIENT, name)
+        ends = await asyncio.open_connection(hub.askers[-1], 5061, ssl=shown, server_hostname="example.com")
+        caller.writer = ends[1]
+        beside(caller.read(*ends))
+        assert (await caller.dial("sip:far@example.com").ask("INVITE")).status == status
+
+
 SCENES = {f"recipe-{one.__name__}": one for one in (twilio, twilio_secure, telnyx, exchange, proxy)}
+SCENES["c16-script"] = c16
