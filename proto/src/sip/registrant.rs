@@ -21,6 +21,8 @@ use crate::sip::write::RequestBuilder;
 const REFUSED: [Duration; 2] = [Duration::from_secs(600), Duration::from_secs(3_600)];
 /// The same after nobody has answered.
 const SILENT: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(1_800)];
+/// Longest that a registrar can ask to be left alone for.
+const RETRY_AFTER_MAX: Duration = Duration::from_hours(24);
 /// From the end of a connection to the next REGISTER: whoever restarts is back by then.
 const LOST: Duration = Duration::from_secs(1);
 /// With less time left a registration counts as lost.
@@ -74,6 +76,8 @@ pub struct Registrant {
     proof: Option<Proof>,
     /// Contacts of members that no longer speak for us.
     stale: Vec<String>,
+    /// The registrar may take only one Contact in a request: those are left to run out.
+    single: bool,
     steps: u8,
     /// The last pause after a failure.
     pause: Duration,
@@ -116,6 +120,7 @@ impl Registrant {
             wants: wants.clone(),
             call_id,
             cseq: 0,
+            single: false,
             proof: login.clone().map(Proof::new),
             login,
             steps: 0,
@@ -271,12 +276,26 @@ impl Registrant {
                     None => self.refused(answer, REFUSED, now),
                 }
             }
+            400 | 403
+                if may
+                    && !self.is_leaving()
+                    && self.stale.iter().any(|one| *one != self.contact(flow)) =>
+            {
+                (self.single, self.stale) = (true, Vec::new());
+                match status {
+                    400 => Next::Again,
+                    _ => self.refused(answer, REFUSED, now), // or the password is wrong
+                }
+            }
             _ if is_passing(status) => {
                 self.refused(answer, SILENT, now);
                 let later = answer.header_named("Retry-After");
                 let later = later.and_then(|text| text.split([';', '(', ' ']).next());
                 if let Some(seconds) = later.and_then(|text| text.parse::<u32>().ok()) {
-                    self.not_before = after(now, Duration::from_secs(seconds.into()));
+                    self.not_before = after(
+                        now,
+                        Duration::from_secs(seconds.into()).min(RETRY_AFTER_MAX),
+                    );
                     self.due = self.due.max(self.not_before);
                 }
                 Next::Elsewhere
@@ -300,20 +319,30 @@ impl Registrant {
         let (own, user) = (flow.advertise.as_ref(), self.wants.user());
         let contacts = answer.values(HeaderName::Contact);
         let contacts = contacts.filter_map(|value| NameAddr::parse(value).ok());
-        let mut granted = answer.expires().unwrap_or(self.expires_s);
+        let (mut granted, mut translated) = (None, Vec::new());
         let mut stale = Vec::new();
         for contact in contacts.filter(|one| one.uri.user_text().as_deref() == Some(user)) {
             let place = place_of(&contact.uri);
+            let left = contact.params.value("expires");
+            let left = left.and_then(|left| left.parse::<u32>().ok());
             if place == own {
-                let left = contact.params.value("expires");
-                granted = left.and_then(|left| left.parse().ok()).unwrap_or(granted);
+                granted = left.or(answer.expires()).or(Some(self.expires_s));
             } else if ours(&place) {
                 stale.push(format!("<{}>", contact.uri.as_str()));
+            } else {
+                translated.extend(left.filter(|left| *left > 0));
             }
         }
-        stale.truncate(STALE_MAX);
+        stale.truncate(if self.single { 0 } else { STALE_MAX });
         self.stale = stale;
-        let granted = granted.max(1);
+        // Where ours is not listed, a NAT or an SBC has made one of the others of it.
+        let shortest = translated.into_iter().chain(answer.expires()).min();
+        let granted = granted.or(shortest).unwrap_or(self.expires_s);
+        if granted == 0 {
+            self.standing = Standing::Refused(200, "granted for no time".to_owned());
+            self.rest(SILENT, now);
+            return Next::Rest;
+        }
         self.standing = Standing::Registered(after(now, Duration::from_secs(granted.into())));
         if !self.stale.is_empty() && self.steps < STEPS_MAX {
             return Next::Again; // another member has registered before us

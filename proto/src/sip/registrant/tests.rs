@@ -242,3 +242,33 @@ fn what_stands_is_tried_again_before_it_is_over() {
     desk.registrant.on_silence(desk.now);
     assert_eq!(desk.rests(), 30);
 }
+
+#[test]
+fn odd_answers_neither_lose_a_registration_nor_flood() {
+    for (status, field, rests) in [
+        (
+            200,
+            ("Contact", "<sip:acct@203.0.113.9:777>;expires=20"),
+            15,
+        ),
+        (200, ("Contact", "<sip:acct@192.0.2.1:5060>;expires=0"), 30),
+        (503, ("Retry-After", "4294967295"), 86_400),
+    ] {
+        let mut desk = Desk::new(&[]);
+        desk.hears(status, &[field]);
+        assert_eq!(desk.rests(), rests, "{field:?}");
+    }
+}
+
+#[test]
+fn who_refuses_several_contacts_is_offered_one() {
+    for (status, rests) in [(400, 0), (403, 600)] {
+        let mut desk = Desk::new(&["192.0.2.2:5060"]);
+        desk.hears(status, &[]);
+        assert_eq!(desk.rests(), rests);
+        desk.request = asks(&mut desk.registrant);
+        assert_eq!(desk.contacts().len(), 1);
+        let dead = ("Contact", "<sip:acct@192.0.2.2:5060>;expires=50");
+        assert_eq!(desk.hears(200, &[("Contact", OWN), dead]), Next::Rest);
+    }
+}
