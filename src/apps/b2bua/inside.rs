@@ -31,9 +31,12 @@ fn is_glare(call: &Call<'_, State>, other: LegId, message: &Message) -> bool {
 
 /// As which request the other leg's peer is asked: what this one was told that it can do is done by
 /// other means there, if there are any.
-fn taken_as(leg: &Leg, method: &Method) -> Option<Method> {
+fn taken_as(leg: &Leg, request: &Message) -> Option<Method> {
+    let method = request.method();
     match method {
         _ if leg.allows(method) => Some(method.clone()),
+        // As an INVITE it would ask for an offer, which nobody could answer.
+        Method::Update if !has_sdp(request) => Some(Method::Update),
         Method::Update => Some(Method::Invite), // as old as the protocol itself
         _ => None,
     }
@@ -101,7 +104,7 @@ pub(super) fn pass_on(
     let target = target.and_then(|target| legs.find(|(leg, _)| *leg == target));
     let asked = target.map(|(leg, other)| {
         let now = other.allows(method) && other.may_request(method, true);
-        (leg, taken_as(other, method), now)
+        (leg, taken_as(other, message), now)
     });
     drop(legs);
     if *method == Method::Update && !call.state.answered && !matches!(asked, Some((.., true))) {

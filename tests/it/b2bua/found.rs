@@ -189,3 +189,16 @@ fn a_message_inside_a_call_is_passed_on() {
         "200 MESSAGE to caller"
     );
 }
+
+/// A recorder's metadata (RFC 7866 9.1), to a phone that has not said what it allows.
+#[test]
+fn an_update_without_an_offer_stays_one() {
+    let mut desk = Desk::answered();
+    let rest = "Content-Type: application/rs-metadata+xml\r\nContent-Length: 4\r\n\r\n<r/>";
+    assert_eq!(desk.callee_says("UPDATE", 9, rest), "UPDATE to caller");
+    let update = desk.asked(CALLER, &Method::Update);
+    assert_eq!(
+        desk.answers(CALLER, &update, 200, ""),
+        "200 UPDATE to callee"
+    );
+}
