@@ -9,7 +9,7 @@ use super::Ground;
 use super::trust::full_name;
 use crate::base::flow::Flow;
 use crate::base::time::{Duration, Instant};
-use crate::sip::digest::Source;
+use crate::sip::digest::{Source, nonce_of};
 use crate::sip::header::{HeaderName, NameAddr};
 use crate::sip::message::Message;
 use crate::sip::method::Method;
@@ -23,8 +23,11 @@ struct Login {
     contact: u64,
     /// A hash of the address that it is bound to, and until when.
     bound: Option<(u64, Instant)>,
-    /// It has spoken for somebody else: a proxy, or a user with several addresses.
-    shared: bool,
+    /// A hash of the nonce that a REGISTER was last asked for here.
+    nonce: Option<u64>,
+    /// It has spoken for somebody else, as a proxy does; or shown a proof that was asked for
+    /// elsewhere, and may have been overheard.
+    doubted: bool,
 }
 
 /// By the numbers of their connections.
@@ -50,17 +53,17 @@ impl Ground {
     pub(in crate::shard) fn note_login(&mut self, request: &Message, flow: &Flow) -> Option<()> {
         let registers = request.is_request() && *request.method() == Method::Register;
         let users = self.trust.users.as_ref().filter(|_| registers)?;
+        self.trust.logins.0.entry(flow.id()?.number).or_default();
         let (guard, address) = (self.guard(users, request)?, flow.remote.ip());
-        let user = full_name(
-            &guard.claim(&Source { request, address })?.user,
-            guard.realm,
-        );
+        let claim = guard.claim(&Source { request, address })?;
+        let user = full_name(&claim.user, guard.realm);
+        let nonce = self.sealer.position(claim.nonce.as_bytes());
         let own = aor_in(request, users.domains())?.strip_prefix("sip:") == Some(&user);
         let contact = request
             .contact()
             .map(|one| self.sealer.position(one.uri.as_str().as_bytes()));
-        let login = self.trust.logins.0.entry(flow.id()?.number).or_default();
-        login.shared |= !own || is_passed_on(request);
+        let login = self.trust.logins.0.get_mut(&flow.id()?.number)?;
+        login.doubted |= !own || is_passed_on(request) || login.nonce != Some(nonce);
         login.contact = contact.unwrap_or(login.contact);
         Some(())
     }
@@ -72,6 +75,11 @@ impl Ground {
         flow: &Flow,
         now: Instant,
     ) -> Option<()> {
+        if *response.method() == Method::Register && response.status() == Some(401) {
+            let nonce = nonce_of(response.header(HeaderName::WwwAuthenticate)?)?;
+            let login = self.trust.logins.0.get_mut(&flow.id()?.number)?;
+            login.nonce = Some(self.sealer.position(nonce.as_bytes()));
+        }
         let judged =
             *response.method() == Method::Register && matches!(response.status(), Some(200 | 403));
         let users = self.trust.users.as_ref().filter(|_| judged)?;
@@ -123,7 +131,7 @@ impl Ground {
         let shows = request.header(HeaderName::Authorization).is_some();
         let (bound, until) = login
             .bound
-            .filter(|_| !login.shared && !shows && !is_passed_on(request))?;
+            .filter(|_| !login.doubted && !shows && !is_passed_on(request))?;
         let (aor, value) = self.voucher(request, flow)?;
         if now >= until || self.print_of_aor(&aor) != Some(bound) {
             return None;

@@ -61,6 +61,12 @@ pub fn realm_of(value: &str) -> Option<&str> {
     Fields::read(value)?.get("realm")
 }
 
+/// The nonce in such a value.
+#[must_use]
+pub fn nonce_of(value: &str) -> Option<&str> {
+    Fields::read(value)?.get("nonce")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -46,6 +46,8 @@ pub struct Claim {
     pub user: String,
     /// The algorithm of his answer.
     pub hash: Hash,
+    /// What he answers.
+    pub nonce: String,
     /// He answers a good nonce: so he is at the address that the request came from.
     pub was_asked: bool,
 }
@@ -133,6 +135,7 @@ impl Guard<'_> {
         Some(Claim {
             user: fields.get("username")?.to_owned(),
             hash: Algorithm::read(fields.get("algorithm"))?.hash,
+            nonce: fields.get("nonce").unwrap_or_default().to_owned(),
             was_asked: nonce.is_some_and(|nonce| nonce.is_good_for(Nonce::of(self, source))),
         })
     }

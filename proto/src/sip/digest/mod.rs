@@ -20,7 +20,7 @@ mod hash;
 mod proof;
 mod users;
 
-pub use fields::realm_of;
+pub use fields::{nonce_of, realm_of};
 pub use guard::{Claim, Guard, Shown, Source};
 pub use hash::{Hash, Signed};
 pub use proof::{BadLogin, Heard, Login, Proof};

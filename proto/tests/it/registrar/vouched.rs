@@ -14,6 +14,7 @@ fn a_registered_connection_is_as_good_as_the_password() {
     let proxy = "Via: SIP/2.0/UDP h;branch=z9hG4bKp\n";
     for case in [
         "", "bob", "wrong", "anew", "late", "gone", "proxy", "passed", "users", "forged",
+        "replayed",
     ] {
         // The call is another member's than the connection.
         let mut world = World::new(3, &Replication::default(), |at, meta| {
@@ -30,6 +31,10 @@ fn a_registered_connection_is_as_good_as_the_password() {
         let mut fields = "X-Turned-Away: 401\nX-App: porter\n".to_owned();
         match case {
             "anew" => phone.line = Some(world.connect(0, 2)),
+            "replayed" => {
+                phone.line = Some(world.connect(0, 2));
+                assert_eq!(phone.proves(&mut world), "200 REGISTER");
+            }
             "late" => drop(world.pass(601 * SECOND)),
             "gone" => {
                 phone.fields += "Expires: 0\n";
