@@ -240,12 +240,15 @@ impl Apps {
         self.logins.as_ref()?(source)
     }
 
-    /// A command as it is carried out.
-    pub(crate) fn completed(&self, mut command: Command) -> Command {
+    /// A command as it is carried out, on a leg that may be a `user`'s.
+    pub(crate) fn completed(&self, mut command: Command, user: bool) -> Command {
         match (&mut command, self.session_expires) {
             (Command::Respond(_, reply), Some(seconds)) if (200..300).contains(&reply.status) => {
                 let own = std::mem::take(reply);
-                *reply = own.session_expires(seconds);
+                *reply = match user && self.registrar.is_some() {
+                    true => own.session_expires_registered(seconds),
+                    false => own.session_expires(seconds),
+                };
             }
             (Command::Dial(dial), Some(seconds)) => {
                 dial.session_expires.get_or_insert(seconds);

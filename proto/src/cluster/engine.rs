@@ -22,7 +22,7 @@ use super::sabotage::Sabotage;
 use super::upkeep::Upkeep;
 use super::view::View;
 use super::work::Work;
-use crate::base::ids::{CallId, MemberId};
+use crate::base::ids::{CallId, MemberId, NodeId};
 use crate::base::map::KeyedState;
 use crate::base::rng::Rng;
 use crate::base::time::Instant;
@@ -86,6 +86,7 @@ impl<H> Cluster<H> {
         }
         for member in gone {
             self.ground.forget(member);
+            self.upkeep().forget_deserted(member);
             self.rouse_member(member, now);
         }
         self.ground.releases_in_view(now);
@@ -147,23 +148,15 @@ impl<H> Cluster<H> {
         let was_silent = self.ground.hear(seat, now);
         match frame {
             Frame::Batch(batch) => self.copies().on_batch(seat, session, batch, now),
-            Frame::Ack(ack) if ack.session == session => {
-                self.ground.echoed(seat, session, ack.echo, now);
-                self.owner().on_ack(seat, &ack, now);
-                self.rouse(seat, now);
+            Frame::Ack(_)
+            | Frame::Ping(_)
+            | Frame::Pong(_)
+            | Frame::Digest(_)
+            | Frame::Gaps(_)
+            | Frame::Missed(_) => self.on_session_frame(seat, session, frame, now),
+            Frame::Deserted(deserted) => {
+                self.upkeep().on_deserted(deserted.member, Some(from), now)
             }
-            Frame::Ping(ping) if ping.session == session => self.ground.answer(seat, &ping),
-            Frame::Pong(pong) if pong.session == session => {
-                self.ground.echoed(seat, session, pong.echo, now);
-                self.rouse(seat, now);
-            }
-            Frame::Digest(digest) if digest.session == session => {
-                self.upkeep().on_digest(seat, &digest);
-            }
-            Frame::Gaps(gaps) if gaps.session == session => self.upkeep().on_gaps(seat, &gaps, now),
-            // Frames of another session than the link's are leftovers (rule 18).
-            Frame::Ack(_) | Frame::Ping(_) | Frame::Pong(_) => {}
-            Frame::Digest(_) | Frame::Gaps(_) => {}
             Frame::Release(release) => self.copies().on_release(seat, release, now),
             Frame::Locate(locate) => self.copies().on_locate(seat, locate.key, now),
             Frame::Located(located) => {
@@ -189,12 +182,44 @@ impl<H> Cluster<H> {
         }
         if was_silent {
             tracing::debug!(?seat, "heard again");
+            self.upkeep().forget_deserted(from);
             self.rouse(seat, now);
             self.births().repeat_births(seat, now);
             // It may hold copies again for those that lack some.
             self.upkeep().start_sweep(now);
         }
         self.settle(now);
+    }
+
+    fn on_session_frame(&mut self, seat: Seat, session: u64, frame: Frame, now: Instant) {
+        match frame {
+            Frame::Ack(ack) if ack.session == session => {
+                self.ground.echoed(seat, session, ack.echo, now);
+                self.owner().on_ack(seat, &ack, now);
+                self.rouse(seat, now);
+            }
+            Frame::Ping(ping) if ping.session == session => self.ground.answer(seat, &ping),
+            Frame::Pong(pong) if pong.session == session => {
+                self.ground.echoed(seat, session, pong.echo, now);
+                self.rouse(seat, now);
+            }
+            Frame::Digest(digest) if digest.session == session => {
+                self.upkeep().on_digest(seat, &digest);
+            }
+            Frame::Gaps(gaps) if gaps.session == session => self.upkeep().on_gaps(seat, &gaps, now),
+            Frame::Missed(missed) if missed.session == session => {
+                self.ground.on_missed(seat, session, now);
+            }
+            _ => {} // of another session than the link's: a leftover (rule 18)
+        }
+    }
+
+    /// A phone has left its connection to this node, and registered by another.
+    pub fn on_left(&mut self, node: NodeId, now: Instant) {
+        let member = self.ground.view().node(node).map(|info| info.id);
+        if let Some(member) = member {
+            self.upkeep().on_deserted(member, None, now);
+        }
     }
 
     /// Something was brought, or offered, to who does not own it.
@@ -299,6 +324,8 @@ impl<H> Cluster<H> {
 
     fn on_silent(&mut self, seat: Seat, now: Instant) {
         tracing::debug!(?seat, "silent");
+        self.ground.say_missed(seat);
+        self.upkeep().look_at_deserted(seat.member, now);
         self.rouse(seat, now);
         self.upkeep().start_sweep(now);
         self.births().look_after_kept(now);

@@ -10,6 +10,8 @@
 //! | here | REGISTERs, and what else is asked of a name |
 //! | `waiting` | calls that wait for a phone |
 //! | `messages` | MESSAGEs on their way to a user's phones |
+//! | `namesakes` | a phone that was started anew, or another of its name |
+//! | `state` | a name's state as the cluster room and lists read it |
 //! | `pushes` | phones that sleep are woken |
 //! | `events` | a URL hears of changes |
 //! | `agenda` | when each of many things is due |
@@ -17,7 +19,9 @@
 mod agenda;
 mod events;
 mod messages;
+mod namesakes;
 mod pushes;
+mod state;
 mod waiting;
 
 use bytes::Bytes;
@@ -25,8 +29,10 @@ use serde::{Deserialize, Serialize};
 
 use self::events::Events;
 use self::messages::{Letter, Messages};
+use self::namesakes::Namesakes;
 use self::pushes::Reminders;
 pub(super) use self::pushes::{Why, wake};
+pub(super) use self::state::{Registrations, describe};
 use self::waiting::Waiting;
 use super::ground::Ground;
 use super::ground::gate::Held;
@@ -38,8 +44,7 @@ use crate::base::limits::{CONTACTS_MAX, HELD_OUTPUTS_PER_CALL_MAX};
 use crate::base::refused::SignalError;
 use crate::base::task::{Task, TaskOutcome, TaskRun};
 use crate::base::time::{Instant, millis};
-use crate::cluster::names::{Aged, Kinds};
-use crate::io::{Ask, PhoneSummary, UserSummary};
+use crate::io::Ask;
 use crate::sip::locator::Sealer;
 use crate::sip::message::Message;
 use crate::sip::passing::with_field;
@@ -51,31 +56,6 @@ use crate::wire::Ending;
 const ALLOWANCE: &str = "Callring-Contacts";
 /// Names of which something is due that are looked at in one go.
 const DUE_MAX: usize = 128;
-
-/// What names of users say.
-#[derive(Debug)]
-pub(super) struct Registrations;
-
-fn read(state: Aged<'_>) -> Book {
-    Book::read(state.state, state.age_ms).unwrap_or_default()
-}
-
-impl Kinds for Registrations {
-    fn join(&self, _: u8, one: Aged<'_>, other: Aged<'_>) -> Bytes {
-        read(one).join(read(other)).write()
-    }
-    fn has_all(&self, _: u8, one: Aged<'_>, other: Aged<'_>) -> bool {
-        read(one).has_all(&read(other))
-    }
-    fn inherit(&self, _: u8, state: Aged<'_>) -> Bytes {
-        let mut book = read(state);
-        book.inherit();
-        book.write()
-    }
-    fn lasts_ms(&self, _: u8, state: &[u8]) -> u32 {
-        Book::lasts_ms(state)
-    }
-}
 
 /// What is asked of a user's name.
 #[derive(Debug, Serialize, Deserialize)]
@@ -107,38 +87,6 @@ pub fn unregister(sealer: &Sealer, user: &str, uri: Option<&str>) -> Ask {
         key: key_of_user(sealer, user),
         body: Question::Unbind { uri }.body(),
     }
-}
-
-/// What a list of users says of one.
-pub(super) fn describe(ground: &Ground, key: CallId, now: Instant) -> Option<UserSummary> {
-    let (record, _) = ground.cluster.record(key)?;
-    let book = Book::read(&record.state, ground.cluster.state_age_ms(key, now))?;
-    let user = user_of(&book).to_owned();
-    if !ground.trust.has_user(&user) {
-        return None; // not any more
-    }
-    let phones = book.phones().into_iter().map(|phone| PhoneSummary {
-        is_there: phone.is_there && ground.reaches(&phone, None),
-        uri: phone.uri,
-        weight: phone.weight,
-        expires_s: phone.expires_s,
-        routes: phone.routes,
-        member: phone.flow.ingress,
-        transport: phone.flow.transport().uri_name().to_owned(),
-        remote: phone.flow.remote,
-        instance: phone.instance,
-        reg_id: phone.reg_id,
-        agent: phone.agent,
-    });
-    Some(UserSummary {
-        key,
-        user,
-        owner: record.ballot.owner,
-        replicas: record.members.to_vec(),
-        epoch: record.ballot.epoch,
-        version: record.version,
-        phones: phones.collect(),
-    })
 }
 
 /// A call asks where somebody's phones are.
@@ -218,6 +166,7 @@ pub(super) fn tell_of_nobody(ground: &mut Ground, question: &[u8], now: Instant)
 pub(super) struct Registrar {
     waiting: Waiting,
     messages: Messages,
+    namesakes: Namesakes,
     reminders: Reminders,
     events: Events,
 }
@@ -274,6 +223,7 @@ impl Registrar {
         (message, flow): (&Message, &Flow),
         now: Instant,
     ) {
+        self.namesakes.on_heard(key, message, flow);
         if !message.is_request() {
             return self.messages.on_response(ground, key, message, now);
         }
@@ -319,7 +269,7 @@ impl Registrar {
             Change::Fresh => ground.cluster.changed(key, book.write(), Ending::No, now),
         }
         if let Some(phones) = phones.filter(|_| change == Change::Fresh) {
-            ground.close_left(phones, &book.phones(), key);
+            ground.close_left(phones, &book.phones(), key, now);
         }
         ground.counts.registers.count(label(status));
         let fields = fields.iter().map(|(name, value)| (*name, value.as_str()));
@@ -331,6 +281,8 @@ impl Registrar {
         }
         self.plan(ground, (key, &book), now);
         if change == Change::Fresh {
+            self.namesakes
+                .on_registered(ground, (key, &book), flow, now);
             self.offer(ground, (key, &book), now);
         }
     }
@@ -385,6 +337,7 @@ impl Registrar {
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let all = [
             self.messages.next_deadline(),
+            self.namesakes.next_deadline(),
             self.reminders.next_deadline(),
             self.events.next_deadline(),
         ];
@@ -395,6 +348,19 @@ impl Registrar {
         self.messages.on_timeout(ground, now);
         self.reminders.on_timeout(ground, now);
         self.events.on_timeout(ground, now);
+        for _ in 0..DUE_MAX {
+            if self.namesakes.next_deadline().is_none_or(|at| at > now) {
+                break;
+            }
+            if let Some((key, old, new)) = self.namesakes.ask(ground, now)
+                && let Some(mut book) = book_of(ground, key, now)
+                && book.replace(&old, &new)
+            {
+                book.untold = events::are_wanted(ground);
+                ground.cluster.changed(key, book.write(), Ending::No, now);
+                self.plan(ground, (key, &book), now);
+            }
+        }
     }
 }
 
@@ -481,11 +447,14 @@ fn book_of(ground: &Ground, key: CallId, now: Instant) -> Option<Book> {
     Book::read(&state, millis(age))
 }
 
-fn label(status: u16) -> &'static str {
+/// Of an answer to REGISTER, in counters.
+pub(super) fn label(status: u16) -> &'static str {
     match status {
         200 => "200",
         400 => "400",
         403 => "403",
+        404 => "404",
+        420 => "420",
         423 => "423",
         500 => "500",
         503 => "503",

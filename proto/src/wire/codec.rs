@@ -168,6 +168,7 @@ kinds! {
     6 => Digest since 2;
     7 => Gaps since 2;
     8 => Deaf since 3;
+    9 => Missed since 3;
     16 => Locate since 1;
     17 => Located since 1;
     18 => TakeOver since 1;
@@ -177,6 +178,7 @@ kinds! {
     22 => Invite since 2;
     23 => Offer since 3;
     24 => Taken since 3;
+    25 => Deserted since 3;
     32 => Relay since 1;
     33 => NotOwner since 1;
     34 => Egress since 1;

@@ -1,7 +1,7 @@
 //! The messages of PROTOCOL.md section 3, version 3.
 //!
-//! *Lane* frames (batch, ack, ping, pong, release, digest, gaps, deaf, births, verdicts, settled)
-//! keep their order within a session; all others may overtake each other, be lost with a
+//! *Lane* frames (batch, ack, ping, pong, release, digest, gaps, deaf, missed, births, verdicts,
+//! settled) keep their order within a session; all others may overtake each other, be lost with a
 //! connection, or arrive twice.
 
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use super::named::{Offer, Taken};
 use super::record::{Members, Record};
 use super::relay::{Egress, Message, NotOwner, Relay, SignalAnswer};
 use super::setup::{Births, Defer, Seek, Settled, Sought, Submit, Verdicts, Vouch, Vouched};
-use crate::base::ids::{Ballot, CallId, Version};
+use crate::base::ids::{Ballot, CallId, MemberId, Version};
 
 /// Everything one member's shard can say to another's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +31,10 @@ pub enum Frame {
     Gaps(Gaps),
     /// Lane: I hear nobody: count this for nothing, but say something.
     Deaf(Deaf),
+    /// Lane: what I have acknowledged until now may no longer stand.
+    Missed(Missed),
+    /// This member is silent to me, and its phones have left it.
+    Deserted(Deserted),
     /// Who owns this call?
     Locate(Locate),
     /// What I know of it.
@@ -151,6 +155,21 @@ pub struct Pong {
 pub struct Deaf {
     /// The link's session.
     pub session: u64,
+}
+
+/// Said as a session begins, and whenever the sender finds the receiver silent: ahead of every echo
+/// that follows a promise to somebody else (NAMES.md N9).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Missed {
+    /// The link's session.
+    pub session: u64,
+}
+
+/// Heirs that find the member silent too need not wait for membership (FLOWS.md F4.6).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deserted {
+    /// Whose connection a phone has left.
+    pub member: MemberId,
 }
 
 /// Positional: copies at or below (ballot, version) may go, newer ones stay (rule 18).

@@ -5,6 +5,7 @@ mod device;
 mod directory;
 mod events;
 mod messages;
+mod refreshes;
 mod vouched;
 
 use std::sync::Arc;

@@ -117,16 +117,44 @@ fn a_caller_hears_the_answer_by_the_connection_that_he_is_back_by() {
 fn a_phone_that_is_back_at_once_finds_its_call_too() {
     let mut world = World::early(4);
     talks(&mut world, "Allow: UPDATE, BYE\n");
-    let located = sealer().open_tag(b"c1", &world.tag());
-    let key = located.expect("our own tag").call;
     world.pass(100 * MS);
     world.kill(0);
     world.pass(50 * MS);
     let mut line = world.connect(1, 2);
     register(&mut world, &mut line, 2);
-    assert_eq!(world.pass(50 * MS), "200 REGISTER");
-    world.signal_call(2, key, "done 9 SIP/2.0 200 OK"); // it has an heir now
-    assert_eq!(world.pass(500 * MS), "UPDATE");
+    assert_eq!(world.pass(500 * MS), "200 REGISTER, UPDATE");
+}
+
+#[test]
+fn a_bye_waits_for_a_minute_and_a_half_and_no_longer() {
+    for (away, told) in [(90, "200 REGISTER, BYE"), (140, "200 REGISTER")] {
+        for dies in [true, false] {
+            let mut world = World::early(4);
+            let line = talks(&mut world, "X-Hang-Up: 3000\n");
+            world.pass(SECOND);
+            cut(&mut world, &line, dies);
+            assert_eq!(world.pass(away * SECOND), "");
+            let mut line = world.connect(1, 2);
+            register(&mut world, &mut line, 2);
+            assert_eq!(world.pass(300 * MS), told);
+        }
+    }
+}
+
+/// A browser asks for 90 s, and takes half a minute to notice a machine's death.
+#[test]
+fn a_phone_that_is_away_has_the_whole_of_its_session() {
+    for (away, told) in [(40, "200 REGISTER, UPDATE"), (50, "BYE")] {
+        let mut world = World::early(4);
+        let line = talks(&mut world, "Session-Expires: 90\nAllow: UPDATE, BYE\n");
+        world.pass(43 * SECOND);
+        cut(&mut world, &line, true);
+        world.pass(away * SECOND);
+        let mut line = world.connect(1, 2);
+        register(&mut world, &mut line, 2);
+        let said = world.pass(300 * MS);
+        assert!(said.ends_with(told), "{away}: {said}");
+    }
 }
 
 /// A way leads to where it said it was, and it is back after a minute only.

@@ -165,6 +165,7 @@ impl<H> Ground<H> {
     pub(in crate::cluster) fn echoed(&mut self, seat: Seat, session: u64, echo: u64, now: Instant) {
         let echo = Instant::from_nanos(echo);
         self.liveness.echoed(seat, echo, now);
+        self.note_echo(seat, now);
         self.heard_releases(seat, session, echo, now);
     }
 

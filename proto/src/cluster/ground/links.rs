@@ -27,6 +27,7 @@ impl<H> Ground<H> {
             let seat = Seat { member, shard };
             self.lanes.entry(seat).or_default().up(session);
             self.applied.insert(seat, Applied::default());
+            self.say_missed(seat);
             self.say_releases(seat, now);
             // Whatever was due from it got lost before there was a link: ask now.
             self.liveness.stamped(seat, now);
@@ -55,6 +56,7 @@ impl<H> Ground<H> {
     pub(in crate::cluster) fn forget(&mut self, member: MemberId) {
         self.lanes.retain(|seat, _| seat.member != member);
         self.applied.retain(|seat, _| seat.member != member);
+        self.trusts.retain(|seat, _| seat.member != member);
         self.liveness.forget(member);
         self.shards.remove(&member);
     }

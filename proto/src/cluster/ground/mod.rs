@@ -12,6 +12,7 @@
 //! | `evidence` | signs of life are asked for, and calls wait for them |
 //! | `waiting` | which calls wait for whom, and which are looked at next |
 //! | `liveness` | silence: who has owed an answer for too long |
+//! | `missed` | holders say when they have found us silent |
 //! | `doubt` | standstills: when nothing is known of others |
 //! | `majority` | whether those that are heard are most |
 //! | `taken` | whose calls were taken over, as a line in the log |
@@ -23,6 +24,7 @@ pub(super) mod lane;
 mod links;
 pub(super) mod liveness;
 mod majority;
+mod missed;
 pub(super) mod release;
 mod taken;
 mod waiting;
@@ -109,6 +111,7 @@ pub(super) struct Ground<H> {
     /// Since when no other member is known.
     lonely_since: Option<Instant>,
     liveness: Liveness,
+    trusts: missed::Trusts,
     /// When anything here ran last.
     ran_at: Instant,
     lanes: BTreeMap<Seat, Lane>,
@@ -142,6 +145,7 @@ impl<H> Ground<H> {
             me: view.me,
             shard,
             liveness: Liveness::new(policy.silence),
+            trusts: missed::Trusts::new(),
             policy,
             kinds,
             sabotage: Sabotage::default(),

@@ -58,6 +58,13 @@ impl<H> Cluster<H> {
         }
     }
 
+    /// If the call has ended, it still has something to say: it is kept as if it had ended now.
+    pub fn put_off_purge(&mut self, key: CallId, now: Instant) {
+        if let Some(owned) = self.calls.owned_mut(key) {
+            owned.ended_at = owned.ended_at.map(|_| now);
+        }
+    }
+
     /// The call is over and was never worth a copy: nothing of it is kept.
     pub fn forget(&mut self, key: CallId) {
         debug_assert!(self.calls.owned(key).is_none_or(Owned::is_early));

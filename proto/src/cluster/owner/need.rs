@@ -86,7 +86,8 @@ impl<H> Owned<H> {
             }
             let (mut version, stamp) = self.acked_at(member).unwrap_or((0, now));
             let seat = ground.seat(member, key);
-            let attested = ground.liveness().attests(seat, stamp, now);
+            let attested = ground.liveness().attests(seat, stamp, now)
+                || key.is_name() && ground.is_unmissed(seat, stamp, now);
             if version > 0 && !attested && !ground.breaks(Break::StaleAckCounts) {
                 // An old ack may be older than a promise to somebody else: ask again.
                 if !stale.contains(&member) {
@@ -118,11 +119,14 @@ impl<H> Owned<H> {
 
     /// The member's ack is too old to count. A tiny frame renews it, unless it was out of touch for
     /// so long that it may have promised something since: then only the record's own ack will do.
-    fn ask_again(&self, ground: &mut Ground<H>, member: MemberId, now: Instant) {
+    fn ask_again(&mut self, ground: &mut Ground<H>, member: MemberId, now: Instant) {
         let key = self.record.key;
         let seat = ground.seat(member, key);
         if ground.liveness().is_fresh(seat, now) {
             ground.want(seat, key);
+            if key.is_name() {
+                self.unack(member); // or each word of the member's has the record sent once more
+            }
             ground.watch(member, key);
         } else {
             ground.ask_life(member, key, now);
@@ -141,7 +145,7 @@ impl<H> Owned<H> {
         let told = if asked { committed } else { self.committed };
         let waits = told < self.record.version;
         if waits || self.aside.change.is_some() || !self.gate.is_empty() {
-            for member in self.record.listed() {
+            for member in self.record.listed().collect::<Members>() {
                 if waits && stale.contains(&member) {
                     self.ask_again(ground, member, now);
                 } else {

@@ -100,9 +100,11 @@ impl<H> Handler<'_, H> {
         if self.upkeep.adoption.round.is_over() {
             self.upkeep.adoption.round.begin();
         }
-        let view = self.ground.view();
+        let (ground, desertions) = (&*self.ground, &self.upkeep.desertions);
         let orphaned = |entry: &Entry<H>| match &entry.role {
-            Role::Copy(copy) => view.is_gone(copy.record.ballot.owner),
+            Role::Copy(copy) => {
+                desertions.gives_up(ground, copy.record.ballot.owner, copy.record.key)
+            }
             _ => false,
         };
         let calls = &*self.calls;
@@ -152,7 +154,7 @@ impl<H> Handler<'_, H> {
             return false;
         };
         let owner = copy.record.ballot.owner;
-        self.ground.view().is_gone(owner)
+        self.upkeep.desertions.gives_up(self.ground, owner, key)
             && (is_heir(self.ground, self.calls, key) || self.is_passed_over(key))
             && self.ground.may_speak_for(owner, key)
     }

@@ -7,6 +7,7 @@
 //! | `resend` | a member that is linked anew gets what it lacks |
 //! | `sweep` | calls that lack copies get some |
 //! | `adopt` | calls of members that are gone are claimed by their heirs |
+//! | `deserted` | so are those of silent members whose phones have left |
 //! | `rebalance` | copies move to where the ring wants them |
 //! | `balance` | members that own few calls are offered some |
 //! | `handoff` | who drains offers all of its own |
@@ -15,6 +16,7 @@
 
 mod adopt;
 mod balance;
+mod deserted;
 mod digest;
 mod fade;
 mod handoff;
@@ -36,6 +38,7 @@ pub(super) struct Upkeep {
     sweep: round::Round,
     resends: resend::Resends,
     adoption: adopt::Adoption,
+    desertions: deserted::Desertions,
     rebalancing: rebalance::Rebalancing,
     balancing: balance::Balancing,
     draining: handoff::Draining,

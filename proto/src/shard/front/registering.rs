@@ -7,7 +7,7 @@ use crate::base::ids::CallId;
 use crate::base::time::Instant;
 use crate::shard::ground::directory::Consulted;
 use crate::shard::ground::names::key_of_user;
-use crate::shard::registrar::{ask_to_refresh, with_allowance};
+use crate::shard::registrar::{ask_to_refresh, label, with_allowance};
 use crate::sip::registrar::screen;
 use crate::wire;
 
@@ -27,6 +27,7 @@ impl Handler<'_> {
                 let fields: Vec<(&str, &str)> = fields.collect();
                 self.ground
                     .turn_down(request, flow, refusal.status, "not_registered");
+                self.ground.counts.registers.count(label(refusal.status));
                 let why = Some(refusal.reason);
                 self.ground
                     .answer_bare(request, flow, refusal.status, why, &fields);
@@ -54,13 +55,16 @@ impl Handler<'_> {
         let (request, flow) = (&came.request, &came.flow);
         let (shown, user) = self.ground.shown(request, flow);
         if user.is_none() {
-            self.ground.ask_who(request, flow, &shown);
+            if self.ground.ask_who(request, flow, &shown) {
+                self.ground.counts.registers.count("401");
+            }
             return;
         }
         let account = self.ground.account(request, flow);
         let may = account.and_then(|account| account.may_be(aor));
         // RFC 3261 10.3 step 4: nobody registers for somebody else.
         if !may.unwrap_or(user.as_deref() == aor.strip_prefix("sip:")) {
+            self.ground.counts.registers.count(label(403));
             self.ground.turn_down(request, flow, 403, "not_registered");
             return self.ground.answer_bare(request, flow, 403, None, &[]);
         }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::Ground;
 use crate::base::flow::Flow;
 use crate::base::ids::{CallId, NodeId};
+use crate::base::time::Instant;
 use crate::io::Output;
 use crate::sip::registrar::Phone;
 use crate::wire;
@@ -69,6 +70,7 @@ impl Ground {
         before: Vec<Phone>,
         after: &[Phone],
         key: CallId,
+        now: Instant,
     ) {
         let direct = before
             .into_iter()
@@ -79,6 +81,7 @@ impl Ground {
             let left = after.iter().any(|phone| phone.came_by(&flow))
                 && after.iter().all(|phone| phone.flow != flow);
             if left && flow.is_stream() && !flow.is_ours() && !self.has_lost(&flow) {
+                self.cluster.on_left(flow.ingress, now);
                 self.tell_dead(flow.ingress, flow, Some(key));
             }
         }

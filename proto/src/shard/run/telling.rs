@@ -32,7 +32,9 @@ impl Running<'_> {
                 return;
             };
             for (leg, command) in self.hear(leg, event, now) {
-                let command = self.ground.apps().completed(command);
+                // A callee has a connection to us only if it has registered by it.
+                let user = self.call.user.is_some() || leg != self.call.sip.first_name();
+                let command = self.ground.apps().completed(command, user);
                 let command = self.ground.without_ours(command);
                 never_begun.extend(self.obey(leg, command, now));
             }

@@ -4,6 +4,7 @@
 use super::Running;
 use crate::base::time::{Duration, Instant};
 use crate::shard::live::LiveCall;
+use crate::sip::leg::Leg;
 
 /// Times that one call's timers are looked at without time going on.
 const ROUNDS_MAX: u8 = 100;
@@ -57,6 +58,9 @@ impl Running<'_> {
         self.notice_lost(now);
         self.call.sip.on_timeout(now);
         self.seek_other_servers(now);
+        if self.call.sip.find(Leg::has_waiting_bye).is_some() {
+            self.ground.cluster.put_off_purge(self.key, now);
+        }
         let ends = self.call.has_due(now) || self.call.sip.owes_bye();
         let postponed = ends && !self.ground.cluster.holds_majority(self.key);
         self.call.postponed = postponed.then(|| now + POSTPONE);

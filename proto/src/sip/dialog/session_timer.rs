@@ -15,6 +15,10 @@ use crate::sip::transaction::timer::{Remaining, after};
 
 /// RFC 4028 4: no interval is shorter, seconds. Also our Min-SE.
 pub const MIN_SE: u32 = 90;
+/// The longest interval with a phone that has registered over a connection, seconds.
+pub const REGISTERED_SE: u32 = 600;
+/// The same with anybody else who has connected to us.
+const CONNECTED_SE: u32 = 180;
 
 /// What two user agents agreed on; `T` is [`Instant`] in a live one, [`Remaining`] in a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +45,12 @@ fn session_expires(message: &Message) -> Option<(u32, Option<bool>)> {
     Some((u32::try_from(seconds).unwrap_or(u32::MAX), uac))
 }
 
+/// FLOWS.md F3.4: a browser ends a call whose refresh meets a dead connection.
+fn is_of_browser(request: &Message) -> bool {
+    let by = request.top_via().map_or("", |via| via.transport);
+    by.eq_ignore_ascii_case("WS") || by.eq_ignore_ascii_case("WSS")
+}
+
 /// RFC 4028 9: whether a request asks for less than we take, and can be told so by a 422.
 #[must_use]
 pub fn is_too_small(request: &Message) -> bool {
@@ -54,13 +64,10 @@ impl SessionTimer {
     pub fn answer(request: &Message) -> Option<Self> {
         let (seconds, uac) = session_expires(request)?;
         let supported = request.lists(HeaderName::Supported, "timer");
-        // FLOWS.md F3.4: a browser ends a call whose refresh meets a dead connection.
-        let by = request.top_via().map_or("", |via| via.transport);
-        let browser = by.eq_ignore_ascii_case("WS") || by.eq_ignore_ascii_case("WSS");
         Some(Self {
             interval: seconds.max(MIN_SE),
             // RFC 4028 9, table 2: who does not know timers can't refresh; a wish is followed.
-            ours: !supported || uac.map_or(browser, |uac| !uac),
+            ours: !supported || uac.map_or(is_of_browser(request), |uac| !uac),
             ends: None,
         })
     }
@@ -72,6 +79,33 @@ impl SessionTimer {
             interval: seconds.max(MIN_SE),
             ours: true,
             ends: None,
+        }
+    }
+
+    /// As it is agreed with who has sent `request` over a connection that can die (FLOWS.md F3.4).
+    /// We find a registered phone again, and refresh; any other is found by its own refresh.
+    #[must_use]
+    pub fn over_connection(self, request: &Message, registered: bool) -> Self {
+        let least = request.header(HeaderName::MinSe);
+        let least =
+            least.and_then(|value| scan::number(scan::trim(scan::cut_before(value, b';').0)));
+        let least = least.map_or(MIN_SE, |least| u32::try_from(least).unwrap_or(u32::MAX));
+        let most = if registered {
+            REGISTERED_SE
+        } else {
+            CONNECTED_SE
+        };
+        let free = request.lists(HeaderName::Supported, "timer")
+            && session_expires(request).is_none_or(|(_, uac)| uac.is_none());
+        Self {
+            // RFC 4028 9: a UAS may shorten it, down to the request's Min-SE.
+            interval: self.interval.min(most.max(least)),
+            ours: if free {
+                registered || is_of_browser(request)
+            } else {
+                self.ours
+            },
+            ..self
         }
     }
 
@@ -114,10 +148,17 @@ impl SessionTimer {
     /// 32 s, before its end.
     #[must_use]
     pub fn gives_up(&self) -> Option<Instant> {
-        let third = u64::from(self.interval / 3);
-        let margin = Duration::from_secs(third.min(32));
         #[expect(clippy::arithmetic_side_effects, reason = "Instant saturates")]
-        self.ends.map(|ends| ends - margin)
+        self.ends.map(|ends| ends - self.margin())
+    }
+
+    fn margin(&self) -> Duration {
+        Duration::from_secs(u64::from(self.interval / 3).min(32))
+    }
+
+    /// It is given up at its very end, and not that much before.
+    pub fn run_out(&mut self) {
+        self.ends = self.ends.map(|ends| after(ends, self.margin()));
     }
 
     /// RFC 4028 10: when we are to refresh, at half the interval.
@@ -184,6 +225,34 @@ mod tests {
             let text = String::from_utf8_lossy(request.bytes()).replace("/UDP", "/WSS");
             let request = Message::parse(text.into()).unwrap();
             assert_eq!(SessionTimer::answer(&request).unwrap().ours, ours);
+        }
+    }
+
+    #[test]
+    fn over_a_connection_sessions_are_shorter() {
+        for (extra, registered, want) in [
+            ("x: 1800\r\nk: timer\r\n", true, "600;refresher=uas"),
+            ("x: 1800\r\nk: timer\r\n", false, "180;refresher=uac"),
+            (
+                "x: 120;refresher=uac\r\nk: timer\r\n",
+                true,
+                "120;refresher=uac",
+            ),
+            (
+                "x: 1800\r\nMin-SE: 900\r\nk: timer\r\n",
+                false,
+                "900;refresher=uac",
+            ),
+            ("k: timer\r\n", false, "180;refresher=uac"),
+            ("", false, "180;refresher=uas"),
+        ] {
+            let request = message(extra);
+            let timer = SessionTimer::answer(&request).unwrap_or(SessionTimer::wanted(1_800));
+            assert_eq!(
+                timer.over_connection(&request, registered).in_response(),
+                want,
+                "{extra}"
+            );
         }
     }
 

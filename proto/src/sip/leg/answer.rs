@@ -20,7 +20,6 @@ use crate::base::flow::Flow;
 use crate::base::time::Instant;
 use crate::sip::dialog::body::{with_description, without_description};
 use crate::sip::dialog::offer::Negotiation;
-use crate::sip::dialog::session_timer::SessionTimer;
 use crate::sip::dialog::{Dialog, Stage, has_sdp, is_session_refresh};
 use crate::sip::effect::{Cause, Class, Outgoing, RequestId, What};
 use crate::sip::header::HeaderName;
@@ -282,7 +281,7 @@ impl Leg {
         let subscribes = *method == Method::Subscribe;
         let creates = initial && (invite || subscribes);
         let timer = (refresh && accepted)
-            .then(|| SessionTimer::answer(request).or_else(|| reply.timer_wanted()))
+            .then(|| reply.timer(request, flow))
             .flatten();
         let mut reply = self.answers().described(request, reply);
         match (&mut self.origin, &mut self.life) {

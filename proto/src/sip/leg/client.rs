@@ -29,6 +29,10 @@ use crate::sip::write::ack_of;
 /// (RFC 4320 4.1).
 const REPEATS_MAX: u8 = 4;
 
+/// Those after which a BYE no longer waits for a connection: three times 64*T1, within which a
+/// phone refreshes its session (FLOWS.md F3.4).
+const BYE_REPEATS_MAX: u8 = 30;
+
 /// On whose behalf a request was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Purpose {
@@ -153,9 +157,12 @@ impl ClientTx {
         !once && self.method != Method::Cancel
     }
 
-    /// Whether it can wait for that one. A leg that has ended waits for nobody.
-    pub(super) fn may_wait(&self) -> bool {
-        self.may_go_again() && self.method != Method::Bye
+    /// Whether it can wait for that one. Of a leg that has `ended` the BYE does, for a while.
+    pub(super) fn may_wait(&self, ended: bool) -> bool {
+        match self.method {
+            Method::Bye => self.repeats < BYE_REPEATS_MAX,
+            _ => !ended && self.may_go_again(),
+        }
     }
 
     /// It is of no use any more. Over a connection it was heard, or never will be; a datagram may

@@ -182,7 +182,7 @@ impl Clients {
     /// connection that is `gone` have not had theirs.
     pub(super) fn on_timeout(
         &mut self,
-        gone: Option<FlowId>,
+        (gone, ended): (Option<FlowId>, bool),
         now: Instant,
         out: &mut Outbox,
     ) -> Vec<OwnRequestId> {
@@ -193,7 +193,7 @@ impl Clients {
             client.repeats = client.repeats.saturating_add((!actions.is_empty()).into());
             let failed = |action: &Action| matches!(action, Action::Failed(_));
             if actions.iter().any(failed) {
-                if gone.is_some() && client.flow.id() == gone && client.may_wait() {
+                if gone.is_some() && client.flow.id() == gone && client.may_wait(ended) {
                     client.start(now, &mut actions);
                 } else {
                     lost.push(client.id);

@@ -14,7 +14,7 @@ use crate::base::flow::Flow;
 use crate::base::limits::{T1_X64, TARGET_SILENCE};
 use crate::base::time::{Duration, Instant, millis};
 use crate::sip::dialog::BACK;
-use crate::sip::dialog::session_timer::MIN_SE;
+use crate::sip::dialog::session_timer::{MIN_SE, REGISTERED_SE};
 use crate::sip::registrar::Phone;
 use crate::sip::resolve::Itinerary;
 use crate::sip::transaction::timer::{Remaining, after};
@@ -98,13 +98,13 @@ impl Dial {
     }
 
     pub(super) fn fields(&self) -> Vec<(String, String)> {
-        let browser = self
-            .way
-            .as_ref()
-            .is_some_and(|way| way.transport().is_web());
-        let role = if browser { ";refresher=uac" } else { "" }; // FLOWS.md F3.4
+        // FLOWS.md F3.4
+        let (most, role) = match self.way.as_ref().is_some_and(|way| way.is_stream()) {
+            true => (REGISTERED_SE, ";refresher=uac"),
+            false => (u32::MAX, ""),
+        };
         let timer = self.session_expires.into_iter().flat_map(|seconds| {
-            let seconds = format!("{}{role}", seconds.max(MIN_SE));
+            let seconds = format!("{}{role}", seconds.clamp(MIN_SE, most));
             let least = MIN_SE.to_string();
             [("Session-Expires", seconds), ("Min-SE", least)]
         });

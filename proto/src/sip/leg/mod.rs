@@ -338,9 +338,9 @@ impl Leg {
     /// Lets everything happen that is due.
     pub fn on_timeout(&mut self, now: Instant) {
         self.servers.on_timeout(now, &mut self.out);
-        let waits = self.is_stranded() && self.ended().is_none();
-        let gone = self.dialog.flow.id().filter(|_| waits);
-        for id in self.clients.on_timeout(gone, now, &mut self.out) {
+        let gone = self.dialog.flow.id().filter(|_| self.is_stranded());
+        let ended = self.ended().is_some();
+        for id in self.clients.on_timeout((gone, ended), now, &mut self.out) {
             self.own_request_done(id, None, now);
         }
         self.on_unacked_timeout(now);

@@ -429,6 +429,11 @@ impl Leg {
             && !up.parting.is_wanted()
             && up.upkeep.gives_up().is_some_and(|at| at <= now)
         {
+            if let Some(timer) = up.upkeep.timer.as_mut().filter(|timer| timer.ours)
+                && Self::takes_reprieve(self.stranded.as_deref_mut())
+            {
+                return timer.run_out();
+            }
             up.parting.want();
             self.out.change();
         }

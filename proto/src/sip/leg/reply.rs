@@ -15,6 +15,7 @@ use crate::sip::method::Method;
 use crate::sip::write::{Refused, ResponseBuilder};
 
 const SESSION_EXPIRES: &str = "Session-Expires";
+const WE_REFRESH: &str = ";refresher=uas";
 
 /// How a provisional response to INVITE is sent (RFC 3262 3). A caller that requires 100rel gets
 /// every one but 100 reliably.
@@ -84,10 +85,25 @@ impl Reply {
         self.header(SESSION_EXPIRES, &seconds.to_string())
     }
 
-    pub(super) fn timer_wanted(&self) -> Option<SessionTimer> {
+    /// The same with a phone that registers here.
+    pub(crate) fn session_expires_registered(self, seconds: u32) -> Self {
+        self.header(SESSION_EXPIRES, &format!("{seconds}{WE_REFRESH}"))
+    }
+
+    /// The session timer that this agrees to, as the 2xx to a request that came by `flow`.
+    pub(super) fn timer(&self, request: &Message, flow: &Flow) -> Option<SessionTimer> {
+        let wished = SessionTimer::answer(request);
         let mut fields = self.headers.iter();
-        let (_, seconds) = fields.find(|(name, _)| name.eq_ignore_ascii_case(SESSION_EXPIRES))?;
-        seconds.parse().ok().map(SessionTimer::wanted)
+        let Some((_, own)) = fields.find(|(name, _)| name.eq_ignore_ascii_case(SESSION_EXPIRES))
+        else {
+            return wished;
+        };
+        let seconds = own.trim_end_matches(WE_REFRESH).parse().ok();
+        let timer = wished.or(seconds.map(SessionTimer::wanted))?;
+        Some(match flow.is_stream() && !flow.is_ours() {
+            true => timer.over_connection(request, own.ends_with(WE_REFRESH)),
+            false => timer,
+        })
     }
 
     /// Whether it has a session description.

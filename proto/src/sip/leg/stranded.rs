@@ -37,6 +37,7 @@ pub(super) struct Stranded {
     /// When one is looked for, and how often that was done.
     look_at: Instant,
     looks: u32,
+    reprieved: bool,
 }
 
 impl Stranded {
@@ -47,6 +48,7 @@ impl Stranded {
             back: None,
             look_at: now,
             looks: 0,
+            reprieved: false,
         })
     }
 }
@@ -56,6 +58,18 @@ impl Leg {
     #[must_use]
     pub fn is_stranded(&self) -> bool {
         self.stranded.is_some()
+    }
+
+    /// Whether a BYE waits for the peer's next connection.
+    #[must_use]
+    pub fn has_waiting_bye(&self) -> bool {
+        self.is_stranded() && self.clients.has_open(&Method::Bye)
+    }
+
+    /// Whether a session that is over gets a little longer, for its peer may be on its way back.
+    /// Once.
+    pub(super) fn takes_reprieve(stranded: Option<&mut Stranded>) -> bool {
+        stranded.is_some_and(|one| !std::mem::replace(&mut one.reprieved, true))
     }
 
     /// For how long that is known.

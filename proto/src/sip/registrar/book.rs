@@ -384,6 +384,34 @@ impl Book {
         })
     }
 
+    /// Whether more than one Call-ID has something bound.
+    #[must_use]
+    pub fn has_several(&self) -> bool {
+        self.entries
+            .iter()
+            .filter(|one| one.bound.is_some())
+            .nth(1)
+            .is_some()
+    }
+
+    /// The phone that has registered by `new` is the one that had by `old`, started anew. False if
+    /// there are no two such.
+    pub fn replace(&mut self, old: &Flow, new: &Flow) -> bool {
+        let mut all = self.entries.iter().filter_map(|one| one.bound.as_ref());
+        let Some(heir) = all.find(|one| one.flow == *new) else {
+            return false;
+        };
+        let is_old = |one: &Bound| one.flow == *old && one.instance == heir.instance;
+        let entry = self
+            .entries
+            .iter()
+            .find(|one| one.bound.as_ref().is_some_and(is_old));
+        let Some(gone) = entry.map(|one| one.id) else {
+            return false;
+        };
+        self.let_go(|id, _| id == gone) > 0
+    }
+
     /// Takes these contacts away, each with the name of its entry. How many.
     pub(super) fn let_go(&mut self, goes: impl Fn(u64, &Contact) -> bool) -> usize {
         let each = self.entries.iter_mut().map(|entry| {

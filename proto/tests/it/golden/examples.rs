@@ -6,11 +6,11 @@ use bytes::Bytes;
 use callring_proto::base::flow::{Connection, Flow, Proven, Transport};
 use callring_proto::base::ids::{Ballot, CallId, Incarnation, MemberId, NodeId};
 use callring_proto::wire::{
-    Ack, Address, Batch, Birth, Births, Claim, Deaf, Defer, Digest, Egress, Ending, Frame, Gaps,
-    Greeting, Hello, HelloRefusal, Invite, Judgement, Locate, Located, Mark, Message, NotOwner,
-    Offer, Outcome, Ping, Pong, Promise, PromiseRecord, Record, Refusal, Refuse, Refused, Relay,
-    Release, Seek, Settled, SignalAnswer, Sought, Standing, Submit, TakeOver, Taken, Verdict,
-    Verdicts, Vouch, Vouched,
+    Ack, Address, Batch, Birth, Births, Claim, Deaf, Defer, Deserted, Digest, Egress, Ending,
+    Frame, Gaps, Greeting, Hello, HelloRefusal, Invite, Judgement, Locate, Located, Mark, Message,
+    Missed, NotOwner, Offer, Outcome, Ping, Pong, Promise, PromiseRecord, Record, Refusal, Refuse,
+    Refused, Relay, Release, Seek, Settled, SignalAnswer, Sought, Standing, Submit, TakeOver,
+    Taken, Verdict, Verdicts, Vouch, Vouched,
 };
 
 pub(crate) fn member(name: &str, number: u32) -> MemberId {
@@ -89,6 +89,7 @@ pub(super) fn frames() -> Vec<(&'static str, Frame)> {
         named_frames(),
         carrying_frames(),
         setup_frames(),
+        member_frames(member("sip-2", 1)),
     ];
     parts.into_iter().flatten().collect()
 }
@@ -349,7 +350,6 @@ fn setup_frames() -> Vec<(&'static str, Frame)> {
         ("submit", Frame::Submit(submit)),
         ("vouch", vouch(owner)),
         ("vouched", vouched(owner)),
-        ("deaf", Frame::Deaf(Deaf { session: 5 })),
         (
             "defer",
             Frame::Defer(Defer {
@@ -411,5 +411,14 @@ pub(super) fn greetings() -> Vec<(&'static str, Greeting)> {
         ("not-yet", Greeting::Refused(HelloRefusal::NotYet)),
         ("yourself", Greeting::Refused(HelloRefusal::Yourself)),
         ("nonsense", Greeting::Refused(HelloRefusal::Nonsense)),
+    ]
+}
+
+/// What members say of each other.
+fn member_frames(member: MemberId) -> Vec<(&'static str, Frame)> {
+    vec![
+        ("deaf", Frame::Deaf(Deaf { session: 5 })),
+        ("missed", Frame::Missed(Missed { session: 5 })),
+        ("deserted", Frame::Deserted(Deserted { member })),
     ]
 }

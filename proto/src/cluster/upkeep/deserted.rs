@@ -1,0 +1,85 @@
+//! Members that are silent, and whose phones have registered elsewhere: phones are seconds quicker
+//! than membership, and wait for their calls (FLOWS.md F4.6).
+//!
+//! It only says when heirs begin. Whether they may is decided as for any claim, by each holder's
+//! own evidence.
+
+use std::collections::BTreeMap;
+
+use super::Handler;
+use crate::base::ids::{CallId, MemberId};
+use crate::base::time::{Duration, Instant};
+use crate::cluster::ground::Ground;
+use crate::cluster::ground::liveness::Seat;
+use crate::wire::{Deserted, Frame};
+
+/// A silence that begins later than this has nothing to do with the phone that left.
+const SOON: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Desertion {
+    /// A phone has left it then, as this member says, or we ourselves.
+    Said(Instant, Option<MemberId>),
+    /// And it is silent.
+    Seen,
+}
+
+/// At most one for each living member.
+#[derive(Debug, Default)]
+pub(super) struct Desertions(BTreeMap<MemberId, Desertion>);
+
+impl Desertions {
+    /// Whether heirs claim a call of `owner` unasked.
+    pub(super) fn gives_up<H>(&self, ground: &Ground<H>, owner: MemberId, key: CallId) -> bool {
+        let deserted = !key.is_name() && self.0.get(&owner) == Some(&Desertion::Seen);
+        ground.view().is_gone(owner) || deserted && ground.is_absent(owner, key)
+    }
+}
+
+impl<H> Handler<'_, H> {
+    pub(in crate::cluster) fn on_deserted(
+        &mut self,
+        member: MemberId,
+        says: Option<MemberId>,
+        now: Instant,
+    ) {
+        let other = member != self.ground.me() && self.ground.view().is_live(member);
+        let known = &mut self.upkeep.desertions.0;
+        if other && known.get(&member) != Some(&Desertion::Seen) {
+            known.insert(member, Desertion::Said(now, says));
+            self.ground.ping(Seat { member, shard: 0 }, now);
+            self.look_at_deserted(member, now);
+        }
+    }
+
+    /// `member` may have fallen silent.
+    pub(in crate::cluster) fn look_at_deserted(&mut self, member: MemberId, now: Instant) {
+        let known = &mut self.upkeep.desertions.0;
+        let Some(&Desertion::Said(at, says)) = known.get(&member) else {
+            return;
+        };
+        if now.since(at) > SOON
+            || self
+                .ground
+                .liveness()
+                .silent()
+                .all(|one| one.member != member)
+        {
+            return;
+        }
+        known.insert(member, Desertion::Seen);
+        // Who has said it has told everybody but its own other shards.
+        let untold =
+            |seat: &Seat| seat.member != member && says.is_none_or(|one| one == seat.member);
+        for seat in self.ground.linked().filter(untold).collect::<Vec<_>>() {
+            self.ground
+                .send_shard(seat, Frame::Deserted(Deserted { member }));
+        }
+        self.look_for_orphans(now);
+    }
+
+    /// It is heard again, or gone.
+    pub(in crate::cluster) fn forget_deserted(&mut self, member: MemberId) {
+        self.upkeep.desertions.0.remove(&member);
+    }
+}
