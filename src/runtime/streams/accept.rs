@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use callring_proto::base::flow::{Flow, Proven, Transport};
+use callring_proto::base::limits::T1_X64;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::view::View;
 use callring_proto::sip::locator::Sealer;
@@ -32,8 +33,10 @@ use super::{Bound, Hall, all_know, proxy};
 use crate::node::StartError;
 use crate::shown::Shown;
 
-/// All of a handshake has to be done by then, once its turn has come.
+/// So long the other end may keep a handshake waiting, all steps together.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// With the waits for its turns: who drips has many of those, and a phone has given up by then.
+const HANDSHAKE_MAX: Duration = T1_X64;
 /// Silence after which the system asks whether the other end is still there.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// The system gives no more connections: a pause, not a busy loop.
@@ -180,19 +183,26 @@ async fn receive(
 }
 
 /// Does each step of a handshake in a turn of its own. Who waits for the other end has none: a few
-/// that say nothing would keep everybody out.
-async fn in_turns<F: Future + Unpin>(turns: &Semaphore, mut work: F) -> F::Output {
+/// that say nothing would keep everybody out. Nothing, if the other end is too slow; the wait for a
+/// turn, seconds when all phones return at once, is not held against it.
+async fn in_turns<F: Future + Unpin>(turns: &Semaphore, mut work: F) -> Option<F::Output> {
+    let mut patience = HANDSHAKE_TIMEOUT;
     loop {
         let turn = turns.acquire().await;
         tokio::task::yield_now().await; // links and standing connections go first
         let step = poll_fn(|cx| Poll::Ready(Pin::new(&mut work).poll(cx))).await;
         drop(turn);
-        if let Poll::Ready(done) = step {
-            return done;
+        match step {
+            Poll::Ready(done) => return Some(done),
+            Poll::Pending if patience.is_zero() => return None,
+            Poll::Pending => {}
         }
         // Until what it waits for wakes this task.
         let mut woken = Poll::Pending;
-        poll_fn(|_| std::mem::replace(&mut woken, Poll::Ready(()))).await;
+        let wakes = poll_fn(|_| std::mem::replace(&mut woken, Poll::Ready(())));
+        let since = tokio::time::Instant::now();
+        let _ = timeout(patience, wakes).await; // a last look either way: we may be who is late
+        patience = patience.saturating_sub(since.elapsed());
     }
 }
 
@@ -213,16 +223,16 @@ impl Caller {
         let (hall, [_, remote]) = (&self.hall, self.ends);
         let shakes = in_turns(&hall.handshakes, Box::pin(tls.accept(stream)));
         let shaken = tokio::select! {
-            shaken = timeout(HANDSHAKE_TIMEOUT, shakes) => shaken,
+            shaken = timeout(HANDSHAKE_MAX, shakes) => shaken.ok().flatten(),
             _ = self.place.ending.wait() => return hall.tally.refused("full"),
         };
         match shaken {
-            Ok(Ok(stream)) => {
+            Some(Ok(stream)) => {
                 let tls_names = tls::names(stream.get_ref().1.peer_certificates());
                 self.meet(stream, Proven { tls_names }).await;
             }
-            Ok(Err(error)) => refuse(hall, "tls", remote, &error.to_string()),
-            Err(_) => refuse(hall, "slow", remote, "its TLS handshake takes too long"),
+            Some(Err(error)) => refuse(hall, "tls", remote, &error.to_string()),
+            None => refuse(hall, "slow", remote, "its TLS handshake takes too long"),
         }
     }
 
@@ -315,4 +325,32 @@ fn refuse(hall: &Hall, outcome: &'static str, remote: SocketAddr, why: &str) {
     hall.tally.refused(outcome);
     let why = Shown(why);
     tracing::info!(%remote, %why, "a phone's connection did not come about");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether a handshake comes about whose other end takes 2 s for each of so many steps.
+    async fn shakes(turns: &Semaphore, steps: u32) -> bool {
+        let work = async {
+            for _ in 0..steps {
+                sleep(Duration::from_secs(2)).await;
+            }
+        };
+        in_turns(turns, Box::pin(work)).await.is_some()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_time_of_the_other_end_counts() {
+        let turns = Semaphore::new(1);
+        assert!(!shakes(&turns, 3).await);
+        let others = async {
+            for _ in 0..3 {
+                let _turn = turns.acquire().await;
+                sleep(HANDSHAKE_TIMEOUT).await;
+            }
+        };
+        assert!(tokio::join!(others, shakes(&turns, 2)).1);
+    }
 }
