@@ -4,11 +4,12 @@
 
 use std::sync::Arc;
 
+use callring_proto::cluster::policy::Replication;
 use callring_proto::io::{Answer, Ask, FlowSummary, Input, UserFilter};
 use callring_proto::sip::Message;
 
 use super::logins::answer;
-use super::world::{Line, MS, SECOND, USERS, World, request, sealer};
+use super::world::{Line, MS, SECOND, USERS, World, address, request, sealer};
 
 /// The phone registers by this connection, as the `nth` time.
 fn register(world: &mut World, line: &mut Line, nth: u32) {
@@ -110,6 +111,23 @@ fn a_caller_hears_the_answer_by_the_connection_that_he_is_back_by() {
         let told = world.pass(8 * SECOND);
         assert!(told.starts_with("200 INVITE"), "{dies}: {told}");
     }
+}
+
+/// An address moves sooner than its member is given up.
+#[test]
+fn a_phone_that_is_wanted_is_woken_when_its_member_is_silent() {
+    let mut world = World::new(3, &Replication::default(), |_, meta| {
+        meta.sip.push(format!("tcp://{}", address(0)).into());
+    });
+    let line = talks(&mut world, "Allow: UPDATE, BYE\n");
+    let located = sealer().open_tag(b"c1", &world.tag());
+    world.pass(SECOND);
+    assert!(world.woken.is_empty());
+    world.kill(0);
+    let key = located.expect("our own tag").call;
+    world.signal_call(2, key, "done 9 SIP/2.0 200 OK");
+    world.pass(SECOND);
+    assert!(world.woken.contains(&(1, line.flow)));
 }
 
 /// Phones are quicker than membership: one is back before anybody knows that its member has died.

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::Tally;
 
 /// While the address is on its way here: when it is tried, from the first time on.
-const PAUSES_S: [u64; 6] = [0, 1, 2, 4, 8, 16];
+const PAUSES_S: [u64; 12] = [0, 1, 1, 1, 1, 1, 1, 1, 4, 4, 8, 8];
 /// Phones that wait for it at a time.
 const ROUSED_MAX: usize = 100_000;
 /// Numbers a quarter of all apart.

@@ -16,8 +16,9 @@ impl Running<'_> {
     pub(in crate::shard) fn on_phones(&mut self, found: Phones, now: Instant) -> Vec<LegId> {
         let Phones { user, mut phones } = found;
         for phone in &mut phones {
-            if phone.is_there {
-                self.ground.wake_phone(&phone.flow, self.key); // if its machine has died
+            // Silence is enough: while its member lives and has the address, waking does nothing.
+            if phone.is_there && self.ground.is_out_of_reach(&phone.flow, self.key) {
+                self.ground.wake_by_others(&phone.flow, Some(self.key));
             }
             phone.is_there &= self.ground.reaches(phone, Some(self.key));
             let from = &self.call.sip.first().dialog().remote_uri;
