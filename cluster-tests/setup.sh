@@ -3,7 +3,7 @@
 # (SIPp, the client under load; the softphones baresip, linphone and PJSIP's; Chromium for JsSIP, a phone
 # in a page; the proxy Kamailio; the probes sipsak and SIPVicious; the DNS server dnsmasq), nftables,
 # iproute2 and util-linux (`unshare`), for the network that a test cuts. Debian and Ubuntu. Does nothing
-# where all of it is there.
+# where all of it is there. With the argument `sipjs` also SIP.js, for some scenes that are run by hand.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -73,18 +73,24 @@ if [ ! -d "$pjsip" ]; then
     mv "$pjsip.new" "$pjsip"
 fi
 
-# Each by its version, what JsSIP needs itself included. Nothing of theirs runs but esbuild.
-if [ ! -d "$jssip" ]; then
-    echo "setup: installing jssip into $jssip" >&2
-    mkdir -p "$jssip.new"
-    if npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$jssip.new" \
-        jssip@3.13.8 debug@4.4.3 ms@2.1.3 events@3.3.0 sdp-transform@2.15.0 esbuild@0.28.2 &&
-        "$jssip.new/node_modules/.bin/esbuild" "$jssip.new/node_modules/jssip/lib/JsSIP.js" \
-            --bundle --global-name=JsSIP --outfile="$jssip.new/jssip.js" --log-level=warning; then
-        rm -r "$jssip.new/node_modules"
+# Each package by its version, what a library needs itself included. Nothing of theirs runs but esbuild.
+bundle() { # NAME GLOBAL ENTRY PACKAGE...
+    name=$1 global=$2 entry=$3 into="${CARGO_TARGET_DIR:-target}/$1"
+    shift 3
+    [ ! -d "$into" ] || return 0
+    echo "setup: installing $name into $into" >&2
+    mkdir -p "$into.new"
+    if npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$into.new" \
+        "$@" esbuild@0.28.2 &&
+        "$into.new/node_modules/.bin/esbuild" "$into.new/node_modules/$entry" \
+            --bundle --global-name="$global" --outfile="$into.new/$name.js" --log-level=warning; then
+        rm -r "$into.new/node_modules"
     else
-        echo "the npm registry has no jssip for this machine; remove $jssip to try again" \
-            >"$jssip.new/missing"
+        echo "the npm registry has no $name for this machine; remove $into to try again" \
+            >"$into.new/missing"
     fi
-    mv "$jssip.new" "$jssip"
-fi
+    mv "$into.new" "$into"
+}
+bundle jssip JsSIP jssip/lib/JsSIP.js \
+    jssip@3.13.8 debug@4.4.3 ms@2.1.3 events@3.3.0 sdp-transform@2.15.0
+[ "${1:-}" != sipjs ] || bundle sipjs SIP sip.js/lib/index.js sip.js@0.21.2

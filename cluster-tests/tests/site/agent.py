@@ -166,9 +166,12 @@ class Agent(asyncio.DatagramProtocol):
         await asyncio.wait_for(self.registered.wait(), 2 * PATIENCE)
         return self
 
-    async def stay(self):
+    def binding(self):
         me = f"<sip:{self.user}@example.com>"
-        binding = Call(self, secrets.token_hex(8), f"{me};tag=r", me, "sip:example.com", False)
+        return Call(self, secrets.token_hex(8), f"{me};tag=r", me, "sip:example.com", False)
+
+    async def stay(self):
+        binding = self.binding()
 
         async def bind():
             await binding.does("REGISTER")

@@ -2,6 +2,7 @@
 connection costs. Times are printed; they decide nothing."""
 
 import asyncio
+import os
 import random
 import re
 import shutil
@@ -167,27 +168,6 @@ async def c18(site):
     await kept((near, other))
 
 
-async def c19(site):
-    phones, far = await crowd(site, 50, ["tls"])
-    calls = await each(lambda phone: talk(phone, far), phones)
-    run("ip address add 10.9.0.66/24 dev switch")
-    first = ssl.MemoryBIO()
-    try:
-        ANYBODY.wrap_bio(ssl.MemoryBIO(), first).do_handshake()
-    except ssl.SSLWantReadError:
-        hello = first.read()
-    held, before = [], site.nodes[1].kilobytes()
-    for at in range(5000):  # each begins a handshake, and never goes on
-        door = (site.nodes[1 + at % 2].address, 5061)
-        held.append(socket.create_connection(door, 60, ("10.9.0.66", 10000 + at)))
-        held[-1].send(hello if at % 4 < 2 else hello[:9])
-    site.nodes[0].kill()
-    begun = time.monotonic()
-    await until("all are back", lambda: all(one.registered.is_set() and one.door != "10.9.0.1" for one in phones), 15)
-    print(f"  back after {time.monotonic() - begun:.1f} s; {site.nodes[1].kilobytes() - before} kB more at a member")
-    await each(kept, calls)
-
-
 async def ciphers(site):
     (node,) = await site.cluster(["alice"], ["member"], virtual=False)
     said = run(f"nmap -n -Pn -p 5061,8443 --script +ssl-enum-ciphers {node.address}")
@@ -222,9 +202,11 @@ def corrupted(door, seed):
 async def corrupt(site):
     (phone,), far = await crowd(site, 1, ["tls"], ["member"])
     call, node = await talk(phone, far), site.nodes[0]
-    before = node.kilobytes()
-    for seed in range(20_000):
-        corrupted((node.address, 5061), seed)
+    before, seed, end = node.kilobytes(), 0, time.monotonic() + int(os.environ.get("FUZZ_SECONDS", 0))
+    while seed < 20_000 or time.monotonic() < end:
+        await asyncio.to_thread(corrupted, (node.address, 5061), seed)  # the call answers meanwhile
+        seed += 1
+    print(f"  {seed} sessions, {node.kilobytes() - before} kB more")
     assert node.kilobytes() < before + 8_000
     await until("one connection is left", lambda: node.metric("connections") == 1)
     await kept(call)
@@ -249,4 +231,4 @@ async def idle(site):
         print(f"  {by}: {(node.kilobytes() - before) / 1500:.1f} kB each")
 
 
-SCENES = {f"{one.__name__}-script": one for one in (c10, c11, c12, c13, c17, c18, c19, ciphers, corrupt, idle)}
+SCENES = {f"{one.__name__}-script": one for one in (c10, c11, c12, c13, c17, c18, ciphers, corrupt, idle)}

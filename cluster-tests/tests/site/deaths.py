@@ -3,12 +3,14 @@ calls speaks UDP. Times are printed; they decide nothing."""
 
 import asyncio
 import signal
+import ssl
 import time
+from contextlib import suppress
 from functools import partial
 
-from agent import Agent, beside
-from hosts import FAR, VIRTUAL, run, until, written
-from phones import Chromium, Linphone, Pjsip
+from agent import ANYBODY, Agent, beside
+from hosts import FAR, HERE, PORTS, VIRTUAL, run, until, written
+from phones import Baresip, Chromium, Linphone, Pjsip, Sipjs
 
 
 class Scene:
@@ -227,6 +229,36 @@ async def c14(scene):
     assert scene.site.metric("flows_lost_total") == 0
 
 
+async def c18_asked(scene):
+    """The node dies with its 401 on the wire. A tap, which has the nodes' key, finds that moment."""
+    await scene.begin()
+    phone, port, secure = scene.phone, PORTS[scene.phone.by], None
+    if phone.by != "tcp":
+        secure = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        secure.load_cert_chain("sip.pem", "sip.key")
+
+    async def copy(reader, writer):
+        with suppress(OSError):
+            while data := await reader.read(65536):
+                if b"SIP/2.0 401" in data and scene.n1.lives:
+                    run("nft flush chain ip tap out")
+                    scene.dies(scene.n1.kill)
+                writer.write(data)
+        writer.close()
+
+    async def tap(reader, writer):
+        node = await asyncio.open_connection(VIRTUAL, port, ssl=secure and ANYBODY, local_addr=(HERE, 7001))
+        await asyncio.gather(copy(reader, node[1]), copy(node[0], writer))
+
+    scene.tap = await asyncio.start_server(tap, HERE, 7000, ssl=secure)
+    run(f"""nft 'add table ip tap; add chain ip tap out {{ type nat hook output priority -100; }}
+        add rule ip tap out ip daddr {VIRTUAL} tcp sport != 7001 dnat to {HERE}:7000'""")
+    await phone.start(scene.site)
+    await until("it is asked", lambda: not scene.n1.lives)
+    await scene.back(330)  # when it tries again is the phone's affair
+    await scene.kept(await scene.talks(phone))
+
+
 async def c20_moved(scene):
     call = await scene.talks()
     scene.dies(lambda: None)
@@ -255,8 +287,10 @@ async def play(story, make, virtual, site):
 
 
 ALL = Pjsip, Linphone, Chromium
-BY_ADDRESS = {c1: ALL, c2: ALL, c3: ALL, c4: [Chromium], c5: ALL, c6: ALL, c7: ALL, c8: ALL, c9: [Pjsip]}
+FIVE = *ALL, Sipjs, Baresip
+BY_ADDRESS = {c1: ALL, c2: ALL, c3: ALL, c4: [Chromium], c5: FIVE, c6: [*ALL, Sipjs], c7: ALL, c8: ALL, c9: [Pjsip]}
 BY_ADDRESS.update({c4_called: [Chromium], c3_idle: [Linphone], c20_moved: ALL, c20_cut: [Linphone]})
+BY_ADDRESS.update({c18_asked: FIVE})
 BY_DNS = {c1: ALL, c14: [Pjsip]}
 SCENES = {
     f"{story.__name__}-{make.__name__.lower()}{'' if virtual else '-srv'}": partial(play, story, make, virtual)

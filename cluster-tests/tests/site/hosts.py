@@ -122,6 +122,8 @@ class Site:
         self.further, self.limits = "", ""
         # More keys of the listener for TLS, more of the configuration, more options of dnsmasq.
         self.tls, self.tables, self.records = "", "", []
+        # Where calls for users that begin with "far" go.
+        self.far = "%s:%d" % FAR
         self.libraries = Path(binary).parent.parent
         Path("resolv.conf").write_text(f"nameserver {HERE}\n")
         run(f"""mount --bind resolv.conf /etc/resolv.conf; mount -t tmpfs none /run
@@ -209,6 +211,6 @@ def configuration(site, name, role, address, seeds, virtual):
         limits = {{ {site.limits} }}
         app = {{ kind = "b2bua" }}
         registrar = {{ domains = ["example.com"], users = "users" }}
-        route = [{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{FAR[0]}:{FAR[1]}"] }}, {{ to = ["registered"] }}]
+        route = [{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{site.far}"] }}, {{ to = ["registered"] }}]
         {site.tables}
     """

@@ -1,10 +1,11 @@
-"""Phones that others wrote, on a site: PJSIP over TCP, linphone over TLS, JsSIP in Chromium over WSS.
-What they write into their logs is all that is known of them."""
+"""Phones that others wrote, on a site: PJSIP and baresip over TCP, linphone over TLS, JsSIP and SIP.js in
+Chromium over WSS. What they write into their logs is all that is known of them."""
 
 import asyncio
 import json
 import os
 import re
+import wave
 from pathlib import Path
 
 from hosts import HERE, PASSWORD, PATIENCE, PORTS, spawn, until, written
@@ -65,7 +66,7 @@ class Linphone(Phone):
 
 
 class Chromium(Phone):
-    web = True
+    by, web, library = "wss", True, "jssip"
     ORDERS = dict(hangup="hangUp")
     SAYS = dict(registered="alice: registered", rings="alice: rings", talks="alice: confirmed")
     SAYS.update(over="alice: (ended|failed)", acks="alice: changed")
@@ -82,7 +83,7 @@ class Chromium(Phone):
                 pages.append(writer)
 
         self.server = await asyncio.start_server(listens, "127.0.0.1", 8000)
-        scripts = site.libraries / "jssip/jssip.js", TESTS / "jssip.js"
+        scripts = site.libraries / self.library / f"{self.library}.js", TESTS / f"{self.library}.js"
         Path("page.html").write_text("".join(f'<script src="{file}"></script>' for file in scripts))
         page = f"file://{os.getcwd()}/page.html?orders=http://127.0.0.1:8000"
         self.process = spawn(self.log, "chromium", *self.FLAGS.split(), "--user-data-dir=profile", page)
@@ -95,3 +96,37 @@ class Chromium(Phone):
 
     def call(self, user):
         self.order("call", f"sip:{user}@example.com")
+
+
+class Sipjs(Chromium):
+    library = "sipjs"
+
+    async def start(self, site):
+        assert (site.libraries / "sipjs/sipjs.js").exists(), "run: cluster-tests/setup.sh sipjs"
+        await super().start(site)
+
+
+class Baresip(Phone):
+    """It comes back with its next refresh and no sooner, so it asks for the shortest time."""
+
+    by = "tcp"
+    ORDERS = dict(call="dial")
+    SAYS = dict(registered=r"200 OK\n(?:.+\n)*CSeq: \d+ REGISTER", talks="Call established", acks=r"(?m)^ACK sip:10\.9\.0\.\d\d?:")
+
+    async def start(self, site):
+        with wave.open("silence.wav", "w") as sound:
+            sound.setparams((1, 2, 8000, 0, "NONE", ""))
+            sound.writeframes(bytes(16_000 * 300))
+        Path("config").write_text(
+            f"sip_listen {HERE}:5100\nmodule_path /usr/lib/baresip/modules\nmodule g711.so\nmodule aufile.so\n"
+            "module_tmp account.so\nmodule_app menu.so\nmodule_app ctrl_tcp.so\nctrl_tcp_listen 127.0.0.1:4444\n"
+            "audio_source aufile,silence.wav\naudio_player aufile,heard.wav\n"
+        )
+        Path("accounts").write_text(f"<sip:alice@example.com;transport=tcp>;regint=60;auth_pass={PASSWORD}\n")
+        self.process = spawn(self.log, "stdbuf", "-oL", "baresip", "-s", "-f", os.getcwd())
+        await until("it is ready", lambda: "is ready" in written(self.log))
+        _, self.control = await asyncio.open_connection("127.0.0.1", 4444)
+
+    def order(self, what, of=""):
+        said = json.dumps(dict(command=self.ORDERS.get(what, what), params=of))
+        self.control.write(f"{len(said)}:{said},".encode())

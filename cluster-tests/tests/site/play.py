@@ -20,10 +20,12 @@ sys.dont_write_bytecode = True
 
 import crowds
 import deaths
+import delays
 import recipes
+import targets
 from hosts import Site
 
-SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES}
+SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 
