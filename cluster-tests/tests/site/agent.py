@@ -13,6 +13,8 @@ ANYBODY = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 ANYBODY.check_hostname, ANYBODY.verify_mode = False, ssl.CERT_NONE
 ALLOW = "Allow: INVITE, ACK, BYE, CANCEL, OPTIONS, INFO, UPDATE"
 TASKS = set()
+# All phones share one thread: with more handshakes at once, on a busy machine, each takes more than its 5 s.
+HANDSHAKES = asyncio.Semaphore(16)
 
 
 def beside(work):
@@ -179,8 +181,9 @@ class Agent(asyncio.DatagramProtocol):
 
         while True:
             try:
-                self.door = secrets.choice(self.doors())
-                ends = await connect(self.door, self.by)
+                async with HANDSHAKES:
+                    self.door = secrets.choice(self.doors())
+                    ends = await connect(self.door, self.by)
             except (OSError, EOFError):
                 await asyncio.sleep(0.2)
                 continue
