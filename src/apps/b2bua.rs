@@ -13,6 +13,7 @@
 //! | `inside`, `reinvite` | requests inside a call; a re-INVITE of our own |
 //! | `refer`, `named` | REFER; what each phone calls a dialog |
 //! | `fields` | which header fields pass from leg to leg |
+//! | `identity` | who is believed and who is told who calls; privacy |
 //! | `phones` | a registered user is called: all of his phones ring |
 //! | `tried` | what becomes of an INVITE that is tried |
 //! | `ended` | one leg is over: what that means for the other |
@@ -34,6 +35,7 @@ use conversation::Conversation;
 pub use fields::Rules;
 #[cfg(feature = "server")]
 pub(crate) use fields::is_reserved;
+use identity::{Crossing, Parties, Party, Trust};
 use named::{Asked, Found, Place};
 use phones::Ringing;
 pub use plan::{Plan, Router};
@@ -49,6 +51,7 @@ mod conversation;
 mod ended;
 mod expand;
 mod fields;
+mod identity;
 mod inside;
 mod named;
 mod older;
@@ -124,6 +127,8 @@ pub struct State {
     replaces: Option<Place>,
     /// A registered user whose phones ring.
     ringing: Option<Ringing>,
+    /// How far each end is trusted, and what it wants hidden.
+    parties: Parties,
 }
 
 /// A request of one leg's peer that the other leg's peer is being asked.
@@ -158,6 +163,7 @@ impl B2bua {
             return call.respond(id, Reply::new(483));
         }
         let source = call.source();
+        call.state.parties.caller = Party::calling(&*self.router, invite, source);
         let plan = match self.router.route(invite, source) {
             // Who takes a phone's place in a call goes where that call has gone.
             Err(refusal) if matches!(refusal.status, 404 | 484) && named::ask(call, id, invite) => {
@@ -266,6 +272,14 @@ fn try_target(
     }
     call.state.trail.goes(target);
     target.clone_into(&mut call.state.trying);
+    // Anybody can name a trusted Contact: it is the first hop that gets the INVITE.
+    let hop = call
+        .state
+        .replaces
+        .as_ref()
+        .and_then(|place| place.routes.first());
+    let hop = hop.map_or(target, |route| routes::uri_of(Some(route)));
+    call.state.parties.callee = Party::new(Trust::at(router, hop));
     if let Some(callee) = Callee::of(target) {
         phones::begin(call, callee.user);
         return true;
@@ -293,10 +307,16 @@ fn try_target(
 /// An INVITE to somebody, with what the caller's says.
 fn completed(call: &mut Call<'_, State>, dial: Dial, invite: &Message) -> Dial {
     let caller = call.state.caller;
-    let mut headers = call.state.rules.invite(invite);
+    let call = call.at(caller);
+    let (dialog, user) = (call.dialog(), call.source().user);
+    let crossing = call.state.parties.crossing(true, invite);
+    let addresses = [dial.from, dialog.local_uri.clone()];
+    let [from, to] = crossing.addresses(addresses, &dial.target, &dialog.flow.advertise);
+    let mut headers = crossing.first(&call.state.rules, invite, user);
     headers.extend(fields::required(invite));
     Dial {
-        to: call.at(caller).dialog().local_uri.clone(),
+        from,
+        to,
         headers,
         max_forwards: invite.max_forwards().unwrap_or(70).saturating_sub(1),
         ring_timeout: Duration::from_millis(call.state.ring_ms),
@@ -313,13 +333,24 @@ fn body_of(message: &Message) -> Option<(String, bytes::Bytes)> {
 }
 
 /// What the other leg's peer said, as it is said on.
-fn said(call: &Call<'_, State>, message: &Message) -> Reply {
+fn said(call: &mut Call<'_, State>, message: &Message) -> Reply {
     let mut reply = Reply::new(message.status().unwrap_or(500));
     let reason = message.reason();
     reply.reason = (!reason.is_empty()).then(|| reason.to_owned());
-    reply.headers = call.state.rules.answered(message);
+    reply.headers = crossing(call, message).screened(call.state.rules.answered(message));
     reply.body = body_of(message);
     reply
+}
+
+/// The way of a message of this leg's peer to the other one.
+fn crossing(call: &mut Call<'_, State>, message: &Message) -> Crossing {
+    let by_caller = call.leg() == call.state.caller;
+    call.state.parties.crossing(by_caller, message)
+}
+
+/// The fields of a request of this leg's peer that the other one gets.
+fn passed(call: &mut Call<'_, State>, request: &Message) -> Vec<(String, String)> {
+    crossing(call, request).screened(call.state.rules.passed(request))
 }
 
 fn answer_caller(call: &mut Call<'_, State>, reply: &Reply) {
@@ -376,14 +407,14 @@ fn on_adopted(call: &mut Call<'_, State>) {
 impl App for B2bua {
     type State = State;
 
-    const STATE_VERSION: u16 = 3;
+    const STATE_VERSION: u16 = 4;
 
     const PASSES_ON: bool = true;
 
     fn upgrade(version: u16, state: &[u8]) -> Option<State> {
         match version {
             1 => older::read(state),
-            2 => older::read_second(state),
+            2 | 3 => older::read_shorter(state),
             _ => None,
         }
     }

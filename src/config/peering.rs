@@ -53,6 +53,7 @@ pub(super) struct DraftPeer {
     pub(super) registered: Option<Given<bool>>,
     udp_max: Option<Given<u64>>,
     accept: Vec<Given<String>>,
+    trusted: Option<Given<bool>>,
     pub(super) connect: Option<Given<String>>,
 }
 
@@ -96,6 +97,7 @@ pub(super) fn read_peer(mut peer: Section<'_, '_>) -> DraftPeer {
         password_file: peer.string("password_file"),
         user: peer.string("user"),
         registered: peer.boolean("registered"),
+        trusted: peer.boolean("trusted"),
         udp_max: peer.number("udp_max"),
         accept: peer.strings("accept").unwrap_or_default(),
         connect: peer.string("connect"),
@@ -206,6 +208,7 @@ fn judge_peer(draft: &DraftPeer, problems: &mut Vec<Problem>) -> Peer {
         tls_names: names.collect(),
         user: text(draft.user.as_ref()),
         registered: draft.is_registered(),
+        trusted: draft.trusted.as_ref().is_some_and(|one| one.value),
         accept: draft.accept.iter().map(|tag| tag.value.clone()).collect(),
     }
 }

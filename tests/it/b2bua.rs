@@ -6,6 +6,7 @@ mod apps;
 mod desk;
 mod early;
 mod found;
+mod identity;
 mod logins;
 mod peers;
 mod redirects;

@@ -105,10 +105,32 @@ pub fn back(response: &Message) -> Option<(SocketAddr, Bytes)> {
         text += &format!("Via: {via}\r\n");
     }
     for field in response.fields() {
-        if !matches!(field.name, HeaderName::Via | HeaderName::ContentLength) {
+        // Nobody remembers whether both ends are trusted.
+        let own = matches!(field.name, HeaderName::Via | HeaderName::ContentLength);
+        if !own && !is_vouched_for(field.name_text) {
             text += &format!("{}: {}\r\n", field.name_text, field.value);
         }
     }
     text += &format!("Content-Length: {}\r\n\r\n", response.body().len());
     Some((to, [text.as_bytes(), response.body()].concat().into()))
+}
+
+/// Whether a field of this name is worth as much as whoever says it: it belongs inside a trust
+/// domain (RFC 3325, 5502, 5806, 7044, 7315, 8496).
+#[must_use]
+pub fn is_vouched_for(name: &str) -> bool {
+    const NAMES: [&str; 11] = [
+        "Diversion",
+        "History-Info",
+        "P-Access-Network-Info",
+        "P-Asserted-Identity",
+        "P-Charge-Info",
+        "P-Charging-Function-Addresses",
+        "P-Charging-Vector",
+        "P-Preferred-Identity",
+        "P-Served-User",
+        "P-Visited-Network-ID",
+        "Remote-Party-ID",
+    ];
+    NAMES.iter().any(|one| one.eq_ignore_ascii_case(name))
 }

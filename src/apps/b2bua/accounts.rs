@@ -36,6 +36,15 @@ pub(crate) fn called<'p>(peers: &'p [Peer], target: &str) -> Option<&'p Peer> {
     })
 }
 
+/// The peer that a registered user is, wherever he has registered from.
+pub(super) fn registered<'p>(peers: &'p [Peer], user: &str) -> Option<&'p Peer> {
+    let own = peers.iter().find(|peer| peer.user.as_deref() == Some(user));
+    let anywhere = |peer: &Peer| {
+        peer.sources.is_empty() && peer.tls_names.is_empty() && peer.rules.names.is_empty()
+    };
+    own.or_else(|| peers.iter().find(|peer| peer.registered && anywhere(peer)))
+}
+
 /// The peer whose account `request` is for, among those that fit `source` as well as `first` does.
 /// A carrier calls the Contact that was registered, or has the account in To.
 pub(super) fn calling<'p>(

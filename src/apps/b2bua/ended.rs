@@ -3,7 +3,7 @@
 use callring_proto::app::{Call, Cause, Farewell, LegId, Message, Reply};
 
 use super::tried::{note_refusal, on_tried};
-use super::{AGAIN_MAX, Router, State, body_of, dial_next, phones, refer};
+use super::{AGAIN_MAX, Router, State, body_of, dial_next, passed, phones, refer};
 
 pub(super) fn on_ended(
     router: &dyn Router,
@@ -15,7 +15,7 @@ pub(super) fn on_ended(
     // Why it ended (RFC 3326) is the other phone's to know: an INVITE that was answered elsewhere
     // is no missed call.
     let says = message.map(|message| Farewell {
-        headers: call.state.rules.passed(message),
+        headers: passed(call, message),
         body: body_of(message),
     });
     let says = says.unwrap_or_default();

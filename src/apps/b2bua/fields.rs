@@ -97,16 +97,18 @@ fn is_meant(rule: &str, (name, text): (HeaderName, &str)) -> bool {
 }
 
 impl Rules {
+    /// Whether a field of this name goes on.
+    pub(super) fn lets(&self, field: (HeaderName, &str)) -> bool {
+        let meant = |rules: &[String]| rules.iter().any(|rule| is_meant(rule, field));
+        let wanted = self.pass.is_empty() || meant(&self.pass);
+        !is_own(field.0) && wanted && !meant(&self.drop)
+    }
+
     /// The fields of `message` that go on, in order.
     pub(super) fn passed(&self, message: &Message) -> Vec<(String, String)> {
-        let goes = |field: (HeaderName, &str)| {
-            let meant = |rules: &[String]| rules.iter().any(|rule| is_meant(rule, field));
-            let wanted = self.pass.is_empty() || meant(&self.pass);
-            !is_own(field.0) && wanted && !meant(&self.drop)
-        };
         message
             .fields()
-            .filter(|field| goes((field.name, field.name_text)))
+            .filter(|field| self.lets((field.name, field.name_text)))
             .map(|field| (field.name_text.to_owned(), field.value.to_owned()))
             .collect()
     }
@@ -125,9 +127,12 @@ impl Rules {
         fields
     }
 
-    /// The same for the INVITE that goes to the callee.
-    pub(super) fn invite(&self, invite: &Message) -> Vec<(String, String)> {
-        let mut fields = self.passed(invite);
+    /// What has passed of an INVITE, and what the callee gets besides.
+    pub(super) fn completed(
+        &self,
+        mut fields: Vec<(String, String)>,
+        invite: &Message,
+    ) -> Vec<(String, String)> {
         fields.retain(|(name, _)| {
             let field = (HeaderName::from_bytes(name.as_bytes()), name.as_str());
             !self.add.iter().any(|(added, _)| is_meant(added, field))

@@ -10,7 +10,8 @@ use callring_proto::sip::leg::ALLOW;
 use super::conversation::answer_for;
 use super::named::{self, Place};
 use super::{
-    PENDING_MAX, Pending, State, body_of, fields, next_mark, other, refer, reinvite, said,
+    PENDING_MAX, Pending, State, body_of, crossing, fields, next_mark, other, passed, refer,
+    reinvite, said,
 };
 
 /// Goes off while requests wait for the other phone's answer.
@@ -43,12 +44,11 @@ fn taken_as(leg: &Leg, request: &Message) -> Option<Method> {
 }
 
 /// Whether an UPDATE says who is at the phone now (RFC 3325, 4916), and the other one can be told.
-fn tells_who(call: &Call<'_, State>, update: &Message) -> bool {
-    let told = ["P-Asserted-Identity", "Remote-Party-ID"];
+fn tells_who(call: &mut Call<'_, State>, update: &Message) -> bool {
+    let told = crossing(call, update).tells_who(update);
     let other = other(call);
     let mut legs = call.legs();
-    told.iter().any(|name| update.header_named(name).is_some())
-        && legs.any(|(id, leg)| Some(id) == other && leg.allows(&Method::Update))
+    told && legs.any(|(id, leg)| Some(id) == other && leg.allows(&Method::Update))
 }
 
 /// An offer made before the answer, which the other side can't be asked about: it is answered by
@@ -141,7 +141,7 @@ pub(super) fn pass_on(
         delayed: method == Method::Invite && !has_sdp(message),
         early: None,
     });
-    let mut headers = call.state.rules.passed(message);
+    let mut headers = passed(call, message);
     headers.extend(fields::required(message));
     let draft = Draft {
         method,

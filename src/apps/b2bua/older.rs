@@ -67,7 +67,8 @@ pub(super) fn read(state: &[u8]) -> Option<State> {
     })
 }
 
-/// Version 2 lacks the last three lists of a user who is called.
-pub(super) fn read_second(state: &[u8]) -> Option<State> {
-    postcard::from_bytes(&[state, &[0; 3]].concat()).ok()
+/// Version 2 lacks the last three lists of a user who is called, and with version 3 the six bytes
+/// of the parties: strangers, then.
+pub(super) fn read_shorter(state: &[u8]) -> Option<State> {
+    postcard::from_bytes(&[state, &[0; 9]].concat()).ok()
 }

@@ -123,6 +123,19 @@ pub trait Router: Send + Sync + 'static {
         self.peer_from(source)
     }
 
+    /// Whether the sender of `request` is believed when it says who calls, and is told who answers
+    /// (RFC 3325). By default nobody is.
+    fn trusts_caller(&self, request: &Message, source: Source<'_>) -> bool {
+        let _ = (request, source);
+        false
+    }
+
+    /// The same of whoever is called at `target`.
+    fn trusts_target(&self, target: &str) -> bool {
+        let _ = target;
+        false
+    }
+
     /// Which of them is called at `target`, a Request-URI.
     fn peer_of(&self, target: &str) -> Option<&str> {
         self.peer_at(next_hop_of(target, &[]).address()?.ip())

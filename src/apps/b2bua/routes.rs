@@ -14,6 +14,7 @@ use ipnet::IpNet;
 use regex_lite::{Captures, Regex};
 
 use super::expand::IN_USER;
+use super::identity::{Crossing, Party, Trust};
 use super::{Plan, Redirects, Router, Rules, accounts, ask, expand};
 
 /// Who may call, by where its messages come from.
@@ -32,6 +33,8 @@ pub struct Peer {
     pub registered: bool,
     /// Option tags that its INVITEs may require, whichever application serves them.
     pub accept: Vec<String>,
+    /// It is believed when it says who calls, and is told what others are not (RFC 3325).
+    pub trusted: bool,
 }
 
 impl Peer {
@@ -146,9 +149,6 @@ pub struct Routes {
 /// What a target is, or begins with, that is a user of ours: the one who is called, or the one that
 /// stands behind a colon.
 pub const REGISTERED: &str = "registered";
-
-/// Who somebody is whom others trust to say so (RFC 3325).
-const ASSERTED: &str = "P-Asserted-Identity";
 
 /// A request, and its addresses as patterns see them.
 struct Asked<'m> {
@@ -326,9 +326,15 @@ impl Choose for Routes {
         let drawn = |sum: u64, byte: u8| sum.wrapping_mul(31).wrapping_add(byte.into());
         let targets = plan.in_turn(request.call_id().bytes().fold(7, drawn));
         let sent = |target: &String| accounts::split(target).0.to_owned();
+        // It is not known here which of them gets it.
+        let least = targets.iter().map(|target| Trust::at(self, target)).min();
+        let (from, to) = (
+            Party::calling(self, request, source),
+            Party::new(least.unwrap_or_default()),
+        );
         Ok(Passage {
             targets: targets.iter().map(sent).collect(),
-            headers: plan.rules.invite(request),
+            headers: Crossing { from, to }.first(&plan.rules, request, source.user),
         })
     }
 }
@@ -349,14 +355,6 @@ impl Router for Routes {
         });
         let targets: Result<Vec<String>, Reply> = targets.collect();
         let mut rules = route.rules.clone();
-        if let Some(user) = source.user
-            && invite.header_named(ASSERTED).is_some()
-        {
-            // RFC 3325 5: what a phone says of itself is no word of ours.
-            rules
-                .add
-                .push((ASSERTED.to_owned(), format!("<sip:{user}>")));
-        }
         for (_, value) in &mut rules.add {
             *value = expand::value(value, found.as_ref()).ok_or_else(incomplete)?;
         }
@@ -397,6 +395,20 @@ impl Router for Routes {
         found.map(|peer| peer.rules.name.as_str())
     }
 
+    fn trusts_caller(&self, request: &Message, source: Source<'_>) -> bool {
+        let mut trusted = self.peers.iter().filter(|peer| peer.trusted).peekable();
+        let name = trusted.peek().and_then(|_| self.caller(request, source));
+        trusted.any(|peer| Some(peer.rules.name.as_str()) == name)
+    }
+
+    fn trusts_target(&self, target: &str) -> bool {
+        let peer = match Callee::of(target) {
+            Some(callee) => accounts::registered(&self.peers, callee.user),
+            None => accounts::called(&self.peers, target),
+        };
+        peer.is_some_and(|peer| peer.trusted)
+    }
+
     fn peer_of(&self, target: &str) -> Option<&str> {
         accounts::called(&self.peers, target).map(|peer| peer.rules.name.as_str())
     }
@@ -428,7 +440,7 @@ mod tests {
             tls_names: tls_names.iter().map(|name| (*name).to_owned()).collect(),
             user: Some(user.to_owned()).filter(|user| !matches!(user.as_str(), "" | "*")),
             registered: user == "*",
-            accept: Vec::new(),
+            ..Peer::default()
         };
         let routes = Routes {
             peers: vec![

@@ -134,7 +134,7 @@ fn a_question_that_is_ignored_has_an_answer() {
 #[test]
 fn a_new_identity_is_told_on() {
     let who = "P-Asserted-Identity: <sip:carol@192.0.2.9>\r\n";
-    let mut desk = Desk::new();
+    let mut desk = super::identity::desk([true, true]);
     desk.caller("INVITE", 1, "", OFFER);
     let invite = desk.asked(CALLEE, &Method::Invite);
     let answer = ResponseBuilder::new(&invite, 200)
