@@ -4,12 +4,14 @@
 //! and nothing else; those on this machine have places of their own, so that a node under attack
 //! can still be asked. Knows nothing of what is asked.
 
-use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
 use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -24,6 +26,7 @@ use tokio_rustls::TlsAcceptor;
 use super::access::Access;
 use super::desk::Desk;
 use super::guard::Remote;
+use super::places::{Places, Seat};
 use super::server::router;
 
 /// A handshake, and then the whole head of each request, have to be there by then.
@@ -34,11 +37,6 @@ const HEAD_BYTES_MAX: usize = 16 * 1024;
 const LIFE: Duration = Duration::from_secs(60);
 /// So long that answer may take, and be read slowly.
 const LAST_ANSWER: Duration = Duration::from_secs(20);
-/// Connections of all other machines together, and of one of them.
-const STRANGERS_MAX: usize = 128;
-const SOURCE_MAX: usize = 16;
-/// Connections of this machine.
-const LOCAL_MAX: usize = 128;
 /// The system gives no more connections: a pause, not a busy loop.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -55,8 +53,9 @@ pub async fn serve(
     let suffices = access.suffices(listener.local_addr()?);
     suffices.map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
     let tls = access.tls().map(TlsAcceptor::from);
+    let door = desk.gather.door.clone();
     let app = router(desk, Arc::new(access));
-    let places = Arc::<Places>::default();
+    let mut places = Places::default();
     let (ending, ended) = watch::channel(());
     let mut connections = JoinSet::new();
     tokio::pin!(stop);
@@ -67,17 +66,25 @@ pub async fn serve(
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, remote)) => match places.take(remote.ip()) {
-                Some(place) => {
-                    let app = app.clone().layer(Extension(Remote(remote)));
-                    let (tls, ended) = (tls.clone(), ended.clone());
-                    connections.spawn(async move {
-                        connection(stream, remote, tls, app, ended).await;
-                        drop(place);
-                    });
-                }
-                None => tracing::warn!(%remote, "admin connection refused: too many are open"),
-            },
+            Ok((stream, remote)) => {
+                let (view, ip) = (door.view(), remote.ip().to_canonical());
+                let is_member = view.live().any(|member| member.cluster_addr.ip() == ip);
+                let Some(seat) = places.take(ip, is_member) else {
+                    tracing::warn!(%remote, "admin connection refused: too many are open");
+                    continue;
+                };
+                let app = app.clone().layer(Extension(Remote(remote)));
+                let app = app.layer(from_fn_with_state(seat.clone(), answer));
+                let (tls, ended) = (tls.clone(), ended.clone());
+                connections.spawn(async move {
+                    tokio::select! {
+                        () = connection(stream, remote, tls, app, ended) => {}
+                        () = seat.lost() => {}
+                    }
+                });
+                // In a flood it is heard before the next ones push it out.
+                tokio::task::yield_now().await;
+            }
             Err(error) => {
                 tracing::warn!(
                     %error,
@@ -133,50 +140,10 @@ pub(super) async fn speak(
     let _ = timeout(LAST_ANSWER, connection).await;
 }
 
-/// How many connections there are, by source.
-#[derive(Default)]
-pub(super) struct Places(Mutex<HashMap<IpAddr, usize>>);
-
-/// One of them; its drop gives it back.
-pub(super) struct Place(Arc<Places>, IpAddr);
-
-impl Places {
-    pub(super) fn take(self: &Arc<Self>, remote: IpAddr) -> Option<Place> {
-        let source = source(remote);
-        let mut taken = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let own = taken.get(&source).copied().unwrap_or_default();
-        let room = if source.is_loopback() {
-            own < LOCAL_MAX
-        } else {
-            let strangers = taken.iter().filter(|(source, _)| !source.is_loopback());
-            own < SOURCE_MAX && strangers.map(|(_, count)| count).sum::<usize>() < STRANGERS_MAX
-        };
-        room.then(|| {
-            taken.insert(source, own + 1);
-            Place(self.clone(), source)
-        })
-    }
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        let mut taken = self.0.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match taken.get_mut(&self.1) {
-            Some(count) if *count > 1 => *count -= 1,
-            _ => {
-                taken.remove(&self.1);
-            }
-        }
-    }
-}
-
-/// What counts as one machine: an IPv6 host has a whole /64 to speak from.
-fn source(remote: IpAddr) -> IpAddr {
-    match remote.to_canonical() {
-        IpAddr::V6(address) if !address.is_loopback() => {
-            Ipv6Addr::from(u128::from(address) >> 64 << 64).into()
-        }
-        address if address.is_loopback() => IpAddr::from([127, 0, 0, 1]),
-        address => address,
-    }
+/// Who is being answered keeps its place.
+async fn answer(State(seat): State<Arc<Seat>>, request: Request, next: Next) -> Response {
+    seat.set_busy(true);
+    let response = next.run(request).await;
+    seat.set_busy(false);
+    response
 }

@@ -9,7 +9,7 @@
 //! | `gather` | asks this node's shards and the other members, and answers theirs |
 //! | `health` | whether the shards answer, for whoever may ask |
 //! | `door` | what they need of a node |
-//! | `listen` | connections: how many, how long, over TLS or not |
+//! | `listen`, `places` | connections: how many, how long, over TLS or not |
 //! | `access`, `tokens` | what a network needs before it may ask |
 //! | `guard` | who is let in; who changed what |
 //! | `server` | routes, parameters, bodies |
@@ -36,6 +36,7 @@ mod lines;
 mod listen;
 mod metrics;
 mod names;
+mod places;
 mod registrations;
 mod renew;
 mod safety;

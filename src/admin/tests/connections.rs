@@ -6,11 +6,12 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::super::listen::{Places, speak};
+use super::super::listen::speak;
+use super::super::places::Places;
 use super::*;
 use crate::admin::{Client, ClientError, Credentials, serve};
 use crate::pki;
@@ -100,8 +101,12 @@ async fn heads_are_bounded() {
 /// One machine can't take the places of the others, nor all of them those of this one.
 #[test]
 fn places_are_shared() {
-    let places = Arc::<Places>::default();
-    let take = |address: &str| places.take(address.parse::<IpAddr>().unwrap());
+    let places = std::cell::RefCell::new(Places::default());
+    let take = |address: &str| {
+        places
+            .borrow_mut()
+            .take(address.parse::<IpAddr>().unwrap(), false)
+    };
     let one: Vec<_> = (0..100).map_while(|_| take("192.0.2.1")).collect();
     assert_eq!(one.len(), 16);
     let host = |n: u32| take(&format!("2001:db8::{n:x}"));
@@ -113,8 +118,40 @@ fn places_are_shared() {
     assert_eq!(many.len(), 128 - 32);
     assert!(take("198.51.100.1").is_none());
     assert!(take("::1").is_some() && take("127.0.0.1").is_some());
+    let member = places.borrow_mut().take([198, 51, 100, 2].into(), true);
+    assert!(member.is_some());
     drop(one);
     assert!(take("198.51.100.1").is_some());
+}
+
+/// A user of this machine who takes all places keeps nobody out, and cuts no request short.
+#[tokio::test]
+async fn idle_local_connections_give_way() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let desk = Desk::at(Arc::<Fake>::default(), about(1));
+    tokio::spawn(serve(
+        listener,
+        desk,
+        Access::default(),
+        std::future::pending(),
+    ));
+    let mut asking = TcpStream::connect(address).await.unwrap();
+    let head = "POST /v1/calls/x/signal HTTP/1.1\r\nHost: localhost\r\nX-Callring: 1\r\n\
+                Expect: 100-continue\r\nContent-Length: 2\r\n\r\n";
+    asking.write_all(head.as_bytes()).await.unwrap();
+    let mut said = *b"HTTP/1.1 100 Continue\r\n\r\n";
+    asking.read_exact(&mut said).await.unwrap();
+    let mut idle = Vec::new();
+    for _ in 0..140 {
+        idle.push(TcpStream::connect(address).await.unwrap());
+    }
+    let client = Client::new(&format!("http://{address}")).unwrap();
+    client.get_async::<Value>("/v1/ring").await.unwrap();
+    assert_eq!(idle[0].read(&mut said).await.unwrap(), 0);
+    asking.write_all(b"{}").await.unwrap();
+    asking.read_exact(&mut said).await.unwrap();
+    assert!(said.starts_with(b"HTTP/1.1 400"));
 }
 
 /// Over TLS with certificates of `callring pki`: the client knows the node by the cluster's CA and

@@ -8,56 +8,71 @@ use std::time::Duration;
 
 use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
 use callring_proto::wire::{Greeting, Hello, HelloRefusal, VERSION_MIN};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::fabric::{Fabric, FabricEvent, Greeted};
 use super::hello::{self, HELLO_TIMEOUT, HelloError};
 use super::link::{self, CloseCode, FarEnd};
+use super::places::{Places, Source};
 use super::tls;
 
-/// Handshakes under way. Above: connections are ignored; members dial again.
-const HANDSHAKES_MAX: usize = 64;
-/// Handshakes under way above which an address has to prove itself first.
-const HANDSHAKES_TRUSTING: usize = 16;
 /// How long the other end may take to close what is done with.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// Accepts until the endpoint closes.
 pub(super) async fn run(fabric: Arc<Fabric>) {
-    let places = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    let mut places = Places::default();
     while let Some(incoming) = fabric.endpoint.accept().await {
-        let Ok(place) = places.clone().try_acquire_owned() else {
-            incoming.ignore();
+        let source = source(&fabric, &incoming);
+        let Some(place) = places.take(source, fabric.clock.now()) else {
+            if incoming.may_retry() {
+                let _ = incoming.retry();
+            } else {
+                incoming.ignore(); // its first packet comes again
+            }
             continue;
         };
-        let busy = HANDSHAKES_MAX - places.available_permits() > HANDSHAKES_TRUSTING;
-        if busy && incoming.may_retry() {
-            let _ = incoming.retry();
-            continue;
-        }
         let fabric = fabric.clone();
         tokio::spawn(async move {
-            let remote = incoming.remote_address();
-            let Some(connection) = handshake(&fabric, incoming).await else {
-                return;
+            let greeted = tokio::select! {
+                greeted = receive(&fabric, incoming) => greeted,
+                _ = place => None,
             };
-            match greet(&fabric, &connection).await {
-                Ok(Some(greeted)) => {
-                    drop(place);
-                    fabric.establish(greeted).await;
-                }
-                Ok(None) => {
-                    let _ = timeout(LINGER, connection.closed()).await;
-                }
-                Err(error) => {
-                    tracing::debug!(%remote, %error, "greeting refused");
-                    fabric.counters.hellos_refused.one();
-                    link::close(&connection, CloseCode::Refused, "refused");
-                }
+            if let Some(greeted) = greeted {
+                fabric.establish(greeted).await;
             }
         });
     }
+}
+
+fn source(fabric: &Fabric, incoming: &quinn::Incoming) -> Source {
+    let remote = incoming.remote_address();
+    let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+    if !incoming.remote_address_validated() {
+        Source::Unproven
+    } else if fabric.table().homes.contains(&remote) {
+        Source::Member(remote)
+    } else {
+        Source::other(remote)
+    }
+}
+
+/// All that needs a place.
+async fn receive(fabric: &Fabric, incoming: quinn::Incoming) -> Option<Greeted> {
+    let remote = incoming.remote_address();
+    let connection = handshake(fabric, incoming).await?;
+    match greet(fabric, &connection).await {
+        Ok(Some(greeted)) => return Some(greeted),
+        Ok(None) => {
+            let _ = timeout(LINGER, connection.closed()).await;
+        }
+        Err(error) => {
+            tracing::debug!(%remote, %error, "greeting refused");
+            fabric.counters.hellos_refused.one();
+            link::close(&connection, CloseCode::Refused, "refused");
+        }
+    }
+    None
 }
 
 async fn handshake(fabric: &Fabric, incoming: quinn::Incoming) -> Option<quinn::Connection> {

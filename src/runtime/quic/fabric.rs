@@ -168,6 +168,7 @@ impl Fabric {
         for member in view.members() {
             table.learn(member.id.node, member.id.incarnation);
         }
+        table.homes = view.members().iter().map(|one| one.cluster_addr).collect();
         let wanted: BTreeMap<_, _> = view
             .live()
             .filter(|member| member.id.node != self.node)

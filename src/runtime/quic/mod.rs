@@ -7,6 +7,7 @@
 //! | `table` | who is linked, wanted, known; pure bookkeeping |
 //! | `fabric` | the endpoint, and what control may ask for |
 //! | `accept`, `dial` | the two sides of a handshake |
+//! | `places` | who may begin a handshake when many want to |
 //! | `link` | one link's queues and tasks |
 //! | `service` | requests between members |
 //! | `probe` | knocking without a link to come of it |
@@ -22,6 +23,7 @@ mod fabric;
 mod hello;
 mod knock;
 mod link;
+mod places;
 #[cfg(feature = "server")]
 mod probe;
 mod service;

@@ -56,6 +56,8 @@ pub(super) struct Table {
     /// This node's life; none until it has asked for its number.
     pub(super) life: Option<Incarnation>,
     pub(super) links: BTreeMap<NodeId, Entry>,
+    /// Where members are, or were when they went.
+    pub(super) homes: BTreeSet<SocketAddr>,
     lives: BTreeMap<NodeId, Incarnation>,
     /// Nodes that go by a number of an earlier life of theirs: nobody could tell them better.
     outdated: BTreeSet<NodeId>,

@@ -1,0 +1,83 @@
+//! Places for connections to the admin interface, by source. Members' machines have their own, and
+//! so has this one. Its users can't be told apart by address, so none of them is refused: the
+//! oldest connection that waits for no answer gives way. Knows no sockets.
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use tokio::sync::Notify;
+
+/// Connections of all other machines together, and of one of them.
+const STRANGERS_MAX: usize = 128;
+const SOURCE_MAX: usize = 16;
+/// Connections of this machine.
+const LOCAL_MAX: usize = 128;
+
+/// Those that are taken, the oldest first.
+#[derive(Default)]
+pub(super) struct Places(Vec<Weak<Seat>>);
+
+/// One of them; its drop gives it back.
+pub(super) struct Seat {
+    source: IpAddr,
+    is_stranger: bool,
+    busy: AtomicBool,
+    lost: Notify,
+}
+
+impl Seat {
+    pub(super) fn set_busy(&self, busy: bool) {
+        self.busy.store(busy, Ordering::Relaxed);
+    }
+
+    /// Until it is somebody else's.
+    pub(super) async fn lost(&self) {
+        self.lost.notified().await;
+    }
+}
+
+impl Places {
+    pub(super) fn take(&mut self, remote: IpAddr, is_member: bool) -> Option<Arc<Seat>> {
+        let is_stranger = !is_member && !remote.is_loopback();
+        let source = if is_member && !remote.is_loopback() {
+            remote
+        } else {
+            source(remote)
+        };
+        self.0.retain(|seat| seat.strong_count() > 0);
+        let taken = self.0.iter().filter_map(Weak::upgrade);
+        let own: Vec<_> = taken.clone().filter(|seat| seat.source == source).collect();
+        if !source.is_loopback() {
+            let crowded = taken.filter(|seat| seat.is_stranger).count() >= STRANGERS_MAX;
+            if own.len() >= SOURCE_MAX || is_stranger && crowded {
+                return None;
+            }
+        } else if own.len() >= LOCAL_MAX {
+            let idlest = own
+                .iter()
+                .min_by_key(|seat| seat.busy.load(Ordering::Relaxed))?;
+            idlest.lost.notify_one();
+            self.0.retain(|seat| seat.as_ptr() != Arc::as_ptr(idlest));
+        }
+        let seat = Arc::new(Seat {
+            source,
+            is_stranger,
+            busy: AtomicBool::new(false),
+            lost: Notify::new(),
+        });
+        self.0.push(Arc::downgrade(&seat));
+        Some(seat)
+    }
+}
+
+/// What counts as one machine: an IPv6 host has a whole /64 to speak from.
+fn source(remote: IpAddr) -> IpAddr {
+    match remote.to_canonical() {
+        IpAddr::V6(address) if !address.is_loopback() => {
+            Ipv6Addr::from(u128::from(address) >> 64 << 64).into()
+        }
+        address if address.is_loopback() => IpAddr::from([127, 0, 0, 1]),
+        address => address,
+    }
+}
