@@ -83,8 +83,8 @@ pub use callring_proto::rsip;
 #[doc(inline)]
 pub use callring_proto::sip::sdp::{self, Media};
 pub use node::{
-    AdminService, ClusterConfig, MembershipPreset, Node, NodeConfig, NodeFailed, Pki, Scope,
-    SipCertificate, SipLimits, SipListener, StartError, Transport, Undrained,
+    AdminService, ClusterConfig, MembershipPreset, Node, NodeConfig, NodeFailed, NotRevoked, Pki,
+    Revoked, Scope, SipCertificate, SipLimits, SipListener, StartError, Transport, Undrained,
 };
 pub use runtime::{
     Connections, FabricError, FabricStats, FabricTotals, LinkStats, NodeStats, Standing,

@@ -3,6 +3,7 @@
 //! May use the runtime and the core's plain types. Must not know files, environment or command
 //! lines (the product's configuration does), and decides nothing about SIP or ownership.
 
+mod revoke;
 mod sip;
 
 use std::fmt;
@@ -22,10 +23,11 @@ pub use callring_proto::shard::Scope;
 use callring_proto::sip::locator::{BadSealKeys, SealKeys};
 use tokio::sync::watch;
 
-use crate::pki::Identity;
+use crate::pki::{Identity, Revocations};
 use crate::runtime::{FabricError, FabricStats, NodeStats, Running, Standing, StreamStats, Twin};
 use crate::tasks::Tasks;
 
+pub use self::revoke::{NotRevoked, Revoked};
 pub use self::sip::{SipCertificate, SipLimits, SipListener, Transport};
 
 /// Everything a node is told at its start. Plain and already validated in itself; what depends on
@@ -140,6 +142,8 @@ pub struct Pki {
     pub cert_pem: Vec<u8>,
     /// The certificate's private key, PEM.
     pub key_pem: Vec<u8>,
+    /// Certificates that count no more.
+    pub revoked: Revocations,
 }
 
 impl fmt::Debug for ClusterConfig {
@@ -452,8 +456,8 @@ impl Node {
         self.running.twins()
     }
 
-    /// Waits until a shard has ended by a fault of its own, and says why. The node is then of no
-    /// use: end the process and start it anew, its calls go on elsewhere.
+    /// Waits until a shard has ended by a fault of its own, or the node's certificate is revoked,
+    /// and says why. The node is then of no use: end the process, its calls go on elsewhere.
     pub async fn failed(&self) -> NodeFailed {
         NodeFailed(self.running.failed().await)
     }

@@ -9,7 +9,7 @@ use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::view::View;
 use callring_proto::io::{Answer, Ask};
 
-use crate::node::Node;
+use crate::node::{Node, NotRevoked, Revoked};
 use crate::runtime::{FabricStats, NodeStats, Standing, StreamStats, Twin};
 
 /// A node, as the desk sees it.
@@ -39,6 +39,10 @@ pub(crate) trait Door: Send + Sync + 'static {
     }
     /// Names that two nodes run under.
     fn twins(&self) -> Vec<Twin>;
+    /// Tells all members of a revocation.
+    async fn revoke(&self, _line: &str) -> Result<Revoked, NotRevoked> {
+        Err(NotRevoked::Standalone)
+    }
 }
 
 #[async_trait]
@@ -87,5 +91,9 @@ impl Door for Node {
 
     fn twins(&self) -> Vec<Twin> {
         Self::twins(self)
+    }
+
+    async fn revoke(&self, line: &str) -> Result<Revoked, NotRevoked> {
+        Self::revoke(self, line).await
     }
 }

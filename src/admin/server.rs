@@ -44,6 +44,7 @@ pub(super) fn router(desk: Desk, access: Arc<Access>) -> Router {
         .route("/v1/undrain", post(undrain))
         .route("/v1/leave", post(leave))
         .route("/v1/reload", post(reload))
+        .route("/v1/revoke", post(revoke))
         .route("/v1/safe-to-stop", get(safe_to_stop))
         .route("/v1/ring", get(ring))
         .route("/v1/flows", get(flows))
@@ -138,6 +139,17 @@ async fn reload(State(desk): State<Desk>) -> Result<Response, Failure> {
     match reloaded.map_err(|error| error.to_string()).flatten() {
         Ok(reloaded) => Ok(Json(reloaded).into_response()),
         Err(why) => Err(Failure(StatusCode::CONFLICT, why)),
+    }
+}
+
+async fn revoke(State(desk): State<Desk>, query: Parameters) -> Result<Response, Failure> {
+    let Query(mut query) = query.map_err(|error| bad(error.body_text()))?;
+    let line = query.remove("line");
+    let line = line.ok_or_else(|| bad("what? Say line= and a line of the file `revoked`"))?;
+    nothing_left(&query)?;
+    match desk.gather.door.revoke(&line).await {
+        Ok(revoked) => Ok(Json(revoked).into_response()),
+        Err(why) => Err(Failure(StatusCode::CONFLICT, why.to_string())),
     }
 }
 

@@ -18,6 +18,10 @@ Examples:
   callring pki issue --dir pki --name sip-1
   callring pki issue --dir pki --name sip-2 --san sip-2.example.com --san 10.0.0.2";
 
+pub(super) const PKI_REVOKE: &str = "\
+Example:
+  callring pki revoke sip-3 --dir pki              # then `pki issue`, if sip-3 is to come back";
+
 pub(super) const FLOWS: &str = "\
 Examples:
   callring flows

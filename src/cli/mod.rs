@@ -96,7 +96,7 @@ enum Command {
     /// Look for what would keep a node from starting here, and say what mends it
     #[command(after_help = examples::PREFLIGHT)]
     Preflight(Box<preflight::PreflightArgs>),
-    /// Make a cluster's CA, keys and certificates
+    /// Make a cluster's CA, keys and certificates; revoke one
     #[command(subcommand)]
     Pki(pki::PkiCommand),
     /// Show how the cluster is, and what to look at
@@ -266,7 +266,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
     let outcome = match cli.command {
         Command::Node(args) => service::node(&args, &env).map_err(Failure),
         Command::Preflight(args) => preflight::run(&args, &env),
-        Command::Pki(command) => pki::run(&command),
+        Command::Pki(command) => pki::run(&command, &env),
         Command::Status(args) => status::run(&args, &env),
         Command::Members(args) => members::run(&args, &env),
         Command::Peers(args) => peers::run(&args, &env),

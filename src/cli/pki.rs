@@ -1,11 +1,15 @@
-//! `callring pki init` and `callring pki issue`.
+//! `callring pki init`, `issue` and `revoke`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use callring::pki::{self, CA_PEM, CLUSTER_KEY};
+use bytes::Bytes;
+use callring::Revoked;
+use callring::admin::Client;
+use callring::config::Env;
+use callring::pki::{self, CA_PEM, CLUSTER_KEY, REVOKED};
 
-use super::{Failure, Outcome, examples, output};
+use super::{Failure, Outcome, Query, examples, output};
 
 /// `callring pki`
 #[derive(Debug, clap::Subcommand)]
@@ -33,9 +37,20 @@ pub(super) enum PkiCommand {
         #[arg(long, value_name = "HOST_OR_IP")]
         san: Vec<String>,
     },
+    /// Shut out every certificate that a node has been issued so far, and tell the cluster
+    #[command(after_help = examples::PKI_REVOKE)]
+    Revoke {
+        /// The node's name
+        name: String,
+        /// Where `pki init` put the CA
+        #[arg(long)]
+        dir: PathBuf,
+        #[command(flatten)]
+        query: Query,
+    },
 }
 
-pub(super) fn run(command: &PkiCommand) -> Outcome {
+pub(super) fn run(command: &PkiCommand, env: &Env) -> Outcome {
     let now = SystemTime::now();
     let failed = |error: pki::PkiError| Failure(error.to_string());
     match command {
@@ -47,6 +62,7 @@ pub(super) fn run(command: &PkiCommand) -> Outcome {
                  next, for each node: callring pki issue --dir {dir} --name NAME"
             ))
         }
+        PkiCommand::Revoke { name, dir, query } => revoke(dir, name, query, env),
         PkiCommand::Issue { dir, name, san } => {
             pki::issue(dir, name, san, now).map_err(failed)?;
             let dir = dir.display();
@@ -57,4 +73,41 @@ pub(super) fn run(command: &PkiCommand) -> Outcome {
             ))
         }
     }
+}
+
+fn revoke(dir: &Path, name: &str, query: &Query, env: &Env) -> Outcome {
+    let client = query.client(env)?;
+    let line = pki::revoke(dir, name, SystemTime::now()).map_err(|error| error.to_string())?;
+    let file = dir.join(REVOKED).display().to_string();
+    let path = Client::path("/v1/revoke", &[("line", Some(&line))]);
+    let told: Revoked = client.post(&path, Bytes::from_static(b"{}")).map_err(|error| {
+        format!(
+            "{file} has it, but the cluster was not told: {error}; try again with --admin, or copy \
+             that file beside a member's {CA_PEM} and restart the member"
+        )
+    })?;
+    if query.json {
+        return output::json(&told);
+    }
+    let mut lines = vec![format!("{file}: all certificates of {name} so far")];
+    if !dir.join(format!("{name}.pem.revoked")).exists() {
+        lines.push(format!("there was no {name}.pem here: is the name right?"));
+    }
+    for (what, names) in [
+        ("known for good at", told.kept),
+        (
+            "known, but not on disk (copy that file there), at",
+            told.not_kept,
+        ),
+        ("not yet known at", told.unreachable),
+    ] {
+        if !names.is_empty() {
+            lines.push(format!("{what}: {}", names.join(", ")));
+        }
+    }
+    let dir = dir.display();
+    lines.push(format!(
+        "for a new one: callring pki issue --dir {dir} --name {name}"
+    ));
+    output::result(&lines.join("\n"))
 }

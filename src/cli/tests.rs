@@ -23,6 +23,7 @@ fn commands_and_flags_are_the_promised_ones() {
         ),
         ("pki init", "cluster dir"),
         ("pki issue", "dir name san"),
+        ("pki revoke", "admin ca dir json token-file"),
         ("status", "admin ca json token-file watch"),
         ("members", "admin ca json token-file watch"),
         ("peers", "admin ca json token-file watch"),

@@ -7,7 +7,7 @@ use std::fmt;
 use super::place::nearest;
 
 /// Every variable that means something to callring.
-pub(super) const KNOWN: [&str; 20] = [
+pub(super) const KNOWN: [&str; 21] = [
     "CALLRING_ADMIN",
     "CALLRING_ADMIN_CA",
     "CALLRING_ADMIN_LISTEN",
@@ -26,6 +26,7 @@ pub(super) const KNOWN: [&str; 20] = [
     "CALLRING_SEED",
     "CALLRING_SHARDS",
     "CALLRING_SIP",
+    "CALLRING_STATE",
     "CALLRING_WIRE_MAX",
     "CALLRING_ZONE",
 ];
@@ -72,13 +73,14 @@ impl Env {
             .filter(|value| !value.is_empty())
     }
 
-    /// Whether a variable says something of a node, not only of who asks it or of logs.
+    /// Whether a variable is a setting of a node, and not about who asks it, its logs or its state.
     #[must_use]
     pub fn has_settings(&self) -> bool {
         let asks = [
             "CALLRING_ADMIN",
             "CALLRING_ADMIN_CA",
             "CALLRING_ADMIN_TOKEN",
+            "CALLRING_STATE",
         ];
         let of_node = |name: &&str| !asks.contains(name) && !name.starts_with("CALLRING_LOG");
         let mut of_node = KNOWN.iter().copied().filter(|name| of_node(name));

@@ -14,7 +14,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime};
 use rustls::sign::CertifiedKey;
 use webpki::{EndEntityCert, Error as Fault, KeyUsage};
 
-use super::{CA_PEM, CLUSTER_KEY, ClusterSecrets, PkiError, read, read_secret};
+use super::{
+    CA_PEM, CLUSTER_KEY, ClusterSecrets, PkiError, REVOKED, Revocations, read, read_secret,
+};
 use crate::node::Pki;
 
 /// Before the end of a certificate, from which on a start warns.
@@ -34,6 +36,25 @@ pub struct Identity {
     pub secrets: ClusterSecrets,
     /// What an operator should know though the node can start.
     pub warnings: Vec<String>,
+}
+
+impl Identity {
+    /// The same with the revocations in `dir` too, where the node keeps those that it hears of: for
+    /// one that may not write where its certificates are.
+    ///
+    /// # Errors
+    /// If they can't be read, or the node's own certificate is among them.
+    pub fn keeping_in(mut self, dir: &Path) -> Result<Self, PkiError> {
+        self.warnings
+            .extend(self.pki.revoked.read(dir, &self.pki.ca_pem)?);
+        let own = CertificateDer::from_pem_slice(&self.pki.cert_pem);
+        if own.is_ok_and(|own| self.pki.revoked.of(&own).is_some()) {
+            let name = &self.name;
+            let text = format!("{name}.pem is revoked; `callring pki issue` makes a new one");
+            return Err(PkiError::new(&dir.join(REVOKED), text));
+        }
+        Ok(self)
+    }
 }
 
 /// Reads what the node `name` needs from `dir`, as of `now`: what `callring pki` has made there.
@@ -67,18 +88,20 @@ pub fn load(dir: impl AsRef<Path>, name: &str, now: SystemTime) -> Result<Identi
     own.check_name(name)?;
     own.check_issuer(&ca, now)?;
     own.check_key(&key_path, &key_pem)?;
-    Ok(Identity {
+    let identity = Identity {
         name: name.into(),
         pki: Pki {
             cluster_id: secrets.id_hex(),
             ca_pem: ca.pem.into_bytes(),
             cert_pem: own.pem.into_bytes(),
             key_pem: key_pem.into_bytes(),
+            revoked: Revocations::default(),
         },
         keys,
         secrets,
         warnings,
-    })
+    };
+    identity.keeping_in(dir)
 }
 
 /// Looks at a certificate for SIP domains and its key: which of `hosts` it names, and what to warn

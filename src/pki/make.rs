@@ -6,16 +6,21 @@ use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use serde_bytes::ByteArray;
 
+use super::revoked::{statement, valid_from};
 use super::secrets::{SealKey, hex};
-use super::{CA_KEY, CA_PEM, CLUSTER_KEY, ClusterSecrets, PkiError, read, read_secret};
+use super::{
+    CA_KEY, CA_PEM, CLUSTER_KEY, ClusterSecrets, PkiError, Revocations, Signer, read, read_secret,
+};
 use crate::config::{is_dns_label, is_host};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -67,16 +72,7 @@ pub fn init(dir: &Path, cluster: &str, now: SystemTime) -> Result<(), PkiError> 
 /// # Errors
 /// If the node has a certificate already, a name is none, or the CA can't be read.
 pub fn issue(dir: &Path, name: &str, sans: &[String], now: SystemTime) -> Result<(), PkiError> {
-    let reserved = [CA_PEM, CLUSTER_KEY].map(|file| file.split('.').next());
-    let lower = !name.bytes().any(|byte| byte.is_ascii_uppercase());
-    if !is_dns_label(name) || !lower || reserved.contains(&Some(name)) {
-        let text = format!(
-            "\"{}\" is no node name: lower-case letters, digits and inner hyphens, at most 63; \
-             neither \"ca\" nor \"cluster\"",
-            name.escape_debug()
-        );
-        return Err(PkiError::new(dir, text));
-    }
+    check_name(dir, name)?;
     if let Some(bad) = sans.iter().find(|san| !is_san(san)) {
         let text = format!(
             "\"{}\" is neither a host name nor an IP address",
@@ -104,6 +100,12 @@ pub fn issue(dir: &Path, name: &str, sans: &[String], now: SystemTime) -> Result
     let failed = |error: rcgen::Error| PkiError::new(dir, error.to_string());
     let params = CertificateParams::new(names).map_err(failed)?;
     let mut params = valid_for(params, now, NODE_DAYS);
+    let mut revoked = Revocations::default();
+    revoked.read(dir, ca_pem.as_bytes())?;
+    if let Some(time) = revoked.up_to(name) {
+        let after = UNIX_EPOCH + Duration::from_secs(time + 1);
+        params.not_before = params.not_before.max(after.into());
+    }
     params.distinguished_name.push(DnType::CommonName, name);
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -116,6 +118,60 @@ pub fn issue(dir: &Path, name: &str, sans: &[String], now: SystemTime) -> Result
     // The certificate last: while it is missing, a half-made pair is no identity.
     write_new(&dir.join(format!("{name}.key")), &key.serialize_pem())?;
     write_new(&dir.join(format!("{name}.pem")), &certificate.pem())
+}
+
+/// Revokes every certificate that the node `name` has been issued, in the file `revoked` of `dir`,
+/// and sets its files there aside, so that it can be issued another. Returns what members are to be
+/// told: [`Node::revoke`](crate::Node::revoke).
+///
+/// # Errors
+/// If the name is none, the CA can't be read, or the directory can't be written.
+pub fn revoke(dir: &Path, name: &str, now: SystemTime) -> Result<String, PkiError> {
+    check_name(dir, name)?;
+    let hint = "certificates are revoked where `callring pki init` was run";
+    let ca_pem = read(&dir.join(CA_PEM), hint)?;
+    let signer = Signer::new(read_secret(&dir.join(CA_KEY), hint)?.as_bytes());
+    let mut revoked = Revocations::default();
+    revoked.read(dir, ca_pem.as_bytes())?;
+    // The clock may have been another when the last one was issued.
+    let last = CertificateDer::from_pem_file(dir.join(format!("{name}.pem")));
+    let last = last.ok().and_then(|last| valid_from(&last));
+    let last = last.max(revoked.up_to(name).map(|time| time + 1));
+    let time = (now - BACKDATED)
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    let time = time.as_secs().max(last.unwrap_or_default());
+    let signature = signer.and_then(|signer| signer.sign(statement(name, time).as_bytes()));
+    let line = format!("{name} {time} {}", signature.unwrap_or_default());
+    if revoked.take(&line, ca_pem.as_bytes()).is_none() {
+        return Err(PkiError::new(
+            &dir.join(CA_KEY),
+            format!("is not the key of {CA_PEM}"),
+        ));
+    }
+    revoked.keep()?;
+    for ending in ["pem", "key"] {
+        let path = dir.join(format!("{name}.{ending}"));
+        if path.exists() {
+            let moved = std::fs::rename(&path, dir.join(format!("{name}.{ending}.revoked")));
+            moved.map_err(|error| PkiError::new(&path, format!("cannot be set aside: {error}")))?;
+        }
+    }
+    Ok(line)
+}
+
+fn check_name(dir: &Path, name: &str) -> Result<(), PkiError> {
+    let reserved = [CA_PEM, CLUSTER_KEY].map(|file| file.split('.').next());
+    let lower = !name.bytes().any(|byte| byte.is_ascii_uppercase());
+    if !is_dns_label(name) || !lower || reserved.contains(&Some(name)) {
+        let text = format!(
+            "\"{}\" is no node name: lower-case letters, digits and inner hyphens, at most 63; \
+             neither \"ca\" nor \"cluster\"",
+            name.escape_debug()
+        );
+        return Err(PkiError::new(dir, text));
+    }
+    Ok(())
 }
 
 fn valid_for(mut params: CertificateParams, now: SystemTime, days: u32) -> CertificateParams {

@@ -1,13 +1,15 @@
 //! The cluster's own certificates and secrets: made by `callring pki`, read by `callring node`.
 //!
 //! A directory holds `ca.pem`, `ca.key` (needed to issue, not by nodes), `cluster.key` (the same at
-//! every node), and for each node `NAME.pem` and `NAME.key`. Reads and writes those files; knows
-//! nothing of sockets and of the configuration.
+//! every node), for each node `NAME.pem` and `NAME.key`, and perhaps `revoked`. Reads and writes
+//! those files; knows nothing of sockets and of the configuration.
 
 mod load;
 #[cfg(feature = "server")]
 mod make;
+mod revoked;
 mod secrets;
+mod signed;
 
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -19,8 +21,10 @@ pub use self::load::{Identity, load};
 #[cfg(feature = "server")]
 pub(crate) use self::make::write_new;
 #[cfg(feature = "server")]
-pub use self::make::{init, issue};
+pub use self::make::{init, issue, revoke};
+pub use self::revoked::Revocations;
 pub use self::secrets::ClusterSecrets;
+pub(crate) use self::signed::{Signer, is_signed};
 
 /// Certificate of the cluster's CA.
 pub const CA_PEM: &str = "ca.pem";
@@ -28,6 +32,8 @@ pub const CA_PEM: &str = "ca.pem";
 pub const CA_KEY: &str = "ca.key";
 /// Secrets that every node of the cluster shares.
 pub const CLUSTER_KEY: &str = "cluster.key";
+/// Certificates that count no more, signed by the CA. No secret.
+pub const REVOKED: &str = "revoked";
 
 /// A file that is not what it should be, or can't be made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

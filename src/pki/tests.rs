@@ -323,3 +323,43 @@ fn seal_keys_rotate() {
         assert!(with(bad).is_err(), "{bad:?}");
     }
 }
+
+/// All earlier certificates of the name go, and none that comes after, in the same second too.
+#[test]
+fn a_revoked_node_is_issued_another() {
+    let (dir, now) = (Dir::with_cluster("revoke"), SystemTime::now());
+    let mut earlier = Vec::new();
+    for _ in 0..3 {
+        earlier.push(dir.load("sip-1").unwrap());
+        revoke(&dir.0, "sip-1", now).unwrap();
+        issue(&dir.0, "sip-1", &[], now).unwrap();
+        for one in &earlier {
+            assert!(
+                one.clone()
+                    .keeping_in(&dir.0)
+                    .unwrap_err()
+                    .text
+                    .contains("is revoked")
+            );
+        }
+    }
+}
+
+#[test]
+fn nobody_but_the_ca_revokes() {
+    let (dir, other) = (Dir::with_cluster("forged"), Dir::with_cluster("forger"));
+    let thief = Signer::new(&dir.load("sip-1").unwrap().pki.key_pem).unwrap();
+    let signature = thief
+        .sign(revoked::statement("sip-1", u64::MAX).as_bytes())
+        .unwrap();
+    let lines = [
+        format!("sip-1 {} {signature}", u64::MAX),
+        revoke(&other.0, "sip-1", SystemTime::now()).unwrap(),
+        revoke(&dir.0, "sip-2", SystemTime::now())
+            .unwrap()
+            .replace("sip-2", "sip-1"),
+        "sip-1 9999999999 aé".to_owned(),
+    ];
+    fs::write(dir.path(REVOKED), lines.join("\n")).unwrap();
+    assert_eq!(dir.load("sip-1").unwrap().warnings.len(), lines.len());
+}

@@ -20,7 +20,7 @@ use callring_proto::io::Input;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
-use super::clock::Clock;
+use super::clock::{Clock, ceiling};
 use super::era::{Era, Turn};
 use super::metadata::{Inbound, MetadataGossip};
 use super::peers::{Board, Rounds};
@@ -59,7 +59,6 @@ pub(super) struct Clustered {
     pub(super) fabric: Arc<Fabric>,
     pub(super) events: mpsc::Receiver<FabricEvent>,
     pub(super) inbound: Inbound,
-    pub(super) cluster_id: String,
     pub(super) seeds: Vec<String>,
 }
 
@@ -203,19 +202,19 @@ impl Control {
 
     async fn on_event(&mut self, event: FabricEvent) {
         let now = self.clock.now();
+        self.membership.set_ceiling(ceiling());
         match event {
             FabricEvent::Gossip(from, bytes) => self.membership.handle_gossip(from, &bytes, now),
             FabricEvent::LinkUp(far) => {
-                self.membership.set_heard(far.member.node, now);
-                // What waited for a link: chitchat, and a seed that is to be called.
-                if let Some(gossip) = &self.gossip {
-                    gossip.call(far.address);
+                if let Some(gossip) = &mut self.gossip {
+                    gossip.linked(&far);
                 }
                 if !self.membership.view().is_live(far.member) {
                     let mut seeds = self.seeds.clone();
                     seeds.push(far.address);
                     self.membership.join(&seeds, now);
                 }
+                self.membership.set_linked(far.identity(), now);
             }
             FabricEvent::LinkDown(far) => {
                 tracing::debug!(peer = %far.name, "a hint of silence; membership decides");
@@ -226,6 +225,9 @@ impl Control {
 
     async fn on_tick(&mut self) {
         self.ticks += 1;
+        if let Some(gossip) = &mut self.gossip {
+            gossip.look(self.membership.view(), self.clock.now()).await;
+        }
         self.pass_peers_round().await;
         self.look_at_era().await;
         let Some(cluster) = &self.cluster else {
@@ -236,15 +238,13 @@ impl Control {
         if heard.is_empty() {
             cluster.fabric.knock();
         }
-        for node in heard {
-            self.membership.set_heard(node, now);
+        for member in heard {
+            self.membership.set_heard_as(member, now);
         }
         cluster.fabric.dial_due();
         if let Some(gossip) = &mut self.gossip {
-            for (member, meta) in gossip.read().await {
-                if member != self.membership.identity().member()
-                    && self.told.get(&member) != Some(&meta)
-                {
+            for (member, meta) in gossip.read() {
+                if self.told.get(&member) != Some(&meta) {
                     self.told.insert(member, meta.clone());
                     self.membership.set_metadata(member, meta);
                     gossip.has_news(now);
@@ -284,7 +284,6 @@ impl Control {
 
     /// What shards and members say of peers goes to all others.
     async fn pass_peers_round(&mut self) {
-        let me = self.membership.identity().member();
         let now = self.clock.now();
         let mut members = Vec::new();
         if let Some(gossip) = &mut self.gossip {
@@ -292,7 +291,7 @@ impl Control {
                 gossip.publish_peers(own).await;
                 gossip.has_news(now);
             }
-            members = gossip.read_peers(me).await;
+            members = gossip.read_peers();
         }
         let view = self.membership.view();
         let lives = |member| view.is_live(member);
@@ -432,7 +431,6 @@ impl Control {
         if let Some(cluster) = &self.cluster {
             let gossip = MetadataGossip::start(
                 self.membership.identity(),
-                &cluster.cluster_id,
                 &self.meta,
                 cluster.fabric.clone(),
                 cluster.inbound.clone(),

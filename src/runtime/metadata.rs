@@ -4,29 +4,35 @@
 //! nothing: states are read whoever it believes alive, and joined with membership's members by name
 //! and life. May use the fabric; knows the view's plain metadata only.
 
-use std::net::{Ipv4Addr, SocketAddr};
+mod said;
+mod transport;
+
+use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use async_trait::async_trait;
 use bytes::Bytes;
 use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
 use callring_proto::base::peer::PeersNews;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::membership::Identity;
-use callring_proto::cluster::view::{Metadata, Role};
-use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket};
+use callring_proto::cluster::view::{Metadata, Role, View};
 use chitchat::{
-    ChitchatConfig, ChitchatEnvelope, ChitchatHandle, ChitchatId, FailureDetectorConfig,
-    ProtocolVersion, spawn_chitchat,
+    ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion,
+    spawn_chitchat,
 };
-use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
 
-use super::clock::Clock;
+use self::said::{Keys, PROOF, Said, proof};
+use self::transport::FabricTransport;
+use super::clock::ceiling;
 use super::peers;
-use super::quic::Fabric;
+use super::quic::{Fabric, FarEnd};
+use crate::pki::{Revocations, Signer};
 
 /// How often members exchange what they know while there is no news. It is most of what an idle
 /// node does.
@@ -38,12 +44,8 @@ const TOLD_AT_ONCE: usize = 3;
 /// How long what a dead member said is remembered and passed on.
 const DEAD_GRACE: Duration = Duration::from_mins(15);
 const DELETED_GRACE: Duration = Duration::from_mins(15);
-/// The private socket pair is within one process; a datagram that takes longer was dropped.
-const PAIR_TIMEOUT: Duration = Duration::from_millis(100);
-/// Most bytes of gossip sent in a second, and at once. Each exchange names every member, so without
-/// a bound a thousand members would spend 1.5 MB/s each on it; beyond it exchanges are left out and
-/// news takes longer. Below some 150 members it is never met.
-const BYTES_PER_SECOND: u64 = 256 * 1024;
+/// Between two new beginnings of chitchat: each leaves a state behind for a while.
+const MEND_PAUSE: Duration = Duration::from_secs(5);
 /// Written last, so that whoever sees it has seen the others.
 const COMPLETE: &str = "complete";
 /// What the key of a peer with a name begins with.
@@ -59,108 +61,193 @@ pub(crate) type Inbound = Arc<Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>>;
 
 /// A running chitchat.
 pub(crate) struct MetadataGossip {
-    handle: ChitchatHandle,
+    pub(super) handle: ChitchatHandle,
+    transport: FabricTransport,
+    me: Identity,
+    signer: Signer,
+    /// What this node says, and how often that has changed.
+    own: Keys,
+    serial: u64,
+    /// chitchat's versions of it. If they move by themselves, somebody else has written there.
+    versions: (u64, u64),
+    said: Said,
+    revoked: watch::Receiver<Revocations>,
+    /// When chitchat was last begun anew.
+    mended: Option<Instant>,
     /// Since when there is something that others may not know.
     news: Option<Instant>,
+}
+
+/// A chitchat that knows nothing, in which `me` goes by `name`.
+async fn spawn(
+    me: &Identity,
+    name: &str,
+    transport: &FabricTransport,
+) -> anyhow::Result<ChitchatHandle> {
+    let config = ChitchatConfig {
+        chitchat_id: ChitchatId::new(name, generation(me.incarnation), me.addr),
+        cluster_id: transport.fabric.pki.cluster_id.clone(),
+        gossip_interval: GOSSIP_INTERVAL,
+        listen_addr: me.addr,
+        // Members are called by control, as membership finds them.
+        seed_nodes: Vec::new(),
+        failure_detector_config: FailureDetectorConfig {
+            dead_node_grace_period: DEAD_GRACE,
+            ..FailureDetectorConfig::default()
+        },
+        marked_for_deletion_grace_period: DELETED_GRACE,
+        catchup_callback: None,
+        extra_liveness_predicate: None,
+        protocol_version: ProtocolVersion::V0,
+    };
+    spawn_chitchat(config, Vec::new(), transport).await
 }
 
 impl MetadataGossip {
     /// Starts to tell `meta` of `me`, and to listen.
     pub(crate) async fn start(
         me: &Identity,
-        cluster_id: &str,
         meta: &Metadata,
         fabric: Arc<Fabric>,
         inbound: Inbound,
     ) -> anyhow::Result<Self> {
-        let config = ChitchatConfig {
-            chitchat_id: ChitchatId::new(&*me.name, generation(me.incarnation), me.addr),
-            cluster_id: cluster_id.to_owned(),
-            gossip_interval: GOSSIP_INTERVAL,
-            listen_addr: me.addr,
-            // Members are called by control, as membership finds them.
-            seed_nodes: Vec::new(),
-            failure_detector_config: FailureDetectorConfig {
-                dead_node_grace_period: DEAD_GRACE,
-                ..FailureDetectorConfig::default()
-            },
-            marked_for_deletion_grace_period: DELETED_GRACE,
-            catchup_callback: None,
-            extra_liveness_predicate: None,
-            protocol_version: ProtocolVersion::V0,
-        };
+        let signer = Signer::new(&fabric.pki.key_pem).context("the node's key signs nothing")?;
+        let revoked = fabric.revoked.subscribe();
         let transport = FabricTransport { fabric, inbound };
-        let handle = spawn_chitchat(config, write(meta), &transport).await?;
-        Ok(Self { handle, news: None })
+        let mut gossip = Self {
+            handle: spawn(me, &me.name, &transport).await?,
+            transport,
+            me: me.clone(),
+            signer,
+            own: Keys::new(),
+            serial: 0,
+            versions: (0, 0),
+            said: Said::default(),
+            revoked,
+            mended: None,
+            news: None,
+        };
+        gossip.publish(meta).await;
+        Ok(gossip)
+    }
+
+    /// Says these too, and signs all of it. Only what has changed travels.
+    async fn say(&mut self, keys: impl IntoIterator<Item = (String, String)>) {
+        self.own.extend(keys);
+        self.serial += 1;
+        let proof = proof(&self.signer, self.me.incarnation, self.serial, &self.own);
+        let chitchat = self.handle.chitchat();
+        let mut chitchat = chitchat.lock().await;
+        let state = chitchat.self_node_state();
+        // A forged version may be the last there is.
+        if state.monotonic_property() == self.versions {
+            let others = self.own.iter().filter(|(key, _)| *key != COMPLETE);
+            for (key, value) in others.chain(self.own.get_key_value(COMPLETE)) {
+                state.set(key, value);
+            }
+            state.set(PROOF, proof);
+            self.versions = state.monotonic_property();
+        }
+    }
+
+    /// Takes in what has come of the members of `view`.
+    ///
+    /// What is forged is not believed, but stands in the way of what is true. Gossip brings it to
+    /// its victim too, which goes on under a name that nobody has written to; and so do all when a
+    /// liar has been shut out.
+    pub(crate) async fn look(&mut self, view: &View, now: Instant) {
+        let forged = self.handle.with_chitchat(|chitchat| {
+            self.said.look(chitchat.node_states(), view);
+            chitchat.self_node_state().monotonic_property() != self.versions
+        });
+        // chitchat asserts that what it is sent makes sense.
+        let spoilt = forged.await || self.has_ended();
+        let due = spoilt || self.revoked.has_changed().unwrap_or_default();
+        if !due || self.mended.is_some_and(|at| now.since(at) < MEND_PAUSE) {
+            return;
+        }
+        if spoilt {
+            tracing::warn!(
+                "a member has forged what this node says of itself; a key may be stolen"
+            );
+        }
+        self.revoked.mark_unchanged();
+        self.mended = Some(now);
+        self.handle.abort();
+        let name = format!(
+            "{}/{:x}",
+            self.me.name,
+            getrandom::u64().unwrap_or(self.serial)
+        );
+        match spawn(&self.me, &name, &self.transport).await {
+            Ok(handle) => (self.handle, self.versions) = (handle, (0, 0)),
+            Err(error) => {
+                return tracing::warn!(%error, "members can't be told of this node for now");
+            }
+        }
+        self.say([]).await;
+        self.has_news(now);
+    }
+
+    fn has_ended(&self) -> bool {
+        let ended = pin!(self.handle.termination_watcher());
+        ended
+            .poll(&mut Context::from_waker(Waker::noop()))
+            .is_ready()
+    }
+
+    /// A link stands: what waited for one goes, and its certificate says what is the member's word.
+    pub(crate) fn linked(&mut self, far: &FarEnd) {
+        self.said.linked(far);
+        self.call(far.address);
     }
 
     /// Tells something new of this node.
-    pub(crate) async fn publish(&self, meta: &Metadata) {
-        self.handle
-            .with_chitchat(|chitchat| {
-                for (key, value) in write(meta) {
-                    chitchat.self_node_state().set(key, value);
-                }
-            })
-            .await;
+    pub(crate) async fn publish(&mut self, meta: &Metadata) {
+        self.say(write(meta)).await;
     }
 
-    /// What every member is known to say of itself.
-    pub(crate) async fn read(&self) -> Vec<(MemberId, Metadata)> {
-        self.handle
-            .with_chitchat(|chitchat| {
-                let states = chitchat.node_states().iter();
-                states
-                    .filter_map(|(id, state)| Some((member(id), read(|key| state.get(key))?)))
-                    .collect()
-            })
-            .await
+    /// What every other member is known to say of itself.
+    pub(crate) fn read(&self) -> Vec<(MemberId, Metadata)> {
+        let meta = |keys: &Keys| read(|key| keys.get(key).map(String::as_str));
+        self.said
+            .all()
+            .filter_map(|(id, keys)| Some((id, meta(keys)?)))
+            .collect()
     }
 
     /// Tells what this node knows of peers: a key for each, so that only what changes travels.
-    pub(crate) async fn publish_peers(&self, news: &PeersNews) {
-        self.handle
-            .with_chitchat(|chitchat| {
-                for (name, peer) in news {
-                    let state = chitchat.self_node_state();
-                    state.set(format!("{PEER}{name}"), peers::write(peer));
-                }
-            })
-            .await;
+    pub(crate) async fn publish_peers(&mut self, news: &PeersNews) {
+        let keys = news
+            .iter()
+            .map(|(name, peer)| (format!("{PEER}{name}"), peers::write(peer)));
+        self.say(keys.collect::<Keys>()).await;
     }
 
     /// What the other members know of them.
-    pub(crate) async fn read_peers(&self, me: MemberId) -> Vec<(MemberId, PeersNews)> {
-        self.handle
-            .with_chitchat(|chitchat| {
-                let states = chitchat.node_states().iter();
-                let states = states.map(|(id, state)| {
-                    let said = state.iter_prefix(PEER).filter_map(|(key, value)| {
-                        let name = key.strip_prefix(PEER)?.to_owned();
-                        Some((name, peers::read(&value.value)))
-                    });
-                    (member(id), said.collect::<PeersNews>())
-                });
-                let others = states.filter(|(id, said)| *id != me && !said.is_empty());
-                others.collect()
-            })
-            .await
+    pub(crate) fn read_peers(&self) -> Vec<(MemberId, PeersNews)> {
+        let all = self.said.all().map(|(id, keys)| {
+            let said = keys.iter().filter_map(|(key, value)| {
+                Some((key.strip_prefix(PEER)?.to_owned(), peers::read(value)))
+            });
+            (id, said.collect::<PeersNews>())
+        });
+        all.filter(|(_, said)| !said.is_empty()).collect()
     }
 
     /// Tells in which era this node believes the cluster to be.
-    pub(crate) async fn publish_era(&self, era: u32) {
-        self.handle
-            .with_chitchat(|chitchat| chitchat.self_node_state().set(ERA, era.to_string()))
-            .await;
+    pub(crate) async fn publish_era(&mut self, era: u32) {
+        self.say([(ERA.to_owned(), era.to_string())]).await;
     }
 
-    /// The highest of which any member tells.
+    /// The highest of which any member tells: each may raise it, but not to where it would stop.
     pub(crate) async fn read_era(&self) -> u32 {
         self.handle
             .with_chitchat(|chitchat| {
                 let states = chitchat.node_states().values();
                 let eras = states.filter_map(|state| state.get(ERA)?.parse().ok());
-                eras.max().unwrap_or_default()
+                let most = ceiling();
+                eras.filter(|era| *era <= most).max().unwrap_or_default()
             })
             .await
     }
@@ -208,7 +295,7 @@ fn generation(life: Incarnation) -> u64 {
 fn member(id: &ChitchatId) -> MemberId {
     let low = |value: u64| u32::try_from(value & u64::from(u32::MAX)).unwrap_or_default();
     MemberId {
-        node: NodeId::of(&id.node_id),
+        node: NodeId::of(id.node_id.split('/').next().unwrap_or_default()),
         incarnation: Incarnation {
             number: low(id.generation_id >> 32),
             boot: low(id.generation_id),
@@ -270,172 +357,11 @@ fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
     })
 }
 
-/// chitchat's envelopes can't be turned into bytes from outside, but its own UDP socket does it. So
-/// each message makes a round trip over a private pair of loopback sockets.
-struct FabricTransport {
-    fabric: Arc<Fabric>,
-    inbound: Inbound,
-}
-
-#[async_trait]
-impl Transport for FabricTransport {
-    async fn open(&self, _address: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let codec = UdpSocket::open(loopback).await?;
-        let near = tokio::net::UdpSocket::bind(loopback).await?;
-        // From now on it takes datagrams of the codec only.
-        near.connect(codec.local_addr()?).await?;
-        let near_address = near.local_addr()?;
-        let clock = Clock::start();
-        Ok(Box::new(FabricSocket {
-            codec,
-            near,
-            near_address,
-            inbound: self.inbound.clone().lock_owned().await,
-            fabric: self.fabric.clone(),
-            scratch: vec![0; usize::from(u16::MAX)],
-            allowance: Allowance::full(clock.now()),
-            clock,
-            decoding: None,
-        }))
-    }
-}
-
-/// What may still be sent: refilled by time, up to one second's worth.
-struct Allowance {
-    left: u64,
-    filled: Instant,
-}
-
-impl Allowance {
-    fn full(now: Instant) -> Self {
-        Self {
-            left: BYTES_PER_SECOND,
-            filled: now,
-        }
-    }
-
-    /// Whether a message of `size` bytes may go. One that is larger than all of it goes when
-    /// nothing else has gone for a second.
-    fn take(&mut self, size: usize, now: Instant) -> bool {
-        let millis = u64::try_from(now.since(self.filled).as_millis()).unwrap_or(u64::MAX);
-        let fresh = millis.saturating_mul(BYTES_PER_SECOND) / 1_000;
-        if fresh > 0 {
-            self.left = self.left.saturating_add(fresh).min(BYTES_PER_SECOND);
-            self.filled = now;
-        }
-        let size = u64::try_from(size)
-            .unwrap_or(u64::MAX)
-            .min(BYTES_PER_SECOND);
-        let granted = self.left >= size;
-        if granted {
-            self.left -= size;
-        }
-        granted
-    }
-}
-
-struct FabricSocket {
-    codec: UdpSocket,
-    near: tokio::net::UdpSocket,
-    near_address: SocketAddr,
-    inbound: OwnedMutexGuard<mpsc::Receiver<(SocketAddr, Bytes)>>,
-    fabric: Arc<Fabric>,
-    scratch: Vec<u8>,
-    clock: Clock,
-    allowance: Allowance,
-    /// Whose message is in the pair; kept here because `recv` may be cancelled half-way.
-    decoding: Option<SocketAddr>,
-}
-
-#[async_trait]
-impl Socket for FabricSocket {
-    fn local_addr(&self) -> anyhow::Result<SocketAddr> {
-        Ok(self.fabric.address())
-    }
-
-    async fn send(
-        &mut self,
-        to: SocketAddr,
-        envelope: ChitchatEnvelope,
-    ) -> anyhow::Result<SendOutcome> {
-        while self.near.try_recv(&mut self.scratch).is_ok() {}
-        let outcome = self.codec.send(self.near_address, envelope).await?;
-        let received = timeout(PAIR_TIMEOUT, self.near.recv(&mut self.scratch)).await;
-        if let Ok(length) = received {
-            let length = length.context("private socket")?;
-            if !self.allowance.take(length, self.clock.now()) {
-                tracing::debug!(%to, length, "metadata left out: beyond its share");
-                return Ok(outcome);
-            }
-            let message = Bytes::copy_from_slice(self.scratch.get(..length).unwrap_or_default());
-            self.fabric.send_metadata(to, message).await;
-        }
-        Ok(outcome)
-    }
-
-    async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
-        loop {
-            let from = match self.decoding {
-                Some(from) => from,
-                None => {
-                    let Some((from, message)) = self.inbound.recv().await else {
-                        // The fabric is gone; so will this be.
-                        return std::future::pending().await;
-                    };
-                    if self.near.send(&message).await.is_err() {
-                        continue;
-                    }
-                    self.decoding = Some(from);
-                    from
-                }
-            };
-            let decoded = timeout(PAIR_TIMEOUT, self.codec.recv()).await;
-            self.decoding = None;
-            match decoded {
-                // Another process of this host wrote to the pair.
-                Ok(Ok(outcome)) if outcome.from_addr != self.near_address => {
-                    self.decoding = Some(from);
-                }
-                Ok(Ok(outcome)) => {
-                    return Ok(RecvOutcome {
-                        from_addr: from,
-                        ..outcome
-                    });
-                }
-                Ok(Err(error)) => return Err(error),
-                // Not a chitchat message.
-                Err(_) => tracing::debug!(%from, "metadata not understood"),
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-
-    // Goal: however large the cluster, gossip stays within its share, and is never cut off whole.
-    // Method: messages of several sizes offered every millisecond for a minute.
-    #[test]
-    fn gossip_keeps_to_its_share() {
-        for size in [200, 60_000, 400_000] {
-            let mut now = Instant::START;
-            let mut allowance = Allowance::full(now);
-            let mut sent = 0;
-            for _ in 0..60_000 {
-                if allowance.take(size, now) {
-                    sent += size.min(256 * 1024);
-                }
-                now += Duration::from_millis(1);
-            }
-            let share = 256 * 1024;
-            let least = if size < 1_000 { 0 } else { share * 50 };
-            assert!((least..=share * 61).contains(&sent), "{size}: {sent}");
-        }
-    }
 
     fn through(
         meta: &Metadata,

@@ -96,7 +96,6 @@ fn start_fabric(
         fabric,
         events: events_end,
         inbound: Arc::new(tokio::sync::Mutex::new(inbound)),
-        cluster_id: wanted.pki.cluster_id.clone(),
         seeds: wanted.seeds.clone(),
     })
 }

@@ -39,7 +39,9 @@ use super::task_runner::TaskRunner;
 use super::thread::ShardThread;
 use super::twins::{Twin, Twins};
 use super::{FabricError, shutdown};
-use crate::node::{AdminService, NodeConfig, SipCertificate, SipLimits, StartError};
+use crate::node::{
+    AdminService, NodeConfig, NotRevoked, Revoked, SipCertificate, SipLimits, StartError,
+};
 
 /// How long a start waits for the members that a seed promises.
 const COMPANY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -332,7 +334,23 @@ impl Running {
         self.counters.show()
     }
 
+    pub(crate) async fn revoke(&self, line: &str) -> Result<Revoked, NotRevoked> {
+        let fabric = self.fabric.as_ref().ok_or(NotRevoked::Standalone)?;
+        let view = self.views.borrow().clone();
+        fabric.revoke(line, &view).await
+    }
+
     pub(crate) async fn failed(&self) -> String {
+        let Some(fabric) = &self.fabric else {
+            return self.shard_failed().await;
+        };
+        tokio::select! {
+            reason = self.shard_failed() => reason,
+            reason = fabric.shut_out() => reason,
+        }
+    }
+
+    async fn shard_failed(&self) -> String {
         let mut failed = self.failed.clone();
         match failed.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),

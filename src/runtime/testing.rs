@@ -46,6 +46,7 @@ impl Ca {
             ca_pem: self.issuer.pem().into_bytes(),
             cert_pem: certificate.pem().into_bytes(),
             key_pem: key.serialize_pem().into_bytes(),
+            revoked: crate::pki::Revocations::default(),
         }
     }
 

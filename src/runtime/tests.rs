@@ -29,6 +29,8 @@ use crate::node::{
 use crate::tasks::Tasks;
 
 mod addresses;
+#[cfg(feature = "server")]
+mod revoked;
 mod streams;
 
 const LOOPBACK: ([u8; 4], u16) = ([127, 0, 0, 1], 0);

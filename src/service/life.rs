@@ -46,7 +46,7 @@ pub(super) fn run(args: &NodeArgs, own: Option<Own>, env: &Env) -> Outcome {
     for warning in &config.warnings {
         warn!("{warning}");
     }
-    let identity = identity(&config)?;
+    let identity = identity(&config, env)?;
     let access = config
         .admin
         .access(&config.name)
@@ -76,11 +76,15 @@ fn start_log(args: &NodeArgs, env: &Env) -> Outcome {
     log::init(level.unwrap_or("info"), format)
 }
 
-fn identity(config: &Config) -> Result<Option<Identity>, String> {
+fn identity(config: &Config, env: &Env) -> Result<Option<Identity>, String> {
     let Some(cluster) = &config.cluster else {
         return Ok(None);
     };
     let identity = pki::load(Path::new(&cluster.pki), &config.name, SystemTime::now())
+        .and_then(|identity| match env.get("CALLRING_STATE") {
+            Some(dir) => identity.keeping_in(Path::new(dir)),
+            None => Ok(identity),
+        })
         .map_err(|error| error.to_string())?;
     for warning in &identity.warnings {
         warn!("{warning}");

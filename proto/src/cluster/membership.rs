@@ -12,6 +12,7 @@
 //! ```
 
 mod config;
+mod hearsay;
 mod identity;
 mod outbox;
 mod roster;
@@ -24,7 +25,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use foca::{Foca, Header, Member, NoCustomBroadcast, State, Timer};
+use foca::{Foca, Member, NoCustomBroadcast, State, Timer};
 
 pub use self::config::{GOSSIP_BYTES_MAX, MembershipConfig};
 use self::identity::Door;
@@ -33,7 +34,7 @@ use self::outbox::{KIND_LEAVING, KIND_SWIM, Outbox, datagram};
 use self::roster::Roster;
 use super::ground::doubt::RELINKED;
 use super::view::{MemberState, Metadata, View};
-use crate::base::ids::{MemberId, NodeId};
+use crate::base::ids::{Incarnation, MemberId, NodeId};
 use crate::base::rng::Rng;
 use crate::base::time::{Duration, Instant};
 
@@ -66,6 +67,8 @@ pub enum MembershipEffect {
 pub struct MembershipCounts {
     /// Datagrams not understood, or not from whom they say.
     pub refused: u64,
+    /// What members said of lives and was not believed.
+    pub disbelieved: u64,
     /// Names refused because another name has the same id.
     pub collisions: u64,
     /// Times that Down was put off because the fabric had heard the member.
@@ -94,6 +97,10 @@ pub struct Membership {
     /// datagrams change nothing. Empty: the roster was changed otherwise.
     compared: Vec<Member<Identity>>,
     seeds: Vec<SocketAddr>,
+    /// No life has a higher number.
+    ceiling: u32,
+    /// In which life each node was heard last over a link of its own, and when.
+    linked: BTreeMap<NodeId, (Incarnation, Instant)>,
     /// Who left takes part in nothing any more.
     left: bool,
     outbox: Outbox,
@@ -119,6 +126,8 @@ impl Membership {
             roster,
             compared: Vec::new(),
             seeds: Vec::new(),
+            ceiling: u32::MAX / 2,
+            linked: BTreeMap::new(),
             left: false,
             outbox: Outbox::default(),
             alarms: BTreeMap::new(),
@@ -147,7 +156,7 @@ impl Membership {
             return;
         }
         let taken = match bytes.split_first() {
-            Some((&KIND_SWIM, message)) => self.on_swim(from, message),
+            Some((&KIND_SWIM, message)) => self.on_swim(from, message, now),
             Some((&KIND_LEAVING, identity)) => self.on_leaving(from, identity),
             _ => false,
         };
@@ -242,37 +251,6 @@ impl Membership {
     /// What there is to do. Drain it after every call above.
     pub fn poll(&mut self) -> Option<MembershipEffect> {
         self.effects.pop_front()
-    }
-
-    fn on_swim(&mut self, from: NodeId, message: &[u8]) -> bool {
-        // Who sends is for the certificate to say, not for the message.
-        let honest = postcard::take_from_bytes::<Header<Identity>>(message)
-            .is_ok_and(|(header, _)| header.src.member().node == from);
-        if !honest {
-            return false;
-        }
-        let result = self.foca.handle_data(message, &mut self.outbox);
-        if let Err(error) = &result {
-            tracing::debug!(%error, ?from, "gossip refused");
-        }
-        result.is_ok()
-    }
-
-    fn on_leaving(&mut self, from: NodeId, identity: &[u8]) -> bool {
-        let Ok(identity) = postcard::from_bytes::<Identity>(identity) else {
-            return false;
-        };
-        let own = identity.name == self.foca.identity().name;
-        if own || identity.member().node != from {
-            return false;
-        }
-        self.compared.clear();
-        if self.roster.set_leaving(&identity) {
-            let down = std::iter::once(Member::down(identity));
-            let result = self.foca.apply_many(down, true, &mut self.outbox);
-            self.note_fault(result);
-        }
-        true
     }
 
     fn on_timer(&mut self, timer: Timer<Identity>, now: Instant) {
@@ -378,6 +356,7 @@ impl Membership {
     fn forget(&mut self, now: Instant) {
         self.compared.clear();
         for gone in self.roster.forget(now) {
+            self.linked.remove(&gone.member().node);
             let result = self
                 .foca
                 .handle_timer(Timer::RemoveDown(gone), &mut self.outbox);

@@ -61,12 +61,17 @@ fn source(fabric: &Fabric, incoming: &quinn::Incoming) -> Source {
 async fn receive(fabric: &Fabric, incoming: quinn::Incoming) -> Option<Greeted> {
     let remote = incoming.remote_address();
     let connection = handshake(fabric, incoming).await?;
+    if fabric.turns_away(&connection) {
+        refuse(fabric, remote, "its certificate is revoked");
+        return None;
+    }
     match greet(fabric, &connection).await {
         Ok(Some(greeted)) => return Some(greeted),
         Ok(None) => {
             let _ = timeout(LINGER, connection.closed()).await;
         }
         Err(error) => {
+            fabric.note_close(&connection);
             tracing::debug!(%remote, %error, "greeting refused");
             fabric.counters.hellos_refused.one();
             link::close(&connection, CloseCode::Refused, "refused");
@@ -117,7 +122,7 @@ async fn greet(
     let (mut send, mut receive) = timeout(HELLO_TIMEOUT, connection.accept_bi())
         .await
         .map_err(|_| HelloError::Late)??;
-    match hello::read(&mut receive).await? {
+    match hello::read_from(&name, &mut receive).await? {
         Greeting::WhoAmI => {
             let answer = {
                 let table = fabric.table();
@@ -159,7 +164,7 @@ async fn greet(
             hello::write(&mut send, &greeting).await?;
             Ok(Some(Greeted {
                 connection: connection.clone(),
-                far: far_end(&name, &theirs),
+                far: far_end(connection, &name, &theirs),
                 life,
                 session,
                 dialled: false,
@@ -208,7 +213,7 @@ pub(super) fn own_hello(
 }
 
 /// Who the other end is.
-pub(super) fn far_end(name: &str, hello: &Hello) -> FarEnd {
+pub(super) fn far_end(connection: &quinn::Connection, name: &str, hello: &Hello) -> FarEnd {
     FarEnd {
         name: name.into(),
         member: MemberId {
@@ -218,5 +223,6 @@ pub(super) fn far_end(name: &str, hello: &Hello) -> FarEnd {
         address: hello.address,
         shards: hello.shards,
         wire: hello.wire_max,
+        certificate: tls::peer_certificate(connection),
     }
 }

@@ -57,16 +57,20 @@ async fn connect(fabric: &Fabric, address: SocketAddr) -> Result<quinn::Connecti
         .endpoint
         .connect_with(client, address, ANY_NAME)
         .map_err(|error| HelloError::Connection(error.to_string()))?;
-    timeout(HELLO_TIMEOUT, connecting)
+    let connection = timeout(HELLO_TIMEOUT, connecting)
         .await
-        .map_err(|_| HelloError::Late)?
-        .map_err(HelloError::from)
+        .map_err(|_| HelloError::Late)??;
+    if fabric.turns_away(&connection) {
+        return Err(HelloError::Distrust("its certificate is revoked".into()));
+    }
+    Ok(connection)
 }
 
 async fn greet(fabric: &Fabric, address: SocketAddr) -> Result<Greeted, HelloError> {
     let connection = connect(fabric, address).await?;
     let greeted = greet_on(fabric, address, &connection).await;
     greeted.map_err(|error| {
+        fabric.note_close(&connection);
         let error = explain(&connection, error);
         link::close(&connection, CloseCode::Refused, "no link");
         error
@@ -105,7 +109,7 @@ async fn greet_on(
     };
     let (mut send, mut receive) = connection.open_bi().await?;
     hello::write(&mut send, &Greeting::Hello(ours)).await?;
-    let theirs = match hello::read(&mut receive).await? {
+    let theirs = match hello::read_from(&name, &mut receive).await? {
         Greeting::Welcome(hello) => hello,
         Greeting::Refused(refusal) => return Err(HelloError::Refused(refusal)),
         _ => return Err(HelloError::Unexpected),
@@ -124,7 +128,7 @@ async fn greet_on(
     }
     Ok(Greeted {
         connection: connection.clone(),
-        far: far_end(&name, &theirs),
+        far: far_end(connection, &name, &theirs),
         life,
         session: theirs.session,
         dialled: true,
@@ -142,7 +146,7 @@ pub(super) async fn who_am_i(fabric: &Fabric, address: SocketAddr) -> Result<You
         }
         let (mut send, mut receive) = connection.open_bi().await?;
         hello::write(&mut send, &Greeting::WhoAmI).await?;
-        match hello::read(&mut receive).await? {
+        match hello::read_from(&name, &mut receive).await? {
             Greeting::YouAre { known, me } => Ok(YouAre {
                 known,
                 lives: me.is_some(),
@@ -151,6 +155,7 @@ pub(super) async fn who_am_i(fabric: &Fabric, address: SocketAddr) -> Result<You
         }
     };
     let known = asked.await.map_err(|error| explain(&connection, error));
+    fabric.note_close(&connection);
     link::close(&connection, CloseCode::Refused, "thanks");
     known
 }

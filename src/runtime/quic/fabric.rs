@@ -19,6 +19,7 @@ use super::table::{Entry, Table};
 use super::tls::Tls;
 use super::{accept, dial, knock, service};
 use crate::node::{AdminService, Pki, StartError};
+use crate::pki::Revocations;
 use crate::runtime::FabricError;
 use crate::runtime::clock::Clock;
 use crate::runtime::shard_loop::ShardPort;
@@ -86,6 +87,11 @@ pub(crate) struct Fabric {
     home: Handle,
     /// For answers to members' questions, which may be long.
     pub(super) elsewhere: Handle,
+    pub(crate) pki: Pki,
+    /// All that is known to be revoked by now.
+    pub(crate) revoked: watch::Sender<Revocations>,
+    /// Held while that is written down.
+    pub(super) keeping: tokio::sync::Mutex<()>,
     closing: watch::Sender<bool>,
     service: RwLock<Option<AdminService>>,
     table: Mutex<Table>,
@@ -136,6 +142,9 @@ impl Fabric {
             metadata: config.metadata,
             home: config.home,
             elsewhere,
+            pki: config.pki.clone(),
+            revoked: watch::Sender::new(config.pki.revoked.clone()),
+            keeping: tokio::sync::Mutex::default(),
             closing: watch::Sender::new(false),
             service: RwLock::default(),
             table: Mutex::default(),
@@ -221,14 +230,14 @@ impl Fabric {
         answer.map_err(|error| error.to_string())
     }
 
-    /// Nodes from which packets came since the last call.
-    pub(crate) fn heard(&self) -> Vec<NodeId> {
+    /// Members from which packets came since the last call.
+    pub(crate) fn heard(&self) -> Vec<MemberId> {
         let mut heard = Vec::new();
-        for (node, entry) in &mut self.table().links {
+        for entry in self.table().links.values_mut() {
             let packets = entry.connection.stats().udp_rx.datagrams;
             if packets != entry.packets_seen {
                 entry.packets_seen = packets;
-                heard.push(*node);
+                heard.push(entry.far.member);
             }
         }
         heard

@@ -10,6 +10,7 @@ use callring_proto::wire::{Greeting, HELLO_HEAD_BYTES, Hello, HelloRefusal, VERS
 use tokio::time::timeout;
 
 use super::tls;
+use crate::runtime::clock::ceiling;
 
 /// How long an exchange of greetings may take.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,6 +30,8 @@ pub(super) enum HelloError {
     Unexpected,
     #[error("its certificate names no node")]
     Nameless,
+    #[error("it names a number that nobody can have counted to")]
+    Jump,
     #[error("a link stands already")]
     Linked,
     #[error("no connection: {0}")]
@@ -69,6 +72,32 @@ pub(super) async fn read(stream: &mut quinn::RecvStream) -> Result<Greeting, Hel
     })
     .await
     .map_err(|_| HelloError::Late)?
+}
+
+/// As [`read`], from the node called `by`, unless it would use up the numbers of lives or sessions.
+pub(super) async fn read_from(
+    by: &str,
+    stream: &mut quinn::RecvStream,
+) -> Result<Greeting, HelloError> {
+    let greeting = read(stream).await?;
+    let number = match &greeting {
+        Greeting::Hello(hello) | Greeting::Welcome(hello) => {
+            // Sessions rise with every try.
+            u64::from(hello.incarnation.number.max(hello.known)).max(hello.session >> 16)
+        }
+        Greeting::YouAre { known, .. } => (*known).into(),
+        Greeting::Refused(HelloRefusal::Superseded { by }) => by.number.into(),
+        Greeting::WhoAmI | Greeting::Refused(_) => 0,
+    };
+    if number > ceiling().into() {
+        tracing::warn!(
+            by,
+            number,
+            "a member's greeting is not believed; its key may be stolen"
+        );
+        return Err(HelloError::Jump);
+    }
+    Ok(greeting)
 }
 
 /// Whether `hello` of the node called `name` by its certificate may become a link of node `me`, of

@@ -16,12 +16,14 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use callring_proto::base::ids::MemberId;
+use callring_proto::cluster::membership::Identity;
 use callring_proto::wire;
+use rustls::pki_types::CertificateDer;
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
 
 use super::fabric::{Fabric, FabricEvent};
-use super::service;
+use super::{revoke, service};
 use crate::runtime::shard_loop::FabricInput;
 use crate::runtime::stats::FabricCounters;
 
@@ -55,6 +57,8 @@ pub(super) enum CloseCode {
     Stream = 5,
     /// There is to be no link.
     Refused = 6,
+    /// Its certificate is revoked; the reason is the line that says so.
+    Revoked = 7,
 }
 
 pub(super) fn close(connection: &quinn::Connection, code: CloseCode, why: &str) {
@@ -110,6 +114,19 @@ pub(crate) struct FarEnd {
     pub(crate) shards: u16,
     /// Highest wire version it reads.
     pub(crate) wire: u8,
+    /// What it has shown.
+    pub(crate) certificate: Option<CertificateDer<'static>>,
+}
+
+impl FarEnd {
+    /// As membership has it.
+    pub(crate) fn identity(&self) -> Identity {
+        Identity {
+            name: self.name.clone(),
+            addr: self.address,
+            incarnation: self.member.incarnation,
+        }
+    }
 }
 
 /// A link whose greetings are done.
@@ -163,13 +180,12 @@ impl Link {
             counters.clone(),
         ));
         tasks.spawn(accept_short(connection.clone(), inbound));
-        tasks.spawn(service::accept(
-            fabric.clone(),
-            connection.clone(),
-            member.node,
-        ));
+        let requests = service::accept(fabric.clone(), connection.clone(), member.node);
+        tasks.spawn(requests);
         tasks.spawn(read_datagrams(fabric.clone(), connection.clone(), member));
+        tasks.spawn(revoke::watch(fabric.clone(), connection.clone()));
         let End(code, why) = End::of(tasks.join_next().await);
+        fabric.note_close(&connection);
         if code == CloseCode::Garbage && connection.close_reason().is_none() {
             counters.garbage.one();
             tracing::warn!(peer = %far.name, why, "link closed: unreadable data came");

@@ -10,6 +10,7 @@
 //! | `places` | who may begin a handshake when many want to |
 //! | `link` | one link's queues and tasks |
 //! | `service` | requests between members |
+//! | `revoke` | certificates that count no more |
 //! | `probe` | knocking without a link to come of it |
 //! | `knock` | whether anybody listens where a member was |
 //! | `window` | how much may be under way on a link |
@@ -26,6 +27,7 @@ mod link;
 mod places;
 #[cfg(feature = "server")]
 mod probe;
+mod revoke;
 mod service;
 mod table;
 #[cfg(test)]
@@ -34,7 +36,7 @@ mod tls;
 mod window;
 
 pub(crate) use fabric::{Fabric, FabricConfig, FabricEvent, YouAre};
-pub(crate) use link::LinkSender;
+pub(crate) use link::{FarEnd, LinkSender};
 #[cfg(feature = "server")]
 pub(crate) use probe::{Unreached, probe};
 #[cfg(feature = "server")]

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use super::fabric::Fabric;
 use super::link::End;
+use super::revoke;
 use crate::runtime::FabricError;
 
 /// How long a request may take in all.
@@ -96,9 +97,13 @@ async fn answer(
     let Ok(request) = receive.read_to_end(REQUEST_BYTES_MAX).await else {
         return;
     };
-    let mut chunks = match fabric.admin_service() {
-        None => vec![Bytes::from_static(NO_SERVICE)],
-        Some(service) => vec![
+    let mut chunks = match (
+        request.strip_prefix(revoke::REQUEST),
+        fabric.admin_service(),
+    ) {
+        (Some(lines), _) => vec![Bytes::from_static(ANSWER), fabric.on_revoked(lines).await],
+        (None, None) => vec![Bytes::from_static(NO_SERVICE)],
+        (None, Some(service)) => vec![
             Bytes::from_static(ANSWER),
             service(from, request.into()).await,
         ],

@@ -138,8 +138,15 @@ impl Table {
     pub(super) fn link_at(&self, address: SocketAddr) -> Option<&Entry> {
         let met = self.met.get(&address).and_then(|node| self.links.get(node));
         met.or_else(|| {
-            let mut links = self.links.values();
-            links.find(|entry| entry.far.address == address)
+            // Anybody can say that it listens there: who speaks from there comes first.
+            let said = self
+                .links
+                .values()
+                .filter(|entry| entry.far.address == address);
+            said.min_by_key(|entry| {
+                let remote = entry.connection.remote_address();
+                (remote.ip().to_canonical(), remote.port()) != (address.ip(), address.port())
+            })
         })
     }
 

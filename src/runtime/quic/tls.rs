@@ -169,9 +169,14 @@ pub(super) fn transport() -> quinn::TransportConfig {
 
 /// The node named by the certificate that the other end of `connection` has shown.
 pub(super) fn peer_name(connection: &quinn::Connection) -> Option<String> {
+    name_of(&peer_certificate(connection)?)
+}
+
+/// That certificate.
+pub(super) fn peer_certificate(connection: &quinn::Connection) -> Option<CertificateDer<'static>> {
     let identity = connection.peer_identity()?;
     let chain = identity.downcast::<Vec<CertificateDer<'static>>>().ok()?;
-    name_of(chain.first()?)
+    chain.into_iter().next()
 }
 
 /// Why TLS at either end turned the other away, in this node's own words: a stranger's text does

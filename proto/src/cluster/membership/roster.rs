@@ -207,6 +207,16 @@ impl Roster {
         node.map_or(0, |node| node.identity.incarnation.number)
     }
 
+    /// A node in its newest life.
+    pub(super) fn identity(&self, node: NodeId) -> Option<&Identity> {
+        self.nodes.get(&node).map(|node| &node.identity)
+    }
+
+    /// How many nodes are known, those that are gone too.
+    pub(super) fn count(&self) -> usize {
+        self.nodes.len()
+    }
+
     /// The live members except this node.
     pub(super) fn live_others(&self) -> impl Iterator<Item = &Identity> {
         let others = self.nodes.iter().filter(|(id, _)| **id != self.me);

@@ -1,5 +1,6 @@
 //! Membership in a small simulated network. One seed is one run.
 
+mod liar;
 mod net;
 
 use std::hash::Hasher as _;

@@ -1,0 +1,42 @@
+//! Telling a cluster that certificates count no more, and what comes of it. Plain data and one
+//! door; the fabric does it.
+
+use serde::{Deserialize, Serialize};
+
+use super::Node;
+
+/// Which members know of a revocation, by their names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revoked {
+    /// They have it on disk.
+    pub kept: Vec<String>,
+    /// They act on it, but can't write it down.
+    pub not_kept: Vec<String>,
+    /// They have not answered, and hear of it over their next link.
+    pub unreachable: Vec<String>,
+}
+
+/// Why a node does not take a revocation. Nothing has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotRevoked {
+    /// There is nobody to shut out.
+    #[error("this node is in no cluster")]
+    Standalone,
+    /// It is none, or another cluster's.
+    #[error("that is no revocation by this cluster's CA")]
+    Unsigned,
+    /// Who is shut out can't say who has heard of it.
+    #[error("this is the node that is revoked: tell another member")]
+    Own,
+}
+
+impl Node {
+    /// Takes a line that `callring pki revoke` has made, and tells all members. Links of the
+    /// certificates that it names end, and no new ones are made.
+    ///
+    /// # Errors
+    /// [`NotRevoked`].
+    pub async fn revoke(&self, line: &str) -> Result<Revoked, NotRevoked> {
+        self.running.revoke(line).await
+    }
+}

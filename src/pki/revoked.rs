@@ -1,0 +1,126 @@
+//! Certificates that count no more. A revocation is a line, `NAME SECONDS SIGNATURE`: the CA says
+//! that no certificate of that node counts which was valid from that time or earlier. So it takes
+//! those along that were renewed and forgotten, and leaves room for a new one.
+//!
+//! Lines only add up: anybody may pass them on, in any order, and nobody can take one back. Reads
+//! and writes their file; knows nothing of links.
+
+use std::collections::BTreeMap;
+use std::fs::OpenOptions;
+use std::io::{ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use webpki::{EndEntityCert, KeyUsage};
+
+use super::signed::is_signed;
+use super::{PkiError, REVOKED};
+
+/// The revocations that are known, and where further ones are kept. By default none, and nowhere.
+#[derive(Clone, Debug, Default)]
+pub struct Revocations {
+    /// For each node the latest time, and its line.
+    by_name: BTreeMap<String, (u64, String)>,
+    file: Option<PathBuf>,
+}
+
+impl Revocations {
+    /// Adds those in `dir`, and keeps further ones there. What to warn of.
+    pub(super) fn read(&mut self, dir: &Path, ca_pem: &[u8]) -> Result<Vec<String>, PkiError> {
+        let path = dir.join(REVOKED);
+        let mut warnings = Vec::new();
+        for (number, line) in (1_u64..).zip(content(&path)?.lines()) {
+            if !line.trim().is_empty() && self.take(line, ca_pem).is_none() {
+                let path = path.display();
+                warnings.push(format!(
+                    "{path}:{number}: is not signed by this CA, and passed over"
+                ));
+            }
+        }
+        self.file = Some(path);
+        Ok(warnings)
+    }
+
+    /// Whether a line is news; none if it is not the CA's.
+    pub(crate) fn take(&mut self, line: &str, ca_pem: &[u8]) -> Option<bool> {
+        if self.lines().any(|known| known == line) {
+            return Some(false);
+        }
+        let mut words = line.split_whitespace();
+        let (name, time, signature) = (words.next()?, words.next()?.parse().ok()?, words.next()?);
+        let mut authorities = CertificateDer::pem_slice_iter(ca_pem).flatten();
+        authorities.find(|ca| is_signed(ca, statement(name, time).as_bytes(), signature))?;
+        let news = self.up_to(name) < Some(time);
+        if news {
+            self.by_name.insert(
+                name.to_owned(),
+                (time, format!("{name} {time} {signature}")),
+            );
+        }
+        Some(news)
+    }
+
+    pub(super) fn up_to(&self, name: &str) -> Option<u64> {
+        self.by_name.get(name).map(|(time, _)| *time)
+    }
+
+    /// The line that revokes this certificate.
+    pub(crate) fn of(&self, certificate: &CertificateDer<'_>) -> Option<&str> {
+        let parsed = EndEntityCert::try_from(certificate).ok()?;
+        let (time, line) = self.by_name.get(parsed.valid_dns_names().next()?)?;
+        (valid_from(certificate) <= Some(*time)).then_some(line)
+    }
+
+    pub(crate) fn lines(&self) -> impl Iterator<Item = &str> {
+        self.by_name.values().map(|(_, line)| line.as_str())
+    }
+
+    /// Appends what the file lacks: several nodes may share it.
+    pub(crate) fn keep(&self) -> Result<(), PkiError> {
+        let nowhere = || PkiError::new(Path::new(REVOKED), "has no directory here");
+        let path = self.file.as_deref().ok_or_else(nowhere)?;
+        let there = content(path)?;
+        let lacking: Vec<&str> = self.lines().filter(|line| !there.contains(line)).collect();
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        let torn = if there.is_empty() || there.ends_with('\n') {
+            ""
+        } else {
+            "\n"
+        };
+        let file = OpenOptions::new().append(true).create(true).open(path);
+        let written = file.and_then(|mut file| {
+            file.write_all(format!("{torn}{}\n", lacking.join("\n")).as_bytes())?;
+            file.sync_all()
+        });
+        written.map_err(|error| PkiError::new(path, format!("cannot be written: {error}")))
+    }
+}
+
+fn content(path: &Path) -> Result<String, PkiError> {
+    match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
+        read => read.map_err(|error| PkiError::new(path, format!("cannot be read: {error}"))),
+    }
+}
+
+/// What the CA signs.
+pub(super) fn statement(name: &str, time: u64) -> String {
+    format!("callring revokes {name} {time}")
+}
+
+/// A certificate's first second. webpki tells it only to who comes too early.
+pub(super) fn valid_from(certificate: &CertificateDer<'_>) -> Option<u64> {
+    let parsed = EndEntityCert::try_from(certificate).ok()?;
+    let (early, usage) = (
+        UnixTime::since_unix_epoch(Duration::ZERO),
+        KeyUsage::server_auth(),
+    );
+    match parsed.verify_for_usage(&[], &[], &[], early, usage, None, None) {
+        Err(webpki::Error::CertNotValidYet { not_before, .. }) => Some(not_before.as_secs()),
+        _ => None,
+    }
+}

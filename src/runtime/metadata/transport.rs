@@ -1,0 +1,191 @@
+//! chitchat's messages over the fabric, within a share of bytes. Knows nothing of what they say.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use async_trait::async_trait;
+use bytes::Bytes;
+use callring_proto::base::time::Instant;
+use chitchat::ChitchatEnvelope;
+use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket};
+use tokio::sync::{OwnedMutexGuard, mpsc};
+use tokio::time::timeout;
+
+use super::Inbound;
+use crate::runtime::clock::Clock;
+use crate::runtime::quic::Fabric;
+
+/// The private socket pair is within one process; a datagram that takes longer was dropped.
+const PAIR_TIMEOUT: Duration = Duration::from_millis(100);
+/// Most bytes of gossip sent in a second, and at once. Each exchange names every member, so without
+/// a bound a thousand members would spend 1.5 MB/s each on it; beyond it exchanges are left out and
+/// news takes longer. Below some 150 members it is never met.
+const BYTES_PER_SECOND: u64 = 256 * 1024;
+
+/// chitchat's envelopes can't be turned into bytes from outside, but its own UDP socket does it. So
+/// each message makes a round trip over a private pair of loopback sockets.
+pub(super) struct FabricTransport {
+    pub(super) fabric: Arc<Fabric>,
+    pub(super) inbound: Inbound,
+}
+
+#[async_trait]
+impl Transport for FabricTransport {
+    async fn open(&self, _address: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
+        let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let codec = UdpSocket::open(loopback).await?;
+        let near = tokio::net::UdpSocket::bind(loopback).await?;
+        // From now on it takes datagrams of the codec only.
+        near.connect(codec.local_addr()?).await?;
+        let near_address = near.local_addr()?;
+        let clock = Clock::start();
+        Ok(Box::new(FabricSocket {
+            codec,
+            near,
+            near_address,
+            inbound: self.inbound.clone().lock_owned().await,
+            fabric: self.fabric.clone(),
+            scratch: vec![0; usize::from(u16::MAX)],
+            allowance: Allowance::full(clock.now()),
+            clock,
+            decoding: None,
+        }))
+    }
+}
+
+/// What may still be sent: refilled by time, up to one second's worth.
+struct Allowance {
+    left: u64,
+    filled: Instant,
+}
+
+impl Allowance {
+    fn full(now: Instant) -> Self {
+        Self {
+            left: BYTES_PER_SECOND,
+            filled: now,
+        }
+    }
+
+    /// Whether a message of `size` bytes may go. One that is larger than all of it goes when
+    /// nothing else has gone for a second.
+    fn take(&mut self, size: usize, now: Instant) -> bool {
+        let millis = u64::try_from(now.since(self.filled).as_millis()).unwrap_or(u64::MAX);
+        let fresh = millis.saturating_mul(BYTES_PER_SECOND) / 1_000;
+        if fresh > 0 {
+            self.left = self.left.saturating_add(fresh).min(BYTES_PER_SECOND);
+            self.filled = now;
+        }
+        let size = u64::try_from(size)
+            .unwrap_or(u64::MAX)
+            .min(BYTES_PER_SECOND);
+        let granted = self.left >= size;
+        if granted {
+            self.left -= size;
+        }
+        granted
+    }
+}
+
+struct FabricSocket {
+    codec: UdpSocket,
+    near: tokio::net::UdpSocket,
+    near_address: SocketAddr,
+    inbound: OwnedMutexGuard<mpsc::Receiver<(SocketAddr, Bytes)>>,
+    fabric: Arc<Fabric>,
+    scratch: Vec<u8>,
+    clock: Clock,
+    allowance: Allowance,
+    /// Whose message is in the pair; kept here because `recv` may be cancelled half-way.
+    decoding: Option<SocketAddr>,
+}
+
+#[async_trait]
+impl Socket for FabricSocket {
+    fn local_addr(&self) -> anyhow::Result<SocketAddr> {
+        Ok(self.fabric.address())
+    }
+
+    async fn send(
+        &mut self,
+        to: SocketAddr,
+        envelope: ChitchatEnvelope,
+    ) -> anyhow::Result<SendOutcome> {
+        while self.near.try_recv(&mut self.scratch).is_ok() {}
+        let outcome = self.codec.send(self.near_address, envelope).await?;
+        let received = timeout(PAIR_TIMEOUT, self.near.recv(&mut self.scratch)).await;
+        if let Ok(length) = received {
+            let length = length.context("private socket")?;
+            if !self.allowance.take(length, self.clock.now()) {
+                tracing::debug!(%to, length, "metadata left out: beyond its share");
+                return Ok(outcome);
+            }
+            let message = Bytes::copy_from_slice(self.scratch.get(..length).unwrap_or_default());
+            self.fabric.send_metadata(to, message).await;
+        }
+        Ok(outcome)
+    }
+
+    async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
+        loop {
+            let from = match self.decoding {
+                Some(from) => from,
+                None => {
+                    let Some((from, message)) = self.inbound.recv().await else {
+                        // The fabric is gone; so will this be.
+                        return std::future::pending().await;
+                    };
+                    if self.near.send(&message).await.is_err() {
+                        continue;
+                    }
+                    self.decoding = Some(from);
+                    from
+                }
+            };
+            let decoded = timeout(PAIR_TIMEOUT, self.codec.recv()).await;
+            self.decoding = None;
+            match decoded {
+                // Another process of this host wrote to the pair.
+                Ok(Ok(outcome)) if outcome.from_addr != self.near_address => {
+                    self.decoding = Some(from);
+                }
+                Ok(Ok(outcome)) => {
+                    return Ok(RecvOutcome {
+                        from_addr: from,
+                        ..outcome
+                    });
+                }
+                Ok(Err(error)) => return Err(error),
+                // Not a chitchat message.
+                Err(_) => tracing::debug!(%from, "metadata not understood"),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Goal: however large the cluster, gossip stays within its share, and is never cut off whole.
+    // Method: messages of several sizes offered every millisecond for a minute.
+    #[test]
+    fn gossip_keeps_to_its_share() {
+        for size in [200, 60_000, 400_000] {
+            let mut now = Instant::START;
+            let mut allowance = Allowance::full(now);
+            let mut sent = 0;
+            for _ in 0..60_000 {
+                if allowance.take(size, now) {
+                    sent += size.min(256 * 1024);
+                }
+                now += Duration::from_millis(1);
+            }
+            let share = 256 * 1024;
+            let least = if size < 1_000 { 0 } else { share * 50 };
+            assert!((least..=share * 61).contains(&sent), "{size}: {sent}");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Goal: a revocation ends links, reaches who joins later, outlives everybody who heard of it, and
+//! lets the node come back. Method: whole nodes, each with a directory of its own.
+
+use std::time::SystemTime;
+
+use super::*;
+use crate::node::NotRevoked;
+use crate::pki::{self, Identity};
+
+async fn join(identity: &Identity, dir: &std::path::Path, seed: Option<&Running>) -> Running {
+    std::fs::create_dir_all(dir).unwrap();
+    let mut cluster =
+        ClusterConfig::new(LOOPBACK.into(), identity.clone().keeping_in(dir).unwrap());
+    cluster
+        .seeds
+        .extend(seed.map(|seed| seed.cluster_addr().unwrap().to_string()));
+    start(NodeConfig {
+        cluster: Some(cluster),
+        ..config(&identity.name)
+    })
+    .await
+    .0
+}
+
+async fn is_shut_out(node: &Running) {
+    let why = timeout(Duration::from_secs(20), node.failed()).await;
+    assert!(why.expect("it is told").contains("revoked"));
+    eventually(|| node.fabric_stats().links.is_empty()).await;
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stolen_key_is_shut_out_for_good() {
+    let dir = std::env::temp_dir().join(format!("callring-revoked-{}", std::process::id()));
+    let _ = std::fs::remove_dir_all(&dir);
+    let now = SystemTime::now();
+    pki::init(&dir, "lab", now).unwrap();
+    let issue = |name| {
+        pki::issue(&dir, name, &[], now).unwrap();
+        pki::load(&dir, name, now).unwrap()
+    };
+    let [of_a, of_b, stolen, of_late] = ["a", "b", "c", "late"].map(issue);
+    let a = join(&of_a, &dir.join("a"), None).await;
+    let b = join(&of_b, &dir.join("b"), Some(&a)).await;
+    let c = join(&stolen, &dir.join("c"), Some(&a)).await;
+    let whole =
+        |node: &Running| node.fabric_stats().links.len() == 2 && live(&node.views().borrow()) == 3;
+    eventually(|| [&a, &b, &c].into_iter().all(whole)).await;
+
+    let line = pki::revoke(&dir, "c", now).unwrap();
+    assert_eq!(
+        a.revoke(&line.replacen('c', "b", 1)).await,
+        Err(NotRevoked::Unsigned)
+    );
+    assert_eq!(c.revoke(&line).await, Err(NotRevoked::Own));
+    assert_eq!(a.revoke(&line).await.unwrap().kept, ["a", "b"]);
+    is_shut_out(&c).await;
+    b.set_draining(true).await;
+    eventually(|| {
+        a.views()
+            .borrow()
+            .node(NodeId::of("b"))
+            .unwrap()
+            .meta
+            .draining
+    })
+    .await;
+
+    let late = join(&of_late, &dir.join("late"), Some(&b)).await;
+    let file = dir.join("late").join(pki::REVOKED);
+    eventually(|| std::fs::read_to_string(&file).is_ok_and(|text| text.contains(&line))).await;
+    tokio::join!(a.shutdown(), b.shutdown(), late.shutdown());
+
+    let late = join(&of_late, &dir.join("late"), None).await;
+    is_shut_out(&join(&stolen, &dir.join("thief"), Some(&late)).await).await;
+    assert_eq!(late.fabric_stats().totals.links_up, 0);
+    let c = join(&issue("c"), &dir.join("c"), Some(&late)).await;
+    eventually(|| live(&late.views().borrow()) == 2).await;
+    tokio::join!(c.shutdown(), late.shutdown());
+    std::fs::remove_dir_all(&dir).unwrap();
+}
