@@ -172,7 +172,10 @@ impl Crossing {
     pub(super) fn first(self, rules: &Rules, request: &Message, user: Option<&str>) -> Fields {
         let mut fields = self.screened(rules.passed(request));
         // RFC 3325 5, 6: what a phone says of itself is no word of ours; its password is.
-        let vouches = self.from.trust == Trust::User && self.to.trust != Trust::Stranger;
+        // A phone would show it in the place of From, which has the caller's name too.
+        let claims = request.header_named(ASSERTED).is_some();
+        let least = if claims { Trust::User } else { Trust::Trusted };
+        let vouches = self.from.trust == Trust::User && self.to.trust >= least;
         if let Some((name, domain)) = user.and_then(|user| user.rsplit_once('@'))
             && vouches
             && rules.lets((HeaderName::PAssertedIdentity, ASSERTED))

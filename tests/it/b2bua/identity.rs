@@ -2,9 +2,10 @@
 //! unknown is. Method: each pairing of trust, in every kind of message that passes.
 
 use callring::apps::b2bua::routes::{Matches, Peer, Route, Routes};
-use callring::apps::b2bua::{Redirects, Rules};
-use callring_proto::app::{Choose as _, Message, Method, PeerRules, Source};
+use callring::apps::b2bua::{B2bua, Redirects, Rules, State};
+use callring_proto::app::{App as _, Choose as _, Message, Method, PeerRules, Source};
 use callring_proto::sip::ResponseBuilder;
+use callring_proto::sip::passing::back;
 
 use super::desk::{ANSWER, CALLEE, CALLER, Desk, OFFER, OTHER, SECOND};
 
@@ -184,6 +185,7 @@ fn users_are_vouched_for_and_told_what_is_not_private() {
     let said = "P-Asserted-Identity: <tel:1>\r\nDiversion: <tel:2>;privacy=off\r\n\
                 History-Info: <sip:3@h?Privacy=history>\r\nP-Charge-Info: <tel:4>\r\n";
     let ann = Some("ann@example.com");
+    assert_eq!(passed("registered", ann, ""), "");
     for (to, user, wish, expected) in [
         ("registered", None, "none", "<tel:1> <tel:2>;privacy=off"),
         ("registered", None, "id", "<tel:2>;privacy=off"),
@@ -197,4 +199,24 @@ fn users_are_vouched_for_and_told_what_is_not_private() {
         let extra = format!("{said}Privacy: {wish}\r\n");
         assert_eq!(passed(to, user, &extra), expected, "{to} {user:?} {wish}");
     }
+}
+
+#[test]
+fn the_answer_to_a_message_vouches_for_nobody() {
+    let second = format!("Via: SIP/2.0/UDP {OTHER};branch=z9hG4bK2\r\n");
+    let message = Message::parse(request("MESSAGE", "h", &second).into()).unwrap();
+    let reply = ResponseBuilder::new(&message, 200)
+        .to_tag("b")
+        .header(NAMES[0], BOSS);
+    let (_, passed) = back(&Message::parse(reply.build().unwrap()).unwrap()).unwrap();
+    assert_eq!(count(&Message::parse(passed).unwrap()), 0);
+}
+
+#[test]
+fn calls_of_the_build_before_go_on_between_strangers() {
+    let state = postcard::to_stdvec(&State::default()).unwrap();
+    assert_eq!(
+        B2bua::upgrade(3, &state[..state.len() - 6]),
+        Some(State::default())
+    );
 }
