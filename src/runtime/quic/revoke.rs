@@ -163,7 +163,7 @@ pub(super) async fn watch(fabric: Arc<Fabric>, connection: quinn::Connection) ->
             while !lines.is_empty() && service::request(&connection, &request).await.is_err() {
                 sleep(AGAIN).await;
             }
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         // Who does not answer gains no time by that.
         tokio::select! {

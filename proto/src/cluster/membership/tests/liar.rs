@@ -30,7 +30,7 @@ fn tell(net: &mut Net, to: usize, message: Message<Identity>, lies: &[Member<Ide
             .flat_map(|lie| postcard::to_stdvec(lie).unwrap()),
     );
     net.with(to, |one, now| {
-        one.handle_gossip(from, &datagram(KIND_SWIM, &bytes), now)
+        one.handle_gossip(from, &datagram(KIND_SWIM, &bytes), now);
     });
 }
 
