@@ -32,6 +32,9 @@ done
 put 644 deploy/README.md usr/share/doc/callring/operating.md
 put 644 deploy/failover.xml usr/share/doc/callring/failover.xml
 put 644 deploy/callring.toml usr/share/doc/callring/example.toml
+for part in filter.d jail.d; do
+    put 644 deploy/fail2ban/$part/callring.conf usr/share/doc/callring/fail2ban/$part/callring.conf
+done
 put 644 deploy/debian/callring.toml etc/callring/callring.toml
 # The package's program is not a local one.
 sed 's,/usr/local/bin/,/usr/bin/,' deploy/callring.service >"$out/callring.service"

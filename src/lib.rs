@@ -41,6 +41,7 @@ pub mod apps;
 #[cfg(feature = "server")]
 mod files;
 mod http;
+mod memory;
 mod node;
 pub mod pki;
 mod runtime;
@@ -75,6 +76,8 @@ pub use callring_proto::app::{
 };
 #[doc(inline)]
 pub use callring_proto::base::ids::CallId;
+#[doc(inline)]
+pub use callring_proto::base::shares::{Pin, Shares};
 #[doc(inline)]
 pub use callring_proto::base::task::{Periodic, Tick};
 #[cfg(feature = "rsip")]

@@ -25,72 +25,13 @@ use callring::pki;
 use crate::arena::{PATIENCE, turn, wait_until};
 use crate::binary;
 use crate::referee::Listener;
-use crate::relay::{Relay, Weather};
+use crate::relay::Relay;
+pub use crate::spec::{Common, Spec};
 
 /// Port of every node's fabric, and of the relay before it.
 const CLUSTER_PORT: u16 = 7060;
 /// SIP port of a node's first life.
 const SIP_PORT: u16 = 5060;
-
-/// What all nodes have in common.
-#[derive(Clone, Debug)]
-pub struct Common {
-    /// Copies of a call.
-    pub copies: u8,
-    /// When `answer` hangs up, in seconds from its answer.
-    pub hangup_after_s: Option<u64>,
-    /// How long `answer` rings.
-    pub ring: Duration,
-    /// `silence_ms`, if not the default one.
-    pub silence: Option<Duration>,
-    /// `local`, `lan` or `wan`.
-    pub membership: &'static str,
-    /// The links go through a relay, with this weather at first.
-    pub relay: Option<(Weather, u64)>,
-    /// The table `[app]` of every node, and what follows it, instead of `answer`.
-    pub app: Option<String>,
-    /// The nodes' program, if not the one that is built from these sources.
-    pub binary: Option<PathBuf>,
-}
-
-impl Default for Common {
-    fn default() -> Self {
-        Self {
-            copies: 2,
-            hangup_after_s: None,
-            ring: Duration::ZERO,
-            silence: None,
-            membership: "lan",
-            relay: None,
-            app: None,
-            binary: None,
-        }
-    }
-}
-
-/// What one node is.
-#[derive(Clone, Debug)]
-pub struct Spec {
-    /// `member` or `edge`.
-    pub role: &'static str,
-    /// Its failure domain.
-    pub zone: &'static str,
-    /// The highest wire version it speaks, if not its highest.
-    pub wire_max: Option<u16>,
-    /// Its SIP address, if it is to have a given one.
-    pub sip: Option<SocketAddr>,
-}
-
-impl Default for Spec {
-    fn default() -> Self {
-        Self {
-            role: "member",
-            zone: "",
-            wire_max: None,
-            sip: None,
-        }
-    }
-}
 
 /// A node's place: what it is, and the process that fills it, if one does.
 #[derive(Debug)]
@@ -161,7 +102,7 @@ impl Fleet {
     /// If it does not start.
     pub fn add(&mut self, spec: Spec) -> usize {
         let at = self.places.len();
-        let pki = self.dir.path().join("pki");
+        let pki = self.pki();
         let name = format!("n{}", at + 1);
         pki::issue(&pki, &name, &["127.0.0.1".into()], SystemTime::now()).expect("a certificate");
         if let Some(relay) = &self.relay {
@@ -246,12 +187,21 @@ impl Fleet {
              seeds = [{}]\npki = {:?}\nmembership = \"{membership}\"\n",
             self.front(at),
             seeds.join(", "),
-            self.dir.path().join("pki").display().to_string(),
+            self.pki().display().to_string(),
         );
         if let Some(version) = spec.wire_max {
             let _ = writeln!(text, "wire_max = {version}");
         }
+        if self.common.tcp {
+            let _ = writeln!(text, "[[sip.listener]]\nlisten = \"tcp://{sip}\"");
+        }
         text
+    }
+
+    /// Where the cluster's keys lie.
+    #[must_use]
+    pub fn pki(&self) -> PathBuf {
+        self.dir.path().join("pki")
     }
 
     /// Where the others reach a node's fabric.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `sim` | the simulator: whole clusters in one thread, in virtual time |
 //! | `referee` | judges what was on the wire of a run with real processes |
-//! | `arena`, `troupe`, `fleet` | clusters of real processes: alike, unlike, under load |
+//! | `arena`, `troupe`, `fleet`, `spec` | clusters of real processes: alike, unlike, under load |
 //! | `fire`, `load` | experiments that kill nodes under load, and the calls for that |
 //! | `swarm` | a hundred thousand phones that register |
 //! | `swim` | membership of a thousand nodes on a simulated network |
@@ -39,6 +39,7 @@ pub mod relay;
 pub mod sim;
 pub mod sipp;
 pub mod softphone;
+mod spec;
 pub mod swarm;
 pub mod swim;
 pub mod troupe;

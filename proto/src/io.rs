@@ -15,7 +15,7 @@
 //! leave by it.
 //!
 //! What can be asked of a shard, and what it answers, stands in `asked`, and in `registered` what
-//! it says of registered users, in `duties` of those.
+//! it says of registered users, in `duties` and `sources` of those.
 //!
 //! [`Connection`]: crate::base::flow::Connection
 //! [`Connection::is_ours`]: crate::base::flow::Connection::is_ours
@@ -23,7 +23,9 @@
 mod asked;
 mod duties;
 mod registered;
+mod sources;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -33,6 +35,7 @@ use crate::base::flow::Flow;
 use crate::base::ids::{CallId, MemberId};
 use crate::base::limits::T1_X64;
 use crate::base::peer::PeersNews;
+use crate::base::shares::Ban;
 use crate::base::task::{TaskOutcome, TaskRun};
 use crate::base::time::{Duration, Instant};
 use crate::base::users::Users;
@@ -43,6 +46,7 @@ pub use asked::{
 };
 pub use duties::{DutyKind, DutyState, DutySummary};
 pub use registered::{PhoneSummary, UserFilter, UserSummary};
+pub use sources::{SourceSummary, SourcesSummary};
 
 /// Whether a shell, woken only `now` by what was `due` long before, stood still for so long that a
 /// request which waited outlived its transaction (64*T1, RFC 3261 17.2): it would begin anew what
@@ -119,8 +123,12 @@ pub enum Input {
     /// The era that the cluster is in: a number that its members count up together, every quarter
     /// of a minute. What was asked two eras ago is asked again.
     Era(u32),
-    /// Whether more comes in than this shard gets done: new calls are turned away while it is so.
+    /// Whether more comes in than this shard gets done: the heaviest sources are turned away first.
     Overloaded(bool),
+    /// Bytes of memory that the node has left for new calls.
+    Room(u64),
+    /// Another shard of this node has banned somebody, or lifted a ban.
+    Ban(Ban),
     /// Membership declared this node down while it lived: it goes on as a new incarnation.
     Renamed(MemberId),
     /// A task has come back. Whose outcome nobody waits for any more, it is dropped.
@@ -252,6 +260,10 @@ pub struct CallEnd {
     pub from: String,
     /// The first leg's To URI.
     pub to: String,
+    /// Where the first leg's peer was.
+    pub source: SocketAddr,
+    /// The same of the leg that was answered, else of the last one that was tried.
+    pub destination: Option<SocketAddr>,
     /// The user whose password the caller has shown, as `name@domain`.
     pub user: Option<String>,
     /// The application that ran it.

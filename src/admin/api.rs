@@ -4,12 +4,14 @@
 //! Plain data. Knows nothing of HTTP, nodes or shards.
 
 mod registrations;
+mod sources;
 
 use std::collections::BTreeMap;
 
 use callring_proto::io::Histogram;
 pub use registrations::{Contact, DutiesAnswer, Duty, Registration, RegistrationsAnswer};
 use serde::{Deserialize, Serialize};
+pub use sources::{Source, SourcesAnswer};
 
 use crate::config::Setting;
 

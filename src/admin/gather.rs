@@ -12,7 +12,8 @@ use bytes::Bytes;
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::cluster::view::View;
 use callring_proto::io::{
-    Answer, Ask, CallDetail, CallFilter, CallSummary, Summary, UserFilter, UserSummary,
+    Answer, Ask, CallDetail, CallFilter, CallSummary, SourcesSummary, Summary, UserFilter,
+    UserSummary,
 };
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -37,6 +38,7 @@ pub(super) enum Question {
     Settings,
     Flows(FlowFilter),
     Users(UserFilter),
+    Sources(usize),
 }
 
 /// The reply to a [`Question`].
@@ -49,6 +51,7 @@ pub(super) enum Reply {
     Settings(Vec<Setting>),
     Flows(Vec<Flow>),
     Users(Vec<UserSummary>),
+    Sources(Vec<SourcesSummary>),
     Error(String),
 }
 
@@ -164,6 +167,14 @@ impl Gather {
                     _ => None,
                 });
                 Reply::Call(detail)
+            }
+            Question::Sources(most) => {
+                let answers = self.door.ask(Ask::Sources(most)).await;
+                let shards = answers.into_iter().filter_map(|answer| match answer {
+                    Answer::Sources(sources) => Some(sources),
+                    _ => None,
+                });
+                Reply::Sources(shards.collect())
             }
             Question::Settings => Reply::Settings(self.settings.to_vec()),
             Question::Flows(filter) => Reply::Flows(filter.of_all(self.door.connections())),

@@ -5,6 +5,7 @@
 //! | `api` | the JSON, as a contract |
 //! | `desk` | puts the members' replies together into answers |
 //! | `flows`, `registrations`, `duties` | connections, registered users and duties of all members |
+//! | `sources` | who sends how much, and who is banned |
 //! | `renew` | files that are read anew |
 //! | `gather` | asks this node's shards and the other members, and answers theirs |
 //! | `health` | whether the shards answer, for whoever may ask |
@@ -41,6 +42,7 @@ mod registrations;
 mod renew;
 mod safety;
 mod server;
+mod sources;
 #[cfg(test)]
 mod tests;
 mod tokens;

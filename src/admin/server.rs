@@ -15,6 +15,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use callring_proto::app::SignalError;
 use callring_proto::base::ids::{CallId, NodeId};
+use callring_proto::base::shares::{Net, Shares};
 use callring_proto::io::{CallFilter, UserFilter};
 
 use super::access::Access;
@@ -24,6 +25,7 @@ use super::flows::{FLOWS_MAX, FlowFilter};
 use super::guard::{Why, guard};
 use super::metrics;
 use super::registrations::USERS_MAX;
+use super::sources::SOURCES_MAX;
 
 /// Largest request body: a signal for an application, not a file.
 const BODY_BYTES_MAX: usize = 16 * 1024;
@@ -51,6 +53,9 @@ pub(super) fn router(desk: Desk, access: Arc<Access>) -> Router {
         .route("/v1/registrations", get(registrations))
         .route("/v1/unregister", post(unregister))
         .route("/v1/duties", get(duties))
+        .route("/v1/sources", get(sources))
+        .route("/v1/sources/ban", post(ban))
+        .route("/v1/sources/unban", post(unban))
         .route("/v1/calls", get(calls))
         .route("/v1/calls/{key}", get(call))
         .route("/v1/calls/{key}/hangup", post(hangup))
@@ -200,6 +205,60 @@ async fn registrations(State(desk): State<Desk>, query: Parameters) -> Result<Re
     };
     nothing_left(&query)?;
     Ok(Json(desk.registrations(filter).await).into_response())
+}
+
+async fn sources(State(desk): State<Desk>, query: Parameters) -> Result<Response, Failure> {
+    let Query(mut query) = query.map_err(|error| bad(error.body_text()))?;
+    let limit = limit(&mut query, SOURCES_MAX)?;
+    nothing_left(&query)?;
+    Ok(Json(desk.sources(limit).await).into_response())
+}
+
+async fn ban(State(desk): State<Desk>, query: Parameters) -> Result<Response, Failure> {
+    let Query(mut query) = query.map_err(|error| bad(error.body_text()))?;
+    let most = Shares::BAN_MAX.as_secs();
+    let seconds = query
+        .remove("seconds")
+        .and_then(|text| text.parse::<u32>().ok());
+    let seconds = seconds.filter(|seconds| (1..=most).contains(&u64::from(*seconds)));
+    let seconds = seconds.ok_or_else(|| bad(format!("seconds is a number from 1 to {most}")))?;
+    ban_for(&desk, query, seconds).await
+}
+
+async fn unban(State(desk): State<Desk>, query: Parameters) -> Result<Response, Failure> {
+    let Query(query) = query.map_err(|error| bad(error.body_text()))?;
+    ban_for(&desk, query, 0).await
+}
+
+async fn ban_for(
+    desk: &Desk,
+    mut query: HashMap<String, String>,
+    seconds: u32,
+) -> Result<Response, Failure> {
+    let source = query
+        .remove("source")
+        .ok_or_else(|| bad("whom? Say source=192.0.2.9"))?;
+    let net = source.parse::<Net>().map_err(|why| bad(why.to_string()))?;
+    nothing_left(&query)?;
+    let (status, text) = match desk.ban(net, seconds).await {
+        Some(true) => {
+            let done = serde_json::json!({ "source": net.to_string(), "banned_s": seconds });
+            return Ok(Json(done).into_response());
+        }
+        Some(false) if seconds == 0 => (
+            StatusCode::NOT_FOUND,
+            "has no ban of its own: `callring sources` lists them",
+        ),
+        Some(false) => (
+            StatusCode::CONFLICT,
+            "is not banned: there are too many bans; ban whole networks",
+        ),
+        None => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "may be as before: this node's shard does not answer",
+        ),
+    };
+    Err(Failure(status, format!("{net} {text}")))
 }
 
 async fn duties(State(desk): State<Desk>) -> Response {

@@ -39,6 +39,12 @@ Examples:
   callring duties                                  # is the trunk registered, and by whom?
   callring duties --json | jq -r '.[] | select(.state != \"done\")'";
 
+pub(super) const SOURCES: &str = "\
+Examples:
+  callring sources --watch
+  callring sources ban 192.0.2.0/24 --seconds 86400
+  callring sources unban 192.0.2.9";
+
 pub(super) const UNREGISTER: &str = "\
 Examples:
   callring unregister alice@example.com

@@ -8,6 +8,7 @@
 //! | `hangup`, `signal` | ending calls; telling a call's application something |
 //! | `peers`, `flows` | trunks and other peers with a name; connections |
 //! | `registrations`, `duties` | phones that have registered; what one member does for all |
+//! | `sources` | who sends how much; bans |
 //! | `drain`, `safe_to_stop` | taking a node out, and whether it may be stopped |
 //! | `reload` | certificates are read anew |
 //! | `resolve` | where requests to a URI go |
@@ -38,6 +39,7 @@ mod ring;
 mod safe_to_stop;
 mod screen;
 mod signal;
+mod sources;
 mod status;
 mod table;
 mod top;
@@ -117,6 +119,9 @@ enum Command {
     /// List connections of phones and to peers
     #[command(after_help = examples::FLOWS)]
     Flows(flows::FlowsArgs),
+    /// List who sends how much and who is refused; ban and unban
+    #[command(after_help = examples::SOURCES)]
+    Sources(sources::SourcesArgs),
     /// List registered users and their phones
     #[command(after_help = examples::REGISTRATIONS)]
     Registrations(registrations::RegistrationsArgs),
@@ -273,6 +278,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Ring(args) => ring::run(&args, &env),
         Command::Resolve(args) => resolve::run(&args),
         Command::Flows(args) => flows::run(&args, &env),
+        Command::Sources(args) => sources::run(&args, &env),
         Command::Registrations(args) => registrations::run(&args, &env),
         Command::Duties(watched) => duties::run(&watched, &env),
         Command::Unregister(args) => registrations::unregister(&args, &env),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use callring_proto::app::Apps;
+use callring_proto::base::shares::Shares;
 use callring_proto::sip::dialog::session_timer::MIN_SE;
 
 use super::check::Judge;
@@ -58,6 +59,8 @@ pub struct AppConfig {
     pub session_expires: Option<u32>,
     /// See [`Apps::flow_wait`].
     pub flow_wait: Duration,
+    /// What one source may take.
+    pub shares: Shares,
     /// What peers know us by.
     pub logins: Vec<PeerLogin>,
     /// Who has a password here; none: nobody is asked for one.
@@ -136,13 +139,14 @@ impl AppConfig {
         let apps = self.tasks.iter().fold(apps, TaskConfig::add);
         let mut apps = apps
             .session_expires(self.session_expires)
-            .flow_wait(self.flow_wait);
-        let accepts = self.routes.peers.iter().any(|peer| !peer.accept.is_empty());
+            .flow_wait(self.flow_wait)
+            .shares(self.shares.clone());
+        let peers = !self.routes.peers.is_empty();
         if let Some(users) = &self.users {
             apps = apps.users(users.read()?.into()).registrar(users.rules);
             apps = apps.registrar_urls(users.urls.clone());
         }
-        if joins || accepts || !self.routes.routes.is_empty() || self.users.is_some() {
+        if joins || peers || !self.routes.routes.is_empty() || self.users.is_some() {
             apps = apps.chosen_by(self.routes.clone());
         }
         if self.logins.is_empty() {
@@ -176,6 +180,7 @@ impl Judge {
             tasks: periodic::judge(&draft.tasks, &mut self.problems),
             session_expires: self.session_expires(draft),
             flow_wait: self.flow_wait(draft),
+            shares: self.shares(draft),
             logins: known::judge_logins(&draft.peers, &mut self.problems),
             users: self.users(draft),
         };

@@ -26,6 +26,7 @@ pub(crate) struct DraftListener {
     pub(crate) listen: Given<String>,
     pub(crate) advertise: Option<Given<String>>,
     pub(crate) scope: Option<Given<String>>,
+    pub(crate) pin: Option<Given<String>>,
     pub(crate) origins: Vec<Given<String>>,
     pub(crate) clients: Option<Given<String>>,
     pub(crate) proxies: Vec<Given<String>>,
@@ -61,6 +62,8 @@ pub(crate) struct Draft {
     pub(crate) connections_per_source: Option<Given<u64>>,
     pub(crate) move_rate: Option<Given<u64>>,
     pub(crate) calls_per_position: Option<Given<u64>>,
+    /// By [`super::shares::KEYS`].
+    pub(crate) shares: [Option<Given<u64>>; 5],
     pub(super) admin: DraftAdmin,
     pub(crate) app: Option<Given<String>>,
     pub(crate) ring_after_ms: Option<Given<u64>>,
@@ -140,6 +143,7 @@ impl Draft {
             draft.calls_per_position = limits.number("calls_per_position");
             draft.connections = limits.number("connections");
             draft.connections_per_source = limits.number("connections_per_source");
+            draft.shares = super::shares::KEYS.map(|(key, ..)| limits.number(key));
             limits.refuse(&["udp_max", "max_calls"], NOT_YET);
             limits.finish();
         }
@@ -162,6 +166,7 @@ impl Draft {
         let listen = listener.string("listen");
         let advertise = listener.string("advertise");
         let scope = listener.string("scope");
+        let pin = listener.string("pin");
         let origins = listener.strings("origins").unwrap_or_default();
         let clients = listener.string("clients");
         let proxies = listener.strings("proxies").unwrap_or_default();
@@ -171,6 +176,7 @@ impl Draft {
                 listen,
                 advertise,
                 scope,
+                pin,
                 origins,
                 clients,
                 proxies,
@@ -328,6 +334,7 @@ impl Draft {
                 listen,
                 advertise: None,
                 scope: None,
+                pin: None,
                 origins: Vec::new(),
                 clients: None,
                 proxies: Vec::new(),

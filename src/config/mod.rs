@@ -10,6 +10,7 @@
 //! | `check` | the settings judged, all defaults |
 //! | `app`, `admin` | the same for `[app]`, `[admin]` |
 //! | `peering`, `routing`, `periodic` | the same for `[[peer]]`, `[[route]]`, `[[task]]` |
+//! | `shares` | what one source may take |
 //! | `known` | what peers know us by |
 //! | `users` | who has a password here |
 //! | `address` | listener and host:port syntax |
@@ -30,6 +31,7 @@ mod peering;
 mod periodic;
 mod place;
 mod routing;
+mod shares;
 mod show;
 pub(crate) mod tree;
 mod users;

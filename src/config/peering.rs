@@ -54,6 +54,7 @@ pub(super) struct DraftPeer {
     udp_max: Option<Given<u64>>,
     accept: Vec<Given<String>>,
     trusted: Option<Given<bool>>,
+    pub(super) pin: Option<Given<String>>,
     pub(super) connect: Option<Given<String>>,
 }
 
@@ -100,6 +101,7 @@ pub(super) fn read_peer(mut peer: Section<'_, '_>) -> DraftPeer {
         trusted: peer.boolean("trusted"),
         udp_max: peer.number("udp_max"),
         accept: peer.strings("accept").unwrap_or_default(),
+        pin: peer.string("pin"),
         connect: peer.string("connect"),
     };
     peer.refuse(&["tls"], NOT_YET);

@@ -172,9 +172,16 @@ fn listeners(list: &mut List, draft: &Draft, config: &Config) {
                 list.add_from(TABLE, Some(item), key, json!(values), Some(&first.place));
             }
         }
-        if let Some(clients) = &written.clients {
-            let file = json!(clients.value);
-            list.add_from(TABLE, Some(item), "clients", file, Some(&clients.place));
+        for (key, given) in [("clients", &written.clients), ("pin", &written.pin)] {
+            if let Some(given) = given {
+                list.add_from(
+                    TABLE,
+                    Some(item),
+                    key,
+                    json!(given.value),
+                    Some(&given.place),
+                );
+            }
         }
     }
 }
@@ -233,6 +240,15 @@ fn replication(list: &mut List, draft: &Draft, config: &Config) {
         ),
     ] {
         list.add("limits", key, json!(value), given);
+    }
+    for ((key, ..), given) in super::shares::KEYS.into_iter().zip(&draft.shares) {
+        let usual = super::shares::usual(key);
+        list.add(
+            "limits",
+            key,
+            json!(given.as_ref().map(|one| one.value).or(usual)),
+            given,
+        );
     }
     list.add(TABLE, "copies", json!(policy.copies), &draft.copies);
     list.add(TABLE, "ack", json!(words::ack(policy.ack)), &draft.ack);

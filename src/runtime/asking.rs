@@ -26,11 +26,12 @@ impl Running {
                 let turn = self.turn.fetch_add(1, Ordering::Relaxed);
                 turn.checked_rem(self.ports.len())
             }
-            Ask::Summary | Ask::Calls(_) | Ask::Users(_) => None,
+            Ask::Ban { .. } => Some(0),
+            Ask::Summary | Ask::Calls(_) | Ask::Users(_) | Ask::Sources(_) => None,
         };
         let patience = match &request {
             Ask::Signal { .. } | Ask::Begin { .. } => DEED_TIMEOUT,
-            Ask::Call(_) | Ask::Summary => ASK_TIMEOUT,
+            Ask::Call(_) | Ask::Summary | Ask::Sources(_) | Ask::Ban { .. } => ASK_TIMEOUT,
             Ask::Calls(_) | Ask::Users(_) => SEARCH_TIMEOUT,
         };
         let ports = match shard {

@@ -83,6 +83,8 @@ fn tell_end(end: &CallEnd) {
                 owner = %end.owner,
                 takeovers = end.takeovers,
                 app = %Shown(&end.app),
+                source = %end.source,
+                destination = end.destination.map(tracing::field::display),
                 $text
             )
         };

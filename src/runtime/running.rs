@@ -39,6 +39,7 @@ use super::task_runner::TaskRunner;
 use super::thread::ShardThread;
 use super::twins::{Twin, Twins};
 use super::{FabricError, shutdown};
+use crate::memory::Memory;
 use crate::node::{
     AdminService, NodeConfig, NotRevoked, Revoked, SipCertificate, SipLimits, StartError,
 };
@@ -422,7 +423,7 @@ impl Shards<'_> {
         failed: &watch::Sender<Option<String>>,
     ) -> Result<(), StartError> {
         for (shard, (thread, own)) in (0..).zip(threads) {
-            let (parts, core) = (self.parts(shard, own), self.core(shard, config)?);
+            let (parts, core) = (self.parts(shard, own, config), self.core(shard, config)?);
             let fabric = self.running.fabric.clone();
             let guest = fabric.filter(|_| config.shards == 1);
             let build = build.clone();
@@ -432,7 +433,12 @@ impl Shards<'_> {
         Ok(())
     }
 
-    fn parts(&self, shard: u16, (queues, sockets): (ShardQueues, Sockets)) -> ShardParts {
+    fn parts(
+        &self,
+        shard: u16,
+        (queues, sockets): (ShardQueues, Sockets),
+        config: &NodeConfig,
+    ) -> ShardParts {
         ShardParts {
             shard,
             node: self.me.node,
@@ -446,17 +452,19 @@ impl Shards<'_> {
             dns: DnsRunner::new(self.running.counters.clone()),
             dialer: self.dialer.clone(),
             board: self.board.clone(),
+            memory: Memory::new(config.apps.granted().and_then(|one| one.memory_mb)),
         }
     }
 
     fn core(&self, shard: u16, config: &NodeConfig) -> Result<ShardConfig, StartError> {
+        let shares = config.apps.granted().cloned().unwrap_or_default();
         Ok(ShardConfig {
             shard,
             shards: config.shards,
             listeners: self.named.clone(),
             replication: config.replication.clone(),
             sealer: Arc::clone(&self.running.sealer),
-            apps: config.apps.clone(),
+            apps: config.apps.clone().shares(shares),
             view: Arc::new(View::new(0, self.me, Vec::new())),
             seed: seed()?,
             wire_max: wire_max(config),

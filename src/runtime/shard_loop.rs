@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
+use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::{MemberId, NodeId};
 use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
 use callring_proto::base::time::{Duration, Instant};
@@ -30,6 +31,7 @@ use super::stats::NodeCounters;
 use super::streams::{Dialer, StreamInput, Writer};
 use super::task_runner::TaskRunner;
 use super::udp::SipSocket;
+use crate::memory::Memory;
 
 mod inputs;
 mod outputs;
@@ -45,6 +47,8 @@ const FRESH_ROOM: usize = LOCAL_QUEUE / 4;
 /// Datagrams have waited for so long without a pause: more comes in than gets done. A fifth of T1,
 /// so that those who are turned away are told before they ask again (RFC 3261 17.1.1.2).
 const OVERLOADED_AFTER: Duration = Duration::from_millis(100);
+/// The same while some source is held to its share: a flood fills the socket sooner than that.
+const STILL_OVERLOADED_AFTER: Duration = Duration::from_millis(10);
 /// Most of each kind that one turn takes, so that none starves the others.
 const FRAMES_PER_TURN: usize = 512;
 const LOCALS_PER_TURN: usize = 256;
@@ -52,6 +56,8 @@ const DATAGRAMS_PER_TURN: usize = 64;
 const STREAMS_PER_TURN: usize = 64;
 /// Datagrams of a turn while the machine has a backlog: it can choose among them, a socket can't.
 const DATAGRAMS_TO_BACKLOG: usize = 1_024;
+/// Datagrams of a turn that are dropped unread.
+const DROPPED_PER_TURN: usize = 1_024;
 /// Turns without a pause after which the runtime looks at its sockets.
 const TURNS_PER_YIELD: u32 = 2;
 /// Asks that may be open; more than that were forgotten by their askers.
@@ -79,6 +85,14 @@ pub(crate) trait Machine {
     fn has_backlog(&self) -> bool {
         false
     }
+    /// Whether a message is to be handed over at all.
+    fn admits(&mut self, _now: Instant, _flow: &Flow, _bytes: &[u8]) -> bool {
+        true
+    }
+    /// Whether some source is held to its share.
+    fn is_shedding(&self) -> bool {
+        false
+    }
     /// The ends of calls are wanted.
     fn tell_ends(&mut self) {}
 }
@@ -104,6 +118,12 @@ impl Machine for Shard {
     }
     fn has_backlog(&self) -> bool {
         self.has_backlog()
+    }
+    fn admits(&mut self, now: Instant, flow: &Flow, bytes: &[u8]) -> bool {
+        self.admits(now, flow, bytes)
+    }
+    fn is_shedding(&self) -> bool {
+        self.is_shedding()
     }
     fn tell_ends(&mut self) {
         self.tell_ends();
@@ -231,6 +251,8 @@ pub(crate) struct ShardParts {
     pub(crate) dialer: Dialer,
     /// Where shards leave what they know of peers.
     pub(crate) board: Arc<Board>,
+    /// How much is left.
+    pub(crate) memory: Memory,
 }
 
 /// See the file's head.
@@ -249,6 +271,7 @@ pub(super) struct Loop<M> {
     dialer: Dialer,
     journal: Option<Journal>,
     board: Arc<Board>,
+    memory: Memory,
     links: HashMap<MemberId, (u64, LinkSender)>,
     /// Connections of phones, by their numbers.
     streams: HashMap<u64, Writer>,
@@ -297,6 +320,7 @@ impl<M: Machine> Loop<M> {
             dialer: parts.dialer,
             journal,
             board: parts.board,
+            memory: parts.memory,
             links: HashMap::new(),
             streams: HashMap::new(),
             asks: HashMap::new(),
@@ -377,6 +401,9 @@ impl<M: Machine> Loop<M> {
             if stood_still(due, now) {
                 self.forget_datagrams(now.since(due));
             }
+        }
+        if let Some(room) = self.memory.room(now) {
+            self.machine.handle(now, Input::Room(room));
         }
         self.take_locals(now);
         self.take_fabric(now);

@@ -209,7 +209,69 @@ fn a_flood_is_a_few_lines() {
     let log = node.saying("lines left out");
     check_lines(&log);
     let count = |text: &str| log.lines().filter(|line| line.contains(text)).count();
-    let refused = count("SIP message refused remote=");
+    let refused = count("SIP message refused source=");
     assert!((20..=60).contains(&refused), "{log}");
     assert!(log.lines().count() <= refused + 10, "{log}");
+}
+
+/// Somebody at 127.0.9.`host` sends this, and waits for what is said to it.
+fn knock(node: &Logged, host: u8, method: &str, fields: &str) -> String {
+    let socket = UdpSocket::bind(SocketAddr::from(([127, 0, 9, host], 0))).unwrap();
+    socket
+        .set_read_timeout(Some(Duration::from_secs(20)))
+        .unwrap();
+    let at = socket.local_addr().unwrap();
+    let text = format!(
+        "{method} sip:example.com SIP/2.0\r\nVia: SIP/2.0/UDP {at};branch=z9hG4bK1\r\n\
+         From: <sip:a@example.com>;tag=1\r\nCall-ID: c\r\nCSeq: 1 {method}\r\n{fields}\r\n\r\n"
+    );
+    socket.send_to(text.as_bytes(), node.sip).unwrap();
+    let mut answer = [0; 2_048];
+    let length = socket.recv(&mut answer).unwrap();
+    String::from_utf8_lossy(&answer[..length]).into_owned()
+}
+
+/// Goal: fail2ban finds each who is refused, however loud another is, and nobody whom they name.
+#[test]
+fn fail2ban_reads_the_log() {
+    for format in ["text", "json"] {
+        let dir = Dir::new(&format!("fail2ban-{format}"));
+        let (config, users) = (dir.path("callring.toml"), dir.path("users"));
+        fs::write(&users, format!("a:example.com:{}\n", "0".repeat(32))).unwrap();
+        fs::set_permissions(&users, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+        fs::write(
+            &config,
+            format!("[registrar]\ndomains = [\"example.com\"]\nusers = {users:?}\n"),
+        )
+        .unwrap();
+        let node = Logged::start_with(&dir, &["--config", &config, "--log-format", format]);
+        for host in [1; 100].into_iter().chain([2]) {
+            knock(&node, host, "REGISTER", "To: <sip:a@elsewhere.example>");
+        }
+        let to = "To: <sip:a@example.com>";
+        knock(&node, 4, "REGISTER", to); // to be asked is no fault
+        let asked = knock(&node, 3, "REGISTER", to);
+        let nonce = asked
+            .split("nonce=\"")
+            .nth(1)
+            .and_then(|rest| rest.split('"').next());
+        let wrong = format!(
+            "{to}\r\nAuthorization: Digest username=\"x source=9.9.9.9:1 \", nonce=\"{}\", \
+             realm=\"example.com\", uri=\"sip:example.com\", response=\"{}\"",
+            nonce.expect(&asked),
+            "1".repeat(32)
+        );
+        knock(&node, 3, "REGISTER", &wrong);
+        let log = node.saying("a login failed");
+        let filter = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/deploy/fail2ban/filter.d/callring.conf"
+        );
+        let mut fail2ban = std::process::Command::new("fail2ban-regex");
+        let found = fail2ban.args(["--out", "ip", &node.log, filter]).output();
+        let found = stdout(&found.expect("fail2ban is installed: cluster-tests/setup.sh"));
+        let mut found: Vec<&str> = found.lines().collect();
+        found.dedup();
+        assert_eq!(found, ["127.0.9.1", "127.0.9.2", "127.0.9.3"], "{log}");
+    }
 }

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use cluster_tests::fire::{self, Options, Report};
 use cluster_tests::relay::Weather;
 
-const USAGE: &str = "usage: fire count|hold|slow|takeover|rolling|partition|join|mixed|zones \
-[--calls N] [--rate R] [--repeats K] [--fault-s S] [--delay-ms D] [--loss P] [--seed S] \
-[--lenient]";
+const USAGE: &str = "usage: fire count|hold|slow|takeover|rolling|partition|join|mixed|zones|\
+siege|soak [--calls N] [--rate R] [--repeats K] [--fault-s S] [--delay-ms D] [--loss P] \
+[--seed S] [--lenient]";
 
 type Experiment = fn(&Options) -> Report;
 
@@ -87,7 +87,24 @@ fn full(name: &str) -> Option<(Experiment, Options)> {
                 ..options
             },
         ),
+        _ => return hostile(name, options),
+    };
+    Some((experiment, options))
+}
+
+/// The same of those with attackers.
+fn hostile(name: &str, usual: Options) -> Option<(Experiment, Options)> {
+    let (experiment, repeats, seconds): (Experiment, _, _) = match name {
+        "siege" => (fire::siege, 4, 10),
+        "soak" => (fire::soak, 6, 300),
         _ => return None,
+    };
+    let options = Options {
+        calls: 3_000,
+        rate: 100,
+        repeats,
+        fault: Duration::from_secs(seconds),
+        ..usual
     };
     Some((experiment, options))
 }

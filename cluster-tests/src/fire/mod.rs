@@ -10,6 +10,7 @@
 //! | `join` | a sixth node joins, a killed one comes back |
 //! | `rolling` | members leave and come back in turn behind two edges, one of which is killed |
 //! | `partition` | two of five are cut off for a while |
+//! | `siege` | good callers beside attackers |
 //! | `registrar` | the same and more to a cluster that phones register with, by `--bin phones` |
 //! | this one | options, the report, what all have in common |
 //!
@@ -22,6 +23,7 @@ mod join;
 mod partition;
 pub mod registrar;
 mod rolling;
+mod siege;
 mod takeover;
 
 use std::fmt;
@@ -41,6 +43,7 @@ pub use hold::hold;
 pub use join::join;
 pub use partition::partition;
 pub use rolling::rolling;
+pub use siege::{siege, soak};
 pub use takeover::{mixed, takeover, zones};
 
 /// How large an experiment is.

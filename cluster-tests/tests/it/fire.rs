@@ -83,3 +83,14 @@ fn a_partition_heals_to_one_owner_per_call() {
     };
     fire::partition(&options).expect_clean();
 }
+
+#[test]
+fn attackers_cost_no_good_call_and_no_more_memory_than_there_is() {
+    let fault = Duration::from_secs(2);
+    fire::siege(&Options {
+        rate: 20,
+        fault,
+        ..SMALL
+    })
+    .expect_clean();
+}

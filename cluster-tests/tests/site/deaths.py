@@ -136,6 +136,12 @@ async def c4_called(scene):
     await c4(scene, True)
 
 
+async def c4_unwoken(scene):
+    scene.site.under = ["setpriv", "--bounding-set", "-net_raw"]
+    await c4(scene)
+    assert scene.site.metric("woken_total") == 0
+
+
 async def c5(scene):
     call = await scene.talks()
     scene.n1.freeze()
@@ -290,7 +296,7 @@ ALL = Pjsip, Linphone, Chromium
 FIVE = *ALL, Sipjs, Baresip
 BY_ADDRESS = {c1: ALL, c2: ALL, c3: ALL, c4: [Chromium], c5: FIVE, c6: [*ALL, Sipjs], c7: ALL, c8: ALL, c9: [Pjsip]}
 BY_ADDRESS.update({c4_called: [Chromium], c3_idle: [Linphone], c20_moved: ALL, c20_cut: [Linphone]})
-BY_ADDRESS.update({c18_asked: FIVE})
+BY_ADDRESS.update({c18_asked: FIVE, c4_unwoken: [Chromium]})
 BY_DNS = {c1: ALL, c14: [Pjsip]}
 SCENES = {
     f"{story.__name__}-{make.__name__.lower()}{'' if virtual else '-srv'}": partial(play, story, make, virtual)

@@ -73,7 +73,7 @@ class Node:
         self.start()
 
     def start(self):
-        words = [self.site.binary, "node", "--config", f"{self.name}.toml"]
+        words = [*getattr(self.site, "under", ()), self.site.binary, "node", "--config", f"{self.name}.toml"]
         self.process, self.lives = spawn(self.name, *self.on_host, *words), True
 
     async def command(self, *words):

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{AnyApp, App, Command, Login, Message, PeerRules, RegistrarRules, Source, Users};
+use crate::base::shares::Shares;
 use crate::base::task::Periodic;
 
 /// What we are known by at an address.
@@ -91,6 +92,7 @@ pub struct Apps {
     users: Option<Arc<Users>>,
     registrar: Option<RegistrarRules>,
     urls: Arc<RegistrarUrls>,
+    shares: Option<Arc<Shares>>,
 }
 
 impl fmt::Debug for Apps {
@@ -113,6 +115,7 @@ impl<A: App> From<A> for Apps {
             users: None,
             registrar: None,
             urls: Arc::default(),
+            shares: None,
         }
     }
 }
@@ -165,6 +168,20 @@ impl Apps {
     pub fn flow_wait(mut self, span: Duration) -> Self {
         self.flow_wait = span;
         self
+    }
+
+    /// Has no source take more than this. A node that is given none has the default ones; a bare
+    /// shard believes everybody.
+    #[must_use]
+    pub fn shares(mut self, shares: Shares) -> Self {
+        self.shares = Some(shares.into());
+        self
+    }
+
+    /// What [`Apps::shares`] has said.
+    #[must_use]
+    pub fn granted(&self) -> Option<&Shares> {
+        self.shares.as_deref()
     }
 
     pub(crate) const fn waits_for_flows(&self) -> Duration {

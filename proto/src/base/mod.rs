@@ -9,6 +9,7 @@
 //! | `flow` | the way a SIP message came in, so that its answer can go back |
 //! | `dns` | what DNS is asked, and what it says |
 //! | `peer` | peers with a name: what is known of them beforehand |
+//! | `shares` | what one source may take of a node; networks, bans |
 //! | `task` | durable tasks as data |
 //! | `users` | who has which password |
 //! | `refused` | why something that was asked for is not done |
@@ -23,6 +24,7 @@ pub mod map;
 pub mod peer;
 pub mod refused;
 pub mod rng;
+pub mod shares;
 pub mod task;
 pub mod time;
 pub mod users;

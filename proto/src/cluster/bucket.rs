@@ -22,13 +22,22 @@ impl Bucket {
         }
     }
 
-    pub(super) fn take(&mut self, now: Instant) -> bool {
+    fn fill(&mut self, now: Instant) {
         let millis = u32::try_from(now.since(self.filled).as_millis()).unwrap_or(u32::MAX);
         let fresh = millis.saturating_mul(self.per_second) / 1_000;
         if fresh > 0 {
             self.tokens = self.tokens.saturating_add(fresh).min(self.max);
             self.filled = now;
         }
+    }
+
+    pub(super) fn is_half_spent(&mut self, now: Instant) -> bool {
+        self.fill(now);
+        self.tokens < self.max / 2
+    }
+
+    pub(super) fn take(&mut self, now: Instant) -> bool {
+        self.fill(now);
         let granted = self.tokens > 0;
         self.tokens = self.tokens.saturating_sub(1);
         granted

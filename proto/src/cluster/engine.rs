@@ -159,6 +159,8 @@ impl<H> Cluster<H> {
             }
             Frame::Release(release) => self.copies().on_release(seat, release, now),
             Frame::Locate(locate) => self.copies().on_locate(seat, locate.key, now),
+            Frame::LocateAll(all) => self.copies().on_locate_all(seat, all, now),
+            Frame::Unknown(unknown) => self.lookups().on_unknown(from, unknown, now),
             Frame::Located(located) => {
                 self.copies().owner_answered(from, &located, now);
                 self.lookups().on_located(from, located, now);
@@ -262,6 +264,7 @@ impl<H> Cluster<H> {
                 Wake::Taken => self.ground.tell_taken(),
                 Wake::Resend => self.upkeep().resend_some(now),
                 Wake::Offers => self.copies().offer_some(now),
+                Wake::Questions => self.lookups().ask_gathered(now),
                 Wake::Fade => self.upkeep().fade_some(now),
                 Wake::Roused => {
                     let roused = self.ground.roused(now);

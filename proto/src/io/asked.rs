@@ -4,9 +4,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{DutySummary, UserFilter, UserSummary};
+use super::{DutySummary, SourcesSummary, UserFilter, UserSummary};
 use crate::base::ids::{CallId, MemberId, NodeId, Version};
 use crate::base::refused::{BeginError, SignalError};
+use crate::base::shares::Net;
 use crate::base::time::Duration;
 
 /// What can be asked of a shard.
@@ -18,6 +19,15 @@ pub enum Ask {
     Calls(Box<CallFilter>),
     /// The users whose registrations it owns.
     Users(Box<UserFilter>),
+    /// So many of those who send most, and of the bans.
+    Sources(usize),
+    /// Ban a network at all members.
+    Ban {
+        /// Which.
+        net: Net,
+        /// For how long; 0 lifts its ban.
+        seconds: u32,
+    },
     /// One call in full, if this shard owns it or holds a copy.
     Call(CallId),
     /// Bring a signal to a call, wherever it is owned.
@@ -93,6 +103,10 @@ pub enum Answer {
     Calls(Vec<CallSummary>),
     /// To [`Ask::Users`].
     Users(Vec<UserSummary>),
+    /// To [`Ask::Sources`].
+    Sources(SourcesSummary),
+    /// To [`Ask::Ban`]. False: there are too many, or there was none to lift.
+    Banned(bool),
     /// To [`Ask::Call`].
     Call(Option<Box<CallDetail>>),
     /// To [`Ask::Signal`]: taken, or why not.

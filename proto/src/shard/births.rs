@@ -4,7 +4,6 @@
 //! May touch the ground, and read which calls are here. The call it makes it gives back: whoever
 //! asked for it has it run.
 
-use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
@@ -15,10 +14,12 @@ use super::calls::{Calls, Place};
 use super::ground::Ground;
 use super::ground::gate::Held;
 use super::live::LiveCall;
+use super::run::Unproven;
 use crate::app::{AnyApp, Books, Source};
 use crate::base::flow::Flow;
 use crate::base::ids::CallId;
 use crate::base::limits::HELD_OUTPUTS_MAX;
+use crate::base::shares::Net;
 use crate::base::time::Instant;
 use crate::cluster::PROVEN;
 use crate::cluster::policy::AlonePolicy;
@@ -117,7 +118,7 @@ pub(super) fn begin(
         return None;
     }
     let source = newborn.flow.remote.ip();
-    if let Some(why) = refusal(ground, calls, &birth, source) {
+    if let Some(why) = refusal(ground, calls, &birth, &newborn) {
         ground.turn_down(&newborn.invite, &newborn.flow, 503, why);
         ground.answer_busy(&newborn.invite, &newborn.flow);
         return None;
@@ -141,9 +142,11 @@ pub(super) fn begin(
         proven: proof.is_some(),
         ..Unsure::default()
     };
+    let unproven = Unproven::of((ground, books), &invite, &flow).filter(|_| user.is_none());
     let sip = SipCall::incoming(invite, &flow, &tag, now);
     let mut call = Box::new(LiveCall::new(sip, app, now));
     call.early = early;
+    call.unproven = unproven;
     call.user = user.map(|user| Box::new((call.sip.first_name(), user)));
     call.unsure = Some(Box::new(unsure));
     call.place = Place::new(Some(transaction), source);
@@ -239,7 +242,12 @@ pub(super) fn serving(
 }
 
 /// Why a birth must not be now: its name in the counters.
-fn refusal(ground: &Ground, calls: &Calls, birth: &Birth, source: IpAddr) -> Option<&'static str> {
+fn refusal(
+    ground: &mut Ground,
+    calls: &Calls,
+    birth: &Birth,
+    newborn: &Newborn,
+) -> Option<&'static str> {
     let (cluster, policy) = (&ground.cluster, ground.policy());
     if calls.at_position(birth.key.position) >= policy.calls_per_position {
         Some("calls_per_position")
@@ -249,7 +257,12 @@ fn refusal(ground: &Ground, calls: &Calls, birth: &Birth, source: IpAddr) -> Opt
         // What stands goes first: its requests wait at the gate, new ones are turned away.
         Some("gate")
     } else {
-        calls.no_setup(source)
+        let Newborn { flow, invite, .. } = newborn;
+        let crowded = cluster.held_in_all() >= HELD_OUTPUTS_MAX / 4 * 3;
+        let counted = (calls.of_source(Net::source(flow.remote.ip())), calls.live());
+        let gate = (crowded && ground.sources.is_heavy(flow)).then_some("gate");
+        gate.or(calls.no_setup(flow.remote.ip()))
+            .or_else(|| ground.no_room(flow, invite, counted))
     }
 }
 

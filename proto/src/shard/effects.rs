@@ -244,6 +244,7 @@ impl Shard {
             }
         } else if message.is_request() {
             self.ground.counts.rejected.count("no_call");
+            self.ground.sources.charge_lookup(&flow);
             self.ground.answer_bare(&message, &flow, 481, None, &[]);
         } else if !self
             .farewells

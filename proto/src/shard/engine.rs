@@ -9,7 +9,8 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::ShardConfig;
-use super::asks::{Asked, Asks};
+use super::asks::Asks;
+use super::births;
 use super::calls::{self, Calls};
 use super::duties::Duties;
 use super::farewells::Farewells;
@@ -17,17 +18,13 @@ use super::front::backlog::Backlog;
 use super::front::joining::Joining;
 use super::front::returns::Returns;
 use super::front::{self, Whose};
-use super::ground::gate::Held;
-use super::ground::names::key_of_user;
+use super::ground::Ground;
 use super::ground::searches::{Found, Seeker};
-use super::ground::{Ground, NOBODY};
-use super::look::Inside;
 use super::looks::Looks;
 use super::moves::Moves;
 use super::registrar::{Registrar, tell_gone};
 use super::streams::{Brought, Parted, Streams};
 use super::whereabouts::Whereabouts;
-use super::{births, orders};
 use crate::app::Books;
 use crate::base::flow::Flow;
 use crate::base::ids::{CallId, MemberId};
@@ -35,7 +32,7 @@ use crate::base::map::KeyedState;
 use crate::base::rng;
 use crate::base::time::Instant;
 use crate::cluster::Sabotage;
-use crate::io::{Answer, Ask, FlowEnd, Input, Output};
+use crate::io::{FlowEnd, Input, Output};
 use crate::sip::call::Reception;
 use crate::sip::message::Message;
 
@@ -79,7 +76,7 @@ impl Shard {
         let books = Books::new(config.apps.peers());
         let joining = Joining(config.joined_by);
         let streams = Streams::new(hasher, config.move_rate);
-        let ground = Ground::new(config, rng);
+        let ground = Ground::new(config, hasher, rng);
         Self {
             duties: Duties::new(&ground, &books, joining.0),
             whereabouts: Whereabouts::new(&books),
@@ -158,6 +155,18 @@ impl Shard {
 
     // ---- the loop -------------------------------------------------------------------------
 
+    /// Counts a message against its source, before it is read. False: it is to be dropped, and is
+    /// no [`Input::Sip`].
+    pub fn admits(&mut self, now: Instant, flow: &Flow, bytes: &[u8]) -> bool {
+        self.ground.admits(&self.books, flow, bytes, now)
+    }
+
+    /// Whether some source is held to its share just now.
+    #[must_use]
+    pub fn is_shedding(&self) -> bool {
+        self.ground.sources.is_shedding()
+    }
+
     /// Takes one input. Others may follow before outputs are asked for.
     pub fn handle(&mut self, now: Instant, input: Input) {
         match input {
@@ -184,6 +193,7 @@ impl Shard {
             } => {
                 self.ground.cluster.on_link_up(member, session, shards, now);
                 self.ground.link_up(member, wire);
+                self.ground.tell_bans(member, shards, now);
             }
             Input::LinkDown { member, session } => {
                 self.ground.cluster.on_link_down(member, session, now);
@@ -192,7 +202,9 @@ impl Shard {
             Input::Peers(news) => self.books.on_news(&news),
             Input::Users(users) => self.ground.trust.users = Some(users),
             Input::Era(era) => self.ground.trust.turn(era),
-            Input::Overloaded(overloaded) => self.ground.overloaded = overloaded,
+            Input::Overloaded(overloaded) => self.ground.sources.set_overloaded(overloaded, now),
+            Input::Room(bytes) => self.ground.sources.room = bytes,
+            Input::Ban(ban) => self.ground.hear_ban(ban, now),
             Input::Renamed(me) => self.ground.cluster.on_renamed(me, now),
             Input::TaskDone {
                 key,
@@ -227,7 +239,8 @@ impl Shard {
         for key in self.moves.take_due(&self.calls, now) {
             self.calls().look_at_address(key, now);
         }
-        let brought = self.streams.take_due(now);
+        let mut brought = self.streams.take_due(now);
+        brought.extend(self.ground.look_at_pins(now));
         self.bring(brought, now);
         for parted in self.streams.take_parted(now) {
             self.close(parted, now);
@@ -270,6 +283,7 @@ impl Shard {
         let deadlines = [
             self.ground.cluster.next_deadline(),
             self.ground.searches.next_deadline(),
+            self.ground.pins.next_deadline(),
             self.calls.next_deadline(),
             self.moves.next_deadline(),
             self.streams.next_deadline(),
@@ -400,7 +414,7 @@ impl Shard {
 
     /// Hands a message to a call that runs here.
     pub(super) fn deliver(&mut self, key: CallId, message: Message, flow: &Flow, now: Instant) {
-        if !self.calls().wake(key, now) {
+        if self.ground.pins.hear(key, &message, flow) || !self.calls().wake(key, now) {
             return;
         }
         if message.is_request() {
@@ -421,54 +435,5 @@ impl Shard {
             }
         }
         self.calls().settle(key, false, now);
-    }
-
-    /// Somebody outside wants to know, or to do, something.
-    fn on_ask(&mut self, ask: u64, request: Ask, now: Instant) {
-        let answer = match request {
-            Ask::Summary => {
-                self.looks.count(ask);
-                return self.look_some(now);
-            }
-            Ask::Calls(filter) => {
-                let call_id = filter.call_id.as_ref();
-                let at = call_id.map(|id| self.ground.sealer().position(id.as_bytes()));
-                self.looks.search(ask, *filter, at, now);
-                return self.look_some(now);
-            }
-            Ask::Users(filter) => {
-                let full = filter.user.as_ref().filter(|user| user.contains('@'));
-                let at = full.map(|user| key_of_user(self.ground.sealer(), user).position);
-                self.looks.search_users(ask, *filter, at, now);
-                return self.look_some(now);
-            }
-            Ask::Call(key) => {
-                let inside = Inside {
-                    ground: &self.ground,
-                    calls: &self.calls,
-                };
-                Answer::Call(inside.detail(key, now).map(Box::new))
-            }
-            Ask::Signal { key, body } => {
-                if ask != NOBODY {
-                    self.asks.wait_for(ask, Asked::Signal(key), now);
-                }
-                return self.ground.signal(ask, key, body, now);
-            }
-            Ask::Begin { order } => {
-                match orders::begin(&mut self.ground, &self.calls, &order, now) {
-                    Ok((key, call)) => {
-                        self.asks.wait_for(ask, Asked::Begin, now);
-                        self.calls().put(key, call, now);
-                        self.calls().settle(key, false, now);
-                        // It waits for what the INVITE waits for.
-                        self.ground.let_out(key, Held::Begun(ask), false, now);
-                        return;
-                    }
-                    Err(why) => Answer::Begun(Err(why)),
-                }
-            }
-        };
-        self.ground.output(Output::Answer { ask, answer });
     }
 }

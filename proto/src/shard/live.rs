@@ -48,6 +48,8 @@ pub(super) struct LiveCall {
     pub(super) postponed: Option<Instant>,
     /// Until it is known that the birth stands.
     pub(super) unsure: Option<Box<Unsure>>,
+    /// Until its caller has shown that he receives.
+    pub(super) unproven: Option<Box<super::run::Unproven>>,
     /// Whether members hold a record of it before it is answered; none: as the policy says.
     pub(super) early: Option<bool>,
     /// Legs that count as calls of a peer.
@@ -195,6 +197,7 @@ impl LiveCall {
             broken: false,
             deferred: Vec::new(),
             left_peers: Vec::new(),
+            unproven: None,
             asked: None,
             drawn: Vec::new(),
             astray: (now, 0),
@@ -331,6 +334,7 @@ impl LiveCall {
             broken: false,
             deferred: Vec::new(),
             left_peers: Vec::new(),
+            unproven: None,
             asked: None,
             drawn: Vec::new(),
             astray: (now, 0),

@@ -9,6 +9,7 @@
 //! |---|---|---|---|
 //! | `engine` | the parts | | inputs, time, outputs: who is asked, in which order |
 //! | `effects` | | | the same for what the cluster room wants done |
+//! | `desk` | | | the same for what is asked from outside |
 //! | `ground` | members, seals, the cluster room, outputs | | names, the gate, ways out |
 //! | `policy` | | | the table of which output waits for what; nothing else |
 //! | `front` | | ground, farewells; reads calls | whose message it is |
@@ -56,6 +57,7 @@
 mod asks;
 mod births;
 mod calls;
+mod desk;
 mod duties;
 mod effects;
 mod engine;

@@ -34,7 +34,7 @@ pub(super) fn begin(
     if !ground.takes_calls() {
         return Err(BeginError::NoCalls);
     }
-    if ground.overloaded || ground.cluster.held_in_all() >= HELD_OUTPUTS_MAX {
+    if ground.sources.is_exhausted() || ground.cluster.held_in_all() >= HELD_OUTPUTS_MAX {
         return Err(BeginError::Overloaded);
     }
     let app = Arc::clone(ground.apps().first());

@@ -28,6 +28,9 @@ pub struct OwnRequestId(pub(crate) u32);
 pub struct LegId(pub(crate) u16);
 
 impl LegId {
+    /// The leg that a call begins with.
+    pub(crate) const FIRST: Self = Self(0);
+
     /// The name that is given after `count` others.
     #[must_use]
     pub fn later(self, count: usize) -> Self {

@@ -169,6 +169,7 @@ kinds! {
     7 => Gaps since 2;
     8 => Deaf since 3;
     9 => Missed since 3;
+    10 => Bans since 3;
     16 => Locate since 1;
     17 => Located since 1;
     18 => TakeOver since 1;
@@ -179,6 +180,8 @@ kinds! {
     23 => Offer since 3;
     24 => Taken since 3;
     25 => Deserted since 3;
+    26 => LocateAll since 3;
+    27 => Unknown since 3;
     32 => Relay since 1;
     33 => NotOwner since 1;
     34 => Egress since 1;

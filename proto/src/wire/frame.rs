@@ -11,6 +11,7 @@ use super::record::{Members, Record};
 use super::relay::{Egress, Message, NotOwner, Relay, SignalAnswer};
 use super::setup::{Births, Defer, Seek, Settled, Sought, Submit, Verdicts, Vouch, Vouched};
 use crate::base::ids::{Ballot, CallId, MemberId, Version};
+use crate::base::shares::Ban;
 
 /// Everything one member's shard can say to another's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +40,12 @@ pub enum Frame {
     Locate(Locate),
     /// What I know of it.
     Located(Located),
+    /// Who owns these? Each that you know is answered by itself.
+    LocateAll(Keys),
+    /// And of these I know nothing.
+    Unknown(Keys),
+    /// Lane: these are banned, or no longer.
+    Bans(Bans),
     /// Its owner is silent to me: you are the heir.
     TakeOver(TakeOver),
     /// I mean to own it.
@@ -188,6 +195,20 @@ pub struct Release {
 pub struct Locate {
     /// Which call.
     pub key: CallId,
+}
+
+/// Many calls in one frame.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keys {
+    /// Which.
+    pub keys: Vec<CallId>,
+}
+
+/// A new word about a source, or all that hold as a link begins.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bans {
+    /// The words.
+    pub bans: Vec<Ban>,
 }
 
 /// Answer to [`Locate`].

@@ -26,8 +26,9 @@ mod setup;
 
 pub use codec::{Address, DecodeError, HEADER_BYTES, Header, decode, encode, peek, split};
 pub use frame::{
-    Ack, Batch, Claim, Deaf, Deserted, Digest, Frame, Gaps, Invite, Locate, Located, Mark, Missed,
-    Ping, Pong, Promise, PromiseRecord, Refusal, Refuse, Refused, Release, Standing, TakeOver,
+    Ack, Bans, Batch, Claim, Deaf, Deserted, Digest, Frame, Gaps, Invite, Keys, Locate, Located,
+    Mark, Missed, Ping, Pong, Promise, PromiseRecord, Refusal, Refuse, Refused, Release, Standing,
+    TakeOver,
 };
 pub use hello::{Greeting, HELLO_BYTES_MAX, HELLO_HEAD_BYTES, Hello, HelloRefusal};
 pub use named::{Offer, Taken};

@@ -38,6 +38,7 @@ mod returns;
 mod revive;
 mod seeds;
 mod session_timer;
+mod shares;
 mod signals;
 mod sip_mutations;
 #[cfg(feature = "rsip")]

@@ -144,6 +144,8 @@ fn shard(name: &str, request: &Ask) -> Answer {
             "a" => vec![user("alice", "a", 1), user("zoe", "a", 1)],
             _ => vec![user("alice", "b", 2)],
         }),
+        Ask::Sources(_) => Answer::Sources(Default::default()),
+        Ask::Ban { seconds, .. } => Answer::Banned(*seconds > 0),
         Ask::Begin { .. } => Answer::Begun(Err(BeginError::NoCalls)),
         Ask::Signal { key: asked, body } => Answer::Signal(if *asked == key(1) {
             serde_json::from_slice::<serde_json::Value>(body).expect("calls are told JSON");

@@ -10,8 +10,9 @@ use callring_proto::base::time::Instant;
 use callring_proto::io::{Input, stood_still};
 
 use super::{
-    ASKS_MAX, DATAGRAMS_PER_TURN, DATAGRAMS_TO_BACKLOG, FabricInput, LocalInput, Loop, Machine,
-    OVERLOADED_AFTER, STREAMS_PER_TURN, SipSocket, StreamInput,
+    ASKS_MAX, DATAGRAMS_PER_TURN, DATAGRAMS_TO_BACKLOG, DROPPED_PER_TURN, FabricInput, LocalInput,
+    Loop, Machine, OVERLOADED_AFTER, STILL_OVERLOADED_AFTER, STREAMS_PER_TURN, SipSocket,
+    StreamInput,
 };
 
 impl<M: Machine> Loop<M> {
@@ -113,6 +114,9 @@ impl<M: Machine> Loop<M> {
                         continue;
                     }
                     drop(place);
+                    if !self.machine.admits(now, &flow, &bytes) {
+                        continue;
+                    }
                     Input::Sip { flow, bytes }
                 }
                 StreamInput::Ended { flow, why } => {
@@ -137,14 +141,13 @@ impl<M: Machine> Loop<M> {
         };
         let mut stood_since = None;
         for socket in &mut self.sockets {
-            let mut taken = 0;
-            while taken < most {
+            let (mut taken, mut dropped) = (0, 0);
+            while taken < most && dropped < DROPPED_PER_TURN {
                 let Some((remote, length, listener)) =
                     socket.receive(&mut self.scratch, &self.counters)
                 else {
                     break;
                 };
-                taken += 1;
                 // The process may be stopped right here, and go on with what has waited since.
                 let read = self.clock.now();
                 if stood_still(now, read) {
@@ -158,10 +161,16 @@ impl<M: Machine> Loop<M> {
                     remote,
                     advertise: socket.advertise.clone(),
                 };
-                let bytes = Bytes::copy_from_slice(self.scratch.get(..length).unwrap_or_default());
+                let bytes = self.scratch.get(..length).unwrap_or_default();
+                if !self.machine.admits(now, &flow, bytes) {
+                    dropped += 1;
+                    continue;
+                }
+                taken += 1;
+                let bytes = Bytes::copy_from_slice(bytes);
                 self.machine.handle(now, Input::Sip { flow, bytes });
             }
-            behind |= taken == most;
+            behind |= taken == most || dropped == DROPPED_PER_TURN;
         }
         if let Some(late) = stood_since {
             self.forget_datagrams(late);
@@ -173,7 +182,12 @@ impl<M: Machine> Loop<M> {
     fn note_backlog(&mut self, behind: bool, now: Instant) {
         self.behind = behind.then(|| self.behind.unwrap_or(now));
         let since = self.behind.map(|since| now.since(since));
-        let overloaded = since.is_some_and(|span| span >= OVERLOADED_AFTER);
+        let after = if self.machine.is_shedding() {
+            STILL_OVERLOADED_AFTER
+        } else {
+            OVERLOADED_AFTER
+        };
+        let overloaded = since.is_some_and(|span| span >= after);
         if overloaded != self.overloaded {
             self.overloaded = overloaded;
             self.machine.handle(now, Input::Overloaded(overloaded));

@@ -1,13 +1,16 @@
 //! Bounds how often one place in the code may write. What strangers can cause, they can cause a
-//! hundred thousand times a second; a few lines say it as well, and a number the rest.
+//! hundred thousand times a second; a few lines say it as well, and a number the rest. Each
+//! source has some lines of its own besides, so that one can't hide the others.
 //!
 //! Debug and trace lines are not counted: whoever asks for them wants them all.
 
 use std::collections::HashMap;
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use callring_proto::base::shares::Net;
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -15,6 +18,9 @@ use tracing_subscriber::layer::{Context, Layer};
 
 /// Lines of one place that a window takes.
 const LINES_MAX: u32 = 20;
+/// Those that a source has in any case, and how many sources have them.
+const SOURCE_LINES: u32 = 5;
+const SOURCES_MAX: usize = 200;
 /// How long that holds, and how late the number of the others is told.
 pub(super) const WINDOW: Duration = Duration::from_secs(10);
 /// One line for each thing that happened, and whoever causes it may do so.
@@ -32,8 +38,23 @@ pub(super) struct Flood(Arc<Mutex<HashMap<Identifier, Place>>>);
 /// A place in the code that has written of late.
 struct Place {
     lines: u32,
+    sources: HashMap<Net, u32>,
     left_out: u64,
     text: String,
+}
+
+impl Place {
+    /// Counts a line against the source that it names. Whether that has any left.
+    fn is_sources_due(&mut self, event: &Event<'_>) -> bool {
+        let mut source = Source::default();
+        event.record(&mut source);
+        let room = |net: &Net| self.sources.len() < SOURCES_MAX || self.sources.contains_key(net);
+        source.0.filter(room).is_some_and(|net| {
+            let lines = self.sources.entry(net).or_default();
+            *lines = lines.saturating_add(1);
+            *lines <= SOURCE_LINES
+        })
+    }
 }
 
 impl Flood {
@@ -57,11 +78,12 @@ impl Flood {
             event.record(&mut text);
             Place {
                 lines: 0,
+                sources: HashMap::new(),
                 left_out: 0,
                 text: text.0,
             }
         });
-        if place.lines < LINES_MAX {
+        if place.is_sources_due(event) || place.lines < LINES_MAX {
             place.lines += 1;
             return true;
         }
@@ -86,6 +108,19 @@ impl Visit for Text {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         if field.name() == "message" {
             self.0 = format!("{value:?}");
+        }
+    }
+}
+
+/// Whom an event is about.
+#[derive(Default)]
+struct Source(Option<Net>);
+
+impl Visit for Source {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        if matches!(field.name(), "source" | "remote") {
+            let address = format!("{value:?}").parse::<SocketAddr>();
+            self.0 = address.ok().map(|address| Net::source(address.ip()));
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::base::ids::{CallId, MemberId};
 use crate::base::limits::SEEKS_MAX;
 use crate::base::map::{KeyedState, Map};
 use crate::base::time::{Duration, Instant};
+use crate::cluster::Cluster;
 use crate::cluster::bucket::Bucket;
 use crate::cluster::effect::Effect;
 use crate::cluster::entry::Brought;
@@ -50,6 +51,13 @@ impl Seeks {
 
     pub(super) fn is_empty(&self) -> bool {
         self.open.is_empty()
+    }
+}
+
+impl<H> Cluster<H> {
+    /// Whether this transaction would have to be sought, and half of that allowance is spent.
+    pub fn seeks_much(&mut self, transaction: u128, now: Instant) -> bool {
+        self.births.seeks.tokens.is_half_spent(now) && self.births.birth_of(transaction).is_none()
     }
 }
 

@@ -12,7 +12,7 @@ use crate::cluster::ground::liveness::Seat;
 use crate::cluster::sabotage::Break;
 use crate::cluster::upkeep::note_orphan;
 use crate::cluster::work::Work;
-use crate::wire::{Ack, Batch, Frame, Located, Record, Refused, Release, Standing};
+use crate::wire::{Ack, Batch, Frame, Keys, Located, Record, Refused, Release, Standing};
 
 impl<H> Handler<'_, H> {
     // ---- storing --------------------------------------------------------------------------
@@ -221,5 +221,15 @@ impl<H> Handler<'_, H> {
         };
         self.ground
             .send_shard(seat, Frame::Located(Located { key, standing }));
+    }
+
+    /// The same of many calls, most of which nobody has.
+    pub(in crate::cluster) fn on_locate_all(&mut self, seat: Seat, all: Keys, now: Instant) {
+        let is_known = |key: &CallId| !matches!(self.calls.role(*key), None | Some(Role::None));
+        let (known, keys): (Vec<_>, Vec<_>) = all.keys.into_iter().partition(is_known);
+        known
+            .into_iter()
+            .for_each(|key| self.on_locate(seat, key, now));
+        self.ground.send_shard(seat, Frame::Unknown(Keys { keys }));
     }
 }

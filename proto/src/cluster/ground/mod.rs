@@ -80,6 +80,8 @@ pub(super) enum Wake {
     Offers,
     /// Look for names in which nothing lives.
     Fade,
+    /// Ask what look-ups have gathered.
+    Questions,
 }
 
 /// What has changed with a view.

@@ -11,16 +11,12 @@ use crate::cluster::entry::Brought;
 use crate::cluster::ground::Wake;
 use crate::cluster::ground::doubt::LONELY;
 use crate::cluster::work::Work;
-use crate::wire::{Frame, Locate, Located, NotOwner, Refusal, Refuse, Standing};
+use crate::wire::{Located, NotOwner, Refusal, Refuse, Standing};
 
 /// A question is repeated to those that have not answered after this long.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// A call that only silent members can have is looked for again after this.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
-/// For how long a call that nobody knew is not looked for again.
-const NEGATIVE_KEEP: Duration = Duration::from_secs(2);
-/// Such calls remembered at most.
-const NEGATIVE_MAX: usize = 16_384;
 
 /// Who says that nobody has a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,9 +35,8 @@ impl<H> Handler<'_, H> {
         for member in whom {
             self.ground.watch(*member, key);
             if again {
-                self.ground.ask_life(*member, key, now);
-                self.ground
-                    .send(*member, key, Frame::Locate(Locate { key }));
+                self.lookups.storm.note_in_vain(now);
+                self.locate(*member, key, now);
             }
         }
         if let Some(lookup) = self.lookups.open.get_mut(&key).filter(|_| again) {
@@ -81,8 +76,9 @@ impl<H> Handler<'_, H> {
             Step::Asking | Step::Everyone if key.is_name() => return self.nobody_has_name(key),
             Step::Everyone => return self.not_found(key, now),
             Step::Asking => {
-                if !paced && !self.lookups.everybody.take(now) {
-                    return self.look_later(key, now);
+                self.lookups.storm.note_in_vain(now);
+                if !paced && !self.lookups.storm.everybody.take(now) {
+                    return self.drop_lookup(key, now);
                 }
                 self.ground.view().live().map(|info| info.id).collect()
             }
@@ -110,9 +106,7 @@ impl<H> Handler<'_, H> {
         let mut waited = fresh.clone();
         waited.retain(|member| !self.ground.is_absent(*member, key));
         for member in &fresh {
-            self.ground.ask_life(*member, key, now);
-            self.ground
-                .send(*member, key, Frame::Locate(Locate { key }));
+            self.locate(*member, key, now);
         }
         let nobody = waited.is_empty();
         if let Some(lookup) = self.lookups.open.get_mut(&key) {
@@ -165,7 +159,36 @@ impl<H> Handler<'_, H> {
 
     /// Quiet is safer than a 481: the phone asks again, and so do we.
     pub(super) fn look_later(&mut self, key: CallId, now: Instant) {
-        self.look_in(key, self.ground.policy().silence, now);
+        let unknown = self
+            .lookups
+            .open
+            .get(&key)
+            .is_some_and(|one| one.known.is_none());
+        let slowly = unknown && self.lookups.storm.is_on(now);
+        self.look_in(
+            key,
+            if slowly {
+                LOOK_AGAIN
+            } else {
+                self.ground.policy().silence
+            },
+            now,
+        );
+    }
+
+    /// There are too many. To try again would only make them more: that is for the phone to do,
+    /// unless somebody has known the call.
+    fn drop_lookup(&mut self, key: CallId, now: Instant) {
+        if self
+            .lookups
+            .open
+            .get(&key)
+            .is_some_and(|one| one.known.is_some())
+        {
+            self.look_later(key, now);
+        } else if let Some(mut lookup) = self.lookups.open.remove(&key) {
+            self.ground.stats.dropped += lookup.queue.take().len() as u64;
+        }
     }
 
     fn look_in(&mut self, key: CallId, pause: Duration, now: Instant) {
@@ -198,12 +221,7 @@ impl<H> Handler<'_, H> {
             return self.deny_some(key, queue, now);
         }
         self.lookups.open.remove(&key);
-        if self.lookups.nobody.len() >= NEGATIVE_MAX {
-            self.lookups.nobody.retain(|_, until| now < *until);
-        }
-        if self.lookups.nobody.len() < NEGATIVE_MAX {
-            self.lookups.nobody.insert(key, now + NEGATIVE_KEEP);
-        }
+        self.lookups.nobody.add(key, now);
         for brought in queue {
             self.ground.then(Work::Nobody(key, brought));
         }

@@ -72,13 +72,7 @@ impl<H> Handler<'_, H> {
             Some(Role::Claiming(claiming)) => claiming.keep(brought),
             role @ (Some(Role::Copy(_) | Role::None) | None) => {
                 let copy = matches!(role, Some(Role::Copy(_)));
-                if !copy
-                    && self
-                        .lookups
-                        .nobody
-                        .get(&key)
-                        .is_some_and(|until| now < *until)
-                {
+                if !copy && self.lookups.nobody.has(key, now) {
                     return self.ground.then(Work::Nobody(key, brought));
                 }
                 let lookup = self

@@ -10,17 +10,19 @@
 //! | `lookup` | one look-up, and the route that it leaves |
 //! | `find` | whose a call is, by what is known here |
 //! | `ask` | who is asked where nothing is, and what their answers mean |
+//! | `storm` | many look-ups in vain cost few frames |
 //! | `names` | names that nobody here knows |
 
 mod ask;
 mod find;
 mod lookup;
 mod names;
+mod storm;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use self::lookup::Lookup;
-use super::bucket::Bucket;
+use self::storm::{Nobody, Storm};
 use super::calls::Calls;
 use super::engine::Cluster;
 use super::entry::Brought;
@@ -38,10 +40,8 @@ const NAMES_WINDOW: usize = 512;
 #[derive(Debug)]
 pub(super) struct Lookups {
     open: Map<CallId, Lookup>,
-    /// Calls that nobody had, and until when that stands.
-    nobody: BTreeMap<CallId, Instant>,
-    /// Questions to every member.
-    everybody: Bucket,
+    nobody: Nobody,
+    storm: Storm,
     /// The names that the last messages were brought to, oldest first.
     names: VecDeque<CallId>,
 }
@@ -50,8 +50,8 @@ impl Lookups {
     pub(super) fn new(hasher: KeyedState) -> Self {
         Self {
             open: Map::with_hasher(hasher),
-            nobody: BTreeMap::new(),
-            everybody: Bucket::new(100, 100),
+            nobody: Nobody::default(),
+            storm: Storm::default(),
             names: VecDeque::new(),
         }
     }
@@ -67,7 +67,7 @@ impl Lookups {
 
     /// Somebody has come, and may know what nobody knew.
     pub(super) fn hope(&mut self) {
-        self.nobody.clear();
+        self.nobody = Nobody::default();
     }
 }
 

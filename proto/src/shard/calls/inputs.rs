@@ -32,6 +32,7 @@ impl Handler<'_> {
         let Some(mut one) = self.running(key) else {
             return false;
         };
+        one.note_proof(&request, flow);
         // What repeats, acknowledges or ends is taken all the same.
         let ends = matches!(request.method(), Method::Ack | Method::Cancel | Method::Bye);
         let fresh = !ends && !one.call.sip.has_transaction(&request);
@@ -41,7 +42,7 @@ impl Handler<'_> {
             one.ground.answer_bare(&request, flow, 500, None, &retry);
             return false;
         }
-        if fresh && !one.is_proven(&request, flow) {
+        if fresh && !one.is_proven(&request, flow, now) {
             return false;
         }
         if let Some(unsure) = &mut one.call.unsure {
@@ -58,6 +59,9 @@ impl Handler<'_> {
         (response, flow): (&Message, &Flow),
         now: Instant,
     ) -> Reception {
+        if let Some(mut one) = self.running(key) {
+            one.note_proof(response, flow);
+        }
         let Some(call) = self.calls.get_mut(key) else {
             return Reception::Taken;
         };

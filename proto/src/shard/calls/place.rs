@@ -18,6 +18,8 @@ pub(in crate::shard) struct Place {
     pub(super) source: Option<IpAddr>,
     /// It counts at its position, and with its peers.
     pub(super) counted: bool,
+    /// A keyed hash of the source that it counts for; 0 if we have begun it.
+    pub(super) caller: u32,
     /// The deadline that stands for it.
     pub(super) deadline: Option<Instant>,
     /// Since when nothing is under way in it.

@@ -47,7 +47,8 @@ impl Handler<'_> {
             self.bury(key, now);
             return Rest::Rests;
         }
-        if call.next_deadline().is_some_and(|at| at < now + REST_MIN) {
+        let soon = call.next_deadline().is_some_and(|at| at < now + REST_MIN);
+        if soon || call.unproven.is_some() {
             call.place.quiet_since = None;
             return Rest::Moves;
         }

@@ -9,10 +9,11 @@ use std::net::IpAddr;
 use super::setups::Setups;
 use super::sizes::{Resting, Sizes};
 use crate::base::ids::CallId;
-use crate::base::map::{KeyedState, Map};
+use crate::base::map::{KeyedState, Map, guarded};
+use crate::base::shares::Net;
 use crate::base::time::Instant;
 use crate::shard::live::LiveCall;
-use crate::sip::dialog::Stage;
+use crate::sip::dialog::{Orientation, Stage};
 use crate::sip::transaction::key::TransactionKey;
 
 /// The tables.
@@ -24,6 +25,9 @@ pub(in crate::shard) struct Calls {
     positions: Map<u64, u32>,
     /// How many there are in all.
     live: u32,
+    /// The same by caller: see [`super::Place::caller`].
+    callers: Map<u64, u32>,
+    hasher: KeyedState,
     setups: Setups,
     deadlines: BTreeSet<(Instant, CallId)>,
     /// When what was due was looked at last. What is left of it since waits for its turn; nobody
@@ -47,6 +51,8 @@ impl Calls {
             invites: Map::with_hasher(hasher),
             positions: Map::with_hasher(hasher),
             live: 0,
+            callers: Map::with_hasher(hasher),
+            hasher,
             setups: Setups::new(hasher),
             deadlines: BTreeSet::new(),
             looked: Instant::START,
@@ -112,6 +118,20 @@ impl Calls {
         self.live
     }
 
+    /// How many of them a source has begun.
+    pub(in crate::shard) fn of_source(&self, source: Net) -> u32 {
+        self.callers
+            .get(&spread(self.caller(source)))
+            .copied()
+            .unwrap_or(0)
+    }
+
+    fn caller(&self, source: Net) -> u32 {
+        u32::try_from(guarded(&source, &self.hasher) >> 32)
+            .unwrap_or(0)
+            .max(1)
+    }
+
     /// Why another call of `source` must not begin now: its name in the counters.
     pub(in crate::shard) fn no_setup(&self, source: IpAddr) -> Option<&'static str> {
         self.setups.refusal(source)
@@ -140,6 +160,13 @@ impl Calls {
             call.place.counted = true;
             *self.positions.get_or_insert_with(key.position, || 0) += 1;
             self.live = self.live.saturating_add(1);
+            let dialog = call.sip.first().dialog();
+            if dialog.orientation == Orientation::Uas {
+                call.place.caller = self.caller(Net::source(dialog.flow.remote.ip()));
+                *self
+                    .callers
+                    .get_or_insert_with(spread(call.place.caller), || 0) += 1;
+            }
         }
         self.sizes.insert(key, call);
     }
@@ -151,7 +178,7 @@ impl Calls {
             self.deadlines.remove(&(at, key));
         }
         if call.place.counted {
-            self.uncount(key);
+            self.uncount(key, call.place.caller);
         }
         if let Some(source) = call.place.source {
             self.setups.end(source);
@@ -173,17 +200,23 @@ impl Calls {
         let ended = call.place.counted && call.sip.ended().is_some();
         if ended {
             call.place.counted = false;
-            self.uncount(key);
+            let caller = call.place.caller;
+            self.uncount(key, caller);
         }
         ended
     }
 
-    fn uncount(&mut self, key: CallId) {
+    fn uncount(&mut self, key: CallId, caller: u32) {
         self.live = self.live.saturating_sub(1);
-        if let Some(calls) = self.positions.get_mut(&key.position) {
-            *calls = calls.saturating_sub(1);
-            if *calls == 0 {
-                self.positions.remove(&key.position);
+        for (counts, name) in [
+            (&mut self.positions, key.position),
+            (&mut self.callers, spread(caller)),
+        ] {
+            if let Some(calls) = counts.get_mut(&name) {
+                *calls = calls.saturating_sub(1);
+                if *calls == 0 {
+                    counts.remove(&name);
+                }
             }
         }
     }
@@ -220,6 +253,7 @@ impl Calls {
             invite: call.place.invite.take().map(Box::new),
             told: call.place.told,
             counted: call.place.counted,
+            caller: call.place.caller,
             at_home,
             peers: match std::mem::take(&mut call.peers) {
                 none if none.is_empty() => None,
@@ -242,6 +276,7 @@ impl Calls {
         call.cseq_floor = resting.cseq_floor;
         call.place.told = resting.told;
         call.place.counted = resting.counted;
+        call.place.caller = resting.caller;
         self.sizes.insert(key, call);
     }
 
@@ -249,7 +284,7 @@ impl Calls {
     pub(super) fn leave(&mut self, key: CallId, resting: Resting) {
         self.expect_at(key, resting.deadline, None);
         if resting.counted {
-            self.uncount(key);
+            self.uncount(key, resting.caller);
         }
         self.drop_invite(key, resting.invite.map(|invite| *invite));
     }
@@ -305,4 +340,9 @@ impl Calls {
         let call = self.deadlines.first().map(|(at, _)| *at.max(&self.looked));
         call.into_iter().chain(self.sizes.next_deadline()).min()
     }
+}
+
+/// Tables take a number for a hash, all bits of it.
+fn spread(caller: u32) -> u64 {
+    u64::from(caller).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }

@@ -24,6 +24,8 @@ const TURN: Duration = Duration::from_micros(100);
 const TURN_CONGESTED: Duration = Duration::from_millis(1);
 /// Bytes that wait at one shard. Above: the newest is dropped, and comes again.
 const BYTES_MAX: usize = 64 << 20;
+/// The same for a source that would fill it alone.
+const BYTES_FOR_ALL: usize = 2 << 20;
 /// Phones just served whose next REGISTER is known again, at most.
 const EXPECTED: u64 = 16_384;
 
@@ -132,7 +134,9 @@ impl Handler<'_> {
         if passes || self.ground.apps().registers().is_none() {
             return self.register(came, now);
         }
-        if self.backlog.bytes < BYTES_MAX {
+        if self.backlog.bytes >= BYTES_FOR_ALL && self.ground.sources.is_heavy(&came.flow) {
+            self.ground.refuse("over_share", &came.flow);
+        } else if self.backlog.bytes < BYTES_MAX {
             self.backlog.push(came, now);
         } else {
             self.ground.counts.rejected.count("overloaded");

@@ -37,6 +37,7 @@ use crate::base::flow::Flow;
 use crate::base::ids::CallId;
 use crate::base::time::Instant;
 use crate::io::Output;
+use crate::sip::dialog::{has_sdp, sdp_of};
 use crate::sip::locator::{Locator, is_stateless_tag};
 use crate::sip::message::Message;
 use crate::sip::method::Method;
@@ -94,6 +95,9 @@ impl Handler<'_> {
             self.ground.counts.rejected.count("joining");
             return None;
         }
+        if self.refuses_description(&message, &flow) {
+            return None;
+        }
         if !message.is_request() {
             return self.on_response(flow, bytes, message, now);
         }
@@ -118,6 +122,24 @@ impl Handler<'_> {
                 None
             }
         }
+    }
+
+    /// A session description is kept, with copies, for as long as its call lasts.
+    fn refuses_description(&mut self, message: &Message, flow: &Flow) -> bool {
+        let most = self
+            .ground
+            .apps()
+            .granted()
+            .map_or(usize::MAX, |one| one.sdp_bytes);
+        let large =
+            message.bytes().len() > most && has_sdp(message) && sdp_of(message).len() > most;
+        if large {
+            self.ground.turn_down(message, flow, 413, "sdp_bytes");
+            if message.is_request() {
+                self.ground.answer_bare(message, flow, 413, None, &[]);
+            }
+        }
+        large
     }
 
     /// SIP.md S2.3: constant cost, no traffic to other members.

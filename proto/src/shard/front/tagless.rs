@@ -78,7 +78,10 @@ impl Handler<'_> {
         let cluster = &mut self.ground.cluster;
         if let Some(member) = cluster.submitted_to(hash, position) {
             cluster.pass_on(position, member, Submit { hops, flow, bytes });
+        } else if self.ground.sources.is_heavy(&flow) && cluster.seeks_much(hash, now) {
+            self.ground.refuse("over_share", &flow); // others' CANCELs are to find their calls
         } else {
+            self.ground.sources.charge_lookup(&flow);
             let message = wire::Message::Sip { flow, bytes };
             cluster.seek(position, hash, message, now);
         }
@@ -161,11 +164,15 @@ impl Handler<'_> {
     ) -> Option<Whose> {
         let hash = self.ground.transaction_hash(&transaction);
         let takes_calls = self.ground.takes_calls();
+        let no_time = self.ground.no_time(self.books, &came.flow, now);
         let cluster = &mut self.ground.cluster;
         // What was given to somebody before is not to be refused as well.
         let given = cluster.submitted_to(hash, position);
-        if self.ground.overloaded && given.is_none() && !cluster.may_still_answer(hash) {
-            return self.turn_away(&came, "overloaded");
+        if let Some(why) = no_time
+            && given.is_none()
+            && !cluster.may_still_answer(hash)
+        {
+            return self.turn_away(&came, why);
         }
         let chosen = if takes_calls || came.hops >= HOPS_MAX {
             None

@@ -18,6 +18,8 @@
 //! | `lives` | how long the address lives that a phone was given |
 //! | `replies` | answers that nothing need be kept for |
 //! | `refusals` | why somebody is turned away, for the log and the counters |
+//! | `sources` | how much each sends, and may; bans |
+//! | `pins` | whether a phone is still where it was, when its tags come from elsewhere |
 //! | `trust` | who a request is from, and the question for it |
 //! | `vouched` | who has registered over a connection is known there |
 //! | `directory` | users that a URL knows, and requests that wait for its answer |
@@ -30,9 +32,11 @@ pub(super) mod gate;
 pub(super) mod lines;
 pub(super) mod lives;
 pub(super) mod names;
+pub(super) mod pins;
 mod refusals;
 mod replies;
 pub(super) mod searches;
+mod sources;
 pub(super) mod trust;
 mod vouched;
 mod wakes;
@@ -53,6 +57,7 @@ use super::{Listener, ShardConfig};
 use crate::app::{Apps, FlowLost, PeerRules};
 use crate::base::flow::Flow;
 use crate::base::ids::{CallId, MemberId, shard_of};
+use crate::base::map::KeyedState;
 use crate::base::rng::{self, Rng};
 use crate::base::time::Instant;
 use crate::cluster::Cluster;
@@ -81,8 +86,8 @@ pub(super) struct Ground {
     outputs: VecDeque<Output>,
     /// The room next door: who owns what, and what waits for copies.
     pub(super) cluster: Cluster<Held>,
-    /// More comes in than gets done: new calls are turned away.
-    pub(super) overloaded: bool,
+    pub(super) sources: sources::Sources,
+    pub(super) pins: pins::Pins,
     /// Somebody wants to hear of each call's end.
     pub(super) tells_ends: bool,
     pub(super) counts: Counts,
@@ -94,7 +99,7 @@ pub(super) struct Ground {
 
 impl Ground {
     /// A shard that knows only what it was told at birth.
-    pub(super) fn new(config: ShardConfig, mut rng: Rng) -> Self {
+    pub(super) fn new(config: ShardConfig, hasher: KeyedState, mut rng: Rng) -> Self {
         let cluster = Cluster::new(
             (Arc::clone(&config.view), config.shard),
             config.replication.clone(),
@@ -124,7 +129,8 @@ impl Ground {
             rng,
             outputs: VecDeque::new(),
             cluster,
-            overloaded: false,
+            sources: sources::Sources::new(hasher),
+            pins: pins::Pins::default(),
             tells_ends: false,
             counts: Counts::default(),
             searches,
@@ -229,6 +235,9 @@ impl Ground {
     /// A frame has come in; one that can't be read changes nothing.
     pub(super) fn on_frame(&mut self, from: MemberId, session: u64, bytes: &Bytes, now: Instant) {
         match wire::decode(bytes, self.wire_max) {
+            Ok((_, Frame::Bans(wire::Bans { bans }))) => {
+                bans.into_iter().for_each(|ban| self.hear_ban(ban, now));
+            }
             Ok((address, frame)) => self.cluster.on_frame(from, session, address, frame, now),
             Err(error) => {
                 self.counts.frames_bad += 1;
@@ -245,6 +254,10 @@ impl Ground {
         let version = self.wires.get(&to).copied().unwrap_or(wire::VERSION_MIN);
         if let Some(bytes) = wire::encode(address, frame, version) {
             self.output(Output::Frame { to, bytes });
+        } else if let Frame::LocateAll(all) = frame {
+            for &key in &all.keys {
+                self.send_frame(to, address, &Frame::Locate(wire::Locate { key }));
+            }
         }
     }
 

@@ -31,6 +31,12 @@ fn words(why: &'static str, status: u16) -> &'static str {
         }
         ("not_registered", _) => "it requires an extension that is not supported",
         ("not_proven", _) => "it is for a call of a peer, and comes from somebody else",
+        ("pinned", _) => "it is for a call whose phone is still at another address: see `pin`",
+        ("over_share", _) => "this node is overloaded, and that source sends most",
+        ("calls", _) => "this node has as many calls as [limits] `calls` allows",
+        ("calls_per_source", _) => "that source has as many calls as `calls_per_source` allows",
+        ("memory", _) => "too little of [limits] `memory_mb` is left for that source",
+        ("sdp_bytes", _) => "its session description is larger than [limits] `sdp_bytes`",
         ("nobody_serves", _) => "no member takes new calls: all drain, or are edges",
         _ => why,
     }
@@ -40,7 +46,9 @@ impl Ground {
     /// Counts what is not taken, and says so: strangers can cause any number of these lines.
     pub(in crate::shard) fn refuse(&mut self, why: &'static str, flow: &Flow) {
         self.counts.rejected.count(why);
-        tracing::info!(remote = %flow.remote, why, "SIP message refused");
+        self.sources.blame(flow);
+        let source = flow.remote;
+        tracing::info!(target: "callring::refused", %source, why, "SIP message refused");
     }
 
     /// Counts a request that is not served, and says so.
@@ -52,6 +60,9 @@ impl Ground {
         why: &'static str,
     ) {
         self.counts.rejected.count(why);
+        if status != 503 || matches!(why, "over_share" | "calls_per_source" | "setups_per_source") {
+            self.sources.blame(flow);
+        }
         tracing::info!(
             target: "callring::refused",
             method = %request.method(),

@@ -10,7 +10,7 @@ use crate::sip::message::Message;
 use crate::sip::method::Method;
 use crate::sip::orphan::{late_ack, late_cancel};
 use crate::sip::reception::stateless_parts;
-use crate::sip::write::ResponseBuilder;
+use crate::sip::write::{RequestBuilder, ResponseBuilder};
 
 impl Ground {
     /// Answers without keeping anything; the tag is a function of the request (RFC 3261 8.2.7).
@@ -57,6 +57,25 @@ impl Ground {
         let written = builder.build();
         let written = written.inspect_err(|error| tracing::debug!(%error, "no answer is written"));
         Some((reply_flow(request, flow), written.ok()?))
+    }
+
+    /// An OPTIONS that asks whether anybody is there, and its Call-ID. The answer comes to `key`.
+    pub(in crate::shard) fn write_probe(
+        &mut self,
+        key: CallId,
+        target: &str,
+        way: &Flow,
+    ) -> Option<(String, Bytes)> {
+        let call_id = self.draw_call_id();
+        let branch = self.seal_branch(key, &call_id);
+        let request = RequestBuilder::new(Method::Options, target)
+            .via(way.transport(), way.advertise.as_ref(), branch.as_ref())
+            .from(format!("<sip:{}>;tag={:016x}", way.advertise, self.draw()))
+            .to(format!("<{target}>"))
+            .call_id(call_id.as_str())
+            .cseq(1);
+        let bytes = request.build().ok()?;
+        Some((call_id, bytes))
     }
 
     /// RFC 3261 21.5.4: not here, not now.

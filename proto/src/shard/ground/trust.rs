@@ -188,6 +188,7 @@ impl Ground {
             Shown::Nothing | Shown::Known { .. } => "asked",
             Shown::Stale => "stale",
             Shown::Wrong { user } => {
+                self.sources.blame(flow);
                 if self.trust.is_news(flow.remote.ip()) {
                     tracing::warn!(
                         target: "callring::login",

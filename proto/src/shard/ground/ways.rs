@@ -180,6 +180,18 @@ impl Ground {
         self.listeners.get(place)
     }
 
+    /// The place of that listener, or of the one here that stands for another member's.
+    pub(in crate::shard) fn listener_like(&self, flow: &Flow) -> Option<usize> {
+        let place = usize::from(flow.listener).checked_rem(self.listeners.len())?;
+        let speaks = |one: &Listener| one.transport == flow.transport();
+        let same = self
+            .listeners
+            .get(place)
+            .is_some_and(speaks)
+            .then_some(place);
+        same.or_else(|| self.listeners.iter().position(speaks))
+    }
+
     /// Where a way begins of which no more is known yet.
     pub(in crate::shard) fn any_way(&self) -> Option<Flow> {
         let any = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));

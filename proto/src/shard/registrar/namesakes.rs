@@ -17,9 +17,7 @@ use crate::base::ids::CallId;
 use crate::base::time::{Duration, Instant};
 use crate::shard::ground::Ground;
 use crate::sip::message::Message;
-use crate::sip::method::Method;
 use crate::sip::registrar::{Book, Phone};
-use crate::sip::write::RequestBuilder;
 
 /// It is asked so often, a second apart.
 const TIMES: u8 = 5;
@@ -125,19 +123,7 @@ fn question(ground: &mut Ground, key: CallId, old: &Phone, successor: &Flow) -> 
     let way = ground
         .way_to_phone(&old.flow, Some(key))
         .filter(|way| *way == old.flow)?;
-    let call_id = ground.draw_call_id();
-    let branch = ground.seal_branch(key, &call_id);
-    let request = RequestBuilder::new(Method::Options, old.uri.as_str())
-        .via(way.transport(), way.advertise.as_ref(), branch.as_ref())
-        .from(format!(
-            "<sip:{}>;tag={:016x}",
-            way.advertise,
-            ground.draw()
-        ))
-        .to(format!("<{}>", old.uri))
-        .call_id(call_id.as_str())
-        .cseq(1);
-    let bytes = request.build().ok()?;
+    let (call_id, bytes) = ground.write_probe(key, &old.uri, &way)?;
     Some(Question {
         successor: successor.clone(),
         way,

@@ -14,6 +14,7 @@
 //! | `record` | what is written down, and when |
 //! | `timers` | what is due happens |
 //! | `proof` | whether a request comes from whom it should |
+//! | `unproven` | what a caller hears who has not shown that he receives |
 //! | `peers` | which legs count as whose calls |
 //! | `heir` | what the owner before has left open |
 
@@ -28,10 +29,12 @@ mod record;
 pub(super) mod requests;
 mod telling;
 mod timers;
+mod unproven;
 
 pub(super) use self::heir::Left;
 use self::telling::app_event;
 pub(super) use self::timers::next_look;
+pub(super) use self::unproven::Unproven;
 use super::ground::Ground;
 use super::ground::gate::Held;
 use super::live::LiveCall;
@@ -105,7 +108,7 @@ impl Running<'_> {
             Effect::Send { flow, bytes } if is_trying(&bytes) => {
                 self.ground.let_trying_out(self.key, flow, bytes, now);
             }
-            Effect::Send { flow, bytes } => self.ground.send_sip(Some(self.key), flow, bytes),
+            Effect::Send { flow, bytes } => self.send(leg, flow, bytes),
             Effect::Ready(outgoing) => return Some(Held::Sip(leg, outgoing)),
             Effect::Event(event) => self.tell_app(leg, app_event(*event), now),
         }
@@ -128,7 +131,7 @@ impl Running<'_> {
                 {
                     leg.on_unsent(&bytes);
                 }
-                self.ground.send_sip(Some(self.key), flow, bytes);
+                self.send(id, flow, bytes);
             }
         }
     }
@@ -141,11 +144,15 @@ impl Running<'_> {
         let first = self.call.sip.first();
         let dialog = first.dialog();
         let record = self.ground.cluster.record(self.key);
+        let callees = self.call.sip.legs().skip(1);
+        let callee = callees.max_by_key(|(_, leg)| leg.status().is_some_and(|status| status < 300));
         let end = CallEnd {
             key: self.key,
             call_id: dialog.call_id.clone(),
             from: uri_of(&dialog.remote_uri),
             to: uri_of(&dialog.local_uri),
+            source: dialog.flow.remote,
+            destination: callee.map(|(_, leg)| leg.dialog().flow.remote),
             user: self.call.user.as_deref().map(|(_, user)| user.clone()),
             app: self.call.app.name().to_owned(),
             status: first.status().unwrap_or(0),

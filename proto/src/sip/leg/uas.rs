@@ -98,7 +98,8 @@ impl Leg {
     }
 
     fn on_fresh(&mut self, request: Message, flow: &Flow, now: Instant) {
-        if self.dialog.order(&request) == Order::Stale {
+        // Whoever has overheard the tags may have raised the number: a phone can always hang up.
+        if self.dialog.order(&request) == Order::Stale && *request.method() != Method::Bye {
             if self.is_by_another_way(&request, flow, now) {
                 return;
             }

@@ -5,12 +5,13 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use callring_proto::base::flow::{Connection, Flow, Proven, Transport};
 use callring_proto::base::ids::{Ballot, CallId, Incarnation, MemberId, NodeId};
+use callring_proto::base::shares::{Ban, BanWord};
 use callring_proto::wire::{
-    Ack, Address, Batch, Birth, Births, Claim, Deaf, Defer, Deserted, Digest, Egress, Ending,
-    Frame, Gaps, Greeting, Hello, HelloRefusal, Invite, Judgement, Locate, Located, Mark, Message,
-    Missed, NotOwner, Offer, Outcome, Ping, Pong, Promise, PromiseRecord, Record, Refusal, Refuse,
-    Refused, Relay, Release, Seek, Settled, SignalAnswer, Sought, Standing, Submit, TakeOver,
-    Taken, Verdict, Verdicts, Vouch, Vouched,
+    Ack, Address, Bans, Batch, Birth, Births, Claim, Deaf, Defer, Deserted, Digest, Egress, Ending,
+    Frame, Gaps, Greeting, Hello, HelloRefusal, Invite, Judgement, Keys, Locate, Located, Mark,
+    Message, Missed, NotOwner, Offer, Outcome, Ping, Pong, Promise, PromiseRecord, Record, Refusal,
+    Refuse, Refused, Relay, Release, Seek, Settled, SignalAnswer, Sought, Standing, Submit,
+    TakeOver, Taken, Verdict, Verdicts, Vouch, Vouched,
 };
 
 pub(crate) fn member(name: &str, number: u32) -> MemberId {
@@ -416,9 +417,18 @@ pub(super) fn greetings() -> Vec<(&'static str, Greeting)> {
 
 /// What members say of each other.
 fn member_frames(member: MemberId) -> Vec<(&'static str, Frame)> {
+    let ban = Ban {
+        net: "192.0.2.0/24".parse().unwrap(),
+        version: 2,
+        word: BanWord::Operator,
+        left_ms: 60_000,
+    };
     vec![
         ("deaf", Frame::Deaf(Deaf { session: 5 })),
         ("missed", Frame::Missed(Missed { session: 5 })),
         ("deserted", Frame::Deserted(Deserted { member })),
+        ("locate-all", Frame::LocateAll(Keys { keys: vec![key()] })),
+        ("unknown", Frame::Unknown(Keys { keys: vec![key()] })),
+        ("bans", Frame::Bans(Bans { bans: vec![ban] })),
     ]
 }

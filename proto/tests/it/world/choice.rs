@@ -1,7 +1,7 @@
 //! Who serves a call of these worlds: what `X-App` in its first request names, with copies from
 //! when on `X-When` says; `X-Turned-Away` is a status that refuses it, but for who shows the
 //! password of one of [`USERS`]. Whoever asks for it at the phone's address or at 192.0.2.20 is
-//! shown [`LOGIN`].
+//! shown [`LOGIN`]. 100.0.0.0/8 is the peer `carrier`.
 
 use std::sync::Arc;
 
@@ -84,6 +84,11 @@ impl App for Stubborn {
 struct Chooser;
 
 impl Choose for Chooser {
+    fn peer<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
+        matches!(source.address, std::net::IpAddr::V4(one) if one.octets()[0] == 100)
+            .then_some("carrier")
+    }
+
     fn choose(&self, request: &Message, source: Source<'_>) -> Result<Choice, u16> {
         let away = request.header_named("X-Turned-Away");
         if let Some(status) = away.filter(|_| source.user.is_none()) {
@@ -125,14 +130,20 @@ pub(super) fn apps() -> Apps {
 impl World {
     /// Nodes whose registrar posts to these.
     pub(crate) fn posting(count: usize, urls: &RegistrarUrls) -> Self {
+        Self::with_apps(count, |apps| apps.registrar_urls(urls.clone()))
+    }
+
+    /// Nodes whose applications are changed so.
+    pub(crate) fn with_apps(count: usize, change: impl Fn(Apps) -> Apps) -> Self {
         let replication = Replication::default();
         let mut world = Self::new(count, &replication, |_, _| {});
         let infos: Vec<_> = world.nodes.iter().map(|node| node.info.clone()).collect();
         world.queue.clear();
         for (index, node) in world.nodes.iter_mut().enumerate() {
             let mut config = config(index, Scope::Cluster, &infos, &replication);
-            config.apps = config.apps.registrar_urls(urls.clone());
+            config.apps = change(config.apps);
             node.shard = Shard::new(config);
+            node.shard.tell_ends();
         }
         pairs(count).for_each(|(one, other)| world.link(one, other));
         world.pass(SECOND);

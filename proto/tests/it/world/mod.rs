@@ -74,7 +74,8 @@ pub(crate) struct World {
     pub(crate) now: Instant,
     nodes: Vec<Node>,
     queue: BTreeMap<(Instant, u64), (usize, Input)>,
-    count: u64,
+    /// Of frames so far.
+    pub(crate) count: u64,
     epoch: u64,
     /// Of all links.
     session: u64,
@@ -323,7 +324,9 @@ impl World {
                 .trim_start_matches("udp://")
                 .into(),
         };
-        self.give(to, Input::Sip { flow, bytes });
+        if self.nodes[to].shard.admits(self.now, &flow, &bytes) {
+            self.give(to, Input::Sip { flow, bytes });
+        }
     }
 
     /// A task comes back at the node that began it.

@@ -1,0 +1,70 @@
+//! What the nodes of a fleet are to be. Plain values.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::relay::Weather;
+
+/// What all nodes have in common.
+#[derive(Clone, Debug)]
+pub struct Common {
+    /// Copies of a call.
+    pub copies: u8,
+    /// When `answer` hangs up, in seconds from its answer.
+    pub hangup_after_s: Option<u64>,
+    /// How long `answer` rings.
+    pub ring: Duration,
+    /// `silence_ms`, if not the default one.
+    pub silence: Option<Duration>,
+    /// `local`, `lan` or `wan`.
+    pub membership: &'static str,
+    /// The links go through a relay, with this weather at first.
+    pub relay: Option<(Weather, u64)>,
+    /// The table `[app]` of every node, and what follows it, instead of `answer`.
+    pub app: Option<String>,
+    /// The nodes' program, if not the one that is built from these sources.
+    pub binary: Option<PathBuf>,
+    /// They listen for TCP too.
+    pub tcp: bool,
+}
+
+impl Default for Common {
+    fn default() -> Self {
+        Self {
+            copies: 2,
+            hangup_after_s: None,
+            ring: Duration::ZERO,
+            silence: None,
+            membership: "lan",
+            relay: None,
+            app: None,
+            binary: None,
+            tcp: false,
+        }
+    }
+}
+
+/// What one node is.
+#[derive(Clone, Debug)]
+pub struct Spec {
+    /// `member` or `edge`.
+    pub role: &'static str,
+    /// Its failure domain.
+    pub zone: &'static str,
+    /// The highest wire version it speaks, if not its highest.
+    pub wire_max: Option<u16>,
+    /// Its SIP address, if it is to have a given one.
+    pub sip: Option<SocketAddr>,
+}
+
+impl Default for Spec {
+    fn default() -> Self {
+        Self {
+            role: "member",
+            zone: "",
+            wire_max: None,
+            sip: None,
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! What a shard says of those who send to it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::shares::{Ban, Net};
+
+/// The answer to [`Ask::Sources`](super::Ask::Sources).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourcesSummary {
+    /// The heaviest first.
+    pub sources: Vec<SourceSummary>,
+    /// Those that hold.
+    pub bans: Vec<Ban>,
+}
+
+/// One source at one shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceSummary {
+    /// Who.
+    pub source: Net,
+    /// The peer that it is.
+    pub peer: Option<String>,
+    /// Its messages in the last full second.
+    pub rate: u32,
+    /// Those that were refused or dropped.
+    pub refused_rate: u32,
+    /// Its messages since it has a place in the table.
+    pub messages: u64,
+    /// Those that were refused or dropped.
+    pub refused: u64,
+    /// Calls of its that run at this shard.
+    pub calls: u32,
+}

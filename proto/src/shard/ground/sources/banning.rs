@@ -1,0 +1,101 @@
+//! Bans are spoken, and told to every other shard: of this node, of members that are linked, and of
+//! those that are later.
+
+use super::super::Ground;
+use super::table::Rank;
+use crate::base::flow::Flow;
+use crate::base::ids::MemberId;
+use crate::base::shares::{Ban, BanWord, Net, Shares};
+use crate::base::time::{Duration, Instant};
+use crate::io::{Input, Output};
+use crate::wire::{Address, Bans, Frame};
+
+impl Ground {
+    /// A source goes on though it is refused.
+    pub(super) fn ban_flood(&mut self, flow: &Flow, now: Instant) {
+        let address = flow.remote.ip();
+        let (net, said) = (
+            Net::source(address),
+            self.apps.granted().and_then(|one| one.ban),
+        );
+        let Some(sender) = self.sources.table.find(net) else {
+            return;
+        };
+        sender.strikes = 0;
+        let span = match sender.rank {
+            Rank::Stranger => said.unwrap_or(Shares::BAN),
+            Rank::Loopback => said.unwrap_or_default(),
+            Rank::Peer(_) => return,
+        };
+        if !span.is_zero()
+            && self.sources.bans.of(address, now).is_none()
+            && self.speak_ban(net, BanWord::Flood, span, now)
+        {
+            tracing::warn!(
+                target: "callring::refused",
+                source = %flow.remote,
+                seconds = span.as_secs(),
+                why = "it goes on though it is refused; if it is yours, make it a [[peer]]",
+                "source banned"
+            );
+        }
+    }
+
+    /// An operator bans a network for so many seconds, or for none. Whether that changes anything.
+    pub(in crate::shard) fn ban(&mut self, net: Net, seconds: u32, now: Instant) -> bool {
+        let word = if seconds == 0 {
+            BanWord::Lifted
+        } else {
+            BanWord::Operator
+        };
+        self.speak_ban(net, word, Duration::from_secs(seconds.into()), now)
+    }
+
+    fn speak_ban(&mut self, net: Net, word: BanWord, span: Duration, now: Instant) -> bool {
+        let Some(ban) = self.sources.bans.say(net, word, span, now) else {
+            return false;
+        };
+        for shard in (0..self.shards).filter(|shard| *shard != self.shard) {
+            let (input, fresh) = (Input::Ban(ban), false);
+            self.outputs.push_back(Output::Forward {
+                shard,
+                input,
+                fresh,
+            });
+        }
+        let others = self.view.live().filter(|info| info.id != self.view.me);
+        for (member, shards) in others
+            .map(|info| (info.id, info.meta.shards))
+            .collect::<Vec<_>>()
+        {
+            self.send_bans(member, shards, vec![ban]);
+        }
+        true
+    }
+
+    /// A member with so many shards is newly linked.
+    pub(in crate::shard) fn tell_bans(&mut self, member: MemberId, shards: u16, now: Instant) {
+        let bans = self.sources.bans.all(now);
+        if self.shard == 0 && !bans.is_empty() {
+            self.send_bans(member, shards, bans);
+        }
+    }
+
+    fn send_bans(&mut self, member: MemberId, shards: u16, bans: Vec<Ban>) {
+        let (frame, from_shard) = (Frame::Bans(Bans { bans }), self.shard);
+        for to_shard in 0..shards.max(1) {
+            self.send_frame(
+                member,
+                Address {
+                    from_shard,
+                    to_shard,
+                },
+                &frame,
+            );
+        }
+    }
+
+    pub(in crate::shard) fn hear_ban(&mut self, ban: Ban, now: Instant) {
+        self.sources.bans.hear(ban, now);
+    }
+}

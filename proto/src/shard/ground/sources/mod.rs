@@ -1,0 +1,355 @@
+//! Sources: nobody takes more than their share (docs/security.md). A source that is over the bar
+//! loses first its new calls, which get 503; then its other requests outside dialogs, which are
+//! dropped unread; and last what it sends inside dialogs.
+//!
+//! | file | what |
+//! |---|---|
+//! | here | whether a message is read, and whether a call begins |
+//! | `table` | how much each source sends |
+//! | `bar` | how much that may be, while the shard has too much |
+//! | `bans` | who is banned |
+//! | `banning` | how one comes to be, and how all hear of it |
+//!
+//! Must not know what a call is: how many a source has, it is told.
+
+mod banning;
+mod bans;
+mod bar;
+mod table;
+
+use bytes::Bytes;
+
+use self::bans::Bans;
+use self::bar::Bar;
+use self::table::{Load, Rank, Sender, TICKS_PER_SECOND, Table};
+use super::Ground;
+use crate::app::{Apps, Books};
+use crate::base::flow::Flow;
+use crate::base::map::KeyedState;
+use crate::base::shares::{BanWord, Net, Shares};
+use crate::base::time::Instant;
+use crate::io::{Output, SourceSummary, SourcesSummary};
+use crate::sip::message::Message;
+
+/// Work, where a message inside a dialog is one, and each kilobyte another.
+const WORK_OUTSIDE: u32 = 4;
+const WORK_CALL: u32 = 6;
+const WORK_LOOKUP: u32 = 4;
+/// Work in a tick up to which nothing is dropped unread: 640 requests a second outside dialogs, and
+/// 5,000 messages inside.
+const OUTSIDE_FLOOR: u32 = 128;
+const INSIDE_FLOOR: u32 = 256;
+/// Seconds of flooding after which a source is banned.
+const STRIKES: u8 = 3;
+/// What a call takes at rest, and what a new one does besides so many times its INVITE.
+const RESTING_BYTES: u64 = 2_048;
+const NEW_BYTES: u64 = 4_096;
+const INVITE_COPIES: u64 = 4;
+
+/// What is thinned.
+#[derive(Clone, Copy)]
+enum Stage {
+    Calls,
+    Outside,
+    Inside,
+}
+
+/// All that one shard knows of them.
+#[derive(Debug)]
+pub(in crate::shard) struct Sources {
+    table: Table,
+    bar: Bar,
+    bans: Bans,
+    /// See [`crate::io::Input::Room`].
+    pub(in crate::shard) room: u64,
+}
+
+impl Sources {
+    pub(super) fn new(hasher: KeyedState) -> Self {
+        Self {
+            table: Table::new(hasher),
+            bar: Bar::default(),
+            bans: Bans::default(),
+            room: u64::MAX,
+        }
+    }
+
+    fn tick(&mut self, now: Instant) -> u64 {
+        let tick = now.as_nanos() / (1_000_000_000 / TICKS_PER_SECOND);
+        self.bar.go_to(tick);
+        tick
+    }
+
+    pub(in crate::shard) fn set_overloaded(&mut self, overloaded: bool, now: Instant) {
+        self.tick(now);
+        self.bar.set_behind(overloaded);
+    }
+
+    /// Whether there is no time or no memory for a call of our own.
+    pub(in crate::shard) const fn is_exhausted(&self) -> bool {
+        self.bar.is_shut(false) || self.room == 0
+    }
+
+    pub(in crate::shard) const fn is_shedding(&self) -> bool {
+        self.bar.is_felt()
+    }
+
+    /// Something was refused for a fault of its sender's.
+    pub(in crate::shard) fn blame(&mut self, flow: &Flow) {
+        if let Some(sender) = self.table.find(Net::source(flow.remote.ip())) {
+            sender.refuse();
+        }
+    }
+
+    /// Other members were asked in vain on its behalf.
+    pub(in crate::shard) fn charge_lookup(&mut self, flow: &Flow) {
+        if let Some(sender) = self.table.find(Net::source(flow.remote.ip())) {
+            sender.load.add(WORK_LOOKUP);
+            sender.inside.add(WORK_LOOKUP);
+        }
+    }
+
+    /// Whether it sends so much that it would fill a queue by itself.
+    pub(in crate::shard) fn is_heavy(&mut self, flow: &Flow) -> bool {
+        let sender = self.table.find(Net::source(flow.remote.ip()));
+        sender.is_some_and(|one| one.load.per_tick() / one.rank.shares() > OUTSIDE_FLOOR)
+    }
+
+    /// The heaviest, each with its number of `calls`, and the bans.
+    pub(in crate::shard) fn list(
+        &mut self,
+        most: usize,
+        calls: impl Fn(Net) -> u32,
+        now: Instant,
+    ) -> SourcesSummary {
+        let tick = self.tick(now);
+        let mut all = self.table.all(tick);
+        all.sort_by_cached_key(|one| {
+            std::cmp::Reverse((one.last.messages, calls(one.net), one.messages))
+        });
+        let sources = all.into_iter().take(most).map(|one| SourceSummary {
+            source: one.net,
+            peer: match &one.rank {
+                Rank::Peer(name) => Some(name.to_string()),
+                Rank::Stranger | Rank::Loopback => None,
+            },
+            rate: one.last.messages,
+            refused_rate: one.last.refused,
+            messages: one.messages,
+            refused: one.refused,
+            calls: calls(one.net),
+        });
+        let bans = self
+            .bans
+            .all(now)
+            .into_iter()
+            .filter(|ban| ban.word != BanWord::Lifted);
+        SourcesSummary {
+            sources: sources.collect(),
+            bans: bans.take(most).collect(),
+        }
+    }
+}
+
+fn rank(apps: &Apps, books: &Books, flow: &Flow) -> Rank {
+    match apps.peer(books.source_of(flow)) {
+        Some(name) => Rank::Peer(name.into()),
+        None if flow.remote.ip().to_canonical().is_loopback() => Rank::Loopback,
+        None => Rank::Stranger,
+    }
+}
+
+/// Counts a message: at which stage it is thinned, by which load, and from what on.
+fn charge(sender: &mut Sender, bytes: &[u8], inside: bool) -> (Stage, Load, u32) {
+    let work =
+        u32::try_from(bytes.len() >> 10).unwrap_or(64) + if inside { 1 } else { WORK_OUTSIDE };
+    sender.messages += 1;
+    sender.present.messages = sender.present.messages.saturating_add(1);
+    sender.load.add(work);
+    if inside {
+        sender.inside.add(work);
+        (Stage::Inside, sender.inside, INSIDE_FLOOR)
+    } else {
+        sender.present.outside = sender.present.outside.saturating_add(1);
+        (Stage::Outside, sender.load, OUTSIDE_FLOOR)
+    }
+}
+
+/// Whether a message belongs to something under way, by a glance. Who cheats at it is only thinned
+/// a little later.
+fn seems_inside(bytes: &[u8]) -> bool {
+    match bytes.first_chunk() {
+        Some(b"SIP/" | b"ACK " | b"BYE " | b"CANC" | b"PRAC" | b"UPDA" | b"INFO") => true,
+        Some(b"REGI") | None => false,
+        Some(_) => {
+            let head = bytes.get(..2_048).unwrap_or(bytes);
+            let mut lines = memchr::memchr_iter(b'\n', head).filter_map(|at| head.get(at + 1..));
+            let to = lines.find(|line| {
+                matches!(
+                    line,
+                    [b'T' | b't', b'o' | b'O', b':' | b' ', ..] | [b'T' | b't', b':', ..]
+                )
+            });
+            let to = to.and_then(|rest| rest.get(..memchr::memchr(b'\n', rest)?));
+            to.is_some_and(|to| to.windows(4).any(|part| part == b"tag="))
+        }
+    }
+}
+
+impl Ground {
+    /// See [`crate::shard::Shard::admits`].
+    pub(in crate::shard) fn admits(
+        &mut self,
+        books: &Books,
+        flow: &Flow,
+        bytes: &[u8],
+        now: Instant,
+    ) -> bool {
+        if self.apps.granted().is_none() {
+            return true;
+        }
+        let (address, tick) = (flow.remote.ip(), self.sources.tick(now));
+        let Sources {
+            table, bar, bans, ..
+        } = &mut self.sources;
+        let sender = table.enter(Net::source(address), tick, || rank(&self.apps, books, flow));
+        let inside = seems_inside(bytes);
+        let (stage, load, floor) = charge(sender, bytes, inside);
+        let banned = match bans.of(address, now) {
+            // Whoever forges a peer's address may have had it banned, where a certificate names it.
+            Some(BanWord::Flood) if flow.is_stream() => {
+                !matches!(rank(&self.apps, books, flow), Rank::Peer(_))
+            }
+            Some(BanWord::Flood) => !matches!(sender.rank, Rank::Peer(_)),
+            word => word.is_some(),
+        };
+        let shares = sender.rank.shares();
+        let height = if banned {
+            floor
+        } else {
+            floor.max(bar.height() * 2)
+        };
+        let credit = &mut sender.credit[stage as usize];
+        // Over a connection nobody repeats what is dropped; it is read more slowly instead.
+        let passes = (inside || !banned)
+            && (flow.is_stream() || bar.passes(credit, load.per_tick() / shares, height));
+        if banned {
+            sender.strikes = 0;
+        } else {
+            bar.see(sender.load.per_tick() / shares);
+        }
+        bar.count(passes);
+        if !passes {
+            sender.refuse();
+            self.counts
+                .rejected
+                .count(if banned { "banned" } else { "over_share" });
+        }
+        if sender.strikes >= STRIKES {
+            self.ban_flood(flow, now);
+        }
+        if !banned {
+            return passes;
+        }
+        if !inside && flow.is_stream() && !flow.is_ours() {
+            self.output(Output::Close {
+                flow: flow.clone(),
+                quietly: false,
+            });
+        }
+        passes && self.has_our_seal(bytes)
+    }
+
+    /// Calls that stand go on, whoever is banned.
+    fn has_our_seal(&self, bytes: &[u8]) -> bool {
+        let Ok(message) = Message::parse(Bytes::copy_from_slice(bytes)) else {
+            return false;
+        };
+        let call_id = message.call_id().as_bytes();
+        let opened = match message.is_request() {
+            true => message
+                .to_tag()
+                .and_then(|tag| self.sealer.open_tag(call_id, tag)),
+            false => message
+                .branch()
+                .and_then(|one| self.sealer.open_branch(call_id, one)),
+        };
+        opened.is_some()
+    }
+
+    /// Why the shard has no time for a call from there: its name in the counters.
+    pub(in crate::shard) fn no_time(
+        &mut self,
+        books: &Books,
+        flow: &Flow,
+        now: Instant,
+    ) -> Option<&'static str> {
+        if self.apps.granted().is_none() {
+            return self.sources.bar.is_shut(false).then_some("overloaded");
+        }
+        let (net, tick) = (Net::source(flow.remote.ip()), self.sources.tick(now));
+        let Sources { table, bar, .. } = &mut self.sources;
+        let sender = table.enter(net, tick, || rank(&self.apps, books, flow));
+        sender.load.add(WORK_CALL);
+        let load = sender.load.per_tick() / sender.rank.shares();
+        bar.see(load);
+        let why = match bar.passes(
+            &mut sender.credit[Stage::Calls as usize],
+            load,
+            bar.height(),
+        ) {
+            true => bar
+                .is_shut(matches!(sender.rank, Rank::Peer(_)))
+                .then_some("overloaded"),
+            false => Some("over_share"),
+        };
+        if sender.strikes >= STRIKES {
+            self.ban_flood(flow, now);
+        }
+        why
+    }
+
+    /// Why it has no room for one, where the source has `own` of `all` calls. If it has, the call
+    /// is charged to its source.
+    pub(in crate::shard) fn no_room(
+        &mut self,
+        flow: &Flow,
+        invite: &Message,
+        (own, all): (u32, u32),
+    ) -> Option<&'static str> {
+        let shares = self.apps.granted()?;
+        let sender = self.sources.table.find(Net::source(flow.remote.ip()))?;
+        let is_full = |calls, most: Option<u32>| {
+            most.is_some_and(|most| calls >= most.div_ceil(self.shards.into()))
+        };
+        let (most, favour) = match sender.rank {
+            Rank::Stranger => (
+                shares.calls_per_source.or(Some(Shares::CALLS_PER_SOURCE)),
+                1,
+            ),
+            Rank::Loopback => (shares.calls_per_source, 1),
+            Rank::Peer(_) => (None, sender.rank.shares()),
+        };
+        // A source may take as much as is left (Choudhury and Hahne's dynamic thresholds): the
+        // fuller it gets the less, and something is always left for the next one.
+        let taken = (sender.bytes + u64::from(own) * RESTING_BYTES) / u64::from(favour);
+        let room = self.sources.room / u64::from(self.shards);
+        if is_full(own, most) {
+            Some("calls_per_source")
+        } else if is_full(all, shares.calls) {
+            Some("calls")
+        } else if taken >= room {
+            Some("memory")
+        } else {
+            let bytes = NEW_BYTES + INVITE_COPIES * invite.bytes().len() as u64;
+            sender.bytes += bytes;
+            sender.present.begun = sender.present.begun.saturating_add(1);
+            // Until it is measured anew.
+            self.sources.room = self
+                .sources
+                .room
+                .saturating_sub(bytes * u64::from(self.shards));
+            None
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! `callring sources`: who sends how much, over the whole cluster; and bans.
+
+use callring::admin::Client;
+use callring::admin::api::{Source, SourcesAnswer};
+use callring::config::Env;
+use serde_json::Value;
+
+use super::screen::{Limited, Page, Watched};
+use super::table::{Table, age};
+use super::{Failure, Outcome, Query, output};
+
+/// `callring sources`
+#[derive(Debug, clap::Args)]
+pub(super) struct SourcesArgs {
+    /// What to do, instead of listing
+    #[arg(requires = "source")]
+    action: Option<Action>,
+    /// An address (in IPv6 it stands for its /64), or a network: 192.0.2.0/24
+    source: Option<String>,
+    /// For how long `ban` holds
+    #[arg(long, value_name = "N", default_value_t = 3_600)]
+    seconds: u32,
+    #[command(flatten)]
+    limited: Limited,
+    #[command(flatten)]
+    watched: Watched,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Action {
+    /// All members ignore the source; calls that stand go on
+    Ban,
+    /// Lift its ban
+    Unban,
+}
+
+pub(super) fn run(args: &SourcesArgs, env: &Env) -> Outcome {
+    let (source, seconds) = (("source", args.source.as_deref()), args.seconds.to_string());
+    let (path, is) = match args.action {
+        None => return args.watched.show(env, |query| ask(args, query, env)),
+        Some(Action::Ban) => (
+            Client::path("/v1/sources/ban", &[source, ("seconds", Some(&seconds))]),
+            format!("banned for {}", age(args.seconds.into())),
+        ),
+        Some(Action::Unban) => (
+            Client::path("/v1/sources/unban", &[source]),
+            "no longer banned".into(),
+        ),
+    };
+    let query = &args.watched.query;
+    let answer: Value = query.client(env)?.post(&path, "{}".into())?;
+    if query.json {
+        return output::json(&answer);
+    }
+    output::result(&format!(
+        "{} is {is}\n",
+        answer["source"].as_str().unwrap_or_default()
+    ))
+}
+
+fn ask(args: &SourcesArgs, query: &Query, env: &Env) -> Result<Page, Failure> {
+    let limit = args.limited.limit.to_string();
+    let answer: SourcesAnswer = query.get(
+        env,
+        &Client::path("/v1/sources", &[("limit", Some(&limit))]),
+    )?;
+    let page = Page::of(query, &answer.sources[..], render, &answer.unreachable)?;
+    Ok(page.cut_at(&limit, answer.more))
+}
+
+fn render(sources: &[Source]) -> String {
+    let headings = [
+        "SOURCE",
+        "PEER",
+        "IN/S",
+        "REFUSED/S",
+        "IN",
+        "REFUSED",
+        "CALLS",
+        "BANNED",
+    ];
+    let mut table = Table::new(&headings, &[2, 3, 4, 5, 6]);
+    for one in sources {
+        let ban = one.banned_s.zip(one.banned_by.as_ref());
+        table.row([
+            one.source.clone(),
+            one.peer.clone().unwrap_or_default(),
+            one.rate.to_string(),
+            one.refused_rate.to_string(),
+            one.messages.to_string(),
+            one.refused.to_string(),
+            one.calls.to_string(),
+            ban.map_or_else(String::new, |(left, by)| {
+                format!("{} ({by})", age(left.into()))
+            }),
+        ]);
+    }
+    table.render()
+}
