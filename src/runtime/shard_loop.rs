@@ -406,8 +406,7 @@ impl<M: Machine> Loop<M> {
             self.machine.handle(now, Input::Room(room));
         }
         self.take_locals(now);
-        self.take_fabric(now);
-        let more = self.take_streams(now);
+        let more = self.take_fabric(now) | self.take_streams(now);
         self.take_datagrams(more, now);
         let now = self.clock.now();
         while let Some(output) = self.machine.poll_output(now) {

@@ -224,6 +224,12 @@ pub fn decode(bytes: &[u8], version_max: u8) -> Result<(Address, Frame), DecodeE
 }
 
 impl Header {
+    /// Whether it brings a request that may begin a call, from an edge.
+    #[must_use]
+    pub fn is_submit(&self) -> bool {
+        self.kind == 53
+    }
+
     /// Whether the frame belongs on the ordered lane stream; others travel on short streams.
     #[must_use]
     pub fn is_lane(&self) -> bool {

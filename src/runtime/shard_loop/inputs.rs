@@ -8,6 +8,7 @@ use bytes::Bytes;
 use callring_proto::base::flow::Flow;
 use callring_proto::base::time::Instant;
 use callring_proto::io::{Input, stood_still};
+use callring_proto::wire;
 
 use super::{
     ASKS_MAX, DATAGRAMS_PER_TURN, DATAGRAMS_TO_BACKLOG, DROPPED_PER_TURN, FabricInput, LocalInput,
@@ -47,7 +48,9 @@ impl<M: Machine> Loop<M> {
         }
     }
 
-    pub(super) fn take_fabric(&mut self, now: Instant) {
+    /// Whether so many new calls have come by edges that more must be waiting.
+    pub(super) fn take_fabric(&mut self, now: Instant) -> bool {
+        let mut submits = 0;
         for fabric in self.fabric_inputs.drain(..) {
             let input = match fabric {
                 FabricInput::Frame {
@@ -59,6 +62,7 @@ impl<M: Machine> Loop<M> {
                     if self.links.get(&from).is_none_or(|link| link.0 != session) {
                         continue;
                     }
+                    submits += usize::from(wire::peek(&bytes).is_ok_and(|one| one.is_submit()));
                     Input::Frame {
                         from,
                         session,
@@ -94,6 +98,7 @@ impl<M: Machine> Loop<M> {
             };
             self.machine.handle(now, input);
         }
+        submits >= DATAGRAMS_PER_TURN / 2
     }
 
     /// What connections have brought; one that was ended here is heard no more. Whether there may

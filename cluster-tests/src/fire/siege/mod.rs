@@ -149,17 +149,28 @@ impl Scene {
 }
 
 /// Three nodes, of which the first gets the attack and the good calls. Each rate lasts for `fault`;
-/// `repeats` says how many of them are tried.
+/// `repeats` says how many of them are tried. `CALLRING_ATTACK` chooses attacks by a part of their
+/// name, and `CALLRING_BINARY` the nodes' program.
 pub fn siege(options: &Options) -> Report {
     let mut report = Report::default();
     // Whole calls are to run into the processor, and not into the budget.
-    for (attack, budget_mb) in [
-        (Attack::Calls, 4_096),
-        (Attack::OldTags, 192),
-        (Attack::Hoard, 192),
-        (Attack::Deaf, 192),
-    ] {
-        let mut scene = Scene::start(&vec![Spec::default(); 3], budget_mb, "");
+    let all = [
+        (Attack::Calls, "member", 4_096),
+        (Attack::Calls, "edge", 4_096),
+        (Attack::OldTags, "member", 192),
+        (Attack::Hoard, "member", 192),
+        (Attack::Deaf, "member", 192),
+    ];
+    let only = std::env::var("CALLRING_ATTACK").unwrap_or_default();
+    for (attack, role, budget_mb) in all {
+        let name = format!("{attack:?} at {role}");
+        if !name.contains(&only) {
+            continue;
+        }
+        report.tell(format!("{name}, memory_mb = {budget_mb}"));
+        let mut specs = vec![Spec::default(); 3];
+        specs[0].role = role;
+        let mut scene = Scene::start(&specs, budget_mb, "");
         let before = scene.memory("VmRSS");
         for rate in RATES.into_iter().take(options.repeats as usize) {
             scene.step((attack, rate), options, &mut report);
