@@ -111,6 +111,7 @@ impl Desk {
             under_replicated: sum.under_replicated,
             uncovered: sum.uncovered,
             in_minority: own.summary.in_minority > 0,
+            out_of_memory: own.summary.out_of_memory > 0,
             degraded: sum.degraded_total,
         });
         let in_state = |wanted: &[State]| {

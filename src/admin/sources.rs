@@ -15,6 +15,7 @@ pub(super) const SOURCES_MAX: usize = 2_000;
 
 fn lines(shards: impl Iterator<Item = SourcesSummary>) -> Vec<Source> {
     let mut all: BTreeMap<Net, Source> = BTreeMap::new();
+    let mut bans = BTreeMap::new();
     for shard in shards {
         for one in shard.sources {
             let line = all.entry(one.source).or_default();
@@ -25,8 +26,11 @@ fn lines(shards: impl Iterator<Item = SourcesSummary>) -> Vec<Source> {
             line.refused = line.refused.saturating_add(one.refused);
             line.calls += u64::from(one.calls);
         }
-        for ban in shard.bans {
-            let line = all.entry(ban.net).or_default();
+        bans.extend(shard.bans.into_iter().map(|ban| (ban.net, ban)));
+    }
+    for ban in bans.into_values() {
+        all.entry(ban.net).or_default();
+        for (_, line) in all.iter_mut().filter(|(net, _)| ban.net.contains(**net)) {
             line.banned_s = line.banned_s.max(Some(ban.left_ms.div_ceil(1_000)));
             let by = if ban.word == BanWord::Flood {
                 "flood"

@@ -38,6 +38,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         in_setup,
         uncovered,
         in_minority,
+        out_of_memory,
         births,
         registrations,
         registrations_uncovered,
@@ -84,7 +85,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         degraded_total takeovers_total claimed_total adopted_total invited_total
         handed_over_total repaired_total gaps_total claims_refused_total relayed_total
         submitted_total resubmitted_total births_ended_total fenced_total frames_bad_total
-        gate_released_total
+        gate_released_total out_of_memory
     }
     sum.has_heirs |= has_heirs;
     labelled! { sum; sip_in sip_out sip_rejected auth registers duty_runs }

@@ -31,6 +31,8 @@ pub(crate) struct Evidence<'a> {
     pub(crate) uncovered: u64,
     /// Whether this member hears too few to act for the cluster.
     pub(crate) in_minority: bool,
+    /// Whether it has none left for new calls.
+    pub(crate) out_of_memory: bool,
     /// Messages that left without a copy, over all members.
     pub(crate) degraded: u64,
 }
@@ -48,6 +50,11 @@ pub(crate) fn judge(evidence: &Evidence<'_>) -> (Verdict, Vec<String>) {
                  restart callring` on {me}, the others take its calls over"
             ),
         );
+    }
+    if evidence.out_of_memory {
+        let text = "refuses new calls, for its memory is spent: `callring sources` says who has \
+                    most; raise [limits] `memory_mb`, or add a node";
+        find(Verdict::Critical, format!("{} {text}", evidence.me));
     }
     if evidence.clustered {
         judge_members(evidence, &mut find);

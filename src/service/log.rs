@@ -115,6 +115,30 @@ mod tests {
         }
     }
 
+    #[test]
+    fn decoys_do_not_hide_a_loud_source() {
+        let sheet = Sheet::default();
+        let to = sheet.clone();
+        let layer = tracing_subscriber::fmt::layer().with_writer(move || to.clone());
+        let logging = tracing_subscriber::registry()
+            .with(Flood::default())
+            .with(layer);
+        tracing::subscriber::with_default(logging, || {
+            for host in (1..=255).chain([0; 100]) {
+                tracing::warn!(source = %format!("192.0.2.{host}:5060"), "refused");
+            }
+        });
+        let lines = sheet.lines();
+        assert_eq!(
+            lines
+                .iter()
+                .filter(|line| line.contains("2.0:5060"))
+                .count(),
+            5
+        );
+        assert_eq!(lines.len(), 205);
+    }
+
     /// A flood from one place is a few lines and a number; other places, and what is to be told
     /// whole, are none the worse for it.
     #[test]

@@ -303,8 +303,14 @@ impl Shared {
         {
             wanted.ends.pop_front();
             let Some(door) = wanted.door() else { return };
-            if self.phones[call.phone].look(|agent| stands(agent.call(call.call).state)) {
-                let _ = self.phones[call.phone].request(call.call, Method::Bye, door);
+            match self.phones[call.phone].look(|agent| agent.call(call.call).state) {
+                CallState::Answered => {
+                    let _ = self.phones[call.phone].request(call.call, Method::Bye, door);
+                }
+                CallState::Calling | CallState::Ringing if !after.is_zero() => {
+                    wanted.ends.push_back(Placed { at: now, ..call })
+                }
+                _ => {}
             }
         }
     }

@@ -93,6 +93,12 @@ impl Net {
         Self { length, octets }
     }
 
+    /// Whether all of `other` lies in it.
+    #[must_use]
+    pub fn contains(self, other: Self) -> bool {
+        self.length <= other.length && self == Self::around(other.octets.into(), self.length)
+    }
+
     pub(crate) const fn length(self) -> u8 {
         self.length
     }

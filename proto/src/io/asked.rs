@@ -213,6 +213,9 @@ pub struct Summary {
     /// Gauge: shards that hear half of the last settled view or less. There nothing is adopted, and
     /// what only time causes is put off.
     pub in_minority: u64,
+    /// 1 if it has next to no memory left for new calls.
+    #[serde(default)]
+    pub out_of_memory: u64,
     /// Gauge: outputs waiting for replicas.
     pub held: u64,
     /// Gauge: live transactions.

@@ -47,6 +47,7 @@ impl Shard {
             under_replicated: gauges.under_replicated,
             in_setup: gauges.in_setup,
             uncovered: gauges.uncovered,
+            out_of_memory: u64::from(self.ground.sources.room < 1 << 20),
             in_minority: u64::from(self.ground.cluster.is_in_minority()),
             held: gauges.held,
             transactions: sums.transactions,

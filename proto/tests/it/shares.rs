@@ -242,3 +242,43 @@ fn a_large_description_is_kept_neither_at_first_nor_later() {
     }
     hangs_up(&mut world, (EVIL, 0), "c");
 }
+
+/// With 8 kB more that its answer echoes.
+fn padded(request: &str) -> String {
+    request.replace(
+        "From:",
+        &format!("Via: SIP/2.0/UDP h;x={}\nFrom:", "y".repeat(8_000)),
+    )
+}
+
+#[test]
+fn large_requests_inside_a_call_count_against_memory() {
+    let mut world = world(1, |_| {});
+    assert!(calls(&mut world, (EVIL, 0), "c"));
+    world.give(0, Input::Room(0));
+    let served = (2..100).filter(|cseq| {
+        let info = padded(&inside(&world, "INFO", "c", *cseq));
+        says(&mut world, (EVIL, 0), &info) == "200 INFO"
+    });
+    assert!((20..50).contains(&served.count()));
+    assert_eq!(world.summary(0).out_of_memory, 1);
+    hangs_up(&mut world, (EVIL, 0), "c");
+}
+
+#[test]
+fn a_flood_inside_a_call_is_thinned_before_others_lose_anything() {
+    let mut world = world(1, |_| {});
+    assert!(calls(&mut world, (EVIL, 0), "c"));
+    for turn in 0..100 {
+        let before = world.sent.len();
+        for n in 0..80 {
+            let info = inside(&world, "INFO", "c", 2 + turn * 80 + n);
+            send(&mut world, (EVIL, 0), &info);
+        }
+        let behind = world.sent.len() - before > 8;
+        world.give(0, Input::Overloaded(behind));
+        world.pass(MS);
+        assert!(calls(&mut world, (PHONE, 0), &format!("g{turn}")), "{turn}");
+    }
+    assert!(told(&world, EVIL, 200) < 2_000);
+}

@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::hash::BuildHasher as _;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -21,6 +22,10 @@ const LINES_MAX: u32 = 20;
 /// Those that a source has in any case, and how many sources have them.
 const SOURCE_LINES: u32 = 5;
 const SOURCES_MAX: usize = 200;
+/// As many again have them from so many events on: decoys have to be as loud as whom they hide.
+const LOUD: [u8; 3] = [0, 8, 64];
+/// Counters for that, shared by chance.
+const COUNTERS: u64 = 8_192;
 /// How long that holds, and how late the number of the others is told.
 pub(super) const WINDOW: Duration = Duration::from_secs(10);
 /// One line for each thing that happened, and whoever causes it may do so.
@@ -39,6 +44,7 @@ pub(super) struct Flood(Arc<Mutex<HashMap<Identifier, Place>>>);
 struct Place {
     lines: u32,
     sources: HashMap<Net, u32>,
+    events: HashMap<u64, u8>,
     left_out: u64,
     text: String,
 }
@@ -48,12 +54,19 @@ impl Place {
     fn is_sources_due(&mut self, event: &Event<'_>) -> bool {
         let mut source = Source::default();
         event.record(&mut source);
-        let room = |net: &Net| self.sources.len() < SOURCES_MAX || self.sources.contains_key(net);
-        source.0.filter(room).is_some_and(|net| {
-            let lines = self.sources.entry(net).or_default();
-            *lines = lines.saturating_add(1);
-            *lines <= SOURCE_LINES
-        })
+        let Some(net) = source.0 else { return false };
+        let events = self
+            .events
+            .entry(self.sources.hasher().hash_one(net) % COUNTERS)
+            .or_default();
+        *events = events.saturating_add(1);
+        let most = SOURCES_MAX * LOUD.iter().filter(|least| *events >= **least).count();
+        if self.sources.len() >= most && !self.sources.contains_key(&net) {
+            return false;
+        }
+        let lines = self.sources.entry(net).or_default();
+        *lines = lines.saturating_add(1);
+        *lines <= SOURCE_LINES
     }
 }
 
@@ -79,6 +92,7 @@ impl Flood {
             Place {
                 lines: 0,
                 sources: HashMap::new(),
+                events: HashMap::new(),
                 left_out: 0,
                 text: text.0,
             }

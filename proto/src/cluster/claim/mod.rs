@@ -297,7 +297,19 @@ impl<H> Handler<'_, H> {
         };
         let owner = copy.record.ballot.owner;
         let ours_once = owner == self.ground.me() || owner.node == self.ground.me().node;
-        if ours_once && now >= entry.since + self.ground.orphan_after() {
+        let pause = self.ground.orphan_after();
+        if !ours_once || now < entry.since + pause {
+            return;
+        }
+        // An heir that is heard is only slow: to take the call back would make it slower.
+        let heir = entry
+            .handed_to
+            .as_deref()
+            .filter(|heir| **heir == entry.promised.owner);
+        let slow = heir.is_some_and(|heir| self.ground.is_present(*heir, key));
+        if slow && now < entry.since + pause * 10 {
+            self.ground.wake_at(now + pause, Wake::Key(key));
+        } else {
             self.start_claim(key, Queue::default(), None, now);
         }
     }

@@ -373,3 +373,23 @@ fn rule_17_a_gone_member_that_nobody_misses_is_listed_no_more() {
     assert!(world.is_settled(KEY), "{}", world.describe(KEY));
     clean(&world);
 }
+
+/// Rule 15 waits longer for an heir that is heard: on slow links a drain would never end.
+#[test]
+fn rule_16_a_slow_heir_keeps_what_it_is_handed() {
+    let (mut world, _) = with_call(3, 2, AckPolicy::One);
+    for step in 1..=30 {
+        world.net.delay_max = MS * 10 * step;
+        world.run_for(MS * 1_000);
+    }
+    world.drain_node(0, true);
+    world.run_for(MS * 10_000);
+    assert_eq!(
+        world.cluster(0).ground.stats.claimed,
+        0,
+        "{}",
+        world.story(None)
+    );
+    assert_eq!(world.cluster(0).gauges().owned, 0);
+    clean(&world);
+}

@@ -15,6 +15,7 @@ use crate::io::Output;
 use crate::shard::ground::searches::Found;
 use crate::shard::moves::Why;
 use crate::sip::call::Reception;
+use crate::sip::dialog::has_sdp;
 use crate::sip::digest::Heard;
 use crate::sip::effect::LegId;
 use crate::sip::message::Message;
@@ -43,6 +44,11 @@ impl Handler<'_> {
             return false;
         }
         if fresh && !one.is_proven(&request, flow, now) {
+            return false;
+        }
+        let leads = !fresh && (!ends || *request.method() == Method::Ack && has_sdp(&request));
+        if leads && !one.is_believed(&request, flow, now) {
+            one.ground.counts.rejected.count("pinned");
             return false;
         }
         if let Some(unsure) = &mut one.call.unsure {

@@ -23,7 +23,7 @@ const ASKED: u8 = 4;
 const KEPT: u8 = 10;
 /// Legs that are asked about at a time. Above: the request is dropped, and comes again.
 const OPEN_MAX: usize = 1_024;
-/// A larger request is not kept: it comes again.
+/// Of the requests that wait for one leg. Further ones come again.
 const BYTES_MAX: usize = 8_192;
 
 type Name = (CallId, LegId);
@@ -43,7 +43,22 @@ struct Question {
     call_id: String,
     bytes: Bytes,
     turns: u8,
-    waiting: Option<(Flow, Bytes)>,
+    waiting: Vec<(Flow, Bytes)>,
+}
+
+impl Question {
+    fn keep(&mut self, request: &Message, flow: &Flow) {
+        let one = (flow.clone(), request.bytes().clone());
+        let bytes: usize = self
+            .waiting
+            .iter()
+            .chain([&one])
+            .map(|(_, bytes)| bytes.len())
+            .sum();
+        if self.old == Old::Asked && bytes <= BYTES_MAX && !self.waiting.contains(&one) {
+            self.waiting.push(one);
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -84,7 +99,8 @@ impl Ground {
         (request, flow): (&Message, &Flow),
         now: Instant,
     ) -> Old {
-        if let Some(question) = self.pins.open.get(&name) {
+        if let Some(question) = self.pins.open.get_mut(&name) {
+            question.keep(request, flow);
             // If the phone has moved since, nothing is known of where it is now.
             return if question.way == dialog.flow {
                 question.old
@@ -102,16 +118,15 @@ impl Ground {
             && let Some((call_id, bytes)) = self.write_probe(name.0, &target, &way)
         {
             self.send_sip(Some(name.0), way.clone(), bytes.clone());
-            let kept = Some(request.bytes()).filter(|bytes| bytes.len() <= BYTES_MAX);
-            let waiting = kept.map(|bytes| (flow.clone(), bytes.clone()));
-            let question = Question {
+            let mut question = Question {
                 old: Old::Asked,
                 way,
                 call_id,
                 bytes,
                 turns: 0,
-                waiting,
+                waiting: Vec::new(),
             };
+            question.keep(request, flow);
             self.pins.open.insert(name, question);
             self.pins.due.push_back((now + T1, name));
         }
@@ -132,7 +147,7 @@ impl Ground {
             if question.old == Old::Asked {
                 self.send_sip(Some(name.0), question.way.clone(), question.bytes.clone());
             } else {
-                decided.extend(question.waiting.take());
+                decided.append(&mut question.waiting);
             }
             if question.turns < KEPT {
                 self.pins.open.insert(name, question);

@@ -28,7 +28,7 @@ const SECRETS: [HeaderName; 4] = [
 /// Failed logins from one address that have a line of their own in an era: the lines of others are
 /// not to be lost among them.
 const LINES_MAX: u8 = 5;
-/// Addresses that are counted for that. More: they have no line.
+/// Addresses that are counted for that. More: the log itself has to bound their lines.
 const SOURCES_MAX: usize = 1_024;
 
 /// What passwords are judged by.
@@ -65,7 +65,7 @@ impl Trust {
     fn is_news(&mut self, source: IpAddr) -> bool {
         let room = self.failed.len() < SOURCES_MAX || self.failed.contains_key(&source);
         let Some(count) = room.then(|| self.failed.entry(source).or_default()) else {
-            return false;
+            return true;
         };
         *count = count.saturating_add(1);
         *count <= LINES_MAX
@@ -188,7 +188,7 @@ impl Ground {
             Shown::Nothing | Shown::Known { .. } => "asked",
             Shown::Stale => "stale",
             Shown::Wrong { user } => {
-                self.sources.blame(flow);
+                self.sources.blame_guess(flow);
                 if self.trust.is_news(flow.remote.ip()) {
                     tracing::warn!(
                         target: "callring::login",

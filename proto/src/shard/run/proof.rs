@@ -4,12 +4,13 @@
 //! long as somebody answers there.
 
 use super::Running;
+use crate::app::Books;
 use crate::base::flow::{Flow, Transport};
 use crate::base::shares::Pin;
 use crate::base::time::Instant;
 use crate::shard::ground::Ground;
 use crate::shard::ground::pins::Old;
-use crate::sip::dialog::leads_to;
+use crate::sip::dialog::next_hop_of;
 use crate::sip::digest::Shown;
 use crate::sip::message::Message;
 
@@ -32,65 +33,90 @@ impl Running<'_> {
         if !proves_the_same(known, flow) {
             return refuse(self.ground, request, flow);
         }
-        let address = flow.remote.ip().to_canonical();
-        // Phones change between UDP and TCP as sizes demand; nobody leaves TLS for datagrams.
-        let forgeable =
-            !flow.is_stream() && !matches!(known.transport(), Transport::Udp | Transport::Tcp);
-        if known.remote.ip().to_canonical() == address && !forgeable {
+        if is_same_place(known, flow) {
             return true;
+        }
+        if self.ground.sources.is_banned(flow, now) {
+            return false; // only calls of its own go on
         }
         if let Some((_, user)) = self.call.user.as_deref().filter(|(leg, _)| *leg == id) {
             return shows_password(self.ground, user, request, flow);
         }
-        let (apps, books) = (self.ground.apps(), &*self.books);
-        let peer = apps.peer(books.source_of(known));
-        let pin = pin_of(self.ground, peer, known);
-        if pin == Some(Pin::None) {
-            return true;
-        }
-        if peer.is_some() && peer != apps.peer(books.source_of(flow)) {
-            return refuse(self.ground, request, flow);
-        }
-        // A proxy may have brought the call, and stay out of its way.
-        let dialog = leg.dialog();
-        let named = leads_to(dialog).address.ip().to_canonical() == address && !forgeable;
-        if pin.is_none()
-            || named
-            || leg.is_stranded()
-            || leg.ended().is_some()
-            || self.ground.has_lost(known)
-        {
-            return true;
-        }
-        match self
-            .ground
-            .ask_old((self.key, id), dialog, (request, flow), now)
-        {
-            Old::Silent => true,
-            Old::Asked => false,
-            Old::There => {
-                self.ground.turn_down(request, flow, 403, "pinned");
-                self.ground.answer_bare(request, flow, 403, None, &[]);
-                false
+        match pin_of((self.ground, self.books), known, flow) {
+            Some(Pin::None) => true,
+            None => refuse(self.ground, request, flow),
+            Some(Pin::Source) => {
+                let old = self.has_left(request, flow, now);
+                if old == Old::There {
+                    self.ground.turn_down(request, flow, 403, "pinned");
+                    self.ground.answer_bare(request, flow, 403, None, &[]);
+                }
+                old == Old::Silent
             }
         }
     }
+
+    /// The same for what can't be refused or asked for a password, and yet leads something away: a
+    /// repetition has the answers go its way, and an ACK may say where the media go.
+    pub(in crate::shard) fn is_believed(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+        now: Instant,
+    ) -> bool {
+        let leg = self.call.sip.leg(self.call.sip.leg_of(request));
+        let Some(known) = leg.map(|leg| &leg.dialog().flow) else {
+            return true;
+        };
+        is_same_place(known, flow)
+            || self.ground.apps().granted().is_none()
+            || pin_of((self.ground, self.books), known, flow) == Some(Pin::None)
+            || self.has_left(request, flow, now) == Old::Silent
+    }
+
+    /// Whether a leg's peer has left its address for that of `flow`.
+    fn has_left(&mut self, request: &Message, flow: &Flow, now: Instant) -> Old {
+        let id = self.call.sip.leg_of(request);
+        let Some(leg) = self.call.sip.leg(id) else {
+            return Old::Silent;
+        };
+        // A proxy may have brought the call, and stay out of its way.
+        let dialog = leg.dialog();
+        let named = next_hop_of(&dialog.remote_target, &dialog.route_set).address();
+        let named =
+            named.is_some_and(|one| one.ip().to_canonical() == flow.remote.ip().to_canonical());
+        let gone = leg.is_stranded() || leg.ended().is_some() || self.ground.has_lost(&dialog.flow);
+        if gone || named && !is_weaker(&dialog.flow, flow) {
+            return Old::Silent;
+        }
+        self.ground
+            .ask_old((self.key, id), dialog, (request, flow), now)
+    }
 }
 
-/// What holds for who came by `flow`. None: a peer may speak from each of its addresses.
-fn pin_of(ground: &Ground, peer: Option<&str>, flow: &Flow) -> Option<Pin> {
-    let shares = ground.apps().granted()?;
-    if let Some(peer) = peer {
-        return shares
-            .pins
-            .iter()
-            .find(|(name, _)| name == peer)
-            .map(|(_, pin)| *pin);
+/// Phones change between UDP and TCP as sizes demand; nobody leaves TLS for datagrams.
+fn is_weaker(known: &Flow, flow: &Flow) -> bool {
+    !flow.is_stream() && !matches!(known.transport(), Transport::Udp | Transport::Tcp)
+}
+
+fn is_same_place(known: &Flow, flow: &Flow) -> bool {
+    known.remote.ip().to_canonical() == flow.remote.ip().to_canonical() && !is_weaker(known, flow)
+}
+
+/// What holds for a move from `known` to `flow`. None: it leaves the addresses of a peer.
+fn pin_of((ground, books): (&Ground, &Books), known: &Flow, flow: &Flow) -> Option<Pin> {
+    let (apps, shares) = (ground.apps(), ground.apps().granted());
+    let Some(peer) = apps.peer(books.source_of(known)) else {
+        let place = ground.listener_like(known).unwrap_or_default();
+        let pinned = shares.is_some_and(|shares| !shares.unpinned.contains(&place));
+        return Some(if pinned { Pin::Source } else { Pin::None });
+    };
+    let mut pins = shares.iter().flat_map(|shares| &shares.pins);
+    let pin = pins.find(|(name, _)| name == peer).map(|(_, pin)| *pin);
+    match apps.peer(books.source_of(flow)) == Some(peer) {
+        true => pin.or(Some(Pin::None)),
+        false => pin.filter(|pin| *pin == Pin::None),
     }
-    let unpinned = ground
-        .listener_like(flow)
-        .is_some_and(|place| shares.unpinned.contains(&place));
-    Some(if unpinned { Pin::None } else { Pin::Source })
 }
 
 /// Answers who has not proven that he is the one; false, for he is not.

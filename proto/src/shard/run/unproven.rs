@@ -19,6 +19,8 @@ use crate::sip::message::Message;
 
 /// Different messages that are said whatever they cost; a final answer always is.
 const SAID_MAX: usize = 6;
+/// How often a 2xx is sent in 64*T1.
+const SUCCESSES: u8 = 11;
 
 /// A caller who has shown nothing yet.
 #[derive(Debug)]
@@ -26,6 +28,7 @@ pub(in crate::shard) struct Unproven {
     back: Flow,
     /// Bytes that may be repeated; below zero if first words were more.
     credit: i64,
+    successes: u8,
     /// Status or method, and length: that tells repetitions well enough.
     said: SmallVec<[([u8; 3], u16); SAID_MAX]>,
 }
@@ -50,6 +53,7 @@ impl Unproven {
                 back: reply_flow(request, flow),
                 credit: 2 * i64::from(size(request.bytes())),
                 said: SmallVec::new(),
+                successes: 0,
             })
         })
     }
@@ -63,7 +67,8 @@ impl Unproven {
             .unwrap_or_default();
         let (print, cost) = ((word, size(bytes)), i64::from(size(bytes)));
         let class = status.and_then(|status| status.first());
-        if class == Some(&b'2') {
+        if class == Some(&b'2') && self.successes < SUCCESSES {
+            self.successes += 1;
             return true;
         }
         let most = if class > Some(&b'2') {

@@ -29,6 +29,9 @@ enum Machine {
     Other(ServerOther),
 }
 
+/// What an answer may have beside what it echoes, and still be said again to a datagram.
+const ANSWER_OWN_BYTES: usize = 1_024;
+
 /// How far the answer to a request has come.
 #[derive(Clone, Debug)]
 enum Answer {
@@ -274,10 +277,17 @@ impl Servers {
             }
             _ => None,
         };
+        actions.extend(replay.cloned().map(Action::Send));
+        // Answers echo their requests. A much smaller one only has the key of the first, and would
+        // have us send much for little to whatever address it forges.
+        let most = request
+            .bytes()
+            .len()
+            .saturating_mul(2)
+            .saturating_add(ANSWER_OWN_BYTES);
+        let amplifies = |one: &Action| matches!(one, Action::Send(bytes) if bytes.len() > most);
+        actions.retain(|one| flow.is_stream() || !amplifies(one));
         out.act(&server.reply, actions);
-        if let Some(bytes) = replay {
-            out.send(server.reply.clone(), bytes.clone());
-        }
         true
     }
 

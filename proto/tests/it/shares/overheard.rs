@@ -4,7 +4,7 @@ use callring_proto::base::shares::{Pin, Shares};
 use callring_proto::sip::ResponseBuilder;
 
 use super::{CARRIER, EVIL, calls, hangs_up, inside, says, world};
-use crate::world::{PHONE, SECOND};
+use crate::world::{PHONE, SECOND, request, with_body};
 
 #[test]
 fn a_request_from_elsewhere_is_served_only_if_the_old_address_is_silent() {
@@ -57,5 +57,34 @@ fn from_where_is_as_pin_says() {
         assert!(calls(&mut world, (first, 0), "c"));
         let info = inside(&world, "INFO", "c", 2);
         assert_eq!(says(&mut world, (then, 0), &info), want, "{first} {then}");
+    }
+}
+
+#[test]
+fn neither_a_replay_nor_an_ack_from_elsewhere_leads_anything_away() {
+    for caller in [PHONE, CARRIER] {
+        let mut world = world(1, |_| {});
+        let invite = request("INVITE", "c", 1, "b;rport", "X-Ring: 1000\n").replace(PHONE, caller);
+        assert_eq!(says(&mut world, (caller, 0), &invite), "180 INVITE");
+        world.packet_from(EVIL, 0, invite.replace('\n', "\r\n").into());
+        assert_eq!(world.pass(SECOND / 10), "OPTIONS");
+        let answer = ResponseBuilder::new(&world.sent[1].message, 200)
+            .to_tag("t")
+            .build();
+        world.packet_from(caller, 0, answer.unwrap());
+        assert_eq!(world.pass(SECOND), "200 INVITE");
+        let ack = with_body(&inside(&world, "ACK", "c", 1), "v=0\r\n");
+        says(&mut world, (EVIL, 0), &ack);
+        assert_eq!(
+            world.pass(SECOND),
+            "200 INVITE",
+            "it still waits for its ACK"
+        );
+        assert!(
+            world
+                .sent
+                .iter()
+                .all(|one| one.to == caller.parse().unwrap())
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! Whoever forges his source has little sent there, and nothing to whom he names.
 
-use super::{CARRIER, EVIL, send, told, world};
+use super::{CARRIER, EVIL, calls, inside, padded, says, send, told, world};
 use crate::world::{PHONE, SECOND, request};
 
 #[test]
@@ -41,5 +41,19 @@ fn a_refusal_is_repeated_to_a_peer_and_for_who_pays() {
         );
         world.pass(SECOND / 10);
         assert_eq!(told(&world, EVIL, 486), times);
+    }
+}
+
+#[test]
+fn a_small_repetition_draws_no_large_answer() {
+    let mut world = world(1, |_| {});
+    assert!(calls(&mut world, (EVIL, 0), "c"));
+    let small = inside(&world, "INFO", "c", 2);
+    for (text, want) in [
+        (padded(&small), "200 INFO"),
+        (small.clone(), ""),
+        (padded(&small), "200 INFO"),
+    ] {
+        assert_eq!(says(&mut world, (EVIL, 0), &text), want);
     }
 }

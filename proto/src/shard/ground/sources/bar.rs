@@ -9,7 +9,8 @@
 const FLOOR: u32 = 24;
 /// No bar.
 const OPEN: u32 = 1 << 24;
-/// Ticks at the floor, and still behind, after which peers are turned away too.
+/// Ticks at the floor, and still behind, after which strangers are turned away though one is heavy;
+/// after twice as many, peers too.
 const DESPERATE: u32 = 20;
 /// To serve a message costs about so many times what it does to drop one.
 const SERVED_COST: u32 = 32;
@@ -62,8 +63,17 @@ impl Bar {
     }
 
     /// Whether there are too many for any share, so that nobody begins a call.
-    pub(super) const fn is_shut(&self, peer: bool) -> bool {
-        self.behind && self.floored > if peer { DESPERATE } else { 0 }
+    pub(super) fn is_shut(&self, peer: bool) -> bool {
+        let patience = if peer {
+            2
+        } else {
+            (self.heaviest() > 2 * FLOOR).into()
+        };
+        self.behind && self.floored > patience * DESPERATE
+    }
+
+    fn heaviest(&self) -> u32 {
+        self.present.heaviest.max(self.last.heaviest)
     }
 
     pub(super) fn set_behind(&mut self, behind: bool) {
@@ -95,8 +105,13 @@ impl Bar {
         if self.last.served.saturating_mul(SERVED_COST) < self.last.dropped {
             return; // reading is what takes the time: to turn more away would only hurt the others
         }
-        let heaviest = self.present.heaviest.max(self.last.heaviest);
-        self.height = (self.height.min(heaviest) * 7 / 10).max(FLOOR);
+        // Where the heaviest gets little already, the shard is most likely catching up.
+        let tenths = if self.height < self.heaviest() / 8 {
+            9
+        } else {
+            7
+        };
+        self.height = (self.height.min(self.heaviest()) * tenths / 10).max(FLOOR);
         self.floored = self.floored.saturating_add((self.height == FLOOR).into());
     }
 

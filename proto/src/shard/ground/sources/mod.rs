@@ -31,14 +31,18 @@ use crate::base::time::Instant;
 use crate::io::{Output, SourceSummary, SourcesSummary};
 use crate::sip::message::Message;
 
-/// Work, where a message inside a dialog is one, and each kilobyte another.
-const WORK_OUTSIDE: u32 = 4;
+/// Work, where an ACK, a BYE or a response is one, and each kilobyte another.
+const WORK_REQUEST: u32 = 4;
 const WORK_CALL: u32 = 6;
 const WORK_LOOKUP: u32 = 4;
-/// Work in a tick up to which nothing is dropped unread: 640 requests a second outside dialogs, and
-/// 5,000 messages inside.
-const OUTSIDE_FLOOR: u32 = 128;
-const INSIDE_FLOOR: u32 = 256;
+/// Work in a tick up to which nothing of a stranger's is dropped unread: 320 requests a second.
+const READ_FLOOR: u32 = 64;
+/// The same above which he is heavy, whatever the bar.
+const HEAVY: u32 = 128;
+/// Larger messages inside dialogs count against memory: answers echo them, and are kept for 64*T1.
+const LARGE: usize = 2_048;
+/// So much of that a source has even if none is left: calls that stand go on.
+const LARGE_BYTES: u64 = 1 << 20;
 /// Seconds of flooding after which a source is banned.
 const STRIKES: u8 = 3;
 /// What a call takes at rest, and what a new one does besides so many times its INVITE.
@@ -86,7 +90,7 @@ impl Sources {
     }
 
     /// Whether there is no time or no memory for a call of our own.
-    pub(in crate::shard) const fn is_exhausted(&self) -> bool {
+    pub(in crate::shard) fn is_exhausted(&self) -> bool {
         self.bar.is_shut(false) || self.room == 0
     }
 
@@ -101,6 +105,18 @@ impl Sources {
         }
     }
 
+    /// It has shown a wrong password.
+    pub(in crate::shard) fn blame_guess(&mut self, flow: &Flow) {
+        if let Some(sender) = self.table.find(Net::source(flow.remote.ip())) {
+            sender.refuse();
+            sender.present.guesses = sender.present.guesses.saturating_add(1);
+        }
+    }
+
+    pub(in crate::shard) fn is_banned(&mut self, flow: &Flow, now: Instant) -> bool {
+        self.bans.of(flow.remote.ip(), now).is_some()
+    }
+
     /// Other members were asked in vain on its behalf.
     pub(in crate::shard) fn charge_lookup(&mut self, flow: &Flow) {
         if let Some(sender) = self.table.find(Net::source(flow.remote.ip())) {
@@ -112,7 +128,7 @@ impl Sources {
     /// Whether it sends so much that it would fill a queue by itself.
     pub(in crate::shard) fn is_heavy(&mut self, flow: &Flow) -> bool {
         let sender = self.table.find(Net::source(flow.remote.ip()));
-        sender.is_some_and(|one| one.load.per_tick() / one.rank.shares() > OUTSIDE_FLOOR)
+        sender.is_some_and(|one| one.load.per_tick() / one.rank.shares() > HEAVY)
     }
 
     /// The heaviest, each with its number of `calls`, and the bans.
@@ -159,20 +175,35 @@ fn rank(apps: &Apps, books: &Books, flow: &Flow) -> Rank {
     }
 }
 
-/// Counts a message: at which stage it is thinned, by which load, and from what on.
-fn charge(sender: &mut Sender, bytes: &[u8], inside: bool) -> (Stage, Load, u32) {
+/// Counts a message: at which stage it is thinned, and by which load.
+fn charge(sender: &mut Sender, bytes: &[u8], inside: bool) -> (Stage, Load) {
+    let light = matches!(bytes.first_chunk(), Some(b"SIP/" | b"ACK " | b"BYE "));
     let work =
-        u32::try_from(bytes.len() >> 10).unwrap_or(64) + if inside { 1 } else { WORK_OUTSIDE };
+        u32::try_from(bytes.len() >> 10).unwrap_or(64) + if light { 1 } else { WORK_REQUEST };
     sender.messages += 1;
     sender.present.messages = sender.present.messages.saturating_add(1);
     sender.load.add(work);
     if inside {
         sender.inside.add(work);
-        (Stage::Inside, sender.inside, INSIDE_FLOOR)
+        (Stage::Inside, sender.inside)
     } else {
         sender.present.outside = sender.present.outside.saturating_add(1);
-        (Stage::Outside, sender.load, OUTSIDE_FLOOR)
+        (Stage::Outside, sender.load)
     }
+}
+
+/// Whether there is `room` for a message inside a dialog; it is charged then.
+fn fits(sender: &mut Sender, length: usize, room: u64) -> bool {
+    if length <= LARGE || matches!(sender.rank, Rank::Peer(_)) {
+        return true;
+    }
+    let fits = sender.bytes < room.max(LARGE_BYTES);
+    sender.bytes += if fits {
+        INVITE_COPIES * length as u64
+    } else {
+        0
+    };
+    fits
 }
 
 /// Whether a message belongs to something under way, by a glance. Who cheats at it is only thinned
@@ -209,12 +240,13 @@ impl Ground {
             return true;
         }
         let (address, tick) = (flow.remote.ip(), self.sources.tick(now));
+        let room = self.sources.room / u64::from(self.shards);
         let Sources {
             table, bar, bans, ..
         } = &mut self.sources;
         let sender = table.enter(Net::source(address), tick, || rank(&self.apps, books, flow));
         let inside = seems_inside(bytes);
-        let (stage, load, floor) = charge(sender, bytes, inside);
+        let (stage, load) = charge(sender, bytes, inside);
         let banned = match bans.of(address, now) {
             // Whoever forges a peer's address may have had it banned, where a certificate names it.
             Some(BanWord::Flood) if flow.is_stream() => {
@@ -224,15 +256,12 @@ impl Ground {
             word => word.is_some(),
         };
         let shares = sender.rank.shares();
-        let height = if banned {
-            floor
-        } else {
-            floor.max(bar.height() * 2)
-        };
+        let height = READ_FLOOR.max(if banned { 0 } else { bar.height() * 2 });
         let credit = &mut sender.credit[stage as usize];
         // Over a connection nobody repeats what is dropped; it is read more slowly instead.
         let passes = (inside || !banned)
             && (flow.is_stream() || bar.passes(credit, load.per_tick() / shares, height));
+        let passes = passes && (!inside || fits(sender, bytes.len(), room));
         if banned {
             sender.strikes = 0;
         } else {

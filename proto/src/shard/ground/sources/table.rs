@@ -13,6 +13,8 @@ const PLACES: usize = 4;
 pub(super) const TICKS_PER_SECOND: u64 = 20;
 /// Refusals in a second that count against a source, if few of its requests are served.
 const REFUSED_MAX: u32 = 200;
+/// The same of wrong passwords, whatever is served.
+const GUESSES_MAX: u32 = 50;
 /// Seconds for which a call's first messages take memory, answered or not.
 const BYTES_LAST: u64 = 32;
 
@@ -66,12 +68,13 @@ pub(super) struct Tally {
     pub(super) outside: u32,
     pub(super) refused: u32,
     pub(super) begun: u32,
+    pub(super) guesses: u32,
 }
 
 impl Tally {
     fn is_flood(self) -> bool {
         let served = self.outside.saturating_sub(self.refused).max(self.begun);
-        self.refused >= REFUSED_MAX && served <= self.refused / 4
+        self.guesses >= GUESSES_MAX || self.refused >= REFUSED_MAX && served <= self.refused / 4
     }
 }
 
