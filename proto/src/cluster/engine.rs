@@ -155,7 +155,7 @@ impl<H> Cluster<H> {
             | Frame::Gaps(_)
             | Frame::Missed(_) => self.on_session_frame(seat, session, frame, now),
             Frame::Deserted(deserted) => {
-                self.upkeep().on_deserted(deserted.member, Some(from), now)
+                self.upkeep().on_deserted(deserted.member, Some(from), now);
             }
             Frame::Release(release) => self.copies().on_release(seat, release, now),
             Frame::Locate(locate) => self.copies().on_locate(seat, locate.key, now),

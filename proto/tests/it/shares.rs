@@ -103,7 +103,7 @@ fn old_tags_cost_frames_by_the_second_and_not_by_the_request() {
 /// The shard is behind whenever it has said more than 8 things in 10 ms.
 #[test]
 fn the_heaviest_source_is_refused_first() {
-    let mut world = world(1, |shares| shares.ban = Some(MS * 0));
+    let mut world = world(1, |shares| shares.ban = Some(std::time::Duration::ZERO));
     let busy = |name: &str| request("INVITE", name, 1, name, "X-Turned-Away: 486\n");
     for turn in 0..300 {
         let before = world.sent.len();
@@ -199,7 +199,7 @@ fn an_operators_word_reaches_who_was_cut_off() {
 #[test]
 fn calls_are_capped_by_source_and_in_all() {
     let mut world = world(1, |shares| {
-        (shares.calls, shares.calls_per_source) = (Some(6), Some(2))
+        (shares.calls, shares.calls_per_source) = (Some(6), Some(2));
     });
     for (from, want) in [(EVIL, 2), (CARRIER, 3), (PHONE, 1)] {
         let answered =
