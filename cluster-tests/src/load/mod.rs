@@ -308,7 +308,7 @@ impl Shared {
                     let _ = self.phones[call.phone].request(call.call, Method::Bye, door);
                 }
                 CallState::Calling | CallState::Ringing if !after.is_zero() => {
-                    wanted.ends.push_back(Placed { at: now, ..call })
+                    wanted.ends.push_back(Placed { at: now, ..call });
                 }
                 _ => {}
             }

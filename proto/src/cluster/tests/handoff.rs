@@ -384,12 +384,7 @@ fn rule_16_a_slow_heir_keeps_what_it_is_handed() {
     }
     world.drain_node(0, true);
     world.run_for(MS * 10_000);
-    assert_eq!(
-        world.cluster(0).ground.stats.claimed,
-        0,
-        "{}",
-        world.story(None)
-    );
+    assert_eq!(world.cluster(0).ground.stats.claimed, 0);
     assert_eq!(world.cluster(0).gauges().owned, 0);
     clean(&world);
 }
