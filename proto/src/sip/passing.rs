@@ -119,18 +119,23 @@ pub fn back(response: &Message) -> Option<(SocketAddr, Bytes)> {
 /// domain (RFC 3325, 5502, 5806, 7044, 7315, 8496).
 #[must_use]
 pub fn is_vouched_for(name: &str) -> bool {
-    const NAMES: [&str; 11] = [
+    const NAMES: [&str; 16] = [
+        "CC-Diversion",
         "Diversion",
         "History-Info",
         "P-Access-Network-Info",
         "P-Asserted-Identity",
+        "P-Associated-URI",
+        "P-Called-Party-ID",
         "P-Charge-Info",
         "P-Charging-Function-Addresses",
         "P-Charging-Vector",
         "P-Preferred-Identity",
         "P-Served-User",
         "P-Visited-Network-ID",
+        "Path",
         "Remote-Party-ID",
+        "Service-Route",
     ];
     NAMES.iter().any(|one| one.eq_ignore_ascii_case(name))
 }

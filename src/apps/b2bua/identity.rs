@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use callring_proto::app::{Callee, Message, Source};
 use callring_proto::sip::passing::is_vouched_for;
+use callring_proto::sip::uri::unescape;
 use callring_proto::sip::{HeaderName, NameAddr, Uri};
 use serde::{Deserialize, Serialize};
 
@@ -155,6 +156,11 @@ impl Crossing {
     /// What the other end gets of these.
     pub(super) fn screened(self, mut fields: Fields) -> Fields {
         fields.retain(|(name, value)| self.passes(name, value));
+        for (name, value) in &mut fields {
+            if self.from.trust != Trust::Trusted && is_among(name, &["Refer-To", "r"]) {
+                *value = without_claims(value);
+            }
+        }
         fields
     }
 
@@ -246,6 +252,23 @@ impl Crossing {
     }
 }
 
+/// An exchange copies the headers of a Refer-To's URI into its INVITE, which is then believed.
+fn without_claims(refer_to: &str) -> String {
+    let uri = NameAddr::parse(refer_to).ok().map(|address| address.uri);
+    let parts = uri
+        .as_ref()
+        .and_then(|uri| Some((uri.as_str(), uri.as_str().split_once('?')?)));
+    let Some((whole, (bare, headers))) = parts else {
+        return refer_to.to_owned();
+    };
+    let honest = headers.split('&').filter(|header| {
+        let mut names = header.split('?').filter_map(|one| one.split('=').next());
+        !names.any(|name| is_vouched_for(&unescape(name)))
+    });
+    let kept = format!("{bare}?{}", honest.collect::<Vec<_>>().join("&"));
+    refer_to.replace(whole, kept.trim_end_matches('?'))
+}
+
 fn is_among(name: &str, names: &[&str]) -> bool {
     names.iter().any(|one| one.eq_ignore_ascii_case(name))
 }
@@ -267,7 +290,10 @@ fn address(host: &str) -> Option<IpAddr> {
 
 fn is_internal(host: &str) -> bool {
     match address(host).map(|address| address.to_canonical()) {
-        Some(IpAddr::V4(ip)) => ip.is_private() || ip.is_loopback() || ip.is_link_local(),
+        Some(IpAddr::V4(ip)) => {
+            let shared = matches!(ip.octets(), [100, 64..128, ..]); // RFC 6598
+            ip.is_private() || ip.is_loopback() || ip.is_link_local() || shared
+        }
         Some(IpAddr::V6(ip)) => {
             ip.is_unique_local() || ip.is_loopback() || ip.is_unicast_link_local()
         }
@@ -304,4 +330,29 @@ fn rehosted(value: &str, host: &str, unfit: impl Fn(&str) -> bool) -> Option<Str
         .map(|kind| format!(";user={kind}"))
         .unwrap_or_default();
     Some(format!("{display}<{scheme}:{user}{host}{kind}>"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stranger_smuggles_no_claim_in_refer_to() {
+        let crossing = Crossing {
+            from: Party::default(),
+            to: Party::new(Trust::Trusted),
+        };
+        for (said, passed) in [
+            ("<sip:a@h?%50-Asserted-Identity=x>", "<sip:a@h>"),
+            (
+                "<sip:a@h?diversion=x&Replaces=c%3Bto-tag%3D1>;x",
+                "<sip:a@h?Replaces=c%3Bto-tag%3D1>;x",
+            ),
+        ] {
+            assert_eq!(
+                crossing.screened(vec![("Refer-To".into(), said.into())])[0].1,
+                passed
+            );
+        }
+    }
 }

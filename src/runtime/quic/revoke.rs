@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_proto::cluster::view::View;
+use callring_proto::cluster::view::{MemberState, View};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::task::JoinSet;
@@ -47,7 +47,12 @@ impl Fabric {
             Ok(self.on_revoked(line.as_bytes()).await),
         )];
         let mut asked = JoinSet::new();
-        for member in view.live().filter(|member| member.id.node != self.node) {
+        // Who is taken for dead may only be cut off, and is named as not told.
+        let others = view
+            .members()
+            .iter()
+            .filter(|member| member.state != MemberState::Left);
+        for member in others.filter(|member| member.id.node != self.node) {
             let (fabric, node, name) = (self.clone(), member.id.node, member.name.clone());
             let request = [REQUEST, line.as_bytes()].concat();
             if line.split(' ').next() != Some(&*name) {

@@ -38,7 +38,8 @@ impl<H> Handler<'_, H> {
         if before != self.upkeep.draining.on {
             self.upkeep.draining.round.stop();
             self.upkeep.draining.round.begin();
-            self.ground.arm(now, Wake::HandOver);
+            // Not only with the next turn: until then invitations would still be taken up.
+            self.ground.wake_at(now, Wake::HandOver);
         }
     }
 

@@ -108,7 +108,7 @@ impl Running<'_> {
             Effect::Send { flow, bytes } if is_trying(&bytes) => {
                 self.ground.let_trying_out(self.key, flow, bytes, now);
             }
-            Effect::Send { flow, bytes } => self.send(leg, flow, bytes),
+            Effect::Send { flow, bytes } => self.send(leg, flow, bytes, now),
             Effect::Ready(outgoing) => return Some(Held::Sip(leg, outgoing)),
             Effect::Event(event) => self.tell_app(leg, app_event(*event), now),
         }
@@ -131,7 +131,7 @@ impl Running<'_> {
                 {
                     leg.on_unsent(&bytes);
                 }
-                self.send(id, flow, bytes);
+                self.send(id, flow, bytes, now);
             }
         }
     }

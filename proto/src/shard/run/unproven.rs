@@ -7,11 +7,13 @@
 //! In no record: such a call is over within 64*T1 of its answer.
 
 use bytes::Bytes;
+use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 
 use super::Running;
 use crate::app::Books;
 use crate::base::flow::Flow;
+use crate::base::time::{Duration, Instant};
 use crate::shard::ground::Ground;
 use crate::sip::effect::LegId;
 use crate::sip::leg::reply_flow;
@@ -19,6 +21,8 @@ use crate::sip::message::Message;
 
 /// Different messages that are said whatever they cost; a final answer always is.
 const SAID_MAX: usize = 6;
+/// After so long anything may be said: a proxy wants to hear each minute that it still rings.
+const QUIET: Duration = Duration::from_secs(50);
 /// How often a 2xx is sent in 64*T1.
 const SUCCESSES: u8 = 11;
 
@@ -29,8 +33,9 @@ pub(in crate::shard) struct Unproven {
     /// Bytes that may be repeated; below zero if first words were more.
     credit: i64,
     successes: u8,
-    /// Status or method, and length: that tells repetitions well enough.
-    said: SmallVec<[([u8; 3], u16); SAID_MAX]>,
+    /// Hashes of what he has heard, and when he did last.
+    said: SmallVec<[u64; SAID_MAX]>,
+    said_at: Option<Instant>,
 }
 
 fn size(bytes: &[u8]) -> u16 {
@@ -53,24 +58,20 @@ impl Unproven {
                 back: reply_flow(request, flow),
                 credit: 2 * i64::from(size(request.bytes())),
                 said: SmallVec::new(),
+                said_at: None,
                 successes: 0,
             })
         })
     }
 
-    fn may_say(&mut self, bytes: &[u8]) -> bool {
+    fn may_say(&mut self, bytes: &[u8], now: Instant) -> bool {
         let status = bytes.strip_prefix(b"SIP/2.0 ");
-        let word = status
-            .unwrap_or(bytes)
-            .first_chunk()
-            .copied()
-            .unwrap_or_default();
-        let (print, cost) = ((word, size(bytes)), i64::from(size(bytes)));
         let class = status.and_then(|status| status.first());
         if class == Some(&b'2') && self.successes < SUCCESSES {
             self.successes += 1;
             return true;
         }
+        let (print, cost) = (SipHasher13::new().hash(bytes), i64::from(size(bytes)));
         let most = if class > Some(&b'2') {
             2 * SAID_MAX
         } else {
@@ -80,8 +81,11 @@ impl Unproven {
         if first {
             self.said.push(print);
         }
-        let may = first || self.credit >= cost;
-        self.credit -= if may { cost } else { 0 };
+        let may =
+            first || self.credit >= cost || self.said_at.is_some_and(|at| now.since(at) >= QUIET);
+        if may {
+            (self.credit, self.said_at) = (self.credit - cost, Some(now));
+        }
         may
     }
 }
@@ -104,9 +108,9 @@ impl Running<'_> {
     }
 
     /// Sends what a leg says, if it may be said.
-    pub(super) fn send(&mut self, leg: LegId, mut flow: Flow, bytes: Bytes) {
+    pub(super) fn send(&mut self, leg: LegId, mut flow: Flow, bytes: Bytes, now: Instant) {
         if let Some(unproven) = self.call.unproven.as_mut().filter(|_| leg == LegId::FIRST) {
-            if !unproven.may_say(&bytes) {
+            if !unproven.may_say(&bytes, now) {
                 return self.ground.counts.rejected.count("unproven");
             }
             if !bytes.starts_with(b"SIP/2.0 ") {
