@@ -99,6 +99,10 @@ impl Net {
         self.length <= other.length && self == Self::around(other.octets.into(), self.length)
     }
 
+    pub(crate) const fn bits(self) -> u128 {
+        u128::from_be_bytes(self.octets)
+    }
+
     pub(crate) const fn length(self) -> u8 {
         self.length
     }

@@ -17,6 +17,8 @@ use crate::wire::{Located, NotOwner, Refusal, Refuse, Standing};
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// A call that only silent members can have is looked for again after this.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
+/// No call is on the move for so long.
+const ROUTE_TRIED: Duration = Duration::from_secs(1);
 
 /// Who says that nobody has a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -211,6 +213,9 @@ impl<H> Handler<'_, H> {
         let denial = self.denial(key, now);
         if known || denial == Denial::None {
             self.doubt_hearsay(key);
+            if denial == Denial::ByAll {
+                self.forget_route(key, now);
+            }
             return self.look_later(key, now);
         }
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
@@ -258,6 +263,15 @@ impl<H> Handler<'_, H> {
             known.members.is_empty() && self.ground.is_absent(known.ballot.owner, key)
         });
         if let Some(lookup) = self.lookups.open.get_mut(&key).filter(|_| hearsay) {
+            lookup.known = None;
+        }
+    }
+
+    /// Everybody has answered, again and again, and what was known leads nowhere: it may be an old
+    /// route to a call that has died with its copies. Whoever still knows the call says so again.
+    fn forget_route(&mut self, key: CallId, now: Instant) {
+        let lookup = self.lookups.open.get_mut(&key);
+        if let Some(lookup) = lookup.filter(|one| now.since(one.since) >= ROUTE_TRIED) {
             lookup.known = None;
         }
     }

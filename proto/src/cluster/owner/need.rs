@@ -127,7 +127,6 @@ impl<H> Owned<H> {
             if key.is_name() {
                 self.unack(member); // or each word of the member's has the record sent once more
             }
-            ground.watch(member, key);
         } else {
             ground.ask_life(member, key, now);
         }
@@ -145,13 +144,12 @@ impl<H> Owned<H> {
         let told = if asked { committed } else { self.committed };
         let waits = told < self.record.version;
         if waits || self.aside.change.is_some() || !self.gate.is_empty() {
-            for member in self.record.listed().collect::<Members>() {
-                if waits && stale.contains(&member) {
-                    self.ask_again(ground, member, now);
-                } else {
-                    ground.watch(member, self.record.key);
-                }
+            for member in self.record.listed() {
+                ground.watch(member, self.record.key);
             }
+        }
+        while let Some(member) = stale.pop().filter(|_| waits) {
+            self.ask_again(ground, member, now);
         }
         if self.stage == Stage::Activating {
             if !waits {

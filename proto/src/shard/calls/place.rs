@@ -16,6 +16,8 @@ pub(in crate::shard) struct Place {
     pub(super) told: Option<Outcome>,
     /// Whose set-up it counts as.
     pub(super) source: Option<IpAddr>,
+    /// A keyed hash of that.
+    pub(super) setup: u32,
     /// It counts at its position, and with its peers.
     pub(super) counted: bool,
     /// A keyed hash of the source that it counts for; 0 if we have begun it.

@@ -2,15 +2,13 @@
 //! counts from its birth until its 2xx is acknowledged or it is over; calls that stand, and what
 //! happens inside them, are not counted, so a flood turns away new calls only.
 
-use std::net::IpAddr;
-
 use crate::base::limits::{SETUPS_MAX, SETUPS_PER_SOURCE_MAX};
 use crate::base::map::{KeyedState, Map};
 
-/// The counts.
+/// The counts. A source is its keyed hash.
 #[derive(Clone, Debug)]
 pub(super) struct Setups {
-    by_source: Map<IpAddr, u32>,
+    by_source: Map<u64, u32>,
     total: u32,
 }
 
@@ -23,7 +21,7 @@ impl Setups {
     }
 
     /// Why another call of `source` must not begin now: its name in the counters.
-    pub(super) fn refusal(&self, source: IpAddr) -> Option<&'static str> {
+    pub(super) fn refusal(&self, source: u64) -> Option<&'static str> {
         let of_source = self.by_source.get(&source).copied().unwrap_or(0);
         if of_source >= SETUPS_PER_SOURCE_MAX {
             Some("setups_per_source")
@@ -34,12 +32,12 @@ impl Setups {
         }
     }
 
-    pub(super) fn begin(&mut self, source: IpAddr) {
+    pub(super) fn begin(&mut self, source: u64) {
         *self.by_source.get_or_insert_with(source, || 0) += 1;
         self.total += 1;
     }
 
-    pub(super) fn end(&mut self, source: IpAddr) {
+    pub(super) fn end(&mut self, source: u64) {
         self.total = self.total.saturating_sub(1);
         if let Some(count) = self.by_source.get_mut(&source) {
             *count = count.saturating_sub(1);

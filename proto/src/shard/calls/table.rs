@@ -127,14 +127,15 @@ impl Calls {
     }
 
     fn caller(&self, source: Net) -> u32 {
-        u32::try_from(guarded(&source, &self.hasher) >> 32)
+        u32::try_from(guarded(&source.bits(), &self.hasher) >> 32)
             .unwrap_or(0)
             .max(1)
     }
 
     /// Why another call of `source` must not begin now: its name in the counters.
     pub(in crate::shard) fn no_setup(&self, source: IpAddr) -> Option<&'static str> {
-        self.setups.refusal(source)
+        self.setups
+            .refusal(spread(self.caller(Net::source(source))))
     }
 
     pub(in crate::shard) fn entries(&self) -> Entries {
@@ -153,16 +154,20 @@ impl Calls {
         if let Some(invite) = &call.place.invite {
             self.invites.insert(invite.clone(), key);
         }
-        if let Some(source) = call.place.source {
-            self.setups.begin(source);
+        let dialog = call.sip.first().dialog();
+        let caller = self.caller(Net::source(
+            call.place.source.unwrap_or(dialog.flow.remote.ip()),
+        ));
+        if call.place.source.is_some() {
+            call.place.setup = caller;
+            self.setups.begin(spread(caller));
         }
         if call.sip.ended().is_none() {
             call.place.counted = true;
             *self.positions.get_or_insert_with(key.position, || 0) += 1;
             self.live = self.live.saturating_add(1);
-            let dialog = call.sip.first().dialog();
             if dialog.orientation == Orientation::Uas {
-                call.place.caller = self.caller(Net::source(dialog.flow.remote.ip()));
+                call.place.caller = caller;
                 *self
                     .callers
                     .get_or_insert_with(spread(call.place.caller), || 0) += 1;
@@ -180,8 +185,8 @@ impl Calls {
         if call.place.counted {
             self.uncount(key, call.place.caller);
         }
-        if let Some(source) = call.place.source {
-            self.setups.end(source);
+        if call.place.source.is_some() {
+            self.setups.end(spread(call.place.setup));
         }
         self.drop_invite(key, call.place.invite.take());
         Some(call)
@@ -194,8 +199,8 @@ impl Calls {
         };
         let first = call.sip.first();
         let standing = first.dialog().stage != Stage::Early && !first.is_unacked();
-        if standing && let Some(source) = call.place.source.take() {
-            self.setups.end(source);
+        if standing && call.place.source.take().is_some() {
+            self.setups.end(spread(call.place.setup));
         }
         let ended = call.place.counted && call.sip.ended().is_some();
         if ended {

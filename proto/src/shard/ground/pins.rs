@@ -74,6 +74,9 @@ impl Pins {
 
     /// Something has come for a call. Whether it answers a question of these.
     pub(in crate::shard) fn hear(&mut self, key: CallId, message: &Message, flow: &Flow) -> bool {
+        if self.open.is_empty() {
+            return false;
+        }
         let own = self
             .open
             .range_mut((key, LegId::FIRST)..)

@@ -155,7 +155,7 @@ impl Table {
 
     fn row(&mut self, net: Net) -> &mut Vec<Sender> {
         self.rows.resize_with(ROWS, Vec::new);
-        let hash = guarded(&net, &self.hasher) % ROWS as u64;
+        let hash = guarded(&net.bits(), &self.hasher) % ROWS as u64;
         &mut self.rows[usize::try_from(hash).unwrap_or(0)]
     }
 
