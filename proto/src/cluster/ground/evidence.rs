@@ -191,7 +191,8 @@ impl<H> Ground<H> {
             .policy
             .silence
             .max(Duration::from_secs(1) * seats / PINGS_PER_SECOND);
-        if !nothing || self.releases_due() > 0 {
+        // What has waited for a member, and is done, is forgotten with its next word.
+        if !nothing || self.releases_due() > 0 || self.under_way() > 0 {
             for seat in linked {
                 let fresh = self
                     .liveness
