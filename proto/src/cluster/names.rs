@@ -161,6 +161,17 @@ impl<H> Ground<H> {
         others.take(count).collect()
     }
 
+    /// Members that may have a name wherever it lies: they have not said yet what they are, and so
+    /// have no place on the ring of a node that has just started.
+    pub(super) fn unplaced(&self, key: CallId) -> impl Iterator<Item = MemberId> {
+        let live = key
+            .is_name()
+            .then(|| self.view().live())
+            .into_iter()
+            .flatten();
+        live.filter(|info| !info.known).map(|info| info.id)
+    }
+
     /// The first member at a name's place that is there, without those that are known not to be the
     /// one (N2).
     pub(super) fn first_at(&self, key: CallId, besides: &[MemberId]) -> Option<MemberId> {

@@ -137,6 +137,7 @@ impl Claiming {
         whom.extend(self.owner());
         whom.extend(ground.view().holders(key.position, reach));
         whom.extend(ground.previous().holders(key.position, reach));
+        whom.extend(ground.unplaced(key));
         if self.wide {
             whom.extend(ground.view().live().map(|info| info.id));
         }

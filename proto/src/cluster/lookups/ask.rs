@@ -54,7 +54,11 @@ impl<H> Handler<'_, H> {
         let reach = copies.saturating_mul(if key.is_name() { 2 } else { 1 });
         let present = self.ground.view().holders(key.position, reach);
         let previous = self.ground.previous().holders(key.position, reach);
-        present.into_iter().chain(previous).collect()
+        present
+            .into_iter()
+            .chain(previous)
+            .chain(self.ground.unplaced(key))
+            .collect()
     }
 
     /// Asks the next circle of members, or concludes that nobody knows.
