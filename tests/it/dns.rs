@@ -290,11 +290,12 @@ impl Drop for Dnsmasq {
 /// same targets.
 #[test]
 fn dnsmasq_is_understood() {
-    let port = UdpSocket::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port();
+    // It listens for TCP too; and below the ports that the system hands to others meanwhile.
+    let is_free = |port: &u16| {
+        let at = ("127.0.0.1", *port);
+        UdpSocket::bind(at).is_ok() && std::net::TcpListener::bind(at).is_ok()
+    };
+    let port = (15_353..16_000).find(is_free).expect("a port is free");
     let path = std::env::var("PATH").unwrap_or_default();
     let child = Command::new("dnsmasq")
         .env("PATH", format!("{path}:/usr/sbin"))

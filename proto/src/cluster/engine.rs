@@ -253,6 +253,9 @@ impl<H> Cluster<H> {
                 Wake::Sweep => self.upkeep().sweep_some(now),
                 Wake::Pings => {
                     let nothing = self.calls.is_empty() && self.births.is_idle();
+                    if nothing && self.lookups.len() == 0 {
+                        self.ground.forget_waits();
+                    }
                     self.ground.keep_warm(nothing, now);
                 }
                 Wake::HandOver => self.upkeep().hand_over_some(now),

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::liveness::{Expired, Seat};
-use super::waiting::GO_ON;
+use super::waiting::{GO_ON, Waiting};
 use super::{Ground, Wake};
 use crate::base::ids::{CallId, MemberId};
 use crate::base::time::{Duration, Instant};
@@ -108,6 +108,11 @@ impl<H> Ground<H> {
         self.under_way() >= CONGESTED
     }
 
+    /// There is nothing that could wait, and no word is asked for that would clear the list.
+    pub(in crate::cluster) fn forget_waits(&mut self) {
+        self.watch = Waiting::default();
+    }
+
     /// How many calls wait for members.
     pub(in crate::cluster) fn waits(&self) -> usize {
         self.watch.count(|_| true)
@@ -191,8 +196,7 @@ impl<H> Ground<H> {
             .policy
             .silence
             .max(Duration::from_secs(1) * seats / PINGS_PER_SECOND);
-        // What has waited for a member, and is done, is forgotten with its next word.
-        if !nothing || self.releases_due() > 0 || self.under_way() > 0 {
+        if !nothing || self.releases_due() > 0 {
             for seat in linked {
                 let fresh = self
                     .liveness

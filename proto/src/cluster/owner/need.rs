@@ -148,8 +148,8 @@ impl<H> Owned<H> {
                 ground.watch(member, self.record.key);
             }
         }
-        while let Some(member) = stale.pop().filter(|_| waits) {
-            self.ask_again(ground, member, now);
+        for member in stale.iter().filter(|_| waits) {
+            self.ask_again(ground, *member, now);
         }
         if self.stage == Stage::Activating {
             if !waits {
