@@ -293,7 +293,7 @@ fn dnsmasq_is_understood() {
     // It listens for TCP too; and below the ports that the system hands to others meanwhile.
     let is_free = |port: &u16| {
         let at = ("127.0.0.1", *port);
-        UdpSocket::bind(at).is_ok() && std::net::TcpListener::bind(at).is_ok()
+        UdpSocket::bind(at).is_ok() && TcpListener::bind(at).is_ok()
     };
     let port = (15_353..16_000).find(is_free).expect("a port is free");
     let path = std::env::var("PATH").unwrap_or_default();

@@ -297,8 +297,8 @@ impl SipCall {
     /// said which: all are ended, for the other peers still talk, and a BYE to who has sent one
     /// does no harm.
     pub fn ended_elsewhere(&mut self) {
-        let up = self.legs_mut().filter(|leg| leg.ended().is_none()).count();
-        if up > 1 {
+        // Also if only one of them is left: it may be the other one's phone that has hung up.
+        if !self.others.is_empty() {
             self.hang_up_all();
         } else {
             self.legs_mut().for_each(Leg::ended_elsewhere);
