@@ -148,8 +148,8 @@ impl<H> Owned<H> {
                 ground.watch(member, self.record.key);
             }
         }
-        for member in stale.iter().filter(|_| waits) {
-            self.ask_again(ground, *member, now);
+        while waits && !stale.is_empty() {
+            self.ask_again(ground, stale.remove(0), now);
         }
         if self.stage == Stage::Activating {
             if !waits {
