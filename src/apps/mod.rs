@@ -3,6 +3,8 @@
 
 pub mod answer;
 pub mod b2bua;
+pub mod remote;
+pub mod sound;
 
 pub use answer::{Answer, AnswerOptions};
 pub use b2bua::B2bua;
