@@ -40,7 +40,6 @@
 pub mod apps;
 #[cfg(feature = "server")]
 mod files;
-mod http;
 mod memory;
 mod node;
 pub mod pki;
@@ -61,6 +60,11 @@ pub mod config;
 pub mod demo;
 #[doc(hidden)]
 pub mod dns;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod exchange;
+#[doc(hidden)]
+pub mod http;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod preflight;

@@ -1,4 +1,4 @@
-//! `[admin]`: where the admin interface listens, and what it needs for that. Beyond loopback it has
+//! `[admin]` and `[api]`: where each listens, and what it needs for that. Beyond loopback it has
 //! TLS and tokens, or the configuration is refused.
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -13,7 +13,7 @@ use crate::pki::{self, PkiError};
 /// Where it listens if nothing is said.
 const LISTEN_DEFAULT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8060);
 
-/// `[admin]`, validated.
+/// `[admin]` or `[api]`, validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Admin {
     /// Where the admin interface listens.
@@ -109,10 +109,36 @@ impl DraftAdmin {
         }
     }
 
-    /// Judges. `pki` is the cluster's directory: beyond loopback the node's own certificate serves
-    /// if no other is named.
+    /// Judges `[api]`, which listens only where it is told to.
+    pub(super) fn api(
+        &self,
+        name: &str,
+        pki: Option<&Path>,
+        problems: &mut Vec<Problem>,
+    ) -> Option<Admin> {
+        if self.listen.is_none() {
+            let text = "[api] needs listen = \"IP:PORT\"";
+            problems.extend(self.token_file.iter().map(|given| given.problem(text)));
+            return None;
+        }
+        Some(self.judge("api", name, pki, problems))
+    }
+
+    /// Judges `[admin]`.
     pub(super) fn check(
         &self,
+        name: &str,
+        pki: Option<&Path>,
+        problems: &mut Vec<Problem>,
+    ) -> Admin {
+        self.judge("admin", name, pki, problems)
+    }
+
+    /// Judges. `pki` is the cluster's directory: beyond loopback the node's own certificate serves
+    /// if no other is named.
+    fn judge(
+        &self,
+        table: &str,
         name: &str,
         pki: Option<&Path>,
         problems: &mut Vec<Problem>,
@@ -144,7 +170,7 @@ impl DraftAdmin {
             }
             if !lacks.is_empty() {
                 problems.push(open.problem(format!(
-                    "{listen} can be reached from outside this machine, so [admin] needs {}",
+                    "{listen} can be reached from outside this machine, so [{table}] needs {}",
                     lacks.join(" and ")
                 )));
             }

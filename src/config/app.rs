@@ -15,6 +15,7 @@ use super::draft::Draft;
 use super::known::{self, PeerLogin};
 use super::periodic::{self, TaskConfig};
 use super::place::{Place, Problem};
+use super::remote::RemoteConfig;
 use super::routing::{self, Usual};
 use super::users::UsersFile;
 use super::words;
@@ -35,13 +36,15 @@ const SESSION_EXPIRES_S_MAX: u64 = 86_400;
 /// A call stops looking for its phone soon after this.
 const FLOW_WAIT_S_MAX: u64 = 150;
 
-/// An application that ships in the binary.
+/// An application that a configuration can name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppKind {
     /// Rings, answers, takes part in the dialog, hangs up.
     Answer,
     /// Joins callers to where routes say.
     B2bua,
+    /// Runs elsewhere: the `[app.NAME]` of this name.
+    Remote(&'static str),
 }
 
 /// `[app]`, `[[peer]]`, `[[route]]` and `[[task]]`, validated.
@@ -51,6 +54,8 @@ pub struct AppConfig {
     pub kind: AppKind,
     /// What `answer` does. Its media address follows from the listeners.
     pub answer: AnswerOptions,
+    /// Those that run elsewhere.
+    pub remotes: Vec<RemoteConfig>,
     /// Who may call, and where calls go.
     pub routes: Routes,
     /// What one member runs for all, again and again.
@@ -74,6 +79,7 @@ impl AppKind {
         match self {
             Self::Answer => "answer",
             Self::B2bua => "b2bua",
+            Self::Remote(name) => name,
         }
     }
 }
@@ -111,6 +117,9 @@ impl AppConfig {
         for PeerLogin { peer, user, .. } in &self.logins {
             text += &format!(" {peer:?} {user:?}"); // each member may keep its file elsewhere
         }
+        for remote in &self.remotes {
+            text += &format!(" {:?}", remote.settings); // each member may have it beside itself
+        }
         for task in &self.tasks {
             text += &format!(" {task:?}");
         }
@@ -133,7 +142,7 @@ impl AppConfig {
         let answer = Answer::new(options).with_peers(routes.clone());
         let b2bua = B2bua::new(routes);
         let apps = match self.kind {
-            AppKind::Answer => Apps::from(answer).with(b2bua),
+            AppKind::Answer | AppKind::Remote(_) => Apps::from(answer).with(b2bua),
             AppKind::B2bua => Apps::from(b2bua).with(answer),
         };
         let apps = self.tasks.iter().fold(apps, TaskConfig::add);
@@ -167,14 +176,20 @@ impl AppConfig {
 
 impl Judge {
     pub(super) fn app(&mut self, draft: &Draft, sip: &[SipListener]) -> AppConfig {
-        let kind = self.word(draft.app.as_ref(), &words::APPS, AppKind::Answer);
+        let remotes = self.remotes(&draft.remotes, draft.api.listen.is_some());
+        let names = remotes.iter().map(|remote| remote.settings.name);
+        let named = names.map(|name| (name, AppKind::Remote(name)));
+        let apps: Vec<_> = words::APPS.into_iter().chain(named).collect();
+        let kind = self.word(draft.app.as_ref(), &apps, AppKind::Answer);
         let usual = Usual {
             app: kind,
+            apps: &apps,
             when: draft.when.is_some(),
         };
         let routes = routing::judge(&draft.peers, &draft.routes, usual, &mut self.problems);
         let mut app = AppConfig {
             kind,
+            remotes,
             answer: self.answer(draft),
             routes,
             tasks: periodic::judge(&draft.tasks, &mut self.problems),

@@ -57,6 +57,7 @@ pub(super) fn check(draft: &Draft, problems: Vec<Problem>) -> Result<Config, Pro
     let admin = draft.admin.check(&name, pki, &mut judge.problems);
     let path = |given: &Given<String>| PathBuf::from(&given.value);
     let config = Config {
+        api: draft.api.api(&name, pki, &mut judge.problems),
         name,
         zone: judge.zone(draft.zone.as_ref()),
         weight: judge.number(draft.weight.as_ref(), 0, WEIGHT_MAX, 100),
@@ -405,7 +406,7 @@ impl Judge {
                 .push(app_data.problem(format!("app_data = false is {NOT_YET}")));
         }
         // What joins two legs has more to lose while one of them rings.
-        let joins = draft.app.as_ref().is_some_and(|app| app.value == "b2bua");
+        let joins = draft.app.as_ref().is_some_and(|app| app.value != "answer");
         let usual = if joins { When::Early } else { When::Confirmed };
         let replication = Replication {
             copies: self.number(draft.copies.as_ref(), 1, COPIES_MAX, 3),

@@ -9,6 +9,7 @@ use super::env::Env;
 use super::peering::{DraftPeer, read_peer};
 use super::periodic::{DraftTask, read_task};
 use super::place::{Given, Place, Problem, Problems};
+use super::remote::DraftRemote;
 use super::routing::{DraftRoute, read_route};
 use super::tree::{Document, Section};
 
@@ -65,6 +66,8 @@ pub(crate) struct Draft {
     /// By [`super::shares::KEYS`].
     pub(crate) shares: [Option<Given<u64>>; 5],
     pub(super) admin: DraftAdmin,
+    pub(super) api: DraftAdmin,
+    pub(super) remotes: Vec<DraftRemote>,
     pub(crate) app: Option<Given<String>>,
     pub(crate) ring_after_ms: Option<Given<u64>>,
     pub(crate) ring_ms: Option<Given<u64>>,
@@ -114,14 +117,11 @@ impl Draft {
         if let Some(admin) = top.table("admin") {
             draft.admin = DraftAdmin::read(admin);
         }
-        if let Some(mut app) = top.table("app") {
-            draft.app = app.string("kind");
-            draft.ring_after_ms = app.number("ring_after_ms");
-            draft.ring_ms = app.number("ring_ms");
-            draft.hangup_after_s = app.number("hangup_after_s");
-            draft.hangup_url = app.string("hangup_url");
-            draft.open = app.boolean("open");
-            app.finish();
+        if let Some(api) = top.table("api") {
+            draft.api = DraftAdmin::read(api);
+        }
+        if let Some(app) = top.table("app") {
+            draft.read_app(app);
         }
         if let Some(mut registrar) = top.table("registrar") {
             draft.domains = registrar.strings("domains").unwrap_or_default();
@@ -149,6 +149,18 @@ impl Draft {
         }
         top.finish();
         Ok((draft, document.into_problems()))
+    }
+
+    fn read_app(&mut self, mut app: Section<'_, '_>) {
+        self.app = app.string("kind");
+        self.ring_after_ms = app.number("ring_after_ms");
+        self.ring_ms = app.number("ring_ms");
+        self.hangup_after_s = app.number("hangup_after_s");
+        self.hangup_url = app.string("hangup_url");
+        self.open = app.boolean("open");
+        let named = app.other_tables().into_iter();
+        self.remotes = named.map(DraftRemote::read).collect();
+        app.finish();
     }
 
     fn read_node(&mut self, mut node: Section<'_, '_>) {

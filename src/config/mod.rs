@@ -10,6 +10,7 @@
 //! | `check` | the settings judged, all defaults |
 //! | `app`, `admin` | the same for `[app]`, `[admin]` |
 //! | `peering`, `routing`, `periodic` | the same for `[[peer]]`, `[[route]]`, `[[task]]` |
+//! | `remote` | the same for `[app.NAME]` |
 //! | `shares` | what one source may take |
 //! | `known` | what peers know us by |
 //! | `users` | who has a password here |
@@ -30,6 +31,7 @@ mod known;
 mod peering;
 mod periodic;
 mod place;
+mod remote;
 mod routing;
 mod shares;
 mod show;
@@ -55,6 +57,7 @@ pub use self::env::Env;
 pub use self::known::PeerLogin;
 pub use self::periodic::TaskConfig;
 pub use self::place::{Place, Problem, Problems};
+pub use self::remote::RemoteConfig;
 pub use self::show::Setting;
 pub use self::users::UsersFile;
 use crate::node::{
@@ -128,6 +131,8 @@ pub struct Config {
     pub replication: Replication,
     /// Where the admin interface listens, and how it is guarded.
     pub admin: Admin,
+    /// The same for workers, and for who begins, signals and watches calls; `None`: nowhere.
+    pub api: Option<Admin>,
     /// The applications.
     pub app: AppConfig,
     /// What is allowed and yet probably not meant. One line each.

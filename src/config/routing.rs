@@ -15,7 +15,7 @@ use super::words;
 use crate::apps::b2bua::Rules;
 use crate::apps::b2bua::routes::{Hook, Matches, REGISTERED, Route, Routes};
 use crate::apps::b2bua::{accounts, is_reserved};
-use crate::tasks::post;
+use crate::http::Url;
 
 /// Longest a target may ring: an hour, for what queues.
 const RING_TIMEOUT_S_MAX: u64 = 3_600;
@@ -95,7 +95,9 @@ pub(super) fn read_route(mut route: Section<'_, '_>) -> DraftRoute {
 
 /// What holds for routes that say nothing else.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Usual {
+pub(super) struct Usual<'a> {
+    /// All that can be named.
+    pub(super) apps: &'a [(&'a str, AppKind)],
     /// The node's own application.
     pub(super) app: AppKind,
     /// `[replication]` says when calls have copies, so it is not the application's to say.
@@ -106,7 +108,7 @@ pub(super) struct Usual {
 pub(super) fn judge(
     peers: &[DraftPeer],
     routes: &[DraftRoute],
-    usual: Usual,
+    usual: Usual<'_>,
     problems: &mut Vec<Problem>,
 ) -> Routes {
     let drafts = peers;
@@ -135,7 +137,7 @@ pub(super) fn judge(
     }
 }
 
-fn pattern(given: Option<&Given<String>>, problems: &mut Vec<Problem>) -> Option<Regex> {
+pub(super) fn pattern(given: Option<&Given<String>>, problems: &mut Vec<Problem>) -> Option<Regex> {
     let given = given?;
     match Regex::new(&given.value) {
         Ok(pattern) => Some(pattern),
@@ -149,12 +151,13 @@ fn pattern(given: Option<&Given<String>>, problems: &mut Vec<Problem>) -> Option
 fn judge_route(
     draft: &DraftRoute,
     peers: &[&str],
-    usual: Usual,
+    usual: Usual<'_>,
     problems: &mut Vec<Problem>,
 ) -> Route {
     let [uri, to, from] = draft.patterns.each_ref();
-    let app = word(draft.app.as_ref(), &words::APPS, problems);
-    let joins = app.unwrap_or(usual.app) == AppKind::B2bua;
+    let app = word(draft.app.as_ref(), usual.apps, problems);
+    let kind = app.unwrap_or(usual.app);
+    let joins = kind != AppKind::Answer;
     let when = word(draft.when.as_ref(), &words::WHEN, problems);
     // What joins two legs has more to lose while one of them rings.
     let when = when.map(|when| when == When::Early);
@@ -182,7 +185,7 @@ fn judge_route(
         from: pattern(from.as_ref(), problems),
         header,
         peer: draft.peer.as_ref().map(|peer| peer.value.clone()),
-        methods: methods(draft.method.as_ref(), joins, problems),
+        methods: methods(draft.method.as_ref(), kind, problems),
     };
     for target in &draft.to {
         if let Err(text) = target_fits(&target.value) {
@@ -218,7 +221,17 @@ fn word<T: Copy>(
 }
 
 /// What a route is for: what `match` says, or all that its application serves.
-fn methods(given: Option<&Given<String>>, joins: bool, problems: &mut Vec<Problem>) -> Vec<Method> {
+fn methods(
+    given: Option<&Given<String>>,
+    kind: AppKind,
+    problems: &mut Vec<Problem>,
+) -> Vec<Method> {
+    if let AppKind::Remote(name) = kind {
+        let other = given.filter(|given| given.value != "INVITE");
+        problems.extend(other.map(|given| given.problem(format!("{name} takes only INVITE"))));
+        return vec![Method::Invite];
+    }
+    let joins = kind == AppKind::B2bua;
     let known = [
         ("INVITE", Method::Invite),
         ("SUBSCRIBE", Method::Subscribe),
@@ -333,13 +346,25 @@ fn hook(draft: &DraftRoute, problems: &mut Vec<Problem>) -> Option<Hook> {
 /// A URL that something is asked of.
 pub(super) fn url(given: Option<&Given<String>>, problems: &mut Vec<Problem>) -> Option<String> {
     let url = given?;
-    if let Err(why) = post::place(&url.value) {
-        let shown = url.value.escape_debug();
-        problems.push(url.problem(format!(
-            "\"{shown}\" can't be asked: {why}, e.g. http://127.0.0.1:9000/route"
-        )));
-    }
+    allowed_url(url, true, problems);
     Some(url.value.clone())
+}
+
+pub(super) fn allowed_url(
+    given: &Given<String>,
+    plain: bool,
+    problems: &mut Vec<Problem>,
+) -> Option<Url> {
+    let why = match given.value.parse::<Url>() {
+        Ok(url) => match url.allowed(plain) {
+            Ok(()) => return Some(url),
+            Err(why) => why.to_owned(),
+        },
+        Err(why) => format!("{why}, e.g. http://127.0.0.1:9000/route"),
+    };
+    let shown = given.value.escape_debug();
+    problems.push(given.problem(format!("\"{shown}\" can't be asked: {why}")));
+    None
 }
 
 /// A target with something in the place of its groups.
@@ -422,11 +447,14 @@ pub(super) fn unregistered(drafts: &[DraftRoute], app: &AppConfig) -> Vec<Proble
 pub(super) fn idle(drafts: &[DraftRoute], app: &AppConfig) -> Vec<String> {
     let served = drafts.iter().zip(&app.routes.routes);
     let served = served.filter(|(_, route)| !is_joined(route, app.kind));
-    let given = served.filter_map(|(draft, _)| draft.to.first());
+    let given = served.filter_map(|(draft, route)| Some((draft.to.first()?, route.app)));
     given
-        .map(|to| {
-            let text = "`answer` serves this route and sends nothing on: take `to` out, or add \
-                        app = \"b2bua\"";
+        .map(|(to, name)| {
+            let name = name.unwrap_or(app.kind.name());
+            let text = format!(
+                "`{name}` serves this route and sends nothing on: take `to` out, or add \
+                 app = \"b2bua\""
+            );
             to.problem(text).to_string()
         })
         .collect()

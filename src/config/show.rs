@@ -15,7 +15,7 @@ use super::{AppKind, Config, words};
 use crate::apps::AnswerOptions;
 
 /// Tables in the order of the example.
-const TABLES: [&str; 12] = [
+const TABLES: &[&str] = &[
     "node",
     "sip",
     "sip.listener",
@@ -23,6 +23,7 @@ const TABLES: [&str; 12] = [
     "replication",
     "limits",
     "admin",
+    "api",
     "app",
     "registrar",
     "peer",
@@ -69,9 +70,22 @@ pub(super) fn list(
     for one in written {
         list.add_written(file, one);
     }
+    for remote in &draft.remotes {
+        for (key, value) in remote.defaults() {
+            list.add_from(
+                &format!("app.{}", remote.name.value),
+                None,
+                key,
+                value,
+                None,
+            );
+        }
+    }
     let order = |setting: &Setting| {
-        let place = TABLES.iter().position(|table| *table == setting.table);
-        (place.unwrap_or(TABLES.len()), setting.item)
+        let name = setting.table.strip_prefix("app.").map(str::to_owned);
+        let own = name.as_ref().map_or(&*setting.table, |_| "app");
+        let place = TABLES.iter().position(|table| *table == own);
+        (place.unwrap_or(TABLES.len()), name, setting.item)
     };
     // Stable: within a table the order stays.
     list.0.sort_by_key(order);

@@ -120,7 +120,13 @@ impl Document<'_> {
         for (key, value) in table {
             let tables = |items: &DeArray<'_>| items.iter().all(|item| item.get_ref().is_table());
             match value.get_ref() {
-                DeValue::Array(items) if !items.is_empty() && tables(items) => {
+                // Only there tables have names of the user's choice.
+                DeValue::Table(_) if path == "app" => {
+                    self.collect(&format!("{path}.{}", key.get_ref()), None, value, found);
+                }
+                DeValue::Array(items)
+                    if !path.contains('.') && !items.is_empty() && tables(items) =>
+                {
                     self.collect(&format!("{path}.{}", key.get_ref()), None, value, found);
                 }
                 plain => found.push(Written {
@@ -140,7 +146,7 @@ fn to_json(value: &DeValue<'_>) -> Value {
         DeValue::String(text) => Value::from(text.as_ref()),
         DeValue::Integer(digits) => i64::from_str_radix(digits.as_str(), digits.radix())
             .map_or_else(|_| Value::from(digits.as_str()), Value::from),
-        DeValue::Float(digits) => Value::from(digits.as_str()),
+        DeValue::Float(digits) => digits.as_str().parse::<f64>().ok().into(),
         DeValue::Boolean(value) => Value::from(*value),
         DeValue::Datetime(time) => Value::from(time.to_string()),
         DeValue::Array(items) => items.iter().map(|item| to_json(item.get_ref())).collect(),
@@ -160,7 +166,7 @@ pub(crate) struct Section<'t, 'a> {
     path: String,
     span: Range<usize>,
     table: &'t DeTable<'a>,
-    asked: Vec<&'static str>,
+    asked: Vec<&'t str>,
 }
 
 impl<'t, 'a> Section<'t, 'a> {
@@ -199,6 +205,38 @@ impl<'t, 'a> Section<'t, 'a> {
             }
         }
         Some(strings)
+    }
+
+    /// A string, or a list of them.
+    pub(crate) fn one_or_more(&mut self, key: &'static str) -> Vec<Given<String>> {
+        let mut all = self.table.iter();
+        if all.any(|(name, value)| name.get_ref() == key && value.get_ref().is_str()) {
+            return self.string(key).into_iter().collect();
+        }
+        self.strings(key).unwrap_or_default()
+    }
+
+    /// Whatever stands there, as JSON.
+    pub(crate) fn json(&mut self, key: &'static str) -> Option<Given<Value>> {
+        let (value, place) = self.take(key)?;
+        let value = to_json(value.get_ref());
+        Some(Given { value, place })
+    }
+
+    /// The tables within this one that nobody has asked for, by their names.
+    pub(crate) fn other_tables(&mut self) -> Vec<(String, Self)> {
+        let mut found = Vec::new();
+        for (key, value) in self.table {
+            let name: &str = key.get_ref();
+            if let Some(table) = value.get_ref().as_table()
+                && !self.asked.contains(&name)
+            {
+                self.asked.push(name);
+                let shown = name.escape_debug().to_string();
+                found.push((name.to_owned(), self.child(&shown, value.span(), table)));
+            }
+        }
+        found
     }
 
     /// A whole number, not negative.

@@ -96,6 +96,8 @@ fn identity(config: &Config, env: &Env) -> Result<Option<Identity>, String> {
 fn no_other_app(settings: &[Setting]) -> Outcome {
     let of_app = |one: &Setting| {
         ["app", "peer", "route", "registrar"].contains(&&*one.table)
+            || one.table == "api"
+            || one.table.starts_with("app.")
             || one.key == "session_expires_s"
     };
     let given = settings

@@ -35,7 +35,8 @@ impl Tasks {
     /// Those that the product's own applications use: [`post`].
     #[must_use]
     pub fn builtin() -> Self {
-        Self::new().with(post::NAME, post::run)
+        let client = crate::http::Client::new(true);
+        Self::new().with(post::NAME, move |run| post::run(client.clone(), run))
     }
 
     /// With one more; it takes the place of another of the same name. Each run is a task of its own

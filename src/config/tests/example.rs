@@ -9,7 +9,7 @@ pub(super) fn full() -> String {
         key.is_some_and(|key| !key.contains(' '))
     };
     let line = |line| match str::strip_prefix(line, "# ") {
-        Some(rest) if is_key(rest) || rest == "[[task]]" => rest,
+        Some(rest) if is_key(rest) || ["[[task]]", "[app.menu]"].contains(&rest) => rest,
         _ => line,
     };
     EXAMPLE
@@ -40,6 +40,7 @@ fn every_known_key_is_in_the_example() {
     for table in tables {
         let (head, body) = table.split_once('\n').unwrap();
         let inline = body.lines().filter_map(|line| line.split_once(" = { "));
+        let inline = inline.filter(|(key, _)| !key.contains('['));
         let inline =
             inline.map(|(key, rest)| (format!("{head}\n{key} = {{ {nobody} = 1 }}"), rest));
         let own = (format!("{head}\n{nobody} = 1"), body);

@@ -106,9 +106,9 @@ fn complaints_name_place_and_remedy() {
             "2: route.match.peer: there is no [[peer]] \"x\"",
         ),
         (
-            "[[route]]\nurl = \"https://a/r\"",
-            "2: route.url: \"https://a/r\" can't be asked: it has to begin with http://, e.g. \
-             http://127.0.0.1:9000/route",
+            "[[route]]\nurl = \"ftp://a/r\"",
+            "2: route.url: \"ftp://a/r\" can't be asked: it has to begin with http:// or \
+             https://, e.g. http://127.0.0.1:9000/route",
         ),
         (
             "[[route]]\nurl_timeout_ms = 40000",

@@ -213,14 +213,7 @@ pub(super) fn acceptor(
 /// Handshakes of ours, as whoever is known as `host`. Believed is whom this machine believes: its
 /// own list of authorities, or that of `SSL_CERT_FILE`.
 pub(super) fn connector(all: &Arc<Certificates>, host: &str) -> Result<TlsConnector, String> {
-    let mut roots = RootCertStore::empty();
-    let found = rustls_native_certs::load_native_certs();
-    let (good, _) = roots.add_parsable_certificates(found.certs);
-    if good == 0 {
-        let why = found.errors.first().map(ToString::to_string);
-        let why = why.unwrap_or_else(|| "there are none".into());
-        return Err(format!("authorities of this machine can't be read: {why}"));
-    }
+    let roots = crate::http::machine_roots()?;
     let provider = Arc::new(ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13, &TLS12])

@@ -1,5 +1,5 @@
-//! One request over HTTP/1.1, one connection each. Must not know what is asked: the admin client
-//! and the durable tasks do.
+//! One request over a connection of the caller's own, which ends with it. Must not know what is
+//! asked: the admin client does.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -8,27 +8,8 @@ use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 
-/// Sends `body`, which is JSON, to `path` at `authority`, and takes up to `most` bytes of answer.
-/// How long that may take is the caller's to say.
-///
-/// # Errors
-/// Why there is no answer: a line for people.
-pub(crate) async fn exchange(
-    authority: &str,
-    (method, path): (Method, &str),
-    body: Bytes,
-    most: usize,
-) -> Result<(StatusCode, Bytes), String> {
-    let request = request(authority, (method, path), body)?;
-    let stream = TcpStream::connect(authority)
-        .await
-        .map_err(|error| error.to_string())?;
-    send(stream, request, most).await
-}
-
-/// What [`exchange`] sends, for those who have something to add to it.
+/// A request with JSON for `path` at `authority`.
 pub(crate) fn request(
     authority: &str,
     (method, path): (Method, &str),
@@ -43,7 +24,7 @@ pub(crate) fn request(
         .map_err(|error| error.to_string())
 }
 
-/// The same over a connection that stands.
+/// Sends it, and takes up to `most` bytes of answer.
 pub(crate) async fn send(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     request: Request<Full<Bytes>>,

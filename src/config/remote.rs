@@ -1,0 +1,171 @@
+//! `[app.NAME]`: applications that run elsewhere, read and judged. Opens none of the files named.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::check::Judge;
+use super::place::Given;
+use super::tree::Section;
+use super::{routing, words};
+use crate::apps::remote::Settings;
+use crate::http::Url;
+
+/// Most applications, and most URLs of one.
+const APPS_MAX: usize = 256;
+const URLS_MAX: usize = 16;
+/// A name lies in each record.
+const NAME_BYTES_MAX: usize = 32;
+/// Its numbers: key, most, default.
+const NUMBERS: [(&str, u64, u64); 4] = [
+    ("timeout_ms", 30_000, 3_000),
+    ("patience_s", 3_600, 20),
+    ("max_asked", 65_536, 256),
+    ("legless_s", 30 * 86_400, 86_400),
+];
+
+/// An `[app.NAME]`, validated.
+#[derive(Clone, Debug)]
+pub struct RemoteConfig {
+    /// What its calls go by.
+    pub settings: Settings,
+    /// Where it is asked, the first that answers; none: its workers connect.
+    pub urls: Vec<Url>,
+    /// What requests are signed with.
+    pub secret_file: Option<PathBuf>,
+    /// The directory of what `play` names.
+    pub sounds: Option<PathBuf>,
+    /// Questions under way at one member.
+    pub max_asked: usize,
+    /// Who takes `over` in the application's place.
+    pub cdr: Option<Url>,
+    /// Who takes recordings.
+    pub recordings: Option<Url>,
+    /// The authorities that are believed, in the place of the machine's.
+    pub ca: Option<PathBuf>,
+    /// Plain HTTP may leave this machine.
+    pub allow_plain: bool,
+}
+
+/// An `[app.NAME]` as written.
+#[derive(Clone, Debug)]
+pub(super) struct DraftRemote {
+    pub(super) name: Given<String>,
+    urls: Vec<Given<String>>,
+    /// By [`NUMBERS`].
+    numbers: [Option<Given<u64>>; 4],
+    /// `secret_file`, `sounds`, `ca`.
+    files: [Option<Given<String>>; 3],
+    /// `cdr`, `recordings`.
+    takers: [Option<Given<String>>; 2],
+    fallback: Option<Given<Value>>,
+    hold: Option<Given<String>>,
+    dial_to: Vec<Given<String>>,
+    allow_plain: Option<Given<bool>>,
+}
+
+impl DraftRemote {
+    pub(super) fn read((value, mut app): (String, Section<'_, '_>)) -> Self {
+        let place = app.place();
+        let draft = Self {
+            name: Given { value, place },
+            urls: app.one_or_more("url"),
+            numbers: NUMBERS.map(|(key, ..)| app.number(key)),
+            files: ["secret_file", "sounds", "ca"].map(|key| app.string(key)),
+            takers: ["cdr", "recordings"].map(|key| app.string(key)),
+            fallback: app.json("fallback"),
+            hold: app.string("hold"),
+            dial_to: app.strings("dial_to").unwrap_or_default(),
+            allow_plain: app.boolean("allow_plain"),
+        };
+        app.finish();
+        draft
+    }
+
+    /// What holds without being written.
+    pub(super) fn defaults(&self) -> impl Iterator<Item = (&'static str, Value)> {
+        let numbers = NUMBERS.into_iter().zip(&self.numbers);
+        let unsaid = numbers.filter(|(_, given)| given.is_none());
+        let plain = self
+            .allow_plain
+            .is_none()
+            .then_some(("allow_plain", json!(false)));
+        unsaid
+            .map(|((key, _, usual), _)| (key, json!(usual)))
+            .chain(plain)
+    }
+}
+
+impl Judge {
+    pub(super) fn remotes(&mut self, drafts: &[DraftRemote], api: bool) -> Vec<RemoteConfig> {
+        if let Some(over) = drafts.get(APPS_MAX) {
+            let text = format!("there are more than {APPS_MAX} applications");
+            self.problems.push(over.name.problem(text));
+        }
+        for draft in drafts.iter().filter(|draft| draft.urls.is_empty() && !api) {
+            let text = "has no `url`, and no worker can connect here: [api] needs `listen`, at \
+                        one member at least";
+            self.warnings.push(draft.name.problem(text).to_string());
+        }
+        drafts.iter().map(|draft| self.remote(draft)).collect()
+    }
+
+    fn remote(&mut self, draft: &DraftRemote) -> RemoteConfig {
+        let [timeout_ms, patience_s, max_asked, legless_s]: [u64; 4] =
+            std::array::from_fn(|place| {
+                let (_, most, usual) = NUMBERS[place];
+                self.number(draft.numbers[place].as_ref(), 1, most, usual)
+            });
+        if let Some(over) = draft.urls.get(URLS_MAX) {
+            self.problems
+                .push(over.problem(format!("there are more than {URLS_MAX} URLs")));
+        }
+        let allow_plain = draft.allow_plain.as_ref().is_some_and(|given| given.value);
+        let mut url = |given| routing::allowed_url(given, allow_plain, &mut self.problems);
+        let urls = draft.urls.iter().filter_map(&mut url).collect();
+        let [cdr, recordings] = draft.takers.each_ref().map(|given| url(given.as_ref()?));
+        let path = |given: &Option<Given<String>>| Some(PathBuf::from(&given.as_ref()?.value));
+        let [secret_file, sounds, ca] = draft.files.each_ref().map(path);
+        let pattern = |given| routing::pattern(Some(given), &mut self.problems);
+        let dial_to = draft.dial_to.iter().filter_map(pattern).collect();
+        let settings = Settings {
+            name: self.app_name(&draft.name),
+            timeout: Duration::from_millis(timeout_ms),
+            patience: Duration::from_secs(patience_s),
+            fallback: draft.fallback.as_ref().map(|given| given.value.to_string()),
+            hold: draft.hold.as_ref().map(|given| given.value.clone()),
+            legless: Duration::from_secs(legless_s),
+            dial_to,
+            media: false,
+            recordings: recordings.is_some(),
+        };
+        let max_asked = usize::try_from(max_asked).unwrap_or(usize::MAX);
+        RemoteConfig {
+            settings,
+            urls,
+            secret_file,
+            sounds,
+            max_asked,
+            cdr,
+            recordings,
+            ca,
+            allow_plain,
+        }
+    }
+
+    fn app_name(&mut self, given: &Given<String>) -> &'static str {
+        let name = &given.value;
+        let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(fits) {
+            self.problems.push(given.problem(format!(
+                "an application's name has letters, digits, - and _, at most {NAME_BYTES_MAX}"
+            )));
+        } else if name == "relay" || words::APPS.iter().any(|(own, _)| own == name) {
+            let text = format!("\"{name}\" is an application of callring's own: take another name");
+            self.problems.push(given.problem(text));
+        }
+        // Applications are named for the life of the process, which reads its configuration once.
+        name.clone().leak()
+    }
+}

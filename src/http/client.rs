@@ -1,0 +1,249 @@
+//! Requests to URLs over connections that are kept. Follows no redirect. Must not know what is
+//! asked, nor how long that may take: who drops a request closes its connection.
+
+use std::collections::VecDeque;
+use std::error::Error;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
+use hyper::client::conn::http1::{Builder, SendRequest};
+use hyper::{Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{Instant, timeout};
+use tokio_rustls::TlsConnector;
+
+use super::connect::connect;
+use super::url::{Origin, Url};
+
+/// Connections that wait for a request, at most.
+const KEPT_MAX: usize = 256;
+/// So long one waits: less than firewalls remember it.
+const IDLE: Duration = Duration::from_secs(30);
+/// After so long it takes no more requests, and its name is looked up anew.
+const LIFE: Duration = Duration::from_secs(300);
+/// Largest head of a response, and what a connection holds at most.
+const BUFFER_BYTES_MAX: usize = 64 * 1024;
+
+/// Why there is no response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Failed {
+    /// The machine is there, the program is not.
+    #[error("nobody listens there")]
+    Refused,
+    /// Nothing was sent: why.
+    #[error("{0}")]
+    Unreached(String),
+    /// The request may have been heard.
+    #[error("{0}")]
+    Broken(String),
+    /// Its body has more than so many bytes.
+    #[error("the answer has more than {0} bytes")]
+    TooLarge(usize),
+}
+
+/// A client. Clones share its connections.
+#[derive(Clone)]
+pub struct Client(Arc<Shared>);
+
+struct Shared {
+    allow_plain: bool,
+    /// The machine's authorities are read when they are first needed.
+    tls: OnceLock<Result<TlsConnector, String>>,
+    /// The one that has waited longest first.
+    kept: Mutex<VecDeque<Kept>>,
+}
+
+struct Kept {
+    origin: Origin,
+    sender: SendRequest<Full<Bytes>>,
+    born: Instant,
+    used: Instant,
+}
+
+impl Shared {
+    fn kept(&self) -> MutexGuard<'_, VecDeque<Kept>> {
+        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let stale = |one: &Kept| one.sender.is_closed() || one.used.elapsed() > IDLE;
+        while kept.len() > KEPT_MAX || kept.front().is_some_and(stale) {
+            kept.pop_front();
+        }
+        kept
+    }
+}
+
+impl Client {
+    /// One that believes whom this machine believes. Without `allow_plain`, `http` URLs have to
+    /// lead to loopback.
+    #[must_use]
+    pub fn new(allow_plain: bool) -> Self {
+        Self(Arc::new(Shared {
+            allow_plain,
+            tls: OnceLock::new(),
+            kept: Mutex::default(),
+        }))
+    }
+
+    /// One that believes these authorities alone.
+    ///
+    /// # Errors
+    /// If they are no certificates in PEM.
+    pub fn trusting(ca_pem: &[u8], allow_plain: bool) -> Result<Self, String> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(ca_pem).flatten());
+        if roots.is_empty() {
+            return Err("no certificate in PEM".into());
+        }
+        let client = Self::new(allow_plain);
+        client.0.tls.get_or_init(|| connector(roots)).clone()?;
+        Ok(client)
+    }
+
+    /// The response of whatever status, with a body of up to `most` bytes. A request that a kept
+    /// connection does not answer is sent once more, over a new one: servers close them at will.
+    ///
+    /// # Errors
+    /// [`Failed`].
+    pub async fn send(
+        &self,
+        (method, url): (Method, &Url),
+        headers: &[(&str, &str)],
+        body: Bytes,
+        most: usize,
+    ) -> Result<Response<Bytes>, Failed> {
+        let agent = concat!("callring/", env!("CARGO_PKG_VERSION"));
+        let own = [("host", &*url.authority), ("user-agent", agent)];
+        let mut kept = self.take(&url.origin).await;
+        let (mut connection, response) = loop {
+            let mut request = Request::builder().method(&method).uri(&url.path);
+            for (name, value) in own.iter().chain(headers) {
+                request = request.header(*name, *value);
+            }
+            let request = request.body(Full::new(body.clone())).map_err(unreached)?;
+            let (mut connection, is_new) = match kept.take() {
+                Some(kept) => (kept, false),
+                None => (Box::pin(self.open(&url.origin)).await?, true),
+            };
+            match connection.sender.send_request(request).await {
+                Ok(response) => break (connection, response),
+                Err(error) if is_new || error.is_parse() => return Err(broken(&error)),
+                Err(_) => {}
+            }
+        };
+        let (head, body) = response.into_parts();
+        let body = match Limited::new(body, most).collect().await {
+            Ok(body) => body.to_bytes(),
+            // Who sends a long page with its refusal has refused all the same.
+            Err(_) if !head.status.is_success() => {
+                return Ok(Response::from_parts(head, Bytes::new()));
+            }
+            Err(error) if error.is::<LengthLimitError>() => return Err(Failed::TooLarge(most)),
+            Err(error) => return Err(broken(&*error)),
+        };
+        if connection.born.elapsed() < LIFE {
+            connection.used = Instant::now();
+            self.0.kept().push_back(connection);
+        }
+        Ok(Response::from_parts(head, body))
+    }
+
+    /// Whether a connection comes about, handshake included. Nothing is asked.
+    ///
+    /// # Errors
+    /// [`Failed`].
+    pub async fn reach(&self, url: &Url) -> Result<(), Failed> {
+        self.open(&url.origin).await.map(drop)
+    }
+
+    /// The one that was used last, so that those too many run out.
+    async fn take(&self, origin: &Origin) -> Option<Kept> {
+        loop {
+            let mut found = {
+                let mut kept = self.0.kept();
+                let place = kept.iter().rposition(|one| one.origin == *origin)?;
+                kept.remove(place)?
+            };
+            if found.sender.ready().await.is_ok() {
+                return Some(found);
+            }
+        }
+    }
+
+    async fn open(&self, origin: &Origin) -> Result<Kept, Failed> {
+        let stream = connect(origin, self.0.allow_plain).await?;
+        if !origin.secure {
+            return self.speak(origin, stream).await;
+        }
+        let tls = self.0.tls.get_or_init(|| connector(machine_roots()?));
+        let tls = tls.as_ref().map_err(unreached)?;
+        let name = ServerName::try_from(origin.host.clone()).map_err(unreached)?;
+        let stream = tls.connect(name, stream).await.map_err(unreached)?;
+        self.speak(origin, stream).await
+    }
+
+    async fn speak(
+        &self,
+        origin: &Origin,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    ) -> Result<Kept, Failed> {
+        let mut builder = Builder::new();
+        builder.max_buf_size(BUFFER_BYTES_MAX);
+        let begun = builder.handshake(TokioIo::new(stream)).await;
+        let (sender, mut connection) = begun.map_err(unreached)?;
+        let shared = Arc::downgrade(&self.0);
+        // It ends with its sender, which a look at the kept ones drops in time.
+        tokio::spawn(async move {
+            while timeout(IDLE, &mut connection).await.is_err() {
+                if let Some(shared) = shared.upgrade() {
+                    drop(shared.kept());
+                }
+            }
+        });
+        let now = Instant::now();
+        Ok(Kept {
+            origin: origin.clone(),
+            sender,
+            born: now,
+            used: now,
+        })
+    }
+}
+
+fn unreached(error: impl ToString) -> Failed {
+    Failed::Unreached(error.to_string())
+}
+
+fn broken(error: &dyn Error) -> Failed {
+    Failed::Broken(
+        error
+            .source()
+            .map_or_else(|| error.to_string(), ToString::to_string),
+    )
+}
+
+fn connector(roots: RootCertStore) -> Result<TlsConnector, String> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?
+        .with_root_certificates(roots);
+    Ok(Arc::new(config.with_no_client_auth()).into())
+}
+
+/// Whom this machine believes: its own list of authorities, or that of `SSL_CERT_FILE`.
+pub(crate) fn machine_roots() -> Result<RootCertStore, String> {
+    let mut roots = RootCertStore::empty();
+    let found = rustls_native_certs::load_native_certs();
+    let (good, _) = roots.add_parsable_certificates(found.certs);
+    if good == 0 {
+        let why = found.errors.first().map(ToString::to_string);
+        let why = why.unwrap_or_else(|| "there are none".into());
+        return Err(format!("authorities of this machine can't be read: {why}"));
+    }
+    Ok(roots)
+}

@@ -1,0 +1,102 @@
+//! From a host to a TCP connection: its addresses, those that are allowed, the first that answers.
+//! Must not know HTTP.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::client::Failed;
+use super::url::{Origin, allowed};
+
+/// After so long without a word another attempt is begun beside the first (RFC 8305 5).
+const STAGGER: Duration = Duration::from_millis(150);
+/// Attempts at least, the same address again if there is no other: a server whose short backlog is
+/// full drops the SYN, and the system would repeat it only after a second.
+const ATTEMPTS: usize = 3;
+
+pub(super) async fn connect(origin: &Origin, allow_plain: bool) -> Result<Prompt, Failed> {
+    let found = lookup_host((origin.host.as_str(), origin.port)).await;
+    let found = found.map_err(|error| Failed::Unreached(error.to_string()))?;
+    let mut failed = Failed::Unreached("its name has no address".into());
+    let mut addresses: Vec<SocketAddr> = Vec::new();
+    for address in found {
+        match allowed(address.ip(), origin.secure || allow_plain) {
+            Ok(()) => addresses.push(address),
+            Err(why) => failed = Failed::Unreached(why.into()),
+        }
+    }
+    let count = addresses.len();
+    let mut next = addresses.into_iter().cycle().take(count.max(ATTEMPTS));
+    let (mut attempts, mut failures) = (JoinSet::new(), 0);
+    while failures < count {
+        if let Some(address) = next.next() {
+            attempts.spawn(TcpStream::connect(address));
+        }
+        match timeout(STAGGER, attempts.join_next()).await {
+            Ok(Some(Ok(Ok(stream)))) => {
+                let _ = stream.set_nodelay(true); // it works without, only later
+                return Ok(Prompt {
+                    stream,
+                    owes: false,
+                });
+            }
+            Ok(Some(Ok(Err(error)))) => {
+                failures += 1;
+                failed = match error.kind() {
+                    ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset => Failed::Refused,
+                    _ => Failed::Unreached(error.to_string()),
+                };
+            }
+            Ok(_) => break,
+            Err(_) => {}
+        }
+    }
+    Err(failed)
+}
+
+/// A connection that acknowledges what it has read before it waits for more. Simple servers write
+/// head and body apart and hold the body back until then (Nagle): 40 ms on a kept connection.
+pub(super) struct Prompt {
+    stream: TcpStream,
+    owes: bool,
+}
+
+impl AsyncRead for Prompt {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        room: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = Pin::new(&mut self.stream).poll_read(context, room);
+        if std::mem::replace(&mut self.owes, read.is_ready()) && read.is_pending() {
+            #[cfg(target_os = "linux")]
+            let _ = self.stream.set_quickack(true);
+        }
+        read
+    }
+}
+
+impl AsyncWrite for Prompt {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,122 @@
+//! Where a URL leads, and whether a request may go there. Pure: asks no DNS.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use hyper::Uri;
+
+/// An `http` or `https` URL without a user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Url {
+    pub(super) origin: Origin,
+    /// As it was written, for `Host`.
+    pub(super) authority: String,
+    /// With its query.
+    pub(super) path: String,
+}
+
+/// What a connection leads to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Origin {
+    pub(super) secure: bool,
+    pub(super) host: String,
+    pub(super) port: u16,
+}
+
+impl FromStr for Url {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parsed: Uri = text.parse().map_err(|_| "it is no URL")?;
+        let (secure, usual) = match parsed.scheme_str() {
+            Some("http") => (false, 80),
+            Some("https") => (true, 443),
+            _ => return Err("it has to begin with http:// or https://"),
+        };
+        let authority = parsed.authority().ok_or("it names no host")?;
+        if authority.as_str().contains('@') {
+            return Err("it must not have a user");
+        }
+        let port = match authority.port_u16() {
+            Some(port) => port,
+            None if authority.as_str() == authority.host() => usual,
+            None => return Err("its port is none"),
+        };
+        let host = authority.host().trim_matches(['[', ']']).to_owned();
+        let query = parsed.query().map(|query| format!("?{query}"));
+        Ok(Self {
+            origin: Origin { secure, host, port },
+            authority: authority.to_string(),
+            path: format!("{}{}", parsed.path(), query.unwrap_or_default()),
+        })
+    }
+}
+
+impl Url {
+    /// Whether it may be asked, as far as can be told without DNS.
+    ///
+    /// # Errors
+    /// Why not.
+    pub fn allowed(&self, allow_plain: bool) -> Result<(), &'static str> {
+        let Origin { secure, host, .. } = &self.origin;
+        match host.parse() {
+            Ok(address) => allowed(address, *secure || allow_plain),
+            Err(_) if *secure || allow_plain || host == "localhost" => Ok(()),
+            Err(_) => Err(PLAIN),
+        }
+    }
+}
+
+/// Without its query, which may hold a key.
+impl fmt::Display for Url {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scheme = if self.origin.secure { "https" } else { "http" };
+        let path = self.path.split('?').next().unwrap_or_default();
+        write!(f, "{scheme}://{}{path}", self.authority)
+    }
+}
+
+const PLAIN: &str = "plain HTTP goes to loopback only: take https://, or say allow_plain = true";
+
+/// Whether a request may go to `address`; `far`: it may leave this machine.
+pub(super) fn allowed(address: IpAddr, far: bool) -> Result<(), &'static str> {
+    match address.to_canonical() {
+        // There clouds hand out their machines' credentials.
+        IpAddr::V4(address) if address.is_link_local() => Err("its address is link-local"),
+        IpAddr::V6(address) if address.is_unicast_link_local() => Err("its address is link-local"),
+        address if far || address.is_loopback() => Ok(()),
+        _ => Err(PLAIN),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_lead_somewhere_or_say_why_not() {
+        for (text, expected) in [
+            ("http://127.0.0.1:9/r?x=1", "127.0.0.1 9 /r?x=1"),
+            ("https://routes.example", "routes.example 443 /"),
+            ("http://localhost?a", "localhost 80 /?a"),
+            ("http://[::1]/a", "::1 80 /a"),
+            ("a/b", "it is no URL"),
+            ("/b", "it has to begin with http:// or https://"),
+            ("http://me:pass@a/", "it must not have a user"),
+            ("https://a:99999/", "its port is none"),
+            ("http://10.0.0.1/", PLAIN),
+            ("http://routes.example/", PLAIN),
+            ("https://169.254.169.254/", "its address is link-local"),
+            ("https://[::ffff:169.254.1.1]/", "its address is link-local"),
+            ("https://[fe80::1]/", "its address is link-local"),
+        ] {
+            let found = text.parse().and_then(|url: Url| {
+                url.allowed(false)?;
+                let Origin { host, port, .. } = url.origin;
+                Ok(format!("{host} {port} {}", url.path))
+            });
+            assert_eq!(found.unwrap_or_else(str::to_owned), expected);
+        }
+    }
+}
