@@ -76,7 +76,7 @@ pub use callring_proto as proto;
 #[doc(inline)]
 pub use callring_proto::app::{
     App, Apps, BeginError, BoxError, Call, Cause, Choice, Dial, Event, LegId, Message, Method,
-    Reply, RequestId, SignalError, Source, Task, TaskError, TaskOutcome, TaskRun,
+    Refusal, Reply, RequestId, SignalError, Source, Task, TaskError, TaskOutcome, TaskRun,
 };
 #[doc(inline)]
 pub use callring_proto::base::ids::CallId;

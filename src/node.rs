@@ -318,7 +318,8 @@ impl Node {
     }
 
     /// Brings a signal to a call, whichever member owns it: `{"hangup":{}}` ends it, everything
-    /// else is an event for its application, [`callring_proto::app::Event::Signal`].
+    /// else is an event for its application, [`callring_proto::app::Event::Signal`]. When this
+    /// returns well, what it has changed lies with as many members as the policy asks for.
     ///
     /// # Errors
     /// [`SignalError`]: why it was not taken.

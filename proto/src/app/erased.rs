@@ -3,7 +3,10 @@
 
 use std::any::Any;
 
-use super::{App, BoxError, Call, Command, Dial, Event, PeerRules, Scene};
+use bytes::Bytes;
+
+use super::{App, BoxError, Call, Command, Dial, Event, PeerRules, Scene, TaskId};
+use crate::base::ids::CallId;
 use crate::sip::effect::LegId;
 
 /// A state that this application can't read.
@@ -30,6 +33,17 @@ pub trait AnyApp: Send + Sync {
     fn events(&self) -> &'static [&'static str];
     /// See [`App::PASSES_ON`].
     fn passes_on(&self) -> bool;
+    /// See [`App::LINGERS`].
+    fn lingers(&self) -> bool;
+    /// See [`App::check_order`].
+    ///
+    /// # Errors
+    /// Why there is no call.
+    fn check_order(&self, order: &[u8]) -> Result<(), BoxError>;
+    /// See [`App::payload`].
+    fn payload(&self, key: CallId, state: &(dyn Any + Send), id: TaskId) -> Bytes;
+    /// See [`App::version`].
+    fn version(&self, state: &(dyn Any + Send)) -> Option<String>;
     /// See [`App::peers`].
     fn peers(&self) -> Vec<PeerRules>;
     /// See [`App::STATE_VERSION`].
@@ -71,6 +85,23 @@ impl<A: App> AnyApp for A {
 
     fn passes_on(&self) -> bool {
         A::PASSES_ON
+    }
+
+    fn lingers(&self) -> bool {
+        A::LINGERS
+    }
+
+    fn check_order(&self, order: &[u8]) -> Result<(), BoxError> {
+        App::check_order(self, order)
+    }
+
+    fn payload(&self, key: CallId, state: &(dyn Any + Send), id: TaskId) -> Bytes {
+        let state = state.downcast_ref();
+        state.map_or_else(Bytes::new, |state| App::payload(self, key, state, id))
+    }
+
+    fn version(&self, state: &(dyn Any + Send)) -> Option<String> {
+        App::version(self, state.downcast_ref()?)
     }
 
     fn peers(&self) -> Vec<PeerRules> {

@@ -2,6 +2,7 @@
 //!
 //! | file | what |
 //! |---|---|
+//! | `application` | what an application is |
 //! | `apps` | the applications of a node: which one serves a call |
 //! | `erased` | an application without the type of its state, as the shard runs it |
 //! | `signal` | what is said to a call from outside |
@@ -13,6 +14,7 @@
 //! whichever member owns the call next carries on with it. The same application runs alone or in a
 //! cluster: clustering is configuration.
 
+mod application;
 mod apps;
 mod books;
 mod erased;
@@ -20,21 +22,19 @@ mod others;
 mod signal;
 mod source;
 
-use std::fmt::Debug;
 use std::time::Duration;
 
+pub use application::App;
 pub use apps::{Apps, Choice, Choose, Passage, RegistrarUrls};
 pub use books::{Books, Called, Full};
 use bytes::Bytes;
 pub use erased::{AnyApp, AppStateError};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 pub use signal::{FlowLost, Phones, Signal};
 pub use source::Source;
 
-use crate::base::ids::CallId;
+use crate::base::ids::{CallId, MemberId};
 pub use crate::base::peer::{PeerName, PeerRules};
-pub use crate::base::refused::{BeginError, BoxError, SignalError};
+pub use crate::base::refused::{BeginError, BoxError, Refusal, SignalError};
 pub use crate::base::task::{Task, TaskError, TaskId, TaskOutcome, TaskRun};
 use crate::base::time::Instant;
 pub use crate::base::users::{BadUsers, Users};
@@ -111,6 +111,8 @@ pub enum Event {
     Timer(TimerId),
     /// A signal from outside, addressed to this call at any node.
     Signal(Bytes),
+    /// The order that this call was born of, without a leg: see [`App::check_order`].
+    Ordered(Bytes),
     /// What has become of a task begun by [`Call::run_task`]. It comes once, whoever owns the call
     /// then.
     Task {
@@ -121,7 +123,8 @@ pub enum Event {
     },
     /// This node took the call over; its timers run on, requests nobody answered are answered.
     Adopted,
-    /// The leg is over; no further event of it comes. The call is over with its last leg.
+    /// The leg is over; no further event of it comes. The call is over with its last leg, unless
+    /// its application [lingers](App::LINGERS).
     Ended {
         /// Why.
         cause: Cause,
@@ -180,6 +183,8 @@ pub enum Command {
     CancelTask(TaskId),
     /// Say something to another call.
     Signal(CallId, Bytes),
+    /// The signal that is being heard is not taken.
+    RefuseSignal(Refusal),
     /// The leg counts as a call of this peer.
     Enter(String),
     /// It would have, but the peer has enough.
@@ -210,6 +215,10 @@ pub struct Scene<'a> {
     pub books: &'a Books,
     /// For the books; no application is told.
     pub now: Instant,
+    /// See [`Call::age`].
+    pub born: Instant,
+    /// See [`Call::draw`].
+    pub owner: MemberId,
     /// The leg whose peer has shown a password, and whose.
     pub user: Option<&'a (LegId, String)>,
     /// See [`Call::of_dialog`].
@@ -234,6 +243,23 @@ impl<'a, S> Call<'a, S> {
     #[must_use]
     pub fn id(&self) -> CallId {
         self.scene.id
+    }
+
+    /// The time since the call's birth, whoever has owned it.
+    #[must_use]
+    pub fn age(&self) -> Duration {
+        self.scene.now.since(self.scene.born)
+    }
+
+    /// A number that nobody outside the cluster can guess: another one for each call, owner, moment
+    /// and `salt`. Several events may happen in one moment.
+    #[must_use]
+    pub fn draw(&self, salt: u64) -> u64 {
+        let Scene { id, owner, now, .. } = self.scene;
+        let drawn = (id, owner, now.since(Instant::START), salt);
+        let drawn = postcard::to_stdvec(&drawn).unwrap_or_default();
+        let print = self.scene.sealer.fingerprint(&[b"draw", &drawn]);
+        u64::try_from(print >> 64).unwrap_or_default()
     }
 
     /// The leg that this is about: the one that the event is of, or that [`Call::at`] named. An
@@ -445,55 +471,4 @@ impl<'a, S> Call<'a, S> {
     pub fn cancel_task(&mut self, id: TaskId) {
         self.tell(Command::CancelTask(id));
     }
-}
-
-/// An application: one value per node, all its state in the calls.
-pub trait App: Send + Sync + 'static {
-    /// What it keeps per call. It lies in the call's record; keep it small. Above 64 KiB the call
-    /// ends, as it does if the application panics.
-    type State: Serialize + DeserializeOwned + Default + Debug + Send + 'static;
-
-    /// Version of the state's layout: to be raised whenever `State` changes, with a word in
-    /// [`App::upgrade`] for the calls that are under way then. A call of a version above this one
-    /// stays with the members that know it.
-    const STATE_VERSION: u16 = 1;
-
-    /// What an INVITE brings and requires is for another phone that it is passed on to: nothing is
-    /// refused here because nobody here knows it (RFC 3261 8.2.2.3, 8.2.3).
-    const PASSES_ON: bool = false;
-
-    /// Its name in records and on the command line.
-    fn name(&self) -> &'static str;
-
-    /// Event packages that can be subscribed to outside a call (RFC 6665). Each subscription is a
-    /// call of its own, which ends with it; its first event is the SUBSCRIBE, to be answered.
-    fn events(&self) -> &'static [&'static str] {
-        &[]
-    }
-
-    /// Peers whose calls are counted over the whole cluster, and that are asked whether they are
-    /// there; asked for once. The same at every member.
-    fn peers(&self) -> Vec<PeerRules> {
-        Vec::new()
-    }
-
-    /// The state that an earlier version wrote, in postcard; none if there is no way from there.
-    #[must_use]
-    fn upgrade(version: u16, state: &[u8]) -> Option<Self::State> {
-        let _ = (version, state);
-        None
-    }
-
-    /// A call of our own, by an order from outside (`Node::begin`): the INVITE that begins
-    /// it, and its state. What becomes of the INVITE is told by events, of the first leg.
-    ///
-    /// # Errors
-    /// Why there is no call: whoever gave the order hears it as [`BeginError::Order`].
-    fn begin(&self, order: &[u8]) -> Result<(Dial, Self::State), BoxError> {
-        let _ = order;
-        Err(format!("{} begins no calls", self.name()).into())
-    }
-
-    /// Something happened to a call.
-    fn on_event(&self, call: &mut Call<'_, Self::State>, event: Event);
 }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{Call, Command};
+use super::{Call, Command, Refusal};
 use crate::base::ids::CallId;
 
 impl<S> Call<'_, S> {
@@ -21,6 +21,11 @@ impl<S> Call<'_, S> {
     /// next 10 s. Whoever waits for longer asks again.
     pub fn find_phones(&mut self, user: &str) {
         self.tell(Command::FindPhones(user.to_owned()));
+    }
+
+    /// At [`Event::Signal`](super::Event::Signal): whoever has sent it hears that it was not taken.
+    pub fn refuse_signal(&mut self, why: Refusal) {
+        self.tell(Command::RefuseSignal(why));
     }
 
     /// Says something to another call, or to this one: its application hears it as

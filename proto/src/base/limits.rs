@@ -82,6 +82,8 @@ pub const APP_STATE_BYTES_MAX: usize = 64 * 1_024;
 pub const TASKS_PER_CALL_MAX: usize = 16;
 /// Name and payload of a durable task, and what it returns, bytes. Above: it fails.
 pub const TASK_BYTES_MAX: usize = 16 * 1_024;
+/// The same for a task whose payload does not lie in the record.
+pub const STATE_TASK_BYTES_MAX: usize = 64 * 1_024;
 
 /// Dialogs that one INVITE of ours may be answered in. Above: a provisional response is not seen, a
 /// 2xx is acknowledged and ended.

@@ -49,6 +49,17 @@ pub enum BeginError {
     Mute,
 }
 
+/// Why a call does not take a signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Refusal {
+    /// It has no room just now.
+    #[error("the call has no room for the signal; try again")]
+    Full,
+    /// Whoever sent it has nothing to say to this call.
+    #[error("the call takes no such signal")]
+    Forbidden,
+}
+
 /// Why a signal was not taken.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
@@ -61,7 +72,10 @@ pub enum SignalError {
     Ended,
     /// Another reason of the call's owner, which runs another release.
     #[error("{0}")]
-    Refused(String),
+    Other(String),
+    /// The call does not take it.
+    #[error("{0}")]
+    Refused(Refusal),
     /// No member has answered as the call's owner. One that died meanwhile may have taken it.
     #[error("the member that has the call did not answer in time; try again")]
     NoOwner,
@@ -74,10 +88,15 @@ impl SignalError {
     /// What another member said: between members the text travels.
     #[must_use]
     pub fn said(text: String) -> Self {
-        let known = [Self::NoCall, Self::Ended];
+        let known = [
+            Self::NoCall,
+            Self::Ended,
+            Self::Refused(Refusal::Full),
+            Self::Refused(Refusal::Forbidden),
+        ];
         let mut known = known.into_iter();
         known
             .find(|one| one.to_string() == text)
-            .unwrap_or(Self::Refused(text))
+            .unwrap_or(Self::Other(text))
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::ids::CallId;
-use super::limits::{TASK_BYTES_MAX, TASKS_PER_CALL_MAX};
+use super::limits::{STATE_TASK_BYTES_MAX, TASK_BYTES_MAX, TASKS_PER_CALL_MAX};
 
 /// How long one run may take if nobody says otherwise: a little more than a caller hears nothing
 /// from us without repeating its INVITE often.
@@ -27,6 +27,8 @@ pub struct Task {
     pub payload: Bytes,
     /// How long one run may take; an owner that begins it anew gives it the whole time again.
     pub timeout: Duration,
+    /// See [`Task::of_state`].
+    pub(crate) of_state: bool,
 }
 
 impl Task {
@@ -37,6 +39,26 @@ impl Task {
             name: name.to_owned(),
             payload: payload.into(),
             timeout: TIMEOUT,
+            of_state: false,
+        }
+    }
+
+    /// A run of the function `name` whose payload does not lie in the record: the application makes
+    /// it of its state when the run begins (`App::payload`). It and the outcome may be 64 KiB each.
+    #[must_use]
+    pub fn of_state(name: &str) -> Self {
+        Self {
+            of_state: true,
+            ..Self::new(name, Bytes::new())
+        }
+    }
+
+    /// How large its payload may be, and its outcome.
+    pub(crate) const fn bytes_max(&self) -> usize {
+        if self.of_state {
+            STATE_TASK_BYTES_MAX
+        } else {
+            TASK_BYTES_MAX
         }
     }
 
@@ -178,7 +200,7 @@ pub enum TaskError {
     #[error("the call has {TASKS_PER_CALL_MAX} tasks already")]
     TooMany,
     /// Name and payload, or the result, are too large.
-    #[error("more than {TASK_BYTES_MAX} bytes")]
+    #[error("more than {TASK_BYTES_MAX} bytes, or {STATE_TASK_BYTES_MAX} if made of the state")]
     TooLarge,
     /// The node runs too many already.
     #[error("the node runs too many tasks already")]

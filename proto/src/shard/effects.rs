@@ -3,12 +3,12 @@
 use super::engine::Shard;
 use super::ground::NOBODY;
 use super::ground::directory::DIRECTORY;
-use super::ground::gate::Held;
+use super::ground::gate::{Asker, Held};
 use super::ground::names::is_user;
 use super::{births, registrar};
 use crate::app::Signal;
 use crate::base::flow::Flow;
-use crate::base::ids::{CallId, MemberId};
+use crate::base::ids::CallId;
 use crate::base::refused::SignalError;
 use crate::base::task::TaskOutcome;
 use crate::base::time::Instant;
@@ -92,6 +92,7 @@ impl Shard {
                 let answer = Answer::Begun(Ok(key));
                 self.asks.answer(&mut self.ground, ask, answer);
             }
+            Held::Taken(asker) => self.tell_asker(asker, None),
             Held::Bare(flow, bytes) => self.ground.send_sip(Some(key), flow, bytes),
             Held::Run(run) => self.ground.output(Output::Task(*run)),
             Held::Word(call, body) => self.ground.pass_signal(call, body, now),
@@ -162,8 +163,14 @@ impl Shard {
                 let done = if is_user(key) {
                     let known = (&mut self.ground, &self.books);
                     self.registrar.on_question(known, key, &body, now)
-                } else {
+                } else if ask == NOBODY {
                     self.calls().on_signal(key, body, now)
+                } else {
+                    let said = ((asker, shard, ask), body);
+                    match self.calls().on_awaited_signal(key, said, now) {
+                        Ok(()) => return,
+                        refused => refused,
+                    }
                 };
                 self.tell_asker((asker, shard, ask), done.err());
             }
@@ -171,11 +178,7 @@ impl Shard {
     }
 
     /// Whoever sent a signal hears what has become of it.
-    fn tell_asker(
-        &mut self,
-        (asker, shard, ask): (MemberId, u16, u64),
-        refusal: Option<SignalError>,
-    ) {
+    fn tell_asker(&mut self, (asker, shard, ask): Asker, refusal: Option<SignalError>) {
         let refusal = refusal.map(|why| why.to_string());
         let answer = SignalAnswer { ask, refusal };
         if asker == self.ground.me() && shard == self.ground.shard() {

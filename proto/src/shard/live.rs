@@ -12,7 +12,7 @@ use super::calls::Place;
 use super::packed;
 use super::run::requests::Deferred;
 use super::tasks::{Tasks, TasksImage};
-use crate::app::{AnyApp, AppStateError, Apps, Event, TimerId};
+use crate::app::{AnyApp, AppStateError, Apps, Event, Refusal, TimerId};
 use crate::base::limits::PEERS_PER_CALL_MAX;
 use crate::base::time::{Duration, Instant, millis};
 use crate::io::CallState;
@@ -64,6 +64,8 @@ pub(super) struct LiveCall {
     pub(super) looked: (Instant, u8),
     /// Its application has panicked, and hears no more of it.
     pub(super) broken: bool,
+    /// Why its application has not taken the signal that it heard last.
+    pub(super) refusal: Option<Refusal>,
     /// Own requests that wait for their turn.
     pub(super) deferred: Vec<Deferred>,
     /// When the first message for the orphan came, until the first output tells.
@@ -195,6 +197,7 @@ impl LiveCall {
             kept: Vec::new(),
             looked: (now, 0),
             broken: false,
+            refusal: None,
             deferred: Vec::new(),
             left_peers: Vec::new(),
             unproven: None,
@@ -332,6 +335,7 @@ impl LiveCall {
             kept: Vec::new(),
             looked: (now, 0),
             broken: false,
+            refusal: None,
             deferred: Vec::new(),
             left_peers: Vec::new(),
             unproven: None,

@@ -11,6 +11,9 @@ use crate::base::time::{Duration, Instant, millis};
 /// How long past its time the core waits for the shell's word that a run was not done in it.
 const GRACE: Duration = Duration::from_secs(1);
 
+/// In a record, stands before the name of a task that is made of the state.
+const OF_STATE: char = '\0';
+
 /// How far a task has come at this owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -56,11 +59,18 @@ struct TaskImage {
     timeout_ms: u32,
 }
 
+impl TaskImage {
+    fn function(&self) -> &str {
+        self.name.trim_start_matches(OF_STATE)
+    }
+}
+
 impl TasksImage {
     /// Number and function of each.
     pub(super) fn names(&self) -> Vec<(u32, String)> {
         let each = self.open.iter();
-        each.map(|one| (one.number, one.name.clone())).collect()
+        each.map(|one| (one.number, one.function().to_owned()))
+            .collect()
     }
 }
 
@@ -85,7 +95,10 @@ impl Tasks {
         let open = self.open.iter().map(|one| TaskImage {
             number: one.number,
             id: one.id,
-            name: one.task.name.clone(),
+            name: match one.task.of_state {
+                true => format!("{OF_STATE}{}", one.task.name),
+                false => one.task.name.clone(),
+            },
             payload: one.task.payload.to_vec(),
             timeout_ms: millis(one.task.timeout),
         });
@@ -100,7 +113,8 @@ impl Tasks {
             number: one.number,
             id: one.id,
             task: Task {
-                name: one.name,
+                name: one.function().to_owned(),
+                of_state: one.name.starts_with(OF_STATE),
                 payload: one.payload.into(),
                 timeout: Duration::from_millis(u64::from(one.timeout_ms)),
             },
@@ -137,6 +151,12 @@ impl Tasks {
         self.refused.retain(|(other, _)| *other != id);
     }
 
+    /// A task can't begin after all.
+    pub(super) fn refuse(&mut self, id: TaskId, why: TaskError) {
+        self.cancel(id);
+        self.refused.push((id, why));
+    }
+
     /// None is left, and none is numbered as one before was.
     pub(super) fn clear(&mut self) {
         self.open.clear();
@@ -161,19 +181,19 @@ impl Tasks {
     }
 
     /// The gate has let a task out; none if it was taken back meanwhile.
-    pub(super) fn begin(&mut self, number: u32, now: Instant) -> Option<Task> {
+    pub(super) fn begin(&mut self, number: u32, now: Instant) -> Option<(TaskId, Task)> {
         let mut open = self.open.iter_mut();
         let one = open.find(|one| one.number == number && one.stage == Stage::Held)?;
         one.stage = Stage::Running(until(now, one.task.timeout));
-        Some(one.task.clone())
+        Some((one.id, one.task.clone()))
     }
 
     /// A run has come back: what the application hears, if anybody still waits for it.
     pub(super) fn finish(&mut self, number: u32, outcome: TaskOutcome) -> Option<Event> {
         let runs = |one: &Open| one.number == number && matches!(one.stage, Stage::Running(_));
         let place = self.open.iter().position(runs)?;
-        let Open { id, .. } = self.open.remove(place);
-        let large = |bytes: &bytes::Bytes| bytes.len() > TASK_BYTES_MAX;
+        let Open { id, task, .. } = self.open.remove(place);
+        let large = |bytes: &bytes::Bytes| bytes.len() > task.bytes_max();
         let outcome = if outcome.as_ref().is_ok_and(large) {
             Err(TaskError::TooLarge)
         } else {

@@ -170,7 +170,10 @@ fn what_is_too_much_fails_at_once() {
     let mut world = answered();
     world.signal(0, &format!("task 1 look-up {TASK_BYTES_MAX}"));
     world.pass(20 * MS);
-    assert_eq!(outcomes(&world), ["1 more than 16384 bytes"]);
+    assert_eq!(
+        outcomes(&world),
+        ["1 more than 16384 bytes, or 65536 if made of the state"]
+    );
     for id in 0..=TASKS_PER_CALL_MAX {
         world.signal(0, &format!("task {id} look-up 1"));
         world.pass(20 * MS);
@@ -181,7 +184,10 @@ fn what_is_too_much_fails_at_once() {
     let run = world.tasks[0].clone();
     world.task_done(&run, Ok(vec![0; TASK_BYTES_MAX + 1].into()));
     world.pass(SECOND);
-    assert_eq!(outcomes(&world)[2], "0 more than 16384 bytes");
+    assert_eq!(
+        outcomes(&world)[2],
+        "0 more than 16384 bytes, or 65536 if made of the state"
+    );
 }
 
 #[test]

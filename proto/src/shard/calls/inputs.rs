@@ -8,10 +8,11 @@ use crate::app::{Event, FlowLost, Signal};
 use crate::base::flow::Flow;
 use crate::base::ids::CallId;
 use crate::base::limits::HELD_OUTPUTS_PER_CALL_MAX;
-use crate::base::refused::SignalError;
+use crate::base::refused::{Refusal, SignalError};
 use crate::base::task::{TaskOutcome, TaskRun};
 use crate::base::time::Instant;
 use crate::io::Output;
+use crate::shard::ground::gate::{Asker, Held};
 use crate::shard::ground::searches::Found;
 use crate::shard::moves::Why;
 use crate::sip::call::Reception;
@@ -135,6 +136,30 @@ impl Handler<'_> {
         }
     }
 
+    /// Something is said to a call from outside, by somebody who waits. That it was taken he hears
+    /// through the gate: then it is not lost with this member.
+    pub(in crate::shard) fn on_awaited_signal(
+        &mut self,
+        key: CallId,
+        (asker, body): (Asker, Bytes),
+        now: Instant,
+    ) -> Result<(), SignalError> {
+        if self.ground.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
+            return Err(SignalError::Refused(Refusal::Full));
+        }
+        self.on_signal(key, body, now)?;
+        let taken = Held::Taken(asker);
+        match self
+            .calls
+            .get_mut(key)
+            .and_then(|call| call.unsure.as_mut())
+        {
+            Some(unsure) => unsure.hold(vec![taken], false),
+            None => drop(self.ground.let_out(key, taken, false, now)),
+        }
+        Ok(())
+    }
+
     /// Something is said to a call from outside.
     pub(in crate::shard) fn on_signal(
         &mut self,
@@ -161,6 +186,7 @@ impl Handler<'_> {
         if one.call.sip.ended().is_some() && !ways {
             return Err(SignalError::Ended);
         }
+        let mut refusal = None;
         match signal {
             Signal::HangUp => {
                 one.call.sip.hang_up_all();
@@ -179,12 +205,14 @@ impl Handler<'_> {
                 }
             }
             Signal::App(body) => {
+                one.call.refusal = None;
                 one.tell_first(Event::Signal(body), now);
+                refusal = one.call.refusal.take();
                 one.touch(now);
             }
         }
         self.settle(key, false, now);
-        Ok(())
+        refusal.map_or(Ok(()), |why| Err(SignalError::Refused(why)))
     }
 
     /// Lets what is due in a call happen.
@@ -203,7 +231,13 @@ impl Handler<'_> {
         let call = self.calls.get_mut(key);
         let task = call.and_then(|call| call.tasks.begin(number, now));
         // Taken back meanwhile, there is nothing to do.
-        if let (Some(task), Some(epoch)) = (task, epoch) {
+        if let (Some((id, task)), Some(epoch)) = (task, epoch) {
+            let Some(task) = self
+                .running(key)
+                .and_then(|mut one| one.with_payload(id, task))
+            else {
+                return self.settle(key, false, now);
+            };
             self.ground.output(Output::Task(TaskRun {
                 key,
                 number,

@@ -7,11 +7,14 @@ use bytes::Bytes;
 
 use super::Ground;
 use crate::base::flow::Flow;
-use crate::base::ids::CallId;
+use crate::base::ids::{CallId, MemberId};
 use crate::base::task::TaskRun;
 use crate::base::time::Instant;
 use crate::shard::policy::{TASK, Wait, wait};
 use crate::sip::effect::{Class, LegId, Outgoing};
+
+/// Who waits for an answer: member, shard, and the number of the question.
+pub(in crate::shard) type Asker = (MemberId, u16, u64);
 
 /// An output that waits.
 pub(in crate::shard) enum Held {
@@ -21,6 +24,8 @@ pub(in crate::shard) enum Held {
     Task(u32),
     /// The word to an asker that the call has begun.
     Begun(u64),
+    /// The word to an asker that its signal is taken.
+    Taken(Asker),
     /// A message that leaves no trace here, and its way.
     Bare(Flow, Bytes),
     /// A word to a call.
@@ -50,7 +55,9 @@ impl Ground {
             }
             Held::Task(_) => (TASK, true),
             Held::Begun(_) => (wait(Class::Answer, true), true),
-            Held::Bare(..) | Held::Word(..) | Held::Run(_) => (Wait::Replicated, true),
+            Held::Bare(..) | Held::Word(..) | Held::Run(_) | Held::Taken(_) => {
+                (Wait::Replicated, true)
+            }
         };
         match held {
             Held::Sip(leg, outgoing) if waits == Wait::InOrder && !self.cluster.is_holding(key) => {

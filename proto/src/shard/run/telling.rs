@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::Running;
 use super::requests::TURN_WAIT;
-use crate::app::{Command, Event, Reply, Scene};
+use crate::app::{Command, Event, Reply, Scene, Task, TaskError, TaskId};
 use crate::base::time::Instant;
 use crate::shard::registrar::ask_for_phones;
 use crate::sip::effect::{Event as SipEvent, LegId};
@@ -71,20 +71,44 @@ impl Running<'_> {
             books: self.books,
             user: call.user.as_deref(),
             sealer: self.ground.sealer(),
+            born: call.born,
+            owner: self.ground.me(),
             now,
         };
         let state = call.state.as_mut();
         // What a panic has left half changed is the state of a call that ends now.
         let told = AssertUnwindSafe(|| app.on_event(scene, state, &mut commands, event));
         if catch_unwind(told).is_err() {
-            tracing::error!(
-                key = ?self.key,
-                "the application panicked; this call ends, others go on"
-            );
-            self.on_app_fault("app_panic");
+            self.on_panic();
             return Vec::new();
         }
         commands
+    }
+
+    /// A task as it is run, with its payload. None: the call has to be settled, and hears why.
+    pub(in crate::shard) fn with_payload(&mut self, id: TaskId, mut task: Task) -> Option<Task> {
+        if !task.of_state {
+            return Some(task);
+        }
+        let (call, key) = (&*self.call, self.key);
+        let made = AssertUnwindSafe(|| call.app.payload(key, call.state.as_ref(), id));
+        match catch_unwind(made) {
+            Ok(payload) if payload.len() <= task.bytes_max() => {
+                task.payload = payload;
+                return Some(task);
+            }
+            Ok(_) => self.call.tasks.refuse(id, TaskError::TooLarge),
+            Err(_) => self.on_panic(),
+        }
+        None
+    }
+
+    fn on_panic(&mut self) {
+        tracing::error!(
+            key = ?self.key,
+            "the application panicked; this call ends, others go on"
+        );
+        self.on_app_fault("app_panic");
     }
 
     /// The application has panicked, or keeps too much: it costs the call, and nothing else. What
@@ -143,6 +167,7 @@ impl Running<'_> {
             }
             Command::Signal(..)
             | Command::FindPhones(_)
+            | Command::RefuseSignal(_)
             | Command::Enter(_)
             | Command::TurnedAway(..) => {
                 self.tell_others(id, command, now);
@@ -179,6 +204,7 @@ impl Running<'_> {
         match command {
             Command::Signal(to, body) => self.ground.pass_signal(to, body, now),
             Command::FindPhones(user) => ask_for_phones(self.ground, self.key, &user, now),
+            Command::RefuseSignal(why) => self.call.refusal = Some(why),
             Command::Enter(peer) => self.enter(id, peer, now),
             Command::TurnedAway(peer, full) => self.turned_away(&peer, full, now),
             _ => {} // none of these
