@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs what the real-process tests need beyond Rust and a C compiler: programs that others wrote
 # (SIPp, the client under load; the softphones baresip, linphone and PJSIP's; Chromium for JsSIP, a phone
-# in a page; the proxy Kamailio; the probes sipsak and SIPVicious; the DNS server dnsmasq; fail2ban), nftables,
+# in a page; the proxy Kamailio; the probes sipsak and SIPVicious; the DNS server dnsmasq; fail2ban; rtpengine), nftables,
 # iproute2 and util-linux (`unshare`), for the network that a test cuts. Debian and Ubuntu. Does nothing
 # where all of it is there. With the argument `sipjs` also SIP.js, for some scenes that are run by hand.
 set -eu
@@ -21,6 +21,7 @@ need python3 python3
 need dnsmasq dnsmasq-base
 need nft nftables
 need fail2ban-regex fail2ban
+need rtpengine rtpengine-daemon
 need ip iproute2
 need unshare util-linux
 
@@ -59,6 +60,9 @@ if [ -n "$missing" ]; then
     case $missing in
     # The tests run their own; nobody has asked for one at port 5060.
     *kamailio*) as_root systemctl disable --now kamailio >/dev/null 2>&1 || true ;;
+    esac
+    case $missing in
+    *rtpengine*) as_root systemctl disable --now rtpengine-daemon >/dev/null 2>&1 || true ;;
     esac
     case $missing in
     *fail2ban*) as_root systemctl disable --now fail2ban >/dev/null 2>&1 || true ;;

@@ -67,6 +67,9 @@ pub mod exchange;
 pub mod http;
 #[cfg(feature = "server")]
 #[doc(hidden)]
+pub mod media;
+#[cfg(feature = "server")]
+#[doc(hidden)]
 pub mod preflight;
 #[cfg(feature = "server")]
 #[doc(hidden)]

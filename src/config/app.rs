@@ -22,6 +22,7 @@ use super::words;
 use crate::apps::b2bua::Router as _;
 use crate::apps::b2bua::routes::Routes;
 use crate::apps::{Answer, AnswerOptions, B2bua};
+use crate::media::EngineConfig;
 use crate::node::SipListener;
 use crate::pki::PkiError;
 
@@ -60,6 +61,8 @@ pub struct AppConfig {
     pub routes: Routes,
     /// What one member runs for all, again and again.
     pub tasks: Vec<TaskConfig>,
+    /// The media engines.
+    pub media: Vec<EngineConfig>,
     /// Seconds after which a session ends that nobody refreshes; none: only where phones wish so.
     pub session_expires: Option<u32>,
     /// See [`Apps::flow_wait`].
@@ -120,6 +123,9 @@ impl AppConfig {
         for remote in &self.remotes {
             text += &format!(" {:?}", remote.settings); // each member may have it beside itself
         }
+        for engine in &self.media {
+            text += &format!(" {}", engine.ng);
+        }
         for task in &self.tasks {
             text += &format!(" {task:?}");
         }
@@ -176,7 +182,7 @@ impl AppConfig {
 
 impl Judge {
     pub(super) fn app(&mut self, draft: &Draft, sip: &[SipListener]) -> AppConfig {
-        let remotes = self.remotes(&draft.remotes, draft.api.listen.is_some());
+        let remotes = self.remotes(draft);
         let names = remotes.iter().map(|remote| remote.settings.name);
         let named = names.map(|name| (name, AppKind::Remote(name)));
         let apps: Vec<_> = words::APPS.into_iter().chain(named).collect();
@@ -193,6 +199,7 @@ impl Judge {
             answer: self.answer(draft),
             routes,
             tasks: periodic::judge(&draft.tasks, &mut self.problems),
+            media: self.media(&draft.media),
             session_expires: self.session_expires(draft),
             flow_wait: self.flow_wait(draft),
             shares: self.shares(draft),

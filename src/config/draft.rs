@@ -6,6 +6,7 @@ use std::str::FromStr;
 use super::Flags;
 use super::admin::DraftAdmin;
 use super::env::Env;
+use super::media::{DraftMedia, read_media};
 use super::peering::{DraftPeer, read_peer};
 use super::periodic::{DraftTask, read_task};
 use super::place::{Given, Place, Problem, Problems};
@@ -84,6 +85,7 @@ pub(crate) struct Draft {
     pub(super) peers: Vec<DraftPeer>,
     pub(super) routes: Vec<DraftRoute>,
     pub(super) tasks: Vec<DraftTask>,
+    pub(super) media: Vec<DraftMedia>,
 }
 
 impl Draft {
@@ -138,6 +140,7 @@ impl Draft {
         draft.peers = top.tables("peer").into_iter().map(read_peer).collect();
         let routes = top.tables("route").into_iter();
         draft.routes = routes.map(read_route).collect();
+        draft.media = top.tables("media").into_iter().map(read_media).collect();
         draft.tasks = top.tables("task").into_iter().map(read_task).collect();
         if let Some(mut limits) = top.table("limits") {
             draft.calls_per_position = limits.number("calls_per_position");

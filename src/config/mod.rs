@@ -11,6 +11,7 @@
 //! | `app`, `admin` | the same for `[app]`, `[admin]` |
 //! | `peering`, `routing`, `periodic` | the same for `[[peer]]`, `[[route]]`, `[[task]]` |
 //! | `remote` | the same for `[app.NAME]` |
+//! | `media` | the same for `[[media]]` |
 //! | `shares` | what one source may take |
 //! | `known` | what peers know us by |
 //! | `users` | who has a password here |
@@ -28,6 +29,7 @@ mod check;
 mod draft;
 mod env;
 mod known;
+mod media;
 mod peering;
 mod periodic;
 mod place;

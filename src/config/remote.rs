@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::check::Judge;
+use super::draft::Draft;
 use super::place::Given;
 use super::tree::Section;
 use super::{routing, words};
@@ -98,7 +99,8 @@ impl DraftRemote {
 }
 
 impl Judge {
-    pub(super) fn remotes(&mut self, drafts: &[DraftRemote], api: bool) -> Vec<RemoteConfig> {
+    pub(super) fn remotes(&mut self, all: &Draft) -> Vec<RemoteConfig> {
+        let (drafts, api) = (&all.remotes, all.api.listen.is_some());
         if let Some(over) = drafts.get(APPS_MAX) {
             let text = format!("there are more than {APPS_MAX} applications");
             self.problems.push(over.name.problem(text));
@@ -108,10 +110,14 @@ impl Judge {
                         one member at least";
             self.warnings.push(draft.name.problem(text).to_string());
         }
-        drafts.iter().map(|draft| self.remote(draft)).collect()
+        let media = !all.media.is_empty();
+        drafts
+            .iter()
+            .map(|draft| self.remote(draft, media))
+            .collect()
     }
 
-    fn remote(&mut self, draft: &DraftRemote) -> RemoteConfig {
+    fn remote(&mut self, draft: &DraftRemote, media: bool) -> RemoteConfig {
         let [timeout_ms, patience_s, max_asked, legless_s]: [u64; 4] =
             std::array::from_fn(|place| {
                 let (_, most, usual) = NUMBERS[place];
@@ -137,7 +143,7 @@ impl Judge {
             hold: draft.hold.as_ref().map(|given| given.value.clone()),
             legless: Duration::from_secs(legless_s),
             dial_to,
-            media: false,
+            media,
             recordings: recordings.is_some(),
         };
         let max_asked = usize::try_from(max_asked).unwrap_or(usize::MAX);

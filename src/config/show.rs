@@ -29,6 +29,7 @@ const TABLES: &[&str] = &[
     "peer",
     "route",
     "task",
+    "media",
 ];
 /// A key whose name has one of these holds a secret, unless it names the file that does.
 const SECRETS: [&str; 5] = ["password", "secret", "token", "credential", "passphrase"];
@@ -133,7 +134,7 @@ impl List {
     fn add_written(&mut self, file: &str, written: Written) {
         let known =
             |setting: &Setting| setting.table == written.table && setting.key == written.key;
-        let repeated = matches!(written.table.as_str(), "peer" | "route" | "task");
+        let repeated = matches!(written.table.as_str(), "peer" | "route" | "task" | "media");
         if repeated || written.table != "sip.listener" && !self.0.iter().any(known) {
             self.0.push(Setting {
                 table: written.table,

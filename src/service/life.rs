@@ -16,6 +16,7 @@ use super::{Own, log, manager, renew};
 use crate::admin::{About, Access, Desk, serve};
 use crate::config::{Config, Env, Setting, TaskConfig};
 use crate::files;
+use crate::media::Engines;
 use crate::pki::{self, Identity};
 use crate::{Node, NodeConfig};
 
@@ -128,6 +129,7 @@ async fn live(
     let cluster = identity
         .as_ref()
         .map(|identity| identity.secrets.cluster.clone());
+    let engines = engines(&config, cluster.as_deref()).await?;
     let node_config = node_config(&config, identity, own)?;
     let about = About {
         cluster: cluster.unwrap_or_default(),
@@ -141,6 +143,7 @@ async fn live(
         started = Node::start(node_config) => started.map_err(|error| error.to_string())?,
         () = stop.wait() => return Ok(()),
     };
+    let _watching = engines.watch(&node);
     let limit_s = config.stop_timeout.as_secs();
     let (reload, renewing) = renew::begin(&node, config, stop.hangup.take());
     let desk = Desk::open(&node, about).reloading(reload);
@@ -177,6 +180,11 @@ async fn live(
         () = end => Ok(()),
         () = stop.wait() => Err("stopped at once by a second signal".into()),
     }
+}
+
+async fn engines(config: &Config, cluster: Option<&str>) -> Result<Engines, String> {
+    let opened = Engines::open(&config.app.media, cluster.unwrap_or(&config.name)).await;
+    opened.map_err(|error| format!("no socket for media engines: {error}"))
 }
 
 fn node_config(

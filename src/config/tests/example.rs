@@ -9,7 +9,9 @@ pub(super) fn full() -> String {
         key.is_some_and(|key| !key.contains(' '))
     };
     let line = |line| match str::strip_prefix(line, "# ") {
-        Some(rest) if is_key(rest) || ["[[task]]", "[app.menu]"].contains(&rest) => rest,
+        Some(rest) if is_key(rest) || ["[[task]]", "[[media]]", "[app.menu]"].contains(&rest) => {
+            rest
+        }
         _ => line,
     };
     EXAMPLE

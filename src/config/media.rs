@@ -1,0 +1,101 @@
+//! `[[media]]`: read and judged. Must not know how an engine is spoken to.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::address::socket_addr;
+use super::check::Judge;
+use super::place::{Given, Place, Problem};
+use super::tree::Section;
+use crate::media::EngineConfig;
+
+/// A `[[media]]` as written.
+#[derive(Clone, Debug)]
+pub(super) struct DraftMedia {
+    place: Place,
+    ng: Option<Given<String>>,
+    ng_tcp: Option<Given<String>>,
+    dead_ms: Option<Given<u64>>,
+    sweep_s: Option<Given<u64>>,
+    sounds_port: Option<Given<u64>>,
+    recording_dir: Option<Given<String>>,
+}
+
+pub(super) fn read_media(mut media: Section<'_, '_>) -> DraftMedia {
+    let draft = DraftMedia {
+        place: media.place(),
+        ng: media.string("ng"),
+        ng_tcp: media.string("ng_tcp"),
+        dead_ms: media.number("dead_ms"),
+        sweep_s: media.number("sweep_s"),
+        sounds_port: media.number("sounds_port"),
+        recording_dir: media.string("recording_dir"),
+    };
+    media.finish();
+    draft
+}
+
+impl Judge {
+    pub(super) fn media(&mut self, drafts: &[DraftMedia]) -> Vec<EngineConfig> {
+        let mut engines: Vec<EngineConfig> = Vec::new();
+        for draft in drafts {
+            let (Some(given), Some(tcp)) = (&draft.ng, &draft.ng_tcp) else {
+                self.problems.push(Problem {
+                    place: draft.place.clone(),
+                    text: "a media engine needs `ng` and `ng_tcp`".to_owned(),
+                });
+                continue;
+            };
+            let (Some(ng), Some(ng_tcp)) = (self.engine_at(given), self.engine_at(tcp)) else {
+                continue;
+            };
+            if engines
+                .iter()
+                .any(|other| other.ng == ng || other.ng_tcp == ng_tcp)
+            {
+                self.problems
+                    .push(given.problem("two media engines have one address"));
+            }
+            engines.push(EngineConfig {
+                ng,
+                ng_tcp,
+                dead: Duration::from_millis(self.number(draft.dead_ms.as_ref(), 150, 60_000, 600)),
+                sweep: Duration::from_secs(self.number(draft.sweep_s.as_ref(), 1, 3_600, 60)),
+                sounds_port: self.number(draft.sounds_port.as_ref(), 0, 65_535, 0),
+                recording_dir: draft.recording_dir.as_ref().map(|dir| (&dir.value).into()),
+            });
+        }
+        engines
+    }
+
+    fn engine_at(&mut self, given: &Given<String>) -> Option<SocketAddr> {
+        let problem = match socket_addr(given) {
+            Ok(at) if at.port() != 0 && !at.ip().is_unspecified() => return Some(at),
+            Ok(_) => given.problem("the engine's own address is expected, e.g. 10.0.0.5:2223"),
+            Err(problem) => problem,
+        };
+        self.problems.push(problem);
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::load_file as load;
+
+    const MEDIA: &str = "[[media]]\nng = \"10.0.0.5:2223\"\nng_tcp = \"10.0.0.5:2224\"\n";
+
+    #[test]
+    fn an_engine_is_whole_and_counts_among_what_members_share() {
+        for (text, expected) in [
+            (MEDIA.replace("ng_tcp", "#"), "needs `ng` and `ng_tcp`"),
+            (MEDIA.replace("2223", "0"), "own address"),
+            (MEDIA.repeat(2), "two media engines"),
+        ] {
+            let problems = format!("{:?}", load(&text).expect_err(expected));
+            assert!(problems.contains(expected), "{problems}");
+        }
+        let hash = |text: &str| load(text).expect("it is right").shared_hash();
+        assert_ne!(hash(MEDIA), hash(&MEDIA.replace(".5", ".6")));
+    }
+}

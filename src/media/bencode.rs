@@ -1,0 +1,82 @@
+//! An engine's messages: a cookie, a space, a value in bencode. Must not know what they say.
+
+use serde_json::{Map, Value};
+
+/// Deeper than anything that an engine says.
+const DEPTH_MAX: usize = 16;
+
+pub(super) fn write(cookie: &str, value: &Value) -> Vec<u8> {
+    format!("{cookie} {}", written(value)).into_bytes()
+}
+
+fn written(value: &Value) -> String {
+    let text = |text: &str| format!("{}:{text}", text.len());
+    match value {
+        Value::Null => text(""),
+        Value::Bool(yes) => text(if *yes { "yes" } else { "no" }),
+        Value::Number(number) => format!("i{number}e"),
+        Value::String(one) => text(one),
+        Value::Array(all) => format!("l{}e", all.iter().map(written).collect::<String>()),
+        Value::Object(all) => {
+            let pairs = all.iter().map(|(key, value)| text(key) + &written(value));
+            format!("d{}e", pairs.collect::<String>())
+        }
+    }
+}
+
+/// The first message's cookie and value, and what follows it. None: it is not whole, or broken.
+pub(super) fn read(mut bytes: &[u8]) -> Option<(&str, Value, &[u8])> {
+    let cookie = until(&mut bytes, b' ')?;
+    let value = value(&mut bytes, DEPTH_MAX)?;
+    Some((cookie, value, bytes))
+}
+
+fn until<'a>(rest: &mut &'a [u8], end: u8) -> Option<&'a str> {
+    let at = rest.iter().position(|byte| *byte == end)?;
+    std::str::from_utf8(rest.split_off(..=at)?.get(..at)?).ok()
+}
+
+fn skip(rest: &mut &[u8], byte: u8) -> bool {
+    rest.first() == Some(&byte) && rest.split_off_first().is_some()
+}
+
+fn text(rest: &mut &[u8]) -> Option<String> {
+    let length: usize = until(rest, b':')?.parse().ok()?;
+    Some(String::from_utf8_lossy(rest.split_off(..length)?).into_owned())
+}
+
+fn value(rest: &mut &[u8], depth: usize) -> Option<Value> {
+    let depth = depth.checked_sub(1)?;
+    if skip(rest, b'i') {
+        Some(until(rest, b'e')?.parse::<i64>().ok()?.into())
+    } else if skip(rest, b'l') {
+        let mut all = Vec::new();
+        while !skip(rest, b'e') {
+            all.push(value(rest, depth)?);
+        }
+        Some(all.into())
+    } else if skip(rest, b'd') {
+        let mut all = Map::new();
+        while !skip(rest, b'e') {
+            all.insert(text(rest)?, value(rest, depth)?);
+        }
+        Some(all.into())
+    } else {
+        text(rest).map(Value::from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_messages_are_read() {
+        let value = serde_json::json!({"a": [-1, "é e"], "b": {}});
+        let bytes = write("c", &value);
+        assert_eq!(bytes, "c d1:ali-1e4:é ee1:bdee".as_bytes());
+        assert_eq!(read(&bytes.repeat(2)), Some(("c", value, &bytes[..])));
+        assert!((0..bytes.len()).all(|cut| read(&bytes[..cut]).is_none()));
+        assert_eq!(read(format!("c {}", "l".repeat(60_000)).as_bytes()), None);
+    }
+}

@@ -1,0 +1,44 @@
+//! Media engines: rtpengines carry the sound of calls, and this room tells them how. No packet of
+//! sound passes through here.
+//!
+//! | file | what lives there |
+//! |---|---|
+//! | `bencode` | how an engine's messages are written |
+//! | `ng` | commands and their answers, over UDP |
+//! | `engines` | which there are, how each is, which a call takes |
+//! | `session` | one step of one call at its engine |
+//! | `watch` | pings; calls are told when their engine has lost them |
+//! | `keys` | what phones press, from the engine to the call |
+//! | `sweep` | what no call knows any more is deleted |
+//!
+//! May open sockets and signal calls. Must not know SIP, nor why a call wants something.
+
+mod bencode;
+mod engines;
+mod keys;
+mod ng;
+mod session;
+mod sweep;
+mod watch;
+
+use std::hash::Hasher as _;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use siphasher::sip::SipHasher24;
+
+pub use self::engines::{Drain, Engine, EngineConfig, EngineId, EngineReport, Engines};
+pub use self::session::{Fault, Session};
+
+/// The same at every member, of whatever release.
+fn hash(parts: &[&[u8]]) -> u64 {
+    let mut hash = SipHasher24::new_with_keys(0, 0);
+    for part in parts {
+        hash.write(part);
+        hash.write_u8(0);
+    }
+    hash.finish()
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
