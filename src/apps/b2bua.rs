@@ -33,7 +33,6 @@ use serde::{Deserialize, Serialize};
 
 use conversation::Conversation;
 pub use fields::Rules;
-#[cfg(feature = "server")]
 pub(crate) use fields::is_reserved;
 use identity::{Crossing, Parties, Party, Trust};
 use named::{Asked, Found, Place};
@@ -47,11 +46,11 @@ use tried::{is_tried, note_refusal, on_progress, on_tried};
 
 pub(crate) mod accounts;
 pub mod ask;
-mod conversation;
+pub(super) mod conversation;
 mod ended;
 mod expand;
 mod fields;
-mod identity;
+pub(super) mod identity;
 mod inside;
 mod named;
 mod older;

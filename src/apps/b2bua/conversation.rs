@@ -112,7 +112,7 @@ impl Conversation {
 /// The answer to `offer` by what is known of a side that can't be asked now: `known` is what it
 /// said last, and comes back as it is where it fits. None if it does not: other streams, or a codec
 /// that was not offered.
-pub(super) fn answer_for(known: &[u8], offer: &[u8]) -> Option<String> {
+pub(in crate::apps) fn answer_for(known: &[u8], offer: &[u8]) -> Option<String> {
     let (known, offer) = (str::from_utf8(known).ok()?, str::from_utf8(offer).ok()?);
     let (head, ours) = streams(known);
     let (_, theirs) = streams(offer);

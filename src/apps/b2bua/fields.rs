@@ -64,7 +64,6 @@ pub(super) fn required(request: &Message) -> Option<(String, String)> {
 }
 
 /// Whether a field of this name is never the other leg's to say.
-#[cfg(feature = "server")]
 pub(crate) fn is_reserved(name: &str) -> bool {
     is_own(HeaderName::from_bytes(name.as_bytes()))
 }
@@ -105,7 +104,7 @@ impl Rules {
     }
 
     /// The fields of `message` that go on, in order.
-    pub(super) fn passed(&self, message: &Message) -> Vec<(String, String)> {
+    pub(in crate::apps) fn passed(&self, message: &Message) -> Vec<(String, String)> {
         message
             .fields()
             .filter(|field| self.lets((field.name, field.name_text)))

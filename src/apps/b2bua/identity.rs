@@ -62,7 +62,7 @@ type Fields = Vec<(String, String)>;
 
 /// How far somebody is trusted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Trust {
+pub(in crate::apps) enum Trust {
     /// Neither believed nor told.
     #[default]
     Stranger,
@@ -74,7 +74,7 @@ pub(super) enum Trust {
 
 impl Trust {
     /// That of whoever is called at `target`.
-    pub(super) fn at(router: &dyn Router, target: &str) -> Self {
+    pub(in crate::apps) fn at(router: &dyn Router, target: &str) -> Self {
         Self::of(router.trusts_target(target), Callee::of(target).is_some())
     }
 
@@ -89,14 +89,14 @@ impl Trust {
 
 /// One end of a call. What it has once asked to be hidden stays so: few repeat it in a BYE.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Party {
+pub(in crate::apps) struct Party {
     trust: Trust,
     hides_name: bool,
     hides_history: bool,
 }
 
 impl Party {
-    pub(super) fn new(trust: Trust) -> Self {
+    pub(in crate::apps) fn new(trust: Trust) -> Self {
         Self {
             trust,
             ..Self::default()
@@ -104,7 +104,11 @@ impl Party {
     }
 
     /// The sender of a request that begins something.
-    pub(super) fn calling(router: &dyn Router, request: &Message, source: Source<'_>) -> Self {
+    pub(in crate::apps) fn calling(
+        router: &dyn Router,
+        request: &Message,
+        source: Source<'_>,
+    ) -> Self {
         let trusted = router.trusts_caller(request, source);
         let mut party = Self::new(Trust::of(trusted, source.user.is_some()));
         party.hear(request);
@@ -147,14 +151,14 @@ impl Parties {
 
 /// From one end to the other.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Crossing {
-    pub(super) from: Party,
-    pub(super) to: Party,
+pub(in crate::apps) struct Crossing {
+    pub(in crate::apps) from: Party,
+    pub(in crate::apps) to: Party,
 }
 
 impl Crossing {
     /// What the other end gets of these.
-    pub(super) fn screened(self, mut fields: Fields) -> Fields {
+    pub(in crate::apps) fn screened(self, mut fields: Fields) -> Fields {
         fields.retain(|(name, value)| self.passes(name, value));
         for (name, value) in &mut fields {
             if self.from.trust != Trust::Trusted && is_among(name, &["Refer-To", "r"]) {
@@ -219,7 +223,7 @@ impl Crossing {
     }
 
     /// From and To of an INVITE to `target`; the caller knows us as `ours`.
-    pub(super) fn addresses(
+    pub(in crate::apps) fn addresses(
         self,
         [from, to]: [String; 2],
         target: &str,

@@ -26,3 +26,9 @@ pub struct Settings {
     /// Whether somebody takes recordings.
     pub recordings: bool,
 }
+
+impl Settings {
+    pub(super) fn may_dial(&self, target: &str) -> bool {
+        self.dial_to.is_empty() || self.dial_to.iter().any(|one| one.is_match(target))
+    }
+}

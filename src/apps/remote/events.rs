@@ -1,0 +1,170 @@
+//! What an application hears, as JSON. Must not know a call. `docs/api/exchange.schema.json`
+//! describes the same, and tests hold the two together.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::Ms;
+
+/// An event, without what every question says.
+#[derive(Debug, Serialize)]
+#[serde(tag = "event", rename_all = "lowercase")]
+pub(super) enum Said<'a> {
+    Incoming {
+        from: &'a str,
+        to: &'a str,
+        uri: &'a str,
+        call_id: &'a str,
+        peer: Option<&'a str>,
+        user: Option<&'a str>,
+        headers: BTreeMap<String, String>,
+    },
+    Ringing {
+        status: u16,
+    },
+    Answered {
+        status: u16,
+        to: &'a str,
+    },
+    Failed {
+        status: u16,
+    },
+    Digits {
+        digits: &'a str,
+        why: &'a str,
+    },
+    Played {
+        name: &'a str,
+        ms: Ms,
+        why: &'a str,
+    },
+    Recorded {
+        name: &'a str,
+        ms: Ms,
+        why: &'a str,
+    },
+    Request {
+        method: &'a str,
+        #[serde(rename = "type")]
+        kind: Option<&'a str>,
+        body: &'a str,
+    },
+    Done {
+        command: &'a str,
+        status: Value,
+    },
+    Timer {
+        name: &'a str,
+    },
+    Signal {
+        signal_id: Option<&'a str>,
+        body: &'a Value,
+    },
+    Left {
+        cause: &'a str,
+        #[serde(skip_serializing_if = "str::is_empty")]
+        digits: &'a str,
+    },
+    Over {
+        cdr: &'a Charges,
+    },
+}
+
+/// An event as it lies in the record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Written {
+    /// Its JSON, without the braces.
+    pub(super) fields: String,
+    /// Whom commands are for that name no leg; none: the eldest.
+    pub(super) party: Option<u32>,
+    pub(super) secret: bool,
+}
+
+impl Said<'_> {
+    /// As an event of the leg with this number and name, or of the whole call.
+    pub(super) fn written(&self, leg: Option<(u32, &str)>) -> Written {
+        let json = serde_json::to_string(self).unwrap_or_default(); // all keys are texts
+        let inside = json.get(1..json.len().saturating_sub(1));
+        let mut fields = inside.unwrap_or_default().to_owned();
+        if let Some((_, name)) = leg {
+            fields += &format!(r#","leg":{}"#, Value::from(name));
+        }
+        let is_absent = matches!(
+            self,
+            Self::Ringing { .. } | Self::Failed { .. } | Self::Left { .. }
+        );
+        Written {
+            fields,
+            party: leg.filter(|_| !is_absent).map(|(party, _)| party),
+            secret: false,
+        }
+    }
+}
+
+impl Written {
+    /// The value of `event`, which serde writes first.
+    pub(super) fn kind(&self) -> &str {
+        self.fields.split('"').nth(3).unwrap_or_default()
+    }
+}
+
+/// The record of charges. Its times count from `started_ms`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Charges {
+    /// Since 1970.
+    pub(super) started_ms: Option<u64>,
+    pub(super) ms: Ms,
+    pub(super) events: u32,
+    pub(super) digits_dropped: u32,
+    pub(super) fallbacks: u32,
+    legs: Vec<Charge>,
+    legs_omitted: u32,
+    recordings: Vec<String>,
+}
+
+/// Legs and recordings that are listed: a callback may try thousands of times.
+const LISTED_MAX: usize = 32;
+
+impl Charges {
+    /// Legs that nobody has answered cost nothing, and make room first.
+    pub(super) fn add_leg(&mut self, leg: Charge) {
+        let at = self
+            .legs
+            .partition_point(|one| one.began_ms <= leg.began_ms);
+        self.legs.insert(at, leg);
+        if self.legs.len() > LISTED_MAX {
+            let free = self.legs.iter().position(|one| one.answered_ms.is_none());
+            self.legs.remove(free.unwrap_or(1));
+            self.legs_omitted += 1;
+        }
+    }
+
+    pub(super) fn add_recording(&mut self, name: &str) {
+        if self.recordings.len() < LISTED_MAX && self.recordings.iter().all(|one| one != name) {
+            self.recordings.push(name.to_owned());
+        }
+    }
+}
+
+/// One leg in the record of charges.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Charge {
+    pub(super) leg: String,
+    pub(super) incoming: bool,
+    pub(super) from: String,
+    pub(super) to: String,
+    pub(super) call_id: Option<String>,
+    pub(super) peer: Option<String>,
+    pub(super) began_ms: Ms,
+    pub(super) answered_ms: Option<Ms>,
+    pub(super) ended_ms: Ms,
+    pub(super) status: u16,
+    pub(super) cause: String,
+}
+
+/// As much of a stranger's text as is kept.
+pub(super) fn cut(text: &str) -> &str {
+    &text[..text.floor_char_boundary(256)]
+}
