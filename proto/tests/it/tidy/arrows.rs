@@ -302,6 +302,7 @@ fn the_top_level_is_as_drawn() {
         "README.md",
         "benches",
         "clippy.toml",
+        "clients",
         "cluster-tests",
         "deny.toml",
         "deploy",

@@ -1,0 +1,101 @@
+import type { RequestListener, Server } from 'node:http'
+
+type Headers = Record<string, string>
+type OfLeg = { leg?: string }
+export type Cause = 'bye' | 'hangup' | 'cancelled' | 'rejected' | 'lost'
+export type Legs = Record<string, 'ringing' | 'dialing' | 'up'>
+
+/** The record of charges. Its times count from `started_ms`. */
+export interface Cdr {
+  started_ms: number | null, ms: number, events: number, digits_dropped: number, fallbacks: number
+  legs_omitted: number, recordings: string[]
+  legs: {
+    leg: string, incoming: boolean, from: string, to: string, call_id: string | null, peer: string | null
+    began_ms: number, answered_ms: number | null, ended_ms: number, status: number, cause: Cause | 'failed'
+  }[]
+}
+
+/** What each event says. */
+export interface Events {
+  incoming: { leg: string, from: string, to: string, uri: string, call_id: string, peer: string | null, user: string | null, headers: Headers }
+  ringing: { leg: string, status: number }
+  answered: { leg: string, status: number, to: string }
+  failed: { leg: string, status: number }
+  digits: { leg: string, digits: string, why: 'full' | 'end' | 'time' }
+  played: { leg: string, name: string, ms: number, why: 'end' | 'stopped' | 'failed' }
+  recorded: { leg: string, name: string, ms: number, why: 'key' | 'time' | 'stopped' | 'left' | 'failed' }
+  request: { leg: string, method: string, type: string | null, body: string }
+  done: { leg: string, command: 'request' | 'transfer', status: number | 'unknown' }
+  timer: { name: string }
+  signal: { signal_id: string | null, body: any }
+  left: { leg: string, cause: Cause, digits?: string }
+  over: { cdr: Cdr }
+}
+
+/** Change `state`, or replace it: the next event brings it back. */
+export type Event<S = any, E extends keyof Events = keyof Events> = { [K in E]: Events[K] & { event: K } }[E] & {
+  call: string, n: number, id: string, try: number, legs: Legs, state: S
+  state_version?: string, refused?: string, fallback?: true
+}
+export interface Answer<S = any> { state?: S, do?: object[], version?: string }
+
+/** They are done in order once the handler has returned, and wait for nothing. */
+export interface Commands {
+  /** The caller hears that it rings. */
+  ring(): this
+  /** Picks up. */
+  answer(): this
+  /** Refuses the caller: 486 is busy, 404 no such number. */
+  reject(status?: number, options?: { headers?: Headers }): this
+  /** Calls one target after the other. Leads to `answered` or `failed`. */
+  dial(to: string | string[], options?: { as?: string, join?: string, from?: string, ring_s?: number, headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): this
+  /** Plays files or URLs in the place of what plays. Leads to `played`. */
+  play(sounds: string | string[], options?: OfLeg): this
+  /** Takes keys. Leads to `digits`. */
+  collect(max?: number, options?: OfLeg & { end?: string, first_s?: number, next_s?: number, secret?: boolean }): this
+  /** Records the call. Leads to `recorded`. */
+  record(name?: string, options?: OfLeg & { max_s?: number, end?: string }): this
+  /** Stops one of the three, or all. */
+  stop(what?: 'play' | 'collect' | 'record', options?: OfLeg): this
+  /** Sends a SIP request to the phone. Leads to `done`. */
+  request(body?: string, options?: OfLeg & { type?: string, method?: 'INFO' | 'MESSAGE' | 'OPTIONS', headers?: Headers }): this
+  /** Asks the phone to call somebody else. Leads to `done`. */
+  transfer(to: string, options?: OfLeg): this
+  /** Sets a timer, or stops it with null. Leads to `timer`. */
+  timer(name: string, seconds: number | null): this
+  /** Another call of this application hears `signal`. */
+  tell(call: string, body: unknown): this
+  /** The two legs talk to each other, and end together. */
+  join(one: string, other: string): this
+  /** The leg is joined to nobody, and hears the `hold` sound. */
+  hold(leg?: string): this
+  /** Ends one leg, or all. */
+  hangup(leg?: string): this
+}
+export type Call<S = any, E extends keyof Events = keyof Events> = Event<S, E> & Commands
+
+/** The call's state was written by a version that this one does not read. */
+export class UnreadableVersion extends Error {}
+
+export class App<S = any> {
+  /**
+   * `secret` is a line of `secret_file`: with it, questions without its signature are refused.
+   * `version` marks the states that it writes; `reads` names the other versions that it can read.
+   */
+  constructor(options?: { secret?: string, version?: string, reads?: string[] })
+  /** The first handler whose fields all fit is called. It may be async. */
+  on<E extends keyof Events>(event: E, handler: (call: Call<S, E>) => unknown): this
+  on<E extends keyof Events>(event: E, fields: Partial<Events[E]>, handler: (call: Call<S, E>) => unknown): this
+  /** The answer to one event. */
+  step(event: Event<S>): Promise<Answer<S>>
+  /** Whether `signature`, the header field Callring-Signature, fits the body and is fresh. */
+  isSigned(body: string | Uint8Array, signature?: string | null): boolean
+  /** Status and body for a POST, whichever web framework has taken it. */
+  respond(body: string | Uint8Array, signature?: string | null): Promise<[number, string]>
+  /** For `http.createServer`, or Express before any parser of bodies. */
+  listener: RequestListener
+  /** Answers over HTTP; by default at 127.0.0.1:9000. */
+  serve(port?: number, host?: string): Server
+  /** Answers as a worker at `wss://MEMBER:8443/v1/workers/APP`, or the next URL. Fails if the token is refused. */
+  work(urls: string | string[], token: string, options?: { slots?: number, ca?: string | Uint8Array }): Promise<never>
+}

@@ -1,0 +1,111 @@
+// Phone applications for callring: a function per event, which keeps nothing itself.
+// index.d.ts says what each thing is for.
+'use strict'
+const crypto = require('node:crypto')
+const http = require('node:http')
+const { work } = require('./worker.js')
+
+const EVENTS = ['incoming', 'ringing', 'answered', 'failed', 'digits', 'played', 'recorded',
+  'request', 'done', 'timer', 'signal', 'left', 'over']
+const QUESTION_MAX = 1 << 17
+const SIGNATURE_AGE_S = 300
+
+class UnreadableVersion extends Error {}
+
+class Call {
+  commands = []
+
+  constructor(event) { Object.assign(this, event) }
+
+  #do(command) {
+    this.commands.push(command)
+    return this
+  }
+
+  ring() { return this.#do({ ring: {} }) }
+  answer() { return this.#do({ answer: {} }) }
+  reject(status, options) { return this.#do({ reject: { status, ...options } }) }
+  dial(to, options) { return this.#do({ dial: { to, ...options } }) }
+  play(sounds, options) { return this.#do({ play: sounds, ...options }) }
+  collect(max, options) { return this.#do({ collect: { max, ...options } }) }
+  record(name, options) { return this.#do({ record: { name, ...options } }) }
+  stop(what, options) { return this.#do({ stop: { what, ...options } }) }
+  request(body, options) { return this.#do({ request: { body, ...options } }) }
+  transfer(to, options) { return this.#do({ transfer: { to, ...options } }) }
+  timer(name, seconds) { return this.#do({ timer: { [name]: seconds } }) }
+  tell(call, body) { return this.#do({ tell: { call, body } }) }
+  join(one, other) { return this.#do({ join: [one, other] }) }
+  hold(leg) { return this.#do({ hold: { leg } }) }
+  hangup(leg) { return this.#do({ hangup: { leg } }) }
+}
+
+class App {
+  #secret
+  #versions
+  #handlers = []
+
+  constructor(options = {}) {
+    // A variable of the environment that is not set must not switch the check off.
+    if ('secret' in options && !options.secret?.trim()) throw new TypeError('the secret is empty')
+    this.#secret = options.secret?.trim()
+    this.#versions = options.version && [options.version, ...options.reads ?? []]
+  }
+
+  on(event, fields, handler) {
+    if (!EVENTS.includes(event)) throw new TypeError(`no event '${event}'; there are ${EVENTS.join(', ')}`)
+    this.#handlers.push(handler ? [{ event, ...fields }, handler] : [{ event }, fields])
+    return this
+  }
+
+  async step(event) {
+    const written = event.state_version
+    if (written && this.#versions?.includes(written) === false) throw new UnreadableVersion(written)
+    if (event.refused) console.error(`callring has refused the answer to ${event.event}: ${event.refused}`)
+    const fits = ([fields]) => Object.entries(fields).every(([name, value]) => event[name] === value)
+    const handler = this.#handlers.find(fits)?.[1]
+    if (!handler) return {} // the state stays that of the version which wrote it
+    const call = new Call(event)
+    await handler(call)
+    return { state: call.state, do: call.commands, version: this.#versions?.[0] }
+  }
+
+  isSigned(body, signature) {
+    if (!this.#secret) return true
+    const parts = (signature ?? '').split(',').map(part => part.trim().split('='))
+    const at = Object.fromEntries(parts).t
+    if (!(Math.abs(Date.now() / 1000 - at) <= SIGNATURE_AGE_S)) return false
+    const own = crypto.createHmac('sha256', this.#secret).update(`${at}.`).update(body).digest()
+    const macs = parts.filter(([name]) => name === 'v1').map(([, mac]) => Buffer.from(mac ?? '', 'hex'))
+    return macs.some(mac => mac.length === own.length && crypto.timingSafeEqual(mac, own))
+  }
+
+  async respond(body, signature) {
+    if (!this.isSigned(body, signature)) return [401, '']
+    try {
+      return [200, JSON.stringify(await this.step(JSON.parse(Buffer.from(body))))]
+    } catch (error) {
+      if (error instanceof UnreadableVersion) return [421, '']
+      console.error('a handler has failed; callring will ask again:', error)
+      return [500, '']
+    }
+  }
+
+  listener = (request, response) => {
+    if (!(request.headers['content-length'] <= QUESTION_MAX)) return response.writeHead(413).end()
+    const parts = []
+    request.on('data', part => parts.push(part)).on('end', async () => {
+      const [status, body] = await this.respond(Buffer.concat(parts), request.headers['callring-signature'])
+      response.writeHead(status, { 'Content-Type': 'application/json' }).end(body)
+    })
+  }
+
+  serve(port = 9000, host = '127.0.0.1') {
+    return http.createServer(this.listener).listen(port, host)
+  }
+
+  work(urls, token, { slots = 32, ca } = {}) {
+    return work([urls].flat(), token, ca, { slots, versions: this.#versions }, event => this.step(event))
+  }
+}
+
+module.exports = { App, UnreadableVersion }

@@ -1,0 +1,58 @@
+// The README, the stories that the real core plays too, and who may ask.
+'use strict'
+const assert = require('node:assert/strict')
+const { execFileSync } = require('node:child_process')
+const { createHmac } = require('node:crypto')
+const { readFileSync } = require('node:fs')
+const test = require('node:test')
+const { App } = require('callring')
+const { FakeCall } = require('callring/testing')
+
+const read = name => readFileSync(`${__dirname}/../${name}`, 'utf8')
+
+test('readme', () => {
+  const input = [...read('README.md').matchAll(/```js\n(.*?)```/gs)].map(found => found[1]).join('')
+  execFileSync(process.execPath, ['--input-type=module'], { input, cwd: __dirname })
+})
+
+for (const [name, story] of Object.entries(require('../../stories.json'))) {
+  test(name, async () => {
+    const heard = [...story.filter(one => one.hear), { hear: { event: 'over' } }]
+    const call = await FakeCall.incoming(event => {
+      assert.deepEqual(event, { ...event, ...heard[event.n - 1].hear })
+      return { do: heard[event.n - 1].do }
+    })
+    for (const [[act, what]] of story.filter(one => !one.hear).map(Object.entries)) {
+      await call[act.replace('_up', 'Up')](what)
+    }
+    assert(call.over)
+  })
+}
+
+test('vocabulary', async () => {
+  const schema = require('../../../docs/api/exchange.schema.json').$defs
+  const isTyped = (start, fields = {}) => {
+    const line = read('index.d.ts').split('\n').findLast(one => one.startsWith(`  ${start}`))
+    for (const field in fields) assert(['leg', 'event'].includes(field) || line.includes(field), start + field)
+  }
+  for (const { properties } of schema.event.oneOf) {
+    new App().on(properties.event.const, () => {})
+    isTyped(`${properties.event.const}: `, properties)
+  }
+  for (const { required: [verb], properties } of schema.command.oneOf) {
+    const answer = await new App().on('timer', call => call[verb]()).step({ event: 'timer' })
+    assert.deepEqual(Object.keys(answer.do[0]), [verb])
+    isTyped(`${verb}(`, properties[verb].properties)
+  }
+})
+
+test('forged, old and unreadable', async () => {
+  const app = new App({ secret: 's', version: '2', reads: ['1'] }), now = Math.floor(Date.now() / 1000)
+  const cases = [['s', now, '1', 200], ['x', now, '1', 401], ['s', now - 900, '1', 401], ['s', now, '3', 421]]
+  for (const [secret, at, version, status] of cases) {
+    const body = JSON.stringify({ event: 'left', state: {}, state_version: version })
+    const mac = createHmac('sha256', secret).update(`${at}.${body}`).digest('hex')
+    assert.equal((await app.respond(body, `t=${at}, v1=00, v1=${mac}`))[0], status)
+  }
+  assert.equal((await app.respond('{}'))[0], 401)
+})

@@ -1,0 +1,33 @@
+import type { Answer, App, Event, Events, Legs } from './index.js'
+
+type Application<S> = App<S> | ((event: Event<S>) => Answer<S> | Promise<Answer<S>>)
+
+/** A call without a server. The test is the phones and the clock; each sound takes one second. */
+export class FakeCall<S = any> {
+  private constructor()
+  /** Somebody calls. */
+  static incoming<S>(app: Application<S>, fields?: Partial<Events['incoming']>): Promise<FakeCall<S>>
+  /** It is begun from outside, by this body of `POST /v1/calls`. */
+  static ordered<S>(app: Application<S>, order: { to: string | string[], as?: string, from?: string, state?: S }): Promise<FakeCall<S>>
+  /** The sounds of each leg. */
+  readonly heard: Record<string, string[]>
+  readonly dialled: string[]
+  readonly legs: Legs
+  /** The legs that talk to another. */
+  readonly joined: string[]
+  readonly state: S
+  readonly events: Event<S>[]
+  readonly commands: object[]
+  readonly over: boolean
+  press(keys: string, leg?: string): Promise<void>
+  /** The phone that is dialled answers. */
+  pickUp(leg?: string): Promise<void>
+  /** It says no; the next target is dialled. */
+  refuse(leg?: string, status?: number): Promise<void>
+  hangUp(leg?: string): Promise<void>
+  signal(body: unknown): Promise<void>
+  /** Any other event: `ringing`, `request`, `done`. */
+  send<E extends keyof Events>(event: E, fields: Events[E]): Promise<void>
+  /** Time passes: sounds end, timers go off, phones ring in vain. */
+  wait(seconds: number): Promise<void>
+}

@@ -1,0 +1,288 @@
+// Plays a call against an application, without a server and without waiting.
+// testing.d.ts says what each thing is for.
+'use strict'
+const assert = require('node:assert')
+const { randomUUID } = require('node:crypto')
+
+// What would not survive JSON is lost here too.
+const carried = value => JSON.parse(JSON.stringify(value))
+
+class FakeCall {
+  heard = {}
+  dialled = []
+  events = []
+  commands = []
+  state = {}
+  over = false
+  #step
+  #version
+  #key = randomUUID()
+  #now = 0
+  #legs = []
+  #charges = []
+  #waiting = []
+  #clocks = new Map()
+
+  constructor(app) { this.#step = app.step ? event => app.step(event) : app }
+
+  static async incoming(app, { from = 'sip:alice@example.com', to = 'sip:app@example.com', ...more } = {}) {
+    const call = new FakeCall(app)
+    call.#add('caller', 'ringing', from, to)
+    await call.send('incoming', { leg: 'caller', from, to, uri: to, call_id: call.#key, peer: null, user: null, headers: {}, ...more })
+    return call
+  }
+
+  static async ordered(app, order) {
+    const call = new FakeCall(app)
+    call.state = order.state ?? {}
+    call.#dial(order)
+    return call
+  }
+
+  get legs() { return Object.fromEntries(this.#legs.map(leg => [leg.name, leg.stage])) }
+  get joined() { return this.#legs.filter(leg => leg.partner && leg.stage === 'up').map(leg => leg.name) }
+
+  async press(keys, name = 'caller') {
+    const leg = this.#in('up', name)
+    for (const key of keys) {
+      if (leg.record?.end?.includes(key)) this.#recorded(leg, 'key')
+      else if (leg.collect) {
+        const { max = 64, end = max === 1 ? '' : '#' } = leg.collect
+        this.#drop(leg, 'play')
+        this.#clocks.delete(`collect ${name}`)
+        if (end.includes(key)) this.#collected(leg, 'end')
+        else if ((leg.collect.digits += key).length >= max) this.#collected(leg, 'full')
+      }
+      await this.#run()
+    }
+  }
+
+  async pickUp(name = 'callee') {
+    const leg = this.#in('dialing', name), { partner } = leg
+    this.#drop(leg, 'ring')
+    this.#up(leg)
+    this.#tell('answered', leg, { status: 200, to: leg.charge.to })
+    if (partner) {
+      this.#join(leg, partner)
+      this.#drop(partner, 'play')
+      for (const rival of this.#legs) if (rival.partner === partner && rival !== leg) this.#leave(rival, 'hangup')
+    }
+    await this.#run()
+  }
+
+  async refuse(name = 'callee', status = 486) {
+    this.#nextTarget(this.#in('dialing', name), status)
+    await this.#run()
+  }
+
+  async hangUp(name = 'caller') {
+    const rings = this.legs[name] === 'ringing'
+    this.#leave(this.#in(rings ? 'ringing' : 'up', name), rings ? 'cancelled' : 'bye')
+    await this.#run()
+  }
+
+  signal(body) { return this.send('signal', { signal_id: randomUUID(), body }) }
+
+  async send(event, fields) {
+    this.#tell(event, undefined, fields)
+    await this.#run()
+  }
+
+  async wait(seconds) {
+    const until = this.#now + seconds * 1000
+    for (;;) {
+      const [name, clock] = [...this.#clocks].sort((one, other) => one[1].at - other[1].at)[0] ?? []
+      if (!(clock?.at <= until)) break
+      this.#clocks.delete(name)
+      this.#now = clock.at
+      clock.act()
+      await this.#run()
+    }
+    this.#now = until
+  }
+
+  #in(stage, name) {
+    assert(this.legs[name] === stage, `${name} is not ${stage}; the legs are ${JSON.stringify(this.legs)}`)
+    return this.#named(name)
+  }
+
+  #named(name) {
+    assert(this.#charges.some(charge => charge.leg === name), `the call has never had a leg '${name}'`)
+    return this.#legs.find(leg => leg.name === name)
+  }
+
+  #tell(event, leg, fields) { this.#waiting.push({ event, leg: leg?.name, ...fields }) }
+
+  #after(seconds, name, act) {
+    if (!this.#clocks.has(name)) this.#clocks.set(name, { at: this.#now + seconds * 1000, act })
+  }
+
+  // Ends what the leg does of this kind, with its clock, and returns it.
+  #drop(leg, kind) {
+    const dropped = leg[kind]
+    delete leg[kind]
+    this.#clocks.delete(`${kind} ${leg.name}`)
+    return dropped
+  }
+
+  async #run() {
+    while (!this.over) {
+      for (const leg of this.#legs) if (leg.stage === 'up') this.#settle(leg)
+      if (!this.#waiting.length && !this.#legs.length && !this.#clocks.size) {
+        this.over = true
+        const recordings = this.events.filter(one => one.event === 'recorded').map(one => one.name)
+        const counts = { events: this.events.length + 1, fallbacks: 0, digits_dropped: 0, legs_omitted: 0 }
+        this.#tell('over', undefined, { cdr: { started_ms: 0, ms: this.#now, legs: this.#charges, recordings, ...counts } })
+      }
+      if (!this.#waiting.length) return
+      await this.#ask(this.#waiting.shift())
+    }
+  }
+
+  #settle(leg) {
+    const { name, play, collect, record } = leg
+    if (play) return this.#after(play.length, `play ${name}`, () => this.#played(leg, 'end'))
+    if (leg.leaving) return this.#leave(leg, 'hangup')
+    if (collect) {
+      const span = collect.digits ? collect.next_s ?? 5 : collect.first_s ?? 10
+      this.#after(span, `collect ${name}`, () => this.#collected(leg, 'time'))
+    }
+    if (record) {
+      record.began ??= this.#now
+      this.#after(record.max_s ?? 3600, `record ${name}`, () => this.#recorded(leg, 'time'))
+    }
+  }
+
+  async #ask(fields) {
+    const head = { call: this.#key, n: this.events.length + 1, id: randomUUID(), try: 0 }
+    const event = carried({ ...head, ...fields, legs: this.legs, state: this.state, state_version: this.#version })
+    this.events.push(event)
+    const answer = carried(await this.#step(carried(event)))
+    if (this.over) return
+    if ('state' in answer) this.state = answer.state
+    assert(Buffer.byteLength(JSON.stringify(this.state)) <= 16384, 'state: more than 16 KiB')
+    this.#version = answer.version ?? this.#version
+    const usual = ['ringing', 'failed', 'left'].includes(event.event) ? undefined : event.leg
+    const addressed = new Set()
+    for (const command of answer.do ?? []) {
+      this.commands.push(command)
+      const [verb, value] = Object.entries(command).find(([word]) => word !== 'leg')
+      const named = verb === 'timer' ? undefined : value.leg ?? command.leg
+      const leg = named ?? usual ? this.#named(named ?? usual) : this.#legs[0]
+      if (verb === 'play') addressed.add(leg)
+      if (verb === 'hangup') {
+        const ending = this.#legs.filter(one => !named || one === leg)
+        for (const one of ending) one.leaving = addressed.has(one)
+        for (const one of ending) if (!one.leaving) this.#leave(one, 'hangup')
+      } else this.#obey(verb, value, leg)
+    }
+  }
+
+  #obey(verb, value, leg) {
+    const caller = this.#legs.find(one => one.stage === 'ringing')
+    switch (verb) {
+      case 'answer': return caller && this.#up(caller)
+      case 'reject': return this.#leave(caller, 'rejected', value.status ?? 603)
+      case 'dial': return this.#dial(value)
+      case 'join': return this.#join(...value.map(name => this.#named(name)))
+      case 'timer': return Object.entries(value).forEach(([name, seconds]) => {
+        this.#clocks.delete(`timer ${name}`)
+        if (seconds !== null) this.#after(seconds, `timer ${name}`, () => this.#tell('timer', undefined, { name }))
+      })
+      case 'play': case 'collect': case 'record': case 'hold': return leg && this.#prompt(verb, value, leg)
+      case 'stop': return leg && this.#stop(leg, kind => (value.what ?? kind) === kind)
+      default: assert(['ring', 'request', 'transfer', 'tell'].includes(verb), `there is no command '${verb}'`)
+    }
+  }
+
+  #prompt(verb, value, leg) {
+    if (leg.stage === 'ringing') this.#up(leg)
+    if (verb === 'hold') return this.#part(leg)
+    if (verb === 'record') this.#recorded(leg, 'stopped')
+    this.#drop(leg, verb)
+    leg[verb] = verb === 'play' ? [value].flat() : { ...value, digits: '' }
+    if (verb !== 'play') return
+    this.heard[leg.name].push(...leg.play)
+    this.#clocks.delete(`collect ${leg.name}`)
+  }
+
+  #stop(leg, means) {
+    if (means('play')) this.#played(leg, 'stopped')
+    if (means('collect')) this.#drop(leg, 'collect')
+    if (means('record')) this.#recorded(leg, 'stopped')
+  }
+
+  #played(leg, why) {
+    const sounds = this.#drop(leg, 'play')
+    const leads = leg.collect || leg.leaving || leg.record && !('began' in leg.record)
+    if (sounds && !leads) this.#tell('played', leg, { name: sounds.at(-1), ms: 1000 * sounds.length, why })
+  }
+
+  #collected(leg, why) { this.#tell('digits', leg, { digits: this.#drop(leg, 'collect').digits, why }) }
+
+  #recorded(leg, why) {
+    if (!leg.record) return
+    const { name = 'call', began = this.#now } = this.#drop(leg, 'record')
+    this.#tell('recorded', leg, { name, ms: this.#now - began, why })
+  }
+
+  #add(name, stage, from, to) {
+    assert(!this.legs[name], `dial: the call has a leg '${name}' already`)
+    const charge = { leg: name, incoming: stage === 'ringing', from, to, call_id: null, peer: null, began_ms: this.#now, answered_ms: null }
+    this.#charges.push(charge)
+    this.#legs.push({ name, stage, charge })
+    this.heard[name] ??= []
+    return this.#legs.at(-1)
+  }
+
+  #up(leg) {
+    leg.stage = 'up'
+    Object.assign(leg.charge, { answered_ms: this.#now, status: 200 })
+  }
+
+  #dial({ to, as, from = '', join, ring_s: ring = 60 }) {
+    const free = ['', ...'23456789'].map(count => `callee${count}`).find(name => !this.legs[name])
+    const partner = join && this.#named(join), targets = [to].flat()
+    assert(targets.every(target => target.includes(':')), 'dial: to: expected sip:USER@HOST')
+    const leg = Object.assign(this.#add(as ?? free, 'dialing', from, ''), { partner, targets, patience: ring })
+    if (join && !partner) this.#leave(leg, 'hangup')
+    else this.#nextTarget(leg, 480)
+  }
+
+  #nextTarget(leg, status) {
+    this.#drop(leg, 'ring')
+    if (!leg.targets.length) return this.#leave(leg, 'failed', status)
+    this.dialled.push(leg.charge.to = leg.targets.shift())
+    this.#after(leg.patience, `ring ${leg.name}`, () => this.#nextTarget(leg, 408))
+  }
+
+  #part(leg) {
+    if (leg.partner?.partner === leg) delete leg.partner.partner
+    delete leg.partner
+  }
+
+  #join(one, other) {
+    if (!one || !other) return
+    const both = [[one, other], [other, one]], dialled = both.find(([leg]) => leg.stage === 'dialing')
+    const pairs = dialled ? [dialled] : both
+    for (const [leg] of pairs) this.#part(leg)
+    for (const [leg, partner] of pairs) {
+      leg.partner = partner
+      if (leg.stage === 'ringing') this.#up(leg)
+    }
+  }
+
+  #leave(leg, cause, status = 487) {
+    if (!this.#legs.includes(leg)) return
+    if (leg.stage === 'ringing' && cause === 'hangup') return this.#leave(leg, 'rejected', 480)
+    this.#recorded(leg, 'left')
+    const [collect] = ['collect', 'play', 'ring'].map(kind => this.#drop(leg, kind))
+    this.#legs = this.#legs.filter(one => one !== leg)
+    Object.assign(leg.charge, { ended_ms: this.#now, cause, status: leg.charge.status ?? status })
+    if (cause === 'failed') this.#tell('failed', leg, { status })
+    else this.#tell('left', leg, { cause, digits: collect?.digits || undefined })
+    for (const other of this.#legs) if (other.partner === leg && !other.leaving) this.#leave(other, 'hangup')
+  }
+}
+
+module.exports = { FakeCall }

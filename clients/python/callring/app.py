@@ -1,0 +1,136 @@
+"""Handlers by event, and the ways that questions reach them."""
+
+from __future__ import annotations
+
+import hmac
+import json
+import logging
+import time
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, Callable, Iterable, Literal, Mapping, Sequence, get_args
+
+from . import worker
+from .call import Call
+
+Event = Literal["incoming", "ringing", "answered", "failed", "digits", "played", "recorded",
+                "request", "done", "timer", "signal", "left", "over"]
+Handler = Callable[[Call], None]
+
+QUESTION_MAX = 1 << 17
+SIGNATURE_AGE_S = 300
+
+log = logging.getLogger("callring")
+
+
+class UnreadableVersion(Exception):
+    """The call's state was written by a version that this one does not read."""
+
+
+class App:
+    """An application. It is a WSGI application too.
+
+    `secret` is a line of `secret_file`: with it, questions without its signature are refused.
+    `version` marks the states that it writes; `reads` names the other versions that it can read.
+    """
+
+    def __init__(self, *, secret: str | None = None, version: str | None = None,
+                 reads: Sequence[str] = ()) -> None:
+        if secret is not None and not secret.strip():
+            raise ValueError("the secret is empty")
+        self._secret = secret and secret.strip()
+        self._versions = [] if version is None else [version, *reads]
+        self._handlers: list[tuple[dict[str, Any], Handler]] = []
+
+    def on(self, event: Event, **fields: Any) -> Callable[[Handler], Handler]:
+        """`@app.on("digits", digits="1")`. The first handler whose fields all fit is called."""
+        if event not in get_args(Event):
+            raise ValueError(f"no event {event!r}; there are {', '.join(get_args(Event))}")
+
+        def add(handler: Handler) -> Handler:
+            self._handlers.append(({"event": event, **fields}, handler))
+            return handler
+        return add
+
+    def step(self, event: Mapping[str, Any]) -> dict[str, Any]:
+        """The answer to one event."""
+        call = Call(event)
+        if self._versions and call.state_version not in (None, *self._versions):
+            raise UnreadableVersion(call.state_version)
+        if "refused" in event:
+            log.error("callring has refused the answer to %s: %s", call.event, event["refused"])
+        for fields, handler in self._handlers:
+            if all(getattr(call, name, None) == value for name, value in fields.items()):
+                if hasattr(handler(call), "__await__"):
+                    raise TypeError("a handler is a plain function, not an async one")
+                break
+        else:
+            return {}  # the state stays that of the version which wrote it
+        version = {"version": self._versions[0]} if self._versions else {}
+        return {"state": call.state, "do": call.commands, **version}
+
+    def is_signed(self, body: bytes, signature: str | None) -> bool:
+        """Whether `signature`, the header field Callring-Signature, fits the body and is fresh."""
+        if self._secret is None:
+            return True
+        parts = [part.strip().partition("=")[::2] for part in (signature or "").split(",")]
+        at = dict(parts).get("t", "")[:12]
+        if not at.isdecimal() or abs(time.time() - int(at)) > SIGNATURE_AGE_S:
+            return False
+        own = hmac.digest(self._secret.encode(), at.encode() + b"." + body, "sha256").hex().encode()
+        return any(name == "v1" and hmac.compare_digest(own, mac.encode()) for name, mac in parts)
+
+    def respond(self, body: bytes, signature: str | None) -> tuple[int, bytes]:
+        """Status and body for a POST, whichever web framework has taken it."""
+        if not self.is_signed(body, signature):
+            return 401, b""
+        try:
+            return 200, json.dumps(self.step(json.loads(body)), allow_nan=False).encode()
+        except UnreadableVersion:
+            return 421, b""
+        except Exception:
+            log.exception("a handler has failed; callring will ask again")
+            return 500, b""
+
+    def _read(self, stream: Any, length: str, signature: str | None) -> tuple[int, bytes]:
+        if not length.isdecimal() or int(length[:9]) > QUESTION_MAX:
+            return 413, b""
+        return self.respond(stream.read(int(length[:9])), signature)
+
+    def __call__(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+        status, body = self._read(environ["wsgi.input"], environ.get("CONTENT_LENGTH", ""),
+                                  environ.get("HTTP_CALLRING_SIGNATURE"))
+        start(f"{status} {HTTPStatus(status).phrase}", [("Content-Type", "application/json")])
+        return [body]
+
+    def serve(self, port: int = 9000, host: str = "127.0.0.1") -> None:
+        """Answers over HTTP, for ever."""
+        read = self._read
+
+        class Questions(BaseHTTPRequestHandler):
+            protocol_version = "HTTP/1.1"
+            wbufsize = -1  # head and body in one packet: two would wait 40 ms for each other
+
+            def do_POST(self) -> None:
+                status, body = read(self.rfile, self.headers.get("Content-Length", ""),
+                                    self.headers["Callring-Signature"])
+                self.send_response_only(status)
+                self.send_header("Content-Type", "application/json")
+                self.send_header("Content-Length", str(len(body)))
+                self.end_headers()
+                self.wfile.write(body)
+                self.close_connection |= status == 413
+
+        class Server(ThreadingHTTPServer):
+            request_queue_size = 1024  # after a restart all that has waited comes at once
+
+        Server((host, port), Questions).serve_forever()
+
+    def work(self, urls: str | Sequence[str], token: str, *, slots: int = 32,
+             ca: str | None = None) -> None:
+        """Answers as a worker, for ever: at `wss://MEMBER:8443/v1/workers/APP`, or the next URL.
+
+        Raises PermissionError if the token is refused.
+        """
+        hello = {"slots": slots, **({"versions": self._versions} if self._versions else {})}
+        worker.run([urls] if isinstance(urls, str) else urls, token, ca, hello, self.step)

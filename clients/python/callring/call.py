@@ -1,0 +1,124 @@
+"""One event of a call, and the commands that answer it. Knows no network."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, Mapping, Sequence
+
+
+class Call:
+    """What a handler gets. Commands are done in order once it has returned, and wait for nothing.
+
+    The fields of the event are attributes: `call.digits`, `call.leg`; `from` is `call.from_`.
+    Change `call.state`, or replace it: the next event brings it back.
+    """
+
+    call: str
+    n: int
+    id: str
+    event: str
+    legs: dict[str, Literal["ringing", "dialing", "up"]]
+    state: Any
+    state_version: str | None = None
+    leg: str | None = None
+    fallback: bool = False
+    from_: str
+    to: str
+    uri: str
+    call_id: str
+    peer: str | None
+    user: str | None
+    headers: dict[str, str]
+    status: int | Literal["unknown"]
+    digits: str
+    why: str
+    name: str
+    ms: int
+    method: str
+    type: str | None
+    body: Any
+    command: str
+    signal_id: str | None
+    cause: str
+    cdr: dict[str, Any]
+
+    def __init__(self, event: Mapping[str, Any]) -> None:
+        for name, value in event.items():
+            setattr(self, name + "_" if name in ("from", "try") else name, value)
+        self.commands: list[dict[str, Any]] = []
+
+    def _do(self, verb: str, leg: str | None = None, /, **arguments: Any) -> None:
+        given = {name.rstrip("_"): value for name, value in arguments.items() if value is not None}
+        self._add(verb, given, leg)
+
+    def _add(self, verb: str, value: Any, leg: str | None = None) -> None:
+        self.commands.append({verb: value} if leg is None else {verb: value, "leg": leg})
+
+    def ring(self) -> None:
+        """The caller hears that it rings."""
+        self._do("ring")
+
+    def answer(self) -> None:
+        """Picks up."""
+        self._do("answer")
+
+    def reject(self, status: int = 603, *, headers: Mapping[str, str] | None = None) -> None:
+        """Refuses the caller: 486 is busy, 404 no such number."""
+        self._do("reject", status=status, headers=headers)
+
+    def dial(self, to: str | Sequence[str], *, as_: str | None = None, join: str | None = None,
+             from_: str | None = None, ring_s: float | None = None,
+             headers: Mapping[str, str] | None = None,
+             media: Literal["rtp", "srtp", "webrtc"] | None = None) -> None:
+        """Calls one target after the other. Leads to `answered` or `failed`."""
+        self._do("dial", to=to, as_=as_, join=join, from_=from_, ring_s=ring_s, headers=headers,
+                 media=media)
+
+    def play(self, sounds: str | Sequence[str], *, leg: str | None = None) -> None:
+        """Plays files or URLs in the place of what plays. Leads to `played`."""
+        self._add("play", sounds, leg)
+
+    def collect(self, max: int | None = None, *, end: str | None = None,
+                first_s: float | None = None, next_s: float | None = None,
+                secret: bool | None = None, leg: str | None = None) -> None:
+        """Takes keys. Leads to `digits`."""
+        self._do("collect", leg, max=max, end=end, first_s=first_s, next_s=next_s, secret=secret)
+
+    def record(self, name: str | None = None, *, max_s: float | None = None,
+               end: str | None = None, leg: str | None = None) -> None:
+        """Records the call. Leads to `recorded`."""
+        self._do("record", leg, name=name, max_s=max_s, end=end)
+
+    def stop(self, what: Literal["play", "collect", "record"] | None = None, *,
+             leg: str | None = None) -> None:
+        """Stops one of the three, or all."""
+        self._do("stop", leg, what=what)
+
+    def request(self, body: str | None = None, *, type: str | None = None,
+                method: Literal["INFO", "MESSAGE", "OPTIONS"] | None = None,
+                headers: Mapping[str, str] | None = None, leg: str | None = None) -> None:
+        """Sends a SIP request to the phone. Leads to `done`."""
+        self._do("request", leg, body=body, type=type, method=method, headers=headers)
+
+    def transfer(self, to: str, *, leg: str | None = None) -> None:
+        """Asks the phone to call somebody else. Leads to `done`."""
+        self._do("transfer", leg, to=to)
+
+    def timer(self, name: str, seconds: float | None) -> None:
+        """Sets a timer, or stops it with None. Leads to `timer`."""
+        self._add("timer", {name: seconds})
+
+    def tell(self, call: str, body: Any) -> None:
+        """Another call of this application hears `signal`."""
+        self._do("tell", call=call, body=body)
+
+    def join(self, one: str, other: str) -> None:
+        """The two legs talk to each other, and end together."""
+        self._add("join", [one, other])
+
+    def hold(self, leg: str | None = None) -> None:
+        """The leg is joined to nobody, and hears the `hold` sound."""
+        self._do("hold", leg)
+
+    def hangup(self, leg: str | None = None) -> None:
+        """Ends one leg, or all."""
+        self._do("hangup", leg)
