@@ -26,7 +26,7 @@ put() { # MODE FILE PLACE
 }
 put 755 "$program" usr/bin/callring
 strip --strip-debug "$root/usr/bin/callring"
-for doc in README.md CHANGELOG.md LICENSE-MIT LICENSE-APACHE docs/applications.md docs/cli.md docs/metrics.md; do
+for doc in README.md CHANGELOG.md LICENSE-MIT LICENSE-APACHE docs/*.md; do
     put 644 "$doc" "usr/share/doc/callring/$(basename "$doc")"
 done
 put 644 deploy/README.md usr/share/doc/callring/operating.md
