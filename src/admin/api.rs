@@ -3,12 +3,14 @@
 //!
 //! Plain data. Knows nothing of HTTP, nodes or shards.
 
+mod media;
 mod registrations;
 mod sources;
 
 use std::collections::BTreeMap;
 
 use callring_proto::io::Histogram;
+pub use media::{MediaAnswer, MediaEngine};
 pub use registrations::{Contact, DutiesAnswer, Duty, Registration, RegistrationsAnswer};
 use serde::{Deserialize, Serialize};
 pub use sources::{Source, SourcesAnswer};

@@ -5,7 +5,7 @@
 //! question nobody knows is answered with an error instead of a broken link.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use super::door::Door;
 use super::flows::FlowFilter;
 use super::total::total;
 use crate::config::Setting;
+use crate::media::{EngineReport, Engines};
 
 /// How long a member may take to answer.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,6 +40,7 @@ pub(super) enum Question {
     Flows(FlowFilter),
     Users(UserFilter),
     Sources(usize),
+    Media(Vec<EngineReport>),
 }
 
 /// The reply to a [`Question`].
@@ -52,6 +54,7 @@ pub(super) enum Reply {
     Flows(Vec<Flow>),
     Users(Vec<UserSummary>),
     Sources(Vec<SourcesSummary>),
+    Media(Vec<EngineReport>),
     Error(String),
 }
 
@@ -92,6 +95,7 @@ impl Replies {
 #[derive(Clone)]
 pub(super) struct Gather {
     pub(super) door: Arc<dyn Door>,
+    pub(super) media: Arc<OnceLock<Engines>>,
     shards: usize,
     settings: Arc<[Setting]>,
 }
@@ -101,6 +105,7 @@ impl Gather {
     pub(super) fn new(door: Arc<dyn Door>, shards: usize, settings: &[Setting]) -> Self {
         Self {
             door,
+            media: Arc::default(),
             shards,
             settings: settings.into(),
         }
@@ -176,6 +181,7 @@ impl Gather {
                 });
                 Reply::Sources(shards.collect())
             }
+            Question::Media(theirs) => Reply::Media(self.engines(&theirs)),
             Question::Settings => Reply::Settings(self.settings.to_vec()),
             Question::Flows(filter) => Reply::Flows(filter.of_all(self.door.connections())),
         }
@@ -223,7 +229,7 @@ impl Gather {
     }
 }
 
-async fn ask_one(
+pub(super) async fn ask_one(
     door: &dyn Door,
     node: NodeId,
     request: Bytes,

@@ -2,6 +2,7 @@
 //! in, text out. Base units; `_total` for what only rises.
 
 mod duties;
+pub(super) mod media;
 mod registrar;
 mod streams;
 

@@ -5,6 +5,7 @@
 //! | `api` | the JSON, as a contract |
 //! | `desk` | puts the members' replies together into answers |
 //! | `flows`, `registrations`, `duties` | connections, registered users and duties of all members |
+//! | `media` | media engines, and which drain |
 //! | `sources` | who sends how much, and who is banned |
 //! | `renew` | files that are read anew |
 //! | `gather` | asks this node's shards and the other members, and answers theirs |
@@ -35,6 +36,7 @@ mod guard;
 mod health;
 mod lines;
 mod listen;
+mod media;
 mod metrics;
 mod names;
 mod places;

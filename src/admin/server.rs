@@ -53,6 +53,9 @@ pub(super) fn router(desk: Desk, access: Arc<Access>) -> Router {
         .route("/v1/registrations", get(registrations))
         .route("/v1/unregister", post(unregister))
         .route("/v1/duties", get(duties))
+        .route("/v1/media", get(media))
+        .route("/v1/media/drain", post(drain_engine::<true>))
+        .route("/v1/media/undrain", post(drain_engine::<false>))
         .route("/v1/sources", get(sources))
         .route("/v1/sources/ban", post(ban))
         .route("/v1/sources/unban", post(unban))
@@ -103,6 +106,7 @@ async fn readyz(State(desk): State<Desk>) -> Response {
 
 async fn metrics_text(State(desk): State<Desk>) -> Response {
     let text = metrics::render(&desk.facts().await);
+    let text = text + &metrics::media::render(&desk.gather.engines(&[]));
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()
 }
 
@@ -205,6 +209,22 @@ async fn registrations(State(desk): State<Desk>, query: Parameters) -> Result<Re
     };
     nothing_left(&query)?;
     Ok(Json(desk.registrations(filter).await).into_response())
+}
+
+async fn media(State(desk): State<Desk>) -> Response {
+    Json(desk.media().await).into_response()
+}
+
+async fn drain_engine<const DRAINS: bool>(
+    State(desk): State<Desk>,
+    query: Parameters,
+) -> Result<Response, Failure> {
+    let Query(mut query) = query.map_err(|error| bad(error.body_text()))?;
+    let engine = query.remove("engine").unwrap_or_default();
+    nothing_left(&query)?;
+    let answer = desk.drain_engine(&engine, DRAINS).await;
+    let answer = answer.ok_or_else(|| bad("no [[media]] has that address as its `ng`"))?;
+    Ok(Json(answer).into_response())
 }
 
 async fn sources(State(desk): State<Desk>, query: Parameters) -> Result<Response, Failure> {

@@ -39,6 +39,12 @@ Examples:
   callring duties                                  # is the trunk registered, and by whom?
   callring duties --json | jq -r '.[] | select(.state != \"done\")'";
 
+pub(super) const MEDIA: &str = "\
+Examples:
+  callring media
+  callring media drain 10.0.0.5:2223 --watch
+  callring media undrain 10.0.0.5:2223";
+
 pub(super) const SOURCES: &str = "\
 Examples:
   callring sources --watch

@@ -8,6 +8,7 @@
 //! | `hangup`, `signal` | ending calls; telling a call's application something |
 //! | `peers`, `flows` | trunks and other peers with a name; connections |
 //! | `registrations`, `duties` | phones that have registered; what one member does for all |
+//! | `media` | media engines; draining one |
 //! | `sources` | who sends how much; bans |
 //! | `drain`, `safe_to_stop` | taking a node out, and whether it may be stopped |
 //! | `reload` | certificates are read anew |
@@ -27,6 +28,7 @@ mod duties;
 mod examples;
 mod flows;
 mod hangup;
+mod media;
 mod members;
 pub(crate) mod output;
 mod peers;
@@ -122,6 +124,9 @@ enum Command {
     /// List who sends how much and who is refused; ban and unban
     #[command(after_help = examples::SOURCES)]
     Sources(sources::SourcesArgs),
+    /// List the media engines, or drain one
+    #[command(after_help = examples::MEDIA)]
+    Media(media::MediaArgs),
     /// List registered users and their phones
     #[command(after_help = examples::REGISTRATIONS)]
     Registrations(registrations::RegistrationsArgs),
@@ -278,6 +283,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Ring(args) => ring::run(&args, &env),
         Command::Resolve(args) => resolve::run(&args),
         Command::Flows(args) => flows::run(&args, &env),
+        Command::Media(args) => media::run(&args, &env),
         Command::Sources(args) => sources::run(&args, &env),
         Command::Registrations(args) => registrations::run(&args, &env),
         Command::Duties(watched) => duties::run(&watched, &env),

@@ -251,6 +251,13 @@ impl Engines {
         !self.is_to_be_left(engine) && engine.has(key).await
     }
 
+    /// The call is to hear of no other engine than this.
+    pub(super) fn attend_only(&self, key: CallId, id: Option<EngineId>) {
+        for other in self.0.iter().filter(|one| Some(one.id()) != id) {
+            locked(&other.attended).remove(&key);
+        }
+    }
+
     /// How each is.
     #[must_use]
     pub fn report(&self) -> Vec<EngineReport> {

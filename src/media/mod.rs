@@ -10,24 +10,41 @@
 //! | `watch` | pings; calls are told when their engine has lost them |
 //! | `keys` | what phones press, from the engine to the call |
 //! | `sweep` | what no call knows any more is deleted |
+//! | `work` | the task that does a step in the sound of a call |
+//! | `lines` | the commands that make, join and part lines |
+//! | `description` | what an engine is shown of a phone's description, and the phone of its |
+//! | `sounds` | files and URLs: fetched, kept, served |
+//! | `recording`, `pcm` | from an engine's pcap to an application's WAV |
 //!
 //! May open sockets and signal calls. Must not know SIP, nor why a call wants something.
 
 mod bencode;
+mod description;
 mod engines;
 mod keys;
+mod lines;
 mod ng;
+pub mod pcm;
+mod recording;
 mod session;
+mod sounds;
 mod sweep;
 mod watch;
+mod work;
 
 use std::hash::Hasher as _;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use siphasher::sip::SipHasher24;
 
 pub use self::engines::{Drain, Engine, EngineConfig, EngineId, EngineReport, Engines};
 pub use self::session::{Fault, Session};
+pub(crate) use self::watch::pong;
+pub use self::work::with_sound;
+
+/// The discard port, for a description that needs an address; 0.0.0.0 would mean hold.
+const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9);
 
 /// The same at every member, of whatever release.
 fn hash(parts: &[&[u8]]) -> u64 {

@@ -32,7 +32,7 @@ const TOLD_MAX: usize = 256;
 const HEAD_START: Duration = Duration::from_millis(300);
 
 /// One ping, from a socket of its own: a connected one hears that nobody is at the port.
-pub(super) async fn pong(to: SocketAddr, cookie: &str) -> io::Result<()> {
+pub(crate) async fn pong(to: SocketAddr, cookie: &str) -> io::Result<()> {
     let socket = ng::socket(to).await?;
     socket.connect(to).await?;
     socket

@@ -8,6 +8,7 @@
 //! | `names` | what phones are told |
 //! | `certificates` | what they are shown over TLS |
 //! | `targets` | where the names lead that calls go to |
+//! | `media` | media engines |
 //! | `host` | limits of the machine |
 //!
 //! Looks and changes nothing. May use the configuration, certificates and the runtime's sockets.
@@ -15,6 +16,7 @@
 
 mod certificates;
 mod host;
+mod media;
 mod names;
 mod ports;
 mod reach;
@@ -112,6 +114,7 @@ pub async fn look(config: &Config) -> Vec<Finding> {
     }
     findings.extend(strangers(config));
     findings.extend(targets::look(config).await);
+    findings.extend(media::look(config).await);
     findings.extend(host::look(config));
     findings
 }

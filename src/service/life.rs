@@ -15,8 +15,9 @@ use super::settings::Settings;
 use super::{Own, log, manager, renew};
 use crate::admin::{About, Access, Desk, serve};
 use crate::config::{Config, Env, Setting, TaskConfig};
+use crate::exchange::Exchange;
 use crate::files;
-use crate::media::Engines;
+use crate::media::{self, Engines};
 use crate::pki::{self, Identity};
 use crate::{Node, NodeConfig};
 
@@ -130,7 +131,9 @@ async fn live(
         .as_ref()
         .map(|identity| identity.secrets.cluster.clone());
     let engines = engines(&config, cluster.as_deref()).await?;
-    let node_config = node_config(&config, identity, own)?;
+    let exchange = Exchange::new(&config.app.remotes)?;
+    let mut node_config = node_config(&config, identity, own)?;
+    node_config.tasks = media::with_sound(node_config.tasks, &engines, &exchange);
     let about = About {
         cluster: cluster.unwrap_or_default(),
         copies: config.replication.copies,
@@ -143,10 +146,10 @@ async fn live(
         started = Node::start(node_config) => started.map_err(|error| error.to_string())?,
         () = stop.wait() => return Ok(()),
     };
-    let _watching = engines.watch(&node);
     let limit_s = config.stop_timeout.as_secs();
     let (reload, renewing) = renew::begin(&node, config, stop.hangup.take());
     let desk = Desk::open(&node, about).reloading(reload);
+    let _watching = desk.watch_media(engines, &node);
     let (stopping, stopped) = watch::channel(());
     let serving = tokio::spawn(serve(admin, desk, access, ended(stopped)));
     super::say(&ready_line(&node, &admin_url))?;

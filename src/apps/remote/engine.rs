@@ -356,6 +356,8 @@ impl Turn<'_, '_> {
         let state = &mut self.state;
         state.engine.standing = Standing {
             lines: offers.iter().map(|(line, _)| *line).collect(),
+            // What the engine before has recorded is handed over too.
+            recording: state.engine.standing.recording.take(),
             ..Standing::default()
         };
         for (line, offer) in offers {

@@ -1,0 +1,240 @@
+//! Recordings: the engine's pcap is mixed into a WAV, posted to its application, and removed. May
+//! touch an engine's `recording_dir`. Must not know what began or ended a recording.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{self, BufReader, ErrorKind, Read};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+
+use super::pcm::{self, RATE};
+use super::{EngineId, Engines};
+use crate::apps::sound::Delivery;
+use crate::exchange::Exchange;
+use crate::{BoxError, TaskRun};
+
+/// Four hours; what follows is left out.
+const SAMPLES_MAX: usize = 4 * 3_600 * RATE as usize;
+/// A stream whose timestamps stray so far from its packets' arrival has begun anew.
+const STRAY: u64 = RATE as u64;
+/// MiB of pcap whose sound is in memory at once. A longer one is there alone.
+const ROOM_MB: u32 = 256;
+const VOICES_MAX: usize = 64;
+const ANSWER_MAX: usize = 65_536;
+
+/// Where a recording lies, and what of it is sound.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Tape {
+    pub(super) engine: EngineId,
+    file: String,
+    /// The inner ends, which send what their phones say.
+    voices: Vec<SocketAddr>,
+}
+
+impl Tape {
+    pub(super) const fn new(engine: EngineId, file: String) -> Self {
+        Self {
+            engine,
+            file,
+            voices: Vec::new(),
+        }
+    }
+
+    pub(super) fn takes(&mut self, voices: impl Iterator<Item = SocketAddr>) {
+        for voice in voices {
+            if self.voices.len() < VOICES_MAX && !self.voices.contains(&voice) {
+                self.voices.push(voice);
+            }
+        }
+    }
+
+    fn remove(&self, dir: &Path) {
+        if let Err(error) = fs::remove_file(dir.join("pcaps").join(&self.file)) {
+            tracing::warn!(%error, "a recording that was delivered can't be removed");
+        }
+        // Its notes, which hold the descriptions; they stay in `tmp` if the engine has died.
+        let stem = self.file.trim_end_matches(".pcap");
+        for (place, end) in [("metadata", "txt"), ("tmp", "tmp")] {
+            let _ = fs::remove_file(dir.join(format!("{place}/rtpengine-meta-{stem}.{end}")));
+        }
+    }
+}
+
+/// The task [`DELIVER`](crate::apps::sound::DELIVER).
+pub(super) struct Courier {
+    engines: Engines,
+    exchange: Arc<Exchange>,
+    room: Semaphore,
+}
+
+impl Courier {
+    pub(super) const fn new(engines: Engines, exchange: Arc<Exchange>) -> Self {
+        Self {
+            engines,
+            exchange,
+            room: Semaphore::const_new(ROOM_MB as usize),
+        }
+    }
+
+    pub(super) async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
+        let delivery: Delivery = postcard::from_bytes(&run.task.payload)?;
+        let tape: Tape = serde_json::from_str(&delivery.place)?;
+        let app = self
+            .exchange
+            .app(&delivery.app)
+            .ok_or("no such application here")?;
+        let url = app
+            .config
+            .recordings
+            .as_ref()
+            .ok_or("nobody takes recordings")?;
+        let engine = self.engines.by_id(tape.engine);
+        let dir = engine.and_then(|engine| engine.config.recording_dir.clone());
+        let dir = dir.ok_or("its engine has no recording_dir here")?;
+        let (pcaps, name, voices) = (dir.join("pcaps"), tape.file.clone(), tape.voices.clone());
+        let Some((file, mb)) = spawn_blocking(move || open(&pcaps, &name)).await?? else {
+            tracing::warn!(key = ?run.key, "a recording is not in recording_dir, or no longer");
+            return Ok(postcard::to_stdvec(&0_u32)?);
+        };
+        let _room = self.room.acquire_many(mb.clamp(1, ROOM_MB)).await;
+        let mixed = move || mix(BufReader::new(file), &voices).map(|all| pcm::wav(&all));
+        let wav = spawn_blocking(mixed).await??;
+        let ms = u32::try_from(wav.len() / 2 / (RATE as usize / 1_000))?;
+        let (call, id) = (
+            run.key.to_string(),
+            format!("{}-{}", run.key, delivery.number),
+        );
+        let name = delivery.name.escape_default().to_string();
+        let headers = [
+            ("content-type", "audio/wav"),
+            ("callring-call", &call),
+            ("callring-recording", &name),
+            ("idempotency-key", &id),
+        ];
+        let status = app
+            .outlet
+            .post(url, &headers, wav.into(), ANSWER_MAX)
+            .await?
+            .status();
+        if !status.is_success() {
+            return Err(format!("`recordings` answers {status}").into());
+        }
+        spawn_blocking(move || tape.remove(&dir)).await?;
+        Ok(postcard::to_stdvec(&ms)?)
+    }
+}
+
+/// The file and its MiB. None: an earlier owner has delivered it.
+fn open(pcaps: &Path, name: &str) -> io::Result<Option<(File, u32)>> {
+    if name.contains('/') {
+        return Ok(None);
+    }
+    match File::open(pcaps.join(name)) {
+        Err(error) if error.kind() == ErrorKind::NotFound && pcaps.is_dir() => Ok(None),
+        Err(error) => Err(error),
+        Ok(file) => {
+            let mb = u32::try_from(file.metadata()?.len() >> 20).unwrap_or(u32::MAX);
+            Ok(Some((file, mb)))
+        }
+    }
+}
+
+/// False at the end, which is anywhere if the engine was killed.
+fn fill(pcap: &mut impl Read, buffer: &mut [u8]) -> io::Result<bool> {
+    match pcap.read_exact(buffer) {
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),
+        read => read.map(|()| true),
+    }
+}
+
+fn at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..)?.first_chunk().copied()
+}
+
+/// Of an IP packet with G.711: its sender, its timestamp, its samples.
+fn sound(ip: &[u8]) -> Option<(SocketAddr, u32, impl Iterator<Item = i16>)> {
+    let (host, udp): (IpAddr, _) = match ip.first()? >> 4 {
+        4 => (at::<4>(ip, 12)?.into(), ip.get(20..)?),
+        _ => (at::<16>(ip, 8)?.into(), ip.get(40..)?),
+    };
+    let (port, rtp) = (u16::from_be_bytes(at(udp, 0)?), udp.get(8..)?);
+    let [flags, kind] = at(rtp, 0)?;
+    let law = match kind & 0x7f {
+        0 => pcm::from_ulaw,
+        8 => pcm::from_alaw,
+        _ => return None,
+    };
+    let mut start = 12 + 4 * usize::from(flags & 15);
+    if flags & 0x10 != 0 {
+        start += 4 + 4 * usize::from(u16::from_be_bytes(at(rtp, start + 2)?));
+    }
+    let padding = if flags & 0x20 == 0 { 0 } else { *rtp.last()? };
+    let samples = rtp.get(start..rtp.len().checked_sub(padding.into())?)?;
+    let stamp = u32::from_be_bytes(at(rtp, 4)?);
+    Some(((host, port).into(), stamp, samples.iter().copied().map(law)))
+}
+
+/// What the voices have said, together.
+fn mix(mut pcap: impl Read, voices: &[SocketAddr]) -> io::Result<Vec<i16>> {
+    let word = |bytes: &[u8], offset| at(bytes, offset).map_or(0, u32::from_le_bytes);
+    let (mut top, mut head, mut packet) = ([0; 24], [0; 16], Vec::new());
+    fill(&mut pcap, &mut top)?;
+    let link = if word(&top, 20) == 1 { 14 } else { 0 }; // --recording-format=eth
+    let (mut mixed, mut first, mut shifts) = (Vec::<i16>::new(), None, HashMap::new());
+    while fill(&mut pcap, &mut head)? && word(&head, 8) <= u16::MAX.into() {
+        packet.resize(word(&head, 8) as usize, 0);
+        let whole = fill(&mut pcap, &mut packet)?;
+        let found = packet.get(link..).and_then(sound);
+        let Some((from, stamp, samples)) = found.filter(|one| whole && voices.contains(&one.0))
+        else {
+            continue;
+        };
+        let time = i64::from(word(&head, 0)) * i64::from(RATE) + i64::from(word(&head, 4) / 125);
+        let now = time - *first.get_or_insert(time) - i64::from(stamp);
+        let shift: &mut i64 = shifts.entry(from).or_insert(now);
+        if shift.abs_diff(now) > STRAY {
+            *shift = now;
+        }
+        let start = usize::try_from(i64::from(stamp) + *shift).unwrap_or(SAMPLES_MAX);
+        for (place, sample) in (start..SAMPLES_MAX).zip(samples) {
+            mixed.resize(mixed.len().max(place + 1), 0);
+            mixed[place] = mixed[place].saturating_add(sample);
+        }
+    }
+    Ok(mixed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn packet(micros: u32, port: u8, stamp: u32, kind: u8, byte: u8) -> Vec<u8> {
+        let mut ip = [0; 41];
+        (ip[0], ip[21], ip[29], ip[40]) = (0x45, port, kind, byte);
+        ip[32..36].copy_from_slice(&stamp.to_be_bytes());
+        [&[7, micros, 41, 41].map(u32::to_le_bytes).concat(), &ip[..]].concat()
+    }
+
+    #[test]
+    fn voices_are_mixed_by_their_clocks_wherever_the_file_ends() {
+        let pcap = [
+            vec![0; 24],
+            packet(0, 1, 500, 0, 0x80),
+            packet(0, 2, 9, 8, 0x55),
+            packet(0, 3, 9, 0, 0x80),
+            packet(9_000, 1, 502, 0, 0x00),
+            packet(375, 2, 1 << 30, 8, 0xaa),
+        ];
+        let (pcap, voices) = (pcap.concat(), [1, 2].map(|port| ([0; 4], port).into()));
+        assert_eq!(
+            mix(&pcap[..], &voices).unwrap(),
+            [32_116, 0, -32_124, 32_256]
+        );
+        assert!((0..pcap.len()).all(|cut| mix(&pcap[..cut], &voices).unwrap().len() < 4));
+    }
+}

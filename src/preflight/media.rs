@@ -1,0 +1,47 @@
+//! Whether the media engines answer, and their recordings can be reached.
+
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::Finding;
+use crate::config::Config;
+use crate::media::{EngineConfig, pong};
+
+const PATIENCE: Duration = Duration::from_secs(2);
+
+pub(super) async fn look(config: &Config) -> Vec<Finding> {
+    let records = config
+        .app
+        .remotes
+        .iter()
+        .any(|app| app.recordings.is_some());
+    let mut findings = Vec::new();
+    for engine in &config.app.media {
+        findings.push(match lack(engine, records).await {
+            Some(lack) => Finding::warn("media", format!("{}: {lack}", engine.ng)),
+            None => Finding::ok("media", format!("{} answers", engine.ng)),
+        });
+    }
+    findings
+}
+
+async fn lack(engine: &EngineConfig, records: bool) -> Option<&'static str> {
+    let pcaps = engine.recording_dir.as_ref().map(|dir| dir.join("pcaps"));
+    if !matches!(
+        timeout(PATIENCE, pong(engine.ng, "preflight")).await,
+        Ok(Ok(()))
+    ) {
+        Some("no answer; rtpengine needs --listen-ng there, and UDP has to pass")
+    } else if !matches!(
+        timeout(PATIENCE, TcpStream::connect(engine.ng_tcp)).await,
+        Ok(Ok(_))
+    ) {
+        Some("no connection to ng_tcp, so no keys; it needs --listen-tcp-ng and --dtmf-log-ng-tcp")
+    } else if records && !pcaps.is_some_and(|pcaps| pcaps.is_dir()) {
+        Some("no recordings; recording_dir has to lead to its --recording-dir, with `pcaps` in it")
+    } else {
+        None
+    }
+}
