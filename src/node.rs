@@ -3,6 +3,7 @@
 //! May use the runtime and the core's plain types. Must not know files, environment or command
 //! lines (the product's configuration does), and decides nothing about SIP or ownership.
 
+mod orders;
 mod revoke;
 mod sip;
 
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_proto::app::{Apps, BeginError, SignalError, Users};
+use callring_proto::app::{Apps, SignalError, Users};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::cluster::policy::Replication;
 use callring_proto::cluster::view::{Role, View};
@@ -319,7 +320,7 @@ impl Node {
 
     /// Brings a signal to a call, whichever member owns it: `{"hangup":{}}` ends it, everything
     /// else is an event for its application, [`callring_proto::app::Event::Signal`]. When this
-    /// returns well, what it has changed lies with as many members as the policy asks for.
+    /// returns well, what that has made of it lies with as many members as the policy asks for.
     ///
     /// # Errors
     /// [`SignalError`]: why it was not taken.
@@ -336,22 +337,6 @@ impl Node {
     /// done.
     pub async fn unregister(&self, user: &str, uri: Option<&str>) -> Result<(), SignalError> {
         taken(self.running.unregister(user, uri).await)
-    }
-
-    /// Begins a call with an INVITE of ours, as the application reads the order
-    /// ([`App::begin`](callring_proto::app::App::begin)). When this returns, as many members hold
-    /// its record as the policy asks for, and the INVITE is on its way; what becomes of it is the
-    /// application's to hear.
-    ///
-    /// # Errors
-    /// [`BeginError`]: why there is no call, or why it is not sure that there is one.
-    pub async fn begin(&self, order: impl Into<Bytes>) -> Result<CallId, BeginError> {
-        let order = order.into();
-        let answers = self.ask(Ask::Begin { order }).await;
-        match answers.into_iter().next() {
-            Some(Answer::Begun(begun)) => begun,
-            _ => Err(BeginError::Mute),
-        }
     }
 
     /// The call that a dialog belongs to, by its Call-ID and the tag that the cluster gave it;

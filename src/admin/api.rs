@@ -254,7 +254,7 @@ pub struct Call {
     pub epoch: u32,
     /// Changes of state so far.
     pub version: u64,
-    /// `early`, `answered`, `confirmed` or `ending`.
+    /// `early`, `answered`, `confirmed`, `legless` or `ending`.
     pub state: callring_proto::io::CallState,
     /// The application that runs it.
     pub app: String,
@@ -277,6 +277,8 @@ pub struct Call {
     /// Its connection is gone, and it has not come by another one yet.
     #[serde(default)]
     pub flow_lost: bool,
+    /// The version that its application has given its state.
+    pub app_version: Option<String>,
 }
 
 /// Answer to `GET /v1/calls`.

@@ -49,6 +49,7 @@ pub(super) fn call_line(view: &View, call: &CallSummary) -> Call {
         peers: call.peers.clone(),
         transport: call.transport.clone(),
         flow_lost: call.flow_lost,
+        app_version: call.app_version.clone(),
     }
 }
 

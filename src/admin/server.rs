@@ -311,7 +311,11 @@ async fn calls(State(desk): State<Desk>, query: Parameters) -> Result<Response, 
         None => None,
         Some(state) => match serde_json::from_value(serde_json::Value::String(state)) {
             Ok(state) => Some(state),
-            Err(_) => return Err(bad("state is early, answered, confirmed or ending")),
+            Err(_) => {
+                return Err(bad(
+                    "state is early, answered, confirmed, legless or ending",
+                ));
+            }
         },
     };
     let filter = CallFilter {
@@ -322,6 +326,7 @@ async fn calls(State(desk): State<Desk>, query: Parameters) -> Result<Response, 
         to: query.remove("to"),
         peer: query.remove("peer"),
         call_id: query.remove("call_id"),
+        app_version: query.remove("app_version"),
     };
     nothing_left(&query)?;
     Ok(Json(desk.calls(filter).await).into_response())

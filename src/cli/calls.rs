@@ -21,7 +21,7 @@ pub(super) struct CallsArgs {
     #[arg(long, value_name = "NAME")]
     owner: Option<String>,
     /// Only those in this state
-    #[arg(long, value_parser = ["early", "answered", "confirmed", "ending"])]
+    #[arg(long, value_parser = ["early", "answered", "confirmed", "legless", "ending"])]
     state: Option<String>,
     /// Only those whose From URI contains this
     #[arg(long, value_name = "TEXT")]
@@ -35,6 +35,9 @@ pub(super) struct CallsArgs {
     /// Only those whose first leg has this Call-ID, as a trace shows it
     #[arg(long, value_name = "ID")]
     call_id: Option<String>,
+    /// Only those whose state this version of their application has written
+    #[arg(long, value_name = "VERSION")]
+    app_version: Option<String>,
     #[command(flatten)]
     watched: Watched,
 }
@@ -53,6 +56,7 @@ fn ask(args: &CallsArgs, query: &Query, env: &Env) -> Result<Page, Failure> {
         ("to", args.to.as_deref()),
         ("peer", args.peer.as_deref()),
         ("call_id", args.call_id.as_deref()),
+        ("app_version", args.app_version.as_deref()),
     ];
     let answer: CallsAnswer = query.search(env, &Client::path("/v1/calls", &parameters))?;
     let page = Page::of(query, &answer.calls[..], render, &answer.unreachable)?;
@@ -62,11 +66,13 @@ fn ask(args: &CallsArgs, query: &Query, env: &Env) -> Result<Page, Failure> {
 /// The table of these calls.
 pub(super) fn render(calls: &[Call]) -> String {
     let headings = [
-        "KEY", "STATE", "OWNER", "COPIES", "EPOCH", "AGE", "OVER", "FROM", "TO",
+        "KEY", "STATE", "OWNER", "COPIES", "EPOCH", "AGE", "OVER", "FROM", "TO", "VERSION",
     ];
-    let mut table = Table::new(&headings, &[4, 5]).soft(&[2, 3, 7, 8]);
+    let unversioned = calls.iter().all(|call| call.app_version.is_none());
+    let columns = headings.len() - usize::from(unversioned);
+    let mut table = Table::new(&headings[..columns], &[4, 5]).soft(&[2, 3, 7, 8]);
     for call in calls {
-        table.row([
+        let cells = [
             call.key.clone(),
             state(call.state).to_owned(),
             call.owner.clone(),
@@ -76,7 +82,9 @@ pub(super) fn render(calls: &[Call]) -> String {
             over(call),
             party(&call.from).to_owned(),
             party(&call.to).to_owned(),
-        ]);
+            call.app_version.clone().unwrap_or_default(),
+        ];
+        table.row(cells.into_iter().take(columns));
     }
     table.render()
 }
@@ -100,6 +108,7 @@ pub(super) const fn state(state: CallState) -> &'static str {
         CallState::Early => "early",
         CallState::Answered => "answered",
         CallState::Confirmed => "confirmed",
+        CallState::Legless => "legless",
         CallState::Ending => "ending",
     }
 }

@@ -65,7 +65,7 @@ pub(crate) struct Draft {
     pub(crate) move_rate: Option<Given<u64>>,
     pub(crate) calls_per_position: Option<Given<u64>>,
     /// By [`super::shares::KEYS`].
-    pub(crate) shares: [Option<Given<u64>>; 5],
+    pub(crate) shares: [Option<Given<u64>>; 6],
     pub(super) admin: DraftAdmin,
     pub(super) api: DraftAdmin,
     pub(super) remotes: Vec<DraftRemote>,

@@ -10,9 +10,10 @@ use super::draft::Draft;
 use super::place::Given;
 
 /// The keys, each with its least and greatest value.
-pub(super) const KEYS: [(&str, u64, u64); 5] = [
+pub(super) const KEYS: [(&str, u64, u64); 6] = [
     ("calls", 1, 100_000_000),
     ("calls_per_source", 1, 100_000_000),
+    ("legless_calls", 1, 100_000_000),
     ("sdp_bytes", 256, SIP_MESSAGE_BYTES_MAX as u64),
     ("memory_mb", 32, 16_000_000),
     ("ban_s", 0, 86_400),
@@ -22,6 +23,7 @@ pub(super) const KEYS: [(&str, u64, u64); 5] = [
 pub(super) fn usual(key: &str) -> Option<u64> {
     match key {
         "calls_per_source" => Some(Shares::CALLS_PER_SOURCE.into()),
+        "legless_calls" => Some(Shares::default().legless_calls.into()),
         "sdp_bytes" => Some(Shares::default().sdp_bytes as u64),
         "memory_mb" => Some(crate::memory::usual_budget() >> 20),
         "ban_s" => Some(Shares::BAN.as_secs()),
@@ -31,7 +33,7 @@ pub(super) fn usual(key: &str) -> Option<u64> {
 
 impl Judge {
     pub(super) fn shares(&mut self, draft: &Draft) -> Shares {
-        let [calls, per_source, sdp_bytes, memory_mb, ban_s] =
+        let [calls, per_source, legless, sdp_bytes, memory_mb, ban_s] =
             std::array::from_fn(|at| -> Option<u32> {
                 let (given, (_, least, most)) = (draft.shares[at].as_ref()?, KEYS[at]);
                 Some(self.number(Some(given), least, most, least))
@@ -39,6 +41,7 @@ impl Judge {
         let mut shares = Shares::default();
         (shares.calls, shares.calls_per_source, shares.memory_mb) = (calls, per_source, memory_mb);
         shares.sdp_bytes = sdp_bytes.map_or(shares.sdp_bytes, |bytes| bytes as usize);
+        shares.legless_calls = legless.unwrap_or(shares.legless_calls);
         shares.ban = ban_s.map(|seconds| Duration::from_secs(seconds.into()));
         for (place, listener) in draft.listeners.iter().enumerate() {
             if self.pin(listener.pin.as_ref()) == Some(Pin::None) {

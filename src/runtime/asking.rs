@@ -3,9 +3,10 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use callring_proto::base::ids::CallId;
 use callring_proto::io::{Answer, Ask, SEARCH_TIMEOUT};
-use callring_proto::shard::unregister;
+use callring_proto::shard::{order_once, unregister};
 use tokio::sync::oneshot;
 
 use super::Running;
@@ -21,7 +22,9 @@ impl Running {
     pub(crate) async fn ask(&self, request: Ask) -> Vec<Answer> {
         let shards = u16::try_from(self.ports.len()).unwrap_or(u16::MAX);
         let shard = match &request {
-            Ask::Call(key) | Ask::Signal { key, .. } => Some(usize::from(key.shard(shards))),
+            Ask::Call(key) | Ask::Signal { key, .. } | Ask::BeginOnce { key, .. } => {
+                Some(usize::from(key.shard(shards)))
+            }
             Ask::Begin { .. } => {
                 let turn = self.turn.fetch_add(1, Ordering::Relaxed);
                 turn.checked_rem(self.ports.len())
@@ -30,7 +33,7 @@ impl Running {
             Ask::Summary | Ask::Calls(_) | Ask::Users(_) | Ask::Sources(_) => None,
         };
         let patience = match &request {
-            Ask::Signal { .. } | Ask::Begin { .. } => DEED_TIMEOUT,
+            Ask::Signal { .. } | Ask::Begin { .. } | Ask::BeginOnce { .. } => DEED_TIMEOUT,
             Ask::Call(_) | Ask::Summary | Ask::Sources(_) | Ask::Ban { .. } => ASK_TIMEOUT,
             Ask::Calls(_) | Ask::Users(_) => SEARCH_TIMEOUT,
         };
@@ -64,6 +67,10 @@ impl Running {
     /// Takes a user's phones away, or the one that registered this URI.
     pub(crate) async fn unregister(&self, user: &str, uri: Option<&str>) -> Vec<Answer> {
         self.ask(unregister(&self.sealer, user, uri)).await
+    }
+
+    pub(crate) async fn begin_once(&self, app: &str, id: &str, order: Bytes) -> Vec<Answer> {
+        self.ask(order_once(&self.sealer, app, id, order)).await
     }
 
     pub(crate) fn call_of(&self, call_id: &str, tag: &str) -> Option<CallId> {

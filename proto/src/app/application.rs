@@ -80,7 +80,8 @@ pub trait App: Send + Sync + 'static {
         Bytes::new()
     }
 
-    /// The version that a call goes by in lists of calls, if there is such a thing.
+    /// The version that a call goes by in lists of calls, if there is such a thing. Only asked of
+    /// an application that [lingers](App::LINGERS).
     fn version(&self, state: &Self::State) -> Option<String> {
         let _ = state;
         None

@@ -286,6 +286,10 @@ impl Apps {
         self.all().map(|app| app.name())
     }
 
+    pub(crate) fn any_lingers(&self) -> bool {
+        self.all().any(|app| app.lingers())
+    }
+
     /// The one that a record names.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<&Arc<dyn AnyApp>> {

@@ -85,6 +85,13 @@ pub const TASK_BYTES_MAX: usize = 16 * 1_024;
 /// The same for a task whose payload does not lie in the record.
 pub const STATE_TASK_BYTES_MAX: usize = 64 * 1_024;
 
+/// An order with an id, bytes. Above: it is refused.
+pub const ORDER_BYTES_MAX: usize = 64 * 1_024;
+/// For how long after the end of its call such an order begins no other.
+pub const ORDER_KEPT: Duration = Duration::from_hours(1);
+/// Such ends that one shard keeps as their owner. Above: the oldest goes.
+pub const ORDERS_KEPT_MAX: usize = 65_536;
+
 /// Dialogs that one INVITE of ours may be answered in. Above: a provisional response is not seen, a
 /// 2xx is acknowledged and ended.
 pub const FORKS_PER_LEG_MAX: usize = 12;

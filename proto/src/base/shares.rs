@@ -26,6 +26,8 @@ pub struct Shares {
     /// Those of one source that is no peer. None: [`Shares::CALLS_PER_SOURCE`], and any number from
     /// loopback.
     pub calls_per_source: Option<u32>,
+    /// Calls that live on without a leg. Above: 503 to new calls that could.
+    pub legless_calls: u32,
     /// The largest session description, bytes. Above: 413.
     pub sdp_bytes: usize,
     /// The memory of the process, MiB. None: most of what the machine or its cgroup has.
@@ -53,6 +55,7 @@ impl Default for Shares {
         Self {
             calls: None,
             calls_per_source: None,
+            legless_calls: 100_000,
             sdp_bytes: 16 * 1_024, // twice what a browser offers with video
             memory_mb: None,
             ban: None,

@@ -66,7 +66,15 @@ pub enum Effect<H> {
         /// The higher ballot.
         ballot: Ballot,
     },
-    /// No live member knows the call.
+    /// A record that lay here has gone for another of a higher ballot, which may not have come of
+    /// it (rule 29). Only after [`super::Cluster::tell_outbid`].
+    Outbid {
+        /// What lay here.
+        former: Box<Record>,
+        /// The higher ballot.
+        ballot: Ballot,
+    },
+    /// No live member knows the call; for an order, that it is for this member to find out.
     NotFound {
         /// Which call.
         key: CallId,

@@ -76,6 +76,11 @@ impl Queue {
         self.0.is_empty()
     }
 
+    /// What the first one says that orders the call (rule 30).
+    pub(super) fn order(&self) -> Option<&Bytes> {
+        self.0.iter().find_map(|brought| brought.message.order())
+    }
+
     pub(super) fn oldest(&self) -> Option<Instant> {
         self.0.iter().map(|brought| brought.since).min()
     }

@@ -42,6 +42,15 @@ pub enum Ask {
         /// What the application reads: see [`crate::app::App::begin`].
         order: Bytes,
     },
+    /// Begin a call unless that was done: see [`crate::shard::order_once`].
+    BeginOnce {
+        /// Which call.
+        key: CallId,
+        /// The name of its application.
+        app: String,
+        /// What that reads: see [`crate::app::App::check_order`].
+        order: Bytes,
+    },
 }
 
 /// Which calls to list.
@@ -63,6 +72,9 @@ pub struct CallFilter {
     /// Only the one whose first leg has this Call-ID.
     #[serde(default)]
     pub call_id: Option<String>,
+    /// Only those of this [`CallSummary::app_version`].
+    #[serde(default)]
+    pub app_version: Option<String>,
 }
 
 impl CallFilter {
@@ -70,7 +82,11 @@ impl CallFilter {
     /// found at once.
     #[must_use]
     pub const fn reads_calls(&self) -> bool {
-        self.state.is_some() || self.from.is_some() || self.to.is_some() || self.peer.is_some()
+        self.state.is_some()
+            || self.from.is_some()
+            || self.to.is_some()
+            || self.peer.is_some()
+            || self.app_version.is_some()
     }
 
     /// Whether a call is meant. Whoever gathers answers asks again: members of an earlier release
@@ -87,6 +103,7 @@ impl CallFilter {
             && within(&self.to, &call.to)
             && self.peer.as_ref().is_none_or(of_peer)
             && self.call_id.as_ref().is_none_or(|id| *id == call.call_id)
+            && (self.app_version.is_none() || self.app_version == call.app_version)
     }
 }
 
@@ -113,6 +130,8 @@ pub enum Answer {
     Signal(Result<(), SignalError>),
     /// To [`Ask::Begin`]: the call, or why there is none. Without an answer there may be one.
     Begun(Result<CallId, BeginError>),
+    /// To [`Ask::BeginOnce`]: the call, and whether this asking has begun it.
+    BegunOnce(Result<(CallId, bool), BeginError>),
 }
 
 /// Where a call stands, as `callring calls` shows it.
@@ -125,6 +144,8 @@ pub enum CallState {
     Answered,
     /// The ACK passed.
     Confirmed,
+    /// It lives on without a leg.
+    Legless,
     /// Ended; kept so that it stays ended.
     Ending,
 }
@@ -167,6 +188,9 @@ pub struct CallSummary {
     /// Its connection is gone, and it has not come by another one yet.
     #[serde(default)]
     pub flow_lost: bool,
+    /// See [`crate::app::App::version`].
+    #[serde(default)]
+    pub app_version: Option<String>,
 }
 
 /// `callring call KEY`.

@@ -22,6 +22,8 @@ pub(super) enum Asked {
     Signal(CallId),
     /// A call that begins.
     Begin,
+    /// An order for this call.
+    Order(CallId),
 }
 
 /// Those that wait, by their numbers, and until when.
@@ -46,7 +48,7 @@ impl Asks {
         let Some((asked, _)) = self.0.remove(&ask) else {
             return;
         };
-        if let Asked::Signal(key) = asked {
+        if let Asked::Signal(key) | Asked::Order(key) = asked {
             // It need not be brought again: to an heir it would be another one.
             let asked_here = (ground.me(), ground.shard(), ask);
             ground.cluster.answered(key, |brought| match brought {
@@ -61,6 +63,10 @@ impl Asks {
 
     /// What has become of a signal of ours.
     pub(super) fn on_signal_answer(&mut self, ground: &mut Ground, answer: SignalAnswer) {
+        if let Some(&(Asked::Order(key), _)) = self.0.get(&answer.ask) {
+            let begun = super::once::outcome(answer.refusal).map(|new| (key, new));
+            return self.answer(ground, answer.ask, Answer::BegunOnce(begun));
+        }
         let taken = answer
             .refusal
             .map_or(Ok(()), |text| Err(SignalError::said(text)));
@@ -74,6 +80,7 @@ impl Asks {
         for (ask, asked) in late {
             let answer = match asked {
                 Asked::Signal(_) => Answer::Signal(Err(SignalError::NoOwner)),
+                Asked::Order(_) => Answer::BegunOnce(Err(BeginError::Unsure)),
                 Asked::Begin => Answer::Begun(Err(BeginError::Unsure)),
             };
             self.answer(ground, ask, answer);

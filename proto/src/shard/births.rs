@@ -118,7 +118,9 @@ pub(super) fn begin(
         return None;
     }
     let source = newborn.flow.remote.ip();
-    if let Some(why) = refusal(ground, calls, &birth, &newborn) {
+    let full = ground.has_enough_legless(calls.legless()) && app.lingers();
+    let full = full.then_some("legless_calls");
+    if let Some(why) = full.or_else(|| refusal(ground, calls, &birth, &newborn)) {
         ground.turn_down(&newborn.invite, &newborn.flow, 503, why);
         ground.answer_busy(&newborn.invite, &newborn.flow);
         return None;

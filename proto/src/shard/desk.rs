@@ -7,8 +7,15 @@ use super::ground::gate::Held;
 use super::ground::names::key_of_user;
 use super::look::Inside;
 use super::orders;
+use crate::base::refused::{Refusal, SignalError};
 use crate::base::time::Instant;
 use crate::io::{Answer, Ask, Output};
+use crate::wire::Message;
+
+/// Whether a signal is one that only members say to each other.
+fn is_of_members(body: &[u8]) -> bool {
+    body.starts_with(Message::ORDER) || body.starts_with(Message::OUTBID)
+}
 
 impl Shard {
     /// Somebody outside wants to know, or to do, something.
@@ -42,6 +49,13 @@ impl Shard {
                 };
                 Answer::Call(inside.detail(key, now).map(Box::new))
             }
+            Ask::Signal { body, .. } if is_of_members(&body) => {
+                Answer::Signal(Err(SignalError::Refused(Refusal::Forbidden)))
+            }
+            Ask::BeginOnce { key, app, order } => match self.order((ask, key), app, order, now) {
+                Ok(()) => return,
+                Err(why) => Answer::BegunOnce(Err(why)),
+            },
             Ask::Signal { key, body } => {
                 if ask != NOBODY {
                     self.asks.wait_for(ask, Asked::Signal(key), now);

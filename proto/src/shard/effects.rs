@@ -5,6 +5,8 @@ use super::ground::NOBODY;
 use super::ground::directory::DIRECTORY;
 use super::ground::gate::{Asker, Held};
 use super::ground::names::is_user;
+use super::once::{KNOWN, Order};
+use super::outbid::Outbid;
 use super::{births, registrar};
 use crate::app::Signal;
 use crate::base::flow::Flow;
@@ -38,20 +40,18 @@ impl Shard {
                 record,
                 cseq_floor,
                 asked,
-            } => {
-                let since = (cseq_floor, asked);
-                self.calls().take_over(key, &record, since, now);
-            }
+            } => match Order::read(&record.state) {
+                Some(order) => self.calls().begin_ordered(key, order, now),
+                None => self
+                    .calls()
+                    .take_over(key, &record, (cseq_floor, asked), now),
+            },
+            Effect::Outbid { former, ballot } => self.tell_winner(&former, ballot, now),
             Effect::Yielded { key } => self.calls().yield_call(key, now),
             // PROTOCOL.md rule 22: whoever owns the call at a higher ballot does not know that a
             // phone ended it here.
             Effect::EndedHere { key, ballot } => {
-                let message = wire::Message::Signal {
-                    asker: self.ground.me(),
-                    shard: self.ground.shard(),
-                    ask: NOBODY,
-                    body: bytes::Bytes::from_static(Signal::ENDED_ELSEWHERE),
-                };
+                let message = self.ground.word(NOBODY, Signal::ENDED_ELSEWHERE.into());
                 self.ground.cluster.bring_to(key, ballot, message, now);
             }
             Effect::NotFound {
@@ -93,6 +93,7 @@ impl Shard {
                 self.asks.answer(&mut self.ground, ask, answer);
             }
             Held::Taken(asker) => self.tell_asker(asker, None),
+            Held::Known(asker) => self.tell_asker(asker, Some(KNOWN.to_owned())),
             Held::Bare(flow, bytes) => self.ground.send_sip(Some(key), flow, bytes),
             Held::Run(run) => self.ground.output(Output::Task(*run)),
             Held::Word(call, body) => self.ground.pass_signal(call, body, now),
@@ -159,27 +160,33 @@ impl Shard {
                 shard,
                 ask,
                 body,
-            } => {
-                let done = if is_user(key) {
-                    let known = (&mut self.ground, &self.books);
-                    self.registrar.on_question(known, key, &body, now)
-                } else if ask == NOBODY {
-                    self.calls().on_signal(key, body, now)
-                } else {
-                    let said = ((asker, shard, ask), body);
-                    match self.calls().on_awaited_signal(key, said, now) {
-                        Ok(()) => return,
-                        refused => refused,
-                    }
-                };
-                self.tell_asker((asker, shard, ask), done.err());
-            }
+            } => self.on_word(key, (asker, shard, ask), body, now),
         }
     }
 
+    /// A signal has come to its call, or name.
+    fn on_word(&mut self, key: CallId, asker: Asker, body: bytes::Bytes, now: Instant) {
+        let (.., ask) = asker;
+        let done = if is_user(key) {
+            let known = (&mut self.ground, &self.books);
+            self.registrar.on_question(known, key, &body, now)
+        } else if let Some(order) = Order::read(&body) {
+            return self.on_order(key, asker, &order, now);
+        } else if let Some(lost) = Outbid::read(&body) {
+            return self.on_outbid(key, lost, now);
+        } else if ask == NOBODY {
+            self.calls().on_signal(key, body, now)
+        } else {
+            match self.calls().on_awaited_signal(key, (asker, body), now) {
+                Ok(true) => return,
+                done => done.map(drop),
+            }
+        };
+        self.tell_asker(asker, done.err().map(|why| why.to_string()));
+    }
+
     /// Whoever sent a signal hears what has become of it.
-    fn tell_asker(&mut self, (asker, shard, ask): Asker, refusal: Option<SignalError>) {
-        let refusal = refusal.map(|why| why.to_string());
+    pub(super) fn tell_asker(&mut self, (asker, shard, ask): Asker, refusal: Option<String>) {
         let answer = SignalAnswer { ask, refusal };
         if asker == self.ground.me() && shard == self.ground.shard() {
             self.asks.on_signal_answer(&mut self.ground, answer);
@@ -214,9 +221,11 @@ impl Shard {
             } => {
                 if key.is_name() {
                     registrar::tell_of_nobody(&mut self.ground, &body, now);
+                } else if body.starts_with(wire::Message::ORDER) {
+                    return self.on_new_order(key, (asker, shard, ask), body, now);
                 }
                 tracing::debug!(?key, "signal for an unknown call");
-                self.tell_asker((asker, shard, ask), Some(SignalError::NoCall));
+                self.tell_asker((asker, shard, ask), Some(SignalError::NoCall.to_string()));
             }
         }
     }

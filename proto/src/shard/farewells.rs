@@ -15,10 +15,11 @@ use crate::base::flow::Flow;
 use crate::base::ids::CallId;
 use crate::base::limits::FAREWELLS_MAX;
 use crate::base::time::Instant;
+use crate::sip::dialog::Dialog;
 use crate::sip::digest::{Heard, Proof};
 use crate::sip::message::Message;
 use crate::sip::method::Method;
-use crate::sip::orphan::{bye_again, farewell};
+use crate::sip::orphan::{bye_again, bye_in, farewell};
 use crate::sip::transaction::client_other::ClientOther;
 use crate::sip::transaction::{Action, RELIABLE};
 
@@ -36,11 +37,6 @@ struct Farewell {
 }
 
 impl Farewell {
-    fn is_to(&self, response: &Message) -> bool {
-        let tag = response.to_tag().unwrap_or_default();
-        *self.call_id == *response.call_id() && self.peer_tag.eq_ignore_ascii_case(tag)
-    }
-
     /// The BYE was refused by somebody who asks who sends it: it goes again, if he knows us.
     fn show_who_we_are(
         &mut self,
@@ -117,22 +113,47 @@ impl Farewells {
             way.remote = farewell.next_hop.unwrap_or(flow.remote);
         }
         ground.send_sip(Some(key), way.clone(), farewell.ack);
-        if self.under_way.iter().any(|one| one.is_to(response)) {
-            return; // its BYE is being repeated
+        let names = [call_id, response.to_tag().unwrap_or_default(), bye];
+        self.say(ground, key, names, (way, farewell.bye), now);
+    }
+
+    /// Ends a dialog that an owner had made who has lost the call (PROTOCOL.md rule 29).
+    pub(super) fn end(&mut self, ground: &mut Ground, key: CallId, dialog: &Dialog, now: Instant) {
+        let branch = ground.seal_branch(key, &dialog.call_id);
+        let way = ground.way_to(dialog, Some(key));
+        if let Some(bye) = way.and_then(|way| bye_in(dialog, &way, &branch)) {
+            let names = [dialog.call_id.as_str(), &dialog.remote_tag, &branch];
+            self.say(ground, key, names, bye, now);
+        }
+    }
+
+    /// Says a BYE, unless one is being repeated in that dialog.
+    fn say(
+        &mut self,
+        ground: &mut Ground,
+        key: CallId,
+        [call_id, peer_tag, branch]: [&str; 3],
+        (way, said): (Flow, Bytes),
+        now: Instant,
+    ) {
+        let same = |one: &Farewell| {
+            *one.call_id == *call_id && one.peer_tag.eq_ignore_ascii_case(peer_tag)
+        };
+        if self.under_way.iter().any(same) {
+            return;
         }
         let mut actions = Vec::new();
-        let said = farewell.bye.clone();
-        let machine = ClientOther::new(RELIABLE, farewell.bye, now, &mut actions);
+        let bye = ClientOther::new(RELIABLE, said.clone(), now, &mut actions);
         ground.carry_out(Some(key), &way, actions);
         if self.len() < FAREWELLS_MAX {
             self.under_way.push(Farewell {
                 key,
-                call_id: response.call_id().into(),
-                peer_tag: response.to_tag().unwrap_or_default().into(),
-                branch: bye.clone(),
+                call_id: call_id.into(),
+                peer_tag: peer_tag.into(),
+                branch: branch.into(),
                 way,
                 said,
-                bye: machine,
+                bye,
                 proof: None,
             });
             self.look_ahead();

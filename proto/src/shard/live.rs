@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::births::Unsure;
 use super::calls::Place;
+use super::lingering::Lingering;
 use super::packed;
 use super::run::requests::Deferred;
 use super::tasks::{Tasks, TasksImage};
@@ -41,6 +42,8 @@ pub(super) struct LiveCall {
     pub(super) timers: Vec<(TimerId, Instant)>,
     pub(super) tasks: Tasks,
     pub(super) born: Instant,
+    /// If it may outlive its legs.
+    pub(super) lingering: Option<Box<Lingering>>,
     /// Own CSeq numbers start above this (PROTOCOL.md rule 23).
     pub(super) cseq_floor: u32,
     /// Until then nothing that only time causes may happen, for this member is cut off from most
@@ -105,6 +108,9 @@ pub(super) struct StateV2 {
     /// What stands behind that: see [`LiveCall::user`].
     #[serde(skip)]
     pub(super) user: Option<(LegId, String)>,
+    /// And behind that, where a user without a name is none.
+    #[serde(skip)]
+    pub(super) lingering: Option<Box<Lingering>>,
 }
 
 /// Legs whose INVITE is under way to one of several targets, or still to be sent. Members that know
@@ -122,6 +128,7 @@ impl From<StateV1> for StateV2 {
             peers: Vec::new(),
             courses: Vec::new(),
             user: None,
+            lingering: None,
         }
     }
 }
@@ -149,7 +156,11 @@ fn read_plain(body: &[u8]) -> Result<StateV2, postcard::Error> {
         let (courses, rest) = postcard::take_from_bytes(rest)?;
         state.courses = courses;
         if !rest.is_empty() {
-            state.user = Some(postcard::from_bytes(rest)?);
+            let (user, rest) = postcard::take_from_bytes::<(LegId, String)>(rest)?;
+            state.user = Some(user).filter(|(_, name)| !name.is_empty());
+            if !rest.is_empty() {
+                state.lingering = Some(postcard::from_bytes(rest)?);
+            }
         }
     }
     Ok(state)
@@ -179,8 +190,11 @@ pub fn plain_state(state: &[u8]) -> Vec<u8> {
 }
 
 impl LiveCall {
-    pub(super) fn new(sip: SipCall, app: Arc<dyn AnyApp>, now: Instant) -> Self {
+    pub(super) fn new(mut sip: SipCall, app: Arc<dyn AnyApp>, now: Instant) -> Self {
+        let lingering = app.lingers().then(|| Lingering::of(&sip));
+        sip.keep_open(lingering.is_some());
         Self {
+            lingering,
             place: Place::default(),
             sip,
             state: app.fresh(),
@@ -230,7 +244,7 @@ impl LiveCall {
         let mut out = Vec::with_capacity(1_024);
         let app_version = self.app.state_version();
         let plain = self.sip.is_plain() && !self.sip.is_subscription();
-        let bare = self.tasks.is_empty() && self.peers.is_empty();
+        let bare = self.tasks.is_empty() && self.peers.is_empty() && self.lingering.is_none();
         let least = if plain && bare && app_version == 1 {
             1
         } else {
@@ -259,19 +273,9 @@ impl LiveCall {
                 peers: self.peers.clone(),
                 courses: Vec::new(),
                 user: None,
+                lingering: None,
             };
-            let courses = self.sip.legs();
-            let courses = courses.filter_map(|(id, leg)| Some((id, leg.course()?)));
-            let courses: Courses = courses.collect();
-            let written = postcard::to_extend(&whole, out);
-            let written = match courses.is_empty() && self.user.is_none() {
-                true => written,
-                false => written.and_then(|out| postcard::to_extend(&courses, out)),
-            };
-            match &self.user {
-                Some(user) => written.and_then(|out| postcard::to_extend(&**user, out)),
-                None => written,
-            }
+            postcard::to_extend(&whole, out).and_then(|out| self.encode_tail(out))
         };
         let written = written.expect("a Vec takes any state");
         // Exactly as large as it is: it lies here as long as the call.
@@ -280,6 +284,38 @@ impl LiveCall {
         } else {
             packed::pack(STATE_VERSION, &written)
         })
+    }
+
+    /// What stands behind [`StateV2`], up to the last part that says something.
+    fn encode_tail(&self, out: Vec<u8>) -> postcard::Result<Vec<u8>> {
+        let courses = self.sip.legs();
+        let courses = courses.filter_map(|(id, leg)| Some((id, leg.course()?)));
+        let courses: Courses = courses.collect();
+        match (&self.user, &self.lingering) {
+            (None, None) if courses.is_empty() => Ok(out),
+            (None, None) => postcard::to_extend(&courses, out),
+            (Some(user), None) => postcard::to_extend(&(courses, user), out),
+            (Some(user), Some(last)) => postcard::to_extend(&(courses, user, last), out),
+            (None, Some(last)) => postcard::to_extend(&(courses, (LegId::FIRST, ""), last), out),
+        }
+    }
+
+    /// It outlives its legs no longer. Its end may be kept for long, so little is left in it.
+    pub(super) fn close(&mut self) {
+        if let Some(lingering) = &mut self.lingering {
+            (lingering.over, lingering.touched) = (true, false);
+            self.sip.keep_open(false);
+            self.state = self.app.fresh();
+            self.timers.clear();
+            self.tasks.clear();
+        }
+    }
+
+    /// Whether an order with an id has begun it.
+    pub(super) fn is_ordered(&self) -> bool {
+        self.lingering
+            .as_ref()
+            .is_some_and(|one| one.ticket.is_some())
     }
 
     /// The call back from a record's state that was written `age` ago.
@@ -298,6 +334,7 @@ impl LiveCall {
             mut peers,
             courses,
             user,
+            lingering,
         } = read_state(state)?;
         peers.truncate(PEERS_PER_CALL_MAX);
         if !legs.is_sound() {
@@ -308,6 +345,7 @@ impl LiveCall {
         };
         let written = now - age;
         let mut sip = SipCall::restore(state.sip, more, legs, written);
+        sip.keep_open(lingering.as_ref().is_some_and(|one| !one.over));
         for (id, course) in courses {
             if let Some(leg) = sip.leg_mut(id) {
                 leg.keep_course(course, now);
@@ -332,6 +370,7 @@ impl LiveCall {
             early: None,
             peers,
             user: user.map(Box::new),
+            lingering,
             kept: Vec::new(),
             looked: (now, 0),
             broken: false,

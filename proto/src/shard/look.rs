@@ -1,16 +1,21 @@
 //! Answers to whoever looks inside: counters, lists of calls, one call. Reads only.
 
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use super::Shard;
 use super::calls::Calls;
 use super::ground::Ground;
 use super::ground::counts::histogram;
-use super::live::{call_state, read_state};
+use super::live::{StateV2, call_state, read_state};
 use super::looks::{Found, Sums};
+use crate::app::AnyApp;
 use crate::base::flow::Transport;
 use crate::base::ids::{CallId, NodeId};
+use crate::base::limits::T1_X64;
 use crate::base::time::{Instant, millis};
-use crate::io::{Answer, CallDetail, CallSummary, Output, PeerSummary, Summary};
-use crate::sip::dialog::{Dialog, Orientation};
+use crate::io::{Answer, CallDetail, CallState, CallSummary, Output, PeerSummary, Summary};
+use crate::sip::dialog::{Dialog, Orientation, Stage};
 use crate::sip::effect::LegId;
 use crate::sip::header::NameAddr;
 use crate::sip::resolve::Target;
@@ -156,12 +161,6 @@ impl Inside<'_> {
         owned: bool,
         now: Instant,
     ) -> Option<CallSummary> {
-        let names = |of: &[(LegId, String)]| {
-            let mut names: Vec<String> = of.iter().map(|(_, name)| name.clone()).collect();
-            names.sort_unstable();
-            names.dedup();
-            names
-        };
         let lost = |dialog: &Dialog| self.ground.has_lost(&dialog.flow);
         let line = |dialog: &Dialog, state, app: &str, legs, age_s, peers| {
             let (from, to) = from_and_to(dialog);
@@ -182,38 +181,46 @@ impl Inside<'_> {
                 degraded: record.degraded,
                 transport: dialog.flow.transport().uri_name().to_owned(),
                 flow_lost: lost(dialog),
+                app_version: None,
             }
         };
         if owned && let Some(call) = self.calls.get(key) {
-            let dialog = call.sip.first().dialog();
-            let state = call_state(dialog.stage, call.sip.is_unacked());
+            let dialogs = call.sip.legs().map(|(_, leg)| leg.dialog());
+            let (dialog, state, legs) = face(dialogs, call.sip.is_open(), call.sip.is_unacked())?;
+            let age_s = now.since(call.born).as_secs();
             let mut line = line(
                 dialog,
                 state,
                 call.app.name(),
-                call.sip.legs().count(),
-                now.since(call.born).as_secs(),
+                legs,
+                age_s,
                 names(&call.peers),
             );
             line.flow_lost |= call.sip.first().is_stranded();
+            line.app_version = version(&*call.app, call.state.as_ref());
             return Some(line);
         }
         let whole = read_state(&record.state).ok()?;
-        let (state, legs) = (&whole.base, whole.legs.len().saturating_add(1));
-        let dialog = state.sip.dialog();
-        let stage = call_state(dialog.stage, state.sip.is_unacked());
+        let state = &whole.base;
+        let dialogs = std::iter::once(state.sip.dialog()).chain(whole.legs.dialogs());
+        let open = whole.lingering.as_ref().is_some_and(|one| !one.over);
+        let (dialog, stage, legs) = face(dialogs, open, state.sip.is_unacked())?;
         // The call has gone on ageing since its state was written.
         let since = self.ground.cluster.state_age_ms(key, now);
-        let age_s = state.age_ms.saturating_add(since) / 1_000;
-        let peers = names(&whole.peers);
-        Some(line(
-            dialog,
-            stage,
-            &state.app,
-            legs,
-            u64::from(age_s),
-            peers,
-        ))
+        if whole.lingering.is_some() && !open && since > millis(T1_X64) {
+            return None; // kept only for its order
+        }
+        let age_s = u64::from(state.age_ms.saturating_add(since) / 1_000);
+        let mut line = line(dialog, stage, &state.app, legs, age_s, names(&whole.peers));
+        line.app_version = self.stored_version(&whole);
+        Some(line)
+    }
+
+    fn stored_version(&self, whole: &StateV2) -> Option<String> {
+        whole.lingering.as_ref()?; // lists of others are spared reading the state
+        let app = self.ground.apps().named(&whole.base.app)?;
+        let state = app.decode(whole.app_version, &whole.base.app_state).ok()?;
+        version(&**app, state.as_ref())
     }
 
     pub(super) fn detail(&self, key: CallId, now: Instant) -> Option<CallDetail> {
@@ -274,6 +281,38 @@ impl Inside<'_> {
             summary,
         })
     }
+}
+
+fn names(peers: &[(LegId, String)]) -> Vec<String> {
+    let mut names: Vec<String> = peers.iter().map(|(_, name)| name.clone()).collect();
+    names.sort_unstable();
+    names.dedup();
+    names
+}
+
+fn version(app: &dyn AnyApp, state: &(dyn Any + Send)) -> Option<String> {
+    let version = AssertUnwindSafe(|| app.lingers().then(|| app.version(state))?);
+    catch_unwind(version).ok()?
+}
+
+/// The dialog that a call is shown by, its state, and how many legs it has. Of a call that is kept
+/// `open` those don't count that have ended.
+fn face<'d>(
+    dialogs: impl Iterator<Item = &'d Dialog>,
+    open: bool,
+    unacked: bool,
+) -> Option<(&'d Dialog, CallState, usize)> {
+    let mut dialogs = dialogs.peekable();
+    let first = *dialogs.peek()?;
+    let mut counted = dialogs.filter(|one| !open || one.stage != Stage::Ended);
+    Some(match counted.next() {
+        Some(one) => (
+            one,
+            call_state(one.stage, unacked),
+            counted.count().saturating_add(1),
+        ),
+        None => (first, CallState::Legless, 0),
+    })
 }
 
 pub(super) fn uri_of(value: &str) -> String {

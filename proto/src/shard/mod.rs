@@ -10,6 +10,8 @@
 //! | `engine` | the parts | | inputs, time, outputs: who is asked, in which order |
 //! | `effects` | | | the same for what the cluster room wants done |
 //! | `desk` | | | the same for what is asked from outside |
+//! | `once` | | | the same for orders with an id |
+//! | `outbid` | | | the same for the legs of a history that has lost |
 //! | `ground` | members, seals, the cluster room, outputs | | names, the gate, ways out |
 //! | `policy` | | | the table of which output waits for what; nothing else |
 //! | `front` | | ground, farewells; reads calls | whose message it is |
@@ -18,6 +20,7 @@
 //! | `calls` | the calls, and what finds them | ground, books, moves | they come, run, rest, go |
 //! | `run` | | ground, books, one call | its application, its own requests, its record |
 //! | `live` | one call | | the way into a record and out of it |
+//! | `lingering` | | | what a call keeps that may outlive its legs |
 //! | `packed` | | | such a record's state made small |
 //! | `tasks` | one call's durable tasks | | which run, and what came of them; not what they do |
 //! | `streams` | what was said over connections | ground | written once, brought until heard |
@@ -65,12 +68,15 @@ mod farewells;
 mod front;
 mod ground;
 mod kinds;
+mod lingering;
 mod live;
 mod look;
 mod looks;
 mod moves;
+mod once;
 mod options;
 mod orders;
+mod outbid;
 mod packed;
 mod periodic;
 pub mod policy;
@@ -94,6 +100,7 @@ use crate::sip::locator::Sealer;
 pub use engine::Shard;
 #[doc(hidden)]
 pub use live::plain_state;
+pub use once::order_once;
 pub use probe::{Probe, Residue};
 pub use registrar::unregister;
 

@@ -31,19 +31,10 @@ pub(super) fn begin(
     order: &[u8],
     now: Instant,
 ) -> Result<(CallId, Box<LiveCall>), BeginError> {
-    if !ground.takes_calls() {
-        return Err(BeginError::NoCalls);
-    }
-    if ground.sources.is_exhausted() || ground.cluster.held_in_all() >= HELD_OUTPUTS_MAX {
-        return Err(BeginError::Overloaded);
-    }
+    has_room(ground)?;
     let app = Arc::clone(ground.apps().first());
     let begun = catch_unwind(AssertUnwindSafe(|| app.begin(order)));
-    let begun = begun.map_err(|_| {
-        tracing::error!("the application panicked at an order; no call is begun");
-        ground.counts.rejected.count("app_panic");
-        BeginError::Panicked
-    })?;
+    let begun = begun.map_err(|_| panicked(ground))?;
     let (dial, state) = begun.map_err(|why| BeginError::Order(why.to_string()))?;
     let hop = hop_of(&dial.target, &dial.routes);
     let nowhere = |why: NoTarget| BeginError::NoAddress(why.to_string());
@@ -56,9 +47,7 @@ pub(super) fn begin(
         return Err(BeginError::TooMany(why.to_string()));
     }
     let (key, call_id) = ground.name_call();
-    if ground.policy().alone == AlonePolicy::Refuse && ground.cluster.is_alone(key) {
-        return Err(BeginError::Alone);
-    }
+    has_company(ground, key)?;
     let sip = first_leg(ground, key, &dial, &call_id, remote)?;
     ground.cluster.born(key, now);
     let mut call = Box::new(LiveCall::new(sip, app, now));
@@ -69,6 +58,31 @@ pub(super) fn begin(
         ground.searches.begin(&hop, seeker, None, now);
     }
     Ok((key, call))
+}
+
+/// Whether this member may begin one call more.
+pub(super) fn has_room(ground: &Ground) -> Result<(), BeginError> {
+    if !ground.takes_calls() {
+        return Err(BeginError::NoCalls);
+    }
+    if ground.sources.is_exhausted() || ground.cluster.held_in_all() >= HELD_OUTPUTS_MAX {
+        return Err(BeginError::Overloaded);
+    }
+    Ok(())
+}
+
+/// Whether as many could go on with a call as have to.
+pub(super) fn has_company(ground: &Ground, key: CallId) -> Result<(), BeginError> {
+    if ground.policy().alone == AlonePolicy::Refuse && ground.cluster.is_alone(key) {
+        return Err(BeginError::Alone);
+    }
+    Ok(())
+}
+
+pub(super) fn panicked(ground: &mut Ground) -> BeginError {
+    tracing::error!("the application panicked at an order; no call is begun");
+    ground.counts.rejected.count("app_panic");
+    BeginError::Panicked
 }
 
 /// Whose set-up it counts as where no address is known yet: each name is one (RFC 6666's prefix,

@@ -5,17 +5,17 @@
 //! first 2xx decides which one it was (13.2.2.4). A call without legs of ours has one.
 
 mod forks;
+mod image;
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 pub use forks::Reception;
+pub use image::MoreLegs;
 
-use super::dialog::{Dialog, Stage};
+use super::dialog::Stage;
 use super::digest::{Heard, Login};
 use super::effect::{Cause, Effect, LegId};
-use super::leg::{CallError, Dial, Egress, Farewell, Leg, LegImage, LegMore, server_key};
+use super::leg::{CallError, Dial, Egress, Farewell, Leg, server_key};
 use super::message::Message;
 use super::transaction::key::TransactionKey;
 use crate::base::flow::Flow;
@@ -39,45 +39,8 @@ pub struct SipCall {
     others: Vec<Placed>,
     /// The name of the next one.
     next: u16,
-}
-
-/// What a record holds of the legs after the first.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct MoreLegs {
-    first: (LegId, LegId),
-    others: Vec<(LegId, LegId, LegImage, LegMore)>,
-    next: u16,
-}
-
-impl MoreLegs {
-    /// How many there are beside the first.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.others.len()
-    }
-
-    /// Whether each leg has a name of its own, and there are no more than there may be: a record
-    /// may say anything.
-    #[must_use]
-    pub fn is_sound(&self) -> bool {
-        let others = self.others.iter().map(|(id, ..)| *id);
-        let mut names: Vec<LegId> = std::iter::once(self.first.0).chain(others).collect();
-        let count = names.len();
-        names.sort_unstable();
-        names.dedup();
-        names.len() == count && count <= LEGS_PER_CALL_MAX
-    }
-
-    /// Their dialogs, for whoever only looks.
-    pub fn dialogs(&self) -> impl Iterator<Item = &Dialog> {
-        self.others.iter().map(|(.., image, _)| image.dialog())
-    }
-
-    /// Whether the first is the only one.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.others.is_empty()
-    }
+    /// It does not end with its last leg.
+    open: bool,
 }
 
 impl SipCall {
@@ -87,6 +50,7 @@ impl SipCall {
             first: Placed { id, root: id, leg },
             others: Vec::new(),
             next: 1,
+            open: false,
         }
     }
 
@@ -123,6 +87,29 @@ impl SipCall {
     /// [`CallError::Write`] if the target is none.
     pub fn seeking(dial: &Dial, names: [&str; 2], flow: &Flow) -> Result<Self, CallError> {
         Ok(Self::begun_with(Leg::seeking(dial, names, flow)?))
+    }
+
+    /// A call that has had no leg yet: one that has ended stands in. Its legs leave like `flow`.
+    #[must_use]
+    pub fn legless(flow: &Flow) -> Self {
+        Self::begun_with(Leg::stand_in(flow))
+    }
+
+    /// Says whether it goes on when all its legs have ended.
+    pub fn keep_open(&mut self, open: bool) {
+        self.open = open;
+    }
+
+    /// What [`SipCall::keep_open`] has said.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.open
+    }
+
+    /// Whether it goes on though all its legs have ended.
+    #[must_use]
+    pub fn is_legless(&self) -> bool {
+        self.open && self.all().all(|one| one.leg.ended().is_some())
     }
 
     /// The eldest leg that `is` so.
@@ -169,7 +156,7 @@ impl SipCall {
         if self.ended().is_some() {
             return Err(CallError::Ended);
         }
-        if self.is_full() {
+        if self.is_full() || id.0 == u16::MAX {
             return Err(CallError::TooMany);
         }
         let leg = leg()?;
@@ -329,11 +316,11 @@ impl SipCall {
         all
     }
 
-    /// Why the call ended, if all its legs have: why the first one did.
+    /// Why the call ended, if all its legs have and it is not kept open: why the first one did.
     #[must_use]
     pub fn ended(&self) -> Option<Cause> {
         let over = self.all().all(|one| one.leg.ended().is_some());
-        self.first().ended().filter(|_| over)
+        self.first().ended().filter(|_| over && !self.open)
     }
 
     /// Whether this leg, or another dialog of its INVITE's, has not ended.
@@ -372,7 +359,7 @@ impl SipCall {
     /// Whether nothing is left to do: over, and every transaction has ended.
     #[must_use]
     pub fn is_over(&self) -> bool {
-        self.all().all(|one| one.leg.is_over())
+        !self.open && self.all().all(|one| one.leg.is_over())
     }
 
     /// See [`Leg::is_at_rest`].
@@ -384,7 +371,7 @@ impl SipCall {
     /// See [`Leg::is_forgettable`].
     #[must_use]
     pub fn is_forgettable(&self) -> bool {
-        self.all().all(|one| one.leg.is_forgettable())
+        !self.open && self.all().all(|one| one.leg.is_forgettable())
     }
 
     /// Whether a BYE of ours is due.
@@ -468,33 +455,5 @@ impl SipCall {
     #[must_use]
     pub fn is_subscription(&self) -> bool {
         self.first.leg.is_subscription()
-    }
-
-    /// What goes into the record of the others.
-    #[must_use]
-    pub fn more_legs(&self, now: Instant) -> MoreLegs {
-        let image = |one: &Placed| (one.id, one.root, one.leg.image(now), one.leg.more(now));
-        MoreLegs {
-            first: (self.first.id, self.first.root),
-            others: self.others.iter().map(image).collect(),
-            next: self.next,
-        }
-    }
-
-    /// The call brought back; `written` is when its images were made, by this node's clock.
-    #[must_use]
-    pub fn restore(image: LegImage, more: LegMore, legs: MoreLegs, written: Instant) -> Self {
-        let (id, root) = legs.first;
-        let leg = Leg::restore(image, more, written);
-        let first = Placed { id, root, leg };
-        let others = legs.others.into_iter().map(|(id, root, image, more)| {
-            let leg = Leg::restore(image, more, written);
-            Placed { id, root, leg }
-        });
-        Self {
-            first,
-            others: others.collect(),
-            next: legs.next.max(1),
-        }
     }
 }

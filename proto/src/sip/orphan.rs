@@ -7,9 +7,10 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-use super::dialog::next_hop_of;
+use super::dialog::{Dialog, next_hop, next_hop_of};
 use super::digest::{Proof, Signed};
 use super::header::{HeaderName, NameAddr, without_tag};
+use super::leg::onward;
 use super::message::Message;
 use super::method::Method;
 use super::write::RequestBuilder;
@@ -65,6 +66,22 @@ fn of_invite(response: &Message, method: Method, uri: &str, to: &str) -> Option<
         .cseq(response.cseq_number())
         .build()
         .ok()
+}
+
+/// The BYE in a dialog that no call has, and where it goes if it leaves by `way`.
+#[must_use]
+pub fn bye_in(dialog: &Dialog, way: &Flow, branch: &str) -> Option<(Flow, Bytes)> {
+    let hop = next_hop(dialog);
+    let flow = onward(way, dialog, &hop);
+    let bye = RequestBuilder::new(Method::Bye, hop.uri.as_str())
+        .via(flow.transport(), flow.advertise.as_ref(), branch)
+        .from(dialog.local_value())
+        .to(dialog.remote_value())
+        .call_id(dialog.call_id.as_str())
+        .cseq(dialog.local_seq.checked_add(1)?)
+        .routes(hop.routes.iter().map(String::as_str))
+        .build();
+    Some((flow, bye.ok()?))
 }
 
 /// The BYE of a [`Farewell`] once more, with what somebody has asked for (RFC 3261 22.2).

@@ -40,6 +40,23 @@ pub enum Message {
     },
 }
 
+impl Message {
+    /// How the body of a signal begins that orders its call, and the state of a call that is
+    /// nothing but that yet (PROTOCOL.md rule 30).
+    pub const ORDER: &'static [u8] = b"\0order";
+    /// How one begins that says what an owner knew who has lost the call (rule 29).
+    pub const OUTBID: &'static [u8] = b"\0outbid";
+
+    /// Its body, if it orders its call.
+    #[must_use]
+    pub fn order(&self) -> Option<&Bytes> {
+        match self {
+            Self::Signal { body, .. } if body.starts_with(Self::ORDER) => Some(body),
+            _ => None,
+        }
+    }
+}
+
 /// The receiver of a [`Relay`] does not own the call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotOwner {

@@ -17,6 +17,7 @@ mod golden;
 mod joining;
 mod leg_deaths;
 mod lines;
+mod lingering;
 mod logins;
 mod many;
 mod names;

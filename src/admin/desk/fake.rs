@@ -67,6 +67,7 @@ fn call(nonce: u64, owner: &str, epoch: u32, age_s: u64) -> CallSummary {
         degraded: false,
         transport: "udp".into(),
         flow_lost: false,
+        app_version: None,
     }
 }
 
@@ -146,6 +147,7 @@ fn shard(name: &str, request: &Ask) -> Answer {
         }),
         Ask::Sources(_) => Answer::Sources(Default::default()),
         Ask::Ban { seconds, .. } => Answer::Banned(*seconds > 0),
+        Ask::BeginOnce { .. } => Answer::BegunOnce(Err(BeginError::NoCalls)),
         Ask::Begin { .. } => Answer::Begun(Err(BeginError::NoCalls)),
         Ask::Signal { key: asked, body } => Answer::Signal(if *asked == key(1) {
             serde_json::from_slice::<serde_json::Value>(body).expect("calls are told JSON");

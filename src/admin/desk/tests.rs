@@ -94,7 +94,7 @@ async fn answers_have_the_promised_fields() {
     assert_eq!((calls.unreachable.len(), calls.more), (1, false));
     let calls = serde_json::to_value(&calls.calls).unwrap();
     let promised = "key call_id owner replicas epoch version state app legs age_s from to \
-                    peers transport flow_lost";
+                    peers transport flow_lost app_version";
     assert_eq!(fields(&calls[0]), sorted(promised));
     assert_eq!(calls[0]["state"], "confirmed");
 }

@@ -60,6 +60,8 @@ pub(super) enum Standing {
     Lost(Ballot),
     /// Copies up to there were let go of, and ours is one.
     Obsolete((Ballot, Version)),
+    /// A call of this key has been up to this epoch, and is no more: the next is born above it.
+    Spent(u32),
 }
 
 impl Claiming {
@@ -230,6 +232,9 @@ impl Claiming {
         let granted = !self.granted.is_empty();
         let first = ground.breaks(Break::FirstPromiseWins) && granted;
         let all = must.is_empty() && (granted || ground.is_answered_since(since, key, now));
+        if all && self.best.record.is_nothing() && !key.is_name() {
+            return self.birth(ground);
+        }
         if first || all {
             return Standing::Won;
         }
@@ -248,12 +253,26 @@ impl Claiming {
         Standing::Open
     }
 
+    /// Rule 30: nobody who is heard has the call that was ordered.
+    fn birth<H>(&self, ground: &Ground<H>) -> Standing {
+        let spent = self
+            .lapsed
+            .iter()
+            .map(|(_, (ballot, _))| ballot.epoch)
+            .max();
+        match spent.filter(|epoch| *epoch >= self.ballot.epoch) {
+            Some(epoch) => Standing::Spent(epoch),
+            None if ground.holds_majority(self.best.record.key) => Standing::Won,
+            None => Standing::Lost(Ballot::default()),
+        }
+    }
+
     /// Rule 13: a copy whose listed holder had it released is obsolete, and so is one of a call
     /// whose end somebody has purged.
     fn lapsed_at(&self) -> Option<(Ballot, Version)> {
         let best = &self.best.record;
-        if best.key.is_name() {
-            return None; // NAMES.md N6
+        if best.key.is_name() || best.is_nothing() {
+            return None; // NAMES.md N6, rule 30
         }
         let lapsed = self.lapsed.iter().find(|(member, mark)| {
             let named = best.members.contains(member) || best.ballot.owner == *member;

@@ -10,7 +10,7 @@ pub(super) use self::claiming::Claiming;
 use self::claiming::Standing;
 use super::calls::Calls;
 use super::engine::Cluster;
-use super::entry::{Copy, Queue, Role};
+use super::entry::{Brought, Copy, Queue, Role};
 use super::ground::liveness::Seat;
 use super::ground::release::ENDED;
 use super::ground::{Ground, Wake};
@@ -21,7 +21,7 @@ use super::work::Work;
 use crate::base::ids::{Ballot, CallId, MemberId, Version};
 use crate::base::limits::T1_X64;
 use crate::base::time::{Duration, Instant};
-use crate::wire::{Frame, Promise, Refusal, Refuse, TakeOver};
+use crate::wire::{Frame, Message, Promise, Refusal, Refuse, TakeOver};
 
 /// A claim of what was ours once, refused, is made anew after this long.
 const CLAIM_AGAIN: Duration = Duration::from_secs(1);
@@ -34,6 +34,20 @@ pub(super) struct Handler<'a, H> {
 }
 
 impl<H> Cluster<H> {
+    /// Claims a call that `order` has not found: it is born here unless somebody has it (rule 30).
+    pub fn claim_ordered(&mut self, key: CallId, order: Message, now: Instant) {
+        if !matches!(self.calls.role(key), None | Some(Role::None)) {
+            return self.bring(key, None, order, now);
+        }
+        let spent = self.calls.mark(key).map_or(0, |(ballot, _)| ballot.epoch);
+        let entry = self.calls.entry(key, now);
+        entry.seen = entry.seen.max(spent);
+        let mut queue = Queue::default();
+        queue.push(Brought::here(order, true, now));
+        self.claimant().start_claim(key, queue, None, now);
+        self.settle(now);
+    }
+
     pub(super) fn claimant(&mut self) -> Handler<'_, H> {
         Handler {
             ground: &mut self.ground,
@@ -79,8 +93,8 @@ impl<H> Handler<'_, H> {
         }
     }
 
-    /// Rule 10: asks for promises above every epoch seen. Only from a copy, or for a name. Of an
-    /// owner that lives only if it has `invited_by` us, and then it is asked first.
+    /// Rule 10: asks for promises above every epoch seen. Only from a copy, for a name or an order.
+    /// Of an owner that lives only if it has `invited_by` us, and then it is asked first.
     pub(super) fn start_claim(
         &mut self,
         key: CallId,
@@ -98,6 +112,10 @@ impl<H> Handler<'_, H> {
         let copy = match std::mem::replace(&mut entry.role, Role::None) {
             Role::Copy(copy) => copy,
             Role::None if key.is_name() => Box::new(Copy::of_nothing(key, now)),
+            Role::None if queue.order().is_some() => {
+                let order = queue.order().cloned().unwrap_or_default();
+                Box::new(Copy::of_nothing(key, now).with(order, now))
+            }
             role => {
                 entry.role = role;
                 let mut queue = queue;
@@ -109,7 +127,9 @@ impl<H> Handler<'_, H> {
         let epoch = known.max(entry.seen).saturating_add(1);
         // Rule 22: who was given up for dead may have missed anything.
         let missed = self.ground.may_be_stale(copy.at);
-        let wide = missed || entry.promised > copy.record.ballot;
+        // Unlike a name, a call need not lie near its place.
+        let ordered = copy.is_nothing() && !key.is_name();
+        let wide = missed || ordered || entry.promised > copy.record.ballot;
         let ballot = Ballot { epoch, owner: me };
         if invited_by.is_none() {
             entry.promised = ballot;
@@ -198,6 +218,11 @@ impl<H> Handler<'_, H> {
             Standing::Open => {}
             Standing::Won => self.activate(key, now),
             Standing::Lost(ballot) => self.abort_claim(key, ballot, now),
+            Standing::Spent(epoch) => {
+                let entry = self.calls.entry(key, now);
+                entry.seen = entry.seen.max(epoch);
+                self.abort_claim(key, Ballot::default(), now);
+            }
             Standing::Obsolete(mark) => self.obsolete(key, mark, now),
         }
     }
@@ -211,6 +236,8 @@ impl<H> Handler<'_, H> {
         let Role::Claiming(claiming) = std::mem::replace(&mut entry.role, Role::None) else {
             return;
         };
+        self.ground
+            .say_outbid(&claiming.copy().record, claiming.best().ballot);
         let won = claiming.win(self.ground, now);
         let (ballot, version) = (won.record.ballot, won.record.version);
         tracing::debug!(?key, ?ballot, version, "take over");
@@ -239,6 +266,7 @@ impl<H> Handler<'_, H> {
         match mark.filter(|mark| copy.record.rank() <= *mark) {
             // It was released in the meantime.
             Some(mark) => {
+                self.ground.say_outbid(&copy.record, mark.0);
                 self.calls.let_go(key, mark);
                 self.ground.wake_at(now + T1_X64, Wake::Key(key));
             }
@@ -269,6 +297,7 @@ impl<H> Handler<'_, H> {
         };
         entry.since = now;
         let (copy, queue) = claiming.give_up();
+        self.ground.say_outbid(&copy.record, mark.0);
         let own = copy.record.rank();
         self.calls
             .let_go(key, if mark.1 == ENDED { mark } else { own });

@@ -90,6 +90,10 @@ impl<H> Handler<'_, H> {
         let (ballot, goes_on) = (record.ballot, !record.has_ended());
         entry.promised = entry.promised.max(record.ballot);
         let handed = entry.handed_to.as_deref() == Some(&ballot.owner);
+        let forks = |one: &&Record| one.ballot < ballot && one.state != record.state;
+        if let Some(former) = entry.record().filter(forks) {
+            self.ground.say_outbid(former, ballot);
+        }
         let before = std::mem::replace(
             &mut entry.role,
             Role::Copy(Box::new(Copy { record, at: now })),
@@ -189,6 +193,7 @@ impl<H> Handler<'_, H> {
         self.ground.wake_at(now + T1_X64, Wake::Key(key));
         if !handed && copy.record.ballot < release.ballot {
             self.ground.release_followers(&copy.record, now);
+            self.ground.say_outbid(&copy.record, release.ballot);
         }
     }
 

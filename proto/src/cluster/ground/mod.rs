@@ -131,6 +131,8 @@ pub(super) struct Ground<H> {
     taken: taken::Taken,
     /// Outputs that all gates hold.
     pub(super) held: usize,
+    /// Somebody wants to hear of [`Effect::Outbid`].
+    pub(super) tells_outbid: bool,
     pub(super) stats: Stats,
     pub(super) rng: Rng,
 }
@@ -169,6 +171,7 @@ impl<H> Ground<H> {
             effects: VecDeque::new(),
             taken: taken::Taken::default(),
             held: 0,
+            tells_outbid: false,
             stats: Stats::default(),
             rng,
         }
@@ -368,11 +371,24 @@ impl<H> Ground<H> {
         self.effects.push_back(effect);
     }
 
+    /// Takes back what [`Ground::wake_at`] was told.
+    pub(super) fn call_off(&mut self, at: Instant, wake: Wake) {
+        self.wakes.remove(&(at, wake));
+    }
+
     /// Rule 22: an end on a phone's word, at a ballot that lost, is news for the one that won. What
     /// only time ended is forgotten.
     pub(super) fn say_ended(&mut self, key: CallId, ending: Ending, ballot: Ballot) {
         if ending == Ending::ByPhone && ballot.owner != self.me {
             self.effect(Effect::EndedHere { key, ballot });
+        }
+    }
+
+    /// Rule 29: a record goes for what is owned at `ballot`.
+    pub(super) fn say_outbid(&mut self, former: &crate::wire::Record, ballot: Ballot) {
+        if self.tells_outbid && former.ballot < ballot && !former.key.is_name() {
+            let former = Box::new(former.clone());
+            self.effect(Effect::Outbid { former, ballot });
         }
     }
 

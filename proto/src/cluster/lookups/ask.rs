@@ -79,7 +79,9 @@ impl<H> Handler<'_, H> {
         }
         let (step, hint, paced) = (lookup.step, lookup.hint, lookup.paced);
         let circle: SmallVec<[MemberId; 6]> = match step {
-            Step::Asking | Step::Everyone if key.is_name() => return self.nobody_has_name(key),
+            Step::Asking | Step::Everyone if self.goes_by_place(key) => {
+                return self.nobody_has_name(key);
+            }
             Step::Everyone => return self.not_found(key, now),
             Step::Asking => {
                 self.lookups.storm.note_in_vain(now);

@@ -72,7 +72,7 @@ impl<H> Handler<'_, H> {
             Some(Role::Claiming(claiming)) => claiming.keep(brought),
             role @ (Some(Role::Copy(_) | Role::None) | None) => {
                 let copy = matches!(role, Some(Role::Copy(_)));
-                if !copy && self.lookups.nobody.has(key, now) {
+                if !copy && self.lookups.nobody.has(key, now) && brought.message.order().is_none() {
                     return self.ground.then(Work::Nobody(key, brought));
                 }
                 let lookup = self
@@ -216,7 +216,7 @@ impl<H> Handler<'_, H> {
             return;
         };
         let Some(known) = lookup.known.clone() else {
-            if key.is_name() {
+            if self.goes_by_place(key) {
                 self.ask_the_first(key, now);
             } else {
                 self.ask_around(key, now);
@@ -371,9 +371,10 @@ impl<H> Handler<'_, H> {
         let hops = relay.hops.saturating_add(1);
         let role = self.calls.role(key);
         let copy = matches!(role, Some(Role::Copy(_)));
+        let creates = creates(key, &relay.message);
         let knows = matches!(role, Some(Role::Owned(_) | Role::Claiming(_)))
-            || ((copy || key.is_name()) && hops <= HOPS_MAX);
-        let strays = key.is_name() && !copy && creates(&relay.message);
+            || ((copy || key.is_name() || creates) && hops <= HOPS_MAX);
+        let strays = !copy && creates;
         if knows || strays {
             let brought = Brought {
                 message: relay.message,

@@ -1,5 +1,6 @@
 //! Names that nobody here knows: the first member at their place does, or claims them from nothing
-//! (NAMES.md N2). A question alone creates none (N9).
+//! (NAMES.md N2). A question alone creates none (N9). An order finds its call the same way
+//! (PROTOCOL.md rule 30).
 
 use super::Handler;
 use crate::base::ids::CallId;
@@ -8,9 +9,13 @@ use crate::cluster::entry::{Brought, Queue};
 use crate::cluster::work::Work;
 use crate::wire::Message;
 
-/// Whether this makes a name where there is none.
-pub(super) fn creates(message: &Message) -> bool {
-    matches!(message, Message::Sip { .. })
+/// Whether this makes a name, or a call, where there is none.
+pub(super) fn creates(key: CallId, message: &Message) -> bool {
+    if key.is_name() {
+        matches!(message, Message::Sip { .. })
+    } else {
+        message.order().is_some()
+    }
 }
 
 impl<H> Handler<'_, H> {
@@ -28,12 +33,17 @@ impl<H> Handler<'_, H> {
         }
     }
 
+    /// Whether what waits is for the first at the place of `key`, as long as no owner is known.
+    pub(super) fn goes_by_place(&self, key: CallId) -> bool {
+        key.is_name() || self.creates(key)
+    }
+
     /// Whether something waits that makes a name where there is none.
     fn creates(&self, key: CallId) -> bool {
         let lookup = self.lookups.open.get(&key);
         lookup.is_some_and(|lookup| {
             let mut queue = lookup.queue.iter();
-            queue.any(|one| creates(&one.message))
+            queue.any(|one| creates(key, &one.message))
         })
     }
 
@@ -45,6 +55,16 @@ impl<H> Handler<'_, H> {
 
     /// A claim finds out whether anybody has the name that this was brought for.
     pub(super) fn claim_for(&mut self, key: CallId, brought: Vec<Brought>) {
+        if !key.is_name() {
+            // Whether there is room for a call is the shard's to say.
+            let (orders, others): (Vec<_>, _) = brought
+                .into_iter()
+                .partition(|one| creates(key, &one.message));
+            for order in orders {
+                self.ground.then(Work::Nobody(key, order));
+            }
+            return self.ground.bring_all(key, others);
+        }
         let mut queue = Queue::default();
         for one in brought {
             queue.push(one);

@@ -4,11 +4,12 @@ use bytes::Bytes;
 
 use super::{Handler, Owned};
 use crate::base::ids::{Ballot, CallId, MemberId};
-use crate::base::limits::CSEQ_LEASE;
+use crate::base::limits::{CSEQ_LEASE, T1_X64};
 use crate::base::time::Instant;
 use crate::cluster::Cluster;
 use crate::cluster::effect::Effect;
 use crate::cluster::entry::{Entry, Role};
+use crate::cluster::ground::Wake;
 use crate::wire::{Ending, Members};
 
 impl<H> Cluster<H> {
@@ -61,8 +62,23 @@ impl<H> Cluster<H> {
     /// If the call has ended, it still has something to say: it is kept as if it had ended now.
     pub fn put_off_purge(&mut self, key: CallId, now: Instant) {
         if let Some(owned) = self.calls.owned_mut(key) {
-            owned.ended_at = owned.ended_at.map(|_| now);
+            owned.ended_at = owned.ended_at.map(|at| at.max(now));
         }
+    }
+
+    /// If the call has ended, it is kept as if it ended only `then` (rule 30).
+    pub fn keep_end(&mut self, key: CallId, then: Instant, now: Instant) {
+        let owned = self.calls.owned_mut(key);
+        if let Some(at) = owned.and_then(|owned| owned.ended_at.as_mut()) {
+            self.ground.call_off(*at + T1_X64, Wake::Purge(key));
+            *at = then.max(now);
+            self.ground.wake_at(*at + T1_X64, Wake::Purge(key));
+        }
+    }
+
+    /// Whether [`Effect::Outbid`] is wanted.
+    pub fn tell_outbid(&mut self, wanted: bool) {
+        self.ground.tells_outbid = wanted;
     }
 
     /// The call is over and was never worth a copy: nothing of it is kept.

@@ -333,7 +333,8 @@ impl<H> Owned<H> {
         ground: &mut Ground<H>,
         now: Instant,
     ) -> Option<(Ballot, Version)> {
-        let ended_at = self.ended_at?;
+        // Whoever has put it off has seen to the next look.
+        let ended_at = self.ended_at.filter(|at| *at <= now)?;
         let key = self.record.key;
         let everybody = self
             .record

@@ -137,13 +137,22 @@ impl Handler<'_> {
     }
 
     /// Something is said to a call from outside, by somebody who waits. That it was taken he hears
-    /// through the gate: then it is not lost with this member.
+    /// through the gate: then it is not lost with this member. Whether he does: that an ordinary
+    /// call was told to hang up he hears at once.
     pub(in crate::shard) fn on_awaited_signal(
         &mut self,
         key: CallId,
         (asker, body): (Asker, Bytes),
         now: Instant,
-    ) -> Result<(), SignalError> {
+    ) -> Result<bool, SignalError> {
+        self.wake(key, now);
+        let ordinary = self
+            .calls
+            .get(key)
+            .is_none_or(|call| call.lingering.is_none());
+        if ordinary && body == Signal::HANG_UP {
+            return self.on_signal(key, body, now).map(|()| false);
+        }
         if self.ground.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
             return Err(SignalError::Refused(Refusal::Full));
         }
@@ -157,7 +166,7 @@ impl Handler<'_> {
             Some(unsure) => unsure.hold(vec![taken], false),
             None => drop(self.ground.let_out(key, taken, false, now)),
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Something is said to a call from outside.
@@ -190,6 +199,9 @@ impl Handler<'_> {
         match signal {
             Signal::HangUp => {
                 one.call.sip.hang_up_all();
+                if one.call.sip.is_open() {
+                    one.tell_first(Event::Signal(Bytes::from_static(Signal::HANG_UP)), now);
+                }
             }
             Signal::EndedElsewhere => one.call.sip.ended_elsewhere(),
             Signal::FlowLost(lost) => {

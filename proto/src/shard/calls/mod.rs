@@ -15,10 +15,12 @@
 //! | `inputs` | what comes to a call: messages, signals, time, tasks |
 //! | `rest` | when a call goes to rest, and what wakes it |
 //! | `birth` | the word on whether a call stands |
+//! | `lingering` | calls that outlive their legs: ordered, remembered, told of a lost history |
 //! | `takeover` | a call that another member owned |
 
 mod birth;
 mod inputs;
+mod lingering;
 mod place;
 mod rest;
 mod settle;

@@ -20,6 +20,8 @@ pub(in crate::shard) struct Place {
     pub(super) setup: u32,
     /// It counts at its position, and with its peers.
     pub(super) counted: bool,
+    /// It counts as one that has no leg.
+    pub(super) legless: bool,
     /// A keyed hash of the source that it counts for; 0 if we have begun it.
     pub(super) caller: u32,
     /// The deadline that stands for it.

@@ -100,6 +100,9 @@ impl Handler<'_> {
             && one.call.unsure.is_none()
         {
             one.tell_end(now); // whose birth may not stand has not begun yet
+            if one.call.is_ordered() {
+                self.remember_end(key, now, now);
+            }
         }
         self.tell_outcome(key, now);
         match self.let_rest(key, now) {

@@ -28,6 +28,8 @@ pub(super) struct Resting {
     pub(super) told: Option<Outcome>,
     /// It has not ended, so it counts at its position, and with its peers.
     pub(super) counted: bool,
+    /// See [`super::place::Place::legless`].
+    pub(super) legless: bool,
     /// See [`super::place::Place::caller`].
     pub(super) caller: u32,
     /// Its phones were given addresses that live as long as this member.

@@ -3,7 +3,7 @@
 //!
 //! Tables only: nobody else is touched, and nothing is sent.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 
 use super::setups::Setups;
@@ -25,6 +25,10 @@ pub(in crate::shard) struct Calls {
     positions: Map<u64, u32>,
     /// How many there are in all.
     live: u32,
+    /// How many of them have no leg.
+    legless: u32,
+    /// Ordered calls that have ended, and until when that is kept; about the oldest first.
+    pub(super) spent: VecDeque<(CallId, Instant)>,
     /// The same by caller: see [`super::Place::caller`].
     callers: Map<u64, u32>,
     hasher: KeyedState,
@@ -51,6 +55,8 @@ impl Calls {
             invites: Map::with_hasher(hasher),
             positions: Map::with_hasher(hasher),
             live: 0,
+            legless: 0,
+            spent: VecDeque::new(),
             callers: Map::with_hasher(hasher),
             hasher,
             setups: Setups::new(hasher),
@@ -118,6 +124,11 @@ impl Calls {
         self.live
     }
 
+    /// How many of them have no leg.
+    pub(in crate::shard) fn legless(&self) -> u32 {
+        self.legless
+    }
+
     /// How many of them a source has begun.
     pub(in crate::shard) fn of_source(&self, source: Net) -> u32 {
         self.callers
@@ -166,7 +177,11 @@ impl Calls {
             call.place.counted = true;
             *self.positions.get_or_insert_with(key.position, || 0) += 1;
             self.live = self.live.saturating_add(1);
-            if dialog.orientation == Orientation::Uas {
+            let begun_by = match &call.lingering {
+                Some(lingering) => lingering.source.map(|one| self.caller(Net::source(one))),
+                None => (dialog.orientation == Orientation::Uas).then_some(caller),
+            };
+            if let Some(caller) = begun_by {
                 call.place.caller = caller;
                 *self
                     .callers
@@ -182,6 +197,7 @@ impl Calls {
         if let Some(at) = call.place.deadline {
             self.deadlines.remove(&(at, key));
         }
+        self.legless = self.legless.saturating_sub(call.place.legless.into());
         if call.place.counted {
             self.uncount(key, call.place.caller);
         }
@@ -201,6 +217,11 @@ impl Calls {
         let standing = first.dialog().stage != Stage::Early && !first.is_unacked();
         if standing && call.place.source.take().is_some() {
             self.setups.end(spread(call.place.setup));
+        }
+        if call.place.legless != call.sip.is_legless() {
+            call.place.legless = !call.place.legless;
+            let step = if call.place.legless { 1 } else { -1 };
+            self.legless = self.legless.saturating_add_signed(step);
         }
         let ended = call.place.counted && call.sip.ended().is_some();
         if ended {
@@ -258,6 +279,7 @@ impl Calls {
             invite: call.place.invite.take().map(Box::new),
             told: call.place.told,
             counted: call.place.counted,
+            legless: call.place.legless,
             caller: call.place.caller,
             at_home,
             peers: match std::mem::take(&mut call.peers) {
@@ -281,6 +303,7 @@ impl Calls {
         call.cseq_floor = resting.cseq_floor;
         call.place.told = resting.told;
         call.place.counted = resting.counted;
+        call.place.legless = resting.legless;
         call.place.caller = resting.caller;
         self.sizes.insert(key, call);
     }
@@ -288,6 +311,7 @@ impl Calls {
     /// A call at rest runs here no more.
     pub(super) fn leave(&mut self, key: CallId, resting: Resting) {
         self.expect_at(key, resting.deadline, None);
+        self.legless = self.legless.saturating_sub(resting.legless.into());
         if resting.counted {
             self.uncount(key, resting.caller);
         }

@@ -37,6 +37,9 @@ impl Handler<'_> {
         call.asked = asked;
         call.place.invite = call.sip.invite_key().cloned();
         let ended = call.sip.ended().is_some();
+        if ended && call.is_ordered() {
+            self.remember_end(key, now - age, now);
+        }
         let left = Left::take(&mut call.sip);
         self.put(key, Box::new(call), now);
         if let Some(mut one) = self.running(key) {

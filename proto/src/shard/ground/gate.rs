@@ -26,6 +26,8 @@ pub(in crate::shard) enum Held {
     Begun(u64),
     /// The word to an asker that its signal is taken.
     Taken(Asker),
+    /// The word to an asker that the call which it orders was there before.
+    Known(Asker),
     /// A message that leaves no trace here, and its way.
     Bare(Flow, Bytes),
     /// A word to a call.
@@ -55,7 +57,7 @@ impl Ground {
             }
             Held::Task(_) => (TASK, true),
             Held::Begun(_) => (wait(Class::Answer, true), true),
-            Held::Bare(..) | Held::Word(..) | Held::Run(_) | Held::Taken(_) => {
+            Held::Bare(..) | Held::Word(..) | Held::Run(_) | Held::Taken(_) | Held::Known(_) => {
                 (Wait::Replicated, true)
             }
         };

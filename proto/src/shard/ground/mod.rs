@@ -100,12 +100,13 @@ pub(super) struct Ground {
 impl Ground {
     /// A shard that knows only what it was told at birth.
     pub(super) fn new(config: ShardConfig, hasher: KeyedState, mut rng: Rng) -> Self {
-        let cluster = Cluster::new(
+        let mut cluster = Cluster::new(
             (Arc::clone(&config.view), config.shard),
             config.replication.clone(),
             &AllKinds,
             rng::fork(&mut rng),
         );
+        cluster.tell_outbid(config.apps.any_lingers());
         let searches = Searches::new(rng::fork(&mut rng), &config.listeners);
         let mut singles = config.apps.peers();
         singles.retain(|peer| peer.single);
@@ -232,6 +233,22 @@ impl Ground {
         me.is_none_or(MemberInfo::takes_calls)
     }
 
+    /// Whether so many calls without a leg are all that this shard may have.
+    pub(super) fn has_enough_legless(&self, calls: u32) -> bool {
+        let most = self.apps.granted().map(|shares| shares.legless_calls);
+        most.is_some_and(|most| calls >= most.div_ceil(self.shards.into()))
+    }
+
+    /// A word of ours to a call; the answer comes to this shard, as `ask`.
+    pub(super) fn word(&self, ask: u64, body: Bytes) -> wire::Message {
+        wire::Message::Signal {
+            asker: self.me(),
+            shard: self.shard,
+            ask,
+            body,
+        }
+    }
+
     /// A frame has come in; one that can't be read changes nothing.
     pub(super) fn on_frame(&mut self, from: MemberId, session: u64, bytes: &Bytes, now: Instant) {
         match wire::decode(bytes, self.wire_max) {
@@ -286,12 +303,7 @@ impl Ground {
     /// Brings a signal to a call, wherever it is owned.
     pub(super) fn signal(&mut self, ask: u64, key: CallId, body: Bytes, now: Instant) {
         let hint = FlowLost::read(&body).map(|lost| lost.hint);
-        let message = wire::Message::Signal {
-            asker: self.me(),
-            shard: self.shard,
-            ask,
-            body,
-        };
+        let message = self.word(ask, body);
         self.cluster.bring(key, hint, message, now);
     }
 

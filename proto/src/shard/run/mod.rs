@@ -16,12 +16,14 @@
 //! | `proof` | whether a request comes from whom it should |
 //! | `unproven` | what a caller hears who has not shown that he receives |
 //! | `peers` | which legs count as whose calls |
+//! | `linger` | a call that outlives its legs |
 //! | `heir` | what the owner before has left open |
 
 mod back;
 mod dial;
 mod due;
 mod heir;
+mod linger;
 mod peers;
 mod phones;
 mod proof;
@@ -96,6 +98,7 @@ impl Running<'_> {
                 ready.extend(self.carry_out(leg, effect, now));
             }
         }
+        touched |= self.call.lingering.is_some() && self.linger();
         let faulty = self.write_record(touched, now);
         let tasks = self.call.tasks.take_new();
         ready.extend(tasks.into_iter().map(Held::Task));

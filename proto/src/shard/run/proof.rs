@@ -30,6 +30,10 @@ impl Running<'_> {
         if known == flow {
             return true;
         }
+        // It is told 481. Whoever was at a leg that is gone is not who is at the one that is left.
+        if self.call.lingering.is_some() && !leg.dialog().matches(request) {
+            return true;
+        }
         if !proves_the_same(known, flow) {
             return refuse(self.ground, request, flow);
         }

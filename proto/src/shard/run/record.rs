@@ -5,7 +5,7 @@ use super::Running;
 use crate::base::limits::APP_STATE_BYTES_MAX;
 use crate::base::time::Instant;
 use crate::cluster::policy::When;
-use crate::sip::call::SipCall;
+use crate::shard::live::LiveCall;
 use crate::wire::Ending;
 
 impl Running<'_> {
@@ -36,17 +36,17 @@ impl Running<'_> {
         let recorded = early || !unknown || self.ground.cluster.is_unshared(self.key);
         // Whoever answers for the caller must know whose phone rings for it.
         let answered = call.sip.is_confirmed() || !call.sip.is_plain() || !call.tasks.is_empty();
-        if !changed || !(recorded || answered || expose) {
+        if !changed || !(recorded || answered || expose || call.sip.is_open()) {
             return false;
         }
         if unknown && self.ground.cluster.is_lonely() {
             // It is written once there is somebody to read it.
-            let end = ending(&call.sip);
+            let end = ending(call);
             self.ground.cluster.stands_unshared(self.key, end);
             return false;
         }
         let (app_state, faulty) = self.app_state();
-        let end = ending(&self.call.sip);
+        let end = ending(self.call);
         let state = self.call.encode(wire, app_state, now);
         self.ground.cluster.changed(self.key, state, end, now);
         faulty
@@ -90,6 +90,11 @@ impl Running<'_> {
 
     /// The application's state or timers changed outside an event of the SIP side.
     pub(in crate::shard) fn touch(&mut self, now: Instant) {
+        if let Some(lingering) = &mut self.call.lingering {
+            // Not now: an heir would find legs ended of which the application has not heard.
+            lingering.touched = true;
+            return;
+        }
         // A change that also ends the call is written once, when the call settles.
         if self.call.sip.ended().is_none() && !self.call.sip.owes_bye() {
             self.write_record(true, now);
@@ -99,6 +104,7 @@ impl Running<'_> {
     /// Copies of a call that is nobody's any more are under way: they are told that it is over.
     pub(in crate::shard) fn abandon(&mut self, now: Instant) {
         self.call.sip.abandon();
+        self.call.close();
         let wire = self.ground.common_wire();
         let state = self.call.encode(wire, self.call.app_state(), now);
         let cluster = &mut self.ground.cluster;
@@ -107,9 +113,11 @@ impl Running<'_> {
 }
 
 /// On whose word a call is over (PROTOCOL.md rule 22).
-fn ending(call: &SipCall) -> Ending {
-    match (call.ended(), call.is_end_shared()) {
+fn ending(call: &LiveCall) -> Ending {
+    match (call.sip.ended(), call.sip.is_end_shared()) {
         (None, _) => Ending::No,
+        // No phone ends more than its own leg of it (rule 29).
+        (Some(_), _) if call.lingering.is_some() => Ending::ByTime,
         (Some(_), false) => Ending::ByTime,
         (Some(_), true) => Ending::ByPhone,
     }

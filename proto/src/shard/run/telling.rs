@@ -62,6 +62,12 @@ impl Running<'_> {
         if call.broken {
             return commands;
         }
+        if let Some(lingering) = &mut call.lingering {
+            if lingering.over {
+                return commands;
+            }
+            lingering.touched = true;
+        }
         let app = std::sync::Arc::clone(&call.app);
         let scene = Scene {
             id: self.key,

@@ -96,6 +96,7 @@ pub use reply::{Reliability, Reply};
 use server::Servers;
 use stranded::Stranded;
 use turning::Turning;
+pub(super) use uac::onward;
 pub use uac::{Again, Egress};
 use unacked::NoAck;
 

@@ -10,7 +10,7 @@ use super::life::{Life, Origin};
 use super::server::Open;
 use super::{CallError, Egress, Leg, Reply};
 use crate::base::flow::Flow;
-use crate::sip::dialog::Stage;
+use crate::sip::dialog::{Dialog, Stage};
 use crate::sip::effect::{Cause, OwnRequestId};
 use crate::sip::method::Method;
 use crate::sip::write::ResponseBuilder;
@@ -78,6 +78,16 @@ impl Parting {
 }
 
 impl Leg {
+    /// A leg that never was, and has nothing to say.
+    pub(in crate::sip) fn stand_in(flow: &Flow) -> Self {
+        let mut leg = Self::of(
+            Dialog::outgoing([""; 3], &[], [""; 2], flow),
+            Origin::Called,
+        );
+        leg.abandon();
+        leg
+    }
+
     /// As [`Leg::hang_up`]; this is in what tells the peer.
     pub fn hang_up_with(&mut self, says: Farewell) -> bool {
         if let Life::Up(up) = &mut self.life

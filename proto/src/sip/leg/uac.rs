@@ -145,7 +145,7 @@ impl Again {
 
 /// The way by which a request leaves, where its next hop is. One of our connections to a peer that
 /// has lost its own leads there by itself.
-fn onward(way: &Flow, dialog: &Dialog, hop: &NextHop) -> Flow {
+pub(in crate::sip) fn onward(way: &Flow, dialog: &Dialog, hop: &NextHop) -> Flow {
     let back = way.is_ours() && dialog.flow.is_stream() && !dialog.flow.is_ours();
     let to = hop.address().unwrap_or(dialog.flow.remote);
     if back { way.clone() } else { way.toward(to) }

@@ -7,10 +7,13 @@ use siphasher::sip::SipHasher13;
 use super::root;
 
 const LIST: &str = "proto/tests/golden/wire-files.txt";
-const FILES: [&str; 13] = [
+const FILES: [&str; 16] = [
     "proto/src/base/flow.rs",
     "proto/src/base/ids.rs",
+    "proto/src/shard/lingering.rs",
     "proto/src/shard/live.rs",
+    "proto/src/shard/once.rs",
+    "proto/src/shard/outbid.rs",
     "proto/src/shard/packed.rs",
     "proto/src/shard/tasks.rs",
     "proto/src/sip/registrar/book.rs",

@@ -16,7 +16,7 @@ impl World {
     }
 
     /// What a node says to whoever asks from outside.
-    fn ask(&mut self, index: usize, request: Ask) -> Answer {
+    pub(crate) fn ask(&mut self, index: usize, request: Ask) -> Answer {
         self.give(index, Input::Ask { ask: 1, request });
         // With thousands of calls it takes several turns.
         while self.answers.is_empty() {

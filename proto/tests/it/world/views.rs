@@ -24,6 +24,7 @@ impl World {
                 joined_by: Some(self.now + 2 * SECOND),
                 ..config(at, Scope::Node, &infos, replication)
             });
+            self.nodes[at].shard.tell_ends();
             self.give(at, Input::View(view));
         }
         self.pass(SECOND / 10);

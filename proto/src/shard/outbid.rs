@@ -1,0 +1,103 @@
+//! The switchboard for what is left of a history that has lost, in a call that may outlive its legs
+//! (PROTOCOL.md rule 29): whoever lets such a record go tells the winner of its legs. Nothing of
+//! the application's state goes with that.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::engine::Shard;
+use super::ground::NOBODY;
+use super::lingering::print_of;
+use super::live::read_state;
+use crate::base::flow::Flow;
+use crate::base::ids::{Ballot, CallId};
+use crate::base::limits::LEGS_PER_CALL_MAX;
+use crate::base::time::Instant;
+use crate::sip::call::SipCall;
+use crate::sip::dialog::{Dialog, Session};
+use crate::sip::leg::Leg;
+use crate::sip::message::Message;
+use crate::wire::{self, Record};
+
+/// What the phones of a record believe.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Outbid {
+    /// The record's.
+    ballot: Ballot,
+    /// See [`super::lingering::Lingering::parted`].
+    parted: Vec<u64>,
+    /// Legs of ours that were answered.
+    standing: Vec<Dialog>,
+    /// Those that ring, as their phones would say it.
+    ringing: Vec<(Flow, Bytes)>,
+}
+
+impl Outbid {
+    /// None if there is nothing to tell.
+    fn of(record: &Record, now: Instant) -> Option<Self> {
+        let state = read_state(&record.state).ok()?;
+        let parted = state.lingering?.parted;
+        let sip = SipCall::restore(state.base.sip, state.more, state.legs, now);
+        let ours = || sip.legs().map(|(_, leg)| leg).filter(|leg| leg.is_ours());
+        // A BYE that no phone has answered may never have left.
+        let standing = ours().filter(|leg| leg.is_picked_up()).map(Leg::dialog);
+        let standing = standing.filter(|dialog| !parted.contains(&print_of(dialog)));
+        let bare = |dialog: &Dialog| Dialog {
+            session: Session::default(),
+            ..dialog.clone()
+        };
+        let standing: Vec<_> = standing.map(bare).collect();
+        let ringing: Vec<_> = ours().filter_map(Leg::ringing).collect();
+        let nothing = parted.is_empty() && standing.is_empty() && ringing.is_empty();
+        let ballot = record.ballot;
+        (!nothing).then_some(Self {
+            ballot,
+            parted,
+            standing,
+            ringing,
+        })
+    }
+
+    pub(super) fn read(body: &[u8]) -> Option<Self> {
+        postcard::from_bytes(body.strip_prefix(wire::Message::OUTBID)?).ok()
+    }
+}
+
+impl Shard {
+    /// A record that lay here has gone for one of the ballot `winner`.
+    pub(super) fn tell_winner(&mut self, former: &Record, winner: Ballot, now: Instant) {
+        let head = wire::Message::OUTBID.to_vec();
+        let body = Outbid::of(former, now).and_then(|one| postcard::to_extend(&one, head).ok());
+        if let Some(body) = body {
+            let word = self.ground.word(NOBODY, body.into());
+            self.ground.cluster.bring_to(former.key, winner, word, now);
+        }
+    }
+
+    /// Ends the legs that a phone has ended in the other history, and those that only that one has.
+    pub(super) fn on_outbid(&mut self, key: CallId, lost: Outbid, now: Instant) {
+        let record = self.ground.cluster.record(key);
+        if !record.is_some_and(|(record, owned)| owned && record.ballot > lost.ballot) {
+            return;
+        }
+        self.calls().wake(key, now);
+        let call = self.calls.get(key);
+        let has = |call_id: &str| {
+            let mut legs = call.into_iter().flat_map(|call| call.sip.legs());
+            legs.any(|(_, leg)| leg.dialog().call_id == call_id && !leg.is_lost())
+        };
+        let lingering = call.and_then(|call| call.lingering.as_ref());
+        for dialog in lost.standing.iter().take(LEGS_PER_CALL_MAX) {
+            let parted = lingering.is_some_and(|one| one.parted.contains(&print_of(dialog)));
+            if !parted && !has(&dialog.call_id) {
+                self.farewells.end(&mut self.ground, key, dialog, now);
+            }
+        }
+        for (flow, bytes) in lost.ringing.into_iter().take(LEGS_PER_CALL_MAX) {
+            if let Some(rings) = Message::parse(bytes).ok().filter(|one| !has(one.call_id())) {
+                self.ground.answer_late(key, &flow, &rings);
+            }
+        }
+        self.calls().on_parted(key, &lost.parted, now);
+    }
+}
