@@ -292,7 +292,7 @@ fn one_file_reads_the_environment() {
 /// The root's folders are the mandated ones.
 #[test]
 fn the_top_level_is_as_drawn() {
-    const MAY: [&str; 19] = [
+    const MAY: [&str; 20] = [
         "ARCHITECTURE.md",
         "CHANGELOG.md",
         "Cargo.lock",
