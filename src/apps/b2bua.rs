@@ -17,6 +17,7 @@
 //! | `phones` | a registered user is called: all of his phones ring |
 //! | `tried` | what becomes of an INVITE that is tried |
 //! | `ended` | one leg is over: what that means for the other |
+//! | `relay` | the same application with its media by way of an engine |
 //! | `older` | states that earlier builds wrote |
 
 use std::fmt;
@@ -60,6 +61,7 @@ mod plan;
 mod redirect;
 mod refer;
 mod reinvite;
+pub mod relay;
 pub mod routes;
 mod tried;
 
@@ -69,6 +71,8 @@ const PENDING_MAX: usize = 16;
 const AGAIN_MAX: u8 = 3;
 /// The task that asks where a call goes.
 const ASK: TaskId = 1;
+/// The names that its parts give their timers.
+const TIMERS: std::ops::RangeInclusive<u16> = reinvite::AGAIN..=phones::SOUNDED;
 
 /// The application.
 #[derive(Clone)]
@@ -427,6 +431,13 @@ impl App for B2bua {
     }
 
     fn on_event(&self, call: &mut Call<'_, State>, event: Event) {
+        self.hear(call, event);
+        reinvite::settle(call, None);
+    }
+}
+
+impl B2bua {
+    fn hear(&self, call: &mut Call<'_, State>, event: Event) {
         match event {
             Event::Request {
                 id,
@@ -478,6 +489,5 @@ impl App for B2bua {
             Event::Redescribed { .. } => call.state.conversation.changed(),
             _ => {}
         }
-        reinvite::settle(call);
     }
 }

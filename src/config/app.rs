@@ -20,6 +20,7 @@ use super::routing::{self, Usual};
 use super::users::UsersFile;
 use super::words;
 use crate::apps::b2bua::Router as _;
+use crate::apps::b2bua::relay::Relay;
 use crate::apps::b2bua::routes::Routes;
 use crate::apps::{Answer, AnswerOptions, B2bua};
 use crate::media::EngineConfig;
@@ -76,6 +77,11 @@ pub struct AppConfig {
 }
 
 impl AppKind {
+    /// Whether a route that names this application is this one's.
+    pub(super) fn is_named(self, name: &str) -> bool {
+        name == self.name() || (self, name) == (Self::B2bua, Relay::NAME)
+    }
+
     /// The application's name, in records and on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -92,7 +98,7 @@ impl AppConfig {
     #[must_use]
     pub fn serves(&self, kind: AppKind) -> bool {
         let mut routes = self.routes.routes.iter();
-        self.kind == kind || routes.any(|route| route.app == Some(kind.name()))
+        self.kind == kind || routes.any(|route| route.app.is_some_and(|name| kind.is_named(name)))
     }
 
     /// Everything that members should have in common, as text.
@@ -147,12 +153,14 @@ impl AppConfig {
         };
         let answer = Answer::new(options).with_peers(routes.clone());
         let b2bua = B2bua::new(routes);
+        let relay = Relay(b2bua.clone());
         let apps = match self.kind {
             AppKind::Answer | AppKind::Remote(_) => Apps::from(answer).with(b2bua),
             AppKind::B2bua => Apps::from(b2bua).with(answer),
         };
         let apps = self.tasks.iter().fold(apps, TaskConfig::add);
         let mut apps = apps
+            .with(relay)
             .session_expires(self.session_expires)
             .flow_wait(self.flow_wait)
             .shares(self.shares.clone());
@@ -206,6 +214,7 @@ impl Judge {
             logins: known::judge_logins(&draft.peers, &mut self.problems),
             users: self.users(draft),
         };
+        self.relayed(&draft.routes, &mut app);
         known::judge_identities(&draft.peers, sip, &mut self.problems);
         let asked = draft
             .listeners

@@ -10,6 +10,7 @@
 //! | `check` | the settings judged, all defaults |
 //! | `app`, `admin` | the same for `[app]`, `[admin]` |
 //! | `peering`, `routing`, `periodic` | the same for `[[peer]]`, `[[route]]`, `[[task]]` |
+//! | `relayed` | routes whose media an engine carries |
 //! | `remote` | the same for `[app.NAME]` |
 //! | `media` | the same for `[[media]]` |
 //! | `shares` | what one source may take |
@@ -33,6 +34,7 @@ mod media;
 mod peering;
 mod periodic;
 mod place;
+mod relayed;
 mod remote;
 mod routing;
 mod shares;

@@ -49,6 +49,7 @@ pub(super) struct DraftRoute {
     url: Option<Given<String>>,
     url_timeout_ms: Option<Given<u64>>,
     pub(super) app: Option<Given<String>>,
+    pub(super) media: Option<Given<String>>,
     when: Option<Given<String>>,
     redirects: Option<Given<String>>,
 }
@@ -67,6 +68,7 @@ pub(super) fn read_route(mut route: Section<'_, '_>) -> DraftRoute {
         url: None,
         url_timeout_ms: None,
         app: None,
+        media: None,
         when: None,
         redirects: None,
     };
@@ -87,6 +89,7 @@ pub(super) fn read_route(mut route: Section<'_, '_>) -> DraftRoute {
     draft.url = route.string("url");
     draft.url_timeout_ms = route.number("url_timeout_ms");
     draft.app = route.string("app");
+    draft.media = route.string("media");
     draft.when = route.string("when");
     draft.redirects = route.string("redirects");
     route.finish();
@@ -408,7 +411,7 @@ fn target_fits(target: &str) -> Result<(), String> {
 
 /// Whether b2bua has the calls of this route.
 fn is_joined(route: &Route, kind: AppKind) -> bool {
-    route.app.unwrap_or(kind.name()) == AppKind::B2bua.name()
+    AppKind::B2bua.is_named(route.app.unwrap_or(kind.name()))
 }
 
 /// Routes that lead nowhere.

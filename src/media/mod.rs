@@ -7,6 +7,7 @@
 //! | `ng` | commands and their answers, over UDP |
 //! | `engines` | which there are, how each is, which a call takes |
 //! | `session` | one step of one call at its engine |
+//! | `relay` | the task of routes with `media = "relay"` |
 //! | `watch` | pings; calls are told when their engine has lost them |
 //! | `keys` | what phones press, from the engine to the call |
 //! | `sweep` | what no call knows any more is deleted |
@@ -26,6 +27,7 @@ mod lines;
 mod ng;
 pub mod pcm;
 mod recording;
+mod relay;
 mod session;
 mod sounds;
 mod sweep;

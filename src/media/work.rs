@@ -42,6 +42,7 @@ pub fn with_sound(tasks: Tasks, engines: &Engines, exchange: &Arc<Exchange>) -> 
         exchange: exchange.clone(),
         sounds: Sounds::default(),
     });
+    let tasks = super::relay::add(tasks, engines);
     let tasks = tasks.with(WORK, move |run| worker.clone().run(run));
     tasks.with(DELIVER, move |run| courier.clone().run(run))
 }

@@ -12,6 +12,7 @@ mod peers;
 mod redirects;
 mod registered;
 mod reinvite;
+mod relayed;
 mod table;
 mod transfer;
 mod trunks;

@@ -353,7 +353,14 @@ impl<'a, S> Call<'a, S> {
         self.scene.legs.leg(self.scene.leg)?.open_request(id)
     }
 
-    fn tell(&mut self, command: Command) {
+    /// For an application that runs another within it: what that one's [`Call::new`] is given.
+    #[must_use]
+    pub fn scene(&self) -> Scene<'a> {
+        self.scene
+    }
+
+    /// Has a command carried out at this leg: one of such an application's, say.
+    pub fn tell(&mut self, command: Command) {
         self.commands.push((self.scene.leg, command));
     }
 

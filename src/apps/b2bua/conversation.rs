@@ -34,8 +34,10 @@ pub(super) struct Side<'a> {
 
 /// Which side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Which {
+pub enum Which {
+    /// Who has called.
     Caller,
+    /// Who is called.
     Callee,
 }
 
@@ -149,6 +151,29 @@ pub(in crate::apps) fn answer_for(known: &[u8], offer: &[u8]) -> Option<String> 
         out.push('\n');
     }
     Some(out)
+}
+
+/// Whether a side that was `told` one description of a media engine's need not be told the one that
+/// it has `made` since. One may be an offer and the other an answer: they never say quite the same.
+pub(super) fn suffices(told: &[u8], made: &str) -> bool {
+    let told = String::from_utf8_lossy(told);
+    let ((_, old), (_, new)) = (streams(&told), streams(made));
+    let same = |(old, new): (&Stream<'_>, &Stream<'_>)| {
+        new.port() == "0"
+            || (old.port(), old.direction) == (new.port(), new.direction) && new.fits(old)
+    };
+    let known = |start: &&str| {
+        let mut lines = made
+            .lines()
+            .filter(|line| line.starts_with(start))
+            .peekable();
+        lines.peek().is_none() || lines.any(|line| told.lines().any(|one| one == line))
+    };
+    old.len() == new.len()
+        && old.iter().zip(&new).all(same)
+        && ["c=", "a=ice-ufrag:", "a=fingerprint:", "a=crypto:"]
+            .iter()
+            .all(known)
 }
 
 const DIRECTIONS: [&str; 4] = ["a=sendrecv", "a=sendonly", "a=recvonly", "a=inactive"];

@@ -39,8 +39,11 @@ fn way(leg: &Leg) -> Option<Method> {
     })
 }
 
+/// Whether a side that was told this knows enough, where it is not told what the other one says.
+type Knows<'a> = &'a dyn Fn(Which, &[u8]) -> bool;
+
 /// Tells a side what it does not know of the other one.
-pub(super) fn settle(call: &mut Call<'_, State>) {
+pub(super) fn settle(call: &mut Call<'_, State>, knows: Option<Knows<'_>>) {
     let free = call.state.pending.is_empty() && call.state.renewal.is_none();
     let (caller, callee) = (call.state.caller, call.state.callee);
     let Some(callee) = callee.filter(|_| call.state.answered && free) else {
@@ -54,11 +57,23 @@ pub(super) fn settle(call: &mut Call<'_, State>) {
     let (Some(one), Some(other)) = (side(caller), side(callee)) else {
         return;
     };
-    let sides = [&one, &other].map(|(says, told, by)| Side {
+    let mut sides = [&one, &other].map(|(says, told, by)| Side {
         says,
         told,
         by: by.as_ref(),
     });
+    if let Some(knows) = knows {
+        sides[0].told = if knows(Which::Caller, &one.1) {
+            &other.0
+        } else {
+            &[]
+        };
+        sides[1].told = if knows(Which::Callee, &other.1) {
+            &one.0
+        } else {
+            &[]
+        };
+    }
     let (leg, news, method) = match call.state.conversation.step(sides[0], sides[1]) {
         Step::Rest => return,
         Step::Anew => {

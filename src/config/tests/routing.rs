@@ -172,3 +172,17 @@ fn targets_that_nobody_is_sent_to_are_warned_of() {
                     out, or add app = \"b2bua\"";
     assert!(warnings.contains(&expected.to_owned()), "{warnings:?}");
 }
+
+#[test]
+fn relaying_needs_b2bua_and_an_engine() {
+    check(&[
+        (
+            "[[route]]\nmedia = \"relay\"",
+            "2: route.media: only b2bua relays: take it out, or say app = \"b2bua\"",
+        ),
+        (
+            "[[route]]\nmedia = \"relay\"\napp = \"b2bua\"\nto = [\"sip:a@192.0.2.9\"]",
+            "2: route.media: there is no engine to relay: add a [[media]]",
+        ),
+    ]);
+}

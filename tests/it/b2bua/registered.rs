@@ -28,6 +28,10 @@ fn desk() -> Desk {
 
 /// Calls go to the user, with this behind his address.
 fn desk_for(gr: &'static str) -> Desk {
+    desk_of(gr, Apps::from)
+}
+
+pub(super) fn desk_of(gr: &'static str, apps: fn(B2bua) -> Apps) -> Desk {
     let secret = Hash::Md5.secret("b", REALM, "builder");
     let users = Users::read(&format!("b:{REALM}:{secret}\n"), &[REALM.to_owned()]);
     let route = move |_: &Message, _: Source<'_>| {
@@ -38,7 +42,7 @@ fn desk_for(gr: &'static str) -> Desk {
             ..Plan::default()
         })
     };
-    let apps = Apps::from(B2bua::new(route)).registrar(RegistrarRules::default());
+    let apps = apps(B2bua::new(route)).registrar(RegistrarRules::default());
     let push = Some(URL.to_owned());
     let apps = apps.registrar_urls(RegistrarUrls {
         push,
@@ -48,7 +52,12 @@ fn desk_for(gr: &'static str) -> Desk {
 }
 
 /// A connection of the phone's.
-fn connect(desk: &mut Desk, (number, port): (u64, u16), by: Transport, remote: &str) -> Flow {
+pub(super) fn connect(
+    desk: &mut Desk,
+    (number, port): (u64, u16),
+    by: Transport,
+    remote: &str,
+) -> Flow {
     let connection = Connection {
         transport: by,
         life: Incarnation { number: 1, boot: 1 },
@@ -79,7 +88,12 @@ fn register(desk: &mut Desk, flow: &Flow, cseq: u32) {
 }
 
 /// The same with something changed in what it says.
-fn register_with(desk: &mut Desk, flow: &Flow, mut cseq: u32, change: impl Fn(String) -> String) {
+pub(super) fn register_with(
+    desk: &mut Desk,
+    flow: &Flow,
+    mut cseq: u32,
+    change: impl Fn(String) -> String,
+) {
     let login = Login::new("b", "builder").expect("a plain name");
     let mut proof = Proof::new(Arc::new(login));
     let uri = format!("sip:{REALM}");

@@ -1,0 +1,31 @@
+//! `media` of a `[[route]]`: which calls of `b2bua` have their sound go by way of an engine.
+
+use super::app::{AppConfig, AppKind};
+use super::check::Judge;
+use super::routing::DraftRoute;
+use crate::apps::b2bua::relay::Relay;
+
+impl Judge {
+    /// Gives such routes to the application that relays.
+    pub(super) fn relayed(&mut self, drafts: &[DraftRoute], app: &mut AppConfig) {
+        for (draft, route) in drafts.iter().zip(&mut app.routes.routes) {
+            let relays = self.word(
+                draft.media.as_ref(),
+                &[("direct", false), ("relay", true)],
+                false,
+            );
+            let Some(given) = draft.media.as_ref().filter(|_| relays) else {
+                continue;
+            };
+            if !AppKind::B2bua.is_named(route.app.unwrap_or(app.kind.name())) {
+                self.problems
+                    .push(given.problem("only b2bua relays: take it out, or say app = \"b2bua\""));
+            } else if app.media.is_empty() {
+                self.problems
+                    .push(given.problem("there is no engine to relay: add a [[media]]"));
+            } else {
+                route.app = Some(Relay::NAME);
+            }
+        }
+    }
+}
