@@ -6,15 +6,16 @@
 
 use std::collections::BTreeMap;
 
-use callring_proto::base::ids::MemberId;
+use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::rng::{self, Rng};
 use callring_proto::cluster::policy::{AckPolicy, Replication};
 use callring_proto::io::Input;
 use callring_proto::sip::Method;
 use callring_proto::sip::write::ResponseBuilder;
+use callring_proto::wire::{self, Address, Frame, Judgement, Verdict, Verdicts};
 use rand::RngExt as _;
 
-use super::world::{MS, SECOND, World, member, request};
+use super::world::{MS, SECOND, World, member, request, sealer};
 
 /// Shuffles what has come from different senders; each one's stays in order.
 fn shuffle(waiting: &mut Vec<Input>, rng: &mut Rng) {
@@ -106,5 +107,74 @@ fn a_call_that_rang_and_was_ended_elsewhere_is_not_answered() {
         let said = world.pass(SECOND * 20);
         assert!(!said.contains("200 INVITE"), "copies {copies}: {said}");
         assert_eq!(world.owners(), [0_usize; 0], "copies {copies}");
+    }
+}
+
+/// A callee rings for the first node, which stands still then; he picks up, and an heir hears it.
+fn answered_by_an_heir(call: &str) -> (World, CallId) {
+    let mut world = World::early(3);
+    let dial = "X-Dial: sip:b@192.0.2.20:5080\nX-Ring-Timeout: 3\n";
+    world.datagram(0, &request("INVITE", call, 1, "i", dial));
+    assert_eq!(world.pass(20 * MS), "INVITE");
+    let invite = world.sent[0].message.clone();
+    let answer = |status| {
+        let answer = ResponseBuilder::new(&invite, status).to_tag("b");
+        let answer = answer.header("Contact", "<sip:b@192.0.2.20:5080>");
+        answer.build().expect("it can be written")
+    };
+    world.packet(0, answer(180));
+    assert_eq!(world.pass(50 * MS), "180 INVITE");
+    let located = sealer().open_tag(call.as_bytes(), &world.tag());
+    world.freeze(0);
+    world.packet(1, answer(200));
+    assert!((0..1_000).any(|_| world.pass(MS).contains("200 INVITE")));
+    let tag = format!("To-tag: {}\n", world.tag());
+    world.datagram(1, &request("ACK", call, 1, "a", &tag));
+    (world, located.expect("our own tag").call)
+}
+
+fn stands(world: &mut World, call: &str) {
+    world.pass(4 * SECOND);
+    let tag = format!("To-tag: {}\n", world.tag());
+    world.datagram(1, &request("INFO", call, 2, "info", &tag));
+    let said = world.pass(100 * MS);
+    assert!(said.contains("200 INFO"), "{call}: {said}");
+}
+
+/// PROTOCOL.md rule 22: that is no phone's word.
+#[test]
+fn who_wakes_and_finds_that_it_has_rung_for_too_long_ends_nothing() {
+    let (mut world, _) = answered_by_an_heir("c");
+    world.pass(4 * SECOND);
+    world.thaw(0, (0, 1), |_| {});
+    stands(&mut world, "c");
+}
+
+/// Nor is that of a holder who takes his judgement back. Who that is depends on the Call-ID.
+#[test]
+fn who_wakes_and_gives_a_birth_up_ends_nothing() {
+    for call in ["a", "b", "c", "d"] {
+        let (mut world, key) = answered_by_an_heir(call);
+        let judgement = Judgement::Taken {
+            key: CallId { nonce: 1, ..key },
+            owner: member(2),
+        };
+        let verdicts = vec![Verdict { key, judgement }];
+        let address = Address {
+            from_shard: 0,
+            to_shard: 0,
+        };
+        let bytes = wire::encode(
+            address,
+            &Frame::Verdicts(Verdicts { verdicts }),
+            wire::VERSION,
+        );
+        let words = [1, 2].map(|holder| Input::Frame {
+            from: member(holder),
+            session: 1,
+            bytes: bytes.clone().expect("it can be written"),
+        });
+        world.thaw(0, (2, 1), |waiting| drop(waiting.splice(..0, words)));
+        stands(&mut world, call);
     }
 }

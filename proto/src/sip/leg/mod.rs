@@ -440,7 +440,8 @@ impl Leg {
         }
         // RFC 3261 15.1.2: what is open is answered; nobody will do it later.
         self.answers().all_quietly(&Reply::new(487));
-        let shared = !matches!(cause, Cause::OwnBye | Cause::NoAck);
+        // No refusal counts (PROTOCOL.md rule 22): an heir may have called anew, and been answered.
+        let shared = heard.is_some() || matches!(cause, Cause::PeerBye | Cause::Unsubscribed);
         self.life = Life::Ended(End { cause, shared });
         self.dialog.stage = Stage::Ended;
         self.provisionals.drop_all_held();

@@ -9,7 +9,7 @@ use crate::base::time::Instant;
 use crate::sip::dialog::offer::Open;
 use crate::sip::dialog::origin::says_the_same;
 use crate::sip::dialog::{has_sdp, is_session_refresh};
-use crate::sip::effect::{Event, OwnRequestId};
+use crate::sip::effect::{Cause, Event, OwnRequestId};
 use crate::sip::message::Message;
 use crate::sip::method::Method;
 
@@ -163,7 +163,8 @@ impl Leg {
         }
         if method == Method::Bye {
             if let Life::Ended(end) = &mut self.life {
-                end.shared |= message.is_some();
+                let was_unwanted = matches!(end.cause, Cause::Rejected | Cause::Elsewhere);
+                end.shared |= message.is_some() && !was_unwanted;
             }
             return;
         }
