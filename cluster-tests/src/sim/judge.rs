@@ -9,7 +9,7 @@ use callring_proto::base::time::Instant;
 use callring_proto::cluster::Holding;
 use callring_proto::shard::Probe;
 use callring_proto::sip::{HeaderName, Message};
-use callring_proto::wire::{Claim, Promise, Record};
+use callring_proto::wire::{Claim, Promise, PromiseRecord, Record};
 
 use super::invariants::{
     Invariant, Violation, emitter, leader, order, promises, resurrection, tags, timers,
@@ -27,6 +27,8 @@ pub(super) struct Judge {
     pub(super) told: BTreeMap<CallId, Told>,
     tags: tags::Tags,
     promised: promises::Promised,
+    /// The highest record that each claimant has been shown.
+    shown: promises::Promised,
     /// Outputs told alone, as each life counts them per shard; and when the count last rose.
     alone: BTreeMap<(MemberId, usize), (u64, Instant)>,
     /// Messages told alone.
@@ -42,6 +44,7 @@ impl Judge {
             told: BTreeMap::new(),
             tags: tags::Tags::new(),
             promised: promises::Promised::new(),
+            shown: promises::Promised::new(),
             alone: BTreeMap::new(),
             told_alone: 0,
         }
@@ -163,7 +166,16 @@ impl Judge {
         (holding, owner): (Option<&Holding>, Option<&Holding>),
         at: Instant,
     ) {
-        if let Some(what) = promises::has_evidence(promise, holding, owner) {
+        if let PromiseRecord::Known(record) = &promise.record {
+            let shown = self
+                .shown
+                .entry((promise.ballot.owner, promise.key))
+                .or_default();
+            *shown = record.ballot.max(*shown);
+        }
+        // Its own claim ends with this promise, and so does what that has found out.
+        let shown = self.shown.remove(&(from, promise.key));
+        if let Some(what) = promises::has_evidence(promise, holding, owner, shown) {
             self.blame(
                 at,
                 Invariant::Promises,

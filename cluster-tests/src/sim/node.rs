@@ -9,6 +9,7 @@ use callring_proto::app::Apps;
 use callring_proto::base::flow::Transport;
 use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
 use callring_proto::base::rng::{Rng, from_seed};
+use callring_proto::base::shares::Shares;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::membership::{
     Identity, Membership, MembershipConfig, MembershipEffect,
@@ -152,7 +153,7 @@ fn shards(
                 ..Replication::default()
             },
             sealer: Arc::clone(sealer),
-            apps: apps.clone(),
+            apps: apps.clone().shares(Shares::default()),
             view: Arc::new(View::new(0, me, Vec::new())),
             seed: rng.random(),
             wire_max: wire_max(index, plan),
@@ -231,6 +232,12 @@ impl Life {
                     self.membership.set_heard(from.node, now);
                 }
                 if let Some(shard) = self.shards.get_mut(usize::from(shard)) {
+                    // Unlike in the shell, what another shard passes on is counted again.
+                    if let Input::Sip { flow, bytes } = &input
+                        && !shard.admits(now, flow, bytes)
+                    {
+                        return;
+                    }
                     shard.handle(now, input);
                 }
             }

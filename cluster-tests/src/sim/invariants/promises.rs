@@ -12,15 +12,19 @@ use callring_proto::wire::{Claim, Promise, PromiseRecord, Record};
 pub(in crate::sim) type Promised = BTreeMap<(MemberId, CallId), Ballot>;
 
 /// `holding`: the call's record at the one who promises, just after. `owner`: at its owner, if that
-/// lives.
+/// lives. `shown`: the highest record that others' promises have shown to the one who promises.
 pub(in crate::sim) fn has_evidence(
     promise: &Promise,
     holding: Option<&Holding>,
     owner: Option<&Holding>,
+    shown: Option<Ballot>,
 ) -> Option<String> {
     let PromiseRecord::Known(record) = &promise.record else {
         return None;
     };
+    if shown.is_some_and(|shown| shown > record.ballot && shown.owner == promise.ballot.owner) {
+        return None; // its own claim has found out that the claimant is the owner by now
+    }
     let goes_on = owner.is_some_and(|own| own.owned && own.ballot == record.ballot);
     let (holding, owner) = (holding?, record.ballot.owner);
     let same = holding.ballot == record.ballot && owner != promise.ballot.owner;
