@@ -5,7 +5,7 @@ use super::ground::NOBODY;
 use super::ground::directory::DIRECTORY;
 use super::ground::gate::{Asker, Held};
 use super::ground::names::is_user;
-use super::once::{KNOWN, Order};
+use super::once::Order;
 use super::outbid::Outbid;
 use super::{births, registrar};
 use crate::app::Signal;
@@ -92,8 +92,7 @@ impl Shard {
                 let answer = Answer::Begun(Ok(key));
                 self.asks.answer(&mut self.ground, ask, answer);
             }
-            Held::Taken(asker) => self.tell_asker(asker, None),
-            Held::Known(asker) => self.tell_asker(asker, Some(KNOWN.to_owned())),
+            Held::Taken(asker, refusal) => self.tell_asker(asker, refusal),
             Held::Bare(flow, bytes) => self.ground.send_sip(Some(key), flow, bytes),
             Held::Run(run) => self.ground.output(Output::Task(*run)),
             Held::Word(call, body) => self.ground.pass_signal(call, body, now),
@@ -182,7 +181,13 @@ impl Shard {
                 done => done.map(drop),
             }
         };
-        self.tell_asker(asker, done.err().map(|why| why.to_string()));
+        let refusal = done.err().map(|why| why.to_string());
+        if is_user(key) && ask != NOBODY {
+            // Phones that are said to be gone must not come back with an heir.
+            registrar::let_out(&mut self.ground, key, Held::Taken(asker, refusal), now);
+        } else {
+            self.tell_asker(asker, refusal);
+        }
     }
 
     /// Whoever sent a signal hears what has become of it.

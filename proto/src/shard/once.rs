@@ -21,7 +21,7 @@ use crate::sip::locator::Sealer;
 use crate::wire::Message;
 
 /// What an asker is answered whose call was there before.
-pub(super) const KNOWN: &str = "ordered before";
+const KNOWN: &str = "ordered before";
 
 /// An order between members, and in a record.
 #[derive(Debug, Serialize, Deserialize)]
@@ -128,8 +128,8 @@ impl Shard {
         let state = cluster.state(key, now);
         let first = state.and_then(|(state, _)| read_state(&state).ok()?.lingering?.ticket);
         let held = match first.filter(|_| cluster.held(key) < HELD_OUTPUTS_PER_CALL_MAX) {
-            Some(ticket) if ticket == order.ticket => Held::Taken(asker),
-            Some(_) => Held::Known(asker),
+            Some(ticket) if ticket == order.ticket => Held::Taken(asker, None),
+            Some(_) => Held::Taken(asker, Some(KNOWN.to_owned())),
             None => return self.tell_asker(asker, Some(BeginError::Unsure.to_string())),
         };
         self.ground.let_out(key, held, false, now);

@@ -392,7 +392,7 @@ fn tell(
 
 /// Has something leave once copies know all that this member does of the name. False: too much
 /// waits for that already.
-fn let_out(ground: &mut Ground, key: CallId, held: Held, now: Instant) -> bool {
+pub(super) fn let_out(ground: &mut Ground, key: CallId, held: Held, now: Instant) -> bool {
     // REGISTERs keep their half.
     let room = ground.cluster.held(key) < HELD_OUTPUTS_PER_CALL_MAX / 2;
     if room {

@@ -11,6 +11,7 @@ mod vouched;
 use std::sync::Arc;
 
 use callring_proto::app::Users;
+use callring_proto::base::refused::SignalError;
 use callring_proto::cluster::policy::Replication;
 use callring_proto::io::{Answer, Input};
 use callring_proto::shard::unregister;
@@ -275,4 +276,32 @@ fn both_sides_of_a_partition_are_kept() {
             "with {other}"
         );
     }
+}
+
+#[test]
+fn phones_that_are_said_to_be_taken_away_are_so_at_the_heir() {
+    let mut world = World::early(3);
+    let mut phone = Phone::new(&mut world);
+    phone.hears(&mut world, 0, "Contact: <sip:desk@192.0.2.9>\n");
+    let owner = (0..3).find(|node| !world.users(*node).is_empty());
+    let owner = owner.expect("somebody has them");
+    let take_away = |world: &mut World, asker| {
+        let request = unregister(&sealer(), "alice@example.com", None);
+        world.give(asker, Input::Ask { ask: 7, request });
+        while world.answers.is_empty() {
+            world.pass(MS);
+        }
+        world.answers.pop_front()
+    };
+    assert!(matches!(
+        take_away(&mut world, owner),
+        Some(Answer::Signal(Ok(())))
+    ));
+    world.lose(owner);
+    world.kill(owner);
+    let again = take_away(&mut world, (owner + 1) % 3);
+    assert!(
+        matches!(again, Some(Answer::Signal(Err(SignalError::NoCall)))),
+        "{again:?}"
+    );
 }

@@ -157,7 +157,7 @@ impl Handler<'_> {
             return Err(SignalError::Refused(Refusal::Full));
         }
         self.on_signal(key, body, now)?;
-        let taken = Held::Taken(asker);
+        let taken = Held::Taken(asker, None);
         match self
             .calls
             .get_mut(key)

@@ -24,10 +24,8 @@ pub(in crate::shard) enum Held {
     Task(u32),
     /// The word to an asker that the call has begun.
     Begun(u64),
-    /// The word to an asker that its signal is taken.
-    Taken(Asker),
-    /// The word to an asker that the call which it orders was there before.
-    Known(Asker),
+    /// The word to an asker that its signal is taken, or why not.
+    Taken(Asker, Option<String>),
     /// A message that leaves no trace here, and its way.
     Bare(Flow, Bytes),
     /// A word to a call.
@@ -57,7 +55,7 @@ impl Ground {
             }
             Held::Task(_) => (TASK, true),
             Held::Begun(_) => (wait(Class::Answer, true), true),
-            Held::Bare(..) | Held::Word(..) | Held::Run(_) | Held::Taken(_) | Held::Known(_) => {
+            Held::Bare(..) | Held::Word(..) | Held::Run(_) | Held::Taken(..) => {
                 (Wait::Replicated, true)
             }
         };

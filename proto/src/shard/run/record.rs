@@ -108,7 +108,7 @@ impl Running<'_> {
         let wire = self.ground.common_wire();
         let state = self.call.encode(wire, self.call.app_state(), now);
         let cluster = &mut self.ground.cluster;
-        cluster.changed(self.key, state, ending(&self.call.sip), now);
+        cluster.changed(self.key, state, ending(self.call), now);
     }
 }
 
