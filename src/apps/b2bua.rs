@@ -132,6 +132,8 @@ pub struct State {
     ringing: Option<Ringing>,
     /// How far each end is trusted, and what it wants hidden.
     parties: Parties,
+    /// One of its phones has just sent somebody into it.
+    expects: bool,
 }
 
 /// A request of one leg's peer that the other leg's peer is being asked.
@@ -165,11 +167,11 @@ impl B2bua {
         if invite.max_forwards() == Some(0) {
             return call.respond(id, Reply::new(483));
         }
-        let source = call.source();
+        let (router, source) = (&*self.router, call.source());
         call.state.parties.caller = Party::calling(&*self.router, invite, source);
         let plan = match self.router.route(invite, source) {
             // Who takes a phone's place in a call goes where that call has gone.
-            Err(refusal) if matches!(refusal.status, 404 | 484) && named::ask(call, id, invite) => {
+            Err(no) if matches!(no.status, 404 | 484) && named::ask(router, call, id, invite) => {
                 return;
             }
             plan => plan,
@@ -186,7 +188,7 @@ impl B2bua {
                 call.state.came_back = call.came_back();
                 let ring = plan.ring_timeout.as_millis();
                 call.state.ring_ms = u64::try_from(ring).unwrap_or(u64::MAX);
-                if named::ask(call, id, invite) {
+                if named::ask(router, call, id, invite) {
                     return;
                 }
                 match plan.ask {
@@ -392,7 +394,7 @@ fn on_ack(call: &mut Call<'_, State>, ack: &Message) {
 }
 
 /// What was under way goes on: own requests are asked again, and their answers come here.
-fn on_adopted(call: &mut Call<'_, State>) {
+fn on_adopted(router: &dyn Router, call: &mut Call<'_, State>) {
     call.state.adoptions = call.state.adoptions.saturating_add(1);
     for Pending { mark, from, id, .. } in call.state.pending.clone() {
         let asked = call.legs().any(|(_, leg)| leg.has_asked(mark));
@@ -404,20 +406,20 @@ fn on_adopted(call: &mut Call<'_, State>) {
         }
     }
     reinvite::on_adopted(call);
-    named::on_adopted(call);
+    named::on_adopted(router, call);
 }
 
 impl App for B2bua {
     type State = State;
 
-    const STATE_VERSION: u16 = 4;
+    const STATE_VERSION: u16 = 5;
 
     const PASSES_ON: bool = true;
 
     fn upgrade(version: u16, state: &[u8]) -> Option<State> {
         match version {
             1 => older::read(state),
-            2 | 3 => older::read_shorter(state),
+            2..=4 => older::read_shorter(state),
             _ => None,
         }
     }
@@ -459,7 +461,7 @@ impl B2bua {
             Event::Ended { cause, message } => {
                 ended::on_ended(&*self.router, call, cause, message.as_ref());
             }
-            Event::Adopted => on_adopted(call),
+            Event::Adopted => on_adopted(&*self.router, call),
             Event::Ack { message } => on_ack(call, &message),
             Event::Task { id: ASK, outcome } => on_asked(&*self.router, call, outcome),
             Event::Task {
@@ -481,6 +483,7 @@ impl B2bua {
                 phones,
                 is_user,
             } => phones::on_phones(&*self.router, call, (&user, is_user), &phones),
+            Event::Timer(named::NOT_COME) => call.state.expects = false,
             Event::Timer(phones::SOUNDED) => phones::on_sounded(call),
             Event::Timer(phones::ASK) => phones::on_ask(call),
             Event::Timer(phones::LATE) => phones::on_late(&*self.router, call),

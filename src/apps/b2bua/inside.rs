@@ -64,7 +64,7 @@ fn answer_early(call: &mut Call<'_, State>, id: RequestId, offer: &Message) {
 
 /// A request inside one dialog is asked in the other.
 pub(super) fn on_request(call: &mut Call<'_, State>, id: RequestId, message: &Message) {
-    if *message.method() != Method::Refer || !named::ask(call, id, message) {
+    if *message.method() != Method::Refer || !named::ask_for_refer(call, id, message) {
         pass_on(call, id, message, None);
     }
 }

@@ -9,22 +9,29 @@
 //! | `from-tag` | the phone that has this dialog | itself |
 //! | neither | others | itself |
 //!
+//! Names can be overheard (RFC 3891 8). Who is neither a peer nor a user finds a call only from the
+//! address of one of its phones, or soon after a REFER from there has named it.
+//!
 //! Must not know: how calls say things to each other, how a transfer goes on.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
-use callring_proto::app::{Call, Dialog, LegId, Message, RequestId, TimerId};
+use callring_proto::app::{Call, Dialog, LegId, Message, Method, RequestId, Source, TimerId};
 use callring_proto::base::ids::CallId;
 use callring_proto::sip::{NameAddr, uri::unescape};
 use serde::{Deserialize, Serialize};
 
 use super::expand::percented;
-use super::{State, other};
+use super::{Router, State, other};
 
 /// How long a call may be asked for: a takeover of it takes less.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Goes off when one of them is over.
 pub(super) const LATE: TimerId = 2;
+/// How long somebody is expected who was sent into a call, and what goes off then.
+const EXPECTED: Duration = Duration::from_secs(32);
+pub(super) const NOT_COME: TimerId = 9;
 /// Header fields whose value is such a name.
 const FIELDS: [&str; 2] = ["Replaces", "Join"];
 /// Questions that a call may have open; a phone can ask for any number.
@@ -61,13 +68,30 @@ pub(super) struct Asked {
     mark: u32,
 }
 
+/// A name, and who has said it. Earlier builds write and read the name alone.
+#[derive(Debug, Serialize, Deserialize)]
+struct Said {
+    #[serde(flatten)]
+    name: Name,
+    by: Option<By>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum By {
+    /// Who wants to come into the call, and is neither a peer nor a user.
+    Stranger(IpAddr),
+    /// Who sends somebody there.
+    Referrer(IpAddr),
+}
+
 /// What one call says to another, in JSON.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 enum Word {
     /// Who has the dialog of this name?
     WhoHas {
-        dialog: Name,
+        dialog: Said,
         asker: String,
         mark: u32,
     },
@@ -135,7 +159,36 @@ fn spoken_of(message: &Message) -> Option<Name> {
 
 /// Asks for the dialog that the request `id` of this leg speaks of. Whether there is one to wait
 /// for.
-pub(super) fn ask(call: &mut Call<'_, State>, id: RequestId, message: &Message) -> bool {
+pub(super) fn ask(
+    router: &dyn Router,
+    call: &mut Call<'_, State>,
+    id: RequestId,
+    message: &Message,
+) -> bool {
+    if *message.method() == Method::Refer {
+        return ask_for_refer(call, id, message);
+    }
+    ask_by(call, id, message, |source| {
+        let is_known = source.user.is_some()
+            || router.peer_from(source).is_some()
+            || router.trusts_caller(message, source);
+        (!is_known).then_some(By::Stranger(source.address))
+    })
+}
+
+/// The same for a REFER.
+pub(super) fn ask_for_refer(call: &mut Call<'_, State>, id: RequestId, message: &Message) -> bool {
+    ask_by(call, id, message, |source| {
+        Some(By::Referrer(source.address))
+    })
+}
+
+fn ask_by(
+    call: &mut Call<'_, State>,
+    id: RequestId,
+    message: &Message,
+    who: impl FnOnce(Source<'_>) -> Option<By>,
+) -> bool {
     let Some(name) = spoken_of(message) else {
         return false;
     };
@@ -149,11 +202,12 @@ pub(super) fn ask(call: &mut Call<'_, State>, id: RequestId, message: &Message) 
     let leg = call.leg();
     call.state.asked.push(Asked { leg, id, mark });
     call.set_timer(LATE, PATIENCE);
+    let by = who(call.source());
     say(
         call,
         owner,
         &Word::WhoHas {
-            dialog: name,
+            dialog: Said { name, by },
             asker: call.id().to_string(),
             mark,
         },
@@ -178,7 +232,7 @@ pub(super) fn on_signal(call: &mut Call<'_, State>, body: &[u8]) -> Option<Found
             asker,
             mark,
         } => {
-            let place = place_of(call, dialog);
+            let place = place_of(call, dialog.name).filter(|_| lets_in(call, dialog.by));
             say(call, asker.parse().ok()?, &Word::Has { place, mark });
             None
         }
@@ -190,13 +244,30 @@ pub(super) fn on_signal(call: &mut Call<'_, State>, body: &[u8]) -> Option<Found
     }
 }
 
+/// Whether who has named this call is told of it.
+fn lets_in(call: &mut Call<'_, State>, by: Option<By>) -> bool {
+    let takes_part = |address: IpAddr| {
+        let mut ends = call.legs().map(|(_, leg)| leg.dialog().flow.remote.ip());
+        ends.any(|end| end.to_canonical() == address.to_canonical())
+    };
+    match by {
+        Some(By::Stranger(address)) => call.state.expects || takes_part(address),
+        Some(By::Referrer(address)) if takes_part(address) => {
+            call.state.expects = true;
+            call.set_timer(NOT_COME, EXPECTED);
+            true
+        }
+        Some(By::Referrer(_)) | None => true,
+    }
+}
+
 /// An owner before may have asked, and its answer gone astray.
-pub(super) fn on_adopted(call: &mut Call<'_, State>) {
+pub(super) fn on_adopted(router: &dyn Router, call: &mut Call<'_, State>) {
     for Asked { leg, id, .. } in std::mem::take(&mut call.state.asked) {
         let mut call = call.at(leg);
         if let Some(message) = call.open_request(id) {
             call.keep(id);
-            ask(&mut call, id, &message);
+            ask(router, &mut call, id, &message);
         }
     }
 }

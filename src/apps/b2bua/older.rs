@@ -68,7 +68,7 @@ pub(super) fn read(state: &[u8]) -> Option<State> {
 }
 
 /// Version 2 lacks the last three lists of a user who is called, and with version 3 the six bytes
-/// of the parties: strangers, then.
+/// of the parties: strangers, then. Up to version 4 nobody is expected.
 pub(super) fn read_shorter(state: &[u8]) -> Option<State> {
-    postcard::from_bytes(&[state, &[0; 9]].concat()).ok()
+    postcard::from_bytes(&[state, &[0; 10]].concat()).ok()
 }

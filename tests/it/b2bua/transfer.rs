@@ -2,6 +2,7 @@
 //! knows another name of the dialog that is to be replaced (RFC 3891). Method: a standing call, and
 //! a third phone that is sent into it.
 
+use callring::apps::b2bua::{Plan, Router};
 use callring_proto::app::{Message, Method, Reply, Source};
 use callring_proto::sip::HeaderName;
 
@@ -32,12 +33,65 @@ fn comes(desk: &mut Desk, to: &str, replaces: &str) -> String {
     desk.receive(OTHER, text.into())
 }
 
+fn refer_to(name: &str) -> String {
+    let name = name.replace(';', "%3B").replace('=', "%3D");
+    format!("<sip:b@{CALLEE}?Replaces={name}&Require=replaces>")
+}
+
+/// The caller names his call in a REFER.
+fn sends(desk: &mut Desk) {
+    let extra = format!("Refer-To: {}\r\n", refer_to(&names(desk).1));
+    assert_eq!(desk.caller("REFER", 2, &extra, ""), "REFER to callee");
+    desk.answers(CALLEE, &desk.asked(CALLEE, &Method::Refer), 202, "");
+}
+
+/// Who has overheard its name can't tell the call from one that is over.
+#[test]
+fn a_stranger_whom_nobody_has_sent_finds_no_call() {
+    for long_ago in [false, true] {
+        for by_callee_name in [false, true] {
+            let mut desk = Desk::answered();
+            let (callee, caller) = names(&desk);
+            if long_ago {
+                sends(&mut desk);
+                desk.pass(SECOND * 33);
+            }
+            let named = if by_callee_name { &callee } else { &caller };
+            assert_eq!(
+                comes(&mut desk, "one@192.0.2.1", named),
+                "481 INVITE to other"
+            );
+            assert_eq!(desk.caller("INFO", 3, "", ""), "INFO to callee");
+        }
+    }
+}
+
+#[test]
+fn a_peer_need_not_be_sent() {
+    struct Peers;
+    impl Router for Peers {
+        fn route(&self, invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
+            super::desk::route(invite, source)
+        }
+
+        fn peer_from<'a>(&'a self, _: Source<'a>) -> Option<&'a str> {
+            Some("exchange")
+        }
+    }
+    let mut desk = Desk::with(Peers);
+    desk.caller("INVITE", 1, "", OFFER);
+    desk.answers(CALLEE, &desk.asked(CALLEE, &Method::Invite), 200, ANSWER);
+    let (_, caller) = names(&desk);
+    assert_eq!(comes(&mut desk, "192.0.2.1", &caller), "INVITE to callee");
+}
+
 #[test]
 fn who_takes_a_phones_place_reaches_the_other_phone() {
     for by_callee_name in [false, true] {
         let mut desk = Desk::answered();
         let (callee, caller) = names(&desk);
         let named = if by_callee_name { &callee } else { &caller };
+        sends(&mut desk);
         // No route leads to the address that our Contact names.
         assert_eq!(comes(&mut desk, "192.0.2.1", named), "INVITE to callee");
         let invite = desk.asked(CALLEE, &Method::Invite);
@@ -73,16 +127,8 @@ fn a_call_that_is_over_is_not_replaced() {
 #[test]
 fn a_refer_names_the_dialog_that_its_target_has() {
     let mut desk = Desk::answered();
-    let (callee, caller) = names(&desk);
-    let escape = |name: &str| name.replace(';', "%3B").replace('=', "%3D");
-    let refer_to = |name: &str| {
-        format!(
-            "<sip:b@{CALLEE}?Replaces={}&Require=replaces>",
-            escape(name)
-        )
-    };
-    let extra = format!("Refer-To: {}\r\n", refer_to(&caller));
-    assert_eq!(desk.caller("REFER", 2, &extra, ""), "REFER to callee");
+    let (callee, _) = names(&desk);
+    sends(&mut desk);
     let refer = desk.asked(CALLEE, &Method::Refer);
     assert_eq!(
         refer.header_named("Refer-To"),
@@ -111,5 +157,6 @@ fn a_transfer_needs_no_user() {
     desk.answers(CALLEE, &desk.asked(CALLEE, &Method::Invite), 200, ANSWER);
     desk.caller("ACK", 1, "", "");
     let (_, caller) = names(&desk);
+    sends(&mut desk);
     assert_eq!(comes(&mut desk, "192.0.2.1", &caller), "INVITE to callee");
 }
