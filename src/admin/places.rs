@@ -2,10 +2,11 @@
 //! so has this one. Its users can't be told apart by address, so none of them is refused: the
 //! oldest connection that waits for no answer gives way. Knows no sockets.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
+use callring_proto::base::shares::Net;
 use tokio::sync::Notify;
 
 /// Connections of all other machines together, and of one of them.
@@ -18,10 +19,16 @@ const LOCAL_MAX: usize = 128;
 #[derive(Default)]
 pub(super) struct Places(Vec<Weak<Seat>>);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Local,
+    Member(IpAddr),
+    Stranger(Net),
+}
+
 /// One of them; its drop gives it back.
 pub(super) struct Seat {
-    source: IpAddr,
-    is_stranger: bool,
+    source: Source,
     busy: AtomicBool,
     lost: Notify,
 }
@@ -39,17 +46,21 @@ impl Seat {
 
 impl Places {
     pub(super) fn take(&mut self, remote: IpAddr, is_member: bool) -> Option<Arc<Seat>> {
-        let is_stranger = !is_member && !remote.is_loopback();
-        let source = if is_member && !remote.is_loopback() {
-            remote
-        } else {
-            source(remote)
+        let is_local = remote.to_canonical().is_loopback();
+        let is_stranger = !is_member && !is_local;
+        let source = match (is_local, is_member) {
+            (true, _) => Source::Local,
+            (false, true) => Source::Member(remote),
+            (false, false) => Source::Stranger(Net::source(remote)),
         };
         self.0.retain(|seat| seat.strong_count() > 0);
         let taken = self.0.iter().filter_map(Weak::upgrade);
         let own: Vec<_> = taken.clone().filter(|seat| seat.source == source).collect();
-        if !source.is_loopback() {
-            let crowded = taken.filter(|seat| seat.is_stranger).count() >= STRANGERS_MAX;
+        if !is_local {
+            let crowded = taken
+                .filter(|seat| matches!(seat.source, Source::Stranger(_)))
+                .count()
+                >= STRANGERS_MAX;
             if own.len() >= SOURCE_MAX || is_stranger && crowded {
                 return None;
             }
@@ -62,22 +73,10 @@ impl Places {
         }
         let seat = Arc::new(Seat {
             source,
-            is_stranger,
             busy: AtomicBool::new(false),
             lost: Notify::new(),
         });
         self.0.push(Arc::downgrade(&seat));
         Some(seat)
-    }
-}
-
-/// What counts as one machine: an IPv6 host has a whole /64 to speak from.
-fn source(remote: IpAddr) -> IpAddr {
-    match remote.to_canonical() {
-        IpAddr::V6(address) if !address.is_loopback() => {
-            Ipv6Addr::from(u128::from(address) >> 64 << 64).into()
-        }
-        address if address.is_loopback() => IpAddr::from([127, 0, 0, 1]),
-        address => address,
     }
 }

@@ -6,7 +6,6 @@
 
 use std::hash::{BuildHasher, Hash};
 use std::marker::PhantomData;
-use std::net::IpAddr;
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
@@ -74,12 +73,6 @@ pub trait Key: Eq {
 /// The hash of what a stranger may choose.
 pub fn guarded(key: &(impl Hash + ?Sized), state: &KeyedState) -> u64 {
     state.hash_one(key)
-}
-
-impl Key for IpAddr {
-    fn hash_in(&self, state: &KeyedState) -> u64 {
-        guarded(self, state)
-    }
 }
 
 impl Key for CallId {

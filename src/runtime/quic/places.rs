@@ -3,9 +3,10 @@
 //! Members' addresses have their own. Among the others the source with most gives way, and an
 //! address that may be forged costs nobody a place. Bookkeeping: it is told the time.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use callring_proto::base::shares::Net;
 use callring_proto::base::time::Instant;
 use tokio::sync::oneshot;
 
@@ -24,17 +25,14 @@ pub(super) enum Source {
     Unproven,
     /// Where a member is or was: nodes dial from the port that they listen at.
     Member(SocketAddr),
-    Other(SocketAddr),
+    Other(Net, Option<u16>),
 }
 
 impl Source {
-    /// A machine is one source, with its whole /64; on this one, each socket.
+    /// On this machine each socket is a source of its own.
     pub(super) fn other(remote: SocketAddr) -> Self {
-        Self::Other(match remote.ip() {
-            ip if ip.is_loopback() => remote,
-            IpAddr::V6(ip) => (Ipv6Addr::from(u128::from(ip) >> 64 << 64), 0).into(),
-            ip => (ip, 0).into(),
-        })
+        let is_local = remote.ip().to_canonical().is_loopback();
+        Self::Other(Net::source(remote.ip()), is_local.then_some(remote.port()))
     }
 }
 
@@ -57,7 +55,7 @@ impl Places {
         let room = match by {
             Source::Unproven => self.0.len() < TRUSTING,
             Source::Member(_) => self.count(by) < SOURCE_MAX,
-            Source::Other(_) => self.count(by) < SOURCE_MAX && self.make_room(by, now),
+            Source::Other(..) => self.count(by) < SOURCE_MAX && self.make_room(by, now),
         };
         room.then(|| {
             let (held, place) = oneshot::channel();
@@ -76,7 +74,7 @@ impl Places {
 
     fn make_room(&mut self, newcomer: Source, now: Instant) -> bool {
         let others = self.0.iter().enumerate();
-        let others = others.filter(|(_, taken)| matches!(taken.by, Source::Other(_)));
+        let others = others.filter(|(_, taken)| matches!(taken.by, Source::Other(..)));
         if others.clone().count() < OTHERS_MAX {
             return true;
         }

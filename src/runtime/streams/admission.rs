@@ -3,11 +3,12 @@
 //! unread; they are the first to go when somebody else needs the place.
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use callring_proto::base::shares::Net;
 use callring_proto::io::FlowEnd;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -29,7 +30,7 @@ struct Books {
     /// Who has proven nothing, the oldest first.
     strangers: BTreeMap<u64, Arc<Ending>>,
     next: u64,
-    sources: HashMap<IpAddr, Arc<Source>>,
+    sources: HashMap<Net, Arc<Source>>,
 }
 
 /// Where connections come from.
@@ -45,7 +46,7 @@ struct Source {
 /// One connection's place. Dropped, it is free.
 pub(super) struct Place {
     admission: Arc<Admission>,
-    address: IpAddr,
+    address: Net,
     source: Arc<Source>,
     number: u64,
     /// Among those of its source that are served.
@@ -69,7 +70,7 @@ impl Admission {
     /// A place for somebody from there. Where there is none, the oldest stranger has to go; if
     /// there is no stranger, whoever comes.
     pub(super) fn enter(self: &Arc<Self>, from: IpAddr) -> Option<Place> {
-        let address = source_of(from);
+        let address = Net::source(from);
         let mut books = self.books();
         if books.open >= self.limits.connections {
             let (_, oldest) = books.strangers.pop_first()?;
@@ -175,14 +176,6 @@ impl Drop for Place {
     }
 }
 
-/// What counts as one source: an IPv6 host has a whole /64 to speak from.
-fn source_of(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from(u128::from(address) >> 64 << 64).into(),
-        address => address,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -232,12 +225,5 @@ mod tests {
             () = own[3].wait() => panic!("nobody has left"),
             () = own[1].is_up() => {}
         }
-    }
-
-    #[test]
-    fn a_source_is_a_host() {
-        let source = |text: &str| source_of(text.parse().unwrap()).to_string();
-        assert_eq!(source("2001:db8:1:2:3:4:5:6"), "2001:db8:1:2::");
-        assert_eq!(source("::ffff:192.0.2.1"), "192.0.2.1");
     }
 }

@@ -114,7 +114,6 @@ impl Ground {
             users: config.apps.known_users(),
             logins: vouched::Logins::default(),
             era: 0,
-            failed: BTreeMap::new(),
             directory: config.apps.urls().users.clone().map(Directory::new),
         };
         let mut ground = Self {

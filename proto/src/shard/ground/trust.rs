@@ -3,8 +3,6 @@
 //!
 //! Decides nothing: whoever may do something only as a user says so.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::Ground;
@@ -25,11 +23,6 @@ const SECRETS: [HeaderName; 4] = [
     HeaderName::WwwAuthenticate,
     HeaderName::ProxyAuthenticate,
 ];
-/// Failed logins from one address that have a line of their own in an era: the lines of others are
-/// not to be lost among them.
-const LINES_MAX: u8 = 5;
-/// Addresses that are counted for that. More: the log itself has to bound their lines.
-const SOURCES_MAX: usize = 1_024;
 
 /// What passwords are judged by.
 pub(in crate::shard) struct Trust {
@@ -37,8 +30,6 @@ pub(in crate::shard) struct Trust {
     pub(in crate::shard) users: Option<Arc<Users>>,
     /// The era that the cluster is in: questions age by it.
     pub(in crate::shard) era: u32,
-    /// Where logins have failed in this era, and how often.
-    pub(in crate::shard) failed: BTreeMap<IpAddr, u8>,
     /// Who has registered over the connections of this shard.
     pub(in crate::shard) logins: Logins,
     /// Knows further users.
@@ -57,18 +48,7 @@ impl Trust {
     /// A new era begins.
     pub(in crate::shard) fn turn(&mut self, era: u32) {
         self.era = era;
-        self.failed.clear();
         self.directory.iter_mut().for_each(Directory::turn);
-    }
-
-    /// A login has failed. Whether that is worth a line.
-    fn is_news(&mut self, source: IpAddr) -> bool {
-        let room = self.failed.len() < SOURCES_MAX || self.failed.contains_key(&source);
-        let Some(count) = room.then(|| self.failed.entry(source).or_default()) else {
-            return true;
-        };
-        *count = count.saturating_add(1);
-        *count <= LINES_MAX
     }
 }
 
@@ -189,15 +169,13 @@ impl Ground {
             Shown::Stale => "stale",
             Shown::Wrong { user } => {
                 self.sources.blame_guess(flow);
-                if self.trust.is_news(flow.remote.ip()) {
-                    tracing::warn!(
-                        target: "callring::login",
-                        method = %request.method(),
-                        source = %flow.remote,
-                        user,
-                        "a login failed: there is no such user, or the password is wrong"
-                    );
-                }
+                tracing::warn!(
+                    target: "callring::login",
+                    method = %request.method(),
+                    source = %flow.remote,
+                    user,
+                    "a login failed: there is no such user, or the password is wrong"
+                );
                 "wrong"
             }
         });

@@ -15,7 +15,8 @@ use crate::sip::digest::Shown;
 use crate::sip::message::Message;
 
 impl Running<'_> {
-    /// Whether a request inside the call comes from whom it should. If not it has been answered.
+    /// Whether a request inside the call comes from whom it should. If not it is dealt with:
+    /// answered, dropped, or kept until more is known.
     pub(in crate::shard) fn is_proven(
         &mut self,
         request: &Message,
