@@ -97,10 +97,10 @@ impl Desk {
         let own = replies.summary(view.me.node);
         let silent = names(&view, own.summary.silent.iter().map(|member| member.node));
         let name = view.name(view.me.node).to_string();
-        let twins = self.gather.door.twins();
         let (verdict, advice) = judge(&Evidence {
             me: &name,
-            twins: &twins,
+            twins: &self.gather.door.twins(),
+            revoked: &self.gather.door.revoked(),
             clustered: !self.about.cluster.is_empty(),
             members: &members,
             unreachable: &replies.unreachable,

@@ -39,6 +39,10 @@ pub(crate) trait Door: Send + Sync + 'static {
     }
     /// Names that two nodes run under.
     fn twins(&self) -> Vec<Twin>;
+    /// Nodes of which certificates are revoked.
+    fn revoked(&self) -> Vec<String> {
+        Vec::new()
+    }
     /// Tells all members of a revocation.
     async fn revoke(&self, _line: &str) -> Result<Revoked, NotRevoked> {
         Err(NotRevoked::Standalone)
@@ -91,6 +95,10 @@ impl Door for Node {
 
     fn twins(&self) -> Vec<Twin> {
         Self::twins(self)
+    }
+
+    fn revoked(&self) -> Vec<String> {
+        Self::revoked(self)
     }
 
     async fn revoke(&self, line: &str) -> Result<Revoked, NotRevoked> {

@@ -11,6 +11,8 @@ pub(crate) struct Evidence<'a> {
     pub(crate) me: &'a str,
     /// Names that two nodes run under.
     pub(crate) twins: &'a [Twin],
+    /// Nodes of which certificates are revoked.
+    pub(crate) revoked: &'a [String],
     /// Whether it is in a cluster at all.
     pub(crate) clustered: bool,
     /// All members it knows.
@@ -58,6 +60,7 @@ pub(crate) fn judge(evidence: &Evidence<'_>) -> (Verdict, Vec<String>) {
     }
     if evidence.clustered {
         judge_members(evidence, &mut find);
+        judge_revoked(evidence, &mut find);
         judge_draining(evidence, &mut find);
         judge_copies(evidence, &mut find);
         judge_likeness(evidence, &mut find);
@@ -138,6 +141,18 @@ fn judge_members(evidence: &Evidence<'_>, find: &mut impl FnMut(Verdict, String)
                  asks for them; if it stays so: `callring preflight` there"
             ),
         );
+    }
+}
+
+/// Who is back has a new certificate. Who is down may have had one, so that is said as well.
+fn judge_revoked(evidence: &Evidence<'_>, find: &mut impl FnMut(Verdict, String)) {
+    for name in evidence.revoked {
+        let is_back = |member: &Member| member.name == *name && member.state == State::Alive;
+        if !evidence.members.iter().any(is_back) {
+            let text = "revoked, it joins only with a certificate that `callring pki issue` has \
+                        made since";
+            find(Verdict::Ok, format!("{name}: {text}"));
+        }
     }
 }
 

@@ -31,6 +31,12 @@ pub enum NotRevoked {
 }
 
 impl Node {
+    /// Nodes of which certificates are revoked. They may have new ones since.
+    #[must_use]
+    pub fn revoked(&self) -> Vec<String> {
+        self.running.revoked()
+    }
+
     /// Takes a line that `callring pki revoke` has made, and tells all members. Links of the
     /// certificates that it names end, and no new ones are made.
     ///

@@ -73,6 +73,10 @@ impl Revocations {
         (valid_from(certificate) <= Some(*time)).then_some(line)
     }
 
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.by_name.keys().cloned().collect()
+    }
+
     pub(crate) fn lines(&self) -> impl Iterator<Item = &str> {
         self.by_name.values().map(|(_, line)| line.as_str())
     }

@@ -326,6 +326,11 @@ impl Running {
         fabric.map_or_else(FabricStats::default, |fabric| fabric.stats())
     }
 
+    pub(crate) fn revoked(&self) -> Vec<String> {
+        let fabric = self.fabric.as_ref();
+        fabric.map_or_else(Vec::new, |fabric| fabric.revoked.borrow().names())
+    }
+
     /// Names that two nodes run under.
     pub(crate) fn twins(&self) -> Vec<Twin> {
         self.twins.found(self.clock.now())

@@ -239,3 +239,21 @@ fn worst_first() {
     let begins: Vec<&str> = advice.iter().map(|text| &text[..6]).collect();
     assert_eq!(begins, ["no oth", "b: dow", "1 mess"]);
 }
+
+#[test]
+fn who_is_revoked_is_named_until_he_is_back() {
+    let names = ["c".to_owned()];
+    let evidence = Evidence {
+        revoked: &names,
+        ..healthy()
+    };
+    check(vec![
+        (
+            three(State::Left),
+            evidence.clone(),
+            Verdict::Ok,
+            "c: revoked",
+        ),
+        (three(State::Alive), evidence, Verdict::Ok, ""),
+    ]);
+}

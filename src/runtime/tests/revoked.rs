@@ -55,6 +55,7 @@ async fn a_stolen_key_is_shut_out_for_good() {
     assert_eq!(c.revoke(&line).await, Err(NotRevoked::Own));
     assert_eq!(a.revoke(&line).await.unwrap().kept, ["a", "b"]);
     is_shut_out(&c).await;
+    assert_eq!(b.revoked(), ["c"]);
     b.set_draining(true).await;
     eventually(|| {
         a.views()
