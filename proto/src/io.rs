@@ -46,7 +46,7 @@ pub use asked::{
 };
 pub use duties::{DutyKind, DutyState, DutySummary};
 pub use registered::{PhoneSummary, UserFilter, UserSummary};
-pub use sources::{SourceSummary, SourcesSummary};
+pub use sources::{CallCounts, SourceSummary, SourcesSummary};
 
 /// Whether a shell, woken only `now` by what was `due` long before, stood still for so long that a
 /// request which waited outlived its transaction (64*T1, RFC 3261 17.2): it would begin anew what
@@ -129,6 +129,10 @@ pub enum Input {
     Room(u64),
     /// Another shard of this node has banned somebody, or lifted a ban.
     Ban(Ban),
+    /// Another shard of this node has more calls, or fewer.
+    Counts(Arc<CallCounts>),
+    /// The address of the listener at this place has come to this machine. For one shard.
+    Arrived(u16),
     /// Membership declared this node down while it lived: it goes on as a new incarnation.
     Renamed(MemberId),
     /// A task has come back. Whose outcome nobody waits for any more, it is dropped.

@@ -111,7 +111,7 @@ impl Machine for Echo {
             Input::Renamed(_) => self.seen.note("renamed".into()),
             Input::TaskDone { number, .. } => self.seen.note(format!("task {number}")),
             Input::Resolved { question, .. } => self.seen.note(format!("dns {question}")),
-            Input::Room(_) | Input::Ban(_) => {}
+            Input::Room(_) | Input::Ban(_) | Input::Counts(_) | Input::Arrived(_) => {}
             Input::Overloaded(so) => self.seen.note(format!("overloaded {so}")),
             Input::Peers(_) | Input::Refused(_) => {} // it knows none
             Input::Opened(_) => self.seen.note("opened".into()),

@@ -10,7 +10,7 @@ from functools import partial
 
 from agent import ANYBODY, Agent, beside
 from hosts import FAR, HERE, PORTS, VIRTUAL, run, until, written
-from phones import Baresip, Chromium, Linphone, Pjsip, Sipjs
+from phones import Baresip, BaresipUdp, Chromium, Linphone, Pjsip, Sipjs
 
 
 class Scene:
@@ -287,6 +287,37 @@ async def c20_cut(scene):
     await (await scene.is_called()).does("BYE")
 
 
+def is_seen_at(address):
+    """The phone's NAT has this address from now on, and no other."""
+    run(f"""ip address add {address}/24 dev switch; nft 'flush ruleset; add table ip door
+        add chain ip door out {{ type filter hook postrouting priority 0; }}
+        add chain ip door in {{ type filter hook prerouting priority 0; }}
+        add rule ip door out udp sport 5100 ip saddr set {address}
+        add rule ip door in udp dport 5100 ip daddr {address} ip daddr set {HERE} accept
+        add rule ip door in udp dport 5100 ip daddr != {HERE} drop'""")
+
+
+async def pin(scene, called=False):
+    """A caller shows his password anew; a callee has shown none, and his old address is asked."""
+    is_seen_at("10.9.0.101")
+    await scene.registered()
+    call = await (scene.is_called() if called else scene.talks(scene.phone))
+    await scene.phone.says("talks")
+    is_seen_at("10.9.0.102")
+    scene.since = time.monotonic()
+    for order, offer in ("hold", "a=sendonly"), ("resume", "a=sendrecv"):
+        before = call.count("INVITE", offer)
+        scene.phone.order(order)
+        await until(order, lambda: call.count("INVITE", offer) > before)
+        scene.then(order)
+        await asyncio.sleep(1)  # it drops orders until it has its answer
+    await scene.kept(call)
+
+
+async def pin_called(scene):
+    await pin(scene, True)
+
+
 async def play(story, make, virtual, site):
     await story(Scene(site, make, virtual))
     await site.rest()
@@ -296,7 +327,7 @@ ALL = Pjsip, Linphone, Chromium
 FIVE = *ALL, Sipjs, Baresip
 BY_ADDRESS = {c1: ALL, c2: ALL, c3: ALL, c4: [Chromium], c5: FIVE, c6: [*ALL, Sipjs], c7: ALL, c8: ALL, c9: [Pjsip]}
 BY_ADDRESS.update({c4_called: [Chromium], c3_idle: [Linphone], c20_moved: ALL, c20_cut: [Linphone]})
-BY_ADDRESS.update({c18_asked: FIVE, c4_unwoken: [Chromium]})
+BY_ADDRESS.update({c18_asked: FIVE, c4_unwoken: [Chromium], pin: [BaresipUdp], pin_called: [BaresipUdp]})
 BY_DNS = {c1: ALL, c14: [Pjsip]}
 SCENES = {
     f"{story.__name__}-{make.__name__.lower()}{'' if virtual else '-srv'}": partial(play, story, make, virtual)

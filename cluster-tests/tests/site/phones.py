@@ -8,7 +8,7 @@ import re
 import wave
 from pathlib import Path
 
-from hosts import HERE, PASSWORD, PATIENCE, PORTS, spawn, until, written
+from hosts import HERE, PASSWORD, PATIENCE, PORTS, VIRTUAL, spawn, until, written
 
 TESTS = Path(__file__).parent.parent
 
@@ -110,8 +110,9 @@ class Baresip(Phone):
     """It comes back with its next refresh and no sooner, so it asks for the shortest time."""
 
     by = "tcp"
-    ORDERS = dict(call="dial")
+    ORDERS, WAY = dict(call="dial", answer="accept"), ""
     SAYS = dict(registered=r"200 OK\n(?:.+\n)*CSeq: \d+ REGISTER", talks="Call established", acks=r"(?m)^ACK sip:10\.9\.0\.\d\d?:")
+    SAYS.update(rings="Incoming call")
 
     async def start(self, site):
         with wave.open("silence.wav", "w") as sound:
@@ -122,7 +123,7 @@ class Baresip(Phone):
             "module_tmp account.so\nmodule_app menu.so\nmodule_app ctrl_tcp.so\nctrl_tcp_listen 127.0.0.1:4444\n"
             "audio_source aufile,silence.wav\naudio_player aufile,heard.wav\n"
         )
-        Path("accounts").write_text(f"<sip:alice@example.com;transport=tcp>;regint=60;auth_pass={PASSWORD}\n")
+        Path("accounts").write_text(f"<sip:alice@example.com;transport={self.by}>{self.WAY};regint=60;auth_pass={PASSWORD}\n")
         self.process = spawn(self.log, "stdbuf", "-oL", "baresip", "-s", "-f", os.getcwd())
         await until("it is ready", lambda: "is ready" in written(self.log))
         _, self.control = await asyncio.open_connection("127.0.0.1", 4444)
@@ -130,3 +131,7 @@ class Baresip(Phone):
     def order(self, what, of=""):
         said = json.dumps(dict(command=self.ORDERS.get(what, what), params=of))
         self.control.write(f"{len(said)}:{said},".encode())
+
+
+class BaresipUdp(Baresip):
+    by, WAY = "udp", f';outbound="sip:{VIRTUAL}"'

@@ -17,7 +17,7 @@ pub enum Pin {
     None,
 }
 
-/// What a node grants. Numbers of calls are split evenly among its shards, rounded up.
+/// What a node grants. Large numbers of calls are split evenly among its shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Shares {

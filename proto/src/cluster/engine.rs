@@ -216,7 +216,7 @@ impl<H> Cluster<H> {
         }
     }
 
-    /// A phone has left its connection to this node, and registered by another.
+    /// A phone has left its connection to this node, or an address that it may have had has moved.
     pub fn on_left(&mut self, node: NodeId, now: Instant) {
         let member = self.ground.view().node(node).map(|info| info.id);
         if let Some(member) = member {

@@ -31,3 +31,14 @@ pub struct SourceSummary {
     /// Calls of its that run at this shard.
     pub calls: u32,
 }
+
+/// How many calls a shard has, as it tells the others of its node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CallCounts {
+    pub(crate) shard: u16,
+    pub(crate) all: u32,
+    /// By a hash of their source.
+    pub(crate) callers: Vec<(u64, u32)>,
+    /// Who is not named has none.
+    pub(crate) is_whole: bool,
+}

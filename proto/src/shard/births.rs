@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::calls::{Calls, Place};
+use super::calls::{Caller, Calls, Place};
 use super::ground::Ground;
 use super::ground::gate::Held;
 use super::live::LiveCall;
@@ -19,7 +19,6 @@ use crate::app::{AnyApp, Books, Source};
 use crate::base::flow::Flow;
 use crate::base::ids::CallId;
 use crate::base::limits::HELD_OUTPUTS_MAX;
-use crate::base::shares::Net;
 use crate::base::time::Instant;
 use crate::cluster::PROVEN;
 use crate::cluster::policy::AlonePolicy;
@@ -117,10 +116,10 @@ pub(super) fn begin(
         refuse_rival(ground, &newborn.invite, &newborn.flow, proof.is_some());
         return None;
     }
-    let source = newborn.flow.remote.ip();
+    let source = calls.caller(newborn.flow.remote.ip());
     let full = ground.has_enough_legless(calls.legless()) && app.lingers();
     let full = full.then_some("legless_calls");
-    if let Some(why) = full.or_else(|| refusal(ground, calls, &birth, &newborn)) {
+    if let Some(why) = full.or_else(|| refusal(ground, (calls, source), &birth, &newborn)) {
         ground.turn_down(&newborn.invite, &newborn.flow, 503, why);
         ground.answer_busy(&newborn.invite, &newborn.flow);
         return None;
@@ -246,7 +245,7 @@ pub(super) fn serving(
 /// Why a birth must not be now: its name in the counters.
 fn refusal(
     ground: &mut Ground,
-    calls: &Calls,
+    (calls, source): (&Calls, Caller),
     birth: &Birth,
     newborn: &Newborn,
 ) -> Option<&'static str> {
@@ -261,9 +260,9 @@ fn refusal(
     } else {
         let Newborn { flow, invite, .. } = newborn;
         let crowded = cluster.held_in_all() >= HELD_OUTPUTS_MAX / 4 * 3;
-        let counted = (calls.of_source(Net::source(flow.remote.ip())), calls.live());
+        let counted = calls.counted(source);
         let gate = (crowded && ground.sources.is_heavy(flow)).then_some("gate");
-        gate.or(calls.no_setup(flow.remote.ip()))
+        gate.or(calls.no_setup(source))
             .or_else(|| ground.no_room(flow, invite, counted))
     }
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::ShardConfig;
 use super::asks::Asks;
 use super::births;
-use super::calls::{self, Calls};
+use super::calls::{self, Calls, Siblings};
 use super::duties::Duties;
 use super::farewells::Farewells;
 use super::front::backlog::Backlog;
@@ -76,12 +76,15 @@ impl Shard {
         let books = Books::new(config.apps.peers());
         let joining = Joining(config.joined_by);
         let streams = Streams::new(hasher, config.move_rate);
+        let shares = config.apps.granted();
+        let siblings = shares.and_then(|one| Siblings::new(one, config.shard, config.shards));
+        let calls = Calls::new(hasher, &config.sealer, siblings);
         let ground = Ground::new(config, hasher, rng);
         Self {
             duties: Duties::new(&ground, &books, joining.0),
             whereabouts: Whereabouts::new(&books),
             ground,
-            calls: Calls::new(hasher),
+            calls,
             books,
             moves: Moves::NONE,
             streams,
@@ -205,6 +208,8 @@ impl Shard {
             Input::Overloaded(overloaded) => self.ground.sources.set_overloaded(overloaded, now),
             Input::Room(bytes) => self.ground.sources.room = bytes,
             Input::Ban(ban) => self.ground.hear_ban(ban, now),
+            Input::Counts(counts) => self.calls.hear(&counts),
+            Input::Arrived(listener) => self.ground.on_arrived(listener, now),
             Input::Renamed(me) => self.ground.cluster.on_renamed(me, now),
             Input::TaskDone {
                 key,
@@ -272,7 +277,12 @@ impl Shard {
             }
             match self.ground.cluster.poll_effect(now) {
                 Some(effect) => self.on_effect(effect, now),
-                None => return self.books.tell(now).map(Output::Peers),
+                None => {
+                    return self
+                        .calls
+                        .tell(now)
+                        .or_else(|| self.books.tell(now).map(Output::Peers));
+                }
             }
         }
     }

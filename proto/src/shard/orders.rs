@@ -43,6 +43,7 @@ pub(super) fn begin(
         ground.searches.may_reach(&hop).map_err(nowhere)?;
     }
     let source = remote.map_or_else(|| stand_in(ground, &hop), |remote| remote.ip());
+    let source = calls.caller(source);
     if let Some(why) = calls.no_setup(source) {
         return Err(BeginError::TooMany(why.to_string()));
     }

@@ -130,6 +130,23 @@ fn a_phone_that_is_wanted_is_woken_when_its_member_is_silent() {
     assert!(world.woken.contains(&(1, line.flow)));
 }
 
+#[test]
+fn a_phone_in_a_silent_call_is_woken_when_the_address_has_moved() {
+    let mut world = World::new(3, &Replication::default(), |_, meta| {
+        meta.sip.insert(1, format!("tcp://{}", address(0)).into());
+    });
+    let line = talks(&mut world, "Allow: UPDATE, BYE\n");
+    world.give(1, Input::Arrived(1));
+    world.pass(40 * SECOND);
+    assert_eq!(world.owners(), [0], "who is heard keeps his calls");
+    world.kill(0);
+    world.pass(SECOND);
+    assert!(world.woken.is_empty());
+    world.give(1, Input::Arrived(1));
+    world.pass(500 * MS);
+    assert!(world.woken.contains(&(1, line.flow)));
+}
+
 /// Phones are quicker than membership: one is back before anybody knows that its member has died.
 #[test]
 fn a_phone_that_is_back_at_once_finds_its_call_too() {

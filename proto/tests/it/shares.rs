@@ -3,6 +3,7 @@
 
 mod overheard;
 mod reflection;
+mod shards;
 
 use callring_proto::base::ids::CallId;
 use callring_proto::base::rng;

@@ -15,6 +15,7 @@ use callring_proto::base::flow::{Flow, Proven, Transport};
 use callring_proto::base::limits::T1_X64;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::view::View;
+use callring_proto::shard::Scope;
 use callring_proto::sip::locator::Sealer;
 use callring_proto::sip::stream::Assembler;
 use socket2::{SockRef, TcpKeepalive};
@@ -47,6 +48,8 @@ pub(super) struct Listener {
     pub(super) place: u16,
     pub(super) transport: Transport,
     pub(super) advertise: Arc<str>,
+    /// Its address, if that may go from machine to machine.
+    pub(super) moving: Option<IpAddr>,
     tls: Option<TlsAcceptor>,
     web: Option<Rules>,
     proxies: Vec<IpAddr>,
@@ -70,7 +73,10 @@ impl Listener {
         let clients = rules.clients_pem.as_deref();
         let secure = rules.transport.is_secure();
         let tls = secure.then(|| tls::acceptor(certificates, host, clients, sealer));
+        let bound = Some(rules.listen.ip()).filter(|address| !address.is_unspecified());
+        let address = bound.or_else(|| host.trim_matches(['[', ']']).parse().ok());
         let listener = Self {
+            moving: address.filter(|_| rules.scope != Scope::Node),
             place,
             transport: rules.transport,
             tls: tls.transpose()?,

@@ -238,6 +238,10 @@ impl Streams {
         });
         let mut tasks = vec![pulse.abort_handle()];
         for Shut { listener, socket } in doors.shut {
+            if let Some(address) = listener.moving {
+                let watching = standing::watch_arrival(hall.clone(), listener.place, address);
+                tasks.push(tokio::spawn(watching).abort_handle());
+            }
             let (hall, views) = (hall.clone(), views.clone());
             let serving = tokio::spawn(accept::serve(hall, listener, socket, views));
             tasks.push(serving.abort_handle());

@@ -1,4 +1,4 @@
-//! Which connections stand, for whoever looks inside; and which of them have lost their address.
+//! Which connections stand, for whoever looks inside; which addresses have left, and have come.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -9,13 +9,17 @@ use std::time::Duration;
 
 use callring_proto::base::flow::Flow;
 use callring_proto::base::time::Instant;
-use callring_proto::io::FlowEnd;
+use callring_proto::io::{FlowEnd, Input};
 
+use super::Hall;
 use super::admission::Place;
 use super::writer::Ending;
+use crate::runtime::shard_loop::LocalInput;
 
 /// So often it is looked whether the addresses of connections are still here.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The same for one that may come: phones wait for that.
+const AWAIT_EVERY: Duration = Duration::from_millis(100);
 
 /// A connection that stands.
 #[derive(Clone, Debug)]
@@ -96,6 +100,26 @@ impl List {
             age: now.since(entry.since),
         });
         all.collect()
+    }
+}
+
+/// Tells a shard whenever the address of a listener comes to this machine (FLOWS.md F4.6).
+pub(super) async fn watch_arrival(hall: Arc<Hall>, listener: u16, address: IpAddr) {
+    let mut was_away = false;
+    loop {
+        let is_away = has_left(address);
+        if was_away
+            && !is_away
+            && let Some(port) = hall.ports.first()
+        {
+            // An error: the shard has ended.
+            let _ = port
+                .local
+                .send(LocalInput::Input(Input::Arrived(listener)))
+                .await;
+        }
+        was_away = is_away;
+        tokio::time::sleep(if is_away { AWAIT_EVERY } else { LOOK_EVERY }).await;
     }
 }
 

@@ -1,5 +1,5 @@
-//! Members that are silent, and whose phones have registered elsewhere: phones are seconds quicker
-//! than membership, and wait for their calls (FLOWS.md F4.6).
+//! Members that are silent, and whose phones or address have gone elsewhere: that is seconds
+//! quicker than membership, and phones wait for their calls (FLOWS.md F4.6).
 //!
 //! It only says when heirs begin. Whether they may is decided as for any claim, by each holder's
 //! own evidence.

@@ -11,6 +11,7 @@
 //! | `sizes` | calls that move, those at rest, and those that have ended |
 //! | `place` | what they know of one call |
 //! | `setups` | calls in set-up, counted per source: what a flood would grow |
+//! | `siblings` | how many the node's other shards have, where caps are small |
 //! | `settle` | a call does all that it wants, what it says leaves, the tables follow |
 //! | `inputs` | what comes to a call: messages, signals, time, tasks |
 //! | `rest` | when a call goes to rest, and what wakes it |
@@ -25,11 +26,13 @@ mod place;
 mod rest;
 mod settle;
 mod setups;
+mod siblings;
 mod sizes;
 mod table;
 mod takeover;
 
-pub(super) use self::place::Place;
+pub(super) use self::place::{Caller, Place};
+pub(super) use self::siblings::Siblings;
 pub(super) use self::table::Calls;
 use super::ground::Ground;
 use super::live::LiveCall;

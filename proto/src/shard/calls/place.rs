@@ -1,11 +1,13 @@
 //! What the tables know of a call that moves. Only this part can change it: a call that runs can't
 //! get out of step with what finds and counts it.
 
-use std::net::IpAddr;
-
 use crate::base::time::Instant;
 use crate::sip::transaction::key::TransactionKey;
 use crate::wire::Outcome;
+
+/// A keyed hash of a source, the same at all shards; never 0.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::shard) struct Caller(pub(super) u32);
 
 /// What finds a call, and what it counts as.
 #[derive(Debug, Default)]
@@ -15,9 +17,7 @@ pub(in crate::shard) struct Place {
     /// What the holders of its birth notice were told of that transaction.
     pub(super) told: Option<Outcome>,
     /// Whose set-up it counts as.
-    pub(super) source: Option<IpAddr>,
-    /// A keyed hash of that.
-    pub(super) setup: u32,
+    pub(super) source: Option<Caller>,
     /// It counts at its position, and with its peers.
     pub(super) counted: bool,
     /// It counts as one that has no leg.
@@ -32,7 +32,7 @@ pub(in crate::shard) struct Place {
 
 impl Place {
     /// That of a call which begins: by an INVITE of this transaction if somebody else's began it.
-    pub(in crate::shard) fn new(invite: Option<TransactionKey>, source: IpAddr) -> Self {
+    pub(in crate::shard) fn new(invite: Option<TransactionKey>, source: Caller) -> Self {
         Self {
             invite,
             source: Some(source),

@@ -8,12 +8,15 @@ use std::net::IpAddr;
 
 use super::setups::Setups;
 use super::sizes::{Resting, Sizes};
+use super::{Caller, Siblings};
 use crate::base::ids::CallId;
 use crate::base::map::{KeyedState, Map, guarded};
 use crate::base::shares::Net;
 use crate::base::time::Instant;
+use crate::io::{CallCounts, Output};
 use crate::shard::live::LiveCall;
 use crate::sip::dialog::{Orientation, Stage};
+use crate::sip::locator::Sealer;
 use crate::sip::transaction::key::TransactionKey;
 
 /// The tables.
@@ -31,7 +34,9 @@ pub(in crate::shard) struct Calls {
     pub(super) spent: VecDeque<(CallId, Instant)>,
     /// The same by caller: see [`super::Place::caller`].
     callers: Map<u64, u32>,
-    hasher: KeyedState,
+    /// Makes a [`Caller`].
+    common: KeyedState,
+    siblings: Option<Box<Siblings>>,
     setups: Setups,
     deadlines: BTreeSet<(Instant, CallId)>,
     /// When what was due was looked at last. What is left of it since waits for its turn; nobody
@@ -49,7 +54,12 @@ pub(in crate::shard) struct Entries {
 }
 
 impl Calls {
-    pub(in crate::shard) fn new(hasher: KeyedState) -> Self {
+    pub(in crate::shard) fn new(
+        hasher: KeyedState,
+        sealer: &Sealer,
+        siblings: Option<Box<Siblings>>,
+    ) -> Self {
+        let secret = |name: &[u8]| u64::try_from(sealer.fingerprint(&[name]) >> 64).unwrap_or(0);
         Self {
             sizes: Sizes::new(hasher),
             invites: Map::with_hasher(hasher),
@@ -58,7 +68,8 @@ impl Calls {
             legless: 0,
             spent: VecDeque::new(),
             callers: Map::with_hasher(hasher),
-            hasher,
+            common: KeyedState::new(secret(b"caller 1"), secret(b"caller 2")),
+            siblings,
             setups: Setups::new(hasher),
             deadlines: BTreeSet::new(),
             looked: Instant::START,
@@ -131,22 +142,49 @@ impl Calls {
 
     /// How many of them a source has begun.
     pub(in crate::shard) fn of_source(&self, source: Net) -> u32 {
-        self.callers
-            .get(&spread(self.caller(source)))
-            .copied()
-            .unwrap_or(0)
+        let Caller(caller) = self.caller_of(source);
+        self.callers.get(&spread(caller)).copied().unwrap_or(0)
     }
 
-    fn caller(&self, source: Net) -> u32 {
-        u32::try_from(guarded(&source.bits(), &self.hasher) >> 32)
-            .unwrap_or(0)
-            .max(1)
+    /// For caps: how many a source has begun, how many there are, and whether these are the numbers
+    /// of the whole node.
+    pub(in crate::shard) fn counted(&self, Caller(caller): Caller) -> (u32, u32, bool) {
+        let own = self.callers.get(&spread(caller)).copied().unwrap_or(0);
+        let Some(siblings) = &self.siblings else {
+            return (own, self.live, false);
+        };
+        let (theirs, all) = siblings.count(spread(caller));
+        (
+            own.saturating_add(theirs),
+            self.live.saturating_add(all),
+            true,
+        )
     }
 
-    /// Why another call of `source` must not begin now: its name in the counters.
-    pub(in crate::shard) fn no_setup(&self, source: IpAddr) -> Option<&'static str> {
-        self.setups
-            .refusal(spread(self.caller(Net::source(source))))
+    /// Another shard says what it has.
+    pub(in crate::shard) fn hear(&mut self, counts: &CallCounts) {
+        if let Some(siblings) = &mut self.siblings {
+            siblings.hear(counts);
+        }
+    }
+
+    /// What another shard is to hear.
+    pub(in crate::shard) fn tell(&mut self, now: Instant) -> Option<Output> {
+        self.siblings.as_mut()?.tell(&self.callers, self.live, now)
+    }
+
+    pub(in crate::shard) fn caller(&self, address: IpAddr) -> Caller {
+        self.caller_of(Net::source(address))
+    }
+
+    fn caller_of(&self, source: Net) -> Caller {
+        let hash = guarded(&source.bits(), &self.common);
+        Caller(u32::try_from(hash >> 32).unwrap_or(0).max(1))
+    }
+
+    /// Why another call of a source must not begin now: its name in the counters.
+    pub(in crate::shard) fn no_setup(&self, Caller(caller): Caller) -> Option<&'static str> {
+        self.setups.refusal(spread(caller))
     }
 
     pub(in crate::shard) fn entries(&self) -> Entries {
@@ -166,11 +204,9 @@ impl Calls {
             self.invites.insert(invite.clone(), key);
         }
         let dialog = call.sip.first().dialog();
-        let caller = self.caller(Net::source(
-            call.place.source.unwrap_or(dialog.flow.remote.ip()),
-        ));
-        if call.place.source.is_some() {
-            call.place.setup = caller;
+        let source = call.place.source;
+        let Caller(caller) = source.unwrap_or_else(|| self.caller(dialog.flow.remote.ip()));
+        if source.is_some() {
             self.setups.begin(spread(caller));
         }
         if call.sip.ended().is_none() {
@@ -178,9 +214,10 @@ impl Calls {
             *self.positions.get_or_insert_with(key.position, || 0) += 1;
             self.live = self.live.saturating_add(1);
             let begun_by = match &call.lingering {
-                Some(lingering) => lingering.source.map(|one| self.caller(Net::source(one))),
+                Some(lingering) => lingering.source.map(|one| self.caller(one).0),
                 None => (dialog.orientation == Orientation::Uas).then_some(caller),
             };
+            self.note(begun_by.unwrap_or(0));
             if let Some(caller) = begun_by {
                 call.place.caller = caller;
                 *self
@@ -201,8 +238,8 @@ impl Calls {
         if call.place.counted {
             self.uncount(key, call.place.caller);
         }
-        if call.place.source.is_some() {
-            self.setups.end(spread(call.place.setup));
+        if let Some(Caller(source)) = call.place.source {
+            self.setups.end(spread(source));
         }
         self.drop_invite(key, call.place.invite.take());
         Some(call)
@@ -215,8 +252,8 @@ impl Calls {
         };
         let first = call.sip.first();
         let standing = first.dialog().stage != Stage::Early && !first.is_unacked();
-        if standing && call.place.source.take().is_some() {
-            self.setups.end(spread(call.place.setup));
+        if standing && let Some(Caller(source)) = call.place.source.take() {
+            self.setups.end(spread(source));
         }
         if call.place.legless != call.sip.is_legless() {
             call.place.legless = !call.place.legless;
@@ -232,7 +269,14 @@ impl Calls {
         ended
     }
 
+    fn note(&mut self, caller: u32) {
+        if let Some(siblings) = &mut self.siblings {
+            siblings.note(spread(caller));
+        }
+    }
+
     fn uncount(&mut self, key: CallId, caller: u32) {
+        self.note(caller);
         self.live = self.live.saturating_sub(1);
         for (counts, name) in [
             (&mut self.positions, key.position),
@@ -367,7 +411,11 @@ impl Calls {
 
     pub(in crate::shard) fn next_deadline(&self) -> Option<Instant> {
         let call = self.deadlines.first().map(|(at, _)| *at.max(&self.looked));
-        call.into_iter().chain(self.sizes.next_deadline()).min()
+        let next = call.into_iter().chain(self.sizes.next_deadline()).min();
+        match &self.siblings {
+            Some(siblings) => next.into_iter().chain(siblings.next_deadline()).min(),
+            None => next,
+        }
     }
 }
 

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::Ground;
-use crate::base::flow::Flow;
+use crate::base::flow::{Flow, Transport};
 use crate::base::ids::{CallId, NodeId};
 use crate::base::time::Instant;
 use crate::io::Output;
@@ -31,14 +31,27 @@ impl Ground {
         if proxied {
             return;
         }
-        let url = format!("{}://{}", flow.transport().uri_name(), flow.advertise);
+        for member in self.known_by(flow.transport(), &flow.advertise) {
+            self.tell_dead(member, flow.clone(), key);
+        }
+    }
+
+    fn known_by(&self, transport: Transport, advertise: &str) -> Vec<NodeId> {
+        let url = format!("{}://{advertise}", transport.uri_name());
         let known_by_it = self.view.live().filter(|info| {
             let mut urls = info.meta.sip.iter();
             urls.any(|one| **one == *url)
         });
-        let members: Vec<_> = known_by_it.map(|info| info.id.node).collect();
-        for member in members {
-            self.tell_dead(member, flow.clone(), key);
+        known_by_it.map(|info| info.id.node).collect()
+    }
+
+    /// A listener's address has come here: whoever had it has lost its phones (FLOWS.md F4.6).
+    pub(in crate::shard) fn on_arrived(&mut self, listener: u16, now: Instant) {
+        let Some(listener) = self.listener(listener) else {
+            return;
+        };
+        for member in self.known_by(listener.transport, &listener.advertise) {
+            self.cluster.on_left(member, now);
         }
     }
 

@@ -338,18 +338,19 @@ impl Ground {
         why
     }
 
-    /// Why it has no room for one, where the source has `own` of `all` calls. If it has, the call
-    /// is charged to its source.
+    /// Why it has no room for one, where the source has `own` of `all` calls of this shard, or
+    /// `of_node`. If it has, the call is charged to its source.
     pub(in crate::shard) fn no_room(
         &mut self,
         flow: &Flow,
         invite: &Message,
-        (own, all): (u32, u32),
+        (own, all, of_node): (u32, u32, bool),
     ) -> Option<&'static str> {
         let shares = self.apps.granted()?;
         let sender = self.sources.table.find(Net::source(flow.remote.ip()))?;
+        let parts = if of_node { 1 } else { self.shards };
         let is_full = |calls, most: Option<u32>| {
-            most.is_some_and(|most| calls >= most.div_ceil(self.shards.into()))
+            most.is_some_and(|most| calls >= most.div_ceil(parts.into()))
         };
         let (most, favour) = match sender.rank {
             Rank::Stranger => (
@@ -361,7 +362,8 @@ impl Ground {
         };
         // A source may take as much as is left (Choudhury and Hahne's dynamic thresholds): the
         // fuller it gets the less, and something is always left for the next one.
-        let taken = (sender.bytes + u64::from(own) * RESTING_BYTES) / u64::from(favour);
+        let here = u64::from(own) * u64::from(parts) / u64::from(self.shards);
+        let taken = (sender.bytes + here * RESTING_BYTES) / u64::from(favour);
         let room = self.sources.room / u64::from(self.shards);
         if is_full(own, most) {
             Some("calls_per_source")

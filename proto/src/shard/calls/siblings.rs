@@ -1,0 +1,114 @@
+//! How many calls the other shards of this node have. Calls fall to shards by chance, so a large
+//! cap can be split among them; a small one would refuse the second call of four.
+//!
+//! Touches its own tables only, and knows of calls nothing but numbers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::base::map::Map;
+use crate::base::shares::Shares;
+use crate::base::time::{Duration, Instant};
+use crate::io::{CallCounts, Input, Output};
+
+/// From so many calls for each shard on a cap is split: chance makes a tenth of it, or less.
+const SPLIT_FROM: u32 = 500;
+/// So often all is said anew: a word is dropped where its shard is behind.
+const ANEW: Duration = Duration::from_secs(5);
+
+/// What the others have said, and what they are to hear.
+pub(in crate::shard) struct Siblings {
+    me: u16,
+    shards: u16,
+    /// By shard: all its calls, and those of each caller.
+    heard: BTreeMap<u16, (u32, BTreeMap<u64, u32>)>,
+    /// Callers of whom there is news.
+    changed: Vec<u64>,
+    anew: Option<Instant>,
+    unsaid: Vec<Output>,
+}
+
+impl Siblings {
+    /// None, unless somebody has set a small cap.
+    pub(in crate::shard) fn new(shares: &Shares, me: u16, shards: u16) -> Option<Box<Self>> {
+        let least = shares
+            .calls
+            .into_iter()
+            .chain(shares.calls_per_source)
+            .min()?;
+        (shards > 1 && least < SPLIT_FROM * u32::from(shards)).then(|| {
+            Box::new(Self {
+                me,
+                shards,
+                heard: BTreeMap::new(),
+                changed: Vec::new(),
+                anew: None,
+                unsaid: Vec::new(),
+            })
+        })
+    }
+
+    /// The calls of one caller, and those of all.
+    pub(super) fn count(&self, caller: u64) -> (u32, u32) {
+        let own = self
+            .heard
+            .values()
+            .filter_map(|(_, callers)| callers.get(&caller));
+        (own.sum(), self.heard.values().map(|(all, _)| all).sum())
+    }
+
+    pub(super) fn hear(&mut self, counts: &CallCounts) {
+        let (all, callers) = self.heard.entry(counts.shard).or_default();
+        *all = counts.all;
+        if counts.is_whole {
+            callers.clear();
+        }
+        for &(caller, calls) in &counts.callers {
+            match calls {
+                0 => callers.remove(&caller),
+                _ => callers.insert(caller, calls),
+            };
+        }
+    }
+
+    /// A call of this caller's has come or gone here.
+    pub(super) fn note(&mut self, caller: u64) {
+        self.changed.push(caller);
+    }
+
+    pub(super) fn tell(
+        &mut self,
+        callers: &Map<u64, u32>,
+        all: u32,
+        now: Instant,
+    ) -> Option<Output> {
+        let is_whole = self.anew.is_none_or(|at| at <= now);
+        if self.unsaid.is_empty() && (is_whole || !self.changed.is_empty()) {
+            if is_whole {
+                self.anew = Some(now + ANEW);
+                self.changed.extend(callers.keys());
+            }
+            let counted = |caller| (caller, callers.get(&caller).copied().unwrap_or(0));
+            let callers = self.changed.drain(..).map(counted).collect();
+            let counts = Arc::new(CallCounts {
+                shard: self.me,
+                all,
+                callers,
+                is_whole,
+            });
+            for shard in (0..self.shards).filter(|shard| *shard != self.me) {
+                let (input, fresh) = (Input::Counts(Arc::clone(&counts)), false);
+                self.unsaid.push(Output::Forward {
+                    shard,
+                    input,
+                    fresh,
+                });
+            }
+        }
+        self.unsaid.pop()
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.anew
+    }
+}
