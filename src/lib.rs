@@ -42,6 +42,7 @@ pub mod apps;
 mod files;
 mod memory;
 mod node;
+mod pipe;
 pub mod pki;
 mod runtime;
 mod shown;

@@ -474,6 +474,9 @@ pub struct Reloaded {
     /// How many users have a password there; none: nobody is asked for one.
     #[serde(default)]
     pub users: Option<usize>,
+    /// Secrets of applications, tokens and certificate of the API.
+    #[serde(default)]
+    pub files: Vec<String>,
 }
 
 /// Answer to `GET /v1/safe-to-stop`: the asked node alone.

@@ -25,7 +25,8 @@ use super::safety::{self, Holdings};
 use super::total::total;
 use super::verdict::{Evidence, judge};
 use crate::config::Setting;
-use crate::node::{AdminService, Node};
+use crate::exchange::Exchange;
+use crate::node::Node;
 
 /// Most calls of one list: its JSON stays below what a member takes as an answer.
 pub(crate) const CALLS_MAX: usize = 10_000;
@@ -57,6 +58,7 @@ pub struct Desk {
     started: Instant,
     health: Arc<Health>,
     pub(super) reload: Option<Reload>,
+    pub(super) exchange: Option<Arc<Exchange>>,
 }
 
 impl Desk {
@@ -66,12 +68,7 @@ impl Desk {
     #[must_use]
     pub fn open(node: &Node, about: About) -> Self {
         let desk = Self::at(Arc::new(node.clone()), about);
-        let service = desk.gather.clone();
-        let answer: AdminService = Arc::new(move |_asker, question| {
-            let gather = service.clone();
-            Box::pin(async move { gather.reply(&question).await })
-        });
-        node.set_admin_service(answer);
+        desk.answer_members(node);
         desk
     }
 
@@ -82,6 +79,7 @@ impl Desk {
             started: Instant::now(),
             health: Arc::default(),
             reload: None,
+            exchange: None,
         }
     }
 
@@ -414,6 +412,7 @@ impl Desk {
             node: self.gather.door.node_stats(),
             streams: self.gather.door.stream_stats(),
             summary: own.summary,
+            apps: self.app_figures(),
         }
     }
 

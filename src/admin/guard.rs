@@ -29,7 +29,7 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// Shards and members answer within six seconds, or are left out.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The name in the log of somebody who needs no token.
-const ANYBODY: &str = "-";
+pub(super) const ANYBODY: &str = "-";
 
 /// Where a request came from.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +79,7 @@ async fn pass(by: &str, remote: SocketAddr, request: Request, next: Next) -> Res
     response
 }
 
-async fn answer(request: Request, next: Next) -> Response {
+pub(super) async fn answer(request: Request, next: Next) -> Response {
     match timeout(ANSWER_TIMEOUT, next.run(request)).await {
         Ok(response) => response,
         Err(_) => Failure(StatusCode::REQUEST_TIMEOUT, "it took too long".into()).into_response(),
@@ -97,6 +97,20 @@ fn reads(method: &Method) -> bool {
 /// The name of who asks, or why they are not let in.
 fn admit<'a>(access: &'a Access, request: &Request) -> Result<&'a str, Failure> {
     let headers = request.headers();
+    no_page(access, headers)?;
+    let by = holder(access, request)?;
+    let is_json = |kind: String| kind.split(';').next().map(str::trim) == Some("application/json");
+    let marked =
+        headers.contains_key("x-callring") || one(headers, &CONTENT_TYPE).is_some_and(is_json);
+    if !reads(request.method()) && !marked {
+        let text = "send Content-Type: application/json, or an X-Callring header";
+        return Err(Failure(StatusCode::FORBIDDEN, text.into()));
+    }
+    Ok(by)
+}
+
+/// Refuses what a foreign page has made a browser ask.
+pub(super) fn no_page(access: &Access, headers: &HeaderMap) -> Result<(), Failure> {
     let refuse = |text: &str| Err(Failure(StatusCode::FORBIDDEN, text.to_owned()));
     let host = match one(headers, &HOST) {
         Some(host) if access.is_own(&host) => host,
@@ -105,14 +119,7 @@ fn admit<'a>(access: &'a Access, request: &Request) -> Result<&'a str, Failure> 
     if !is_from_here(headers, &host) {
         return refuse("requests of foreign web pages are refused");
     }
-    let by = holder(access, request)?;
-    let is_json = |kind: String| kind.split(';').next().map(str::trim) == Some("application/json");
-    let marked =
-        headers.contains_key("x-callring") || one(headers, &CONTENT_TYPE).is_some_and(is_json);
-    if !reads(request.method()) && !marked {
-        return refuse("send Content-Type: application/json, or an X-Callring header");
-    }
-    Ok(by)
+    Ok(())
 }
 
 /// Whether no web page is behind a request, or one of this very host.
@@ -133,14 +140,8 @@ fn holder<'a>(access: &'a Access, request: &Request) -> Result<&'a str, Failure>
     if access.tokens.is_empty() || open && reads(request.method()) {
         return Ok(ANYBODY);
     }
-    let shown = request.headers().get(AUTHORIZATION).and_then(|value| {
-        let (scheme, token) = value.as_bytes().split_at_checked(b"Bearer ".len())?;
-        scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token)
-    });
-    let Some(token) = shown.and_then(|shown| access.tokens.holder(shown)) else {
-        let text = "a token is needed: Authorization: Bearer TOKEN";
-        return Err(Failure(StatusCode::UNAUTHORIZED, text.into()));
-    };
+    let token = bearer(request.headers()).and_then(|shown| access.tokens.holder(shown));
+    let token = token.ok_or_else(no_token)?;
     if token.reads_only && !reads(request.method()) {
         return Err(Failure(
             StatusCode::FORBIDDEN,
@@ -148,6 +149,18 @@ fn holder<'a>(access: &'a Access, request: &Request) -> Result<&'a str, Failure>
         ));
     }
     Ok(&token.name)
+}
+
+pub(super) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
+    headers.get(AUTHORIZATION).and_then(|value| {
+        let (scheme, token) = value.as_bytes().split_at_checked(b"Bearer ".len())?;
+        scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token)
+    })
+}
+
+pub(super) fn no_token() -> Failure {
+    let text = "a token is needed: Authorization: Bearer TOKEN";
+    Failure(StatusCode::UNAUTHORIZED, text.into())
 }
 
 /// The value of a header that is there once, in lower case.

@@ -1,4 +1,5 @@
-//! Connections to the admin interface: plain or over TLS, so many at a time, none for long.
+//! Connections to the admin interface and the API: plain or over TLS, so many at a time, and no
+//! stranger's for long.
 //!
 //! A client that says nothing, says it slowly or does not read its answer costs a place for a while
 //! and nothing else; those on this machine have places of their own, so that a node under attack
@@ -16,6 +17,7 @@ use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -25,6 +27,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::access::Access;
 use super::desk::Desk;
+use super::door::Door;
 use super::guard::Remote;
 use super::places::{Places, Seat};
 use super::server::router;
@@ -52,9 +55,21 @@ pub async fn serve(
 ) -> io::Result<()> {
     let suffices = access.suffices(listener.local_addr()?);
     suffices.map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
-    let tls = access.tls().map(TlsAcceptor::from);
+    let tls = access.tls();
     let door = desk.gather.door.clone();
     let app = router(desk, Arc::new(access));
+    accept(("admin", listener), app, &*door, || tls.clone(), stop).await;
+    Ok(())
+}
+
+/// Serves `app` at the listener that logs call `what`.
+pub(super) async fn accept(
+    (what, listener): (&'static str, TcpListener),
+    app: Router,
+    door: &dyn Door,
+    tls: impl Fn() -> Option<Arc<ServerConfig>>,
+    stop: impl Future<Output = ()>,
+) {
     let mut places = Places::default();
     let (ending, ended) = watch::channel(());
     let mut connections = JoinSet::new();
@@ -70,15 +85,16 @@ pub async fn serve(
                 let (view, ip) = (door.view(), remote.ip().to_canonical());
                 let is_member = view.live().any(|member| member.cluster_addr.ip() == ip);
                 let Some(seat) = places.take(ip, is_member) else {
-                    tracing::warn!(%remote, "admin connection refused: too many are open");
+                    tracing::warn!(%remote, "{what} connection refused: too many are open");
                     continue;
                 };
                 let app = app.clone().layer(Extension(Remote(remote)));
                 let app = app.layer(from_fn_with_state(seat.clone(), answer));
-                let (tls, ended) = (tls.clone(), ended.clone());
+                let (tls, ended) = (tls().map(TlsAcceptor::from), ended.clone());
+                let _ = stream.set_nodelay(true); // it works without, only later
                 connections.spawn(async move {
                     tokio::select! {
-                        () = connection(stream, remote, tls, app, ended) => {}
+                        () = connection((what, stream, remote), tls, app, ended, &seat) => {}
                         () = seat.lost() => {}
                     }
                 });
@@ -88,7 +104,7 @@ pub async fn serve(
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "an admin connection can't be accepted; the node goes on listening"
+                    "an {what} connection can't be accepted; the node goes on listening"
                 );
                 sleep(PAUSE).await;
             }
@@ -96,43 +112,48 @@ pub async fn serve(
     }
     drop((listener, ending));
     while connections.join_next().await.is_some() {}
-    Ok(())
 }
 
 async fn connection(
-    stream: TcpStream,
-    remote: SocketAddr,
+    (what, stream, remote): (&str, TcpStream, SocketAddr),
     tls: Option<TlsAcceptor>,
     app: Router,
     ended: watch::Receiver<()>,
+    seat: &Seat,
 ) {
     let Some(tls) = tls else {
-        return speak(stream, app, ended).await;
+        return speak(stream, app, ended, Some(seat)).await;
     };
     let why = match timeout(HEAD_TIMEOUT, tls.accept(stream)).await {
-        Ok(Ok(stream)) => return speak(stream, app, ended).await,
+        Ok(Ok(stream)) => return speak(stream, app, ended, Some(seat)).await,
         Ok(Err(error)) => error.to_string(),
         Err(_) => "too slow".to_owned(),
     };
-    tracing::info!(%remote, why, "admin connection without TLS that both sides like");
+    tracing::info!(%remote, why, "{what} connection without TLS that both sides like");
 }
 
 /// HTTP/1.1 until the client goes, is too slow, or has been here for long.
 pub(super) async fn speak(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     app: Router,
     mut ended: watch::Receiver<()>,
+    seat: Option<&Seat>,
 ) {
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(app));
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(app))
+        .with_upgrades();
+    let aged = async {
+        sleep(LIFE).await;
+        !seat.is_some_and(Seat::is_known)
+    };
     tokio::pin!(connection);
     tokio::select! {
         // An error is the client's: it went away or spoke no HTTP, and has been told so.
         _ = connection.as_mut() => return,
-        () = sleep(LIFE) => {}
+        true = aged => {}
         // Only ever by the end of the sender.
         _ = ended.changed() => {}
     }
@@ -141,7 +162,8 @@ pub(super) async fn speak(
 }
 
 /// Who is being answered keeps its place.
-async fn answer(State(seat): State<Arc<Seat>>, request: Request, next: Next) -> Response {
+async fn answer(State(seat): State<Arc<Seat>>, mut request: Request, next: Next) -> Response {
+    request.extensions_mut().insert(seat.clone());
     seat.set_busy(true);
     let response = next.run(request).await;
     seat.set_busy(false);

@@ -1,6 +1,7 @@
 //! The Prometheus text of `/metrics` (exposition format 0.0.4), of this node alone. Pure: counters
 //! in, text out. Base units; `_total` for what only rises.
 
+mod apps;
 mod duties;
 pub(super) mod media;
 mod registrar;
@@ -41,6 +42,8 @@ pub(crate) struct Facts {
     pub(crate) node: NodeStats,
     /// Connections of phones.
     pub(crate) streams: StreamStats,
+    /// Applications that run elsewhere.
+    pub(crate) apps: Vec<crate::exchange::Figures>,
 }
 
 /// The text.
@@ -63,6 +66,7 @@ pub(crate) fn render(facts: &Facts) -> String {
     render_members(&mut text, facts);
     render_shell(&mut text, facts);
     streams::render(&mut text, &facts.streams, &facts.summary.flows);
+    apps::render(&mut text, &facts.apps);
     text.0
 }
 

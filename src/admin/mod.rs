@@ -8,6 +8,7 @@
 //! | `media` | media engines, and which drain |
 //! | `sources` | who sends how much, and who is banned |
 //! | `renew` | files that are read anew |
+//! | `exchanging` | what it does for remote applications |
 //! | `gather` | asks this node's shards and the other members, and answers theirs |
 //! | `health` | whether the shards answer, for whoever may ask |
 //! | `door` | what they need of a node |
@@ -15,6 +16,7 @@
 //! | `access`, `tokens` | what a network needs before it may ask |
 //! | `guard` | who is let in; who changed what |
 //! | `server` | routes, parameters, bodies |
+//! | `outside` | the `[api]` listener, for applications |
 //! | `client` | HTTP towards it |
 //! | `metrics`, `verdict`, `safety`, `total` | pure: counters to text, facts to a judgement, sums |
 //! | `names` | pure: what is said of names that two nodes have |
@@ -30,6 +32,7 @@ mod client;
 mod desk;
 mod door;
 mod duties;
+mod exchanging;
 mod flows;
 mod gather;
 mod guard;
@@ -39,6 +42,7 @@ mod listen;
 mod media;
 mod metrics;
 mod names;
+mod outside;
 mod places;
 mod registrations;
 mod renew;
@@ -55,6 +59,7 @@ pub use self::access::Access;
 pub use self::client::{Client, ClientError, Credentials};
 pub use self::desk::{About, Desk};
 pub use self::listen::serve;
+pub(crate) use self::outside::serve as serve_api;
 pub use self::renew::{Reload, Renewed};
 pub use self::tokens::Tokens;
 

@@ -14,6 +14,8 @@ const STRANGERS_MAX: usize = 128;
 const SOURCE_MAX: usize = 16;
 /// Connections of this machine.
 const LOCAL_MAX: usize = 128;
+/// Connections that the API has let in, beside those.
+const KNOWN_MAX: usize = 512;
 
 /// Those that are taken, the oldest first.
 #[derive(Default)]
@@ -30,12 +32,22 @@ enum Source {
 pub(super) struct Seat {
     source: Source,
     busy: AtomicBool,
+    known: AtomicBool,
     lost: Notify,
 }
 
 impl Seat {
     pub(super) fn set_busy(&self, busy: bool) {
         self.busy.store(busy, Ordering::Relaxed);
+    }
+
+    /// It counts for its source no more, and may stay.
+    pub(super) fn set_known(&self) {
+        self.known.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_known(&self) -> bool {
+        self.known.load(Ordering::Relaxed)
     }
 
     /// Until it is somebody else's.
@@ -55,6 +67,8 @@ impl Places {
         };
         self.0.retain(|seat| seat.strong_count() > 0);
         let taken = self.0.iter().filter_map(Weak::upgrade);
+        let is_full = taken.clone().filter(|seat| seat.is_known()).count() > KNOWN_MAX;
+        let taken = taken.filter(|seat| is_full || !seat.is_known());
         let own: Vec<_> = taken.clone().filter(|seat| seat.source == source).collect();
         if !is_local {
             let crowded = taken
@@ -74,6 +88,7 @@ impl Places {
         let seat = Arc::new(Seat {
             source,
             busy: AtomicBool::new(false),
+            known: AtomicBool::new(false),
             lost: Notify::new(),
         });
         self.0.push(Arc::downgrade(&seat));

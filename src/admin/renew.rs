@@ -10,10 +10,12 @@ use super::desk::Desk;
 pub type Reload = Arc<dyn Fn() -> Result<Renewed, String> + Send + Sync>;
 
 /// What was read anew, beside certificates.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Renewed {
     /// How many users have a password now; none: nobody is asked for one.
     pub users: Option<usize>,
+    /// Files of applications and of the API.
+    pub files: Vec<String>,
 }
 
 impl Desk {
@@ -39,6 +41,7 @@ impl Desk {
             name: view.name(view.me.node).to_string(),
             certificates: shown.map(line).collect(),
             users: renewed.users,
+            files: renewed.files,
         })
     }
 }

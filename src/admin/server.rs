@@ -34,7 +34,7 @@ const LINES_DEFAULT: usize = 100;
 
 /// All there is to ask for. Each request needs to say where it came from: `guard::Remote`.
 pub(super) fn router(desk: Desk, access: Arc<Access>) -> Router {
-    Router::new()
+    let router = Router::new()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics_text))
@@ -62,7 +62,16 @@ pub(super) fn router(desk: Desk, access: Arc<Access>) -> Router {
         .route("/v1/calls", get(calls))
         .route("/v1/calls/{key}", get(call))
         .route("/v1/calls/{key}/hangup", post(hangup))
-        .route("/v1/calls/{key}/signal", post(signal))
+        .route("/v1/calls/{key}/signal", post(signal));
+    or_refused(router)
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .layer(from_fn_with_state(access, guard))
+        .with_state(desk)
+}
+
+/// With an answer for all else.
+pub(super) fn or_refused<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Router<S> {
+    router
         .fallback(async || Failure(StatusCode::NOT_FOUND, "no such path".into()))
         .method_not_allowed_fallback(async || {
             Failure(
@@ -70,9 +79,6 @@ pub(super) fn router(desk: Desk, access: Arc<Access>) -> Router {
                 "this path takes another HTTP method".into(),
             )
         })
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .layer(from_fn_with_state(access, guard))
-        .with_state(desk)
 }
 
 /// A refusal with its status.
@@ -169,7 +175,7 @@ async fn safe_to_stop(State(desk): State<Desk>) -> Response {
 /// The parameters of a request's query, or why there are none.
 type Parameters = Result<Query<HashMap<String, String>>, QueryRejection>;
 /// The call that a path names, as it stands there.
-type Named = Result<Path<String>, PathRejection>;
+pub(super) type Named = Result<Path<String>, PathRejection>;
 
 async fn ring(State(desk): State<Desk>, query: Parameters) -> Result<Response, Failure> {
     let Query(mut query) = query.map_err(|error| bad(error.body_text()))?;
@@ -366,7 +372,7 @@ async fn deliver(desk: &Desk, key: Named, body: Bytes) -> Result<Response, Failu
     }
 }
 
-fn parse_named(key: Named) -> Result<CallId, Failure> {
+pub(super) fn parse_named(key: Named) -> Result<CallId, Failure> {
     let Path(key) = key.map_err(|error| bad(error.body_text()))?;
     parse_key(&key)
 }
@@ -382,6 +388,6 @@ fn nothing_left(query: &HashMap<String, String>) -> Result<(), Failure> {
     }
 }
 
-fn bad(text: impl Into<String>) -> Failure {
+pub(super) fn bad(text: impl Into<String>) -> Failure {
     Failure(StatusCode::BAD_REQUEST, text.into())
 }

@@ -1,4 +1,4 @@
-//! Tokens: who may ask the admin interface, and who may also change something. A token is never
+//! Tokens: who may ask the admin interface or the API, and what they may do. A token is never
 //! printed, logged or quoted in a complaint.
 
 use std::fmt;
@@ -24,6 +24,46 @@ pub(super) struct Token {
     secret: String,
     /// It changes nothing: right for Prometheus.
     pub(super) reads_only: bool,
+    /// At the API: its application, and what it may do there.
+    pub(super) app: String,
+    pub(super) rights: Vec<Right>,
+}
+
+/// What a token may do at the API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Right {
+    Work,
+    Call,
+    Signal,
+    Read,
+}
+
+impl Right {
+    pub(super) const fn word(self) -> &'static str {
+        match self {
+            Self::Work => "work",
+            Self::Call => "call",
+            Self::Signal => "signal",
+            Self::Read => "read",
+        }
+    }
+
+    fn of(word: &str) -> Option<Self> {
+        let all = [Self::Work, Self::Call, Self::Signal, Self::Read];
+        all.into_iter().find(|right| right.word() == word)
+    }
+}
+
+impl Token {
+    fn new(name: &str, secret: &str, reads_only: bool) -> Self {
+        Self {
+            name: name.to_owned(),
+            secret: secret.to_owned(),
+            reads_only,
+            app: String::new(),
+            rights: Vec::new(),
+        }
+    }
 }
 
 impl Tokens {
@@ -33,31 +73,48 @@ impl Tokens {
     /// # Errors
     /// What is wrong with which line, without quoting it.
     pub fn parse(text: &str) -> Result<Self, String> {
+        let shape = "`[NAME] TOKEN` or `NAME TOKEN read`";
+        Self::of_lines(text, shape, |words| match words {
+            [secret] => Some(Token::new(NAMELESS, secret, false)),
+            [name, secret] => Some(Token::new(name, secret, false)),
+            [name, secret, "read"] => Some(Token::new(name, secret, true)),
+            _ => None,
+        })
+    }
+
+    /// The same for the API: on each line `NAME TOKEN APP RIGHTS`.
+    pub(crate) fn parse_api(text: &str) -> Result<Self, String> {
+        let shape = "`NAME TOKEN APP RIGHTS`, with rights of work,call,signal,read";
+        Self::of_lines(text, shape, |words| {
+            let [name, secret, app, rights] = *words else {
+                return None;
+            };
+            Some(Token {
+                app: app.to_owned(),
+                rights: rights.split(',').map(Right::of).collect::<Option<_>>()?,
+                ..Token::new(name, secret, true)
+            })
+        })
+    }
+
+    fn of_lines(
+        text: &str,
+        shape: &str,
+        read: fn(&[&str]) -> Option<Token>,
+    ) -> Result<Self, String> {
         let lines = (1..).zip(text.lines().map(str::trim));
         let mut tokens: Vec<Token> = Vec::new();
         for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
             let words: Vec<&str> = line.split_ascii_whitespace().collect();
-            let (name, secret, reads_only) = match words[..] {
-                [secret] => (NAMELESS, secret, false),
-                [name, secret] => (name, secret, false),
-                [name, secret, "read"] => (name, secret, true),
-                _ => {
-                    return Err(format!(
-                        "line {number}: not `[NAME] TOKEN` or `NAME TOKEN read`"
-                    ));
-                }
-            };
+            let token = read(&words).ok_or_else(|| format!("line {number}: not {shape}"))?;
+            let Token { name, secret, .. } = &token;
             if secret.len() < TOKEN_CHARS_MIN || !is_plain(secret) || !is_plain(name) {
                 return Err(format!(
                     "line {number}: a token has at least {TOKEN_CHARS_MIN} printable characters, \
                      e.g. of `openssl rand -base64 32`"
                 ));
             }
-            tokens.push(Token {
-                name: name.to_owned(),
-                secret: secret.to_owned(),
-                reads_only,
-            });
+            tokens.push(token);
         }
         match tokens.len() {
             0 => Err("holds no token".to_owned()),
@@ -76,6 +133,12 @@ impl Tokens {
     #[must_use]
     pub fn first(&self) -> Option<&str> {
         self.0.first().map(|token| token.secret.as_str())
+    }
+
+    /// Whether a token of an earlier file has this right still.
+    pub(super) fn grant(&self, token: &Token, right: Right) -> bool {
+        let now = self.holder(token.secret.as_bytes());
+        now.is_some_and(|now| now.app == token.app && now.rights.contains(&right))
     }
 
     /// Whose token this is. How long that takes tells of the token's length at most.

@@ -21,7 +21,8 @@ pub(super) fn run(query: &Query, env: &Env) -> Outcome {
     });
     let users = state.users.iter();
     let users = users.map(|count| format!("users with a password: {count}"));
-    let lines: Vec<String> = lines.chain(users).collect();
+    let files = state.files.iter().map(|file| format!("{file}: read anew"));
+    let lines: Vec<String> = lines.chain(users).chain(files).collect();
     if lines.is_empty() {
         return output::result(&format!(
             "{} has nothing to read anew: no SIP certificates, and no users with passwords",

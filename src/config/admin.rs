@@ -33,19 +33,38 @@ pub struct TlsFiles {
     pub key: PathBuf,
 }
 
+impl super::Config {
+    /// Reads the files that `[api]` names.
+    pub(crate) fn api_access(&self) -> Result<Access, String> {
+        let Some(api) = &self.api else {
+            return Ok(Access::default());
+        };
+        let access = api.access_by(&self.name, Tokens::parse_api);
+        access.map_err(|error| error.to_string())
+    }
+}
+
 impl Admin {
     /// Reads the files that are named, for the node `name`.
     ///
     /// # Errors
     /// The first that is missing, open to others, or not what it should be.
     pub fn access(&self, name: &str) -> Result<Access, PkiError> {
+        self.access_by(name, Tokens::parse)
+    }
+
+    fn access_by(
+        &self,
+        name: &str,
+        parse: fn(&str) -> Result<Tokens, String>,
+    ) -> Result<Access, PkiError> {
         let wrong = |path: &Path, text: String| PkiError {
             path: path.into(),
             text,
         };
         let tokens = match &self.token_file {
             None => Tokens::default(),
-            Some(path) => Tokens::parse(&pki::secret(path)?).map_err(|why| wrong(path, why))?,
+            Some(path) => parse(&pki::secret(path)?).map_err(|why| wrong(path, why))?,
         };
         let access = Access::new(name, tokens);
         let Some(TlsFiles { cert, key }) = &self.tls else {

@@ -22,6 +22,7 @@ use super::words;
 use crate::apps::b2bua::Router as _;
 use crate::apps::b2bua::relay::Relay;
 use crate::apps::b2bua::routes::Routes;
+use crate::apps::remote::Remote;
 use crate::apps::{Answer, AnswerOptions, B2bua};
 use crate::media::EngineConfig;
 use crate::node::SipListener;
@@ -154,10 +155,16 @@ impl AppConfig {
         let answer = Answer::new(options).with_peers(routes.clone());
         let b2bua = B2bua::new(routes);
         let relay = Relay(b2bua.clone());
-        let apps = match self.kind {
-            AppKind::Answer | AppKind::Remote(_) => Apps::from(answer).with(b2bua),
-            AppKind::B2bua => Apps::from(b2bua).with(answer),
+        let router = Arc::new(self.routes.clone());
+        let remote = |one: &RemoteConfig| Remote::new(one.settings.clone(), router.clone());
+        let is_first = |one: &&RemoteConfig| one.settings.name == self.kind.name();
+        let apps = match self.remotes.iter().find(is_first) {
+            Some(first) => Apps::from(remote(first)).with(answer).with(b2bua),
+            None if self.kind == AppKind::Answer => Apps::from(answer).with(b2bua),
+            None => Apps::from(b2bua).with(answer),
         };
+        let others = self.remotes.iter().filter(|one| !is_first(one));
+        let apps = others.map(remote).fold(apps, Apps::with);
         let apps = self.tasks.iter().fold(apps, TaskConfig::add);
         let mut apps = apps
             .with(relay)

@@ -10,7 +10,7 @@ use super::draft::Draft;
 use super::place::Given;
 use super::tree::Section;
 use super::{routing, words};
-use crate::apps::remote::Settings;
+use crate::apps::remote::{Settings, check_commands};
 use crate::http::Url;
 
 /// Most applications, and most URLs of one.
@@ -135,6 +135,11 @@ impl Judge {
         let [secret_file, sounds, ca] = draft.files.each_ref().map(path);
         let pattern = |given| routing::pattern(Some(given), &mut self.problems);
         let dial_to = draft.dial_to.iter().filter_map(pattern).collect();
+        if let Some(given) = &draft.fallback
+            && let Err(why) = check_commands(&given.value.to_string())
+        {
+            self.problems.push(given.problem(why));
+        }
         let settings = Settings {
             name: self.app_name(&draft.name),
             timeout: Duration::from_millis(timeout_ms),

@@ -17,7 +17,7 @@ use crate::pki;
 pub struct Outlet {
     /// For what is not signed.
     pub client: Client,
-    secrets: Mutex<Secrets>,
+    pub(super) secrets: Mutex<Secrets>,
 }
 
 /// What requests are signed with: none, one, or two while one takes the other's place.

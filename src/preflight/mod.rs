@@ -9,6 +9,7 @@
 //! | `certificates` | what they are shown over TLS |
 //! | `targets` | where the names lead that calls go to |
 //! | `media` | media engines |
+//! | `remotes` | applications that run elsewhere |
 //! | `host` | limits of the machine |
 //!
 //! Looks and changes nothing. May use the configuration, certificates and the runtime's sockets.
@@ -20,6 +21,7 @@ mod media;
 mod names;
 mod ports;
 mod reach;
+mod remotes;
 mod targets;
 
 use std::time::SystemTime;
@@ -115,6 +117,7 @@ pub async fn look(config: &Config) -> Vec<Finding> {
     findings.extend(strangers(config));
     findings.extend(targets::look(config).await);
     findings.extend(media::look(config).await);
+    findings.extend(remotes::look(config).await);
     findings.extend(host::look(config));
     findings
 }

@@ -31,9 +31,11 @@ pub(super) async fn look(config: &Config) -> Vec<Finding> {
     if let Some(cluster) = &config.cluster {
         findings.push(udp_port("cluster port", cluster.listen, runs, config));
     }
-    let tried = TcpListener::bind(config.admin.listen).map(drop);
-    let address = format!("tcp {}", config.admin.listen);
-    findings.push(judge("admin port", &address, tried, runs, config));
+    let api = config.api.iter().map(|api| ("api port", api.listen));
+    for (what, listen) in [("admin port", config.admin.listen)].into_iter().chain(api) {
+        let tried = TcpListener::bind(listen).map(drop);
+        findings.push(judge(what, &format!("tcp {listen}"), tried, runs, config));
+    }
     findings
 }
 

@@ -11,11 +11,11 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use super::remote::Remotes;
 use super::settings::Settings;
 use super::{Own, log, manager, renew};
 use crate::admin::{About, Access, Desk, serve};
 use crate::config::{Config, Env, Setting, TaskConfig};
-use crate::exchange::Exchange;
 use crate::files;
 use crate::media::{self, Engines};
 use crate::pki::{self, Identity};
@@ -121,19 +121,15 @@ async fn live(
     own: Option<Own>,
 ) -> Outcome {
     let mut stop = Stop::listen()?;
-    let listen = config.admin.listen;
-    let admin = TcpListener::bind(listen).await;
-    let admin = admin.map_err(|error| format!("cannot listen on {listen} (admin): {error}"))?;
-    let admin_address = admin.local_addr().map_err(|error| error.to_string())?;
-    let scheme = if access.is_tls() { "https" } else { "http" };
-    let admin_url = format!("{scheme}://{admin_address}");
+    let (admin, admin_url) = admin_listener(&config, &access).await?;
+    let mut remotes = Remotes::prepare(&config).await?;
+    let exchange = remotes.exchange.clone();
     let cluster = identity
         .as_ref()
         .map(|identity| identity.secrets.cluster.clone());
     let engines = engines(&config, cluster.as_deref()).await?;
-    let exchange = Exchange::new(&config.app.remotes)?;
     let mut node_config = node_config(&config, identity, own)?;
-    node_config.tasks = media::with_sound(node_config.tasks, &engines, &exchange);
+    node_config.tasks = media::with_sound(exchange.tasks(node_config.tasks), &engines, &exchange);
     let about = About {
         cluster: cluster.unwrap_or_default(),
         copies: config.replication.copies,
@@ -147,12 +143,14 @@ async fn live(
         () = stop.wait() => return Ok(()),
     };
     let limit_s = config.stop_timeout.as_secs();
-    let (reload, renewing) = renew::begin(&node, config, stop.hangup.take());
+    let api_url = remotes.serve(&node);
+    let (reload, renewing) = renew::begin(&node, config, remotes, stop.hangup.take());
     let desk = Desk::open(&node, about).reloading(reload);
+    let desk = desk.exchanging(&node, exchange);
     let _watching = desk.watch_media(engines, &node);
     let (stopping, stopped) = watch::channel(());
     let serving = tokio::spawn(serve(admin, desk, access, ended(stopped)));
-    super::say(&ready_line(&node, &admin_url))?;
+    super::say(&ready_line(&node, &admin_url, api_url))?;
     manager::ready(&node);
 
     tokio::select! {
@@ -190,6 +188,17 @@ async fn engines(config: &Config, cluster: Option<&str>) -> Result<Engines, Stri
     opened.map_err(|error| format!("no socket for media engines: {error}"))
 }
 
+/// It, and its URL.
+async fn admin_listener(config: &Config, access: &Access) -> Result<(TcpListener, String), String> {
+    let listen = config.admin.listen;
+    let admin = TcpListener::bind(listen).await;
+    let admin = admin.map_err(|error| format!("cannot listen on {listen} (admin): {error}"))?;
+    let admin_address = admin.local_addr().map_err(|error| error.to_string())?;
+    let scheme = if access.is_tls() { "https" } else { "http" };
+    let admin_url = format!("{scheme}://{admin_address}");
+    Ok((admin, admin_url))
+}
+
 fn node_config(
     config: &Config,
     identity: Option<Identity>,
@@ -206,13 +215,14 @@ fn node_config(
 }
 
 /// The one line that says that the node serves, with the addresses that are really bound.
-fn ready_line(node: &Node, admin: &str) -> String {
+fn ready_line(node: &Node, admin: &str, api: Option<String>) -> String {
     let cluster = match node.cluster_addr() {
         Some(address) => address.to_string(),
         None => "-".into(),
     };
     let (name, sip) = (node.name(), node.sip_urls().join(","));
-    format!("ready name={name} sip={sip} cluster={cluster} admin={admin}")
+    let api = api.map(|url| format!(" api={url}")).unwrap_or_default();
+    format!("ready name={name} sip={sip} cluster={cluster} admin={admin}{api}")
 }
 
 async fn ended(mut stopped: watch::Receiver<()>) {

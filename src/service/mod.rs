@@ -1,23 +1,25 @@
 //! A node as a process, with an application of yours or the product's: configuration, keys, logs,
 //! the admin interface, signals, and the service manager, as `callring node` has them.
 //!
-//! ```no_run
-#![doc = include_str!("../../examples/digits.rs")]
-//! ```
-//!
 //! | file | what lives there |
 //! |---|---|
 //! | `settings` | a node's settings as flags |
 //! | `life` | start, the line that says so, signals, the end |
+//! | `remote` | what applications need that run elsewhere |
 //! | `renew` | certificates are read anew |
 //! | `log` | where logs go |
 //! | `manager` | what systemd is told |
+//!
+//! ```no_run
+#![doc = include_str!("../../examples/digits.rs")]
+//! ```
 //!
 //! Knows the public API of this crate. Decides nothing about calls.
 
 mod life;
 mod log;
 mod manager;
+mod remote;
 mod renew;
 mod settings;
 

@@ -10,6 +10,7 @@ use tokio::signal::unix::Signal;
 use tokio::task::AbortHandle;
 use tracing::{info, warn};
 
+use super::remote::{self, Remotes};
 use crate::Node;
 use crate::admin::{Reload, Renewed};
 use crate::config::{Config, UsersFile, certificate_files};
@@ -18,15 +19,20 @@ use crate::config::{Config, UsersFile, certificate_files};
 const LOOK: Duration = Duration::from_secs(30);
 
 /// Begins with it. What has them read anew, and what ends that.
-pub(super) fn begin(node: &Node, config: Config, hangup: Option<Signal>) -> (Reload, AbortHandle) {
+pub(super) fn begin(
+    node: &Node,
+    config: Config,
+    remotes: Remotes,
+    hangup: Option<Signal>,
+) -> (Reload, AbortHandle) {
     let config = Arc::new(config);
-    let reload = by(node, config.clone());
+    let reload = by(node, config.clone(), remotes);
     let watching = tokio::spawn(watch(reload.clone(), config, hangup));
     (reload, watching.abort_handle())
 }
 
 /// Reads them, and has the node show them.
-fn by(node: &Node, config: Arc<Config>) -> Reload {
+fn by(node: &Node, config: Arc<Config>, remotes: Remotes) -> Reload {
     let node = node.clone();
     Arc::new(move || {
         // All are read before anything is changed.
@@ -42,9 +48,13 @@ fn by(node: &Node, config: Arc<Config>) -> Reload {
             // Somebody writes it just now, most likely.
             return Err("the file of users names nobody".to_owned());
         }
+        let renew_remotes = remotes.read(&config)?;
         let shown = node.renew_certificates(&certificates);
         shown.map_err(|error| error.to_string())?;
+        renew_remotes();
+        let files = remote::files(&config).map(|file| file.display().to_string());
         let renewed = Renewed {
+            files: files.collect(),
             users: users.as_ref().map(Users::count),
         };
         if let Some(users) = users {
@@ -75,10 +85,10 @@ async fn watch(reload: Reload, config: Arc<Config>, mut hangup: Option<Signal>) 
         }
         known = now;
         match reload() {
-            Ok(_) => info!("SIP certificates and users were read anew"),
+            Ok(_) => info!("certificates, secrets and users were read anew"),
             Err(why) => warn!(
                 why,
-                "SIP certificates and users stay as they were: a new file is of no use"
+                "certificates, secrets and users stay as they were: a new file is of no use"
             ),
         }
     }
@@ -95,6 +105,7 @@ fn changed(config: &Config) -> Vec<Option<SystemTime>> {
         .users
         .iter()
         .filter_map(|users| users.path.clone());
+    let files = files.chain(remote::files(config).cloned());
     let times = files.chain(users).map(|file| {
         std::fs::metadata(file)
             .and_then(|data| data.modified())

@@ -55,6 +55,7 @@ fn facts() -> Facts {
     Facts {
         version: "0.1.0".into(),
         uptime_s: 90,
+        apps: Vec::new(),
         summary: Summary {
             calls_owned: 1,
             calls_replica: 2,

@@ -1,9 +1,9 @@
 //! WebSockets (RFC 6455, RFC 7118): the request that opens one, and one SIP message in each of
 //! their messages. Bytes in, bytes out; knows no socket.
 
-use std::io::{self, Read, Write};
+use std::io;
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::Bytes;
 use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
 use tungstenite::handshake::server::{ErrorResponse, Request, Response};
 use tungstenite::http::{HeaderValue, StatusCode, header};
@@ -11,6 +11,8 @@ use tungstenite::protocol::frame::Frame;
 use tungstenite::protocol::frame::coding::{Data, OpCode};
 use tungstenite::protocol::{Message, WebSocket, WebSocketConfig};
 use tungstenite::{Error, accept_hdr_with_config};
+
+use crate::pipe::Pipe;
 
 /// Largest head of the request that opens a WebSocket.
 pub(super) const HEAD_BYTES_MAX: usize = 8 << 10;
@@ -30,35 +32,6 @@ pub(super) struct Rules {
     pub(super) path: Option<String>,
     /// Pages that may; empty: all. Who is no browser names none.
     pub(super) origins: Vec<String>,
-}
-
-/// What has come and what is to go, where a socket would be.
-#[derive(Debug, Default)]
-struct Pipe {
-    came: BytesMut,
-    goes: Vec<u8>,
-}
-
-impl Read for Pipe {
-    fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
-        if self.came.is_empty() {
-            return Err(io::ErrorKind::WouldBlock.into());
-        }
-        let length = room.len().min(self.came.len());
-        self.came.copy_to_slice(&mut room[..length]);
-        Ok(length)
-    }
-}
-
-impl Write for Pipe {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.goes.extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 /// A WebSocket that is open.

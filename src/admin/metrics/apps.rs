@@ -1,0 +1,52 @@
+//! Metrics of applications that run elsewhere.
+
+use super::Text;
+use crate::exchange::Figures;
+
+type Gauge = (&'static str, &'static str, fn(&Figures) -> usize);
+
+const GAUGES: [Gauge; 4] = [
+    ("app_asked", "Questions under way.", |app| app.asked),
+    ("app_waiting", "Events in line for a try.", |app| {
+        app.waiting
+    }),
+    ("app_urls_down", "URLs that are only probed.", |app| {
+        app.urls_down
+    }),
+    ("app_workers", "Workers connected to this node.", |app| {
+        app.workers
+    }),
+];
+
+pub(super) fn render(text: &mut Text, apps: &[Figures]) {
+    if apps.is_empty() {
+        return;
+    }
+    for (name, help, figure) in GAUGES {
+        text.gauge(name, help);
+        for one in apps {
+            text.sample(name, &[("app", one.app)], figure(one));
+        }
+    }
+    for (name, help, of_tries) in [
+        ("app_tries_total", "Tries to ask an application.", true),
+        ("app_events_total", "What has become of events.", false),
+    ] {
+        text.counter(name, help);
+        for Figures { app, tally, .. } in apps {
+            let counts = if of_tries {
+                &tally.tries
+            } else {
+                &tally.events
+            };
+            for (outcome, count) in counts {
+                text.sample(name, &[("app", app), ("outcome", outcome)], count);
+            }
+        }
+    }
+    let name = "app_answer_seconds_total";
+    text.counter(name, "Time that the answered tries have taken.");
+    for Figures { app, tally, .. } in apps {
+        text.sample(name, &[("app", app)], tally.answering.as_secs_f64());
+    }
+}

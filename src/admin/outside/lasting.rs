@@ -1,0 +1,114 @@
+//! Requests that stay: the opening of a worker's WebSocket, and a stream of events. Each ends with
+//! its token. Must not know what goes over them.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::Extension;
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::{Path, Request, State};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, SEC_WEBSOCKET_PROTOCOL};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use hyper::body::Frame;
+use hyper_util::rt::TokioIo;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tungstenite::handshake::server::create_response_with_body;
+
+use super::Api;
+use super::pass::Pass;
+use crate::admin::server::{Failure, Named, bad};
+use crate::admin::tokens::Right;
+use crate::exchange::Worker;
+
+const PROTOCOL: &str = "callring.1";
+/// A remark so often keeps proxies from closing a quiet stream, and finds who has gone.
+const REMARK: Duration = Duration::from_secs(15);
+
+pub(super) async fn worker(
+    State(api): State<Api>,
+    Extension(pass): Extension<Pass>,
+    name: Named,
+    request: Request,
+) -> Result<Response, Failure> {
+    let Path(name) = name.map_err(|error| bad(error.body_text()))?;
+    let app = pass.app(&api.exchange, Some(&name), Right::Work)?;
+    if !app.config.urls.is_empty() {
+        let why = format!("[app.{name}] has a `url`, so no worker would be asked");
+        return Err(Failure(StatusCode::CONFLICT, why));
+    }
+    let response = create_response_with_body(&request, Body::empty);
+    let mut response = response.map_err(|error| bad(error.to_string()))?;
+    let offered = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL).iter();
+    let mut offered = offered.flat_map(|list| list.to_str().unwrap_or_default().split(','));
+    if !offered.any(|one| one.trim() == PROTOCOL) {
+        return Err(bad(format!("offer the subprotocol {PROTOCOL}")));
+    }
+    response
+        .headers_mut()
+        .insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(PROTOCOL));
+    let worker = Worker::join(api.exchange, app).ok_or_else(|| too_many("workers"))?;
+    tokio::spawn(async move {
+        let Ok(stream) = hyper::upgrade::on(request).await else {
+            return;
+        };
+        let (remote, by) = (pass.remote, pass.holder());
+        tracing::info!(app = name, %remote, by, "a worker has connected");
+        let why = worker
+            .serve(TokioIo::new(stream), pass.revoked(Right::Work))
+            .await;
+        tracing::info!(app = name, %remote, why, "a worker has gone");
+    });
+    Ok(response)
+}
+
+pub(super) async fn events(
+    State(api): State<Api>,
+    Extension(pass): Extension<Pass>,
+) -> Result<Response, Failure> {
+    let app = pass.app(&api.exchange, None, Right::Read)?;
+    let (sender, events) = api
+        .exchange
+        .watch(&app)
+        .ok_or_else(|| too_many("watchers"))?;
+    tokio::spawn(async move {
+        let remarks = async {
+            while sender.send(Bytes::from_static(b":\n\n")).await.is_ok() {
+                let _ = timeout(REMARK, sender.closed()).await;
+            }
+        };
+        tokio::select! {
+            () = remarks => {}
+            () = pass.revoked(Right::Read) => {}
+        }
+    });
+    let headers = [
+        (CONTENT_TYPE, "text/event-stream"),
+        (CACHE_CONTROL, "no-store"),
+    ];
+    Ok((headers, Body::new(Stream(events))).into_response())
+}
+
+fn too_many(what: &str) -> Failure {
+    let why = format!("this member has as many {what} of that application as it takes");
+    Failure(StatusCode::TOO_MANY_REQUESTS, why)
+}
+
+struct Stream(mpsc::Receiver<Bytes>);
+
+impl HttpBody for Stream {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        self.0
+            .poll_recv(context)
+            .map(|text| text.map(Frame::data).map(Ok))
+    }
+}

@@ -1,0 +1,74 @@
+//! What a process has for applications that run elsewhere: the exchange, the `[api]` listener, and
+//! their files. Must not know what is asked.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+use crate::Node;
+use crate::admin::{Access, serve_api};
+use crate::config::Config;
+use crate::exchange::Exchange;
+
+pub(super) struct Remotes {
+    pub(super) exchange: Arc<Exchange>,
+    access: watch::Sender<Access>,
+    listener: Option<TcpListener>,
+}
+
+impl Remotes {
+    /// All that can fail, before there is a node.
+    pub(super) async fn prepare(config: &Config) -> Result<Self, String> {
+        let mut listener = None;
+        if let Some(listen) = config.api.as_ref().map(|api| api.listen) {
+            let failed = |error| format!("cannot listen on {listen} (api): {error}");
+            listener = Some(TcpListener::bind(listen).await.map_err(failed)?);
+        }
+        Ok(Self {
+            exchange: Exchange::new(&config.app.remotes)?,
+            access: watch::Sender::new(config.api_access()?),
+            listener,
+        })
+    }
+
+    /// Serves to the process's end: calls that are handed over need their workers until then. The
+    /// API's URL, if there is one.
+    pub(super) fn serve(&mut self, node: &Node) -> Option<String> {
+        tokio::spawn(self.exchange.clone().serve(node.clone()));
+        let (listener, access) = (self.listener.take()?, self.access.subscribe());
+        let scheme = if access.borrow().is_tls() {
+            "https"
+        } else {
+            "http"
+        };
+        let address = listener.local_addr();
+        tokio::spawn(serve_api(
+            listener,
+            node.clone(),
+            self.exchange.clone(),
+            access,
+        ));
+        Some(format!("{scheme}://{}", address.ok()?))
+    }
+
+    /// Reads [`files`] anew. Nothing changes until what this gives is called.
+    pub(super) fn read(&self, config: &Config) -> Result<impl FnOnce(), String> {
+        let (access, renew_secrets) = (config.api_access()?, self.exchange.read_secrets()?);
+        Ok(move || {
+            self.access.send_replace(access);
+            renew_secrets();
+        })
+    }
+}
+
+/// Secrets, tokens, and the API's certificate.
+pub(super) fn files(config: &Config) -> impl Iterator<Item = &PathBuf> {
+    let secrets = config.app.remotes.iter().flat_map(|app| &app.secret_file);
+    let tokens = config.api.iter().flat_map(|api| &api.token_file);
+    let tls = config.api.iter().flat_map(|api| &api.tls);
+    secrets
+        .chain(tokens)
+        .chain(tls.flat_map(|tls| [&tls.cert, &tls.key]))
+}
