@@ -156,6 +156,16 @@ impl SipCall {
         if self.ended().is_some() {
             return Err(CallError::Ended);
         }
+        if self.is_full() {
+            // One that was refused only waits for that to be repeated: whoever hunts through many
+            // busy phones needs its place more.
+            let mut legs = self.others.iter().map(|one| &one.leg);
+            let refused =
+                legs.position(|leg| leg.is_lost() && !leg.is_cancelled() && leg.is_silent());
+            if let Some(at) = refused {
+                self.others.remove(at);
+            }
+        }
         if self.is_full() || id.0 == u16::MAX {
             return Err(CallError::TooMany);
         }
