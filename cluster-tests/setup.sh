@@ -19,11 +19,14 @@ need sipsak sipsak
 need svmap sipvicious
 need python3 python3
 need dnsmasq dnsmasq-base
+need prometheus prometheus
 need nft nftables
 need fail2ban-regex fail2ban
 need rtpengine rtpengine-daemon
 need ip iproute2
 need unshare util-linux
+/usr/bin/python3 -c 'import jsonschema' 2>/dev/null || missing="$missing python3-jsonschema"
+need node nodejs
 
 # PJSIP is on PyPI as a library for Python, and goes where the build goes.
 pjsip="${CARGO_TARGET_DIR:-target}/pjsua2"
@@ -63,6 +66,9 @@ if [ -n "$missing" ]; then
     esac
     case $missing in
     *rtpengine*) as_root systemctl disable --now rtpengine-daemon >/dev/null 2>&1 || true ;;
+    esac
+    case $missing in
+    *prometheus*) as_root systemctl disable --now prometheus >/dev/null 2>&1 || true ;;
     esac
     case $missing in
     *fail2ban*) as_root systemctl disable --now fail2ban >/dev/null 2>&1 || true ;;

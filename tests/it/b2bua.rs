@@ -3,14 +3,14 @@
 
 mod accounts;
 mod apps;
-mod desk;
+pub(crate) mod desk;
 mod early;
 mod found;
 mod identity;
 mod logins;
 mod peers;
 mod redirects;
-mod registered;
+pub(crate) mod registered;
 mod reinvite;
 mod relayed;
 mod table;

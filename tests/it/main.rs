@@ -9,6 +9,7 @@ mod examples;
 mod logs;
 mod operator;
 mod page;
+mod remote;
 
 /// Sends a signal such as `-STOP`. By the shell's own `kill`: a small Debian has no other.
 fn kill(signal: &str, pid: u32) {

@@ -24,8 +24,8 @@ const RING_DEFAULT: Ms = 60_000;
 const LOOK: Ms = 2_000;
 /// Phones of one user that are called.
 const PHONES_MAX: usize = 8;
-/// Times that a phone is called anew because an owner died while it rang.
-const AGAIN_MAX: u8 = 3;
+/// Times that a target is called anew because an owner or a connection died while it rang.
+const AGAIN_MAX: u8 = 8;
 
 /// What the INVITE that began the call means for those that follow.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -73,6 +73,8 @@ struct Search {
     /// Phones that have been called, and woken.
     called: Vec<u64>,
     woken: Vec<u64>,
+    /// Registrations that nobody was reached by.
+    gone: Vec<u64>,
     look: Ms,
     until: Ms,
 }
@@ -172,7 +174,7 @@ impl Turn<'_, '_> {
         let next = dialing.untried.iter().position(is_up);
         dialing.target = dialing.untried.remove(next.unwrap_or(0));
         party.charge.to = cut(&dialing.target).to_owned();
-        dialing.status = 480;
+        (dialing.status, dialing.again) = (480, 0);
         if !self.settings.may_dial(&dialing.target) {
             dialing.status = 403;
             self.warn("it matches no pattern of dial_to", "a target is not called");
@@ -181,6 +183,7 @@ impl Turn<'_, '_> {
             dialing.search = Some(Search {
                 called: Vec::new(),
                 woken: Vec::new(),
+                gone: Vec::new(),
                 look: self.now + LOOK,
                 until: self.now + dialing.ring_ms,
             });
@@ -205,8 +208,9 @@ impl Turn<'_, '_> {
                 if !callee.means(phone) || search.called.contains(&phone.phone) {
                     continue;
                 }
-                waits |= !phone.is_there;
-                if phone.is_there && search.called.len() < PHONES_MAX {
+                let is_there = phone.is_there && !search.gone.contains(&phone.id);
+                waits |= !is_there;
+                if is_there && search.called.len() < PHONES_MAX {
                     search.called.push(phone.phone);
                     dialing.add_ring(self.state.engine.new_line(), Some(phone));
                 } else if let Some(wake) = &phone.wake
@@ -391,15 +395,25 @@ impl Turn<'_, '_> {
         let Some((at, ring)) = self.ring_where(|ring| ring.leg == leg) else {
             return;
         };
-        if let Some(dialing) = &mut self.state.parties[at].dialing
-            && cause == Cause::Lost
-            && dialing.again < AGAIN_MAX
-        {
-            dialing.again += 1;
-            dialing.add_ring(self.state.engine.new_line(), ring.phone.as_ref());
+        let dialing = self.state.parties[at].dialing.as_mut();
+        let Some(dialing) = dialing.filter(|_| cause != Cause::Elsewhere) else {
+            return;
+        };
+        dialing.again = dialing.again.saturating_add(1);
+        match (&mut dialing.search, ring.phone) {
+            _ if dialing.again > AGAIN_MAX => {}
+            // It is called by whichever way it has now, or will have.
+            (Some(search), Some(phone)) => {
+                search.called.retain(|one| *one != phone.phone);
+                search
+                    .gone
+                    .extend((cause != Cause::Lost).then_some(phone.id));
+                search.look = self.now;
+                return dialing.rings.retain(|one| one.line != ring.line);
+            }
+            _ if cause == Cause::Lost => dialing.add_ring(self.state.engine.new_line(), None),
+            _ => {}
         }
-        if cause != Cause::Elsewhere {
-            self.ring_failed(ring.line, 503); // RFC 3261 8.1.3.1
-        }
+        self.ring_failed(ring.line, 503); // RFC 3261 8.1.3.1
     }
 }

@@ -20,19 +20,19 @@ use callring_proto::sip::locator::{SealKey, SealKeys, Sealer};
 use callring::apps::b2bua::{B2bua, Plan, Router, Rules, ask};
 
 const MS: Duration = Duration::from_millis(1);
-pub(super) const SECOND: Duration = Duration::from_secs(1);
-pub(super) const URL: &str = "http://192.0.2.5/route";
-pub(super) const CALLER: &str = "192.0.2.9:5070";
-pub(super) const CALLEE: &str = "192.0.2.20:5080";
-pub(super) const OTHER: &str = "192.0.2.30:5090";
-pub(super) const OFFER: &str =
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const URL: &str = "http://192.0.2.5/route";
+pub(crate) const CALLER: &str = "192.0.2.9:5070";
+pub(crate) const CALLEE: &str = "192.0.2.20:5080";
+pub(crate) const OTHER: &str = "192.0.2.30:5090";
+pub(crate) const OFFER: &str =
     "v=0\r\no=- 1 1 IN IP4 192.0.2.9\r\ns=-\r\nt=0 0\r\nm=audio 4000 RTP/AVP 0\r\n";
-pub(super) const ANSWER: &str =
+pub(crate) const ANSWER: &str =
     "v=0\r\no=b 5 1 IN IP4 192.0.2.20\r\ns=-\r\nt=0 0\r\nm=audio 6 RTP/AVP 0\r\n";
 
 /// `ivr` has two targets, `one` and `asked` have one, `me` leads back here, nobody else has any.
 /// Of `asked` a URL knows more.
-pub(super) fn route(invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
+pub(crate) fn route(invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
     let uri = |host| format!("sip:ivr@{host}");
     let targets = match invite.request_uri() {
         "sip:ivr@192.0.2.1" => vec![uri(CALLEE), uri(OTHER)],
@@ -70,29 +70,29 @@ const HOSTS: [(&str, &str); 3] = [
     ("office.example", "192.0.2.9"),
 ];
 
-pub(super) struct Desk {
+pub(crate) struct Desk {
     shard: Shard,
     sealer: Arc<Sealer>,
     now: Instant,
     /// What was sent, and where to.
     sent: Vec<(String, Message)>,
     /// What was asked outside.
-    pub(super) tasks: Vec<TaskRun>,
+    pub(crate) tasks: Vec<TaskRun>,
     /// What it has told the other members of its peers.
-    pub(super) said: PeersNews,
+    pub(crate) said: PeersNews,
     told: usize,
 }
 
 impl Desk {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::with(route)
     }
 
-    pub(super) fn with(router: impl Router) -> Self {
+    pub(crate) fn with(router: impl Router) -> Self {
         Self::running(B2bua::new(router).into())
     }
 
-    pub(super) fn running(apps: Apps) -> Self {
+    pub(crate) fn running(apps: Apps) -> Self {
         let me = MemberId {
             node: NodeId::of("n1"),
             incarnation: Incarnation { number: 1, boot: 1 },
@@ -148,7 +148,7 @@ impl Desk {
         }
     }
 
-    pub(super) fn drain(&mut self) {
+    pub(crate) fn drain(&mut self) {
         while let Some(output) = self.shard.poll_output(self.now) {
             match output {
                 Output::Sip { flow, bytes } => {
@@ -185,7 +185,7 @@ impl Desk {
     }
 
     /// Lets time pass; says what was sent meanwhile, and to whom.
-    pub(super) fn pass(&mut self, span: Duration) -> String {
+    pub(crate) fn pass(&mut self, span: Duration) -> String {
         let until = self.now + span;
         while let Some(due) = self.shard.next_deadline().filter(|due| *due <= until) {
             self.now = self.now.max(due);
@@ -211,12 +211,12 @@ impl Desk {
     }
 
     /// What the other members say of peers.
-    pub(super) fn hear(&mut self, news: PeersNews) {
+    pub(crate) fn hear(&mut self, news: PeersNews) {
         self.shard.handle(self.now, Input::Peers(Arc::new(news)));
         self.drain();
     }
 
-    pub(super) fn receive(&mut self, from: &str, bytes: Bytes) -> String {
+    pub(crate) fn receive(&mut self, from: &str, bytes: Bytes) -> String {
         let flow = Flow {
             connection: None,
             ingress: NodeId::of("n1"),
@@ -228,14 +228,14 @@ impl Desk {
     }
 
     /// Something happens.
-    pub(super) fn give(&mut self, input: Input) -> String {
+    pub(crate) fn give(&mut self, input: Input) -> String {
         self.shard.handle(self.now, input);
         self.drain();
         self.pass(MS)
     }
 
     /// Something is said to the caller's call from outside.
-    pub(super) fn signal(&mut self, json: &str) -> String {
+    pub(crate) fn signal(&mut self, json: &str) -> String {
         let mut answers = self.sent.iter().map(|(_, message)| message);
         let tag = answers.find_map(|one| one.to_tag().filter(|_| one.call_id() == "c"));
         let located = self.sealer.open_tag(b"c", tag.expect("it was answered"));
@@ -249,7 +249,7 @@ impl Desk {
     }
 
     /// What was asked last has an answer.
-    pub(super) fn outside(&mut self, outcome: TaskOutcome) -> String {
+    pub(crate) fn outside(&mut self, outcome: TaskOutcome) -> String {
         let run = self.tasks.last().expect("something was asked").clone();
         let input = Input::TaskDone {
             key: run.key,
@@ -263,11 +263,11 @@ impl Desk {
     }
 
     /// The caller's request; `to` is the user it calls, `extra` further fields.
-    pub(super) fn caller(&mut self, method: &str, cseq: u32, extra: &str, body: &str) -> String {
+    pub(crate) fn caller(&mut self, method: &str, cseq: u32, extra: &str, body: &str) -> String {
         self.caller_of("ivr", method, cseq, extra, body)
     }
 
-    pub(super) fn caller_of(
+    pub(crate) fn caller_of(
         &mut self,
         to: &str,
         method: &str,
@@ -296,7 +296,7 @@ impl Desk {
     }
 
     /// Our tag in the caller's dialog; empty before there is one.
-    pub(super) fn tag_of_caller(&self) -> String {
+    pub(crate) fn tag_of_caller(&self) -> String {
         let answers = self.sent.iter().map(|(_, message)| message);
         let mut ours = answers.filter(|one| !one.is_request() && one.call_id() == "c");
         let tag = ours.find_map(Message::to_tag);
@@ -304,20 +304,20 @@ impl Desk {
     }
 
     /// All that was sent to `who`.
-    pub(super) fn said_to(&self, who: &str) -> Vec<Message> {
+    pub(crate) fn said_to(&self, who: &str) -> Vec<Message> {
         let sent = self.sent.iter().filter(|(to, _)| to == who);
         sent.map(|(_, message)| message.clone()).collect()
     }
 
     /// The newest request of ours to `who`.
-    pub(super) fn asked(&self, who: &str, method: &Method) -> Message {
+    pub(crate) fn asked(&self, who: &str, method: &Method) -> Message {
         let mut sent = self.sent.iter().rev();
         let found = sent.find(|(to, one)| to == who && one.is_request() && one.method() == method);
         found.expect("it was sent").1.clone()
     }
 
     /// `who` answers `request`.
-    pub(super) fn answers(
+    pub(crate) fn answers(
         &mut self,
         who: &str,
         request: &Message,
@@ -337,7 +337,7 @@ impl Desk {
     }
 
     /// The callee's own request in its dialog.
-    pub(super) fn callee(&mut self, method: &str, cseq: u32, body: &str) -> String {
+    pub(crate) fn callee(&mut self, method: &str, cseq: u32, body: &str) -> String {
         let kind = if body.is_empty() {
             ""
         } else {
@@ -348,7 +348,7 @@ impl Desk {
     }
 
     /// The same; `rest` are its further fields and its body.
-    pub(super) fn callee_says(&mut self, method: &str, cseq: u32, rest: &str) -> String {
+    pub(crate) fn callee_says(&mut self, method: &str, cseq: u32, rest: &str) -> String {
         let ack = self.asked(CALLEE, &Method::Ack);
         let field = |name| ack.header_named(name).expect("it is there").to_owned();
         let (from, to, call_id) = (field("To"), field("From"), field("Call-ID"));
@@ -362,7 +362,7 @@ impl Desk {
     }
 
     /// A call that stands.
-    pub(super) fn answered() -> Self {
+    pub(crate) fn answered() -> Self {
         let mut desk = Self::new();
         desk.caller("INVITE", 1, "", OFFER);
         let invite = desk.asked(CALLEE, &Method::Invite);
@@ -372,12 +372,12 @@ impl Desk {
         desk
     }
 
-    pub(super) fn newest(&self) -> &Message {
+    pub(crate) fn newest(&self) -> &Message {
         &self.sent.last().expect("something was sent").1
     }
 
     /// After all timers nothing is left.
-    pub(super) fn is_empty(&mut self) {
+    pub(crate) fn is_empty(&mut self) {
         self.pass(SECOND * 80);
         let residue = self.shard.residue();
         assert_eq!((residue.calls, residue.setups), (0, 0));

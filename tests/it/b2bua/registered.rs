@@ -32,8 +32,6 @@ fn desk_for(gr: &'static str) -> Desk {
 }
 
 pub(super) fn desk_of(gr: &'static str, apps: fn(B2bua) -> Apps) -> Desk {
-    let secret = Hash::Md5.secret("b", REALM, "builder");
-    let users = Users::read(&format!("b:{REALM}:{secret}\n"), &[REALM.to_owned()]);
     let route = move |_: &Message, _: Source<'_>| {
         Ok(Plan {
             targets: vec![format!("registered:b@{REALM}{gr}")],
@@ -42,7 +40,13 @@ pub(super) fn desk_of(gr: &'static str, apps: fn(B2bua) -> Apps) -> Desk {
             ..Plan::default()
         })
     };
-    let apps = apps(B2bua::new(route)).registrar(RegistrarRules::default());
+    with_registrar(apps(B2bua::new(route)))
+}
+
+pub(crate) fn with_registrar(apps: Apps) -> Desk {
+    let secret = Hash::Md5.secret("b", REALM, "builder");
+    let users = Users::read(&format!("b:{REALM}:{secret}\n"), &[REALM.to_owned()]);
+    let apps = apps.registrar(RegistrarRules::default());
     let push = Some(URL.to_owned());
     let apps = apps.registrar_urls(RegistrarUrls {
         push,
@@ -52,7 +56,7 @@ pub(super) fn desk_of(gr: &'static str, apps: fn(B2bua) -> Apps) -> Desk {
 }
 
 /// A connection of the phone's.
-pub(super) fn connect(
+pub(crate) fn connect(
     desk: &mut Desk,
     (number, port): (u64, u16),
     by: Transport,
@@ -83,7 +87,7 @@ fn says(desk: &mut Desk, flow: &Flow, bytes: impl Into<bytes::Bytes>) -> String 
 }
 
 /// The phone registers by `flow`, and learns its address from the answer to the first REGISTER.
-fn register(desk: &mut Desk, flow: &Flow, cseq: u32) {
+pub(crate) fn register(desk: &mut Desk, flow: &Flow, cseq: u32) {
     register_with(desk, flow, cseq, |text| text);
 }
 
@@ -127,7 +131,7 @@ pub(super) fn register_with(
     }
 }
 
-fn answer(desk: &mut Desk, flow: &Flow, invite: &Message, status: u16) -> String {
+pub(crate) fn answer(desk: &mut Desk, flow: &Flow, invite: &Message, status: u16) -> String {
     let contact = format!("<sip:b@{}>", flow.remote);
     let mut reply = ResponseBuilder::new(invite, status)
         .to_tag("b")
