@@ -12,17 +12,16 @@ use callring_proto::cluster::view::{MemberState, Role, View};
 use callring_proto::io::{Answer, Ask, CallDetail, CallFilter, CallSummary};
 
 use super::api::{
-    CallAnswer, CallsAnswer, Copy, Draining, Member, MembersAnswer, Peer, PeersAnswer, RingAnswer,
+    CallAnswer, CallsAnswer, Copy, Draining, Member, MembersAnswer, PeersAnswer, RingAnswer,
     RingKey, SafeToStop, SettingsAnswer, Share, State, Status, StatusAnswer, Task, Timer,
 };
 use super::door::Door;
 use super::gather::{Gather, Question, Replies, Reply};
 use super::health::Health;
-use super::lines::{call_line, newest, peer_line, state_of};
+use super::lines::{call_line, newest, state_of};
 use super::metrics::Facts;
 use super::renew::Reload;
 use super::safety::{self, Holdings};
-use super::total::total;
 use super::verdict::{Evidence, judge};
 use crate::config::Setting;
 use crate::exchange::Exchange;
@@ -57,6 +56,7 @@ pub struct Desk {
     about: Arc<About>,
     started: Instant,
     health: Arc<Health>,
+    pub(super) watchers: Arc<super::watch::Watchers>,
     pub(super) reload: Option<Reload>,
     pub(super) exchange: Option<Arc<Exchange>>,
 }
@@ -78,6 +78,7 @@ impl Desk {
             about: Arc::new(about),
             started: Instant::now(),
             health: Arc::default(),
+            watchers: Arc::default(),
             reload: None,
             exchange: None,
         }
@@ -87,13 +88,14 @@ impl Desk {
     pub async fn status(&self) -> StatusAnswer {
         let view = self.gather.door.view();
         let replies = self.gather.ask_all(&view, Question::Summary).await;
-        let members = self.members_of(&view, &replies);
-        let sum = total(replies.by_node.values().filter_map(|reply| match reply {
-            Reply::Summary(node) => Some(&node.summary),
-            _ => None,
-        }));
+        self.status_of(&view, replies)
+    }
+
+    pub(super) fn status_of(&self, view: &View, replies: Replies) -> StatusAnswer {
+        let members = self.members_of(view, &replies);
+        let sum = replies.total();
         let own = replies.summary(view.me.node);
-        let silent = names(&view, own.summary.silent.iter().map(|member| member.node));
+        let silent = names(view, own.summary.silent.iter().map(|member| member.node));
         let name = view.name(view.me.node).to_string();
         let (verdict, advice) = judge(&Evidence {
             me: &name,
@@ -103,7 +105,7 @@ impl Desk {
             members: &members,
             unreachable: &replies.unreachable,
             silent: &silent,
-            other_users: &names(&view, replies.other_users(own.summary.users_hash)),
+            other_users: &names(view, replies.other_users(own.summary.users_hash)),
             shards_mute: own.shards_mute,
             copies: self.about.copies,
             under_replicated: sum.under_replicated,
@@ -179,14 +181,8 @@ impl Desk {
     pub async fn peers(&self) -> PeersAnswer {
         let view = self.gather.door.view();
         let replies = self.gather.ask_all(&view, Question::Summary).await;
-        let sum = total(replies.by_node.values().filter_map(|reply| match reply {
-            Reply::Summary(node) => Some(&node.summary),
-            _ => None,
-        }));
-        let mut peers: Vec<Peer> = sum.peers.into_iter().map(peer_line).collect();
-        peers.sort_by(|one, other| one.name.cmp(&other.name));
         PeersAnswer {
-            peers,
+            peers: replies.peers(),
             unreachable: replies.unreachable,
         }
     }
@@ -428,7 +424,7 @@ impl Desk {
             .is_some_and(|member| member.meta.draining)
     }
 
-    fn members_of(&self, view: &View, replies: &Replies) -> Vec<Member> {
+    pub(super) fn members_of(&self, view: &View, replies: &Replies) -> Vec<Member> {
         let links = self.gather.door.fabric_stats().links;
         let clustered = !self.about.cluster.is_empty();
         let mut members: Vec<Member> = view

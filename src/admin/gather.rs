@@ -18,9 +18,10 @@ use callring_proto::io::{
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::api::Flow;
+use super::api::{Flow, Peer};
 use super::door::Door;
 use super::flows::FlowFilter;
+use super::lines::peer_line;
 use super::total::total;
 use crate::config::Setting;
 use crate::media::{EngineReport, Engines};
@@ -63,6 +64,9 @@ pub(super) enum Reply {
 pub(super) struct NodeSummary {
     pub(super) summary: Summary,
     pub(super) shards_mute: usize,
+    /// What it has sent to each member, over the link that stands.
+    #[serde(default)]
+    pub(super) sent_bytes: BTreeMap<String, u64>,
 }
 
 /// The replies of all live members, and who gave none.
@@ -72,6 +76,21 @@ pub(super) struct Replies {
 }
 
 impl Replies {
+    /// The sum over all members.
+    pub(super) fn total(&self) -> Summary {
+        total(self.by_node.values().filter_map(|reply| match reply {
+            Reply::Summary(node) => Some(&node.summary),
+            _ => None,
+        }))
+    }
+
+    /// By name.
+    pub(super) fn peers(&self) -> Vec<Peer> {
+        let mut peers: Vec<Peer> = self.total().peers.into_iter().map(peer_line).collect();
+        peers.sort_by(|one, other| one.name.cmp(&other.name));
+        peers
+    }
+
     /// What the node `me` said of itself.
     pub(super) fn summary(&self, me: NodeId) -> NodeSummary {
         match self.by_node.get(&me) {
@@ -139,7 +158,9 @@ impl Gather {
                 _ => None,
             })
             .collect();
+        let links = self.door.fabric_stats().links.into_iter();
         NodeSummary {
+            sent_bytes: links.map(|link| (link.name, link.sent_bytes)).collect(),
             shards_mute: self.shards.saturating_sub(summaries.len()),
             summary: total(summaries),
         }

@@ -3,7 +3,7 @@
 //! On loopback a browser on the same machine is not trusted either: the Host must be one of the
 //! node's own names (DNS rebinding), requests of foreign pages are refused, and what changes
 //! something needs a JSON content type or an `X-Callring` header, neither of which a foreign page
-//! can send unasked. Where there are tokens, everything but the two probes needs one.
+//! can send unasked. Where there are tokens, all but the probes and the page needs one.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -96,6 +96,10 @@ fn reads(method: &Method) -> bool {
 
 /// The name of who asks, or why they are not let in.
 fn admit<'a>(access: &'a Access, request: &Request) -> Result<&'a str, Failure> {
+    // Its files are the same everywhere, and a link to it may stand in any alert.
+    if reads(request.method()) && super::page::has(request.uri().path()) {
+        return Ok(ANYBODY);
+    }
     let headers = request.headers();
     no_page(access, headers)?;
     let by = holder(access, request)?;

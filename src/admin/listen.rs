@@ -57,7 +57,14 @@ pub async fn serve(
     suffices.map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
     let tls = access.tls();
     let door = desk.gather.door.clone();
-    let app = router(desk, Arc::new(access));
+    let app = router(desk.clone(), Arc::new(access));
+    let stop = async {
+        tokio::select! {
+            () = stop => {}
+            () = desk.keep_watch() => {}
+        }
+        desk.watchers.dismiss(); // or their answers would be waited for
+    };
     accept(("admin", listener), app, &*door, || tls.clone(), stop).await;
     Ok(())
 }

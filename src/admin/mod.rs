@@ -17,6 +17,7 @@
 //! | `guard` | who is let in; who changed what |
 //! | `server` | routes, parameters, bodies |
 //! | `outside` | the `[api]` listener, for applications |
+//! | `page`, `watch`, `sse` | the web page, and the stream of pictures that it draws |
 //! | `client` | HTTP towards it |
 //! | `metrics`, `verdict`, `safety`, `total` | pure: counters to text, facts to a judgement, sums |
 //! | `names` | pure: what is said of names that two nodes have |
@@ -43,17 +44,20 @@ mod media;
 mod metrics;
 mod names;
 mod outside;
+mod page;
 mod places;
 mod registrations;
 mod renew;
 mod safety;
 mod server;
 mod sources;
+mod sse;
 #[cfg(test)]
 mod tests;
 mod tokens;
 mod total;
 mod verdict;
+mod watch;
 
 pub use self::access::Access;
 pub use self::client::{Client, ClientError, Credentials};

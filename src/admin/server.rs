@@ -34,11 +34,12 @@ const LINES_DEFAULT: usize = 100;
 
 /// All there is to ask for. Each request needs to say where it came from: `guard::Remote`.
 pub(super) fn router(desk: Desk, access: Arc<Access>) -> Router {
-    let router = Router::new()
+    let router = super::page::routes()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics_text))
         .route("/v1/status", get(status))
+        .route("/v1/watch", get(watch))
         .route("/v1/members", get(members))
         .route("/v1/peers", get(peers))
         .route("/v1/config", get(settings))
@@ -118,6 +119,14 @@ async fn metrics_text(State(desk): State<Desk>) -> Response {
 
 async fn status(State(desk): State<Desk>) -> Response {
     Json(desk.status().await).into_response()
+}
+
+async fn watch(State(desk): State<Desk>) -> Result<Response, Failure> {
+    let full = || Failure(StatusCode::TOO_MANY_REQUESTS, "too many watch here".into());
+    desk.watchers
+        .join()
+        .map(super::sse::response)
+        .ok_or_else(full)
 }
 
 async fn members(State(desk): State<Desk>) -> Response {

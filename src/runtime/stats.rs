@@ -165,6 +165,8 @@ pub struct LinkStats {
     pub rtt_us: u64,
     /// Packets lost so far.
     pub lost_packets: u64,
+    /// Bytes sent so far.
+    pub sent_bytes: u64,
 }
 
 /// The fabric as it stands.

@@ -205,6 +205,7 @@ impl Door for Fake {
                 remote: SocketAddr::from(([10, 0, 0, 2], 7060)),
                 rtt_us: 250,
                 lost_packets: 0,
+                sent_bytes: 0,
             }],
             ..FabricStats::default()
         }

@@ -1,26 +1,22 @@
 //! Requests that stay: the opening of a worker's WebSocket, and a stream of events. Each ends with
 //! its token. Must not know what goes over them.
 
-use std::convert::Infallible;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::Extension;
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::{Body, Bytes};
 use axum::extract::{Path, Request, State};
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, SEC_WEBSOCKET_PROTOCOL};
+use axum::http::header::SEC_WEBSOCKET_PROTOCOL;
 use axum::http::{HeaderValue, StatusCode};
-use axum::response::{IntoResponse as _, Response};
-use hyper::body::Frame;
+use axum::response::Response;
 use hyper_util::rt::TokioIo;
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tungstenite::handshake::server::create_response_with_body;
 
 use super::Api;
 use super::pass::Pass;
 use crate::admin::server::{Failure, Named, bad};
+use crate::admin::sse;
 use crate::admin::tokens::Right;
 use crate::exchange::Worker;
 
@@ -85,30 +81,10 @@ pub(super) async fn events(
             () = pass.revoked(Right::Read) => {}
         }
     });
-    let headers = [
-        (CONTENT_TYPE, "text/event-stream"),
-        (CACHE_CONTROL, "no-store"),
-    ];
-    Ok((headers, Body::new(Stream(events))).into_response())
+    Ok(sse::response(events))
 }
 
 fn too_many(what: &str) -> Failure {
     let why = format!("this member has as many {what} of that application as it takes");
     Failure(StatusCode::TOO_MANY_REQUESTS, why)
-}
-
-struct Stream(mpsc::Receiver<Bytes>);
-
-impl HttpBody for Stream {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.0
-            .poll_recv(context)
-            .map(|text| text.map(Frame::data).map(Ok))
-    }
 }

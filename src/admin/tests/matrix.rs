@@ -10,7 +10,8 @@ use super::super::desk::fake::key;
 use super::*;
 
 const OPEN: [&str; 2] = ["/healthz", "/readyz"];
-const READS: [&str; 8] = [
+const READS: [&str; 9] = [
+    "/v1/watch",
     "/metrics",
     "/v1/status",
     "/v1/members",

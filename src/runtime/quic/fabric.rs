@@ -418,6 +418,7 @@ pub(super) struct Greeted {
 fn link_stats(entry: &Entry) -> LinkStats {
     let member: MemberId = entry.far.member;
     let rtt = entry.connection.rtt().as_micros();
+    let stats = entry.connection.stats();
     LinkStats {
         name: entry.far.name.to_string(),
         member,
@@ -425,7 +426,8 @@ fn link_stats(entry: &Entry) -> LinkStats {
         dialled: entry.dialled,
         remote: entry.connection.remote_address(),
         rtt_us: u64::try_from(rtt).unwrap_or(u64::MAX),
-        lost_packets: entry.connection.stats().path.lost_packets,
+        lost_packets: stats.path.lost_packets,
+        sent_bytes: stats.udp_tx.bytes,
     }
 }
 

@@ -1,0 +1,291 @@
+// The page of a cluster. It only reads: a picture each second from v1/watch, and the list of the
+// panel that is open. Text never becomes markup, for callers choose much of it.
+
+const $ = selector => document.querySelector(selector)
+const PANELS = [...document.querySelectorAll('nav a')]
+const SECONDS_KEPT = 120, NEWS_KEPT = 200, SILENCE_MS = 10000, LIST_MS = 2000
+
+let picture, rates = new Map(), paused = false, listed = 0, nextList
+const history = [], news = []
+
+// ---- drawing ----
+
+function h(tag, attributes, ...children) {
+  const node = /^(svg|g|path|polyline|text|title)$/.test(tag)
+    ? document.createElementNS('http://www.w3.org/2000/svg', tag) : document.createElement(tag)
+  for (const name in attributes) node.setAttribute(name, attributes[name])
+  node.append(...children.flat().map(child => child ?? ''))
+  return node
+}
+
+// Changes only what differs, so that focus, selection and scrolling stay.
+function patch(parent, children) {
+  children.forEach((child, at) => {
+    const old = parent.childNodes[at]
+    if (!old) parent.append(child)
+    else if (old.cloneNode().isEqualNode(child.cloneNode())) patch(old, [...child.childNodes])
+    else old.replaceWith(child)
+  })
+  while (parent.childNodes.length > children.length) parent.lastChild.remove()
+}
+
+const show = (selector, ...children) => patch($(selector), [...h('div', {}, ...children).childNodes])
+const faint = text => h('p', { class: 'faint' }, text)
+const mood = state => /^(ok|alive|up|back|confirmed|reachable)$/.test(state) ? 'good' : /^(critical|down|dead)$/.test(state) ? 'bad' : 'warn'
+const badge = (state, text = state) => h('span', { class: mood(state) }, text)
+const number = value => Number.isFinite(value) ? value.toLocaleString('en', { maximumFractionDigits: value < 10 ? 1 : 0 }) : '–'
+const calls = count => `${number(count)} call${count === 1 ? '' : 's'}`
+const span = s => s < 120 ? `${s} s` : s < 7200 ? `${Math.floor(s / 60)} min` : `${Math.floor(s / 3600)} h`
+const sum = values => values.reduce((all, one) => all + one, 0)
+const link = (text, query) => h('a', { href: `#calls?${new URLSearchParams(query)}` }, text)
+
+function table(rows, none, columns) {
+  if (!rows.length) return faint(none)
+  const head = h('tr', {}, Object.keys(columns).map(name => h('th', { scope: 'col' }, name)))
+  return h('table', {}, head, rows.map(row => h('tr', {}, Object.values(columns).map(cell => h('td', {}, cell(row))))))
+}
+
+function stateOf({ name, state, draining }) {
+  if (state !== 'alive') return state
+  return picture.status.unreachable.includes(name) ? 'silent' : draining ? 'draining' : state
+}
+
+function ring() {
+  const point = (turn, radius) => [Math.sin, angle => -Math.cos(angle)].map(of => Math.round(radius * of(turn * 2 * Math.PI)))
+  const members = picture.members.filter(one => one.state !== 'left')
+  // Who has no share keeps a sliver: the dead are what one looks for.
+  const shares = members.map(({ name }) => picture.ring.find(one => one.name === name)?.share || 0.25 / members.length)
+  const edge = at => sum(shares.slice(0, at)) / sum(shares), middle = at => (edge(at) + edge(at + 1)) / 2
+  const arcs = members.map((member, at) => {
+    const gap = 0.015 / members.length, [from, to] = [edge(at) + gap, edge(at + 1) - gap]
+    const state = stateOf(member), [x, y] = point(middle(at), 158)
+    const said = state === 'alive' ? calls(member.calls_owned) : state
+    const side = { x, 'text-anchor': x > 50 ? 'start' : x < -50 ? 'end' : 'middle' }
+    const label = [h('text', { ...side, y: y - 3 }, member.name), h('text', { ...side, y: y + 14, class: 'faint' }, said)]
+    const d = `M${point(from, 130)}A130,130 0 ${+(to - from > 0.5)} 1 ${point(to, 130)}`
+    return h('g', {}, h('title', {}, `${member.name}: ${said}`), h('path', { class: `arc ${mood(state)}`, d }),
+      members.length <= 16 || state !== 'alive' ? label : [])
+  })
+  const pairs = members.flatMap((one, from) => members.map((other, to) =>
+    ({ from, to, bytes: rates.has(other.name) && rates.get(one.name)?.sent[other.name] })))
+  const lines = pairs.filter(one => one.bytes > 0).sort((a, b) => b.bytes - a.bytes).slice(0, 60).map(({ from, to, bytes }) => {
+    const d = `M${point(middle(from) + 0.012, 118)}Q0,0 ${point(middle(to) - 0.012, 118)}`
+    return h('path', { class: 'link', d, 'stroke-width': Math.max(1, Math.round(Math.log2(bytes / 4000))) },
+      h('title', {}, `${members[from].name} → ${members[to].name}: ${number(bytes / 1000)} kB/s`))
+  })
+  return h('svg', { viewBox: '-250 -180 500 360', role: 'img', 'aria-label': 'The ring; the table of members says the same' }, arcs, lines)
+}
+
+function tile(name) {
+  const values = history.map(one => one[name] || 0), top = Math.max(...values) || 1
+  const points = values.map((value, at) => [100 * at / Math.max(1, values.length - 1), 10 - 10 * value / top])
+  return h('div', { class: 'card' }, h('span', { class: 'faint' }, name), h('b', {}, number(history.at(-1)[name])),
+    h('svg', { viewBox: '0 0 100 10', preserveAspectRatio: 'none', 'aria-hidden': true }, h('polyline', { points })))
+}
+
+function draw() {
+  const { status, members, peers, engines, timeline } = picture
+  document.title = `${status.verdict} · ${status.cluster || status.name} · callring`
+  show('#name', `${status.cluster || 'standalone'}, as ${status.name} sees it`)
+  show('#verdict', badge(status.verdict))
+  show('#advice', status.advice.map(line => h('li', {}, line)))
+  show('#rates', Object.keys(history.at(-1)).map(tile))
+  show('#ring', ring())
+  const changes = timeline.map(one => ({ ...one, text: `${one.member} ${one.state === 'left' ? 'has' : 'is'} ${one.state}` }))
+  show('#timeline', [...news, ...changes].sort((a, b) => b.at_ms - a.at_ms).map(one =>
+    h('li', {}, h('time', {}, new Date(one.at_ms).toLocaleString('sv').slice(5)), badge(one.state, one.text))))
+  const rate = name => one => number(rates.get(one.name)?.[name])
+  show('#members', table(members, '', {
+    Member: one => link(one.name, { owner: one.name }), State: one => badge(stateOf(one)),
+    Calls: one => number(one.calls_owned), Copies: one => number(one.calls_replica),
+    'SIP in/s': rate('sipIn'), 'SIP out/s': rate('sipOut'), 'RTT, ms': one => number((one.rtt_us ?? NaN) / 1000),
+    Role: one => one.role, Zone: one => one.zone, SIP: one => one.sip.join(' '), Version: one => one.version
+  }))
+  show('#peer-list', table(peers, 'There is no [[peer]].', {
+    Peer: one => link(one.name, { peer: one.name }), State: one => one.state === 'unasked' ? one.state : badge(one.state),
+    Calls: one => number(one.calls), 'At most': one => number(one.max_calls),
+    Answers: one => one.up.join(' '), 'Does not': one => one.down.join(' ')
+  }))
+  show('#engines', table(engines, 'There is no [[media]].', {
+    Engine: one => one.engine, State: one => badge(one.state), Calls: one => number(one.calls), 'Not heard by': one => one.unheard_by.join(' ')
+  }))
+}
+
+// ---- what two pictures say together ----
+
+function compare(old, now) {
+  const seconds = (now.at_ms - old.at_ms) / 1000, note = (state, text) => news.unshift({ at_ms: now.at_ms, state, text })
+  rates = new Map()
+  for (const member of now.members) {
+    const { name } = member, before = old.members.find(one => one.name === name && one.incarnation === member.incarnation)
+    if (!before || !old.counts[name] || !now.counts[name]) continue
+    const more = of => Math.max(0, of({ ...member, ...now.counts[name] }) - of({ ...before, ...old.counts[name] }))
+    rates.set(name, {
+      sipIn: more(it => it.sip_in) / seconds, sipOut: more(it => it.sip_out) / seconds, invites: more(it => it.invites) / seconds,
+      held: more(it => sum(it.gate_hold_us.counts)), heldUs: more(it => it.gate_hold_us.sum),
+      sent: Object.fromEntries(now.members.map(to => [to.name, more(it => it.sent_bytes[to.name]) / seconds]))
+    })
+    if (more(it => it.takeovers)) note('', `${name} has taken over calls or registrations: ${more(it => it.takeovers)}`)
+    if (more(it => it.handed_over)) note('ok', `${name} has handed over calls or registrations: ${more(it => it.handed_over)}`)
+  }
+  const states = ({ status, peers, engines }) => new Map([['the cluster', status.verdict],
+    ...peers.map(one => [`peer ${one.name}`, one.state]), ...engines.map(one => [`engine ${one.engine}`, one.state])])
+  const known = states(old)
+  for (const [what, state] of states(now)) if (known.get(what) !== state) note(state, `${what} is ${state}`)
+  news.splice(NEWS_KEPT)
+}
+
+function take(next) {
+  if (picture) compare(picture, next)
+  picture = next
+  const all = name => rates.size ? sum([...rates.values()].map(one => one[name])) : NaN
+  history.push({
+    Calls: next.status.calls_owned, 'INVITEs a second': all('invites'), 'SIP messages a second': all('sipIn') + all('sipOut'),
+    'Wait for copies, ms': all('heldUs') / all('held') / 1000, 'Calls short of copies': next.status.under_replicated
+  })
+  history.splice(0, history.length - SECONDS_KEPT)
+  if (!paused) draw()
+}
+
+// ---- asking ----
+
+async function ask(path, signal) {
+  const headers = sessionStorage.token ? { Authorization: `Bearer ${sessionStorage.token}` } : {}
+  const response = await fetch(`v1/${path}`, { headers, signal, cache: 'no-store' })
+  if (!response.ok) throw Object.assign(new Error((await response.json()).error), { status: response.status })
+  return response
+}
+
+const get = async (path, query = {}) => (await ask(`${path}?${new URLSearchParams(query)}`, AbortSignal.timeout(SILENCE_MS))).json()
+
+function trouble(text) {
+  show('#trouble', text)
+  document.body.classList.toggle('stale', Boolean(text))
+}
+
+// By fetch: an EventSource can't show a token.
+async function watch() {
+  const end = new AbortController(), giveUp = () => setTimeout(() => end.abort(), SILENCE_MS)
+  let silence = giveUp(), unread = ''
+  try {
+    const reader = (await ask('watch', end.signal)).body.pipeThrough(new TextDecoderStream()).getReader()
+    for (let part; !(part = await reader.read()).done;) {
+      clearTimeout(silence)
+      silence = giveUp()
+      const events = (unread + part.value).split('\n\n')
+      unread = events.pop()
+      for (const event of events) take(JSON.parse(event.slice('data: '.length)))
+      trouble('')
+    }
+    setTimeout(watch, 100)
+  } catch (error) {
+    if (error.status === 401) return askForToken(true)
+    const since = picture ? ` This is how it was at ${new Date(picture.at_ms).toLocaleTimeString('sv')}.` : ''
+    trouble(`This node does not answer (${error.message}).${since} Every other member has the same page.`)
+    document.title = 'no answer · callring'
+    setTimeout(watch, 1000)
+  }
+}
+
+function askForToken(asks) {
+  $('#login').hidden = !asks
+  $('main').hidden = asks
+  trouble(asks && sessionStorage.token ? 'This node does not know that token.' : '')
+  if (asks) $('#login input').focus()
+}
+
+const gaps = answers => faint([
+  answers.some(one => one.more) ? 'There are more; narrow the search.' : '',
+  ...answers[0].unreachable.map(name => `${name} has not answered.`)].join(' '))
+
+async function callList({ number: wanted, key: _, ...filter }) {
+  const ends = wanted ? [{ from: wanted }, { to: wanted }] : [{}]
+  const answers = await Promise.all(ends.map(end => get('calls', { ...filter, ...end })))
+  const found = new Map(answers.flatMap(one => one.calls).map(call => [call.key, call]))
+  const only = Object.entries(filter).map(([name, value]) => faint(`Only those whose ${name} is ${value}.`))
+  return [...only, table([...found.values()].sort((a, b) => a.age_s - b.age_s), 'No calls.', {
+    From: one => link(one.from || one.key, { ...place().query, key: one.key }), To: one => one.to,
+    State: one => badge(one.flow_lost ? 'connection lost' : one.state), Age: one => span(one.age_s), Application: one => one.app,
+    Legs: one => one.legs, Owner: one => one.owner, 'Copies at': one => one.replicas.join(' ')
+  }), gaps(answers)]
+}
+
+async function callDetail({ key }) {
+  if (!key) return []
+  const call = await get(`calls/${encodeURIComponent(key)}`)
+  const facts = {
+    'Call-ID': call.call_id, Owner: `${call.owner}, epoch ${call.epoch}`, Legs: call.dialogs.join('\n'),
+    Copies: call.copies.map(one => `${one.member} has version ${one.version}`).join(', '), State: call.app_state,
+    Timers: call.timers.map(one => `in ${number(one.left_ms / 1000)} s`).join(', '), Tasks: call.tasks.map(one => one.name).join(', ')
+  }
+  const lines = Object.entries(facts).flatMap(([name, fact]) => fact ? [h('dt', {}, name), h('dd', {}, fact)] : [])
+  return [h('h2', {}, `Call ${key}`), h('dl', {}, lines)]
+}
+
+async function phoneList(query) {
+  const answer = await get('registrations', query)
+  const phones = answer.registrations.flatMap(({ aor, contacts }) => contacts.map(one => ({ aor, ...one })))
+  return [table(phones, 'Nobody.', {
+    User: one => link(one.aor, { number: one.aor }), State: one => badge(one.reachable ? 'reachable' : 'away'),
+    Address: one => `${one.transport} ${one.remote}`, Member: one => one.member, Expires: one => span(one.expires_s), Phone: one => one.user_agent
+  }), gaps([answer])]
+}
+
+function place() {
+  const [hash, query] = location.hash.split('?')
+  const panel = PANELS.find(one => one.hash === hash) ?? PANELS[0]
+  return { name: panel.hash.slice(1), query: Object.fromEntries(new URLSearchParams(query)) }
+}
+
+// A list may cost members a walk through all they have: the longer it took, the later it is renewed.
+async function list(isAsked) {
+  const { name, query } = place(), turn = ++listed, began = performance.now()
+  const lists = { calls: { '#call': callDetail, '#call-list': callList }, registrations: { '#phones': phoneList } }[name]
+  const isWanted = !$('main').hidden && (isAsked || !paused && !document.hidden)
+  clearTimeout(nextList)
+  await Promise.all(Object.entries(isWanted && lists || {}).map(async ([selector, make]) => {
+    const made = await make(query).catch(error => badge('down', error.message))
+    if (turn === listed) show(selector, made)
+  }))
+  if (turn === listed) nextList = setTimeout(list, Math.max(LIST_MS, 10 * (performance.now() - began)))
+}
+
+// ---- hands ----
+
+function go() {
+  const { name, query } = place()
+  for (const one of PANELS) one.setAttribute('aria-current', one.hash === `#${name}`)
+  for (const one of document.querySelectorAll('section')) one.hidden = one.dataset.panel !== name
+  for (const one of document.querySelectorAll('section input')) one.value = query[one.name] ?? ''
+  scrollTo(0, 0)
+  list(true)
+}
+
+addEventListener('hashchange', go)
+addEventListener('submit', event => {
+  event.preventDefault()
+  const input = event.target.elements[0], value = input.value.trim()
+  if (input.name !== 'token') return location.assign(`#${place().name}?${new URLSearchParams(value && { [input.name]: value })}`)
+  sessionStorage.token = value
+  input.value = ''
+  askForToken(false)
+  go()
+  watch()
+})
+addEventListener('keydown', event => {
+  if (event.key === 'Escape') event.target.blur()
+  if (event.target.matches('input') || event.ctrlKey || event.metaKey || event.altKey) return
+  if (event.key !== '/') return (PANELS[event.key - 1] ?? { p: $('#pause'), t: $('#theme') }[event.key])?.click()
+  event.preventDefault()
+  if (!$('section:not([hidden]) input')) window.history.pushState(null, '', '#calls')
+  go()
+  $('section:not([hidden]) input').select()
+})
+$('#pause').addEventListener('click', () => $('#pause').setAttribute('aria-pressed', paused = !paused))
+$('#theme').addEventListener('click', () => {
+  const isDark = localStorage.theme ? localStorage.theme === 'dark' : matchMedia('(prefers-color-scheme: dark)').matches
+  $('html').dataset.theme = localStorage.theme = isDark ? 'light' : 'dark'
+})
+$('html').dataset.theme = localStorage.theme ?? ''
+go()
+watch()

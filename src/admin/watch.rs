@@ -1,0 +1,138 @@
+//! `GET /v1/watch`: a picture of the cluster each second, as server-sent events. Members are asked
+//! once for all who watch, and not at all while nobody does. Must not know who may watch.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use callring_proto::cluster::view::{MemberState, View};
+use serde::Serialize;
+use serde_json::json;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use super::desk::Desk;
+use super::gather::{Question, Reply};
+
+const EVERY: Duration = Duration::from_secs(1);
+/// A stream ends before its connection has to; the page begins another.
+const LIFE: Duration = Duration::from_secs(50);
+const WATCHERS_MAX: usize = 32;
+const CHANGES_MAX: usize = 100;
+
+/// Who watches, and until when.
+#[derive(Default)]
+pub(super) struct Watchers(Mutex<Vec<(mpsc::Sender<Bytes>, Instant)>>);
+
+impl Watchers {
+    fn present(&self) -> MutexGuard<'_, Vec<(mpsc::Sender<Bytes>, Instant)>> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|(one, until)| !one.is_closed() && Instant::now() < *until);
+        all
+    }
+
+    /// None if too many watch.
+    pub(super) fn join(&self) -> Option<mpsc::Receiver<Bytes>> {
+        let mut all = Some(self.present()).filter(|all| all.len() < WATCHERS_MAX)?;
+        let (sender, pictures) = mpsc::channel(1);
+        all.push((sender, Instant::now() + LIFE));
+        Some(pictures)
+    }
+
+    pub(super) fn dismiss(&self) {
+        self.present().clear();
+    }
+}
+
+#[derive(Serialize)]
+struct Change {
+    at_ms: u64,
+    member: String,
+    state: &'static str,
+}
+
+/// What has become of members since this node began: who is woken at night comes afterwards.
+#[derive(Default)]
+struct Timeline {
+    known: BTreeMap<String, (u32, &'static str)>,
+    changes: VecDeque<Change>,
+}
+
+impl Timeline {
+    fn note(&mut self, view: &View) {
+        let before = std::mem::take(&mut self.known);
+        for one in view.members() {
+            let state = match one.state {
+                MemberState::Alive if one.meta.draining => "draining",
+                state => super::lines::state_of(state).as_str(),
+            };
+            let (member, life) = (one.name.to_string(), one.id.incarnation.number);
+            self.known.insert(member.clone(), (life, state));
+            let state = match before.get(&member) {
+                Some(known) if *known == (life, state) => continue,
+                Some((other, _)) if *other != life && state == "alive" => "back",
+                _ => state,
+            };
+            let at_ms = unix_ms();
+            self.changes.push_front(Change {
+                at_ms,
+                member,
+                state,
+            });
+        }
+        self.changes.truncate(CHANGES_MAX);
+    }
+}
+
+fn unix_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or_default()
+}
+
+impl Desk {
+    /// Keeps the timeline and serves watchers, for as long as it is polled.
+    pub(super) async fn keep_watch(&self) {
+        let mut timeline = Timeline::default();
+        loop {
+            let view = self.gather.door.view();
+            timeline.note(&view);
+            if !self.watchers.present().is_empty() {
+                let picture = self.picture(&view, &timeline).await;
+                for (watcher, _) in &*self.watchers.present() {
+                    let _ = watcher.try_send(picture.clone()); // who is slow gets a later one
+                }
+            }
+            sleep(EVERY).await;
+        }
+    }
+
+    async fn picture(&self, view: &View, timeline: &Timeline) -> Bytes {
+        let at_ms = unix_ms();
+        let summaries = self.gather.ask_all(view, Question::Summary);
+        let (replies, media) = tokio::join!(summaries, self.media());
+        let mut counts = BTreeMap::new();
+        for (node, reply) in &replies.by_node {
+            if let Reply::Summary(own) = reply {
+                let count = json!({
+                    "sent_bytes": own.sent_bytes,
+                    "takeovers": own.summary.takeovers_total,
+                    "handed_over": own.summary.handed_over_total,
+                    "gate_hold_us": own.summary.gate_hold,
+                });
+                counts.insert(view.name(*node), count);
+            }
+        }
+        let picture = json!({
+            "at_ms": at_ms,
+            "members": self.members_of(view, &replies),
+            "counts": counts,
+            "ring": self.ring(None).shares,
+            "engines": media.engines,
+            "timeline": timeline.changes,
+            "peers": replies.peers(),
+            "status": self.status_of(view, replies),
+        });
+        format!("data: {picture}\n\n").into()
+    }
+}
