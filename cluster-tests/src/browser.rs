@@ -103,6 +103,26 @@ impl Browser {
         self.order(&format!("phones.{user}.answer()"));
     }
 
+    /// This user puts the call on hold and takes it back, for the first time.
+    ///
+    /// # Panics
+    /// If that is not accepted.
+    pub fn hold_and_resume(&mut self, user: &str) {
+        for (times, verb) in [(1, "hold"), (2, "resume")] {
+            self.order(&format!("phones.{user}.{verb}()"));
+            self.wait(user, "changed", times);
+        }
+    }
+
+    /// Waits until this user has decrypted 25 packets more; `times` counts these waits.
+    ///
+    /// # Panics
+    /// If they do not come.
+    pub fn wait_for_packets(&mut self, user: &str, times: usize) {
+        self.order(&format!("phones.{user}.count(25)"));
+        self.wait(user, "counted", times);
+    }
+
     /// This user hangs up.
     ///
     /// # Panics

@@ -19,6 +19,17 @@ function start(user, password, members, scheme = "ws", seconds = 60) {
     agent.on(event, () => say(event));
   agent.on("newRTCSession", ({ originator, session }) => {
     phone.answer = () => session.answer(options);
+    phone.count = async (more) => {
+      const packets = async () =>
+        [...(await session.connection.getStats()).values()]
+          .filter(({ type }) => type === "inbound-rtp")
+          .reduce((sum, one) => sum + one.packetsReceived, 0);
+      for (let least = Infinity, now = 0; now < least + more; least = Math.min(least, now)) {
+        await new Promise((done) => setTimeout(done, 100));
+        now = await packets();
+      }
+      say("counted");
+    };
     phone.hold = () => session.hold({}, () => say("changed"));
     phone.resume = () => session.unhold({}, () => say("changed"));
     phone.hangUp = () => session.terminate();

@@ -158,8 +158,15 @@ Examples:
   callring demo
   callring demo --nodes 7 --calls 1000
   callring demo --phones                           # registered phones, and the death of their node
+  callring demo --app                              # a menu with sound, and three deaths
   callring demo --balancer                         # the story of JAIN SIP HA
   callring demo --pause                            # to look around before and after the kill";
+
+pub(super) const REHEARSE: &str = "\
+Examples:
+  callring rehearse                                # on a test cluster of its own; needs rtpengine
+  callring rehearse --calls 10 --max-gap 2000
+  callring rehearse --live sip:menu@192.0.2.10 --key 9 --kill-engine ./kill-engine.sh --yes";
 
 pub(super) const PREFLIGHT: &str = "\
 Examples:

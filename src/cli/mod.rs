@@ -169,6 +169,9 @@ enum Command {
     /// Start a cluster here, kill a node under calls, and watch the calls go on
     #[command(after_help = examples::DEMO)]
     Demo(callring::demo::DemoArgs),
+    /// Kill an application, a node and a media engine under test calls; say what callers heard
+    #[command(after_help = examples::REHEARSE)]
+    Rehearse(Box<callring::demo::RehearseArgs>),
     /// Check a configuration, or print an example
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -301,6 +304,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Completions { shell } => completions::run(shell),
         Command::Man { dir } => completions::manual(&dir),
         Command::Demo(args) => return callring::demo::run(&args),
+        Command::Rehearse(args) => return callring::demo::rehearse(&args),
         Command::Config(command) => config::run(&command, &env),
     };
     match outcome {

@@ -5,6 +5,8 @@ use clap::{CommandFactory as _, Parser as _};
 use super::Cli;
 
 /// What a node is told, but for its logs.
+const REHEARSE: &str =
+    "calls key kill-app kill-engine kill-node live max-gap patience settle via wav yes";
 const PREFLIGHT: &str = "admin-listen app cluster-advertise cluster-listen config json membership \
                          name open pki role seed shards sip wire-max zone";
 
@@ -46,7 +48,8 @@ fn commands_and_flags_are_the_promised_ones() {
         ("top", "admin ca count every json token-file"),
         ("completions", ""),
         ("man", ""),
-        ("demo", "balancer calls nodes pause phones"),
+        ("demo", "app balancer calls menu nodes pause phones wav"),
+        ("rehearse", REHEARSE),
         ("preflight", PREFLIGHT),
         ("config check", ""),
         ("config show", CONFIG_SHOW),

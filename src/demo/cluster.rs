@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
-use super::process::{Brood, NodeProcess, callring_node};
+use super::process::{Brood, NodeProcess, Server, callring_node};
 use crate::admin::api::{
     Call, CallAnswer, CallsAnswer, MembersAnswer, Registration, RegistrationsAnswer, State,
     StatusAnswer,
@@ -148,6 +148,15 @@ impl Cluster {
     /// If it does not become ready.
     pub fn stranger(&self, name: &str, pki: &Path) -> io::Result<NodeProcess> {
         self.spawn(&format!("stranger-{name}"), name, pki)
+    }
+
+    /// Starts a program that listens `at` an address, and ends with the nodes in an emergency.
+    ///
+    /// # Errors
+    /// If it does not come to listen.
+    pub fn beside(&self, command: Command, at: std::net::SocketAddr) -> io::Result<Server> {
+        let log = self.dir.path().join(format!("{at}.log"));
+        Server::start(&self.brood, command, at, &log, READY)
     }
 
     /// Waits until every running node sees every running node alive.

@@ -8,6 +8,10 @@
 //! | `handset` | such a phone, and what it has been through |
 //! | `acts` | what both plots have in common |
 //! | `balancer` | the same with one call and a balancer |
+//! | `rehearsal` | the plot with sound: application, node and engine are killed |
+//! | `staged`, `live` | where that plays: on a cluster of its own, on the operator's |
+//! | `menu`, `engine` | its application; an rtpengine's process |
+//! | `caller`, `sound` | a phone that hears; what it makes of that |
 //! | `teller` | its voice |
 //! | `timeline` | one call, moment by moment |
 //! | `phone` | a small SIP user agent |
@@ -20,21 +24,32 @@
 
 mod acts;
 mod balancer;
+pub mod caller;
 pub mod capture;
 pub mod cluster;
+pub mod engine;
 pub mod figures;
 mod handset;
+mod live;
+mod menu;
 pub mod phone;
 pub mod process;
 mod registered;
+mod rehearsal;
+pub mod sound;
+mod staged;
 mod story;
 mod teller;
 mod timeline;
 
 use std::io::{self, Write as _};
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use cluster::{Cluster, Emergency, Plan};
+pub use live::RehearseArgs;
+use staged::Staged;
 use teller::Teller;
 
 /// What the demo is told.
@@ -67,6 +82,21 @@ pub struct DemoArgs {
     /// one dies on the ACK
     #[arg(long, conflicts_with_all = ["nodes", "calls", "pause", "phones"])]
     pub balancer: bool,
+    /// Instead: a caller hears a menu and presses keys while its application, its node and its
+    /// media engine are killed; needs rtpengine
+    #[arg(long, conflicts_with_all = ["nodes", "calls", "pause", "phones", "balancer"])]
+    pub app: bool,
+    /// With --app: where to leave what the caller heard
+    #[arg(
+        long,
+        value_name = "FILE",
+        default_value = "callring-demo.wav",
+        requires = "app"
+    )]
+    pub wav: PathBuf,
+    /// Be the application of --app, at this address
+    #[arg(long, value_name = "IP:PORT", hide = true, exclusive = true)]
+    pub menu: Option<SocketAddr>,
 }
 
 /// Why the demo could not be played to its end.
@@ -80,10 +110,41 @@ impl<E: std::error::Error> From<E> for Broken {
 }
 
 /// Plays the demo. Success only if every answered call was kept; no process and no file is left in
-/// any case.
+/// any case, but for what a caller heard.
 #[must_use]
 pub fn run(args: &DemoArgs) -> ExitCode {
-    match play(args) {
+    exit_code(play(args))
+}
+
+/// Rehearses. Success only if every caller heard what it should after each kill.
+#[must_use]
+pub fn rehearse(args: &RehearseArgs) -> ExitCode {
+    exit_code(match &args.live {
+        Some(uri) => args
+            .live_script(uri)
+            .and_then(|script| rehearsal::play(&mut live::Live(args), &script, &Teller::new())),
+        None => play_staged(|uri, via| args.script(uri, via)),
+    })
+}
+
+fn play_staged<'a>(
+    script: impl FnOnce(String, Vec<SocketAddr>) -> rehearsal::Script<'a>,
+) -> Result<bool, Broken> {
+    let mut plan = Plan::new(std::env::current_exe()?);
+    plan.copies = 3; // as with phones, below
+    let (cluster, teller) = (Cluster::new(plan)?, Teller::new());
+    watch_signals(cluster.emergency())?;
+    let mut stage = Staged::raise(cluster, &teller)?;
+    let via = stage.nodes();
+    rehearsal::play(
+        &mut stage,
+        &script(format!("sip:menu@{}", via[0]), via),
+        &teller,
+    )
+}
+
+fn exit_code(played: Result<bool, Broken>) -> ExitCode {
+    match played {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(Broken(text)) => {
@@ -95,6 +156,20 @@ pub fn run(args: &DemoArgs) -> ExitCode {
 }
 
 fn play(args: &DemoArgs) -> Result<bool, Broken> {
+    if let Some(at) = args.menu {
+        menu::serve(at)?;
+        return Ok(true);
+    }
+    if args.app {
+        return play_staged(|uri, via| rehearsal::Script {
+            uri,
+            via,
+            calls: 1,
+            patience: acts::PATIENCE,
+            max_gap: None,
+            wav: Some(&args.wav),
+        });
+    }
     let mut plan = Plan::new(std::env::current_exe()?);
     if args.phones {
         // Killed at once: a busy machine may have made a node pass another one over until then.

@@ -1,5 +1,5 @@
 //! One `callring node` as a child process: its start, the line that says it is ready, its log, its
-//! end.
+//! end. And servers beside it.
 //!
 //! Must not know: other nodes, phones.
 
@@ -83,8 +83,62 @@ impl Brood {
 }
 
 /// What a thread that panicked held is still good for killing.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Another program that runs beside the nodes. Dropping it kills it.
+#[derive(Debug)]
+pub struct Server(Arc<Mutex<Child>>);
+
+impl Server {
+    /// Starts it, and waits until it takes connections at an address.
+    pub(super) fn start(
+        brood: &Brood,
+        mut command: Command,
+        at: SocketAddr,
+        log: &Path,
+        patience: Duration,
+    ) -> io::Result<Self> {
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(File::create(log)?)
+            .process_group(0);
+        let (server, start) = (Self(brood.spawn(&mut command)?), Instant::now());
+        while std::net::TcpStream::connect(at).is_err() {
+            if lock(&server.0).try_wait()?.is_some() || start.elapsed() > patience {
+                let program = command.get_program().display();
+                return Err(io::Error::other(format!(
+                    "{program} did not become ready: {}",
+                    tail(log)
+                )));
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Ok(server)
+    }
+
+    /// Its process id.
+    #[must_use]
+    pub fn pid(&self) -> u32 {
+        lock(&self.0).id()
+    }
+
+    /// SIGKILL, and waits until it is gone. Returns when the signal was sent.
+    pub fn kill(&self) -> Instant {
+        let (at, mut child) = (Instant::now(), lock(&self.0));
+        // It may be gone already.
+        let _ = child.kill();
+        let _ = child.wait();
+        at
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.kill();
+    }
 }
 
 /// A running node. Dropping it kills it.

@@ -27,6 +27,7 @@ mod proxies;
 mod registered;
 mod registrar;
 mod relay;
+mod relayed;
 mod scenarios;
 mod setup;
 mod sim;

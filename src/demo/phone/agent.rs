@@ -83,7 +83,14 @@ impl Agent {
     #[must_use]
     pub fn new(local: SocketAddr, seed: &str) -> Self {
         let transport = Transport::Udp;
-        Self::at(Place { local, transport }, seed)
+        Self::at(
+            Place {
+                local,
+                transport,
+                sound: None,
+            },
+            seed,
+        )
     }
 
     pub(super) fn at(place: Place, seed: &str) -> Self {
@@ -164,6 +171,7 @@ impl Agent {
             answered: None,
             incoming: Vec::new(),
             proof: None,
+            description: Bytes::new(),
         }
     }
 
@@ -186,6 +194,7 @@ impl Agent {
             answered: Some((now, self.place.local)),
             incoming: Vec::new(),
             proof: None,
+            description: Bytes::new(),
         })
     }
 

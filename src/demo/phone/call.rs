@@ -5,8 +5,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::proto::sip::Method;
+use crate::proto::sip::dialog::{has_sdp, sdp_of};
 use crate::proto::sip::digest::{Proof, Signed};
+use crate::proto::sip::{Message, Method};
 
 /// Names a call of one phone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -95,6 +96,8 @@ pub struct Call {
     pub remote_cseq: Option<u32>,
     /// The version of our session description.
     pub sdp_version: u32,
+    /// The other side's newest session description.
+    pub description: bytes::Bytes,
     /// Where ACKs go.
     pub ack: AckRule,
     /// How it stands.
@@ -108,6 +111,12 @@ pub struct Call {
 }
 
 impl Call {
+    pub(super) fn note_description(&mut self, message: &Message) {
+        if has_sdp(message) {
+            self.description = sdp_of(message);
+        }
+    }
+
     /// The requests with this method that came in the dialog.
     pub fn incoming_with<'a>(
         &'a self,

@@ -80,6 +80,7 @@ impl Agent {
         let call = &mut self.calls[call_no.0];
         let starts = matches!(call.state, CallState::Calling | CallState::Ringing);
         if status < 300 {
+            call.note_description(message);
             if method == Method::Invite && starts {
                 call.state = CallState::Answered;
                 call.answered = Some((now, source));

@@ -31,12 +31,16 @@ pub(super) enum Line {
 pub(super) struct Place {
     pub(super) local: SocketAddr,
     pub(super) transport: Transport,
+    /// The port where somebody hears for it.
+    pub(super) sound: Option<u16>,
 }
 
 impl Place {
     /// A Contact there.
     pub(super) fn contact(&self, user: &str) -> String {
-        let Self { local, transport } = self;
+        let Self {
+            local, transport, ..
+        } = self;
         match transport.uri_name() {
             "udp" => format!("<sip:{user}@{local}>"),
             other => format!("<sip:{user}@{local};transport={other}>"),
@@ -67,7 +71,11 @@ impl Line {
             Self::Datagrams(socket) => (socket.local_addr()?, Transport::Udp),
             Self::Connection(stream, _) => (stream.local_addr()?, Transport::Tcp),
         };
-        Ok(Place { local, transport })
+        Ok(Place {
+            local,
+            transport,
+            sound: None,
+        })
     }
 
     /// Sends a message, to `to` if the line leads there.

@@ -127,6 +127,11 @@ impl Phone {
         self.act(|agent, now| agent.register(now, to, login, domain))
     }
 
+    /// Its descriptions name this port, and offer keys.
+    pub(super) fn hear_at(&self, port: u16) {
+        self.act(|agent, _| agent.place.sound = Some(port));
+    }
+
     /// From now on it answers calls that come.
     pub fn accept_calls(&self) {
         self.act(|agent, _| agent.accept_calls());

@@ -108,6 +108,7 @@ impl Agent {
             answered: Some((now, source)),
             incoming: Vec::new(),
             proof: None,
+            description: bytes::Bytes::new(),
         };
         Some(self.add(call))
     }
@@ -166,6 +167,7 @@ impl Agent {
     ) -> usize {
         let call = &mut self.calls[no.0];
         if status == 200 {
+            call.note_description(request);
             call.remote_cseq = Some(request.cseq_number());
             match request.method() {
                 Method::Bye => call.state = CallState::Ended(End::Remote),
@@ -196,6 +198,7 @@ impl Agent {
         call: Option<CallNo>,
     ) -> Option<CallNo> {
         let no = call?;
+        self.calls[no.0].note_description(request);
         let number = request.cseq_number();
         for served in self.servers.values_mut() {
             if served.call == call && served.unacked == Some(number) {

@@ -297,6 +297,7 @@ fn a_registered_phone_rings_and_answers() {
 #[test]
 fn a_connection_repeats_nothing_and_ends() {
     let place = Place {
+        sound: None,
         local: phone().place.local,
         transport: Transport::Tcp,
     };

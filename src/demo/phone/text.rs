@@ -15,13 +15,18 @@ const SDP: &str = "application/sdp";
 /// The phone's own name, where it has not registered as somebody.
 pub(super) const USER: &str = "phone";
 
-/// A session description: one audio stream. No media is ever sent.
-pub(super) fn sdp(local: SocketAddr, version: u32) -> String {
-    let ip = local.ip();
+/// A session description: one audio stream.
+pub(super) fn sdp(place: Place, version: u32) -> String {
+    let ip = place.local.ip();
+    let (port, second, name) = match place.sound {
+        Some(port) => (port, 101, "telephone-event"),
+        None => (40_000, 8, "PCMA"),
+    };
     let family = if ip.is_ipv6() { "IP6" } else { "IP4" };
     format!(
         "v=0\r\no=phone 1 {version} IN {family} {ip}\r\ns=-\r\nc=IN {family} {ip}\r\nt=0 0\r\n\
-         m=audio 40000 RTP/AVP 0 8\r\na=rtpmap:0 PCMU/8000\r\na=rtpmap:8 PCMA/8000\r\n"
+         m=audio {port} RTP/AVP 0 {second}\r\na=rtpmap:0 PCMU/8000\r\n\
+         a=rtpmap:{second} {name}/8000\r\n"
     )
 }
 
@@ -48,7 +53,7 @@ pub(super) fn request(
             builder = builder
                 .contact(contact)
                 .header("Allow", ALLOW)
-                .body(SDP, sdp(place.local, call.sdp_version).into_bytes());
+                .body(SDP, sdp(place, call.sdp_version).into_bytes());
         }
         Method::Update | Method::Register => builder = builder.contact(contact),
         Method::Info => {
@@ -83,7 +88,7 @@ pub(super) fn response(
         builder = builder.header("Allow", ALLOW).header("Accept", SDP);
     }
     if let Some(call) = offer_answer {
-        builder = builder.body(SDP, sdp(place.local, call.sdp_version).into_bytes());
+        builder = builder.body(SDP, sdp(place, call.sdp_version).into_bytes());
     }
     builder
         .build()

@@ -1,0 +1,148 @@
+//! What `rehearse` is told, and a cluster of the operator's as its stage: nothing is killed there
+//! but by the operator's own commands.
+//!
+//! Must not know: what those do. Prints through the teller alone.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use super::Broken;
+use super::caller::KEYS;
+use super::rehearsal::{Audience, CALL, Script, Stage, Victim};
+use crate::proto::sip::Uri;
+use crate::proto::sip::dialog::next_hop_of;
+
+/// What a rehearsal is told.
+#[derive(Clone, Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("kills").multiple(true).requires("live"))]
+pub struct RehearseArgs {
+    /// Test calls
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=20))]
+    calls: u32,
+    /// How long a caller waits for sound
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=120))]
+    patience: u64,
+    /// Fail if after a kill a caller gets no packet for longer than this
+    #[arg(long, value_name = "MS")]
+    #[arg(value_parser = clap::value_parser!(u64).range(100..))]
+    max_gap: Option<u64>,
+    /// Leave what the first caller heard in this file
+    #[arg(long, value_name = "FILE")]
+    wav: Option<PathBuf>,
+    /// Instead of a test cluster: call this URI of a running one, over UDP; it has to play sound
+    #[arg(long, value_name = "URI", requires = "kills")]
+    pub(super) live: Option<String>,
+    /// With --live: really run the commands that kill
+    #[arg(long, requires = "live")]
+    yes: bool,
+    /// A node that calls are sent to; further ones are for hanging up [default: the URI's address]
+    #[arg(long, value_name = "IP:PORT", requires = "live")]
+    via: Vec<SocketAddr>,
+    /// Shell command that kills the application
+    #[arg(long, value_name = "COMMAND", group = "kills")]
+    kill_app: Option<String>,
+    /// Shell command that kills a node; $NODE has answered the first call, $CALL_ID
+    #[arg(long, value_name = "COMMAND", group = "kills")]
+    kill_node: Option<String>,
+    /// Shell command that kills an engine; the first call's is at $ENGINE
+    #[arg(long, value_name = "COMMAND", group = "kills")]
+    kill_engine: Option<String>,
+    /// How long after each command sound does not count yet
+    #[arg(long, value_name = "SECONDS", default_value_t = 5, requires = "live")]
+    #[arg(value_parser = clap::value_parser!(u64).range(..=120))]
+    settle: u64,
+    /// A key that callers press then
+    #[arg(long, value_name = "KEY", requires = "live", value_parser = key)]
+    key: Option<char>,
+}
+
+fn key(text: &str) -> Result<char, String> {
+    let key = text.parse().ok().filter(|key: &char| KEYS.contains(*key));
+    key.ok_or_else(|| format!("one of {KEYS} is expected"))
+}
+
+impl RehearseArgs {
+    pub(super) fn script(&self, uri: String, via: Vec<SocketAddr>) -> Script<'_> {
+        Script {
+            uri,
+            via,
+            calls: self.calls,
+            patience: Duration::from_secs(self.patience),
+            max_gap: self.max_gap.map(Duration::from_millis),
+            wav: self.wav.as_deref(),
+        }
+    }
+
+    /// The script for a live cluster, if that is meant.
+    pub(super) fn live_script(&self, uri: &str) -> Result<Script<'_>, Broken> {
+        if !uri.starts_with("sip:") || !Uri::parse(uri).is_ok_and(|uri| !uri.has_headers()) {
+            return Err(Broken(format!(
+                "{uri:?} is no SIP URI, e.g. sip:menu@192.0.2.10"
+            )));
+        }
+        let mut via = self.via.clone();
+        if via.is_empty() {
+            let nameless = || {
+                Broken(format!(
+                    "{uri} has no address: name a node with --via IP:PORT"
+                ))
+            };
+            via.push(next_hop_of(uri, &[]).address().ok_or_else(nameless)?);
+        }
+        if !self.yes {
+            let commands = [&self.kill_app, &self.kill_node, &self.kill_engine]
+                .into_iter()
+                .flatten();
+            let commands: String = commands.map(|one| format!("  {one}\n")).collect();
+            return Err(Broken(format!(
+                "this would call {uri}, and run under real callers too:\n\
+                 {commands}say --yes to do that"
+            )));
+        }
+        Ok(self.script(uri.to_owned(), via))
+    }
+}
+
+pub(super) struct Live<'a>(pub(super) &'a RehearseArgs);
+
+impl Stage for Live<'_> {
+    fn kill(&mut self, victim: Victim, audience: &Audience<'_>) -> Result<Option<Instant>, Broken> {
+        let command = match victim {
+            Victim::Application => &self.0.kill_app,
+            Victim::Node => &self.0.kill_node,
+            Victim::Engine => &self.0.kill_engine,
+        };
+        let Some(command) = command else {
+            return Ok(None);
+        };
+        let first = &audience.callers[0];
+        let call = first.phone().call(CALL);
+        let host = |at: Option<SocketAddr>| at.map(|at| at.ip().to_string()).unwrap_or_default();
+        audience.teller.tell("kill", command);
+        let killed = Instant::now();
+        let status = Command::new("/bin/sh")
+            .args(["-c", command])
+            .env("CALL_ID", &call.call_id)
+            .env("NODE", host(call.answered.map(|(_, from)| from)))
+            .env("ENGINE", host(first.engine()))
+            .status()?;
+        if !status.success() {
+            return Err(Broken(format!(
+                "`{command}` has failed ({status}); nothing more is killed"
+            )));
+        }
+        std::thread::sleep(Duration::from_secs(self.0.settle));
+        if let Some(key) = self.0.key {
+            audience.press(key);
+        }
+        Ok(Some(killed))
+    }
+
+    fn note(&self) -> Option<u32> {
+        None
+    }
+}

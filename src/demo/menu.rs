@@ -1,0 +1,56 @@
+//! The demo's application, a process of its own: a menu whose prompts are notes. Each key leads one
+//! note up, so a caller hears whether the count of its keys has survived, and each was taken once.
+//!
+//! Must not know: anything but the question. It has no memory.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use axum::Json;
+use serde_json::{Value, json};
+
+use super::sound::{self, NOTES};
+use crate::media::pcm::{self, RATE};
+
+/// The note that a caller hears after so many keys.
+pub(super) const fn note(keys: usize) -> u32 {
+    NOTES[keys % NOTES.len()]
+}
+
+fn step(question: &Value) -> Value {
+    let keys = question["state"]["keys"].as_u64().unwrap_or(0) as usize % NOTES.len();
+    let keys = keys + question["digits"].as_str().map_or(0, str::len);
+    let play = json!({"play": format!("{}.wav", note(keys))});
+    let collect = json!({"collect": {"max": 1, "first_s": 1}});
+    match question["event"].as_str() {
+        Some("incoming") => json!({"state": {"keys": 0}, "do": [{"answer": {}}, play, collect]}),
+        Some("digits") => json!({"state": {"keys": keys}, "do": [play, collect]}),
+        _ => json!({}),
+    }
+}
+
+/// Answers until it is killed.
+pub(super) fn serve(at: SocketAddr) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let answer = async |Json(question): Json<Value>| Json(step(&question));
+    let router = axum::Router::new().route("/", axum::routing::post(answer));
+    runtime.block_on(async { axum::serve(tokio::net::TcpListener::bind(at).await?, router).await })
+}
+
+/// Writes its sounds below `dir`. What nodes are told of it.
+pub(super) fn install(dir: &Path, at: SocketAddr) -> io::Result<String> {
+    let sounds = dir.join("sounds");
+    std::fs::create_dir(&sounds)?;
+    for hz in NOTES {
+        std::fs::write(
+            sounds.join(format!("{hz}.wav")),
+            pcm::wav(&sound::note(hz, RATE).repeat(30)),
+        )?;
+    }
+    Ok(format!(
+        "[app]\nkind = \"menu\"\n[app.menu]\nurl = [\"http://{at}/\"]\nsounds = {sounds:?}\n"
+    ))
+}

@@ -1,0 +1,272 @@
+//! The plot of `rehearse` and of `demo --app`: callers listen while an application, a node and an
+//! engine are killed, one after another; what they heard is told, and judged.
+//!
+//! May touch: callers. Must not know: whose cluster it is, nor how something is killed.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::Broken;
+use super::caller::Caller;
+use super::phone::{AckRule, CallNo, CallState, End};
+use super::sound::Heard;
+use super::teller::Teller;
+use crate::proto::sip::Method;
+use crate::proto::sip::dialog::next_hop_of;
+
+/// Each caller's only one.
+pub(super) const CALL: CallNo = CallNo(0);
+/// So many packets in a row are sound, and no click.
+const PACKETS: usize = 5;
+/// Of more spans than this, as speech has, the sums are told.
+const SPANS_MAX: usize = 6;
+
+/// What is killed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Victim {
+    Application,
+    Node,
+    Engine,
+}
+
+/// A cluster that is rehearsed on.
+pub(super) trait Stage {
+    /// Kills what serves the first caller, and has keys pressed. When it was killed; none if this
+    /// one is spared.
+    fn kill(&mut self, victim: Victim, audience: &Audience<'_>) -> Result<Option<Instant>, Broken>;
+
+    /// The note that callers are to hear now; none: any sound.
+    fn note(&self) -> Option<u32>;
+}
+
+/// What is asked of it.
+pub(super) struct Script<'a> {
+    pub(super) uri: String,
+    /// Nodes, at least one. Calls go to the first, and a BYE to whichever answers.
+    pub(super) via: Vec<SocketAddr>,
+    pub(super) calls: u32,
+    /// How long sound is waited for.
+    pub(super) patience: Duration,
+    pub(super) max_gap: Option<Duration>,
+    /// Where to leave what the first caller has heard.
+    pub(super) wav: Option<&'a Path>,
+}
+
+/// The callers, at least one.
+pub(super) struct Audience<'a> {
+    pub(super) callers: Vec<Caller>,
+    pub(super) teller: &'a Teller,
+    script: &'a Script<'a>,
+}
+
+/// Plays it. True if every caller heard what it should, and could hang up.
+pub(super) fn play(
+    stage: &mut dyn Stage,
+    script: &Script<'_>,
+    teller: &Teller,
+) -> Result<bool, Broken> {
+    let host = host_towards(script.via[0])?;
+    let callers = (0..script.calls)
+        .map(|_| Caller::new(host, 0))
+        .collect::<Result<_, _>>()?;
+    let audience = Audience {
+        callers,
+        teller,
+        script,
+    };
+    let played = audience.acts(stage);
+    let ended = audience.hang_up();
+    if let Some(path) = script.wav {
+        let name = path.display();
+        std::fs::write(path, audience.callers[0].wav())
+            .map_err(|error| Broken(format!("{name}: {error}")))?;
+        teller.tell("listen", &format!("{name} is what caller 1 heard"));
+    }
+    let (good, text) = match played? {
+        Ok(_) if !ended => (false, "failed: not every call could be hung up".to_owned()),
+        Ok(dead) => (
+            true,
+            format!("passed: every call outlived its {}", dead.join(", its ")),
+        ),
+        Err(when) => (false, format!("failed {when}")),
+    };
+    teller.tell("result", &text);
+    Ok(good)
+}
+
+fn host_towards(node: SocketAddr) -> std::io::Result<IpAddr> {
+    let socket = UdpSocket::bind(if node.is_ipv4() {
+        "0.0.0.0:0"
+    } else {
+        "[::]:0"
+    })?;
+    socket.connect(node)?;
+    Ok(socket.local_addr()?.ip())
+}
+
+impl Audience<'_> {
+    /// What was killed, or when it failed. After a failure nothing more is killed.
+    fn acts(&self, stage: &mut dyn Stage) -> Result<Result<Vec<&'static str>, String>, Broken> {
+        let (
+            Script {
+                uri, via, calls, ..
+            },
+            start,
+        ) = (self.script, Instant::now());
+        self.teller.tell("call", &format!("{calls} to {uri}"));
+        for caller in &self.callers {
+            caller.phone().invite_uri(uri, via[0], AckRule::Source);
+        }
+        if !self.judge(start, stage.note(), None) {
+            return Ok(Err("before anything was killed".to_owned()));
+        }
+        let mut dead = Vec::new();
+        for (victim, name) in [
+            (Victim::Application, "application"),
+            (Victim::Node, "node"),
+            (Victim::Engine, "engine"),
+        ] {
+            let Some(killed) = stage.kill(victim, self)? else {
+                continue;
+            };
+            if !self.judge(killed, stage.note(), self.script.max_gap) {
+                return Ok(Err(format!("at the death of the {name}")));
+            }
+            dead.push(name);
+        }
+        Ok(Ok(dead))
+    }
+
+    pub(super) fn press(&self, key: char) {
+        self.teller.tell("", &format!("key {key} is pressed"));
+        self.callers.iter().for_each(|caller| caller.press(key));
+    }
+
+    /// Waits until each hears this note, or any sound, in a call that stands. Which did.
+    pub(super) fn listen(&self, note: Option<u32>) -> Vec<bool> {
+        let since = Instant::now();
+        let wanted = |heard: Heard| note.map_or(heard.is_audible(), |hz| heard == Heard::Note(hz));
+        // A note that gives way to the next was a key taken twice.
+        let packets = if note.is_some() { 5 * PACKETS } else { PACKETS };
+        let mut found = vec![None; self.callers.len()];
+        while found.contains(&None) && since.elapsed() < self.script.patience {
+            std::thread::sleep(Duration::from_millis(10));
+            for (caller, found) in self.callers.iter().zip(&mut found) {
+                match state(caller) {
+                    CallState::Ended(_) => *found = Some(false),
+                    CallState::Answered if caller.hears(since, wanted) >= packets => {
+                        *found = Some(true)
+                    }
+                    _ => {}
+                }
+            }
+        }
+        found.into_iter().map(|one| one == Some(true)).collect()
+    }
+
+    fn judge(&self, since: Instant, note: Option<u32>, max_gap: Option<Duration>) -> bool {
+        let mut good = true;
+        for (at, (caller, hears)) in self.callers.iter().zip(self.listen(note)).enumerate() {
+            let spans = caller.heard(since);
+            let fault = match state(caller) {
+                CallState::Ended(End::Refused(status)) => Some(format!("refused with {status}")),
+                CallState::Calling | CallState::Ringing | CallState::Ended(End::Unreachable) => {
+                    Some("no answer".to_owned())
+                }
+                CallState::Ended(_) => Some("the call has ended".to_owned()),
+                CallState::Answered if !hears => {
+                    Some(format!("no {}", note.map_or(Heard::Sound, Heard::Note)))
+                }
+                CallState::Answered => max_gap
+                    .filter(|most| longest_gap(&spans) > *most)
+                    .map(|most| format!("a gap of more than {} ms", most.as_millis())),
+            };
+            good &= fault.is_none();
+            let fault = fault
+                .map(|why| format!("; FAILED: {why}"))
+                .unwrap_or_default();
+            self.teller.tell(
+                "",
+                &format!("caller {} heard {}{fault}", at + 1, told(&spans)),
+            );
+        }
+        good
+    }
+
+    /// Whether all calls stood, and have ended in order.
+    fn hang_up(&self) -> bool {
+        let ended = self
+            .callers
+            .iter()
+            .filter(|caller| self.ends(caller))
+            .count();
+        self.teller.tell(
+            "hang up",
+            &format!("{ended} of {} calls ended in order", self.callers.len()),
+        );
+        ended == self.callers.len()
+    }
+
+    fn ends(&self, caller: &Caller) -> bool {
+        let (phone, start) = (caller.phone(), Instant::now());
+        let call = phone.call(CALL);
+        if call.state != CallState::Answered {
+            return false;
+        }
+        let via = &self.script.via;
+        let mut to = next_hop_of(&call.target, &call.routes)
+            .address()
+            .unwrap_or(via[0]);
+        let bye = phone.request(CALL, Method::Bye, to);
+        for next in via.iter().rev().cycle() {
+            let sent = phone.exchange(bye).transmissions;
+            phone.reroute(to, *next);
+            to = *next;
+            let left = self.script.patience.saturating_sub(start.elapsed());
+            let over = phone.wait(left, |agent| {
+                let bye = agent.exchange(bye);
+                (bye.outcome.is_some() || bye.transmissions > sent).then_some(bye.outcome.is_some())
+            });
+            if over != Some(false) {
+                break;
+            }
+        }
+        state(caller) == CallState::Ended(End::Local)
+    }
+}
+
+fn state(caller: &Caller) -> CallState {
+    caller.phone().look(|agent| agent.call(CALL).state)
+}
+
+fn longest_gap(spans: &[(Heard, Duration)]) -> Duration {
+    let gaps = spans.iter().filter(|(heard, _)| *heard == Heard::Gap);
+    gaps.map(|(_, long)| *long).max().unwrap_or_default()
+}
+
+fn told(spans: &[(Heard, Duration)]) -> String {
+    let list = |spans: &[(Heard, Duration)]| {
+        let texts = spans
+            .iter()
+            .map(|(heard, long)| format!("{heard} {:.2} s", long.as_secs_f64()));
+        texts.collect::<Vec<_>>().join(", ")
+    };
+    match spans.len() {
+        0 => return "nothing".to_owned(),
+        1..=SPANS_MAX => return list(spans),
+        _ => {}
+    }
+    let mut sums: Vec<(Heard, Duration)> = Vec::new();
+    for &(heard, long) in spans {
+        match sums.iter_mut().find(|sum| sum.0 == heard) {
+            Some(sum) => sum.1 += long,
+            None => sums.push((heard, long)),
+        }
+    }
+    format!(
+        "in all {}; longest gap {:.2} s",
+        list(&sums),
+        longest_gap(spans).as_secs_f64()
+    )
+}

@@ -1,0 +1,136 @@
+//! A rehearsal's own cluster: three nodes, two engines and the menu, each a child process.
+//!
+//! May touch: cluster, engines. Prints through the teller alone.
+
+use std::net::SocketAddr;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use super::cluster::Cluster;
+use super::engine::{Engine, free_address};
+use super::figures::ms;
+use super::process::{NodeProcess, Server};
+use super::rehearsal::{Audience, CALL, Stage, Victim};
+use super::teller::Teller;
+use super::{Broken, menu};
+
+/// How long the application stays dead: a key is pressed and told meanwhile.
+const AWAY: Duration = Duration::from_millis(400);
+
+pub(super) struct Staged {
+    engines: [Engine; 2],
+    menu: (Server, SocketAddr),
+    /// Pressed by each caller so far.
+    keys: usize,
+    cluster: Cluster,
+}
+
+impl Staged {
+    pub(super) fn raise(mut cluster: Cluster, teller: &Teller) -> Result<Self, Broken> {
+        let start = Instant::now();
+        teller.progress("starting engines, application and nodes");
+        let engines = [Engine::start(&cluster)?, Engine::start(&cluster)?];
+        let at = free_address(9_000)?;
+        let menu = (start_menu(&cluster, at)?, at);
+        cluster
+            .serve(menu::install(cluster.dir(), at)? + &engines[0].table() + &engines[1].table());
+        for _ in 0..3 {
+            cluster.add()?;
+        }
+        cluster.meet()?;
+        let took = ms(start.elapsed());
+        teller.tell(
+            "cluster",
+            &format!("3 nodes, 2 rtpengines and an application, a process each; ready in {took}"),
+        );
+        teller.tell(
+            "",
+            "the application is a menu without a memory: each key leads one note up",
+        );
+        Ok(Self {
+            engines,
+            menu,
+            keys: 0,
+            cluster,
+        })
+    }
+
+    pub(super) fn nodes(&self) -> Vec<SocketAddr> {
+        self.cluster.nodes().iter().map(NodeProcess::sip).collect()
+    }
+
+    fn owner(&self, audience: &Audience<'_>) -> Result<usize, Broken> {
+        let id = audience.callers[0].phone().call(CALL).call_id;
+        // A list lacks the calls of members that were slow to answer.
+        let mut lists = (0..9).flat_map(|at| self.cluster.calls(at % 3, 1_000).unwrap_or_default());
+        let owner = lists
+            .find(|line| line.call_id == id)
+            .and_then(|line| self.cluster.by_name(&line.owner));
+        owner.ok_or_else(|| Broken("the cluster does not list the call".into()))
+    }
+}
+
+fn start_menu(cluster: &Cluster, at: SocketAddr) -> std::io::Result<Server> {
+    let mut command = Command::new(cluster.program());
+    command.args(["demo", "--menu", &at.to_string()]);
+    cluster.beside(command, at)
+}
+
+impl Stage for Staged {
+    fn kill(&mut self, victim: Victim, audience: &Audience<'_>) -> Result<Option<Instant>, Broken> {
+        let (what, pid, killed) = match victim {
+            Victim::Application => (
+                "the application".to_owned(),
+                self.menu.0.pid(),
+                self.menu.0.kill(),
+            ),
+            Victim::Node => {
+                let owner = self.owner(audience)?;
+                let node = self.cluster.node_mut(owner);
+                (
+                    format!("{}, the owner of call 1", node.name()),
+                    node.pid(),
+                    node.kill()?,
+                )
+            }
+            Victim::Engine => {
+                let host = audience.callers[0].engine().map(|at| at.ip());
+                let engine = self
+                    .engines
+                    .iter()
+                    .find(|one| Some(one.address.ip()) == host);
+                let engine = &engine
+                    .ok_or_else(|| Broken("the call has no engine".into()))?
+                    .process;
+                (
+                    "the engine of call 1".to_owned(),
+                    engine.pid(),
+                    engine.kill(),
+                )
+            }
+        };
+        audience
+            .teller
+            .tell("kill", &format!("SIGKILL to {what}, pid {pid}"));
+        // A key that is sent to a dead engine, nobody can hear.
+        if victim == Victim::Engine && audience.listen(self.note()).contains(&false) {
+            return Ok(Some(killed));
+        }
+        self.keys += 1;
+        audience.press(char::from(b'0' + self.keys as u8));
+        if victim == Victim::Application {
+            std::thread::sleep(AWAY);
+            self.menu.0 = start_menu(&self.cluster, self.menu.1)?;
+            let (pid, after) = (self.menu.0.pid(), ms(killed.elapsed()));
+            audience.teller.tell(
+                "",
+                &format!("a new one, pid {pid}, runs {after} after the kill"),
+            );
+        }
+        Ok(Some(killed))
+    }
+
+    fn note(&self) -> Option<u32> {
+        Some(menu::note(self.keys))
+    }
+}
