@@ -35,11 +35,15 @@ const HEAD_START: Duration = Duration::from_millis(300);
 pub(crate) async fn pong(to: SocketAddr, cookie: &str) -> io::Result<()> {
     let socket = ng::socket(to).await?;
     socket.connect(to).await?;
-    socket
-        .send(&bencode::write(cookie, &json!({"command": "ping"})))
-        .await?;
-    socket.ready(Interest::READABLE | Interest::ERROR).await?;
-    socket.take_error()?.map_or(Ok(()), Err)
+    let ping = bencode::write(cookie, &json!({"command": "ping"}));
+    // Again and again: of one that an engine has taken to its death, the port says nothing.
+    loop {
+        socket.send(&ping).await?;
+        if let Ok(ready) = timeout(PING, socket.ready(Interest::READABLE | Interest::ERROR)).await {
+            ready?;
+            return socket.take_error()?.map_or(Ok(()), Err);
+        }
+    }
 }
 
 /// Says whether the engine is up.
