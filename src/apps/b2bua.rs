@@ -72,7 +72,7 @@ const AGAIN_MAX: u8 = 3;
 /// The task that asks where a call goes.
 const ASK: TaskId = 1;
 /// The names that its parts give their timers.
-const TIMERS: std::ops::RangeInclusive<u16> = reinvite::AGAIN..=phones::SOUNDED;
+const TIMERS: std::ops::RangeInclusive<u16> = reinvite::AGAIN..=named::NOT_COME;
 
 /// The application.
 #[derive(Clone)]

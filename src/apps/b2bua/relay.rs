@@ -297,7 +297,7 @@ impl App for Relay {
 
     const STATE_VERSION: u16 = {
         assert!(
-            B2bua::STATE_VERSION <= 5,
+            B2bua::STATE_VERSION == 5,
             "its state lies in this one, which needs an upgrade too"
         );
         1
