@@ -161,7 +161,9 @@ impl Shared {
     fn listen(&self, patience: Duration) -> Option<()> {
         let mut packet = [0; 1_500];
         self.socket.set_read_timeout(Some(patience)).ok()?;
-        let length = self.socket.recv(&mut packet).ok()?;
+        let (length, from) = self.socket.recv_from(&mut packet).ok()?;
+        // A new engine may play before the phone is told of it, and would not hear its keys.
+        self.far().filter(|far| far.address.ip() == from.ip())?;
         let at = self.phone.epoch().elapsed();
         let samples = samples(packet.get(..length)?)?;
         let piece = Piece {
