@@ -25,6 +25,31 @@ fn trunks_are_served_as_their_recipes_are_printed() {
 }
 
 #[test]
+fn calls_outlive_their_application() {
+    play(&["app-examples", "app-killed", "app-gone", "app-callback"]);
+}
+
+#[test]
+fn a_new_version_is_deployed_under_calls() {
+    play(&["app-rolled-"]);
+}
+
+#[test]
+fn applications_are_asked_by_http() {
+    play(&["app-responses", "app-probes", "app-trust", "app-slow"]);
+}
+
+#[test]
+fn workers_hang_and_die() {
+    play(&["app-workers-"]);
+}
+
+#[test]
+fn calls_are_begun_signalled_and_watched_from_outside() {
+    play(&["app-orders", "app-signals", "app-strangers", "app-pages"]);
+}
+
+#[test]
 fn an_overheard_proof_begins_no_call() {
     play(&["c18-"]);
 }

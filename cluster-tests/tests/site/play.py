@@ -18,6 +18,7 @@ import time
 
 sys.dont_write_bytecode = True
 
+import apps
 import crowds
 import deaths
 import delays
@@ -26,6 +27,7 @@ import targets
 from hosts import Site
 
 SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
+SCENES.update(apps.SCENES)
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 
