@@ -157,7 +157,7 @@ enum Command {
     /// Make a node hand its calls over, leave the cluster and end
     #[command(after_help = examples::LEAVE)]
     Leave(Query),
-    /// Have a node read its SIP certificates anew; connections that stand keep theirs
+    /// Have a node read its certificates, users, secrets and API tokens anew
     #[command(after_help = examples::RELOAD)]
     Reload(Query),
     /// Say whether a node can be stopped, even killed, without losing an answered call

@@ -180,3 +180,35 @@ impl Judge {
         name.clone().leak()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::load_file as load;
+
+    #[test]
+    fn what_is_wrong_is_said() {
+        for (text, expected) in [
+            ("[app.b2bua]", "callring's own"),
+            ("[app.kind]", "a string is expected"),
+            ("[app.'a b']", "name has letters"),
+            ("[app.a]\nurl = 'http://10.0.0.1/'", "allow_plain"),
+            ("[app.a]\ncdr = 'https://169.254.169.254/'", "link-local"),
+            ("[app.a]\nfallback = [{ hangop = {} }]", "hangop"),
+            ("[app.a]\ndial_to = ['(']", "no regular expression"),
+            ("[app.a]\nmax_asked = 0", "out of range"),
+            ("[app.menu]\n[[route]]\napp = 'meno'", "mean \"menu\""),
+            ("[api]\nlisten = '10.0.0.1:8443'", "[api] needs tls"),
+        ] {
+            let said = load(text).expect_err(text);
+            assert!(said.contains(expected), "{said}");
+        }
+    }
+
+    #[test]
+    fn the_page_can_be_taken_as_it_stands() {
+        let page = include_str!("../../docs/api.md");
+        let (_, block) = page.split_once("```toml\n").unwrap();
+        let config = load(block.split_once("```").unwrap().0).unwrap();
+        assert!(config.node(None).unwrap().apps.named("menu").is_some());
+    }
+}

@@ -144,9 +144,11 @@ impl Run<'_> {
             body: self.body(),
             timeout: settings.timeout,
             waited: began - self.began,
+            queues: false,
         };
-        self.history.avoids = Some(lease.worker);
+        let worker = lease.worker;
         let tried = lease.put(loan, &self.exchange.members).await?;
+        self.history.avoids = Some(worker);
         let (now, of) = (Instant::now(), (self.call, &mut self.history));
         let is_first = lock(&self.app.workers_health).note(of, &tried, [began, now]);
         if let Tried::Failed(fault, why) = &tried {

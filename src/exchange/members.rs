@@ -23,7 +23,7 @@ const REPEAT: Duration = Duration::from_millis(300);
 const SILENCE: Duration = Duration::from_secs(1);
 /// Changes are told together, and after the last answers of a worker that has left.
 const SETTLE: Duration = Duration::from_millis(2);
-/// So long another member's question waits for the slot that was free as far as that one knew.
+/// So long another member's question queues for a slot, before that member looks for another.
 pub(super) const SLOT_WAIT: Duration = Duration::from_millis(100);
 /// Notes that wait for one member, and the bytes after which a batch takes no further one.
 const NOTES_MAX: usize = 2_048;
@@ -159,7 +159,8 @@ impl Exchange {
             since: now.checked_sub(loan.waited).unwrap_or(now),
         };
         let tried = async {
-            let lease = timeout(SLOT_WAIT, self.app(&app)?.pool.lease(wish));
+            let wait = SLOT_WAIT * u32::from(loan.queues);
+            let lease = timeout(wait, self.app(&app)?.pool.lease(wish));
             lease.await.ok()??.put(loan, &self.members).await
         };
         let tried = tried.await;

@@ -38,6 +38,8 @@ pub(super) struct Loan {
     pub(super) body: String,
     pub(super) timeout: Duration,
     pub(super) waited: Duration,
+    /// At another member it may wait for the slot: all that could take it were found busy.
+    pub(super) queues: bool,
 }
 
 /// Which worker will do.
@@ -64,6 +66,8 @@ struct Worker {
     used: Option<Instant>,
     /// When it let a question run out, if it has answered none in time since.
     late: Option<Instant>,
+    /// When its member has last said that other members' questions have all its slots.
+    full: Option<Instant>,
 }
 
 impl Worker {
@@ -75,6 +79,7 @@ impl Worker {
             lent: HashMap::new(),
             used: None,
             late: None,
+            full: None,
         }
     }
 
@@ -89,6 +94,10 @@ impl Worker {
     fn reads(&self, version: Option<&String>) -> bool {
         let Offer { slots, versions } = &self.offer;
         *slots > 0 && (versions.is_empty() || version.is_none_or(|one| versions.contains(one)))
+    }
+
+    fn was_full(&self) -> Option<Instant> {
+        self.full.filter(|full| full.elapsed() < SLOT_WAIT)
     }
 
     /// After its rest it is tried with one question.
@@ -114,7 +123,8 @@ impl Roll {
         let doubt = |(id, one): (&u64, &Worker)| (one.rests(), wish.avoids == Some(*id));
         let least = able.clone().map(doubt).min()?;
         let free = able.filter(|pair| pair.1.is_free() && doubt(*pair) == least);
-        let best = free.min_by_key(|(_, one)| (!one.is_here(), one.leases, one.used));
+        let best =
+            free.min_by_key(|(_, one)| (!one.is_here(), one.was_full(), one.leases, one.used));
         best.map(|(id, _)| *id)
     }
 }
@@ -236,12 +246,13 @@ impl Pool {
 
 impl Lease {
     /// One try; none if the worker turns out to have no slot.
-    pub(super) async fn put(mut self, loan: Loan, members: &Members) -> Option<Tried> {
+    pub(super) async fn put(mut self, mut loan: Loan, members: &Members) -> Option<Tried> {
         let (waiter, answer) = oneshot::channel();
         self.key = Some(loan.key.clone());
         let way = self.pool.with(self.worker, |worker| {
             worker.reads(loan.version.as_ref()).then(|| {
                 worker.lent.insert(loan.key.clone(), waiter);
+                loan.queues = worker.was_full().is_some();
                 worker.way.clone()
             })
         })??;
@@ -257,7 +268,12 @@ impl Lease {
             return Some(Tried::Failed(Fault::Away, "the way to it is full".into()));
         }
         let tried = match timeout(span, answer).await {
-            Ok(Ok(tried)) => tried?,
+            Ok(Ok(Some(tried))) => tried,
+            Ok(Ok(None)) => {
+                let full = Some(Instant::now());
+                self.pool.with(self.worker, |worker| worker.full = full);
+                return None;
+            }
             Ok(Err(_)) => Tried::Failed(Fault::Gone, "it has gone".into()),
             Err(_) => Tried::Failed(Fault::Late, "no answer within timeout_ms".into()),
         };

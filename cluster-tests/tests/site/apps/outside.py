@@ -48,7 +48,12 @@ async def orders(site, count):
 
     for dies in False, True:
         await asyncio.gather(*(thrice(f"{dies}{number}", dies) for number in range(count)))
-    assert len(phone.calls) == len(phone.called) == len({event["call"] for event in app.events}) == 2 * count
+    # An INVITE whose answer goes to a dead member's address is cancelled, and dialled anew by the heir.
+    await until("each is settled", lambda: all(call.count("ACK") + call.count("CANCEL") for call in phone.calls.values()))
+    lost = [call for call in phone.calls.values() if not call.count("ACK")]
+    assert all(call.heard[0].source[0] == nodes[0].ip and "True" in call.ours for call in lost)
+    print(f"{2 * count} orders, {len(lost)} of them cancelled and dialled anew")
+    assert len(phone.calls) - len(lost) == len(phone.called) == len({event["call"] for event in app.events}) == 2 * count
 
 
 async def signals(site):
