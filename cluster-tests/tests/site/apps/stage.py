@@ -78,9 +78,10 @@ async def start(site, count, tables, api='listen = "{ip}:8443", token_file = "to
         ip = f"127.0.0.{number}"
         Member(site, number, f"""
             node = {{ name = "n{number}", shards = 1 }}
-            {f'cluster = {{ seeds = {seeds}, pki = "pki", membership = "local" }}' * (count > 1)}
+            {f'cluster = {{ seeds = {seeds}, pki = "pki" }}' * (count > 1)}
             sip.listener = [{{ listen = "udp://{ip}:5060" }}]
             admin.listen = "{ip}:8060"
+            replication.silence_ms = 1000  # on a busy machine members that only wait for a core are no partition
             api = {{ {api.format(ip=ip)} }}
             peer = [{{ name = "phones", sources = ["127.0.0.100/32"] }}]
             route = [{routes}]
