@@ -9,7 +9,7 @@ from functools import partial
 from agent import Agent, beside
 from hosts import until
 
-from .stage import SECRET, TOKEN, URL, Server, all_told, kill, listens, press, program, start, uri
+from .stage import ANSWER, SECRET, TOKEN, URL, Server, all_told, kill, listens, press, program, start, uri
 
 
 async def crowd(phone, calls, keys, story):
@@ -134,6 +134,21 @@ async def callback(site, calls):
     assert (len(phone.called), len(phone.calls)) == (calls, 2 * calls)
 
 
+async def unanswered(site):
+    """The owner dies while `incoming` is asked: the heir asks the same."""
+    phone, first, *_ = await start(site, 3, f"{URL}timeout_ms = 30000")
+    never = asyncio.Future()
+    app = await Server(lambda _: never).listen()
+    doors, phone.doors = phone.doors, lambda: [first.ip]
+    call = beside(phone.call(uri()))
+    await app.hears(event="incoming")
+    assert await first.count("app_asked") == 1
+    first.kill()
+    app.step, phone.doors = lambda _: ANSWER, doors
+    await call
+    assert len({event["id"] for event in app.events}) == 1
+
+
 async def examples(site):
     """Both as they are printed; without an engine their sounds fail, and all else goes on."""
     site.has("10.0.0.20")
@@ -158,6 +173,7 @@ async def examples(site):
 SCENES = {
     "app-examples": examples,
     "app-killed": partial(killed, calls=20, keys=6, deaths=1),
+    "app-killed-owner": unanswered,
     "app-rolled-urls": partial(rolled, calls=20, keys=6, by_workers=False),
     "app-rolled-workers": partial(rolled, calls=20, keys=6, by_workers=True),
     "app-gone": partial(gone, seconds=0),
