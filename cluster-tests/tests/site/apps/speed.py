@@ -32,7 +32,9 @@ def busy_s(node):
 
 async def speed(site, members, by):
     phone, *nodes = await start(site, members, URL * (by == "http"))
-    for words in [(9000, SECRET)] if by == "http" else [(node.workers, TOKEN) for node in nodes]:
+    if by == "relay":  # calls at the first member, workers at the others
+        phone.doors = lambda: [nodes[0].ip]
+    for words in [(9000, SECRET)] if by == "http" else [(node.workers, TOKEN) for node in nodes[by == "relay":]]:
         program("keys.js", *words)
     pairs = [[await answered_ms(phone, user) for user in ("answer", "a")] for _ in range(1200)][200:]
     own, remote = map(quantiles, zip(*pairs))
@@ -79,5 +81,6 @@ async def slow(site, rate, seconds, max_asked):
 SCENES = {
     "app-slow": partial(slow, rate=50, seconds=1, max_asked=8),
     "full-app-slow": partial(slow, rate=500, seconds=90, max_asked=256),
+    "full-app-speed-relay-3": partial(speed, members=3, by="relay"),
     **{f"full-app-speed-{by}-{members}": partial(speed, members=members, by=by) for by in ("http", "worker") for members in (1, 3)},
 }
