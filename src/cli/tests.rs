@@ -33,7 +33,7 @@ fn commands_and_flags_are_the_promised_ones() {
         ("resolve", "dns json transports"),
         (
             "calls",
-            "admin ca call-id from json limit owner peer state to token-file watch",
+            "admin app-version ca call-id from json limit owner peer state to token-file watch",
         ),
         ("call", "admin ca json token-file"),
         (
