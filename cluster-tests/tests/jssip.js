@@ -5,10 +5,46 @@
 const options = { mediaConstraints: { audio: true, video: false }, pcConfig: { iceServers: [] } };
 const phones = {};
 
+let audio;
+
+// From now on calls have this note in the place of a microphone, and ask for video.
+function hum(hz) {
+  audio = new AudioContext();
+  const note = new OscillatorNode(audio, { frequency: Number(hz) });
+  const line = audio.createMediaStreamDestination();
+  note.connect(new GainNode(audio, { gain: 0.2 })).connect(line);
+  note.start();
+  options.mediaStream = line.stream;
+  options.rtcOfferConstraints = { offerToReceiveVideo: true };
+}
+
+// Says again and again which note is the loudest, and how many packets have come meanwhile.
+async function listen(connection, say) {
+  if (connection.localDescription.sdp.includes(".local ")) say("hides its address");
+  const receiver = connection.getReceivers().find(({ track }) => track.kind === "audio");
+  const [ear, speaker] = [audio.createAnalyser(), new Audio()];
+  speaker.srcObject = new MediaStream([receiver.track]);
+  speaker.play(); // nothing is decoded otherwise
+  audio.createMediaStreamSource(speaker.srcObject).connect(ear);
+  ear.smoothingTimeConstant = 0;
+  const levels = new Float32Array(ear.frequencyBinCount);
+  for (let before = 0; connection.signalingState !== "closed"; ) {
+    const streams = [...(await connection.getStats()).values()].filter(({ type }) => type === "inbound-rtp");
+    const packets = streams.reduce((sum, one) => sum + one.packetsReceived, 0);
+    ear.getFloatFrequencyData(levels);
+    const loudest = Math.max(...levels);
+    const hz = 100 * Math.round((levels.indexOf(loudest) * audio.sampleRate) / ear.fftSize / 100);
+    if (loudest > -50 && packets > before) say(`hears ${hz} Hz in ${packets - before} packets`);
+    before = packets;
+    await new Promise((done) => setTimeout(done, 100));
+  }
+  speaker.pause();
+}
+
 // A phone of this user's that goes to one of these members, to whichever lives.
 function start(user, password, members, scheme = "ws", seconds = 60) {
   const say = (what) => console.log(`${user}: ${what}`);
-  const phone = (phones[user] = { call: (uri) => agent.call(uri, options) });
+  const phone = (phones[user] = { hum, call: (uri) => agent.call(uri, options) });
   const agent = new JsSIP.UA({
     sockets: members.map((member) => new JsSIP.WebSocketInterface(`${scheme}://${member}`)),
     uri: `sip:${user}@example.com`,
@@ -33,7 +69,9 @@ function start(user, password, members, scheme = "ws", seconds = 60) {
     phone.hold = () => session.hold({}, () => say("changed"));
     phone.resume = () => session.unhold({}, () => say("changed"));
     phone.hangUp = () => session.terminate();
-    for (const event of ["confirmed", "ended", "failed"])
+    phone.press = (key) => session.sendDTMF(key, { transportType: "RFC2833" });
+    if (audio) session.once("confirmed", () => listen(session.connection, say));
+    for (const event of ["confirmed", "ended", "failed", "reinvite"])
       session.on(event, ({ cause }) => say(`${event} ${cause ?? ""}`));
     say(originator === "remote" ? "rings" : "calls");
   });

@@ -1,9 +1,10 @@
 //! Scenes in which each node has a host of its own, by `tests/site/play.py`: the recipes of
-//! `docs/trunks.md`, and the table of `docs/connections.md`.
+//! `docs/trunks.md`, the table of `docs/connections.md`, and the sound of `docs/media.md`.
 
 use std::path::Path;
 use std::process::Command;
 
+use cluster_tests::browser::jssip_library;
 use cluster_tests::{arena, binary};
 
 /// Plays those whose names begin so.
@@ -57,6 +58,33 @@ fn an_overheard_proof_begins_no_call() {
 #[test]
 fn a_bye_waits_for_linphone_at_a_virtual_address() {
     play(&["c2-linphone"]);
+}
+
+#[test]
+fn phones_with_nothing_in_common_hear_each_other() {
+    play(&["sound-phones"]);
+}
+
+#[test]
+fn a_recorded_call_goes_from_engine_to_engine() {
+    play(&["sound-moves"]);
+}
+
+#[test]
+fn callers_hear_hold_and_then_the_fallback() {
+    play(&["sound-waits"]);
+}
+
+#[test]
+fn menus_outlive_engine_and_owner_and_lose_no_key() {
+    play(&["sound-crowd"]);
+}
+
+#[test]
+fn the_examples_run_and_a_browser_outlives_node_application_and_engine() {
+    if jssip_library(Path::new(env!("CARGO_TARGET_TMPDIR"))).is_some() {
+        play(&["sound-examples"]);
+    }
 }
 
 #[test]

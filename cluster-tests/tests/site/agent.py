@@ -64,6 +64,8 @@ class Call:
         self.agent, self.name, self.ours, self.theirs, self.target = agent, name, ours, theirs, target
         self.number, self.version, self.heard, self.web, self.setup = 0, 0, [], web, "active"
         agent.calls[name] = self
+        # The other side's newest description.
+        self.told = ""
 
     def describe(self, direction, setup="actpass"):
         self.version += 1
@@ -93,6 +95,7 @@ class Call:
             before, self.theirs = self.theirs, final["To"]
             if final.status == 200:
                 self.target, branch = inside(final["Contact"]), branch + "k"
+                self.told = final.body
             self.agent.said[final.transaction] = ack = self.write("ACK", branch)
             self.agent.send(ack, final.source)
             self.theirs = before if asked else self.theirs
@@ -123,6 +126,7 @@ class Call:
     def accept(self, request):
         direction = "recvonly" if "a=sendonly" in request.body else "sendrecv"
         offers = request.method == "INVITE" or request.method == "UPDATE" and request.body
+        self.told = request.body if offers else self.told
         acks = self.count("ACK")
         reply = self.agent.reply(request, 200, body=self.describe(direction, self.setup) if offers else "")
 
@@ -139,6 +143,8 @@ class Call:
 
 class Agent(asyncio.DatagramProtocol):
     """Over UDP it speaks to the addresses that `doors` gives, or where a URI says."""
+
+    new_call = Call
 
     def __init__(self, user, by="udp", doors=None):
         self.user, self.by, self.doors, self.place = user, by, doors, f"{user}.invalid"
@@ -223,7 +229,7 @@ class Agent(asyncio.DatagramProtocol):
 
     def dial(self, uri, web=False):
         name = secrets.token_hex(8)
-        call = Call(self, name, f"<sip:{self.user}@example.com>;tag=t", f"<{uri}>", uri, web)
+        call = self.new_call(self, name, f"<sip:{self.user}@example.com>;tag=t", f"<{uri}>", uri, web)
         call.setup = "passive"
         return call
 
@@ -260,7 +266,7 @@ class Agent(asyncio.DatagramProtocol):
         if objection:
             return self.reply(request, *objection)
         if not call and method == "INVITE" and ";tag=" not in request["To"]:
-            call = Call(self, request["Call-ID"], request["To"] + ";tag=t", request["From"], "", "SAVPF" in request.body)
+            call = self.new_call(self, request["Call-ID"], request["To"] + ";tag=t", request["From"], "", "SAVPF" in request.body)
             self.called[re.match("sip:([^@]*)", request.uri)[1]] = call
         if not call:
             return self.reply(request, 200 if method == "OPTIONS" else 481)

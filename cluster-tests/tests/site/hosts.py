@@ -15,7 +15,7 @@ HERE, VIRTUAL, PASSWORD = "10.9.0.100", "10.9.0.50", "wonder"
 PORTS = {"udp": 5060, "tcp": 5060, "tls": 5061, "wss": 8443}
 FAR = (HERE, 5080)
 # What anything may take where much else runs.
-PATIENCE = 60
+PATIENCE = 20
 
 
 def run(script):
@@ -124,6 +124,8 @@ class Site:
         self.tls, self.tables, self.records = "", "", []
         # Where calls for users that begin with "far" go.
         self.far = "%s:%d" % FAR
+        # The keys of [app], and whether there are routes.
+        self.app, self.routes = 'kind = "b2bua"', True
         self.libraries = Path(binary).parent.parent
         Path("resolv.conf").write_text(f"nameserver {HERE}\n")
         run(f"""mount --bind resolv.conf /etc/resolv.conf; mount -t tmpfs none /run
@@ -159,7 +161,7 @@ class Site:
             run(f"""{self.binary} pki issue --dir pki --name {name}; ip netns add {name}
                 ip link add name {name} type veth peer name eth0 netns {name}
                 ip link set {name} master switch up; ip -n {name} address add {address}/24 dev eth0
-                ip -n {name} link set eth0 up; ip -n {name} link set lo up""")
+                ip -n {name} link set eth0 up; ip -n {name} link set lo up; ip -n {name} route add 10.0.0.0/24 via {HERE}""")
             Node(self, name, configuration(self, name, role, address, addresses, virtual), address)
         if virtual:
             self.move_to(self.nodes[0])
@@ -204,13 +206,14 @@ def configuration(site, name, role, address, seeds, virtual):
     door, scope = (VIRTUAL, "cluster") if virtual else (address, "node")
     more = {by: f'scope = "{scope}"' + site.tls * (by == "tls") for by in PORTS}
     listeners = (f'{{ listen = "{by}://{door}:{port}", {more[by]} }}' for by, port in PORTS.items())
+    routes = f'{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{site.far}"] }}, {{ to = ["registered"] }}'
     return f"""
         node = {{ name = "{name}", role = "{role}", shards = 2, stop_timeout_s = 60 }}
         cluster = {{ listen = "{address}:7060", seeds = {[f"{seed}:7060" for seed in seeds]}, pki = "pki" }}
         sip = {{ certificates = ["sip"], listener = [{", ".join(listeners)}]{site.further} }}
         limits = {{ {site.limits} }}
-        app = {{ kind = "b2bua" }}
+        app = {{ {site.app} }}
         registrar = {{ domains = ["example.com"], users = "users" }}
-        route = [{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{site.far}"] }}, {{ to = ["registered"] }}]
+        route = [{routes * site.routes}]
         {site.tables}
     """

@@ -120,13 +120,16 @@ class Baresip(Phone):
             sound.writeframes(bytes(16_000 * 300))
         Path("config").write_text(
             f"sip_listen {HERE}:5100\nmodule_path /usr/lib/baresip/modules\nmodule g711.so\nmodule aufile.so\n"
-            "module_tmp account.so\nmodule_app menu.so\nmodule_app ctrl_tcp.so\nctrl_tcp_listen 127.0.0.1:4444\n"
+            f"module_tmp account.so\nmodule_app menu.so\nmodule_app ctrl_tcp.so\nctrl_tcp_listen 127.0.0.1:{4444 + self.number}\n"
             "audio_source aufile,silence.wav\naudio_player aufile,heard.wav\n"
         )
         Path("accounts").write_text(f"<sip:alice@example.com;transport={self.by}>{self.WAY};regint=60;auth_pass={PASSWORD}\n")
-        self.process = spawn(self.log, "stdbuf", "-oL", "baresip", "-s", "-f", os.getcwd())
+        await self.run(os.getcwd())
+
+    async def run(self, files):
+        self.process = spawn(self.log, "stdbuf", "-oL", "baresip", "-s", "-f", files)
         await until("it is ready", lambda: "is ready" in written(self.log))
-        _, self.control = await asyncio.open_connection("127.0.0.1", 4444)
+        _, self.control = await asyncio.open_connection("127.0.0.1", 4444 + self.number)
 
     def order(self, what, of=""):
         said = json.dumps(dict(command=self.ORDERS.get(what, what), params=of))

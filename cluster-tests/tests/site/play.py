@@ -1,5 +1,5 @@
 """Plays scenes on a site of their own: each node on a host with its own network stack, so that a
-host can vanish and an address can move. docs/connections.md and docs/trunks.md say what they show.
+host can vanish and an address can move. docs/connections.md, trunks.md and media.md say what they show.
 
 usage: play.py BINARY [BEGINNING_OF_A_NAME]...        (none: all scenes)
 
@@ -23,11 +23,13 @@ import crowds
 import deaths
 import delays
 import recipes
+import sounds
 import targets
 from hosts import Site
 
 SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
 SCENES.update(apps.SCENES)
+SCENES.update(sounds.SCENES)
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 
