@@ -112,6 +112,12 @@ pub trait Router: Send + Sync + 'static {
         None
     }
 
+    /// The user, `name@domain`, whose address `target` is, if his phones register here.
+    fn user_at(&self, target: &str) -> Option<String> {
+        let _ = target;
+        None
+    }
+
     /// Which of them a request came from.
     fn peer_from<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
         self.peer_at(source.address).or(source.peer)

@@ -381,6 +381,14 @@ impl Router for Routes {
         self.peer_at(address.ip()).is_some() || targets.any(leads)
     }
 
+    fn user_at(&self, target: &str) -> Option<String> {
+        let uri = Uri::parse(target).ok().filter(|uri| uri.port.is_none())?;
+        let host = uri.host.as_str().to_ascii_lowercase();
+        let is_it = |one: &String| one.eq_ignore_ascii_case(&host);
+        let is_ours = self.domains.iter().any(is_it);
+        is_ours.then_some(format!("{}@{host}", uri.user_text()?))
+    }
+
     fn peer_at(&self, address: IpAddr) -> Option<&str> {
         let address = address.to_canonical();
         let found = self.peers.iter().find(|peer| peer.is_at(address));

@@ -175,7 +175,12 @@ impl Turn<'_, '_> {
         dialing.target = dialing.untried.remove(next.unwrap_or(0));
         party.charge.to = cut(&dialing.target).to_owned();
         (dialing.status, dialing.again) = (480, 0);
-        if !self.settings.may_dial(&dialing.target) {
+        let may_dial = self.settings.may_dial(&dialing.target);
+        // So whoever has called is called back at his From, registered or not.
+        if let Some(user) = self.router.user_at(&dialing.target) {
+            dialing.target = format!("registered:{user}");
+        }
+        if !may_dial {
             dialing.status = 403;
             self.warn("it matches no pattern of dial_to", "a target is not called");
         } else if let Some(callee) = Callee::of(&dialing.target) {

@@ -57,6 +57,8 @@ pub(super) struct Engine {
     /// The step under way, and what stands if it is not done.
     doing: Option<(Purpose, Standing)>,
     is_lost: bool,
+    /// A step has said so, and would be repeated without end if the call can stay after all.
+    was_undone: bool,
     is_unattended: bool,
     pause: Option<Ms>,
 }
@@ -165,7 +167,8 @@ impl State {
         let joins = self.wanted_joins();
         let standing = &mut self.engine.standing;
         for party in self.parties.iter().filter(|one| one.stage == Stage::Up) {
-            let (line, hides) = (party.line, party.is_secret());
+            let line = party.line;
+            let hides = party.is_secret() || party.hidden_until.is_some();
             let changes = match hides {
                 true => standing.hidden.insert(line),
                 false => standing.hidden.remove(&line),
@@ -285,7 +288,10 @@ impl Turn<'_, '_> {
         }
         match (purpose, done) {
             (Purpose::Move, Done::Moved(offers)) => self.on_moved(offers),
-            (Purpose::Move, Done::Nothing) => self.state.engine.pause = Some(self.now + PAUSE),
+            (Purpose::Move, Done::Nothing) => {
+                let engine = &mut self.state.engine;
+                engine.pause = std::mem::take(&mut engine.was_undone).then_some(self.now + PAUSE);
+            }
             (Purpose::Move, _) => self.on_no_engine(),
             (purpose, Done::Lost) => self.on_undone(&purpose, before),
             (purpose, done) => self.on_done(purpose, done),
@@ -297,7 +303,7 @@ impl Turn<'_, '_> {
         let is_needed = !self.state.wanted_lines().is_empty();
         let engine = &mut self.state.engine;
         engine.standing = Some(before).filter(|_| is_needed).unwrap_or_default();
-        engine.is_lost = is_needed;
+        (engine.is_lost, engine.was_undone) = (is_needed, is_needed);
         // It may turn out to live.
         if let Purpose::Accept(line) = purpose
             && let Some(at) = self.state.on_line(*line)

@@ -58,6 +58,8 @@ pub(super) struct Party {
     pub(super) talk: Talk,
     pub(super) playing: Option<Playing>,
     pub(super) collecting: Option<Collecting>,
+    /// Its keys stay hidden until then, though nothing secret is collected any more.
+    pub(super) hidden_until: Option<Ms>,
     pub(super) pending: Vec<Pending>,
     pub(super) charge: Charge,
 }
@@ -96,6 +98,7 @@ impl Party {
         let own = [
             self.dialing.as_ref().and_then(Dialing::deadline),
             self.talk.deadline(),
+            self.hidden_until,
             self.playing.as_ref().and_then(Playing::deadline),
             self.collecting.as_ref().and_then(Collecting::deadline),
         ];

@@ -13,6 +13,8 @@ use super::{Ms, Turn, is_due};
 
 const FIRST_KEY: Ms = 10_000;
 const NEXT_KEY: Ms = 5_000;
+/// A phone repeats the end of a key (RFC 4733 2.5.1.4), and the next secret may follow at once.
+const HIDDEN_AFTER: Ms = 1_000;
 const RECORDING_MAX: Ms = 3_600_000;
 /// How soon `hold` begins again at the earliest, and after it could not be played.
 const HOLD_LEAST: Ms = 200;
@@ -209,6 +211,7 @@ impl Turn<'_, '_> {
         let party = &mut self.state.parties[at];
         let digits = party.collecting.as_ref()?.digits();
         let event = party.says(&Said::Digits { digits, why });
+        party.hidden_until = party.is_secret().then_some(self.now + HIDDEN_AFTER);
         party.collecting = None;
         Some(event)
     }
@@ -276,6 +279,7 @@ impl Turn<'_, '_> {
 
     pub(super) fn on_prompt_time(&mut self, at: usize) {
         let party = &mut self.state.parties[at];
+        is_due(&mut party.hidden_until, self.now);
         if let Some(collecting) = &mut party.collecting
             && is_due(&mut collecting.until, self.now)
         {
