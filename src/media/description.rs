@@ -36,6 +36,7 @@ const PASSED: [&str; 8] = [
 ];
 /// Of the engine's dozen, some without encryption, these are offered.
 const SUITES: [&str; 2] = [" AES_CM_128_HMAC_SHA1_80 ", " AES_CM_128_HMAC_SHA1_32 "];
+const USUAL_EVENTS: &str = "telephone-event/8000";
 const DIRECTIONS: [&str; 4] = ["a=inactive", "a=recvonly", "a=sendonly", "a=sendrecv"];
 /// Bytes of a [`Frame`]: it lies in the call's record.
 const FRAME_MAX: usize = 512;
@@ -47,6 +48,9 @@ pub(super) struct Frame {
     after: String,
     mid: Option<String>,
     is_bundled: bool,
+    /// Many phones name events at 8 kHz beside a codec of another clock. The engine would drop
+    /// those, so it is told this name in their place.
+    events_as: Option<String>,
 }
 
 /// What a phone does with its stream.
@@ -130,8 +134,8 @@ fn words<'a>(stream: &[&'a str]) -> Vec<&'a str> {
     line.split_whitespace().collect()
 }
 
-/// The codec to take, and the events of its clock.
-fn numbers(stream: &[&str], preferred: &[u8]) -> Option<Vec<u8>> {
+/// The codec to take and its events, and [`Frame::events_as`].
+fn numbers(stream: &[&str], preferred: &[u8]) -> Option<(Vec<u8>, Option<String>)> {
     let all = words(stream).into_iter().skip(3).take(64);
     let all: Vec<u8> = all.filter_map(|word| word.parse().ok()).collect();
     let is = |number: u8, name: &str| {
@@ -146,8 +150,12 @@ fn numbers(stream: &[&str], preferred: &[u8]) -> Option<Vec<u8>> {
         Some((one, known?.0))
     })?;
     let events = format!("telephone-event/{}", name.split('/').nth(1)?);
-    let events = all.iter().copied().find(|one| is(*one, &events));
-    Some([codec].into_iter().chain(events).collect())
+    let named = |name: &str| all.iter().copied().find(|one| is(*one, name));
+    Some(match (named(&events), named(USUAL_EVENTS)) {
+        (Some(number), _) => (vec![codec, number], None),
+        (None, Some(number)) => (vec![codec, number], Some(events)),
+        (None, None) => (vec![codec], None),
+    })
 }
 
 fn formats(stream: &[&str], numbers: &[u8]) -> String {
@@ -201,13 +209,14 @@ impl Said {
             .parse()
             .ok()
             .filter(|port| *port > 0 && profile.contains("RTP/"))?;
-        let numbers = numbers(parts[at], preferred)?;
+        let (numbers, events_as) = numbers(parts[at], preferred)?;
+        let events = events_as.as_deref().unwrap_or(USUAL_EVENTS);
         let lines = [parts[at], parts[0]].concat();
         let has = |name| value(&lines, name).is_some();
         let terms = Terms {
             profile: profile.to_owned(),
-            formats: formats(&lines, &numbers),
-            frame: Frame::of(parts, at)?,
+            formats: formats(&lines, &numbers).replace(USUAL_EVENTS, events),
+            frame: Frame::of(parts, at, events_as)?,
             // Phones that need no DTLS do without ICE, and need not start it anew when they move.
             has_ice: has("a=ice-ufrag:") && has("a=fingerprint:") && !has("a=ice-lite"),
             has_dtls: has("a=fingerprint:") && profile.contains("SAVP"),
@@ -252,13 +261,14 @@ impl Said {
 }
 
 impl Frame {
-    fn of(parts: &[&[&str]], at: usize) -> Option<Self> {
+    fn of(parts: &[&[&str]], at: usize, events_as: Option<String>) -> Option<Self> {
         let (before, after) = (refused(&parts[1..at]), refused(&parts[at + 1..]));
         let mid = value(parts[at], "a=mid:");
         let bundle = value(parts[0], "a=group:BUNDLE ").unwrap_or_default();
         (before.len() + after.len() + mid.map_or(0, str::len) <= FRAME_MAX).then(|| Self {
             before,
             after,
+            events_as,
             mid: mid.map(str::to_owned),
             is_bundled: bundle.split(' ').any(|one| Some(one) == mid),
         })
@@ -266,6 +276,8 @@ impl Frame {
 
     /// The engine's description as an answer for the phone.
     pub(super) fn answer(&self, engine: &str) -> String {
+        let events = self.events_as.as_deref().unwrap_or(USUAL_EVENTS);
+        let engine = engine.replace(events, USUAL_EVENTS);
         let (session, sound) = engine.split_at(engine.find("m=audio").unwrap_or_default());
         let mid = self.mid.as_ref();
         let bundle = mid.filter(|_| self.is_bundled);

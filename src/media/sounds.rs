@@ -81,7 +81,7 @@ impl Sounds {
     ) -> Result<Lent, BoxError> {
         let fetch = async || match timeout(FETCH_TIMEOUT, self.fetch(app, name)).await {
             Ok(Ok(sound)) if is_sound(&sound) => Ok(sound),
-            Ok(Ok(_)) => Err("it is no WAV, MP3 or FLAC".to_owned()),
+            Ok(Ok(_)) => Err("it is no WAV or MP3".to_owned()),
             Ok(Err(why)) => Err(why.to_string()),
             Err(_) => Err("it has not come in time".to_owned()),
         };
@@ -157,7 +157,7 @@ impl Sounds {
 fn is_sound(bytes: &[u8]) -> bool {
     let is_wav = bytes.starts_with(b"RIFF") && bytes.get(8..12) == Some(b"WAVE");
     let is_mp3 = bytes.starts_with(b"ID3") || matches!(bytes, [0xff, 0xe0..=0xff, ..]);
-    is_wav || is_mp3 || bytes.starts_with(b"fLaC")
+    is_wav || is_mp3
 }
 
 fn read(dir: &Path, name: &str) -> Result<Bytes, BoxError> {

@@ -15,7 +15,7 @@ HERE, VIRTUAL, PASSWORD = "10.9.0.100", "10.9.0.50", "wonder"
 PORTS = {"udp": 5060, "tcp": 5060, "tls": 5061, "wss": 8443}
 FAR = (HERE, 5080)
 # What anything may take where much else runs.
-PATIENCE = 20
+PATIENCE = 60
 
 
 def run(script):

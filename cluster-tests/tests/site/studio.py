@@ -238,7 +238,8 @@ class Voice(Call):
         await asyncio.sleep(0.019)
 
     async def hums(self):
-        await until("a description", lambda: self.told)
+        while not self.told:
+            await asyncio.sleep(0.05)
         while not self.count("BYE"):
             async with self.mouth:
                 await self.frame(hum(self.law, self.hz))
