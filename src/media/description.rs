@@ -84,6 +84,8 @@ pub(super) struct Terms {
     pub(super) has_dtls: bool,
     pub(super) is_muxed: bool,
     pub(super) is_v6: bool,
+    /// Our `a=crypto` line, if it is to stay.
+    pub(super) key: Option<String>,
 }
 
 impl Terms {
@@ -101,6 +103,7 @@ impl Terms {
             has_dtls: is_web,
             is_muxed: is_web,
             is_v6: false,
+            key: None,
         }
     }
 }
@@ -222,6 +225,7 @@ impl Said {
             has_dtls: has("a=fingerprint:") && profile.contains("SAVP"),
             is_muxed: has("a=rtcp-mux"),
             is_v6: has("c=IN IP6"),
+            key: None,
         };
         // A browser's address may be 0.0.0.0, which is no hold, or a name in `.local`.
         let targets = match terms.has_ice {

@@ -28,6 +28,8 @@ struct End {
     frame: Frame,
     /// None until the phone has answered our first offer.
     manner: Option<Manner>,
+    /// Our `a=crypto` line. It moves with the call: some phones never take a second one.
+    key: Option<String>,
     partner: Option<Line>,
     hides: bool,
     /// Whether sound, and whether keys, pass from the inner end to the phone.
@@ -58,6 +60,10 @@ impl Standing {
     pub(super) fn clear(&mut self, is_same_engine: bool) {
         self.ends.clear();
         self.has_other_digest = is_same_engine && !self.has_other_digest;
+    }
+
+    pub(super) fn key(&self, line: Line) -> Option<String> {
+        self.ends.get(&line)?.key.clone()
     }
 
     const fn law(&self) -> u8 {
@@ -132,6 +138,7 @@ impl Lines<'_> {
                 inner: self.inner_end(line).await?,
                 frame: Frame::default(),
                 manner: None,
+                key: None,
                 partner: None,
                 hides: false,
                 open: [true; 2],
@@ -212,10 +219,12 @@ impl Lines<'_> {
         self.note(line, said.terms.frame).await?.manner = Some(said.manner);
         self.set_gates().await?;
         let told = self.point(line).await?;
-        Ok(self
-            .end(line)?
-            .frame
-            .answer(told["sdp"].as_str().unwrap_or_default()))
+        let (end, answer) = (self.end(line)?, told["sdp"].as_str().unwrap_or_default());
+        // Only where the engine renumbers does it draw new SSRCs, without which a key must not be
+        // used again (RFC 3711 9.1).
+        let key = answer.lines().find(|line| line.starts_with("a=crypto:"));
+        end.key = key.filter(|_| !mask.is_empty()).map(str::to_owned);
+        Ok(end.frame.answer(answer))
     }
 
     pub(super) async fn offer(&mut self, line: Line, style: Style) -> Result<String, Fault> {
@@ -243,6 +252,15 @@ impl Lines<'_> {
             "rtcp-mux": [if terms.is_muxed { "require" } else { "demux" }],
             "ICE": if terms.has_ice { "force" } else { "remove" }, "ICE-lite": "forward",
         });
+        if let Some(key) = &terms.key {
+            // The engine passes it on.
+            offer["sdp"] = written(
+                NOWHERE,
+                &terms.profile,
+                &format!("{}{key}\r\n", terms.formats),
+            )
+            .into();
+        }
         if terms.has_dtls {
             let digest = ["sha-256", "sha-384"][usize::from(self.standing.has_other_digest)];
             offer["DTLS-fingerprint"] = digest.into();
@@ -250,10 +268,12 @@ impl Lines<'_> {
         } else {
             offer["DTLS"] = "off".into();
         }
-        let offer = terms
-            .frame
-            .offer(&self.session.describe("offer", offer).await?);
-        self.note(line, terms.frame).await?;
+        let offer = self.session.describe("offer", offer).await?;
+        let is_other = |line: &str, key| line.starts_with("a=crypto:") && line.trim_end() != key;
+        let stays = |line: &&str| !terms.key.as_deref().is_some_and(|key| is_other(line, key));
+        let offer: String = offer.split_inclusive('\n').filter(stays).collect();
+        let offer = terms.frame.offer(&offer);
+        self.note(line, terms.frame).await?.key = terms.key;
         self.set_gates().await?;
         Ok(offer)
     }

@@ -230,7 +230,8 @@ impl<'a> Job<'a> {
         };
         let mut offers = Vec::new();
         for (line, text) in said {
-            if let Ok(said) = lines.standing.read(text) {
+            if let Ok(mut said) = lines.standing.read(text) {
+                said.terms.key = self.memo.standing.key(*line);
                 offers.push((*line, lines.first_offer(*line, said.terms).await?));
             }
         }
