@@ -20,6 +20,8 @@ const EVENTS: u8 = 96;
 const SAME_PORTS: &str = "port latching";
 /// Packets, and so keys, are taken only from where the first ones came.
 const STRICT: &str = "strict source";
+/// What can stand between an inner end and its phone.
+const GATES: [&str; 3] = ["silence media", "block DTMF", "block media"];
 const OWN_ADDRESS: [&str; 2] = ["origin", "session-connection"];
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -32,8 +34,8 @@ struct End {
     key: Option<String>,
     partner: Option<Line>,
     hides: bool,
-    /// Whether sound, and whether keys, pass from the inner end to the phone.
-    open: [bool; 2],
+    /// Which of [`GATES`] are open.
+    open: [bool; 3],
 }
 
 /// What stands at the engine.
@@ -84,8 +86,8 @@ fn inner(line: Line) -> String {
     format!("inner{line}")
 }
 
-fn block(what: &str, is_open: bool) -> String {
-    format!("{}block {what}", if is_open { "un" } else { "" })
+fn gate(what: &str, is_open: bool) -> String {
+    format!("{}{what}", if is_open { "un" } else { "" })
 }
 
 /// The lines, during one step.
@@ -141,7 +143,7 @@ impl Lines<'_> {
                 key: None,
                 partner: None,
                 hides: false,
-                open: [true; 2],
+                open: [true; 3],
             };
             self.standing.ends.insert(line, end);
         }
@@ -155,19 +157,17 @@ impl Lines<'_> {
         let ends = self.standing.ends.clone();
         for (line, end) in &ends {
             let listens = end.manner.is_some_and(|manner| manner.listens);
-            let other = end
-                .partner
-                .and_then(|other| ends.get(&other))
-                .filter(|_| listens);
-            let open = other.map_or([false; 2], |other| {
-                // Tones can't be taken out of the sound in time.
-                let has_events = other.manner.is_some_and(|manner| manner.has_events);
-                [!other.hides || has_events, !other.hides]
+            let other = end.partner.and_then(|other| ends.get(&other));
+            let open = other.map_or([true, false, false], |other| {
+                // Tones can't be taken out of the sound in time. It is silenced, never blocked:
+                // keys would wait for the missing packets, and come out later.
+                let is_mute = other.hides && !other.manner.is_some_and(|one| one.has_events);
+                [!is_mute, listens && !other.hides, listens || is_mute]
             });
-            for (at, what) in ["media", "DTMF"].into_iter().enumerate() {
+            for (at, what) in GATES.into_iter().enumerate() {
                 if open[at] != end.open[at] {
                     let tag = json!({"from-tag": inner(*line)});
-                    self.session.ask(&block(what, open[at]), tag).await?;
+                    self.session.ask(&gate(what, open[at]), tag).await?;
                 }
             }
             self.end(*line)?.open = open;
@@ -307,7 +307,7 @@ impl Lines<'_> {
     pub(super) async fn hide(&mut self, line: Line, hides: bool) -> Result<(), Fault> {
         self.end(line)?.hides = hides;
         let tag = json!({"from-tag": phone(line)});
-        self.session.ask(&block("DTMF", !hides), tag).await?;
+        self.session.ask(&gate("block DTMF", !hides), tag).await?;
         self.set_gates().await
     }
 

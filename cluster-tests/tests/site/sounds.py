@@ -60,6 +60,12 @@ async def pair(studio, app, user, ours, theirs):
     await caller.press(6)
     await app.has(user, "12456")
     await talk(caller, callee)
+
+    async def passes():
+        await caller.press(7)
+        return not callee.events or 7 in callee.pressed.values()
+
+    await until("keys pass again", passes)
     assert not {5, 6} & set(callee.pressed.values()), (user, callee.pressed)
     await app.has(user, "3", "callee")
     await caller.end()
