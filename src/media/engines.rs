@@ -38,7 +38,7 @@ pub struct EngineConfig {
     pub sweep: Duration,
     /// Where it fetches sounds from this member; 0: any.
     pub sounds_port: u16,
-    /// Its directory of recordings, as this member reaches it.
+    /// Its directory of recordings, if this member reaches it by another path.
     pub recording_dir: Option<PathBuf>,
 }
 

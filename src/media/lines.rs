@@ -330,13 +330,13 @@ impl Lines<'_> {
         Ok(())
     }
 
-    /// Begins a recording: the name of its file.
+    /// Begins a recording: the path of its file.
     pub(super) async fn record(&mut self) -> Result<String, Fault> {
         self.session.ask("start recording", json!({})).await?;
         // Only what answers a description tells the name.
         for line in self.standing.ends.clone().into_keys() {
             if let Some(path) = self.point(line).await?["recordings"][0].as_str() {
-                return Ok(path.rsplit('/').next().unwrap_or(path).to_owned());
+                return Ok(path.to_owned());
             }
         }
         self.session.ask("stop recording", json!({})).await?;

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 use super::pcm::{self, RATE};
-use super::{EngineId, Engines};
+use super::{Engine, EngineId, Engines};
 use crate::apps::sound::Delivery;
 use crate::exchange::Exchange;
 use crate::{BoxError, TaskRun};
@@ -31,6 +31,7 @@ const ANSWER_MAX: usize = 65_536;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Tape {
     pub(super) engine: EngineId,
+    /// Its path at the engine's host.
     file: String,
     /// The inner ends, which send what their phones say.
     voices: Vec<SocketAddr>,
@@ -53,15 +54,28 @@ impl Tape {
         }
     }
 
-    fn remove(&self, dir: &Path) {
-        if let Err(error) = fs::remove_file(dir.join("pcaps").join(&self.file)) {
-            tracing::warn!(%error, "a recording that was delivered can't be removed");
-        }
-        // Its notes, which hold the descriptions; they stay in `tmp` if the engine has died.
-        let stem = self.file.trim_end_matches(".pcap");
-        for (place, end) in [("metadata", "txt"), ("tmp", "tmp")] {
-            let _ = fs::remove_file(dir.join(format!("{place}/rtpengine-meta-{stem}.{end}")));
-        }
+    /// Its pcap as this member reaches it. Whatever an engine says, it is no other kind of file.
+    pub(super) fn path(&self, engine: &Engine) -> Option<PathBuf> {
+        let (theirs, name) = self.file.rsplit_once("/pcaps/")?;
+        let dir = engine
+            .config
+            .recording_dir
+            .as_deref()
+            .unwrap_or(Path::new(theirs));
+        let is_ours = name.starts_with(&engine.prefix) && name.ends_with(".pcap");
+        (is_ours && !name.contains('/')).then(|| dir.join("pcaps").join(name))
+    }
+}
+
+fn remove(pcap: &Path) {
+    if let Err(error) = fs::remove_file(pcap) {
+        tracing::warn!(%error, "a recording that was delivered can't be removed");
+    }
+    // Its notes, which hold the descriptions; they stay in `tmp` if the engine has died.
+    let stem = pcap.file_stem().unwrap_or_default().display();
+    for (place, end) in [("metadata", "txt"), ("tmp", "tmp")] {
+        let notes = format!("../{place}/rtpengine-meta-{stem}.{end}");
+        let _ = fs::remove_file(pcap.with_file_name(notes));
     }
 }
 
@@ -94,10 +108,10 @@ impl Courier {
             .as_ref()
             .ok_or("nobody takes recordings")?;
         let engine = self.engines.by_id(tape.engine);
-        let dir = engine.and_then(|engine| engine.config.recording_dir.clone());
-        let dir = dir.ok_or("its engine has no recording_dir here")?;
-        let (pcaps, name, voices) = (dir.join("pcaps"), tape.file.clone(), tape.voices.clone());
-        let Some((file, mb)) = spawn_blocking(move || open(&pcaps, &name)).await?? else {
+        let pcap = engine.and_then(|engine| tape.path(engine));
+        let pcap = pcap.ok_or("its engine is not in [[media]] here")?;
+        let (path, voices) = (pcap.clone(), tape.voices);
+        let Some((file, mb)) = spawn_blocking(move || open(&path)).await?? else {
             tracing::warn!(key = ?run.key, "a recording is not in recording_dir, or no longer");
             return Ok(postcard::to_stdvec(&0_u32)?);
         };
@@ -124,18 +138,16 @@ impl Courier {
         if !status.is_success() {
             return Err(format!("`recordings` answers {status}").into());
         }
-        spawn_blocking(move || tape.remove(&dir)).await?;
+        spawn_blocking(move || remove(&pcap)).await?;
         Ok(postcard::to_stdvec(&ms)?)
     }
 }
 
 /// The file and its MiB. None: an earlier owner has delivered it.
-fn open(pcaps: &Path, name: &str) -> io::Result<Option<(File, u32)>> {
-    if name.contains('/') {
-        return Ok(None);
-    }
-    match File::open(pcaps.join(name)) {
-        Err(error) if error.kind() == ErrorKind::NotFound && pcaps.is_dir() => Ok(None),
+fn open(pcap: &Path) -> io::Result<Option<(File, u32)>> {
+    let is_mounted = pcap.parent().is_some_and(Path::is_dir);
+    match File::open(pcap) {
+        Err(error) if error.kind() == ErrorKind::NotFound && is_mounted => Ok(None),
         Err(error) => Err(error),
         Ok(file) => {
             let mb = u32::try_from(file.metadata()?.len() >> 20).unwrap_or(u32::MAX);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio::task::spawn_blocking;
 
 use super::description::Said;
 use super::lines::{Lines, Standing, phone};
@@ -194,10 +195,16 @@ impl<'a> Job<'a> {
 
     async fn record(&mut self) -> Result<(), Fault> {
         let engine = self.engine().ok_or(Fault::Lost)?;
-        if engine.config.recording_dir.is_none() {
-            return Err(Fault::Refused("[[media]] has no recording_dir".into()));
+        let mut lines = self.lines()?;
+        let tape = Tape::new(engine.id(), lines.record().await?);
+        let pcap = tape.path(engine);
+        let is_near = spawn_blocking(move || Some(pcap?.parent()?.is_dir())).await;
+        if !matches!(is_near, Ok(Some(true))) {
+            lines.session.ask("stop recording", json!({})).await?;
+            let why = "the engine's recordings are out of reach: see recording_dir in [[media]]";
+            return Err(Fault::Refused(why.into()));
         }
-        self.memo.tape = Some(Tape::new(engine.id(), self.lines()?.record().await?));
+        self.memo.tape = Some(tape);
         Ok(())
     }
 

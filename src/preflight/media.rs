@@ -39,7 +39,7 @@ async fn lack(engine: &EngineConfig, records: bool) -> Option<&'static str> {
         Ok(Ok(_))
     ) {
         Some("no connection to ng_tcp, so no keys; it needs --listen-tcp-ng and --dtmf-log-ng-tcp")
-    } else if records && !pcaps.is_some_and(|pcaps| pcaps.is_dir()) {
+    } else if records && pcaps.is_some_and(|pcaps| !pcaps.is_dir()) {
         Some("no recordings; recording_dir has to lead to its --recording-dir, with `pcaps` in it")
     } else {
         None

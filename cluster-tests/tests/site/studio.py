@@ -113,8 +113,10 @@ class Studio:
         site.app, site.routes = f'kind = "menu", menu = {{ sounds = "sounds", secret_file = "secret", {app} }}', False
         site.tables = f'[[peer]]\nname = "phones"\nsources = ["{HERE}/32", "10.0.0.0/24"]\n'
         for one in self.engines:
-            site.tables += f'[[media]]\nng = "{one.host}:2223"\nng_tcp = "{one.host}:2224"\nrecording_dir = "{one.dir}"\n'
+            site.tables += f'[[media]]\nng = "{one.host}:2223"\nng_tcp = "{one.host}:2224"\n'
             site.tables += f"dead_ms = {dead_ms}\nsweep_s = {sweep_s}\n"
+        os.symlink(one.dir, "mount")
+        site.tables += 'recording_dir = "mount"\n'
         await site.cluster(["alice", "bob"])
         await self.whole()
         return self
@@ -251,7 +253,7 @@ class Voice(Call):
             if not self.events:
                 tones = (697, 770, 852)[(key - 1) // 3], (1209, 1336, 1477)[(key - 1) % 3]
                 for at in range(14):
-                    await self.frame(hum(self.law, *tones, start=160 * at) if 2 < at < 10 else hum(self.law))
+                    await self.frame(hum(self.law, *tones, start=160 * at) if 2 < at < 8 else hum(self.law))
                 return time.monotonic()
             await self.frame(hum(self.law, self.hz))
             for at in range(6):
