@@ -51,6 +51,11 @@ fn calls_are_begun_signalled_and_watched_from_outside() {
 }
 
 #[test]
+fn the_page_the_dashboard_and_the_alerts_show_a_death() {
+    play(&["screen-"]);
+}
+
+#[test]
 fn an_overheard_proof_begins_no_call() {
     play(&["c18-"]);
 }

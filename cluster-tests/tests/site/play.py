@@ -23,6 +23,7 @@ import crowds
 import deaths
 import delays
 import recipes
+import screens
 import sounds
 import targets
 from hosts import Site
@@ -30,6 +31,7 @@ from hosts import Site
 SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
 SCENES.update(apps.SCENES)
 SCENES.update(sounds.SCENES)
+SCENES.update(screens.SCENES)
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 

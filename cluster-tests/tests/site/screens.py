@@ -1,0 +1,176 @@
+"""What operators look at: the web page in Chromium, by mouse and keyboard; the dashboard and the
+alerts of deploy/monitoring in a real Prometheus. PICTURES names a directory for screenshots."""
+
+import base64
+import json
+import os
+import re
+import socket
+import subprocess
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import urlencode
+
+from agent import Agent
+from hosts import FAR, HERE, PATIENCE, VIRTUAL, secret, spawn, until
+
+MONITORING = Path(__file__).parents[3] / "deploy/monitoring"
+TOKEN = "0123456789abcdef-reads"
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+class Page:
+    """A tab on the host of a node, by the DevTools protocol."""
+
+    def __init__(self, node):
+        flags = """--headless --disable-gpu --disable-dev-shm-usage --no-first-run --no-proxy-server --no-sandbox
+            --disable-background-networking --disable-component-update --user-data-dir=profile --remote-debugging-pipe"""
+        self.pipe, theirs = socket.socketpair()
+        self.pipe.settimeout(PATIENCE)
+        line = f"exec chromium {' '.join(flags.split())} 3<&0 4>&0 >chromium.log 2>&1"  # a scene is root
+        subprocess.Popen([*node.on_host, "sh", "-c", line], stdin=theirs)
+        self.unread, self.session, self.faults = b"", {}, []
+        tab = self.order("Target.createTarget", url="about:blank")
+        self.session = self.order("Target.attachToTarget", flatten=True, **tab)
+        self.order("Runtime.enable")
+        self.order("Log.enable")
+        self.order("Emulation.setFocusEmulationEnabled", enabled=True)
+        self.resize(1280)
+        self.order("Page.navigate", url="http://127.0.0.1:8060/")
+
+    def order(self, method, **params):
+        self.pipe.sendall(json.dumps({"id": 1, "method": method, "params": params, **self.session}).encode() + b"\0")
+        while True:
+            while b"\0" not in self.unread:
+                more = self.pipe.recv(1 << 20)
+                assert more, "Chromium has ended"
+                self.unread += more
+            text, self.unread = self.unread.split(b"\0", 1)
+            if re.search(rb'exceptionThrown|"source":"security"', text):
+                self.faults.append(text)
+            if "id" in (said := json.loads(text)):
+                return said.get("result", {})
+
+    def value(self, script):
+        return self.order("Runtime.evaluate", expression=script, returnByValue=True).get("result", {}).get("value")
+
+    async def shows(self, selector, pattern=""):
+        script = f"[...document.querySelectorAll({selector!r})].filter(it => it.checkVisibility()).map(it => it.textContent)"
+        await until(f"{selector} shows {pattern}", lambda: any(re.search(pattern, text) for text in self.value(script) or []))
+
+    def click(self, selector):
+        x, y = self.value(f"""{{ const it = document.querySelector({selector!r}); it.scrollIntoView({{block: 'center'}})
+            const box = it.getBoundingClientRect(); [box.x + 5, box.y + box.height / 2] }}""")
+        for what in "mousePressed", "mouseReleased":
+            self.order("Input.dispatchMouseEvent", type=what, x=x, y=y, button="left", clickCount=1)
+
+    def type(self, keys):
+        for key in keys:
+            self.order("Input.dispatchKeyEvent", type="keyDown", text=key, key={"\r": "Enter", "\x1b": "Escape"}.get(key, key))
+
+    def resize(self, width):
+        self.order("Emulation.setDeviceMetricsOverride", width=width, height=960, deviceScaleFactor=1, mobile=False)
+
+    def picture(self, name):
+        if place := os.environ.get("PICTURES"):
+            Path(place, f"{name}.png").write_bytes(base64.b64decode(self.order("Page.captureScreenshot")["data"]))
+
+
+async def busy(site):
+    """Three members with one of everything; the first owns a call."""
+    secret("tokens", f"looker {TOKEN} read\n")
+    os.environ["CALLRING_ADMIN_TOKEN"] = TOKEN
+    site.app += ', menu = { url = ["http://127.0.0.1:9/"] }'
+    site.tables = f"""admin = {{ token_file = "tokens" }}
+        media = [{{ ng = "{HERE}:2223", ng_tcp = "{HERE}:2224" }}]
+        peer = [{{ name = "carrier", sources = ["10.9.0.99"], address = ["10.9.0.99"], options_interval_s = 1 }}]"""
+    nodes = await site.cluster(["alice", "far"])
+    await Agent("far", doors=lambda: [VIRTUAL]).listen(FAR)
+    alice = Agent("alice", "tcp", lambda: [VIRTUAL])
+    send = alice.send
+    alice.send = lambda data, to: send(data.replace(b"\r\nCSeq", f"\r\nUser-Agent: {MARKUP}\r\nCSeq".encode()), to)
+    await alice.register()
+    await alice.call("sip:far4930@example.com")
+    socket.socket(type=socket.SOCK_DGRAM).sendto(b"nonsense\r\n\r\n", (VIRTUAL, 5060))
+    owner = (await until("the call", lambda: nodes[0].rows("calls")))[0]["owner"]
+    return sorted(nodes, key=lambda node: node.name != owner)
+
+
+async def page(site):
+    owner, _, asked = await busy(site)
+    page = Page(asked)
+    await page.shows("#login")
+    page.type("wrong\r")
+    await page.shows("#trouble", "does not know that token")
+    page.type(f"{TOKEN}\r")
+    await page.shows("#ring .link", "n. → n.: .* kB/s")
+    await page.shows("#rates .card", "^Calls1$")
+    await page.shows("#members", "n1alive.*n2alive.*n3alive")
+    page.picture("cluster")
+    page.click("nav [href='#peers']")
+    await page.shows("#peer-list", "carrier")
+    await page.shows("#engines", "2223dead")
+    page.click("nav [href='#registrations']")
+    await page.shows("#phones", f"alice@example.com.*{re.escape(MARKUP)}")
+    page.click("nav [href='#calls']")
+    await page.shows("#call-list", "far4930")
+    page.type("/555\r")
+    await page.shows("#call-list", "No calls")
+    page.type("\x1b/4930\r")
+    await page.shows("#call-list", "far4930")
+    page.click("#call-list a")
+    await page.shows("#call", "has version")
+    page.picture("call")
+    ground = "getComputedStyle(document.body).backgroundColor"
+    light = page.value(ground)
+    page.type("t1")
+    assert page.value(ground) != light
+    owner.kill()
+    await page.shows("#timeline", f"{owner.name} is down")
+    await page.shows("#ring .bad")
+    await page.shows("#advice", owner.name)
+    page.picture("dark")
+    page.resize(360)
+    assert page.value("document.documentElement.scrollWidth") <= 360
+    page.picture("narrow")
+    page.order("Page.reload")
+    await page.shows("#timeline", f"{owner.name} is down")
+    asked.kill()
+    await page.shows("#trouble", "does not answer")
+    asked.start()
+    await page.shows("body:not(.stale)")
+    assert not page.faults, page.faults
+    assert page.value("try { document.body.innerHTML = 'x' } catch { 'refused' }") == "refused"
+
+
+async def prometheus(site):
+    node, other, _ = await busy(site)
+    job = {"job_name": "sip", "authorization": {"credentials": TOKEN}, "static_configs": [{"targets": ["127.0.0.1:8060"]}]}
+    Path("prometheus.yml").write_text(json.dumps({
+        "global": {"scrape_interval": "2s", "evaluation_interval": "1s"},
+        "rule_files": [str(MONITORING / "alerts.yaml")], "scrape_configs": [job]}))
+    spawn("prometheus", *node.on_host, "prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data")
+
+    def series(query):
+        try:
+            web = HTTPConnection(node.address, 9090)
+            web.request("GET", f"/api/v1/query?{urlencode({'query': query})}")
+            return [one["metric"] for one in json.load(web.getresponse())["data"]["result"]]
+        except (OSError, ValueError):  # it is starting
+            return []
+
+    for panel in json.loads((MONITORING / "grafana.json").read_text())["panels"]:
+        for target in panel["targets"]:
+            query = target["expr"].replace("$job", "sip").replace("$__rate_interval", "1m")
+            labels = await until(query, lambda: series(query))
+            assert set(re.findall(r"{{(\w+)}}", target["legendFormat"])) == set(labels[0]), (query, labels)
+    other.kill()
+    for name in re.findall(r"callring_\w+", (MONITORING / "alerts.yaml").read_text()):
+        await until(name, lambda: series(name))
+    for alert in "MemberDown", "PeerDown", "EngineDown", "CertificateExpires":
+        await until(alert, lambda: series(f'ALERTS{{alertname="Callring{alert}"}}'))
+    node.kill()
+    await until("NodeDown", lambda: series('ALERTS{alertname="CallringNodeDown"}'))
+
+
+SCENES = {"screen-page": page, "screen-prometheus": prometheus}
