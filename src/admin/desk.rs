@@ -99,6 +99,8 @@ impl Desk {
         let name = view.name(view.me.node).to_string();
         let (verdict, advice) = judge(&Evidence {
             me: &name,
+            engines: &self.gather.engines(&[]),
+            apps: &self.app_figures(),
             twins: &self.gather.door.twins(),
             revoked: &self.gather.door.revoked(),
             clustered: !self.about.cluster.is_empty(),

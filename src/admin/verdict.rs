@@ -2,6 +2,8 @@
 
 use super::api::{Member, State, Verdict};
 use super::names;
+use crate::exchange::Figures;
+use crate::media::EngineReport;
 use crate::runtime::Twin;
 
 /// What the judgement rests on.
@@ -37,6 +39,9 @@ pub(crate) struct Evidence<'a> {
     pub(crate) out_of_memory: bool,
     /// Messages that left without a copy, over all members.
     pub(crate) degraded: u64,
+    /// Media engines and remote applications, as this member finds them.
+    pub(crate) engines: &'a [EngineReport],
+    pub(crate) apps: &'a [Figures],
 }
 
 /// The judgement: the worst of all findings, and their advice, the worst first.
@@ -58,6 +63,7 @@ pub(crate) fn judge(evidence: &Evidence<'_>) -> (Verdict, Vec<String>) {
                     most; raise [limits] `memory_mb`, or add a node";
         find(Verdict::Critical, format!("{} {text}", evidence.me));
     }
+    judge_outside(evidence, &mut find);
     if evidence.clustered {
         judge_members(evidence, &mut find);
         judge_revoked(evidence, &mut find);
@@ -77,6 +83,28 @@ pub(crate) fn judge(evidence: &Evidence<'_>) -> (Verdict, Vec<String>) {
         verdict,
         findings.into_iter().map(|(_, text)| text).collect(),
     )
+}
+
+fn judge_outside(evidence: &Evidence<'_>, find: &mut impl FnMut(Verdict, String)) {
+    let (me, engines) = (evidence.me, evidence.engines);
+    let verdict = match engines.iter().any(|one| one.up) {
+        true => Verdict::Degraded,
+        false => Verdict::Critical,
+    };
+    for EngineReport { engine, .. } in engines.iter().filter(|one| !one.up) {
+        let text = "`callring media` says whether others hear it; start rtpengine there";
+        find(
+            verdict,
+            format!("media engine {engine} does not answer {me}: {text}"),
+        );
+    }
+    for Figures { app, .. } in evidence.apps.iter().filter(|one| one.urls_down > 0) {
+        let text = "`journalctl -u callring` there says why";
+        find(
+            Verdict::Degraded,
+            format!("a URL of the application {app} fails for {me}: {text}"),
+        );
+    }
 }
 
 fn judge_members(evidence: &Evidence<'_>, find: &mut impl FnMut(Verdict, String)) {

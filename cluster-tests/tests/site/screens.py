@@ -106,6 +106,7 @@ async def page(site):
     await page.shows("#ring .link", "n. → n.: .* kB/s")
     await page.shows("#rates .card", "^Calls1$")
     await page.shows("#members", "n1alive.*n2alive.*n3alive")
+    await page.shows("#advice", "media engine .* does not answer")
     page.picture("cluster")
     page.click("nav [href='#peers']")
     await page.shows("#peer-list", "carrier")
