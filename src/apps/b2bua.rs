@@ -49,7 +49,7 @@ pub(crate) mod accounts;
 pub mod ask;
 pub(super) mod conversation;
 mod ended;
-mod expand;
+pub(crate) mod expand;
 mod fields;
 pub(super) mod identity;
 mod inside;

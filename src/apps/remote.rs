@@ -17,6 +17,7 @@
 //! | `obey` | an answer is checked, and done |
 //! | `legs` | what phones say: calls come, requests, ends |
 //! | `dialing` | legs of our own, target after target |
+//! | `referred` | a phone's transfer button |
 //! | `talk` | offers and answers |
 //! | `engine` | the next step at the media engine |
 //! | `prompts` | playing, collecting keys, recording |
@@ -35,6 +36,7 @@ mod obey;
 mod outbox;
 mod party;
 mod prompts;
+mod referred;
 mod settings;
 mod state;
 mod talk;

@@ -11,6 +11,9 @@ pub const WORK: &str = "media";
 /// `u32`. After an error it is begun again.
 pub const DELIVER: &str = "media-deliver";
 
+/// A sound that every member has: the ringing tone.
+pub const RINGING: &str = "tone:ringing";
+
 /// Names a leg's sound within its call, and is never used for another.
 pub type Line = u16;
 

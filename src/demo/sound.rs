@@ -7,6 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::media::pcm::RATE;
+pub(super) use crate::media::pcm::note;
 
 /// The notes that are told apart, in Hz: a major chord, far enough apart for 20 ms of each.
 pub const NOTES: [u32; 5] = [400, 500, 600, 800, 1_000];
@@ -104,12 +105,6 @@ pub(super) fn joined(pieces: &[Piece]) -> Vec<i16> {
         all.extend(&piece.samples);
     }
     all
-}
-
-/// So many samples of a note; of 0 Hz, silence.
-pub(super) fn note(hz: u32, count: u32) -> Vec<i16> {
-    let sample = |at| (TAU * f64::from(hz) * f64::from(at) / f64::from(RATE)).sin() * 6_000.0;
-    (0..count).map(|at| sample(at) as i16).collect()
 }
 
 /// A sample in µ-law.

@@ -1,5 +1,7 @@
 //! Samples at 8 kHz: out of G.711, into a WAV. Must not know whose they are.
 
+use std::f64::consts::TAU;
+
 /// Samples a second.
 pub const RATE: u32 = 8_000;
 
@@ -21,6 +23,12 @@ pub fn from_alaw(byte: u8) -> i16 {
         segment => (step + 0x100) << (segment - 1),
     };
     if byte & 0x80 == 0 { -size } else { size }
+}
+
+/// So many samples of a note; of 0 Hz, silence.
+pub(crate) fn note(hz: u32, count: u32) -> Vec<i16> {
+    let sample = |at| (TAU * f64::from(hz) * f64::from(at) / f64::from(RATE)).sin() * 6_000.0;
+    (0..count).map(|at| sample(at) as i16).collect()
 }
 
 /// The file: one channel, 16 bits.

@@ -14,6 +14,7 @@ use tokio::task::spawn_blocking;
 
 use super::pcm::{self, RATE};
 use super::{Engine, EngineId, Engines};
+use crate::apps::b2bua::expand::percented;
 use crate::apps::sound::Delivery;
 use crate::exchange::Exchange;
 use crate::{BoxError, TaskRun};
@@ -123,7 +124,7 @@ impl Courier {
             run.key.to_string(),
             format!("{}-{}", run.key, delivery.number),
         );
-        let name = delivery.name.escape_default().to_string();
+        let name = percented(&delivery.name.replace('%', "%25"), b"-_.");
         let headers = [
             ("content-type", "audio/wav"),
             ("callring-call", &call),

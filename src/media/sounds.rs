@@ -16,8 +16,10 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::pcm::{RATE, note, wav};
 use super::{EngineConfig, locked, ng};
 use crate::BoxError;
+use crate::apps::sound::RINGING;
 use crate::exchange::Application;
 
 const SOUND_MAX: usize = 16 << 20;
@@ -118,6 +120,9 @@ impl Sounds {
     }
 
     async fn fetch(&self, app: &Application, name: &str) -> Result<Bytes, BoxError> {
+        if name == RINGING {
+            return Ok(ringing());
+        }
         if !name.contains("://") {
             let dir = app
                 .config
@@ -158,6 +163,13 @@ fn is_sound(bytes: &[u8]) -> bool {
     let is_wav = bytes.starts_with(b"RIFF") && bytes.get(8..12) == Some(b"WAVE");
     let is_mp3 = bytes.starts_with(b"ID3") || matches!(bytes, [0xff, 0xe0..=0xff, ..]);
     is_wav || is_mp3
+}
+
+/// 425 Hz, one second in five, as most of Europe has it; long enough to outlast a takeover.
+fn ringing() -> Bytes {
+    let mut samples = note(425, RATE);
+    samples.resize(samples.len() * 5, 0);
+    wav(&samples.repeat(4)).into()
 }
 
 fn read(dir: &Path, name: &str) -> Result<Bytes, BoxError> {

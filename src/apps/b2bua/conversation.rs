@@ -176,6 +176,13 @@ pub(super) fn suffices(told: &[u8], made: &str) -> bool {
             .all(known)
 }
 
+/// Whether its sender takes no sound (RFC 3264 8.4).
+pub(in crate::apps) fn holds(offer: &[u8]) -> bool {
+    let (_, all) = streams(str::from_utf8(offer).unwrap_or_default());
+    let audio = all.iter().find(|one| one.text.starts_with("audio "));
+    audio.is_some_and(|one| matches!(one.direction, "a=sendonly" | "a=inactive"))
+}
+
 const DIRECTIONS: [&str; 4] = ["a=sendrecv", "a=sendonly", "a=recvonly", "a=inactive"];
 
 /// One stream of a description.

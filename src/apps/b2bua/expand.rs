@@ -141,7 +141,7 @@ fn escaped(text: &str, place: Place) -> Option<String> {
 }
 
 /// Escapes what is neither a letter, a digit nor one of `plain`; what is escaped stays as it is.
-pub(super) fn percented(text: &str, plain: &[u8]) -> String {
+pub(crate) fn percented(text: &str, plain: &[u8]) -> String {
     let mut out = String::with_capacity(text.len());
     for (at, byte) in text.bytes().enumerate() {
         let is_escape = text.as_bytes().get(at..).and_then(escaped_byte).is_some();

@@ -381,6 +381,7 @@ impl Turn<'_, '_> {
         let to = &party.charge.to.clone();
         self.on_described(at, &dialog.session.remote);
         self.state.tell(at, &Said::Answered { status, to });
+        self.end_referral(at);
         if let Some(partner) = partner {
             self.join(at, partner);
             // Of several that are dialled for one party, the first has it.
@@ -390,7 +391,8 @@ impl Turn<'_, '_> {
                     self.hang_up(rival);
                 }
             }
-            self.state.parties[partner].playing = None; // it was for the wait
+            let playing = &mut self.state.parties[partner].playing;
+            playing.take_if(|one| one.is_prompt()); // it was for the wait
         }
     }
 

@@ -176,7 +176,10 @@ impl State {
             if changes {
                 return upkeep(Step::Hide(line, hides));
             }
-            let playing = party.playing.as_ref().filter(|_| party.listens());
+            let playing = party
+                .playing
+                .as_ref()
+                .filter(|_| party.listens() && !party.talk.holds);
             if let Some((number, sound)) = playing.and_then(Playing::due) {
                 standing.sounding.insert(line);
                 return Some((Step::Play(line, sound), Purpose::Play(line, number)));

@@ -116,7 +116,7 @@ impl Turn<'_, '_> {
             Method::Options => Reply::new(200),
             Method::Info | Method::Message => self.on_word(at, request),
             Method::Notify => self.on_notify(at, request),
-            Method::Refer => Reply::new(603), // RFC 3515 2.4.2
+            Method::Refer => self.on_refer(at, request),
             _ => Reply::new(405).header("Allow", ALLOW),
         };
         self.call.respond(id, reply);
@@ -272,6 +272,7 @@ impl Turn<'_, '_> {
             return;
         }
         self.stop_ringing(at, &Farewell::default());
+        self.end_referral(at);
         self.end_recording(at, "left");
         self.tell_done(at, None, |_| true);
         let bound = self.state.bound_to(at);

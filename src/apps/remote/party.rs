@@ -9,6 +9,7 @@ use super::Ms;
 use super::dialing::Dialing;
 use super::events::{Charge, Said, Written};
 use super::prompts::{Collecting, Playing};
+use super::referred::Referrer;
 use super::talk::Talk;
 use crate::apps::sound::{Line, Style};
 
@@ -60,6 +61,7 @@ pub(super) struct Party {
     pub(super) collecting: Option<Collecting>,
     /// Its keys stay hidden until then, though nothing secret is collected any more.
     pub(super) hidden_until: Option<Ms>,
+    pub(super) referrer: Option<Referrer>,
     pub(super) pending: Vec<Pending>,
     pub(super) charge: Charge,
 }

@@ -8,16 +8,18 @@ use super::commands::{Activity, Collect, DIGITS_MAX, Record};
 use super::engine::speaks_early;
 use super::events::{Said, Written};
 use super::inbox::Entry;
-use super::party::Stage;
+use super::party::{Party, Stage};
 use super::{Ms, Turn, is_due};
+use crate::apps::sound::RINGING;
 
 const FIRST_KEY: Ms = 10_000;
 const NEXT_KEY: Ms = 5_000;
 /// A phone repeats the end of a key (RFC 4733 2.5.1.4), and the next secret may follow at once.
 const HIDDEN_AFTER: Ms = 1_000;
 const RECORDING_MAX: Ms = 3_600_000;
-/// How soon `hold` begins again at the earliest, and after it could not be played.
-const HOLD_LEAST: Ms = 200;
+/// How long `hold` plays at least: baresip may stay deaf after a stream of only a few packets.
+const HOLD_LEAST: Ms = 300;
+/// When it is tried again after it could not be played.
 const HOLD_AGAIN: Ms = 10_000;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -30,6 +32,8 @@ pub(super) struct Playing {
     /// The length of all that have begun.
     ms: Ms,
     is_hold: bool,
+    /// Until then `hold` is not cut short.
+    least: Ms,
 }
 
 impl Playing {
@@ -120,6 +124,7 @@ impl Turn<'_, '_> {
         let playing = self.state.parties[at].playing.as_mut();
         match (playing.filter(|one| one.number == number), ms) {
             (Some(hold), _) if hold.is_hold => {
+                hold.least = self.now + HOLD_LEAST;
                 hold.until = Some(self.now + ms.unwrap_or(HOLD_AGAIN).max(HOLD_LEAST));
             }
             (Some(playing), Some(ms)) => {
@@ -300,19 +305,41 @@ impl Turn<'_, '_> {
         }
     }
 
-    /// Whether a party would sit in silence: held, while somebody is dialled for it, or while its
+    /// What fills a party's silence: while it is held, while somebody rings for it, or while its
     /// application says nothing.
-    fn needs_hold(&self, at: usize) -> bool {
+    fn filler(&self, at: usize) -> Option<String> {
         let (state, party) = (&self.state, &self.state.parties[at]);
         let bound = state.bound_to(at);
-        let hears = |at: &usize| {
-            let other = &state.parties[*at];
-            other.stage != Stage::Dialing || speaks_early(other)
-        };
+        let bound = || bound.iter().map(|at| &state.parties[*at]);
+        let is_heard = |one: &Party| one.stage == Stage::Up && !one.talk.holds || speaks_early(one);
+        if !self.settings.media || party.stage != Stage::Up || bound().any(is_heard) {
+            return None;
+        }
+        let hold = self.settings.hold.clone();
+        if bound().any(|one| one.stage == Stage::Dialing && one.has_rung) {
+            return hold.or_else(|| Some(RINGING.to_owned()));
+        }
         let is_busy = party.collecting.is_some() || state.recording.is_some();
         let waits = state.asking.as_ref().is_some_and(Asking::is_slow) && !is_busy;
-        let is_silent = party.stage == Stage::Up && !bound.iter().any(hears);
-        is_silent && (party.is_held || waits || !bound.is_empty())
+        hold.filter(|_| party.is_held || waits || bound().any(|one| one.talk.holds))
+    }
+
+    fn settle_filler(&mut self, at: usize) {
+        let filler = self.filler(at);
+        match (&mut self.state.parties[at].playing, filler) {
+            (Some(_), Some(_)) => {}
+            (Some(playing), None) if playing.least > self.now => {
+                playing.until = Some(playing.least)
+            }
+            (_, filler) => {
+                self.state.parties[at].playing = filler.map(|sound| Playing {
+                    number: self.state.number(),
+                    sounds: vec![sound],
+                    is_hold: true,
+                    ..Playing::default()
+                });
+            }
+        }
     }
 
     /// Begins what has waited for a prompt to end.
@@ -323,22 +350,14 @@ impl Turn<'_, '_> {
                 self.warn("there is no [[media]]", "a sound can't be played");
                 self.end_playing(at, "failed");
             }
-            if self.state.parties[at].is_prompted() {
+            let party = &self.state.parties[at];
+            if party.is_prompted() && !(party.is_leaving && party.talk.holds) {
                 continue;
             }
             if self.state.parties[at].is_leaving {
                 self.hang_up(at);
             }
-            let hold = self.settings.hold.as_ref();
-            let hold = hold.filter(|_| self.settings.media && self.needs_hold(at));
-            if hold.is_none() || self.state.parties[at].playing.is_none() {
-                self.state.parties[at].playing = hold.map(|hold| Playing {
-                    number: self.state.number(),
-                    sounds: vec![hold.clone()],
-                    is_hold: true,
-                    ..Playing::default()
-                });
-            }
+            self.settle_filler(at);
             if self.state.parties[at].listens() {
                 self.start_clocks(at);
             }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::party::Stage;
 use super::{Ms, Turn, is_due};
-use crate::apps::b2bua::conversation::answer_for;
+use crate::apps::b2bua::conversation::{answer_for, holds};
 
 const SDP: &str = "application/sdp";
 /// Re-INVITEs for one change. Phones that answer with something new each time never agree.
@@ -36,6 +36,8 @@ pub(super) struct Talk {
     tries: u8,
     /// Without engines: it may not know where its partner is.
     is_stale: bool,
+    /// The phone has put us on hold, and takes no sound.
+    pub(super) holds: bool,
 }
 
 impl Talk {
@@ -109,6 +111,7 @@ impl Turn<'_, '_> {
         if reply.status == 200 {
             party.talk = Talk {
                 is_unacked: is_first || request.sdp().is_empty(),
+                holds: !is_first && holds(request.sdp()),
                 ..Talk::default() // an offer of ours has nothing more to say
             };
             (party.stage, party.charge.status) = (Stage::Up, 200);

@@ -1,14 +1,15 @@
 //! Goal: the engine is asked for just what commands and events make necessary, in order, and a
 //! new engine for all that stood at the old one.
 
+use callring::apps::remote::Settings;
 use callring::apps::sound::{DELIVER, News};
-use callring_proto::app::Method::Invite;
+use callring_proto::app::Method::{Invite, Notify};
 use serde_json::{Value, json};
 
 use super::bench::{Bench, settings};
 use super::legs::for_caller;
 use super::{falling_back, one_key};
-use crate::b2bua::desk::{ANSWER, CALLEE, CALLER, OFFER};
+use crate::b2bua::desk::{ANSWER, CALLEE, CALLER, OFFER, OTHER};
 
 fn menu() -> Value {
     json!([{"play": "menu"}, {"collect": {"max": 1, "first_s": 5}}])
@@ -141,4 +142,81 @@ fn a_recording_begins_after_the_beep_and_is_handed_over_after_the_caller_has_lef
     let again = bench.take(DELIVER).expect("until it is taken");
     bench.finish(&again, &3_000_u32);
     assert_eq!(bench.over()["recordings"], json!(["message"]));
+}
+
+/// The caller is answered, and a desk rings for him.
+fn ringing(settings: Settings) -> Bench {
+    let mut bench = Bench::up(settings, json!([{"answer": {}}, for_caller(&[CALLEE])]));
+    bench.steps();
+    bench.says(CALLEE, &Invite, 180, "");
+    bench.hears("ringing");
+    bench
+}
+
+fn talking(settings: Settings) -> Bench {
+    let mut bench = ringing(settings);
+    bench.pass(1);
+    bench.says(CALLEE, &Invite, 200, ANSWER);
+    bench.hears("answered");
+    assert!(bench.steps().ends_with("Join(1, 3)"));
+    bench
+}
+
+#[test]
+fn an_answered_caller_hears_it_ring_and_never_for_a_few_packets_only() {
+    let mut bench = ringing(settings(true));
+    bench.says(CALLEE, &Invite, 200, ANSWER);
+    assert_eq!(bench.steps(), "Play(1, tone:ringing) Accept(3)");
+    bench.pass(1);
+    assert_eq!(bench.steps(), "Stop(1) Join(1, 3)");
+}
+
+#[test]
+fn a_phone_that_holds_is_played_to_later_and_its_partner_has_music() {
+    let mut bench = talking(falling_back(true, &json!([])));
+    bench
+        .desk
+        .callee("INVITE", 1, &format!("{ANSWER}a=sendonly\r\n"));
+    assert_eq!(bench.steps(), "Answer(3) Part(1, 3) Play(1, hold)");
+    bench.desk.callee("ACK", 1, "");
+    bench.desk.signal("1");
+    bench.on("signal", json!([{"play": "news", "leg": "callee"}]));
+    bench.pass(1);
+    assert_eq!(bench.steps(), "");
+    bench.desk.callee("INVITE", 2, ANSWER);
+    assert_eq!(bench.steps(), "Answer(3) Stop(1) Play(3, news)");
+}
+
+#[test]
+fn a_desk_transfers_its_caller_within_dial_to_and_gets_him_back_if_that_fails() {
+    let refer = |user| format!("Refer-To: <sip:{user}@{OTHER}>\r\nContent-Length: 0\r\n\r\n");
+    let unbounded = talking(settings(true))
+        .desk
+        .callee_says("REFER", 1, &refer("b"));
+    let mut bench = talking(Settings {
+        dial_to: vec![regex_lite::Regex::new("^sip:b@").unwrap()],
+        ..settings(true)
+    });
+    let far = bench.desk.callee_says("REFER", 1, &refer("far"));
+    assert_eq!([unbounded, far], ["603 REFER to callee"; 2]);
+    for (cseq, status, event, line) in [(2, 503, "failed", 3), (3, 200, "answered", 7)] {
+        assert!(
+            bench
+                .desk
+                .callee_says("REFER", cseq, &refer("b"))
+                .starts_with("202")
+        );
+        bench.hears("request method=REFER leg=callee");
+        bench.says(CALLEE, &Notify, 200, "");
+        bench.says(OTHER, &Invite, status, ANSWER);
+        let told = bench.desk.asked(CALLEE, &Notify);
+        assert!(
+            told.body()
+                .starts_with(format!("SIP/2.0 {status}").as_bytes())
+        );
+        bench.says(CALLEE, &Notify, 200, "");
+        bench.hears(&format!("{event} leg=callee2"));
+        assert!(bench.steps().ends_with(&format!("Join(1, {line})")));
+    }
+    assert_eq!(bench.desk.callee("BYE", 4, ""), "200 BYE to callee");
 }
