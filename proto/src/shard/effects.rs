@@ -150,6 +150,9 @@ impl Shard {
                     self.deliver(key, message, &flow, now);
                 } else if self.calls.is_buried(key) {
                     self.ground.answer_buried(&message, &flow);
+                } else if message.method().may_begin() && message.to_tag().is_none() {
+                    // A repetition, for a birth that was undone since: the request itself has gone
+                    // on to the one that stands, and 481 would end that.
                 } else if message.is_request() {
                     self.ground.answer_bare(&message, &flow, 481, None, &[]);
                 }
