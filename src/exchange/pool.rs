@@ -18,6 +18,8 @@ use super::members::{Members, Note, SLOT_WAIT};
 pub(super) const WORKERS_MAX: usize = 256;
 /// So long a worker that let a question run out gets no other, if somebody else can have it.
 const REST: Duration = Duration::from_secs(5);
+/// So long one that has failed comes last: or broken ones here would hide a sound one elsewhere.
+const GRUDGE: Duration = Duration::from_mins(1);
 
 /// An event: its call and its `id`.
 pub(super) type Key = (CallId, String);
@@ -66,6 +68,8 @@ struct Worker {
     used: Option<Instant>,
     /// When it let a question run out, if it has answered none in time since.
     late: Option<Instant>,
+    /// The same of any failure.
+    failed: Option<Instant>,
     /// When its member has last said that other members' questions have all its slots.
     full: Option<Instant>,
 }
@@ -79,6 +83,7 @@ impl Worker {
             lent: HashMap::new(),
             used: None,
             late: None,
+            failed: None,
             full: None,
         }
     }
@@ -123,8 +128,10 @@ impl Roll {
         let doubt = |(id, one): (&u64, &Worker)| (one.rests(), wish.avoids == Some(*id));
         let least = able.clone().map(doubt).min()?;
         let free = able.filter(|pair| pair.1.is_free() && doubt(*pair) == least);
-        let best =
-            free.min_by_key(|(_, one)| (!one.is_here(), one.was_full(), one.leases, one.used));
+        let best = free.min_by_key(|(_, one)| {
+            let failed = one.failed.filter(|at| at.elapsed() < GRUDGE);
+            (failed, !one.is_here(), one.was_full(), one.leases, one.used)
+        });
         best.map(|(id, _)| *id)
     }
 }
@@ -278,7 +285,10 @@ impl Lease {
             Err(_) => Tried::Failed(Fault::Late, "no answer within timeout_ms".into()),
         };
         let late = matches!(tried, Tried::Failed(Fault::Late, _)).then(Instant::now);
-        self.pool.with(self.worker, |worker| worker.late = late);
+        let failed = matches!(tried, Tried::Failed(..)).then(Instant::now);
+        self.pool.with(self.worker, |worker| {
+            (worker.late, worker.failed) = (late, failed)
+        });
         Some(tried)
     }
 }
@@ -297,5 +307,34 @@ impl Drop for Lease {
                 worker.lent.remove(key);
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sound_worker_elsewhere_comes_before_one_here_that_fails() {
+        let mut roll = Roll::default();
+        for (id, way) in (1..).zip([Way::Here(mpsc::channel(1).0), Way::There(NodeId::of("b"))]) {
+            roll.workers
+                .entry(id)
+                .or_insert(Worker::new(way))
+                .offer
+                .slots = 1;
+        }
+        let since = Instant::now();
+        let wish = Wish {
+            version: None,
+            avoids: None,
+            only: None,
+            since,
+        };
+        assert_eq!(roll.choose(&wish), Some(1));
+        roll.workers
+            .entry(1)
+            .and_modify(|one| one.failed = Some(since));
+        assert_eq!(roll.choose(&wish), Some(2));
     }
 }

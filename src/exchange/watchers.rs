@@ -90,7 +90,10 @@ fn data(question: &Question, verdict: &Verdict) -> Option<Value> {
     event.remove("state");
     if question.secret {
         // What is done about them may have them in it.
-        event.retain(|name, _| !matches!(name.as_str(), "digits" | "body" | "refused"));
+        const HARMLESS: [&str; 9] = [
+            "call", "n", "id", "event", "leg", "legs", "why", "status", "cause",
+        ];
+        event.retain(|name, _| HARMLESS.contains(&name.as_str()));
         for command in &mut commands {
             command.remove("leg");
             command.values_mut().for_each(|value| *value = json!({}));

@@ -48,7 +48,9 @@ fn by(node: &Node, config: Arc<Config>, remotes: Remotes) -> Reload {
             // Somebody writes it just now, most likely.
             return Err("the file of users names nobody".to_owned());
         }
-        let renew_remotes = remotes.read(&config)?;
+        let renew_remotes = remotes
+            .read(&config)
+            .map_err(|why| format!("{why}; all tokens and secrets hold as before"))?;
         let shown = node.renew_certificates(&certificates);
         shown.map_err(|error| error.to_string())?;
         renew_remotes();

@@ -87,7 +87,7 @@ pub(super) fn question(settings: &Settings, key: CallId, state: &State) -> Optio
         event: asking.event.kind().to_owned(),
         tries: asking.tries,
         state_version: state.version.clone(),
-        secret: asking.event.secret,
+        secret: state.has_secret,
         body,
         span_ms: SPAN_MS,
     };
@@ -232,6 +232,8 @@ impl Turn<'_, '_> {
     pub(super) fn warn(&self, why: &str, what: &str) {
         let event = self.state.asking.as_ref().map(|one| one.event.kind());
         let (key, app) = (self.call.id(), self.settings.name);
+        let hidden = |c: char| self.state.has_secret && c.is_ascii_digit();
+        let why = &why.replace(hidden, "?");
         tracing::warn!(?key, app, event, why = %Shown(why), "{what}");
     }
 

@@ -25,7 +25,7 @@ pub struct Question {
     pub tries: u32,
     /// The version of the state, which whoever is asked has to read.
     pub state_version: Option<String>,
-    /// Its digits are for the application alone.
+    /// What it says, and its answer, are for the application alone.
     pub secret: bool,
     /// The JSON object, whole but for `try`.
     pub body: String,

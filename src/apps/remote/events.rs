@@ -79,7 +79,6 @@ pub(super) struct Written {
     pub(super) fields: String,
     /// Whom commands are for that name no leg; none: the eldest.
     pub(super) party: Option<u32>,
-    pub(super) secret: bool,
 }
 
 impl Said<'_> {
@@ -98,7 +97,6 @@ impl Said<'_> {
         Written {
             fields,
             party: leg.filter(|_| !is_absent).map(|(party, _)| party),
-            secret: false,
         }
     }
 }

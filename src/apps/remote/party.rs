@@ -90,10 +90,7 @@ impl Party {
     }
 
     pub(super) fn says(&self, said: &Said<'_>) -> Written {
-        Written {
-            secret: self.is_secret(),
-            ..said.written(Some((self.number, self.name())))
-        }
+        said.written(Some((self.number, self.name())))
     }
 
     pub(super) fn deadlines(&self) -> impl Iterator<Item = Ms> {

@@ -153,6 +153,7 @@ impl Turn<'_, '_> {
 
     pub(super) fn collect(&mut self, at: usize, collect: Collect) {
         self.pick_up(at);
+        self.state.has_secret |= collect.secret;
         // Where one key is asked for, # is one of the choices.
         let end = if collect.max == Some(1) { "" } else { "#" };
         self.state.parties[at].collecting = Some(Collecting {

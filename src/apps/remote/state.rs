@@ -33,6 +33,8 @@ pub struct State {
     pub(super) asking: Option<Asking>,
     /// The fallback was done, and no answer has been taken since.
     pub(super) has_fallen: bool,
+    /// Secret keys were asked for: whatever the application says from then on may have them in it.
+    pub(super) has_secret: bool,
     /// Eldest first. One is removed when its end is told, and at no other time.
     pub(super) parties: Vec<Party>,
     names: VecDeque<String>,
@@ -49,6 +51,14 @@ pub struct State {
 /// For `callring call`: without the keys that wait.
 impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.has_secret {
+            return write!(
+                f,
+                "secret; asking {:?}, legs {:?}",
+                self.asking,
+                self.legs()
+            );
+        }
         f.debug_struct("State")
             .field("events", &self.charges.events)
             .field("asking", &self.asking)
