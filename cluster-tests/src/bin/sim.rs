@@ -1,6 +1,7 @@
 //! `cargo sim --seeds N [--from S]` runs many simulated clusters and says what they exercised,
 //! `cargo sim --seed S -v` one of them aloud; `--joined` gives every call two legs, `--talks` has
-//! pairs of phones that change their media, `--registered` phones that register; `--break RULE`
+//! pairs of phones that change their media, `--registered` phones that register, `--remote` an
+//! application that is asked for each event; `--break RULE`
 //! breaks a rule on purpose, `--mutations` each in turn. The last line is a summary; exit code 0
 //! only without violations, and, from 100 seeds on, only if the runs were not too quiet.
 
@@ -29,7 +30,7 @@ struct Args {
 }
 
 const USAGE: &str = "usage: sim [--seeds N] [--from S] [--seed S] [-v] [--joined | --talks | \
-                     --registered | --break RULE | --mutations]";
+                     --registered | --remote | --break RULE | --mutations]";
 /// Violations of one seed that are printed.
 const SHOWN: usize = 3;
 
@@ -59,6 +60,7 @@ fn parse() -> Result<Args, String> {
             "-v" | "--verbose" => args.verbose = true,
             "--mutations" => args.mutations = true,
             "--joined" => args.calls = Calls::Joined,
+            "--remote" => args.calls = Calls::Remote,
             "--talks" => args.calls = Calls::Talks,
             "--registered" => args.calls = Calls::Registered,
             "--break" => {

@@ -182,6 +182,9 @@ impl World {
         if self.plan.talks.is_some() {
             return self.say_to_user(node, flow.remote, &bytes);
         }
+        if self.plan.customers > 0 {
+            return self.say_to_customer(node, flow.remote, &bytes);
+        }
         if self.plan.users > 0 {
             return self.say_to_registered(node, flow.remote, &bytes);
         }

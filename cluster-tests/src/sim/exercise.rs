@@ -63,6 +63,7 @@ exercise! {
     timer_byes 500 "timers that went off",
     books 90 "books balanced",
     registered 0 "answers to phones that register",
+    questions 0 "questions to a remote application",
     to_the_last 3 "runs to the last trace",
 }
 

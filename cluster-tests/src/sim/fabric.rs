@@ -232,7 +232,7 @@ impl World {
             Output::Known(_) | Output::Close { .. } | Output::Wake(_) => {
                 unreachable!("no phone of the simulation has a connection")
             }
-            Output::Task(run) => unreachable!("no call of the simulation has tasks: {run:?}"),
+            Output::Task(run) => self.ask_application(node, me, &run),
             Output::Resolve(question) => unreachable!("nobody here has a name: {question}"),
             Output::Ended(end) => unreachable!("nobody wanted to hear of it: {end:?}"),
         }

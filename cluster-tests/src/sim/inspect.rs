@@ -153,7 +153,7 @@ impl World {
 
     pub(super) fn on_answer(&mut self, ask: u64, answer: Answer) {
         let Some((index, key)) = self.asks.remove(&ask) else {
-            return;
+            return self.answer_customer(ask, &answer);
         };
         let Answer::Call(Some(detail)) = answer else {
             return;

@@ -39,7 +39,7 @@ impl Judge {
     pub(super) fn new(plan: &Plan) -> Self {
         Self {
             budget: plan.budget,
-            joined: plan.joined,
+            joined: plan.joined || plan.customers > 0,
             violations: Vec::new(),
             told: BTreeMap::new(),
             tags: tags::Tags::new(),

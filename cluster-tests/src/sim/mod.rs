@@ -10,6 +10,7 @@
 //! | `callee`, `joined` | phones that are called, in runs where each call has two legs |
 //! | `talks` | runs about what two phones say to each other of their media |
 //! | `bindings` | runs about phones that register |
+//! | `remote` | runs about an application that is asked for each event |
 //! | `model` | what each phone was told |
 //! | `judge`, `invariants` | puts what happens before the invariants |
 //! | `books`, `inspect` | looks inside nodes when all should be well |
@@ -41,6 +42,7 @@ mod net;
 pub(crate) mod node;
 mod phone;
 mod plan;
+mod remote;
 mod talks;
 mod trouble;
 mod world;
@@ -74,6 +76,8 @@ pub enum Calls {
     Talks,
     /// None: phones register, move, and are gone again.
     Registered,
+    /// Those of a remote application: keys, signals, orders, callbacks.
+    Remote,
 }
 
 /// Runs the seed of such calls.
@@ -81,6 +85,7 @@ pub enum Calls {
 pub fn run_of(calls: Calls, seed: u64, sabotage: Sabotage, verbose: bool) -> Outcome {
     let plan = match calls {
         Calls::Talks => talks::plan(seed),
+        Calls::Remote => remote::plan(seed),
         Calls::Registered => bindings::plan(seed),
         _ => Plan {
             joined: calls == Calls::Joined,

@@ -49,6 +49,7 @@ pub fn regressions() -> impl Iterator<Item = (Calls, u64, &'static str)> {
     lines.map(|line| {
         let (calls, line) = match line.split_once(' ') {
             Some(("joined", rest)) => (Calls::Joined, rest),
+            Some(("remote", rest)) => (Calls::Remote, rest),
             Some(("talks", rest)) => (Calls::Talks, rest),
             Some(("registered", rest)) => (Calls::Registered, rest),
             _ => (Calls::Answered, line),

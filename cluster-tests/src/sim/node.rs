@@ -133,6 +133,8 @@ fn shards(
     };
     let apps: Apps = if plan.joined {
         super::joined::app().into()
+    } else if plan.customers > 0 {
+        super::remote::app().into()
     } else {
         super::bindings::known_to(answer().into(), plan)
     };

@@ -177,6 +177,8 @@ pub struct Plan {
     pub talks: Option<Talking>,
     /// Users whose phones register, in place of calls.
     pub users: usize,
+    /// Customers of a remote application, in place of calls.
+    pub customers: usize,
     /// What it is about.
     pub kind: Kind,
     /// What may be expected of it.
@@ -248,6 +250,7 @@ impl Plan {
             joined: false,
             talks: None,
             users: 0,
+            customers: 0,
             kind,
             budget: Budget::Within,
             nodes: rng.random_range(fewest..=6),

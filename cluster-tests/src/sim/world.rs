@@ -26,6 +26,7 @@ use super::net::{Net, micros};
 use super::node::{Inbound, Life, sealer};
 use super::phone::{Phone, Stage};
 use super::plan::{Fault, Kind, Plan};
+use super::remote::Customers;
 use super::talks::Talks;
 
 /// The cluster gets this long to come together before the first call.
@@ -52,6 +53,9 @@ pub(super) enum Event {
     /// For a phone that registers.
     Binding(usize, Bytes),
     BindingTime(usize),
+    /// For a customer of the remote application, from this node.
+    Customer(usize, usize, Bytes),
+    CustomerTime(usize),
     LinkUp(MemberId, MemberId),
     LinkDown(MemberId, MemberId, u64),
     Fault(Fault),
@@ -129,6 +133,7 @@ pub struct World {
     pub(super) callees: Vec<Callee>,
     pub(super) talks: Talks,
     pub(super) bindings: Bindings,
+    pub(super) customers: Customers,
     pub(super) judge: Judge,
     pub(super) trace: DefaultHasher,
     pub(super) exercise: Exercise,
@@ -169,6 +174,7 @@ impl World {
             callees: Vec::new(),
             talks: Talks::default(),
             bindings: Bindings::default(),
+            customers: Customers::default(),
             judge: Judge::new(&plan),
             trace: DefaultHasher::new(),
             exercise: Exercise::default(),
@@ -203,6 +209,7 @@ impl World {
         }
         self.begin_talks();
         self.begin_bindings();
+        self.begin_customers();
         for (at, fault) in self.plan.faults.clone() {
             self.push(start + at, Event::Fault(fault));
         }
@@ -211,6 +218,7 @@ impl World {
         let end = start + self.plan.books_at() + PATIENCE;
         self.proceed(end, |world| {
             let done = world.phones.iter().all(Phone::is_done) && world.bindings.are_over();
+            let done = done && world.customers.are_served();
             done && world.callees.iter().all(Callee::is_done) && world.talks.are_over(world.now)
         });
         if self.plan.to_the_last {
@@ -252,6 +260,7 @@ impl World {
         let answered = self.phones.iter().filter(|phone| phone.answered.is_some());
         self.exercise.answered += answered.count() as u64;
         self.look_at_talks();
+        self.look_at_customers();
         self.exercise.swapped = self.net.swapped;
         self.exercise.told_alone = self.judge.told_alone;
         Outcome {
@@ -291,6 +300,8 @@ impl World {
             Event::TalkTime(index) => self.user_time(index),
             Event::Binding(index, bytes) => self.at_registered(index, bytes),
             Event::BindingTime(index) => self.binding_time(index),
+            Event::Customer(index, from, bytes) => self.at_customer(index, from, bytes),
+            Event::CustomerTime(index) => self.customer_time(index),
             Event::LinkUp(one, other) => self.link_up(one, other),
             Event::LinkDown(at, from, session) => self.link_down(at, from, session),
             Event::Fault(fault) => self.fault(fault),

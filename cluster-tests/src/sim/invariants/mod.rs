@@ -57,6 +57,10 @@ pub enum Invariant {
     SameMedia,
     /// A phone that was told that it is registered is known everywhere, until it says otherwise.
     BindingsKept,
+    /// The answers that a call has taken are its events, in order, in one history.
+    EventsInOrder,
+    /// What a call has accepted its application is told, once, and what that says is done once.
+    AcceptedTold,
     /// No ERROR is logged; what a node sends can be read.
     NoError,
 }
