@@ -303,7 +303,7 @@ impl Claiming {
         let granted = owner.is_none_or(|owner| self.granted.contains(&owner));
         let mut best = self.best.aged(now);
         let me = ground.me();
-        if best.is_nothing() {
+        if best.is_nothing() && best.key.is_name() {
             // NAMES.md N2: no version of this member's comes twice.
             best.version = now.as_nanos();
         } else if best.key.is_name() && !granted {
