@@ -72,7 +72,9 @@ impl Agenda {
     }
 
     pub(super) fn next(&mut self) -> Option<Work> {
-        self.due.extend(self.fresh.drain(..).rev());
+        if !self.fresh.is_empty() {
+            self.due.extend(self.fresh.drain(..).rev());
+        }
         self.due.pop()
     }
 }

@@ -319,7 +319,7 @@ impl SipCall {
     /// What the legs want done, in order.
     pub fn take_effects(&mut self) -> Vec<(LegId, Effect)> {
         let mut all = Vec::new();
-        for one in self.all_mut() {
+        for one in self.all_mut().filter(|one| !one.leg.is_silent()) {
             let effects = one.leg.take_effects();
             all.extend(effects.into_iter().map(|effect| (one.id, effect)));
         }
@@ -447,6 +447,9 @@ impl SipCall {
 
     /// Legs that are over go, once they have said so; the last one stays.
     fn sweep(&mut self) {
+        if self.others.is_empty() {
+            return;
+        }
         self.pass_clocks();
         let over = |one: &Placed| one.leg.is_over() && one.leg.is_silent();
         self.others.retain(|one| !over(one));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::Ground;
 use crate::base::ids::{CallId, MemberId, NodeId};
-use crate::cluster::view::MemberState;
+use crate::cluster::view::{MemberInfo, MemberState};
 
 /// The nodes of the last view in which everybody was heard: who they are decides what a majority
 /// is.
@@ -17,6 +17,10 @@ impl<H> Ground<H> {
     /// and they are more than half of those before, or of those and the newcomers. Who left by
     /// itself is missed by nobody.
     pub(in crate::cluster) fn settle_view(&mut self) {
+        let is_known = |info: &MemberInfo| self.settled.0.contains(&info.id.node);
+        if self.view.live().count() == self.settled.0.len() && self.view.live().all(is_known) {
+            return;
+        }
         let left = |node: &NodeId| {
             let info = self.view.node(*node);
             info.is_some_and(|info| info.state == MemberState::Left)

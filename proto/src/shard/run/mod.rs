@@ -100,8 +100,10 @@ impl Running<'_> {
         }
         touched |= self.call.lingering.is_some() && self.linger();
         let faulty = self.write_record(touched, now);
-        let tasks = self.call.tasks.take_new();
-        ready.extend(tasks.into_iter().map(Held::Task));
+        if !self.call.tasks.is_empty() {
+            let tasks = self.call.tasks.take_new();
+            ready.extend(tasks.into_iter().map(Held::Task));
+        }
         (ready, faulty)
     }
 

@@ -21,6 +21,9 @@ impl Running<'_> {
 
     /// Legs that are over count no more.
     pub(in crate::shard) fn leave_peers(&mut self, now: Instant) {
+        if self.call.peers.is_empty() {
+            return;
+        }
         let (sip, counted) = (&self.call.sip, self.call.place.is_counted());
         self.call.peers.retain(|(leg, peer)| {
             let stands = sip.is_standing(*leg);
