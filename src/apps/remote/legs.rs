@@ -191,6 +191,7 @@ impl Turn<'_, '_> {
             is_transfer: draft.method == Method::Refer,
             until: self.now + OUTCOME_WAIT,
             unsent: Some((draft.method, draft.headers, draft.body)),
+            handed: None,
         });
         if !is_allowed || pending.len() > PENDING_MAX {
             let status = if is_allowed { 503 } else { 403 };
@@ -202,7 +203,11 @@ impl Turn<'_, '_> {
     pub(super) fn settle_requests(&mut self) {
         for party in self.state.parties.iter_mut().filter(|one| one.listens()) {
             for one in &mut party.pending {
+                let leg = self.call.legs().find(|(id, _)| Some(*id) == party.leg);
+                let is_sent = leg.is_some_and(|(_, leg)| leg.has_asked(one.mark));
+                one.handed.take_if(|_| is_sent);
                 if let (Some(leg), Some((method, headers, body))) = (party.leg, one.unsent.take()) {
+                    one.handed = Some((method.clone(), headers.clone(), body.clone()));
                     let draft = Draft {
                         method,
                         headers,
@@ -219,6 +224,9 @@ impl Turn<'_, '_> {
             return;
         };
         self.on_reinvited(at, mark, response);
+        for one in &mut self.state.parties[at].pending {
+            one.handed.take_if(|_| one.mark == mark);
+        }
         let status = response.and_then(Message::status);
         let goes_on = |one: &Pending| one.is_transfer && matches!(status, Some(..300));
         self.tell_done(at, status, |one| one.mark == mark && !goes_on(one));

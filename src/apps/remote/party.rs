@@ -36,6 +36,8 @@ pub(super) struct Pending {
     /// Then it is `unknown`.
     pub(super) until: Ms,
     pub(super) unsent: Option<Unsent>,
+    /// The same until its leg has it: what waits in the core for its turn lies in no record.
+    pub(super) handed: Option<Unsent>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -174,6 +174,10 @@ impl Turn<'_, '_> {
             };
             party.talk.mark.take_if(|mark| !leg.has_asked(*mark));
             party.talk.is_unacked &= leg.is_unacked();
+            for one in &mut party.pending {
+                let lost = one.handed.take().filter(|_| !leg.has_asked(one.mark));
+                one.unsent = one.unsent.take().or(lost);
+            }
             if let Some(request) = party.talk.request {
                 self.call.at(id).keep(request);
             }
