@@ -60,7 +60,7 @@ async def signals(site):
     """A signal's body is what the application answers to it. One member's watcher sees all."""
     def step(event):
         said = {"incoming": {"state": "unseen", "do": [{"collect": {"max": 6, "secret": True, "first_s": 600}}]},
-                "digits": {"do": [{"timer": {f"t{event.get('digits')}": 600}}]}}
+                "digits": {"do": [{"timer": {f"t{event.get('digits')}": 0}}]}}
         return said.get(event["event"]) or event.get("body", {})
 
     async def watch():
@@ -81,6 +81,7 @@ async def signals(site):
         await press(call, digit)
     await app.hears(call=key, n=3, digits="47*11*")
     await seen.hears(call=key, n=3, event="digits", do=[{"timer": {}}])
+    await seen.hears(call=key, n=4, event="timer")
     for text in json.dumps(seen.events), *(written(one.name) for one in nodes):
         assert "47*11*" not in text and "unseen" not in text
     assert (await insist(node, path, {}, None, "b" + TOKEN))[0] == 403
