@@ -156,7 +156,7 @@ impl Audience<'_> {
                 match state(caller) {
                     CallState::Ended(_) => *found = Some(false),
                     CallState::Answered if caller.hears(since, wanted) >= packets => {
-                        *found = Some(true)
+                        *found = Some(true);
                     }
                     _ => {}
                 }

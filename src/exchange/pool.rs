@@ -287,7 +287,7 @@ impl Lease {
         let late = matches!(tried, Tried::Failed(Fault::Late, _)).then(Instant::now);
         let failed = matches!(tried, Tried::Failed(..)).then(Instant::now);
         self.pool.with(self.worker, |worker| {
-            (worker.late, worker.failed) = (late, failed)
+            (worker.late, worker.failed) = (late, failed);
         });
         Some(tried)
     }

@@ -39,11 +39,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Fetched once, for all who ask meanwhile.
 type Fetched = Arc<OnceCell<Result<Bytes, String>>>;
+/// The application, and what it calls the sound.
+type Name = (&'static str, String);
 /// By path.
 type Shelf = Arc<Mutex<HashMap<String, Bytes>>>;
 
 pub(super) struct Sounds {
-    kept: Mutex<HashMap<(&'static str, String), (Instant, Fetched)>>,
+    kept: Mutex<HashMap<Name, (Instant, Fetched)>>,
     fetches: Semaphore,
     shelf: Shelf,
     /// By the address that was asked for: where it is bound, and what serves there.

@@ -48,7 +48,7 @@ impl Turn<'_, '_> {
             }
             match verb {
                 Verb::Hangup {} => {
-                    there.retain(|one| leg.as_ref().is_some_and(|leg| leg.0 != *one))
+                    there.retain(|one| leg.as_ref().is_some_and(|leg| leg.0 != *one));
                 }
                 _ if state.inbox.is_flooded() => return wrong("too many events wait"),
                 Verb::Dial(dial) => {

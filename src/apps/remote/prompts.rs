@@ -330,7 +330,7 @@ impl Turn<'_, '_> {
         match (&mut self.state.parties[at].playing, filler) {
             (Some(_), Some(_)) => {}
             (Some(playing), None) if playing.least > self.now => {
-                playing.until = Some(playing.least)
+                playing.until = Some(playing.least);
             }
             (_, filler) => {
                 self.state.parties[at].playing = filler.map(|sound| Playing {

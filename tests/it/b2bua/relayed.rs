@@ -133,7 +133,7 @@ impl Rig {
         self.is_empty();
     }
 
-    fn is_empty(mut self) {
+    fn is_empty(&mut self) {
         self.work();
         assert_eq!(self.sessions, BTreeMap::new());
         self.desk.is_empty();

@@ -42,7 +42,10 @@ fn happen(bench: &mut Bench, chance: &mut Chance) {
             })
         }
         13 => bench.press("1"),
-        14 => return bench.is_slow ^= true,
+        14 => {
+            bench.is_slow ^= true;
+            bench.work()
+        }
         15 => {
             bench.engine += 1;
             bench.news(&News::Lost {})

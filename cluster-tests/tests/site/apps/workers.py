@@ -112,4 +112,5 @@ async def manners(site):
     assert await there.command("reload") and "token" in await soon(new.closed)
 
 
-SCENES = {"app-workers-ten": partial(ten, bound=1), "app-workers-manners": manners, "full-app-workers": partial(ten, bound=0.05)}
+# 2.5 s: no further time-out is waited for. How fast it is, the full scene says.
+SCENES = {"app-workers-ten": partial(ten, bound=2.5), "app-workers-manners": manners, "full-app-workers": partial(ten, bound=0.05)}

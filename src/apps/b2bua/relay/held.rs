@@ -269,7 +269,7 @@ pub(super) fn refuse(call: &mut Call<'_, Relayed>, refusal: &Reply) -> bool {
             keep_descriptions(call);
         }
         What::Answer(_) if !call.at(to).dialog().session.local.is_empty() => {
-            keep_descriptions(call)
+            keep_descriptions(call);
         }
         What::Response(..) | What::Answer(_) => end(call, refusal),
     }
