@@ -177,6 +177,24 @@ impl Engine {
 pub struct Engines(pub(super) Arc<[Arc<Engine>]>);
 
 impl Engines {
+    /// Else a caller could have an engine send packets of his making to where one takes commands.
+    pub(super) fn may_send_to(
+        &self,
+        targets: impl IntoIterator<Item = SocketAddr>,
+    ) -> Result<(), Fault> {
+        let commands = |to: SocketAddr| {
+            let host = to.ip().to_canonical();
+            let mut all = self.0.iter().map(|engine| engine.config.ng);
+            all.any(|ng| ng.port() == to.port() && (ng.ip() == host || host.is_loopback()))
+        };
+        match targets.into_iter().any(commands) {
+            true => Err(Fault::Refused(
+                "the phone names an engine as its address".into(),
+            )),
+            false => Ok(()),
+        }
+    }
+
     /// For a member of the cluster of this name. They count as alive until they are found dead.
     ///
     /// # Errors

@@ -1,6 +1,8 @@
 //! The task of relayed calls: one phone's description in, the other one's out. Codecs pass as they
 //! are. Must not know in which messages descriptions travel.
 
+use std::net::{IpAddr, SocketAddr};
+
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -63,6 +65,9 @@ async fn work(engines: &Engines, run: &TaskRun, order: &Order, memo: Memo) -> Re
     if order.deed == Deed::Attend && order.memo.is_empty() {
         return Ok(Done::Nothing);
     }
+    if let Deed::Offer(said) | Deed::Answer(said) = &order.deed {
+        engines.may_send_to(targets(&said.description))?;
+    }
     let mut session = Session::new(engine, run, order.number);
     let (command, fields) = match &order.deed {
         Deed::Offer(said) => ("offer", offer(said, memo)),
@@ -82,6 +87,23 @@ async fn work(engines: &Engines, run: &TaskRun, order: &Order, memo: Memo) -> Re
         }
     };
     session.describe(command, fields).await.map(Done::Described)
+}
+
+/// Each address in a description with each of its ports: how they pair is the engine's to say.
+fn targets(description: &str) -> impl Iterator<Item = SocketAddr> {
+    let words = description.split([' ', '/', '\r', '\n']);
+    let hosts = words.filter_map(|word| word.parse::<IpAddr>().ok());
+    let lines = description.split(['\r', '\n']);
+    let lines = lines.filter(|line| line.starts_with("m=") || line.starts_with("a=rtcp:"));
+    let numbers = lines.flat_map(|line| line.split(|c: char| !c.is_ascii_digit()));
+    let ports = numbers.filter_map(|number| number.parse::<u16>().ok());
+    let ports: Vec<u16> = ports.flat_map(|rtp| [rtp, rtp.saturating_add(1)]).collect();
+    hosts.flat_map(move |host| {
+        ports
+            .clone()
+            .into_iter()
+            .map(move |port| (host, port).into())
+    })
 }
 
 fn fields(said: &Said, memo: Memo, caller_offers: bool) -> Value {
@@ -119,4 +141,18 @@ fn offer(said: &Said, memo: Memo) -> Value {
         fields["SDES"] = added.map(|suite| format!("no-{suite}")).collect();
     }
     fields
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_stream_and_its_rtcp_is_a_target() {
+        let names_it = |rest: &str| {
+            let text = format!("c=IN IP4 192.0.2.9\r\nm=audio 4000 RTP/AVP 0\r\n{rest}\r\n");
+            super::targets(&text).any(|one| one == ([10, 0, 0, 5], 2223).into())
+        };
+        assert!(names_it("m=video 2222 RTP/AVP 96\r\nc=IN IP4 10.0.0.5"));
+        assert!(names_it("a=rtcp:2223 IN IP4 10.0.0.5"));
+        assert!(!names_it("c=IN IP4 10.0.0.5\r\na=ssrc:2223"));
+    }
 }

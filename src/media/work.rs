@@ -1,7 +1,6 @@
 //! The task that does a call's [`Work`]: at which engine, and what is remembered for the next
 //! step. Must not know why a step is asked for.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -71,19 +70,8 @@ impl Worker {
         Ok(postcard::to_stdvec(&Worked { memo, done })?)
     }
 
-    /// Else a caller could have the engine send packets of his making to where it takes commands.
     fn harmless(&self, said: Said) -> Result<Said, Fault> {
-        let commands = |to: &SocketAddr| {
-            let host = to.ip().to_canonical();
-            let mut all = self.engines.0.iter().map(|engine| engine.config.ng);
-            all.any(|ng| ng.port() == to.port() && (ng.ip() == host || host.is_loopback()))
-        };
-        match said.targets.iter().any(commands) {
-            true => Err(Fault::Refused(
-                "the phone names an engine as its address".into(),
-            )),
-            false => Ok(said),
-        }
+        self.engines.may_send_to(said.targets).map(|()| said)
     }
 }
 
