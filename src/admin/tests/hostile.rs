@@ -170,7 +170,7 @@ async fn put(seed: u64) -> bool {
     let known = [200, 400, 401, 403, 404, 405, 409, 413, 503];
     assert!(known.contains(&status), "{shown}: {status}");
     let body = to_bytes(body, usize::MAX).await.unwrap();
-    if !body.is_empty() && !matches!(&*path, "/healthz" | "/readyz" | "/metrics") {
+    if !body.is_empty() && !matches!(&*path, "/" | "/healthz" | "/readyz" | "/metrics") {
         let json: Value = serde_json::from_slice(&body)
             .unwrap_or_else(|error| panic!("{shown}: {status} {error}: {body:?}"));
         let explained = json.get("error").is_some_and(Value::is_string);

@@ -19,6 +19,9 @@ use crate::apps::sound::{self, Delivery, Done, Line, Step, Work, Worked};
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Pause after a step that has led nowhere.
 const PAUSE: Ms = 250;
+/// How long a sound plays at least before a partner's voice follows it: baresip 1.0 may stay deaf
+/// where the source changes after a few packets.
+const SOUND_LEAST: Ms = 300;
 
 /// Whom the result of a step is for.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -60,6 +63,8 @@ pub(super) struct Engine {
     /// A step has said so, and would be repeated without end if the call can stay after all.
     was_undone: bool,
     is_unattended: bool,
+    /// When the latest sound began.
+    sounded: Ms,
     pause: Option<Ms>,
 }
 
@@ -207,6 +212,17 @@ impl Turn<'_, '_> {
         if !self.settings.media || engine.doing.is_some() || engine.pause.is_some() {
             return;
         }
+        let least = engine.sounded + SOUND_LEAST;
+        let sounds = |line| engine.standing.sounding.contains(line);
+        let joins = self.state.wanted_joins();
+        if self.now < least
+            && joins
+                .iter()
+                .any(|(one, other)| sounds(one) || sounds(other))
+        {
+            self.state.engine.pause = Some(least);
+            return;
+        }
         let before = engine.standing.clone();
         let next = (self.next_rescue())
             .or_else(|| self.state.next_removal())
@@ -341,6 +357,7 @@ impl Turn<'_, '_> {
                 self.hang_up(at);
             }
             (Purpose::Play(_, play), Done::Plays(ms), Some(at)) => {
+                self.state.engine.sounded = self.now;
                 self.on_playing(at, play, Some(ms.into()));
             }
             (Purpose::Play(_, play), _, Some(at)) => self.on_playing(at, play, None),

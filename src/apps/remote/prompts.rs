@@ -17,7 +17,7 @@ const NEXT_KEY: Ms = 5_000;
 /// A phone repeats the end of a key (RFC 4733 2.5.1.4), and the next secret may follow at once.
 const HIDDEN_AFTER: Ms = 1_000;
 const RECORDING_MAX: Ms = 3_600_000;
-/// How long `hold` plays at least: baresip may stay deaf after a stream of only a few packets.
+/// How soon `hold` begins again at the earliest.
 const HOLD_LEAST: Ms = 300;
 /// When it is tried again after it could not be played.
 const HOLD_AGAIN: Ms = 10_000;
@@ -32,8 +32,6 @@ pub(super) struct Playing {
     /// The length of all that have begun.
     ms: Ms,
     is_hold: bool,
-    /// Until then `hold` is not cut short.
-    least: Ms,
 }
 
 impl Playing {
@@ -124,7 +122,6 @@ impl Turn<'_, '_> {
         let playing = self.state.parties[at].playing.as_mut();
         match (playing.filter(|one| one.number == number), ms) {
             (Some(hold), _) if hold.is_hold => {
-                hold.least = self.now + HOLD_LEAST;
                 hold.until = Some(self.now + ms.unwrap_or(HOLD_AGAIN).max(HOLD_LEAST));
             }
             (Some(playing), Some(ms)) => {
@@ -327,19 +324,13 @@ impl Turn<'_, '_> {
 
     fn settle_filler(&mut self, at: usize) {
         let filler = self.filler(at);
-        match (&mut self.state.parties[at].playing, filler) {
-            (Some(_), Some(_)) => {}
-            (Some(playing), None) if playing.least > self.now => {
-                playing.until = Some(playing.least);
-            }
-            (_, filler) => {
-                self.state.parties[at].playing = filler.map(|sound| Playing {
-                    number: self.state.number(),
-                    sounds: vec![sound],
-                    is_hold: true,
-                    ..Playing::default()
-                });
-            }
+        if filler.is_none() || self.state.parties[at].playing.is_none() {
+            self.state.parties[at].playing = filler.map(|sound| Playing {
+                number: self.state.number(),
+                sounds: vec![sound],
+                is_hold: true,
+                ..Playing::default()
+            });
         }
     }
 

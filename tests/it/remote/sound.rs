@@ -144,10 +144,11 @@ fn a_recording_begins_after_the_beep_and_is_handed_over_after_the_caller_has_lef
     assert_eq!(bench.over()["recordings"], json!(["message"]));
 }
 
-/// The caller is answered, and a desk rings for him.
+/// The caller is answered, and a desk rings for him; the engine has not done anything about it yet.
 fn ringing(settings: Settings) -> Bench {
     let mut bench = Bench::up(settings, json!([{"answer": {}}, for_caller(&[CALLEE])]));
     bench.steps();
+    bench.is_slow = true;
     bench.says(CALLEE, &Invite, 180, "");
     bench.hears("ringing");
     bench
@@ -155,6 +156,7 @@ fn ringing(settings: Settings) -> Bench {
 
 fn talking(settings: Settings) -> Bench {
     let mut bench = ringing(settings);
+    bench.is_slow = false;
     bench.pass(1);
     bench.says(CALLEE, &Invite, 200, ANSWER);
     bench.hears("answered");
@@ -166,9 +168,10 @@ fn talking(settings: Settings) -> Bench {
 fn an_answered_caller_hears_it_ring_and_never_for_a_few_packets_only() {
     let mut bench = ringing(settings(true));
     bench.says(CALLEE, &Invite, 200, ANSWER);
-    assert_eq!(bench.steps(), "Play(1, tone:ringing) Accept(3)");
+    bench.is_slow = false;
+    assert_eq!(bench.steps(), "Play(1, tone:ringing)");
     bench.pass(1);
-    assert_eq!(bench.steps(), "Stop(1) Join(1, 3)");
+    assert_eq!(bench.steps(), "Stop(1) Accept(3) Join(1, 3)");
 }
 
 #[test]
