@@ -64,10 +64,13 @@ impl Unproven {
         })
     }
 
-    fn may_say(&mut self, bytes: &[u8], now: Instant) -> bool {
+    /// `is_held`: the 2xx waits for a PRACK, so the provisional is repeated in its place. Else one
+    /// lost datagram would cost a call that somebody has picked up.
+    fn may_say(&mut self, bytes: &[u8], is_held: bool, now: Instant) -> bool {
         let status = bytes.strip_prefix(b"SIP/2.0 ");
         let class = status.and_then(|status| status.first());
-        if class == Some(&b'2') && self.successes < SUCCESSES {
+        let answers = class == Some(&b'2') || is_held && class == Some(&b'1');
+        if answers && self.successes < SUCCESSES {
             self.successes += 1;
             return true;
         }
@@ -110,7 +113,8 @@ impl Running<'_> {
     /// Sends what a leg says, if it may be said.
     pub(super) fn send(&mut self, leg: LegId, mut flow: Flow, bytes: Bytes, now: Instant) {
         if let Some(unproven) = self.call.unproven.as_mut().filter(|_| leg == LegId::FIRST) {
-            if !unproven.may_say(&bytes, now) {
+            let is_held = self.call.sip.first().holds_success();
+            if !unproven.may_say(&bytes, is_held, now) {
                 return self.ground.counts.rejected.count("unproven");
             }
             if !bytes.starts_with(b"SIP/2.0 ") {

@@ -216,6 +216,12 @@ fn knows_reliables(invite: &Message) -> bool {
 }
 
 impl Leg {
+    /// Whether a 2xx waits for the PRACK of a provisional (RFC 3262 3).
+    #[must_use]
+    pub fn holds_success(&self) -> bool {
+        self.provisionals.held().is_some()
+    }
+
     pub(super) fn answers(&mut self) -> Answers<'_> {
         let made = self.made_by();
         Answers {
