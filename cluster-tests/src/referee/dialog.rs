@@ -99,8 +99,17 @@ fn ends(story: &Story, out: &mut Vec<Violation>) {
     let mut stands = !story.has_setup();
     let mut over: Option<&'static str> = None;
     let mut known = Vec::new();
+    // A BYE that succeeds has ended the call at some moment after it was sent: by another node it
+    // may overtake the request before it.
+    let mut byes = story
+        .seen
+        .iter()
+        .filter(|seen| *seen.message.method() == Method::Bye);
+    let bye_succeeds = byes.any(|seen| seen.status(Received) == Some(200));
+    let mut is_ending = false;
     for seen in &story.seen {
         let method = seen.message.method();
+        is_ending |= bye_succeeds && *method == Method::Bye && seen.is_request(Sent);
         if seen.is_request(Received) {
             if !known.contains(&seen.transaction()) {
                 known.push(seen.transaction());
@@ -111,7 +120,8 @@ fn ends(story: &Story, out: &mut Vec<Violation>) {
             continue;
         }
         if let Some(status) = seen.status(Received) {
-            if status == 481 && stands && over.is_none() {
+            let is_overtaken = is_ending && *method != Method::Bye;
+            if status == 481 && stands && over.is_none() && !is_overtaken {
                 let text = format!(
                     "{}, though the call was answered and not ended",
                     seen.name()

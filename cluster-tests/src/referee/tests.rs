@@ -400,6 +400,10 @@ fn a_481_for_a_call_that_stands_is_found() {
     let late = request(Sent, N2, "4 INFO", "late");
     lines.extend([late.clone(), response(&late, 481)]);
     judged(&lines, None).expect_clean();
+    let mut overtaken = good();
+    edit(&mut overtaken[8], "200 X", "481 X");
+    overtaken[8..=12].rotate_left(1);
+    judged(&overtaken, None).expect_clean();
     let mut lines = vec![request(Sent, N2, "2 BYE", "adopted")];
     lines.push(response(&lines[0], 481));
     check_lines(Rule::Lost, &lines);
