@@ -40,6 +40,7 @@
 pub mod apps;
 #[cfg(feature = "server")]
 mod files;
+mod locked;
 mod memory;
 mod node;
 mod pipe;

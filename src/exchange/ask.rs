@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::health::{Fault, History, STRIKES, Tried};
 use super::pool::{Loan, Wish};
-use super::{Application, Exchange, Taker, clock, lock, millis};
+use super::{Application, Exchange, Taker, clock, locked, millis};
 use crate::apps::remote::errands::{Asked, Question, Telling, Verdict};
 
 /// One run for one event.
@@ -62,7 +62,7 @@ pub(super) async fn ask(exchange: Arc<Exchange>, task: TaskRun) -> Result<Vec<u8
             "a new call is refused: too many events wait for the application"
         );
     }
-    lock(&app.tally).note_verdict(&verdict);
+    locked(&app.tally).note_verdict(&verdict);
     exchange.show(app, call, &question, &verdict);
     let clock_ms = u64::try_from(clock().as_millis()).unwrap_or_default();
     Ok(postcard::to_stdvec(&Asked {
@@ -100,7 +100,7 @@ impl Run<'_> {
                 continue;
             };
             self.tries = self.tries.saturating_add(1);
-            lock(&self.app.tally).note_try(&tried, began.elapsed());
+            locked(&self.app.tally).note_try(&tried, began.elapsed());
             match tried {
                 Tried::Answered(text) => return Verdict::Answered(text),
                 Tried::Bug(why) => return Verdict::Bug(why),
@@ -150,7 +150,7 @@ impl Run<'_> {
         let tried = lease.put(loan, &self.exchange.members).await?;
         self.history.avoids = Some(worker);
         let (now, of) = (Instant::now(), (self.call, &mut self.history));
-        let is_first = lock(&self.app.workers_health).note(of, &tried, [began, now]);
+        let is_first = locked(&self.app.workers_health).note(of, &tried, [began, now]);
         if let Tried::Failed(fault, why) = &tried {
             if is_first {
                 tracing::warn!(

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::ask::Run;
 use super::health::{Fault, Health, History, Tried};
-use super::{ANSWER_BYTES_MAX, lock};
+use super::{ANSWER_BYTES_MAX, locked};
 use crate::http::{Failed, Url};
 use crate::shown::Shown;
 
@@ -43,7 +43,10 @@ impl Endpoints {
     }
 
     pub(super) fn down(&self) -> usize {
-        lock(&self.health).iter().filter(|one| !one.is_up()).count()
+        locked(&self.health)
+            .iter()
+            .filter(|one| !one.is_up())
+            .count()
     }
 
     /// Waits for a URL that this event may go to, and for a place among those under way.
@@ -70,7 +73,7 @@ impl Endpoints {
     }
 
     fn pick(&self, history: &History, now: Instant) -> Option<usize> {
-        let mut health = lock(&self.health);
+        let mut health = locked(&self.health);
         let may = |at: &usize| history.at(*at).1 <= Some(now) && health[*at].admits(now);
         let endpoint = (0..self.count())
             .filter(may)
@@ -103,7 +106,7 @@ impl Endpoints {
         if matches!(tried, Tried::Failed(..)) {
             run.history.pause(endpoint, pause.unwrap_or_default(), now);
         }
-        let health = &mut lock(&self.health)[endpoint];
+        let health = &mut locked(&self.health)[endpoint];
         let was_up = health.is_up();
         let is_first = health.note((run.call, &mut run.history), &tried, [began, now]);
         match (&tried, was_up, health.is_up()) {

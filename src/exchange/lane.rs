@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::health::History;
-use super::{lock, millis};
+use super::{locked, millis};
 use crate::apps::remote::errands::Verdict;
 
 /// Of the runs that a node has room for, those of all lanes together. No lane has more than are
@@ -62,7 +62,7 @@ impl Lane {
         is_new: bool,
         room: &'a Semaphore,
     ) -> Result<Stay<'a>, Verdict> {
-        let mut inside = lock(&self.inside);
+        let mut inside = locked(&self.inside);
         inside.runs.remove(&call);
         let (count, free) = (inside.runs.len(), room.available_permits());
         let fits = count < free && !(is_new && count >= 2 * self.max_asked);
@@ -89,11 +89,14 @@ impl Lane {
     }
 
     pub(super) fn recall(&self, id: &str) -> History {
-        lock(&self.inside).histories.remove(id).unwrap_or_default()
+        locked(&self.inside)
+            .histories
+            .remove(id)
+            .unwrap_or_default()
     }
 
     pub(super) fn remember(&self, id: &str, history: History) {
-        let histories = &mut lock(&self.inside).histories;
+        let histories = &mut locked(&self.inside).histories;
         if histories.len() >= RUNS_MAX {
             histories.clear(); // most are of calls that have gone elsewhere
         }
@@ -103,14 +106,14 @@ impl Lane {
     /// Questions under way, and runs that wait.
     pub(super) fn load(&self) -> (usize, usize) {
         let asked = self.max_asked - self.places.available_permits();
-        (asked, lock(&self.inside).runs.len().saturating_sub(asked))
+        (asked, locked(&self.inside).runs.len().saturating_sub(asked))
     }
 }
 
 impl Drop for Stay<'_> {
     fn drop(&mut self) {
         self.replaced.close();
-        let runs = &mut lock(&self.lane.inside).runs;
+        let runs = &mut locked(&self.lane.inside).runs;
         if runs.get(&self.call).is_some_and(oneshot::Sender::is_closed) {
             runs.remove(&self.call);
         }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::health::Tried;
 use super::pool::{Key, Loan, Offer, Wish};
-use super::{Exchange, lock};
+use super::{Exchange, locked};
 use crate::Node;
 
 /// What a batch begins with. Notes of another shape need another number; new kinds may be appended.
@@ -62,7 +62,7 @@ impl Members {
         let (Some(node), Ok(bytes)) = (self.node(), postcard::to_stdvec(note)) else {
             return false;
         };
-        let mut outboxes = lock(&self.outboxes);
+        let mut outboxes = locked(&self.outboxes);
         let outbox = outboxes.entry(to).or_insert_with(|| {
             let (outbox, notes) = mpsc::channel(NOTES_MAX);
             tokio::spawn(carry(node.clone(), to, notes));
@@ -99,7 +99,7 @@ impl Exchange {
             let view = node.view();
             let live = view.live().map(|member| member.id.node);
             let others: Vec<NodeId> = live.filter(|one| *one != view.me.node).collect();
-            lock(&members.outboxes).retain(|member, _| others.contains(member));
+            locked(&members.outboxes).retain(|member, _| others.contains(member));
             for ((name, app), had) in self.apps.iter().zip(&mut had) {
                 let (offers, watched) = (app.pool.offers(), app.watchers.count() > 0);
                 let has = watched || !offers.is_empty();
@@ -109,7 +109,7 @@ impl Exchange {
                         members.send(*member, &note);
                     }
                 }
-                let mut heard = lock(&app.heard);
+                let mut heard = locked(&app.heard);
                 for (member, _) in heard.extract_if(|_, (at, _)| at.elapsed() > SILENCE) {
                     app.pool.hear(member, BTreeMap::new());
                 }
@@ -135,7 +135,7 @@ impl Exchange {
         match note {
             Note::Has(app, offers, watched) => {
                 let app = self.app(&app)?;
-                lock(&app.heard).insert(from, (Instant::now(), watched));
+                locked(&app.heard).insert(from, (Instant::now(), watched));
                 app.pool.hear(from, offers);
             }
             Note::Lend(app, worker, loan) => {

@@ -26,9 +26,10 @@ mod watchers;
 mod worker;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use callring_proto::base::time::millis;
 use tokio::sync::Semaphore;
 
 use self::endpoints::Endpoints;
@@ -45,6 +46,7 @@ pub(crate) use self::worker::Worker;
 use crate::apps::remote::errands::{ASK, TELL};
 use crate::config::RemoteConfig;
 use crate::http::Url;
+use crate::locked::locked;
 use crate::tasks::Tasks;
 
 /// Largest answer: a state, commands, and the spaces between them.
@@ -101,7 +103,7 @@ impl Application {
     }
 
     pub(crate) fn figures(&self) -> Figures {
-        let tally = lock(&self.tally).clone();
+        let tally = locked(&self.tally).clone();
         let mut figures = Figures {
             app: self.config.settings.name,
             tally,
@@ -151,7 +153,7 @@ impl Exchange {
         let all = read.collect::<Result<Vec<_>, _>>()?;
         Ok(move || {
             for (app, secrets) in self.apps().zip(all) {
-                *lock(&app.outlet.secrets) = secrets;
+                *locked(&app.outlet.secrets) = secrets;
             }
         })
     }
@@ -165,15 +167,6 @@ impl Exchange {
     pub fn app(&self, name: &str) -> Option<&Arc<Application>> {
         self.apps.get(name)
     }
-}
-
-/// What lies behind a lock here is whole after each statement.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn millis(span: Duration) -> u32 {
-    u32::try_from(span.as_millis()).unwrap_or(u32::MAX)
 }
 
 /// The time since 1970.

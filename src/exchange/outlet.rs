@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hyper::{Method, Response};
 use ring::hmac::{Context, HMAC_SHA256, Key};
 
-use super::{clock, lock};
+use super::{clock, locked};
 use crate::config::RemoteConfig;
 use crate::http::{Client, Failed, Url};
 use crate::pki;
@@ -98,7 +98,7 @@ impl Outlet {
         body: Bytes,
         most: usize,
     ) -> Result<Response<Bytes>, Failed> {
-        let secrets = lock(&self.secrets).clone();
+        let secrets = locked(&self.secrets).clone();
         let signature = secrets.sign(&body);
         let mut headers = headers.to_vec();
         headers.extend(

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::health::{Fault, Tried};
-use super::lock;
+use super::locked;
 use super::members::{Members, Note, SLOT_WAIT};
 
 /// Workers of one application at one member.
@@ -161,7 +161,7 @@ impl Pool {
     /// Changes something, and gives the slots that are free then to who waits.
     fn change(&self, change: impl FnOnce(&mut Roll)) {
         let mut served = Vec::new();
-        let mut roll = lock(&self.roll);
+        let mut roll = locked(&self.roll);
         change(&mut roll);
         let mut at = 0;
         while let Some((wish, waiter)) = roll.waiting.get(at) {
@@ -202,7 +202,7 @@ impl Pool {
     /// A worker at this member, as yet without slots; none if there are too many.
     pub(super) fn join(&self, questions: mpsc::Sender<String>) -> Option<u64> {
         let id = getrandom::u64().ok()?;
-        let workers = &mut lock(&self.roll).workers;
+        let workers = &mut locked(&self.roll).workers;
         if workers.values().filter(|one| one.is_here()).count() >= WORKERS_MAX {
             return None;
         }
@@ -223,7 +223,7 @@ impl Pool {
 
     /// The workers at this member.
     pub(super) fn offers(&self) -> BTreeMap<u64, Offer> {
-        let roll = lock(&self.roll);
+        let roll = locked(&self.roll);
         let here = roll.workers.iter().filter(|(_, one)| one.is_here());
         here.map(|(id, one)| (*id, one.offer.clone())).collect()
     }
@@ -247,7 +247,7 @@ impl Pool {
     }
 
     fn with<T>(&self, id: u64, work: impl FnOnce(&mut Worker) -> T) -> Option<T> {
-        lock(&self.roll).workers.get_mut(&id).map(work)
+        locked(&self.roll).workers.get_mut(&id).map(work)
     }
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::mpsc::{self, WeakSender};
 
 use super::members::Note;
-use super::{Application, Exchange, lock};
+use super::{Application, Exchange, locked};
 use crate::apps::remote::errands::{Question, Verdict};
 
 /// Watchers of one application at one member, and events that wait for one.
@@ -22,7 +22,7 @@ pub(super) struct Watchers(Mutex<Vec<WeakSender<Bytes>>>);
 
 impl Watchers {
     fn all(&self) -> MutexGuard<'_, Vec<WeakSender<Bytes>>> {
-        let mut all = lock(&self.0);
+        let mut all = locked(&self.0);
         all.retain(|one| one.strong_count() > 0);
         all
     }
@@ -61,7 +61,7 @@ impl Exchange {
         question: &Question,
         verdict: &Verdict,
     ) {
-        let heard = lock(&app.heard);
+        let heard = locked(&app.heard);
         let watched = heard.iter().filter(|(_, (_, watched))| *watched);
         let members: Vec<_> = watched.map(|(member, _)| *member).collect();
         drop(heard);

@@ -36,7 +36,6 @@ mod work;
 
 use std::hash::Hasher as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use siphasher::sip::SipHasher24;
 
@@ -44,6 +43,7 @@ pub use self::engines::{Drain, Engine, EngineConfig, EngineId, EngineReport, Eng
 pub use self::session::{Fault, Session};
 pub(crate) use self::watch::pong;
 pub use self::work::with_sound;
+use crate::locked::locked;
 
 /// The discard port, for a description that needs an address; 0.0.0.0 would mean hold.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9);
@@ -56,8 +56,4 @@ fn hash(parts: &[&[u8]]) -> u64 {
         hash.write_u8(0);
     }
     hash.finish()
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
