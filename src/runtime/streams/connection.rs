@@ -17,7 +17,7 @@ use callring_proto::base::flow::Flow;
 use callring_proto::io::FlowEnd;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
 use tokio::sync::Semaphore;
-use tokio::time::{interval, timeout, timeout_at};
+use tokio::time::{Instant, interval_at, timeout, timeout_at};
 
 use super::admission::Place;
 use super::framing::{Fault, Framing, Item, MESSAGE_TIMEOUT};
@@ -33,8 +33,6 @@ const QUIET: Duration = Duration::from_secs(5);
 const WAITING_MAX: usize = 8;
 /// Read in one go.
 const READ_BYTES: usize = 4 << 10;
-/// Words that are written in one go.
-const WORDS: usize = 64;
 /// Bytes of messages that are not whole, of all connections. Strangers may have three quarters.
 const UNFINISHED_MAX: usize = 64 << 20;
 /// Browsers can't ping: we do.
@@ -118,7 +116,7 @@ pub(super) async fn speak<S: AsyncRead + AsyncWrite + Send>(
             Wrote::Broken => FlowEnd::Broken,
             Wrote::All { quietly } => {
                 if quietly {
-                    let _ = timeout(QUIET, &mut reader).await;
+                    let _ = Box::pin(timeout(QUIET, &mut reader)).await;
                 }
                 FlowEnd::Ours
             }
@@ -251,25 +249,28 @@ enum Wrote {
 /// Writes what is said until that is the end.
 async fn write(
     mut stream: impl AsyncWrite + Unpin,
-    mut words: Words,
+    words: Words,
     web: bool,
     mut know: impl FnMut(),
 ) -> Wrote {
-    let mut pings = interval(PING_EVERY);
-    pings.reset();
+    let mut pings = web.then(|| Box::new(interval_at(Instant::now() + PING_EVERY, PING_EVERY)));
     loop {
-        let mut list = Vec::new();
         let mut buffer = BytesMut::new();
-        let count = tokio::select! {
-            count = words.words.recv_many(&mut list, WORDS) => count,
-            _ = pings.tick(), if web => {
+        let ping = poll_fn(|cx| {
+            pings
+                .as_mut()
+                .map_or(Poll::Pending, |one| one.poll_tick(cx))
+        });
+        let list = tokio::select! {
+            list = words.take() => list,
+            _ = ping => {
                 buffer.extend_from_slice(web::PING);
-                0
+                Vec::new()
             }
         };
         let (mut length, mut end) = (0, None);
         for word in list {
-            match *word {
+            match word {
                 Word::Message(bytes) => {
                     length += bytes.len();
                     if web {
@@ -298,15 +299,12 @@ async fn write(
                 }
             }
         }
-        if count == 0 && buffer.is_empty() {
-            return Wrote::All { quietly: false }; // nobody is left who could say anything
-        }
-        if put(&mut stream, &mut buffer).await.is_err() {
+        if Box::pin(put(&mut stream, &mut buffer)).await.is_err() {
             return Wrote::Broken;
         }
         words.wrote(length);
         if let Some(quietly) = end {
-            let _ = timeout(PROGRESS_TIMEOUT, stream.shutdown()).await;
+            let _ = Box::pin(timeout(PROGRESS_TIMEOUT, stream.shutdown())).await;
             return Wrote::All { quietly };
         }
     }

@@ -1,12 +1,15 @@
 //! What a shard has in its hands of a connection: it writes without waiting. A phone that does not
 //! read costs 256 KiB and its connection.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use callring_proto::io::FlowEnd;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
+
+use crate::locked::locked;
 
 /// Bytes that wait to be written to one connection. Above: it ends, for nothing is left out singly.
 const UNWRITTEN_MAX: usize = 256 << 10;
@@ -51,36 +54,33 @@ impl Ending {
     }
 }
 
+/// What waits to be written. No channel of tokio's: an empty one takes 800 bytes, and most
+/// connections are idle.
+#[derive(Debug, Default)]
+struct Queue {
+    words: Vec<Word>,
+    /// Bytes of them, and of those that are being written.
+    unwritten: usize,
+    reader: Option<Waker>,
+    has_ended: bool,
+}
+
 /// The way to a connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Writer {
-    /// In boxes, for the channel has room for 32 from the beginning, and most are never used.
-    words: mpsc::UnboundedSender<Box<Word>>,
-    unwritten: Arc<AtomicUsize>,
+    queue: Arc<Mutex<Queue>>,
     ending: Arc<Ending>,
 }
 
 /// Its other end.
 #[derive(Debug)]
-pub(super) struct Words {
-    pub(super) words: mpsc::UnboundedReceiver<Box<Word>>,
-    unwritten: Arc<AtomicUsize>,
-}
+pub(super) struct Words(Arc<Mutex<Queue>>);
 
 /// A way to a connection that ends when `ending` says so.
 pub(super) fn way(ending: Arc<Ending>) -> (Writer, Words) {
-    let (words, other_end) = mpsc::unbounded_channel();
-    let unwritten = Arc::new(AtomicUsize::new(0));
-    let writer = Writer {
-        words,
-        unwritten: unwritten.clone(),
-        ending,
-    };
-    let words = Words {
-        words: other_end,
-        unwritten,
-    };
-    (writer, words)
+    let queue = Arc::<Mutex<Queue>>::default();
+    let words = Words(queue.clone());
+    (Writer { queue, ending }, words)
 }
 
 impl Writer {
@@ -96,26 +96,34 @@ impl Writer {
     }
 
     fn put(&self, word: Word, length: usize) -> bool {
-        let before = self.unwritten.fetch_add(length, Ordering::Relaxed);
-        if before.saturating_add(length) > UNWRITTEN_MAX {
+        let mut queue = locked(&self.queue);
+        queue.unwritten = queue.unwritten.saturating_add(length);
+        if queue.unwritten > UNWRITTEN_MAX {
             self.ending.end(FlowEnd::Broken);
             return false;
         }
-        self.words.send(Box::new(word)).is_ok()
+        if queue.has_ended {
+            return false;
+        }
+        queue.words.push(word);
+        let reader = queue.reader.take();
+        drop(queue);
+        reader.into_iter().for_each(Waker::wake);
+        true
     }
 
     /// Whoever is there has had a call.
     pub(crate) fn know(&self) {
-        let _ = self.words.send(Box::new(Word::Known));
+        self.put(Word::Known, 0);
     }
 
     pub(super) fn finish(&self) {
-        let _ = self.words.send(Box::new(Word::Finish));
+        self.put(Word::Finish, 0);
     }
 
     /// Closes it when all is written.
     pub(crate) fn close(&self, quietly: bool) {
-        let _ = self.words.send(Box::new(Word::Close { quietly }));
+        self.put(Word::Close { quietly }, 0);
     }
 
     /// Ends it now.
@@ -125,8 +133,51 @@ impl Writer {
 }
 
 impl Words {
+    /// All that waits, as soon as something does.
+    pub(super) fn take(&self) -> impl Future<Output = Vec<Word>> {
+        poll_fn(|cx| {
+            let mut queue = locked(&self.0);
+            if queue.words.is_empty() {
+                queue.reader = Some(cx.waker().clone());
+                return Poll::Pending;
+            }
+            Poll::Ready(std::mem::take(&mut queue.words))
+        })
+    }
+
     /// So many bytes have left.
     pub(super) fn wrote(&self, bytes: usize) {
-        self.unwritten.fetch_sub(bytes, Ordering::Relaxed);
+        locked(&self.0).unwritten -= bytes;
+    }
+}
+
+impl Drop for Words {
+    fn drop(&mut self) {
+        let mut queue = locked(&self.0);
+        (queue.has_ended, queue.words, queue.reader) = (true, Vec::new(), None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn who_does_not_read_costs_no_more_than_the_bound() {
+        let ending = Arc::<Ending>::default();
+        let (writer, words) = way(ending.clone());
+        let half = Bytes::from(vec![0; UNWRITTEN_MAX / 2]);
+        assert!(writer.send(half.clone()) && writer.send(half.clone()));
+        assert_eq!(words.take().await.len(), 2);
+        words.wrote(half.len());
+        assert!(writer.send(half.clone()));
+        assert!(!writer.send(half));
+        assert_eq!(ending.wait().await, FlowEnd::Broken);
+    }
+
+    #[test]
+    fn nothing_is_written_to_a_connection_that_has_ended() {
+        let (writer, _) = way(Arc::default());
+        assert!(!writer.send(Bytes::from_static(b"late")));
     }
 }
