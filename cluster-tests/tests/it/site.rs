@@ -61,6 +61,11 @@ fn an_overheard_proof_begins_no_call() {
 }
 
 #[test]
+fn the_torture_messages_come_over_connections() {
+    play(&["torture-"]);
+}
+
+#[test]
 fn a_bye_waits_for_linphone_at_a_virtual_address() {
     play(&["c2-linphone"]);
 }

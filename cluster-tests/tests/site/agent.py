@@ -214,7 +214,8 @@ class Agent(asyncio.DatagramProtocol):
         if self.by == "udp":
             self.socket.sendto(data, to)
         else:  # the mask of a WebSocket's frame changes nothing here
-            head = b"\x81\xfe" + len(data).to_bytes(2, "big") + bytes(4) if self.by == "wss" else b""
+            kind = b"\x81" if data.decode(errors="ignore").encode() == data else b"\x82"
+            head = kind + b"\xfe" + len(data).to_bytes(2, "big") + bytes(4) if self.by == "wss" else b""
             self.writer.write(head + data)
 
     async def transact(self, name, request, call):

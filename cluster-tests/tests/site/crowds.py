@@ -214,7 +214,7 @@ async def corrupt(site):
 
 async def idle(site):
     """Memory of connections that were answered once, without the kernel's."""
-    site.limits = "connections_per_source = 10000"
+    site.limits = "connections_per_source = 20000"
     (node,) = await site.cluster(["alice"], ["member"], virtual=False)
 
     async def stands(by):
@@ -224,11 +224,15 @@ async def idle(site):
         await phone.dial("sip:example.com").ask("OPTIONS")
 
     await each(stands, ["tcp"] * 1500)
-    for by in "tcp", "tls", "wss":
-        await asyncio.sleep(35)  # what was kept for repetitions is free for the next ones
+    for by, count, most in ("tcp", 4000, 4), ("wss", 1500, 20), ("tls", 10_000, 20):
         before = node.kilobytes()
-        await each(stands, [by] * 1500)
-        print(f"  {by}: {(node.kilobytes() - before) / 1500:.1f} kB each")
+        for begin in range(0, count, 1500):
+            await asyncio.sleep(35)  # what was kept for repetitions is free for the next ones
+            await each(stands, [by] * min(1500, count - begin))
+        took = (node.kilobytes() - before) / count
+        print(f"  {by}: {took:.1f} kB for each of {count}")
+        assert took <= most
+    assert node.metric("connections") == 17_000
 
 
 SCENES = {f"{one.__name__}-script": one for one in (c10, c11, c12, c13, c17, c18, ciphers, corrupt, idle)}

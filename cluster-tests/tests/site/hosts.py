@@ -124,8 +124,8 @@ class Site:
         self.tls, self.tables, self.records = "", "", []
         # Where calls for users that begin with "far" go.
         self.far = "%s:%d" % FAR
-        # The keys of [app], and whether there are routes.
-        self.app, self.routes = 'kind = "b2bua"', True
+        # The keys of [app], and whether there are routes and a registrar.
+        self.app, self.routes, self.registers = 'kind = "b2bua"', True, True
         self.libraries = Path(binary).parent.parent
         Path("resolv.conf").write_text(f"nameserver {HERE}\n")
         run(f"""mount --bind resolv.conf /etc/resolv.conf; mount -t tmpfs none /run
@@ -207,13 +207,14 @@ def configuration(site, name, role, address, seeds, virtual):
     more = {by: f'scope = "{scope}"' + site.tls * (by == "tls") for by in PORTS}
     listeners = (f'{{ listen = "{by}://{door}:{port}", {more[by]} }}' for by, port in PORTS.items())
     routes = f'{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{site.far}"] }}, {{ to = ["registered"] }}'
+    registrar = 'registrar = { domains = ["example.com"], users = "users" }'
     return f"""
         node = {{ name = "{name}", role = "{role}", shards = 2, stop_timeout_s = 60 }}
         cluster = {{ listen = "{address}:7060", seeds = {[f"{seed}:7060" for seed in seeds]}, pki = "pki" }}
         sip = {{ certificates = ["sip"], listener = [{", ".join(listeners)}]{site.further} }}
         limits = {{ {site.limits} }}
         app = {{ {site.app} }}
-        registrar = {{ domains = ["example.com"], users = "users" }}
+        {registrar * site.registers}
         route = [{routes * site.routes}]
         {site.tables}
     """

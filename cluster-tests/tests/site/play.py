@@ -26,12 +26,14 @@ import recipes
 import screens
 import sounds
 import targets
+import torture
 from hosts import Site
 
 SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
 SCENES.update(apps.SCENES)
 SCENES.update(sounds.SCENES)
 SCENES.update(screens.SCENES)
+SCENES.update(torture.SCENES)
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 
