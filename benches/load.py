@@ -3,11 +3,13 @@
 import csv
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from dataclasses import dataclass
+from pathlib import Path
 
-from machine import Broken, cpu, memory
+from machine import Broken, cpu, memory, wait_for
 from servers import BUILT, HERE
 
 
@@ -25,11 +27,19 @@ class Outcome:
 class Callers:
     """SIPp, calling `host` at a rate for so many seconds, or until it is told to end."""
 
-    def __init__(self, machine, host, rate, seconds):
+    def __init__(self, machine, host, rate, seconds, by="udp"):
         self.machine, self.placed, self.seconds = machine, int(rate * seconds), seconds
         self.folder = tempfile.mkdtemp(dir=machine.folder)
+        scenario, self.others = Path(self.folder, "uac.xml"), []
+        scenario.write_text((HERE / "uac.xml").read_text().replace("[transport]", by.upper()))
+        if by == "tls":  # Debian's SIPp has none
+            door = machine.host(203)
+            self.others = [tunnel := machine.start("tunnel", sys.executable, HERE / "tunnel.py", door, host)]
+            wait_for("the tunnel is open", tunnel.log.read_text, program=tunnel)
+            host = door
         self.program = machine.start(
-            "uac", "sipp", f"{host}:5060", "-sf", HERE / "uac.xml", "-i", machine.host(201), "-p", 5060,
+            "uac", "sipp", f"{host}:5060", "-sf", scenario, "-t", "u1" if by == "udp" else "t1", "-max_socket", 100,
+            "-i", machine.host(201), "-p", 5060,
             "-s", "bench", "-r", rate, "-m", self.placed, "-d", 100, "-l", 200000, "-nostdin",
             "-buff_size", 4000000, "-timer_resol", 1, "-trace_stat", "-fd", 1, "-stf", "stat.csv",
             "-trace_rtt", "-rtt_freq", 500, cwd=self.folder)
@@ -44,7 +54,7 @@ class Callers:
             self.program.wait(self.seconds + 10)
         except subprocess.TimeoutExpired:
             pass  # it repeats what nobody answers: those calls have failed
-        self.machine.stop([self.program])
+        self.machine.stop([self.program, *self.others])
         try:
             with open(f"{self.folder}/stat.csv") as file:
                 last = list(csv.DictReader(file, delimiter=";"))[-1]
@@ -60,10 +70,10 @@ class Callers:
         return Outcome(placed, placed - int(last["SuccessfulCall(C)"]), p99)
 
 
-def measure(server, rate, seconds):
+def measure(server, rate, seconds, by="udp"):
     """Calls at one rate, and what they cost the server."""
     before = cpu(server.programs)
-    found = Callers(server.machine, server.host, rate, seconds).outcome()
+    found = Callers(server.machine, server.host, rate, seconds, by).outcome()
     found.us = (cpu(server.programs) - before) * 1e6 / max(1, found.placed - found.failed)
     found.memory = memory(server.programs)
     return found

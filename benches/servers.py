@@ -72,12 +72,12 @@ def kamailio_dmq(machine):
 
 
 class Nodes(Server):
-    """callring, of one shard each; several are a cluster with two copies of each call."""
+    """callring, of one shard each; several are a cluster with two copies of each call. With `keys` it has TCP and TLS too."""
 
-    def __init__(self, machine, count, joins=False):
+    def __init__(self, machine, count, joins=False, keys=None):
         others = [called(machine)] if joins else []
         super().__init__(machine, machine.host(1), [], others)
-        self.joins = joins
+        self.joins, self.keys = joins, keys
         if count > 1:
             pki = machine.folder / "pki"
             if not pki.exists():
@@ -100,6 +100,9 @@ class Nodes(Server):
         host = self.machine.host(number)
         text = f'[node]\nname = "n{number}"\nshards = 1\n[admin]\nlisten = "{host}:8060"\n' \
                f'[[sip.listener]]\nlisten = "udp://{host}:5060"\n'
+        if self.keys:
+            text += f'[[sip.listener]]\nlisten = "tcp://{host}:5060"\n[[sip.listener]]\nlisten = "tls://{host}:5061"\n' \
+                    f'[sip]\ncertificates = ["{self.keys}"]\n'
         if count > 1:
             text += f'[replication]\ncopies = 2\n[cluster]\nlisten = "{host}:7060"\n' \
                     f'pki = "{self.machine.folder}/pki"\nseeds = ["{self.host}:7060"]\n'

@@ -15,19 +15,20 @@ use cluster_tests::fire::Report;
 use cluster_tests::fire::registrar::{self, Size};
 use cluster_tests::swarm;
 
-const USAGE: &str = "usage: phones [cpu|memory|kills|roll|storm|storm-tls]... [--phones N] \
-[--rate R] [--kills K] [--binary CALLRING] [--lenient]";
+const USAGE: &str = "usage: phones [cpu|memory|kills|roll|storm|storm-tls|handshakes-tls]... \
+[--phones N] [--rate R] [--kills K] [--binary CALLRING] [--lenient]";
 
 /// Its name, what it does, and its phones and their rate at full size.
 type Experiment = (&'static str, fn(&Size) -> Report, usize, u32);
 
-const ALL: [Experiment; 6] = [
+const ALL: [Experiment; 7] = [
     ("cpu", registrar::cpu, 100_000, 10_000),
     ("memory", registrar::memory, 100_000, 5_000),
     ("kills", registrar::kills, 10_000, 5_000),
     ("roll", registrar::roll, 100_000, 5_000),
     ("storm", registrar::storm, 100_000, 5_000),
     ("storm-tls", registrar::storm, 30_000, 1_500),
+    ("handshakes-tls", registrar::handshakes, 10_000, 500),
 ];
 
 /// Whether all went well.

@@ -167,6 +167,17 @@ impl Swarm {
         Self((0..phones).step_by(each).map(start).collect())
     }
 
+    /// Its processes get a processor only when nobody else wants it: real phones have their own.
+    ///
+    /// # Panics
+    /// If a worker has ended.
+    pub fn stand_back(&self) {
+        for process in &self.0 {
+            let pid = rustix::process::Pid::from_child(&process.child);
+            rustix::process::setpriority_process(Some(pid), 19).expect("a worker runs");
+        }
+    }
+
     /// Has an order carried out, and does something else `meanwhile`.
     ///
     /// # Panics

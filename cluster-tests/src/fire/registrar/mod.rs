@@ -5,9 +5,11 @@
 //! | this one | the cluster and its phones, what nodes say of themselves |
 //! | `cost` | CPU time of a REGISTER, memory of a user |
 //! | `faults` | nodes are killed or rolled, and all phones return at once |
+//! | `handshakes` | calls over UDP beside phones that connect |
 
 mod cost;
 mod faults;
+mod handshakes;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -23,6 +25,7 @@ use crate::{certificate, domain};
 
 pub use cost::{cpu, memory};
 pub use faults::{kills, roll, storm};
+pub use handshakes::handshakes;
 
 const NODES: usize = 3;
 /// By then every user has one owner and a copy again.

@@ -1,0 +1,63 @@
+//! What handshakes of TLS do to calls over UDP at the same node.
+
+use std::time::Duration;
+
+use callring::demo::figures::Figures;
+
+use super::{Report, Scene, Size};
+use crate::arena::{PATIENCE, wait_until};
+use crate::load::{Load, Pace};
+use crate::swarm::{Act, Order};
+
+const CALLS_PER_S: u32 = 1_000;
+/// With and without by turns, so that what else the machine does meets both.
+const ROUNDS: usize = 5;
+
+impl Scene<'_> {
+    /// How long calls at the first node take to be answered while something is done.
+    fn calls_beside(&mut self, work: impl FnOnce(&mut Self)) -> Figures {
+        let load = Load::new(2);
+        let pace = Pace {
+            calls_per_s: CALLS_PER_S,
+            infos_per_s: 0,
+            bye_after: Some(Duration::from_millis(100)),
+        };
+        load.set(pace, &self.fleet.sips(&[0]));
+        work(self);
+        load.quiet();
+        wait_until(PATIENCE, || (load.held_count() == 0).then_some(()));
+        let tally = load.tally();
+        let whole = tally.answered == tally.placed && tally.lost.is_empty();
+        self.report.expect(whole, || tally.to_string());
+        tally.setup.figures
+    }
+}
+
+/// Phones connect at their rate, each with a full handshake, and register; a fifth of them a round.
+pub fn handshakes(size: &Size) -> Report {
+    let mut scene = Scene::start(size, 2);
+    scene.swarm.stand_back();
+    let each = size.phones / ROUNDS;
+    let mut p99 = [Vec::new(), Vec::new()];
+    for round in 0..ROUNDS {
+        let phones = (round * each..(round + 1) * each).map(|one| (one, 0));
+        let order = Order {
+            anew: true,
+            ..scene.order_of(Act::Change, phones.collect())
+        };
+        let calm = scene.calls_beside(|_| std::thread::sleep(order.over));
+        let beside = scene.calls_beside(|scene| drop(scene.run("connected", &order, |_| {})));
+        scene
+            .report
+            .tell(format!("calls alone: {calm}; beside handshakes: {beside}"));
+        p99[0].push(calm.percentile(99));
+        p99[1].push(beside.percentile(99));
+    }
+    let [calm, beside] = p99.map(|all| all.into_iter().collect::<Figures>().percentile(50));
+    let text =
+        format!("=> the middle round's p99: {calm:.2?} alone, {beside:.2?} beside handshakes");
+    let report = &mut scene.report;
+    report.expect(!size.strict || beside < 2 * calm, || text.clone());
+    report.tell(text);
+    scene.finish()
+}
