@@ -1,9 +1,19 @@
-//! Samples at 8 kHz: out of G.711, into a WAV. Must not know whose they are.
+//! Samples at 8 kHz: out of G.711 and into it, out of a WAV and into one. Must not know whose they
+//! are.
 
-use std::f64::consts::TAU;
+use std::f64::consts::{PI, TAU};
+
+use hound::{SampleFormat, WavReader};
 
 /// Samples a second.
 pub const RATE: u32 = 8_000;
+/// What lies above this is damped before the rate is lowered, Hz: it would come back as other notes.
+const CUTOFF: f64 = 3_650.0;
+/// Samples at [`RATE`] that the filter looks at to either side.
+const REACH: u32 = 16;
+/// Places between two samples that the filter is worked out for.
+const PHASES: u32 = 64;
+const RATE_MAX: u32 = 192_000;
 
 /// A sample of PCMU.
 #[must_use]
@@ -11,6 +21,13 @@ pub fn from_ulaw(byte: u8) -> i16 {
     let byte = !byte;
     let size = (((i16::from(byte & 15) << 3) + 0x84) << ((byte >> 4) & 7)) - 0x84;
     if byte & 0x80 == 0 { size } else { -size }
+}
+
+fn to_ulaw(sample: i16) -> u8 {
+    let size = sample.unsigned_abs().min(32_635) + 0x84;
+    let segment = size.ilog2() - 7;
+    let step = (size >> (segment + 3)) as u8 & 15;
+    !(u8::from(sample < 0) << 7 | (segment as u8) << 4 | step)
 }
 
 /// A sample of PCMA.
@@ -34,14 +51,149 @@ pub(crate) fn note(hz: u32, count: u32) -> Vec<i16> {
 /// The file: one channel, 16 bits.
 #[must_use]
 pub fn wav(samples: &[i16]) -> Vec<u8> {
-    let length = u32::try_from(samples.len() * 2).unwrap_or(u32::MAX);
-    let mut file = Vec::with_capacity(44 + samples.len() * 2);
-    file.extend(b"RIFF");
-    file.extend(length.saturating_add(36).to_le_bytes());
-    file.extend(b"WAVEfmt \x10\0\0\0\x01\0\x01\0");
-    file.extend([RATE, RATE * 2].into_iter().flat_map(u32::to_le_bytes));
-    file.extend(b"\x02\0\x10\0data");
-    file.extend(length.to_le_bytes());
+    let mut file = head(1, 2, samples.len());
     file.extend(samples.iter().flat_map(|sample| sample.to_le_bytes()));
     file
+}
+
+/// Of a WAV of this format with so many samples of `width` bytes, with room for them.
+fn head(format: u16, width: u16, count: usize) -> Vec<u8> {
+    let bytes = count * usize::from(width);
+    let length = u32::try_from(bytes).unwrap_or(u32::MAX);
+    let mut file = Vec::with_capacity(44 + bytes);
+    file.extend(b"RIFF");
+    file.extend(length.saturating_add(36).to_le_bytes());
+    file.extend(b"WAVEfmt \x10\0\0\0");
+    file.extend([format, 1].into_iter().flat_map(u16::to_le_bytes));
+    let rates = [RATE, RATE * u32::from(width)];
+    file.extend(rates.into_iter().flat_map(u32::to_le_bytes));
+    file.extend([width, 8 * width].into_iter().flat_map(u16::to_le_bytes));
+    file.extend(b"data");
+    file.extend(length.to_le_bytes());
+    file
+}
+
+/// A WAV of plain samples as one of PCMU, which is what phones hear anyway. An engine searches
+/// plain samples for other formats that may hide in them, 25 ms each time that it begins to play.
+/// None: it is something else, which the engine may know.
+pub(super) fn narrow(file: &[u8]) -> Option<Vec<u8>> {
+    let reader = WavReader::new(file).ok()?;
+    let spec = reader.spec();
+    if !(RATE..=RATE_MAX).contains(&spec.sample_rate) {
+        return None;
+    }
+    // What is made as it is sent, as speech is, names a length that it does not have.
+    let samples: Vec<f32> = match spec.sample_format {
+        SampleFormat::Float => reader.into_samples().map_while(Result::ok).collect(),
+        SampleFormat::Int => {
+            let full = (f32::from(spec.bits_per_sample) - 1.0).exp2();
+            let samples = reader.into_samples::<i32>().map_while(Result::ok);
+            samples.map(|sample| sample as f32 / full).collect()
+        }
+    };
+    let frames = samples.chunks_exact(usize::from(spec.channels).max(1));
+    let mixed = frames.map(|frame| frame.iter().sum::<f32>() / frame.len() as f32);
+    let samples = lowered(mixed.collect(), spec.sample_rate);
+    let mut file = head(7, 1, samples.len());
+    file.extend(samples.iter().map(|one| to_ulaw((one * 32_768.0) as i16)));
+    (!samples.is_empty()).then_some(file)
+}
+
+/// From `rate` down to [`RATE`], by a sinc in a Hann window.
+fn lowered(samples: Vec<f32>, rate: u32) -> Vec<f32> {
+    if rate == RATE {
+        return samples;
+    }
+    let reach = (REACH * rate).div_ceil(RATE);
+    let band = 2.0 * CUTOFF / f64::from(rate);
+    let weight = |away: f64| {
+        let (turn, window) = (PI * band * away, (PI * away / f64::from(reach)).cos());
+        (band * turn.sin() / turn * (1.0 + window) / 2.0) as f32
+    };
+    // In the middle of each phase, so that nothing is divided by zero.
+    let filter = |phase: u32| -> Vec<f32> {
+        let middle = f64::from(reach - 1) + (f64::from(phase) + 0.5) / f64::from(PHASES);
+        let taps = (0..2 * reach).map(|tap| weight(f64::from(tap) - middle));
+        taps.collect()
+    };
+    let filters: Vec<Vec<f32>> = (0..PHASES).map(filter).collect();
+    let padded = [vec![0.0; reach as usize - 1], samples].concat();
+    let [rate, ours, phases] = [rate, RATE, PHASES].map(u64::from);
+    let count = (padded.len() as u64 + 1 - u64::from(reach)) * ours / rate;
+    let sample = |at: u64| {
+        let (whole, phase) = (at * rate / ours, at * rate % ours * phases / ours);
+        let pairs = padded[whole as usize..]
+            .iter()
+            .zip(&filters[phase as usize]);
+        pairs.map(|(sample, weight)| sample * weight).sum()
+    };
+    (0..count).map(sample).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use hound::{WavSpec, WavWriter};
+
+    use super::*;
+
+    /// A second of a note at half of full scale, as a phone hears it.
+    fn heard(hz: u32, (sample_rate, channels, bits_per_sample): (u32, u16, u16)) -> Vec<f64> {
+        let spec = WavSpec {
+            channels,
+            sample_rate,
+            bits_per_sample,
+            sample_format: SampleFormat::Int,
+        };
+        let mut file = Cursor::new(Vec::new());
+        let mut writer = WavWriter::new(&mut file, spec).unwrap();
+        for at in 0..sample_rate * u32::from(channels) {
+            let turn = TAU * f64::from(hz) * f64::from(at / u32::from(channels));
+            let sample = (turn / f64::from(sample_rate)).sin() * f64::from(1 << bits_per_sample);
+            writer.write_sample((sample / 4.0) as i32).unwrap();
+        }
+        writer.finalize().unwrap();
+        let file = narrow(file.get_ref()).unwrap();
+        assert_eq!((file[20], file.len()), (7, 44 + RATE as usize));
+        let samples = file[44..].iter().map(|byte| from_ulaw(*byte));
+        samples.map(|one| f64::from(one) / 16_384.0).collect()
+    }
+
+    /// Of what differs from a note of this size, apart from both ends.
+    fn noise(samples: &[f64], hz: u32, size: f64) -> f64 {
+        let note = |at: usize| size * (TAU * f64::from(hz) * at as f64 / f64::from(RATE)).sin();
+        let errors = (100..7_900).map(|at| (samples[at] - note(at)).powi(2));
+        (errors.sum::<f64>() / 7_800.0).sqrt()
+    }
+
+    #[test]
+    fn what_a_phone_can_hear_stays_and_the_rest_goes() {
+        let kinds = [(8_000, 1, 16), (16_000, 1, 8), (22_050, 1, 16)];
+        for kind in kinds.into_iter().chain([(44_100, 2, 16), (48_000, 2, 24)]) {
+            for hz in [310, 1_010, 3_010] {
+                assert!(noise(&heard(hz, kind), hz, 1.0) < 0.03, "{hz} {kind:?}");
+            }
+            assert!(kind.0 == RATE || noise(&heard(4_700, kind), 0, 0.0) < 0.01);
+        }
+    }
+
+    #[test]
+    fn every_level_of_pcmu_is_written_as_it_is_read() {
+        for level in (0..=255).map(from_ulaw) {
+            assert_eq!(from_ulaw(to_ulaw(level)), level);
+        }
+        assert_eq!([i16::MIN, i16::MAX].map(to_ulaw), [0, 0x80]);
+    }
+
+    #[test]
+    fn a_damaged_file_costs_nothing() {
+        let whole = wav(&note(400, 100));
+        for (at, byte) in (0..44).flat_map(|at| [0, 1, 0x7f, 0xff].map(|byte| (at, byte))) {
+            let mut file = whole.clone();
+            file[at] = byte;
+            assert!(narrow(&file).is_none_or(|made| made.len() <= 2 * whole.len()));
+            assert_eq!(narrow(&whole[..at]), None);
+        }
+    }
 }

@@ -13,10 +13,10 @@ use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OnceCell, Semaphore};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::pcm::{RATE, note, wav};
+use super::pcm::{RATE, narrow, note, wav};
 use super::{EngineConfig, locked, ng};
 use crate::BoxError;
 use crate::apps::sound::RINGING;
@@ -84,7 +84,10 @@ impl Sounds {
         engine: &EngineConfig,
     ) -> Result<Lent, BoxError> {
         let fetch = async || match timeout(FETCH_TIMEOUT, self.fetch(app, name)).await {
-            Ok(Ok(sound)) if is_sound(&sound) => Ok(sound),
+            Ok(Ok(sound)) if is_sound(&sound) => {
+                let light = move || narrow(&sound).map_or(sound, Bytes::from);
+                spawn_blocking(light).await.map_err(|why| why.to_string())
+            }
             Ok(Ok(_)) => Err("it is no WAV or MP3".to_owned()),
             Ok(Err(why)) => Err(why.to_string()),
             Err(_) => Err("it has not come in time".to_owned()),
@@ -133,7 +136,7 @@ impl Sounds {
                 .ok_or("the application has no `sounds`")?;
             let name = name.to_owned();
             let read = move || read(&dir, &name).map_err(|why| format!("{name}: {why}"));
-            return Ok(tokio::task::spawn_blocking(read).await??);
+            return Ok(spawn_blocking(read).await??);
         }
         let _room = self.fetches.acquire().await;
         let response = app.outlet.get(&name.parse()?, SOUND_MAX).await?;

@@ -24,6 +24,7 @@ from phones import TESTS, Baresip, Chromium
 TOP = TESTS.parent.parent
 # Packets in a row that count as hearing a note.
 ROW = 10
+SO_TIMESTAMP, EPOCH = 29, time.time() - time.monotonic()
 
 
 def samples(count, *notes, start=0):
@@ -206,6 +207,7 @@ class Voice(Call):
         self.hz, self.law, self.events, self.shown, self.more = hz, law, events, shown, more
         self.packets, self.pressed, self.sent, self.stamp, self.source = [], {}, 0, 0, secrets.randbits(32)
         self.mouth, self.socket = asyncio.Lock(), socket.socket(type=socket.SOCK_DGRAM)
+        self.socket.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMP, 1)
         # An even port: the one above gets its RTCP.
         self.socket.bind((HERE, next(Voice.PORTS)))
         asyncio.get_running_loop().add_reader(self.socket, self.listen)
@@ -224,9 +226,11 @@ class Voice(Call):
         return re.search(r"c=IN IP4 (\S+)", self.told)[1], int(re.search(r"m=audio (\d+)", self.told)[1])
 
     def listen(self):
-        data, source = self.socket.recvfrom(2000)
+        data, ((_, _, stamp),), _, source = self.socket.recvmsg(2000, 64)
         if data[1] & 127 == self.law:
-            self.packets.append((time.monotonic(), source, data[12:]))
+            # When it came, not when this process found time for it.
+            seconds, micros = struct.unpack("ll", stamp)
+            self.packets.append((seconds + micros / 1e6 - EPOCH, source, data[12:]))
         elif data[1] & 127 == self.events:
             self.pressed[data[4:8]] = data[12]
 
