@@ -76,6 +76,14 @@ pub enum Input {
         /// Why.
         why: FlowEnd,
     },
+    /// Whether more waits to be written to a connection than it carries in a moment. It is said
+    /// again when that is over, before anything else happens.
+    Choked {
+        /// [`Connection::number`](crate::base::flow::Connection::number).
+        number: u64,
+        /// It is so.
+        choked: bool,
+    },
     /// Another shard of this node has something for a connection that this one has.
     Leaving {
         /// Which.

@@ -4,7 +4,7 @@
 //! No locks, nothing waits: every queue is bounded, and every way out says what happens when it is
 //! full. Must not know what a SIP message or a frame says, beyond the frame's header.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::future::{Future as _, poll_fn};
 use std::io;
 use std::pin::Pin;
@@ -275,6 +275,8 @@ pub(super) struct Loop<M> {
     links: HashMap<MemberId, (u64, LinkSender)>,
     /// Connections of phones, by their numbers.
     streams: HashMap<u64, Writer>,
+    /// Those of them that the machine knows to be choked.
+    choked: BTreeSet<u64>,
     asks: HashMap<u64, oneshot::Sender<Answer>>,
     next_ask: u64,
     fabric_inputs: Vec<FabricInput>,
@@ -323,6 +325,7 @@ impl<M: Machine> Loop<M> {
             memory: parts.memory,
             links: HashMap::new(),
             streams: HashMap::new(),
+            choked: BTreeSet::new(),
             asks: HashMap::new(),
             next_ask: 0,
             fabric_inputs: Vec::with_capacity(FRAMES_PER_TURN),
@@ -396,6 +399,7 @@ impl<M: Machine> Loop<M> {
     fn turn(&mut self) {
         self.counters.turns.one();
         let now = self.clock.now();
+        self.look_at_choked(now);
         if let Some(due) = self.machine.next_deadline().filter(|due| *due <= now) {
             self.machine.handle_timeout(now);
             if stood_still(due, now) {

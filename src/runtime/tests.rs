@@ -106,7 +106,7 @@ impl Machine for Echo {
             }
             Input::LinkDown { member, .. } => self.seen.note(format!("down {:?}", member.node)),
             Input::Frame { from, .. } => self.seen.note(format!("frame {:?}", from.node)),
-            Input::Users(_) | Input::Era(_) => {}
+            Input::Users(_) | Input::Era(_) | Input::Choked { .. } => {}
             Input::View(_) => self.deadline = Some(now + Duration::from_millis(30)),
             Input::Renamed(_) => self.seen.note("renamed".into()),
             Input::TaskDone { number, .. } => self.seen.note(format!("task {number}")),

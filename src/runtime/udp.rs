@@ -155,6 +155,7 @@ pub(crate) struct SipSocket {
     socket: UdpSocket,
     /// The listener's place among the node's.
     listener: u16,
+    is_ipv4: bool,
     everywhere: Option<Everywhere>,
     /// What Contact and Via name.
     pub(crate) advertise: Arc<str>,
@@ -169,10 +170,12 @@ impl SipSocket {
         advertise: Arc<str>,
         locals: &Arc<Locals>,
     ) -> io::Result<Self> {
-        let is_everywhere = socket.local_addr()?.ip().is_unspecified();
+        let address = socket.local_addr()?;
+        let is_everywhere = address.ip().is_unspecified();
         Ok(Self {
             socket: UdpSocket::from_std(socket)?,
             listener,
+            is_ipv4: address.is_ipv4(),
             everywhere: is_everywhere.then(|| Everywhere {
                 locals: locals.clone(),
                 control: pktinfo::control(),
@@ -186,6 +189,11 @@ impl SipSocket {
     /// Whether it is a socket of this listener.
     pub(crate) const fn is_of(&self, listener: u16) -> bool {
         self.listener == listener
+    }
+
+    /// Whether that is of its address family.
+    pub(crate) const fn reaches(&self, remote: SocketAddr) -> bool {
+        self.is_ipv4 == remote.is_ipv4()
     }
 
     /// Ready when there is something to receive, or room again for what could not be sent.

@@ -66,6 +66,11 @@ fn the_torture_messages_come_over_connections() {
 }
 
 #[test]
+fn phones_on_ipv6_and_on_slow_lines_keep_their_calls() {
+    play(&["corner-"]);
+}
+
+#[test]
 fn a_bye_waits_for_linphone_at_a_virtual_address() {
     play(&["c2-linphone"]);
 }
@@ -100,5 +105,5 @@ fn the_examples_run_and_a_browser_outlives_node_application_and_engine() {
 #[test]
 #[ignore = "takes twenty minutes: cargo test -p cluster-tests --test it site:: -- --ignored"]
 fn connections_die_in_every_way() {
-    play(&["c"]);
+    play(&["c", "idle"]);
 }

@@ -126,6 +126,8 @@ class Site:
         self.far = "%s:%d" % FAR
         # The keys of [app], and whether there are routes and a registrar.
         self.app, self.routes, self.registers = 'kind = "b2bua"', True, True
+        # Keys of a further listener for UDP, at fd00::N; None: there is none.
+        self.six = None
         self.libraries = Path(binary).parent.parent
         Path("resolv.conf").write_text(f"nameserver {HERE}\n")
         run(f"""mount --bind resolv.conf /etc/resolv.conf; mount -t tmpfs none /run
@@ -162,6 +164,8 @@ class Site:
                 ip link add name {name} type veth peer name eth0 netns {name}
                 ip link set {name} master switch up; ip -n {name} address add {address}/24 dev eth0
                 ip -n {name} link set eth0 up; ip -n {name} link set lo up; ip -n {name} route add 10.0.0.0/24 via {HERE}""")
+            if self.six is not None:
+                run(f"ip -n {name} address add fd00::{number}/64 dev eth0 nodad")
             Node(self, name, configuration(self, name, role, address, addresses, virtual), address)
         if virtual:
             self.move_to(self.nodes[0])
@@ -205,7 +209,8 @@ class Site:
 def configuration(site, name, role, address, seeds, virtual):
     door, scope = (VIRTUAL, "cluster") if virtual else (address, "node")
     more = {by: f'scope = "{scope}"' + site.tls * (by == "tls") for by in PORTS}
-    listeners = (f'{{ listen = "{by}://{door}:{port}", {more[by]} }}' for by, port in PORTS.items())
+    listeners = [f'{{ listen = "{by}://{door}:{port}", {more[by]} }}' for by, port in PORTS.items()]
+    listeners += [f'{{ listen = "udp://[fd00::{name[1:]}]:5060"{site.six} }}'] * (site.six is not None)
     routes = f'{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{site.far}"] }}, {{ to = ["registered"] }}'
     registrar = 'registrar = { domains = ["example.com"], users = "users" }'
     return f"""

@@ -19,6 +19,7 @@ import time
 sys.dont_write_bytecode = True
 
 import apps
+import corners
 import crowds
 import deaths
 import delays
@@ -34,6 +35,7 @@ SCENES.update(apps.SCENES)
 SCENES.update(sounds.SCENES)
 SCENES.update(screens.SCENES)
 SCENES.update(torture.SCENES)
+SCENES.update(corners.SCENES)
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 

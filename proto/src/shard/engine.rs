@@ -176,6 +176,7 @@ impl Shard {
             Input::Sip { flow, bytes } => self.on_sip(flow, bytes, now),
             Input::Opened(flow) => self.streams.opened(&self.ground, &flow, now),
             Input::Ended { flow, why } => self.on_ended(&flow, why, now),
+            Input::Choked { number, choked } => self.streams.choke(number, choked),
             Input::Leaving { flow, bytes } => self.ground.output(Output::Sip { flow, bytes }),
             Input::Frame {
                 from,

@@ -1,9 +1,10 @@
 //! What a shard wants done, and what becomes of it where that is not possible: nothing waits.
 
 use bytes::Bytes;
-use callring_proto::base::flow::Flow;
+use callring_proto::base::flow::{Connection, Flow};
 use callring_proto::base::ids::MemberId;
-use callring_proto::io::Output;
+use callring_proto::base::time::Instant;
+use callring_proto::io::{Input, Output};
 use callring_proto::wire;
 
 use super::{FRESH_ROOM, LocalInput, Loop, Machine};
@@ -15,16 +16,7 @@ impl<M: Machine> Loop<M> {
         match output {
             Output::Sip { flow, bytes } => match &flow.connection {
                 None => self.send_datagram(&flow, bytes),
-                Some(connection) => {
-                    let mut writer = self.streams.get(&connection.number);
-                    if writer.is_none() && connection.is_ours() {
-                        let opened = self.dialer.dial(flow.clone());
-                        writer = Some(self.streams.entry(connection.number).or_insert(opened));
-                    }
-                    if !writer.is_some_and(|writer| writer.send(bytes)) {
-                        self.counters.stream_writes_lost.one();
-                    }
-                }
+                Some(connection) => self.write(&flow, connection, bytes),
             },
             Output::Wake(flow) => self.dialer.wake(&flow),
             Output::Known(flow) => self.with_stream(&flow, Writer::know),
@@ -76,6 +68,34 @@ impl<M: Machine> Loop<M> {
         }
     }
 
+    fn write(&mut self, flow: &Flow, connection: &Connection, bytes: Bytes) {
+        let number = connection.number;
+        let mut writer = self.streams.get(&number);
+        if writer.is_none() && connection.is_ours() {
+            let opened = self.dialer.dial(flow.clone());
+            writer = Some(self.streams.entry(number).or_insert(opened));
+        }
+        match writer.filter(|writer| writer.send(bytes)) {
+            None => self.counters.stream_writes_lost.one(),
+            Some(writer) if writer.is_choked() && self.choked.insert(number) => {
+                let (choked, now) = (true, self.clock.now());
+                self.machine.handle(now, Input::Choked { number, choked });
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Tells the machine of connections that have room again.
+    pub(super) fn look_at_choked(&mut self, now: Instant) {
+        self.choked.retain(|&number| {
+            let choked = self.streams.get(&number).is_some_and(Writer::is_choked);
+            if !choked {
+                self.machine.handle(now, Input::Choked { number, choked });
+            }
+            choked
+        });
+    }
+
     fn with_stream(&self, flow: &Flow, say: impl FnOnce(&Writer)) {
         let number = flow.connection.as_ref().map(|connection| connection.number);
         // It may have ended.
@@ -86,15 +106,19 @@ impl<M: Machine> Loop<M> {
 
     fn send_datagram(&mut self, flow: &Flow, bytes: Bytes) {
         let listener = self.locals.listener(flow.listener);
-        let mut sockets = self.sockets.iter_mut();
-        let Some(socket) = sockets.find(|socket| socket.is_of(listener)) else {
-            debug_assert!(false, "a datagram leaves by a listener over UDP");
+        let named = self.sockets.iter().position(|one| one.is_of(listener));
+        debug_assert!(named.is_some(), "a datagram leaves by a listener over UDP");
+        // Listeners that advertise a name do not tell the core which address family they have.
+        let fits = |place: &usize| self.sockets[*place].reaches(flow.remote);
+        let place = named.into_iter().chain(0..self.sockets.len()).find(fits);
+        let Some(socket) = place.or(named).map(|place| &mut self.sockets[place]) else {
             return;
         };
+        let local = self.locals.address(flow.listener);
         let datagram = Datagram {
             remote: flow.remote,
             bytes,
-            local: self.locals.address(flow.listener),
+            local: local.filter(|_| place == named),
         };
         socket.send(datagram, &self.counters);
     }

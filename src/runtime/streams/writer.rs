@@ -13,6 +13,8 @@ use crate::locked::locked;
 
 /// Bytes that wait to be written to one connection. Above: it ends, for nothing is left out singly.
 const UNWRITTEN_MAX: usize = 256 << 10;
+/// Above this it is choked: the largest message still fits, and many small ones behind it.
+const CHOKED_FROM: usize = 64 << 10;
 
 /// What is to be done with a connection.
 #[derive(Debug)]
@@ -88,6 +90,11 @@ impl Writer {
     pub(crate) fn send(&self, message: Bytes) -> bool {
         let length = message.len();
         self.put(Word::Message(message), length)
+    }
+
+    /// Whether more waits than it carries in a moment.
+    pub(crate) fn is_choked(&self) -> bool {
+        locked(&self.queue).unwritten > CHOKED_FROM
     }
 
     pub(super) fn send_raw(&self, bytes: Bytes) {

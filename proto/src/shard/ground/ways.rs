@@ -158,12 +158,17 @@ impl Ground {
     /// The listener that our own messages to `like` leave by, if there is one of its transport.
     fn own_flow(&self, like: &Flow) -> Option<Flow> {
         let me = self.view.me.node;
-        let place = if like.ingress == me {
+        let fits = |one: &Listener| reaches(&one.advertise, like.remote);
+        let place = if like.ingress == me && self.listener(like.listener).is_some_and(fits) {
             like.listener
         } else {
-            let mut listeners = self.listeners.iter();
-            let found = listeners.position(|one| one.transport == like.transport())?;
-            u16::try_from(found).ok()?
+            // One of the other address family may advertise what a proxy has in front of it.
+            let own = (like.ingress == me).then_some(like.listener);
+            let all = (0..).zip(&self.listeners);
+            let mut all = all.filter(|(_, one)| one.transport == like.transport());
+            let fitting = all.clone().find(|(_, one)| fits(one));
+            let first = all.next().map(|(place, _)| place);
+            fitting.map(|(place, _)| place).or(own).or(first)?
         };
         let listener = self.listener(place)?;
         Some(Flow {
@@ -222,11 +227,11 @@ impl Ground {
     }
 }
 
-/// The way out of a member's first listener over UDP.
+/// The way out of a member's first listener over UDP that is not of the other address family.
 fn datagrams_of(info: &MemberInfo, remote: SocketAddr) -> Option<Flow> {
-    let mut urls = info.meta.sip.iter().zip(0..);
-    let (advertise, listener) =
-        urls.find_map(|(url, place)| Some((url.strip_prefix("udp://")?, place)))?;
+    let urls = info.meta.sip.iter().zip(0..);
+    let mut all = urls.filter_map(|(url, place)| Some((url.strip_prefix("udp://")?, place)));
+    let (advertise, listener) = all.find(|(advertise, _)| reaches(advertise, remote))?;
     Some(Flow {
         connection: None,
         ingress: info.id.node,

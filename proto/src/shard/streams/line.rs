@@ -30,6 +30,8 @@ pub(super) struct Line {
     /// A phone's own; none: it is one of ours.
     pub(super) flow: Option<Flow>,
     pub(super) stay: Stay,
+    /// More waits to be written than it carries in a moment.
+    pub(super) choked: bool,
 }
 
 /// Whether a connection stays while this member drains.

@@ -17,6 +17,7 @@
 //! May touch its own lists, counters and seals. It runs no call: what is to be brought it gives
 //! back. It lies in no record, for the connection dies with this member.
 
+mod choke;
 mod exchange;
 mod line;
 mod parting;
@@ -224,6 +225,11 @@ impl Streams {
         let mut carried = None;
         // What can't be read is the answer to what can't be read.
         if let Ok(message) = Message::parse(bytes.clone()) {
+            if self.holds_back(flow, &message) {
+                ground.counts.rejected.count("choked");
+                leaves.written = false;
+                return leaves;
+            }
             self.note_call(ground, flow, &message);
             self.note_registered(ground, flow, &message);
             ground.note_bound(&message, flow, now);

@@ -1,0 +1,31 @@
+//! Connections that are slower than what is said to them. One that is full ends (FLOWS.md F1.3), so
+//! whoever may write to a phone or a trunk could end its connection. What anybody can have sent in
+//! bulk is left out before that, as if it had been lost inside the cluster: it comes again (F1.2).
+
+use super::Streams;
+use crate::base::flow::Flow;
+use crate::sip::message::Message;
+use crate::sip::method::Method;
+
+/// Requests of calls pass up to this size, which a desk phone's INVITE does not reach.
+const SMALL: usize = 4 << 10;
+
+impl Streams {
+    pub(in crate::shard) fn choke(&mut self, number: u64, choked: bool) {
+        if let Some(line) = self.open.get_mut(&number) {
+            line.choked = choked;
+        }
+    }
+
+    /// Whether a message has to wait for its next repetition.
+    pub(super) fn holds_back(&self, flow: &Flow, message: &Message) -> bool {
+        let is_bulk = match message.method() {
+            _ if !message.is_request() => false,
+            Method::Message => true,
+            Method::Ack => false, // nobody repeats it by himself
+            _ => message.bytes().len() > SMALL,
+        };
+        let line = || self.open.get(&flow.connection.as_ref()?.number);
+        is_bulk && line().is_some_and(|line| line.choked)
+    }
+}
