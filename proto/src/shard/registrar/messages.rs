@@ -17,6 +17,7 @@ use crate::base::flow::{Flow, Transport};
 use crate::base::ids::CallId;
 use crate::base::limits::{T1, T2};
 use crate::base::rng;
+use crate::base::shares::Net;
 use crate::base::time::{Duration, Instant};
 use crate::shard::ground::Ground;
 use crate::shard::ground::gate::Held;
@@ -244,7 +245,7 @@ impl Messages {
             }
             return;
         }
-        if !self.make_room(key) {
+        if !self.make_room(key) && !self.displace(ground, key, &letter.flow) {
             ground.counts.rejected.count("too_many_messages");
             return ground.answer_busy(&request, &letter.flow);
         }
@@ -277,6 +278,24 @@ impl Messages {
         }
         let delivered = own.into_iter().find(|name| self.forks[name].is_delivered());
         delivered.and_then(|name| self.remove(name)).is_some() && self.bytes < BYTES_MAX
+    }
+
+    /// Who has more under way to a user than a newcomer would, gives up his latest.
+    fn displace(&mut self, ground: &mut Ground, key: CallId, newcomer: &Flow) -> bool {
+        let mut senders: BTreeMap<Net, Vec<Name>> = BTreeMap::new();
+        for name in self.of(key) {
+            let source = Net::source(self.forks[&name].letter.flow.remote.ip());
+            senders.entry(source).or_default().push(name);
+        }
+        let own = senders.get(&Net::source(newcomer.remote.ip()));
+        let own = own.map_or(0, Vec::len) + 1;
+        let most = senders.values().max_by_key(|names| names.len());
+        let latest = most
+            .filter(|names| names.len() > own)
+            .and_then(|all| all.last());
+        let gone = latest.and_then(|name| self.remove(*name));
+        gone.inspect(|fork| ground.answer_busy(&fork.request, &fork.letter.flow))
+            .is_some_and(|_| self.bytes < BYTES_MAX)
     }
 
     fn remove(&mut self, name: Name) -> Option<Box<Fork>> {

@@ -108,6 +108,18 @@ fn a_silent_phone_keeps_nothing_from_another() {
     let refused =
         (200..300).filter(|number| write(&mut world, 2, (ALICE, *number)).contains("503"));
     assert_eq!(refused.count(), 100 - 64, "what nobody takes is bounded");
+
+    let pass = format!("X-Pass: registered:{ALICE}\n");
+    let other = request("MESSAGE", "other", 1, "other", &pass);
+    world.packet_from(
+        "198.51.100.3:5060",
+        2,
+        other.replace('\n', "\r\n").replace("\r\r", "\r").into(),
+    );
+    world.pass(30 * MS);
+    let got = desk.got(&world);
+    let is_there = got.iter().any(|one| one.call_id().starts_with("other"));
+    assert!(is_there, "and one sender does not take it all");
 }
 
 #[test]
