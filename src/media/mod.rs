@@ -15,6 +15,7 @@
 //! | `lines` | the commands that make, join and part lines |
 //! | `description` | what an engine is shown of a phone's description, and the phone of its |
 //! | `sounds` | files and URLs: fetched, kept, served |
+//! | `format` | whether an engine can play one, and for how long |
 //! | `recording`, `pcm` | from an engine's pcap to an application's WAV |
 //!
 //! May open sockets and signal calls. Must not know SIP, nor why a call wants something.
@@ -22,6 +23,7 @@
 mod bencode;
 mod description;
 mod engines;
+mod format;
 mod keys;
 mod lines;
 mod ng;

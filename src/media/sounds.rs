@@ -9,14 +9,15 @@ use std::path::{Component, Path};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::pcm::{RATE, narrow, note, wav};
+use super::format::Sound;
+use super::pcm::{RATE, note, wav};
 use super::{EngineConfig, locked, ng};
 use crate::BoxError;
 use crate::apps::sound::RINGING;
@@ -32,13 +33,16 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const FETCHES_MAX: usize = 32;
 /// Of longer sounds the engine is made to read 4 MiB ahead, which outlast this member.
 const SOCKET_HOLDS: usize = 60_000;
+/// Half a minute of G.711. After an engine's death all calls begin to play at once, and the next
+/// one has better things to do than to read ahead for all of them.
+const BYTES_PER_S: usize = 256 << 10;
 const CONNECTIONS_MAX: usize = 1_024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The rest of a very long sound is read as it plays.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Fetched once, for all who ask meanwhile.
-type Fetched = Arc<OnceCell<Result<Bytes, String>>>;
+type Fetched = Arc<OnceCell<Result<Sound, String>>>;
 /// The application, and what it calls the sound.
 type Name = (&'static str, String);
 /// By path.
@@ -55,6 +59,8 @@ pub(super) struct Sounds {
 /// A sound that can be asked for until this is dropped.
 pub(super) struct Lent {
     pub(super) url: String,
+    /// As in [`Sound`].
+    pub(super) ms: Option<u32>,
     path: String,
     shelf: Shelf,
 }
@@ -84,18 +90,17 @@ impl Sounds {
         engine: &EngineConfig,
     ) -> Result<Lent, BoxError> {
         let fetch = async || match timeout(FETCH_TIMEOUT, self.fetch(app, name)).await {
-            Ok(Ok(sound)) if is_sound(&sound) => {
-                let light = move || narrow(&sound).map_or(sound, Bytes::from);
-                spawn_blocking(light).await.map_err(|why| why.to_string())
+            Ok(Ok(file)) => {
+                let made = spawn_blocking(|| Sound::of(file)).await;
+                made.map_err(|why| why.to_string()).flatten()
             }
-            Ok(Ok(_)) => Err("it is no WAV or MP3".to_owned()),
             Ok(Err(why)) => Err(why.to_string()),
             Err(_) => Err("it has not come in time".to_owned()),
         };
         let place = self.place(app.config.settings.name, name);
         let sound = place.get_or_init(fetch).await.clone();
         self.make_room();
-        let (sound, door) = (sound?, self.door(engine).await?);
+        let (Sound { bytes: sound, ms }, door) = (sound?, self.door(engine).await?);
         let path = format!("/{:x}", getrandom::u64().map_err(|why| why.to_string())?);
         let ahead = if sound.len() > SOCKET_HOLDS {
             "async:"
@@ -104,7 +109,12 @@ impl Sounds {
         };
         locked(&self.shelf).insert(path.clone(), sound);
         let (url, shelf) = (format!("{ahead}http://{door}{path}"), self.shelf.clone());
-        Ok(Lent { url, path, shelf })
+        Ok(Lent {
+            url,
+            ms,
+            path,
+            shelf,
+        })
     }
 
     fn place(&self, app: &'static str, name: &str) -> Fetched {
@@ -116,7 +126,7 @@ impl Sounds {
 
     fn make_room(&self) {
         let mut kept = locked(&self.kept);
-        let size = |(_, one): &(Instant, Fetched)| Some(one.get()?.as_ref().ok()?.len());
+        let size = |(_, one): &(Instant, Fetched)| Some(one.get()?.as_ref().ok()?.bytes.len());
         while kept.values().filter_map(size).sum::<usize>() > KEPT_MAX.0 || kept.len() > KEPT_MAX.1
         {
             let oldest = kept.values().map(|(at, _)| *at).min();
@@ -163,13 +173,6 @@ impl Sounds {
     }
 }
 
-/// An engine would take a list of other files and URLs too, and open those.
-fn is_sound(bytes: &[u8]) -> bool {
-    let is_wav = bytes.starts_with(b"RIFF") && bytes.get(8..12) == Some(b"WAVE");
-    let is_mp3 = bytes.starts_with(b"ID3") || matches!(bytes, [0xff, 0xe0..=0xff, ..]);
-    is_wav || is_mp3
-}
-
 /// 425 Hz, one second in five, as most of Europe has it; long enough to outlast a takeover.
 fn ringing() -> Bytes {
     let mut samples = note(425, RATE);
@@ -214,6 +217,7 @@ async fn accept(listener: TcpListener, shelf: Shelf) {
 }
 
 async fn serve(mut stream: TcpStream, shelf: Shelf) -> Option<()> {
+    stream.set_nodelay(true).ok()?;
     let mut request = Vec::with_capacity(1_024);
     let whole = async {
         let mut head = (&mut stream).take(1_024);
@@ -230,11 +234,17 @@ async fn serve(mut stream: TcpStream, shelf: Shelf) -> Option<()> {
     let sound = locked(&shelf).get(path)?.clone();
     let length = sound.len();
     let head = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
-    let mut response = Bytes::from(head).chain(sound);
-    timeout(RESPONSE_TIMEOUT, stream.write_all_buf(&mut response))
-        .await
-        .ok()?
-        .ok()
+    let parts = async {
+        stream.write_all(head.as_bytes()).await.ok()?;
+        for (count, part) in sound.chunks(BYTES_PER_S).enumerate() {
+            if count > 0 {
+                sleep(Duration::from_secs(1)).await;
+            }
+            stream.write_all(part).await.ok()?;
+        }
+        Some(())
+    };
+    timeout(RESPONSE_TIMEOUT, parts).await.ok()?
 }
 
 #[cfg(test)]
@@ -261,12 +271,15 @@ mod tests {
             assert!(read(&dir, name).is_err(), "{name}");
         }
         std::fs::remove_dir_all(top).unwrap();
-        assert!(!is_sound(b"#EXTM3U\nfile:///etc/passwd"));
     }
 
     #[test]
     fn what_is_kept_is_bounded() {
         let (sounds, long) = (Sounds::default(), Bytes::from(vec![0; SOUND_MAX]));
+        let long = Sound {
+            bytes: long,
+            ms: None,
+        };
         for name in 0..20 {
             sounds
                 .place("a", &name.to_string())

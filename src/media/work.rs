@@ -178,7 +178,7 @@ impl<'a> Job<'a> {
         };
         let ms = told["duration"].as_u64().and_then(|ms| ms.try_into().ok());
         let unknown = || Fault::Refused("a sound does not say how long it is".into());
-        ms.map(Done::Plays).ok_or_else(unknown)
+        lent.ms.or(ms).map(Done::Plays).ok_or_else(unknown)
     }
 
     async fn record(&mut self) -> Result<(), Fault> {
