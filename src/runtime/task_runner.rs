@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::shard_loop::{LocalInput, ShardPort};
 use super::stats::NodeCounters;
+use super::thread::caught;
 use crate::tasks::Tasks;
 
 /// Runs at once at one node. Above: [`TaskError::Busy`].
@@ -68,12 +69,10 @@ impl TaskRunner {
         let _room = room.map_err(|_| TaskError::Busy)?;
         let span = run.task.timeout;
         let future = self.tasks.begin(run).ok_or(TaskError::Unknown)?;
-        let mut running = self.runtime.spawn(future); // a panic in it ends there
-        let Ok(ended) = timeout(span, &mut running).await else {
-            running.abort();
-            return Err(TaskError::TimedOut);
-        };
-        let result = ended.map_err(|_| TaskError::Failed("the task's function panicked".into()))?;
+        let ended = timeout(span, caught(future)).await;
+        let result = ended.map_err(|_| TaskError::TimedOut)?;
+        let result =
+            result.ok_or_else(|| TaskError::Failed("the task's function panicked".into()))?;
         result.map_err(TaskError::Failed)
     }
 }

@@ -125,7 +125,7 @@ impl<M: Machine> Work<M> {
 }
 
 /// What comes of `work`; none if it panicked.
-async fn caught<T>(work: impl Future<Output = T>) -> Option<T> {
+pub(super) async fn caught<T>(work: impl Future<Output = T>) -> Option<T> {
     let mut work = Some(Box::pin(work));
     std::future::poll_fn(|cx| {
         let Some(running) = &mut work else {
