@@ -1,4 +1,5 @@
-//! What handshakes of TLS do to calls over UDP at the same node.
+//! What handshakes of TLS do to calls over UDP at the same node. There is one: three, with
+//! their callers, leave two cores nothing to spare even without handshakes.
 
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ impl Scene<'_> {
 
 /// Phones connect at their rate, each with a full handshake, and register; a fifth of them a round.
 pub fn handshakes(size: &Size) -> Report {
-    let mut scene = Scene::start(size, 2);
+    let mut scene = Scene::of(1, size, 1);
     scene.swarm.stand_back();
     let each = size.phones / ROUNDS;
     let mut p99 = [Vec::new(), Vec::new()];

@@ -59,6 +59,10 @@ struct Scene<'a> {
 
 impl<'a> Scene<'a> {
     fn start(size: &'a Size, copies: u8) -> Self {
+        Self::of(NODES, size, copies)
+    }
+
+    fn of(nodes: usize, size: &'a Size, copies: u8) -> Self {
         let files = TempDir::new().expect("a directory");
         let users: Vec<String> = (0..size.phones).map(user).collect();
         let users: Vec<&str> = users.iter().map(String::as_str).collect();
@@ -81,7 +85,7 @@ impl<'a> Scene<'a> {
         Self {
             size,
             swarm: Swarm::start(size.phones, certificate.as_deref()),
-            fleet: Fleet::start(common, &vec![Spec::default(); NODES]),
+            fleet: Fleet::start(common, &vec![Spec::default(); nodes]),
             report: Report::default(),
             _files: files,
         }
