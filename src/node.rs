@@ -4,6 +4,7 @@
 //! lines (the product's configuration does), and decides nothing about SIP or ownership.
 
 mod orders;
+mod renew;
 mod revoke;
 mod sip;
 
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_proto::app::{Apps, SignalError, Users};
+use callring_proto::app::{Apps, SignalError};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::cluster::policy::Replication;
 use callring_proto::cluster::view::{Role, View};
@@ -418,22 +419,6 @@ impl Node {
     #[must_use]
     pub fn connections(&self) -> Vec<Standing> {
         self.running.connections()
-    }
-
-    /// Shows these certificates from now on, to phones and to peers. Connections that stand keep
-    /// theirs.
-    ///
-    /// # Errors
-    /// [`StartError::Certificate`] if one of them can't be used or has expired: then the ones of
-    /// before stay.
-    pub fn renew_certificates(&self, all: &[SipCertificate]) -> Result<(), StartError> {
-        self.running.renew_certificates(all)
-    }
-
-    /// These users have passwords here from now on, in the place of those that
-    /// [`Apps::users`](callring_proto::app::Apps::users) began with. Calls that stand go on.
-    pub async fn renew_users(&self, users: Users) {
-        self.running.renew_users(users).await;
     }
 
     /// Names that two nodes run under just now, each cutting the other off: a machine was cloned.

@@ -5,6 +5,7 @@
 
 mod media;
 mod registrations;
+mod reload;
 mod sources;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use std::collections::BTreeMap;
 use callring_proto::io::Histogram;
 pub use media::{MediaAnswer, MediaEngine};
 pub use registrations::{Contact, DutiesAnswer, Duty, Registration, RegistrationsAnswer};
+pub use reload::Reloaded;
 use serde::{Deserialize, Serialize};
 pub use sources::{Source, SourcesAnswer};
 
@@ -462,21 +464,6 @@ pub struct Certificate {
     pub name: String,
     /// For how many seconds it is good yet.
     pub expires_in_s: i64,
-}
-
-/// Answer to `POST /v1/reload`: the asked node alone.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reloaded {
-    /// Its name.
-    pub name: String,
-    /// What it shows from now on.
-    pub certificates: Vec<Certificate>,
-    /// How many users have a password there; none: nobody is asked for one.
-    #[serde(default)]
-    pub users: Option<usize>,
-    /// Secrets of applications, tokens and certificate of the API.
-    #[serde(default)]
-    pub files: Vec<String>,
 }
 
 /// Answer to `GET /v1/safe-to-stop`: the asked node alone.

@@ -5,7 +5,7 @@
 //! question nobody knows is answered with an error instead of a broken link.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use super::flows::FlowFilter;
 use super::lines::peer_line;
 use super::total::total;
 use crate::config::Setting;
+use crate::locked::locked;
 use crate::media::{EngineReport, Engines};
 
 /// How long a member may take to answer.
@@ -116,7 +117,7 @@ pub(super) struct Gather {
     pub(super) door: Arc<dyn Door>,
     pub(super) media: Arc<OnceLock<Engines>>,
     shards: usize,
-    settings: Arc<[Setting]>,
+    pub(super) settings: Arc<Mutex<Vec<Setting>>>,
 }
 
 impl Gather {
@@ -126,7 +127,7 @@ impl Gather {
             door,
             media: Arc::default(),
             shards,
-            settings: settings.into(),
+            settings: Arc::new(settings.to_vec().into()),
         }
     }
 
@@ -203,7 +204,7 @@ impl Gather {
                 Reply::Sources(shards.collect())
             }
             Question::Media(theirs) => Reply::Media(self.engines(&theirs)),
-            Question::Settings => Reply::Settings(self.settings.to_vec()),
+            Question::Settings => Reply::Settings(locked(&self.settings).clone()),
             Question::Flows(filter) => Reply::Flows(filter.of_all(self.door.connections())),
         }
     }

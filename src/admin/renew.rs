@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use super::api::{Certificate, Reloaded};
 use super::desk::Desk;
+use crate::config::Setting;
+use crate::locked::locked;
 
 /// Reads anew what can be read anew while a node runs. The error says what is wrong with it; then
 /// all stays as it was.
@@ -16,6 +18,12 @@ pub struct Renewed {
     pub users: Option<usize>,
     /// Files of applications and of the API.
     pub files: Vec<String>,
+    /// Settings that differ and hold from now on.
+    pub changed: Vec<String>,
+    /// Settings that differ and hold only after a restart.
+    pub restart: Vec<String>,
+    /// All that the node runs with now; none: as before.
+    pub settings: Option<Vec<Setting>>,
 }
 
 impl Desk {
@@ -26,13 +34,16 @@ impl Desk {
         self
     }
 
-    /// Has certificates and users read anew.
+    /// Has the configuration, certificates and users read anew. Blocks.
     ///
     /// # Errors
     /// What is wrong with one of the files; then all stay as they were.
     pub fn reload(&self) -> Result<Reloaded, String> {
         let reload = self.reload.as_ref();
         let renewed = reload.ok_or_else(|| "there is nothing to read anew here".to_owned())?()?;
+        if let Some(settings) = renewed.settings {
+            *locked(&self.gather.settings) = settings;
+        }
         let door = &self.gather.door;
         let view = door.view();
         let shown = door.stream_stats().certificates.into_iter();
@@ -42,6 +53,8 @@ impl Desk {
             certificates: shown.map(line).collect(),
             users: renewed.users,
             files: renewed.files,
+            changed: renewed.changed,
+            restart: renewed.restart,
         })
     }
 }

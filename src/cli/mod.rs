@@ -11,7 +11,7 @@
 //! | `media` | media engines; draining one |
 //! | `sources` | who sends how much; bans |
 //! | `drain`, `safe_to_stop` | taking a node out, and whether it may be stopped |
-//! | `reload` | certificates are read anew |
+//! | `reload` | configuration and certificates are read anew |
 //! | `resolve` | where requests to a URI go |
 //! | `preflight`, `config`, `pki` | before a node starts: machine, settings, certificates |
 //! | `completions`, `examples` | what shells, manuals and `--help` say |
@@ -157,7 +157,7 @@ enum Command {
     /// Make a node hand its calls over, leave the cluster and end
     #[command(after_help = examples::LEAVE)]
     Leave(Query),
-    /// Have a node read its certificates, users, secrets and API tokens anew
+    /// Have a node read its configuration, certificates, users, secrets and tokens anew
     #[command(after_help = examples::RELOAD)]
     Reload(Query),
     /// Say whether a node can be stopped, even killed, without losing an answered call

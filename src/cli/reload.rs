@@ -1,5 +1,5 @@
-//! `callring reload`: a node reads its certificates and its users anew. Connections that stand keep
-//! theirs.
+//! `callring reload`: a node reads its configuration, certificates and users anew. Calls and
+//! connections go on.
 
 use bytes::Bytes;
 use callring::admin::api::Reloaded;
@@ -22,12 +22,13 @@ pub(super) fn run(query: &Query, env: &Env) -> Outcome {
     let users = state.users.iter();
     let users = users.map(|count| format!("users with a password: {count}"));
     let files = state.files.iter().map(|file| format!("{file}: read anew"));
+    let changed = match &state.changed[..] {
+        [] => format!("{}: no setting has changed", state.name),
+        all => format!("{}: changed {}", state.name, all.join(", ")),
+    };
+    let waits = format!("only after a restart: {}", state.restart.join(", "));
+    let first = [Some(changed), (!state.restart.is_empty()).then_some(waits)];
+    let lines = first.into_iter().flatten().chain(lines);
     let lines: Vec<String> = lines.chain(users).chain(files).collect();
-    if lines.is_empty() {
-        return output::result(&format!(
-            "{} has nothing to read anew: no SIP certificates, and no users with passwords",
-            state.name
-        ));
-    }
     output::result(&lines.join("\n"))
 }

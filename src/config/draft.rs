@@ -43,6 +43,7 @@ pub(crate) struct Draft {
     pub(crate) weight: Option<Given<u64>>,
     pub(crate) shards: Option<Given<u64>>,
     pub(crate) stop_timeout_s: Option<Given<u64>>,
+    pub(crate) log_level: Option<Given<String>>,
     pub(crate) listeners: Vec<DraftListener>,
     pub(crate) cluster_listen: Option<Given<String>>,
     pub(crate) cluster_advertise: Option<Given<String>>,
@@ -173,6 +174,7 @@ impl Draft {
         self.weight = node.number("weight");
         self.shards = node.number("shards");
         self.stop_timeout_s = node.number("stop_timeout_s");
+        self.log_level = node.string("log_level");
         node.finish();
     }
 

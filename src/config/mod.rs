@@ -18,6 +18,8 @@
 //! | `users` | who has a password here |
 //! | `address` | listener and host:port syntax |
 //! | `show` | the settings that hold, and where each came from |
+//! | `logging` | what is logged |
+//! | `change` | what of a file that was read anew holds at once |
 //! | `words` | the words of choices |
 //!
 //! May read the configuration file and the node's certificates. Knows nothing of sockets, threads
@@ -26,10 +28,12 @@
 mod address;
 mod admin;
 mod app;
+mod change;
 mod check;
 mod draft;
 mod env;
 mod known;
+mod logging;
 mod media;
 mod peering;
 mod periodic;
@@ -48,6 +52,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use callring_proto::app::Apps;
 use callring_proto::cluster::policy::Replication;
 use callring_proto::cluster::view::Role;
 use siphasher::sip::SipHasher24;
@@ -56,9 +61,11 @@ pub use self::address::is_dns_label;
 pub(crate) use self::address::is_host;
 pub use self::admin::{Admin, TlsFiles};
 pub use self::app::{AppConfig, AppKind};
+pub(crate) use self::change::Change;
 use self::draft::Draft;
 pub use self::env::Env;
 pub use self::known::PeerLogin;
+pub(crate) use self::logging::targets as log_targets;
 pub use self::periodic::TaskConfig;
 pub use self::place::{Place, Problem, Problems};
 pub use self::remote::RemoteConfig;
@@ -121,6 +128,9 @@ pub struct Config {
     pub shards: Option<u16>,
     /// How long a stop may take at most.
     pub stop_timeout: Duration,
+    /// What is logged, unless the command line or the environment says: a level, or
+    /// `target=level,..`.
+    pub log_level: String,
     /// SIP listeners, at least one.
     pub sip: Vec<SipListener>,
     /// For each of them the file of authorities that sign its clients' certificates, if it has one.
@@ -239,6 +249,12 @@ impl Config {
         named.or(Some(listener.listen.ip()))
     }
 
+    /// The applications, with what lies in files.
+    pub(crate) fn apps(&self) -> Result<Apps, String> {
+        let apps = self.app.apps(self.media_address());
+        apps.map_err(|error| error.to_string())
+    }
+
     /// The listeners, with what lies in files.
     fn listeners(&self) -> Result<Vec<SipListener>, String> {
         let mut listeners = self.sip.clone();
@@ -306,10 +322,7 @@ impl Config {
             }),
             replication,
             config_hash: self.shared_hash(),
-            apps: self
-                .app
-                .apps(self.media_address())
-                .map_err(|error| error.to_string())?,
+            apps: self.apps()?,
             tasks: Tasks::builtin(),
             stop_timeout: self.stop_timeout,
         })

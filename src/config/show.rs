@@ -82,18 +82,20 @@ pub(super) fn list(
             );
         }
     }
-    let order = |setting: &Setting| {
-        let name = setting.table.strip_prefix("app.").map(str::to_owned);
-        let own = name.as_ref().map_or(&*setting.table, |_| "app");
-        let place = TABLES.iter().position(|table| *table == own);
-        (place.unwrap_or(TABLES.len()), name, setting.item)
-    };
     // Stable: within a table the order stays.
     list.0.sort_by_key(order);
     for setting in &mut list.0 {
         setting.value = harmless(&setting.key, std::mem::take(&mut setting.value));
     }
     list.0
+}
+
+/// Where a setting stands among all.
+pub(super) fn order(setting: &Setting) -> (usize, Option<String>, Option<usize>) {
+    let name = setting.table.strip_prefix("app.").map(str::to_owned);
+    let own = name.as_ref().map_or(&*setting.table, |_| "app");
+    let place = TABLES.iter().position(|table| *table == own);
+    (place.unwrap_or(TABLES.len()), name, setting.item)
 }
 
 struct List(Vec<Setting>);
@@ -157,6 +159,12 @@ fn node(list: &mut List, draft: &Draft, config: &Config) {
     list.add("node", "shards", json!(shards), &draft.shards);
     let timeout = json!(config.stop_timeout.as_secs());
     list.add("node", "stop_timeout_s", timeout, &draft.stop_timeout_s);
+    list.add(
+        "node",
+        "log_level",
+        json!(config.log_level),
+        &draft.log_level,
+    );
 }
 
 fn listeners(list: &mut List, draft: &Draft, config: &Config) {

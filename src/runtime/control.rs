@@ -50,6 +50,8 @@ pub(super) const EVENTS: usize = 1_024;
 pub(super) enum Command {
     /// Tell the members of it, then the shards; then whoever waits for that.
     Draining(bool, oneshot::Sender<()>),
+    /// The shared settings have this hash now.
+    Configured(u64),
     /// Say good-bye; then control ends.
     Leave(oneshot::Sender<()>),
 }
@@ -186,6 +188,10 @@ impl Control {
                     self.carry_out().await;
                     // Nobody may wait any more.
                     let _ = done.send(());
+                }
+                Next::Command(Some(Command::Configured(hash))) => {
+                    self.meta.config_hash = hash;
+                    self.publish_own().await;
                 }
                 Next::Seeds(seeds) => {
                     if seeds != self.seeds {

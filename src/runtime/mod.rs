@@ -18,6 +18,7 @@
 //! | `peers` | what shards and members tell each other of trunks |
 //! | `parts` | what a node is made of, out of its configuration |
 //! | `running` | a running node: how it starts, what it can be asked |
+//! | `renew` | what can be changed while it runs |
 //! | `drain` | waiting for a node to own nothing |
 //! | `shutdown` | the order in which things end |
 //! | `task_runner` | durable tasks |
@@ -42,6 +43,7 @@ mod parts;
 mod peers;
 mod pktinfo;
 mod quic;
+mod renew;
 mod running;
 mod shard_loop;
 mod shutdown;

@@ -9,12 +9,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_proto::app::Users;
 use callring_proto::base::ids::{MemberId, NodeId};
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::membership::NAME_BYTES_MAX;
 use callring_proto::cluster::view::View;
-use callring_proto::io::Input;
 use callring_proto::shard::{Listener, Scope, Shard, ShardConfig};
 use callring_proto::sip::locator::Sealer;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -40,9 +38,7 @@ use super::thread::ShardThread;
 use super::twins::{Twin, Twins};
 use super::{FabricError, shutdown};
 use crate::memory::Memory;
-use crate::node::{
-    AdminService, NodeConfig, NotRevoked, Revoked, SipCertificate, SipLimits, StartError,
-};
+use crate::node::{AdminService, NodeConfig, NotRevoked, Revoked, SipLimits, StartError};
 
 /// How long a start waits for the members that a seed promises.
 const COMPANY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,9 +56,9 @@ pub(crate) struct Running {
     counters: Arc<NodeCounters>,
     tally: Arc<Tally>,
     /// What phones and peers are shown.
-    certificates: Arc<Certificates>,
+    pub(super) certificates: Arc<Certificates>,
     /// What all connections have in common; none before the shards start.
-    hall: OnceLock<Arc<Hall>>,
+    pub(super) hall: OnceLock<Arc<Hall>>,
     /// Connections of phones; none before all else has started.
     pub(super) streams: OnceLock<Streams>,
     twins: Arc<Twins>,
@@ -263,19 +259,6 @@ impl Running {
         StreamStats {
             certificates: self.certificates.expiries(),
             ..self.tally.show()
-        }
-    }
-
-    pub(crate) fn renew_certificates(&self, all: &[SipCertificate]) -> Result<(), StartError> {
-        self.certificates.renew(all)
-    }
-
-    pub(crate) async fn renew_users(&self, users: Users) {
-        let users = Arc::new(users);
-        for port in self.ports.iter() {
-            let input = LocalInput::Input(Input::Users(Arc::clone(&users)));
-            // An error: the shard has ended, and asks nobody any more.
-            let _ = port.local.send(input).await;
         }
     }
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
+use callring_proto::app::Apps;
 use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::{MemberId, NodeId};
 use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
@@ -95,6 +96,8 @@ pub(crate) trait Machine {
     }
     /// The ends of calls are wanted.
     fn tell_ends(&mut self) {}
+    /// Other routes, peers and shares hold from now on.
+    fn renew(&mut self, _apps: Apps, _now: Instant) {}
 }
 
 impl Machine for Shard {
@@ -127,6 +130,9 @@ impl Machine for Shard {
     }
     fn tell_ends(&mut self) {
         self.tell_ends();
+    }
+    fn renew(&mut self, apps: Apps, now: Instant) {
+        self.renew(apps, now);
     }
 }
 
@@ -161,6 +167,8 @@ pub(crate) enum LocalInput {
     Input(Input),
     /// A question and where its answer goes.
     Ask(Ask, oneshot::Sender<Answer>),
+    /// The applications from now on, and who waits until they are.
+    Renew(Box<Apps>, oneshot::Sender<()>),
     /// The end.
     Stop,
 }

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::remote::Remotes;
+use super::renew::Source;
 use super::settings::Settings;
 use super::{Own, log, manager, renew};
 use crate::admin::{About, Access, Desk, serve};
@@ -44,7 +45,12 @@ pub(super) fn run(args: &NodeArgs, own: Option<Own>, env: &Env) -> Outcome {
     if own.is_some() {
         no_other_app(&settings)?;
     }
-    start_log(args, env)?;
+    let source = Source {
+        settings: args.settings.clone(),
+        env: env.clone(),
+        level: start_log(args, env, &config)?,
+        has_rules: own.is_none(),
+    };
     for warning in &config.warnings {
         warn!("{warning}");
     }
@@ -58,13 +64,14 @@ pub(super) fn run(args: &NodeArgs, own: Option<Own>, env: &Env) -> Outcome {
         .thread_name("control")
         .build()
         .map_err(|error| format!("this node can't start its threads: {error}"))?;
-    let outcome = runtime.block_on(live(config, settings, (identity, access), own));
+    let outcome = runtime.block_on(live((source, config, settings), (identity, access), own));
     // What still runs is not waited for: the node has been shut down, or a second signal came.
     runtime.shutdown_background();
     outcome
 }
 
-fn start_log(args: &NodeArgs, env: &Env) -> Outcome {
+/// What changes its level, if that is the file's to say.
+fn start_log(args: &NodeArgs, env: &Env, config: &Config) -> Result<Option<log::Level>, String> {
     let format = match (args.log_format, env.get("CALLRING_LOG_FORMAT")) {
         (Some(format), _) => format,
         (None, None) => log::Format::default(),
@@ -75,7 +82,8 @@ fn start_log(args: &NodeArgs, env: &Env) -> Outcome {
         .log_level
         .as_deref()
         .or_else(|| env.get("CALLRING_LOG"));
-    log::init(level.unwrap_or("info"), format)
+    let started = log::init(level.unwrap_or(&config.log_level), format)?;
+    Ok(level.is_none().then_some(started))
 }
 
 fn identity(config: &Config, env: &Env) -> Result<Option<Identity>, String> {
@@ -115,8 +123,7 @@ fn no_other_app(settings: &[Setting]) -> Outcome {
 
 /// A node's life, from its sockets to its end.
 async fn live(
-    config: Config,
-    settings: Vec<Setting>,
+    (source, config, settings): (Source, Config, Vec<Setting>),
     (identity, access): (Option<Identity>, Access),
     own: Option<Own>,
 ) -> Outcome {
@@ -136,7 +143,7 @@ async fn live(
         shards: usize::from(node_config.shards),
         version: env!("CARGO_PKG_VERSION").into(),
         stop_timeout: config.stop_timeout,
-        settings,
+        settings: settings.clone(),
     };
     let node = tokio::select! {
         started = Node::start(node_config) => started.map_err(|error| error.to_string())?,
@@ -144,9 +151,9 @@ async fn live(
     };
     let limit_s = config.stop_timeout.as_secs();
     let api_url = remotes.serve(&node);
-    let (reload, renewing) = renew::begin(&node, config, remotes, stop.hangup.take());
-    let desk = Desk::open(&node, about).reloading(reload);
-    let desk = desk.exchanging(&node, exchange);
+    let desk = Desk::open(&node, about).exchanging(&node, exchange);
+    let (running, hangup) = ((source, (config, settings)), stop.hangup.take());
+    let (desk, renewing) = renew::begin((&node, desk), running, remotes, hangup);
     let _watching = desk.watch_media(engines, &node);
     let (stopping, stopped) = watch::channel(());
     let serving = tokio::spawn(serve(admin, desk, access, ended(stopped)));

@@ -2,21 +2,29 @@
 //!
 //! Each place in the code writes a few lines at a time at most (`flood`), and what leaves is one
 //! harmless line whatever was put into it (`line`).
-//!
-//! A bare level means callring's own events; the libraries beneath speak only to warn. A filter in
-//! the form `target=level,..` means what it says.
 
 mod flood;
 mod line;
 
-use std::str::FromStr as _;
-
-use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::Registry;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::reload::{Handle, Layer};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use self::flood::{Flood, WINDOW};
 use self::line::Lines;
+use crate::config::log_targets as targets;
+
+/// What is logged can be changed by this.
+pub(crate) struct Level(Handle<Targets, Registry>);
+
+impl Level {
+    pub(crate) fn set(&self, filter: &str) -> Result<(), String> {
+        let done = self.0.reload(targets(filter)?);
+        done.map_err(|error| error.to_string())
+    }
+}
 
 /// The shape of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -29,8 +37,8 @@ pub(crate) enum Format {
 }
 
 /// Starts logging. `filter` is a level or a list of `target=level`.
-pub(crate) fn init(filter: &str, format: Format) -> Result<(), String> {
-    let targets = targets(filter)?;
+pub(crate) fn init(filter: &str, format: Format) -> Result<Level, String> {
+    let (targets, level) = Layer::new(targets(filter)?);
     let registry = tracing_subscriber::registry().with(targets);
     let cuts = format == Format::Text;
     let to = move || Lines {
@@ -53,22 +61,8 @@ pub(crate) fn init(filter: &str, format: Format) -> Result<(), String> {
     };
     let thread = std::thread::Builder::new().name("log".into()).spawn(turns);
     thread
-        .map(drop)
+        .map(|_| Level(level))
         .map_err(|error| format!("the log can't be started: {error}"))
-}
-
-fn targets(filter: &str) -> Result<Targets, String> {
-    if let Ok(level) = LevelFilter::from_str(filter) {
-        let others = level.min(LevelFilter::WARN);
-        let ours = ["callring", "callring_proto"].map(|target| (target, level));
-        return Ok(Targets::new().with_default(others).with_targets(ours));
-    }
-    Targets::from_str(filter).map_err(|_| {
-        format!(
-            "\"{}\" is no log level: error, warn, info, debug, trace, off, or target=level,..",
-            filter.escape_debug()
-        )
-    })
 }
 
 #[cfg(test)]
@@ -91,7 +85,7 @@ mod tests {
         let list = targets("quinn=trace,error").unwrap();
         assert!(list.would_enable("quinn", &Level::TRACE));
         assert!(!list.would_enable("callring", &Level::WARN));
-        assert!(targets("loud=very").is_err());
+        assert!(targets("loud=very").is_err() && targets("degub").is_err());
     }
 
     /// What a test has written.

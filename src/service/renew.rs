@@ -1,98 +1,173 @@
-//! Certificates of SIP domains are renewed every few weeks, users come and go, and calls last: both
-//! are read anew while the node runs, on SIGHUP, when their files have changed, and when somebody
-//! says so.
+//! Certificates are renewed every few weeks, users come and go, routes change, and calls last: all
+//! are read anew while the node runs, on SIGHUP and when somebody says so. Files that programs
+//! write are also read when they have changed; the configuration, which somebody may be editing, is
+//! not.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use callring_proto::app::Users;
+use tokio::runtime::Handle;
 use tokio::signal::unix::Signal;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, spawn_blocking};
 use tracing::{info, warn};
 
+use super::log::Level;
 use super::remote::{self, Remotes};
-use crate::Node;
-use crate::admin::{Reload, Renewed};
-use crate::config::{Config, UsersFile, certificate_files};
+use super::settings::Settings;
+use crate::admin::{Desk, Renewed};
+use crate::config::{Change, Config, Env, Setting, UsersFile, certificate_files};
+use crate::locked::locked;
+use crate::{Node, files};
 
 /// How often the files are looked at.
 const LOOK: Duration = Duration::from_secs(30);
 
-/// Begins with it. What has them read anew, and what ends that.
-pub(super) fn begin(
-    node: &Node,
-    config: Config,
-    remotes: Remotes,
-    hangup: Option<Signal>,
-) -> (Reload, AbortHandle) {
-    let config = Arc::new(config);
-    let reload = by(node, config.clone(), remotes);
-    let watching = tokio::spawn(watch(reload.clone(), config, hangup));
-    (reload, watching.abort_handle())
+/// Where a node's configuration comes from.
+pub(super) struct Source {
+    pub(super) settings: Settings,
+    pub(super) env: Env,
+    /// None: the command line or the environment says what is logged.
+    pub(super) level: Option<Level>,
+    /// The applications are those of the configuration, not the program's own.
+    pub(super) has_rules: bool,
 }
 
-/// Reads them, and has the node show them.
-fn by(node: &Node, config: Arc<Config>, remotes: Remotes) -> Reload {
-    let node = node.clone();
-    Arc::new(move || {
-        // All are read before anything is changed.
+struct Renewer {
+    node: Node,
+    source: Source,
+    remotes: Remotes,
+    runtime: Handle,
+    /// What the node runs with. Held for the whole of a reload: one at a time.
+    running: Mutex<(Config, Vec<Setting>)>,
+}
+
+/// Begins with it. The desk that can have all read anew, and what ends the rest.
+pub(super) fn begin(
+    (node, desk): (&Node, Desk),
+    (source, running): (Source, (Config, Vec<Setting>)),
+    remotes: Remotes,
+    hangup: Option<Signal>,
+) -> (Desk, AbortHandle) {
+    let renewer = Arc::new(Renewer {
+        node: node.clone(),
+        source,
+        remotes,
+        runtime: Handle::current(),
+        running: Mutex::new(running),
+    });
+    let all = renewer.clone();
+    let desk = desk.reloading(Arc::new(move || all.all()));
+    let watching = tokio::spawn(watch(renewer, desk.clone(), hangup));
+    (desk, watching.abort_handle())
+}
+
+// These block. All is read before anything is changed.
+impl Renewer {
+    /// The configuration, and the files that it names.
+    fn all(&self) -> Result<Renewed, String> {
+        let (source, mut running) = (&self.source, locked(&self.running));
+        let read = match source.settings.can_be_read_anew(&source.env) {
+            true => source.settings.load_shown(&source.env)?,
+            false => running.clone(),
+        };
+        let change = Change::between((&running.0, &running.1), read, source.has_rules);
+        let Change { config, .. } = &change;
+        let apps = source.has_rules.then(|| config.apps()).transpose()?;
+        let renewed = self.files(config)?;
+        if let Some(apps) = apps {
+            let renewing = self.node.renew_apps(apps, config.shared_hash());
+            self.runtime.block_on(renewing);
+        }
+        let mut limits = config.limits;
+        limits.connections = files::make_room(limits.connections);
+        self.node.renew_limits(limits);
+        if let Some(level) = &source.level {
+            level.set(&config.log_level)?;
+        }
+        let (changed, restart) = (change.changed.join(", "), change.restart.join(", "));
+        info!(changed, "the configuration was read anew");
+        if !restart.is_empty() {
+            warn!(restart, "some settings hold only after a restart");
+        }
+        *running = (change.config, change.settings);
+        Ok(Renewed {
+            changed: change.changed,
+            restart: change.restart,
+            settings: Some(running.1.clone()),
+            ..renewed
+        })
+    }
+
+    /// Certificates, users, secrets and tokens.
+    fn files(&self, config: &Config) -> Result<Renewed, String> {
         let certificates = config.certificates()?;
-        let file = config
-            .app
-            .users
-            .as_ref()
-            .filter(|users| users.path.is_some());
+        let file = config.app.users.as_ref();
+        let file = file.filter(|users| users.path.is_some());
         let users = file.map(UsersFile::read).transpose();
         let users = users.map_err(|error| error.to_string())?;
         if users.as_ref().is_some_and(|users| users.count() == 0) {
             // Somebody writes it just now, most likely.
             return Err("the file of users names nobody".to_owned());
         }
-        let renew_remotes = remotes
-            .read(&config)
+        let renew_remotes = (self.remotes.read(config))
             .map_err(|why| format!("{why}; all tokens and secrets hold as before"))?;
-        let shown = node.renew_certificates(&certificates);
+        let shown = self.node.renew_certificates(&certificates);
         shown.map_err(|error| error.to_string())?;
         renew_remotes();
-        let files = remote::files(&config).map(|file| file.display().to_string());
+        let files = remote::files(config).map(|file| file.display().to_string());
         let renewed = Renewed {
             files: files.collect(),
             users: users.as_ref().map(Users::count),
+            ..Renewed::default()
         };
         if let Some(users) = users {
-            let node = node.clone();
-            tokio::spawn(async move { node.renew_users(users).await });
+            self.runtime.block_on(self.node.renew_users(users));
         }
         Ok(renewed)
-    })
-}
+    }
 
-/// Does so whenever there is a reason to, for as long as it is polled.
-async fn watch(reload: Reload, config: Arc<Config>, mut hangup: Option<Signal>) {
-    let mut known = changed(&config);
-    loop {
-        let asked = async {
-            match &mut hangup {
-                Some(hangup) => hangup.recv().await,
-                None => std::future::pending().await,
-            }
-        };
-        let is_asked = tokio::select! {
-            _ = asked => true,
-            () = tokio::time::sleep(LOOK) => false,
-        };
-        let now = changed(&config);
-        if !is_asked && now == known {
-            continue;
+    /// Reads those if one of them is younger than `known` says.
+    fn look(&self, known: &mut Option<Vec<Option<SystemTime>>>) {
+        let running = locked(&self.running);
+        let now = changed(&running.0);
+        if known.replace(now.clone()).is_none_or(|known| known == now) {
+            return;
         }
-        known = now;
-        match reload() {
+        match self.files(&running.0) {
             Ok(_) => info!("certificates, secrets and users were read anew"),
             Err(why) => warn!(
                 why,
                 "certificates, secrets and users stay as they were: a new file is of no use"
             ),
         }
+    }
+}
+
+/// Does so whenever there is a reason to, for as long as it is polled.
+async fn watch(renewer: Arc<Renewer>, desk: Desk, mut hangup: Option<Signal>) {
+    let (mut known, mut is_asked) = (None, false);
+    loop {
+        let (renewer, desk) = (renewer.clone(), desk.clone());
+        let looked = spawn_blocking(move || {
+            if !is_asked {
+                renewer.look(&mut known);
+            } else if let Err(why) = desk.reload() {
+                warn!(why, "all stays as it was: what was read anew is of no use");
+            }
+            known
+        });
+        known = looked.await.unwrap_or_default();
+        let asked = async {
+            match &mut hangup {
+                Some(hangup) => hangup.recv().await,
+                None => std::future::pending().await,
+            }
+        };
+        is_asked = tokio::select! {
+            _ = asked => true,
+            () = tokio::time::sleep(LOOK) => false,
+        };
     }
 }
 

@@ -98,6 +98,13 @@ impl Settings {
         both.map_err(|problems| problems.to_string())
     }
 
+    /// Whether the configuration comes from a file that can be read once more: no pipe.
+    pub(super) fn can_be_read_anew(&self, env: &Env) -> bool {
+        let file = self.config.as_deref().or(env.get("CALLRING_CONFIG"));
+        let is_pipe = |file: &str| std::fs::metadata(file).is_ok_and(|data| !data.is_file());
+        file.is_some_and(|file| file != "-" && !is_pipe(file))
+    }
+
     fn file<'a>(&'a self, env: &'a Env) -> Result<(Option<&'a str>, Option<String>), String> {
         let from_env = || env.get("CALLRING_CONFIG");
         let file = self.config.as_deref().or_else(from_env);

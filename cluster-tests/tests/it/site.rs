@@ -71,6 +71,11 @@ fn phones_on_ipv6_and_on_slow_lines_keep_their_calls() {
 }
 
 #[test]
+fn the_configuration_is_read_anew_under_calls() {
+    play(&["reload-"]);
+}
+
+#[test]
 fn a_bye_waits_for_linphone_at_a_virtual_address() {
     play(&["c2-linphone"]);
 }

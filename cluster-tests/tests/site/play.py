@@ -24,6 +24,7 @@ import crowds
 import deaths
 import delays
 import recipes
+import reloads
 import screens
 import sounds
 import targets
@@ -36,6 +37,7 @@ SCENES.update(sounds.SCENES)
 SCENES.update(screens.SCENES)
 SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)
+SCENES.update(reloads.SCENES)
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 

@@ -5,7 +5,9 @@
 //! its peers in its record, and those of others are what the living say of themselves. It does not
 //! know who they are, nor how an address is asked.
 
-use std::collections::VecDeque;
+mod count;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 
 use super::Source;
@@ -39,6 +41,8 @@ pub enum Full {
 #[derive(Clone, Debug)]
 pub struct Books {
     peers: Vec<Book>,
+    /// Calls of peers that have no rules here, or none any more: they may get some.
+    unlisted: BTreeMap<String, u32>,
     told: PeersNews,
     told_at: Instant,
     next_tell: Option<Instant>,
@@ -190,7 +194,8 @@ impl Book {
 
     /// Who does not ask goes by the last word of whoever does.
     fn believe(&mut self) {
-        if let Some(down) = self.news.down.as_ref().filter(|_| !self.asks) {
+        let believes = !self.asks && self.rules.options_interval.is_some();
+        if let Some(down) = self.news.down.as_ref().filter(|_| believes) {
             self.down.clone_from(down);
         }
     }
@@ -243,6 +248,7 @@ impl Books {
     pub fn new(rules: Vec<PeerRules>) -> Self {
         Self {
             peers: rules.into_iter().map(Book::new).collect(),
+            unlisted: BTreeMap::new(),
             told: PeersNews::new(),
             told_at: Instant::from_nanos(0),
             next_tell: None,
@@ -410,21 +416,6 @@ impl Books {
         book.begun.push_back(now);
         while book.begun.len() > limit as usize {
             book.begun.pop_front();
-        }
-    }
-
-    /// A call with it runs here from now on.
-    pub fn begin(&mut self, peer: &str, now: Instant) {
-        if let Some(book) = self.book(peer, now) {
-            book.calls = book.calls.saturating_add(1);
-        }
-    }
-
-    /// A call with it runs here no more.
-    pub fn end(&mut self, peer: &str, now: Instant) {
-        if let Some(book) = self.book(peer, now) {
-            debug_assert!(book.calls > 0, "{peer}: what ends has begun");
-            book.calls = book.calls.saturating_sub(1);
         }
     }
 

@@ -12,6 +12,7 @@
 //! | `desk` | | | the same for what is asked from outside |
 //! | `once` | | | the same for orders with an id |
 //! | `outbid` | | | the same for the legs of a history that has lost |
+//! | `renew` | | | the same for a configuration that was read anew |
 //! | `ground` | members, seals, the cluster room, outputs | | names, the gate, ways out |
 //! | `policy` | | | the table of which output waits for what; nothing else |
 //! | `front` | | ground, farewells; reads calls | whose message it is |
@@ -82,6 +83,7 @@ mod periodic;
 pub mod policy;
 mod probe;
 mod registrar;
+mod renew;
 mod run;
 mod streams;
 mod tasks;

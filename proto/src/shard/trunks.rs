@@ -80,6 +80,22 @@ impl Trunks {
         Self(trunks.collect())
     }
 
+    /// The books have other peers. `place`: where one is now that is registered with as before.
+    /// Others are registered with anew, or their registration runs out.
+    pub(super) fn renew(
+        &mut self,
+        (ground, books): (&Ground, &Books),
+        place: impl Fn(usize) -> Option<usize>,
+    ) {
+        for before in std::mem::replace(self, Self::new(ground, books)).0 {
+            let peer = place(before.peer);
+            if let Some(trunk) = self.0.iter_mut().find(|one| Some(one.peer) == peer) {
+                let peer = trunk.peer;
+                *trunk = Trunk { peer, ..before };
+            }
+        }
+    }
+
     /// The members have changed, and with them who registers where.
     pub(super) fn share(&mut self, ground: &mut Ground, books: &Books, now: Instant) {
         for trunk in &mut self.0 {

@@ -25,7 +25,11 @@ struct Name {
 }
 
 /// All of one shard.
-pub(super) struct Whereabouts(Vec<Name>);
+pub(super) struct Whereabouts {
+    names: Vec<Name>,
+    /// The number by which the first is asked for: what is found for a name of before fits none.
+    first: usize,
+}
 
 impl Whereabouts {
     /// What there is to look up.
@@ -41,16 +45,22 @@ impl Whereabouts {
                 lost: false,
             }));
         }
-        Self(names)
+        Self { names, first: 0 }
+    }
+
+    /// The books have other peers.
+    pub(super) fn renew(&mut self, books: &Books) {
+        self.first += self.names.len();
+        self.names = Self::new(books).names;
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.0.iter().map(|name| name.due).min()
+        self.names.iter().map(|name| name.due).min()
     }
 
     /// Looks up what is due.
     pub(super) fn look(&mut self, ground: &mut Ground, now: Instant) {
-        for (at, name) in self.0.iter_mut().enumerate() {
+        for (at, name) in (self.first..).zip(&mut self.names) {
             if name.due <= now {
                 name.due = now + EVERY;
                 let seeker = Seeker::Peers(at);
@@ -61,7 +71,8 @@ impl Whereabouts {
 
     /// A name leads there, or nowhere; then what was known of it still counts.
     pub(super) fn on_found(&mut self, books: &mut Books, at: usize, found: Found, now: Instant) {
-        let Some(name) = self.0.get_mut(at) else {
+        let place = at.checked_sub(self.first);
+        let Some(name) = place.and_then(|place| self.names.get_mut(place)) else {
             return;
         };
         let uri = &name.uri;

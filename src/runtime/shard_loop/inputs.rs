@@ -15,6 +15,7 @@ use super::{
     Loop, Machine, OVERLOADED_AFTER, STILL_OVERLOADED_AFTER, STREAMS_PER_TURN, SipSocket,
     StreamInput,
 };
+use crate::memory::Memory;
 
 impl<M: Machine> Loop<M> {
     /// This process has stood still: what waits at its sockets is of another time. Whoever still
@@ -42,6 +43,11 @@ impl<M: Machine> Loop<M> {
                     let ask = self.next_ask;
                     self.asks.insert(ask, reply);
                     self.machine.handle(now, Input::Ask { ask, request });
+                }
+                LocalInput::Renew(apps, done) => {
+                    self.memory = Memory::new(apps.granted().and_then(|one| one.memory_mb));
+                    self.machine.renew(*apps, now);
+                    let _ = done.send(()); // nobody may wait any more
                 }
                 LocalInput::Stop => self.stopping = true,
             }

@@ -20,12 +20,12 @@ const SERVED: Duration = Duration::from_secs(30);
 
 /// The books on all connections of a node.
 pub(super) struct Admission {
-    limits: SipLimits,
     books: Mutex<Books>,
 }
 
 #[derive(Default)]
 struct Books {
+    limits: SipLimits,
     open: usize,
     /// Who has proven nothing, the oldest first.
     strangers: BTreeMap<u64, Arc<Ending>>,
@@ -57,10 +57,16 @@ pub(super) struct Place {
 
 impl Admission {
     pub(super) fn new(limits: SipLimits) -> Self {
-        Self {
+        let books = Mutex::new(Books {
             limits,
-            books: Mutex::default(),
-        }
+            ..Books::default()
+        });
+        Self { books }
+    }
+
+    /// Nobody has to go for that. A source that is connected keeps its number of places.
+    pub(super) fn limit(&self, limits: SipLimits) {
+        self.books().limits = limits;
     }
 
     fn books(&self) -> MutexGuard<'_, Books> {
@@ -72,7 +78,8 @@ impl Admission {
     pub(super) fn enter(self: &Arc<Self>, from: IpAddr) -> Option<Place> {
         let address = Net::source(from);
         let mut books = self.books();
-        if books.open >= self.limits.connections {
+        let limits = books.limits;
+        if books.open >= limits.connections {
             let (_, oldest) = books.strangers.pop_first()?;
             oldest.end(FlowEnd::Ours);
         }
@@ -83,7 +90,7 @@ impl Admission {
         books.strangers.insert(number, ending.clone());
         let new = || {
             Arc::new(Source {
-                served: Arc::new(Semaphore::new(self.limits.connections_per_source)),
+                served: Arc::new(Semaphore::new(limits.connections_per_source)),
                 waiting: AtomicUsize::new(0),
                 wanted: Notify::new(),
                 open: AtomicUsize::new(0),

@@ -123,6 +123,11 @@ impl Hall {
         }
     }
 
+    /// So many connections there may be from now on.
+    pub(crate) fn limit(&self, limits: SipLimits) {
+        self.admission.limit(limits);
+    }
+
     /// The connections that stand.
     pub(crate) fn show(&self) -> Vec<Standing> {
         self.standing.show(self.clock.now())

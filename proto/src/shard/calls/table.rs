@@ -54,6 +54,13 @@ pub(in crate::shard) struct Entries {
 }
 
 impl Calls {
+    /// Caps have become small, or are so no more.
+    pub(in crate::shard) fn count_with(&mut self, siblings: Option<Box<Siblings>>) {
+        if siblings.is_some() != self.siblings.is_some() {
+            self.siblings = siblings;
+        }
+    }
+
     pub(in crate::shard) fn new(
         hasher: KeyedState,
         sealer: &Sealer,

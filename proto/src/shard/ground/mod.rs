@@ -185,6 +185,15 @@ impl Ground {
         &self.apps
     }
 
+    pub(super) fn renew(&mut self, apps: Apps) {
+        self.apps = apps;
+    }
+
+    /// How many the node has.
+    pub(super) fn shards(&self) -> u16 {
+        self.shards
+    }
+
     pub(super) fn policy(&self) -> &Replication {
         &self.policy
     }

@@ -1,0 +1,43 @@
+//! Other routes, peers and shares for a shard that runs. Calls that stand go on as they are: they
+//! name their application and their peers, and hold nothing of the rules.
+
+use std::net::Ipv4Addr;
+
+use super::Shard;
+use super::calls::Siblings;
+use super::options::Watches;
+use crate::app::{Apps, PeerRules, Source};
+use crate::base::time::Instant;
+
+impl Shard {
+    /// These are the applications from now on. They have to know every name that those before did,
+    /// and the same periodic tasks and registrar.
+    pub fn renew(&mut self, apps: Apps, now: Instant) {
+        let account = |apps: &Apps, rules: PeerRules| {
+            let source = Source {
+                peer: Some(&rules.name),
+                ..Source::from(std::net::IpAddr::from(Ipv4Addr::UNSPECIFIED))
+            };
+            let login = apps.login(source);
+            let way = (rules.addresses, rules.names, rules.identity, rules.single);
+            (rules.name, rules.register, login, way)
+        };
+        let accounts = |apps: &Apps| -> Vec<_> {
+            let peers = apps.peers().into_iter();
+            peers.map(|rules| account(apps, rules)).collect()
+        };
+        let (before, after) = (accounts(self.ground.apps()), accounts(&apps));
+        let place = |place: usize| after.iter().position(|one| before.get(place) == Some(one));
+        let seat = (self.ground.shard(), self.ground.shards());
+        let shares = apps.granted();
+        let siblings = shares.and_then(|shares| Siblings::new(shares, seat.0, seat.1));
+        self.calls.count_with(siblings);
+        self.books.renew(apps.peers(), now);
+        self.ground.renew(apps);
+        self.ground.follow_singles(&self.books);
+        self.whereabouts.renew(&self.books);
+        self.duties.watches = Watches::default();
+        self.duties.trunks.renew((&self.ground, &self.books), place);
+        self.duties.share(&mut self.ground, &mut self.books, now);
+    }
+}

@@ -1,0 +1,36 @@
+//! What can be changed while a node runs. No call and no connection ends for it.
+
+use callring_proto::app::{Apps, Users};
+
+use super::{Node, SipCertificate, SipLimits, StartError};
+
+impl Node {
+    /// Shows these certificates from now on, to phones and to peers. Connections that stand keep
+    /// theirs.
+    ///
+    /// # Errors
+    /// [`StartError::Certificate`] if one of them can't be used or has expired: then the ones of
+    /// before stay.
+    pub fn renew_certificates(&self, all: &[SipCertificate]) -> Result<(), StartError> {
+        self.running.renew_certificates(all)
+    }
+
+    /// These users have passwords here from now on, in the place of those that
+    /// [`Apps::users`] began with. Calls that stand go on.
+    pub async fn renew_users(&self, users: Users) {
+        self.running.renew_users(users).await;
+    }
+
+    /// So many connections there may be from now on. `move_rate` stays as it was.
+    pub fn renew_limits(&self, limits: SipLimits) {
+        self.running.renew_limits(limits);
+    }
+
+    /// These applications serve from now on, with their routes, peers and shares; members are told
+    /// `config_hash`. Returns when every shard has them. Each name that served before has to be
+    /// among them, for calls keep their application. Users, the registrar and periodic tasks have
+    /// to be as the node began with them.
+    pub async fn renew_apps(&self, apps: Apps, config_hash: u64) {
+        self.running.renew_apps(apps, config_hash).await;
+    }
+}
