@@ -41,7 +41,7 @@ async def choked(site):
     for number in range(12):
         letter = eve.dial("sip:alice@example.com")
         letter.number = 1
-        eve.send(letter.write("MESSAGE", f"z9hG4bK{number}", body="x" * 60_000), None)
+        eve.send(letter.write("MESSAGE", f"z9hG4bK{number}", body="x" * 60_000).replace(b"application/sdp", b"text/plain"), None)
     await until("MESSAGEs are held back", lambda: n1.metric('sip_rejected_total{reason="choked"}'))
     info = beside(call.does("INFO"))
     phone.writer.transport.resume_reading()

@@ -8,7 +8,7 @@ from agent import Agent
 from hosts import FAR, HERE, until, written
 
 PEER = f'[[peer]]\nname = "pbx"\nsources = ["{HERE}"]\nmax_calls = 9\n'
-TRUNK = '[[peer]]\nname = "carrier"\naddress = ["10.9.0.7:5060"]\nregister = "sip:one@10.9.0.7"\n'
+TRUNK = '[[peer]]\nname = "carrier"\nsources = ["10.9.0.7"]\naddress = ["10.9.0.7:5060"]\nregister = "sip:one@10.9.0.7"\n'
 
 
 def edit(node, old, new):
@@ -81,7 +81,7 @@ async def trunks(site):
         return 200, [f"Contact: {request.all('Contact')[0]}", "Expires: 600"]
 
     async def stands():
-        return [row["state"] for row in await node.rows("duties") or []] == ["ok"]
+        return [row["state"] for row in await node.rows("duties") or []] == ["done"]
 
     carrier.objection = grant
     await reload(node, ("# peers\n", "# peers\n" + TRUNK))
