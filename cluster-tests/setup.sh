@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs what the real-process tests need beyond Rust and a C compiler: programs that others wrote
 # (SIPp, the client under load; the softphones baresip, linphone and PJSIP's; Chromium for JsSIP, a phone
-# in a page; the proxy Kamailio; the probes sipsak and SIPVicious; the DNS server dnsmasq; fail2ban; rtpengine), nftables,
+# in a page; the proxy Kamailio; the probes sipsak and SIPVicious; the DNS server dnsmasq; fail2ban; rtpengine; Redis), nftables,
 # iproute2 and util-linux (`unshare`), for the network that a test cuts. Debian and Ubuntu. Does nothing
 # where all of it is there. With the argument `sipjs` also SIP.js, for some scenes that are run by hand.
 set -eu
@@ -23,6 +23,7 @@ need prometheus prometheus
 need nft nftables
 need fail2ban-regex fail2ban
 need rtpengine rtpengine-daemon
+need redis-server redis-server
 need ip iproute2
 need unshare util-linux
 /usr/bin/python3 -c 'import jsonschema' 2>/dev/null || missing="$missing python3-jsonschema"
@@ -66,6 +67,9 @@ if [ -n "$missing" ]; then
     esac
     case $missing in
     *rtpengine*) as_root systemctl disable --now rtpengine-daemon >/dev/null 2>&1 || true ;;
+    esac
+    case $missing in
+    *redis*) as_root systemctl disable --now redis-server >/dev/null 2>&1 || true ;;
     esac
     case $missing in
     *prometheus*) as_root systemctl disable --now prometheus >/dev/null 2>&1 || true ;;

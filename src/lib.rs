@@ -47,6 +47,7 @@ mod pipe;
 pub mod pki;
 mod runtime;
 mod shown;
+pub mod store;
 pub mod tasks;
 mod together;
 

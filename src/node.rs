@@ -58,6 +58,8 @@ pub struct NodeConfig {
     pub shards: u16,
     /// Replication policy.
     pub replication: Replication,
+    /// Where a member of a cluster keeps its records too, for when all are down at once.
+    pub store: Option<crate::store::Keeping>,
     /// Hash of the configuration that has to be the same at every member; shown, never acted on.
     pub config_hash: u64,
     /// The applications.
@@ -85,6 +87,7 @@ impl NodeConfig {
             cluster: None,
             shards: 1,
             replication: Replication::default(),
+            store: None,
             config_hash: 0,
             apps: app.into(),
             tasks: Tasks::builtin(),

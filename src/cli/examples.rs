@@ -58,7 +58,7 @@ Examples:
 
 pub(super) const RELOAD: &str = "\
 Examples:
-  callring reload                                  # after routes were edited, or a certificate renewed
+  callring reload                                  # after routes or certificates have changed
   callring reload --json | jq '.certificates[].expires_in_s'
 
 A node does the same by itself when the files change, and on SIGHUP.";

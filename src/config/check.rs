@@ -60,6 +60,7 @@ pub(super) fn check(draft: &Draft, problems: Vec<Problem>) -> Result<Config, Pro
         api: draft.api.api(&name, pki, &mut judge.problems),
         name,
         zone: judge.zone(draft.zone.as_ref()),
+        store: super::store::judge(draft, &mut judge.problems),
         log_level: super::logging::judge(draft, &mut judge.problems),
         weight: judge.number(draft.weight.as_ref(), 0, WEIGHT_MAX, 100),
         role: judge.role(draft.role.as_ref(), draft.pki.is_some()),
@@ -390,6 +391,7 @@ impl Judge {
             ("none", AckPolicy::None),
             ("one", AckPolicy::One),
             ("all", AckPolicy::All),
+            ("disk", AckPolicy::One),
         ];
         let alone = [
             ("serve", AlonePolicy::Serve),

@@ -56,6 +56,9 @@ pub(crate) struct Draft {
     pub(crate) when: Option<Given<String>>,
     pub(crate) app_data: Option<Given<bool>>,
     pub(crate) silence_ms: Option<Given<u64>>,
+    pub(crate) disk: Option<Given<String>>,
+    pub(crate) redis: Option<Given<String>>,
+    pub(crate) store_wait_s: Option<Given<u64>>,
     pub(crate) alone: Option<Given<String>>,
     pub(crate) merged: Option<Given<String>>,
     pub(crate) flow_wait_s: Option<Given<u64>>,
@@ -222,6 +225,9 @@ impl Draft {
         self.app_data = replication.boolean("app_data");
         self.silence_ms = replication.number("silence_ms");
         self.alone = replication.string("alone");
+        self.disk = replication.string("disk");
+        self.redis = replication.string("redis");
+        self.store_wait_s = replication.number("store_wait_s");
         replication.finish();
     }
 

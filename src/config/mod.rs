@@ -18,6 +18,7 @@
 //! | `users` | who has a password here |
 //! | `address` | listener and host:port syntax |
 //! | `show` | the settings that hold, and where each came from |
+//! | `store` | where records are kept too |
 //! | `logging` | what is logged |
 //! | `change` | what of a file that was read anew holds at once |
 //! | `words` | the words of choices |
@@ -43,6 +44,7 @@ mod remote;
 mod routing;
 mod shares;
 mod show;
+mod store;
 pub(crate) mod tree;
 mod users;
 mod words;
@@ -70,6 +72,7 @@ pub use self::periodic::TaskConfig;
 pub use self::place::{Place, Problem, Problems};
 pub use self::remote::RemoteConfig;
 pub use self::show::Setting;
+pub use self::store::StoreConfig;
 pub use self::users::UsersFile;
 use crate::node::{
     ClusterConfig, MembershipPreset, NodeConfig, SipCertificate, SipLimits, SipListener,
@@ -143,6 +146,8 @@ pub struct Config {
     pub cluster: Option<Cluster>,
     /// Replication policy.
     pub replication: Replication,
+    /// Where records are kept beside memory.
+    pub store: Option<StoreConfig>,
     /// Where the admin interface listens, and how it is guarded.
     pub admin: Admin,
     /// The same for workers, and for who begins, signals and watches calls; `None`: nowhere.
@@ -288,6 +293,9 @@ impl Config {
     /// # Errors
     /// A cluster without an identity, or a file that can't be read.
     pub fn node(&self, identity: Option<Identity>) -> Result<NodeConfig, String> {
+        let holds = identity.as_ref().filter(|_| self.role == Role::Member);
+        let store = self.store.as_ref().zip(holds);
+        let store = store.map(|(store, of)| store.open(&of.secrets.cluster, &self.name));
         let cluster = match (&self.cluster, identity) {
             (None, _) => None,
             (Some(_), None) => return Err("a member of a cluster needs its certificate".into()),
@@ -321,6 +329,7 @@ impl Config {
                     .min(check::SHARDS_MAX)
             }),
             replication,
+            store: store.transpose()?,
             config_hash: self.shared_hash(),
             apps: self.apps()?,
             tasks: Tasks::builtin(),

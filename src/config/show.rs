@@ -274,7 +274,9 @@ fn replication(list: &mut List, draft: &Draft, config: &Config) {
         );
     }
     list.add(TABLE, "copies", json!(policy.copies), &draft.copies);
-    list.add(TABLE, "ack", json!(words::ack(policy.ack)), &draft.ack);
+    let waits = config.store.as_ref().filter(|store| store.waits);
+    let ack = waits.map_or(words::ack(policy.ack), |_| "disk");
+    list.add(TABLE, "ack", json!(ack), &draft.ack);
     list.add(TABLE, "when", json!(words::when(policy.when)), &draft.when);
     list.add(
         TABLE,

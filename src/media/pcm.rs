@@ -7,7 +7,7 @@ use hound::{SampleFormat, WavReader};
 
 /// Samples a second.
 pub const RATE: u32 = 8_000;
-/// What lies above this is damped before the rate is lowered, Hz: it would come back as other notes.
+/// Hz above which sound is damped before the rate is lowered: it would come back as other notes.
 const CUTOFF: f64 = 3_650.0;
 /// Samples at [`RATE`] that the filter looks at to either side.
 const REACH: u32 = 16;

@@ -46,12 +46,11 @@ const SEED_TICKS: u64 = 50;
 pub(super) const EVENTS: usize = 1_024;
 
 /// What the node's handle asks of control.
-#[derive(Debug)]
 pub(super) enum Command {
     /// Tell the members of it, then the shards; then whoever waits for that.
     Draining(bool, oneshot::Sender<()>),
-    /// The shared settings have this hash now.
-    Configured(u64),
+    /// Change what this member says of itself.
+    Say(Box<dyn FnOnce(&mut Metadata) + Send>),
     /// Say good-bye; then control ends.
     Leave(oneshot::Sender<()>),
 }
@@ -189,8 +188,8 @@ impl Control {
                     // Nobody may wait any more.
                     let _ = done.send(());
                 }
-                Next::Command(Some(Command::Configured(hash))) => {
-                    self.meta.config_hash = hash;
+                Next::Command(Some(Command::Say(change))) => {
+                    change(&mut self.meta);
                     self.publish_own().await;
                 }
                 Next::Seeds(seeds) => {

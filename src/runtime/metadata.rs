@@ -320,6 +320,7 @@ fn write(meta: &Metadata) -> Vec<(String, String)> {
         ("config_hash", format!("{:016x}", meta.config_hash)),
         ("load", meta.load.to_string()),
         ("telling", meta.telling.to_string()),
+        ("night", serde_json::json!(meta.night).to_string()),
         (COMPLETE, "1".to_owned()),
     ]
     .map(|(key, value)| (key.to_owned(), value))
@@ -354,6 +355,7 @@ fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
             .and_then(|load| u32::try_from(load).ok())
             .unwrap_or_default(),
         telling: get("telling") == Some("true"),
+        night: serde_json::from_str(get("night").unwrap_or_default()).unwrap_or_default(),
     })
 }
 
@@ -387,6 +389,7 @@ mod tests {
             config_hash: u64::MAX - 1,
             load: 77,
             telling: true,
+            night: callring_proto::cluster::night::Night::Woke([MemberId::DARK].into()),
         };
         assert_eq!(through(&meta, |_| ()), Some(meta.clone()));
         let strange = through(&meta, |keys| {

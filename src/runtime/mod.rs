@@ -19,6 +19,7 @@
 //! | `parts` | what a node is made of, out of its configuration |
 //! | `running` | a running node: how it starts, what it can be asked |
 //! | `renew` | what can be changed while it runs |
+//! | `dawn`, `scribe` | records out of the store when it starts, and into it |
 //! | `drain` | waiting for a node to own nothing |
 //! | `shutdown` | the order in which things end |
 //! | `task_runner` | durable tasks |
@@ -31,6 +32,7 @@
 mod asking;
 mod clock;
 mod control;
+mod dawn;
 mod dns_runner;
 mod drain;
 mod era;
@@ -45,6 +47,7 @@ mod pktinfo;
 mod quic;
 mod renew;
 mod running;
+mod scribe;
 mod shard_loop;
 mod shutdown;
 mod stats;

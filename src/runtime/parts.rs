@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 
 use super::clock::Clock;
 use super::control::{self, Clustered};
+use super::dawn::Dawn;
 use super::join;
 use super::quic::{Fabric, FabricConfig};
 use super::shard_loop::{Machine, ShardPort};
@@ -45,7 +46,7 @@ pub(super) fn home<M: Machine + 'static>(threads: &[ShardThread<M>]) -> Handle {
 /// Who this node is to be: the seeds know which life of its name begins. Also whether others are
 /// there.
 pub(super) async fn find_company(
-    config: &NodeConfig,
+    (config, dawn): (&NodeConfig, Option<&Dawn>),
     ports: &Arc<[ShardPort]>,
     clock: Clock,
     home: Handle,
@@ -65,7 +66,8 @@ pub(super) async fn find_company(
     if heard.answers == 0 && !wanted.seeds.is_empty() {
         tracing::warn!(seeds = ?wanted.seeds, "no seed answers; the node starts alone");
     }
-    life.number = heard.known.saturating_add(1);
+    let known = heard.known.max(dawn.map_or(0, Dawn::life));
+    life.number = known.saturating_add(1);
     parts.fabric.set_life(life);
     let identity = identity(parts.fabric.address(), life);
     Ok((identity, heard.members > 0, Some(parts)))
@@ -133,7 +135,7 @@ fn drawn_keys() -> Result<SealKeys, StartError> {
     })
 }
 
-pub(super) fn own_metadata(config: &NodeConfig, sip: &[Listener]) -> Metadata {
+pub(super) fn own_metadata(config: &NodeConfig, sip: &[Listener], dawn: Option<&Dawn>) -> Metadata {
     Metadata {
         zone: config.zone.as_str().into(),
         weight: config.weight,
@@ -149,6 +151,7 @@ pub(super) fn own_metadata(config: &NodeConfig, sip: &[Listener]) -> Metadata {
         config_hash: config.config_hash,
         load: 0,
         telling: false,
+        night: dawn.map(Dawn::night).unwrap_or_default(),
     }
 }
 

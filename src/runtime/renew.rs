@@ -37,6 +37,7 @@ impl Running {
             let _ = port.local.send(LocalInput::Renew(apps.clone(), done)).await;
             let _ = told.await;
         }
-        let _ = self.commands.send(Command::Configured(config_hash)).await;
+        let say = Command::Say(Box::new(move |meta| meta.config_hash = config_hash));
+        let _ = self.commands.send(say).await;
     }
 }

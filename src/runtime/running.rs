@@ -20,6 +20,7 @@ use tokio::time::timeout;
 
 use super::clock::Clock;
 use super::control::{Command, Control, ControlParts};
+use super::dawn::Dawn;
 use super::dns_runner::DnsRunner;
 use super::listeners::{Sockets, listen};
 use super::locals::Locals;
@@ -90,14 +91,14 @@ impl Running {
     ) -> Result<Self, StartError> {
         check(&config)?;
         let clock = Clock::start();
-        let counters = Arc::new(NodeCounters::default());
         let sealer = sealer(&config)?;
         let listening = listen(&config, &sealer)?;
         let threads = threads(config.shards)?;
         let (ports, queues): (Vec<_>, Vec<_>) = (0..config.shards).map(|_| port()).unzip();
         let ports: Arc<[ShardPort]> = ports.into();
+        let dawn = Dawn::read(&config, &sealer).await;
         let (identity, company, cluster) =
-            find_company(&config, &ports, clock, home(&threads)).await?;
+            find_company((&config, dawn.as_ref()), &ports, clock, home(&threads)).await?;
         let me = identity.member();
         let (failed, failed_end) = watch::channel(None);
         let (commands, commands_end) = mpsc::channel(COMMANDS);
@@ -108,7 +109,7 @@ impl Running {
             urls: listening.urls,
             views: views_end,
             ports: ports.clone(),
-            counters,
+            counters: Arc::default(),
             tally: Arc::default(),
             certificates: listening.doors.certificates(),
             hall: OnceLock::new(),
@@ -128,7 +129,7 @@ impl Running {
         };
         let hall = running.hall(me, config.limits);
         let board = Arc::new(Board::default());
-        let joined_by = company.then(|| clock.now() + COMPANY_TIMEOUT);
+        let joined_by = (company || dawn.is_some()).then(|| clock.now() + COMPANY_TIMEOUT);
         let dialer = Dialer::new(&hall, &listening.doors, running.bound());
         let shards = running.shards(&config, &listening.named, (me, joined_by), &board, dialer);
         let own = threads
@@ -139,7 +140,7 @@ impl Running {
             identity,
             config: preset(config.cluster.as_ref()),
             seed: seed()?,
-            meta: own_metadata(&config, &listening.named),
+            meta: own_metadata(&config, &listening.named, dawn.as_ref()),
             clock,
             ports,
             views,
@@ -151,14 +152,23 @@ impl Running {
             cluster,
         };
         running.control(parts, company).await?;
-        running.let_in(listening.doors, &hall);
+        running.let_in(dawn, listening.doors, &hall).await?;
         Ok(running)
     }
 
-    /// Phones may connect.
-    fn let_in(&self, doors: Doors, hall: &Arc<Hall>) {
+    /// Phones may connect, once their calls are here.
+    async fn let_in(
+        &self,
+        dawn: Option<Dawn>,
+        doors: Doors,
+        hall: &Arc<Hall>,
+    ) -> Result<(), StartError> {
+        if let Some(dawn) = dawn {
+            dawn.run(self).await?;
+        }
         // Once in a node's life.
         let _ = self.streams.set(Streams::open(doors, hall, &self.views));
+        Ok(())
     }
 
     /// What the shards are given.

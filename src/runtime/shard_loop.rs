@@ -36,6 +36,10 @@ use crate::memory::Memory;
 
 mod inputs;
 mod outputs;
+mod records;
+
+use self::records::Keeper;
+pub(crate) use self::records::Records;
 
 /// Frames and link events that wait for a shard. Full: the link's reader waits (back-pressure).
 const FABRIC_QUEUE: usize = 4_096;
@@ -96,8 +100,10 @@ pub(crate) trait Machine {
     }
     /// The ends of calls are wanted.
     fn tell_ends(&mut self) {}
-    /// Other routes, peers and shares hold from now on.
-    fn renew(&mut self, _apps: Apps, _now: Instant) {}
+    /// For what only a real one has: applications and records.
+    fn shard(&mut self) -> Option<&mut Shard> {
+        None
+    }
 }
 
 impl Machine for Shard {
@@ -131,8 +137,8 @@ impl Machine for Shard {
     fn tell_ends(&mut self) {
         self.tell_ends();
     }
-    fn renew(&mut self, apps: Apps, now: Instant) {
-        self.renew(apps, now);
+    fn shard(&mut self) -> Option<&mut Shard> {
+        Some(self)
     }
 }
 
@@ -169,6 +175,8 @@ pub(crate) enum LocalInput {
     Ask(Ask, oneshot::Sender<Answer>),
     /// The applications from now on, and who waits until they are.
     Renew(Box<Apps>, oneshot::Sender<()>),
+    /// Of the store.
+    Records(Records),
     /// The end.
     Stop,
 }
@@ -280,6 +288,8 @@ pub(super) struct Loop<M> {
     journal: Option<Journal>,
     board: Arc<Board>,
     memory: Memory,
+    /// None: there is no store.
+    keeper: Option<Keeper>,
     links: HashMap<MemberId, (u64, LinkSender)>,
     /// Connections of phones, by their numbers.
     streams: HashMap<u64, Writer>,
@@ -331,6 +341,7 @@ impl<M: Machine> Loop<M> {
             journal,
             board: parts.board,
             memory: parts.memory,
+            keeper: None,
             links: HashMap::new(),
             streams: HashMap::new(),
             choked: BTreeSet::new(),
@@ -361,15 +372,15 @@ impl<M: Machine> Loop<M> {
                 turns_at_once = 0;
             }
             self.turn();
+            self.store().await;
         }
     }
 
     /// Waits until there is something to do. Whether it had to wait at all.
     async fn wait(&mut self, mut sleep: Pin<&mut tokio::time::Sleep>) -> bool {
-        let deadline = self
-            .machine
-            .next_deadline()
-            .unwrap_or(self.clock.now() + Duration::from_hours(1));
+        let deadlines = [self.machine.next_deadline(), self.store_due()];
+        let deadline = deadlines.into_iter().flatten().min();
+        let deadline = deadline.unwrap_or(self.clock.now() + Duration::from_hours(1));
         let wake = self.clock.wake_at(deadline);
         if sleep.deadline() != wake || sleep.is_elapsed() {
             sleep.as_mut().reset(wake);
@@ -422,11 +433,12 @@ impl<M: Machine> Loop<M> {
         self.take_datagrams(more, now);
         let now = self.clock.now();
         while let Some(output) = self.machine.poll_output(now) {
-            self.carry_out(output);
+            match self.keeper.as_mut().and_then(|one| one.held.as_mut()) {
+                Some(held) => held.push(output),
+                None => self.carry_out(output),
+            }
         }
-        for socket in &mut self.sockets {
-            socket.flush(&self.counters);
-        }
+        self.flush();
         let load = self.machine.load();
         let (more, less) = (
             load.saturating_sub(self.load),

@@ -169,6 +169,7 @@ fn config(name: &str) -> NodeConfig {
             alone: AlonePolicy::Serve,
             ..Replication::default()
         },
+        store: None,
         config_hash: 42,
         apps: crate::apps::Answer::default().into(),
         tasks: Tasks::new(),

@@ -76,6 +76,11 @@ fn the_configuration_is_read_anew_under_calls() {
 }
 
 #[test]
+fn calls_go_on_after_all_members_were_down() {
+    play(&["dark-"]);
+}
+
+#[test]
 fn a_bye_waits_for_linphone_at_a_virtual_address() {
     play(&["c2-linphone"]);
 }

@@ -120,7 +120,7 @@ class Site:
         self.binary, self.nodes, self.holder = binary, [], None
         # More keys of [sip], and those of [limits].
         self.further, self.limits = "", ""
-        # More keys of the listener for TLS, more of the configuration, more options of dnsmasq.
+        # More keys of the listener for TLS, more of the configuration (NODE is its name), more options of dnsmasq.
         self.tls, self.tables, self.records = "", "", []
         # Where calls for users that begin with "far" go.
         self.far = "%s:%d" % FAR
@@ -221,5 +221,5 @@ def configuration(site, name, role, address, seeds, virtual):
         app = {{ {site.app} }}
         {registrar * site.registers}
         route = [{routes * site.routes}]
-        {site.tables}
+        {site.tables.replace("NODE", name)}
     """

@@ -21,6 +21,7 @@ sys.dont_write_bytecode = True
 import apps
 import corners
 import crowds
+import dark
 import deaths
 import delays
 import recipes
@@ -38,6 +39,7 @@ SCENES.update(screens.SCENES)
 SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)
 SCENES.update(reloads.SCENES)
+SCENES.update(dark.SCENES)
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 

@@ -194,9 +194,10 @@ impl Book {
 
     /// Who does not ask goes by the last word of whoever does.
     fn believe(&mut self) {
-        let believes = !self.asks && self.rules.options_interval.is_some();
-        if let Some(down) = self.news.down.as_ref().filter(|_| believes) {
+        if let Some(down) = self.news.down.as_ref().filter(|_| !self.asks) {
             self.down.clone_from(down);
+        } else if self.rules.options_interval.is_none() {
+            self.down.clear(); // nobody will ask again
         }
     }
 

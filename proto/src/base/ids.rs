@@ -58,6 +58,15 @@ pub struct MemberId {
     pub incarnation: Incarnation,
 }
 
+impl MemberId {
+    /// Owns what was read from a store after all members were down, and is gone in every view
+    /// (PROTOCOL.md rule 31).
+    pub const DARK: Self = Self {
+        node: NodeId(1),
+        incarnation: Incarnation { number: 0, boot: 0 },
+    };
+}
+
 impl fmt::Debug for MemberId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}#{:?}", self.node, self.incarnation)

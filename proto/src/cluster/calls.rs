@@ -7,6 +7,7 @@ use super::claim::Claiming;
 use super::entry::{Entry, Role};
 use super::ground::Ground;
 use super::owner::Owned;
+use super::stored::Unstored;
 use crate::base::ids::{Ballot, CallId, Version};
 use crate::base::map::{BoxMap, KeyedState, Map};
 use crate::base::time::Instant;
@@ -50,6 +51,8 @@ impl Remembered {
 pub(super) struct Calls<H> {
     entries: BoxMap<CallId, Entry<H>>,
     had: Remembered,
+    /// None: there is no store.
+    pub(super) unstored: Option<Box<Unstored>>,
 }
 
 impl<H> Calls<H> {
@@ -57,6 +60,14 @@ impl<H> Calls<H> {
         Self {
             entries: Map::with_hasher(hasher),
             had: Remembered::default(),
+            unstored: None,
+        }
+    }
+
+    /// Whoever gets an entry to change comes by here.
+    fn touch(&mut self, key: CallId) {
+        if let Some(unstored) = &mut self.unstored {
+            unstored.touch(key);
         }
     }
 
@@ -69,19 +80,23 @@ impl<H> Calls<H> {
     }
 
     pub(super) fn get_mut(&mut self, key: CallId) -> Option<&mut Entry<H>> {
+        self.touch(key);
         self.entries.get_mut(&key)
     }
 
     /// The call's entry, an empty one if there was none.
     pub(super) fn entry(&mut self, key: CallId, now: Instant) -> &mut Entry<H> {
+        self.touch(key);
         self.entries.get_or_insert_with(key, || Entry::new(now))
     }
 
     pub(super) fn insert(&mut self, key: CallId, entry: Entry<H>) {
+        self.touch(key);
         self.entries.insert(key, entry);
     }
 
     pub(super) fn remove(&mut self, key: CallId) {
+        self.touch(key);
         self.entries.remove(&key);
     }
 

@@ -18,6 +18,8 @@
 //! | `copies` | claims that wait for our evidence | ground, calls | rules 4, 11, 18 |
 //! | `lookups` | whose a call is, what waits for that | ground, calls | rule 9 |
 //! | `names` | | | records that are found by a name: what is joined, and where they lie |
+//! | `stored` | what a store has not been given yet | ground, calls | rule 31 |
+//! | `night` | | | rule 31: whether what a store has still counts |
 //! | `births` | notices of calls without a record | ground | rule 27, SIP.md S3 |
 //! | `upkeep` | how far each round has come | ground, calls | rules 16, 17, 19, 21 |
 //! | `membership` | SWIM, the roster of lives | | rule 1 |
@@ -44,12 +46,14 @@ mod look;
 mod lookups;
 pub mod membership;
 pub mod names;
+pub mod night;
 mod owner;
 pub mod policy;
 mod renamed;
 pub mod ring;
 mod sabotage;
 pub mod stats;
+mod stored;
 #[cfg(test)]
 mod tests;
 mod upkeep;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
+use super::night::Night;
 use super::ring::{Ring, WEIGHT_DEFAULT};
 use crate::base::ids::{MemberId, NodeId};
 
@@ -70,6 +71,8 @@ pub struct Metadata {
     pub load: u32,
     /// It has calls of a member that drains, and phones that are still to be told so.
     pub telling: bool,
+    /// How far it is with what its store has.
+    pub night: Night,
 }
 
 impl Default for Metadata {
@@ -86,6 +89,7 @@ impl Default for Metadata {
             config_hash: 0,
             load: 0,
             telling: false,
+            night: Night::None,
         }
     }
 }
@@ -226,7 +230,7 @@ impl View {
     /// a newer life of its node is known. Not for members never heard of.
     #[must_use]
     pub fn is_gone(&self, id: MemberId) -> bool {
-        self.node(id.node).is_some_and(|known| {
+        self.node(id.node).map_or(id == MemberId::DARK, |known| {
             known.id.incarnation > id.incarnation || (known.id == id && !known.state.is_live())
         })
     }

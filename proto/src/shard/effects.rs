@@ -40,11 +40,12 @@ impl Shard {
                 record,
                 cseq_floor,
                 asked,
+                was_dark,
             } => match Order::read(&record.state) {
                 Some(order) => self.calls().begin_ordered(key, order, now),
                 None => self
                     .calls()
-                    .take_over(key, &record, (cseq_floor, asked), now),
+                    .take_over(key, &record, (cseq_floor, asked, was_dark), now),
             },
             Effect::Outbid { former, ballot } => self.tell_winner(&former, ballot, now),
             Effect::Yielded { key } => self.calls().yield_call(key, now),

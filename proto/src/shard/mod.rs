@@ -13,6 +13,7 @@
 //! | `once` | | | the same for orders with an id |
 //! | `outbid` | | | the same for the legs of a history that has lost |
 //! | `renew` | | | the same for a configuration that was read anew |
+//! | `stored` | | | the same for records that go into a store, or come out of it |
 //! | `ground` | members, seals, the cluster room, outputs | | names, the gate, ways out |
 //! | `policy` | | | the table of which output waits for what; nothing else |
 //! | `front` | | ground, farewells; reads calls | whose message it is |
@@ -85,6 +86,7 @@ mod probe;
 mod registrar;
 mod renew;
 mod run;
+mod stored;
 mod streams;
 mod tasks;
 mod trunks;

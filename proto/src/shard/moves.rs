@@ -36,7 +36,7 @@ pub(super) enum Why {
     Moved,
     /// An offer of the owner before is open.
     Unsettled,
-    /// It was gone: it may have hung up meanwhile (FLOWS.md F4.5).
+    /// It was gone, or all members were: it may have hung up meanwhile (FLOWS.md F4.5).
     Returned,
 }
 

@@ -46,9 +46,12 @@ impl<M: Machine> Loop<M> {
                 }
                 LocalInput::Renew(apps, done) => {
                     self.memory = Memory::new(apps.granted().and_then(|one| one.memory_mb));
-                    self.machine.renew(*apps, now);
+                    if let Some(shard) = self.machine.shard() {
+                        shard.renew(*apps, now);
+                    }
                     let _ = done.send(()); // nobody may wait any more
                 }
+                LocalInput::Records(told) => told.tell(&mut self.machine, &mut self.keeper, now),
                 LocalInput::Stop => self.stopping = true,
             }
         }

@@ -68,6 +68,12 @@ impl<M: Machine> Loop<M> {
         }
     }
 
+    pub(super) fn flush(&mut self) {
+        for socket in &mut self.sockets {
+            socket.flush(&self.counters);
+        }
+    }
+
     fn write(&mut self, flow: &Flow, connection: &Connection, bytes: Bytes) {
         let number = connection.number;
         let mut writer = self.streams.get(&number);

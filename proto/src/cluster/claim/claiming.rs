@@ -321,6 +321,7 @@ impl Claiming {
         if !self.copy.is_nothing() {
             stray.push(self.copy.record.ballot.owner);
         }
+        stray.retain(|one| *one != MemberId::DARK);
         let silent = owner.filter(|owner| *owner != me && !granted);
         Won {
             record: Record {

@@ -291,7 +291,9 @@ impl<H> Owned<H> {
             self.ended_at = Some(now);
             ground.wake_at(now + T1_X64, Wake::Purge(key));
         }
-        if let Some(owner) = self.aside.taken_from.take() {
+        let from = self.aside.taken_from.take();
+        let was_dark = from == Some(MemberId::DARK);
+        if let Some(owner) = from.filter(|_| !was_dark) {
             ground.note_taken(owner, now);
         }
         if key.is_name() {
@@ -307,6 +309,7 @@ impl<H> Owned<H> {
             record,
             cseq_floor: if no_floor { 0 } else { floor },
             asked,
+            was_dark,
         });
         for brought in self.aside.queue.take() {
             let message = brought.message;

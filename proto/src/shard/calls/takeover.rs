@@ -16,7 +16,7 @@ impl Handler<'_> {
         &mut self,
         key: CallId,
         record: &Record,
-        (cseq_floor, asked): (u32, Option<Instant>),
+        (cseq_floor, asked, was_dark): (u32, Option<Instant>, bool),
         now: Instant,
     ) {
         let age = Duration::from_millis(u64::from(record.age_ms));
@@ -51,6 +51,8 @@ impl Handler<'_> {
             }
             let why = if leg.unsettled {
                 Why::Unsettled
+            } else if was_dark {
+                Why::Returned
             } else {
                 Why::Moved
             };

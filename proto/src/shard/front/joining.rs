@@ -3,8 +3,10 @@
 //!
 //! May look at the view and at which members are linked. Decides nothing of calls.
 
-use crate::base::time::Instant;
+use crate::base::time::{Duration, Instant};
 use crate::shard::ground::Ground;
+
+const LOOK_AGAIN: Duration = Duration::from_millis(200);
 
 /// Until when it waits for the others; none once they are linked.
 pub(in crate::shard) struct Joining(pub(in crate::shard) Option<Instant>);
@@ -16,7 +18,10 @@ impl Joining {
         let Some(until) = self.0 else {
             return false;
         };
-        if now >= until || has_joined(ground) {
+        if ground.view().live().any(|one| one.meta.night.waits()) {
+            // Any call may lie in that one's store (PROTOCOL.md rule 31).
+            self.0 = Some(until.max(now + LOOK_AGAIN));
+        } else if now >= until || has_joined(ground) {
             self.0 = None;
         }
         self.0.is_some()
