@@ -9,7 +9,7 @@ use std::path::{Component, Path};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OnceCell, Semaphore};
@@ -33,9 +33,6 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const FETCHES_MAX: usize = 32;
 /// Of longer sounds the engine is made to read 4 MiB ahead, which outlast this member.
 const SOCKET_HOLDS: usize = 60_000;
-/// Half a minute of G.711. After an engine's death all calls begin to play at once, and the next
-/// one has better things to do than to read ahead for all of them.
-const BYTES_PER_S: usize = 256 << 10;
 const CONNECTIONS_MAX: usize = 1_024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The rest of a very long sound is read as it plays.
@@ -217,7 +214,6 @@ async fn accept(listener: TcpListener, shelf: Shelf) {
 }
 
 async fn serve(mut stream: TcpStream, shelf: Shelf) -> Option<()> {
-    stream.set_nodelay(true).ok()?;
     let mut request = Vec::with_capacity(1_024);
     let whole = async {
         let mut head = (&mut stream).take(1_024);
@@ -234,17 +230,13 @@ async fn serve(mut stream: TcpStream, shelf: Shelf) -> Option<()> {
     let sound = locked(&shelf).get(path)?.clone();
     let length = sound.len();
     let head = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
-    let parts = async {
-        stream.write_all(head.as_bytes()).await.ok()?;
-        for (count, part) in sound.chunks(BYTES_PER_S).enumerate() {
-            if count > 0 {
-                sleep(Duration::from_secs(1)).await;
-            }
-            stream.write_all(part).await.ok()?;
-        }
-        Some(())
-    };
-    timeout(RESPONSE_TIMEOUT, parts).await.ok()?
+    // At once, not paced: `stop media` holds one of the engine's threads for as long as the sound's
+    // reader waits for more, up to 100 ms.
+    let mut response = Bytes::from(head).chain(sound);
+    timeout(RESPONSE_TIMEOUT, stream.write_all_buf(&mut response))
+        .await
+        .ok()?
+        .ok()
 }
 
 #[cfg(test)]

@@ -170,10 +170,10 @@ def report(what, seconds):
     return p50, p99
 
 
-async def crowd(site, calls=8, rounds=1, judges=False):
+async def crowd(site, calls=8, rounds=1, judges=False, sounds=LONG):
     """In each round the engine with all calls dies, then a member while keys are pressed. No sweep helps."""
     app = Puppet()
-    studio = await Studio(site).open(app.table, LONG, **(dict(dead_ms=600) if judges else {}))
+    studio = await Studio(site).open(app.table, sounds, **(dict(dead_ms=600) if judges else {}))
     phone, stops, gaps = await studio.phone(), [], []
 
     async def begin(user, pause):
@@ -296,5 +296,5 @@ async def examples(site):
 
 
 SCENES = {f"sound-{scene.__name__}": scene for scene in (phones, moves, waits, crowd, examples)}
-SCENES["full-sound-crowd"] = partial(crowd, calls=200, rounds=5, judges=True)
+SCENES["full-sound-crowd"] = partial(crowd, calls=200, rounds=5, judges=True, sounds=dict(a=(400, 30), b=(800, 30)))
 SCENES["full-sound-waits"] = partial(waits, patience_s=20)
