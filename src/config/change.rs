@@ -35,9 +35,7 @@ fn bears_rules(setting: &Setting) -> bool {
 fn stands_alone(setting: &Setting) -> bool {
     matches!(
         (&*setting.table, &*setting.key),
-        ("node", "log_level")
-            | ("sip", "certificates")
-            | ("limits", "connections" | "connections_per_source")
+        ("node", "log_level") | ("limits", "connections" | "connections_per_source")
     )
 }
 
@@ -68,12 +66,19 @@ impl Change {
         let all = running.iter().chain(&written);
         let differ: Vec<&Setting> = all.filter(|one| places.contains(&place(one))).collect();
         let takes_rules = has_rules && !differ.iter().any(|one| bears_rules(one));
-        let is_taken = |one: &Setting| stands_alone(one) || takes_rules && is_rule(one);
+        // The listeners that run may need what those in the file do not.
+        let takes_keys = differ.iter().all(|one| one.table != "sip.listener");
+        let is_taken = |one: &Setting| match (&*one.table, &*one.key) {
+            ("sip", "certificates") => takes_keys,
+            _ => stands_alone(one) || takes_rules && is_rule(one),
+        };
         let mut config = Config {
             log_level: read.log_level,
-            certificates: read.certificates,
             ..runs.clone()
         };
+        if takes_keys {
+            config.certificates = read.certificates;
+        }
         config.limits.connections = read.limits.connections;
         config.limits.connections_per_source = read.limits.connections_per_source;
         if takes_rules {

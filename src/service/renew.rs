@@ -71,6 +71,13 @@ impl Renewer {
             true => source.settings.load_shown(&source.env)?,
             false => running.clone(),
         };
+        if read.0.name != running.0.name {
+            // A file that was emptied, or another machine's.
+            let (is, was) = (&read.0.name, &running.0.name);
+            return Err(format!(
+                "the configuration is that of a node \"{is}\", and this is \"{was}\""
+            ));
+        }
         let change = Change::between((&running.0, &running.1), read, source.has_rules);
         let Change { config, .. } = &change;
         let apps = source.has_rules.then(|| config.apps()).transpose()?;

@@ -3,7 +3,9 @@
 import asyncio
 import os
 import random
+import socket
 import time
+from contextlib import suppress
 from functools import partial
 
 from agent import Agent
@@ -11,7 +13,22 @@ from crowds import each
 from hosts import FAR, HERE, run, spawn, until, written
 
 DISK, REDIS = 'disk = "NODE.store"', f'redis = "redis://:sesame@{HERE}/3"'
+SO_RCVBUFFORCE = 33
 WAITS = '\nack = "disk"'
+
+
+def hurry(agent):
+    """Thousands of phones are asked at this one socket, of which asyncio reads one datagram a turn."""
+    twin = agent.socket.get_extra_info("socket").dup()
+    with suppress(PermissionError):
+        twin.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 8 << 20)
+
+    def drain():
+        with suppress(BlockingIOError):
+            for _ in range(500):
+                agent.datagram_received(*twin.recvfrom(65536, socket.MSG_DONTWAIT))
+
+    asyncio.get_running_loop().add_reader(twin, drain)
 
 
 class Night:
@@ -25,6 +42,7 @@ class Night:
         site.tables = f'[replication]\ncopies = 2\nstore_wait_s = {wait_s}\n{store}\n[[peer]]\nname = "all"\nsources = ["{HERE}"]'
         await site.cluster(["alice"], ["member"] * count, virtual=False)
         self.near, self.far = await Agent("near", doors=doors).listen((HERE, 5100)), await Agent("far", doors=doors).listen(FAR)
+        hurry(self.near), hurry(self.far)
         return self
 
     async def call(self, _=None):
@@ -51,6 +69,7 @@ class Night:
 
 async def cut(site, members=3, count=30, rounds=1, store=DISK):
     """In each round one member is late. A phone that has hung up in the dark leaves nobody alone."""
+    site.under = ["nice"] * (count > 1000)  # all phones are one process, and no node's competitor
     night = await Night(site).begin(members, store)
     phone = await Agent("alice", doors=night.near.doors).listen((HERE, 5101))
     await phone.binding().does("REGISTER")
@@ -105,6 +124,15 @@ async def past(site):
     assert "its stored records are dropped" in written("n2")
 
 
+async def alone(site):
+    """A call that never had a copy."""
+    night = await Night(site).begin(1, DISK + WAITS)
+    call = await night.call()
+    night.cut()
+    await night.dawn(site.nodes)
+    assert await night.goes_on(call)
+
+
 async def given_up(node):
     return any(row["name"] == "n1" and row["state"] == "down" for row in await node.rows("members") or [])
 
@@ -146,6 +174,7 @@ async def price(site, store):
 
 
 SCENES = {"dark-cut": cut, "dark-waits": partial(cut, store=DISK + WAITS), "dark-past": past, "dark-redis": redis}
+SCENES["dark-alone"] = alone
 SCENES["full-dark-cut"] = partial(cut, members=5, count=10_000, rounds=int(os.environ.get("ROUNDS", 20)))
 for name, store in dict(none="", disk=DISK, synced=DISK + WAITS, redis=REDIS, asked=REDIS + WAITS).items():
     SCENES[f"full-dark-price-{name}"] = partial(price, store=store)

@@ -50,6 +50,9 @@ async def rules(site):
     await (await phone.call("sip:far@example.com")).does("BYE")
     await reload(n1, (":5082", ":5081"), ("max_cals", "max_calls"), ("shards = 3", "shards = 2"))
 
+    assert await reload(n1, ('name = "n1", ', "")) is None
+    edit(n1, "node = { ", 'node = { name = "n1", ')
+
     # Calls count for their peer though it was gone in between: two legs each.
     assert await reload(n1, ('"pbx"', '"other"')) == (["[[peer]]"], [])
     await reload(n1, ('"other"', '"pbx"'), ("max_calls = 9", "max_calls = 2"))

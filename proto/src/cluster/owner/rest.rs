@@ -50,10 +50,10 @@ impl<H> Cluster<H> {
         Some((owned.record.state.clone(), age))
     }
 
-    /// Whether no other member is known: nobody could be told anything.
+    /// Whether no other member is known, and there is no store: nobody could be told anything.
     #[must_use]
     pub fn is_lonely(&self) -> bool {
-        self.ground.lonely_since().is_some()
+        self.ground.lonely_since().is_some() && self.calls.unstored.is_none()
     }
 
     /// The call would have a record now, were anybody there to hold it. Once somebody is,

@@ -4,6 +4,7 @@
 //! May look at the view and at which members are linked. Decides nothing of calls.
 
 use crate::base::time::{Duration, Instant};
+use crate::cluster::night::Night;
 use crate::shard::ground::Ground;
 
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
@@ -34,5 +35,9 @@ fn has_joined(ground: &Ground) -> bool {
     let me = ground.me();
     let live = ground.view().live();
     let mut others = live.filter(|member| member.id != me).peekable();
-    others.peek().is_some() && others.all(|member| member.known && ground.has_met(member.id))
+    // Who has a store has waited for the others already.
+    let own = ground.view().member(me);
+    let has_waited = own.is_some_and(|own| own.meta.night != Night::None);
+    (has_waited || others.peek().is_some())
+        && others.all(|member| member.known && ground.has_met(member.id))
 }
