@@ -46,7 +46,9 @@ fn redis(_url: &str, _name: &str) -> Result<Keeping, &'static str> {
 
 pub(super) fn judge(draft: &Draft, problems: &mut Vec<Problem>) -> Option<StoreConfig> {
     let waits = draft.ack.as_ref().filter(|ack| ack.value == "disk");
-    let (given, place) = match (&draft.disk, &draft.redis) {
+    let named = [&draft.disk, &draft.redis].map(Option::as_ref);
+    let [disk, url] = named.map(|given| given.filter(|one| !one.value.is_empty()));
+    let (given, place) = match (disk, url) {
         (Some(dir), None) => (dir, StorePlace::Disk(dir.value.clone().into())),
         (None, Some(url)) => {
             problems.extend(redis(&url.value, "").err().map(|why| url.problem(why)));

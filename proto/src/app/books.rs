@@ -196,8 +196,6 @@ impl Book {
     fn believe(&mut self) {
         if let Some(down) = self.news.down.as_ref().filter(|_| !self.asks) {
             self.down.clone_from(down);
-        } else if self.rules.options_interval.is_none() {
-            self.down.clear(); // nobody will ask again
         }
     }
 
