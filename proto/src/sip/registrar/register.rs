@@ -105,8 +105,11 @@ pub fn aor_among(uri: &Uri<'_>, domains: &[String]) -> Option<String> {
         return Some(aor);
     }
     let (user, _) = aor.rsplit_once('@')?;
-    let first = domains.first().filter(|_| uri.host.ip().is_some())?;
-    Some(format!("{user}@{}", first.to_ascii_lowercase()))
+    // With a dot at its end it is the same name (RFC 1034 3.1).
+    let rooted = uri.host.as_str().strip_suffix('.');
+    let same = rooted.and_then(|host| domains.iter().find(|one| one.eq_ignore_ascii_case(host)));
+    let domain = same.or(domains.first().filter(|_| uri.host.ip().is_some()))?;
+    Some(format!("{user}@{}", domain.to_ascii_lowercase()))
 }
 
 /// Whose registrations a REGISTER is about, if it is for us to say.
@@ -272,5 +275,21 @@ fn weight(q: Option<&str>) -> u16 {
     match (whole, digits.parse::<u16>()) {
         ("0" | "", Ok(thousandths)) => thousandths,
         _ => 1_000,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dot_at_the_end_makes_no_other_user() {
+        let domains = ["example.org".to_owned(), "example.com".to_owned()];
+        let aor = |uri| aor_among(&Uri::parse(uri).unwrap(), &domains);
+        assert_eq!(
+            aor("sip:alice@Example.com.").unwrap(),
+            "sip:alice@example.com"
+        );
+        assert_eq!(aor("sip:alice@example.net."), None);
     }
 }
