@@ -35,28 +35,37 @@ impl Scene<'_> {
 }
 
 /// Phones connect at their rate, each with a full handshake, and register; a fifth of them a round.
+/// As many do so at a neighbour that has nothing to do with the calls: that much is the machine's.
 pub fn handshakes(size: &Size) -> Report {
-    let mut scene = Scene::of(1, size, 1);
+    let [mut scene, mut neighbour] = [(); 2].map(|()| Scene::of(1, size, 1));
     scene.swarm.stand_back();
+    neighbour.swarm.stand_back();
     let each = size.phones / ROUNDS;
-    let mut p99 = [Vec::new(), Vec::new()];
+    let mut p99 = [Vec::new(), Vec::new(), Vec::new()];
     for round in 0..ROUNDS {
-        let phones = (round * each..(round + 1) * each).map(|one| (one, 0));
-        let order = Order {
+        let phones: Vec<_> = (round * each..(round + 1) * each)
+            .map(|one| (one, 0))
+            .collect();
+        let [here, there] = [&scene, &neighbour].map(|at| Order {
             anew: true,
-            ..scene.order_of(Act::Change, phones.collect())
-        };
-        let calm = scene.calls_beside(|_| std::thread::sleep(order.over));
-        let beside = scene.calls_beside(|scene| drop(scene.run("connected", &order, |_| {})));
-        scene
-            .report
-            .tell(format!("calls alone: {calm}; beside handshakes: {beside}"));
-        p99[0].push(calm.percentile(99));
-        p99[1].push(beside.percentile(99));
+            ..at.order_of(Act::Change, phones.clone())
+        });
+        let calm = scene.calls_beside(|_| std::thread::sleep(here.over));
+        let apart = scene.calls_beside(|_| drop(neighbour.run("connected", &there, |_| {})));
+        let beside = scene.calls_beside(|scene| drop(scene.run("connected", &here, |_| {})));
+        scene.report.tell(format!(
+            "calls alone: {calm}; handshakes at a neighbour: {apart}; at their node: {beside}"
+        ));
+        for (all, figures) in p99.iter_mut().zip([calm, apart, beside]) {
+            all.push(figures.percentile(99));
+        }
     }
-    let [calm, beside] = p99.map(|all| all.into_iter().collect::<Figures>().percentile(50));
-    let text =
-        format!("=> the middle round's p99: {calm:.2?} alone, {beside:.2?} beside handshakes");
+    let middle = |all: Vec<Duration>| all.into_iter().collect::<Figures>().percentile(50);
+    let [calm, apart, beside] = p99.map(middle);
+    let text = format!(
+        "=> the middle round's p99: {calm:.2?} alone, {apart:.2?} beside handshakes at a \
+         neighbour, {beside:.2?} at their node"
+    );
     let report = &mut scene.report;
     report.expect(!size.strict || beside < 2 * calm, || text.clone());
     report.tell(text);
