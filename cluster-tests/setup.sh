@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs what the real-process tests need beyond Rust and a C compiler: programs that others wrote
 # (SIPp, the client under load; the softphones baresip, linphone and PJSIP's; Chromium for JsSIP, a phone
-# in a page; the proxy Kamailio; the probes sipsak and SIPVicious; the DNS server dnsmasq; fail2ban; rtpengine; Redis), nftables,
+# in a page; the proxy Kamailio; the probes sipsak and SIPVicious; the DNS server dnsmasq; fail2ban; rtpengine; Redis; sngrep), nftables,
 # iproute2 and util-linux (`unshare`), for the network that a test cuts. Debian and Ubuntu. Does nothing
 # where all of it is there. With the argument `sipjs` also SIP.js, for some scenes that are run by hand.
 set -eu
@@ -24,6 +24,7 @@ need nft nftables
 need fail2ban-regex fail2ban
 need rtpengine rtpengine-daemon
 need redis-server redis-server
+need sngrep sngrep
 need ip iproute2
 need unshare util-linux
 /usr/bin/python3 -c 'import jsonschema' 2>/dev/null || missing="$missing python3-jsonschema"

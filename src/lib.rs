@@ -77,12 +77,15 @@ pub mod preflight;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod service;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod trace;
 
 pub use callring_proto as proto;
 #[doc(inline)]
 pub use callring_proto::app::{
     App, Apps, BeginError, BoxError, Call, Cause, Choice, Dial, Event, LegId, Message, Method,
-    Refusal, Reply, RequestId, SignalError, Source, Task, TaskError, TaskOutcome, TaskRun,
+    Placing, Refusal, Reply, RequestId, SignalError, Source, Task, TaskError, TaskOutcome, TaskRun,
 };
 #[doc(inline)]
 pub use callring_proto::base::ids::CallId;
@@ -97,11 +100,12 @@ pub use callring_proto::rsip;
 pub use callring_proto::sip::sdp::{self, Media};
 pub use node::{
     AdminService, ClusterConfig, MembershipPreset, Node, NodeConfig, NodeFailed, NotRevoked, Pki,
-    Revoked, Scope, SipCertificate, SipLimits, SipListener, StartError, Transport, Undrained,
+    Placement, Revoked, Scope, SipCertificate, SipLimits, SipListener, StartError, Transport,
+    Undrained,
 };
 pub use runtime::{
-    Connections, FabricError, FabricStats, FabricTotals, LinkStats, NodeStats, Standing,
-    StreamStats, Twin,
+    Connections, FabricError, FabricStats, FabricTotals, LinkStats, NodeStats, Seen, Standing,
+    StreamStats, Tapped, Twin,
 };
 #[cfg(feature = "server")]
 pub use service::{run, run_with};

@@ -4,6 +4,7 @@
 //! lines (the product's configuration does), and decides nothing about SIP or ownership.
 
 mod orders;
+mod placement;
 mod renew;
 mod revoke;
 mod sip;
@@ -29,6 +30,7 @@ use crate::pki::{Identity, Revocations};
 use crate::runtime::{FabricError, FabricStats, NodeStats, Running, Standing, StreamStats, Twin};
 use crate::tasks::Tasks;
 
+pub use self::placement::Placement;
 pub use self::revoke::{NotRevoked, Revoked};
 pub use self::sip::{SipCertificate, SipLimits, SipListener, Transport};
 
@@ -42,6 +44,8 @@ pub struct NodeConfig {
     pub name: String,
     /// Failure domain; empty if none.
     pub zone: String,
+    /// Its site, and which new calls it is given.
+    pub placement: Placement,
     /// Share of copies, 100 is ordinary, 0 holds none.
     pub weight: u16,
     /// What the node is for.
@@ -79,6 +83,7 @@ impl NodeConfig {
         Self {
             name: name.to_owned(),
             zone: String::new(),
+            placement: Placement::default(),
             weight: 100,
             role: Role::Member,
             sip: vec![SipListener::new(listen)],
@@ -307,6 +312,12 @@ impl Node {
     #[must_use]
     pub fn cluster_addr(&self) -> Option<SocketAddr> {
         self.running.cluster_addr()
+    }
+
+    /// Where the fabric is bound; `None` for a standalone node.
+    #[must_use]
+    pub fn cluster_bound(&self) -> Option<SocketAddr> {
+        self.running.fabric.as_ref()?.bound()
     }
 
     /// Where its SIP listeners are bound, each as `TRANSPORT://ADDRESS`, in the configured order.

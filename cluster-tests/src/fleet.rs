@@ -109,6 +109,7 @@ impl Fleet {
             let front = SocketAddr::new(address(at + 100).into(), CLUSTER_PORT);
             let home = SocketAddr::new(address(at).into(), CLUSTER_PORT);
             relay.add(front, home).expect("a port of the relay's");
+            relay.set_site(home.ip(), spec.site);
         }
         self.places.push(Place {
             spec,
@@ -154,10 +155,12 @@ impl Fleet {
         let seeds: Vec<String> = self
             .running()
             .into_iter()
+            .filter(|_| !spec.apart)
             .map(|other| format!("\"{}\"", self.front(other)))
             .collect();
         let Common {
             copies,
+            ack,
             hangup_after_s,
             ring,
             silence,
@@ -171,11 +174,11 @@ impl Fleet {
             format!("silence_ms = {}\n", silence.as_millis())
         });
         let mut text = format!(
-            "[node]\nname = \"{name}\"\nrole = \"{}\"\nzone = \"{}\"\nshards = 1\n\
+            "[node]\nname = \"{name}\"\nrole = \"{}\"\nzone = \"{}\"\nsite = \"{}\"\nshards = 1\n\
              [[sip.listener]]\nlisten = \"udp://{sip}\"\n\
-             [replication]\ncopies = {copies}\n{silence}[admin]\nlisten = \"127.0.0.1:0\"\n\
-             [app]\n{app}",
-            spec.role, spec.zone,
+             [replication]\ncopies = {copies}\nack = \"{ack}\"\n{silence}\
+             [admin]\nlisten = \"127.0.0.1:0\"\n[app]\n{app}",
+            spec.role, spec.zone, spec.site,
         );
         // Writing to a String never fails.
         if let Some(after) = hangup_after_s {

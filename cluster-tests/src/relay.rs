@@ -63,6 +63,7 @@ struct Shared {
 struct Rules {
     weather: Weather,
     cuts: HashSet<(IpAddr, IpAddr)>,
+    sites: HashMap<IpAddr, &'static str>,
     /// Fronts the thread has not taken over yet.
     new: Vec<Port>,
     carried: u64,
@@ -122,6 +123,14 @@ impl Relay {
     /// From now on.
     pub fn set_weather(&self, weather: Weather) {
         self.rules().weather = weather;
+    }
+
+    /// The node at this address is in that site, and inside one the weather is fine. Empty: in
+    /// none.
+    pub fn set_site(&self, node: IpAddr, site: &'static str) {
+        if !site.is_empty() {
+            self.rules().sites.insert(node, site);
+        }
     }
 
     /// Drops all that these two groups send each other. Earlier cuts stay.
@@ -256,7 +265,13 @@ impl Worker {
             } => ((node.ip(), sender.ip()), front, sender),
         };
         let mut rules = lock(&self.shared.rules);
-        let weather = rules.weather;
+        let [one, other] = [pair.0, pair.1].map(|node| rules.sites.get(&node));
+        let is_near = one.is_some() && one == other;
+        let weather = if is_near {
+            Weather::default()
+        } else {
+            rules.weather
+        };
         let lost = self.chance.random_range(0..1_000) < weather.loss_per_mille;
         if lost || rules.cuts.contains(&pair) {
             rules.lost += 1;

@@ -11,6 +11,8 @@ use crate::relay::Weather;
 pub struct Common {
     /// Copies of a call.
     pub copies: u8,
+    /// Who must have a state before a phone is told.
+    pub ack: &'static str,
     /// When `answer` hangs up, in seconds from its answer.
     pub hangup_after_s: Option<u64>,
     /// How long `answer` rings.
@@ -33,6 +35,7 @@ impl Default for Common {
     fn default() -> Self {
         Self {
             copies: 2,
+            ack: "one",
             hangup_after_s: None,
             ring: Duration::ZERO,
             silence: None,
@@ -52,6 +55,10 @@ pub struct Spec {
     pub role: &'static str,
     /// Its failure domain.
     pub zone: &'static str,
+    /// Its site.
+    pub site: &'static str,
+    /// It is told of no seed, and so stays by itself.
+    pub apart: bool,
     /// The highest wire version it speaks, if not its highest.
     pub wire_max: Option<u16>,
     /// Its SIP address, if it is to have a given one.
@@ -63,6 +70,8 @@ impl Default for Spec {
         Self {
             role: "member",
             zone: "",
+            site: "",
+            apart: false,
             wire_max: None,
             sip: None,
         }

@@ -15,7 +15,7 @@
 //! leave by it.
 //!
 //! What can be asked of a shard, and what it answers, stands in `asked`, and in `registered` what
-//! it says of registered users, in `duties` and `sources` of those.
+//! it says of registered users, in `duties` and `sources` of those, in `traced` of single calls.
 //!
 //! [`Connection`]: crate::base::flow::Connection
 //! [`Connection::is_ours`]: crate::base::flow::Connection::is_ours
@@ -24,6 +24,7 @@ mod asked;
 mod duties;
 mod registered;
 mod sources;
+mod traced;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -47,6 +48,7 @@ pub use asked::{
 pub use duties::{DutyKind, DutyState, DutySummary};
 pub use registered::{PhoneSummary, UserFilter, UserSummary};
 pub use sources::{CallCounts, SourceSummary, SourcesSummary};
+pub use traced::{Step, TraceRules};
 
 /// Whether a shell, woken only `now` by what was `due` long before, stood still for so long that a
 /// request which waited outlived its transaction (64*T1, RFC 3261 17.2): it would begin anew what
@@ -141,6 +143,8 @@ pub enum Input {
     Counts(Arc<CallCounts>),
     /// The address of the listener at this place has come to this machine. For one shard.
     Arrived(u16),
+    /// These calls are traced from now on; of all others the rare steps are told.
+    Trace(Arc<TraceRules>),
     /// Membership declared this node down while it lived: it goes on as a new incarnation.
     Renamed(MemberId),
     /// A task has come back. Whose outcome nobody waits for any more, it is dropped.
@@ -250,6 +254,8 @@ pub enum Output {
     /// A call that this shard owned is over. Only if it was told to say so, see
     /// [`crate::shard::Shard::tell_ends`].
     Ended(Box<CallEnd>),
+    /// Something has happened to a call that this shard owns. Only after an [`Input::Trace`].
+    Step(CallId, Box<Step>),
     /// What this shard says of peers, for the others; it takes the place of what it said before.
     Peers(PeersNews),
     /// Answers an [`Input::Ask`]. Every ask is answered once.
@@ -284,6 +290,8 @@ pub struct CallEnd {
     pub status: u16,
     /// Why it ended, in a few words.
     pub why: &'static str,
+    /// The status and the same words for the leg of `destination`.
+    pub callee: Option<(u16, &'static str)>,
     /// Since its birth, whoever owned it.
     pub duration: Duration,
     /// The owner's name.

@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
@@ -13,12 +13,16 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use webpki::EndEntityCert;
 
 use super::tokens::Tokens;
+use crate::locked::locked;
+
+/// Shared by all clones: a certificate that is renewed keeps its names.
+type Shown = Arc<Mutex<Arc<ServerConfig>>>;
 
 /// How the admin interface is guarded. The default is for loopback: plain HTTP, no credentials.
 #[derive(Clone, Default)]
 pub struct Access {
     name: String,
-    tls: Option<(Arc<ServerConfig>, CertificateDer<'static>)>,
+    tls: Option<(Shown, CertificateDer<'static>)>,
     pub(super) tokens: Tokens,
 }
 
@@ -48,7 +52,7 @@ impl Access {
             .with_single_cert(chain, key)
             .map_err(|error| format!("certificate and key: {error}"))?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        self.tls = Some((Arc::new(config), leaf));
+        self.tls = Some((Arc::new(Mutex::new(Arc::new(config))), leaf));
         Ok(self)
     }
 
@@ -59,7 +63,14 @@ impl Access {
     }
 
     pub(super) fn tls(&self) -> Option<Arc<ServerConfig>> {
-        self.tls.as_ref().map(|(config, _)| config.clone())
+        self.tls.as_ref().map(|(shown, _)| locked(shown).clone())
+    }
+
+    /// Shows the certificate of `other` from now on.
+    pub(crate) fn show_as(&self, other: &Self) {
+        if let (Some((shown, _)), Some(renewed)) = (&self.tls, other.tls()) {
+            *locked(shown) = renewed;
+        }
     }
 
     /// Whether this is enough for a listener there.

@@ -7,6 +7,7 @@ mod media;
 mod registrations;
 mod reload;
 mod sources;
+mod trace;
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,7 @@ pub use registrations::{Contact, DutiesAnswer, Duty, Registration, Registrations
 pub use reload::Reloaded;
 use serde::{Deserialize, Serialize};
 pub use sources::{Source, SourcesAnswer};
+pub use trace::{TraceAnswer, Traced};
 
 use crate::config::Setting;
 
@@ -146,6 +148,15 @@ pub struct Member {
     pub role: String,
     /// Failure domain; may be empty.
     pub zone: String,
+    /// The place that may be lost as a whole; may be empty.
+    #[serde(default)]
+    pub site: String,
+    /// What routes ask for it by.
+    #[serde(default)]
+    pub labels: Vec<String>,
+    /// Percent of its share of new calls that edges give it; 0: it stands by.
+    #[serde(default)]
+    pub intake: Option<u8>,
     /// Share of copies.
     pub weight: u16,
     /// Which life of the node.

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::cluster::view::View;
 use callring_proto::io::{
-    Answer, Ask, CallDetail, CallFilter, CallSummary, SourcesSummary, Summary, UserFilter,
-    UserSummary,
+    Answer, Ask, CallDetail, CallFilter, CallSummary, SourcesSummary, Summary, TraceRules,
+    UserFilter, UserSummary,
 };
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -21,11 +21,14 @@ use tokio::task::JoinSet;
 use super::api::{Flow, Peer};
 use super::door::Door;
 use super::flows::FlowFilter;
+use super::keys::Keyring;
 use super::lines::peer_line;
 use super::total::total;
 use crate::config::Setting;
 use crate::locked::locked;
 use crate::media::{EngineReport, Engines};
+use crate::pki::Parcel;
+use crate::trace::{Entry, Sought, Tracer, Wanted, now_us};
 
 /// How long a member may take to answer.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,6 +46,11 @@ pub(super) enum Question {
     Users(UserFilter),
     Sources(usize),
     Media(Vec<EngineReport>),
+    Find(Sought),
+    Entries(Wanted),
+    Follow(Sought, TraceRules),
+    Keep(Vec<Entry>),
+    Keys(Box<Parcel>),
 }
 
 /// The reply to a [`Question`].
@@ -57,6 +65,10 @@ pub(super) enum Reply {
     Users(Vec<UserSummary>),
     Sources(Vec<SourcesSummary>),
     Media(Vec<EngineReport>),
+    Found(Vec<(u64, u64)>),
+    /// Whether there are more, and the time of day there.
+    Entries(Vec<Entry>, bool, u64),
+    Done,
     Error(String),
 }
 
@@ -116,6 +128,8 @@ impl Replies {
 pub(super) struct Gather {
     pub(super) door: Arc<dyn Door>,
     pub(super) media: Arc<OnceLock<Engines>>,
+    pub(super) tracer: Arc<OnceLock<Arc<Tracer>>>,
+    pub(super) keyring: Arc<OnceLock<Keyring>>,
     shards: usize,
     pub(super) settings: Arc<Mutex<Vec<Setting>>>,
 }
@@ -126,6 +140,8 @@ impl Gather {
         Self {
             door,
             media: Arc::default(),
+            tracer: Arc::default(),
+            keyring: Arc::default(),
             shards,
             settings: Arc::new(settings.to_vec().into()),
         }
@@ -168,7 +184,7 @@ impl Gather {
     }
 
     /// Answers a question for this node alone.
-    async fn answer(&self, question: Question) -> Reply {
+    pub(super) async fn answer(&self, question: Question) -> Reply {
         match question {
             Question::Summary => Reply::Summary(Box::new(self.own().await)),
             Question::Calls(filter) => {
@@ -204,6 +220,22 @@ impl Gather {
                 Reply::Sources(shards.collect())
             }
             Question::Media(theirs) => Reply::Media(self.engines(&theirs)),
+            Question::Find(sought) => self.remember(|own| Reply::Found(own.find(&sought))),
+            Question::Entries(wanted) => self.remember(|own| {
+                let (entries, more) = own.entries(&wanted);
+                Reply::Entries(entries, more, now_us())
+            }),
+            Question::Follow(sought, rules) => {
+                self.remember(|own| match own.lease(sought, rules) {
+                    true => Reply::Done,
+                    false => Reply::Error("too many calls are followed".into()),
+                })
+            }
+            Question::Keep(entries) => self.remember(|own| {
+                own.keep(entries);
+                Reply::Done
+            }),
+            Question::Keys(parcel) => self.take_keys(*parcel).await,
             Question::Settings => Reply::Settings(locked(&self.settings).clone()),
             Question::Flows(filter) => Reply::Flows(filter.of_all(self.door.connections())),
         }

@@ -152,6 +152,10 @@ fn holder<'a>(access: &'a Access, request: &Request) -> Result<&'a str, Failure>
             "this token may only read".into(),
         ));
     }
+    if token.reads_only && request.uri().path() == super::trace::MESSAGES {
+        let text = "messages hold proofs of passwords: a token that may only read sees none";
+        return Err(Failure(StatusCode::FORBIDDEN, text.into()));
+    }
     Ok(&token.name)
 }
 

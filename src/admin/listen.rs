@@ -55,7 +55,7 @@ pub async fn serve(
 ) -> io::Result<()> {
     let suffices = access.suffices(listener.local_addr()?);
     suffices.map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
-    let tls = access.tls();
+    let shown = access.clone();
     let door = desk.gather.door.clone();
     let app = router(desk.clone(), Arc::new(access));
     let stop = async {
@@ -65,7 +65,7 @@ pub async fn serve(
         }
         desk.watchers.dismiss(); // or their answers would be waited for
     };
-    accept(("admin", listener), app, &*door, || tls.clone(), stop).await;
+    accept(("admin", listener), app, &*door, || shown.tls(), stop).await;
     Ok(())
 }
 

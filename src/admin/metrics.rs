@@ -316,7 +316,7 @@ fn of_tasks(node: &NodeStats) -> [(&'static str, &'static str, u64); 2] {
     ]
 }
 
-fn of_inputs(node: &NodeStats) -> [(&'static str, &'static str, u64); 5] {
+fn of_inputs(node: &NodeStats) -> [(&'static str, &'static str, u64); 6] {
     [
         (
             "udp_unsent_total",
@@ -342,6 +342,11 @@ fn of_inputs(node: &NodeStats) -> [(&'static str, &'static str, u64); 5] {
             "frames_unrouted_total",
             "Frames for members without a link.",
             node.frames_unrouted,
+        ),
+        (
+            "traces_dropped_total",
+            "Messages and steps of calls that came too fast to be remembered.",
+            node.traces_dropped,
         ),
     ]
 }

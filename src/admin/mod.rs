@@ -7,6 +7,8 @@
 //! | `flows`, `registrations`, `duties` | connections, registered users and duties of all members |
 //! | `media` | media engines, and which drain |
 //! | `sources` | who sends how much, and who is banned |
+//! | `trace` | what members remember of a call |
+//! | `keys`, `joining` | certificates and keys go to members; to newcomers, for a token |
 //! | `renew` | files that are read anew |
 //! | `exchanging` | what it does for remote applications |
 //! | `gather` | asks this node's shards and the other members, and answers theirs |
@@ -38,6 +40,8 @@ mod flows;
 mod gather;
 mod guard;
 mod health;
+mod joining;
+mod keys;
 mod lines;
 mod listen;
 mod media;
@@ -56,12 +60,15 @@ mod sse;
 mod tests;
 mod tokens;
 mod total;
+mod trace;
 mod verdict;
 mod watch;
 
 pub use self::access::Access;
 pub use self::client::{Client, ClientError, Credentials};
 pub use self::desk::{About, Desk};
+pub(crate) use self::joining::join;
+pub(crate) use self::keys::Keyring;
 pub use self::listen::serve;
 pub(crate) use self::outside::serve as serve_api;
 pub use self::renew::{Reload, Renewed};

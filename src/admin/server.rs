@@ -35,6 +35,7 @@ const LINES_DEFAULT: usize = 100;
 /// All there is to ask for. Each request needs to say where it came from: `guard::Remote`.
 pub(super) fn router(desk: Desk, access: Arc<Access>) -> Router {
     let router = super::page::routes()
+        .merge(super::trace::routes())
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics_text))
@@ -182,7 +183,7 @@ async fn safe_to_stop(State(desk): State<Desk>) -> Response {
 }
 
 /// The parameters of a request's query, or why there are none.
-type Parameters = Result<Query<HashMap<String, String>>, QueryRejection>;
+pub(super) type Parameters = Result<Query<HashMap<String, String>>, QueryRejection>;
 /// The call that a path names, as it stands there.
 pub(super) type Named = Result<Path<String>, PathRejection>;
 
@@ -194,7 +195,7 @@ async fn ring(State(desk): State<Desk>, query: Parameters) -> Result<Response, F
 }
 
 /// How many lines somebody wants, at `most`.
-fn limit(query: &mut HashMap<String, String>, most: usize) -> Result<usize, Failure> {
+pub(super) fn limit(query: &mut HashMap<String, String>, most: usize) -> Result<usize, Failure> {
     let Some(limit) = query.remove("limit") else {
         return Ok(LINES_DEFAULT);
     };
@@ -342,6 +343,7 @@ async fn calls(State(desk): State<Desk>, query: Parameters) -> Result<Response, 
         peer: query.remove("peer"),
         call_id: query.remove("call_id"),
         app_version: query.remove("app_version"),
+        older_s: None,
     };
     nothing_left(&query)?;
     Ok(Json(desk.calls(filter).await).into_response())
@@ -386,11 +388,11 @@ pub(super) fn parse_named(key: Named) -> Result<CallId, Failure> {
     parse_key(&key)
 }
 
-fn parse_key(key: &str) -> Result<CallId, Failure> {
+pub(super) fn parse_key(key: &str) -> Result<CallId, Failure> {
     key.parse().map_err(|error| bad(format!("{error}")))
 }
 
-fn nothing_left(query: &HashMap<String, String>) -> Result<(), Failure> {
+pub(super) fn nothing_left(query: &HashMap<String, String>) -> Result<(), Failure> {
     match query.keys().min() {
         None => Ok(()),
         Some(name) => Err(bad(format!("unknown parameter {}", name.escape_debug()))),

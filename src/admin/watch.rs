@@ -2,7 +2,7 @@
 //! once for all who watch, and not at all while nobody does. Must not know who may watch.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::desk::Desk;
 use super::gather::{Question, Reply};
+use crate::locked::locked;
 
 const EVERY: Duration = Duration::from_secs(1);
 /// A stream ends before its connection has to; the page begins another.
@@ -27,7 +28,7 @@ pub(super) struct Watchers(Mutex<Vec<(mpsc::Sender<Bytes>, Instant)>>);
 
 impl Watchers {
     fn present(&self) -> MutexGuard<'_, Vec<(mpsc::Sender<Bytes>, Instant)>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = locked(&self.0);
         all.retain(|(one, until)| !one.is_closed() && Instant::now() < *until);
         all
     }

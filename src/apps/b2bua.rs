@@ -6,6 +6,7 @@
 //! | file | what |
 //! |---|---|
 //! | `plan`, `routes`, `ask` | where a call goes: the choice, the table, a router elsewhere |
+//! | `placing` | at which member a route's calls begin |
 //! | `expand` | what of a caller's text may stand in a target |
 //! | `peers`, `redirect` | peers that are full or gone; callees that name another address |
 //! | `accounts` | whose a call is where several peers have one address |
@@ -57,6 +58,7 @@ mod named;
 mod older;
 pub(super) mod peers;
 mod phones;
+pub mod placing;
 mod plan;
 mod redirect;
 mod refer;

@@ -22,6 +22,31 @@ pub(super) const PKI_REVOKE: &str = "\
 Example:
   callring pki revoke sip-3 --dir pki              # then `pki issue`, if sip-3 is to come back";
 
+pub(super) const PKI_ROTATE: &str = "\
+Examples:
+  callring pki rotate locator                      # where the CA is, while its node runs
+  callring pki rotate ca cluster --dir /etc/callring/pki";
+
+pub(super) const INIT: &str = "\
+Example:
+  callring init --cluster lab --name sip-1";
+
+pub(super) const TOKEN: &str = "\
+Examples:
+  callring token                                   # for one node, within an hour
+  callring token --uses 0 --minutes 43200          # for any number of them, for a month
+  callring token list
+  callring token revoke 5f0c21aa";
+
+pub(super) const TRACE: &str = "\
+Examples:
+  callring trace --from 4930123456 --follow        # needs no configuration
+  callring trace --to support --pcap support.pcap  # afterwards, if [trace] has kept it";
+
+pub(super) const WHY: &str = "\
+Example:
+  callring why --from 4930123456                   # why did this call drop?";
+
 pub(super) const FLOWS: &str = "\
 Examples:
   callring flows

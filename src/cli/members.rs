@@ -6,7 +6,7 @@ use callring::admin::api::{Member, MembersAnswer, SettingsAnswer, State};
 use callring::config::Env;
 
 use super::screen::{Page, Watched};
-use super::table::{Table, micros};
+use super::table::{Table, micros, safe};
 use super::{Failure, Outcome, Query};
 
 pub(super) fn run(args: &Watched, env: &Env) -> Outcome {
@@ -66,7 +66,11 @@ fn render(members: &[Member]) -> String {
             member.name.clone(),
             state(member),
             member.role.clone(),
-            member.zone.clone(),
+            match member.site.as_str() {
+                "" => member.zone.clone(),
+                site if member.zone.is_empty() => site.to_owned(),
+                site => format!("{site}/{}", member.zone),
+            },
             number(member.calls_owned),
             number(member.calls_replica),
             member.rtt_us.map_or_else(String::new, micros),
@@ -75,14 +79,20 @@ fn render(members: &[Member]) -> String {
             member.sip.join(","),
         ]);
     }
-    table.render() + &strangers(members)
+    let labelled = members.iter().filter(|member| !member.labels.is_empty());
+    let labels =
+        |one: &Member| format!("labels of {}: {}\n", one.name, safe(&one.labels.join(" ")));
+    table.render() + &labelled.map(labels).collect::<String>() + &strangers(members)
 }
 
 /// Its state, in a word or two.
 pub(super) fn state(member: &Member) -> String {
     let state = member.state.as_str();
-    match (member.draining, member.state) {
-        (true, State::Alive | State::Suspect) => format!("{state},draining"),
+    match (member.state, member.intake) {
+        (State::Down | State::Left, _) => state.to_owned(),
+        _ if member.draining => format!("{state},draining"),
+        (_, Some(0)) => format!("{state},standby"),
+        (_, Some(percent @ ..100)) => format!("{state},{percent}%"),
         _ => state.to_owned(),
     }
 }

@@ -5,6 +5,7 @@
 //! | `status`, `members`, `ring` | how the cluster is, who is in it, the hash ring |
 //! | `top` | the same as it changes |
 //! | `calls`, `call` | all calls; one in full |
+//! | `trace` | a call's messages, and what became of it |
 //! | `hangup`, `signal` | ending calls; telling a call's application something |
 //! | `peers`, `flows` | trunks and other peers with a name; connections |
 //! | `registrations`, `duties` | phones that have registered; what one member does for all |
@@ -14,6 +15,7 @@
 //! | `reload` | configuration and certificates are read anew |
 //! | `resolve` | where requests to a URI go |
 //! | `preflight`, `config`, `pki` | before a node starts: machine, settings, certificates |
+//! | `joining` | a new cluster, tokens to join it, new keys for it |
 //! | `completions`, `examples` | what shells, manuals and `--help` say |
 //! | `output`, `table`, `screen` | printing: the streams, columns, `--watch` |
 //!
@@ -28,6 +30,7 @@ mod duties;
 mod examples;
 mod flows;
 mod hangup;
+mod joining;
 mod media;
 mod members;
 pub(crate) mod output;
@@ -45,6 +48,7 @@ mod sources;
 mod status;
 mod table;
 mod top;
+mod trace;
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -97,10 +101,16 @@ enum Command {
     /// Run a node
     #[command(after_help = examples::NODE)]
     Node(Box<NodeArgs>),
+    /// Begin a cluster that nodes join by token: its CA, its keys, the first node's certificate
+    #[command(after_help = examples::INIT)]
+    Init(joining::InitArgs),
+    /// Make a token by which a node joins; list tokens, revoke one
+    #[command(after_help = examples::TOKEN)]
+    Token(joining::TokenArgs),
     /// Look for what would keep a node from starting here, and say what mends it
     #[command(after_help = examples::PREFLIGHT)]
     Preflight(Box<preflight::PreflightArgs>),
-    /// Make a cluster's CA, keys and certificates; revoke one
+    /// Make a cluster's CA, keys and certificates; revoke one; rotate keys
     #[command(subcommand)]
     Pki(pki::PkiCommand),
     /// Show how the cluster is, and what to look at
@@ -142,6 +152,12 @@ enum Command {
     /// Show one call in full
     #[command(after_help = examples::CALL)]
     Call(call::CallArgs),
+    /// Show a call's SIP messages at all members, and what was held for how long
+    #[command(after_help = examples::TRACE)]
+    Trace(trace::TraceArgs),
+    /// Say what became of a call: who owned it, and who ended it
+    #[command(after_help = examples::WHY)]
+    Why(trace::WhyArgs),
     /// Hang up a call, or all that fit a description, wherever they are owned
     #[command(after_help = examples::HANGUP)]
     Hangup(hangup::HangupArgs),
@@ -293,6 +309,10 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Unregister(args) => registrations::unregister(&args, &env),
         Command::Calls(args) => calls::run(&args, &env),
         Command::Call(args) => call::run(&args, &env),
+        Command::Trace(args) => trace::trace(&args, &env),
+        Command::Why(args) => trace::why(&args, &env),
+        Command::Init(args) => joining::init(&args),
+        Command::Token(args) => joining::token(&args),
         Command::Hangup(args) => hangup::run(&args, &env),
         Command::Signal(args) => signal::signal(&args, &env),
         Command::Drain(args) => drain::drain(&args, &env),

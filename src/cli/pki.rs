@@ -1,4 +1,4 @@
-//! `callring pki init`, `issue` and `revoke`.
+//! `callring pki init`, `issue` and `revoke`; `rotate` is in `joining`.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -9,7 +9,7 @@ use callring::admin::Client;
 use callring::config::Env;
 use callring::pki::{self, CA_PEM, CLUSTER_KEY, REVOKED};
 
-use super::{Failure, Outcome, Query, examples, output};
+use super::{Outcome, Query, examples, output};
 
 /// `callring pki`
 #[derive(Debug, clap::Subcommand)]
@@ -48,23 +48,26 @@ pub(super) enum PkiCommand {
         #[command(flatten)]
         query: Query,
     },
+    /// Replace the CA or the cluster's keys at all members, while calls go on
+    #[command(after_help = examples::PKI_ROTATE)]
+    Rotate(super::joining::RotateArgs),
 }
 
 pub(super) fn run(command: &PkiCommand, env: &Env) -> Outcome {
     let now = SystemTime::now();
-    let failed = |error: pki::PkiError| Failure(error.to_string());
     match command {
         PkiCommand::Init { dir, cluster } => {
-            pki::init(dir, cluster, now).map_err(failed)?;
+            pki::init(dir, cluster, now)?;
             let dir = dir.display();
             output::result(&format!(
                 "{dir}: CA and key of cluster {cluster}\n\
                  next, for each node: callring pki issue --dir {dir} --name NAME"
             ))
         }
+        PkiCommand::Rotate(args) => super::joining::rotate(args),
         PkiCommand::Revoke { name, dir, query } => revoke(dir, name, query, env),
         PkiCommand::Issue { dir, name, san } => {
-            pki::issue(dir, name, san, now).map_err(failed)?;
+            pki::issue(dir, name, san, now)?;
             let dir = dir.display();
             output::result(&format!(
                 "{dir}: certificate of {name}\n\

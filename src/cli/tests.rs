@@ -7,6 +7,7 @@ use super::Cli;
 /// What a node is told, but for its logs.
 const REHEARSE: &str =
     "calls key kill-app kill-engine kill-node live max-gap patience settle via wav yes";
+const TRACE: &str = "admin ca call-id follow from full json limit pcap to token-file";
 const PREFLIGHT: &str = "admin-listen app cluster-advertise cluster-listen config json membership \
                          name open pki role seed shards sip wire-max zone";
 
@@ -21,8 +22,13 @@ fn commands_and_flags_are_the_promised_ones() {
         (
             "node",
             "admin-listen app cluster-advertise cluster-listen config log-format log-level \
-             membership name open pki role seed shards sip wire-max zone",
+             membership name open pki role seed shards sip token wire-max zone",
         ),
+        ("init", "cluster dir name"),
+        ("token", "at dir minutes uses"),
+        ("pki rotate", "dir"),
+        ("why", "admin ca call-id from json limit to token-file"),
+        ("trace", TRACE),
         ("pki init", "cluster dir"),
         ("pki issue", "dir name san"),
         ("pki revoke", "admin ca dir json token-file"),

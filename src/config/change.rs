@@ -35,7 +35,7 @@ fn bears_rules(setting: &Setting) -> bool {
 fn stands_alone(setting: &Setting) -> bool {
     matches!(
         (&*setting.table, &*setting.key),
-        ("node", "log_level") | ("limits", "connections" | "connections_per_source")
+        ("node", "log_level") | ("trace", _) | ("limits", "connections" | "connections_per_source")
     )
 }
 
@@ -74,6 +74,7 @@ impl Change {
         };
         let mut config = Config {
             log_level: read.log_level,
+            trace: read.trace,
             ..runs.clone()
         };
         if takes_keys {

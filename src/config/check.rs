@@ -59,7 +59,9 @@ pub(super) fn check(draft: &Draft, problems: Vec<Problem>) -> Result<Config, Pro
     let config = Config {
         api: draft.api.api(&name, pki, &mut judge.problems),
         name,
-        zone: judge.zone(draft.zone.as_ref()),
+        zone: judge.short_name("zone", draft.zone.as_ref()),
+        placement: judge.placement(draft),
+        trace: judge.trace(draft),
         store: super::store::judge(draft, &mut judge.problems),
         log_level: super::logging::judge(draft, &mut judge.problems),
         weight: judge.number(draft.weight.as_ref(), 0, WEIGHT_MAX, 100),
@@ -132,18 +134,6 @@ impl Judge {
                 "standalone".into()
             }
         }
-    }
-
-    fn zone(&mut self, zone: Option<&Given<String>>) -> String {
-        let Some(zone) = zone else {
-            return String::new();
-        };
-        let printable = |byte: u8| byte.is_ascii_graphic();
-        if zone.value.len() > 63 || !zone.value.bytes().all(printable) {
-            let text = "a zone is at most 63 printable characters without spaces";
-            self.problems.push(zone.problem(text));
-        }
-        zone.value.clone()
     }
 
     fn role(&mut self, role: Option<&Given<String>>, clustered: bool) -> Role {
@@ -390,6 +380,7 @@ impl Judge {
         let ack = [
             ("none", AckPolicy::None),
             ("one", AckPolicy::One),
+            ("site", AckPolicy::Site),
             ("all", AckPolicy::All),
             ("disk", AckPolicy::One),
         ];

@@ -10,8 +10,10 @@ use super::media::{DraftMedia, read_media};
 use super::peering::{DraftPeer, read_peer};
 use super::periodic::{DraftTask, read_task};
 use super::place::{Given, Place, Problem, Problems};
+use super::placement::DraftPlacement;
 use super::remote::DraftRemote;
 use super::routing::{DraftRoute, read_route};
+use super::trace::DraftTrace;
 use super::tree::{Document, Section};
 
 /// What a setting of the design is answered that this version does not have.
@@ -39,6 +41,9 @@ pub(crate) struct DraftListener {
 pub(crate) struct Draft {
     pub(crate) name: Option<Given<String>>,
     pub(crate) zone: Option<Given<String>>,
+    pub(super) placement: DraftPlacement,
+    pub(super) trace: DraftTrace,
+    pub(crate) scanners: Vec<Given<String>>,
     pub(crate) role: Option<Given<String>>,
     pub(crate) weight: Option<Given<u64>>,
     pub(crate) shards: Option<Given<u64>>,
@@ -146,16 +151,22 @@ impl Draft {
         draft.routes = routes.map(read_route).collect();
         draft.media = top.tables("media").into_iter().map(read_media).collect();
         draft.tasks = top.tables("task").into_iter().map(read_task).collect();
-        if let Some(mut limits) = top.table("limits") {
-            draft.calls_per_position = limits.number("calls_per_position");
-            draft.connections = limits.number("connections");
-            draft.connections_per_source = limits.number("connections_per_source");
-            draft.shares = super::shares::KEYS.map(|(key, ..)| limits.number(key));
-            limits.refuse(&["udp_max", "max_calls"], NOT_YET);
-            limits.finish();
+        if let Some(limits) = top.table("limits") {
+            draft.read_limits(limits);
         }
+        draft.trace = top.table("trace").map(DraftTrace::read).unwrap_or_default();
         top.finish();
         Ok((draft, document.into_problems()))
+    }
+
+    fn read_limits(&mut self, mut limits: Section<'_, '_>) {
+        self.calls_per_position = limits.number("calls_per_position");
+        self.connections = limits.number("connections");
+        self.connections_per_source = limits.number("connections_per_source");
+        self.shares = super::shares::KEYS.map(|(key, ..)| limits.number(key));
+        self.scanners = limits.strings("scanners").unwrap_or_default();
+        limits.refuse(&["udp_max", "max_calls"], NOT_YET);
+        limits.finish();
     }
 
     fn read_app(&mut self, mut app: Section<'_, '_>) {
@@ -173,6 +184,7 @@ impl Draft {
     fn read_node(&mut self, mut node: Section<'_, '_>) {
         self.name = node.string("name");
         self.zone = node.string("zone");
+        self.placement = DraftPlacement::read(&mut node);
         self.role = node.string("role");
         self.weight = node.number("weight");
         self.shards = node.number("shards");
@@ -314,6 +326,11 @@ impl Draft {
         });
         if let Some(membership) = one("--membership", &flags.membership) {
             self.membership = Some(membership);
+        }
+        if let Some(issuer) = one("--token", &flags.issuer) {
+            let usual = one("--token", &Some(crate::pki::USUAL_DIR.to_owned()));
+            self.pki = self.pki.take().or(usual);
+            self.seeds.push(issuer);
         }
         if let Some(wire_max) = flags.wire_max {
             self.wire_max = Some(Given {

@@ -7,7 +7,7 @@ use std::fmt;
 use super::place::nearest;
 
 /// Every variable that means something to callring.
-pub(super) const KNOWN: [&str; 21] = [
+pub(super) const KNOWN: [&str; 22] = [
     "CALLRING_ADMIN",
     "CALLRING_ADMIN_CA",
     "CALLRING_ADMIN_LISTEN",
@@ -27,6 +27,7 @@ pub(super) const KNOWN: [&str; 21] = [
     "CALLRING_SHARDS",
     "CALLRING_SIP",
     "CALLRING_STATE",
+    "CALLRING_TOKEN",
     "CALLRING_WIRE_MAX",
     "CALLRING_ZONE",
 ];

@@ -13,6 +13,8 @@
 //! | `relayed` | routes whose media an engine carries |
 //! | `remote` | the same for `[app.NAME]` |
 //! | `media` | the same for `[[media]]` |
+//! | `trace` | the same for `[trace]` |
+//! | `placement` | a node's site and labels, and which new calls it is given |
 //! | `shares` | what one source may take |
 //! | `known` | what peers know us by |
 //! | `users` | who has a password here |
@@ -39,12 +41,14 @@ mod media;
 mod peering;
 mod periodic;
 mod place;
+mod placement;
 mod relayed;
 mod remote;
 mod routing;
 mod shares;
 mod show;
 mod store;
+mod trace;
 pub(crate) mod tree;
 mod users;
 mod words;
@@ -75,10 +79,11 @@ pub use self::show::Setting;
 pub use self::store::StoreConfig;
 pub use self::users::UsersFile;
 use crate::node::{
-    ClusterConfig, MembershipPreset, NodeConfig, SipCertificate, SipLimits, SipListener,
+    ClusterConfig, MembershipPreset, NodeConfig, Placement, SipCertificate, SipLimits, SipListener,
 };
 use crate::pki::Identity;
 use crate::tasks::Tasks;
+use crate::trace::TraceConfig;
 
 /// The full example, with every key and its default: what `callring config example` prints.
 pub const EXAMPLE: &str = include_str!("../../deploy/callring.toml");
@@ -96,6 +101,8 @@ pub struct Flags {
     pub cluster_advertise: Option<String>,
     /// `--seed`, in place of all other seeds
     pub seed: Vec<String>,
+    /// The address in `--token`: one seed more
+    pub issuer: Option<String>,
     /// `--pki`
     pub pki: Option<String>,
     /// `--admin-listen`
@@ -123,6 +130,10 @@ pub struct Config {
     pub name: String,
     /// Failure domain; empty if none.
     pub zone: String,
+    /// Its site, and which new calls it is given.
+    pub placement: Placement,
+    /// Which calls are traced.
+    pub trace: TraceConfig,
     /// Share of copies; 100 is ordinary.
     pub weight: u16,
     /// What the node is for.
@@ -316,6 +327,7 @@ impl Config {
         Ok(NodeConfig {
             name: self.name.clone(),
             zone: self.zone.clone(),
+            placement: self.placement.clone(),
             weight: self.weight,
             role: self.role,
             sip: self.listeners()?,

@@ -52,6 +52,8 @@ pub(super) struct DraftRoute {
     pub(super) media: Option<Given<String>>,
     when: Option<Given<String>>,
     redirects: Option<Given<String>>,
+    /// `label`, `affinity`.
+    pub(super) wish: [Option<Given<String>>; 2],
 }
 
 pub(super) fn read_route(mut route: Section<'_, '_>) -> DraftRoute {
@@ -71,6 +73,7 @@ pub(super) fn read_route(mut route: Section<'_, '_>) -> DraftRoute {
         media: None,
         when: None,
         redirects: None,
+        wish: ["label", "affinity"].map(|key| route.string(key)),
     };
     if let Some(mut matches) = route.table("match") {
         draft.patterns = PATTERNS.map(|key| matches.string(key));
@@ -211,6 +214,7 @@ fn judge_route(
         ask: hook(draft, problems),
         app: app.map(AppKind::name),
         early,
+        wish: super::placement::wish(draft, problems),
     }
 }
 
@@ -327,7 +331,7 @@ fn reserved(name: &str) -> String {
 }
 
 /// RFC 3261 25.1.
-fn is_token(name: &str) -> bool {
+pub(super) fn is_token(name: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-.!%*_+`'~".contains(&byte);
     !name.is_empty() && name.bytes().all(fits)
 }

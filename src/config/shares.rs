@@ -43,6 +43,13 @@ impl Judge {
         shares.sdp_bytes = sdp_bytes.map_or(shares.sdp_bytes, |bytes| bytes as usize);
         shares.legless_calls = legless.unwrap_or(shares.legless_calls);
         shares.ban = ban_s.map(|seconds| Duration::from_secs(seconds.into()));
+        for name in &draft.scanners {
+            if name.value.len() < 3 {
+                let text = "a scanner's name has three letters at least: phones would fit too";
+                self.problems.push(name.problem(text));
+            }
+            shares.scanners.push(name.value.to_ascii_lowercase());
+        }
         for (place, listener) in draft.listeners.iter().enumerate() {
             if self.pin(listener.pin.as_ref()) == Some(Pin::None) {
                 shares.unpinned.push(place);

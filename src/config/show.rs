@@ -22,6 +22,7 @@ const TABLES: &[&str] = &[
     "cluster",
     "replication",
     "limits",
+    "trace",
     "admin",
     "api",
     "app",

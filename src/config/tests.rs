@@ -197,7 +197,8 @@ fn complaints_about_the_cluster() {
         ),
         (
             "[replication]\nack = \"two\"",
-            "c.toml:2: replication.ack: \"two\" is not \"none\", \"one\", \"all\" or \"disk\"",
+            "c.toml:2: replication.ack: \"two\" is not \"none\", \"one\", \"site\", \"all\" \
+             or \"disk\"",
         ),
         (
             "[replication]\nwhen = \"always\"",

@@ -41,6 +41,7 @@ pub(super) const fn ack(ack: AckPolicy) -> &'static str {
     match ack {
         AckPolicy::None => "none",
         AckPolicy::One => "one",
+        AckPolicy::Site => "site",
         AckPolicy::All => "all",
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::error::Error;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use tokio_rustls::TlsConnector;
 
 use super::connect::connect;
 use super::url::{Origin, Url};
+use crate::locked::locked;
 
 /// Connections that wait for a request, at most.
 const KEPT_MAX: usize = 256;
@@ -68,7 +69,7 @@ struct Kept {
 
 impl Shared {
     fn kept(&self) -> MutexGuard<'_, VecDeque<Kept>> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = locked(&self.kept);
         let stale = |one: &Kept| one.sender.is_closed() || one.used.elapsed() > IDLE;
         while kept.len() > KEPT_MAX || kept.front().is_some_and(stale) {
             kept.pop_front();

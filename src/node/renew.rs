@@ -1,8 +1,12 @@
 //! What can be changed while a node runs. No call and no connection ends for it.
 
 use callring_proto::app::{Apps, Users};
+use callring_proto::io::TraceRules;
+use tokio::sync::mpsc;
 
 use super::{Node, SipCertificate, SipLimits, StartError};
+use crate::pki::Identity;
+use crate::runtime::Tapped;
 
 impl Node {
     /// Shows these certificates from now on, to phones and to peers. Connections that stand keep
@@ -19,6 +23,22 @@ impl Node {
     /// [`Apps::users`] began with. Calls that stand go on.
     pub async fn renew_users(&self, users: Users) {
         self.running.renew_users(users).await;
+    }
+
+    /// This member shows and trusts these certificates from now on, and seals with these keys. Its
+    /// private key and its cluster have to be the same. Links whose other end has shown what is no
+    /// longer trusted are made anew, one after the other.
+    ///
+    /// # Errors
+    /// [`StartError::Pki`] or [`StartError::Keys`]: then all stays as it was.
+    pub async fn renew_identity(&self, identity: Identity) -> Result<(), StartError> {
+        self.running.renew_identity(identity).await
+    }
+
+    /// From now on `to` is told of the end and the rare steps of every call, and of all steps and
+    /// messages of those that fit the `rules`. Nobody waits for it: what finds it full is counted.
+    pub async fn trace(&self, rules: TraceRules, to: mpsc::Sender<Tapped>) {
+        self.running.trace(rules, to).await;
     }
 
     /// So many connections there may be from now on. `move_rate` stays as it was.

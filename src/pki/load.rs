@@ -216,11 +216,12 @@ impl Certificate {
         if ca.verify(&[], KeyUsage::server_auth(), now)? != Err(Fault::CaUsedAsEndEntity) {
             return Err(ca.error("is not the certificate of a CA"));
         }
-        let first = ca.chain.first().ok_or(Fault::BadDer);
-        let anchor = first.and_then(|der| webpki::anchor_from_trusted_cert(der));
-        let anchor = anchor.map_err(|error| ca.error(error.to_string()))?;
+        // Two, while one takes the other's place.
+        let anchors = ca.chain.iter().map(webpki::anchor_from_trusted_cert);
+        let anchors: Result<Vec<_>, _> = anchors.collect();
+        let anchors = anchors.map_err(|error| ca.error(error.to_string()))?;
         for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
-            let text = match self.verify(std::slice::from_ref(&anchor), usage, now)? {
+            let text = match self.verify(&anchors, usage, now)? {
                 Ok(()) => continue,
                 Err(Fault::UnknownIssuer | Fault::InvalidSignatureForPublicKey) => {
                     format!("is not signed by {}", ca.path.display())

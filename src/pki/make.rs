@@ -9,13 +9,14 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_bytes::ByteArray;
 
+use super::authority::Authority;
 use super::revoked::{statement, valid_from};
 use super::secrets::{SealKey, hex};
 use super::{
@@ -26,8 +27,6 @@ use crate::config::{is_dns_label, is_host};
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The CA outlives several generations of machines.
 const CA_DAYS: u32 = 3_652;
-/// Certificates are renewed by issuing anew; `node` warns in time.
-const NODE_DAYS: u32 = 730;
 /// Clocks of nodes differ: certificates are valid from a little before they are made.
 const BACKDATED: Duration = Duration::from_secs(60 * 60);
 
@@ -52,18 +51,36 @@ pub fn init(dir: &Path, cluster: &str, now: SystemTime) -> Result<(), PkiError> 
     }
     let secrets = ClusterSecrets::draw(cluster).map_err(|text| PkiError::new(dir, text))?;
     let key = new_key(dir)?;
+    let certificate = new_authority(dir, &key, cluster, now)?;
+    write_new(&dir.join(CA_KEY), &key.serialize_pem())?;
+    write_new(&dir.join(CLUSTER_KEY), &secrets.to_toml())?;
+    write_new(&dir.join(CA_PEM), &certificate)
+}
+
+/// The certificate of a CA that has this key, PEM.
+pub(super) fn new_authority(
+    dir: &Path,
+    key: &KeyPair,
+    cluster: &str,
+    now: SystemTime,
+) -> Result<String, PkiError> {
     let mut params = valid_for(CertificateParams::default(), now, CA_DAYS);
     params
         .distinguished_name
         .push(DnType::CommonName, format!("callring CA of {cluster}"));
+    // Two that are trusted side by side are told apart by their names.
+    let own = hex(random::<4>()
+        .map_err(|why| PkiError::new(dir, why))?
+        .as_slice());
+    params
+        .distinguished_name
+        .push(DnType::OrganizationalUnitName, own);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let certificate = params
-        .self_signed(&key)
-        .map_err(|error| PkiError::new(dir, error.to_string()))?;
-    write_new(&dir.join(CA_KEY), &key.serialize_pem())?;
-    write_new(&dir.join(CLUSTER_KEY), &secrets.to_toml())?;
-    write_new(&dir.join(CA_PEM), &certificate.pem())
+    let certificate = params.self_signed(key);
+    Ok(certificate
+        .map_err(|error| PkiError::new(dir, error.to_string()))?
+        .pem())
 }
 
 /// Issues a certificate for the node `name`, with `sans` as further names, signed by the CA in
@@ -80,44 +97,13 @@ pub fn issue(dir: &Path, name: &str, sans: &[String], now: SystemTime) -> Result
         );
         return Err(PkiError::new(dir, text));
     }
-    let (ca_path, ca_key_path) = (dir.join(CA_PEM), dir.join(CA_KEY));
-    let hint = match ca_path.exists() {
-        true => {
-            "it stays where `callring pki init` was run: issue certificates there, and bring \
-             NAME.pem and NAME.key here"
-        }
-        false => "`callring pki init` makes it",
-    };
-    let ca_pem = read(&ca_path, hint)?;
-    let ca_key = KeyPair::from_pem(&read_secret(&ca_key_path, hint)?)
-        .map_err(|error| PkiError::new(&ca_key_path, format!("is no private key: {error}")))?;
-    let issuer = Issuer::from_ca_cert_pem(&ca_pem, ca_key)
-        .map_err(|error| PkiError::new(&ca_path, format!("is no CA certificate: {error}")))?;
-
-    let names: Vec<String> = std::iter::once(name.to_owned())
-        .chain(sans.iter().map(|san| bare(san).to_owned()))
-        .collect();
-    let failed = |error: rcgen::Error| PkiError::new(dir, error.to_string());
-    let params = CertificateParams::new(names).map_err(failed)?;
-    let mut params = valid_for(params, now, NODE_DAYS);
-    let mut revoked = Revocations::default();
-    revoked.read(dir, ca_pem.as_bytes())?;
-    if let Some(time) = revoked.up_to(name) {
-        let after = UNIX_EPOCH + Duration::from_secs(time + 1);
-        params.not_before = params.not_before.max(after.into());
-    }
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.use_authority_key_identifier_extension = true;
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![
-        ExtendedKeyUsagePurpose::ServerAuth,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    ];
+    let authority = Authority::read(dir)?;
+    let sans = sans.iter().map(|san| bare(san).to_owned());
     let key = new_key(dir)?;
-    let certificate = params.signed_by(&key, &issuer).map_err(failed)?;
+    let certificate = authority.certify(name, sans.collect(), &key, now)?;
     // The certificate last: while it is missing, a half-made pair is no identity.
     write_new(&dir.join(format!("{name}.key")), &key.serialize_pem())?;
-    write_new(&dir.join(format!("{name}.pem")), &certificate.pem())
+    write_new(&dir.join(format!("{name}.pem")), &certificate)
 }
 
 /// Revokes every certificate that the node `name` has been issued, in the file `revoked` of `dir`,
@@ -160,7 +146,11 @@ pub fn revoke(dir: &Path, name: &str, now: SystemTime) -> Result<String, PkiErro
     Ok(line)
 }
 
-fn check_name(dir: &Path, name: &str) -> Result<(), PkiError> {
+/// Whether a node may be called so.
+///
+/// # Errors
+/// What is expected; `dir` is only named.
+pub fn check_name(dir: &Path, name: &str) -> Result<(), PkiError> {
     let reserved = [CA_PEM, CLUSTER_KEY].map(|file| file.split('.').next());
     let lower = !name.bytes().any(|byte| byte.is_ascii_uppercase());
     if !is_dns_label(name) || !lower || reserved.contains(&Some(name)) {
@@ -174,14 +164,18 @@ fn check_name(dir: &Path, name: &str) -> Result<(), PkiError> {
     Ok(())
 }
 
-fn valid_for(mut params: CertificateParams, now: SystemTime, days: u32) -> CertificateParams {
+pub(super) fn valid_for(
+    mut params: CertificateParams,
+    now: SystemTime,
+    days: u32,
+) -> CertificateParams {
     params.not_before = (now - BACKDATED).into();
     params.not_after = (now + DAY * days).into();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params
 }
 
-fn new_key(dir: &Path) -> Result<KeyPair, PkiError> {
+pub(super) fn new_key(dir: &Path) -> Result<KeyPair, PkiError> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
         .map_err(|error| PkiError::new(dir, format!("no key can be made: {error}")))
 }
@@ -238,7 +232,7 @@ impl ClusterSecrets {
     }
 }
 
-fn random<const N: usize>() -> Result<ByteArray<N>, String> {
+pub(super) fn random<const N: usize>() -> Result<ByteArray<N>, String> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes)
         .map_err(|error| format!("this machine gives no random numbers: {error}"))?;
@@ -246,7 +240,7 @@ fn random<const N: usize>() -> Result<ByteArray<N>, String> {
 }
 
 /// Makes the directory for its owner alone, or checks that it is that.
-fn private_dir(dir: &Path) -> Result<(), PkiError> {
+pub(super) fn private_dir(dir: &Path) -> Result<(), PkiError> {
     match DirBuilder::new().recursive(true).mode(0o700).create(dir) {
         Ok(()) => {}
         Err(error) => return Err(PkiError::new(dir, format!("cannot be made: {error}"))),
@@ -273,4 +267,20 @@ pub(crate) fn write_new(path: &Path, content: &str) -> Result<(), PkiError> {
         ErrorKind::AlreadyExists => PkiError::new(path, "exists; it is never overwritten"),
         _ => PkiError::new(path, format!("cannot be written: {error}")),
     })
+}
+
+/// Gives a file this content in one step, for its owner alone, unless it has it. Whether it had
+/// not.
+pub(super) fn write_over(path: &Path, content: &str) -> Result<bool, PkiError> {
+    if std::fs::read_to_string(path).is_ok_and(|there| there == content) {
+        return Ok(false);
+    }
+    let beside = path.with_added_extension(format!("{}.new", std::process::id()));
+    let _ = std::fs::remove_file(&beside); // left by a crash, if it is there
+    write_new(&beside, content)?;
+    let dir = path.parent().filter(|dir| dir != &Path::new(""));
+    std::fs::rename(&beside, path)
+        .and_then(|()| File::open(dir.unwrap_or(Path::new(".")))?.sync_all())
+        .map_err(|error| PkiError::new(path, format!("cannot be written: {error}")))?;
+    Ok(true)
 }

@@ -3,13 +3,31 @@
 //! A directory holds `ca.pem`, `ca.key` (needed to issue, not by nodes), `cluster.key` (the same at
 //! every node), for each node `NAME.pem` and `NAME.key`, and perhaps `revoked`. Reads and writes
 //! those files; knows nothing of sockets and of the configuration.
+//!
+//! | file | what |
+//! |---|---|
+//! | `load`, `secrets` | what a node reads, and `cluster.key` |
+//! | `make`, `authority` | a new cluster; certificates are issued and renewed |
+//! | `revoked`, `signed` | certificates that count no more; signatures |
+//! | `tokens`, `parcel` | who may join; what members are sent |
+//! | `rotation` | a key takes another's place |
 
+#[cfg(feature = "server")]
+mod authority;
 mod load;
 #[cfg(feature = "server")]
 mod make;
+#[cfg(feature = "server")]
+mod parcel;
 mod revoked;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod rotation;
 mod secrets;
 mod signed;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod tokens;
 
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -21,11 +39,15 @@ pub use self::load::{Identity, load};
 #[cfg(feature = "server")]
 pub(crate) use self::make::write_new;
 #[cfg(feature = "server")]
-pub use self::make::{init, issue, revoke};
+pub use self::make::{check_name, init, issue, revoke};
 pub use self::revoked::Revocations;
 pub use self::secrets::ClusterSecrets;
 pub(crate) use self::signed::{Signer, is_signed};
+#[cfg(feature = "server")]
+pub(crate) use self::{authority::Authority, parcel::Parcel};
 
+/// The directory of a cluster that is joined by token, if no other is named.
+pub const USUAL_DIR: &str = "pki";
 /// Certificate of the cluster's CA.
 pub const CA_PEM: &str = "ca.pem";
 /// Private key of the cluster's CA: keep it off the nodes.

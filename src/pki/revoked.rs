@@ -62,6 +62,15 @@ impl Revocations {
         Some(news)
     }
 
+    /// Forgets those that none of these authorities has signed. Whether there were any.
+    pub(crate) fn forget_unsigned(&mut self, ca_pem: &[u8]) -> bool {
+        let before = std::mem::take(&mut self.by_name);
+        for (_, line) in before.values() {
+            self.take(line, ca_pem);
+        }
+        self.by_name.len() < before.len()
+    }
+
     pub(super) fn up_to(&self, name: &str) -> Option<u64> {
         self.by_name.get(name).map(|(time, _)| *time)
     }

@@ -5,6 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use super::*;
 
+mod issuer;
+
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// A directory of its own, removed at the end.

@@ -66,15 +66,17 @@ impl Running {
 
     /// Takes a user's phones away, or the one that registered this URI.
     pub(crate) async fn unregister(&self, user: &str, uri: Option<&str>) -> Vec<Answer> {
-        self.ask(unregister(&self.sealer, user, uri)).await
+        let ask = unregister(&self.sealer.borrow(), user, uri);
+        self.ask(ask).await
     }
 
     pub(crate) async fn begin_once(&self, app: &str, id: &str, order: Bytes) -> Vec<Answer> {
-        self.ask(order_once(&self.sealer, app, id, order)).await
+        let ask = order_once(&self.sealer.borrow(), app, id, order);
+        self.ask(ask).await
     }
 
     pub(crate) fn call_of(&self, call_id: &str, tag: &str) -> Option<CallId> {
-        let locator = self.sealer.open_tag(call_id.as_bytes(), tag)?;
+        let locator = self.sealer.borrow().open_tag(call_id.as_bytes(), tag)?;
         Some(locator.call)
     }
 }

@@ -43,7 +43,10 @@ pub(super) struct Dawn {
 
 impl Dawn {
     /// None: this node has no store, or holds nothing.
-    pub(super) async fn read(config: &NodeConfig, sealer: &Sealer) -> Option<Self> {
+    pub(super) async fn read(
+        config: &NodeConfig,
+        keys: &watch::Receiver<Arc<Sealer>>,
+    ) -> Option<Self> {
         let holds = config.cluster.is_some() && config.role == Role::Member;
         let keeping = config.store.clone().filter(|_| holds)?;
         let (until, mut told) = (Instant::now() + keeping.patience, false);
@@ -61,7 +64,7 @@ impl Dawn {
         };
         let (head, records): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.0 == HEAD);
         let head = head.first().and_then(|(_, bytes)| scribe::decode(bytes));
-        let (cluster, node) = (sealer.position(b"store"), NodeId::of(&config.name));
+        let (cluster, node) = (keys.borrow().position(b"store"), NodeId::of(&config.name));
         let evening = head.and_then(|((of, evening), _): ((u64, Evening), _)| {
             (of == cluster && evening.me.node == node).then_some(evening)
         });

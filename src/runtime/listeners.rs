@@ -48,7 +48,10 @@ enum Doors {
 pub(super) type Sockets = Vec<(u16, UdpSocket, Arc<str>)>;
 
 /// Binds all that the configuration names.
-pub(super) fn listen(config: &NodeConfig, sealer: &Arc<Sealer>) -> Result<Listening, StartError> {
+pub(super) fn listen(
+    config: &NodeConfig,
+    sealer: &tokio::sync::watch::Receiver<Arc<Sealer>>,
+) -> Result<Listening, StartError> {
     let shards = config.shards;
     let bound = config.sip.iter().map(|listener| bind(listener, shards));
     let bound: Vec<BoundListener> = bound.collect::<Result<_, _>>()?;

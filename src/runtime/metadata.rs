@@ -52,8 +52,8 @@ const COMPLETE: &str = "complete";
 const PEER: &str = "peer.";
 /// The key of the era.
 const ERA: &str = "era";
-/// Most SIP listeners read of a member.
-const LISTENERS_MAX: usize = 16;
+/// Most SIP listeners, and labels, read of a member.
+const LISTED_MAX: usize = 16;
 
 /// chitchat's messages as they come from the fabric, with their sender's address. Shared, because a
 /// renamed node starts a new chitchat.
@@ -310,6 +310,9 @@ fn write(meta: &Metadata) -> Vec<(String, String)> {
     };
     [
         ("zone", meta.zone.to_string()),
+        ("site", meta.site.to_string()),
+        ("labels", meta.labels.join(" ")),
+        ("intake", meta.intake.to_string()),
         ("weight", meta.weight.to_string()),
         ("role", role.to_owned()),
         ("draining", meta.draining.to_string()),
@@ -334,15 +337,21 @@ fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
     let number = |key: &str| get(key).and_then(|value| value.parse::<u64>().ok());
     let small = |key: &str| number(key).and_then(|value| u16::try_from(value).ok());
     let sip = get("sip").unwrap_or_default().split_whitespace();
+    let labels = get("labels").unwrap_or_default().split_whitespace();
     Some(Metadata {
         zone: get("zone").unwrap_or_default().into(),
+        site: get("site").unwrap_or_default().into(),
+        labels: labels.take(LISTED_MAX).map(Into::into).collect(),
+        intake: number("intake")
+            .and_then(|percent| u8::try_from(percent.min(100)).ok())
+            .unwrap_or(default.intake),
         weight: small("weight").unwrap_or(default.weight),
         role: match get("role") {
             Some("edge") => Role::Edge,
             _ => Role::Member,
         },
         draining: get("draining") == Some("true"),
-        sip: sip.take(LISTENERS_MAX).map(Into::into).collect(),
+        sip: sip.take(LISTED_MAX).map(Into::into).collect(),
         version: get("version").unwrap_or_default().into(),
         wire: small("wire")
             .and_then(|wire| u8::try_from(wire).ok())
@@ -379,6 +388,9 @@ mod tests {
     fn metadata_survives_the_keys() {
         let meta = Metadata {
             zone: "rack-a".into(),
+            site: "west".into(),
+            labels: vec!["gpu".into(), "tier=2".into()],
+            intake: 30,
             weight: 250,
             role: Role::Edge,
             draining: true,

@@ -15,6 +15,8 @@
 //! | `metadata` | chitchat |
 //! | `era` | a number that members count up together |
 //! | `journal` | a line for each call's end, and for each change of members |
+//! | `tap` | what is traced leaves the shards |
+//! | `intake` | how many new calls this member asks for |
 //! | `peers` | what shards and members tell each other of trunks |
 //! | `parts` | what a node is made of, out of its configuration |
 //! | `running` | a running node: how it starts, what it can be asked |
@@ -36,6 +38,7 @@ mod dawn;
 mod dns_runner;
 mod drain;
 mod era;
+mod intake;
 mod join;
 mod journal;
 mod listeners;
@@ -52,6 +55,7 @@ mod shard_loop;
 mod shutdown;
 mod stats;
 mod streams;
+mod tap;
 mod task_runner;
 #[cfg(test)]
 mod testing;
@@ -72,6 +76,7 @@ pub use stats::{FabricStats, FabricTotals, LinkStats, NodeStats};
 #[cfg(feature = "server")]
 pub(crate) use streams::may_rouse;
 pub use streams::{Connections, Standing, StreamStats};
+pub use tap::{Seen, Tapped};
 pub use twins::Twin;
 #[cfg(feature = "server")]
 pub(crate) use udp::{Bind, SOCKET_BUFFER_BYTES, open};

@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use callring_proto::base::rng::Seed;
+use callring_proto::base::time::Instant;
 use callring_proto::cluster::membership::{Identity, MembershipConfig};
 use callring_proto::cluster::view::Metadata;
 use callring_proto::shard::Listener;
@@ -16,6 +17,7 @@ use tokio::sync::mpsc;
 use super::clock::Clock;
 use super::control::{self, Clustered};
 use super::dawn::Dawn;
+use super::intake::Intake;
 use super::join;
 use super::quic::{Fabric, FabricConfig};
 use super::shard_loop::{Machine, ShardPort};
@@ -136,8 +138,12 @@ fn drawn_keys() -> Result<SealKeys, StartError> {
 }
 
 pub(super) fn own_metadata(config: &NodeConfig, sip: &[Listener], dawn: Option<&Dawn>) -> Metadata {
+    let labels = config.placement.labels.iter();
     Metadata {
         zone: config.zone.as_str().into(),
+        site: config.placement.site.as_str().into(),
+        labels: labels.map(|label| label.as_str().into()).collect(),
+        intake: Intake::new(&config.placement).percent(Instant::START),
         weight: config.weight,
         role: config.role,
         draining: false,

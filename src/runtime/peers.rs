@@ -2,10 +2,12 @@
 //! what follows from them is decided in the core.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use callring_proto::base::ids::MemberId;
 use callring_proto::base::peer::{PeerNews, PeersNews, gather};
+
+use crate::locked::locked;
 
 /// Most addresses read of one peer, and shards of one member.
 const ITEMS_MAX: usize = 256;
@@ -16,7 +18,7 @@ pub(crate) struct Board(Mutex<Vec<PeersNews>>);
 
 impl Board {
     fn said(&self) -> MutexGuard<'_, Vec<PeersNews>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     /// The newest word of a shard.

@@ -1,15 +1,19 @@
-//! What can be changed in a node that runs: certificates, users, routes, peers and limits.
+//! What can be changed in a node that runs: certificates, keys, users, routes, peers, limits, and
+//! what is traced.
 
 use std::sync::Arc;
 
 use callring_proto::app::{Apps, Users};
-use callring_proto::io::Input;
-use tokio::sync::oneshot;
+use callring_proto::io::{Input, TraceRules};
+use callring_proto::sip::locator::Sealer;
+use tokio::sync::{mpsc, oneshot};
 
 use super::Running;
 use super::control::Command;
 use super::shard_loop::LocalInput;
+use super::tap::{Tap, Tapped};
 use crate::node::{SipCertificate, SipLimits, StartError};
+use crate::pki::Identity;
 
 // An error in sending or waiting: who it is for has ended, and needs nothing any more.
 impl Running {
@@ -21,6 +25,43 @@ impl Running {
         let users = Arc::new(users);
         for port in self.ports.iter() {
             let input = LocalInput::Input(Input::Users(Arc::clone(&users)));
+            let _ = port.local.send(input).await;
+        }
+    }
+
+    pub(crate) async fn renew_identity(&self, identity: Identity) -> Result<(), StartError> {
+        let sealer = Arc::new(Sealer::new(identity.keys)?);
+        let refuse = |why: &str| StartError::Pki(why.to_owned());
+        let fabric = self.fabric.as_ref();
+        let fabric = fabric.ok_or_else(|| refuse("this node is in no cluster"))?;
+        if sealer.position(b"") != self.sealer.borrow().position(b"") {
+            return Err(refuse(
+                "position_secret is another: calls would not be found",
+            ));
+        }
+        fabric.renew(&identity.pki)?;
+        self.sealer.send_replace(sealer.clone());
+        for port in self.ports.iter() {
+            let (done, told) = oneshot::channel();
+            let _ = port
+                .local
+                .send(LocalInput::Rekey(sealer.clone(), done))
+                .await;
+            let _ = told.await;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn trace(&self, rules: TraceRules, to: mpsc::Sender<Tapped>) {
+        let tap = Tap {
+            to,
+            messages: !rules.is_empty(),
+            bound: self.bound(),
+            counters: self.counters.clone(),
+        };
+        let rules = Arc::new(rules);
+        for port in self.ports.iter() {
+            let input = LocalInput::Trace(rules.clone(), tap.clone());
             let _ = port.local.send(input).await;
         }
     }

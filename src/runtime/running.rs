@@ -4,7 +4,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use super::clock::Clock;
 use super::control::{Command, Control, ControlParts};
 use super::dawn::Dawn;
 use super::dns_runner::DnsRunner;
+use super::intake::Intake;
 use super::listeners::{Sockets, listen};
 use super::locals::Locals;
 use super::parts::{
@@ -38,6 +39,7 @@ use super::task_runner::TaskRunner;
 use super::thread::ShardThread;
 use super::twins::{Twin, Twins};
 use super::{FabricError, shutdown};
+use crate::locked::locked;
 use crate::memory::Memory;
 use crate::node::{AdminService, NodeConfig, NotRevoked, Revoked, SipLimits, StartError};
 
@@ -54,7 +56,7 @@ pub(crate) struct Running {
     urls: Vec<String>,
     views: watch::Receiver<Arc<View>>,
     pub(super) ports: Arc<[ShardPort]>,
-    counters: Arc<NodeCounters>,
+    pub(super) counters: Arc<NodeCounters>,
     tally: Arc<Tally>,
     /// What phones and peers are shown.
     pub(super) certificates: Arc<Certificates>,
@@ -64,14 +66,14 @@ pub(crate) struct Running {
     pub(super) streams: OnceLock<Streams>,
     twins: Arc<Twins>,
     clock: Clock,
-    pub(super) fabric: Option<Arc<Fabric>>,
+    pub(crate) fabric: Option<Arc<Fabric>>,
     pub(super) commands: mpsc::Sender<Command>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     failed: watch::Receiver<Option<String>>,
     stop_timeout: Duration,
     stop_asked: watch::Sender<bool>,
     stopping: tokio::sync::Mutex<bool>,
-    pub(super) sealer: Arc<Sealer>,
+    pub(super) sealer: watch::Sender<Arc<Sealer>>,
     /// Whose turn it is to begin a call.
     pub(super) turn: AtomicUsize,
     /// Phones are given an address that dies with this node.
@@ -91,12 +93,12 @@ impl Running {
     ) -> Result<Self, StartError> {
         check(&config)?;
         let clock = Clock::start();
-        let sealer = sealer(&config)?;
-        let listening = listen(&config, &sealer)?;
+        let (sealer, keys) = watch::channel(sealer(&config)?);
+        let listening = listen(&config, &keys)?;
         let threads = threads(config.shards)?;
         let (ports, queues): (Vec<_>, Vec<_>) = (0..config.shards).map(|_| port()).unzip();
         let ports: Arc<[ShardPort]> = ports.into();
-        let dawn = Dawn::read(&config, &sealer).await;
+        let dawn = Dawn::read(&config, &keys).await;
         let (identity, company, cluster) =
             find_company((&config, dawn.as_ref()), &ports, clock, home(&threads)).await?;
         let me = identity.member();
@@ -151,7 +153,7 @@ impl Running {
             asks: config.apps.has_users(),
             cluster,
         };
-        running.control(parts, company).await?;
+        running.control(parts, &config, company).await?;
         running.let_in(dawn, listening.doors, &hall).await?;
         Ok(running)
     }
@@ -213,12 +215,19 @@ impl Running {
     }
 
     /// Membership begins.
-    async fn control(&self, parts: ControlParts, company: bool) -> Result<(), StartError> {
+    async fn control(
+        &self,
+        parts: ControlParts,
+        config: &NodeConfig,
+        company: bool,
+    ) -> Result<(), StartError> {
         let me = parts.identity.member();
         let control = Control::start(parts)
             .await
             .map_err(|error| system("metadata gossip", std::io::Error::other(error)))?;
         tokio::spawn(control.run());
+        let (intake, own) = (Intake::new(&config.placement), self.counters.clone());
+        tokio::spawn(intake.run((self.clock, own), self.commands.downgrade()));
         if company {
             self.wait_for_company().await;
         }
@@ -257,7 +266,7 @@ impl Running {
     }
 
     /// Where its listeners are bound.
-    fn bound(&self) -> Arc<[SocketAddr]> {
+    pub(super) fn bound(&self) -> Arc<[SocketAddr]> {
         self.sip.iter().map(|(address, _)| *address).collect()
     }
 
@@ -366,7 +375,7 @@ impl Running {
     }
 
     fn threads(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.threads.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.threads)
     }
 
     pub(super) fn take_threads(&self) -> Vec<JoinHandle<()>> {
@@ -461,7 +470,7 @@ impl Shards<'_> {
             shards: config.shards,
             listeners: self.named.clone(),
             replication: config.replication.clone(),
-            sealer: Arc::clone(&self.running.sealer),
+            sealer: self.running.sealer.borrow().clone(),
             apps: config.apps.clone().shares(shares),
             view: Arc::new(View::new(0, self.me, Vec::new())),
             seed: seed()?,

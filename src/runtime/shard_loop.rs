@@ -17,8 +17,9 @@ use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::{MemberId, NodeId};
 use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
 use callring_proto::base::time::{Duration, Instant};
-use callring_proto::io::{Answer, Ask, Input, Output, stood_still};
+use callring_proto::io::{Answer, Ask, Input, Output, TraceRules, stood_still};
 use callring_proto::shard::Shard;
+use callring_proto::sip::locator::Sealer;
 use tokio::sync::{mpsc, oneshot};
 
 use super::clock::Clock;
@@ -30,6 +31,7 @@ use super::peers::Board;
 use super::quic::LinkSender;
 use super::stats::NodeCounters;
 use super::streams::{Dialer, StreamInput, Writer};
+use super::tap::Tap;
 use super::task_runner::TaskRunner;
 use super::udp::SipSocket;
 use crate::memory::Memory;
@@ -175,6 +177,10 @@ pub(crate) enum LocalInput {
     Ask(Ask, oneshot::Sender<Answer>),
     /// The applications from now on, and who waits until they are.
     Renew(Box<Apps>, oneshot::Sender<()>),
+    /// The keys from now on, and who waits until they are.
+    Rekey(Arc<Sealer>, oneshot::Sender<()>),
+    /// What is traced from now on, and who is told.
+    Trace(Arc<TraceRules>, Tap),
     /// Of the store.
     Records(Records),
     /// The end.
@@ -286,6 +292,7 @@ pub(super) struct Loop<M> {
     dns: DnsRunner,
     dialer: Dialer,
     journal: Option<Journal>,
+    tap: Option<Tap>,
     board: Arc<Board>,
     memory: Memory,
     /// None: there is no store.
@@ -303,6 +310,7 @@ pub(super) struct Loop<M> {
     scratch: Vec<u8>,
     /// The machine's calls as counted last.
     load: u32,
+    outcomes: (u64, u64),
     telling: bool,
     stopping: bool,
     /// Since when there have been more datagrams than each turn took.
@@ -339,6 +347,7 @@ impl<M: Machine> Loop<M> {
             dns: parts.dns,
             dialer: parts.dialer,
             journal,
+            tap: None,
             board: parts.board,
             memory: parts.memory,
             keeper: None,
@@ -352,6 +361,7 @@ impl<M: Machine> Loop<M> {
             local_inputs: Vec::with_capacity(LOCALS_PER_TURN),
             scratch: vec![0; SIP_MESSAGE_BYTES_MAX],
             load: 0,
+            outcomes: (0, 0),
             telling: false,
             stopping: false,
             behind: None,
@@ -439,6 +449,17 @@ impl<M: Machine> Loop<M> {
             }
         }
         self.flush();
+        self.count();
+    }
+
+    /// Brings the node's counters up to the machine's.
+    fn count(&mut self) {
+        let outcomes = self.machine.shard().map(|shard| shard.outcomes());
+        if let Some((offered, failed)) = outcomes.filter(|now| *now != self.outcomes) {
+            self.counters.calls_offered.add(offered - self.outcomes.0);
+            self.counters.calls_failed.add(failed - self.outcomes.1);
+            self.outcomes = (offered, failed);
+        }
         let load = self.machine.load();
         let (more, less) = (
             load.saturating_sub(self.load),

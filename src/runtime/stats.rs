@@ -72,6 +72,12 @@ counters! {
         calls_begun,
         /// Calls that ended or went to another member.
         calls_left,
+        /// New calls that were this node's to serve.
+        calls_offered,
+        /// Those of them that have got a 5xx.
+        calls_failed,
+        /// Messages and steps that were to be traced, and came faster than they were taken.
+        traces_dropped,
         /// Times that a shard had phones to tell that their calls have moved from a member that
         /// drains.
         tellings_begun,

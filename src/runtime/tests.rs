@@ -106,7 +106,7 @@ impl Machine for Echo {
             }
             Input::LinkDown { member, .. } => self.seen.note(format!("down {:?}", member.node)),
             Input::Frame { from, .. } => self.seen.note(format!("frame {:?}", from.node)),
-            Input::Users(_) | Input::Era(_) | Input::Choked { .. } => {}
+            Input::Users(_) | Input::Era(_) | Input::Trace(_) | Input::Choked { .. } => {}
             Input::View(_) => self.deadline = Some(now + Duration::from_millis(30)),
             Input::Renamed(_) => self.seen.note("renamed".into()),
             Input::TaskDone { number, .. } => self.seen.note(format!("task {number}")),
@@ -155,6 +155,7 @@ fn config(name: &str) -> NodeConfig {
     NodeConfig {
         name: name.into(),
         zone: format!("zone-{name}"),
+        placement: crate::Placement::default(),
         weight: 100,
         role: Role::Member,
         sip: vec![SipListener::new(LOOPBACK.into())],

@@ -4,11 +4,13 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use callring_proto::base::ids::{Incarnation, NodeId};
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::view::View;
+
+use crate::locked::locked;
 
 /// Longer than two such nodes take to supersede each other; who was moved once is none.
 const BELIEVED: Duration = Duration::from_secs(60);
@@ -42,7 +44,7 @@ pub(super) struct Twins(Mutex<BTreeMap<NodeId, Home>>);
 impl Twins {
     /// Looks at where the members are.
     pub(super) fn note_view(&self, view: &View, now: Instant) {
-        let mut homes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut homes = locked(&self.0);
         homes.retain(|node, _| view.node(*node).is_some() || *node == view.me.node);
         for info in view.live().filter(|info| info.id != view.me) {
             let home = homes.entry(info.id.node);
@@ -70,7 +72,7 @@ impl Twins {
         by: Incarnation,
         now: Instant,
     ) {
-        let mut homes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut homes = locked(&self.0);
         let home = homes.entry(me).or_insert_with(|| Home::new(name, own));
         if home.by.replace(by) == Some(by) {
             return; // each member says so, and says it again
@@ -84,7 +86,7 @@ impl Twins {
 
     /// Names that two nodes run under, as of `now`.
     pub(super) fn found(&self, now: Instant) -> Vec<Twin> {
-        let homes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let homes = locked(&self.0);
         let lately = |home: &&Home| home.back_at.is_some_and(|at| now.since(at) < BELIEVED);
         let twin = |home: &Home| {
             let before = home.before.map(|(address, _)| address);

@@ -2,8 +2,6 @@
 //! end.
 
 use std::io::IsTerminal as _;
-use std::path::Path;
-use std::time::SystemTime;
 
 use clap::ValueEnum as _;
 use tokio::net::TcpListener;
@@ -14,12 +12,14 @@ use tracing::{info, warn};
 use super::remote::Remotes;
 use super::renew::Source;
 use super::settings::Settings;
-use super::{Own, log, manager, renew};
+use super::{Own, keys, log, manager, renew};
 use crate::admin::{About, Access, Desk, serve};
 use crate::config::{Config, Env, Setting, TaskConfig};
 use crate::files;
 use crate::media::{self, Engines};
-use crate::pki::{self, Identity};
+use crate::pki::Identity;
+use crate::pki::tokens::Token;
+use crate::trace::Tracer;
 use crate::{Node, NodeConfig};
 
 type Outcome = Result<(), String>;
@@ -29,6 +29,9 @@ type Outcome = Result<(), String>;
 pub struct NodeArgs {
     #[command(flatten)]
     settings: Settings,
+    /// Join by this, of `callring token`, unless the node has its certificate [env: CALLRING_TOKEN]
+    #[arg(long, value_name = "TOKEN")]
+    token: Option<String>,
     /// error, warn, info, debug, trace, or target=level,.. [env: CALLRING_LOG] [default: info]
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
@@ -41,29 +44,37 @@ pub(super) fn run(args: &NodeArgs, own: Option<Own>, env: &Env) -> Outcome {
     if own.is_some() {
         args.settings.refuse_apps(env)?;
     }
-    let (config, settings) = args.settings.load_shown(env)?;
+    let token = args.token.as_deref().or(env.get("CALLRING_TOKEN"));
+    let token = token.map(str::parse::<Token>).transpose();
+    let token = token.map_err(|why| format!("--token: {why}"))?;
+    let mut given = args.settings.clone();
+    given.issuer = token.as_ref().map(|token| token.address.clone());
+    let (config, settings) = given.load_shown(env)?;
     if own.is_some() {
         no_other_app(&settings)?;
     }
     let source = Source {
-        settings: args.settings.clone(),
+        settings: given,
         env: env.clone(),
         level: start_log(args, env, &config)?,
         has_rules: own.is_none(),
+        tracer: Tracer::new(config.trace.clone()),
     };
     for warning in &config.warnings {
         warn!("{warning}");
     }
-    let identity = identity(&config, env)?;
-    let access = config
-        .admin
-        .access(&config.name)
-        .map_err(|error| error.to_string())?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("control")
         .build()
         .map_err(|error| format!("this node can't start its threads: {error}"))?;
+    runtime.block_on(keys::join(token.as_ref(), &config))?;
+    let identity = keys::identity(&config, env)?;
+    for warning in identity.iter().flat_map(|identity| &identity.warnings) {
+        warn!("{warning}");
+    }
+    let access = config.admin.access(&config.name);
+    let access = access.map_err(|error| error.to_string())?;
     let outcome = runtime.block_on(live((source, config, settings), (identity, access), own));
     // What still runs is not waited for: the node has been shut down, or a second signal came.
     runtime.shutdown_background();
@@ -84,22 +95,6 @@ fn start_log(args: &NodeArgs, env: &Env, config: &Config) -> Result<Option<log::
         .or_else(|| env.get("CALLRING_LOG"));
     let started = log::init(level.unwrap_or(&config.log_level), format)?;
     Ok(level.is_none().then_some(started))
-}
-
-fn identity(config: &Config, env: &Env) -> Result<Option<Identity>, String> {
-    let Some(cluster) = &config.cluster else {
-        return Ok(None);
-    };
-    let identity = pki::load(Path::new(&cluster.pki), &config.name, SystemTime::now())
-        .and_then(|identity| match env.get("CALLRING_STATE") {
-            Some(dir) => identity.keeping_in(Path::new(dir)),
-            None => Ok(identity),
-        })
-        .map_err(|error| error.to_string())?;
-    for warning in &identity.warnings {
-        warn!("{warning}");
-    }
-    Ok(Some(identity))
 }
 
 /// Refuses settings of an application where the program has its own.
@@ -152,6 +147,8 @@ async fn live(
     let limit_s = config.stop_timeout.as_secs();
     let api_url = remotes.serve(&node);
     let desk = Desk::open(&node, about).exchanging(&node, exchange);
+    let _keeping = keys::keep((&node, &desk), (&config, &source.env), &access);
+    let _tracing = desk.tracing(&node, source.tracer.clone());
     let (running, hangup) = ((source, (config, settings)), stop.hangup.take());
     let (desk, renewing) = renew::begin((&node, desk), running, remotes, hangup);
     let _watching = desk.watch_media(engines, &node);

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `settings` | a node's settings as flags |
 //! | `life` | start, the line that says so, signals, the end |
+//! | `keys` | its certificate: by token, and anew from the issuer |
 //! | `remote` | what applications need that run elsewhere |
 //! | `renew` | certificates are read anew |
 //! | `log` | where logs go |
@@ -16,6 +17,7 @@
 //!
 //! Knows the public API of this crate. Decides nothing about calls.
 
+mod keys;
 mod life;
 mod log;
 mod manager;

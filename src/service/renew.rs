@@ -18,6 +18,7 @@ use super::settings::Settings;
 use crate::admin::{Desk, Renewed};
 use crate::config::{Change, Config, Env, Setting, UsersFile, certificate_files};
 use crate::locked::locked;
+use crate::trace::Tracer;
 use crate::{Node, files};
 
 /// How often the files are looked at.
@@ -31,6 +32,7 @@ pub(super) struct Source {
     pub(super) level: Option<Level>,
     /// The applications are those of the configuration, not the program's own.
     pub(super) has_rules: bool,
+    pub(super) tracer: Arc<Tracer>,
 }
 
 struct Renewer {
@@ -89,6 +91,7 @@ impl Renewer {
         let mut limits = config.limits;
         limits.connections = files::make_room(limits.connections);
         self.node.renew_limits(limits);
+        source.tracer.configure(config.trace.clone());
         if let Some(level) = &source.level {
             level.set(&config.log_level)?;
         }

@@ -53,6 +53,9 @@ pub struct Settings {
     /// Highest wire version to speak, while members of an earlier release are in the cluster
     #[arg(long, value_name = "V")]
     wire_max: Option<u8>,
+    /// Where the token that the node joins by leads.
+    #[arg(skip)]
+    pub(super) issuer: Option<String>,
 }
 
 impl Settings {
@@ -118,6 +121,7 @@ impl Settings {
             cluster_listen: self.cluster_listen.clone(),
             cluster_advertise: self.cluster_advertise.clone(),
             seed: self.seed.clone(),
+            issuer: self.issuer.clone(),
             pki: self.pki.clone(),
             admin_listen: self.admin_listen.clone(),
             role: self.role.clone(),

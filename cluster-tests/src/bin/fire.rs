@@ -15,8 +15,8 @@ use cluster_tests::fire::{self, Options, Report};
 use cluster_tests::relay::Weather;
 
 const USAGE: &str = "usage: fire count|hold|slow|takeover|rolling|partition|join|mixed|zones|\
-siege|soak [--calls N] [--rate R] [--repeats K] [--fault-s S] [--delay-ms D] [--loss P] \
-[--seed S] [--lenient]";
+sites|sites-one|siege|soak [--calls N] [--rate R] [--repeats K] [--fault-s S] [--delay-ms D] \
+[--loss P] [--seed S] [--lenient]";
 
 type Experiment = fn(&Options) -> Report;
 
@@ -92,9 +92,11 @@ fn full(name: &str) -> Option<(Experiment, Options)> {
     Some((experiment, options))
 }
 
-/// The same of those with attackers.
+/// The same of those with sites, or attackers.
 fn hostile(name: &str, usual: Options) -> Option<(Experiment, Options)> {
     let (experiment, repeats, seconds): (Experiment, _, _) = match name {
+        "sites" => return Some((fire::sites, usual)),
+        "sites-one" => return Some((|options| fire::sites_with("one", options), usual)),
         "siege" => (fire::siege, 4, 10),
         "soak" => (fire::soak, 6, 300),
         _ => return None,

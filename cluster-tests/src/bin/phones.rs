@@ -28,7 +28,7 @@ const ALL: [Experiment; 7] = [
     ("roll", registrar::roll, 100_000, 5_000),
     ("storm", registrar::storm, 100_000, 5_000),
     ("storm-tls", registrar::storm, 30_000, 1_500),
-    ("handshakes-tls", registrar::handshakes, 10_000, 500),
+    ("handshakes-tls", registrar::handshakes, 20_000, 500),
 ];
 
 /// Whether all went well.

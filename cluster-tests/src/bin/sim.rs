@@ -1,9 +1,10 @@
 //! `cargo sim --seeds N [--from S]` runs many simulated clusters and says what they exercised,
 //! `cargo sim --seed S -v` one of them aloud; `--joined` gives every call two legs, `--talks` has
 //! pairs of phones that change their media, `--registered` phones that register, `--remote` an
-//! application that is asked for each event; `--break RULE`
-//! breaks a rule on purpose, `--mutations` each in turn. The last line is a summary; exit code 0
-//! only without violations, and, from 100 seeds on, only if the runs were not too quiet.
+//! application that is asked for each event, `--sites` two sites of which one is lost;
+//! `--break RULE` breaks a rule on purpose, `--mutations` each in turn. The last line is a summary;
+//! exit code 0 only without violations, and, from 100 seeds on, only if the runs were not too
+//! quiet.
 
 #![expect(
     clippy::print_stdout,
@@ -17,6 +18,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use callring_proto::cluster::policy::AckPolicy;
 use callring_proto::cluster::{Break, Sabotage};
 use cluster_tests::sim::{self, Calls, Caught, Exercise, Invariant, Outcome};
 
@@ -30,7 +32,7 @@ struct Args {
 }
 
 const USAGE: &str = "usage: sim [--seeds N] [--from S] [--seed S] [-v] [--joined | --talks | \
-                     --registered | --remote | --break RULE | --mutations]";
+                     --registered | --remote | --sites | --break RULE | --mutations]";
 /// Violations of one seed that are printed.
 const SHOWN: usize = 3;
 
@@ -61,6 +63,7 @@ fn parse() -> Result<Args, String> {
             "--mutations" => args.mutations = true,
             "--joined" => args.calls = Calls::Joined,
             "--remote" => args.calls = Calls::Remote,
+            "--sites" => args.calls = Calls::Sites(AckPolicy::Site),
             "--talks" => args.calls = Calls::Talks,
             "--registered" => args.calls = Calls::Registered,
             "--break" => {

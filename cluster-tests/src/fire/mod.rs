@@ -10,6 +10,7 @@
 //! | `join` | a sixth node joins, a killed one comes back |
 //! | `rolling` | members leave and come back in turn behind two edges, one of which is killed |
 //! | `partition` | two of five are cut off for a while |
+//! | `sites` | one of two sites is lost while calls are answered |
 //! | `siege` | good callers beside attackers |
 //! | `registrar` | the same and more to a cluster that phones register with, by `--bin phones` |
 //! | this one | options, the report, what all have in common |
@@ -24,6 +25,7 @@ mod partition;
 pub mod registrar;
 mod rolling;
 mod siege;
+mod sites;
 mod takeover;
 
 use std::fmt;
@@ -44,6 +46,7 @@ pub use join::join;
 pub use partition::partition;
 pub use rolling::rolling;
 pub use siege::{siege, soak};
+pub use sites::{sites, sites_with};
 pub use takeover::{mixed, takeover, zones};
 
 /// How large an experiment is.

@@ -234,6 +234,7 @@ impl World {
             }
             Output::Task(run) => self.ask_application(node, me, &run),
             Output::Resolve(question) => unreachable!("nobody here has a name: {question}"),
+            Output::Step(_, step) => unreachable!("nobody wanted to hear of it: {step:?}"),
             Output::Ended(end) => unreachable!("nobody wanted to hear of it: {end:?}"),
         }
     }

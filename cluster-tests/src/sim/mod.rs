@@ -11,6 +11,7 @@
 //! | `talks` | runs about what two phones say to each other of their media |
 //! | `bindings` | runs about phones that register |
 //! | `remote` | runs about an application that is asked for each event |
+//! | `sites` | runs in which a site is lost |
 //! | `model` | what each phone was told |
 //! | `judge`, `invariants` | puts what happens before the invariants |
 //! | `books`, `inspect` | looks inside nodes when all should be well |
@@ -43,6 +44,7 @@ pub(crate) mod node;
 mod phone;
 mod plan;
 mod remote;
+mod sites;
 mod talks;
 mod trouble;
 mod world;
@@ -57,6 +59,7 @@ pub use world::{Outcome, World};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use callring_proto::cluster::Sabotage;
+use callring_proto::cluster::policy::AckPolicy;
 
 /// Runs one seed to its end. One at a time per thread.
 #[must_use]
@@ -78,6 +81,8 @@ pub enum Calls {
     Registered,
     /// Those of a remote application: keys, signals, orders, callbacks.
     Remote,
+    /// Those of `answer`, in two sites of which one is lost, with this policy.
+    Sites(AckPolicy),
 }
 
 /// Runs the seed of such calls.
@@ -86,6 +91,7 @@ pub fn run_of(calls: Calls, seed: u64, sabotage: Sabotage, verbose: bool) -> Out
     let plan = match calls {
         Calls::Talks => talks::plan(seed),
         Calls::Remote => remote::plan(seed),
+        Calls::Sites(ack) => sites::plan(seed, ack),
         Calls::Registered => bindings::plan(seed),
         _ => Plan {
             joined: calls == Calls::Joined,

@@ -98,6 +98,12 @@ pub(super) fn wire_max(index: usize, plan: &Plan) -> u8 {
 pub(super) fn metadata(index: usize, plan: &Plan, draining: bool) -> Metadata {
     Metadata {
         sip: vec![format!("udp://{}", sip_addr(index)).into()],
+        site: if plan.west >> index & 1 == 1 {
+            "west"
+        } else {
+            ""
+        }
+        .into(),
         shards: plan.shards,
         draining,
         ..Metadata::default()

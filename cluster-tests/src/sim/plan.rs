@@ -185,6 +185,8 @@ pub struct Plan {
     pub budget: Budget,
     /// Nodes.
     pub nodes: usize,
+    /// Those of them that are in another site than the rest; bit i: node i.
+    pub west: u32,
     /// Shards per node.
     pub shards: u16,
     /// `copies`.
@@ -254,6 +256,7 @@ impl Plan {
             kind,
             budget: Budget::Within,
             nodes: rng.random_range(fewest..=6),
+            west: 0,
             shards: rng.random_range(1..=2),
             copies,
             ack,

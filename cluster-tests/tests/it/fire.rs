@@ -38,6 +38,11 @@ fn a_zone_dies_and_the_other_has_the_copies() {
 }
 
 #[test]
+fn a_site_is_lost_while_calls_are_answered() {
+    fire::sites(&SMALL).expect_clean();
+}
+
+#[test]
 fn held_calls_are_hung_up_on_time_though_a_node_dies() {
     // 100 a second, hung up after six seconds.
     let options = Options {

@@ -2,6 +2,7 @@
 //! mended, and broken rules are noticed. Method: the simulator itself, few seeds;
 //! `cargo sim --seeds N` runs many, `cargo sim --mutations` breaks every rule.
 
+use callring_proto::cluster::policy::AckPolicy;
 use callring_proto::cluster::{Break, Sabotage};
 use cluster_tests::arena::turn;
 use cluster_tests::sim::{self, Calls, Invariant, Outcome};
@@ -121,4 +122,16 @@ fn broken_rules_are_noticed() {
             "{rule:?} is broken and nobody notices"
         );
     }
+}
+
+/// Goal: with `ack = "site"` a site can be lost as a whole, and with `"one"` it can't.
+#[test]
+fn nothing_is_lost_with_a_site() {
+    let _turn = turn();
+    let faults = |ack, seed| sim::run_of(Calls::Sites(ack), seed, Sabotage::default(), false);
+    for seed in 0..12 {
+        let violations = faults(AckPolicy::Site, seed).violations;
+        assert!(violations.is_empty(), "seed {seed}: {violations:?}");
+    }
+    assert!((0..60).any(|seed| !faults(AckPolicy::One, seed).violations.is_empty()));
 }

@@ -76,6 +76,21 @@ fn the_configuration_is_read_anew_under_calls() {
 }
 
 #[test]
+fn calls_are_traced_and_explained_over_their_owners() {
+    play(&["trace-"]);
+}
+
+#[test]
+fn nodes_join_by_token_and_keys_rotate_under_calls() {
+    play(&["join-"]);
+}
+
+#[test]
+fn new_calls_begin_where_routes_and_members_say() {
+    play(&["place-"]);
+}
+
+#[test]
 fn calls_go_on_after_all_members_were_down() {
     play(&["dark-"]);
 }

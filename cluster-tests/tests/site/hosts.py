@@ -49,6 +49,12 @@ def certificate(file, host):
         -addext basicConstraints=critical,CA:FALSE -keyout {file}.key -out {file}.pem""")
 
 
+def host(name, address):
+    run(f"""ip netns add {name}; ip link add name {name} type veth peer name eth0 netns {name}
+        ip link set {name} master switch up; ip -n {name} address add {address}/24 dev eth0
+        ip -n {name} link set eth0 up; ip -n {name} link set lo up; ip -n {name} route add 10.0.0.0/24 via {HERE}""")
+
+
 async def until(what, ask, patience=PATIENCE):
     """Waits until `ask` gives something, and gives that."""
     end = time.monotonic() + patience
@@ -65,15 +71,15 @@ async def until(what, ask, patience=PATIENCE):
 class Node:
     """A node, on the host of its name if it has an address of its own."""
 
-    def __init__(self, site, name, config, address=None):
-        self.site, self.name, self.address = site, name, address
+    def __init__(self, site, name, config, address=None, flags=()):
+        self.site, self.name, self.address, self.flags = site, name, address, flags
         self.on_host = ["ip", "netns", "exec", name] if address else []
         Path(f"{name}.toml").write_text(config)
         site.nodes.append(self)
         self.start()
 
     def start(self):
-        words = [*getattr(self.site, "under", ()), self.site.binary, "node", "--config", f"{self.name}.toml"]
+        words = [*getattr(self.site, "under", ()), self.site.binary, "node", "--config", f"{self.name}.toml", *self.flags]
         self.process, self.lives = spawn(self.name, *self.on_host, *words), True
 
     async def command(self, *words):
@@ -126,6 +132,8 @@ class Site:
         self.far = "%s:%d" % FAR
         # The keys of [app], and whether there are routes and a registrar.
         self.app, self.routes, self.registers = 'kind = "b2bua"', True, True
+        # More keys of [node], by the node's name, and of the route to FAR.
+        self.own, self.routed = {}, ""
         # Keys of a further listener for UDP, at fd00::N; None: there is none.
         self.six = None
         self.libraries = Path(binary).parent.parent
@@ -160,10 +168,8 @@ class Site:
         await self.dns(*records)
         for number, (role, address) in enumerate(zip(roles, addresses), 1):
             name = f"n{number}"
-            run(f"""{self.binary} pki issue --dir pki --name {name}; ip netns add {name}
-                ip link add name {name} type veth peer name eth0 netns {name}
-                ip link set {name} master switch up; ip -n {name} address add {address}/24 dev eth0
-                ip -n {name} link set eth0 up; ip -n {name} link set lo up; ip -n {name} route add 10.0.0.0/24 via {HERE}""")
+            run(f"{self.binary} pki issue --dir pki --name {name}")
+            host(name, address)
             if self.six is not None:
                 run(f"ip -n {name} address add fd00::{number}/64 dev eth0 nodad")
             Node(self, name, configuration(self, name, role, address, addresses, virtual), address)
@@ -211,10 +217,10 @@ def configuration(site, name, role, address, seeds, virtual):
     more = {by: f'scope = "{scope}"' + site.tls * (by == "tls") for by in PORTS}
     listeners = [f'{{ listen = "{by}://{door}:{port}", {more[by]} }}' for by, port in PORTS.items()]
     listeners += [f'{{ listen = "udp://[fd00::{name[1:]}]:5060"{site.six} }}'] * (site.six is not None)
-    routes = f'{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{site.far}"] }}, {{ to = ["registered"] }}'
+    routes = f'{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{site.far}"]{site.routed} }}, {{ to = ["registered"] }}'
     registrar = 'registrar = { domains = ["example.com"], users = "users" }'
     return f"""
-        node = {{ name = "{name}", role = "{role}", shards = 2, stop_timeout_s = 60 }}
+        node = {{ name = "{name}", role = "{role}", shards = 2, stop_timeout_s = 60{site.own.get(name, "")} }}
         cluster = {{ listen = "{address}:7060", seeds = {[f"{seed}:7060" for seed in seeds]}, pki = "pki" }}
         sip = {{ certificates = ["sip"], listener = [{", ".join(listeners)}]{site.further} }}
         limits = {{ {site.limits} }}

@@ -24,12 +24,15 @@ import crowds
 import dark
 import deaths
 import delays
+import joins
+import places
 import recipes
 import reloads
 import screens
 import sounds
 import targets
 import torture
+import traces
 from hosts import Site
 
 SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
@@ -40,6 +43,7 @@ SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)
 SCENES.update(reloads.SCENES)
 SCENES.update(dark.SCENES)
+SCENES.update({**traces.SCENES, **joins.SCENES, **places.SCENES})
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 

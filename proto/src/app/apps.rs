@@ -22,6 +22,15 @@ pub struct Choice {
     pub early: Option<bool>,
 }
 
+/// At which member a new call begins; by default where it came in. Any member may take it over.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Placing<'a> {
+    /// Only at one that has this label. If none lives: 503.
+    pub label: Option<&'a str>,
+    /// At the same one as all other calls with this text, while the members stay the same.
+    pub affinity: Option<String>,
+}
+
 /// Says how new calls are served: a function of what came, the same at every member.
 pub trait Choose: Send + Sync + 'static {
     /// `request` would begin a call, and came from `source`.
@@ -35,6 +44,13 @@ pub trait Choose: Send + Sync + 'static {
     fn peer<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
         let _ = source;
         None
+    }
+
+    /// At which member the call is to begin. It is asked wherever the request comes in, before
+    /// anybody has shown a password.
+    fn placing(&self, request: &Message, source: Source<'_>) -> Placing<'_> {
+        let _ = (request, source);
+        Placing::default()
     }
 
     /// Whether an INVITE from there may require this extension, which callring does not know.
@@ -186,6 +202,12 @@ impl Apps {
 
     pub(crate) const fn waits_for_flows(&self) -> Duration {
         self.flow_wait
+    }
+
+    /// As [`Choose::placing`].
+    pub(crate) fn placing(&self, request: &Message, source: Source<'_>) -> Placing<'_> {
+        let choose = self.choose.as_ref();
+        choose.map_or_else(Placing::default, |one| one.placing(request, source))
     }
 
     /// As [`Choose::accepts`].

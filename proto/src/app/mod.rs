@@ -25,7 +25,7 @@ mod source;
 use std::time::Duration;
 
 pub use application::App;
-pub use apps::{Apps, Choice, Choose, Passage, RegistrarUrls};
+pub use apps::{Apps, Choice, Choose, Passage, Placing, RegistrarUrls};
 pub use books::{Books, Called, Full};
 use bytes::Bytes;
 pub use erased::{AnyApp, AppStateError};

@@ -104,7 +104,28 @@ pub const USER: u8 = 1;
 /// The kind of names that are periodic tasks.
 pub const TASK: u8 = 2;
 
+/// The highest bits of a traced call's nonce.
+const TRACED: u64 = 0x7ace;
+
 impl CallId {
+    /// Whether the call is traced. Its tags and branches hold its identity, so every member knows
+    /// that of every message of every leg, without asking anybody.
+    #[must_use]
+    pub const fn is_traced(self) -> bool {
+        self.nonce >> 48 == TRACED
+    }
+
+    /// The identity of a call that is about to be born, as it is traced or not.
+    #[must_use]
+    pub const fn traced(mut self, traced: bool) -> Self {
+        if traced {
+            self.nonce = TRACED << 48 | self.nonce >> 16;
+        } else if self.is_traced() {
+            self.nonce ^= 1 << 63;
+        }
+        self
+    }
+
     /// What kind of thing has this identity, if it is a name that everybody can compute (NAMES.md
     /// N1); none: a call, whose nonce was drawn.
     #[must_use]

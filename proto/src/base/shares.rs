@@ -35,6 +35,9 @@ pub struct Shares {
     /// For how long a source is banned that goes on though it is refused; zero: nobody is. None:
     /// [`Shares::BAN`], and loopback never.
     pub ban: Option<Duration>,
+    /// In small letters: requests outside a call whose User-Agent has one of these in it get no
+    /// answer, unless a peer sends them.
+    pub scanners: Vec<String>,
     /// Listeners with [`Pin::None`], by their places.
     pub unpinned: Vec<usize>,
     /// Peers that have a [`Pin`], by name. Others may speak from each of their addresses.
@@ -59,6 +62,7 @@ impl Default for Shares {
             sdp_bytes: 16 * 1_024, // twice what a browser offers with video
             memory_mb: None,
             ban: None,
+            scanners: Vec::new(),
             unpinned: Vec::new(),
             pins: Vec::new(),
         }

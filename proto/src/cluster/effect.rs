@@ -52,8 +52,9 @@ pub enum Effect<H> {
         cseq_floor: u32,
         /// When the first message for the orphan came, if one did.
         asked: Option<Instant>,
-        /// It comes out of a store: for a while nobody has heard its phones (rule 31).
-        was_dark: bool,
+        /// The owner before, if it was silent. [`MemberId::DARK`]: the call comes out of a store,
+        /// and for a while nobody has heard its phones (rule 31).
+        taken_from: Option<MemberId>,
     },
     /// This member no longer owns the call: forget all of it at once (rule 8).
     Yielded {

@@ -60,7 +60,7 @@ mod upkeep;
 pub mod view;
 mod work;
 
-pub use births::PROVEN;
+pub use births::{PROVEN, Wanted};
 pub use engine::Cluster;
 pub use look::{Gauges, Holding, Kept};
 pub use sabotage::{Break, Sabotage};

@@ -9,6 +9,8 @@ pub enum AckPolicy {
     None,
     /// When one live replica has the state.
     One,
+    /// When one live replica in another site has it; where there is none, any.
+    Site,
     /// When every live replica has it.
     All,
 }

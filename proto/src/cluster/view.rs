@@ -51,6 +51,13 @@ pub enum Role {
 pub struct Metadata {
     /// Failure domain; empty if none is configured.
     pub zone: Arc<str>,
+    /// The place that may be lost as a whole, with all its zones; empty if none is configured.
+    pub site: Arc<str>,
+    /// Words of the operator's, by which new calls ask for members.
+    pub labels: Vec<Arc<str>>,
+    /// Percent of its share of the new calls that others place: less while it is young, or fails.
+    /// 0: it stands by, and gets them when nobody else does.
+    pub intake: u8,
     /// Share of copies, 100 is ordinary; 0 holds none.
     pub weight: u16,
     /// What it is for.
@@ -79,6 +86,9 @@ impl Default for Metadata {
     fn default() -> Self {
         Self {
             zone: "".into(),
+            site: "".into(),
+            labels: Vec::new(),
+            intake: 100,
             weight: WEIGHT_DEFAULT,
             role: Role::Member,
             draining: false,
@@ -151,6 +161,8 @@ pub struct View {
     members: Vec<MemberInfo>,
     /// Only members that may hold copies have a place.
     ring: Ring,
+    /// Members with a place are in more than one site.
+    has_sites: bool,
     /// Names of nodes that are no longer among the members.
     names: Arc<BTreeMap<NodeId, Arc<str>>>,
 }
@@ -179,9 +191,12 @@ impl View {
                 )
             })
             .collect();
+        let mut sites = members.iter().filter(|one| one.may_hold());
+        let first = sites.next().map(|one| &one.meta.site);
         Self {
             epoch,
             me,
+            has_sites: sites.any(|one| Some(&one.meta.site) != first),
             members,
             ring: Ring::new(&weights),
             names: Arc::default(),
@@ -261,10 +276,23 @@ impl View {
         others.any(|info| !info.meta.draining)
     }
 
+    /// Whether members that may hold copies are in more than one site.
+    #[must_use]
+    pub const fn has_sites(&self) -> bool {
+        self.has_sites
+    }
+
+    /// Whether a member is known to be in another site than this node.
+    #[must_use]
+    pub fn is_abroad(&self, member: MemberId) -> bool {
+        let site = |id: MemberId| self.node(id.node).map(|info| &info.meta.site);
+        self.has_sites && site(member).is_some_and(|theirs| Some(theirs) != site(self.me))
+    }
+
     /// Who should hold `count` copies of what lies at `position`, besides `owner` and without those
-    /// to `avoid`: clockwise, other zones than the owner's and each other's first; draining members
-    /// only if there are too few others, for a copy that will have to move is better than none.
-    /// Fewer if there are no more candidates.
+    /// to `avoid`: clockwise, other sites than the owner's and each other's first, then other
+    /// zones; draining members only if there are too few others, for a copy that will have to move
+    /// is better than none. Fewer if there are no more candidates.
     #[must_use]
     pub fn replicas(
         &self,
@@ -278,9 +306,9 @@ impl View {
                 member.may_hold() && member.known && member.meta.draining == draining
             })
         };
-        let zone = self.node(owner.node).map(|owner| &*owner.meta.zone);
+        let own = self.node(owner.node);
         let wanted = |member: &&MemberInfo| member.id != owner && !avoid(member.id);
-        let mut chosen = spread(candidates(false).filter(wanted), count, zone);
+        let mut chosen = self.spread(candidates(false).filter(wanted), count, own);
         let missing = count.saturating_sub(chosen.len());
         let reserve = candidates(true).filter(wanted).take(missing);
         chosen.extend(reserve.map(|member| member.id));
@@ -293,7 +321,7 @@ impl View {
     /// on the way that still hold copies but take no new ones.
     #[must_use]
     pub fn holders(&self, position: u64, copies: usize) -> SmallVec<[MemberId; 4]> {
-        let mut holders = spread(
+        let mut holders = self.spread(
             self.clockwise(position)
                 .filter(|member| member.takes_copies()),
             copies,
@@ -319,7 +347,7 @@ impl View {
     #[must_use]
     pub fn places(&self, position: u64, count: usize) -> SmallVec<[MemberId; 4]> {
         let fit = |member: &&MemberInfo| member.takes_copies();
-        let mut places = spread(self.clockwise(position).filter(fit), count, None);
+        let mut places = self.spread(self.clockwise(position).filter(fit), count, None);
         let drains =
             |member: &&MemberInfo| member.may_hold() && member.known && member.meta.draining;
         let missing = count.saturating_sub(places.len());
@@ -332,31 +360,52 @@ impl View {
     fn clockwise(&self, position: u64) -> impl Iterator<Item = &MemberInfo> {
         self.ring.walk(position).map(|index| &self.members[index])
     }
+
+    /// The first `count` of `candidates`: those first that add a site to that of `taken`, then
+    /// those that add a zone.
+    fn spread<'a>(
+        &self,
+        candidates: impl Iterator<Item = &'a MemberInfo>,
+        count: usize,
+        taken: Option<&'a MemberInfo>,
+    ) -> SmallVec<[MemberId; 4]> {
+        let mut chosen: Chosen<'a> = taken.into_iter().collect();
+        let before = chosen.len();
+        let full = before.saturating_add(count);
+        let rest = if self.has_sites {
+            let rest = choose(candidates, &mut chosen, full, |meta| &*meta.site);
+            choose(rest, &mut chosen, full, |meta| (&*meta.site, &*meta.zone))
+        } else {
+            choose(candidates, &mut chosen, full, |meta| &*meta.zone)
+        };
+        let all = chosen.iter().skip(before).chain(&rest);
+        all.take(count).map(|member| member.id).collect()
+    }
 }
 
-/// The first `count` of `candidates`, those first that add a zone to the `taken` one.
-fn spread<'a>(
-    candidates: impl Iterator<Item = &'a MemberInfo>,
-    count: usize,
-    taken: Option<&'a str>,
-) -> SmallVec<[MemberId; 4]> {
-    let mut zones: SmallVec<[&str; 4]> = taken.into_iter().collect();
-    let mut chosen = SmallVec::new();
-    let mut passed_over: SmallVec<[MemberId; 8]> = SmallVec::new();
+type Chosen<'a> = SmallVec<[&'a MemberInfo; 8]>;
+
+/// Adds those candidates whose `place` none of the `chosen` has, until these are `full`. Those that
+/// were passed over.
+fn choose<'a, P: PartialEq>(
+    candidates: impl IntoIterator<Item = &'a MemberInfo>,
+    chosen: &mut Chosen<'a>,
+    full: usize,
+    place: impl Fn(&'a Metadata) -> P,
+) -> Chosen<'a> {
+    let mut passed_over = Chosen::new();
     for member in candidates {
-        if chosen.len() >= count {
+        if chosen.len() >= full {
             break;
         }
-        if zones.contains(&&*member.meta.zone) {
-            passed_over.push(member.id);
+        let own = place(&member.meta);
+        if chosen.iter().any(|other| place(&other.meta) == own) {
+            passed_over.push(member);
         } else {
-            zones.push(&member.meta.zone);
-            chosen.push(member.id);
+            chosen.push(member);
         }
     }
-    let missing = count.saturating_sub(chosen.len());
-    chosen.extend(passed_over.into_iter().take(missing));
-    chosen
+    passed_over
 }
 
 #[cfg(test)]

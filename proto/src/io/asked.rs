@@ -75,6 +75,9 @@ pub struct CallFilter {
     /// Only those of this [`CallSummary::app_version`].
     #[serde(default)]
     pub app_version: Option<String>,
+    /// Only those that were born at least so many seconds ago.
+    #[serde(default)]
+    pub older_s: Option<u64>,
 }
 
 impl CallFilter {
@@ -87,6 +90,7 @@ impl CallFilter {
             || self.to.is_some()
             || self.peer.is_some()
             || self.app_version.is_some()
+            || self.older_s.is_some()
     }
 
     /// Whether a call is meant. Whoever gathers answers asks again: members of an earlier release
@@ -99,6 +103,7 @@ impl CallFilter {
         let of_peer = |peer: &String| call.peers.contains(peer);
         self.owner.is_none_or(|owner| owner == call.owner.node)
             && self.state.is_none_or(|state| state == call.state)
+            && self.older_s.is_none_or(|age| call.age_s >= age)
             && within(&self.from, &call.from)
             && within(&self.to, &call.to)
             && self.peer.as_ref().is_none_or(of_peer)

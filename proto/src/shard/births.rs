@@ -22,6 +22,7 @@ use crate::base::limits::HELD_OUTPUTS_MAX;
 use crate::base::time::Instant;
 use crate::cluster::PROVEN;
 use crate::cluster::policy::AlonePolicy;
+use crate::io::Step;
 use crate::sip::call::SipCall;
 use crate::sip::digest::Shown;
 use crate::sip::leg::reply_flow;
@@ -107,10 +108,12 @@ pub(super) fn begin(
         user,
         proof,
     } = serving(ground, books, &newborn.invite, &newborn.flow)?;
+    ground.counts.offered += 1;
     let call_id = newborn.invite.call_id();
     let position = ground.sealer().position(call_id.as_bytes());
     let nonce = ground.draw_nonce();
-    let key = CallId { position, nonce };
+    let traced = ground.traces(books, position, (&newborn.invite, &newborn.flow));
+    let key = CallId { position, nonce }.traced(traced);
     let birth = birth(ground, key, &newborn, proof);
     if ground.cluster.is_merged_here(&birth) {
         refuse_rival(ground, &newborn.invite, &newborn.flow, proof.is_some());
@@ -136,6 +139,10 @@ pub(super) fn begin(
     } else {
         Bytes::new()
     };
+    if traced {
+        let app = app.name().to_owned();
+        ground.tell_step(key, Step::Born { app });
+    }
     ground.cluster.born(key, now);
     ground.cluster.post_birth(Birth { end, ..birth }, now);
     let unsure = Unsure {

@@ -13,9 +13,9 @@ use crate::base::flow::Flow;
 use crate::base::ids::CallId;
 use crate::base::refused::SignalError;
 use crate::base::task::TaskOutcome;
-use crate::base::time::Instant;
+use crate::base::time::{Duration, Instant};
 use crate::cluster::effect::Effect;
-use crate::io::{Answer, Output};
+use crate::io::{Answer, Output, Step};
 use crate::sip::message::Message;
 use crate::wire::{self, Judgement, SignalAnswer, Submit};
 
@@ -23,8 +23,11 @@ impl Shard {
     pub(super) fn on_effect(&mut self, effect: Effect<Held>, now: Instant) {
         match effect {
             Effect::Frame { to, address, frame } => self.ground.send_frame(to, address, &frame),
-            Effect::Release { key, output, .. } => self.release(key, output, now),
-            Effect::Drop { .. } => {}
+            Effect::Release { key, output, held } => self.release(key, output, held, now),
+            Effect::Drop { key, output } => {
+                let what = output.words().to_owned();
+                self.ground.tell_step(key, Step::Dropped { what });
+            }
             Effect::Deliver { key, message } => self.on_deliver(key, message, now),
             Effect::Activated { key, .. } if is_user(key) => {
                 self.registrar.on_owned(&self.ground, key, now);
@@ -40,12 +43,12 @@ impl Shard {
                 record,
                 cseq_floor,
                 asked,
-                was_dark,
+                taken_from,
             } => match Order::read(&record.state) {
                 Some(order) => self.calls().begin_ordered(key, order, now),
                 None => self
                     .calls()
-                    .take_over(key, &record, (cseq_floor, asked, was_dark), now),
+                    .take_over(key, &record, (cseq_floor, asked, taken_from), now),
             },
             Effect::Outbid { former, ballot } => self.tell_winner(&former, ballot, now),
             Effect::Yielded { key } => self.calls().yield_call(key, now),
@@ -82,7 +85,10 @@ impl Shard {
     }
 
     /// The gate has let something out.
-    fn release(&mut self, key: CallId, output: Held, now: Instant) {
+    fn release(&mut self, key: CallId, output: Held, held: Duration, now: Instant) {
+        if self.ground.follows(key) {
+            self.ground.tell_released(key, &output, held);
+        }
         match output {
             Held::Sip(leg, outgoing) => self.calls().release(key, leg, outgoing, now),
             Held::Task(number) => match self.duties.schedules.find(key) {

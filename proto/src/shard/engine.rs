@@ -120,6 +120,12 @@ impl Shard {
         self.calls.live()
     }
 
+    /// New calls that were this shard's to serve so far, and how many of them have got a 5xx.
+    #[must_use]
+    pub fn outcomes(&self) -> (u64, u64) {
+        (self.ground.counts.offered, self.ground.counts.failed)
+    }
+
     /// Whether phones are still to be told that their calls have moved, while whoever they know
     /// waits for that: it drains.
     #[must_use]
@@ -162,6 +168,15 @@ impl Shard {
     /// no [`Input::Sip`].
     pub fn admits(&mut self, now: Instant, flow: &Flow, bytes: &[u8]) -> bool {
         self.ground.admits(&self.books, flow, bytes, now)
+    }
+
+    /// The call of a message that comes in or leaves, if it is traced; its nonce is 0 where the
+    /// message tells no more than the position.
+    #[must_use]
+    pub fn traced(&self, flow: &Flow, bytes: &Bytes) -> Option<CallId> {
+        let message = Message::parse(bytes.clone());
+        let message = message.or_else(|bad| bad.partial.map(|read| *read).ok_or(()));
+        self.ground.traced(&self.books, &message.ok()?, flow)
     }
 
     /// Whether some source is held to its share just now.
@@ -211,6 +226,7 @@ impl Shard {
             Input::Ban(ban) => self.ground.hear_ban(ban, now),
             Input::Counts(counts) => self.calls.hear(&counts),
             Input::Arrived(listener) => self.ground.on_arrived(listener, now),
+            Input::Trace(rules) => self.ground.trace = Some(rules),
             Input::Renamed(me) => self.ground.cluster.on_renamed(me, now),
             Input::TaskDone {
                 key,

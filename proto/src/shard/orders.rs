@@ -48,6 +48,7 @@ pub(super) fn begin(
         return Err(BeginError::TooMany(why.to_string()));
     }
     let (key, call_id) = ground.name_call();
+    let key = key.traced(ground.traces_by(key.position, &[&dial.target]));
     has_company(ground, key)?;
     let sip = first_leg(ground, key, &dial, &call_id, remote)?;
     ground.cluster.born(key, now);

@@ -1,15 +1,22 @@
-//! Other routes, peers and shares for a shard that runs. Calls that stand go on as they are: they
-//! name their application and their peers, and hold nothing of the rules.
+//! Other routes, peers, shares and keys for a shard that runs. Calls that stand go on as they are:
+//! they name their application and their peers, and hold nothing of the rules.
 
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use super::Shard;
 use super::calls::Siblings;
 use super::options::Watches;
 use crate::app::{Apps, PeerRules, Source};
 use crate::base::time::Instant;
+use crate::sip::locator::Sealer;
 
 impl Shard {
+    /// These keys seal and open from now on. Positions have to stay where they are.
+    pub fn rekey(&mut self, sealer: Arc<Sealer>) {
+        self.ground.seal_with(sealer);
+    }
+
     /// These are the applications from now on. They have to know every name that those before did,
     /// and the same periodic tasks and registrar.
     pub fn renew(&mut self, apps: Apps, now: Instant) {

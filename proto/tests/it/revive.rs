@@ -38,7 +38,7 @@ fn written(wire: u8) -> (Record, String) {
             },
             Output::Sip { bytes, .. } => panic!("let out before it was acknowledged: {bytes:?}"),
             Output::Forward { .. } | Output::Answer { .. } => {}
-            Output::Task(_) | Output::Peers(_) | Output::Ended(_) => {}
+            Output::Task(_) | Output::Peers(_) | Output::Ended(_) | Output::Step(..) => {}
             Output::Known(_) | Output::Close { .. } | Output::Resolve(_) => {}
             Output::Wake(_) => {}
         }

@@ -67,7 +67,7 @@ async fn answers_have_the_promised_fields() {
     let members = serde_json::to_value(&members.members).unwrap();
     let promised = "name state draining role zone weight incarnation cluster_addr sip version \
         config_hash rtt_us calls_owned calls_replica \
-                    sip_in sip_out invites";
+                    sip_in sip_out invites site labels intake";
     assert_eq!(fields(&members[0]), sorted(promised));
     let column = |name: &str| -> Vec<Value> {
         let members = members.as_array().unwrap();

@@ -51,6 +51,14 @@ pub(super) fn value(template: &str, found: Option<&Captures<'_>>) -> Option<Stri
     })
 }
 
+/// A template with the caller's address where it says `${source}`.
+pub(super) fn with_source(template: &str, source: std::net::IpAddr) -> String {
+    let source = source.to_canonical().to_string();
+    let parts = template.split("$$");
+    let parts: Vec<_> = parts.map(|one| one.replace("${source}", &source)).collect();
+    parts.join("$$")
+}
+
 /// Whether a quotation mark is open at the end.
 fn is_quoted(text: &str) -> bool {
     let mut bytes = text.bytes();

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use callring_proto::app::{
-    Callee, Choice, Choose, Message, Method, Passage, PeerRules, Reply, Source,
+    Callee, Choice, Choose, Message, Method, Passage, PeerRules, Placing, Reply, Source,
 };
 use callring_proto::sip::dialog::next_hop_of;
 use callring_proto::sip::uri::escaped_byte;
@@ -15,6 +15,7 @@ use regex_lite::{Captures, Regex};
 
 use super::expand::IN_USER;
 use super::identity::{Crossing, Party, Trust};
+use super::placing::Wish;
 use super::{Plan, Redirects, Router, Rules, accounts, ask, expand};
 
 /// Who may call, by where its messages come from.
@@ -120,6 +121,8 @@ pub struct Route {
     pub app: Option<&'static str>,
     /// Whether they have copies before they are answered, if not as the replication policy says.
     pub early: Option<bool>,
+    /// At which member they begin.
+    pub wish: Wish,
 }
 
 /// Where routes are asked for.
@@ -306,6 +309,15 @@ impl Choose for Routes {
             .any(|one| one.eq_ignore_ascii_case(tag))
     }
 
+    fn placing(&self, request: &Message, source: Source<'_>) -> Placing<'_> {
+        if self.routes.iter().all(|one| one.wish == Wish::default()) {
+            return Placing::default();
+        }
+        let (asked, peer) = (Asked::new(request), self.caller(request, source));
+        let found = self.find(&asked, peer);
+        found.map_or_else(Placing::default, |(route, _)| route.wish.placing(request))
+    }
+
     fn choose(&self, request: &Message, source: Source<'_>) -> Result<Choice, u16> {
         let peer = self.admit(source)?;
         let mut routes = self.routes.iter();
@@ -356,6 +368,7 @@ impl Router for Routes {
         let targets: Result<Vec<String>, Reply> = targets.collect();
         let mut rules = route.rules.clone();
         for (_, value) in &mut rules.add {
+            *value = expand::with_source(value, source.address);
             *value = expand::value(value, found.as_ref()).ok_or_else(incomplete)?;
         }
         let hook = route.ask.as_ref();
@@ -430,62 +443,4 @@ impl Router for Routes {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Goal: a peer is who fits all that it names, and of two who fit the one that names more.
-    #[test]
-    fn what_is_asked_for_has_to_be_shown() {
-        let peer = |name: &str, sources: &[&str], tls_names: &[&str], user: &str| Peer {
-            rules: PeerRules {
-                name: name.to_owned(),
-                ..PeerRules::default()
-            },
-            sources: sources
-                .iter()
-                .map(|net| net.parse().expect("a network"))
-                .collect(),
-            tls_names: tls_names.iter().map(|name| (*name).to_owned()).collect(),
-            user: Some(user.to_owned()).filter(|user| !matches!(user.as_str(), "" | "*")),
-            registered: user == "*",
-            ..Peer::default()
-        };
-        let routes = Routes {
-            peers: vec![
-                peer("office", &["192.0.2.0/24"], &[], ""),
-                peer("teams", &["198.51.100.0/24"], &["*.hub.example"], ""),
-                peer("anywhere", &[], &["trunk.example"], ""),
-                peer("phones", &[], &[], "*"),
-                peer("trunk", &[], &[], "trunk@a.example"),
-                peer("abroad", &["203.0.113.0/24"], &[], "boss@a.example"),
-            ],
-            asks: true,
-            ..Routes::default()
-        };
-        for (address, name, user, expected) in [
-            ("192.0.2.7", "", "", Ok(Some("office"))),
-            ("198.51.100.7", "sip.hub.example", "", Ok(Some("teams"))),
-            ("198.51.100.7", "", "", Err(401)),
-            ("198.51.100.7", "hub.example", "", Err(401)),
-            ("198.51.100.7", "a.sip.hub.example", "", Err(401)),
-            ("203.0.113.7", "sip.hub.example", "", Err(401)),
-            ("203.0.113.7", "Trunk.example", "", Ok(Some("anywhere"))),
-            ("192.0.2.7", "trunk.example", "", Ok(Some("anywhere"))),
-            ("198.51.100.7", "", "a@a.example", Ok(Some("phones"))),
-            ("198.51.100.7", "", "trunk@a.example", Ok(Some("trunk"))),
-            ("198.51.100.7", "", "trunk@b.example", Ok(Some("phones"))),
-            ("203.0.113.7", "", "boss@a.example", Ok(Some("abroad"))),
-            ("203.0.113.7", "", "boss@b.example", Ok(Some("phones"))),
-            ("198.51.100.7", "", "boss@a.example", Ok(Some("phones"))),
-        ] {
-            let names = [name.to_owned()];
-            let source = Source {
-                address: address.parse().expect("an address"),
-                peer: None,
-                names: &names,
-                user: Some(user).filter(|user| !user.is_empty()),
-            };
-            assert_eq!(routes.admit(source), expected, "{address} {name} {user}");
-        }
-    }
-}
+mod tests;

@@ -14,6 +14,7 @@ use super::fabric::{Fabric, FabricEvent, Greeted, YouAre, chance};
 use super::hello::{self, HELLO_TIMEOUT, HelloError};
 use super::link::{self, CloseCode};
 use super::tls::{self, ANY_NAME};
+use crate::locked::locked;
 
 /// Dials, and lives with the link that comes of it.
 pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr) {
@@ -52,7 +53,7 @@ fn complain(fabric: &Fabric, address: SocketAddr, reason: &str) {
 }
 
 async fn connect(fabric: &Fabric, address: SocketAddr) -> Result<quinn::Connection, HelloError> {
-    let client = fabric.client.clone();
+    let client = locked(&fabric.tls).client.clone();
     let connecting = fabric
         .endpoint
         .connect_with(client, address, ANY_NAME)

@@ -18,6 +18,7 @@ use super::link::{self, CloseCode, FarEnd, Link};
 use super::table::{Entry, Table};
 use super::tls::Tls;
 use super::{accept, dial, knock, service};
+use crate::locked::locked;
 use crate::node::{AdminService, Pki, StartError};
 use crate::pki::Revocations;
 use crate::runtime::FabricError;
@@ -73,7 +74,8 @@ pub(crate) struct FabricConfig<'a> {
 /// See the file's head.
 pub(crate) struct Fabric {
     pub(super) endpoint: quinn::Endpoint,
-    pub(super) client: quinn::ClientConfig,
+    /// What is shown and trusted by now.
+    pub(super) tls: Mutex<Tls>,
     pub(super) name: Arc<str>,
     pub(super) node: NodeId,
     pub(super) address: SocketAddr,
@@ -87,6 +89,7 @@ pub(crate) struct Fabric {
     home: Handle,
     /// For answers to members' questions, which may be long.
     pub(super) elsewhere: Handle,
+    /// As at the start: key and cluster stay.
     pub(crate) pki: Pki,
     /// All that is known to be revoked by now.
     pub(crate) revoked: watch::Sender<Revocations>,
@@ -100,7 +103,7 @@ pub(crate) struct Fabric {
 impl Fabric {
     /// Binds the endpoint and begins to accept. There are no links before [`Fabric::set_life`].
     pub(crate) fn start(config: FabricConfig<'_>) -> Result<Arc<Self>, StartError> {
-        let Tls { client, server } = Tls::new(config.pki, config.name)?;
+        let tls = Tls::new(config.pki, config.name)?;
         let failed = |source| StartError::Bind {
             address: config.listen,
             source,
@@ -110,7 +113,7 @@ impl Fabric {
         let at_home = config.home.enter();
         let endpoint = quinn::Endpoint::new(
             quinn::EndpointConfig::default(),
-            Some(server),
+            Some(tls.server.clone()),
             socket,
             Arc::new(quinn::TokioRuntime),
         )
@@ -130,7 +133,7 @@ impl Fabric {
         };
         let fabric = Arc::new(Self {
             endpoint,
-            client,
+            tls: Mutex::new(tls),
             name: config.name.into(),
             node: NodeId::of(config.name),
             address,
@@ -156,6 +159,10 @@ impl Fabric {
     /// Where members reach this node.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    pub(crate) fn bound(&self) -> Option<SocketAddr> {
+        self.endpoint.local_addr().ok()
     }
 
     /// This node's life from now on. Links of an earlier one end.
@@ -344,7 +351,7 @@ impl Fabric {
     }
 
     pub(super) fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.table)
     }
 
     /// Makes a link of greeted connection, and lives with it until it ends. False if there was a

@@ -11,6 +11,7 @@
 //! | `link` | one link's queues and tasks |
 //! | `service` | requests between members |
 //! | `revoke` | certificates that count no more |
+//! | `renew` | other certificates while it runs |
 //! | `probe` | knocking without a link to come of it |
 //! | `knock` | whether anybody listens where a member was |
 //! | `window` | how much may be under way on a link |
@@ -27,6 +28,7 @@ mod link;
 mod places;
 #[cfg(feature = "server")]
 mod probe;
+mod renew;
 mod revoke;
 mod service;
 mod table;

@@ -17,6 +17,7 @@ use tokio::time::sleep;
 use super::fabric::Fabric;
 use super::link::{self, CloseCode, End};
 use super::{service, tls};
+use crate::locked::locked;
 use crate::node::{NotRevoked, Revoked};
 use crate::pki::Revocations;
 
@@ -36,7 +37,7 @@ impl Fabric {
         view: &View,
     ) -> Result<Revoked, NotRevoked> {
         let mut one = Revocations::default();
-        one.take(line, &self.pki.ca_pem)
+        one.take(line, &locked(&self.tls).ca_pem)
             .ok_or(NotRevoked::Unsigned)?;
         if self.is_among(&one) {
             return Err(NotRevoked::Own);
@@ -98,7 +99,7 @@ impl Fabric {
 
     /// Up to the first that is forged, or out of order: each costs a signature's check.
     fn take_revoked(&self, lines: &[u8]) {
-        let mut before = "";
+        let (mut before, ca_pem) = ("", locked(&self.tls).ca_pem.clone());
         for line in str::from_utf8(lines).unwrap_or_default().lines() {
             let node = line.split_whitespace().next().unwrap_or_default();
             if node <= std::mem::replace(&mut before, node) {
@@ -106,7 +107,7 @@ impl Fabric {
             }
             let mut news = None;
             self.revoked.send_if_modified(|all| {
-                news = all.take(line, &self.pki.ca_pem);
+                news = all.take(line, &ca_pem);
                 news == Some(true)
             });
             match news {

@@ -40,12 +40,15 @@ const UNI_STREAMS_MAX: u32 = 1_024;
 const BIDI_STREAMS_MAX: u32 = 64;
 
 /// The configurations of both directions.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Tls {
     /// For dialled connections.
     pub(super) client: quinn::ClientConfig,
     /// For accepted ones.
     pub(super) server: quinn::ServerConfig,
+    /// The authorities that both trust, PEM.
+    pub(super) ca_pem: Vec<u8>,
+    verifier: Arc<AnyMember>,
 }
 
 impl Tls {
@@ -79,14 +82,25 @@ impl Tls {
         Ok(Self {
             client: client(
                 &provider,
-                verifier,
+                verifier.clone(),
                 &chain,
                 key.clone_key(),
                 &alpn,
                 &transport,
             )?,
             server: server(&provider, roots, chain, key, alpn, transport)?,
+            ca_pem: pki.ca_pem.clone(),
+            verifier,
         })
+    }
+
+    /// Whether the other end would be let in now with what it has shown.
+    pub(super) fn trusts(&self, connection: &quinn::Connection) -> bool {
+        let chain = peer_chain(connection).unwrap_or_default();
+        let check = |(leaf, rest)| self.verifier.check(leaf, rest, UnixTime::now());
+        chain
+            .split_first()
+            .is_some_and(|shown| check(shown).is_ok())
     }
 }
 
@@ -174,9 +188,11 @@ pub(super) fn peer_name(connection: &quinn::Connection) -> Option<String> {
 
 /// That certificate.
 pub(super) fn peer_certificate(connection: &quinn::Connection) -> Option<CertificateDer<'static>> {
-    let identity = connection.peer_identity()?;
-    let chain = identity.downcast::<Vec<CertificateDer<'static>>>().ok()?;
-    chain.into_iter().next()
+    peer_chain(connection)?.into_iter().next()
+}
+
+fn peer_chain(connection: &quinn::Connection) -> Option<Vec<CertificateDer<'static>>> {
+    Some(*connection.peer_identity()?.downcast().ok()?)
 }
 
 /// Why TLS at either end turned the other away, in this node's own words: a stranger's text does

@@ -10,6 +10,7 @@ use callring_proto::base::time::Instant;
 use callring_proto::io::{Input, stood_still};
 use callring_proto::wire;
 
+use super::outputs::trace;
 use super::{
     ASKS_MAX, DATAGRAMS_PER_TURN, DATAGRAMS_TO_BACKLOG, DROPPED_PER_TURN, FabricInput, LocalInput,
     Loop, Machine, OVERLOADED_AFTER, STILL_OVERLOADED_AFTER, STREAMS_PER_TURN, SipSocket,
@@ -50,6 +51,17 @@ impl<M: Machine> Loop<M> {
                         shard.renew(*apps, now);
                     }
                     let _ = done.send(()); // nobody may wait any more
+                }
+                LocalInput::Rekey(sealer, done) => {
+                    if let Some(shard) = self.machine.shard() {
+                        shard.rekey(sealer);
+                    }
+                    let _ = done.send(()); // as above
+                }
+                LocalInput::Trace(rules, tap) => {
+                    self.machine.tell_ends();
+                    self.machine.handle(now, Input::Trace(rules));
+                    self.tap = Some(tap);
                 }
                 LocalInput::Records(told) => told.tell(&mut self.machine, &mut self.keeper, now),
                 LocalInput::Stop => self.stopping = true,
@@ -131,6 +143,8 @@ impl<M: Machine> Loop<M> {
                     if !self.machine.admits(now, &flow, &bytes) {
                         continue;
                     }
+                    let tap = (self.tap.as_ref(), &*self.locals);
+                    trace(&mut self.machine, tap, false, (&flow, &bytes));
                     Input::Sip { flow, bytes }
                 }
                 StreamInput::Ended { flow, why } => {
@@ -182,6 +196,8 @@ impl<M: Machine> Loop<M> {
                 }
                 taken += 1;
                 let bytes = Bytes::copy_from_slice(bytes);
+                let tap = (self.tap.as_ref(), &*self.locals);
+                trace(&mut self.machine, tap, false, (&flow, &bytes));
                 self.machine.handle(now, Input::Sip { flow, bytes });
             }
             behind |= taken == most || dropped == DROPPED_PER_TURN;

@@ -8,16 +8,36 @@ use callring_proto::io::{Input, Output};
 use callring_proto::wire;
 
 use super::{FRESH_ROOM, LocalInput, Loop, Machine};
+use crate::runtime::locals::Locals;
 use crate::runtime::streams::Writer;
+use crate::runtime::tap::{Seen, Tap};
 use crate::runtime::udp::Datagram;
+
+/// Tells of a message that came in, or is `sent`, if the core wants it traced.
+pub(super) fn trace(
+    machine: &mut impl Machine,
+    (tap, locals): (Option<&Tap>, &Locals),
+    sent: bool,
+    (flow, bytes): (&Flow, &Bytes),
+) {
+    if let Some(tap) = tap.filter(|tap| tap.messages)
+        && let Some(key) = machine.shard().and_then(|shard| shard.traced(flow, bytes))
+    {
+        tap.tell_message((key, sent), (flow, bytes), locals);
+    }
+}
 
 impl<M: Machine> Loop<M> {
     pub(super) fn carry_out(&mut self, output: Output) {
         match output {
-            Output::Sip { flow, bytes } => match &flow.connection {
-                None => self.send_datagram(&flow, bytes),
-                Some(connection) => self.write(&flow, connection, bytes),
-            },
+            Output::Sip { flow, bytes } => {
+                let tap = (self.tap.as_ref(), &*self.locals);
+                trace(&mut self.machine, tap, true, (&flow, &bytes));
+                match &flow.connection {
+                    None => self.send_datagram(&flow, bytes),
+                    Some(connection) => self.write(&flow, connection, bytes),
+                }
+            }
             Output::Wake(flow) => self.dialer.wake(&flow),
             Output::Known(flow) => self.with_stream(&flow, Writer::know),
             Output::Close { flow, quietly } => {
@@ -53,7 +73,15 @@ impl<M: Machine> Loop<M> {
                     self.dns.ask(question, port);
                 }
             }
+            Output::Step(key, step) => {
+                if let Some(tap) = &self.tap {
+                    tap.tell(key, Seen::Step(step));
+                }
+            }
             Output::Ended(end) => {
+                if let Some(tap) = &self.tap {
+                    tap.tell(end.key, Seen::End(end.clone()));
+                }
                 if let Some(journal) = &mut self.journal {
                     journal.note(end);
                 }

@@ -59,7 +59,7 @@ impl Listener {
     pub(super) fn new(
         bound: Bound,
         certificates: &Arc<Certificates>,
-        sealer: &Arc<Sealer>,
+        sealer: &watch::Receiver<Arc<Sealer>>,
     ) -> Result<(Arc<Self>, std::net::TcpListener), StartError> {
         let Bound {
             place,

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use callring_proto::base::shares::Net;
@@ -13,6 +13,7 @@ use callring_proto::io::FlowEnd;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::writer::Ending;
+use crate::locked::locked;
 use crate::node::SipLimits;
 
 /// So long a stranger is served before it has to make room for the next one of its source.
@@ -70,7 +71,7 @@ impl Admission {
     }
 
     fn books(&self) -> MutexGuard<'_, Books> {
-        self.books.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.books)
     }
 
     /// A place for somebody from there. Where there is none, the oldest stranger has to go; if
@@ -132,7 +133,7 @@ impl Place {
     }
 
     fn serve(&self, permit: Option<OwnedSemaphorePermit>) {
-        *self.served.lock().unwrap_or_else(PoisonError::into_inner) = permit;
+        *locked(&self.served) = permit;
     }
 
     /// It has had a call: whoever waits behind it need not any more. Whether that is new.

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_proto::base::flow::Flow;
@@ -25,6 +25,7 @@ use super::rouse::Rouser;
 use super::tls::{self, Certificates};
 use super::writer::{Words, Writer, way};
 use super::{Doors, Hall, StreamInput};
+use crate::locked::locked;
 use crate::shown::Shown;
 
 /// Whoever has not answered by then is not there.
@@ -142,7 +143,7 @@ impl Dialer {
 
     /// Handshakes of whoever is known as `advertise`. Kept, for they remember sessions.
     fn connector(&self, advertise: &Arc<str>) -> Result<TlsConnector, String> {
-        let mut all = self.secure.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = locked(&self.secure);
         if let Some(known) = all.get(advertise) {
             return Ok(known.clone());
         }

@@ -214,7 +214,7 @@ impl Doors {
 pub(crate) fn prepare(
     bound: Vec<Bound>,
     certificates: &[SipCertificate],
-    sealer: &Arc<Sealer>,
+    sealer: &watch::Receiver<Arc<Sealer>>,
 ) -> Result<Doors, StartError> {
     let certificates = Arc::new(Certificates::read(certificates)?);
     let shut = bound.into_iter().map(|one| {

@@ -18,6 +18,7 @@ use tokio::runtime::Handle;
 use tokio::time::sleep;
 
 use super::Tally;
+use crate::locked::locked;
 
 /// While the address is on its way here: when it is tried, from the first time on.
 const PAUSES_S: [u64; 12] = [0, 1, 1, 1, 1, 1, 1, 1, 4, 4, 8, 8];
@@ -61,10 +62,7 @@ impl Rouser {
         let canonical = |end: SocketAddr| SocketAddr::new(end.ip().to_canonical(), end.port());
         let ends = (canonical(connection.local), canonical(flow.remote));
         let before = {
-            let mut all = self
-                .under_way
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut all = locked(&self.under_way);
             let before = all.len();
             if before >= ROUSED_MAX || !all.insert(ends) {
                 return;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{IpAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use callring_proto::base::flow::Flow;
@@ -14,6 +14,7 @@ use callring_proto::io::{FlowEnd, Input};
 use super::Hall;
 use super::admission::Place;
 use super::writer::Ending;
+use crate::locked::locked;
 use crate::runtime::shard_loop::LocalInput;
 
 /// So often it is looked whether the addresses of connections are still here.
@@ -56,7 +57,7 @@ pub(super) struct Listed<'a> {
 
 impl List {
     fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     pub(super) fn enter(&self, flow: &Flow, place: &Place, now: Instant) -> Listed<'_> {

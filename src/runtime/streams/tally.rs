@@ -2,11 +2,13 @@
 //! and never per message.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use callring_proto::base::flow::Transport;
 use callring_proto::io::{FlowEnd, Histogram};
+
+use crate::locked::locked;
 
 /// Bounds of a handshake's time, microseconds.
 const HANDSHAKE_US: [u64; 10] = [
@@ -74,7 +76,7 @@ impl Default for Tally {
 
 impl Tally {
     fn sums(&self) -> MutexGuard<'_, Sums> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     /// A connection never came about.

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 use callring_proto::sip::locator::{DRAWN_BYTES, Sealer};
 use rustls::ProtocolVersion;
 use rustls::server::ProducesTickets;
+use tokio::sync::watch;
 
 /// How long a ticket is good for.
 const LIFETIME: Duration = Duration::from_hours(12);
@@ -21,7 +22,7 @@ const SKEW: Duration = Duration::from_mins(5);
 
 /// Makes and reads them for one listener.
 pub(super) struct Tickets {
-    sealer: Arc<Sealer>,
+    sealer: watch::Receiver<Arc<Sealer>>,
     /// Whose certificates it believes: what one has verified is nothing to another.
     context: [u8; 16],
 }
@@ -34,9 +35,9 @@ impl fmt::Debug for Tickets {
 
 impl Tickets {
     /// Of a listener that believes certificates which `authorities` have signed.
-    pub(super) fn new(sealer: Arc<Sealer>, authorities: Option<&[u8]>) -> Self {
+    pub(super) fn new(sealer: watch::Receiver<Arc<Sealer>>, authorities: Option<&[u8]>) -> Self {
         let parts = [b"tickets", authorities.unwrap_or_default()];
-        let context = sealer.fingerprint(&parts).to_be_bytes();
+        let context = sealer.borrow().fingerprint(&parts).to_be_bytes();
         Self { sealer, context }
     }
 
@@ -44,11 +45,15 @@ impl Tickets {
         let mut drawn = [0; DRAWN_BYTES];
         getrandom::fill(&mut drawn).ok()?;
         let plain = [&now.as_secs().to_be_bytes(), session].concat();
-        Some(self.sealer.seal_secret(&self.context, &plain, drawn))
+        Some(
+            self.sealer
+                .borrow()
+                .seal_secret(&self.context, &plain, drawn),
+        )
     }
 
     fn open(&self, ticket: &[u8], now: Duration) -> Option<Vec<u8>> {
-        let plain = self.sealer.open_secret(&self.context, ticket)?;
+        let plain = self.sealer.borrow().open_secret(&self.context, ticket)?;
         let (made, session) = plain.split_first_chunk::<8>()?;
         let made = Duration::from_secs(u64::from_be_bytes(*made));
         let good = now + SKEW >= made && now < made + LIFETIME;
@@ -113,7 +118,8 @@ mod tests {
             position_secret: [1; 16],
             stateless_secret: [2; 16],
         };
-        Tickets::new(Arc::new(Sealer::new(keys).unwrap()), authorities)
+        let (_, sealer) = watch::channel(Arc::new(Sealer::new(keys).unwrap()));
+        Tickets::new(sealer, authorities)
     }
 
     /// Goal: a phone that comes to another member is not asked for all again; over TLS 1.2 it is.

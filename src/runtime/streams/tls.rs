@@ -186,7 +186,7 @@ pub(super) fn acceptor(
     all: &Arc<Certificates>,
     host: &str,
     clients: Option<&[u8]>,
-    sealer: &Arc<Sealer>,
+    sealer: &tokio::sync::watch::Receiver<Arc<Sealer>>,
 ) -> Result<TlsAcceptor, StartError> {
     let bad = |why: String| StartError::Certificate(why);
     if all.all().is_empty() {

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::hash::BuildHasher as _;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_proto::base::shares::Net;
@@ -16,6 +16,8 @@ use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
+
+use crate::locked::locked;
 
 /// Lines of one place that a window takes.
 const LINES_MAX: u32 = 20;
@@ -73,7 +75,7 @@ impl Place {
 impl Flood {
     /// Begins a new window, and tells what the last one left out.
     pub(super) fn turn(&self) {
-        let places = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let places = std::mem::take(&mut *locked(&self.0));
         for place in places.into_values().filter(|place| place.left_out > 0) {
             let Place { left_out, text, .. } = place;
             tracing::warn!(target: "callring::log", left_out, like = text, "lines left out");
@@ -85,7 +87,7 @@ impl Flood {
         if *metadata.level() > Level::INFO || WHOLE.contains(&metadata.target()) {
             return true;
         }
-        let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut places = locked(&self.0);
         let place = places.entry(metadata.callsite()).or_insert_with(|| {
             let mut text = Text::default();
             event.record(&mut text);

@@ -39,6 +39,7 @@ fn routes([caller, callee]: [bool; 2], to: Vec<String>) -> Routes {
             ask: None,
             app: None,
             early: None,
+            wish: callring::apps::b2bua::placing::Wish::default(),
         }],
         peers: vec![peer("192.0.2.9/32", caller), peer("192.0.2.20/32", callee)],
         domains: vec!["example.com".to_owned()],

@@ -38,6 +38,7 @@ fn table(to: Vec<String>, peers: Vec<Peer>) -> Desk {
             ask: None,
             app: None,
             early: None,
+            wish: callring::apps::b2bua::placing::Wish::default(),
         }],
         peers,
         ..Routes::default()

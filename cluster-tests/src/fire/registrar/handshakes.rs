@@ -7,6 +7,7 @@ use callring::demo::figures::Figures;
 
 use super::{Report, Scene, Size};
 use crate::arena::{PATIENCE, wait_until};
+use crate::fleet::Spec;
 use crate::load::{Load, Pace};
 use crate::swarm::{Act, Order};
 
@@ -34,24 +35,28 @@ impl Scene<'_> {
     }
 }
 
-/// Phones connect at their rate, each with a full handshake, and register; a fifth of them a round.
+/// Phones connect at their rate, each with a full handshake, and register; a tenth of them a round.
 /// As many do so at a neighbour that has nothing to do with the calls: that much is the machine's.
 pub fn handshakes(size: &Size) -> Report {
-    let [mut scene, mut neighbour] = [(); 2].map(|()| Scene::of(1, size, 1));
+    let mut scene = Scene::of(1, size, 1);
+    let neighbour = scene.fleet.add(Spec {
+        apart: true,
+        ..Spec::default()
+    });
     scene.swarm.stand_back();
-    neighbour.swarm.stand_back();
-    let each = size.phones / ROUNDS;
+    let each = size.phones / ROUNDS / 2;
     let mut p99 = [Vec::new(), Vec::new(), Vec::new()];
     for round in 0..ROUNDS {
-        let phones: Vec<_> = (round * each..(round + 1) * each)
-            .map(|one| (one, 0))
-            .collect();
-        let [here, there] = [&scene, &neighbour].map(|at| Order {
-            anew: true,
-            ..at.order_of(Act::Change, phones.clone())
+        let [here, there] = [0, neighbour].map(|door| {
+            let first = (2 * round + door) * each;
+            let phones = (first..first + each).map(|one| (one, door));
+            Order {
+                anew: true,
+                ..scene.order_of(Act::Change, phones.collect())
+            }
         });
         let calm = scene.calls_beside(|_| std::thread::sleep(here.over));
-        let apart = scene.calls_beside(|_| drop(neighbour.run("connected", &there, |_| {})));
+        let apart = scene.calls_beside(|scene| drop(scene.run("connected", &there, |_| {})));
         let beside = scene.calls_beside(|scene| drop(scene.run("connected", &here, |_| {})));
         scene.report.tell(format!(
             "calls alone: {calm}; handshakes at a neighbour: {apart}; at their node: {beside}"

@@ -71,10 +71,10 @@ impl<H> Cluster<H> {
 
     // ---- requests that others serve -------------------------------------------------------
 
-    /// The member that serves a new call at `position`; none if nobody takes calls.
+    /// The member that serves a new call at `position`; none if nobody takes such calls.
     #[must_use]
-    pub fn place(&self, position: u64) -> Option<MemberId> {
-        place::place(&self.ground, position)
+    pub fn place(&self, position: u64, wanted: place::Wanted<'_>) -> Option<MemberId> {
+        place::place(&self.ground, position, wanted)
     }
 
     /// Whether this member, which drains, serves what it can't place: others take calls, and none
@@ -89,16 +89,16 @@ impl<H> Cluster<H> {
         drains && others.any(MemberInfo::takes_calls)
     }
 
-    /// Gives a request to a member that is to serve it, and keeps it.
+    /// Gives a request to a member that is to serve it, and keeps it with the label it wants.
     pub fn submit(
         &mut self,
         transaction: u128,
-        position: u64,
+        wish: (u64, Option<Box<str>>),
         to: MemberId,
         submit: Submit,
         now: Instant,
     ) {
-        self.births().submit(transaction, position, to, submit, now);
+        self.births().submit(transaction, wish, to, submit, now);
     }
 
     /// Gives a member what belongs to a request that was submitted to it.

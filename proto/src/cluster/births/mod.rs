@@ -37,6 +37,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::birth::Own;
 use self::place::KeptRequests;
+pub use self::place::Wanted;
 use self::register::Register;
 use self::seek::Seeks;
 pub use self::spent::PROVEN;

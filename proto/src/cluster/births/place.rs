@@ -1,5 +1,6 @@
-//! Placing: which member serves a new call that came to one which takes none (an edge, or a member
-//! that drains), and the requests that an ingress keeps until they are answered.
+//! Placing: which member serves a new call that came to one which takes none (an edge, a member
+//! that drains or stands by) or that asks for a certain one, and the requests that an ingress keeps
+//! until they are answered.
 //!
 //! SIP.md S3.6 is kept here. The choice is weighted rendezvous hashing with bounded load: a
 //! function of the position and the view, so that two edges agree without talking, and a
@@ -46,6 +47,8 @@ pub(super) struct Kept {
     /// The call it was brought to; none if it was submitted for a call to be born.
     key: Option<CallId>,
     position: u64,
+    /// What the member that serves it has to have.
+    label: Option<Box<str>>,
     flow: Flow,
     bytes: Bytes,
     since: Instant,
@@ -120,7 +123,11 @@ impl KeptRequests {
     pub(super) fn may_still_answer<H>(&self, transaction: u128, ground: &Ground<H>) -> bool {
         self.all.get(&transaction).is_some_and(|kept| {
             let lives = !ground.view().is_gone(kept.to.member);
-            kept.key.is_none() && lives && place(ground, kept.position).is_none()
+            let wanted = Wanted {
+                label: kept.label.as_deref(),
+                affinity: None,
+            };
+            kept.key.is_none() && lives && place(ground, kept.position, wanted).is_none()
         })
     }
 
@@ -143,13 +150,19 @@ impl<H> Handler<'_, H> {
     pub(in crate::cluster) fn submit(
         &mut self,
         transaction: u128,
-        position: u64,
+        (position, label): (u64, Option<Box<str>>),
         to: MemberId,
         submit: Submit,
         now: Instant,
     ) {
         let (flow, bytes) = (submit.flow.clone(), submit.bytes.clone());
-        self.keep(transaction, (of(position), None), to, (flow, bytes), now);
+        self.keep(
+            transaction,
+            (of(position), None, label),
+            to,
+            (flow, bytes),
+            now,
+        );
         self.ground.stats.submitted += 1;
         self.ground.send(to, of(position), Frame::Submit(submit));
     }
@@ -164,7 +177,7 @@ impl<H> Handler<'_, H> {
     ) {
         if owner != self.ground.me() && !self.ground.is_absent(owner, key) {
             let message = (flow.clone(), bytes.clone());
-            self.keep(transaction, (key, Some(key)), owner, message, now);
+            self.keep(transaction, (key, Some(key), None), owner, message, now);
         }
         self.bring_towards(key, owner, Message::Sip { flow, bytes }, now);
     }
@@ -172,7 +185,7 @@ impl<H> Handler<'_, H> {
     fn keep(
         &mut self,
         transaction: u128,
-        (at, key): (CallId, Option<CallId>),
+        (at, key, label): (CallId, Option<CallId>, Option<Box<str>>),
         to: MemberId,
         (flow, bytes): (Flow, Bytes),
         now: Instant,
@@ -181,6 +194,7 @@ impl<H> Handler<'_, H> {
             to: self.ground.seat(to, at),
             key,
             position: at.position,
+            label,
             flow,
             bytes,
             since: now,
@@ -239,29 +253,56 @@ impl<H> Handler<'_, H> {
     }
 }
 
-/// The member that serves a new call at `position`; none if nobody takes calls.
-pub(super) fn place<H>(ground: &Ground<H>, position: u64) -> Option<MemberId> {
-    let takes = |member: MemberId| ground.is_present(member, of(position));
+/// What a new call asks of the member that serves it. By default nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Wanted<'a> {
+    /// Only one that has this label.
+    pub label: Option<&'a str>,
+    /// The same one as all calls with this number, however loaded it is.
+    pub affinity: Option<u64>,
+}
+
+impl Wanted<'_> {
+    /// Whether this member has what is asked for.
+    #[must_use]
+    pub fn fits(&self, info: &MemberInfo) -> bool {
+        let has = |label: &str| info.meta.labels.iter().any(|own| **own == *label);
+        self.label.is_none_or(has)
+    }
+}
+
+/// The member that serves a new call at `position`; none if nobody takes such calls.
+pub(super) fn place<H>(ground: &Ground<H>, position: u64, wanted: Wanted<'_>) -> Option<MemberId> {
+    let takes = |member| member == ground.me() || ground.is_present(member, of(position));
     let candidates = ground.view().live().filter(|info| {
-        let others = info.id != ground.me() && info.meta.weight > 0;
-        others && info.takes_calls() && takes(info.id)
+        info.meta.weight > 0 && info.takes_calls() && wanted.fits(info) && takes(info.id)
     });
-    let candidates: Vec<_> = candidates.collect();
-    let weights = candidates.iter().map(|info| u64::from(info.meta.weight));
-    let weights: u64 = weights.sum();
-    let calls: u64 = candidates
-        .iter()
-        .map(|info| u64::from(info.meta.load))
-        .sum();
-    let bound = |weight: u16| {
-        let share = calls.saturating_mul(u64::from(weight)) / weights.max(1);
-        share.saturating_mul(100 + SLACK_PERCENT) / 100 + SLACK_CALLS
+    choose(candidates.collect(), position, wanted.affinity)
+}
+
+fn choose(mut all: Vec<&MemberInfo>, position: u64, affinity: Option<u64>) -> Option<MemberId> {
+    if all.iter().any(|info| info.meta.intake > 0) {
+        all.retain(|info| info.meta.intake > 0);
+    }
+    let weights: u64 = all.iter().map(|info| u64::from(info.meta.weight)).sum();
+    let calls: u64 = all.iter().map(|info| u64::from(info.meta.load)).sum();
+    let has_room = |info: &MemberInfo| {
+        let share = calls.saturating_mul(u64::from(info.meta.weight)) / weights.max(1);
+        u64::from(info.meta.load) < share.saturating_mul(100 + SLACK_PERCENT) / 100 + SLACK_CALLS
     };
-    let score = |info: &&&MemberInfo| rank(position, info.id.node, info.meta.weight);
-    let best = |one: &&&MemberInfo, other: &&&MemberInfo| score(one).total_cmp(&score(other));
-    let has_room = |info: &&&MemberInfo| u64::from(info.meta.load) < bound(info.meta.weight);
-    let chosen = candidates.iter().filter(has_room).max_by(best);
-    chosen.map(|info| info.id)
+    // Who is spared has few calls, and would get all that the others have no room for.
+    let is_even = all
+        .iter()
+        .all(|info| info.meta.intake == all[0].meta.intake);
+    let score = |info: &MemberInfo| match affinity {
+        // What belongs together must not wander with each step of a ramp.
+        Some(number) => rank(number, info.id.node, info.meta.weight),
+        None if is_even && !has_room(info) => 0.0,
+        None => rank(position, info.id.node, info.meta.weight) * f64::from(info.meta.intake.max(1)),
+    };
+    let scored = all.iter().map(|info| (score(info), info.id));
+    let best = scored.max_by(|(one, _), (other, _)| one.total_cmp(other));
+    best.map(|(_, member)| member)
 }
 
 /// Weighted rendezvous hashing: the highest of these wins, and each wins by its weight.
@@ -278,6 +319,50 @@ fn rank(position: u64, node: NodeId, weight: u16) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::view::{MemberState, Metadata};
+
+    /// Of 1,000 calls, how many each of these gets: intake and load.
+    fn shares<const N: usize>(members: [(u8, u32); N], affinity: Option<u64>) -> [usize; N] {
+        let info = |(node, (intake, load))| MemberInfo {
+            id: MemberId {
+                node: NodeId(node),
+                ..MemberId::default()
+            },
+            name: "".into(),
+            state: MemberState::Alive,
+            cluster_addr: ([10, 0, 0, 1], 1).into(),
+            meta: Metadata {
+                intake,
+                load,
+                ..Metadata::default()
+            },
+            known: true,
+        };
+        let all: Vec<MemberInfo> = (0..).zip(members).map(info).collect();
+        let mut won = [0; N];
+        for position in 0..1_000 {
+            let winner = choose(all.iter().collect(), position, affinity).unwrap();
+            won[usize::try_from(winner.node.0).unwrap()] += 1;
+        }
+        won
+    }
+
+    #[test]
+    fn who_is_young_gets_little_and_who_stands_by_nothing() {
+        let [_, young] = shares([(100, 5_000), (10, 0)], None);
+        assert!((60..130).contains(&young), "{young}");
+        assert_eq!(shares([(100, 5_000), (0, 0)], None), [1_000, 0]);
+        assert!(shares([(0, 0), (0, 0)], None).iter().all(|won| *won > 400));
+        assert_eq!(shares([(100, 5_000), (100, 0)], None), [0, 1_000]);
+    }
+
+    #[test]
+    fn what_belongs_together_stays_together_under_load() {
+        let calm = shares([(100, 0), (100, 0)], Some(7));
+        assert!(calm.contains(&1_000));
+        assert_eq!(shares([(100, 5_000), (10, 0)], Some(7)), calm);
+        assert_eq!(shares([(10, 0), (100, 5_000)], Some(7)), calm);
+    }
 
     // Goal: each member wins by its weight, and a member that goes moves its own share only.
     // Method: many positions, weights 1 : 1 : 2.

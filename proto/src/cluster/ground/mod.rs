@@ -312,11 +312,26 @@ impl<H> Ground<H> {
             .filter(|member| !self.is_absent(*member, key))
             .collect();
         members.truncate(count);
+        if let Some(abroad) = self.lacking_abroad(key, &members) {
+            members.insert(0, abroad);
+            members.truncate(count);
+        }
         let missing = count.saturating_sub(members.len());
         let avoid = |member| members.contains(&member) || self.is_absent(member, key);
         let fresh = self.proposed(key, missing, avoid);
         members.extend(fresh);
         members
+    }
+
+    /// Rule 32: who could hold a copy in another site, if none of these members is in one. Names
+    /// lie where the ring has them, which is in several.
+    pub(super) fn lacking_abroad(&self, key: CallId, members: &Members) -> Option<MemberId> {
+        let is_abroad = |member: &MemberId| self.view.is_abroad(*member);
+        if !self.view.has_sites() || key.is_name() || members.iter().any(is_abroad) {
+            return None;
+        }
+        let avoid = |member| !is_abroad(&member) || self.is_absent(member, key);
+        self.proposed(key, 1, avoid).first().copied()
     }
 
     /// Rule 2: ballot before version.
@@ -461,7 +476,7 @@ impl<H> Ground<H> {
 }
 
 /// All of a view that decides where positions lie.
-fn places(view: &View) -> Vec<(MemberId, u16, Role, bool, bool, &str)> {
+fn places(view: &View) -> Vec<(MemberId, u16, Role, bool, bool, [&str; 2])> {
     let members = view.live().map(|info| {
         let meta = &info.meta;
         (
@@ -470,7 +485,7 @@ fn places(view: &View) -> Vec<(MemberId, u16, Role, bool, bool, &str)> {
             meta.role,
             meta.draining,
             info.known,
-            &*meta.zone,
+            [&*meta.site, &*meta.zone],
         )
     });
     members.collect()

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Handler, Owned};
-use crate::base::ids::{Ballot, CallId, MemberId};
+use crate::base::ids::{Ballot, CallId, MemberId, Version};
 use crate::base::limits::{CSEQ_LEASE, T1_X64};
 use crate::base::time::Instant;
 use crate::cluster::Cluster;
@@ -104,6 +104,16 @@ impl<H> Cluster<H> {
     pub fn is_committed(&self, key: CallId) -> bool {
         let owned = self.calls.owned(key);
         owned.is_some_and(|owned| owned.is_early() || owned.committed >= owned.record.version)
+    }
+
+    /// Up to which version the call may be told, and which other members have that.
+    #[must_use]
+    pub fn witnesses(&self, key: CallId) -> (Version, Members) {
+        let Some(owned) = self.calls.owned(key) else {
+            return (0, Members::new());
+        };
+        let has = |member: &MemberId| owned.acked(*member) >= Some(owned.committed);
+        (owned.committed, owned.record.listed().filter(has).collect())
     }
 
     /// The epoch at which this member owns the call.

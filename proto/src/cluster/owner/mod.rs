@@ -291,9 +291,8 @@ impl<H> Owned<H> {
             self.ended_at = Some(now);
             ground.wake_at(now + T1_X64, Wake::Purge(key));
         }
-        let from = self.aside.taken_from.take();
-        let was_dark = from == Some(MemberId::DARK);
-        if let Some(owner) = from.filter(|_| !was_dark) {
+        let taken_from = self.aside.taken_from.take();
+        if let Some(owner) = taken_from.filter(|owner| *owner != MemberId::DARK) {
             ground.note_taken(owner, now);
         }
         if key.is_name() {
@@ -309,7 +308,7 @@ impl<H> Owned<H> {
             record,
             cseq_floor: if no_floor { 0 } else { floor },
             asked,
-            was_dark,
+            taken_from,
         });
         for brought in self.aside.queue.take() {
             let message = brought.message;

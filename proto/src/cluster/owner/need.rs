@@ -17,6 +17,8 @@ use crate::wire::Members;
 enum Need {
     /// One live member per list.
     One,
+    /// The same of another site, where the list has one (rule 32).
+    Abroad,
     /// Every live member of both lists.
     All,
     /// Nobody.
@@ -64,6 +66,7 @@ impl<H> Owned<H> {
             (Stage::Activating, _) if ground.breaks(Break::ActivateWithoutAcks) => Need::Nobody,
             (Stage::Activating, _) | (_, AckPolicy::All) => Need::All, // rule 14
             (_, AckPolicy::One) => Need::One,
+            (_, AckPolicy::Site) => Need::Abroad,
             (_, AckPolicy::None) => Need::Nobody,
         }
     }
@@ -80,8 +83,9 @@ impl<H> Owned<H> {
     ) -> Option<Version> {
         let key = self.record.key;
         let mut covered: Option<Version> = None;
+        let abroad = need == Need::Abroad && self.reaches_abroad(ground, list);
         for member in list.iter().copied().filter(|one| *one != ground.me()) {
-            if ground.is_absent(member, key) {
+            if ground.is_absent(member, key) || abroad && !ground.view().is_abroad(member) {
                 continue;
             }
             let (mut version, stamp) = self.acked_at(member).unwrap_or((0, now));
@@ -102,6 +106,13 @@ impl<H> Owned<H> {
             });
         }
         covered
+    }
+
+    /// Whether one of `list` is present in another site.
+    fn reaches_abroad(&self, ground: &Ground<H>, list: &Members) -> bool {
+        let is_there = |member: MemberId| !ground.is_absent(member, self.record.key);
+        let mut members = list.iter().copied();
+        members.any(|member| ground.view().is_abroad(member) && is_there(member))
     }
 
     /// How far the call may be told now, and whether nobody else has it.
@@ -157,7 +168,9 @@ impl<H> Owned<H> {
             }
             return !waits;
         }
-        let alone = alone && ground.policy().copies > 1;
+        let wants_abroad = ground.policy().ack == AckPolicy::Site;
+        let at_home = wants_abroad && !self.reaches_abroad(ground, &self.record.members);
+        let alone = (alone || at_home) && ground.policy().copies > 1;
         self.release(ground, told, alone, now);
         true
     }

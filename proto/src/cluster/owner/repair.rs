@@ -17,7 +17,13 @@ impl<H> Owned<H> {
         let mut members = self.record.members.iter();
         self.record.old.is_empty()
             && self.stage == Stage::Active
-            && members.any(|member| ground.is_absent(*member, key))
+            && (members.any(|member| ground.is_absent(*member, key)) || self.is_homebound(ground))
+    }
+
+    /// Whether all its copies are in this site, though one could be in another.
+    fn is_homebound(&self, ground: &Ground<H>) -> bool {
+        let abroad = ground.lacking_abroad(self.record.key, &self.record.members);
+        abroad.is_some() && ground.policy().copies > 1
     }
 
     /// Whether the call has fewer present copies than asked for, or one that is not present.
@@ -26,7 +32,8 @@ impl<H> Owned<H> {
         let wanted = self.unshared && !record.has_ended() && ground.lonely_since().is_none();
         (self.stage != Stage::Early || wanted)
             && (record.members.len() + 1 < ground.policy().copies
-                || record.listed().any(|one| ground.is_absent(one, record.key)))
+                || record.listed().any(|one| ground.is_absent(one, record.key))
+                || self.is_homebound(ground))
     }
 
     /// Gives the call live replicas, if it lacks some and there are candidates. One change at a

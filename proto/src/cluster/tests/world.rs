@@ -158,7 +158,7 @@ impl World {
     pub(super) fn budget(&self) -> usize {
         match self.policy.ack {
             AckPolicy::None => 0,
-            AckPolicy::One => 1,
+            AckPolicy::One | AckPolicy::Site => 1,
             AckPolicy::All => self.policy.copies - 1,
         }
     }

@@ -131,7 +131,7 @@ impl<H> Handler<'_, H> {
 fn parts_to_give(view: &View, me: MemberId) -> Vec<(MemberId, Part)> {
     let takers: Vec<&MemberInfo> = view
         .live()
-        .filter(|info| info.takes_calls() && info.meta.weight > 0)
+        .filter(|info| info.takes_calls() && info.meta.weight > 0 && info.meta.intake > 0)
         .collect();
     let load = |info: &MemberInfo| u64::from(info.meta.load);
     let weights: u64 = takers.iter().map(|info| u64::from(info.meta.weight)).sum();

@@ -4,7 +4,9 @@
 use super::Handler;
 use crate::base::ids::CallId;
 use crate::base::time::Instant;
+use crate::io::Step;
 use crate::shard::births::Lost;
+use crate::shard::ground::steps::micros;
 use crate::wire;
 
 impl Handler<'_> {
@@ -33,6 +35,10 @@ impl Handler<'_> {
         let Some(unsure) = one.call.unsure.take() else {
             return;
         };
+        if one.ground.follows(key) {
+            let after_us = micros(now.since(one.call.born));
+            one.ground.tell_step(key, Step::Stood { after_us });
+        }
         if one.call.sip.ended().is_some() {
             one.tell_end(now);
         }
@@ -63,6 +69,10 @@ impl Handler<'_> {
     /// Whoever has the call now may have taken back what rings here, before the phone had heard of
     /// it: it is told that it rings. Nothing else of the call is left here.
     pub(in crate::shard) fn yield_call(&mut self, key: CallId, now: Instant) {
+        let record = self.ground.cluster.record(key);
+        if record.is_some_and(|(record, _)| !record.has_ended()) {
+            self.ground.tell_step(key, Step::Yielded);
+        }
         let legs = self.calls.get(key).into_iter();
         let legs = legs.flat_map(|call| call.sip.legs());
         let ringing: Vec<_> = legs.filter_map(|(_, leg)| leg.ringing()).collect();

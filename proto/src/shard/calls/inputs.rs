@@ -11,7 +11,7 @@ use crate::base::limits::HELD_OUTPUTS_PER_CALL_MAX;
 use crate::base::refused::{Refusal, SignalError};
 use crate::base::task::{TaskOutcome, TaskRun};
 use crate::base::time::Instant;
-use crate::io::Output;
+use crate::io::{Output, Step};
 use crate::shard::ground::gate::{Asker, Held};
 use crate::shard::ground::searches::Found;
 use crate::shard::moves::Why;
@@ -198,6 +198,7 @@ impl Handler<'_> {
         let mut refusal = None;
         match signal {
             Signal::HangUp => {
+                one.ground.tell_step(key, Step::ToldToHangUp);
                 one.call.sip.hang_up_all();
                 if one.call.sip.is_open() {
                     one.tell_first(Event::Signal(Bytes::from_static(Signal::HANG_UP)), now);
@@ -205,6 +206,7 @@ impl Handler<'_> {
             }
             Signal::EndedElsewhere => one.call.sip.ended_elsewhere(),
             Signal::FlowLost(lost) => {
+                one.ground.tell_step(key, Step::FlowLost);
                 let FlowLost { flow, unsaid, .. } = &lost;
                 let legs = one.call.sip.legs_mut();
                 legs.for_each(|leg| leg.on_flow_lost(*flow, unsaid.as_deref(), now));

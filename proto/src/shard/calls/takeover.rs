@@ -2,8 +2,9 @@
 //! is gone.
 
 use super::Handler;
-use crate::base::ids::CallId;
+use crate::base::ids::{CallId, MemberId};
 use crate::base::time::{Duration, Instant};
+use crate::io::Step;
 use crate::shard::live::LiveCall;
 use crate::shard::moves::Why;
 use crate::shard::run::Left;
@@ -16,7 +17,7 @@ impl Handler<'_> {
         &mut self,
         key: CallId,
         record: &Record,
-        (cseq_floor, asked, was_dark): (u32, Option<Instant>, bool),
+        (cseq_floor, asked, taken_from): (u32, Option<Instant>, Option<MemberId>),
         now: Instant,
     ) {
         let age = Duration::from_millis(u64::from(record.age_ms));
@@ -33,6 +34,7 @@ impl Handler<'_> {
             }
         };
         tracing::debug!(?key, epoch = record.ballot.epoch, "adopted");
+        self.tell_taken(record, taken_from, asked.is_some());
         call.cseq_floor = cseq_floor;
         call.asked = asked;
         call.place.invite = call.sip.invite_key().cloned();
@@ -51,7 +53,7 @@ impl Handler<'_> {
             }
             let why = if leg.unsettled {
                 Why::Unsettled
-            } else if was_dark {
+            } else if taken_from == Some(MemberId::DARK) {
                 Why::Returned
             } else {
                 Why::Moved
@@ -66,6 +68,22 @@ impl Handler<'_> {
             one.notice_lost(now);
         }
         self.settle(key, false, now);
+    }
+
+    fn tell_taken(&mut self, record: &Record, from: Option<MemberId>, asked: bool) {
+        if record.has_ended() {
+            return;
+        }
+        let stored = from == Some(MemberId::DARK);
+        let name = |owner: MemberId| self.ground.view().name(owner.node).to_string();
+        let step = Step::TookOver {
+            epoch: record.ballot.epoch,
+            version: record.version,
+            silent: from.filter(|_| !stored).map(name),
+            stored,
+            asked,
+        };
+        self.ground.tell_step(record.key, step);
     }
 
     /// An address has gone, or is about to: the phones of this call may know it.

@@ -2,13 +2,16 @@
 //! member or another, are given to the member that is to serve them, or are answered without state
 //! (SIP.md S3).
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use bytes::Bytes;
 
 use super::{Handler, Whose};
-use crate::app::Source;
+use crate::app::{Placing, Source};
 use crate::base::flow::Flow;
-use crate::base::ids::CallId;
+use crate::base::ids::{CallId, MemberId};
 use crate::base::time::{Duration, Instant};
+use crate::cluster::Wanted;
 use crate::shard::births::{Newborn, serving};
 use crate::sip::leg::server_key;
 use crate::sip::message::Message;
@@ -32,8 +35,21 @@ pub(super) struct Came {
     pub(super) hops: u8,
 }
 
+/// Where a new call is to begin.
+struct Placed {
+    is_ours: bool,
+    /// It may begin here, if nobody else is given it.
+    may_serve: bool,
+    with: Option<MemberId>,
+    label: Option<Box<str>>,
+}
+
 impl Handler<'_> {
     pub(super) fn on_tagless(&mut self, came: Came, now: Instant) -> Option<Whose> {
+        if self.is_scanner(&came.request, &came.flow) {
+            self.ground.refuse("scanner", &came.flow);
+            return None;
+        }
         if *came.request.method() == Method::Register && self.register_in_turn(&came, now) {
             return None;
         }
@@ -163,7 +179,12 @@ impl Handler<'_> {
         now: Instant,
     ) -> Option<Whose> {
         let hash = self.ground.transaction_hash(&transaction);
-        let takes_calls = self.ground.takes_calls();
+        let Placed {
+            is_ours,
+            may_serve,
+            with,
+            label,
+        } = self.placing(position, &came);
         let no_time = self.ground.no_time(self.books, &came.flow, now);
         let cluster = &mut self.ground.cluster;
         // What was given to somebody before is not to be refused as well.
@@ -174,22 +195,19 @@ impl Handler<'_> {
         {
             return self.turn_away(&came, why);
         }
-        let chosen = if takes_calls || came.hops >= HOPS_MAX {
-            None
-        } else {
-            given.or_else(|| cluster.place(position))
-        };
+        let chosen = given.or(with);
+        let chosen = chosen.filter(|_| !is_ours && came.hops < HOPS_MAX);
         match chosen {
             Some(member) => {
                 let Came {
                     flow, bytes, hops, ..
                 } = came;
                 let submit = Submit { hops, flow, bytes };
-                cluster.submit(hash, position, member, submit, now);
+                cluster.submit(hash, (position, label), member, submit, now);
                 None
             }
             None if cluster.may_still_answer(hash) => None,
-            None if takes_calls || cluster.must_serve() => Some(Whose::Newborn(Newborn {
+            None if may_serve => Some(Whose::Newborn(Newborn {
                 transaction,
                 flow: came.flow,
                 invite: came.request,
@@ -203,6 +221,50 @@ impl Handler<'_> {
             }
             None => self.turn_away(&came, "nobody_serves"),
         }
+    }
+
+    fn placing(&self, position: u64, came: &Came) -> Placed {
+        let (ground, me) = (&*self.ground, self.ground.me());
+        let ask = || {
+            let source = self.books.source_of(&came.flow);
+            ground.apps().placing(&came.request, source)
+        };
+        // If it panics, choosing the application says so.
+        let Placing { label, affinity } = catch_unwind(AssertUnwindSafe(ask)).unwrap_or_default();
+        let affinity = affinity.map(|text| ground.sealer().position(text.as_bytes()));
+        let wanted = Wanted { label, affinity };
+        let own = ground.view().node(me.node);
+        let fits = own.is_none_or(|own| wanted.fits(own));
+        let takes = fits && ground.takes_calls();
+        let stands_by = own.is_some_and(|own| own.meta.intake == 0);
+        let with = if takes && (came.hops > 0 || affinity.is_none() && !stands_by) {
+            Some(me)
+        } else {
+            ground.cluster.place(position, wanted)
+        };
+        Placed {
+            is_ours: with == Some(me),
+            may_serve: takes || fits && ground.cluster.must_serve(),
+            with,
+            label: label.map(Box::from),
+        }
+    }
+
+    /// Whether a stranger's request bears the name of a program that nobody wants here.
+    fn is_scanner(&self, request: &Message, flow: &Flow) -> bool {
+        let shares = self.ground.apps().granted();
+        let names = shares.map_or(&[][..], |shares| &shares.scanners);
+        if names.is_empty() {
+            return false;
+        }
+        let agent = request.header_named("User-Agent").unwrap_or_default();
+        let agent = agent.to_ascii_lowercase();
+        names.iter().any(|name| agent.contains(name))
+            && self
+                .ground
+                .apps()
+                .peer(self.books.source_of(flow))
+                .is_none()
     }
 
     fn turn_away(&mut self, came: &Came, why: &'static str) -> Option<Whose> {

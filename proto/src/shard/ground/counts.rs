@@ -55,6 +55,9 @@ pub(in crate::shard) struct Counts {
     /// Attempts at duties, by kind and outcome.
     pub(in crate::shard) duties: ByName,
     pub(in crate::shard) frames_bad: u64,
+    /// New calls that were this member's to serve, and those that it has answered with a 5xx.
+    pub(in crate::shard) offered: u64,
+    pub(in crate::shard) failed: u64,
     pub(in crate::shard) takeover: Buckets,
     /// Legs that went on by another connection, by what has brought it; how long they had none.
     repaired: ByName,
@@ -101,6 +104,8 @@ impl Default for Counts {
             auth: ByName::default(),
             duties: ByName::default(),
             frames_bad: 0,
+            offered: 0,
+            failed: 0,
             takeover: Buckets::new(MICROS),
             repaired: ByName::default(),
             repair: Buckets::new(AWAY),

@@ -23,6 +23,7 @@
 //! | `trust` | who a request is from, and the question for it |
 //! | `vouched` | who has registered over a connection is known there |
 //! | `directory` | users that a URL knows, and requests that wait for its answer |
+//! | `steps` | which calls are traced, and the word of what happens to one |
 //! | `counts` | counters |
 
 pub(super) mod counts;
@@ -37,6 +38,7 @@ mod refusals;
 mod replies;
 pub(super) mod searches;
 mod sources;
+pub(super) mod steps;
 pub(super) mod trust;
 mod vouched;
 mod wakes;
@@ -63,7 +65,7 @@ use crate::base::time::Instant;
 use crate::cluster::Cluster;
 use crate::cluster::policy::Replication;
 use crate::cluster::view::{MemberInfo, View};
-use crate::io::{Ask, FlowEnd, Input, Output};
+use crate::io::{Ask, FlowEnd, Input, Output, TraceRules};
 use crate::sip::locator::{Locator, Sealer};
 use crate::wire::{self, Address, Frame};
 
@@ -90,6 +92,8 @@ pub(super) struct Ground {
     pub(super) pins: pins::Pins,
     /// Somebody wants to hear of each call's end.
     pub(super) tells_ends: bool,
+    /// None: nobody wants to hear of calls' steps.
+    pub(super) trace: Option<Arc<TraceRules>>,
     pub(super) counts: Counts,
     pub(super) searches: Searches,
     pub(super) trust: Trust,
@@ -132,6 +136,7 @@ impl Ground {
             sources: sources::Sources::new(hasher),
             pins: pins::Pins::default(),
             tells_ends: false,
+            trace: None,
             counts: Counts::default(),
             searches,
             trust,
@@ -187,6 +192,10 @@ impl Ground {
 
     pub(super) fn renew(&mut self, apps: Apps) {
         self.apps = apps;
+    }
+
+    pub(super) fn seal_with(&mut self, sealer: Arc<Sealer>) {
+        self.sealer = sealer;
     }
 
     /// How many the node has.

@@ -37,7 +37,9 @@ fn words(why: &'static str, status: u16) -> &'static str {
         ("calls_per_source", _) => "that source has as many calls as `calls_per_source` allows",
         ("memory", _) => "too little of [limits] `memory_mb` is left for that source",
         ("sdp_bytes", _) => "its session description is larger than [limits] `sdp_bytes`",
-        ("nobody_serves", _) => "no member takes new calls: all drain, or are edges",
+        ("nobody_serves", _) => {
+            "no member takes this call: all drain, are edges, or lack its route's label"
+        }
         _ => why,
     }
 }
@@ -62,6 +64,8 @@ impl Ground {
         self.counts.rejected.count(why);
         if status != 503 || matches!(why, "over_share" | "calls_per_source" | "setups_per_source") {
             self.sources.blame(flow);
+        } else if matches!(why, "gate" | "calls" | "setups" | "alone") {
+            self.counts.failed += 1; // the member's own fault, whoever asks
         }
         tracing::info!(
             target: "callring::refused",

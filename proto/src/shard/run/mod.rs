@@ -143,10 +143,11 @@ impl Running<'_> {
 
     /// Tells whoever wants to know that the call is over: see [`Output::Ended`].
     pub(super) fn tell_end(&mut self, now: Instant) {
+        let first = self.call.sip.first();
+        self.ground.counts.failed += u64::from(matches!(first.status(), Some(500..600)));
         let Some(cause) = self.call.sip.ended().filter(|_| self.ground.tells_ends) else {
             return;
         };
-        let first = self.call.sip.first();
         let dialog = first.dialog();
         let record = self.ground.cluster.record(self.key);
         let callees = self.call.sip.legs().skip(1);
@@ -162,6 +163,8 @@ impl Running<'_> {
             app: self.call.app.name().to_owned(),
             status: first.status().unwrap_or(0),
             why: cause.as_str(),
+            callee: callee
+                .and_then(|(_, leg)| Some((leg.status().unwrap_or(0), leg.ended()?.as_str()))),
             duration: now.since(self.call.born),
             owner: self.ground.view().name(self.ground.me().node),
             takeovers: record.map_or(0, |(record, _)| record.ballot.epoch.saturating_sub(1)),

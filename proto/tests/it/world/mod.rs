@@ -244,6 +244,7 @@ impl World {
                     };
                     self.later(to, input);
                 }
+                Output::Step(..) => {}
                 Output::Ended(end) => self.ended.push(*end),
                 Output::Task(run) => self.tasks.push((node, run)),
                 Output::Peers(_) => {} // no application here names any

@@ -1,0 +1,110 @@
+//! Which calls and messages are traced, and the word of what happens to a call. Keeps nothing of
+//! either: that is for whoever runs the shard.
+
+use super::Ground;
+use super::gate::Held;
+use crate::app::Books;
+use crate::base::flow::Flow;
+use crate::base::ids::CallId;
+use crate::base::time::Duration;
+use crate::io::{Output, Step};
+use crate::sip::effect::Class;
+use crate::sip::message::Message;
+
+impl Ground {
+    /// Whether a call is traced that lies at `position`, and has these URIs.
+    pub(in crate::shard) fn traces_by(&self, position: u64, uris: &[&str]) -> bool {
+        let Some(rules) = &self.trace else {
+            return false;
+        };
+        let names = |number: &String| uris.iter().any(|uri| uri.contains(number.as_str()));
+        position.checked_rem(rules.one_in.into()) == Some(0) || rules.numbers.iter().any(names)
+    }
+
+    /// Whether a message fits the rules by what it says itself, and by who is at the other end.
+    pub(in crate::shard) fn traces(
+        &self,
+        books: &Books,
+        position: u64,
+        (message, flow): (&Message, &Flow),
+    ) -> bool {
+        let Some(rules) = self.trace.as_ref().filter(|rules| !rules.is_empty()) else {
+            return false;
+        };
+        let ends = [message.from(), message.to()];
+        let [from, to] = ends.map(|end| end.map_or("", |end| end.uri.as_str()));
+        let is_meant = |peer: Option<&str>| rules.peers.iter().any(|one| Some(&**one) == peer);
+        let of_peer = || {
+            is_meant(self.apps.peer(books.source_of(flow)))
+                || is_meant(books.peer_at(flow.remote.ip()))
+        };
+        self.traces_by(position, &[from, to, message.request_uri()])
+            || !rules.peers.is_empty() && of_peer()
+    }
+
+    /// The call of a message that is traced. The nonce is 0 if the message has no seal of ours.
+    pub(in crate::shard) fn traced(
+        &self,
+        books: &Books,
+        message: &Message,
+        flow: &Flow,
+    ) -> Option<CallId> {
+        let call_id = message.call_id().as_bytes();
+        let tags = [message.to_tag(), message.from_tag()].into_iter().flatten();
+        let mut sealed = tags.filter_map(|tag| self.sealer.open_tag(call_id, tag));
+        let bare = || CallId {
+            position: self.sealer.position(call_id),
+            nonce: 0,
+        };
+        let key = sealed.next().map_or_else(bare, |locator| locator.call);
+        (self.follows(key) || self.traces(books, key.position, (message, flow))).then_some(key)
+    }
+
+    /// Whether every step of a call is told.
+    pub(in crate::shard) fn follows(&self, key: CallId) -> bool {
+        let rules = self.trace.as_ref();
+        rules.is_some_and(|rules| key.is_traced() && !rules.is_empty() || rules.keys.contains(&key))
+    }
+
+    /// Tells of a step, if anybody listens.
+    pub(in crate::shard) fn tell_step(&mut self, key: CallId, step: Step) {
+        if self.trace.is_some() && !key.is_name() {
+            self.output(Output::Step(key, Box::new(step)));
+        }
+    }
+
+    /// The gate lets something out of a call that is followed.
+    pub(in crate::shard) fn tell_released(&mut self, key: CallId, output: &Held, held: Duration) {
+        let (version, members) = self.cluster.witnesses(key);
+        let names = members.iter().map(|one| self.view.name(one.node));
+        let step = Step::Released {
+            what: output.words().to_owned(),
+            held_us: micros(held),
+            version,
+            copies: names.map(|name| name.to_string()).collect(),
+        };
+        self.tell_step(key, step);
+    }
+}
+
+/// As steps have it.
+pub(in crate::shard) fn micros(span: Duration) -> u64 {
+    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
+}
+
+impl Held {
+    /// What it is, for people.
+    pub(in crate::shard) fn words(&self) -> &'static str {
+        match self {
+            Self::Sip(_, outgoing) => match outgoing.class {
+                Class::Provisional | Class::Reliable => "a provisional response",
+                Class::Refusal | Class::End | Class::Answer => "a final response",
+                Class::Request => "a request",
+            },
+            Self::Bare(..) => "a response",
+            Self::Task(_) | Self::Run(_) => "a task",
+            Self::Begun(_) | Self::Taken(..) => "an answer to the API",
+            Self::Word(..) => "a word to another call",
+        }
+    }
+}

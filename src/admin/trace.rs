@@ -1,0 +1,229 @@
+//! What all members remember of a call, put together; and copies of what this one sees for the next
+//! one, so that it can be asked for when this one is dead.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::{Json, Router, routing};
+use callring_proto::base::ids::CallId;
+use callring_proto::io::{CallFilter, TraceRules};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::api::{TraceAnswer, Traced};
+use super::desk::Desk;
+use super::gather::{Gather, Question, Reply, ask_one};
+use super::server::{Failure, Parameters, bad, limit, nothing_left, parse_key};
+use crate::Node;
+use crate::trace::{Entry, Sought, Tracer, Wanted, What, latest, now_us};
+
+/// Messages hold proofs of passwords and keys of media: no token that only reads may see them.
+pub(super) const MESSAGES: &str = "/v1/trace";
+/// Most calls of one answer.
+const CALLS_MAX: usize = 100;
+/// Entries that wait to be copied, and bytes of them in one request.
+const COPIES_MAX: usize = 2_048;
+const COPY_BYTES: usize = 96 << 10;
+const COPY_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(super) fn routes() -> Router<Desk> {
+    Router::new()
+        .route(MESSAGES, routing::get(show::<true>))
+        .route("/v1/why", routing::get(show::<false>))
+        .route("/v1/trace/follow", routing::post(follow))
+}
+
+/// Which calls a request means.
+fn meant(query: &mut HashMap<String, String>) -> Result<(Option<CallId>, Sought), Failure> {
+    let key = query.remove("key").map(|key| parse_key(&key)).transpose()?;
+    let mut text = |name| query.remove(name).filter(|text: &String| !text.is_empty());
+    let (from, to, call_id) = (text("from"), text("to"), text("call_id"));
+    let sought = Sought {
+        from,
+        to,
+        call_id,
+        limit: limit(query, CALLS_MAX)?,
+    };
+    if key.is_some() == sought.names_any() {
+        return Err(bad("which call? Say key=, or else from=, to= or call_id="));
+    }
+    Ok((key, sought))
+}
+
+async fn show<const MESSAGES: bool>(
+    State(desk): State<Desk>,
+    query: Parameters,
+) -> Result<Json<TraceAnswer>, Failure> {
+    let Query(mut query) = query.map_err(|error| bad(error.body_text()))?;
+    let (key, sought) = meant(&mut query)?;
+    let last_s = query.remove("last_s").map(|text| text.parse::<u32>());
+    let last_s = last_s.transpose().map_err(|_| bad("last_s is a number"))?;
+    nothing_left(&query)?;
+    let keys = match key {
+        Some(key) => vec![key],
+        None => desk.keys(sought, last_s.is_none()).await,
+    };
+    let last_us = last_s.map(|seconds| u64::from(seconds) * 1_000_000);
+    let mut answer = desk.entries(keys, last_us).await;
+    for call in &mut answer.calls {
+        let is_shown = |entry: &Entry| MESSAGES || !matches!(entry.what, What::Message(_));
+        call.entries.retain(is_shown);
+    }
+    Ok(Json(answer))
+}
+
+async fn follow(State(desk): State<Desk>, query: Parameters) -> Result<Json<Vec<String>>, Failure> {
+    let Query(mut query) = query.map_err(|error| bad(error.body_text()))?;
+    let (key, sought) = meant(&mut query)?;
+    nothing_left(&query)?;
+    let keys = match key {
+        Some(key) => vec![key],
+        None => desk.standing(&sought).await,
+    };
+    let rules = TraceRules {
+        keys,
+        numbers: sought
+            .from
+            .iter()
+            .chain(&sought.to)
+            .take(1)
+            .cloned()
+            .collect(),
+        ..TraceRules::default()
+    };
+    let view = desk.gather.door.view();
+    let replies = desk
+        .gather
+        .ask_all(&view, Question::Follow(sought, rules))
+        .await;
+    if !matches!(replies.by_node.get(&view.me.node), Some(Reply::Done)) {
+        let text = "too many calls are followed already; try again in half a minute";
+        return Err(Failure(StatusCode::TOO_MANY_REQUESTS, text.into()));
+    }
+    Ok(Json(replies.unreachable))
+}
+
+impl Desk {
+    /// Remembers what `node` sees, until what is given back is dropped.
+    pub(crate) fn tracing(&self, node: &Node, tracer: Arc<Tracer>) -> JoinSet<()> {
+        let (node, (copies, waiting)) = (node.clone(), mpsc::channel(COPIES_MAX));
+        let tracer = self.gather.tracer.get_or_init(|| tracer).clone();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move { tracer.run(&node, copies).await });
+        tasks.spawn(self.gather.clone().pass_copies(waiting));
+        tasks
+    }
+
+    /// Calls that fit and have not been forgotten, the youngest first.
+    async fn standing(&self, sought: &Sought) -> Vec<CallId> {
+        let Sought {
+            from,
+            to,
+            call_id,
+            limit,
+        } = sought.clone();
+        let filter = CallFilter {
+            limit,
+            from,
+            to,
+            call_id,
+            ..CallFilter::default()
+        };
+        let calls = self.calls(filter).await.calls.into_iter();
+        calls.filter_map(|call| call.key.parse().ok()).collect()
+    }
+
+    /// The calls that are sought; of those that do not stand only the position. To look among
+    /// those that do costs much more.
+    async fn keys(&self, sought: Sought, stand: bool) -> Vec<CallId> {
+        let standing = match stand {
+            true => self.standing(&sought).await,
+            false => Vec::new(),
+        };
+        let mut found: Vec<_> = standing
+            .iter()
+            .map(|key| (key.position, now_us()))
+            .collect();
+        let (view, limit) = (self.gather.door.view(), sought.limit);
+        let replies = self.gather.ask_all(&view, Question::Find(sought)).await;
+        for reply in replies.by_node.into_values() {
+            if let Reply::Found(positions) = reply {
+                found.extend(positions);
+            }
+        }
+        let key = |(position, _)| {
+            let known = standing.iter().find(|key| key.position == position);
+            known.copied().unwrap_or(CallId { position, nonce: 0 })
+        };
+        latest(found, limit).into_iter().map(key).collect()
+    }
+
+    async fn entries(&self, keys: Vec<CallId>, last_us: Option<u64>) -> TraceAnswer {
+        let positions = keys.iter().map(|key| key.position).collect();
+        let (view, wanted) = (self.gather.door.view(), Wanted { positions, last_us });
+        let asked_us = now_us();
+        let replies = self.gather.ask_all(&view, Question::Entries(wanted)).await;
+        let answered_us = now_us().max(asked_us);
+        let (mut all, mut clocks, mut cut) = (BTreeMap::new(), HashMap::new(), false);
+        for (node, reply) in replies.by_node {
+            if let Reply::Entries(entries, more, their_us) = reply {
+                // It has looked at its clock meanwhile: by so much that is off, at least.
+                let ours = their_us.clamp(asked_us, answered_us);
+                clocks.insert(view.name(node), ours.wrapping_sub(their_us));
+                all.extend(entries.into_iter().map(|one| (one.identity(), one)));
+                cut |= more;
+            }
+        }
+        let mut all: Vec<Entry> = all.into_values().collect();
+        for entry in &mut all {
+            let off = clocks.get(&entry.member).copied().unwrap_or_default();
+            entry.at_us = entry.at_us.wrapping_add(off);
+        }
+        all.sort_by_key(|entry| entry.at_us);
+        let call = |known: CallId| {
+            let own = all.extract_if(.., |entry| entry.key.position == known.position);
+            let entries: Vec<Entry> = own.collect();
+            let mut keys = entries.iter().rev().map(|entry| entry.key);
+            let key = keys.find(|key| key.nonce != 0);
+            let key = key.unwrap_or(known).to_string();
+            Traced { key, entries }
+        };
+        TraceAnswer {
+            calls: keys.into_iter().map(call).collect(),
+            more: cut,
+            unreachable: replies.unreachable,
+        }
+    }
+}
+
+impl Gather {
+    /// Answers what is asked of this node's memory.
+    pub(super) fn remember(&self, ask: impl FnOnce(&Tracer) -> Reply) -> Reply {
+        let tracer = self.tracer.get();
+        tracer.map_or_else(|| Reply::Error("it traces nothing".into()), |one| ask(one))
+    }
+
+    async fn pass_copies(self, mut waiting: mpsc::Receiver<Entry>) {
+        while let Some(first) = waiting.recv().await {
+            let (mut bytes, mut entries) = (first.weight(), vec![first]);
+            while bytes < COPY_BYTES
+                && let Ok(entry) = waiting.try_recv()
+            {
+                bytes += entry.weight();
+                entries.push(entry);
+            }
+            let view = self.door.view();
+            let others = view.live().map(|one| one.id).filter(|id| *id != view.me);
+            // The next one, round the corner; in another site if there is one.
+            let next = others.min_by_key(|id| (!view.is_abroad(*id), *id < view.me, *id));
+            let request = serde_json::to_vec(&Question::Keep(entries));
+            if let (Some(next), Ok(request)) = (next, request) {
+                // This member has them still.
+                let _ = ask_one(&*self.door, next.node, request.into(), COPY_TIMEOUT).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! `callring init`, `token` and `pki rotate`: they write into the CA's directory, and the node that
+//! runs with it does the rest.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use callring::pki::rotation::{Rotation, Stage};
+use callring::pki::tokens::{self, Token};
+use callring::pki::{self, PkiError, USUAL_DIR};
+
+use super::table::{Table, age};
+use super::{Failure, Outcome, output};
+
+const PAUSE: Duration = Duration::from_millis(200);
+/// So many pauses a node may take to notice that it is the issuer.
+const TRIES: u32 = 25;
+
+impl From<PkiError> for Failure {
+    fn from(error: PkiError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+/// `callring init`
+#[derive(Debug, clap::Args)]
+pub(super) struct InitArgs {
+    /// The cluster's name
+    #[arg(long, value_name = "NAME")]
+    cluster: String,
+    /// The first node's name
+    #[arg(long, value_name = "N", default_value = "sip-1")]
+    name: String,
+    /// Where: made if missing, never overwritten
+    #[arg(long, default_value = USUAL_DIR)]
+    dir: PathBuf,
+}
+
+/// `callring token`
+#[derive(Debug, clap::Args)]
+pub(super) struct TokenArgs {
+    /// What to do, instead of making one
+    action: Option<Action>,
+    /// The id of the token to revoke, or the token itself
+    #[arg(required_if_eq("action", "revoke"))]
+    id: Option<String>,
+    /// Where `callring init` put the CA
+    #[arg(long, default_value = USUAL_DIR)]
+    dir: PathBuf,
+    /// How many nodes may join by it; 0: any number
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    uses: u32,
+    /// For how long
+    #[arg(long, value_name = "N", default_value_t = 60)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    minutes: u32,
+    /// Where new nodes reach this machine's node [default: its cluster address]
+    #[arg(long, value_name = "HOST:PORT")]
+    at: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Action {
+    /// Show those that have not expired, and who has joined by them
+    List,
+    /// Nobody joins by it any more
+    Revoke,
+}
+
+/// `callring pki rotate`
+#[derive(Debug, clap::Args)]
+pub(super) struct RotateArgs {
+    /// Which keys; none: watch the rotation that is under way
+    keys: Vec<Key>,
+    /// Where `callring init` put the CA
+    #[arg(long, default_value = USUAL_DIR)]
+    dir: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Key {
+    /// The CA, and with it every member's certificate
+    Ca,
+    /// The key that seals tags and branches
+    Locator,
+    /// All of cluster.key that can change: the locator key, and the secret of refusals
+    Cluster,
+}
+
+pub(super) fn init(InitArgs { cluster, name, dir }: &InitArgs) -> Outcome {
+    let now = SystemTime::now();
+    pki::check_name(dir, name)?;
+    pki::init(dir, cluster, now)?;
+    pki::issue(dir, name, &[], now)?;
+    tokens::open(dir)?;
+    let dir = dir.display();
+    output::result(&format!(
+        "{dir}: CA and keys of cluster {cluster}, certificate of {name}\n\
+         start it here:     callring node --name {name} --pki {dir} --sip udp://IP:5060\n\
+         then, for another: callring token --dir {dir}"
+    ))
+}
+
+/// The issuer's name and address.
+fn issuer(dir: &Path) -> Result<(String, String), Failure> {
+    for _ in 0..TRIES {
+        if let Some(issuer) = tokens::open(dir)? {
+            return Ok(issuer);
+        }
+        std::thread::sleep(PAUSE);
+    }
+    let dir = dir.display();
+    Err(Failure(format!(
+        "no node runs with {dir}: start one here first, by `callring node --pki {dir} ..`"
+    )))
+}
+
+pub(super) fn token(args: &TokenArgs) -> Outcome {
+    let (dir, now) = (&args.dir, SystemTime::now());
+    match (args.action, &args.id) {
+        (Some(Action::Revoke), Some(id)) => {
+            let id = id.parse().map_or_else(|_| id.clone(), |it: Token| it.id());
+            tokens::revoke(dir, &id)?;
+            return output::result(&format!("nobody joins by token {id} any more"));
+        }
+        (Some(_), _) => return list(dir, now),
+        (None, _) => {}
+    }
+    let (name, address) = issuer(dir)?;
+    let issuer = (name, args.at.clone().unwrap_or(address));
+    let lasts = Duration::from_mins(args.minutes.into());
+    let uses = Some(args.uses).filter(|uses| *uses > 0);
+    let token = Token::make(dir, issuer, (uses, lasts), now)?;
+    output::remark(&format!(
+        "token {} lasts {}, and is a secret. On the new machine:\n  \
+         callring node --name NAME --sip udp://IP:5060 --token TOKEN",
+        token.id(),
+        age(lasts.as_secs())
+    ));
+    output::result(&token.to_string())
+}
+
+fn list(dir: &Path, now: SystemTime) -> Outcome {
+    tokens::open(dir)?;
+    let mut table = Table::new(&["ID", "EXPIRES", "LEFT", "JOINED"], &[]);
+    let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    for one in tokens::list(dir, now) {
+        let left = |uses: u32| (uses as usize).saturating_sub(one.joined.len()).to_string();
+        table.row([
+            one.id.clone(),
+            format!("in {}", age(one.expires.saturating_sub(seconds))),
+            one.uses.map_or_else(|| "any".to_owned(), left),
+            one.joined.join(","),
+        ]);
+    }
+    output::result(&table.render())
+}
+
+pub(super) fn rotate(RotateArgs { keys, dir }: &RotateArgs) -> Outcome {
+    let has = |key| keys.contains(&key);
+    match (Rotation::read(dir), keys.is_empty()) {
+        (Some(_), true) => {}
+        (Some(_), false) => {
+            let text = "a rotation is under way; `callring pki rotate` without keys shows it";
+            return Err(Failure(text.into()));
+        }
+        (None, true) => {
+            let text = "no rotation is under way; say which keys: ca, locator, cluster";
+            return Err(Failure(text.into()));
+        }
+        (None, false) => {
+            issuer(dir)?;
+            let all = has(Key::Cluster);
+            Rotation::ask(dir, [has(Key::Ca), has(Key::Locator) || all, all])?;
+        }
+    }
+    output::remark("the node with the CA does it, and goes on if this command is ended");
+    let mut told = String::new();
+    while let Some(Rotation { stage, waits, .. }) = Rotation::read(dir) {
+        let what = match stage {
+            Stage::Asked => "0/3 asked",
+            Stage::Known => "1/3 the new keys become known",
+            Stage::Used => "2/3 they come into use",
+            Stage::Alone => "3/3 the old ones go",
+        };
+        let line = format!("{what}: waiting for {waits}");
+        if line != told {
+            output::remark(&line);
+            told = line;
+        }
+        std::thread::sleep(PAUSE);
+    }
+    output::result("all members have the new keys, and none has the old ones")
+}

@@ -1,0 +1,324 @@
+//! `callring trace`: the ladder of a call over all members; `callring why`: what became of it.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{File, OpenOptions};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use callring::admin::Client;
+use callring::admin::api::{CallAnswer, TraceAnswer, Traced};
+use callring::config::Env;
+use callring::proto::base::ids::CallId;
+use callring::proto::io::Step;
+use callring::trace::story::sentence;
+use callring::trace::{Entry, LEASE, What, pcap};
+use time::OffsetDateTime;
+
+use super::table::{cut, safe};
+use super::{Failure, Outcome, Query, output};
+
+/// Between two looks of `--follow`.
+const PAUSE: Duration = Duration::from_millis(300);
+/// Each goes back so many seconds: a member may have been slow.
+const OVERLAP_S: u64 = 5;
+/// Columns of the caller's address, and of what a message is called.
+const ADDRESS: usize = 25;
+const TITLE: usize = 28;
+
+/// Which calls are meant.
+#[derive(Debug, clap::Args)]
+#[group(required = true)]
+struct Which {
+    /// The call's key, as `callring calls` and the log have it
+    #[arg(conflicts_with_all = ["from", "to", "call_id"])]
+    key: Option<CallId>,
+    /// Calls whose From has this in it: a number, a user, a domain
+    #[arg(long, value_name = "TEXT")]
+    from: Option<String>,
+    /// Calls whose To has this in it
+    #[arg(long, value_name = "TEXT")]
+    to: Option<String>,
+    /// The call with this Call-ID
+    #[arg(long, value_name = "ID")]
+    call_id: Option<String>,
+}
+
+/// `callring why`
+#[derive(Debug, clap::Args)]
+pub(super) struct WhyArgs {
+    #[command(flatten)]
+    which: Which,
+    /// So many calls at most, the latest
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    limit: u8,
+    #[command(flatten)]
+    query: Query,
+}
+
+/// `callring trace`
+#[derive(Debug, clap::Args)]
+pub(super) struct TraceArgs {
+    #[command(flatten)]
+    calls: WhyArgs,
+    /// Have such calls traced, and show them as they go on, until Ctrl-C
+    #[arg(long)]
+    follow: bool,
+    /// Print each message whole
+    #[arg(long)]
+    full: bool,
+    /// Write the messages into this file too, for Wireshark or sngrep
+    #[arg(long, value_name = "FILE")]
+    pcap: Option<PathBuf>,
+}
+
+impl WhyArgs {
+    fn path(&self, path: &str, last_s: Option<u64>) -> String {
+        let key = self.which.key.map(|key| key.to_string());
+        // Who follows wants all that go on.
+        let limit = last_s.is_none().then(|| self.limit.to_string());
+        let last_s = last_s.map(|seconds| seconds.to_string());
+        let parameters = [
+            ("key", key.as_deref()),
+            ("from", self.which.from.as_deref()),
+            ("to", self.which.to.as_deref()),
+            ("call_id", self.which.call_id.as_deref()),
+            ("limit", limit.as_deref()),
+            ("last_s", last_s.as_deref()),
+        ];
+        Client::path(path, &parameters)
+    }
+
+    fn ask(&self, path: &str, env: &Env) -> Result<Vec<Traced>, Failure> {
+        let answer: TraceAnswer = self.query.search(env, &self.path(path, None))?;
+        output::unreachable(&answer.unreachable);
+        if answer.more {
+            output::remark("there is more than one answer takes: the oldest messages are missing");
+        }
+        Ok(answer.calls)
+    }
+}
+
+pub(super) fn why(args: &WhyArgs, env: &Env) -> Outcome {
+    let mut calls = args.ask("/v1/why", env)?;
+    if args.query.json {
+        return output::json(&calls);
+    }
+    let mut text = String::new();
+    for call in &mut calls {
+        let standing = standing(args, call, env);
+        // Nearly always one member had the copy at once, which explains nothing.
+        call.entries.retain(|entry| !is_routine(entry));
+        if call.entries.is_empty() && standing.is_none() {
+            continue;
+        }
+        text += &head(call, standing.as_ref());
+        for entry in &call.entries {
+            let told = safe(&sentence(entry).unwrap_or_default());
+            text += &format!("  {}  {} {told}\n", clock(entry.at_us), entry.member);
+        }
+        text += &standing.as_ref().map(present).unwrap_or_default();
+    }
+    if text.is_empty() {
+        return Err(Failure(format!(
+            "no member remembers such a call. {FORGOTTEN}; requests that were turned away before \
+             a call began are in the log, and in `callring trace`"
+        )));
+    }
+    output::result(&text)
+}
+
+const FORGOTTEN: &str = "Each keeps the last few thousand that ended there, until it is restarted";
+
+fn is_routine(entry: &Entry) -> bool {
+    let What::Step(step) = &entry.what else {
+        return false;
+    };
+    match &**step {
+        Step::Released {
+            held_us, copies, ..
+        } => *held_us < 100_000 && !copies.is_empty(),
+        Step::Stood { after_us } => *after_us < 100_000,
+        _ => false,
+    }
+}
+
+/// The call as its owner has it, unless it is known to have ended.
+fn standing(args: &WhyArgs, call: &Traced, env: &Env) -> Option<CallAnswer> {
+    let last = call.entries.last();
+    if last.is_some_and(|entry| matches!(entry.what, What::End(_))) {
+        return None;
+    }
+    args.query.get(env, &format!("/v1/calls/{}", call.key)).ok()
+}
+
+fn present(answer: &CallAnswer) -> String {
+    let call = &answer.call;
+    let copies = answer.copies.iter().filter(|copy| !copy.owned);
+    let copies = copies.map(|copy| format!("{} (version {})", copy.member, copy.version));
+    let copies = match copies.collect::<Vec<_>>().join(", ") {
+        none if none.is_empty() => "nobody has a copy".to_owned(),
+        some => format!("copies are at {some}"),
+    };
+    format!(
+        "  now           {} owns it at epoch {}, version {}; it is {}, and {copies}.\n",
+        call.owner,
+        call.epoch,
+        call.version,
+        super::calls::state(call.state)
+    )
+}
+
+fn head(call: &Traced, standing: Option<&CallAnswer>) -> String {
+    let told = call.entries.iter().find_map(Entry::parties);
+    let told = told.map(|(_, [from, to])| (from, to));
+    let parties = told.or(standing.map(|answer| (&answer.call.from, &answer.call.to)));
+    let parties = parties.map(|(from, to)| format!("  {} -> {}", safe(from), safe(to)));
+    let day = call.entries.first().map(|entry| day(entry.at_us));
+    let [parties, day] = [parties, day].map(Option::unwrap_or_default);
+    format!("{}{parties}{day}\n", call.key)
+}
+
+fn moment(at_us: u64) -> OffsetDateTime {
+    let at = OffsetDateTime::from_unix_timestamp_nanos(i128::from(at_us) * 1_000);
+    at.unwrap_or(OffsetDateTime::UNIX_EPOCH)
+}
+
+fn day(at_us: u64) -> String {
+    format!("  {} UTC", moment(at_us).date())
+}
+
+fn clock(at_us: u64) -> String {
+    let (hour, minute, second, milli) = moment(at_us).to_hms_milli();
+    format!("{hour:02}:{minute:02}:{second:02}.{milli:03}")
+}
+
+/// What has been shown, and where it goes.
+struct Ladder<'a> {
+    args: &'a TraceArgs,
+    file: Option<(File, &'a Path)>,
+    /// The Call-ID of each call's first leg, by position: its messages stand to the left.
+    callers: HashMap<u64, String>,
+    /// The position of the call whose line came last.
+    last: Option<u64>,
+}
+
+impl Ladder<'_> {
+    fn write(&mut self, bytes: &[u8]) -> Outcome {
+        let Some((file, path)) = &mut self.file else {
+            return Ok(());
+        };
+        file.write_all(bytes)
+            .map_err(|error| unwritten(path, &error))
+    }
+
+    /// Whether anybody still reads.
+    fn show(&mut self, call: &Traced) -> Result<bool, Failure> {
+        let mut text = String::new();
+        for entry in &call.entries {
+            self.write(&pcap::record(entry))?;
+            if self.args.calls.query.json {
+                text += &(serde_json::json!(entry).to_string() + "\n");
+                continue;
+            }
+            if self.last.replace(entry.key.position) != Some(entry.key.position) {
+                text += &head(call, None);
+            }
+            text += &self.line(entry);
+        }
+        output::draw(&text)
+    }
+
+    fn line(&mut self, entry: &Entry) -> String {
+        let (at, member) = (clock(entry.at_us), &entry.member);
+        let blank = ADDRESS + TITLE + 7;
+        let What::Message(packet) = &entry.what else {
+            let told = safe(&sentence(entry).unwrap_or_default());
+            return format!("  {at}  {:blank$} {member} {told}\n", "");
+        };
+        let first = self.callers.entry(entry.key.position);
+        let is_caller = *first.or_insert_with(|| packet.call_id.clone()) == packet.call_id;
+        let title = format!(" {} ", cut(&safe(&packet.title), TITLE));
+        let arrow = match is_caller == packet.sent {
+            true => format!("<-{title:-^width$}--", width = TITLE + 2),
+            false => format!("--{title:-^width$}->", width = TITLE + 2),
+        };
+        let remote = format!("{} {}", packet.transport, packet.remote);
+        let mut line = match is_caller {
+            true => format!("  {at}  {remote:>ADDRESS$} {arrow} {member}\n"),
+            false => format!("  {at}  {:blank$} {member} {arrow} {remote}\n", ""),
+        };
+        if self.args.full {
+            let text = String::from_utf8_lossy(&packet.sip);
+            line.extend(text.lines().map(|one| format!("      {}\n", safe(one))));
+        }
+        line
+    }
+}
+
+fn unwritten(path: &Path, error: &std::io::Error) -> Failure {
+    Failure(format!("{}: cannot be written: {error}", path.display()))
+}
+
+pub(super) fn trace(args: &TraceArgs, env: &Env) -> Outcome {
+    let mut calls = args.calls.ask("/v1/trace", env)?;
+    calls.retain(|call| !call.entries.is_empty());
+    let entries = || calls.iter().flat_map(|call| &call.entries);
+    if !args.follow && !entries().any(|entry| matches!(entry.what, What::Message(_))) {
+        return Err(Failure(
+            "no member has messages of such a call. Calls are traced while somebody follows them \
+             (--follow), or by [trace] in the configuration; `callring why` needs neither"
+                .into(),
+        ));
+    }
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let open = |path| options.open(path).map_err(|error| unwritten(path, &error));
+    let file = args.pcap.as_deref().map(open).transpose()?;
+    let mut ladder = Ladder {
+        args,
+        file: file.zip(args.pcap.as_deref()),
+        callers: HashMap::new(),
+        last: None,
+    };
+    ladder.write(&pcap::head())?;
+    for call in &calls {
+        ladder.show(call)?;
+    }
+    if !args.follow {
+        return Ok(());
+    }
+    follow(ladder, entries().map(Entry::identity).collect(), env)
+}
+
+fn follow(
+    mut ladder: Ladder<'_>,
+    mut shown: HashSet<(std::sync::Arc<str>, u32, u64)>,
+    env: &Env,
+) -> Outcome {
+    let args = &ladder.args.calls;
+    let client = args.query.client(env)?;
+    let lease = || client.post::<Vec<String>>(&args.path("/v1/trace/follow", None), "{}".into());
+    output::unreachable(&lease()?);
+    output::remark("such calls are traced now; Ctrl-C ends it");
+    let (mut leased, mut looked) = (Instant::now(), Instant::now());
+    loop {
+        std::thread::sleep(PAUSE);
+        if leased.elapsed() > LEASE / 3 {
+            leased = Instant::now();
+            lease()?;
+        }
+        let last_s = std::mem::replace(&mut looked, Instant::now())
+            .elapsed()
+            .as_secs()
+            + OVERLAP_S;
+        let answer: TraceAnswer = client.get(&args.path("/v1/trace", Some(last_s)))?;
+        for mut call in answer.calls {
+            call.entries.retain(|entry| shown.insert(entry.identity()));
+            if !ladder.show(&call)? {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Where a node stands among the others, and which new calls it is given: those keys of `[node]`
+//! and `[[route]]`.
+
+use std::time::Duration;
+
+use super::check::Judge;
+use super::draft::Draft;
+use super::place::{Given, Problem};
+use super::routing::{DraftRoute, is_token};
+use super::tree::Section;
+use crate::apps::b2bua::placing::Wish;
+use crate::node::Placement;
+
+/// As many as members read of each other.
+const LABELS_MAX: usize = 16;
+const RAMP_UP_S_MAX: u64 = 3_600;
+
+/// As written.
+#[derive(Clone, Debug, Default)]
+pub(super) struct DraftPlacement {
+    pub(super) site: Option<Given<String>>,
+    labels: Vec<Given<String>>,
+    standby: Option<Given<bool>>,
+    ramp_up_s: Option<Given<u64>>,
+    back_off: Option<Given<bool>>,
+}
+
+impl DraftPlacement {
+    pub(super) fn read(node: &mut Section<'_, '_>) -> Self {
+        Self {
+            site: node.string("site"),
+            labels: node.strings("labels").unwrap_or_default(),
+            standby: node.boolean("standby"),
+            ramp_up_s: node.number("ramp_up_s"),
+            back_off: node.boolean("back_off"),
+        }
+    }
+}
+
+/// What a route asks of members.
+pub(super) fn wish(route: &DraftRoute, problems: &mut Vec<Problem>) -> Wish {
+    let said = |given: &&Given<String>| !given.value.is_empty();
+    let [label, affinity] = route.wish.each_ref().map(|one| one.as_ref().filter(said));
+    if let Some(given) = affinity.filter(|given| !is_token(&given.value)) {
+        problems.push(given.problem("a header field's name is expected: From, To, X-Conference"));
+    }
+    if let Some(given) = label.filter(|given| given.value.contains(char::is_whitespace)) {
+        problems.push(given.problem("one of the `labels` in [node] is expected, without spaces"));
+    }
+    let [label, affinity] = [label, affinity].map(|given| Some(given?.value.clone()));
+    Wish { label, affinity }
+}
+
+impl Judge {
+    /// A zone, a site or a label, as `what` says.
+    pub(super) fn short_name(&mut self, what: &str, given: Option<&Given<String>>) -> String {
+        let Some(given) = given else {
+            return String::new();
+        };
+        if given.value.len() > 63 || !given.value.bytes().all(|byte| byte.is_ascii_graphic()) {
+            let text = format!("a {what} is at most 63 printable characters without spaces");
+            self.problems.push(given.problem(text));
+        }
+        given.value.clone()
+    }
+
+    pub(super) fn placement(&mut self, all: &Draft) -> Placement {
+        let (draft, usual) = (&all.placement, Placement::default());
+        if let Some(label) = draft.labels.get(LABELS_MAX) {
+            let text = format!("a node has {LABELS_MAX} labels at most");
+            self.problems.push(label.problem(text));
+        }
+        let site = self.short_name("site", draft.site.as_ref());
+        let is_edge = all.role.as_ref().is_some_and(|role| role.value == "edge");
+        if let Some(ack) = all.ack.as_ref().filter(|ack| ack.value == "site")
+            && site.is_empty()
+            && !is_edge
+        {
+            let text = "\"site\" needs to know where this member is: [node] site = \"west\"";
+            self.problems.push(ack.problem(text));
+        }
+        let labels = draft.labels.iter();
+        let truth = |given: &Option<Given<bool>>| given.as_ref().map(|one| one.value);
+        let ramp_up_s = self.number(draft.ramp_up_s.as_ref(), 0, RAMP_UP_S_MAX, 0);
+        Placement {
+            site,
+            labels: labels
+                .map(|one| self.short_name("label", Some(one)))
+                .collect(),
+            standby: truth(&draft.standby).unwrap_or(usual.standby),
+            ramp_up: Duration::from_secs(ramp_up_s),
+            back_off: truth(&draft.back_off).unwrap_or(usual.back_off),
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! `[trace]`: which calls are traced, how much is remembered, and where it is sent.
+
+use callring_proto::io::TraceRules;
+
+use super::address::host_port;
+use super::check::Judge;
+use super::draft::Draft;
+use super::place::Given;
+use super::tree::Section;
+use crate::trace::TraceConfig;
+
+/// MiB for traced calls, and for the ends of all others, if nothing is said.
+const BUDGETS_MB: [u64; 2] = [16, 2];
+const BUDGET_MB_MAX: u64 = 4_096;
+/// Each is compared with every message.
+const NUMBERS_MAX: usize = 64;
+
+/// As written.
+#[derive(Clone, Debug, Default)]
+pub(super) struct DraftTrace {
+    peers: Vec<Given<String>>,
+    numbers: Vec<Given<String>>,
+    one_in: Option<Given<u64>>,
+    budgets_mb: [Option<Given<u64>>; 2],
+    hep: Option<Given<String>>,
+    hep_id: Option<Given<u64>>,
+    otlp: Option<Given<String>>,
+}
+
+impl DraftTrace {
+    pub(super) fn read(mut trace: Section<'_, '_>) -> Self {
+        let said = |given: &Given<String>| !given.value.is_empty();
+        let draft = Self {
+            peers: trace.strings("peers").unwrap_or_default(),
+            numbers: trace.strings("numbers").unwrap_or_default(),
+            one_in: trace.number("one_in"),
+            budgets_mb: ["messages_mb", "ends_mb"].map(|key| trace.number(key)),
+            hep: trace.string("hep").filter(said),
+            hep_id: trace.number("hep_id"),
+            otlp: trace.string("otlp").filter(said),
+        };
+        trace.finish();
+        draft
+    }
+}
+
+impl Judge {
+    pub(super) fn trace(&mut self, all: &Draft) -> TraceConfig {
+        let draft = &all.trace;
+        let mut known = all.peers.iter().filter_map(|peer| peer.name.as_ref());
+        let known: Vec<&str> = known.by_ref().map(|name| name.value.as_str()).collect();
+        for peer in draft
+            .peers
+            .iter()
+            .filter(|one| !known.contains(&&*one.value))
+        {
+            let text = format!("there is no [[peer]] \"{}\"", peer.value.escape_debug());
+            self.problems.push(peer.problem(text));
+        }
+        let empty = draft.numbers.iter().find(|number| number.value.is_empty());
+        if let Some(number) = empty.or(draft.numbers.get(NUMBERS_MAX)) {
+            let text = format!("up to {NUMBERS_MAX} numbers, none empty; all calls: one_in = 1");
+            self.problems.push(number.problem(text));
+        }
+        let hep = draft.hep.as_ref();
+        if let Some(hep) = hep.filter(|hep| !matches!(host_port(&hep.value), Some((_, Some(_))))) {
+            let text = "HOST:PORT is expected, e.g. homer.example.com:9060";
+            self.problems.push(hep.problem(text));
+        }
+        let texts = |all: &[Given<String>]| all.iter().map(|one| one.value.clone()).collect();
+        let rules = TraceRules {
+            peers: texts(&draft.peers),
+            numbers: texts(&draft.numbers),
+            keys: Vec::new(),
+            one_in: self.number(draft.one_in.as_ref(), 0, u32::MAX.into(), 0),
+        };
+        if let Some(given) = hep.or(draft.otlp.as_ref()).filter(|_| rules.is_empty()) {
+            let text = "only traced calls go there, and none is: one_in = 1 traces all";
+            self.warnings.push(given.problem(text).to_string());
+        }
+        let id = self.number(draft.hep_id.as_ref(), 0, u32::MAX.into(), 2_001);
+        let otlp = draft.otlp.as_ref().and_then(|given| {
+            let url = match cfg!(feature = "otlp") {
+                true => given.value.parse().map_err(|why| format!("{why}")),
+                false => Err("this program was built without the feature `otlp`".to_owned()),
+            };
+            url.map_err(|why| self.problems.push(given.problem(why)))
+                .ok()
+        });
+        TraceConfig {
+            rules,
+            budgets: std::array::from_fn(|at| {
+                let given = draft.budgets_mb[at].as_ref();
+                self.number::<usize>(given, 0, BUDGET_MB_MAX, BUDGETS_MB[at]) << 20
+            }),
+            hep: hep.map(|hep| (hep.value.clone(), id)),
+            otlp,
+        }
+    }
+}

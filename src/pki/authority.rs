@@ -1,0 +1,190 @@
+//! The CA as it lies in its directory: it certifies members' keys, anew before that runs out, and
+//! packs what a member needs into a parcel that it signs. Files only.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rcgen::{
+    CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose,
+    PublicKeyData, SubjectPublicKeyInfo,
+};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
+
+use super::make::{check_name, valid_for, write_over};
+use super::parcel::Parcel;
+use super::{CA_KEY, CA_PEM, CLUSTER_KEY, PkiError, Revocations, Signer, read, read_secret};
+
+/// How long a member's certificate lasts,
+const NODE_DAYS: u32 = 730;
+/// and with how much of that left it is renewed: the issuer may be away for months.
+const RENEWED_BEFORE: Duration = Duration::from_hours(240 * 24);
+
+/// See the file's head.
+pub(crate) struct Authority {
+    pub(super) dir: PathBuf,
+    /// All that members trust.
+    pub(super) ca_pem: String,
+    /// That of them which `ca.key` belongs to.
+    pub(super) own_pem: String,
+    key_pem: String,
+    issuer: Issuer<'static, KeyPair>,
+    revoked: Revocations,
+}
+
+/// The certificates of a file, each as PEM.
+pub(super) fn each_of(pem: &str) -> impl Iterator<Item = &str> {
+    pem.split_inclusive("-----END CERTIFICATE-----\n")
+}
+
+/// What `look` finds in the first certificate of `pem`.
+fn inside<T>(pem: &str, look: impl FnOnce(&X509Certificate<'_>) -> T) -> Option<T> {
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+    Some(look(&X509Certificate::from_der(&der).ok()?.1))
+}
+
+/// Whether the first certificate of `pem` is for this key.
+pub(super) fn is_for(pem: &str, key: &impl PublicKeyData) -> bool {
+    inside(pem, |one| {
+        one.public_key().raw == key.subject_public_key_info()
+    }) == Some(true)
+}
+
+/// Its names behind the first.
+fn further_names(certificate: &X509Certificate<'_>) -> Vec<String> {
+    let names = certificate.subject_alternative_name().ok().flatten();
+    let names = names.iter().flat_map(|names| &names.value.general_names);
+    let text = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(octets) => {
+            let four = <[u8; 4]>::try_from(octets).map(std::net::IpAddr::from);
+            let ip = four.or_else(|_| <[u8; 16]>::try_from(octets).map(std::net::IpAddr::from));
+            ip.ok().map(|ip| ip.to_string())
+        }
+        _ => None,
+    };
+    names.filter_map(text).skip(1).collect()
+}
+
+impl Authority {
+    pub(crate) fn read(dir: &Path) -> Result<Self, PkiError> {
+        let (ca_path, key_path) = (dir.join(CA_PEM), dir.join(CA_KEY));
+        let hint = match ca_path.exists() {
+            true => {
+                "it stays where `callring pki init` was run: issue certificates there, and bring \
+                 NAME.pem and NAME.key here"
+            }
+            false => "`callring pki init` makes it",
+        };
+        let ca_pem = read(&ca_path, hint)?;
+        let key_pem = read_secret(&key_path, hint)?;
+        let key = KeyPair::from_pem(&key_pem)
+            .map_err(|error| PkiError::new(&key_path, format!("is no private key: {error}")))?;
+        let no_ca = |error| PkiError::new(&ca_path, format!("is no CA certificate: {error}"));
+        Issuer::from_ca_cert_pem(&ca_pem, &key).map_err(no_ca)?;
+        let own_pem = each_of(&ca_pem).find(|one| is_for(one, &key));
+        let foreign = || PkiError::new(&key_path, format!("is not the key of {CA_PEM}"));
+        let own_pem = own_pem.ok_or_else(foreign)?.to_owned();
+        let mut revoked = Revocations::default();
+        revoked.read(dir, ca_pem.as_bytes())?;
+        Ok(Self {
+            dir: dir.into(),
+            issuer: Issuer::from_ca_cert_pem(&own_pem, key).map_err(no_ca)?,
+            ca_pem,
+            own_pem,
+            key_pem,
+            revoked,
+        })
+    }
+
+    /// A certificate of the node `name` for this key, PEM.
+    pub(super) fn certify(
+        &self,
+        name: &str,
+        mut sans: Vec<String>,
+        key: &impl PublicKeyData,
+        now: SystemTime,
+    ) -> Result<String, PkiError> {
+        sans.insert(0, name.to_owned());
+        let failed = |error: rcgen::Error| PkiError::new(&self.dir, error.to_string());
+        let params = CertificateParams::new(sans).map_err(failed)?;
+        let mut params = valid_for(params, now, NODE_DAYS);
+        if let Some(time) = self.revoked.up_to(name) {
+            let after = UNIX_EPOCH + Duration::from_secs(time + 1);
+            params.not_before = params.not_before.max(after.into());
+        }
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
+        Ok(params.signed_by(key, &self.issuer).map_err(failed)?.pem())
+    }
+
+    /// The certificate that `name` has here, unless it is revoked.
+    pub(super) fn issued(&self, name: &str) -> Option<String> {
+        check_name(&self.dir, name).ok()?;
+        let pem = std::fs::read_to_string(self.dir.join(format!("{name}.pem"))).ok()?;
+        let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+        let parsed = webpki::EndEntityCert::try_from(&der).ok()?;
+        // Certificates for phones may lie here too.
+        let issuer = inside(&pem, |one| one.issuer().as_raw().to_vec())?;
+        let has_issued = |ca| inside(ca, |ca| ca.subject().as_raw() == issuer) == Some(true);
+        let is_ours = each_of(&self.ca_pem).any(has_issued);
+        let is_its = parsed.valid_dns_names().next() == Some(name);
+        (is_ours && is_its && self.revoked.of(&der).is_none()).then_some(pem)
+    }
+
+    /// The names of all who have one.
+    pub(crate) fn roster(&self) -> Vec<String> {
+        let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let names = files.filter_map(|file| {
+            let file = file.file_name().into_string().ok()?;
+            Some(file.strip_suffix(".pem")?.to_owned())
+        });
+        let mut names: Vec<String> = names.filter(|name| self.issued(name).is_some()).collect();
+        names.sort_unstable();
+        names
+    }
+
+    /// Certifies the key of `name` anew, if its certificate runs out or is a former CA's. Whether
+    /// it has.
+    pub(crate) fn renew(&self, name: &str, now: SystemTime) -> Result<bool, PkiError> {
+        let own = inside(&self.own_pem, |ca| ca.subject().as_raw().to_vec());
+        let soon = (now + RENEWED_BEFORE).duration_since(UNIX_EPOCH);
+        let soon = i64::try_from(soon.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
+        let due = |old: &X509Certificate<'_>| {
+            let is_due = old.validity().not_after.timestamp() < soon
+                || Some(old.issuer().as_raw()) != own.as_deref();
+            let key = is_due.then(|| SubjectPublicKeyInfo::from_der(old.public_key().raw));
+            Some((key?.ok()?, further_names(old)))
+        };
+        let Some((key, sans)) = self.issued(name).and_then(|pem| inside(&pem, due)?) else {
+            return Ok(false);
+        };
+        let renewed = self.certify(name, sans, &key, now)?;
+        write_over(&self.dir.join(format!("{name}.pem")), &renewed)
+    }
+
+    /// What the node `name` needs beside its private key, not signed yet.
+    pub(crate) fn parcel(&self, name: &str) -> Result<Parcel, PkiError> {
+        let lacking = || PkiError::new(&self.dir, format!("has no certificate of {name}"));
+        Ok(Parcel {
+            ca_pem: self.ca_pem.clone(),
+            cert_pem: self.issued(name).ok_or_else(lacking)?,
+            secrets: read_secret(&self.dir.join(CLUSTER_KEY), "`callring init` makes it")?,
+            revoked: self.revoked.lines().map(|one| format!("{one}\n")).collect(),
+            signature: String::new(),
+        })
+    }
+
+    /// Signs it for the process that has drawn this number at its start.
+    pub(crate) fn sign(&self, parcel: &mut Parcel, boot: u32) {
+        let signer = Signer::new(self.key_pem.as_bytes());
+        let signature = signer.and_then(|signer| signer.sign(&parcel.statement(boot)));
+        parcel.signature = signature.unwrap_or_default();
+    }
+}

@@ -1,0 +1,77 @@
+//! All that a member needs beside its private key, as the issuer sends it. Only the CA's signature
+//! makes a running member take one: a stolen member key gives nobody another CA.
+
+use std::fmt;
+use std::path::Path;
+
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde::{Deserialize, Serialize};
+
+use super::make::write_over;
+use super::{CA_KEY, CA_PEM, CLUSTER_KEY, PkiError, REVOKED, Revocations, is_signed, read};
+
+/// The contents of its files.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Parcel {
+    pub(super) ca_pem: String,
+    pub(super) cert_pem: String,
+    pub(super) secrets: String,
+    pub(super) revoked: String,
+    pub(super) signature: String,
+}
+
+impl fmt::Debug for Parcel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Parcel")
+    }
+}
+
+impl Parcel {
+    /// What the CA signs.
+    pub(super) fn statement(&self, boot: u32) -> Vec<u8> {
+        let files = [&self.ca_pem, &self.cert_pem, &self.secrets, &self.revoked];
+        postcard::to_stdvec(&("callring parcel", boot, files)).unwrap_or_default()
+    }
+
+    /// Puts it into the directory of the running node `name`, if a CA that is trusted there has
+    /// signed it for this start of it.
+    pub(crate) fn take(&self, dir: &Path, name: &str, boot: u32) -> Result<(), PkiError> {
+        let trusted = read(&dir.join(CA_PEM), "the node was started with it")?;
+        let mut trusted = CertificateDer::pem_slice_iter(trusted.as_bytes()).flatten();
+        if !trusted.any(|ca| is_signed(&ca, &self.statement(boot), &self.signature)) {
+            let text = "has not signed the keys that a member has sent; they are ignored";
+            return Err(PkiError::new(&dir.join(CA_PEM), text));
+        }
+        if dir.join(CA_KEY).exists() && dir.join(super::tokens::TOKENS).exists() {
+            return Ok(()); // the issuer's own, where it has come from
+        }
+        self.unpack(dir, name)
+    }
+
+    /// The certificate comes last, and after any of the files the node can start.
+    pub(crate) fn unpack(&self, dir: &Path, name: &str) -> Result<(), PkiError> {
+        if write_over(&dir.join(CA_PEM), &self.ca_pem)? {
+            forget_unsigned(dir, &self.revoked, &self.ca_pem)?;
+        }
+        write_over(&dir.join(CLUSTER_KEY), &self.secrets)?;
+        write_over(&dir.join(format!("{name}.pem")), &self.cert_pem).map(drop)
+    }
+}
+
+/// The revocations in `dir` and `more`, as far as these authorities have signed them.
+pub(super) fn forget_unsigned(dir: &Path, more: &str, ca_pem: &str) -> Result<(), PkiError> {
+    let mut all = Revocations::default();
+    all.read(dir, ca_pem.as_bytes())?;
+    for line in more.lines() {
+        all.take(line, ca_pem.as_bytes());
+    }
+    let (lines, path) = (
+        all.lines().map(|line| format!("{line}\n")),
+        dir.join(REVOKED),
+    );
+    match lines.collect::<String>() {
+        none if none.is_empty() && !path.exists() => Ok(()),
+        lines => write_over(&path, &lines).map(drop),
+    }
+}

@@ -1,0 +1,278 @@
+//! Join tokens. A token tells a new node where the issuer is and how to know it, and the issuer
+//! that the node may join. The issuer keeps a file for each in `tokens/`, with a hash of its
+//! secret.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use data_encoding::BASE32_NOPAD_NOCASE as BASE32;
+use rcgen::{CertificateParams, CertificateSigningRequestParams, KeyPair};
+use ring::digest::{SHA256, digest};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde::{Deserialize, Serialize};
+
+use super::authority::{Authority, is_for};
+use super::make::{check_name, new_key, private_dir, random, write_new, write_over};
+use super::parcel::Parcel;
+use super::secrets::hex;
+use super::{PkiError, read_secret};
+
+/// Where this is beside `ca.key`, a node is the cluster's issuer.
+pub(crate) const TOKENS: &str = "tokens";
+/// In it: the name and the cluster address of the node that is.
+pub(crate) const ISSUER: &str = "issuer";
+const PREFIX: &str = "join-";
+
+/// As text `join-FINGERPRINT_AND_SECRET.NAME@HOST:PORT`.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token {
+    /// SHA-256 of the CA's certificate.
+    pub(crate) fingerprint: [u8; 32],
+    secret: [u8; 16],
+    /// The issuer's name,
+    pub(crate) issuer: String,
+    /// and where it is.
+    pub address: String,
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Token {}", self.id())
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let bytes = BASE32.encode(&[&self.fingerprint[..], &self.secret].concat());
+        let bytes = bytes.to_ascii_lowercase();
+        write!(f, "{PREFIX}{bytes}.{}@{}", self.issuer, self.address)
+    }
+}
+
+impl FromStr for Token {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let read = || {
+            let (bytes, rest) = text.trim().strip_prefix(PREFIX)?.split_once('.')?;
+            let bytes = BASE32.decode(bytes.as_bytes()).ok()?;
+            let (fingerprint, secret) = bytes.split_first_chunk()?;
+            let (issuer, address) = rest.split_once('@')?;
+            Some(Self {
+                fingerprint: *fingerprint,
+                secret: secret.try_into().ok()?,
+                issuer: issuer.to_owned(),
+                address: address.to_owned(),
+            })
+        };
+        read().ok_or("it is not what `callring token` prints: join-....NAME@HOST:PORT")
+    }
+}
+
+/// What the issuer knows of a token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Issued {
+    /// What it is revoked by; the beginning of its hash.
+    pub id: String,
+    hash: String,
+    /// Seconds since 1970.
+    pub expires: u64,
+    /// So many nodes may join by it; none: any number.
+    pub uses: Option<u32>,
+    /// Those that have.
+    pub joined: Vec<String>,
+}
+
+/// What a node asks to join with.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Application {
+    secret: [u8; 16],
+    pub(crate) name: String,
+    /// PKCS #10, for its key alone: names in it count for nothing.
+    request_pem: String,
+}
+
+fn seconds(at: SystemTime) -> u64 {
+    at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+fn hash_of(secret: &[u8; 16]) -> (String, String) {
+    let hash = digest(&SHA256, secret);
+    (hex(&hash.as_ref()[..4]), hex(hash.as_ref()))
+}
+
+fn file_of(dir: &Path, id: &str) -> PathBuf {
+    dir.join(TOKENS).join(format!("{id}.json"))
+}
+
+/// The fingerprint of a certificate.
+pub(crate) fn fingerprint(der: &[u8]) -> [u8; 32] {
+    digest(&SHA256, der).as_ref().try_into().unwrap_or_default()
+}
+
+impl Issued {
+    fn read(path: &Path) -> Option<Self> {
+        serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+    }
+
+    fn write(&self, dir: &Path) -> Result<(), PkiError> {
+        write_over(
+            &file_of(dir, &self.id),
+            &serde_json::json!(self).to_string(),
+        )
+        .map(drop)
+    }
+}
+
+/// Has the node that runs with this directory be the issuer. Its name and address, once it is.
+///
+/// # Errors
+/// If the CA is not there.
+pub fn open(dir: &Path) -> Result<Option<(String, String)>, PkiError> {
+    Authority::read(dir)?;
+    private_dir(&dir.join(TOKENS))?;
+    let said = std::fs::read_to_string(dir.join(TOKENS).join(ISSUER)).unwrap_or_default();
+    let said = said.trim().split_once(' ');
+    Ok(said.map(|(name, address)| (name.to_owned(), address.to_owned())))
+}
+
+/// Says so of the node that has become it.
+pub(crate) fn announce(dir: &Path, name: &str, address: &str) -> Result<(), PkiError> {
+    write_over(
+        &dir.join(TOKENS).join(ISSUER),
+        &format!("{name} {address}\n"),
+    )
+    .map(drop)
+}
+
+/// The tokens that have not expired; those that have are removed.
+#[must_use]
+pub fn list(dir: &Path, now: SystemTime) -> Vec<Issued> {
+    let files = std::fs::read_dir(dir.join(TOKENS)).into_iter().flatten();
+    let all = files.filter_map(|file| Issued::read(&file.ok()?.path()));
+    let (mut valid, over): (Vec<_>, Vec<_>) = all.partition(|one| one.expires > seconds(now));
+    for one in over {
+        let _ = revoke(dir, &one.id); // it lets nobody in anyway
+    }
+    valid.sort_by_key(|one| one.expires);
+    valid
+}
+
+/// Nobody joins by it any more. Who has stays a member.
+///
+/// # Errors
+/// If there is none of that id.
+pub fn revoke(dir: &Path, id: &str) -> Result<(), PkiError> {
+    let is_id = id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if is_id && std::fs::remove_file(file_of(dir, id)).is_ok() {
+        return Ok(());
+    }
+    let text = "has no token of that id: `callring token list` shows them";
+    Err(PkiError::new(dir, text))
+}
+
+impl Token {
+    /// One for so many nodes, within that time, that leads to this issuer.
+    ///
+    /// # Errors
+    /// If the CA can't be read, or the token can't be written down.
+    pub fn make(
+        dir: &Path,
+        (issuer, address): (String, String),
+        (uses, lasts): (Option<u32>, Duration),
+        now: SystemTime,
+    ) -> Result<Self, PkiError> {
+        let ca = CertificateDer::from_pem_slice(Authority::read(dir)?.own_pem.as_bytes());
+        let ca = ca.map_err(|error| PkiError::new(dir, error.to_string()))?;
+        let secret = random().map_err(|why| PkiError::new(dir, why))?;
+        let (id, hash) = hash_of(&secret);
+        let issued = Issued {
+            id,
+            hash,
+            expires: seconds(now).saturating_add(lasts.as_secs()),
+            uses,
+            joined: Vec::new(),
+        };
+        issued.write(dir)?;
+        Ok(Self {
+            fingerprint: fingerprint(&ca),
+            secret: secret.into_array(),
+            issuer,
+            address,
+        })
+    }
+
+    /// What it is listed and revoked by; no secret.
+    #[must_use]
+    pub fn id(&self) -> String {
+        hash_of(&self.secret).0
+    }
+
+    /// What the node `name` asks with. Its key is made in `dir`, and never leaves it.
+    pub(crate) fn apply(&self, dir: &Path, name: &str) -> Result<Application, PkiError> {
+        check_name(dir, name)?;
+        private_dir(dir)?;
+        let path = dir.join(format!("{name}.key"));
+        if !path.exists() {
+            write_new(&path, &new_key(dir)?.serialize_pem())?;
+        }
+        let failed = |error: rcgen::Error| PkiError::new(&path, error.to_string());
+        let key = KeyPair::from_pem(&read_secret(&path, "it was just made")?).map_err(failed)?;
+        let request = CertificateParams::default().serialize_request(&key);
+        Ok(Application {
+            secret: self.secret,
+            name: name.to_owned(),
+            request_pem: request.and_then(|one| one.pem()).map_err(failed)?,
+        })
+    }
+}
+
+impl Authority {
+    /// Lets a node join, or says why not. One at a time. `is_member`: one of that name runs.
+    pub(crate) fn admit(
+        &self,
+        application: &Application,
+        is_member: bool,
+        now: SystemTime,
+    ) -> Result<Parcel, String> {
+        let (dir, name) = (&self.dir, &application.name);
+        let (id, hash) = hash_of(&application.secret);
+        let token = Issued::read(&file_of(dir, &id)).filter(|token| token.hash == hash);
+        let token = token.filter(|token| token.expires > seconds(now));
+        let mut token = token.ok_or("the token has expired, is revoked, or never was one")?;
+        check_name(dir, name).map_err(|error| error.text)?;
+        let request = CertificateSigningRequestParams::from_pem(&application.request_pem);
+        let key = request.map_err(|error| error.to_string())?.public_key;
+        let told = |error: PkiError| error.to_string();
+        // Its answer may have been lost.
+        let is_same = self.issued(name).is_some_and(|pem| is_for(&pem, &key));
+        if is_same && token.joined.contains(name) {
+            return self.parcel(name).map_err(told);
+        }
+        if token
+            .uses
+            .is_some_and(|uses| token.joined.len() >= uses as usize)
+        {
+            return Err("the token is used up; `callring token` makes another".to_owned());
+        }
+        let path = dir.join(format!("{name}.pem"));
+        if is_member || path.exists() {
+            return Err(format!(
+                "there is a node \"{name}\" already: take another name, or `callring pki revoke \
+                 {name}` first"
+            ));
+        }
+        let stolen = std::fs::read_to_string(dir.join(format!("{name}.pem.revoked")));
+        if stolen.is_ok_and(|pem| is_for(&pem, &key)) {
+            return Err(format!("that key was revoked: remove {name}.key"));
+        }
+        let certificate = self.certify(name, Vec::new(), &key, now).map_err(told)?;
+        token.joined.push(name.clone());
+        token.write(dir).map_err(told)?;
+        write_new(&path, &certificate).map_err(told)?;
+        self.parcel(name).map_err(told)
+    }
+}

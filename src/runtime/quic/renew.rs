@@ -1,0 +1,48 @@
+//! Other certificates for a fabric that runs. Links that stand keep what they were made with, for
+//! as long as that is trusted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::fabric::Fabric;
+use super::link::{self, CloseCode};
+use super::tls::Tls;
+use crate::locked::locked;
+use crate::node::{Pki, StartError};
+
+/// Between two links that are ended: each is back before the next one goes.
+const PAUSE: Duration = Duration::from_millis(500);
+
+impl Fabric {
+    /// See [`crate::Node::renew_identity`].
+    pub(crate) fn renew(self: &Arc<Self>, pki: &Pki) -> Result<(), StartError> {
+        if (&pki.cluster_id, &pki.key_pem) != (&self.pki.cluster_id, &self.pki.key_pem) {
+            let why = "the cluster or the node's private key is another: that takes a restart";
+            return Err(StartError::Pki(why.to_owned()));
+        }
+        let tls = Tls::new(pki, &self.name)?;
+        self.endpoint.set_server_config(Some(tls.server.clone()));
+        *locked(&self.tls) = tls;
+        // What a former CA has signed revokes only what that has issued.
+        self.revoked
+            .send_if_modified(|all| all.forget_unsigned(&pki.ca_pem));
+        self.elsewhere.spawn(self.clone().end_distrusted());
+        Ok(())
+    }
+
+    async fn end_distrusted(self: Arc<Self>) {
+        loop {
+            // Not before the answer has left that says that these are taken.
+            tokio::time::sleep(PAUSE).await;
+            let table = self.table();
+            let all = table.links.values().map(|entry| entry.connection.clone());
+            let all: Vec<_> = all.filter(|one| one.close_reason().is_none()).collect();
+            drop(table);
+            let tls = locked(&self.tls).clone();
+            match all.iter().find(|one| !tls.trusts(one)) {
+                Some(one) => link::close(one, CloseCode::Replaced, "another CA"),
+                None => return,
+            }
+        }
+    }
+}

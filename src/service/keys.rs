@@ -1,0 +1,66 @@
+//! A node's place in its cluster, out of its directory: at the start, by token, and when the issuer
+//! has sent other certificates or keys.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use tokio::task::JoinSet;
+
+use crate::Node;
+use crate::admin::{self, Access, Desk, Keyring};
+use crate::config::{Config, Env};
+use crate::pki::tokens::Token;
+use crate::pki::{self, Identity};
+
+/// Joins by `token`, unless that was done at an earlier start.
+pub(super) async fn join(token: Option<&Token>, config: &Config) -> Result<(), String> {
+    let (Some(token), Some(cluster)) = (token, &config.cluster) else {
+        return Ok(());
+    };
+    if cluster.pki.join(format!("{}.pem", config.name)).exists() {
+        return Ok(());
+    }
+    if cluster.pki.join(pki::CA_KEY).exists() {
+        let dir = cluster.pki.display();
+        return Err(format!(
+            "{dir} holds a CA's key: name another directory for this node, by --pki"
+        ));
+    }
+    admin::join(token, &cluster.pki, &config.name).await?;
+    tracing::info!(dir = %cluster.pki.display(), "this node has its certificate now");
+    Ok(())
+}
+
+/// None: the node is standalone.
+pub(super) fn identity(config: &Config, env: &Env) -> Result<Option<Identity>, String> {
+    let Some(cluster) = &config.cluster else {
+        return Ok(None);
+    };
+    pki::load(&cluster.pki, &config.name, SystemTime::now())
+        .and_then(|identity| match env.get("CALLRING_STATE") {
+            Some(dir) => identity.keeping_in(Path::new(dir)),
+            None => Ok(identity),
+        })
+        .map(Some)
+        .map_err(|error| error.to_string())
+}
+
+/// Takes what the issuer sends, until what is given back is dropped.
+pub(super) fn keep(
+    (node, desk): (&Node, &Desk),
+    (config, env): (&Config, &Env),
+    access: &Access,
+) -> Option<JoinSet<()>> {
+    let dir = &config.cluster.as_ref()?.pki;
+    let (own, env, access) = (config.clone(), env.clone(), access.clone());
+    let read = move || {
+        let identity = identity(&own, &env)?.ok_or("this node is standalone")?;
+        // The admin interface may show the same certificate.
+        if let Ok(renewed) = own.admin.access(&own.name) {
+            access.show_as(&renewed);
+        }
+        Ok(identity)
+    };
+    Some(desk.keep_keys(Keyring::new(node, dir, Arc::new(read))))
+}

@@ -1,0 +1,261 @@
+//! One thing that a member has seen of a call. Plain data; its JSON is what `callring trace --json`
+//! prints, and what members tell each other.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use callring_proto::base::ids::CallId;
+use callring_proto::io::{CallEnd, Step};
+use callring_proto::sip::message::Message;
+use data_encoding::BASE64;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::{Seen, Tapped};
+
+/// See the file's head.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// Microseconds since 1970, by that member's clock.
+    pub at_us: u64,
+    /// Who has seen it.
+    pub member: Arc<str>,
+    /// Which start of that member,
+    pub boot: u32,
+    /// and the how many-th entry since.
+    pub serial: u64,
+    /// Of which call. It ends in sixteen zeros where a message had nothing of ours in it yet.
+    #[serde(serialize_with = "write_key", deserialize_with = "read_key")]
+    pub key: CallId,
+    /// What.
+    #[serde(flatten)]
+    pub what: What,
+}
+
+/// See [`Entry`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum What {
+    /// A SIP message.
+    Message(Box<Packet>),
+    /// Something happened at its owner.
+    Step(Box<Step>),
+    /// It ended.
+    End(Box<End>),
+}
+
+/// A SIP message at a member's socket.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Packet {
+    /// It left; else it came in.
+    pub sent: bool,
+    /// `udp`, `tcp`, `tls`, `ws` or `wss`.
+    pub transport: String,
+    /// The member's listener.
+    pub local: SocketAddr,
+    /// The other end.
+    pub remote: SocketAddr,
+    /// Its Call-ID.
+    pub call_id: String,
+    /// `INVITE`, or `200 OK (INVITE)`.
+    pub title: String,
+    /// The URIs of From and To, if it is a request outside a dialog.
+    pub begins: Option<[String; 2]>,
+    /// All of it: `{"text": ..}`, or `{"base64": ..}` if it is no UTF-8.
+    #[serde(serialize_with = "write_bytes", deserialize_with = "read_bytes")]
+    pub sip: Bytes,
+}
+
+/// How a call has ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct End {
+    /// The first leg's Call-ID.
+    pub call_id: String,
+    /// Its From and To URIs.
+    pub parties: [String; 2],
+    /// The application.
+    pub app: String,
+    /// How long it has lasted, milliseconds.
+    pub duration_ms: u64,
+    /// Changes of owner.
+    pub takeovers: u32,
+    /// The first leg, and the one that was answered or tried last.
+    pub legs: Vec<LegEnd>,
+}
+
+/// How a leg has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LegEnd {
+    /// Where its peer was.
+    pub remote: SocketAddr,
+    /// The final status of its INVITE; 0 if it had none.
+    pub status: u16,
+    /// As in the log's line for the call.
+    pub why: String,
+}
+
+/// The time of day, as entries have it.
+#[must_use]
+pub fn now_us() -> u64 {
+    micros(SystemTime::now())
+}
+
+fn micros(at: SystemTime) -> u64 {
+    let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
+}
+
+impl Entry {
+    pub(super) fn of(tapped: Tapped, (member, boot, serial): (Arc<str>, u32, u64)) -> Self {
+        let what = match tapped.seen {
+            Seen::Step(step) => What::Step(step),
+            Seen::End(end) => What::End(Box::new(End::of(*end))),
+            Seen::Message {
+                sent,
+                transport,
+                local,
+                remote,
+                bytes,
+            } => {
+                let (call_id, title, begins) = read(&bytes).unwrap_or_default();
+                What::Message(Box::new(Packet {
+                    sent,
+                    transport: transport.uri_name().to_owned(),
+                    local,
+                    remote,
+                    call_id,
+                    title,
+                    begins,
+                    sip: bytes,
+                }))
+            }
+        };
+        Self {
+            at_us: micros(tapped.at),
+            member,
+            boot,
+            serial,
+            key: tapped.key,
+            what,
+        }
+    }
+
+    /// The same in every copy of it, and in no other entry.
+    #[must_use]
+    pub fn identity(&self) -> (Arc<str>, u32, u64) {
+        (self.member.clone(), self.boot, self.serial)
+    }
+
+    /// Call-ID, From and To of the call, if this entry says so.
+    #[must_use]
+    pub fn parties(&self) -> Option<(&str, &[String; 2])> {
+        match &self.what {
+            What::Message(packet) => Some((&packet.call_id, packet.begins.as_ref()?)),
+            What::End(end) => Some((&end.call_id, &end.parties)),
+            What::Step(_) => None,
+        }
+    }
+
+    /// Bytes of memory that it takes, about.
+    #[must_use]
+    pub fn weight(&self) -> usize {
+        let parties = self.parties();
+        let texts = parties.map_or(0, |(id, [from, to])| id.len() + from.len() + to.len());
+        let own = match &self.what {
+            What::Message(one) => size_of::<Packet>() + one.title.len() + one.sip.len() + 96,
+            What::End(_) => size_of::<End>() + 2 * size_of::<LegEnd>() + 48,
+            What::Step(_) => size_of::<Step>() + 64,
+        };
+        size_of::<Self>() + own + texts
+    }
+}
+
+/// A message's Call-ID, title, and who begins something with it.
+fn read(bytes: &Bytes) -> Option<(String, String, Option<[String; 2]>)> {
+    let (message, fault) = match Message::parse(bytes.clone()) {
+        Ok(message) => (message, ""),
+        Err(bad) => (*bad.partial?, ", malformed"),
+    };
+    let title = match message.status() {
+        Some(status) => format!("{status} {} ({})", message.reason(), message.cseq().method),
+        None => format!("{}{fault}", message.method()),
+    };
+    let ends = [message.from(), message.to()];
+    let uris = || ends.map(|end| end.map_or("", |end| end.uri.as_str()).to_owned());
+    let begins = (message.is_request() && message.to_tag().is_none()).then(uris);
+    Some((message.call_id().to_owned(), title, begins))
+}
+
+impl End {
+    fn of(end: CallEnd) -> Self {
+        let leg = |(remote, (status, why)): (_, (_, &str))| LegEnd {
+            remote,
+            status,
+            why: why.to_owned(),
+        };
+        let first = leg((end.source, (end.status, end.why)));
+        let callee = end.destination.zip(end.callee).map(leg);
+        Self {
+            call_id: end.call_id,
+            parties: [end.from, end.to],
+            app: end.app,
+            duration_ms: u64::try_from(end.duration.as_millis()).unwrap_or(u64::MAX),
+            takeovers: end.takeovers,
+            legs: std::iter::once(first).chain(callee).collect(),
+        }
+    }
+}
+
+impl Packet {
+    /// Who has sent it, and to whom, in one address family.
+    #[must_use]
+    pub fn ends(&self) -> [SocketAddr; 2] {
+        let plain = |one: SocketAddr| SocketAddr::new(one.ip().to_canonical(), one.port());
+        let (mut local, remote) = (plain(self.local), plain(self.remote));
+        // A listener on all addresses of both families.
+        match (local.is_ipv4(), remote.is_ipv4()) {
+            (true, false) => local.set_ip([0_u16; 8].into()),
+            (false, true) => local.set_ip([0_u8; 4].into()),
+            _ => {}
+        }
+        if self.sent {
+            [local, remote]
+        } else {
+            [remote, local]
+        }
+    }
+}
+
+fn write_key<S: Serializer>(key: &CallId, to: S) -> Result<S::Ok, S::Error> {
+    to.collect_str(key)
+}
+
+fn read_key<'de, D: Deserializer<'de>>(from: D) -> Result<CallId, D::Error> {
+    String::deserialize(from)?.parse().map_err(D::Error::custom)
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Written {
+    Text(String),
+    Base64(String),
+}
+
+fn write_bytes<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S::Error> {
+    match str::from_utf8(bytes) {
+        Ok(text) => Written::Text(text.to_owned()).serialize(to),
+        Err(_) => Written::Base64(BASE64.encode(bytes)).serialize(to),
+    }
+}
+
+fn read_bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
+    match Written::deserialize(from)? {
+        Written::Text(text) => Ok(text.into()),
+        Written::Base64(text) => {
+            let bytes = BASE64.decode(text.as_bytes());
+            bytes.map(Bytes::from).map_err(D::Error::custom)
+        }
+    }
+}

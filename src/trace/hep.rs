@@ -1,0 +1,97 @@
+//! Traced messages to a collector such as Homer, by HEP version 3 over UDP. What the network does
+//! not take is lost.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use tokio::net::lookup_host;
+use tokio::time::timeout;
+
+use super::entry::{Entry, Packet, What};
+use super::pcap::octets;
+
+/// After so long the collector's name is looked up again.
+const LOOK_AGAIN: Duration = Duration::from_mins(1);
+/// Entries wait meanwhile.
+const DNS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The way to a collector, if there is one.
+#[derive(Debug, Default)]
+pub(super) struct Hep {
+    collector: Option<(String, u32)>,
+    looked: Option<Instant>,
+    way: Option<(UdpSocket, SocketAddr)>,
+}
+
+impl Hep {
+    /// Messages go there from now on.
+    pub(super) async fn aim(&mut self, collector: Option<(String, u32)>) {
+        if collector != self.collector {
+            (self.collector, self.looked, self.way) = (collector, None, None);
+        }
+        let is_due = self.looked.is_none_or(|at| at.elapsed() >= LOOK_AGAIN);
+        let Some((collector, _)) = self.collector.as_ref().filter(|_| is_due) else {
+            return;
+        };
+        self.looked = Some(Instant::now());
+        match open(collector).await {
+            Ok(way) => self.way = Some(way),
+            Err(error) => tracing::warn!(collector, %error, "the HEP collector can't be found"),
+        }
+    }
+
+    pub(super) fn send(&self, entry: &Entry) {
+        if let (What::Message(packet), Some((socket, to)), Some((_, id))) =
+            (&entry.what, &self.way, &self.collector)
+            && let Some(bytes) = encode(entry, packet, *id)
+        {
+            let _ = socket.send_to(&bytes, to); // see the file's head
+        }
+    }
+}
+
+async fn open(collector: &str) -> io::Result<(UdpSocket, SocketAddr)> {
+    let to = timeout(DNS_TIMEOUT, lookup_host(collector)).await??.next();
+    let to = to.ok_or(io::ErrorKind::NotFound)?;
+    let socket = match to {
+        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)),
+        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)),
+    }?;
+    socket.set_nonblocking(true)?;
+    Ok((socket, to))
+}
+
+/// None if it is too long for HEP.
+fn encode(entry: &Entry, packet: &Packet, id: u32) -> Option<Vec<u8>> {
+    let [from, to] = packet.ends();
+    let (family, address) = if from.is_ipv4() { (2, 3) } else { (10, 5) };
+    let protocol = if packet.transport == "udp" { 17 } else { 6 };
+    let [seconds, micros] = [entry.at_us / 1_000_000, entry.at_us % 1_000_000].map(u32::try_from);
+    // All legs of a call have it, so that Homer shows them together.
+    let correlation = format!("{:016x}", entry.key.position);
+    // Some collectors read the first ten in this order only.
+    let chunks: [(u16, &[u8]); 13] = [
+        (1, &[family]),
+        (2, &[protocol]),
+        (7, &from.port().to_be_bytes()),
+        (8, &to.port().to_be_bytes()),
+        (9, &seconds.ok()?.to_be_bytes()),
+        (10, &micros.ok()?.to_be_bytes()),
+        (11, &[1]), // SIP
+        (12, &id.to_be_bytes()),
+        (address, &octets(from)),
+        (address + 1, &octets(to)),
+        (15, &packet.sip),
+        (17, correlation.as_bytes()),
+        (19, entry.member.as_bytes()),
+    ];
+    let mut body = Vec::new();
+    for (kind, value) in chunks {
+        let length = u16::try_from(value.len() + 6).ok()?;
+        body.extend([0, kind, length].map(u16::to_be_bytes).concat());
+        body.extend_from_slice(value);
+    }
+    let length = u16::try_from(body.len() + 6).ok()?;
+    Some([&b"HEP3"[..], &length.to_be_bytes(), &body].concat())
+}

@@ -1,0 +1,113 @@
+//! Traced calls as OpenTelemetry traces, by OTLP over HTTP with JSON. A call's key is its trace id;
+//! the call is the root span, told by who ends it; each step is a span below it, told by who takes
+//! it. What the collector does not take is lost.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::time::Duration;
+
+use callring_proto::io::Step;
+use hyper::Method;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use super::entry::{Entry, What};
+use super::story::sentence;
+use crate::http::{Client, Url};
+
+/// Spans that wait, and that go in one request.
+const WAITING_MAX: usize = 4_096;
+const PAUSE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(10);
+const ANSWER_BYTES_MAX: usize = 64 << 10;
+/// Span kinds.
+const INTERNAL: u8 = 1;
+const SERVER: u8 = 2;
+
+/// Posts for as long as it is there.
+#[derive(Debug)]
+pub(super) struct Exporter(mpsc::Sender<(Url, Value)>);
+
+impl Exporter {
+    pub(super) fn start() -> Self {
+        let (spans, waiting) = mpsc::channel(WAITING_MAX);
+        tokio::spawn(post(waiting));
+        Self(spans)
+    }
+
+    pub(super) fn tell(&self, url: Option<&Url>, entry: &Entry) {
+        if let Some(both) = url.and_then(|url| Some((url.clone(), span(entry)?))) {
+            let _ = self.0.try_send(both); // see the file's head
+        }
+    }
+}
+
+async fn post(mut waiting: mpsc::Receiver<(Url, Value)>) {
+    let (mut client, mut batch, mut failed) = (None, Vec::new(), false);
+    while waiting.recv_many(&mut batch, WAITING_MAX).await > 0 {
+        let client = client.get_or_insert_with(|| Client::new(true));
+        let (mut urls, spans): (Vec<Url>, Vec<Value>) = batch.drain(..).unzip();
+        let Some(url) = urls.pop() else { continue };
+        let resource = json!({ "attributes": [attribute("service.name", "callring")] });
+        let all = json!([{ "resource": resource, "scopeSpans": [{ "spans": spans }] }]);
+        let body = json!({ "resourceSpans": all }).to_string().into();
+        let kind = [("content-type", "application/json")];
+        let sent = client.send((Method::POST, &url), &kind, body, ANSWER_BYTES_MAX);
+        let why = match timeout(TIMEOUT, sent).await {
+            Ok(Ok(answer)) if answer.status().is_success() => None,
+            Ok(Ok(answer)) => Some(answer.status().to_string()),
+            Ok(Err(error)) => Some(error.to_string()),
+            Err(_) => Some("no answer in time".to_owned()),
+        };
+        if !std::mem::replace(&mut failed, why.is_some()) && failed {
+            tracing::warn!(%url, why, "the OpenTelemetry collector takes no spans; they are lost");
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+fn attribute(key: &str, value: &str) -> Value {
+    json!({ "key": key, "value": { "stringValue": value } })
+}
+
+fn span(entry: &Entry) -> Option<Value> {
+    let told = sentence(entry)?;
+    let mut attributes = vec![attribute("callring.member", &entry.member)];
+    attributes.push(attribute("callring.what", &told));
+    let root = format!("{:016x}", entry.key.nonce);
+    let (name, took_us) = match &entry.what {
+        What::Message(_) => return None,
+        What::End(end) => {
+            let [from, to] = &end.parties;
+            let said = [
+                ("sip.call_id", &end.call_id),
+                ("sip.from", from),
+                ("sip.to", to),
+            ];
+            attributes.extend(said.map(|(key, value)| attribute(key, value)));
+            (json!("call"), end.duration_ms.saturating_mul(1_000))
+        }
+        What::Step(step) => match **step {
+            Step::Released { held_us: us, .. } | Step::Stood { after_us: us } => {
+                (json!("held"), us)
+            }
+            _ => (json!(step)["step"].take(), 0),
+        },
+    };
+    let mut own = DefaultHasher::new();
+    entry.identity().hash(&mut own);
+    let (kind, id, parent) = match entry.what {
+        What::End(_) => (SERVER, root, String::new()),
+        _ => (INTERNAL, format!("{:016x}", own.finish()), root),
+    };
+    Some(json!({
+        "traceId": format!("{:032x}", u128::from_be_bytes(entry.key.to_bytes())),
+        "spanId": id,
+        "parentSpanId": parent,
+        "name": name,
+        "kind": kind,
+        "startTimeUnixNano": format!("{}000", entry.at_us.saturating_sub(took_us)),
+        "endTimeUnixNano": format!("{}000", entry.at_us),
+        "attributes": attributes,
+    }))
+}

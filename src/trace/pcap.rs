@@ -1,0 +1,74 @@
+//! Messages as a file that Wireshark and sngrep read: libpcap, raw IP. Each is a datagram, also
+//! what came over a connection: so it is whole, and without TLS. Pure.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::entry::{Entry, What};
+
+const LINKTYPE_RAW: u32 = 101;
+const UDP: u8 = 17;
+const TTL: u8 = 64;
+/// What an IPv4 datagram has room for.
+const PAYLOAD_MAX: usize = 65_507;
+
+/// What the file begins with.
+#[must_use]
+pub fn head() -> Vec<u8> {
+    // Version 2.4, no time zone, packets of up to 256 KiB.
+    let words = [0xa1b2_c3d4, 0x0002_0004, 0, 0, 1 << 18, LINKTYPE_RAW];
+    words.map(u32::to_be_bytes).concat()
+}
+
+/// An entry's part of the file; nothing unless it is a message.
+#[must_use]
+pub fn record(entry: &Entry) -> Vec<u8> {
+    let What::Message(packet) = &entry.what else {
+        return Vec::new();
+    };
+    let payload = &packet.sip[..packet.sip.len().min(PAYLOAD_MAX)];
+    let datagram = datagram(packet.ends(), payload);
+    let (seconds, micros) = (entry.at_us / 1_000_000, entry.at_us % 1_000_000);
+    let words = [
+        seconds,
+        micros,
+        datagram.len() as u64,
+        datagram.len() as u64,
+    ];
+    let words = words.map(|word| u32::try_from(word).unwrap_or(u32::MAX).to_be_bytes());
+    [words.concat(), datagram].concat()
+}
+
+pub(super) fn octets(address: SocketAddr) -> Vec<u8> {
+    match address.ip() {
+        IpAddr::V4(ip) => ip.octets().into(),
+        IpAddr::V6(ip) => ip.octets().into(),
+    }
+}
+
+fn datagram([from, to]: [SocketAddr; 2], payload: &[u8]) -> Vec<u8> {
+    let length = |more: usize| u16::try_from(payload.len() + more).unwrap_or(u16::MAX);
+    let addresses = [octets(from), octets(to)].concat();
+    let mut udp = [from.port(), to.port(), length(8), 0]
+        .map(u16::to_be_bytes)
+        .concat();
+    udp.extend_from_slice(payload);
+    // RFC 768; in IPv6 the same words are summed (RFC 8200 8.1).
+    let pseudo = [&addresses[..], &[0, UDP], &length(8).to_be_bytes(), &udp].concat();
+    udp[6..8].copy_from_slice(&checksum(&pseudo));
+    if from.is_ipv6() {
+        let head = [&[0x60, 0, 0, 0][..], &length(8).to_be_bytes(), &[UDP, TTL]].concat();
+        return [head, addresses, udp].concat();
+    }
+    let rest = [0, 0, 0, 0, TTL, UDP, 0, 0];
+    let mut head = [&[0x45, 0][..], &length(28).to_be_bytes(), &rest, &addresses].concat();
+    let sum = checksum(&head);
+    head[10..12].copy_from_slice(&sum);
+    [head, udp].concat()
+}
+
+/// RFC 1071. Never 0, which in UDP says that there is none.
+fn checksum(bytes: &[u8]) -> [u8; 2] {
+    let word = |two: &[u8]| u64::from(two[0]) << 8 | u64::from(*two.get(1).unwrap_or(&0));
+    let sum: u64 = bytes.chunks(2).map(word).sum();
+    (!u16::try_from(sum % 0xffff).unwrap_or_default()).to_be_bytes()
+}
