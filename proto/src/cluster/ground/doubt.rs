@@ -9,7 +9,7 @@ use super::liveness::Seat;
 use crate::base::limits::T1_X64;
 use crate::base::time::{Duration, Instant};
 use crate::cluster::sabotage::Break;
-use crate::wire::Deaf;
+use crate::wire::{Deaf, Frame, Ping};
 
 /// T of rule 26: links that were lost are up again after this long, and some more.
 pub(in crate::cluster) const RELINKED: Duration = Duration::from_secs(2);
@@ -165,7 +165,15 @@ impl<H> Ground<H> {
 
     /// A member hears nobody, and says so: no sign of life, but a word from here may reach it.
     pub(in crate::cluster) fn on_deaf(&mut self, from: Seat, deaf: Deaf, now: Instant) {
-        if self.session_with(from) == Some(deaf.session) {
+        let session = deaf.session;
+        if self.session_with(from) != Some(session) {
+            return;
+        }
+        if self.liveness.is_deaf() {
+            // Where all links were lost at once all hear nobody, and one has to speak first.
+            let stamp = now.as_nanos();
+            self.send_anyway(from, Frame::Ping(Ping { session, stamp }));
+        } else {
             self.ping(from, now);
         }
     }

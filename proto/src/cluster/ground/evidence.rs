@@ -137,7 +137,7 @@ impl<H> Ground<H> {
             return;
         };
         if self.liveness.is_deaf() {
-            return self.send_shard(seat, Frame::Deaf(Deaf { session }));
+            return self.send_anyway(seat, Frame::Deaf(Deaf { session }));
         }
         let stamp = stamp.as_nanos();
         lane.say(Frame::Ping(Ping { session, stamp }));

@@ -40,7 +40,7 @@ use super::names::Kinds;
 use super::policy::Replication;
 use super::sabotage::{Break, Sabotage};
 use super::stats::Stats;
-use super::view::{Role, View};
+use super::view::View;
 use super::work::{Agenda, Work};
 use crate::base::ids::{Ballot, CallId, MemberId, Version};
 use crate::base::rng::Rng;
@@ -422,9 +422,13 @@ impl<H> Ground<H> {
     }
 
     pub(super) fn send_shard(&mut self, to: Seat, frame: Frame) {
-        if self.liveness.is_deaf() && !matches!(frame, Frame::Deaf(_)) {
-            return; // rule 26: the others are to go on without us
+        // Rule 26: the others are to go on without one that hears nobody.
+        if !self.liveness.is_deaf() {
+            self.send_anyway(to, frame);
         }
+    }
+
+    fn send_anyway(&mut self, to: Seat, frame: Frame) {
         let address = Address {
             from_shard: self.shard,
             to_shard: to.shard,
@@ -476,7 +480,7 @@ impl<H> Ground<H> {
 }
 
 /// All of a view that decides where positions lie.
-fn places(view: &View) -> Vec<(MemberId, u16, Role, bool, bool, [&str; 2])> {
+fn places(view: &View) -> Vec<impl PartialEq + '_> {
     let members = view.live().map(|info| {
         let meta = &info.meta;
         (

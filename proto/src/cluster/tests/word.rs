@@ -130,3 +130,23 @@ fn rule_12_promises_name_their_claim() {
     assert!(told(&mut world, 2, 200));
     clean(&world);
 }
+
+/// Rule 26. Goal: where all have heard nobody at once, they go on as soon as they can hear, and not
+/// when each believes that it is alone.
+#[test]
+fn rule_26_of_all_who_hear_nobody_one_speaks_first() {
+    let (mut world, _) = with_call(3, 3, AckPolicy::One);
+    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+        world.cut(one, other, MS * 300);
+        world.cut(other, one, MS * 300);
+    }
+    world.run_for(MS * 299);
+    for nth in 0..3 {
+        assert!(world.cluster(nth).ground.liveness().is_deaf());
+    }
+    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+        world.reset(one, other); // with what waited in them
+    }
+    bring(&mut world, 0, 2);
+    assert!(told(&mut world, 2, 500), "{}", world.story(None));
+}
