@@ -173,12 +173,14 @@ impl Fleet {
         let silence = silence.map_or(String::new(), |silence| {
             format!("silence_ms = {}\n", silence.as_millis())
         });
+        // Earlier builds, run for comparison, do not know the key.
+        let site = format!("site = {:?}\n", spec.site).repeat(usize::from(!spec.site.is_empty()));
         let mut text = format!(
-            "[node]\nname = \"{name}\"\nrole = \"{}\"\nzone = \"{}\"\nsite = \"{}\"\nshards = 1\n\
+            "[node]\nname = \"{name}\"\nrole = \"{}\"\nzone = \"{}\"\n{site}shards = 1\n\
              [[sip.listener]]\nlisten = \"udp://{sip}\"\n\
              [replication]\ncopies = {copies}\nack = \"{ack}\"\n{silence}\
              [admin]\nlisten = \"127.0.0.1:0\"\n[app]\n{app}",
-            spec.role, spec.zone, spec.site,
+            spec.role, spec.zone,
         );
         // Writing to a String never fails.
         if let Some(after) = hangup_after_s {

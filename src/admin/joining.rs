@@ -89,7 +89,7 @@ async fn admit(
     let dir = dir.lock_owned().await;
     let admitted = blocking(move || {
         let authority = Authority::read(&dir).map_err(|_| "the issuer can't read its CA")?;
-        authority.admit(&application, is_member, SystemTime::now())
+        authority.admit(&application, (remote.ip(), is_member), SystemTime::now())
     });
     let (admitted, node) = (admitted.await, Shown(&name));
     match &admitted {

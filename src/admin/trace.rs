@@ -9,6 +9,7 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::{Json, Router, routing};
 use callring_proto::base::ids::CallId;
+use callring_proto::cluster::view::MemberState;
 use callring_proto::io::{CallFilter, TraceRules};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -81,7 +82,7 @@ async fn follow(State(desk): State<Desk>, query: Parameters) -> Result<Json<Vec<
     nothing_left(&query)?;
     let keys = match key {
         Some(key) => vec![key],
-        None => desk.standing(&sought).await,
+        None => desk.standing(&sought).await.into_keys().collect(),
     };
     let rules = TraceRules {
         keys,
@@ -117,8 +118,8 @@ impl Desk {
         tasks
     }
 
-    /// Calls that fit and have not been forgotten, the youngest first.
-    async fn standing(&self, sought: &Sought) -> Vec<CallId> {
+    /// The youngest calls that fit and have not been forgotten, and their ages in seconds.
+    async fn standing(&self, sought: &Sought) -> BTreeMap<CallId, u64> {
         let Sought {
             from,
             to,
@@ -133,7 +134,9 @@ impl Desk {
             ..CallFilter::default()
         };
         let calls = self.calls(filter).await.calls.into_iter();
-        calls.filter_map(|call| call.key.parse().ok()).collect()
+        calls
+            .filter_map(|call| Some((call.key.parse().ok()?, call.age_s)))
+            .collect()
     }
 
     /// The calls that are sought; of those that do not stand only the position. To look among
@@ -141,12 +144,9 @@ impl Desk {
     async fn keys(&self, sought: Sought, stand: bool) -> Vec<CallId> {
         let standing = match stand {
             true => self.standing(&sought).await,
-            false => Vec::new(),
+            false => BTreeMap::new(),
         };
-        let mut found: Vec<_> = standing
-            .iter()
-            .map(|key| (key.position, now_us()))
-            .collect();
+        let mut found = BTreeMap::new();
         let (view, limit) = (self.gather.door.view(), sought.limit);
         let replies = self.gather.ask_all(&view, Question::Find(sought)).await;
         for reply in replies.by_node.into_values() {
@@ -154,8 +154,12 @@ impl Desk {
                 found.extend(positions);
             }
         }
+        for (key, age_s) in &standing {
+            let began_us = now_us().saturating_sub(age_s.saturating_mul(1_000_000));
+            found.entry(key.position).or_insert(began_us);
+        }
         let key = |(position, _)| {
-            let known = standing.iter().find(|key| key.position == position);
+            let known = standing.keys().find(|key| key.position == position);
             known.copied().unwrap_or(CallId { position, nonce: 0 })
         };
         latest(found, limit).into_iter().map(key).collect()
@@ -191,10 +195,16 @@ impl Desk {
             let key = key.unwrap_or(known).to_string();
             Traced { key, entries }
         };
+        let mut unreachable = replies.unreachable;
+        let down = view
+            .members()
+            .iter()
+            .filter(|one| one.state == MemberState::Down);
+        unreachable.extend(down.map(|one| format!("{} (down)", one.name)));
         TraceAnswer {
             calls: keys.into_iter().map(call).collect(),
             more: cut,
-            unreachable: replies.unreachable,
+            unreachable,
         }
     }
 }

@@ -54,7 +54,7 @@ pub(super) struct TokenArgs {
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     minutes: u32,
     /// Where new nodes reach this machine's node [default: its cluster address]
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     at: Option<String>,
 }
 
@@ -84,6 +84,14 @@ enum Key {
     Locator,
     /// All of cluster.key that can change: the locator key, and the secret of refusals
     Cluster,
+}
+
+fn address(text: &str) -> Result<String, &'static str> {
+    let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
+    let is_one = matches!(port, Some(Ok(1..))) && !text.contains([' ', '/', '@']);
+    is_one
+        .then(|| text.to_owned())
+        .ok_or("HOST:PORT is expected")
 }
 
 pub(super) fn init(InitArgs { cluster, name, dir }: &InitArgs) -> Outcome {

@@ -122,6 +122,7 @@ pub(super) fn paragraph(head: &str, text: &str) -> String {
 /// A text without control characters: what a peer sent must not steer a terminal.
 pub(super) fn safe(text: &str) -> String {
     let shown = |letter: char| match letter {
+        '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => letter.escape_default().to_string(),
         letter if letter.is_control() => letter.escape_default().to_string(),
         letter => letter.to_string(),
     };

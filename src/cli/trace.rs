@@ -32,7 +32,7 @@ const TITLE: usize = 28;
 #[group(required = true)]
 struct Which {
     /// The call's key, as `callring calls` and the log have it
-    #[arg(conflicts_with_all = ["from", "to", "call_id"])]
+    #[arg(conflicts_with_all = ["from", "to", "call_id"], value_parser = key)]
     key: Option<CallId>,
     /// Calls whose From has this in it: a number, a user, a domain
     #[arg(long, value_name = "TEXT")]
@@ -121,15 +121,20 @@ pub(super) fn why(args: &WhyArgs, env: &Env) -> Outcome {
         text += &standing.as_ref().map(present).unwrap_or_default();
     }
     if text.is_empty() {
-        return Err(Failure(format!(
-            "no member remembers such a call. {FORGOTTEN}; requests that were turned away before \
-             a call began are in the log, and in `callring trace`"
-        )));
+        return Err(Failure(
+            "no member remembers such a call. Each knows the last few thousand that ended there, \
+             until it stops; the log has older ones. Requests that were turned away before a call \
+             began are in the log by their source, and in `callring trace --follow`"
+                .into(),
+        ));
     }
     output::result(&text)
 }
 
-const FORGOTTEN: &str = "Each keeps the last few thousand that ended there, until it is restarted";
+fn key(text: &str) -> Result<CallId, String> {
+    let hint = |why| format!("{why}; a phone's number goes behind --from or --to");
+    text.parse().map_err(hint)
+}
 
 fn is_routine(entry: &Entry) -> bool {
     let What::Step(step) = &entry.what else {

@@ -81,7 +81,7 @@ impl Judge {
         let id = self.number(draft.hep_id.as_ref(), 0, u32::MAX.into(), 2_001);
         let otlp = draft.otlp.as_ref().and_then(|given| {
             let url = match cfg!(feature = "otlp") {
-                true => given.value.parse().map_err(|why| format!("{why}")),
+                true => given.value.parse().map_err(str::to_owned),
                 false => Err("this program was built without the feature `otlp`".to_owned()),
             };
             url.map_err(|why| self.problems.push(given.problem(why)))

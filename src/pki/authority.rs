@@ -30,7 +30,7 @@ pub(crate) struct Authority {
     pub(super) own_pem: String,
     key_pem: String,
     issuer: Issuer<'static, KeyPair>,
-    revoked: Revocations,
+    pub(super) revoked: Revocations,
 }
 
 /// The certificates of a file, each as PEM.

@@ -12,7 +12,7 @@ use super::authority::{Authority, each_of, is_for};
 use super::make::{new_authority, new_key, random, write_new, write_over};
 use super::parcel::forget_unsigned;
 use super::secrets::SealKey;
-use super::{CA_KEY, CA_PEM, CLUSTER_KEY, ClusterSecrets, PkiError, read_secret};
+use super::{CA_KEY, CA_PEM, CLUSTER_KEY, ClusterSecrets, PkiError, read_secret, tokens};
 
 const ROTATION: &str = "rotation";
 const NEXT_KEY: &str = "ca.key.next";
@@ -137,6 +137,9 @@ impl Rotation {
                 }
             }
             Stage::Used if next.exists() => {
+                for token in tokens::list(dir, now) {
+                    tokens::revoke(dir, &token.id)?; // it knows the issuer by the old CA
+                }
                 std::fs::rename(&next, dir.join(CA_KEY)).map_err(|error| failed(&error))?;
             }
             Stage::Alone => {

@@ -3,6 +3,7 @@
 //! secret.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -231,11 +232,12 @@ impl Token {
 }
 
 impl Authority {
-    /// Lets a node join, or says why not. One at a time. `is_member`: one of that name runs.
+    /// Lets a node join that asks `from` there, or says why not. One at a time. `is_member`: one of
+    /// that name runs.
     pub(crate) fn admit(
         &self,
         application: &Application,
-        is_member: bool,
+        (from, is_member): (IpAddr, bool),
         now: SystemTime,
     ) -> Result<Parcel, String> {
         let (dir, name) = (&self.dir, &application.name);
@@ -259,7 +261,8 @@ impl Authority {
             return Err("the token is used up; `callring token` makes another".to_owned());
         }
         let path = dir.join(format!("{name}.pem"));
-        if is_member || path.exists() {
+        // Membership takes some seconds to give up one that is revoked.
+        if is_member && self.revoked.up_to(name).is_none() || path.exists() {
             return Err(format!(
                 "there is a node \"{name}\" already: take another name, or `callring pki revoke \
                  {name}` first"
@@ -269,7 +272,9 @@ impl Authority {
         if stolen.is_ok_and(|pem| is_for(&pem, &key)) {
             return Err(format!("that key was revoked: remove {name}.key"));
         }
-        let certificate = self.certify(name, Vec::new(), &key, now).map_err(told)?;
+        // So its admin interface can be asked by address.
+        let sans = vec![from.to_canonical().to_string()];
+        let certificate = self.certify(name, sans, &key, now).map_err(told)?;
         token.joined.push(name.clone());
         token.write(dir).map_err(told)?;
         write_new(&path, &certificate).map_err(told)?;

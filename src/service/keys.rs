@@ -19,7 +19,10 @@ pub(super) async fn join(token: Option<&Token>, config: &Config) -> Result<(), S
         return Ok(());
     };
     if cluster.pki.join(format!("{}.pem", config.name)).exists() {
-        return Ok(());
+        let loaded = pki::load(&cluster.pki, &config.name, SystemTime::now());
+        let dir = cluster.pki.display();
+        let hint = |error| format!("{error}; to join anew by the token, remove {dir} first");
+        return loaded.map(drop).map_err(hint);
     }
     if cluster.pki.join(pki::CA_KEY).exists() {
         let dir = cluster.pki.display();

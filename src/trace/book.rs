@@ -90,7 +90,10 @@ pub(super) fn find(books: &[Book], sought: &Sought) -> Vec<(u64, u64)> {
     };
     let all = books.iter().flat_map(|book| &book.entries);
     let found = all.filter(|entry| entry.parties().is_some_and(fits));
-    latest(found.map(|one| (one.key.position, one.at_us)), sought.limit)
+    latest(
+        found.map(|one| (one.key.position, one.began_us())),
+        sought.limit,
+    )
 }
 
 /// Each position once, with its latest time: so many of the latest, the earliest first.

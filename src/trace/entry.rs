@@ -158,6 +158,16 @@ impl Entry {
         }
     }
 
+    /// When its call began, if it is the first message or the end.
+    pub(super) fn began_us(&self) -> u64 {
+        match &self.what {
+            What::End(end) => self
+                .at_us
+                .saturating_sub(end.duration_ms.saturating_mul(1_000)),
+            _ => self.at_us,
+        }
+    }
+
     /// Bytes of memory that it takes, about.
     #[must_use]
     pub fn weight(&self) -> usize {

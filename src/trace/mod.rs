@@ -131,7 +131,7 @@ impl Tracer {
         entries.into_iter().for_each(|entry| traced.push(entry));
     }
 
-    /// The positions of the latest calls that are sought, each with the time of its latest entry.
+    /// The positions of the latest calls that are sought, each with the time when it began.
     #[must_use]
     pub fn find(&self, sought: &Sought) -> Vec<(u64, u64)> {
         let kept = locked(&self.kept);

@@ -66,6 +66,13 @@ fn of_step(step: &Step) -> String {
             };
             format!("{how}{asked} (epoch {epoch}, version {version}).")
         }
+        Step::Missed { remote, what } if what == "ACK" => format!(
+            "gave up waiting for the ACK from {remote}: does it reach the address in our Contact?"
+        ),
+        Step::Missed { remote, .. } => {
+            format!("found the session with {remote} run out: nobody had refreshed it.")
+        }
+        Step::Reason { remote, text } => format!("was given a Reason by {remote}: {text}"),
         Step::Yielded => "gave the call up to its next owner.".into(),
         Step::ToldToHangUp => "was told from outside to hang up: its log says by whom.".into(),
         Step::FlowLost => "heard that the connection of one of the phones was gone.".into(),
@@ -96,10 +103,6 @@ fn of_leg(leg: &LegEnd, role: &str) -> (bool, String) {
         "rejected" if matches!(status, 0 | 408) => (false, format!("{who} did not answer in time")),
         "rejected" if status == 487 => (true, format!("{who} was sent a CANCEL")),
         "rejected" => (false, format!("{who} answered {status}")),
-        "no ACK" => (
-            false,
-            format!("{who} sent no ACK for the 200 (does it reach the address in our Contact?)"),
-        ),
         "the peer lost it" => (
             false,
             format!("{who} no longer knew the call (481), or did not answer in it (408)"),
@@ -141,7 +144,6 @@ mod tests {
                 [bye, (Cause::Lost, 200)],
                 ": the callee no longer knew the call",
             ),
-            ([(Cause::NoAck, 200), bye], ": the caller sent no ACK"),
             ([(Cause::Expired, 200), bye], ": the caller did not refresh"),
             (
                 [(Cause::Refused, 486), (Cause::Rejected, 486)],

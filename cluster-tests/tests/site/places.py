@@ -6,6 +6,7 @@ from collections import Counter
 from agent import Agent
 from crowds import each
 from hosts import FAR, HERE, until
+from reloads import reload
 
 PEER = f'[[peer]]\nname = "pbx"\nsources = ["{HERE}"]\n'
 
@@ -78,8 +79,12 @@ async def members(site):
         return await caller.intake("n2") == 5
 
     caller.far.objection = lambda request: (500, [])
-    await until("n2 is spared", is_spared)
+    for _ in range(10):
+        assert not await is_spared(), "that is the callee's fault"
+        await asyncio.sleep(0.2)
     caller.far.objection = lambda request: None
+    await reload(n2, ("limits = { ", "limits = { calls = 1"))
+    await until("n2 is spared", is_spared)
     await n2.leave(), await n3.leave()
     await site.meet()
     assert await caller.owners(5) == {"n4": 5}

@@ -44,6 +44,24 @@ async def why(site):
     story = r"took the call over from n1, which had fallen silent.*ended the call.*callee at \S+:5080 no longer knew.*caller at \S+ was sent a BYE"
     print(await says(n3, story, "why", "--from", "30123"))
 
+    # The latest, whichever member has ended them; and what a phone says of why.
+    near.doors = lambda: [node.address for node in site.living()]
+    for number in range(6):
+        call = await near.call(f"sip:far{number}@example.com")
+        await call.ask("BYE", proof=['Reason: Q.850;cause=41;text="RTP timeout"'])
+    await says(n3, r"\A[^@]*@[^@]*far4@.*cause=41.*far5@.*RTP timeout", "why", "--from", "30123", "--limit", "2")
+
+
+async def unacked(site):
+    """The call that drops after 32 seconds."""
+    site.tables = PEER
+    (node,) = await site.cluster(["alice"], ["member"], virtual=False)
+    near, far = await phones(site, "near")
+    send = near.send
+    near.send = lambda data, to: data.startswith(b"ACK") or send(data, to)
+    await near.call("sip:far@example.com")
+    await says(node, r"gave up waiting for the ACK from \S+:5100.*ended the call", "why", "--from", "near")
+
 
 async def ladder(site):
     """By number: both legs, though the callee's does not have it; what the dead owner saw; nobody else's call."""
@@ -112,4 +130,4 @@ async def follow(site):
     await until("a refusal is traced", is_refused)
 
 
-SCENES = {f"trace-{one.__name__}": one for one in (why, ladder, follow)}
+SCENES = {f"trace-{one.__name__}": one for one in (why, unacked, ladder, follow)}

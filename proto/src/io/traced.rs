@@ -1,6 +1,8 @@
 //! Which calls are traced, and what a shard tells of a call beside its messages. Plain values; they
 //! travel between members as JSON.
 
+use std::net::SocketAddr;
+
 use serde::{Deserialize, Serialize};
 
 use crate::base::ids::{CallId, Version};
@@ -72,6 +74,20 @@ pub enum Step {
     },
     /// This member owns it no longer, and it has not ended.
     Yielded,
+    /// A leg is hung up, because something has not come in time.
+    Missed {
+        /// From there.
+        remote: SocketAddr,
+        /// `ACK`, or `refresh` (RFC 4028).
+        what: String,
+    },
+    /// A BYE or CANCEL has come that says why (RFC 3326).
+    Reason {
+        /// From there.
+        remote: SocketAddr,
+        /// The beginning of its Reason.
+        text: String,
+    },
     /// Somebody outside has said that it is to be hung up.
     ToldToHangUp,
     /// The connection of one of its phones is gone.

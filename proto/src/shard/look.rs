@@ -320,7 +320,7 @@ pub(super) fn uri_of(value: &str) -> String {
 }
 
 /// Who called whom, by the URIs of a leg.
-fn from_and_to(dialog: &Dialog) -> (&str, &str) {
+pub(super) fn from_and_to(dialog: &Dialog) -> (&str, &str) {
     match dialog.orientation {
         Orientation::Uas => (&dialog.remote_uri, &dialog.local_uri),
         Orientation::Uac => (&dialog.local_uri, &dialog.remote_uri),

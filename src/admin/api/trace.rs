@@ -11,7 +11,7 @@ pub struct TraceAnswer {
     pub calls: Vec<Traced>,
     /// Some member has more entries than one answer takes; the oldest messages are missing.
     pub more: bool,
-    /// Members that did not answer.
+    /// Members that did not answer, or are down.
     pub unreachable: Vec<String>,
 }
 

@@ -15,7 +15,9 @@ fn token(dir: &Dir, uses: u32) -> Token {
 fn join(dir: &Dir, token: &Token, (its, name): (&Dir, &str), days: u32) -> Result<(), String> {
     let application = token.apply(&its.0, name).map_err(|error| error.text)?;
     let (authority, then) = (Authority::read(&dir.0), SystemTime::now() + DAY * days);
-    let parcel = authority.unwrap().admit(&application, false, then)?;
+    let parcel = authority
+        .unwrap()
+        .admit(&application, ([10, 0, 0, 2].into(), false), then)?;
     parcel.unpack(&its.0, name).map_err(|error| error.text)
 }
 

@@ -13,6 +13,9 @@ use crate::node::{Pki, StartError};
 /// Between two links that are ended: each is back before the next one goes.
 const PAUSE: Duration = Duration::from_millis(500);
 
+/// In a large cluster some go together, of which each member has few.
+const TURNS_MAX: u32 = 120;
+
 impl Fabric {
     /// See [`crate::Node::renew_identity`].
     pub(crate) fn renew(self: &Arc<Self>, pki: &Pki) -> Result<(), StartError> {
@@ -31,6 +34,13 @@ impl Fabric {
     }
 
     async fn end_distrusted(self: Arc<Self>) {
+        // All members are told at once: they take turns, in the order of their ids.
+        let turns = {
+            let links = &self.table().links;
+            links.keys().filter(|node| **node < self.node).count() * links.len()
+        };
+        let turns = u32::try_from(turns).unwrap_or(u32::MAX);
+        tokio::time::sleep(PAUSE * turns.min(TURNS_MAX)).await;
         loop {
             // Not before the answer has left that says that these are taken.
             tokio::time::sleep(PAUSE).await;

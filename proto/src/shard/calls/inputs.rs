@@ -52,6 +52,9 @@ impl Handler<'_> {
             one.ground.counts.rejected.count("pinned");
             return false;
         }
+        if ends && one.ground.trace.is_some() && !one.call.sip.has_transaction(&request) {
+            one.ground.tell_reason(key, &request, flow);
+        }
         if let Some(unsure) = &mut one.call.unsure {
             unsure.remember(flow, &request);
         }

@@ -55,7 +55,8 @@ pub(in crate::shard) struct Counts {
     /// Attempts at duties, by kind and outcome.
     pub(in crate::shard) duties: ByName,
     pub(in crate::shard) frames_bad: u64,
-    /// New calls that were this member's to serve, and those that it has answered with a 5xx.
+    /// New calls that were this member's to serve, and those that it has answered with a 5xx that
+    /// no callee has said.
     pub(in crate::shard) offered: u64,
     pub(in crate::shard) failed: u64,
     pub(in crate::shard) takeover: Buckets,

@@ -11,6 +11,9 @@ use crate::io::{Output, Step};
 use crate::sip::effect::Class;
 use crate::sip::message::Message;
 
+/// So much of a Reason is told.
+const REASON_CHARS: usize = 80;
+
 impl Ground {
     /// Whether a call is traced that lies at `position`, and has these URIs.
     pub(in crate::shard) fn traces_by(&self, position: u64, uris: &[&str]) -> bool {
@@ -70,6 +73,14 @@ impl Ground {
     pub(in crate::shard) fn tell_step(&mut self, key: CallId, step: Step) {
         if self.trace.is_some() && !key.is_name() {
             self.output(Output::Step(key, Box::new(step)));
+        }
+    }
+
+    /// Tells what a request says of why its call ends, if it does.
+    pub(in crate::shard) fn tell_reason(&mut self, key: CallId, request: &Message, flow: &Flow) {
+        if let Some(reason) = request.header_named("Reason") {
+            let (remote, text) = (flow.remote, reason.chars().take(REASON_CHARS).collect());
+            self.tell_step(key, Step::Reason { remote, text });
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::Running;
 use crate::base::time::{Duration, Instant};
+use crate::io::Step;
 use crate::sip::effect::{Cause, LegId};
 use crate::sip::leg::{CallError, Leg};
 
@@ -168,6 +169,11 @@ impl Running<'_> {
         let Some(leg) = self.call.sip.leg_mut(id) else {
             return false;
         };
+        if let Some(what) = leg.has_missed().map(str::to_owned) {
+            let remote = leg.dialog().flow.remote;
+            self.ground
+                .tell_step(self.key, Step::Missed { remote, what });
+        }
         match leg.bye(egress) {
             Ok(()) => true,
             Err(error) => {

@@ -40,7 +40,7 @@ pub(super) use self::unproven::Unproven;
 use super::ground::Ground;
 use super::ground::gate::Held;
 use super::live::LiveCall;
-use super::look::uri_of;
+use super::look::{from_and_to, uri_of};
 use crate::app::Books;
 use crate::base::ids::CallId;
 use crate::base::time::Instant;
@@ -144,19 +144,24 @@ impl Running<'_> {
     /// Tells whoever wants to know that the call is over: see [`Output::Ended`].
     pub(super) fn tell_end(&mut self, now: Instant) {
         let first = self.call.sip.first();
-        self.ground.counts.failed += u64::from(matches!(first.status(), Some(500..600)));
+        if matches!(first.status(), Some(500..600)) {
+            let mut callees = self.call.sip.legs().skip(1);
+            let passed_on = callees.any(|(_, leg)| leg.status() >= Some(500));
+            self.ground.counts.failed += u64::from(!passed_on);
+        }
         let Some(cause) = self.call.sip.ended().filter(|_| self.ground.tells_ends) else {
             return;
         };
         let dialog = first.dialog();
+        let (from, to) = from_and_to(dialog);
         let record = self.ground.cluster.record(self.key);
         let callees = self.call.sip.legs().skip(1);
         let callee = callees.max_by_key(|(_, leg)| leg.status().is_some_and(|status| status < 300));
         let end = CallEnd {
             key: self.key,
             call_id: dialog.call_id.clone(),
-            from: uri_of(&dialog.remote_uri),
-            to: uri_of(&dialog.local_uri),
+            from: uri_of(from),
+            to: uri_of(to),
             source: dialog.flow.remote,
             destination: callee.map(|(_, leg)| leg.dialog().flow.remote),
             user: self.call.user.as_deref().map(|(_, user)| user.clone()),

@@ -389,9 +389,7 @@ impl Leg {
             NoAck::Known => {}
             NoAck::Ask if self.clients.has_open_refresh() => {}
             NoAck::Ask => up.upkeep.tell_at(now),
-            NoAck::End => {
-                up.parting.want();
-            }
+            NoAck::End => up.parting.miss_ack(),
         }
     }
 

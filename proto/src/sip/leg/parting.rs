@@ -42,6 +42,9 @@ enum Bye {
     #[default]
     No,
     Wanted,
+    /// Nobody has asked for it: its ACK, or a refresh, has not come.
+    Unacked,
+    Expired,
     /// The peer has lost the dialog, and is to hear it all the same.
     ToLost,
 }
@@ -62,6 +65,20 @@ impl Parting {
             self.bye = Bye::Wanted;
         }
         new
+    }
+
+    /// The same, because no ACK has come.
+    pub(super) fn miss_ack(&mut self) {
+        if self.want() {
+            self.bye = Bye::Unacked;
+        }
+    }
+
+    /// The same, because nobody has refreshed the session.
+    pub(super) fn miss_refresh(&mut self) {
+        if self.want() {
+            self.bye = Bye::Expired;
+        }
     }
 
     pub(super) fn is_wanted(&self) -> bool {
@@ -159,6 +176,16 @@ impl Leg {
         false
     }
 
+    /// What the leg has waited for in vain, if that is why it wants a BYE.
+    #[must_use]
+    pub fn has_missed(&self) -> Option<&'static str> {
+        match self.up()?.parting.bye {
+            Bye::Unacked => Some("ACK"),
+            Bye::Expired => Some("refresh"),
+            Bye::No | Bye::Wanted | Bye::ToLost => None,
+        }
+    }
+
     /// Sends our BYE and ends the call: it is over when the BYE is passed on (RFC 3261 15.1.1).
     /// It is over too if the BYE can't be written: nothing can be said to that peer, ever.
     ///
@@ -176,7 +203,7 @@ impl Leg {
         self.out.change();
         self.end(match bye {
             Bye::ToLost => Cause::Lost,
-            Bye::No | Bye::Wanted => Cause::OwnBye,
+            Bye::No | Bye::Wanted | Bye::Unacked | Bye::Expired => Cause::OwnBye,
         });
         sent.map(|_| ())
     }

@@ -418,7 +418,7 @@ impl Leg {
         if let Life::Up(up) = &mut self.life
             && up.unacked.is_not_known()
         {
-            up.parting.want();
+            up.parting.miss_ack();
             self.out.change();
         }
     }
@@ -434,7 +434,7 @@ impl Leg {
             {
                 return timer.run_out();
             }
-            up.parting.want();
+            up.parting.miss_refresh();
             self.out.change();
         }
     }
