@@ -32,6 +32,11 @@ pub(super) fn plan(seed: u64, ack: AckPolicy) -> Plan {
         span: well_at,
     };
     let ways = [(west, east), (east, west)].map(|way| (Duration::ZERO, far(way)));
+    // A crash alone lets what was sent arrive. With 500 ms the others count as absent, the owner
+    // goes on degraded (rule 32), and seed 5 loses two calls.
+    let span = Duration::from_millis(100);
+    let (from, to) = (west, east);
+    let line = (at - span, Fault::Cut { from, to, span });
     let deaths = (0..lost).map(|node| (at, Fault::Crash { node, back }));
     Plan {
         kind: Kind::TwoCrashes,
@@ -40,7 +45,7 @@ pub(super) fn plan(seed: u64, ack: AckPolicy) -> Plan {
         west,
         copies: rng.random_range(2..=3),
         ack,
-        faults: ways.into_iter().chain(deaths).collect(),
+        faults: ways.into_iter().chain([line]).chain(deaths).collect(),
         trap: None,
         old_wire: 0,
         well_at,
