@@ -32,11 +32,13 @@ pub(super) fn plan(seed: u64, ack: AckPolicy) -> Plan {
         span: well_at,
     };
     let ways = [(west, east), (east, west)].map(|way| (Duration::ZERO, far(way)));
-    // A crash alone lets what was sent arrive. With 500 ms the others count as absent, the owner
-    // goes on degraded (rule 32), and seed 5 loses two calls.
-    let span = Duration::from_millis(100);
-    let (from, to) = (west, east);
-    let line = (at - span, Fault::Cut { from, to, span });
+    // The line fails a little before, and what is on it never arrives. After `silence` the owner
+    // would go on degraded (rule 32), and lose calls by either policy.
+    let (from, to, span) = (west, east, Duration::from_secs(1));
+    let line = (
+        at - Duration::from_millis(40),
+        Fault::Cut { from, to, span },
+    );
     let deaths = (0..lost).map(|node| (at, Fault::Crash { node, back }));
     Plan {
         kind: Kind::TwoCrashes,
@@ -45,6 +47,7 @@ pub(super) fn plan(seed: u64, ack: AckPolicy) -> Plan {
         west,
         copies: rng.random_range(2..=3),
         ack,
+        calls: 250,
         faults: ways.into_iter().chain([line]).chain(deaths).collect(),
         trap: None,
         old_wire: 0,
