@@ -35,10 +35,8 @@ pub(super) fn plan(seed: u64, ack: AckPolicy) -> Plan {
     // The line fails a little before, and what is on it never arrives. After `silence` the owner
     // would go on degraded (rule 32), and lose calls by either policy.
     let (from, to, span) = (west, east, Duration::from_secs(1));
-    let line = (
-        at - Duration::from_millis(40),
-        Fault::Cut { from, to, span },
-    );
+    let before = Duration::from_millis(40);
+    let line = (at - before, Fault::Cut { from, to, span });
     let deaths = (0..lost).map(|node| (at, Fault::Crash { node, back }));
     Plan {
         kind: Kind::TwoCrashes,

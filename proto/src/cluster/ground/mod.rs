@@ -312,14 +312,15 @@ impl<H> Ground<H> {
             .filter(|member| !self.is_absent(*member, key))
             .collect();
         members.truncate(count);
-        if let Some(abroad) = self.lacking_abroad(key, &members) {
-            members.insert(0, abroad);
-            members.truncate(count);
-        }
         let missing = count.saturating_sub(members.len());
         let avoid = |member| members.contains(&member) || self.is_absent(member, key);
         let fresh = self.proposed(key, missing, avoid);
         members.extend(fresh);
+        // Last: the ring proposes one abroad first, whoever is listed, and that would make two.
+        if let Some(abroad) = self.lacking_abroad(key, &members) {
+            members.insert(0, abroad);
+            members.truncate(count);
+        }
         members
     }
 
