@@ -317,7 +317,7 @@ impl Node {
     /// Where the fabric is bound; `None` for a standalone node.
     #[must_use]
     pub fn cluster_bound(&self) -> Option<SocketAddr> {
-        self.running.fabric.as_ref()?.bound()
+        self.running.cluster_bound()
     }
 
     /// Where its SIP listeners are bound, each as `TRANSPORT://ADDRESS`, in the configured order.

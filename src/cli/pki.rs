@@ -80,7 +80,7 @@ pub(super) fn run(command: &PkiCommand, env: &Env) -> Outcome {
 
 fn revoke(dir: &Path, name: &str, query: &Query, env: &Env) -> Outcome {
     let client = query.client(env)?;
-    let line = pki::revoke(dir, name, SystemTime::now()).map_err(|error| error.to_string())?;
+    let line = pki::revoke(dir, name, SystemTime::now())?;
     let file = dir.join(REVOKED).display().to_string();
     let path = Client::path("/v1/revoke", &[("line", Some(&line))]);
     let told: Revoked = client.post(&path, Bytes::from_static(b"{}")).map_err(|error| {

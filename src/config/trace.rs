@@ -47,8 +47,8 @@ impl DraftTrace {
 impl Judge {
     pub(super) fn trace(&mut self, all: &Draft) -> TraceConfig {
         let draft = &all.trace;
-        let mut known = all.peers.iter().filter_map(|peer| peer.name.as_ref());
-        let known: Vec<&str> = known.by_ref().map(|name| name.value.as_str()).collect();
+        let known = all.peers.iter().filter_map(|peer| peer.name.as_ref());
+        let known: Vec<&str> = known.map(|name| name.value.as_str()).collect();
         for peer in draft
             .peers
             .iter()

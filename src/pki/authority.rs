@@ -176,7 +176,7 @@ impl Authority {
             ca_pem: self.ca_pem.clone(),
             cert_pem: self.issued(name).ok_or_else(lacking)?,
             secrets: read_secret(&self.dir.join(CLUSTER_KEY), "`callring init` makes it")?,
-            revoked: self.revoked.lines().map(|one| format!("{one}\n")).collect(),
+            revoked: self.revoked.text(),
             signature: String::new(),
         })
     }

@@ -66,11 +66,8 @@ pub(super) fn forget_unsigned(dir: &Path, more: &str, ca_pem: &str) -> Result<()
     for line in more.lines() {
         all.take(line, ca_pem.as_bytes());
     }
-    let (lines, path) = (
-        all.lines().map(|line| format!("{line}\n")),
-        dir.join(REVOKED),
-    );
-    match lines.collect::<String>() {
+    let path = dir.join(REVOKED);
+    match all.text() {
         none if none.is_empty() && !path.exists() => Ok(()),
         lines => write_over(&path, &lines).map(drop),
     }

@@ -90,6 +90,12 @@ impl Revocations {
         self.by_name.values().map(|(_, line)| line.as_str())
     }
 
+    /// All of them, as a file has them.
+    #[cfg(feature = "server")]
+    pub(super) fn text(&self) -> String {
+        self.lines().flat_map(|line| [line, "\n"]).collect()
+    }
+
     /// Appends what the file lacks: several nodes may share it.
     pub(crate) fn keep(&self) -> Result<(), PkiError> {
         let nowhere = || PkiError::new(Path::new(REVOKED), "has no directory here");

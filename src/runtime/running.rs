@@ -66,7 +66,7 @@ pub(crate) struct Running {
     pub(super) streams: OnceLock<Streams>,
     twins: Arc<Twins>,
     clock: Clock,
-    pub(crate) fabric: Option<Arc<Fabric>>,
+    pub(super) fabric: Option<Arc<Fabric>>,
     pub(super) commands: mpsc::Sender<Command>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     failed: watch::Receiver<Option<String>>,
@@ -283,6 +283,10 @@ impl Running {
 
     pub(crate) fn cluster_addr(&self) -> Option<SocketAddr> {
         self.fabric.as_ref().map(|fabric| fabric.address())
+    }
+
+    pub(crate) fn cluster_bound(&self) -> Option<SocketAddr> {
+        self.fabric.as_ref()?.bound()
     }
 
     pub(crate) async fn ask_member(

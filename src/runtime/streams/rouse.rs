@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_proto::base::flow::Flow;
@@ -74,11 +74,7 @@ impl Rouser {
         self.runtime.spawn(async move {
             sleep(turn).await;
             rouser.try_to_wake(ends).await;
-            let mut all = rouser
-                .under_way
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
-            all.remove(&ends);
+            locked(&rouser.under_way).remove(&ends);
         });
     }
 
