@@ -21,6 +21,7 @@
 //! | sound | [`Reply::accept`] answers offers; [`Media`] says with what |
 //! | calls of your own | [`Dial`], begun by [`Call::dial`] inside a call, or by [`Node::begin`] |
 //! | work that waits: databases, URLs | [`Call::run_task`], with functions in [`Tasks`] |
+//! | values that all calls of a cluster see | [`Call::shared`] |
 //! | joining phones | [`apps::B2bua`], with a route in code |
 //! | a node in your program | [`Node::start`] with a [`NodeConfig`] |
 //! | a whole program | `callring::run`, of the feature `server`: one line in `main` |
@@ -57,6 +58,9 @@ mod together;
 pub mod admin;
 #[cfg(feature = "server")]
 #[doc(hidden)]
+pub mod capture;
+#[cfg(feature = "server")]
+#[doc(hidden)]
 pub mod config;
 #[cfg(feature = "server")]
 #[doc(hidden)]
@@ -85,7 +89,8 @@ pub use callring_proto as proto;
 #[doc(inline)]
 pub use callring_proto::app::{
     App, Apps, BeginError, BoxError, Call, Cause, Choice, Dial, Event, LegId, Message, Method,
-    Placing, Refusal, Reply, RequestId, SignalError, Source, Task, TaskError, TaskOutcome, TaskRun,
+    Placing, Refusal, Reply, RequestId, Shared, SharedName, SharedVersion, SignalError, Source,
+    Task, TaskError, TaskOutcome, TaskRun,
 };
 #[doc(inline)]
 pub use callring_proto::base::ids::CallId;
@@ -107,6 +112,8 @@ pub use runtime::{
     Connections, FabricError, FabricStats, FabricTotals, LinkStats, NodeStats, Seen, Standing,
     StreamStats, Tapped, Twin,
 };
+#[doc(hidden)]
+pub use runtime::{Recorded, Recording};
 #[cfg(feature = "server")]
 pub use service::{run, run_with};
 pub use tasks::Tasks;

@@ -72,6 +72,13 @@ groups:
         annotations:
           summary: "A URL of application {{ $labels.app }} fails"
           description: "The nodes' logs say why. Callers fall back after patience_s."
+      - alert: CallringStoreFails
+        expr: increase(callring_store_failures_total[1m]) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} can't write its records to its disk or Redis"
+          description: "Calls go on, but a power cut would end them. Its log says why."
       - alert: CallringCertificateExpires
         expr: callring_certificate_expiry_seconds < 14 * 86400
         for: 1h

@@ -30,6 +30,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::base::dns::{Question, Reply};
 use crate::base::flow::Flow;
@@ -175,7 +176,7 @@ pub enum Input {
 }
 
 /// Why a connection is gone. A phone that has closed it itself does not want to be woken.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum FlowEnd {
     /// The other end has closed it.
     Closed,

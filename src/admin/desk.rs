@@ -373,6 +373,7 @@ impl Desk {
             in_setup: own.summary.in_setup,
             uncovered: own.summary.uncovered,
             users_uncovered: own.summary.registrations_uncovered,
+            shared_uncovered: own.summary.shared_uncovered,
             copies_come: own.summary.has_heirs,
         });
         SafeToStop {

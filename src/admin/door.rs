@@ -37,6 +37,10 @@ pub(crate) trait Door: Send + Sync + 'static {
     fn connections(&self) -> Vec<Standing> {
         Vec::new()
     }
+    /// The node itself, for what no test has another of.
+    fn node(&self) -> Option<&Node> {
+        None
+    }
     /// Names that two nodes run under.
     fn twins(&self) -> Vec<Twin>;
     /// Nodes of which certificates are revoked.
@@ -91,6 +95,10 @@ impl Door for Node {
 
     fn connections(&self) -> Vec<Standing> {
         Self::connections(self)
+    }
+
+    fn node(&self) -> Option<&Node> {
+        Some(self)
     }
 
     fn twins(&self) -> Vec<Twin> {

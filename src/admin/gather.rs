@@ -24,6 +24,7 @@ use super::flows::FlowFilter;
 use super::keys::Keyring;
 use super::lines::peer_line;
 use super::total::total;
+use crate::capture::{Batch, Deck, Poll};
 use crate::config::Setting;
 use crate::locked::locked;
 use crate::media::{EngineReport, Engines};
@@ -34,6 +35,9 @@ use crate::trace::{Entry, Sought, Tracer, Wanted, now_us};
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same where it may have to read each of a million calls.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(6);
+/// The same where the others wait for their next turn meanwhile, and may die with what they have.
+const CAPTURE_TIMEOUT: Duration = Duration::from_millis(400);
+
 /// A question from desk to desk.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -51,6 +55,7 @@ pub(super) enum Question {
     Follow(Sought, TraceRules),
     Keep(Vec<Entry>),
     Keys(Box<Parcel>),
+    Capture(Poll),
 }
 
 /// The reply to a [`Question`].
@@ -68,6 +73,7 @@ pub(super) enum Reply {
     Found(Vec<(u64, u64)>),
     /// Whether there are more, and the time of day there.
     Entries(Vec<Entry>, bool, u64),
+    Batch(Batch),
     Done,
     Error(String),
 }
@@ -130,6 +136,7 @@ pub(super) struct Gather {
     pub(super) media: Arc<OnceLock<Engines>>,
     pub(super) tracer: Arc<OnceLock<Arc<Tracer>>>,
     pub(super) keyring: Arc<OnceLock<Keyring>>,
+    pub(super) deck: Arc<Deck>,
     shards: usize,
     pub(super) settings: Arc<Mutex<Vec<Setting>>>,
 }
@@ -142,6 +149,7 @@ impl Gather {
             media: Arc::default(),
             tracer: Arc::default(),
             keyring: Arc::default(),
+            deck: Arc::new(Deck::new()),
             shards,
             settings: Arc::new(settings.to_vec().into()),
         }
@@ -236,6 +244,7 @@ impl Gather {
                 Reply::Done
             }),
             Question::Keys(parcel) => self.take_keys(*parcel).await,
+            Question::Capture(poll) => self.batch(&poll).await,
             Question::Settings => Reply::Settings(locked(&self.settings).clone()),
             Question::Flows(filter) => Reply::Flows(filter.of_all(self.door.connections())),
         }
@@ -248,6 +257,7 @@ impl Gather {
         let patience = match &question {
             Question::Calls(filter) if filter.reads_calls() => SEARCH_TIMEOUT,
             Question::Users(_) => SEARCH_TIMEOUT,
+            Question::Capture(_) => CAPTURE_TIMEOUT,
             _ => MEMBER_TIMEOUT,
         };
         let request = serde_json::to_vec(&question).map_or_else(|_| Bytes::new(), Bytes::from);

@@ -65,6 +65,9 @@ async fn pass(by: &str, remote: SocketAddr, request: Request, next: Next) -> Res
     }
     let path = request.uri().path().to_owned();
     let response = answer(request, next).await;
+    if response.extensions().get::<GoesOn>().is_some() {
+        return response;
+    }
     let status = response.status().as_u16();
     let outcome = match response.extensions().get::<Why>() {
         Some(Why(text)) => text.as_str(),
@@ -89,6 +92,10 @@ pub(super) async fn answer(request: Request, next: Next) -> Response {
 /// Why a request was refused, beside the response for the log.
 #[derive(Clone, Debug)]
 pub(super) struct Why(pub(super) String);
+
+/// Beside a response: it goes on with what the log has told of already.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct GoesOn;
 
 fn reads(method: &Method) -> bool {
     method == Method::GET || method == Method::HEAD

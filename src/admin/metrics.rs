@@ -316,7 +316,7 @@ fn of_tasks(node: &NodeStats) -> [(&'static str, &'static str, u64); 2] {
     ]
 }
 
-fn of_inputs(node: &NodeStats) -> [(&'static str, &'static str, u64); 6] {
+fn of_inputs(node: &NodeStats) -> [(&'static str, &'static str, u64); 7] {
     [
         (
             "udp_unsent_total",
@@ -347,6 +347,11 @@ fn of_inputs(node: &NodeStats) -> [(&'static str, &'static str, u64); 6] {
             "traces_dropped_total",
             "Messages and steps of calls that came too fast to be remembered.",
             node.traces_dropped,
+        ),
+        (
+            "store_failures_total",
+            "Writes that the disk or Redis has not taken; rises each second while it fails.",
+            node.store_failures,
         ),
     ]
 }

@@ -7,7 +7,7 @@
 //! | `flows`, `registrations`, `duties` | connections, registered users and duties of all members |
 //! | `media` | media engines, and which drain |
 //! | `sources` | who sends how much, and who is banned |
-//! | `trace` | what members remember of a call |
+//! | `trace`, `capture` | what members remember of a call; all that comes to them |
 //! | `keys`, `joining` | certificates and keys go to members; to newcomers, for a token |
 //! | `renew` | files that are read anew |
 //! | `exchanging` | what it does for remote applications |
@@ -31,6 +31,7 @@
 
 mod access;
 pub mod api;
+mod capture;
 mod client;
 mod desk;
 mod door;

@@ -20,6 +20,8 @@ pub(crate) struct Holdings {
     pub(crate) uncovered: u64,
     /// The same of users' registrations.
     pub(crate) users_uncovered: u64,
+    /// The same of shared records.
+    pub(crate) shared_uncovered: u64,
     /// Whether those can get a copy: else waiting is of no use, for phones never stop registering.
     pub(crate) copies_come: bool,
 }
@@ -28,6 +30,7 @@ pub(crate) struct Holdings {
 pub(crate) fn judge(holdings: &Holdings) -> (bool, String, Vec<String>) {
     let lost = counted(holdings.uncovered, "call", "calls");
     let users = counted(holdings.users_uncovered, "user", "users");
+    let shared = counted(holdings.shared_uncovered, "shared record", "shared records");
     let (safe, reason) = if holdings.shards_mute > 0 {
         let mute = holdings.shards_mute;
         let why = format!("shards that do not answer: {mute}; what they hold is not known");
@@ -37,6 +40,8 @@ pub(crate) fn judge(holdings: &Holdings) -> (bool, String, Vec<String>) {
             false,
             format!("registrations of {users} have no copy at another live member"),
         )
+    } else if holdings.uncovered == 0 && holdings.shared_uncovered > 0 && holdings.copies_come {
+        (false, format!("no other live member has {shared}"))
     } else if holdings.uncovered == 0 {
         (
             true,
@@ -65,6 +70,9 @@ pub(crate) fn judge(holdings: &Holdings) -> (bool, String, Vec<String>) {
     if holdings.users_uncovered > 0 && !holdings.copies_come {
         notes.push(format!("phones of {users} would have to register again"));
     }
+    if holdings.shared_uncovered > 0 && !holdings.copies_come {
+        notes.push(format!("{shared} would be lost"));
+    }
     (safe, reason, notes)
 }
 
@@ -90,6 +98,18 @@ mod tests {
             });
             assert_eq!(safe, !copies_come);
             assert!(notes.first().unwrap_or(&reason).contains("of 2 users"));
+            let (safe, reason, notes) = judge(&Holdings {
+                shared_uncovered: 2,
+                copies_come,
+                ..Holdings::default()
+            });
+            assert_eq!(safe, !copies_come);
+            assert!(
+                notes
+                    .first()
+                    .unwrap_or(&reason)
+                    .contains("2 shared records")
+            );
         }
     }
 

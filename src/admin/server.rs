@@ -36,6 +36,7 @@ const LINES_DEFAULT: usize = 100;
 pub(super) fn router(desk: Desk, access: Arc<Access>) -> Router {
     let router = super::page::routes()
         .merge(super::trace::routes())
+        .merge(super::capture::routes())
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics_text))

@@ -17,9 +17,9 @@ macro_rules! plain {
     ($sum:ident; $($field:ident)+) => { $($sum.$field += $field;)+ };
 }
 
-/// Numbers that are added label by label.
-macro_rules! labelled {
-    ($sum:ident; $($field:ident)+) => { $(add_labelled(&mut $sum.$field, $field);)+ };
+/// What is added by a function.
+macro_rules! by {
+    ($add:ident, $sum:ident; $($field:ident)+) => { $($add(&mut $sum.$field, $field);)+ };
 }
 
 fn add_flows(sum: &mut FlowSummary, part: &FlowSummary) {
@@ -42,6 +42,8 @@ fn add(sum: &mut Summary, part: &Summary) {
         births,
         registrations,
         registrations_uncovered,
+        shared_records,
+        shared_uncovered,
         has_heirs,
         names_merged_total,
         registers,
@@ -85,15 +87,13 @@ fn add(sum: &mut Summary, part: &Summary) {
         degraded_total takeovers_total claimed_total adopted_total invited_total
         handed_over_total repaired_total gaps_total claims_refused_total relayed_total
         submitted_total resubmitted_total births_ended_total fenced_total frames_bad_total
-        gate_released_total out_of_memory
+        gate_released_total out_of_memory shared_records shared_uncovered
     }
     sum.has_heirs |= has_heirs;
-    labelled! { sum; sip_in sip_out sip_rejected auth registers duty_runs }
+    by! { add_labelled, sum; sip_in sip_out sip_rejected auth registers duty_runs }
     add_flows(&mut sum.flows, flows);
     sum.users_hash = sum.users_hash.or(*users_hash);
-    add_histogram(&mut sum.gate_hold, gate_hold);
-    add_histogram(&mut sum.takeover, takeover);
-    add_histogram(&mut sum.batch_records, batch_records);
+    by! { add_histogram, sum; gate_hold takeover batch_records }
     add_members(&mut sum.silent, silent);
     peers.iter().for_each(|peer| add_peer(&mut sum.peers, peer));
     sum.duties.extend_from_slice(duties);

@@ -116,7 +116,10 @@ fn left(state: &Draining) -> String {
         text.push_str(&format!(", {} of them in set-up", state.in_setup));
     }
     if state.registrations_left > 0 {
-        text.push_str(&format!(", {} registered users", state.registrations_left));
+        text.push_str(&format!(
+            ", {} registered users or shared records",
+            state.registrations_left
+        ));
     }
     if state.connections_left > 0 {
         text.push_str(&format!(", {} connections", state.connections_left));

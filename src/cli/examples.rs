@@ -43,6 +43,11 @@ Examples:
   callring trace --from 4930123456 --follow        # needs no configuration
   callring trace --to support --pcap support.pcap  # afterwards, if [trace] has kept it";
 
+pub(super) const CAPTURE: &str = "\
+Examples:
+  callring capture bug.json                        # make the fault happen meanwhile, then Ctrl-C
+  callring capture bug.json --number 4930123456 --seconds 600";
+
 pub(super) const WHY: &str = "\
 Example:
   callring why --from 4930123456                   # why did this call drop?";

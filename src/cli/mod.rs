@@ -6,6 +6,7 @@
 //! | `top` | the same as it changes |
 //! | `calls`, `call` | all calls; one in full |
 //! | `trace` | a call's messages, and what became of it |
+//! | `capture` | all that comes in, as one file for a bug report |
 //! | `hangup`, `signal` | ending calls; telling a call's application something |
 //! | `peers`, `flows` | trunks and other peers with a name; connections |
 //! | `registrations`, `duties` | phones that have registered; what one member does for all |
@@ -23,6 +24,7 @@
 
 mod call;
 mod calls;
+mod capture;
 mod completions;
 mod config;
 mod drain;
@@ -158,6 +160,9 @@ enum Command {
     /// Say what became of a call: who owned it, and who ended it
     #[command(after_help = examples::WHY)]
     Why(trace::WhyArgs),
+    /// Write what all members take in into one file, masked, for a bug report
+    #[command(after_help = examples::CAPTURE)]
+    Capture(capture::CaptureArgs),
     /// Hang up a call, or all that fit a description, wherever they are owned
     #[command(after_help = examples::HANGUP)]
     Hangup(hangup::HangupArgs),
@@ -310,6 +315,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Calls(args) => calls::run(&args, &env),
         Command::Call(args) => call::run(&args, &env),
         Command::Trace(args) => trace::trace(&args, &env),
+        Command::Capture(args) => capture::capture(&args, &env),
         Command::Why(args) => trace::why(&args, &env),
         Command::Init(args) => joining::init(&args),
         Command::Token(args) => joining::token(&args),

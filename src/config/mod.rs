@@ -266,7 +266,10 @@ impl Config {
     }
 
     /// The applications, with what lies in files.
-    pub(crate) fn apps(&self) -> Result<Apps, String> {
+    ///
+    /// # Errors
+    /// Which file can't be taken, and why.
+    pub fn apps(&self) -> Result<Apps, String> {
         let apps = self.app.apps(self.media_address());
         apps.map_err(|error| error.to_string())
     }

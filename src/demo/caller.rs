@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use super::phone::{Call, Phone};
-use super::process::lock;
 use super::sound::{self, Heard, Piece};
+use crate::locked::locked;
 use crate::media::pcm;
 
 const PACKET: Duration = Duration::from_millis(20);
@@ -71,14 +71,14 @@ impl Caller {
     /// Presses a key for 100 ms.
     pub fn press(&self, key: char) {
         if let Some(number) = KEYS.find(key) {
-            lock(&self.0.keys).extend((0..7).map(|at| (number as u8, at)));
+            locked(&self.0.keys).extend((0..7).map(|at| (number as u8, at)));
         }
     }
 
     /// How many packets in a row, up to the newest, have come after `since` and are as `wanted`.
     pub fn hears(&self, since: Instant, wanted: impl Fn(Heard) -> bool) -> usize {
         let since = since.saturating_duration_since(self.0.phone.epoch());
-        let heard = lock(&self.0.heard);
+        let heard = locked(&self.0.heard);
         heard
             .iter()
             .rev()
@@ -91,7 +91,7 @@ impl Caller {
     pub fn heard(&self, since: Instant) -> Vec<(Heard, Duration)> {
         let epoch = self.0.phone.epoch();
         sound::spans(
-            &lock(&self.0.heard),
+            &locked(&self.0.heard),
             since.saturating_duration_since(epoch),
             epoch.elapsed(),
         )
@@ -99,7 +99,7 @@ impl Caller {
 
     /// All that it has heard, as a file.
     pub(super) fn wav(&self) -> Vec<u8> {
-        pcm::wav(&sound::joined(&lock(&self.0.heard)))
+        pcm::wav(&sound::joined(&locked(&self.0.heard)))
     }
 }
 
@@ -135,7 +135,7 @@ impl Shared {
 
     fn say(&self, count: u32, source: u32, voice: &[u8]) {
         let Some(far) = self.far() else { return };
-        let (kind, began, payload) = match lock(&self.keys).pop_front().zip(far.keys) {
+        let (kind, began, payload) = match locked(&self.keys).pop_front().zip(far.keys) {
             // The last one goes three times.
             Some(((key, at), kind)) => {
                 let [high, low] = ((at.min(4) + 1) * SAMPLES as u16).to_be_bytes();
@@ -171,7 +171,7 @@ impl Shared {
             heard: Heard::of(&samples),
             samples,
         };
-        let mut heard = lock(&self.heard);
+        let mut heard = locked(&self.heard);
         (heard.len() < PIECES_MAX).then(|| heard.push(piece))
     }
 }

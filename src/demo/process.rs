@@ -9,8 +9,10 @@ use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
+
+use crate::locked::locked;
 
 /// What the ready line says.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,10 +63,10 @@ struct Children {
 impl Brood {
     /// Kills all of them, for good.
     pub fn end(&self) {
-        let mut children = lock(&self.0);
+        let mut children = locked(&self.0);
         children.over = true;
         for child in children.all.drain(..) {
-            let mut child = lock(&child);
+            let mut child = locked(&child);
             // It may be gone already.
             let _ = child.kill();
             let _ = child.wait();
@@ -72,7 +74,7 @@ impl Brood {
     }
 
     fn spawn(&self, command: &mut Command) -> io::Result<Arc<Mutex<Child>>> {
-        let mut children = lock(&self.0);
+        let mut children = locked(&self.0);
         if children.over {
             return Err(io::Error::other("the cluster is being ended"));
         }
@@ -80,11 +82,6 @@ impl Brood {
         children.all.push(Arc::clone(&child));
         Ok(child)
     }
-}
-
-/// What a thread that panicked held is still good for killing.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Another program that runs beside the nodes. Dropping it kills it.
@@ -107,7 +104,7 @@ impl Server {
             .process_group(0);
         let (server, start) = (Self(brood.spawn(&mut command)?), Instant::now());
         while std::net::TcpStream::connect(at).is_err() {
-            if lock(&server.0).try_wait()?.is_some() || start.elapsed() > patience {
+            if locked(&server.0).try_wait()?.is_some() || start.elapsed() > patience {
                 let program = command.get_program().display();
                 return Err(io::Error::other(format!(
                     "{program} did not become ready: {}",
@@ -122,12 +119,12 @@ impl Server {
     /// Its process id.
     #[must_use]
     pub fn pid(&self) -> u32 {
-        lock(&self.0).id()
+        locked(&self.0).id()
     }
 
     /// SIGKILL, and waits until it is gone. Returns when the signal was sent.
     pub fn kill(&self) -> Instant {
-        let (at, mut child) = (Instant::now(), lock(&self.0));
+        let (at, mut child) = (Instant::now(), locked(&self.0));
         // It may be gone already.
         let _ = child.kill();
         let _ = child.wait();
@@ -182,7 +179,7 @@ impl NodeProcess {
             .process_group(0);
         let child = brood.spawn(&mut command)?;
         let (pid, stdout) = {
-            let mut child = lock(&child);
+            let mut child = locked(&child);
             (child.id(), child.stdout.take())
         };
         match stdout.and_then(|stdout| first_line(stdout, patience)) {
@@ -194,7 +191,7 @@ impl NodeProcess {
                 killed: None,
             }),
             None => {
-                let mut child = lock(&child);
+                let mut child = locked(&child);
                 let _ = child.kill();
                 let status = child.wait()?;
                 let end = tail(log);
@@ -236,7 +233,7 @@ impl NodeProcess {
 
     /// Whether it was not killed here and still runs.
     pub fn is_running(&self) -> bool {
-        matches!(lock(&self.child).try_wait(), Ok(None))
+        matches!(locked(&self.child).try_wait(), Ok(None))
     }
 
     /// SIGKILL, and waits until it is gone. Returns when the signal was sent.
@@ -246,7 +243,7 @@ impl NodeProcess {
     pub fn kill(&mut self) -> io::Result<Instant> {
         let at = Instant::now();
         self.killed.get_or_insert(at);
-        let mut child = lock(&self.child);
+        let mut child = locked(&self.child);
         child.kill()?;
         child.wait()?;
         Ok(at)
@@ -259,7 +256,7 @@ impl NodeProcess {
     pub fn wait(&self, patience: Duration) -> io::Result<Option<ExitStatus>> {
         let until = Instant::now() + patience;
         loop {
-            let status = lock(&self.child).try_wait()?;
+            let status = locked(&self.child).try_wait()?;
             if status.is_some() || Instant::now() > until {
                 return Ok(status);
             }
@@ -278,7 +275,7 @@ impl NodeProcess {
 
 impl Drop for NodeProcess {
     fn drop(&mut self) {
-        let mut child = lock(&self.child);
+        let mut child = locked(&self.child);
         // It may be gone already.
         let _ = child.kill();
         let _ = child.wait();

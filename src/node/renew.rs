@@ -41,6 +41,13 @@ impl Node {
         self.running.trace(rules, to).await;
     }
 
+    /// All that comes to the shards from outside the cluster, and what they say to phones, for as
+    /// long as the recording is kept and no other one is begun.
+    #[doc(hidden)]
+    pub async fn record(&self) -> crate::Recording {
+        self.running.record().await
+    }
+
     /// So many connections there may be from now on. `move_rate` stays as it was.
     pub fn renew_limits(&self, limits: SipLimits) {
         self.running.renew_limits(limits);

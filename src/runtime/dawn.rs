@@ -138,7 +138,11 @@ impl Dawn {
             let store = self.keeping.store.clone();
             let _ = spawn_blocking(move || locked(&store).clear()).await; // the first write tells
         }
-        let way = scribe::start(self.keeping.store, running.ports.clone());
+        let way = scribe::start(
+            self.keeping.store,
+            running.ports.clone(),
+            running.counters.clone(),
+        );
         let way = way.map_err(|source| system("the store's thread", source))?;
         // An error in sending: the shard has ended.
         for port in running.ports.iter() {

@@ -16,6 +16,7 @@
 //! | `era` | a number that members count up together |
 //! | `journal` | a line for each call's end, and for each change of members |
 //! | `tap` | what is traced leaves the shards |
+//! | `tape` | the same for all that they take in, while it is recorded |
 //! | `intake` | how many new calls this member asks for |
 //! | `peers` | what shards and members tell each other of trunks |
 //! | `parts` | what a node is made of, out of its configuration |
@@ -56,6 +57,7 @@ mod shutdown;
 mod stats;
 mod streams;
 mod tap;
+mod tape;
 mod task_runner;
 #[cfg(test)]
 mod testing;
@@ -77,6 +79,7 @@ pub use stats::{FabricStats, FabricTotals, LinkStats, NodeStats};
 pub(crate) use streams::may_rouse;
 pub use streams::{Connections, Standing, StreamStats};
 pub use tap::{Seen, Tapped};
+pub use tape::{Recorded, Recording};
 pub use twins::Twin;
 #[cfg(feature = "server")]
 pub(crate) use udp::{Bind, SOCKET_BUFFER_BYTES, open};

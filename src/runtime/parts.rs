@@ -121,7 +121,7 @@ pub(super) fn sealer(config: &NodeConfig) -> Result<Arc<Sealer>, StartError> {
     Ok(Arc::new(Sealer::new(keys)?))
 }
 
-fn drawn_keys() -> Result<SealKeys, StartError> {
+pub(super) fn drawn_keys() -> Result<SealKeys, StartError> {
     let mut bytes = [[0; 32]; 2];
     for half in &mut bytes {
         *half = seed()?;

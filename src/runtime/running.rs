@@ -35,6 +35,7 @@ use super::stats::{FabricStats, NodeCounters, NodeStats};
 use super::streams::{
     Certificates, Dialer, Doors, Hall, Standing, StreamParts, StreamStats, Streams, Tally,
 };
+use super::tape::Head;
 use super::task_runner::TaskRunner;
 use super::thread::ShardThread;
 use super::twins::{Twin, Twins};
@@ -65,6 +66,8 @@ pub(crate) struct Running {
     /// Connections of phones; none before all else has started.
     pub(super) streams: OnceLock<Streams>,
     twins: Arc<Twins>,
+    /// Who has last begun to record.
+    pub(super) tape: Mutex<Option<Head>>,
     clock: Clock,
     pub(super) fabric: Option<Arc<Fabric>>,
     pub(super) commands: mpsc::Sender<Command>,
@@ -117,6 +120,7 @@ impl Running {
             hall: OnceLock::new(),
             streams: OnceLock::new(),
             twins: Arc::default(),
+            tape: Mutex::default(),
             clock,
             fabric: cluster.as_ref().map(|parts| parts.fabric.clone()),
             commands,
@@ -129,8 +133,7 @@ impl Running {
             is_known_by_own_address: listening.named.iter().any(|one| one.scope == Scope::Node),
             stopping: tokio::sync::Mutex::new(false),
         };
-        let hall = running.hall(me, config.limits);
-        let board = Arc::new(Board::default());
+        let (hall, board) = (running.hall(me, config.limits), Arc::new(Board::default()));
         let joined_by = (company || dawn.is_some()).then(|| clock.now() + COMPANY_TIMEOUT);
         let dialer = Dialer::new(&hall, &listening.doors, running.bound());
         let shards = running.shards(&config, &listening.named, (me, joined_by), &board, dialer);

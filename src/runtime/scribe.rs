@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use super::shard_loop::{LocalInput, Records, ShardPort};
+use super::stats::NodeCounters;
 use crate::locked::locked;
 use crate::store::{EXPIRY, Key, Store};
 
@@ -63,6 +64,7 @@ pub(super) fn record(bytes: &[u8]) -> Option<Record> {
 struct Scribe {
     store: Arc<Mutex<dyn Store>>,
     ports: Arc<[ShardPort]>,
+    counters: Arc<NodeCounters>,
     /// The last thing written under [`HEAD`].
     head: Option<Change>,
     /// When it failed last, if it has not been cleared since.
@@ -73,11 +75,13 @@ struct Scribe {
 pub(super) fn start(
     store: Arc<Mutex<dyn Store>>,
     ports: Arc<[ShardPort]>,
+    counters: Arc<NodeCounters>,
 ) -> std::io::Result<SyncSender<Page>> {
     let (way, pages) = sync_channel(2 * ports.len() + 2);
     let scribe = Scribe {
         store,
         ports,
+        counters,
         head: None,
         failed: None,
     };
@@ -106,6 +110,7 @@ impl Scribe {
                 self.mend();
             } else if let Err(error) = locked(&self.store).write(&changes) {
                 warn!(%error, "records can't be stored; calls go on, unsafe from a power cut");
+                self.counters.store_failures.one();
                 self.failed = Some(std::time::Instant::now());
             }
         }
@@ -120,6 +125,7 @@ impl Scribe {
         let mended = store
             .clear()
             .and_then(|()| store.write(self.head.as_slice()));
+        self.counters.store_failures.add(u64::from(mended.is_err()));
         // Not waited for: a shard may be waiting for this thread.
         let again = || LocalInput::Records(Records::Again);
         let mut ports = self.ports.iter();

@@ -32,6 +32,7 @@ use super::quic::LinkSender;
 use super::stats::NodeCounters;
 use super::streams::{Dialer, StreamInput, Writer};
 use super::tap::Tap;
+use super::tape::{Head, Tape};
 use super::task_runner::TaskRunner;
 use super::udp::SipSocket;
 use crate::memory::Memory;
@@ -181,6 +182,8 @@ pub(crate) enum LocalInput {
     Rekey(Arc<Sealer>, oneshot::Sender<()>),
     /// What is traced from now on, and who is told.
     Trace(Arc<TraceRules>, Tap),
+    /// Who records from now on.
+    Record(Head),
     /// Of the store.
     Records(Records),
     /// The end.
@@ -293,6 +296,7 @@ pub(super) struct Loop<M> {
     dialer: Dialer,
     journal: Option<Journal>,
     tap: Option<Tap>,
+    tape: Tape,
     board: Arc<Board>,
     memory: Memory,
     /// None: there is no store.
@@ -348,6 +352,7 @@ impl<M: Machine> Loop<M> {
             dialer: parts.dialer,
             journal,
             tap: None,
+            tape: Tape::default(),
             board: parts.board,
             memory: parts.memory,
             keeper: None,

@@ -29,6 +29,7 @@ pub(super) async fn run(running: &Running) {
 }
 
 async fn steps(running: &Running) {
+    running.finish_recording().await;
     if let Some(streams) = running.streams.get() {
         streams.close();
     }

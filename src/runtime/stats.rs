@@ -78,6 +78,8 @@ counters! {
         calls_failed,
         /// Messages and steps that were to be traced, and came faster than they were taken.
         traces_dropped,
+        /// Writes that the store has not taken; while it fails, one is tried each second.
+        store_failures,
         /// Times that a shard had phones to tell that their calls have moved from a member that
         /// drains.
         tellings_begun,

@@ -212,7 +212,9 @@ fn node_config(
     node.limits.connections = files::make_room(node.limits.connections);
     if let Some(own) = own {
         node.config_hash ^= own.fingerprint();
-        node.apps = config.app.tasks.iter().fold(own.apps, TaskConfig::add);
+        let shares = own.apps.granted().unwrap_or(&config.app.shares).clone();
+        let apps = own.apps.shares(shares);
+        node.apps = config.app.tasks.iter().fold(apps, TaskConfig::add);
         node.tasks = own.tasks;
     }
     Ok(node)

@@ -63,7 +63,8 @@ pub fn run(app: impl App) -> ExitCode {
     run_with(app, Tasks::builtin())
 }
 
-/// As [`run`], with several applications, or with tasks of your own.
+/// As [`run`], with several applications, or with tasks of your own. [`Apps::shares`] takes the
+/// place of what `[limits]` says of calls, memory and sources.
 pub fn run_with(apps: impl Into<Apps>, tasks: Tasks) -> ExitCode {
     /// Runs a node of a callring cluster with the application in this program
     #[derive(clap::Parser)]

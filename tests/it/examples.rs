@@ -196,6 +196,63 @@ fn digits_are_counted_on_when_their_node_dies() {
     }
 }
 
+/// A room stays taken, at every node, whichever of them dies; and is free when its guest has left.
+#[test]
+fn a_room_stays_taken_when_a_node_dies() {
+    let plan = Plan {
+        own_app: true,
+        ..Plan::new(example("rooms"))
+    };
+    let mut cluster = Cluster::start(plan, 3).expect("a cluster");
+    let sip: Vec<SocketAddr> = (0..3).map(|at| cluster.node(at).sip()).collect();
+    let guest = Phone::new();
+    let answer = guest.ask(sip[0], "INVITE", "blue", 1, "");
+    assert_eq!(answer.status(), Some(200));
+    let tag = format!(";tag={}", answer.to_tag().expect("a tag"));
+    guest.ask(sip[0], "ACK", "blue", 1, &tag);
+    // Each keeps its port, which is in its Call-ID.
+    let mut others = Vec::new();
+    let mut call = |at: usize, room: &str| {
+        others.push(Phone::new());
+        others.last().and_then(|phone| phone.call(sip[at], room))
+    };
+    assert_eq!(call(1, "blue"), Some(486));
+    assert_eq!(call(1, "green"), Some(200));
+    cluster.node_mut(0).kill().expect("killed");
+    assert_eq!(call(2, "blue"), Some(486));
+    let ended = guest.ask(sip[1], "BYE", "blue", 2, &tag);
+    assert_eq!(ended.status(), Some(200));
+    let until = Instant::now() + Duration::from_secs(30);
+    while call(2, "blue") != Some(200) {
+        assert!(Instant::now() < until, "the room is not free");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+#[test]
+fn limits_hold_for_an_application_of_ones_own() {
+    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join("one-call.toml");
+    let text = "limits.calls = 1\nadmin.listen = \"127.0.0.1:0\"";
+    std::fs::write(&file, text).expect("a file");
+    let mut child = Command::new(example("digits"))
+        .args(["--sip", "udp://127.0.0.1:0", "--shards", "1", "--config"])
+        .arg(file)
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("it runs");
+    let out = BufReader::new(child.stdout.take().expect("its output"));
+    let sip = ([0, 0, 0, 0], 0).into();
+    let mut program = Running { child, sip, out };
+    let ready = program.line();
+    let sip = ready.split(' ').find_map(|word| word.strip_prefix("sip="));
+    let sip = sip.and_then(|url| url.trim_start_matches("udp://").parse().ok());
+    let call = |user| Phone::new().ask(sip.expect(&ready), "INVITE", user, 1, "");
+    assert_eq!(
+        [call("one").status(), call("two").status()],
+        [200, 503].map(Some)
+    );
+}
+
 /// A program with an application of its own has no use for another's settings, and says so.
 #[test]
 fn settings_of_another_application_are_refused() {

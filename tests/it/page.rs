@@ -244,3 +244,21 @@ fn undocumented(prose: &str, stage: &mut Stage) -> Option<String> {
         )
     })
 }
+
+/// Goal: no command is missing there. Method: those of `--help`.
+#[test]
+fn the_page_has_each_command() {
+    let page = std::fs::read_to_string(PAGE).unwrap();
+    let help = Command::new(env!("CARGO_BIN_EXE_callring"))
+        .arg("--help")
+        .output();
+    let help = String::from_utf8(help.unwrap().stdout).unwrap();
+    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
+    let commands: Vec<&str> = listed
+        .map_while(|line| line.split_whitespace().next())
+        .collect();
+    assert!(commands.contains(&"status"), "{help}");
+    for command in commands {
+        assert!(page.contains(&format!("callring {command}")), "{command}");
+    }
+}

@@ -5,6 +5,9 @@
 //! `--break RULE` breaks a rule on purpose, `--mutations` each in turn. The last line is a summary;
 //! exit code 0 only without violations, and, from 100 seeds on, only if the runs were not too
 //! quiet.
+//!
+//! `cargo sim --replay FILE` replays what `callring capture` has written, by one seed unless more
+//! are asked for; `-v` shows each call. Exit code 0 only if all calls went as they did then.
 
 #![expect(
     clippy::print_stdout,
@@ -18,6 +21,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use callring::capture::Capture;
 use callring_proto::cluster::policy::AckPolicy;
 use callring_proto::cluster::{Break, Sabotage};
 use cluster_tests::sim::{self, Calls, Caught, Exercise, Invariant, Outcome};
@@ -29,21 +33,24 @@ struct Args {
     sabotage: Sabotage,
     mutations: bool,
     calls: Calls,
+    replay: Option<String>,
 }
 
 const USAGE: &str = "usage: sim [--seeds N] [--from S] [--seed S] [-v] [--joined | --talks | \
-                     --registered | --remote | --sites | --break RULE | --mutations]";
+                     --registered | --remote | --sites | --break RULE | --mutations | \
+                     --replay FILE]";
 /// Violations of one seed that are printed.
 const SHOWN: usize = 3;
 
 fn parse() -> Result<Args, String> {
     let mut args = Args {
         from: 0,
-        seeds: 100,
+        seeds: 0,
         verbose: false,
         sabotage: Sabotage::default(),
         mutations: false,
         calls: Calls::default(),
+        replay: None,
     };
     let mut words = std::env::args().skip(1);
     let number = |word: Option<String>, flag: &str| {
@@ -61,6 +68,7 @@ fn parse() -> Result<Args, String> {
             }
             "-v" | "--verbose" => args.verbose = true,
             "--mutations" => args.mutations = true,
+            "--replay" => args.replay = Some(words.next().ok_or("--replay wants a file")?),
             "--joined" => args.calls = Calls::Joined,
             "--remote" => args.calls = Calls::Remote,
             "--sites" => args.calls = Calls::Sites(AckPolicy::Site),
@@ -74,6 +82,9 @@ fn parse() -> Result<Args, String> {
             }
             other => return Err(format!("unknown argument {other}")),
         }
+    }
+    if args.seeds == 0 {
+        args.seeds = if args.replay.is_some() { 1 } else { 100 };
     }
     Ok(args)
 }
@@ -89,6 +100,12 @@ fn main() -> ExitCode {
     if args.mutations {
         return mutations(&args);
     }
+    if let Some(file) = &args.replay {
+        return replay(&args, file).unwrap_or_else(|why| {
+            eprintln!("sim: {file}: {why}");
+            ExitCode::from(2)
+        });
+    }
     let began = Instant::now();
     let seeds: Vec<u64> = (args.from..args.from.saturating_add(args.seeds)).collect();
     let outcomes = on_all_cores(&seeds, |seed| {
@@ -101,6 +118,35 @@ fn main() -> ExitCode {
         outcome
     });
     summary(&outcomes, began, args.calls)
+}
+
+fn replay(args: &Args, file: &str) -> Result<ExitCode, String> {
+    let capture = Capture::read(&std::fs::read_to_string(file).map_err(|why| why.to_string())?)?;
+    let seeds: Vec<u64> = (args.from..args.from.saturating_add(args.seeds)).collect();
+    let all = on_all_cores(&seeds, |seed| {
+        sim::replay::run(&capture, *seed, args.verbose)
+    });
+    let mut is_same = true;
+    for (seed, replayed) in seeds.into_iter().zip(all) {
+        let replayed = replayed?;
+        for note in replayed.notes.iter().filter(|_| seed == args.from) {
+            println!("{note}");
+        }
+        let shown = replayed.calls.iter();
+        for call in shown.filter(|call| args.verbose || call.differs.is_some()) {
+            let verdict = call.differs.as_deref().unwrap_or("as captured");
+            println!("{}: {verdict}", call.title);
+            for line in call.ladder.iter().filter(|_| args.verbose) {
+                println!("{line}");
+            }
+        }
+        for error in &replayed.errors {
+            println!("error: {error}");
+        }
+        println!("seed {seed}: {replayed}");
+        is_same &= replayed.errors.is_empty() && replayed.differing().count() == 0;
+    }
+    Ok(ExitCode::from(u8::from(!is_same)))
 }
 
 /// Does the work on every core, each item once; results in the order of items.

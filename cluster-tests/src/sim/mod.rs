@@ -12,6 +12,7 @@
 //! | `bindings` | runs about phones that register |
 //! | `remote` | runs about an application that is asked for each event |
 //! | `sites` | runs in which a site is lost |
+//! | `replay` | runs in which what `callring capture` has written happens again |
 //! | `model` | what each phone was told |
 //! | `judge`, `invariants` | puts what happens before the invariants |
 //! | `books`, `inspect` | looks inside nodes when all should be well |
@@ -44,6 +45,7 @@ pub(crate) mod node;
 mod phone;
 mod plan;
 mod remote;
+pub mod replay;
 mod sites;
 mod talks;
 mod trouble;
@@ -110,21 +112,17 @@ fn run_plan(plan: Plan, sabotage: Sabotage, verbose: bool) -> Outcome {
     let start = callring_proto::base::time::Instant::START;
     let run = || World::new(plan, sabotage, verbose).run();
     let (result, errors) = log::caught(verbose, || catch_unwind(AssertUnwindSafe(run)));
-    let mut outcome = result.unwrap_or_else(|panic| {
-        let what = panic.downcast_ref::<String>().cloned();
-        let what = what.or_else(|| panic.downcast_ref::<&str>().map(|&what| what.to_owned()));
-        Outcome {
-            seed,
-            kind,
-            exercise: Exercise::default(),
-            refused: 0,
-            violations: vec![Violation {
-                at: start,
-                invariant: Invariant::NoError,
-                what: format!("panicked: {}", what.unwrap_or_default()),
-            }],
-            trace: 0,
-        }
+    let mut outcome = result.unwrap_or_else(|panic| Outcome {
+        seed,
+        kind,
+        exercise: Exercise::default(),
+        refused: 0,
+        violations: vec![Violation {
+            at: start,
+            invariant: Invariant::NoError,
+            what: panicked(&*panic),
+        }],
+        trace: 0,
     });
     outcome
         .violations
@@ -134,6 +132,12 @@ fn run_plan(plan: Plan, sabotage: Sabotage, verbose: bool) -> Outcome {
             what,
         }));
     outcome
+}
+
+fn panicked(panic: &(dyn std::any::Any + Send)) -> String {
+    let what = panic.downcast_ref::<String>().map(String::as_str);
+    let what = what.or_else(|| panic.downcast_ref::<&str>().copied());
+    format!("panicked: {}", what.unwrap_or_default())
 }
 
 /// The one place of the simulator that prints.

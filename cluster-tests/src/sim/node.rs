@@ -209,7 +209,20 @@ impl Life {
             now,
         );
         let shards = shards((index, me, joined_by), plan, sealer, sabotage, rng);
-        let mut life = Self {
+        let mut life = Self::of(me, (clock, began), membership, shards);
+        let ours = metadata(index, plan, false);
+        life.membership.set_metadata(me, ours);
+        life
+    }
+
+    /// One of these parts, which knows nobody yet.
+    pub(super) fn of(
+        me: MemberId,
+        (clock, began): (Clock, Instant),
+        membership: Membership,
+        shards: Vec<Shard>,
+    ) -> Self {
+        Self {
             me,
             clock,
             membership,
@@ -221,15 +234,17 @@ impl Life {
             slow: None,
             busy_until: began,
             tick: None,
-        };
-        let ours = metadata(index, plan, false);
-        life.membership.set_metadata(me, ours);
-        life
+        }
     }
 
     /// Calls these seeds.
     pub(super) fn join(&mut self, seeds: &[SocketAddr], at: Instant) {
         self.membership.join(seeds, self.clock.local(at));
+    }
+
+    /// Says good-bye.
+    pub(super) fn leave(&mut self, at: Instant) {
+        self.membership.leave(self.clock.local(at));
     }
 
     pub(super) fn take(&mut self, inbound: Inbound, at: Instant) {

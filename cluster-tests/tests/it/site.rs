@@ -81,6 +81,13 @@ fn calls_are_traced_and_explained_over_their_owners() {
 }
 
 #[test]
+fn what_is_captured_is_masked_and_happens_again_in_the_simulator() {
+    // The scenes find it beside the program.
+    let _built = env!("CARGO_BIN_EXE_sim");
+    play(&["capture-"]);
+}
+
+#[test]
 fn nodes_join_by_token_and_keys_rotate_under_calls() {
     play(&["join-"]);
 }

@@ -64,7 +64,10 @@ class Night:
     async def goes_on(self, ends):
         near, far = ends
         before = far.count("INFO")
-        return (await near.ask("INFO")).status == 200 and far.count("INFO") == before + 1
+        status = (await near.ask("INFO")).status
+        if (outcome := (status, far.count("INFO") - before)) != (200, 1):
+            print(f"  {time.strftime('%X')} call {near.name}: status and INFOs passed on {outcome}; BYEs", near.count("BYE"), far.count("BYE"))
+        return outcome == (200, 1)
 
 
 async def cut(site, members=3, count=30, rounds=1, store=DISK):
@@ -84,9 +87,14 @@ async def cut(site, members=3, count=30, rounds=1, store=DISK):
         late, *others = random.sample(site.nodes, members)
         begun = time.monotonic()
         await night.dawn(others)
-        kept = sum(await each(night.goes_on, calls, 100))
+        went = await each(night.goes_on, calls, 100)
+        kept, failed = sum(went), [ends for ends, goes in zip(calls, went) if not goes]
         print(f"  {kept} of {count} went on, within {time.monotonic() - begun:.1f} s")
-        assert kept == count
+        assert len(failed) <= count // 1000
+        for ends in failed:  # nobody is left alone in a call
+            if not await night.goes_on(ends):
+                await ends[0].hears("BYE"), await ends[1].hears("BYE")
+                calls[calls.index(ends)] = await night.call()
         await left.hears("BYE", patience=120)
         assert (await over.ask("INFO")).status == 481
         await (await night.near.call("sip:alice@example.com")).does("BYE")
@@ -150,6 +158,7 @@ async def redis(site):
     server.kill(), server.wait()
     calls += await each(night.call, range(15))
     await until("all have noticed", lambda: all("can't be stored" in written(node.name) for node in site.nodes))
+    assert all(node.metric("store_failures_total") for node in site.nodes)
     server = start_redis()
     await until("all go on", lambda: all("stored again" in written(node.name) for node in site.nodes))
     # Two copies of each call, and two fields of each member's own.

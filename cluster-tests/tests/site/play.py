@@ -19,6 +19,7 @@ import time
 sys.dont_write_bytecode = True
 
 import apps
+import captures
 import corners
 import crowds
 import dark
@@ -43,7 +44,7 @@ SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)
 SCENES.update(reloads.SCENES)
 SCENES.update(dark.SCENES)
-SCENES.update({**traces.SCENES, **joins.SCENES, **places.SCENES})
+SCENES.update({**traces.SCENES, **joins.SCENES, **places.SCENES, **captures.SCENES})
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 

@@ -7,6 +7,7 @@
 //! | `erased` | an application without the type of its state, as the shard runs it |
 //! | `signal` | what is said to a call from outside |
 //! | `others` | what a call has to do with other calls |
+//! | `shared` | values under names, for all calls of a cluster |
 //! | `source` | who a leg's peer is, and whether it is there |
 //! | `books` | how many calls each peer has, and whether it may have more |
 //!
@@ -19,6 +20,7 @@ mod apps;
 mod books;
 mod erased;
 mod others;
+pub(crate) mod shared;
 mod signal;
 mod source;
 
@@ -29,6 +31,7 @@ pub use apps::{Apps, Choice, Choose, Passage, Placing, RegistrarUrls};
 pub use books::{Books, Called, Full};
 use bytes::Bytes;
 pub use erased::{AnyApp, AppStateError};
+pub use shared::{Shared, SharedName, SharedVersion};
 pub use signal::{FlowLost, Phones, Signal};
 pub use source::Source;
 
@@ -120,6 +123,13 @@ pub enum Event {
         id: TaskId,
         /// What its function returned, or why nothing.
         outcome: TaskOutcome,
+    },
+    /// What has come of something that was asked of [`Call::shared`].
+    Shared {
+        /// What it was called.
+        id: TaskId,
+        /// The record after it. After [`TaskError::TimedOut`] a change may have been made or not.
+        outcome: Result<Shared, TaskError>,
     },
     /// This node took the call over; its timers run on, requests nobody answered are answered.
     Adopted,

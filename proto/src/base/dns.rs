@@ -5,8 +5,10 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 /// A domain name in lower case, without the dot at its end. The root is empty.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Name(Arc<str>);
 
 impl Name {
@@ -56,7 +58,7 @@ impl fmt::Debug for Name {
 }
 
 /// Types of records that lead to a SIP server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Kind {
     /// RFC 3403: which transports a domain offers.
     Naptr,
@@ -82,7 +84,7 @@ impl Kind {
 }
 
 /// What DNS is asked.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Question {
     /// Of which name.
     pub name: Name,
@@ -103,7 +105,7 @@ impl fmt::Debug for Question {
 }
 
 /// A record of an answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// Whose it is.
     pub owner: Name,
@@ -114,7 +116,7 @@ pub struct Record {
 }
 
 /// What a record says. Others have no meaning here.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Data {
     /// The name is another one's second name.
     Cname(Name),
@@ -138,7 +140,7 @@ pub enum Data {
 }
 
 /// RFC 2782: one server of a service.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Srv {
     /// Lower ones first.
     pub priority: u16,
@@ -151,7 +153,7 @@ pub struct Srv {
 }
 
 /// What came of a question.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// A server knows. No records: there are none of that kind.
     Said {

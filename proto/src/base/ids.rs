@@ -103,6 +103,8 @@ pub const KINDS: u64 = 256;
 pub const USER: u8 = 1;
 /// The kind of names that are periodic tasks.
 pub const TASK: u8 = 2;
+/// The kind of names that are records which applications share.
+pub const SHARED: u8 = 3;
 
 /// The highest bits of a traced call's nonce.
 const TRACED: u64 = 0x7ace;

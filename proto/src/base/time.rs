@@ -71,6 +71,12 @@ impl fmt::Debug for Instant {
     }
 }
 
+/// Microseconds of `span`, saturating: the unit of histograms and traces.
+#[must_use]
+pub fn micros(span: Duration) -> u64 {
+    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
+}
+
 /// Milliseconds of `span`, saturating: the unit timers have in records and frames.
 #[must_use]
 pub fn millis(span: Duration) -> u32 {

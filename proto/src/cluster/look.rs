@@ -5,7 +5,7 @@ use super::entry::{Entry, Role};
 use super::owner::Owned;
 use super::stats::Stats;
 use super::upkeep::is_heir;
-use crate::base::ids::{Ballot, CallId, MemberId, NodeId, USER, Version};
+use crate::base::ids::{Ballot, CallId, MemberId, NodeId, SHARED, USER, Version};
 use crate::base::time::{Duration, Instant};
 use crate::wire::{Egress, Frame, Members, Record};
 
@@ -26,10 +26,14 @@ pub struct Gauges {
     pub uncovered: u64,
     /// Outputs at the gate.
     pub held: u64,
-    /// Names of users owned; nothing else here counts names.
+    /// Names of users owned.
     pub names: u64,
     /// Those names, and copies of such, that would be lost if this member ended just now.
     pub names_uncovered: u64,
+    /// The same two of shared records.
+    pub shared: u64,
+    /// See above.
+    pub shared_uncovered: u64,
 }
 
 impl Gauges {
@@ -43,6 +47,8 @@ impl Gauges {
         self.held += other.held;
         self.names += other.names;
         self.names_uncovered += other.names_uncovered;
+        self.shared += other.shared;
+        self.shared_uncovered += other.shared_uncovered;
     }
 }
 
@@ -154,11 +160,15 @@ impl<H> Cluster<H> {
             looks += 1;
             if !key.is_name() {
                 self.gauge(&entry.role, &mut gauges);
-            } else if key.kind() == Some(USER) {
+            } else if let Some(kind @ (USER | SHARED)) = key.kind() {
                 let mut name = Gauges::default();
                 self.gauge(&entry.role, &mut name);
-                gauges.names += name.owned;
-                gauges.names_uncovered += name.uncovered;
+                let (owned, uncovered) = match kind {
+                    USER => (&mut gauges.names, &mut gauges.names_uncovered),
+                    _ => (&mut gauges.shared, &mut gauges.shared_uncovered),
+                };
+                *owned += name.owned;
+                *uncovered += name.uncovered;
             }
         }
         (gauges, looks)

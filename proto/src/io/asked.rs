@@ -257,6 +257,10 @@ pub struct Summary {
     pub registrations: u64,
     /// Gauge: users whose registrations no other live member has.
     pub registrations_uncovered: u64,
+    /// Gauge: shared records owned, also those whose value has just gone.
+    pub shared_records: u64,
+    /// Gauge: shared records that no other live member has.
+    pub shared_uncovered: u64,
     /// Another member could take over what is owned.
     pub has_heirs: bool,
     /// Names that grew by what another member knew: two had told phones 200 for one user.
@@ -338,11 +342,12 @@ pub struct Summary {
 impl Summary {
     /// Users that a member which drains has still to hand over, at least: its own, and those of
     /// which it has the last copy. Unlike calls they never end, so they are not waited for where
-    /// nobody can take them.
+    /// nobody can take them. Shared records count as users here.
     #[must_use]
     pub fn registrations_left(&self) -> u64 {
         if self.has_heirs {
-            self.registrations.max(self.registrations_uncovered)
+            let shared = self.shared_records.max(self.shared_uncovered);
+            self.registrations.max(self.registrations_uncovered) + shared
         } else {
             0
         }

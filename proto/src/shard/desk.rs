@@ -12,9 +12,11 @@ use crate::base::time::Instant;
 use crate::io::{Answer, Ask, Output};
 use crate::wire::Message;
 
-/// Whether a signal is one that only members say to each other.
-fn is_of_members(body: &[u8]) -> bool {
-    body.starts_with(Message::ORDER) || body.starts_with(Message::OUTBID)
+/// Whether a signal is one that only members say to each other; or shards, for which nobody waits.
+fn is_of_members(ask: u64, body: &[u8]) -> bool {
+    body.starts_with(Message::ORDER)
+        || body.starts_with(Message::OUTBID)
+        || (ask != NOBODY && body.starts_with(Message::SHARED))
 }
 
 impl Shard {
@@ -49,7 +51,7 @@ impl Shard {
                 };
                 Answer::Call(inside.detail(key, now).map(Box::new))
             }
-            Ask::Signal { body, .. } if is_of_members(&body) => {
+            Ask::Signal { body, .. } if is_of_members(ask, &body) => {
                 Answer::Signal(Err(SignalError::Refused(Refusal::Forbidden)))
             }
             Ask::BeginOnce { key, app, order } => match self.order((ask, key), app, order, now) {

@@ -7,12 +7,13 @@ use super::ground::gate::{Asker, Held};
 use super::ground::names::is_user;
 use super::once::Order;
 use super::outbid::Outbid;
+use super::shared::{self, Word};
 use super::{births, registrar};
 use crate::app::Signal;
 use crate::base::flow::Flow;
-use crate::base::ids::CallId;
+use crate::base::ids::{CallId, SHARED};
 use crate::base::refused::SignalError;
-use crate::base::task::TaskOutcome;
+use crate::base::task::{TaskOutcome, TaskRun};
 use crate::base::time::{Duration, Instant};
 use crate::cluster::effect::Effect;
 use crate::io::{Answer, Output, Step};
@@ -130,6 +131,28 @@ impl Shard {
         }
     }
 
+    /// A call wants something of a shared record.
+    pub(super) fn begin_errand(&mut self, run: &TaskRun, now: Instant) {
+        if let Err(why) = self.errands.begin(&mut self.ground, run, now) {
+            self.on_task_done(run.key, (run.number, run.epoch), Err(why), now);
+        }
+    }
+
+    /// A wish has come to its record, or the answer to its call.
+    fn on_shared(&mut self, key: CallId, word: Word, now: Instant) {
+        match word {
+            Word::Answer(run @ (_, number, epoch), outcome) => {
+                self.errands.finish(run);
+                self.on_task_done(key, (number, epoch), outcome, now);
+            }
+            _ if key.kind() != Some(SHARED) => {}
+            Word::Get(run) => shared::serve(&mut self.ground, key, (run, None), now),
+            Word::Change(run, change) => {
+                shared::serve(&mut self.ground, key, (run, Some(change)), now);
+            }
+        }
+    }
+
     /// The word on a birth.
     fn on_judged(&mut self, key: CallId, judgement: Judgement, now: Instant) {
         if judgement == Judgement::First {
@@ -179,6 +202,8 @@ impl Shard {
         let done = if is_user(key) {
             let known = (&mut self.ground, &self.books);
             self.registrar.on_question(known, key, &body, now)
+        } else if let Some(word) = Word::read(&body) {
+            return self.on_shared(key, word, now);
         } else if let Some(order) = Order::read(&body) {
             return self.on_order(key, asker, &order, now);
         } else if let Some(lost) = Outbid::read(&body) {
@@ -234,7 +259,9 @@ impl Shard {
                 ask,
                 body,
             } => {
-                if key.is_name() {
+                if let Some(Word::Get(run)) = Word::read(&body) {
+                    shared::tell_of_nothing(&mut self.ground, run, cut_off, now);
+                } else if key.is_name() {
                     registrar::tell_of_nobody(&mut self.ground, &body, now);
                 } else if body.starts_with(wire::Message::ORDER) {
                     return self.on_new_order(key, (asker, shard, ask), body, now);

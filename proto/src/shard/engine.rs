@@ -23,9 +23,10 @@ use super::ground::searches::{Found, Seeker};
 use super::looks::Looks;
 use super::moves::Moves;
 use super::registrar::{Registrar, tell_gone};
+use super::shared::Errands;
 use super::streams::{Brought, Parted, Streams};
 use super::whereabouts::Whereabouts;
-use crate::app::Books;
+use crate::app::{Books, shared};
 use crate::base::flow::Flow;
 use crate::base::ids::{CallId, MemberId};
 use crate::base::map::KeyedState;
@@ -49,6 +50,7 @@ pub struct Shard {
     pub(super) streams: Streams,
     pub(super) asks: Asks,
     pub(super) registrar: Registrar,
+    pub(super) errands: Errands,
     pub(super) farewells: Farewells,
     pub(super) duties: Duties,
     pub(super) whereabouts: Whereabouts,
@@ -90,6 +92,7 @@ impl Shard {
             streams,
             asks: Asks::default(),
             registrar: Registrar::default(),
+            errands: Errands::default(),
             farewells: Farewells::default(),
             joining,
             backlog: Backlog::new(hasher),
@@ -268,6 +271,7 @@ impl Shard {
             self.close(parted, now);
         }
         self.registrar.on_timeout(&mut self.ground, now);
+        self.errands.repeat(&mut self.ground, now);
         self.farewells.repeat(&mut self.ground, now);
         self.asks.answer_late(&mut self.ground, now);
         if self.looks.next_deadline().is_some_and(|at| at <= now) {
@@ -284,6 +288,10 @@ impl Shard {
                         None => continue,
                         output => return output,
                     }
+                }
+                Some(Output::Task(run)) if run.task.name == shared::FUNCTION => {
+                    self.begin_errand(&run, now);
+                    continue;
                 }
                 None => {}
                 output => return output,
@@ -316,6 +324,7 @@ impl Shard {
             self.streams.next_deadline(),
             self.asks.next_deadline(),
             self.registrar.next_deadline(),
+            self.errands.next_deadline(),
             self.farewells.next_deadline(),
             self.duties.next_deadline(),
             self.whereabouts.next_deadline(),

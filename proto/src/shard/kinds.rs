@@ -4,7 +4,8 @@ use bytes::Bytes;
 
 use super::periodic::Progresses;
 use super::registrar::Registrations;
-use crate::base::ids::TASK;
+use super::shared::Cells;
+use crate::base::ids::{SHARED, TASK};
 use crate::cluster::names::{Aged, Kinds};
 
 /// Every kind of names.
@@ -14,6 +15,7 @@ pub(super) struct AllKinds;
 fn reader(kind: u8) -> &'static dyn Kinds {
     match kind {
         TASK => &Progresses,
+        SHARED => &Cells,
         _ => &Registrations,
     }
 }

@@ -52,7 +52,7 @@ impl Shard {
             under_replicated: gauges.under_replicated,
             in_setup: gauges.in_setup,
             uncovered: gauges.uncovered,
-            out_of_memory: u64::from(self.ground.sources.room < 1 << 20),
+            out_of_memory: u64::from(self.ground.sources.is_out_of_memory()),
             in_minority: u64::from(self.ground.cluster.is_in_minority()),
             held: gauges.held,
             transactions: sums.transactions,
@@ -60,6 +60,8 @@ impl Shard {
             births: self.ground.cluster.births_held(),
             registrations: gauges.names,
             registrations_uncovered: gauges.names_uncovered,
+            shared_records: gauges.shared,
+            shared_uncovered: gauges.shared_uncovered,
             has_heirs: self.ground.cluster.has_heirs(),
             names_merged_total: stats.names_merged,
             users_hash: self

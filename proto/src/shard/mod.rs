@@ -28,6 +28,7 @@
 //! | `streams` | what was said over connections | ground | written once, brought until heard |
 //! | `moves` | phones to be told | ground | where calls are, after a takeover |
 //! | `registrar` | what waits for phones, or to be posted | ground | where a user's phones are |
+//! | `shared` | wishes under way | ground | records that applications share |
 //! | `asks` | who waits for an outcome | ground | each ask is answered once |
 //! | `farewells` | dialogs that nobody wants | ground | they are acknowledged and ended |
 //! | `kinds` | | | who reads the states of which names |
@@ -86,6 +87,7 @@ mod probe;
 mod registrar;
 mod renew;
 mod run;
+mod shared;
 mod stored;
 mod streams;
 mod tasks;

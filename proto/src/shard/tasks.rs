@@ -39,7 +39,7 @@ pub(super) struct Tasks {
     next: u32,
     open: Vec<Open>,
     /// What could not even begin, until the application hears of it.
-    refused: Vec<(TaskId, TaskError)>,
+    refused: Vec<(TaskId, Event)>,
 }
 
 /// The same in a record: each to be begun anew by whoever brings it to life.
@@ -130,9 +130,9 @@ impl Tasks {
     pub(super) fn add(&mut self, id: TaskId, task: Task) {
         self.cancel(id);
         if self.open.len() >= TASKS_PER_CALL_MAX {
-            self.refused.push((id, TaskError::TooMany));
+            self.turn_down(id, &task.name, TaskError::TooMany);
         } else if task.size() > TASK_BYTES_MAX {
-            self.refused.push((id, TaskError::TooLarge));
+            self.turn_down(id, &task.name, TaskError::TooLarge);
         } else {
             let number = self.next;
             self.next = self.next.wrapping_add(1);
@@ -151,10 +151,11 @@ impl Tasks {
         self.refused.retain(|(other, _)| *other != id);
     }
 
-    /// A task can't begin after all.
-    pub(super) fn refuse(&mut self, id: TaskId, why: TaskError) {
+    /// A task of this function can't begin.
+    pub(super) fn turn_down(&mut self, id: TaskId, function: &str, why: TaskError) {
         self.cancel(id);
-        self.refused.push((id, why));
+        let event = Event::of_task(id, function, Err(why));
+        self.refused.push((id, event));
     }
 
     /// None is left, and none is numbered as one before was.
@@ -165,9 +166,7 @@ impl Tasks {
 
     /// What could not begin and the application has not heard of.
     pub(super) fn take_refused(&mut self) -> Option<Event> {
-        let (id, why) = self.refused.pop()?;
-        let outcome = Err(why);
-        Some(Event::Task { id, outcome })
+        self.refused.pop().map(|(_, event)| event)
     }
 
     /// The tasks whose record has just been written.
@@ -199,7 +198,7 @@ impl Tasks {
         } else {
             outcome
         };
-        Some(Event::Task { id, outcome })
+        Some(Event::of_task(id, &task.name, outcome))
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
@@ -216,10 +215,7 @@ impl Tasks {
         let late = |one: &Open| matches!(one.stage, Stage::Running(until) if until <= now);
         let taken = self.open.extract_if(.., |one| late(one));
         taken
-            .map(|Open { id, .. }| Event::Task {
-                id,
-                outcome: Err(TaskError::TimedOut),
-            })
+            .map(|one| Event::of_task(one.id, &one.task.name, Err(TaskError::TimedOut)))
             .collect()
     }
 }

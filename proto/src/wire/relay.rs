@@ -46,6 +46,10 @@ impl Message {
     pub const ORDER: &'static [u8] = b"\0order";
     /// How one begins that says what an owner knew who has lost the call (rule 29).
     pub const OUTBID: &'static [u8] = b"\0outbid";
+    /// How one begins that has to do with a shared record (NAMES.md N23).
+    pub const SHARED: &'static [u8] = b"\0shared";
+    /// The same where it changes the record, and so makes its name if there is none.
+    pub const SHARED_CHANGE: &'static [u8] = b"\0shared!";
 
     /// Its body, if it orders its call.
     #[must_use]

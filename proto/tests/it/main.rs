@@ -39,6 +39,7 @@ mod returns;
 mod revive;
 mod seeds;
 mod session_timer;
+mod shared;
 mod shares;
 mod signals;
 mod sip_mutations;

@@ -4,7 +4,7 @@ use callring_proto::io::Summary;
 
 use super::Text;
 
-/// Users whose phones register.
+/// Users whose phones register, and records that are kept as they are.
 pub(super) fn render(text: &mut Text, summary: &Summary) {
     text.gauge(
         "registrations_owned",
@@ -14,6 +14,11 @@ pub(super) fn render(text: &mut Text, summary: &Summary) {
     let name = "registrations_uncovered";
     text.gauge(name, "Users whose registrations no other live member has.");
     text.sample(name, &[], summary.registrations_uncovered);
+    text.gauge(
+        "shared_records",
+        "Records of Call::shared that this member answers for.",
+    );
+    text.sample("shared_records", &[], summary.shared_records);
     text.counter("registers_total", "REGISTERs answered, by status.");
     for (code, count) in &summary.registers {
         text.sample("registers_total", &[("code", code)], count);

@@ -251,9 +251,7 @@ impl Drop for Phone {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+        crate::locked::locked(&self.state)
     }
 
     fn run(&self) {

@@ -35,7 +35,15 @@ impl<M: Machine> Loop<M> {
     pub(super) fn take_locals(&mut self, now: Instant) {
         for local in self.local_inputs.drain(..) {
             match local {
-                LocalInput::Input(input) => self.machine.handle(now, input),
+                LocalInput::Input(input) => {
+                    if matches!(
+                        input,
+                        Input::TaskDone { .. } | Input::Resolved { .. } | Input::View(_)
+                    ) {
+                        self.tape.taken(&input);
+                    }
+                    self.machine.handle(now, input);
+                }
                 LocalInput::Ask(request, reply) => {
                     if self.asks.len() >= ASKS_MAX {
                         self.asks.retain(|_, reply| !reply.is_closed());
@@ -43,7 +51,9 @@ impl<M: Machine> Loop<M> {
                     self.next_ask += 1;
                     let ask = self.next_ask;
                     self.asks.insert(ask, reply);
-                    self.machine.handle(now, Input::Ask { ask, request });
+                    let input = Input::Ask { ask, request };
+                    self.tape.taken(&input);
+                    self.machine.handle(now, input);
                 }
                 LocalInput::Renew(apps, done) => {
                     self.memory = Memory::new(apps.granted().and_then(|one| one.memory_mb));
@@ -63,6 +73,7 @@ impl<M: Machine> Loop<M> {
                     self.machine.handle(now, Input::Trace(rules));
                     self.tap = Some(tap);
                 }
+                LocalInput::Record(head) => self.tape.begin(head),
                 LocalInput::Records(told) => told.tell(&mut self.machine, &mut self.keeper, now),
                 LocalInput::Stop => self.stopping = true,
             }
@@ -117,6 +128,7 @@ impl<M: Machine> Loop<M> {
                     Input::LinkDown { member, session }
                 }
             };
+            self.tape.taken(&input);
             self.machine.handle(now, input);
         }
         submits >= DATAGRAMS_PER_TURN / 2
@@ -154,6 +166,7 @@ impl<M: Machine> Loop<M> {
                     Input::Ended { flow, why }
                 }
             };
+            self.tape.taken(&input);
             self.machine.handle(now, input);
         }
         more
@@ -198,7 +211,9 @@ impl<M: Machine> Loop<M> {
                 let bytes = Bytes::copy_from_slice(bytes);
                 let tap = (self.tap.as_ref(), &*self.locals);
                 trace(&mut self.machine, tap, false, (&flow, &bytes));
-                self.machine.handle(now, Input::Sip { flow, bytes });
+                let input = Input::Sip { flow, bytes };
+                self.tape.taken(&input);
+                self.machine.handle(now, input);
             }
             behind |= taken == most || dropped == DROPPED_PER_TURN;
         }

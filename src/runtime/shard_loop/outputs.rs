@@ -33,6 +33,7 @@ impl<M: Machine> Loop<M> {
             Output::Sip { flow, bytes } => {
                 let tap = (self.tap.as_ref(), &*self.locals);
                 trace(&mut self.machine, tap, true, (&flow, &bytes));
+                self.tape.sent(&flow, &bytes);
                 match &flow.connection {
                     None => self.send_datagram(&flow, bytes),
                     Some(connection) => self.write(&flow, connection, bytes),
@@ -65,6 +66,7 @@ impl<M: Machine> Loop<M> {
             }
             Output::Task(run) => {
                 if let Some(port) = self.ports.get(usize::from(self.shard)) {
+                    self.tape.begun(&run);
                     self.tasks.begin(run, port);
                 }
             }

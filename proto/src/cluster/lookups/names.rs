@@ -12,7 +12,10 @@ use crate::wire::Message;
 /// Whether this makes a name, or a call, where there is none.
 pub(super) fn creates(key: CallId, message: &Message) -> bool {
     if key.is_name() {
-        matches!(message, Message::Sip { .. })
+        match message {
+            Message::Sip { .. } => true,
+            Message::Signal { body, .. } => body.starts_with(Message::SHARED_CHANGE),
+        }
     } else {
         message.order().is_some()
     }

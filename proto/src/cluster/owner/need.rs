@@ -5,7 +5,7 @@
 
 use super::{Owned, Stage};
 use crate::base::ids::{Ballot, MemberId, Version};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, micros};
 use crate::cluster::effect::Effect;
 use crate::cluster::ground::Ground;
 use crate::cluster::policy::AckPolicy;
@@ -209,8 +209,7 @@ impl<H> Owned<H> {
             ground.held = ground.held.saturating_sub(1);
             ground.stats.released += 1;
             ground.stats.degraded += u64::from(alone);
-            let micros = u64::try_from(held.as_micros()).unwrap_or(u64::MAX);
-            ground.stats.gate_hold.record(micros);
+            ground.stats.gate_hold.record(micros(held));
             ground.effect(Effect::Release { key, output, held });
         }
     }

@@ -3,10 +3,9 @@
 
 use super::Handler;
 use crate::base::ids::CallId;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, micros};
 use crate::io::Step;
 use crate::shard::births::Lost;
-use crate::shard::ground::steps::micros;
 use crate::wire;
 
 impl Handler<'_> {

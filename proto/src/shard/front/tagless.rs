@@ -179,14 +179,8 @@ impl Handler<'_> {
         now: Instant,
     ) -> Option<Whose> {
         let hash = self.ground.transaction_hash(&transaction);
-        let Placed {
-            is_ours,
-            may_serve,
-            with,
-            label,
-        } = self.placing(position, &came);
         let no_time = self.ground.no_time(self.books, &came.flow, now);
-        let cluster = &mut self.ground.cluster;
+        let cluster = &self.ground.cluster;
         // What was given to somebody before is not to be refused as well.
         let given = cluster.submitted_to(hash, position);
         if let Some(why) = no_time
@@ -195,6 +189,13 @@ impl Handler<'_> {
         {
             return self.turn_away(&came, why);
         }
+        let Placed {
+            is_ours,
+            may_serve,
+            with,
+            label,
+        } = self.placing(position, &came);
+        let cluster = &mut self.ground.cluster;
         let chosen = given.or(with);
         let chosen = chosen.filter(|_| !is_ours && came.hops < HOPS_MAX);
         match chosen {

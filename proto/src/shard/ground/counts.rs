@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::time::Duration;
+use crate::base::time::{Duration, micros};
 use crate::cluster::stats::{Buckets, MICROS};
 use crate::io::{DutyKind, FlowSummary, Histogram};
 
@@ -70,8 +70,7 @@ pub(in crate::shard) struct Counts {
 impl Counts {
     pub(in crate::shard) fn repair(&mut self, how: &'static str, away: Duration) {
         self.repaired.count(how);
-        self.repair
-            .record(u64::try_from(away.as_micros()).unwrap_or(u64::MAX));
+        self.repair.record(micros(away));
     }
 
     /// What became of lost connections, while so many legs wait for one.

@@ -6,7 +6,7 @@ use super::gate::Held;
 use crate::app::Books;
 use crate::base::flow::Flow;
 use crate::base::ids::CallId;
-use crate::base::time::Duration;
+use crate::base::time::{Duration, micros};
 use crate::io::{Output, Step};
 use crate::sip::effect::Class;
 use crate::sip::message::Message;
@@ -96,11 +96,6 @@ impl Ground {
         };
         self.tell_step(key, step);
     }
-}
-
-/// As steps have it.
-pub(in crate::shard) fn micros(span: Duration) -> u64 {
-    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
 impl Held {

@@ -43,7 +43,7 @@ use super::live::LiveCall;
 use super::look::{from_and_to, uri_of};
 use crate::app::Books;
 use crate::base::ids::CallId;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, micros};
 use crate::io::{CallEnd, Output};
 use crate::sip::effect::{Effect, LegId, Outgoing};
 
@@ -126,8 +126,7 @@ impl Running<'_> {
             leg.emit(outgoing, now);
         }
         if let Some(asked) = self.call.asked.take() {
-            let micros = u64::try_from(now.since(asked).as_micros()).unwrap_or(u64::MAX);
-            self.ground.counts.takeover.record(micros);
+            self.ground.counts.takeover.record(micros(now.since(asked)));
         }
         for (id, effect) in self.call.sip.take_effects() {
             if let Effect::Send { flow, bytes } = effect {

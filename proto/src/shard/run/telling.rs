@@ -103,7 +103,10 @@ impl Running<'_> {
                 task.payload = payload;
                 return Some(task);
             }
-            Ok(_) => self.call.tasks.refuse(id, TaskError::TooLarge),
+            Ok(_) => self
+                .call
+                .tasks
+                .turn_down(id, &task.name, TaskError::TooLarge),
             Err(_) => self.on_panic(),
         }
         None

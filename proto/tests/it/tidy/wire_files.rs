@@ -7,7 +7,8 @@ use siphasher::sip::SipHasher13;
 use super::root;
 
 const LIST: &str = "proto/tests/golden/wire-files.txt";
-const FILES: [&str; 16] = [
+const FILES: [&str; 19] = [
+    "proto/src/app/shared.rs",
     "proto/src/base/flow.rs",
     "proto/src/base/ids.rs",
     "proto/src/shard/lingering.rs",
@@ -15,6 +16,8 @@ const FILES: [&str; 16] = [
     "proto/src/shard/once.rs",
     "proto/src/shard/outbid.rs",
     "proto/src/shard/packed.rs",
+    "proto/src/shard/shared.rs",
+    "proto/src/shard/shared/cell.rs",
     "proto/src/shard/tasks.rs",
     "proto/src/sip/registrar/book.rs",
     "proto/src/wire/codec.rs",

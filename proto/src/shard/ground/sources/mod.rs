@@ -94,6 +94,11 @@ impl Sources {
         self.bar.is_shut(false) || self.room == 0
     }
 
+    /// Whether next to no memory is left.
+    pub(in crate::shard) const fn is_out_of_memory(&self) -> bool {
+        self.room < 1 << 20
+    }
+
     pub(in crate::shard) const fn is_shedding(&self) -> bool {
         self.bar.is_felt()
     }

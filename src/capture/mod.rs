@@ -1,0 +1,93 @@
+//! A bug report that is one file: what came to the members of a cluster from outside, what they
+//! said to phones, and their settings. The simulator replays it with keys of its own, so it holds
+//! no frames and no secrets.
+//!
+//! | file | what lives there |
+//! |---|---|
+//! | here | the file |
+//! | `line` | one thing that has happened |
+//! | `reel` | a member records, and hands that over in batches |
+//! | `collect` | pure: the batches of all members, on one clock and within a bound |
+//! | `mask` | pure: names, numbers and identifiers become others of the same shape |
+//! | `sip`, `json`, `settings` | pure: where those stand in messages, answers and configurations |
+//!
+//! No call waits for anything here. Must not know how members are asked.
+
+mod collect;
+mod json;
+mod line;
+mod mask;
+mod reel;
+mod settings;
+mod sip;
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::collect::Collector;
+pub use self::line::{Happened, Line, Member, Text, position_of};
+pub(crate) use self::reel::Deck;
+pub use self::reel::{Batch, Poll};
+pub use self::settings::{PASSWORD_FILE, USERS_FILE};
+
+/// The layout of the file.
+const FORMAT: u32 = 1;
+const LASTS_US_MAX: u64 = 2 * 86_400_000_000;
+
+/// The first line of the file.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Head {
+    callring_capture: u32,
+    lasted_us: u64,
+}
+
+/// What was captured, masked.
+#[derive(Clone, Debug)]
+pub struct Capture {
+    /// For how many microseconds.
+    pub lasted_us: u64,
+    /// In the order of their times, which count from its beginning.
+    pub lines: Vec<Line>,
+}
+
+impl Capture {
+    /// As a file: JSON, a line for each thing.
+    #[must_use]
+    pub fn write(&self) -> String {
+        let head = serde_json::to_string(&Head {
+            callring_capture: FORMAT,
+            lasted_us: self.lasted_us,
+        });
+        let lines = self.lines.iter().map(serde_json::to_string);
+        // Nothing in them is a map with keys that JSON does not have.
+        let all = [head].into_iter().chain(lines).flatten();
+        all.map(|line| line + "\n").collect()
+    }
+
+    /// Reads such a file.
+    ///
+    /// # Errors
+    /// Which line is wrong, and how.
+    pub fn read(text: &str) -> Result<Self, String> {
+        let mut all = text.lines();
+        let head: Head = serde_json::from_str(all.next().unwrap_or_default())
+            .map_err(|_| "line 1: this is no file of `callring capture`")?;
+        if head.callring_capture != FORMAT {
+            let format = head.callring_capture;
+            return Err(format!(
+                "its format is {format}; this release reads {FORMAT}"
+            ));
+        }
+        if head.lasted_us > LASTS_US_MAX {
+            return Err("line 1: no capture lasts for two days".into());
+        }
+        let read = |(line, number): (&str, u64)| {
+            serde_json::from_str(line).map_err(|why| format!("line {number}: {why}"))
+        };
+        let mut lines: Vec<Line> = all.zip(2..).map(read).collect::<Result<_, _>>()?;
+        lines.sort_by_key(|line| line.at_us);
+        let lasted_us = head.lasted_us;
+        Ok(Self { lasted_us, lines })
+    }
+}

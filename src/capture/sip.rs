@@ -1,0 +1,174 @@
+//! Masks a message in place, line by line, whether it can be read or not: what is wrong with it may
+//! be the bug. Of a session description the media, codecs and addresses stay; of other bodies the
+//! length.
+
+use super::line::Text;
+use super::mask::{Mask, blank, is_among, span};
+
+/// Header fields that hold nothing of anybody's, but for their parameters and comments.
+const KEPT: &str = "accept accept-encoding allow allow-events c content-disposition \
+    content-encoding content-length content-type cseq e event expires flow-timer k l max-forwards \
+    mime-version min-expires min-se o proxy-require rack reason recv-info refer-sub require \
+    retry-after rseq session-expires subscription-state supported u unsupported x";
+/// Those that have neither.
+const WHOLE: &str = "date privacy";
+/// Attributes of a session description that stay.
+const ATTRIBUTES: &str = "extmap fmtp group maxptime mid ptime rtcp rtcp-fb rtpmap setup";
+
+pub(super) fn message(mask: &mut Mask, text: &mut Text) {
+    let mut bytes = text.bytes().to_vec();
+    let (mut first, mut name, mut kind) = (true, Vec::new(), Vec::new());
+    let mut in_body = false;
+    for line in bytes.split_mut(|byte| *byte == b'\n') {
+        if line.is_empty() || line == b"\r" {
+            in_body = !first;
+        } else if in_body {
+            body(line, &mut kind);
+        } else if std::mem::take(&mut first) {
+            first_line(mask, line);
+        } else {
+            let mut value = 0;
+            if !line[0].is_ascii_whitespace() {
+                value = name_of(line).map_or(0, |length| length + 1);
+                name = line[..value.saturating_sub(1)].trim_ascii().to_vec();
+            }
+            if is_among("content-type c", &name) {
+                kind.extend(line[value..].to_ascii_lowercase());
+            }
+            field(mask, &name, &mut line[value..]);
+        }
+    }
+    *text = Text::of(&bytes);
+}
+
+/// The length of what stands before the colon, if that is the name of a field.
+fn name_of(line: &[u8]) -> Option<usize> {
+    let name = span(line, |byte| {
+        byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)
+    });
+    let colon = name + span(&line[name..], |byte| byte == b' ' || byte == b'\t');
+    let is_name = line.first()?.is_ascii_alphabetic() && line.get(colon) == Some(&b':');
+    is_name.then_some(colon)
+}
+
+fn first_line(mask: &mut Mask, line: &mut [u8]) {
+    const VERSION: &[u8] = b"SIP/2.0";
+    if line.starts_with(VERSION) {
+        // Some servers say in the reason whom they mean.
+        let status = line.len().min(VERSION.len() + 4);
+        let reason = &mut line[status..];
+        let is_plain = |byte: &u8| byte.is_ascii_alphabetic() || b" -/\r".contains(byte);
+        if !reason.iter().all(is_plain) {
+            blank(reason);
+        }
+        return;
+    }
+    let method = span(line, |byte| byte.is_ascii_uppercase());
+    let method = if line.get(method) == Some(&b' ') {
+        method
+    } else {
+        0
+    };
+    let end = line.trim_ascii_end().len();
+    let has_version = line[method.min(end)..end].ends_with(VERSION);
+    let end = if has_version {
+        end - VERSION.len()
+    } else {
+        line.len()
+    };
+    mask.words(&mut line[method..end]);
+}
+
+fn field(mask: &mut Mask, name: &[u8], value: &mut [u8]) {
+    if is_among("user-agent server", name) {
+        agent(value);
+    } else if is_among("v via", name) {
+        for one in value.split_mut(|byte| *byte == b',') {
+            match one.trim_ascii_start().starts_with(b"SIP") {
+                true => behind_head(mask, one),
+                false => mask.words(one),
+            }
+        }
+    } else if is_among(KEPT, name) {
+        behind_head(mask, value);
+    } else if !is_among(WHOLE, name) {
+        mask.field(name, value);
+    }
+}
+
+/// Masks parameters and comments.
+fn behind_head(mask: &mut Mask, value: &mut [u8]) {
+    let head = span(value, |byte| !b";(\"".contains(&byte));
+    mask.words(&mut value[head..]);
+}
+
+/// Make, model and version stay. Behind them many phones give their hardware address or owner.
+fn agent(value: &mut [u8]) {
+    let head = span(value, |byte| byte != b'(');
+    blank(&mut value[head..]);
+    let words = value[..head].split_mut(u8::is_ascii_whitespace);
+    for (place, word) in words.filter(|word| !word.is_empty()).enumerate() {
+        let is_version = word.contains(&b'.') && !word[1..].iter().any(u8::is_ascii_alphabetic);
+        let mut serials = word.split(|byte| !byte.is_ascii_hexdigit() && !b":-".contains(byte));
+        if serials.any(|one| one.len() > 6) || (place > 1 && !is_version) {
+            blank(word);
+        }
+    }
+}
+
+/// A line of a body whose Content-Type is `kind`; of one with parts, that of the last is behind it.
+fn body(line: &mut [u8], kind: &mut Vec<u8>) {
+    let said = String::from_utf8_lossy(kind).into_owned();
+    let (whole, part) = said.split_once('\n').unwrap_or((&said, &said));
+    let lower = String::from_utf8_lossy(line).trim().to_ascii_lowercase();
+    if whole.contains("multipart/") {
+        let boundary = lower.strip_prefix("--").map(|rest| rest.trim_matches('-'));
+        if boundary.is_some_and(|boundary| whole.contains(boundary)) {
+            return *kind = format!("{whole}\n").into_bytes();
+        } else if lower.starts_with("content-type:") && part.is_empty() {
+            kind.extend(lower.bytes());
+            let head = span(line, |byte| !b";(".contains(&byte));
+            return blank(line.get_mut(head + 1..).unwrap_or_default());
+        }
+    }
+    if part.contains("/sdp") {
+        described(line);
+    } else if part.contains("/dtmf") {
+        // Keys may be a PIN. Those that end an entry say nothing.
+        if !lower.starts_with("duration") {
+            let name = if lower.starts_with("signal") {
+                "signal".len()
+            } else {
+                0
+            };
+            let keys = line[name..].iter_mut();
+            let keys = keys.filter(|byte| !b"*#= \r".contains(byte));
+            keys.for_each(|key| *key = b'0');
+        }
+    } else if part.contains("/sipfrag") && line.starts_with(b"SIP/2.0 ") {
+        let status = line.len().min("SIP/2.0 200".len());
+        blank(&mut line[status..]);
+    } else {
+        blank(line);
+    }
+}
+
+/// A line of a session description (RFC 8866).
+pub(super) fn described(line: &mut [u8]) {
+    let name = span(line, |byte| byte != b':');
+    let (from, to) = match &*line {
+        [b'v' | b'c' | b'b' | b't' | b'm', b'=', ..] => return,
+        [b'o', b'=', ..] => (2, span(line, |byte| byte != b' ')),
+        [b'a', b'=', ..] if is_among(ATTRIBUTES, &line[2..name]) => return,
+        // The suite stays, the key goes.
+        [b'a', b'=', ..] if line.starts_with(b"a=crypto:") => {
+            let key = line.windows(7).position(|word| word == b"inline:");
+            (key.map_or(name + 1, |at| at + 7), line.len())
+        }
+        [b'a', b'=', ..] if name < line.len() => (name + 1, line.len()),
+        [b'a', b'=', rest @ ..] if !rest.iter().any(u8::is_ascii_digit) => return,
+        [b'a'..=b'z', b'=', ..] => (2, line.len()),
+        _ => (0, line.len()),
+    };
+    blank(&mut line[from..to]);
+}

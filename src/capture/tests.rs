@@ -1,0 +1,316 @@
+//! Goal: nothing of anybody's is left in a capture, and all that decides over a call is. Method:
+//! messages, answers and settings with a mark wherever somebody's data may stand.
+
+use callring_proto::app::Message;
+use callring_proto::base::flow::Flow;
+use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
+use callring_proto::cluster::view::Metadata;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::apps::remote::errands::{self, Asked, Verdict};
+use crate::apps::sound::{self, Done, Worked};
+use crate::config::{Config, Env, Flags};
+
+/// None of these may be left, in any case.
+const MARKS: [&str; 3] = ["8675309", "jenny", "hunter"];
+
+const CONFIG: &str = r#"
+[app]
+kind = "b2bua"
+hangup_url = "http://127.0.0.1/hunter"
+[app.menu]
+url = ["https://hunter.example.com/?key=hunter"]
+secret_file = "/home/jenny/secret"
+fallback = [{ dial = { to = "sip:8675309@192.0.2.1" } }]
+[registrar]
+domains = ["example.com"]
+url = "http://127.0.0.1:9000/hunter"
+[trace]
+numbers = ["8675309"]
+[[peer]]
+name = "carrier"
+sources = ["192.0.2.0/24"]
+user = "jenny"
+login = "8675309"
+password_file = "/home/jenny/password"
+register = "sip:8675309@carrier.example"
+[[route]]
+match = { uri = '^sip:\+49[1-4](\d+)@', header = "X-Team: ^sales-" }
+to = ["sip:$1@192.0.2.10", "sip:8675309@192.0.2.11"]
+headers = { add = ["X-Key: hunter $1 ${source}"] }
+[[route]]
+app = "menu"
+match = { uri = '^sip:menu@', header = "X-Key: ^hunter-42$" }
+[[route]]
+to = ["registered:jenny"]
+"#;
+
+const INVITE: &str = "INVITE sip:+4938675309@example.com;user=phone SIP/2.0
+Via: SIP/2.0/UDP 192.0.2.7:5060;branch=z9hG4bK8675309;rport, SIP/2.0/TCP a.example;branch=jenny
+f: \"Jenny, J\u{fc}rgen=\" <sip:jenny:hunter@example.com>;tag=8675309
+To: Jenny <tel:+1-8675309;phone-context=8675309>
+Call-ID: 8675309@jenny
+CSeq: 7 INVITE
+Contact: <sip:%6aenny@192.0.2.7;transport=tcp;ob;line=jenny>;+sip.instance=\"<urn:uuid:8675309>\"
+Authorization: Digest username=\"jenny\",realm=\"example.com\",nonce=\"hunter\",
+ uri=\"sip:+4938675309@example.com\",response=\"8675309\",algorithm=MD5,qop=auth,nc=00000001
+Proxy-Authorization: Basic hunter=
+P-Asserted-Identity: <sip:8675309;npdi;rn=8675309@192.0.2.7>, sip:8675309
+Refer-To: <sip:192.0.2.9?Replaces=8675309%40jenny%3Bto-tag%3D8675309&Subject=jenny>
+User-Agent: Phone T46 1.2 86:75:30:9a:bc:de 00158675309a Jenny (Jenny's iPhone)
+Retry-After: 18 (jenny)
+Timestamp: 8675309
+Content-Disposition: session;filename=jenny
+Diversion: <sip:a@192.0.2.7?Reason=SIP%3Btext%3Djenny>;reason=jenny
+X-Key: hunter-42
+Reason: Q.850;cause=16;text=\"jenny\"
+Subject: for jenny
+X-Team: sales-jenny
+Session-Expires: 1800;refresher=uac
+Content-Type: multipart/mixed;boundary=b1
+
+--b1
+Content-Type: application/sdp
+
+v=0
+o=jenny 1 2 IN IP4 192.0.2.7
+s=jenny
+c=IN IP4 192.0.2.7
+m=audio 4000 RTP/SAVP 0
+a=crypto:1 AES_CM_128_HMAC_SHA1_80 inline:hunter
+a=ice-pwd:hunter
+a=sendonly
+--b1
+Content-Type: application/pidf+xml;name=jenny
+
+<place>jenny</place>
+m=jenny
+--b1
+Content-Type: application/dtmf-relay
+
+Signal=8675309#
+--b1--
+";
+
+fn came(text: &[u8]) -> Happened {
+    Happened::Sip {
+        sent: false,
+        position: Some(1),
+        flow: Flow {
+            connection: None,
+            ingress: NodeId::of("n1"),
+            listener: 0,
+            remote: ([192, 0, 2, 7], 5060).into(),
+            advertise: "192.0.2.1:5060".into(),
+        },
+        text: Text::of(text),
+    }
+}
+
+fn task((function, outcome): (&str, &[u8])) -> Happened {
+    Happened::Task {
+        call: "0".repeat(32),
+        number: 0,
+        function: function.into(),
+        outcome: Ok(Text::of(outcome)),
+    }
+}
+
+fn batch(member: &str, now_us: u64, all: Vec<Happened>) -> Batch {
+    let line = |what| Line {
+        at_us: now_us,
+        member: member.into(),
+        what,
+    };
+    Batch {
+        member: member.into(),
+        now_us,
+        lines: all.into_iter().map(line).collect(),
+        ..Batch::default()
+    }
+}
+
+/// The configuration as a capture has it, and the texts of these.
+fn masked(all: Vec<Happened>) -> (String, Vec<Text>) {
+    let settings = Config::show(Some(("file", CONFIG)), &Env::default(), &Flags::default());
+    let member = Member {
+        id: MemberId {
+            node: NodeId::of("n1"),
+            incarnation: Incarnation::default(),
+        },
+        up_us: 0,
+        meta: Metadata::default(),
+        settings: settings.unwrap(),
+        config: String::new(),
+    };
+    let mut collector = Collector::new(1, 1 << 20, Vec::new());
+    let all = [vec![Happened::Member(member.into())], all].concat();
+    collector.take(vec![batch("n1", 5, all)], (5, 5));
+    let file = collector.finish([7; 16]).write();
+    for mark in MARKS {
+        assert!(!file.to_lowercase().contains(mark), "{mark}: {file}");
+    }
+    let lines = Capture::read(&file).unwrap().lines;
+    let Happened::Member(member) = &lines[0].what else {
+        panic!("{file}");
+    };
+    let texts = lines[1..].iter().map(|line| Text(line.what.text().into()));
+    (member.config.clone(), texts.collect())
+}
+
+#[test]
+fn of_a_message_the_shape_stays_and_what_routes_need() {
+    let invite = INVITE.replace('\n', "\r\n");
+    let (config, texts) = masked(vec![came(invite.as_bytes())]);
+    let text = &texts[0].0;
+    assert_eq!(text.len(), invite.len());
+    for kept in [
+        "INVITE sip:+49",
+        "@example.com;user=phone SIP/2.0",
+        "192.0.2.7:5060;branch=z9hG4bK",
+        ";rport, SIP/2.0/TCP a.example;branch=",
+        "CSeq: 7 INVITE",
+        ";transport=tcp;ob;line=",
+        "realm=\"example.com\"",
+        "response=\"0000000\",algorithm=MD5,qop=auth,nc=00000001",
+        "Q.850;cause=16;",
+        "X-Team: sales-",
+        "User-Agent: Phone T46 1.2 xxxxxxxxxxxxxxxxx x",
+        "1800;refresher=uac",
+        "m=audio 4000 RTP/SAVP 0\r\na=crypto:1 AES_CM_128_HMAC_SHA1_80 inline:xxxxxx",
+        "a=sendonly",
+        "Signal=0000000#\r\n--b1--",
+    ] {
+        assert!(text.contains(kept), "{kept}: {text}");
+    }
+    let message = Message::parse(texts[0].bytes()).unwrap();
+    let (id, tag) = (message.call_id(), message.from_tag().unwrap());
+    let replaces = format!("Replaces={}%3Bto-tag%3D{tag}&", id.replace('@', "%40"));
+    assert!(text.contains(&replaces), "{text}");
+    let user = message.from().unwrap().uri.user.unwrap();
+    assert!(text.contains(&format!("username=\"{user}\"")), "{text}");
+    assert!(config.contains(&format!("registered:{user}")), "{config}");
+    let route = regex_lite::Regex::new(r"^sip:\+49[1-4](\d+)@").unwrap();
+    let stripped = &route.captures(message.request_uri()).unwrap()[1];
+    assert!(config.contains(&format!("sip:{stripped}@192.0.2.11")));
+    assert_ne!(
+        stripped, tag,
+        "a tag that is known tells nothing of a number"
+    );
+    let key = message.header_named("X-Key").unwrap();
+    assert!(config.contains(&format!("X-Key: ^{key}$")), "{config}");
+    let contact = message.contact().unwrap().uri.user.unwrap();
+    assert_eq!(
+        contact,
+        format!("%{:02X}{}", user.as_bytes()[0], &user[1..])
+    );
+    assert!(config.contains(" $1 ${source}"), "{config}");
+    Config::load(Some(("file", &config)), &Env::default(), &Flags::default()).unwrap();
+}
+
+#[test]
+fn whatever_comes_is_masked_and_keeps_its_length() {
+    let invite = INVITE.replace('\n', "\r\n").into_bytes();
+    let mut mask = mask::Mask::new([7; 16], mask::Patterns::default());
+    mask.stop_learning();
+    let mut length = |bytes: &[u8]| {
+        let mut text = Text::of(bytes);
+        sip::message(&mut mask, &mut text);
+        text.bytes().len()
+    };
+    for at in 0..invite.len() {
+        assert_eq!(length(&invite[..at]), at);
+        for byte in *b"\"%:@\xff" {
+            let mut damaged = invite.clone();
+            damaged[at] = byte;
+            assert_eq!(length(&damaged), invite.len());
+        }
+    }
+    let garbage = [
+        &b"jenny 8675309\r\nVia: SIP/2.0/UDP a.example (jenny)"[..],
+        b"\r\n\r\nSIP/2.0 404 No 8675309\r\n\r\nhunter",
+    ];
+    masked(garbage.map(came).into());
+}
+
+#[test]
+fn users_that_differ_still_do() {
+    let mut mask = mask::Mask::new([7; 16], mask::Patterns::default());
+    mask.stop_learning();
+    let mut all: Vec<Vec<u8>> = (100..1_000)
+        .map(|user: u32| user.to_string().into())
+        .collect();
+    all.iter_mut().for_each(|user| mask.user(user));
+    all.sort();
+    all.dedup();
+    assert_eq!(all.len(), 900);
+}
+
+#[test]
+fn of_answers_the_commands_stay() {
+    let answer = json!({
+        "state": {"jenny": 8_675_309},
+        "do": [
+            {"dial": {"to": ["sip:8675309@192.0.2.1"], "from": "8675309", "as": "agent-8675309"}},
+            {"play": ["jenny.wav"], "leg": "caller"},
+            {"timer": {"jenny": 30}, "jenny": 1},
+            {"record": {"name": "jenny"}},
+            {"reject": {"status": 486, "headers": {"Name": "jenny"}}},
+            {"tell": {"body": {"jenny": 1}}, "pin": 8_675_309},
+        ],
+    });
+    let worked = Worked {
+        memo: b"hunter".to_vec(),
+        done: Done::Described("v=0\r\na=ice-pwd:hunter\r\n".into()),
+    };
+    let worked = postcard::to_stdvec(&worked).unwrap();
+    let asked = Asked {
+        tries: 1,
+        clock_ms: 1,
+        verdict: Verdict::Answered(answer.to_string()),
+    };
+    let asked = postcard::to_stdvec(&asked).unwrap();
+    let all = [
+        (errands::ASK, &asked[..]),
+        (sound::WORK, &worked),
+        (sound::WORK, b"hunter"),
+        ("http-post", br#"{"to": ["sip:jenny@192.0.2.1"]}"#),
+        ("an embedder's", b"hunter"),
+    ];
+    let all = all.map(task);
+    let (_, texts) = masked(all.into());
+    let asked: Asked = postcard::from_bytes(&texts[0].bytes()).unwrap();
+    let Verdict::Answered(text) = asked.verdict else {
+        panic!("{asked:?}");
+    };
+    let commands = &serde_json::from_str::<Value>(&text).unwrap()["do"];
+    assert_eq!(commands[1]["leg"], "caller");
+    assert!(commands[2]["timer"].to_string().ends_with(":30}"));
+    assert_eq!(commands[4]["reject"]["status"], 486);
+    let worked: Worked = postcard::from_bytes(&texts[1].bytes()).unwrap();
+    let described = "v=0\r\na=ice-pwd:xxxxxx\r\n";
+    assert_eq!(worked.done, Done::Described(described.into()));
+}
+
+#[test]
+fn members_are_put_on_one_clock_and_missed() {
+    let mut collector = Collector::new(1, 1 << 20, Vec::new());
+    let hour = 3_600_000_000;
+    let both = |now_us: u64| {
+        let said = || vec![Happened::Lost(1)];
+        vec![
+            batch("n1", now_us, said()),
+            batch("n2", now_us + hour, said()),
+        ]
+    };
+    collector.take(both(1_000), (1_000, 1_000));
+    collector.take(vec![batch("n1", 2_000, Vec::new())], (2_000, 2_000));
+    collector.take(both(3_000), (3_000, 3_000));
+    let capture = collector.finish([7; 16]);
+    let of_n2 = capture.lines.iter().filter(|line| line.member == "n2");
+    let told = of_n2.map(|line| format!("{} {:?}", line.at_us, line.what));
+    let expected = ["0 Lost(1)", "0 Silent", "2000 Back", "2000 Lost(1)"];
+    assert_eq!(told.collect::<Vec<_>>(), expected);
+    assert!(Capture::read("{}").unwrap_err().contains("no file of"));
+}

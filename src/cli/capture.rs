@@ -1,0 +1,170 @@
+//! `callring capture`: fetches what all members take in, for a while, and writes it masked.
+
+use std::collections::BTreeSet;
+use std::fs::OpenOptions;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use callring::admin::Client;
+use callring::capture::{Batch, Capture, Collector, Happened};
+use callring::config::Env;
+use callring::trace::now_us;
+use serde::Serialize;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::{Failure, Outcome, PATIENCE, Query, on_runtime, output};
+
+/// Between two questions. What a member has seen since the last one dies with it.
+const PAUSE: Duration = Duration::from_millis(40);
+/// Questions after the end, for what still waits at members.
+const LAST_MAX: u32 = 32;
+
+/// `callring capture`
+#[derive(Debug, clap::Args)]
+pub(super) struct CaptureArgs {
+    /// The file to write; it must not be there yet
+    file: PathBuf,
+    /// For how long; Ctrl-C ends it sooner
+    #[arg(long, value_name = "N", default_value_t = 60)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=86_400))]
+    seconds: u32,
+    /// It ends when the file has about so many MiB
+    #[arg(long, value_name = "N", default_value_t = 16)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=512))]
+    max_mb: u16,
+    /// Only calls and registrations with this in a message: a number, a user; may be repeated
+    #[arg(long, value_name = "TEXT")]
+    number: Vec<String>,
+    #[command(flatten)]
+    query: Query,
+}
+
+/// What has become of it.
+#[derive(Debug, Default, Serialize)]
+struct Written {
+    members: BTreeSet<String>,
+    /// Those that have stopped answering at some time.
+    silent: BTreeSet<String>,
+    messages: u64,
+    lost: u64,
+    ms: u64,
+    bytes: usize,
+}
+
+pub(super) fn capture(args: &CaptureArgs, env: &Env) -> Outcome {
+    let client = args.query.client(env)?;
+    let mut key = [0; 16];
+    getrandom::fill(&mut key).map_err(|why| format!("this machine has no randomness: {why}"))?;
+    let unwritten = |why| format!("{}: cannot be written: {why}", args.file.display());
+    let mut options = OpenOptions::new();
+    let options = options.write(true).create_new(true).mode(0o600);
+    let mut file = options.open(&args.file).map_err(unwritten)?;
+    let room = usize::from(args.max_mb) << 20;
+    let mut collector = Collector::new(now_us(), room, args.number.clone());
+    if let Err(failure) = on_runtime(collect(&client, args, &mut collector)).flatten() {
+        let _ = std::fs::remove_file(&args.file); // it is empty
+        return Err(failure);
+    }
+    let capture = collector.finish(key);
+    let text = capture.write();
+    file.write_all(text.as_bytes()).map_err(unwritten)?;
+    let written = Written::of(&capture, text.len());
+    if written.lost > 0 {
+        let lost = written.lost;
+        output::remark(&format!(
+            "{lost} messages are missing: they came faster than they were fetched"
+        ));
+    }
+    if written.messages == 0 {
+        output::remark("no message came meanwhile, or none with a --number in it");
+    }
+    for name in &written.silent {
+        output::remark(&format!(
+            "{name} has ended, or stopped answering; if it was killed, its last moments are missing"
+        ));
+    }
+    if args.query.json {
+        return output::json(&written);
+    }
+    let members: Vec<&str> = written.members.iter().map(String::as_str).collect();
+    output::result(&format!(
+        "{}: {} messages at {} in {:.1} s, {} KiB\n\
+         Users, numbers and bodies are masked. Addresses, host names and the patterns of routes \
+         are not: read it before you send it.\n",
+        args.file.display(),
+        written.messages,
+        members.join(", "),
+        Duration::from_millis(written.ms).as_secs_f64(),
+        written.bytes.div_ceil(1 << 10),
+    ))
+}
+
+/// Fails only if there is nothing at all.
+async fn collect(client: &Client, args: &CaptureArgs, collector: &mut Collector) -> Outcome {
+    let hear = |kind| signal(kind).map_err(|why| format!("signals can't be heard: {why}"));
+    let mut interrupt = hear(SignalKind::interrupt())?;
+    let mut terminate = hear(SignalKind::terminate())?;
+    let mut hangup = hear(SignalKind::hangup())?;
+    fetch(client, collector, false).await?;
+    let seconds = args.seconds;
+    output::remark(&format!("capturing for {seconds} s; Ctrl-C ends it sooner"));
+    let until = Instant::now() + Duration::from_secs(seconds.into());
+    let (mut more, mut ends, mut left) = (false, false, LAST_MAX);
+    loop {
+        tokio::select! {
+            biased;
+            _ = interrupt.recv() => ends = true,
+            _ = terminate.recv() => ends = true,
+            _ = hangup.recv() => ends = true,
+            () = tokio::time::sleep(if more { Duration::ZERO } else { PAUSE }) => {}
+        }
+        ends |= Instant::now() >= until;
+        left -= u32::from(ends);
+        let last = collector.is_full() || (ends && (!more || left == 0));
+        match fetch(client, collector, last).await {
+            Ok(waits) if !last => more = waits,
+            Ok(_) => break,
+            Err(Failure(why)) => {
+                output::remark(&format!("the capture ends here: {why}"));
+                break;
+            }
+        }
+    }
+    if collector.is_full() {
+        output::remark("the capture ends here: it is full; see --max-mb and --number");
+    }
+    Ok(())
+}
+
+/// Asks once. Whether more waits.
+async fn fetch(client: &Client, collector: &mut Collector, last: bool) -> Result<bool, Failure> {
+    let (poll, asked_us) = (output::to_json(&collector.poll(last))?, now_us());
+    let asked = client.post_async::<Vec<Batch>>("/v1/capture", poll.into());
+    let answered = tokio::time::timeout(PATIENCE * 2, asked).await;
+    let batches = answered.map_err(|_| "the member that is asked does not answer".to_owned())??;
+    let more = batches.iter().any(|batch| batch.more);
+    collector.take(batches, (asked_us, now_us()));
+    Ok(more)
+}
+
+impl Written {
+    fn of(capture: &Capture, bytes: usize) -> Self {
+        let mut written = Self {
+            ms: capture.lasted_us / 1_000,
+            bytes,
+            ..Self::default()
+        };
+        for line in &capture.lines {
+            match line.what {
+                Happened::Member(_) => drop(written.members.insert(line.member.clone())),
+                Happened::Silent => drop(written.silent.insert(line.member.clone())),
+                Happened::Sip { .. } => written.messages += 1,
+                Happened::Lost(count) => written.lost += count,
+                _ => {}
+            }
+        }
+        written
+    }
+}
