@@ -57,8 +57,8 @@ async def dropped(site):
     assert not await n2.command("capture", "other.json") and not Path("other.json").exists()
     await before.does("BYE")
     del far.calls[(await far.call_for("far0")).name]
-    await (await near.call("sip:far8765432@example.com")).does("BYE")
-    call, called = await near.call("sip:far7654321@example.com"), await far.call_for("far7654321")
+    await (await near.call("sip:far87654321098@example.com")).does("BYE")
+    call, called = await near.call("sip:far7654321098@example.com"), await far.call_for("far7654321098")
     await called.hears("ACK")
     await fetched(process)
     n1.kill()
@@ -69,7 +69,7 @@ async def dropped(site):
     await call.ask("INFO")
     await call.hears("BYE")
     keys = Path("pki/cluster.key").read_text().split()
-    text = await ended(process, "0123456", "765432", call.name, called.name, *[key for key in keys if len(key) > 20])
+    text = await ended(process, "930123456", "654321098", call.name, called.name, *[key for key in keys if len(key) > 20])
     code, said = replay(site)
     assert code == 0 and "2 calls replayed, 2 as captured" in said and "n1 dies" in said and "1 left out" in said
     assert "481 (INFO)" in said
@@ -129,7 +129,7 @@ async def application(site):
         await press(call, key)
     await call.does("BYE")
     await all_told({call.name: "7391"})
-    text = await ended(process, SECRET, "Signal=7", ":9000", '"7391')
+    text = await ended(process, SECRET, "Signal=7", "127.0.0.1:9000", '"7391')
     code, said = replay(site)
     assert code == 0 and "1 calls replayed, 1 as captured" in said and said.count(": done") >= 6
     Path("mute.json").write_text("\n".join(line for line in text.split("\n") if '"what":{"task"' not in line))

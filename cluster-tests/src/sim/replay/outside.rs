@@ -51,8 +51,8 @@ pub(super) struct Outside {
     due: BTreeSet<(Instant, u64)>,
     /// Branches of requests whose proof of a password was not refused, and those proofs.
     proven: HashMap<String, String>,
-    /// Users who were known and not there, each with his domain.
-    away: BTreeSet<String>,
+    /// Users of whom answers show that they were known, each with his domain.
+    others: BTreeSet<String>,
     /// When the members asked somebody outside any call, and the status of his answer.
     asked: HashMap<(String, SocketAddr), BTreeMap<Instant, Option<u16>>>,
     zone: HashMap<Question, BTreeMap<Instant, Reply>>,
@@ -97,7 +97,7 @@ impl Outside {
             positions: HashMap::new(),
             due: BTreeSet::new(),
             proven: HashMap::new(),
-            away: BTreeSet::new(),
+            others: BTreeSet::new(),
             asked: HashMap::new(),
             zone: HashMap::new(),
             open: HashSet::new(),
@@ -147,9 +147,12 @@ impl Outside {
             if matches!(status, Some(401 | 407)) {
                 self.proven.remove(branch);
             }
-            if let (Some(480), Ok(to)) = (status, message.to()) {
-                let user = to.uri.user.map(|user| format!("{user}:{}", to.uri.host));
-                self.away.extend(user);
+            // Somebody is away, or another has taken his name.
+            if let (Some(480), Ok(one), _) | (Some(403), _, Ok(one)) =
+                (status, message.to(), message.from())
+            {
+                let user = one.uri.user.map(|user| format!("{user}:{}", one.uri.host));
+                self.others.extend(user);
             }
             if begins(&message) && story.title.is_none() {
                 questions.entry(branch.into()).or_insert((said, None));
@@ -174,7 +177,7 @@ impl Outside {
         }
     }
 
-    /// All who have shown their password, or were said to be away, as lines of a file of users.
+    /// All who have shown their password, or were known otherwise, as lines of a file of users.
     pub(super) fn users(&self, domains: &[String]) -> String {
         let line = |proof: &String| {
             let said = parameters(proof);
@@ -183,7 +186,7 @@ impl Outside {
             Some(format!("{user}:{realm}:{secret}\n"))
         };
         let mut lines: BTreeSet<String> = self.proven.values().filter_map(line).collect();
-        for (user, host) in self.away.iter().filter_map(|user| user.split_once(':')) {
+        for (user, host) in self.others.iter().filter_map(|user| user.split_once(':')) {
             let domain = domains.iter().find(|one| *one == host).or(domains.first());
             let name = format!("{user}:{}:", domain.map_or(host, String::as_str));
             if !lines.iter().any(|line| line.starts_with(&name)) {
