@@ -176,9 +176,8 @@ fn of_calls_that_want_a_new_name_at_once_one_gets_it() {
 
 #[test]
 fn what_was_written_outlives_any_member_at_that_moment() {
-    for dead in 0..4 {
+    for (dead, asker) in (0..4).flat_map(|dead| [(dead, dead), (dead, (dead + 1) % 4)]) {
         let mut table = Table::of(4);
-        let asker = (dead + 1) % 4;
         table.say(asker, "put desk alice 600");
         while table.app.0.lock().unwrap().is_empty() {
             table.world.pass(MS);
