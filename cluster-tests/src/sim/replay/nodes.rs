@@ -294,6 +294,13 @@ impl Nodes {
         all
     }
 
+    /// Those end after so long.
+    fn end_links(&mut self, node: usize, after: Duration) {
+        for (at, member, session) in self.links_of(node) {
+            self.push(self.now + after, Event::Unlink(at, member, session));
+        }
+    }
+
     /// A node is linked anew with all others, and they know what each is.
     fn meet(&mut self, node: usize) {
         for (at, member, session) in self.links_of(node) {
@@ -336,8 +343,10 @@ impl Nodes {
                 one.setup
                     .iter_mut()
                     .for_each(|setup| setup.meta = (*meta).clone());
-                let me = one.life.as_ref().map(|life| life.me);
-                for ((other, _), me) in self.lives().into_iter().zip(me.into_iter().cycle()) {
+                let Some(me) = one.life.as_ref().map(|life| life.me) else {
+                    return;
+                };
+                for (other, _) in self.lives() {
                     self.arrive(other, Inbound::Metadata(me, meta.clone()));
                 }
             }
@@ -352,17 +361,13 @@ impl Nodes {
             Fate::CutOff(true) | Fate::Dies => {
                 one.is_cut_off = true;
                 one.life.take_if(|_| matches!(fate, Fate::Dies));
-                for (at, member, session) in self.links_of(node) {
-                    self.push(self.now + LINK_LASTS, Event::Unlink(at, member, session));
-                }
+                self.end_links(node, LINK_LASTS);
             }
             Fate::Leaves => {
                 one.life.iter_mut().for_each(|life| life.leave(self.now));
                 self.drain(node);
                 self.all[node].life = None;
-                for (at, member, session) in self.links_of(node) {
-                    self.push(self.now + FLUSH, Event::Unlink(at, member, session));
-                }
+                self.end_links(node, FLUSH);
             }
             Fate::Refused(gone) => {
                 let gone = self.place(gone).map(|gone| &self.all[gone]);

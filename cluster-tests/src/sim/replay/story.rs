@@ -6,9 +6,10 @@ use std::collections::HashSet;
 use callring_proto::base::flow::Flow;
 use callring_proto::base::time::Instant;
 use callring_proto::sip::Message;
+use callring_proto::sip::digest::nonce_of;
 
 use super::time;
-use super::words::{Words, parameters};
+use super::words::Words;
 
 /// A message that left.
 #[derive(Clone, Debug)]
@@ -68,8 +69,7 @@ fn print(message: &Message) -> String {
 }
 
 fn nonce(message: &Message) -> Option<&str> {
-    let challenge = message.header_named("WWW-Authenticate")?;
-    parameters(challenge).get("nonce").copied()
+    nonce_of(message.header_named("WWW-Authenticate")?)
 }
 
 impl Story {
