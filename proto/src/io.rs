@@ -142,7 +142,7 @@ pub enum Input {
     Ban(Ban),
     /// Another shard of this node has more calls, or fewer.
     Counts(Arc<CallCounts>),
-    /// The address of the listener at this place has come to this machine. For one shard.
+    /// The address of the listener at this place has come to this machine. For every shard.
     Arrived(u16),
     /// These calls are traced from now on; of all others the rare steps are told.
     Trace(Arc<TraceRules>),

@@ -127,6 +127,9 @@ pub enum Effect<H> {
         /// The request.
         message: Message,
     },
+    /// A member is silent, and its phones or its address have gone elsewhere: calls that are owned
+    /// here may have had connections there (FLOWS.md F4.6).
+    Deserted,
     /// A request that this member was chosen to serve.
     Submitted(Submit),
     /// The member that was chosen to serve a request has fallen silent: it is as if it came anew.

@@ -224,6 +224,16 @@ impl<H> Cluster<H> {
         }
     }
 
+    /// An address that `node` may have had has come here. That is rare, and phones wait: others
+    /// are told before `node` is found silent, so that all wait for its answer at the same time.
+    pub fn on_address_taken(&mut self, node: NodeId, now: Instant) {
+        self.on_left(node, now);
+        let member = self.ground.view().node(node).map(|info| info.id);
+        if let Some(member) = member.filter(|member| *member != self.ground.me()) {
+            self.upkeep().tell_deserted(member, None);
+        }
+    }
+
     /// Something was brought, or offered, to who does not own it.
     fn on_not_owner(&mut self, from: MemberId, not_owner: &NotOwner, now: Instant) {
         self.copies().on_not_taken(from, not_owner);

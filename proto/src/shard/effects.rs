@@ -68,6 +68,7 @@ impl Shard {
             Effect::Judged { key, judgement } => self.on_judged(key, judgement, now),
             Effect::Expose { key } => self.calls().expose(key, now),
             Effect::End { key, end } => births::say_end(&mut self.ground, key, &end),
+            Effect::Deserted => self.moves.look_anew(now),
             Effect::Nowhere { message } => self.on_nowhere(message),
             Effect::Submitted(Submit { hops, flow, bytes }) => {
                 let hops = hops.saturating_add(1);

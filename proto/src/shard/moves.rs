@@ -87,10 +87,15 @@ impl Moves {
             self.untold.clear(); // nobody waits
         }
         if lost {
-            self.uprooted.clear();
-            self.stretch = 0;
-            self.look_at = now;
+            self.look_anew(now);
         }
+    }
+
+    /// All calls whose phones speak to another member are to be looked at.
+    pub(super) fn look_anew(&mut self, now: Instant) {
+        self.uprooted.clear();
+        self.stretch = 0;
+        self.look_at = now;
     }
 
     /// Some of the calls to be looked at, if it is time.

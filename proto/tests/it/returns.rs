@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use callring_proto::cluster::policy::Replication;
+use callring_proto::cluster::view::Role;
 use callring_proto::io::{Answer, Ask, FlowSummary, Input, UserFilter};
 use callring_proto::sip::Message;
 
@@ -145,6 +146,26 @@ fn a_phone_in_a_silent_call_is_woken_when_the_address_has_moved() {
     world.give(1, Input::Arrived(1));
     world.pass(500 * MS);
     assert!(world.woken.contains(&(1, line.flow)));
+}
+
+/// Its call has not lost its owner, and nobody has anything to say in it. That takes one
+/// `silence_ms`, not one at the edge and another at the owner.
+#[test]
+fn a_phone_is_woken_when_the_address_has_moved_from_edge_to_edge() {
+    for phase in (0..10).map(|step| step * 25 * MS) {
+        let mut world = World::new(4, &Replication::default(), |at, meta| {
+            if at < 2 {
+                meta.role = Role::Edge;
+                meta.sip.insert(1, format!("tcp://{}", address(0)).into());
+            }
+        });
+        let line = talks(&mut world, "Allow: UPDATE, BYE\n");
+        world.pass(40 * SECOND + phase);
+        world.kill(0);
+        world.give(1, Input::Arrived(1));
+        world.pass(70 * MS);
+        assert!(world.woken.contains(&(1, line.flow)), "{phase:?}");
+    }
 }
 
 /// Phones are quicker than membership: one is back before anybody knows that its member has died.

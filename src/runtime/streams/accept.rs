@@ -2,17 +2,13 @@
 //! it is asked who is there, then it has to find a place, and then its turn comes for what costs
 //! most.
 
-use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use callring_proto::base::flow::{Flow, Proven, Transport};
-use callring_proto::base::limits::T1_X64;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::view::View;
 use callring_proto::shard::Scope;
@@ -21,23 +17,20 @@ use callring_proto::sip::stream::Assembler;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::admission::Place;
 use super::connection::{Halves, talk};
 use super::framing::Framing;
+use super::handshakes::HANDSHAKE_TIMEOUT;
 use super::tls::{self, Certificates};
 use super::web::{HEAD_BYTES_MAX, Rules, Web};
 use super::{Bound, Hall, all_know, proxy};
 use crate::node::StartError;
 use crate::shown::Shown;
 
-/// So long the other end may keep a handshake waiting, all steps together.
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// With the waits for its turns: who drips has many of those, and a phone has given up by then.
-const HANDSHAKE_MAX: Duration = T1_X64;
 /// Silence after which the system asks whether the other end is still there.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// The system gives no more connections: a pause, not a busy loop.
@@ -171,7 +164,7 @@ async fn receive(
             _ = place.ending.wait() => return hall.tally.refused("full"),
         }
     }
-    drop(hall.handshakes.acquire().await); // behind those that have begun
+    hall.handshakes.queue().await;
     drop(arrival);
     let caller = Caller {
         hall: hall.clone(),
@@ -186,30 +179,6 @@ async fn receive(
     };
     // In a box: who waits, or speaks no TLS, has no room for it.
     Box::pin(caller.secure(tls, stream)).await;
-}
-
-/// Does each step of a handshake in a turn of its own. Who waits for the other end has none: a few
-/// that say nothing would keep everybody out. Nothing, if the other end is too slow; the wait for a
-/// turn, seconds when all phones return at once, is not held against it.
-async fn in_turns<F: Future + Unpin>(turns: &Semaphore, mut work: F) -> Option<F::Output> {
-    let mut patience = HANDSHAKE_TIMEOUT;
-    loop {
-        let turn = turns.acquire().await;
-        tokio::task::yield_now().await; // links and standing connections go first
-        let step = poll_fn(|cx| Poll::Ready(Pin::new(&mut work).poll(cx))).await;
-        drop(turn);
-        match step {
-            Poll::Ready(done) => return Some(done),
-            Poll::Pending if patience.is_zero() => return None,
-            Poll::Pending => {}
-        }
-        // Until what it waits for wakes this task.
-        let mut woken = Poll::Pending;
-        let wakes = poll_fn(|_| std::mem::replace(&mut woken, Poll::Ready(())));
-        let since = tokio::time::Instant::now();
-        let _ = timeout(patience, wakes).await; // a last look either way: we may be who is late
-        patience = patience.saturating_sub(since.elapsed());
-    }
 }
 
 /// Somebody who has found a place, and whose turn it is.
@@ -227,13 +196,18 @@ impl Caller {
     /// The handshake of TLS, and all that follows it.
     async fn secure(self, tls: &TlsAcceptor, stream: TcpStream) {
         let (hall, [_, remote]) = (&self.hall, self.ends);
-        let shakes = in_turns(&hall.handshakes, Box::pin(tls.accept(stream)));
+        // The socket goes with the handshake and comes back: else each step wakes two threads.
+        let (tls, stream) = (tls.clone(), stream.into_std());
+        let work = async move { tls.accept(TcpStream::from_std(stream?)?).await };
         let shaken = tokio::select! {
-            shaken = timeout(HANDSHAKE_MAX, shakes) => shaken.ok().flatten(),
+            shaken = hall.handshakes.shake(Box::pin(work)) => shaken,
             _ = self.place.ending.wait() => return hall.tally.refused("full"),
         };
         match shaken {
-            Some(Ok(stream)) => {
+            Some(Ok(mut stream)) => {
+                if let Err(error) = take_back(stream.get_mut().0) {
+                    return refuse(hall, "full", remote, &error.to_string());
+                }
                 let tls_names = tls::names(stream.get_ref().1.peer_certificates());
                 self.meet(stream, Proven { tls_names }).await;
             }
@@ -326,37 +300,15 @@ pub(super) fn prepare(stream: &TcpStream) -> io::Result<SocketAddr> {
     stream.local_addr()
 }
 
+/// From now on the threads that this is called on watch the socket.
+fn take_back(stream: &mut TcpStream) -> io::Result<()> {
+    *stream = TcpStream::from_std(SockRef::from(&*stream).try_clone()?.into())?;
+    Ok(())
+}
+
 /// A connection that did not come about.
 fn refuse(hall: &Hall, outcome: &'static str, remote: SocketAddr, why: &str) {
     hall.tally.refused(outcome);
     let why = Shown(why);
     tracing::info!(%remote, %why, "a phone's connection did not come about");
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Whether a handshake comes about whose other end takes 2 s for each of so many steps.
-    async fn shakes(turns: &Semaphore, steps: u32) -> bool {
-        let work = async {
-            for _ in 0..steps {
-                sleep(Duration::from_secs(2)).await;
-            }
-        };
-        in_turns(turns, Box::pin(work)).await.is_some()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_the_time_of_the_other_end_counts() {
-        let turns = Semaphore::new(1);
-        assert!(!shakes(&turns, 3).await);
-        let others = async {
-            for _ in 0..3 {
-                let _turn = turns.acquire().await;
-                sleep(HANDSHAKE_TIMEOUT).await;
-            }
-        };
-        assert!(tokio::join!(others, shakes(&turns, 2)).1);
-    }
 }

@@ -18,9 +18,10 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::accept::{HANDSHAKE_TIMEOUT, prepare};
+use super::accept::prepare;
 use super::connection::speak;
 use super::framing::Framing;
+use super::handshakes::HANDSHAKE_TIMEOUT;
 use super::rouse::Rouser;
 use super::tls::{self, Certificates};
 use super::writer::{Words, Writer, way};
@@ -52,7 +53,7 @@ impl Dialer {
     /// On the runtime that this is called on.
     pub(crate) fn new(hall: &Arc<Hall>, doors: &Doors, addresses: Arc<[SocketAddr]>) -> Self {
         Self {
-            rouser: Rouser::new(hall.tally.clone(), hall.move_rate),
+            rouser: Rouser::new(hall.tally.clone(), hall.addresses.clone(), hall.move_rate),
             hall: hall.clone(),
             certificates: doors.certificates.clone(),
             addresses,

@@ -4,7 +4,9 @@
 //! | file | what lives there |
 //! |---|---|
 //! | `accept` | who comes in at a listener, from the first packet to the end of the handshake |
+//! | `addresses` | whether an address is this machine's, and when to look again |
 //! | `admission` | how many may be there, from where |
+//! | `handshakes` | the threads on which TLS is set up, and whose turn it is |
 //! | `dial` | connections of ours, opened when there is something to say |
 //! | `connection` | one connection that stands: what it reads, writes, and when it ends |
 //! | `framing` | how messages lie in what it brings |
@@ -22,10 +24,12 @@
 //! for where it ends.
 
 mod accept;
+mod addresses;
 mod admission;
 mod connection;
 mod dial;
 mod framing;
+mod handshakes;
 mod proxy;
 mod pulse;
 mod rouse;
@@ -50,8 +54,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::AbortHandle;
 
 use self::accept::Listener;
+use self::addresses::Addresses;
 use self::admission::Admission;
 pub(crate) use self::dial::Dialer;
+use self::handshakes::Handshakes;
 use self::pulse::Pulse;
 #[cfg(feature = "server")]
 pub(crate) use self::rouse::may_rouse;
@@ -64,9 +70,7 @@ use super::clock::Clock;
 use super::shard_loop::ShardPort;
 use crate::node::{SipCertificate, SipLimits, SipListener, StartError};
 
-/// Handshakes that compute at a time, for each core: more would only make all of them slower.
-const HANDSHAKES_PER_CORE: usize = 2;
-/// Connections that wait for one. The rest waits in the kernel.
+/// Connections that wait for their handshake. The rest waits in the kernel.
 const ARRIVALS: usize = 1_024;
 
 /// What a connection says to its shard, in order: [`StreamInput::Opened`] first, and
@@ -91,9 +95,10 @@ pub(crate) struct Hall {
     clock: Clock,
     ports: Arc<[ShardPort]>,
     admission: Arc<Admission>,
-    handshakes: Semaphore,
+    handshakes: Handshakes,
     arrivals: Arc<Semaphore>,
     pulse: Pulse,
+    addresses: Addresses,
     tally: Arc<Tally>,
     standing: standing::List,
     /// Phones that are sent or called elsewhere in a second.
@@ -106,15 +111,15 @@ pub(crate) struct Hall {
 
 impl Hall {
     pub(crate) fn new(parts: StreamParts) -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
             me: parts.me,
             clock: parts.clock,
             ports: parts.ports,
             admission: Arc::new(Admission::new(parts.limits)),
-            handshakes: Semaphore::new(HANDSHAKES_PER_CORE * cores),
+            handshakes: Handshakes::new(),
             arrivals: Arc::new(Semaphore::new(ARRIVALS)),
             pulse: Pulse::new(parts.clock),
+            addresses: Addresses::default(),
             tally: parts.tally,
             standing: standing::List::default(),
             move_rate: parts.limits.move_rate,
@@ -239,7 +244,8 @@ impl Streams {
         }
         let beating = hall.clone();
         let pulse = tokio::spawn(async move {
-            tokio::join!(beating.pulse.beat(), beating.standing.watch_addresses())
+            let watching = beating.standing.watch_addresses();
+            tokio::join!(beating.pulse.beat(), beating.addresses.listen(), watching)
         });
         let mut tasks = vec![pulse.abort_handle()];
         for Shut { listener, socket } in doors.shut {

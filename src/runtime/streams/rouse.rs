@@ -15,13 +15,14 @@ use std::time::Duration;
 use callring_proto::base::flow::Flow;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::runtime::Handle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Tally;
+use super::addresses::{Addresses, Changes};
 use crate::locked::locked;
 
-/// While the address is on its way here: when it is tried, from the first time on.
-const PAUSES_S: [u64; 12] = [0, 1, 1, 1, 1, 1, 1, 1, 4, 4, 8, 8];
+/// While the address is on its way here: when it is tried again at the latest.
+const PAUSES_S: [u64; 11] = [1, 1, 1, 1, 1, 1, 1, 4, 4, 8, 8];
 /// Phones that wait for it at a time.
 const ROUSED_MAX: usize = 100_000;
 /// Numbers a quarter of all apart.
@@ -36,6 +37,7 @@ type Ends = (SocketAddr, SocketAddr);
 pub(crate) struct Rouser {
     runtime: Handle,
     tally: Arc<Tally>,
+    addresses: Addresses,
     pause: Duration,
     under_way: Arc<Mutex<BTreeSet<Ends>>>,
     /// It was said that this process may not.
@@ -44,10 +46,11 @@ pub(crate) struct Rouser {
 
 impl Rouser {
     /// On the runtime that this is called on; so many phones in a second.
-    pub(crate) fn new(tally: Arc<Tally>, rate: u32) -> Self {
+    pub(super) fn new(tally: Arc<Tally>, addresses: Addresses, rate: u32) -> Self {
         Self {
             runtime: Handle::current(),
             tally,
+            addresses,
             pause: Duration::from_secs(1) / rate.max(1),
             under_way: Arc::default(),
             told: Arc::default(),
@@ -79,25 +82,37 @@ impl Rouser {
     }
 
     async fn try_to_wake(&self, (local, remote): Ends) {
-        for pause in PAUSES_S {
-            sleep(Duration::from_secs(pause)).await;
-            match rouse(local, remote) {
-                Ok(()) => {
-                    tracing::debug!(%remote, "a phone is told that its connection is gone");
-                    return self.tally.woken();
-                }
-                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                    if !self.told.swap(true, Ordering::Relaxed) {
-                        tracing::warn!(
-                            "phones that were connected to a member that died can't be told: this \
-                             process needs CAP_NET_RAW (AmbientCapabilities in the unit)"
-                        );
-                    }
-                    return;
-                }
-                Err(error) => tracing::trace!(%local, %error, "the address is not here"),
+        match when_here(self.addresses.changes(), || rouse(local, remote)).await {
+            Ok(()) => {
+                tracing::debug!(%remote, "a phone is told that its connection is gone");
+                self.tally.woken();
             }
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                if !self.told.swap(true, Ordering::Relaxed) {
+                    tracing::warn!(
+                        "phones that were connected to a member that died can't be told: this \
+                         process needs CAP_NET_RAW (AmbientCapabilities in the unit)"
+                    );
+                }
+            }
+            Err(error) => tracing::trace!(%local, %error, "the address has not come here"),
         }
+    }
+}
+
+/// Tries something until it works or is forbidden: whenever an address has moved, and by the clock.
+async fn when_here(mut changes: Changes, work: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    let (mut pauses, mut due) = (PAUSES_S.into_iter(), Instant::now());
+    loop {
+        let error = match work() {
+            Err(error) if error.kind() != io::ErrorKind::PermissionDenied => error,
+            done => return done,
+        };
+        let now = Instant::now();
+        if due <= now {
+            due = now + Duration::from_secs(pauses.next().ok_or(error)?);
+        }
+        changes.next(due - now).await;
     }
 }
 
@@ -164,6 +179,32 @@ fn checksum(from: IpAddr, to: IpAddr, segment: &[u8]) -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Goal: the phone does not wait for the next pause to end, and other addresses that come and
+    /// go don't use up its tries.
+    #[tokio::test(start_paused = true)]
+    async fn a_phone_is_woken_in_the_moment_that_the_address_comes() {
+        let (addresses, tick) = (Addresses::default(), Duration::from_millis(100));
+        let all = Duration::from_secs(PAUSES_S.iter().sum());
+        for (comes, over) in [(tick * 205, tick * 205), (all + tick, all)] {
+            let begun = Instant::now();
+            let work = || match begun.elapsed() >= comes {
+                true => Ok(()),
+                false => Err(io::ErrorKind::AddrNotAvailable.into()),
+            };
+            let others = async {
+                loop {
+                    sleep(tick).await;
+                    addresses.change();
+                }
+            };
+            let woken = tokio::select! {
+                woken = when_here(addresses.changes(), work) => woken.is_ok(),
+                never = others => never,
+            };
+            assert_eq!((woken, begun.elapsed()), (comes == over, over));
+        }
+    }
 
     /// What is right adds up to nothing.
     #[test]

@@ -1,8 +1,7 @@
 //! Which connections stand, for whoever looks inside; which addresses have left, and have come.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -12,6 +11,7 @@ use callring_proto::base::time::Instant;
 use callring_proto::io::{FlowEnd, Input};
 
 use super::Hall;
+use super::addresses::has_left;
 use super::admission::Place;
 use super::writer::Ending;
 use crate::locked::locked;
@@ -80,6 +80,7 @@ impl List {
     /// it is polled. The kernel keeps them, and takes what is written, for a quarter of an hour.
     pub(super) async fn watch_addresses(&self) {
         loop {
+            // Not at the kernel's word: whoever sets a network up anew takes it away for a moment.
             tokio::time::sleep(LOOK_EVERY).await;
             let mut gone = BTreeMap::new();
             for entry in self.entries().values() {
@@ -104,35 +105,22 @@ impl List {
     }
 }
 
-/// Tells a shard whenever the address of a listener comes to this machine (FLOWS.md F4.6).
+/// Tells the shards whenever the address of a listener comes to this machine (FLOWS.md F4.6).
 pub(super) async fn watch_arrival(hall: Arc<Hall>, listener: u16, address: IpAddr) {
+    let mut changes = hall.addresses.changes();
     let mut was_away = false;
     loop {
         let is_away = has_left(address);
-        if was_away
-            && !is_away
-            && let Some(port) = hall.ports.first()
-        {
-            // An error: the shard has ended.
-            let _ = port
-                .local
-                .send(LocalInput::Input(Input::Arrived(listener)))
-                .await;
+        if was_away && !is_away {
+            for port in hall.ports.iter() {
+                let arrived = LocalInput::Input(Input::Arrived(listener));
+                let _ = port.local.send(arrived).await; // an error: the shard has ended
+            }
         }
         was_away = is_away;
-        tokio::time::sleep(if is_away { AWAIT_EVERY } else { LOOK_EVERY }).await;
+        let latest = if is_away { AWAIT_EVERY } else { LOOK_EVERY };
+        changes.next(latest).await;
     }
-}
-
-/// Whether an address is no longer this machine's. With `ip_nonlocal_bind` it can still be bound,
-/// but no route begins there. Nothing is sent.
-fn has_left(address: IpAddr) -> bool {
-    let routed = UdpSocket::bind((address, 0)).and_then(|socket| socket.connect((address, 9)));
-    let kind = routed.err().map(|error| error.kind());
-    matches!(
-        kind,
-        Some(ErrorKind::AddrNotAvailable | ErrorKind::NetworkUnreachable)
-    )
 }
 
 impl Listed<'_> {

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use super::Handler;
 use crate::base::ids::{CallId, MemberId};
 use crate::base::time::{Duration, Instant};
+use crate::cluster::effect::Effect;
 use crate::cluster::ground::Ground;
 use crate::cluster::ground::liveness::Seat;
 use crate::wire::{Deserted, Frame};
@@ -47,16 +48,23 @@ impl<H> Handler<'_, H> {
         let known = &mut self.upkeep.desertions.0;
         if other && known.get(&member) != Some(&Desertion::Seen) {
             known.insert(member, Desertion::Said(now, says));
-            self.ground.ping(Seat { member, shard: 0 }, now);
+            let first = Seat { member, shard: 0 };
+            let further = |seat: &Seat| seat.member == member && *seat != first;
+            let further: Vec<Seat> = self.ground.linked().filter(further).collect();
+            for seat in [first].into_iter().chain(further) {
+                self.ground.ping(seat, now);
+            }
             self.look_at_deserted(member, now);
         }
     }
 
-    /// `member` may have fallen silent.
+    /// A shard of `member` may have fallen silent. Each call goes by the silence of its own.
     pub(in crate::cluster) fn look_at_deserted(&mut self, member: MemberId, now: Instant) {
         let known = &mut self.upkeep.desertions.0;
-        let Some(&Desertion::Said(at, says)) = known.get(&member) else {
-            return;
+        let (at, says) = match known.get(&member) {
+            Some(&Desertion::Said(at, says)) => (at, says),
+            Some(Desertion::Seen) => return self.look_after_deserted(now),
+            None => return,
         };
         if now.since(at) > SOON
             || self
@@ -69,13 +77,24 @@ impl<H> Handler<'_, H> {
         }
         known.insert(member, Desertion::Seen);
         // Who has said it has told everybody but its own other shards.
+        self.tell_deserted(member, says);
+        self.look_after_deserted(now);
+    }
+
+    /// Has the shards of one other member, or of all, find out whether `member` is silent.
+    pub(in crate::cluster) fn tell_deserted(&mut self, member: MemberId, only: Option<MemberId>) {
         let untold =
-            |seat: &Seat| seat.member != member && says.is_none_or(|one| one == seat.member);
+            |seat: &Seat| seat.member != member && only.is_none_or(|one| one == seat.member);
         for seat in self.ground.linked().filter(untold).collect::<Vec<_>>() {
             self.ground
                 .send_shard(seat, Frame::Deserted(Deserted { member }));
         }
+    }
+
+    /// After its calls, and those of ours whose phones were connected there.
+    fn look_after_deserted(&mut self, now: Instant) {
         self.look_for_orphans(now);
+        self.ground.effect(Effect::Deserted);
     }
 
     /// It is heard again, or gone.

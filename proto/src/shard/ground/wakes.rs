@@ -51,7 +51,11 @@ impl Ground {
             return;
         };
         for member in self.known_by(listener.transport, &listener.advertise) {
-            self.cluster.on_left(member, now);
+            // Each shard hears of it, and one tells the others.
+            match self.shard {
+                0 => self.cluster.on_address_taken(member, now),
+                _ => self.cluster.on_left(member, now),
+            }
         }
     }
 

@@ -1,0 +1,164 @@
+//! Whether an address is this machine's, and when to look again: a virtual one comes and goes, and
+//! phones wait meanwhile (FLOWS.md F2.3, F4.6).
+//!
+//! The kernel's word (rtnetlink(7)) only makes a look come sooner. It is not read, and where it
+//! can't be had the looks go by the clock. Must not know: connections.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, UdpSocket};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// The kernel tells of an address before it has made its routes.
+const SETTLES: Duration = Duration::from_millis(2);
+
+/// Whether an address is no longer this machine's. With `ip_nonlocal_bind` it can still be bound,
+/// but no route begins there. Nothing is sent.
+pub(super) fn has_left(address: IpAddr) -> bool {
+    let routed = UdpSocket::bind((address, 0)).and_then(|socket| socket.connect((address, 9)));
+    let kind = routed.err().map(|error| error.kind());
+    matches!(
+        kind,
+        Some(ErrorKind::AddrNotAvailable | ErrorKind::NetworkUnreachable)
+    )
+}
+
+/// Says that some address has come to this machine, or left it.
+#[derive(Clone, Default)]
+pub(super) struct Addresses(watch::Sender<()>);
+
+impl Addresses {
+    /// It does so as long as this is polled.
+    pub(super) async fn listen(&self) {
+        if let Err(error) = listen(&self.0).await {
+            tracing::info!(
+                %error,
+                "the kernel does not say when an address moves, so that is noticed up to seconds \
+                 later; it takes AF_NETLINK (RestrictAddressFamilies in the unit)"
+            );
+        }
+    }
+
+    /// Those from now on.
+    pub(super) fn changes(&self) -> Changes {
+        Changes(self.0.subscribe())
+    }
+
+    /// As if the kernel had said so.
+    #[cfg(test)]
+    pub(super) fn change(&self) {
+        self.0.send_replace(());
+    }
+}
+
+/// One who waits for that.
+pub(super) struct Changes(watch::Receiver<()>);
+
+impl Changes {
+    /// Waits until there was one since the last call, but for `latest` at most.
+    pub(super) async fn next(&mut self, latest: Duration) {
+        // An error: nobody is left to say so.
+        if let Ok(Err(_)) = timeout(latest, self.0.changed()).await {
+            sleep(latest).await;
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+async fn listen(tell: &watch::Sender<()>) -> io::Result<()> {
+    use std::os::fd::AsRawFd as _;
+
+    use nix::libc::{ENOBUFS, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR};
+    use nix::sys::socket::{
+        AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket,
+    };
+
+    let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
+    let routing = SockProtocol::NetlinkRoute;
+    let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, routing)?;
+    let groups = (RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR).cast_unsigned();
+    bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
+    // To tokio it is a socket of datagrams like any other.
+    let socket = tokio::net::UdpSocket::from_std(socket.into())?;
+    loop {
+        socket.readable().await?;
+        sleep(SETTLES).await;
+        loop {
+            match socket.try_recv(&mut [0]) {
+                Ok(_) => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+                // More was said than there is room for.
+                Err(error) if error.raw_os_error() == Some(ENOBUFS) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        tell.send_replace(());
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+async fn listen(_: &watch::Sender<()>) -> io::Result<()> {
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_look_comes_with_a_change_and_else_by_the_clock() {
+        let latest = Duration::from_secs(1);
+        let addresses = Addresses::default();
+        let (mut changes, begun) = (addresses.changes(), Instant::now());
+        addresses.change();
+        changes.next(latest).await;
+        assert_eq!(begun.elapsed(), Duration::ZERO);
+        changes.next(latest).await;
+        assert_eq!(begun.elapsed(), latest);
+        drop(addresses);
+        changes.next(latest).await;
+        assert_eq!(begun.elapsed(), 2 * latest);
+    }
+
+    /// Goal: no clock is needed to notice that an address has come, or left.
+    /// Method: this program again, in a network of its own.
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_kernel_says_when_an_address_moves() {
+        let mut again = Command::new("unshare");
+        again.args(["--net", "--map-root-user"]);
+        again.arg(std::env::current_exe().unwrap());
+        let ran = again
+            .args(["--ignored", "addresses::tests::moves"])
+            .output();
+        let said = String::from_utf8(ran.expect("unshare runs").stdout).unwrap();
+        assert!(said.contains(" 1 passed"), "{said}");
+    }
+
+    #[tokio::test]
+    #[ignore = "changes the network's addresses: the test above runs it"]
+    async fn moves() {
+        let ip = |words: &str| {
+            let done = Command::new("ip").args(words.split(' ')).status();
+            assert!(done.expect("this test needs iproute2").success());
+        };
+        assert!(has_left([127, 0, 0, 1].into()), "not a network of its own");
+        ip("link set lo up");
+        let addresses = Addresses::default();
+        let mut changes = addresses.changes();
+        tokio::spawn(async move { addresses.listen().await });
+        tokio::task::yield_now().await;
+        for (verb, is_away) in [("add", false), ("del", true), ("add", false)] {
+            ip(&format!("address {verb} 192.0.2.1/32 dev lo"));
+            let heard = changes.next(Duration::from_hours(1));
+            timeout(Duration::from_mins(1), heard).await.expect(verb);
+            assert_eq!(has_left([192, 0, 2, 1].into()), is_away);
+        }
+    }
+}
