@@ -10,10 +10,23 @@ use std::process::{Command, Stdio};
 /// If OpenSSL is not installed.
 #[must_use]
 pub fn make(dir: &Path, host: &str) -> PathBuf {
+    make_with(dir, host, None)
+}
+
+/// The same with a key of RSA, if its bits are given; else it is one of P-256.
+///
+/// # Panics
+/// If OpenSSL is not installed.
+#[must_use]
+pub fn make_with(dir: &Path, host: &str, rsa: Option<u16>) -> PathBuf {
+    let (kind, option) = match rsa {
+        Some(bits) => ("rsa", format!("rsa_keygen_bits:{bits}")),
+        None => ("ec", "ec_paramgen_curve:P-256".into()),
+    };
     std::fs::create_dir_all(dir).expect("a directory");
     let made = Command::new("openssl")
-        .args(["req", "-x509", "-newkey", "ec", "-nodes", "-days", "2"])
-        .args(["-pkeyopt", "ec_paramgen_curve:P-256"])
+        .args(["req", "-x509", "-newkey", kind, "-nodes", "-days", "2"])
+        .args(["-pkeyopt", &option])
         .args(["-subj", &format!("/CN={host}")])
         .args(["-addext", &format!("subjectAltName=DNS:{host}")])
         .args(["-addext", "basicConstraints=critical,CA:FALSE"])

@@ -16,7 +16,7 @@ use cluster_tests::fire::registrar::{self, Size};
 use cluster_tests::swarm;
 
 const USAGE: &str = "usage: phones [cpu|memory|kills|roll|storm|storm-tls|handshakes-tls]... \
-[--phones N] [--rate R] [--kills K] [--binary CALLRING] [--lenient]";
+[--phones N] [--rate R] [--kills K] [--rsa BITS] [--binary CALLRING] [--lenient]";
 
 /// Its name, what it does, and its phones and their rate at full size.
 type Experiment = (&'static str, fn(&Size) -> Report, usize, u32);
@@ -33,7 +33,7 @@ const ALL: [Experiment; 7] = [
 
 /// Whether all went well.
 fn run() -> Result<bool, Box<dyn Error>> {
-    let (mut phones, mut rate, mut binary) = (None, None, None);
+    let (mut phones, mut rate, mut rsa, mut binary) = (None, None, None, None);
     let (mut kills, mut strict, mut chosen) = (20, true, Vec::new());
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
@@ -43,6 +43,7 @@ fn run() -> Result<bool, Box<dyn Error>> {
             "--phones" => phones = Some(value()?.parse::<NonZeroUsize>()?.get()),
             "--rate" => rate = Some(value()?.parse::<NonZeroU32>()?.get()),
             "--kills" => kills = value()?.parse()?,
+            "--rsa" => rsa = Some(value()?.parse()?),
             "--binary" => binary = Some(value()?.into()),
             "--lenient" => strict = false,
             name => {
@@ -59,6 +60,7 @@ fn run() -> Result<bool, Box<dyn Error>> {
         let size = Size {
             phones: phones.unwrap_or(full_phones),
             tls: name.ends_with("-tls"),
+            rsa,
             rate: rate.unwrap_or(full_rate),
             kills,
             strict,

@@ -168,13 +168,17 @@ impl Swarm {
     }
 
     /// Its processes get a processor only when nobody else wants it: real phones have their own.
+    /// The lowest nice value would not do: who has a processor keeps it for his slice.
     ///
     /// # Panics
-    /// If a worker has ended.
+    /// If a worker has ended, or util-linux is not installed.
     pub fn stand_back(&self) {
         for process in &self.0 {
-            let pid = rustix::process::Pid::from_child(&process.child);
-            rustix::process::setpriority_process(Some(pid), 19).expect("a worker runs");
+            let pid = process.child.id().to_string();
+            let set = Command::new("chrt")
+                .args(["--idle", "--pid", "0", &pid])
+                .status();
+            assert!(set.expect("chrt runs").success(), "a worker runs");
         }
     }
 

@@ -61,6 +61,11 @@ fn an_overheard_proof_begins_no_call() {
 }
 
 #[test]
+fn a_member_takes_the_answer_to_a_dead_members_challenge() {
+    play(&["c18_repeated"]);
+}
+
+#[test]
 fn the_torture_messages_come_over_connections() {
     play(&["torture-"]);
 }

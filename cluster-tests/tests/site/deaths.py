@@ -2,6 +2,7 @@
 calls speaks UDP. Times are printed; they decide nothing."""
 
 import asyncio
+import re
 import signal
 import ssl
 import time
@@ -18,9 +19,10 @@ class Scene:
 
     def __init__(self, site, make, virtual=True):
         self.site, self.phone, self.virtual = site, make(), virtual
+        self.roles = ("member",) * 3
 
     async def begin(self):
-        self.n1, self.n2, _ = await self.site.cluster(["alice", "far"], virtual=self.virtual)
+        self.n1, self.n2, *_ = await self.site.cluster(["alice", "far"], self.roles, self.virtual)
         self.far = await Agent("far", doors=lambda: [VIRTUAL if self.virtual else self.site.living()[-1].address]).listen(FAR)
 
     async def registered(self):
@@ -48,20 +50,19 @@ class Scene:
         return await calls
 
     def dies(self, how):
-        """The address is at the next member before the phone can find nobody there."""
-        self.before, self.since = self.phone.count("registered"), time.monotonic()
+        """The address is at the next member before the phone can find nobody there. Times count from then."""
+        self.before = self.phone.count("registered")
         self.phone.process.send_signal(signal.SIGSTOP)
         how()
-        if self.virtual:
-            self.site.move_to(self.n2)
+        self.since = self.site.move_to(self.n2) if self.virtual else time.monotonic()
         self.phone.process.send_signal(signal.SIGCONT)
 
     def then(self, what):
-        print(f"  {what} {time.monotonic() - self.since:.1f} s later")
+        print(f"  {what} {time.monotonic() - self.since:.2f} s later")
         self.since = time.monotonic()
 
     async def back(self, patience=60):
-        await self.phone.says("registered", self.before + 1, patience)
+        await self.phone.says("registered", self.before + 1, patience, every=0.01)
         self.then("registered")
 
     async def kept(self, call, phone=None):
@@ -109,6 +110,20 @@ async def c3(scene):
     await scene.back()
     assert scene.site.metric("woken_total") >= 1
     await scene.kept(call)
+
+
+async def c3_edges(scene, late=0):
+    """The address goes from edge to edge; the call's owner lives."""
+    scene.roles = "edge", "edge", "member", "member"
+    call = await scene.talks()
+    scene.dies(lambda: (scene.n1.away(), time.sleep(late)))
+    await scene.back()
+    await scene.kept(call)
+
+
+async def c3_late(scene):
+    """As late as keepalived moves it by default."""
+    await c3_edges(scene, 3.6)
 
 
 async def c3_idle(scene):
@@ -236,7 +251,8 @@ async def c14(scene):
 
 
 async def c18_asked(scene):
-    """The node dies with its 401 on the wire. A tap, which has the nodes' key, finds that moment."""
+    """The node dies with its 401 on the wire. A tap, which has the nodes' key, finds that moment.
+    When it tries again is the phone's affair; its first try must do."""
     await scene.begin()
     phone, port, secure = scene.phone, PORTS[scene.phone.by], None
     if phone.by != "tcp":
@@ -247,7 +263,8 @@ async def c18_asked(scene):
         with suppress(OSError):
             while data := await reader.read(65536):
                 if b"SIP/2.0 401" in data and scene.n1.lives:
-                    run("nft flush chain ip tap out")
+                    run(f"""nft 'flush chain ip tap out; add chain ip tap tries {{ type filter hook output priority 0; }}
+                        add rule ip tap tries ip daddr {VIRTUAL} tcp flags == syn counter'""")
                     scene.dies(scene.n1.kill)
                 writer.write(data)
         writer.close()
@@ -261,8 +278,26 @@ async def c18_asked(scene):
         add rule ip tap out ip daddr {VIRTUAL} tcp sport != 7001 dnat to {HERE}:7000'""")
     await phone.start(scene.site)
     await until("it is asked", lambda: not scene.n1.lives)
-    await scene.back(330)  # when it tries again is the phone's affair
+    tries = lambda: int(re.search(r"packets (\d+)", run("nft list chain ip tap tries"))[1])
+    await until("it connects again", tries, 330)
+    scene.then("connects")
+    await scene.back()
+    assert tries() == 1
     await scene.kept(await scene.talks(phone))
+
+
+async def c18_repeated(scene):
+    """Over UDP a phone repeats its answer to the 401, and a member that has not asked takes it."""
+    await scene.begin()
+    run("""ip netns exec n1 nft 'add table ip deaf; add chain ip deaf in { type filter hook input priority 0; }
+        add rule ip deaf in udp dport 5060 @th,64,32 0x52454749 numgen inc mod 1000 != 0 drop'""")  # "REGI", but once
+    await scene.phone.start(scene.site)
+    await until("it has answered", lambda: "Authorization: " in written(scene.phone.log))
+    assert not scene.phone.count("registered")
+    scene.dies(scene.n1.kill)
+    await scene.back()
+    assert written(scene.phone.log).count("SIP/2.0 401") == 1
+    await scene.kept(await scene.talks(scene.phone))
 
 
 async def c20_moved(scene):
@@ -328,6 +363,7 @@ FIVE = *ALL, Sipjs, Baresip
 BY_ADDRESS = {c1: ALL, c2: ALL, c3: ALL, c4: [Chromium], c5: FIVE, c6: [*ALL, Sipjs], c7: ALL, c8: ALL, c9: [Pjsip]}
 BY_ADDRESS.update({c4_called: [Chromium], c3_idle: [Linphone], c20_moved: ALL, c20_cut: [Linphone]})
 BY_ADDRESS.update({c18_asked: FIVE, c4_unwoken: [Chromium], pin: [BaresipUdp], pin_called: [BaresipUdp]})
+BY_ADDRESS.update({c18_repeated: [BaresipUdp], c3_edges: [Linphone], c3_late: [Linphone]})
 BY_DNS = {c1: ALL, c14: [Pjsip]}
 SCENES = {
     f"{story.__name__}-{make.__name__.lower()}{'' if virtual else '-srv'}": partial(play, story, make, virtual)

@@ -55,7 +55,7 @@ def host(name, address):
         ip -n {name} link set eth0 up; ip -n {name} link set lo up; ip -n {name} route add 10.0.0.0/24 via {HERE}""")
 
 
-async def until(what, ask, patience=PATIENCE):
+async def until(what, ask, patience=PATIENCE, every=0.05):
     """Waits until `ask` gives something, and gives that."""
     end = time.monotonic() + patience
     while True:
@@ -65,7 +65,7 @@ async def until(what, ask, patience=PATIENCE):
         if answer:
             return answer
         assert time.monotonic() < end, f"not in time: {what}"
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(every)
 
 
 class Node:
@@ -179,11 +179,12 @@ class Site:
         return self.nodes
 
     def move_to(self, node):
-        """The virtual address moves, as keepalived has it."""
+        """The virtual address moves, as keepalived has it. When, at the earliest."""
         if self.holder:
             run(f"ip -n {self.holder.name} address del {VIRTUAL}/32 dev eth0")
+        self.holder, since = node, time.monotonic()
         run(f"ip -n {node.name} address add {VIRTUAL}/32 dev eth0; ip neighbour flush to {VIRTUAL}")
-        self.holder = node
+        return since
 
     def living(self):
         return [node for node in self.nodes if node.lives]

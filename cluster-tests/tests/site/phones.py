@@ -31,8 +31,8 @@ class Phone:
     def count(self, what):
         return len(re.findall(self.SAYS[what], written(self.log)))
 
-    async def says(self, what, times=1, patience=PATIENCE):
-        await until(f"{self.log} says {what}", lambda: self.count(what) >= times, patience)
+    async def says(self, what, times=1, patience=PATIENCE, every=0.05):
+        await until(f"{self.log} says {what}", lambda: self.count(what) >= times, patience, every)
 
 
 class Pjsip(Phone):

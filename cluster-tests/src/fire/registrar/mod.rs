@@ -38,6 +38,8 @@ pub struct Size {
     pub phones: usize,
     /// They speak TLS, not UDP.
     pub tls: bool,
+    /// Bits of the nodes' key, if that is one of RSA and not of P-256.
+    pub rsa: Option<u16>,
     /// Phones a second, where they do not come all at once.
     pub rate: u32,
     /// How many nodes [`kills`] kills.
@@ -69,7 +71,8 @@ impl<'a> Scene<'a> {
         let registrar = domain::registrar_table(files.path(), &users);
         let mut app = format!("kind = \"answer\"\n{registrar}");
         app += "[[peer]]\nname = \"callers\"\nsources = [\"127.0.0.1\"]\n";
-        let certificate = size.tls.then(|| certificate::make(files.path(), HOST));
+        let make = || certificate::make_with(files.path(), HOST, size.rsa);
+        let certificate = size.tls.then(make);
         if let Some(path) = &certificate {
             app += "[[sip.listener]]\nlisten = \"tls://127.0.0.1:0\"\n";
             app += &format!("[sip]\ncertificates = [{path:?}]\n");
