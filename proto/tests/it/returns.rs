@@ -149,13 +149,17 @@ fn a_phone_in_a_silent_call_is_woken_when_the_address_has_moved() {
 }
 
 /// Its call has not lost its owner, and nobody has anything to say in it. That takes one
-/// `silence_ms`, not one at the edge and another at the owner.
+/// `silence_ms`, not one at the edge and another at the owner; also where the call is at rest with
+/// an owner that is known by the same address.
 #[test]
 fn a_phone_is_woken_when_the_address_has_moved_from_edge_to_edge() {
-    for phase in (0..10).map(|step| step * 25 * MS) {
+    for step in 0..10 {
+        let (phase, known_by_it) = (step * 25 * MS, if step < 5 { 2 } else { 4 });
         let mut world = World::new(4, &Replication::default(), |at, meta| {
             if at < 2 {
                 meta.role = Role::Edge;
+            }
+            if at < known_by_it {
                 meta.sip.insert(1, format!("tcp://{}", address(0)).into());
             }
         });

@@ -14,6 +14,7 @@ use callring_proto::cluster::view::View;
 use callring_proto::shard::Scope;
 use callring_proto::sip::locator::Sealer;
 use callring_proto::sip::stream::Assembler;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -198,7 +199,16 @@ impl Caller {
         let (hall, [_, remote]) = (&self.hall, self.ends);
         // The socket goes with the handshake and comes back: else each step wakes two threads.
         let (tls, stream) = (tls.clone(), stream.into_std());
-        let work = async move { tls.accept(TcpStream::from_std(stream?)?).await };
+        let work = async move {
+            let stream = TcpStream::from_std(stream?)?;
+            stream.readable().await?;
+            // Else whoever comes after a flood waits for the signatures of all who have given up.
+            if has_hung_up(&stream) {
+                let why = "it has hung up before its turn";
+                return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why));
+            }
+            tls.accept(stream).await
+        };
         let shaken = tokio::select! {
             shaken = hall.handshakes.shake(Box::pin(work)) => shaken,
             _ = self.place.ending.wait() => return hall.tally.refused("full"),
@@ -298,6 +308,16 @@ pub(super) fn prepare(stream: &TcpStream) -> io::Result<SocketAddr> {
         .with_interval(KEEP_ALIVE);
     SockRef::from(stream).set_tcp_keepalive(&keep_alive)?;
     stream.local_addr()
+}
+
+/// Whether the other end will say no more than what lies unread.
+fn has_hung_up(stream: &TcpStream) -> bool {
+    #[cfg(target_os = "linux")]
+    let ended = PollFlags::RDHUP;
+    #[cfg(not(target_os = "linux"))]
+    let ended = PollFlags::HUP;
+    let at_once = Timespec::default();
+    poll(&mut [PollFd::new(stream, ended)], Some(&at_once)) == Ok(1)
 }
 
 /// From now on the threads that this is called on watch the socket.

@@ -15,14 +15,16 @@ use std::time::Duration;
 use callring_proto::base::flow::Flow;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::runtime::Handle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Tally;
-use super::addresses::{Addresses, Changes};
+use super::addresses::{Addresses, Changes, has_left};
 use crate::locked::locked;
 
-/// While the address is on its way here: when it is tried again at the latest.
-const PAUSES_S: [u64; 11] = [1, 1, 1, 1, 1, 1, 1, 4, 4, 8, 8];
+/// While the address is on its way here: when it is looked for again at the latest.
+const PAUSES_S: [u64; 16] = [1, 1, 1, 1, 1, 1, 1, 4, 4, 8, 8, 30, 30, 30, 30, 30];
+/// The first time its router may still have sent the phone's answer to the dead machine.
+const AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// Phones that wait for it at a time.
 const ROUSED_MAX: usize = 100_000;
 /// Numbers a quarter of all apart.
@@ -39,6 +41,8 @@ pub(crate) struct Rouser {
     tally: Arc<Tally>,
     addresses: Addresses,
     pause: Duration,
+    /// When the next phone has its turn.
+    turn: Arc<Mutex<Instant>>,
     under_way: Arc<Mutex<BTreeSet<Ends>>>,
     /// It was said that this process may not.
     told: Arc<AtomicBool>,
@@ -52,6 +56,7 @@ impl Rouser {
             tally,
             addresses,
             pause: Duration::from_secs(1) / rate.max(1),
+            turn: Arc::new(Mutex::new(Instant::now())),
             under_way: Arc::default(),
             told: Arc::default(),
         }
@@ -64,28 +69,37 @@ impl Rouser {
         };
         let canonical = |end: SocketAddr| SocketAddr::new(end.ip().to_canonical(), end.port());
         let ends = (canonical(connection.local), canonical(flow.remote));
-        let before = {
-            let mut all = locked(&self.under_way);
-            let before = all.len();
-            if before >= ROUSED_MAX || !all.insert(ends) {
-                return;
-            }
-            before
-        };
-        let turn = self.pause * u32::try_from(before).unwrap_or(u32::MAX);
+        let mut all = locked(&self.under_way);
+        if all.len() >= ROUSED_MAX || !all.insert(ends) {
+            return;
+        }
+        drop(all);
         let rouser = self.clone();
         self.runtime.spawn(async move {
-            sleep(turn).await;
             rouser.try_to_wake(ends).await;
             locked(&rouser.under_way).remove(&ends);
         });
     }
 
+    /// Only who can be woken from here takes one: the others may wait for minutes, and in vain.
+    fn take_turn(&self) -> Instant {
+        let mut next = locked(&self.turn);
+        let turn = Instant::now().max(*next);
+        *next = turn + self.pause;
+        turn
+    }
+
     async fn try_to_wake(&self, (local, remote): Ends) {
-        match when_here(self.addresses.changes(), || rouse(local, remote)).await {
+        if !comes(self.addresses.changes(), || !has_left(local.ip())).await {
+            return;
+        }
+        sleep_until(self.take_turn()).await;
+        match rouse(local, remote) {
             Ok(()) => {
                 tracing::debug!(%remote, "a phone is told that its connection is gone");
                 self.tally.woken();
+                sleep(AGAIN_AFTER).await;
+                let _ = rouse(local, remote); // an error: the address has gone on
             }
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 if !self.told.swap(true, Ordering::Relaxed) {
@@ -95,25 +109,25 @@ impl Rouser {
                     );
                 }
             }
-            Err(error) => tracing::trace!(%local, %error, "the address has not come here"),
+            Err(error) => tracing::trace!(%local, %error, "the address has gone on"),
         }
     }
 }
 
-/// Tries something until it works or is forbidden: whenever an address has moved, and by the clock.
-async fn when_here(mut changes: Changes, work: impl Fn() -> io::Result<()>) -> io::Result<()> {
+/// Whether an address comes in time. It is looked for whenever one has moved, and by the clock.
+async fn comes(mut changes: Changes, is_here: impl Fn() -> bool) -> bool {
     let (mut pauses, mut due) = (PAUSES_S.into_iter(), Instant::now());
-    loop {
-        let error = match work() {
-            Err(error) if error.kind() != io::ErrorKind::PermissionDenied => error,
-            done => return done,
-        };
+    while !is_here() {
         let now = Instant::now();
         if due <= now {
-            due = now + Duration::from_secs(pauses.next().ok_or(error)?);
+            let Some(pause) = pauses.next() else {
+                return false;
+            };
+            due = now + Duration::from_secs(pause);
         }
         changes.next(due - now).await;
     }
+    true
 }
 
 /// Whether this process may do it.
@@ -186,12 +200,8 @@ mod tests {
     async fn a_phone_is_woken_in_the_moment_that_the_address_comes() {
         let (addresses, tick) = (Addresses::default(), Duration::from_millis(100));
         let all = Duration::from_secs(PAUSES_S.iter().sum());
-        for (comes, over) in [(tick * 205, tick * 205), (all + tick, all)] {
+        for (after, over) in [(tick * 405, tick * 405), (all + tick, all)] {
             let begun = Instant::now();
-            let work = || match begun.elapsed() >= comes {
-                true => Ok(()),
-                false => Err(io::ErrorKind::AddrNotAvailable.into()),
-            };
             let others = async {
                 loop {
                     sleep(tick).await;
@@ -199,10 +209,10 @@ mod tests {
                 }
             };
             let woken = tokio::select! {
-                woken = when_here(addresses.changes(), work) => woken.is_ok(),
+                woken = comes(addresses.changes(), || begun.elapsed() >= after) => woken,
                 never = others => never,
             };
-            assert_eq!((woken, begun.elapsed()), (comes == over, over));
+            assert_eq!((woken, begun.elapsed()), (after == over, over));
         }
     }
 

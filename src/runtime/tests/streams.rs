@@ -123,6 +123,25 @@ async fn a_phone_talks_over_tls() {
     node.shutdown().await;
 }
 
+/// Who has hung up before his turn costs no signature. Method: the cork sends both in one segment.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg(target_os = "linux")]
+async fn a_hello_with_the_end_behind_it_is_not_answered() {
+    let ca = Ca::new("test");
+    let (node, at) = listening(&ca, &[Transport::Tls], |_| ()).await;
+    let phone = Arc::new(ca.phone(&rustls::version::TLS13));
+    let name = ServerName::try_from("one.example.com").unwrap();
+    let mut phone = rustls::ClientConnection::new(phone, name).unwrap();
+    let mut stream = std::net::TcpStream::connect(at[0]).unwrap();
+    socket2::SockRef::from(&stream).set_tcp_cork(true).unwrap();
+    phone.write_tls(&mut stream).unwrap();
+    stream.shutdown(std::net::Shutdown::Write).unwrap();
+    let mut said = Vec::new();
+    let _ = stream.read_to_end(&mut said); // an error: it was closed unread
+    assert_eq!(said.len(), 0);
+    node.shutdown().await;
+}
+
 /// Opens a WebSocket, says something, and gives back what is said to that.
 fn browse(at: SocketAddr, path: &str, origin: &str, protocol: &str) -> Result<String, String> {
     use tungstenite::client::IntoClientRequest as _;

@@ -32,7 +32,7 @@ pub(super) struct Resting {
     pub(super) legless: bool,
     /// See [`super::place::Place::caller`].
     pub(super) caller: u32,
-    /// Its phones were given addresses that live as long as this member.
+    /// Its phones have addresses, and connections, that live as long as this member.
     pub(super) at_home: bool,
     /// See [`LiveCall::peers`].
     #[expect(clippy::box_collection, reason = "most have none, and there are many")]

@@ -87,9 +87,11 @@ impl Ground {
         (self.answer_lives(key, leg) == Lives::Over).then_some(way)
     }
 
-    /// Whether the phone was given an address of this member's own.
+    /// Whether the phone was given an address of this member's own, and has no connection to
+    /// another: a virtual address is that of them all.
     pub(in crate::shard) fn is_at_home(&self, dialog: &Dialog) -> bool {
+        let elsewhere = dialog.flow.is_stream() && dialog.flow.ingress != self.view.me.node;
         let mut listeners = self.listeners.iter();
-        listeners.any(|one| dialog.names(one.transport.uri_name(), &one.advertise))
+        !elsewhere && listeners.any(|one| dialog.names(one.transport.uri_name(), &one.advertise))
     }
 }
