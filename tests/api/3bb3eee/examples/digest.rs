@@ -1,0 +1,83 @@
+//! A UAS for those who know a password (RFC 3261 22), written with rsip's types: it reads the
+//! caller's Proxy-Authorization and writes the challenge.
+#![allow(clippy::print_stdout)]
+
+use callring::rsip::headers::auth::{Algorithm, Qop, Scheme};
+use callring::rsip::headers::{ToTypedHeader as _, typed};
+use callring::rsip::{self, services::DigestGenerator};
+use callring::{App, BoxError, Call, Event, Media, Message, Method, Node, NodeConfig, Reply};
+use siphasher::sip::SipHasher24;
+use std::hash::Hasher as _;
+
+const REALM: &str = "callring";
+
+struct Guarded {
+    password: String,
+    /// What nonces are made with: the same at every member, so that any of them knows its own.
+    secret: [u8; 16],
+}
+
+impl Guarded {
+    /// A phone tries again with the same Call-ID: nothing need be kept to know our nonce.
+    fn nonce(&self, invite: &Message) -> String {
+        let mut hash = SipHasher24::new_with_key(&self.secret);
+        hash.write(invite.call_id().as_bytes());
+        format!("{:016x}", hash.finish())
+    }
+
+    fn is_known(&self, invite: &Message) -> Option<bool> {
+        let request: rsip::Request = invite.to_rsip().ok()?.try_into().ok()?;
+        let said = request.headers.iter().find_map(|header| match header {
+            rsip::Header::ProxyAuthorization(said) => said.typed().ok(),
+            _ => None,
+        })?;
+        let right = DigestGenerator::from(&said.0, &self.password, &request.method);
+        let ours = said.0.realm == REALM && said.0.nonce == self.nonce(invite);
+        Some(ours && right.verify(&said.0.response))
+    }
+
+    fn challenge(&self, invite: &Message) -> Reply {
+        Reply::new(407).typed(typed::ProxyAuthenticate(typed::WwwAuthenticate {
+            scheme: Scheme::Digest,
+            realm: REALM.to_owned(),
+            nonce: self.nonce(invite),
+            algorithm: Some(Algorithm::Md5),
+            qop: Some(Qop::Auth),
+            ..Default::default()
+        }))
+    }
+}
+
+impl App for Guarded {
+    type State = ();
+
+    fn name(&self) -> &'static str {
+        "guarded"
+    }
+
+    fn on_event(&self, call: &mut Call<'_, ()>, event: Event) {
+        let Event::Request { id, message, .. } = event else {
+            return;
+        };
+        let begins = *message.method() == Method::Invite && message.to_tag().is_none();
+        if begins && self.is_known(&message) != Some(true) {
+            return call.respond(id, self.challenge(&message));
+        }
+        call.respond(id, Reply::accept(&message, &Media::silent()));
+    }
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let mut args = std::env::args().skip(1);
+    let listen = args.next().unwrap_or("127.0.0.1:5060".into()).parse()?;
+    let guarded = Guarded {
+        password: args.next().unwrap_or("secret".into()),
+        secret: *b"draw your own 16",
+    };
+    let node = Node::start(NodeConfig::standalone("guarded", listen, guarded)).await?;
+    println!("ready sip={}", node.sip_addrs()[0].0);
+    tokio::signal::ctrl_c().await?;
+    node.shutdown().await;
+    Ok(())
+}
