@@ -752,10 +752,15 @@ def merge_predicates(checks: list[Check]) -> Iterator[Check]:
 
 
 def run_rustdoc(checkout: Path) -> list[Path]:
-    """Document the `callring*` libraries of a checkout, and return the JSON files."""
+    """Document `callring` and the workspace crates that it uses, and return the JSON files."""
     command = ["cargo", "metadata", "--no-deps", "--format-version=1"]
     metadata = json.loads(subprocess.check_output(command, cwd=checkout))
-    names = [p["name"] for p in metadata["packages"] if p["name"].startswith(ROOT_CRATE)]
+    dependencies = {package["name"]: package["dependencies"] for package in metadata["packages"]}
+    names = [ROOT_CRATE]
+    for name in names:  # grows while it is read
+        for dependency in dependencies[name]:
+            if "path" in dependency and not dependency["kind"] and dependency["name"] not in names:
+                names.append(dependency["name"])
     unstable = {
         "RUSTC_BOOTSTRAP": "1",
         "RUSTDOCFLAGS": "-Zunstable-options --output-format json --document-hidden-items",
