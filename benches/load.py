@@ -84,7 +84,7 @@ class Crowd:
 
     def __init__(self, machine):
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        self.program = machine.start("crowd", BUILT / "crowd", f"{machine.host(202)}:5060", **pipes)
+        self.program = machine.start("crowd", BUILT / "tools", "crowd", f"{machine.host(202)}:5060", **pipes)
 
     def order(self, *words):
         """Has it do something; what it says of that, by name."""

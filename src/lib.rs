@@ -38,16 +38,15 @@
 //! - `rsip`: messages to and from the types of the [rsip](https://docs.rs/rsip) crate
 //!   (`Message::to_rsip`, `Reply::typed`).
 
-pub mod apps;
 #[cfg(feature = "server")]
 mod files;
+mod legacy;
 mod locked;
 mod memory;
 mod node;
 mod pipe;
 pub mod pki;
 mod runtime;
-mod shown;
 pub mod store;
 pub mod tasks;
 mod together;
@@ -103,6 +102,8 @@ pub use callring_proto::base::task::{Periodic, Tick};
 pub use callring_proto::rsip;
 #[doc(inline)]
 pub use callring_proto::sip::sdp::{self, Media};
+#[doc(inline)]
+pub use legacy::*;
 pub use node::{
     AdminService, ClusterConfig, MembershipPreset, Node, NodeConfig, NodeFailed, NotRevoked, Pki,
     Placement, Revoked, Scope, SipCertificate, SipLimits, SipListener, StartError, Transport,

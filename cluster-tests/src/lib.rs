@@ -1,14 +1,12 @@
-//! Simulator, invariants, real-process tests and the referee.
+//! The harness of the process tests, load generators and the wire checker.
 //!
 //! | file | what |
 //! |---|---|
-//! | `sim` | the simulator: whole clusters in one thread, in virtual time |
+//! | `replay` | replays a capture file in the simulator |
 //! | `referee` | judges what was on the wire of a run with real processes |
 //! | `arena`, `troupe`, `fleet`, `spec` | clusters of real processes: alike, unlike, under load |
 //! | `fire`, `load` | experiments that kill nodes under load, and the calls for that |
 //! | `swarm` | a hundred thousand phones that register |
-//! | `swim` | membership of a thousand nodes on a simulated network |
-//! | `weigh` | what calls cost a shard |
 //! | `crowd` | a million calls on little memory |
 //! | `binary`, `ports`, `written` | the binary under test, free ports, what a program writes |
 //! | `relay`, `namespace` | links between nodes that lose, delay or are cut |
@@ -17,7 +15,7 @@
 //! | `domain` | whom phones register as, and the names by which they find members |
 //! | `sipp`, `kamailio` | SIPp at either end; a proxy that others wrote |
 //! | `certificate` | certificates of SIP domains |
-//! | `bin` | the programs: `sim`, `fire`, `weigh` and others |
+//! | `bin` | the `tools` binary: `sim`, `fire` and others |
 
 pub mod arena;
 pub mod baresip;
@@ -36,12 +34,10 @@ pub mod namespace;
 pub mod ports;
 pub mod referee;
 pub mod relay;
-pub mod sim;
+pub mod replay;
 pub mod sipp;
 pub mod softphone;
 mod spec;
 pub mod swarm;
-pub mod swim;
 pub mod troupe;
-pub mod weigh;
 mod written;

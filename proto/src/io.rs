@@ -17,8 +17,8 @@
 //! What can be asked of a shard, and what it answers, stands in `asked`, and in `registered` what
 //! it says of registered users, in `duties` and `sources` of those, in `traced` of single calls.
 //!
-//! [`Connection`]: crate::base::flow::Connection
-//! [`Connection::is_ours`]: crate::base::flow::Connection::is_ours
+//! [`Connection`]: callring_base::flow::Connection
+//! [`Connection::is_ours`]: callring_base::flow::Connection::is_ours
 
 mod asked;
 mod duties;
@@ -32,20 +32,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::base::dns::{Question, Reply};
-use crate::base::flow::Flow;
-use crate::base::ids::{CallId, MemberId};
-use crate::base::limits::T1_X64;
-use crate::base::peer::PeersNews;
-use crate::base::shares::Ban;
-use crate::base::task::{TaskOutcome, TaskRun};
-use crate::base::time::{Duration, Instant};
-use crate::base::users::Users;
-use crate::cluster::view::View;
 pub use asked::{
     Answer, Ask, CallDetail, CallFilter, CallState, CallSummary, FlowSummary, Histogram,
     PeerSummary, SEARCH_TIMEOUT, Summary,
 };
+use callring_base::dns::{Question, Reply};
+use callring_base::flow::Flow;
+use callring_base::ids::{CallId, MemberId};
+use callring_base::limits::T1_X64;
+use callring_base::peer::PeersNews;
+use callring_base::shares::Ban;
+use callring_base::task::{TaskOutcome, TaskRun};
+use callring_base::time::{Duration, Instant};
+use callring_cluster::view::View;
+use callring_sip::users::Users;
 pub use duties::{DutyKind, DutyState, DutySummary};
 pub use registered::{PhoneSummary, UserFilter, UserSummary};
 pub use sources::{CallCounts, SourceSummary, SourcesSummary};
@@ -82,7 +82,7 @@ pub enum Input {
     /// Whether more waits to be written to a connection than it carries in a moment. It is said
     /// again when that is over, before anything else happens.
     Choked {
-        /// [`Connection::number`](crate::base::flow::Connection::number).
+        /// [`Connection::number`](callring_base::flow::Connection::number).
         number: u64,
         /// It is so.
         choked: bool,

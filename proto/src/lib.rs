@@ -1,29 +1,23 @@
-//! callring-proto: the whole of callring's logic as a function of bytes, time and a seed.
+//! The sans-IO core of callring: a function of bytes, time and a seed.
 //!
-//! Nothing in this crate waits, spawns, locks, opens or asks the clock. A shell (the `callring`
-//! crate, or the simulator) feeds [`io::Input`]s, drains [`io::Output`]s and asks for the next
-//! deadline; see [`shard`] for the loop.
+//! Nothing in this crate waits, spawns, locks, opens a file or reads a clock. A shell (the
+//! `callring` crate, or the simulator) passes [`io::Input`]s to a [`shard::Shard`], drains its
+//! [`io::Output`]s and asks for its next deadline. [`shard`] shows the loop.
 //!
-//! Rooms, and who may know whom (`tests/tidy.rs` holds the arrows):
+//! The lower layers are crates of their own, which this crate re-exports:
 //!
-//! | room | knows |
-//! |---|---|
-//! | [`base`] | nothing |
-//! | [`wire`] | base |
-//! | [`sip`] | base |
-//! | [`cluster`] | base, wire |
-//! | [`app`] | base, sip |
-//! | [`io`] | base, cluster's view |
-//! | [`shard`] | all of them: the switchboard |
+//! | module | crate | depends on |
+//! |---|---|---|
+//! | [`base`] | `callring-base` | nothing |
+//! | [`sip`] | `callring-sip` | base |
+//! | [`cluster`], [`wire`] | `callring-cluster` | base |
+//! | [`app`] | `callring-app` | base, sip |
 
-pub mod app;
-pub mod base;
-pub mod cluster;
 pub mod io;
+mod legacy;
 pub mod shard;
-pub mod sip;
-pub mod wire;
 
-/// The crate whose types `sip::rsip_bridge` reads and writes, in the version that it knows.
+pub use legacy::*;
+/// The version of the rsip crate that `sip::rsip_bridge` converts to and from.
 #[cfg(feature = "rsip")]
 pub use rsip;

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use super::access::Access;
 use super::server::Failure;
-use crate::shown::Shown;
+use callring_proto::base::shown::Shown;
 
 /// A browser's word on which page a request comes from.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");

@@ -32,8 +32,8 @@ use super::server::{Failure, or_refused};
 use super::tokens::Tokens;
 use crate::pki::tokens::{Application, Token, announce, fingerprint};
 use crate::pki::{Authority, CA_PEM, Parcel};
-use crate::shown::Shown;
 use crate::{Node, http};
+use callring_proto::base::shown::Shown;
 
 const PATH: &str = "/v1/join";
 const APPLICATION_BYTES_MAX: usize = 4 << 10;

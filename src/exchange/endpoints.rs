@@ -14,7 +14,7 @@ use super::ask::Run;
 use super::health::{Fault, Health, History, Tried};
 use super::{ANSWER_BYTES_MAX, locked};
 use crate::http::{Failed, Url};
-use crate::shown::Shown;
+use callring_proto::base::shown::Shown;
 
 /// How often the first in line looks whether it may go.
 const LOOK: Duration = Duration::from_millis(10);

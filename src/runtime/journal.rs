@@ -7,8 +7,8 @@ use callring_proto::cluster::view::{MemberState, View};
 use callring_proto::io::CallEnd;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::shown::Shown;
 use crate::together::together;
+use callring_proto::base::shown::Shown;
 
 /// Ends that wait to be written. More: they are counted.
 const WAITING_MAX: usize = 4_096;

@@ -1,15 +1,13 @@
-//! Tests from outside: the command line held to its contract, and the applications that ship, on a
-//! shard without sockets.
+//! Tests of the command line, the configuration and the admin API.
 
 mod admin;
-mod b2bua;
 mod cli;
 mod dns;
 mod examples;
 mod logs;
 mod operator;
 mod page;
-mod remote;
+mod routes;
 
 /// Sends a signal such as `-STOP`. By the shell's own `kill`: a small Debian has no other.
 fn kill(signal: &str, pid: u32) {

@@ -9,8 +9,8 @@ use cluster_tests::binary;
 #[test]
 fn phones_are_known_after_a_kill() {
     let _turn = turn();
-    let mut phones = Command::new(env!("CARGO_BIN_EXE_phones"));
-    phones.args(["kills", "--lenient"]);
+    let mut phones = Command::new(env!("CARGO_BIN_EXE_tools"));
+    phones.args(["phones", "kills", "--lenient"]);
     phones.args(["--phones", "500", "--kills", "1", "--binary"]);
     let ran = phones.arg(binary::callring()).output().unwrap();
     let told = String::from_utf8_lossy(&ran.stderr);

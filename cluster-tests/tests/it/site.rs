@@ -1,5 +1,5 @@
-//! Scenes in which each node has a host of its own, by `tests/site/play.py`: the recipes of
-//! `docs/trunks.md`, the table of `docs/connections.md`, and the sound of `docs/media.md`.
+//! One test for each scenario in `tests/site`. A scenario gives each node a network namespace of
+//! its own, so that a host can vanish and a virtual IP can move.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,140 +7,203 @@ use std::process::Command;
 use cluster_tests::browser::jssip_library;
 use cluster_tests::{arena, binary};
 
-/// Plays those whose names begin so.
-fn play(names: &[&str]) {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/site/play.py");
+const SITE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/site");
+
+fn play(scenario: &str) {
+    let files = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    if scenario == "sound-examples" && jssip_library(files).is_none() {
+        return;
+    }
     let binary = binary::callring();
     let _turn = arena::turn();
     let played = Command::new("python3")
-        .arg(script)
+        .arg(Path::new(SITE).join("play.py"))
         .arg(binary)
-        .args(names)
+        .args(["--exact", scenario])
         .status();
     assert!(played.expect("python3 runs").success());
 }
 
-#[test]
-fn trunks_are_served_as_their_recipes_are_printed() {
-    play(&["recipe-"]);
+/// Defines a test for each scenario, and `NAMES`, which lists them.
+macro_rules! scenarios {
+    (#[$attribute:meta] $($test:ident: $name:literal,)*) => {
+        pub(crate) const NAMES: &[&str] = &[$($name),*];
+        $(
+            #[test]
+            #[$attribute]
+            fn $test() {
+                crate::site::play($name);
+            }
+        )*
+    };
 }
 
 #[test]
-fn calls_outlive_their_application() {
-    play(&["app-examples", "app-killed", "app-gone", "app-callback"]);
+fn every_scenario_has_a_test() {
+    let mut list = Command::new("python3");
+    list.arg(Path::new(SITE).join("play.py")).arg("--list");
+    let listed = list.output().expect("python3 runs");
+    let listed = String::from_utf8_lossy(&listed.stdout);
+    let mut listed: Vec<&str> = listed.lines().collect();
+    let mut tested = [NAMES, long::NAMES].concat();
+    listed.sort_unstable();
+    tested.sort_unstable();
+    assert_eq!(listed, tested);
 }
 
-#[test]
-fn a_new_version_is_deployed_under_calls() {
-    play(&["app-rolled-"]);
+scenarios! {
+    #[cfg(test)]
+    recipe_twilio: "recipe-twilio",
+    recipe_twilio_secure: "recipe-twilio_secure",
+    recipe_telnyx: "recipe-telnyx",
+    recipe_exchange: "recipe-exchange",
+    recipe_proxy: "recipe-proxy",
+    c2_linphone: "c2-linphone",
+    c18_repeated_baresipudp: "c18_repeated-baresipudp",
+    c18_script: "c18-script",
+    app_examples: "app-examples",
+    app_killed: "app-killed",
+    app_killed_owner: "app-killed-owner",
+    app_rolled_urls: "app-rolled-urls",
+    app_rolled_workers: "app-rolled-workers",
+    app_gone: "app-gone",
+    app_callback: "app-callback",
+    app_orders: "app-orders",
+    app_signals: "app-signals",
+    app_strangers: "app-strangers",
+    app_pages: "app-pages",
+    app_responses: "app-responses",
+    app_probes: "app-probes",
+    app_trust: "app-trust",
+    app_workers_ten: "app-workers-ten",
+    app_workers_manners: "app-workers-manners",
+    app_slow: "app-slow",
+    sound_phones: "sound-phones",
+    sound_moves: "sound-moves",
+    sound_waits: "sound-waits",
+    sound_crowd: "sound-crowd",
+    sound_examples: "sound-examples",
+    screen_page: "screen-page",
+    screen_prometheus: "screen-prometheus",
+    torture_tcp: "torture-tcp",
+    torture_tls: "torture-tls",
+    torture_wss: "torture-wss",
+    corner_choked: "corner-choked",
+    corner_families: "corner-families",
+    corner_names: "corner-names",
+    reload_rules: "reload-rules",
+    reload_trunks: "reload-trunks",
+    dark_cut: "dark-cut",
+    dark_waits: "dark-waits",
+    dark_past: "dark-past",
+    dark_redis: "dark-redis",
+    dark_alone: "dark-alone",
+    trace_why: "trace-why",
+    trace_unacked: "trace-unacked",
+    trace_ladder: "trace-ladder",
+    trace_follow: "trace-follow",
+    join_tokens: "join-tokens",
+    join_rotation: "join-rotation",
+    place_routes: "place-routes",
+    place_members: "place-members",
+    capture_dropped: "capture-dropped",
+    capture_rolled: "capture-rolled",
+    capture_phones: "capture-phones",
+    capture_application: "capture-application",
+    capture_bounded: "capture-bounded",
 }
 
-#[test]
-fn applications_are_asked_by_http() {
-    play(&["app-responses", "app-probes", "app-trust", "app-slow"]);
-}
-
-#[test]
-fn workers_hang_and_die() {
-    play(&["app-workers-"]);
-}
-
-#[test]
-fn calls_are_begun_signalled_and_watched_from_outside() {
-    play(&["app-orders", "app-signals", "app-strangers", "app-pages"]);
-}
-
-#[test]
-fn the_page_the_dashboard_and_the_alerts_show_a_death() {
-    play(&["screen-"]);
-}
-
-#[test]
-fn an_overheard_proof_begins_no_call() {
-    play(&["c18-"]);
-}
-
-#[test]
-fn a_member_takes_the_answer_to_a_dead_members_challenge() {
-    play(&["c18_repeated"]);
-}
-
-#[test]
-fn the_torture_messages_come_over_connections() {
-    play(&["torture-"]);
-}
-
-#[test]
-fn phones_on_ipv6_and_on_slow_lines_keep_their_calls() {
-    play(&["corner-"]);
-}
-
-#[test]
-fn the_configuration_is_read_anew_under_calls() {
-    play(&["reload-"]);
-}
-
-#[test]
-fn calls_are_traced_and_explained_over_their_owners() {
-    play(&["trace-"]);
-}
-
-#[test]
-fn what_is_captured_is_masked_and_happens_again_in_the_simulator() {
-    // The scenes find it beside the program.
-    let _built = env!("CARGO_BIN_EXE_sim");
-    play(&["capture-"]);
-}
-
-#[test]
-fn nodes_join_by_token_and_keys_rotate_under_calls() {
-    play(&["join-"]);
-}
-
-#[test]
-fn new_calls_begin_where_routes_and_members_say() {
-    play(&["place-"]);
-}
-
-#[test]
-fn calls_go_on_after_all_members_were_down() {
-    play(&["dark-"]);
-}
-
-#[test]
-fn a_bye_waits_for_linphone_at_a_virtual_address() {
-    play(&["c2-linphone"]);
-}
-
-#[test]
-fn phones_with_nothing_in_common_hear_each_other() {
-    play(&["sound-phones"]);
-}
-
-#[test]
-fn a_recorded_call_goes_from_engine_to_engine() {
-    play(&["sound-moves"]);
-}
-
-#[test]
-fn callers_hear_hold_and_then_the_fallback() {
-    play(&["sound-waits"]);
-}
-
-#[test]
-fn menus_outlive_engine_and_owner_and_lose_no_key() {
-    play(&["sound-crowd"]);
-}
-
-#[test]
-fn the_examples_run_and_a_browser_outlives_node_application_and_engine() {
-    if jssip_library(Path::new(env!("CARGO_TARGET_TMPDIR"))).is_some() {
-        play(&["sound-examples"]);
+mod long {
+    scenarios! {
+        #[ignore = "long suite: ./test.sh --long"]
+        c16_script: "c16-script",
+        c1_pjsip: "c1-pjsip",
+        c1_linphone: "c1-linphone",
+        c1_chromium: "c1-chromium",
+        c2_pjsip: "c2-pjsip",
+        c2_chromium: "c2-chromium",
+        c3_pjsip: "c3-pjsip",
+        c3_linphone: "c3-linphone",
+        c3_chromium: "c3-chromium",
+        c4_chromium: "c4-chromium",
+        c5_pjsip: "c5-pjsip",
+        c5_linphone: "c5-linphone",
+        c5_chromium: "c5-chromium",
+        c5_sipjs: "c5-sipjs",
+        c5_baresip: "c5-baresip",
+        c6_pjsip: "c6-pjsip",
+        c6_linphone: "c6-linphone",
+        c6_chromium: "c6-chromium",
+        c6_sipjs: "c6-sipjs",
+        c7_pjsip: "c7-pjsip",
+        c7_linphone: "c7-linphone",
+        c7_chromium: "c7-chromium",
+        c8_pjsip: "c8-pjsip",
+        c8_linphone: "c8-linphone",
+        c8_chromium: "c8-chromium",
+        c9_pjsip: "c9-pjsip",
+        c4_called_chromium: "c4_called-chromium",
+        c3_idle_linphone: "c3_idle-linphone",
+        c20_moved_pjsip: "c20_moved-pjsip",
+        c20_moved_linphone: "c20_moved-linphone",
+        c20_moved_chromium: "c20_moved-chromium",
+        c20_cut_linphone: "c20_cut-linphone",
+        c18_asked_pjsip: "c18_asked-pjsip",
+        c18_asked_linphone: "c18_asked-linphone",
+        c18_asked_chromium: "c18_asked-chromium",
+        c18_asked_sipjs: "c18_asked-sipjs",
+        c18_asked_baresip: "c18_asked-baresip",
+        c4_unwoken_chromium: "c4_unwoken-chromium",
+        pin_baresipudp: "pin-baresipudp",
+        pin_called_baresipudp: "pin_called-baresipudp",
+        c3_edges_linphone: "c3_edges-linphone",
+        c3_late_linphone: "c3_late-linphone",
+        c1_pjsip_srv: "c1-pjsip-srv",
+        c1_linphone_srv: "c1-linphone-srv",
+        c1_chromium_srv: "c1-chromium-srv",
+        c14_pjsip_srv: "c14-pjsip-srv",
+        c10_script: "c10-script",
+        c11_script: "c11-script",
+        c12_script: "c12-script",
+        c13_script: "c13-script",
+        c17_script: "c17-script",
+        ciphers_script: "ciphers-script",
+        corrupt_script: "corrupt-script",
+        idle_script: "idle-script",
+        c15_refuses: "c15-refuses",
+        c15_dies: "c15-dies",
+        c15_busy: "c15-busy",
+        c15_owner: "c15-owner",
+        c19_script: "c19-script",
+        c19_spread_script: "c19_spread-script",
+        ring_second_script: "ring-second-script",
+        ring_moved_script: "ring-moved-script",
+        ring_moved_udp_script: "ring-moved_udp-script",
+        ring_back_script: "ring-back-script",
+        full_app_killed: "full-app-killed",
+        full_app_killed_members: "full-app-killed-members",
+        full_app_rolled_urls: "full-app-rolled-urls",
+        full_app_rolled_workers: "full-app-rolled-workers",
+        full_app_gone: "full-app-gone",
+        full_app_callback: "full-app-callback",
+        full_app_orders: "full-app-orders",
+        full_app_lasting: "full-app-lasting",
+        full_app_workers: "full-app-workers",
+        full_app_slow: "full-app-slow",
+        full_app_speed_relay_3: "full-app-speed-relay-3",
+        full_app_speed_http_1: "full-app-speed-http-1",
+        full_app_speed_http_3: "full-app-speed-http-3",
+        full_app_speed_worker_1: "full-app-speed-worker-1",
+        full_app_speed_worker_3: "full-app-speed-worker-3",
+        full_sound_crowd: "full-sound-crowd",
+        full_sound_waits: "full-sound-waits",
+        full_dark_cut: "full-dark-cut",
+        full_dark_price_none: "full-dark-price-none",
+        full_dark_price_disk: "full-dark-price-disk",
+        full_dark_price_synced: "full-dark-price-synced",
+        full_dark_price_redis: "full-dark-price-redis",
+        full_dark_price_asked: "full-dark-price-asked",
+        full_join_rotation: "full-join-rotation",
+        full_join_upgrade: "full-join-upgrade",
     }
-}
-
-#[test]
-#[ignore = "takes twenty minutes: cargo test -p cluster-tests --test it site:: -- --ignored"]
-fn connections_die_in_every_way() {
-    play(&["c", "idle"]);
 }

@@ -41,7 +41,7 @@ async def ended(process, *secrets, by=signal.SIGINT):
 
 
 def replay(site, file="bug.json"):
-    done = subprocess.run([Path(site.binary).with_name("sim"), "--replay", file, "-v"], capture_output=True, text=True)
+    done = subprocess.run([Path(site.binary).with_name("tools"), "sim", "--replay", file, "-v"], capture_output=True, text=True)
     print(done.stdout[-2500:], done.stderr[-300:] * (done.returncode == 2))
     return done.returncode, done.stdout
 

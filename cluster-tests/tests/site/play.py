@@ -2,6 +2,8 @@
 host can vanish and an address can move. docs/connections.md, trunks.md and media.md say what they show.
 
 usage: play.py BINARY [BEGINNING_OF_A_NAME]...        (none: all scenes)
+       play.py BINARY --exact NAME...
+       play.py --list
 
 BINARY lies where cargo has built it, beside what cluster-tests/setup.sh has fetched. Needs root or
 user namespaces. All processes of a scene end with it; the files of one that fails stay.
@@ -60,7 +62,10 @@ def main(binary, *wanted):
         _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
         asyncio.run(play(binary, *wanted))
-    names = [name for name in SCENES if name.startswith(wanted or "")]
+    if binary == "--list":
+        return print(*SCENES, sep="\n")
+    exact = wanted[:1] == ("--exact",)
+    names = [name for name in SCENES if (name in wanted if exact else name.startswith(wanted or ""))]
     user = ["--map-root-user"] if os.geteuid() else []
     failed = not names
     for name in names:

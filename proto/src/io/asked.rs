@@ -5,10 +5,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{DutySummary, SourcesSummary, UserFilter, UserSummary};
-use crate::base::ids::{CallId, MemberId, NodeId, Version};
-use crate::base::refused::{BeginError, SignalError};
-use crate::base::shares::Net;
-use crate::base::time::Duration;
+use callring_base::ids::{CallId, MemberId, NodeId, Version};
+use callring_base::refused::{BeginError, SignalError};
+use callring_base::shares::Net;
+use callring_base::time::Duration;
 
 /// What can be asked of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,12 +34,12 @@ pub enum Ask {
     Signal {
         /// Which call.
         key: CallId,
-        /// What to do: see [`crate::app::Signal`].
+        /// What to do: see [`callring_app::Signal`].
         body: Bytes,
     },
     /// Begin a call of our own.
     Begin {
-        /// What the application reads: see [`crate::app::App::begin`].
+        /// What the application reads: see [`callring_app::App::begin`].
         order: Bytes,
     },
     /// Begin a call unless that was done: see [`crate::shard::order_once`].
@@ -48,7 +48,7 @@ pub enum Ask {
         key: CallId,
         /// The name of its application.
         app: String,
-        /// What that reads: see [`crate::app::App::check_order`].
+        /// What that reads: see [`callring_app::App::check_order`].
         order: Bytes,
     },
 }
@@ -193,7 +193,7 @@ pub struct CallSummary {
     /// Its connection is gone, and it has not come by another one yet.
     #[serde(default)]
     pub flow_lost: bool,
-    /// See [`crate::app::App::version`].
+    /// See [`callring_app::App::version`].
     #[serde(default)]
     pub app_version: Option<String>,
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::ids::{CallId, MemberId, NodeId, Version};
+use callring_base::ids::{CallId, MemberId, NodeId, Version};
 
 /// Which users to list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::shares::{Ban, Net};
+use callring_base::shares::{Ban, Net};
 
 /// The answer to [`Ask::Sources`](super::Ask::Sources).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::ids::{CallId, Version};
+use callring_base::ids::{CallId, Version};
 
 /// Which calls are traced: those that fit any of it. By default none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use super::ground::Ground;
-use crate::base::ids::CallId;
-use crate::base::refused::{BeginError, SignalError};
-use crate::base::time::{Duration, Instant};
 use crate::io::{Answer, Output};
-use crate::wire::{Message, SignalAnswer};
+use callring_base::ids::CallId;
+use callring_base::refused::{BeginError, SignalError};
+use callring_base::time::{Duration, Instant};
+use callring_cluster::wire::{Message, SignalAnswer};
 
 /// How long a signal may look for its call, and a call of ours for members to hold its record.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);

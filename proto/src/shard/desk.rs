@@ -7,10 +7,10 @@ use super::ground::gate::Held;
 use super::ground::names::key_of_user;
 use super::look::Inside;
 use super::orders;
-use crate::base::refused::{Refusal, SignalError};
-use crate::base::time::Instant;
 use crate::io::{Answer, Ask, Output};
-use crate::wire::Message;
+use callring_base::refused::{Refusal, SignalError};
+use callring_base::time::Instant;
+use callring_cluster::wire::Message;
 
 /// Whether a signal is one that only members say to each other; or shards, for which nobody waits.
 fn is_of_members(ask: u64, body: &[u8]) -> bool {

@@ -8,11 +8,11 @@ use super::ground::Ground;
 use super::options::Watches;
 use super::periodic::Schedules;
 use super::trunks::Trunks;
-use crate::app::Books;
-use crate::base::time::Instant;
 use crate::io::{DutyKind, DutyState, DutySummary};
-use crate::sip::message::Message;
-use crate::sip::method::Method;
+use callring_app::Books;
+use callring_base::time::Instant;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
 
 /// All of one shard.
 pub(super) struct Duties {

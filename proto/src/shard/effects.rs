@@ -9,16 +9,16 @@ use super::once::Order;
 use super::outbid::Outbid;
 use super::shared::{self, Word};
 use super::{births, registrar};
-use crate::app::Signal;
-use crate::base::flow::Flow;
-use crate::base::ids::{CallId, SHARED};
-use crate::base::refused::SignalError;
-use crate::base::task::{TaskOutcome, TaskRun};
-use crate::base::time::{Duration, Instant};
-use crate::cluster::effect::Effect;
 use crate::io::{Answer, Output, Step};
-use crate::sip::message::Message;
-use crate::wire::{self, Judgement, SignalAnswer, Submit};
+use callring_app::Signal;
+use callring_base::flow::Flow;
+use callring_base::ids::{CallId, SHARED};
+use callring_base::refused::SignalError;
+use callring_base::task::{TaskOutcome, TaskRun};
+use callring_base::time::{Duration, Instant};
+use callring_cluster::effect::Effect;
+use callring_cluster::wire::{self, Judgement, SignalAnswer, Submit};
+use callring_sip::message::Message;
 
 impl Shard {
     pub(super) fn on_effect(&mut self, effect: Effect<Held>, now: Instant) {

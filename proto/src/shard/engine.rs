@@ -26,16 +26,16 @@ use super::registrar::{Registrar, tell_gone};
 use super::shared::Errands;
 use super::streams::{Brought, Parted, Streams};
 use super::whereabouts::Whereabouts;
-use crate::app::{Books, shared};
-use crate::base::flow::Flow;
-use crate::base::ids::{CallId, MemberId};
-use crate::base::map::KeyedState;
-use crate::base::rng;
-use crate::base::time::Instant;
-use crate::cluster::Sabotage;
 use crate::io::{FlowEnd, Input, Output};
-use crate::sip::call::Reception;
-use crate::sip::message::Message;
+use callring_app::{Books, shared};
+use callring_base::flow::Flow;
+use callring_base::ids::{CallId, MemberId};
+use callring_base::map::KeyedState;
+use callring_base::rng;
+use callring_base::time::Instant;
+use callring_cluster::Sabotage;
+use callring_sip::call::Reception;
+use callring_sip::message::Message;
 
 /// Calls in whose life something is due that are looked at in one go: many end at once.
 const DUE_MAX: usize = 200;

@@ -10,18 +10,18 @@
 use bytes::Bytes;
 
 use super::ground::Ground;
-use crate::app::Books;
-use crate::base::flow::Flow;
-use crate::base::ids::CallId;
-use crate::base::limits::FAREWELLS_MAX;
-use crate::base::time::Instant;
-use crate::sip::dialog::Dialog;
-use crate::sip::digest::{Heard, Proof};
-use crate::sip::message::Message;
-use crate::sip::method::Method;
-use crate::sip::orphan::{bye_again, bye_in, farewell};
-use crate::sip::transaction::client_other::ClientOther;
-use crate::sip::transaction::{Action, RELIABLE};
+use callring_app::Books;
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::limits::FAREWELLS_MAX;
+use callring_base::time::Instant;
+use callring_sip::dialog::Dialog;
+use callring_sip::digest::{Heard, Proof};
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::orphan::{bye_again, bye_in, farewell};
+use callring_sip::transaction::client_other::ClientOther;
+use callring_sip::transaction::{Action, RELIABLE};
 
 /// A BYE that is under way.
 struct Farewell {

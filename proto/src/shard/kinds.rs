@@ -5,8 +5,8 @@ use bytes::Bytes;
 use super::periodic::Progresses;
 use super::registrar::Registrations;
 use super::shared::Cells;
-use crate::base::ids::{SHARED, TASK};
-use crate::cluster::names::{Aged, Kinds};
+use callring_base::ids::{SHARED, TASK};
+use callring_cluster::names::{Aged, Kinds};
 
 /// Every kind of names.
 #[derive(Debug)]

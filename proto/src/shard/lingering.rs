@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use crate::base::limits::LEGS_PER_CALL_MAX;
-use crate::sip::call::SipCall;
-use crate::sip::dialog::{Dialog, Orientation};
-use crate::sip::effect::Cause;
+use callring_base::limits::LEGS_PER_CALL_MAX;
+use callring_sip::call::SipCall;
+use callring_sip::dialog::{Dialog, Orientation};
+use callring_sip::effect::Cause;
 
 /// What such a call keeps.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -13,15 +13,15 @@ use super::lingering::Lingering;
 use super::packed;
 use super::run::requests::Deferred;
 use super::tasks::{Tasks, TasksImage};
-use crate::app::{AnyApp, AppStateError, Apps, Event, Refusal, TimerId};
-use crate::base::limits::PEERS_PER_CALL_MAX;
-use crate::base::time::{Duration, Instant, millis};
 use crate::io::CallState;
-use crate::sip::call::{MoreLegs, SipCall};
-use crate::sip::dialog::Stage;
-use crate::sip::effect::{LegId, RequestId};
-use crate::sip::leg::{Course, LegImage, LegMore};
-use crate::sip::resolve::Itinerary;
+use callring_app::{AnyApp, AppStateError, Apps, Event, Refusal, TimerId};
+use callring_base::limits::PEERS_PER_CALL_MAX;
+use callring_base::time::{Duration, Instant, millis};
+use callring_sip::call::{MoreLegs, SipCall};
+use callring_sip::dialog::Stage;
+use callring_sip::effect::{LegId, RequestId};
+use callring_sip::leg::{Course, LegImage, LegMore};
+use callring_sip::resolve::Itinerary;
 
 /// Version of the state's layout, its first byte. A reader takes all of them; a writer uses an
 /// older one while a linked member may know no other. The newest is [`PLAIN`], packed.
@@ -59,7 +59,7 @@ pub(super) struct LiveCall {
     pub(super) peers: Vec<(LegId, String)>,
     /// The same of legs that have ended, whose BYE may be challenged. Not in the record.
     pub(super) left_peers: Vec<(LegId, String)>,
-    /// The leg whose peer has shown a password, and whose: see [`crate::app::Source::user`].
+    /// The leg whose peer has shown a password, and whose: see [`callring_app::Source::user`].
     pub(super) user: Option<Box<(LegId, String)>>,
     /// What the application has kept of the requests that an owner before left open.
     pub(super) kept: Vec<(LegId, RequestId)>,
@@ -74,7 +74,7 @@ pub(super) struct LiveCall {
     /// When the first message for the orphan came, until the first output tells.
     pub(super) asked: Option<Instant>,
     /// Where legs went that were lost with their owner, by the URI that was looked up: see
-    /// [`crate::sip::leg::Leg::drawn`].
+    /// [`callring_sip::leg::Leg::drawn`].
     pub(super) drawn: Vec<(String, Itinerary)>,
     /// When a leg ended last because its name led nowhere, and how many had in that moment.
     pub(super) astray: (Instant, u16),

@@ -9,17 +9,17 @@ use super::ground::Ground;
 use super::ground::counts::histogram;
 use super::live::{StateV2, call_state, read_state};
 use super::looks::{Found, Sums};
-use crate::app::AnyApp;
-use crate::base::flow::Transport;
-use crate::base::ids::{CallId, NodeId};
-use crate::base::limits::T1_X64;
-use crate::base::time::{Instant, millis};
 use crate::io::{Answer, CallDetail, CallState, CallSummary, Output, PeerSummary, Summary};
-use crate::sip::dialog::{Dialog, Orientation, Stage};
-use crate::sip::effect::LegId;
-use crate::sip::header::NameAddr;
-use crate::sip::resolve::Target;
-use crate::wire::Record;
+use callring_app::AnyApp;
+use callring_base::flow::Transport;
+use callring_base::ids::{CallId, NodeId};
+use callring_base::limits::T1_X64;
+use callring_base::time::{Instant, millis};
+use callring_cluster::wire::Record;
+use callring_sip::dialog::{Dialog, Orientation, Stage};
+use callring_sip::effect::LegId;
+use callring_sip::header::NameAddr;
+use callring_sip::resolve::Target;
 
 impl Shard {
     /// Goes on with what somebody looks for among the calls, and answers those for whom all is

@@ -9,11 +9,11 @@ use std::collections::VecDeque;
 use super::ground::names::is_user;
 use super::look::Inside;
 use super::registrar;
-use crate::base::ids::CallId;
-use crate::base::map::STRETCHES;
-use crate::base::time::Instant;
-use crate::cluster::Gauges;
 use crate::io::{Answer, CallFilter, CallSummary, SEARCH_TIMEOUT, UserFilter, UserSummary};
+use callring_base::ids::CallId;
+use callring_base::map::STRETCHES;
+use callring_base::time::Instant;
+use callring_cluster::Gauges;
 
 /// Calls that are counted in one go, to the end of a stretch of the ring.
 const COUNTS: usize = 4_096;

@@ -96,13 +96,13 @@ mod whereabouts;
 
 use std::sync::Arc;
 
-use crate::app::Apps;
-use crate::base::flow::Transport;
-use crate::base::rng::Seed;
-use crate::base::time::Instant;
-use crate::cluster::policy::Replication;
-use crate::cluster::view::View;
-use crate::sip::locator::Sealer;
+use callring_app::Apps;
+use callring_base::flow::Transport;
+use callring_base::rng::Seed;
+use callring_base::time::Instant;
+use callring_cluster::policy::Replication;
+use callring_cluster::view::View;
+use callring_sip::locator::Sealer;
 pub use engine::Shard;
 #[doc(hidden)]
 pub use live::plain_state;
@@ -138,7 +138,7 @@ pub struct ShardConfig {
     pub shard: u16,
     /// How many the node has.
     pub shards: u16,
-    /// The node's SIP listeners. A [`crate::base::flow::Flow`] names one by its place here, modulo
+    /// The node's SIP listeners. A [`callring_base::flow::Flow`] names one by its place here, modulo
     /// their number: the shell tells the local addresses of a listener apart by what is above
     /// (SIP.md S1.3).
     pub listeners: Vec<Listener>,
@@ -152,7 +152,7 @@ pub struct ShardConfig {
     pub view: Arc<View>,
     /// This shard's own seed.
     pub seed: Seed,
-    /// Highest wire version to speak; [`crate::wire::VERSION`] unless held back.
+    /// Highest wire version to speak; [`callring_cluster::wire::VERSION`] unless held back.
     pub wire_max: u8,
     /// Other members are known to be there: until links with them are up, or until then, SIP is
     /// left to be repeated.

@@ -10,13 +10,13 @@ use super::calls::Calls;
 use super::ground::Ground;
 use super::ground::lives::Lives;
 use super::live::LiveCall;
-use crate::base::ids::CallId;
-use crate::base::limits::REFRESH_PACE;
-use crate::base::map::STRETCHES;
-use crate::base::time::{Duration, Instant};
-use crate::cluster::view::{MemberInfo, View};
-use crate::sip::dialog::Stage;
-use crate::sip::leg::Leg;
+use callring_base::ids::CallId;
+use callring_base::limits::REFRESH_PACE;
+use callring_base::map::STRETCHES;
+use callring_base::time::{Duration, Instant};
+use callring_cluster::view::{MemberInfo, View};
+use callring_sip::dialog::Stage;
+use callring_sip::leg::Leg;
 
 /// From the takeover to the first word: what the phone has asked for goes first.
 const FIRST: Duration = Duration::from_millis(200);

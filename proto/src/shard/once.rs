@@ -12,13 +12,13 @@ use super::engine::Shard;
 use super::ground::gate::{Asker, Held};
 use super::live::read_state;
 use super::orders;
-use crate::base::ids::{CallId, KINDS};
-use crate::base::limits::{HELD_OUTPUTS_PER_CALL_MAX, ORDER_BYTES_MAX};
-use crate::base::refused::BeginError;
-use crate::base::time::Instant;
 use crate::io::Ask;
-use crate::sip::locator::Sealer;
-use crate::wire::Message;
+use callring_base::ids::{CallId, KINDS};
+use callring_base::limits::{HELD_OUTPUTS_PER_CALL_MAX, ORDER_BYTES_MAX};
+use callring_base::refused::BeginError;
+use callring_base::time::Instant;
+use callring_cluster::wire::Message;
+use callring_sip::locator::Sealer;
 
 /// What an asker is answered whose call was there before.
 const KNOWN: &str = "ordered before";

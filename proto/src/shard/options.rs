@@ -12,18 +12,18 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use super::ground::Ground;
-use crate::app::{Books, Called};
-use crate::base::flow::Flow;
-use crate::base::ids::CallId;
-use crate::base::time::{Duration, Instant};
 use crate::io::{DutyKind, DutyState, DutySummary};
 use crate::shard::ground::lines::Whither;
-use crate::sip::dialog::contact_value;
-use crate::sip::message::Message;
-use crate::sip::method::Method;
-use crate::sip::transaction::client_other::ClientOther;
-use crate::sip::transaction::{Action, RELIABLE};
-use crate::sip::write::RequestBuilder;
+use callring_app::{Books, Called};
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::time::{Duration, Instant};
+use callring_sip::dialog::contact_value;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::transaction::client_other::ClientOther;
+use callring_sip::transaction::{Action, RELIABLE};
+use callring_sip::write::RequestBuilder;
 
 /// How long an answer is waited for, if the next question is not due before: over UDP the request
 /// has gone out four times by then.

@@ -13,16 +13,16 @@ use super::calls::{Calls, Place};
 use super::ground::Ground;
 use super::ground::searches::Seeker;
 use super::live::LiveCall;
-use crate::app::Dial;
-use crate::base::ids::CallId;
-use crate::base::limits::HELD_OUTPUTS_MAX;
-use crate::base::refused::BeginError;
-use crate::base::time::Instant;
-use crate::cluster::policy::AlonePolicy;
-use crate::sip::call::SipCall;
-use crate::sip::dialog::{datagrams_to, hop_of};
-use crate::sip::leg::Egress;
-use crate::sip::resolve::NoTarget;
+use callring_app::Dial;
+use callring_base::ids::CallId;
+use callring_base::limits::HELD_OUTPUTS_MAX;
+use callring_base::refused::BeginError;
+use callring_base::time::Instant;
+use callring_cluster::policy::AlonePolicy;
+use callring_sip::call::SipCall;
+use callring_sip::dialog::{datagrams_to, hop_of};
+use callring_sip::leg::Egress;
+use callring_sip::resolve::NoTarget;
 
 /// Begins a call, if there is no reason not to.
 pub(super) fn begin(

@@ -9,15 +9,15 @@ use super::engine::Shard;
 use super::ground::NOBODY;
 use super::lingering::print_of;
 use super::live::read_state;
-use crate::base::flow::Flow;
-use crate::base::ids::{Ballot, CallId};
-use crate::base::limits::LEGS_PER_CALL_MAX;
-use crate::base::time::Instant;
-use crate::sip::call::SipCall;
-use crate::sip::dialog::{Dialog, Session};
-use crate::sip::leg::Leg;
-use crate::sip::message::Message;
-use crate::wire::{self, Record};
+use callring_base::flow::Flow;
+use callring_base::ids::{Ballot, CallId};
+use callring_base::limits::LEGS_PER_CALL_MAX;
+use callring_base::time::Instant;
+use callring_cluster::wire::{self, Record};
+use callring_sip::call::SipCall;
+use callring_sip::dialog::{Dialog, Session};
+use callring_sip::leg::Leg;
+use callring_sip::message::Message;
 
 /// What the phones of a record believe.
 #[derive(Debug, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use lz4_flex::block::{
     compress_into_with_dict, decompress_into_with_dict, get_maximum_output_size,
 };
 
-use crate::base::limits::FRAME_BYTES_MAX;
+use callring_base::limits::FRAME_BYTES_MAX;
 
 /// What states are full of; the most usual last, where it is found first. Part of the layout:
 /// any change is a new version of the state.

@@ -10,12 +10,12 @@ use self::progress::Progress;
 pub(super) use self::progress::Progresses;
 use super::ground::Ground;
 use super::ground::gate::Held;
-use crate::base::ids::{CallId, TASK};
-use crate::base::task::{Periodic, TaskError, TaskRun, Tick};
-use crate::base::time::{Duration, Instant, millis};
-use crate::cluster::names::Aged;
 use crate::io::{DutyKind, DutyState, DutySummary, Output};
-use crate::wire::Ending;
+use callring_base::ids::{CallId, TASK};
+use callring_base::task::{Periodic, TaskError, TaskRun, Tick};
+use callring_base::time::{Duration, Instant, millis};
+use callring_cluster::names::Aged;
+use callring_cluster::wire::Ending;
 
 /// How often it is checked that a task has an owner, or that the majority is back.
 const LOOK: Duration = Duration::from_secs(1);
@@ -168,12 +168,7 @@ impl Schedule {
             self.step = Step::Idle; // a former owner has told since that it had come further
             return;
         }
-        let task = (self.rules.task)(Tick {
-            name: &self.rules.name,
-            series: progress.series,
-            epoch,
-            number,
-        });
+        let task = (self.rules.task)(Tick::new(&self.rules.name, progress.series, epoch, number));
         self.step = Step::Running((number, epoch), now + task.timeout);
         let key = self.key;
         ground.output(Output::Task(TaskRun {

@@ -1,6 +1,6 @@
 //! The policy table: which output waits for what (SIP.md S5.1). One place, and nothing but a table.
 
-use crate::sip::effect::Class;
+use callring_sip::effect::Class;
 
 /// What an output does at the gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,9 +3,9 @@
 
 use super::Shard;
 use super::live::read_state;
-use crate::base::ids::CallId;
-use crate::cluster::{Holding, Kept};
-use crate::sip::dialog::{Dialog, Stage};
+use callring_base::ids::CallId;
+use callring_cluster::{Holding, Kept};
+use callring_sip::dialog::{Dialog, Stage};
 
 /// A record as it lies here, its state read.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -37,19 +37,19 @@ use self::waiting::Waiting;
 use super::ground::Ground;
 use super::ground::gate::Held;
 use super::ground::names::key_of_user;
-use crate::app::{Books, Phones};
-use crate::base::flow::{Flow, FlowId};
-use crate::base::ids::CallId;
-use crate::base::limits::{CONTACTS_MAX, HELD_OUTPUTS_PER_CALL_MAX};
-use crate::base::refused::SignalError;
-use crate::base::task::{Task, TaskOutcome, TaskRun};
-use crate::base::time::{Instant, millis};
 use crate::io::Ask;
-use crate::sip::locator::Sealer;
-use crate::sip::message::Message;
-use crate::sip::passing::with_field;
-use crate::sip::registrar::{Answer, Book, Callee, Change, Phone, Terms, aor_in};
-use crate::wire::Ending;
+use callring_app::{Books, Phones};
+use callring_base::flow::{Flow, FlowId};
+use callring_base::ids::CallId;
+use callring_base::limits::{CONTACTS_MAX, HELD_OUTPUTS_PER_CALL_MAX};
+use callring_base::refused::SignalError;
+use callring_base::task::{Task, TaskOutcome, TaskRun};
+use callring_base::time::{Instant, millis};
+use callring_cluster::wire::Ending;
+use callring_sip::locator::Sealer;
+use callring_sip::message::Message;
+use callring_sip::passing::with_field;
+use callring_sip::registrar::{Answer, Book, Callee, Change, Phone, Terms, aor_in};
 
 /// The field by which the member that has judged a REGISTER tells the name's owner how many phones
 /// its user may have.

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::Shard;
 use super::calls::Siblings;
 use super::options::Watches;
-use crate::app::{Apps, PeerRules, Source};
-use crate::base::time::Instant;
-use crate::sip::locator::Sealer;
+use callring_app::{Apps, PeerRules, Source};
+use callring_base::time::Instant;
+use callring_sip::locator::Sealer;
 
 impl Shard {
     /// These keys seal and open from now on. Positions have to stay where they are.

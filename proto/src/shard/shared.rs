@@ -15,14 +15,14 @@ use self::cell::Cell;
 pub(super) use self::cell::Cells;
 use super::ground::Ground;
 use super::ground::gate::Held;
-use crate::app::Shared;
-use crate::app::shared::{Change, Wish};
-use crate::base::ids::{CallId, SHARED};
-use crate::base::limits::HELD_OUTPUTS_PER_CALL_MAX;
-use crate::base::task::{TaskError, TaskOutcome, TaskRun};
-use crate::base::time::{Duration, Instant, millis};
-use crate::cluster::names::Aged;
-use crate::wire::{Ending, Message};
+use callring_app::Shared;
+use callring_app::shared::{Change, Wish};
+use callring_base::ids::{CallId, SHARED};
+use callring_base::limits::HELD_OUTPUTS_PER_CALL_MAX;
+use callring_base::task::{TaskError, TaskOutcome, TaskRun};
+use callring_base::time::{Duration, Instant, millis};
+use callring_cluster::names::Aged;
+use callring_cluster::wire::{Ending, Message};
 
 /// After so long without an answer a wish is brought again: every hop may lose it.
 const AGAIN: Duration = Duration::from_millis(250);

@@ -2,9 +2,9 @@
 //! the cluster room's.
 
 use super::Shard;
-use crate::base::ids::CallId;
-use crate::base::time::Instant;
-use crate::wire::Record;
+use callring_base::ids::CallId;
+use callring_base::time::Instant;
+use callring_cluster::wire::Record;
 
 impl Shard {
     /// The store is empty, and is to have every record from now on.

@@ -3,10 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::app::Event;
-use crate::base::limits::{TASK_BYTES_MAX, TASKS_PER_CALL_MAX};
-use crate::base::task::{Task, TaskError, TaskId, TaskOutcome};
-use crate::base::time::{Duration, Instant, millis};
+use callring_app::Event;
+use callring_base::limits::{TASK_BYTES_MAX, TASKS_PER_CALL_MAX};
+use callring_base::task::{Task, TaskError, TaskId, TaskOutcome};
+use callring_base::time::{Duration, Instant, millis};
 
 /// How long past its time the core waits for the shell's word that a run was not done in it.
 const GRACE: Duration = Duration::from_secs(1);

@@ -7,17 +7,17 @@
 
 use super::ground::Ground;
 use super::options::{Asked, WAIT, way_to};
-use crate::app::{Books, Source};
-use crate::base::flow::Flow;
-use crate::base::ids::CallId;
-use crate::base::limits::T1_X64;
-use crate::base::time::{Duration, Instant};
-use crate::cluster::view::MemberState;
 use crate::io::{DutyKind, DutyState, DutySummary};
-use crate::sip::message::Message;
-use crate::sip::registrant::{Next, Registrant, Standing};
-use crate::sip::transaction::client_other::ClientOther;
-use crate::sip::transaction::{Action, RELIABLE};
+use callring_app::{Books, Source};
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::limits::T1_X64;
+use callring_base::time::{Duration, Instant};
+use callring_cluster::view::MemberState;
+use callring_sip::message::Message;
+use callring_sip::registrant::{Next, Registrant, Standing};
+use callring_sip::transaction::client_other::ClientOther;
+use callring_sip::transaction::{Action, RELIABLE};
 
 /// For so long what another member registers from now on stands beside what this one has.
 const HANDOVER: Duration = Duration::from_secs(3);

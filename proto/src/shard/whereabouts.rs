@@ -6,8 +6,8 @@
 
 use super::ground::Ground;
 use super::ground::searches::{Found, Seeker};
-use crate::app::Books;
-use crate::base::time::{Duration, Instant};
+use callring_app::Books;
+use callring_base::time::{Duration, Instant};
 
 /// From one look to the next. It costs nothing while what DNS said still holds.
 const EVERY: Duration = Duration::from_secs(30);

@@ -7,6 +7,7 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_test_ua::Place;
 
 use crate::proto::base::flow::Transport;
 use crate::proto::base::limits::SIP_MESSAGE_BYTES_MAX;
@@ -24,28 +25,6 @@ pub(super) enum Line {
     Datagrams(UdpSocket),
     /// With the node's address.
     Connection(TcpStream, SocketAddr),
-}
-
-/// Where a phone is: what its messages say of it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
-    pub(super) local: SocketAddr,
-    pub(super) transport: Transport,
-    /// The port where somebody hears for it.
-    pub(super) sound: Option<u16>,
-}
-
-impl Place {
-    /// A Contact there.
-    pub(super) fn contact(&self, user: &str) -> String {
-        let Self {
-            local, transport, ..
-        } = self;
-        match transport.uri_name() {
-            "udp" => format!("<sip:{user}@{local}>"),
-            other => format!("<sip:{user}@{local};transport={other}>"),
-        }
-    }
 }
 
 impl Line {

@@ -1,25 +1,12 @@
 //! A small SIP user agent, for the demo and for tests: thousands of calls on one UDP socket, or a
 //! connection of its own, every message kept.
 //!
-//! | file | what lives there |
-//! |---|---|
-//! | `agent` | the phone without its socket: verbs in, datagrams out, timers |
-//! | `client`, `server` | what responses and requests do to it |
-//! | `call`, `exchange` | a call; a request and what became of it |
-//! | `text` | the messages it writes |
-//! | `line` | a UDP socket, or a connection |
-//! | this one | the thread that reads its line, waiting |
+//! [`Phone`] runs an [`Agent`] on a socket, with a thread that reads it.
 //!
 //! Unlike a real phone it sends a request to whatever node it is told to, not to the Contact: that
 //! is how a test asks another node. No media is sent. Must not know: nodes, processes, clusters.
 
-mod agent;
-mod call;
-mod client;
-mod exchange;
 mod line;
-mod server;
-mod text;
 
 use std::io;
 use std::net::SocketAddr;
@@ -33,9 +20,10 @@ use crate::proto::sip::Method;
 use crate::proto::sip::digest::Login;
 use line::{Ear, Line};
 
-pub use agent::{Agent, Outgoing};
-pub use call::{AckRule, Adopted, Call, CallNo, CallState, End, Incoming};
-pub use exchange::{Exchange, ExchangeNo, Final, GIVE_UP, Outcome, T1, T2};
+pub use callring_test_ua::{
+    AckRule, Adopted, Agent, Call, CallNo, CallState, End, Exchange, ExchangeNo, Final, GIVE_UP,
+    Incoming, Outcome, Outgoing, T1, T2,
+};
 
 /// The longest the reading thread sleeps: so late a timer may be that was armed meanwhile.
 const NAP: Duration = Duration::from_millis(10);
@@ -129,7 +117,7 @@ impl Phone {
 
     /// Its descriptions name this port, and offer keys.
     pub(super) fn hear_at(&self, port: u16) {
-        self.act(|agent, _| agent.place.sound = Some(port));
+        self.act(|agent, _| agent.set_rtp_port(port));
     }
 
     /// From now on it answers calls that come.

@@ -30,7 +30,7 @@ use super::tls::{self, Certificates};
 use super::web::{HEAD_BYTES_MAX, Rules, Web};
 use super::{Bound, Hall, all_know, proxy};
 use crate::node::StartError;
-use crate::shown::Shown;
+use callring_proto::base::shown::Shown;
 
 /// Silence after which the system asks whether the other end is still there.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);

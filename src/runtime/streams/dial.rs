@@ -27,7 +27,7 @@ use super::tls::{self, Certificates};
 use super::writer::{Words, Writer, way};
 use super::{Doors, Hall, StreamInput};
 use crate::locked::locked;
-use crate::shown::Shown;
+use callring_proto::base::shown::Shown;
 
 /// Whoever has not answered by then is not there.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

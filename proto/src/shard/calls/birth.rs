@@ -2,11 +2,11 @@
 //! an answer.
 
 use super::Handler;
-use crate::base::ids::CallId;
-use crate::base::time::{Instant, micros};
 use crate::io::Step;
 use crate::shard::births::Lost;
-use crate::wire;
+use callring_base::ids::CallId;
+use callring_base::time::{Instant, micros};
+use callring_cluster::wire;
 
 impl Handler<'_> {
     /// A call that rings may be another's by now: it says nothing until it is judged again.

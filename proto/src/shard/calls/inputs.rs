@@ -4,23 +4,23 @@
 use bytes::Bytes;
 
 use super::Handler;
-use crate::app::{Event, FlowLost, Signal};
-use crate::base::flow::Flow;
-use crate::base::ids::CallId;
-use crate::base::limits::HELD_OUTPUTS_PER_CALL_MAX;
-use crate::base::refused::{Refusal, SignalError};
-use crate::base::task::{TaskOutcome, TaskRun};
-use crate::base::time::Instant;
 use crate::io::{Output, Step};
 use crate::shard::ground::gate::{Asker, Held};
 use crate::shard::ground::searches::Found;
 use crate::shard::moves::Why;
-use crate::sip::call::Reception;
-use crate::sip::dialog::has_sdp;
-use crate::sip::digest::Heard;
-use crate::sip::effect::LegId;
-use crate::sip::message::Message;
-use crate::sip::method::Method;
+use callring_app::{Event, FlowLost, Signal};
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::limits::HELD_OUTPUTS_PER_CALL_MAX;
+use callring_base::refused::{Refusal, SignalError};
+use callring_base::task::{TaskOutcome, TaskRun};
+use callring_base::time::Instant;
+use callring_sip::call::Reception;
+use callring_sip::dialog::has_sdp;
+use callring_sip::digest::Heard;
+use callring_sip::effect::LegId;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
 
 impl Handler<'_> {
     /// A request for a call that moves. Whether it has taken it, and has to be settled.

@@ -5,14 +5,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use super::Handler;
-use crate::app::Event;
-use crate::base::ids::CallId;
-use crate::base::limits::{ORDER_KEPT, ORDERS_KEPT_MAX};
-use crate::base::time::Instant;
 use crate::shard::lingering::print_of;
 use crate::shard::live::LiveCall;
 use crate::shard::once::Order;
-use crate::sip::call::SipCall;
+use callring_app::Event;
+use callring_base::ids::CallId;
+use callring_base::limits::{ORDER_KEPT, ORDERS_KEPT_MAX};
+use callring_base::time::Instant;
+use callring_sip::call::SipCall;
 
 impl Handler<'_> {
     /// The record of a call that is ours now holds nothing but its order.

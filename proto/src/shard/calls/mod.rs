@@ -38,9 +38,9 @@ use super::ground::Ground;
 use super::live::LiveCall;
 use super::moves::Moves;
 use super::run::Running;
-use crate::app::Books;
-use crate::base::ids::CallId;
-use crate::base::time::Instant;
+use callring_app::Books;
+use callring_base::ids::CallId;
+use callring_base::time::Instant;
 
 /// What running calls may touch.
 pub(super) struct Handler<'a> {

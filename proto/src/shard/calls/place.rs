@@ -1,9 +1,9 @@
 //! What the tables know of a call that moves. Only this part can change it: a call that runs can't
 //! get out of step with what finds and counts it.
 
-use crate::base::time::Instant;
-use crate::sip::transaction::key::TransactionKey;
-use crate::wire::Outcome;
+use callring_base::time::Instant;
+use callring_cluster::wire::Outcome;
+use callring_sip::transaction::key::TransactionKey;
 
 /// A keyed hash of a source, the same at all shards; never 0.
 #[derive(Clone, Copy, Debug)]

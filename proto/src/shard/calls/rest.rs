@@ -5,11 +5,11 @@
 
 use super::Handler;
 use super::sizes::Resting;
-use crate::base::ids::CallId;
-use crate::base::time::{Duration, Instant};
 use crate::shard::live::LiveCall;
-use crate::sip::leg::Leg;
-use crate::wire::Outcome;
+use callring_base::ids::CallId;
+use callring_base::time::{Duration, Instant};
+use callring_cluster::wire::Outcome;
+use callring_sip::leg::Leg;
 
 /// So long nothing has happened to a call that is put to rest: one of a second is never packed.
 pub(super) const QUIET: Duration = Duration::from_secs(2);

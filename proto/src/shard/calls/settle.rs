@@ -2,13 +2,13 @@
 
 use super::Handler;
 use super::rest::{QUIET, Rest};
-use crate::base::ids::CallId;
-use crate::base::time::Instant;
 use crate::shard::ground::gate::Held;
 use crate::shard::live::LiveCall;
 use crate::shard::run::{Running, next_look};
-use crate::sip::effect::{LegId, Outgoing};
-use crate::wire::Outcome;
+use callring_base::ids::CallId;
+use callring_base::time::Instant;
+use callring_cluster::wire::Outcome;
+use callring_sip::effect::{LegId, Outgoing};
 
 impl Handler<'_> {
     /// Lets a call do everything that it wants, and puts its outputs to the gate. `by_timer`: see

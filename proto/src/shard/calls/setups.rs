@@ -2,8 +2,8 @@
 //! counts from its birth until its 2xx is acknowledged or it is over; calls that stand, and what
 //! happens inside them, are not counted, so a flood turns away new calls only.
 
-use crate::base::limits::{SETUPS_MAX, SETUPS_PER_SOURCE_MAX};
-use crate::base::map::{KeyedState, Map};
+use callring_base::limits::{SETUPS_MAX, SETUPS_PER_SOURCE_MAX};
+use callring_base::map::{KeyedState, Map};
 
 /// The counts. A source is its keyed hash.
 #[derive(Clone, Debug)]

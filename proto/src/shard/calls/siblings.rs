@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::base::map::Map;
-use crate::base::shares::Shares;
-use crate::base::time::{Duration, Instant};
 use crate::io::{CallCounts, Input, Output};
+use callring_base::map::Map;
+use callring_base::shares::Shares;
+use callring_base::time::{Duration, Instant};
 
 /// From so many calls for each shard on a cap is split: chance makes a tenth of it, or less.
 const SPLIT_FROM: u32 = 500;

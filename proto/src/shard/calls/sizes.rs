@@ -6,14 +6,14 @@
 
 use std::collections::VecDeque;
 
-use crate::base::ids::CallId;
-use crate::base::limits::T1_X64;
-use crate::base::map::{KeyedState, Map};
-use crate::base::time::{Duration, Instant};
 use crate::shard::live::LiveCall;
-use crate::sip::effect::LegId;
-use crate::sip::transaction::key::TransactionKey;
-use crate::wire::Outcome;
+use callring_base::ids::CallId;
+use callring_base::limits::T1_X64;
+use callring_base::map::{KeyedState, Map};
+use callring_base::time::{Duration, Instant};
+use callring_cluster::wire::Outcome;
+use callring_sip::effect::LegId;
+use callring_sip::transaction::key::TransactionKey;
 
 /// A call at rest.
 #[derive(Debug, Default)]

@@ -9,15 +9,15 @@ use std::net::IpAddr;
 use super::setups::Setups;
 use super::sizes::{Resting, Sizes};
 use super::{Caller, Siblings};
-use crate::base::ids::CallId;
-use crate::base::map::{KeyedState, Map, guarded};
-use crate::base::shares::Net;
-use crate::base::time::Instant;
 use crate::io::{CallCounts, Output};
 use crate::shard::live::LiveCall;
-use crate::sip::dialog::{Orientation, Stage};
-use crate::sip::locator::Sealer;
-use crate::sip::transaction::key::TransactionKey;
+use callring_base::ids::CallId;
+use callring_base::map::{KeyedState, Map, guarded};
+use callring_base::shares::Net;
+use callring_base::time::Instant;
+use callring_sip::dialog::{Orientation, Stage};
+use callring_sip::locator::Sealer;
+use callring_sip::transaction::key::TransactionKey;
 
 /// The tables.
 pub(in crate::shard) struct Calls {

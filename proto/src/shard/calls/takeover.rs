@@ -2,14 +2,14 @@
 //! is gone.
 
 use super::Handler;
-use crate::base::ids::{CallId, MemberId};
-use crate::base::time::{Duration, Instant};
 use crate::io::Step;
 use crate::shard::live::LiveCall;
 use crate::shard::moves::Why;
 use crate::shard::run::Left;
-use crate::sip::effect::LegId;
-use crate::wire::Record;
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::{Duration, Instant};
+use callring_cluster::wire::Record;
+use callring_sip::effect::LegId;
 
 impl Handler<'_> {
     /// SIP.md S4: what the heir does with what the dead owner left.

@@ -8,11 +8,11 @@ use bytes::Bytes;
 
 use super::Handler;
 use super::tagless::Came;
-use crate::base::flow::Flow;
-use crate::base::limits::T1_X64;
-use crate::base::map::{KeyedState, Map, guarded};
-use crate::base::time::{Duration, Instant};
-use crate::sip::message::Message;
+use callring_base::flow::Flow;
+use callring_base::limits::T1_X64;
+use callring_base::map::{KeyedState, Map, guarded};
+use callring_base::time::{Duration, Instant};
+use callring_sip::message::Message;
 
 /// REGISTERs of one moment that are served as they come.
 const AT_ONCE: usize = 32;

@@ -3,9 +3,9 @@
 //!
 //! May look at the view and at which members are linked. Decides nothing of calls.
 
-use crate::base::time::{Duration, Instant};
-use crate::cluster::night::Night;
 use crate::shard::ground::Ground;
+use callring_base::time::{Duration, Instant};
+use callring_cluster::night::Night;
 
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 

@@ -32,18 +32,18 @@ use super::calls::Calls;
 use super::farewells::Farewells;
 use super::ground::Ground;
 use super::ground::counts::label;
-use crate::app::Books;
-use crate::base::flow::Flow;
-use crate::base::ids::CallId;
-use crate::base::time::Instant;
 use crate::io::Output;
-use crate::sip::dialog::{has_sdp, sdp_of};
-use crate::sip::locator::{Locator, is_stateless_tag};
-use crate::sip::message::Message;
-use crate::sip::method::Method;
-use crate::sip::parse::Malformed;
-use crate::sip::stun;
-use crate::wire;
+use callring_app::Books;
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::time::Instant;
+use callring_cluster::wire;
+use callring_sip::dialog::{has_sdp, sdp_of};
+use callring_sip::locator::{Locator, is_stateless_tag};
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::parse::Malformed;
+use callring_sip::stun;
 
 /// What the door leaves to others.
 pub(super) enum Whose {

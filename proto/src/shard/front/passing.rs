@@ -5,20 +5,20 @@
 use bytes::Bytes;
 
 use super::Handler;
-use crate::app::{Callee, Passage, Source};
-use crate::base::flow::{Flow, Transport};
-use crate::base::time::Instant;
 use crate::shard::ground::lines::Whither;
 use crate::shard::ground::searches::{Found, Seeker};
 use crate::shard::registrar::send_message;
-use crate::sip::dialog::datagrams_to;
-use crate::sip::header::Via;
-use crate::sip::leg::ALLOW;
-use crate::sip::message::Message;
-use crate::sip::passing::{Onward, back, onward, sender};
-use crate::sip::reception::unsupported;
-use crate::sip::resolve::Target;
-use crate::sip::uri::Uri;
+use callring_app::{Callee, Passage, Source};
+use callring_base::flow::{Flow, Transport};
+use callring_base::time::Instant;
+use callring_sip::dialog::datagrams_to;
+use callring_sip::header::Via;
+use callring_sip::leg::ALLOW;
+use callring_sip::message::Message;
+use callring_sip::passing::{Onward, back, onward, sender};
+use callring_sip::reception::unsupported;
+use callring_sip::resolve::Target;
+use callring_sip::uri::Uri;
 
 const MAGIC: &str = "z9hG4bK";
 

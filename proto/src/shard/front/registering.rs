@@ -3,13 +3,13 @@
 
 use super::Handler;
 use super::tagless::Came;
-use crate::base::ids::CallId;
-use crate::base::time::Instant;
 use crate::shard::ground::directory::Consulted;
 use crate::shard::ground::names::key_of_user;
 use crate::shard::registrar::{ask_to_refresh, label, with_allowance};
-use crate::sip::registrar::screen;
-use crate::wire;
+use callring_base::ids::CallId;
+use callring_base::time::Instant;
+use callring_cluster::wire;
+use callring_sip::registrar::screen;
 
 impl Handler<'_> {
     /// A REGISTER has come. False: nobody can register here.

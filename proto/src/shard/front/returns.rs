@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::base::flow::Flow;
-use crate::base::limits::T1_X64;
-use crate::base::time::Instant;
+use callring_base::flow::Flow;
+use callring_base::limits::T1_X64;
+use callring_base::time::Instant;
 
 /// Most of them. Above: the oldest goes, whose sender asks again if it still waits.
 const WAYS_MAX: usize = 4_096;

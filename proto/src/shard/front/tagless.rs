@@ -7,18 +7,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use bytes::Bytes;
 
 use super::{Handler, Whose};
-use crate::app::{Placing, Source};
-use crate::base::flow::Flow;
-use crate::base::ids::{CallId, MemberId};
-use crate::base::time::{Duration, Instant};
-use crate::cluster::Wanted;
 use crate::shard::births::{Newborn, serving};
-use crate::sip::leg::server_key;
-use crate::sip::message::Message;
-use crate::sip::method::Method;
-use crate::sip::reception::{Verdict, screen, unsupported};
-use crate::sip::transaction::key::TransactionKey;
-use crate::wire::{self, Submit};
+use callring_app::{Placing, Source};
+use callring_base::flow::Flow;
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::{Duration, Instant};
+use callring_cluster::Wanted;
+use callring_cluster::wire::{self, Submit};
+use callring_sip::leg::server_key;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::reception::{Verdict, screen, unsupported};
+use callring_sip::transaction::key::TransactionKey;
 
 /// Members that a request may be submitted to, one after the other: views differ for a moment.
 const HOPS_MAX: u8 = 2;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::time::{Duration, micros};
-use crate::cluster::stats::{Buckets, MICROS};
 use crate::io::{DutyKind, FlowSummary, Histogram};
+use callring_base::time::{Duration, micros};
+use callring_cluster::stats::{Buckets, MICROS};
 
 /// Bounds in microseconds for how long phones stay away: 0.1 s to 3 minutes.
 const AWAY: &[u64] = &[

@@ -11,18 +11,18 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Ground;
-use crate::base::flow::Flow;
-use crate::base::ids::CallId;
-use crate::base::limits::CONTACTS_MAX;
-use crate::base::task::{Task, TaskOutcome, TaskRun};
-use crate::base::time::Duration;
-use crate::base::users::Secret;
 use crate::io::Output;
-use crate::sip::digest::{Claim, Hash, Source};
-use crate::sip::message::Message;
-use crate::sip::method::Method;
-use crate::sip::registrar::{aor_among, aor_of};
-use crate::sip::uri::Uri;
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::limits::CONTACTS_MAX;
+use callring_base::task::{Task, TaskOutcome, TaskRun};
+use callring_base::time::Duration;
+use callring_sip::digest::{Claim, Hash, Source};
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::registrar::{aor_among, aor_of};
+use callring_sip::uri::Uri;
+use callring_sip::users::Secret;
 
 /// What the tasks run under that ask: no call has this key, and no name.
 pub(in crate::shard) const DIRECTORY: CallId = CallId {

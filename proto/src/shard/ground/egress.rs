@@ -4,13 +4,13 @@ use bytes::Bytes;
 
 use super::Ground;
 use super::names::key_of_user;
-use crate::base::ids::CallId;
 use crate::io::Output;
-use crate::sip::message::Message;
-use crate::sip::method::Method;
-use crate::sip::registrar::aor_in;
-use crate::sip::transaction::key::{Rfc2543Fields, TransactionKey};
-use crate::wire;
+use callring_base::ids::CallId;
+use callring_cluster::wire;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::registrar::aor_in;
+use callring_sip::transaction::key::{Rfc2543Fields, TransactionKey};
 
 impl Ground {
     /// The owner counted it; here it only leaves.

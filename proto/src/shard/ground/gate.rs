@@ -6,12 +6,12 @@
 use bytes::Bytes;
 
 use super::Ground;
-use crate::base::flow::Flow;
-use crate::base::ids::{CallId, MemberId};
-use crate::base::task::TaskRun;
-use crate::base::time::Instant;
 use crate::shard::policy::{TASK, Wait, wait};
-use crate::sip::effect::{Class, LegId, Outgoing};
+use callring_base::flow::Flow;
+use callring_base::ids::{CallId, MemberId};
+use callring_base::task::TaskRun;
+use callring_base::time::Instant;
+use callring_sip::effect::{Class, LegId, Outgoing};
 
 /// Who waits for an answer: member, shard, and the number of the question.
 pub(in crate::shard) type Asker = (MemberId, u16, u64);

@@ -8,14 +8,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::Ground;
-use crate::app::{Books, PeerRules};
-use crate::base::flow::{Flow, Transport, host_of};
-use crate::base::ids::{CallId, MemberId, NodeId};
-use crate::cluster::view::{MemberInfo, Role};
-use crate::sip::dialog::{Dialog, hop_of, leads_to};
-use crate::sip::resolve::{Target, target_of, transport_of};
-use crate::sip::uri::{Scheme, Uri};
-use crate::wire::NAMES_FLOWS;
+use callring_app::{Books, PeerRules};
+use callring_base::flow::{Flow, Transport, host_of};
+use callring_base::ids::{CallId, MemberId, NodeId};
+use callring_cluster::view::{MemberInfo, Role};
+use callring_cluster::wire::NAMES_FLOWS;
+use callring_sip::dialog::{Dialog, hop_of, leads_to};
+use callring_sip::resolve::{Target, target_of, transport_of};
+use callring_sip::uri::{Scheme, Uri};
 
 /// Whom a connection of ours leads to.
 #[derive(Clone, Copy, Debug)]

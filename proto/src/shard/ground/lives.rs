@@ -4,12 +4,12 @@
 //! Reads only. Whether and when a phone is told another address, `moves` decides.
 
 use super::Ground;
-use crate::base::flow::Flow;
-use crate::base::ids::CallId;
-use crate::cluster::view::MemberInfo;
 use crate::shard::Scope;
-use crate::sip::dialog::Dialog;
-use crate::sip::leg::Leg;
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_cluster::view::MemberInfo;
+use callring_sip::dialog::Dialog;
+use callring_sip::leg::Leg;
 
 /// How long an address lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

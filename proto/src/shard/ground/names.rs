@@ -4,10 +4,10 @@
 use rand::Rng as _;
 
 use super::Ground;
-use crate::base::ids::{CallId, KINDS, USER};
-use crate::base::rng::Seed;
-use crate::sip::locator::{Locator, Sealer, owner_hint};
-use crate::sip::transaction::key::TransactionKey;
+use callring_base::ids::{CallId, KINDS, USER};
+use callring_base::rng::Seed;
+use callring_sip::locator::{Locator, Sealer, owner_hint};
+use callring_sip::transaction::key::TransactionKey;
 
 /// What the registrations of `alice@example.com` lie under.
 pub(in crate::shard) fn key_of_user(sealer: &Sealer, user: &str) -> CallId {

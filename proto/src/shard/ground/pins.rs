@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::Ground;
-use crate::base::flow::Flow;
-use crate::base::ids::CallId;
-use crate::base::limits::T1;
-use crate::base::time::Instant;
-use crate::sip::dialog::Dialog;
-use crate::sip::effect::LegId;
-use crate::sip::message::Message;
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::limits::T1;
+use callring_base::time::Instant;
+use callring_sip::dialog::Dialog;
+use callring_sip::effect::LegId;
+use callring_sip::message::Message;
 
 /// Times that the old address is asked, T1 apart.
 const ASKED: u8 = 4;

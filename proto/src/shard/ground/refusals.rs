@@ -2,8 +2,8 @@
 //! turned away. Strangers can cause any number of them; where logs go there is a bound.
 
 use super::Ground;
-use crate::base::flow::Flow;
-use crate::sip::message::Message;
+use callring_base::flow::Flow;
+use callring_sip::message::Message;
 
 /// What the counters call `why`, for people, and what to do where that is not the caller's to mend.
 fn words(why: &'static str, status: u16) -> &'static str {

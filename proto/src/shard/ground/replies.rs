@@ -3,14 +3,14 @@
 use bytes::Bytes;
 
 use super::Ground;
-use crate::base::flow::Flow;
-use crate::base::ids::CallId;
-use crate::sip::leg::{chance_of, reply_flow};
-use crate::sip::message::Message;
-use crate::sip::method::Method;
-use crate::sip::orphan::{late_ack, late_cancel};
-use crate::sip::reception::stateless_parts;
-use crate::sip::write::{RequestBuilder, ResponseBuilder};
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_sip::leg::{chance_of, reply_flow};
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::orphan::{late_ack, late_cancel};
+use callring_sip::reception::stateless_parts;
+use callring_sip::write::{RequestBuilder, ResponseBuilder};
 
 impl Ground {
     /// Answers without keeping anything; the tag is a function of the request (RFC 3261 8.2.7).

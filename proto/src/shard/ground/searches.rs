@@ -5,16 +5,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::base::dns::{Question, Reply};
-use crate::base::flow::{Flow, Transport};
-use crate::base::ids::CallId;
-use crate::base::rng::{Rng, Seed};
-use crate::base::time::Instant;
 use crate::shard::Listener;
-use crate::sip::effect::LegId;
-use crate::sip::message::Message;
-use crate::sip::resolve::{NoTarget, Resolver, SearchId, Speaks, Targets};
-use crate::sip::uri::Uri;
+use callring_base::dns::{Question, Reply};
+use callring_base::flow::{Flow, Transport};
+use callring_base::ids::CallId;
+use callring_base::rng::{Rng, Seed};
+use callring_base::time::Instant;
+use callring_sip::effect::LegId;
+use callring_sip::message::Message;
+use callring_sip::resolve::{NoTarget, Resolver, SearchId, Speaks, Targets};
+use callring_sip::uri::Uri;
 
 /// Who wants to know where a name leads.
 pub(in crate::shard) enum Seeker {

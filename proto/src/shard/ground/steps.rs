@@ -3,13 +3,13 @@
 
 use super::Ground;
 use super::gate::Held;
-use crate::app::Books;
-use crate::base::flow::Flow;
-use crate::base::ids::CallId;
-use crate::base::time::{Duration, micros};
 use crate::io::{Output, Step};
-use crate::sip::effect::Class;
-use crate::sip::message::Message;
+use callring_app::Books;
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::time::{Duration, micros};
+use callring_sip::effect::Class;
+use callring_sip::message::Message;
 
 /// So much of a Reason is told.
 const REASON_CHARS: usize = 80;

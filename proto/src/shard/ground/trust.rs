@@ -8,13 +8,13 @@ use std::sync::Arc;
 use super::Ground;
 use super::directory::{Account, Directory};
 use super::vouched::Logins;
-use crate::app::{self, Command};
-use crate::base::flow::Flow;
-use crate::base::users::Users;
-use crate::sip::digest::{Guard, Shown, Source, realm_of};
-use crate::sip::header::HeaderName;
-use crate::sip::message::Message;
-use crate::sip::registrar::aor_among;
+use callring_app::Command;
+use callring_base::flow::Flow;
+use callring_sip::digest::{Guard, Shown, Source, realm_of};
+use callring_sip::header::HeaderName;
+use callring_sip::message::Message;
+use callring_sip::registrar::aor_among;
+use callring_sip::users::Users;
 
 /// Fields that ask for a password, or show one.
 const SECRETS: [HeaderName; 4] = [
@@ -111,7 +111,7 @@ impl Ground {
         &self,
         request: &Message,
         flow: &Flow,
-        source: app::Source<'_>,
+        source: callring_app::Source<'_>,
     ) -> bool {
         let (Some(user), Some(users)) = (source.user, &self.trust.users) else {
             return false;
@@ -129,7 +129,7 @@ impl Ground {
             .account(request, flow)
             .and_then(|account| account.may_be(&aor));
         // By where he is or who he is, and not for having just any password.
-        let peer = |user| self.apps.peer(app::Source { user, ..source });
+        let peer = |user| self.apps.peer(callring_app::Source { user, ..source });
         !may.unwrap_or(!listed) && peer(None).is_none() && peer(Some(user)) == peer(Some(""))
     }
 
@@ -152,7 +152,7 @@ impl Ground {
         let Some(users) = self.trust.users.clone() else {
             return false;
         };
-        let mut rng = crate::base::rng::fork(&mut self.rng);
+        let mut rng = callring_base::rng::fork(&mut self.rng);
         let Some(guard) = self.guard(&users, request) else {
             return false;
         };

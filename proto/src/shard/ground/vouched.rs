@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 
 use super::Ground;
 use super::trust::full_name;
-use crate::base::flow::Flow;
-use crate::base::time::{Duration, Instant};
-use crate::sip::digest::{Source, nonce_of};
-use crate::sip::header::{HeaderName, NameAddr};
-use crate::sip::message::Message;
-use crate::sip::method::Method;
-use crate::sip::passing::with_field;
-use crate::sip::registrar::{aor_among, aor_in};
+use callring_base::flow::Flow;
+use callring_base::time::{Duration, Instant};
+use callring_sip::digest::{Source, nonce_of};
+use callring_sip::header::{HeaderName, NameAddr};
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::passing::with_field;
+use callring_sip::registrar::{aor_among, aor_in};
 
 /// What is known of who is at the other end of one connection.
 #[derive(Debug, Default)]

@@ -6,12 +6,12 @@
 use bytes::Bytes;
 
 use super::Ground;
-use crate::base::flow::{Flow, Transport};
-use crate::base::ids::{CallId, NodeId};
-use crate::base::time::Instant;
 use crate::io::Output;
-use crate::sip::registrar::Phone;
-use crate::wire;
+use callring_base::flow::{Flow, Transport};
+use callring_base::ids::{CallId, NodeId};
+use callring_base::time::Instant;
+use callring_cluster::wire;
+use callring_sip::registrar::Phone;
 
 impl Ground {
     /// Has the phone of a lost connection woken. Which member has the address now nobody knows but

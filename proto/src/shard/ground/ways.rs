@@ -9,15 +9,15 @@ use bytes::Bytes;
 use super::Ground;
 use super::counts::label;
 use super::lines::reaches;
-use crate::base::flow::{Flow, Transport};
-use crate::base::ids::CallId;
-use crate::cluster::view::{MemberInfo, Role};
 use crate::io::Output;
 use crate::shard::Listener;
-use crate::sip::dialog::Dialog;
-use crate::sip::registrar::Phone;
-use crate::sip::transaction::Action;
-use crate::wire;
+use callring_base::flow::{Flow, Transport};
+use callring_base::ids::CallId;
+use callring_cluster::view::{MemberInfo, Role};
+use callring_cluster::wire;
+use callring_sip::dialog::Dialog;
+use callring_sip::registrar::Phone;
+use callring_sip::transaction::Action;
 
 impl Ground {
     /// Sends what a transaction that belongs to no call wants sent.

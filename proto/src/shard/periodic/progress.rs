@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::base::task::Periodic;
-use crate::base::time::millis;
-use crate::cluster::names::{Aged, Kinds};
+use callring_base::task::Periodic;
+use callring_base::time::millis;
+use callring_cluster::names::{Aged, Kinds};
 
 /// The latest run. Of two the greater counts, so the order of the fields matters. A later layout
 /// may only append fields.

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::time::Instant;
+use callring_base::time::Instant;
 
 #[derive(Debug)]
 pub(super) struct Agenda<K> {

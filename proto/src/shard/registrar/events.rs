@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 
 use super::agenda::Agenda;
 use super::{DUE_MAX, book_of, pushes, run};
-use crate::base::ids::CallId;
-use crate::base::task::{Task, TaskOutcome};
-use crate::base::time::{Duration, Instant};
 use crate::shard::ground::Ground;
-use crate::sip::registrar::Book;
-use crate::wire::Ending;
+use callring_base::ids::CallId;
+use callring_base::task::{Task, TaskOutcome};
+use callring_base::time::{Duration, Instant};
+use callring_cluster::wire::Ending;
+use callring_sip::registrar::Book;
 
 /// Posts under way. Above: users wait for their turn.
 const OPEN_MAX: usize = 16;

@@ -12,12 +12,12 @@ use bytes::Bytes;
 use super::agenda::Agenda;
 use super::pushes::{Why, wake};
 use super::user_of;
-use crate::base::flow::Flow;
-use crate::base::ids::CallId;
-use crate::base::time::{Duration, Instant};
 use crate::shard::ground::Ground;
-use crate::sip::message::Message;
-use crate::sip::registrar::{Book, Phone};
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::time::{Duration, Instant};
+use callring_sip::message::Message;
+use callring_sip::registrar::{Book, Phone};
 
 /// It is asked so often, a second apart.
 const TIMES: u8 = 5;

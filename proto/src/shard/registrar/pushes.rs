@@ -7,12 +7,12 @@ use serde::Serialize;
 
 use super::agenda::Agenda;
 use super::{DUE_MAX, book_of, run, user_of};
-use crate::base::ids::CallId;
-use crate::base::task::{Task, TaskOutcome};
-use crate::base::time::{Duration, Instant};
 use crate::shard::ground::Ground;
-use crate::sip::header::NameAddr;
-use crate::sip::registrar::{Book, Phone, Push};
+use callring_base::ids::CallId;
+use callring_base::task::{Task, TaskOutcome};
+use callring_base::time::{Duration, Instant};
+use callring_sip::header::NameAddr;
+use callring_sip::registrar::{Book, Phone, Push};
 
 /// What all pushes of a name are numbered: nothing waits for one.
 pub(super) const NUMBER: u32 = 0;

@@ -4,12 +4,12 @@
 use bytes::Bytes;
 
 use super::user_of;
-use crate::base::ids::CallId;
-use crate::base::time::Instant;
-use crate::cluster::names::{Aged, Kinds};
 use crate::io::{PhoneSummary, UserSummary};
 use crate::shard::ground::Ground;
-use crate::sip::registrar::Book;
+use callring_base::ids::CallId;
+use callring_base::time::Instant;
+use callring_cluster::names::{Aged, Kinds};
+use callring_sip::registrar::Book;
 
 /// What names of users say.
 #[derive(Debug)]

@@ -2,8 +2,8 @@
 //! Touches nothing but its list.
 
 use super::agenda::Agenda;
-use crate::base::ids::CallId;
-use crate::base::time::{Duration, Instant};
+use callring_base::ids::CallId;
+use callring_base::time::{Duration, Instant};
 
 /// For how long a call is told of phones that register, after it has asked.
 const WAITS: Duration = Duration::from_secs(35);

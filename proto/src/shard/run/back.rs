@@ -4,16 +4,16 @@
 //! leg's.
 
 use super::Running;
-use crate::base::flow::Flow;
-use crate::base::time::Instant;
 use crate::shard::ground::lines::{WayBack, Whither};
 use crate::shard::ground::searches::{Found, Seeker};
-use crate::sip::dialog::Dialog;
-use crate::sip::effect::LegId;
-use crate::sip::leg::Leg;
-use crate::sip::message::Message;
-use crate::sip::resolve::{Target, Targets};
-use crate::sip::uri::Uri;
+use callring_base::flow::Flow;
+use callring_base::time::Instant;
+use callring_sip::dialog::Dialog;
+use callring_sip::effect::LegId;
+use callring_sip::leg::Leg;
+use callring_sip::message::Message;
+use callring_sip::resolve::{Target, Targets};
+use callring_sip::uri::Uri;
 
 impl Running<'_> {
     /// A request has come, perhaps by the connection that its leg waits for.

@@ -5,16 +5,16 @@ use std::net::SocketAddr;
 
 use super::Running;
 use super::telling::TELL_MAX;
-use crate::app::Event;
-use crate::base::flow::{Flow, Transport};
-use crate::base::time::Instant;
 use crate::shard::ground::lines::Whither;
 use crate::shard::ground::searches::{Found, Seeker};
-use crate::sip::dialog::{datagrams_to, hop_of};
-use crate::sip::effect::{Cause, LegId};
-use crate::sip::leg::{CallError, Dial, Egress, Leg};
-use crate::sip::resolve::{Itinerary, Target};
-use crate::sip::uri::Uri;
+use callring_app::Event;
+use callring_base::flow::{Flow, Transport};
+use callring_base::time::Instant;
+use callring_sip::dialog::{datagrams_to, hop_of};
+use callring_sip::effect::{Cause, LegId};
+use callring_sip::leg::{CallError, Dial, Egress, Leg};
+use callring_sip::resolve::{Itinerary, Target};
+use callring_sip::uri::Uri;
 
 impl Running<'_> {
     /// Begins a leg. Where that is not possible, the leg has ended as soon as it was begun: what is

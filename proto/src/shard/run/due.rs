@@ -1,10 +1,10 @@
 //! Requests that the call owes by itself: each goes when its number is safe, one after another.
 
 use super::Running;
-use crate::base::time::{Duration, Instant};
 use crate::io::Step;
-use crate::sip::effect::{Cause, LegId};
-use crate::sip::leg::{CallError, Leg};
+use callring_base::time::{Duration, Instant};
+use callring_sip::effect::{Cause, LegId};
+use callring_sip::leg::{CallError, Leg};
 
 /// A request whose CSeq number is not safe yet looks again after this.
 const LEASE_WAIT: Duration = Duration::from_millis(50);

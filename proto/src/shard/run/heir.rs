@@ -2,14 +2,14 @@
 //! says when the address is gone that a phone was given.
 
 use super::Running;
-use crate::app::{Event, Reply};
-use crate::base::time::Instant;
 use crate::shard::ground::lives::Lives;
-use crate::sip::call::SipCall;
-use crate::sip::dialog::{Stage, next_hop};
-use crate::sip::effect::{LegId, RequestId};
-use crate::sip::leg::{Again, Leg};
-use crate::sip::method::Method;
+use callring_app::{Event, Reply};
+use callring_base::time::Instant;
+use callring_sip::call::SipCall;
+use callring_sip::dialog::{Stage, next_hop};
+use callring_sip::effect::{LegId, RequestId};
+use callring_sip::leg::{Again, Leg};
+use callring_sip::method::Method;
 
 /// What was left open in one leg.
 pub(in crate::shard) struct Left {

@@ -1,8 +1,8 @@
 //! A call that may outlive its legs: when it is over all the same (PROTOCOL.md rule 28).
 
 use super::Running;
-use crate::sip::effect::LegId;
-use crate::sip::leg::Leg;
+use callring_sip::effect::LegId;
+use callring_sip::leg::Leg;
 
 impl Running<'_> {
     /// The call has done all that it wanted, and its application has heard all. Whether its record

@@ -41,11 +41,11 @@ use super::ground::Ground;
 use super::ground::gate::Held;
 use super::live::LiveCall;
 use super::look::{from_and_to, uri_of};
-use crate::app::Books;
-use crate::base::ids::CallId;
-use crate::base::time::{Instant, micros};
 use crate::io::{CallEnd, Output};
-use crate::sip::effect::{Effect, LegId, Outgoing};
+use callring_app::Books;
+use callring_base::ids::CallId;
+use callring_base::time::{Instant, micros};
+use callring_sip::effect::{Effect, LegId, Outgoing};
 
 /// Rounds in which a call that is settled may want something more: each sends or tells one thing.
 const ROUNDS_MAX: u16 = 1_000;

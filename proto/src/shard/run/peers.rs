@@ -2,10 +2,10 @@
 //! a word of the application. The books are kept in step with the calls that run here.
 
 use super::Running;
-use crate::app::Full;
-use crate::base::limits::PEERS_PER_CALL_MAX;
-use crate::base::time::Instant;
-use crate::sip::effect::LegId;
+use callring_app::Full;
+use callring_base::limits::PEERS_PER_CALL_MAX;
+use callring_base::time::Instant;
+use callring_sip::effect::LegId;
 
 impl Running<'_> {
     /// A leg counts as a call of `peer` from now on.

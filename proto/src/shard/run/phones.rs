@@ -3,13 +3,13 @@
 //! here.
 
 use super::Running;
-use crate::app::{Event, Phone, Phones};
-use crate::base::time::Instant;
 use crate::shard::registrar::{Why, ask_for_phones, one_way_each, wake};
-use crate::sip::effect::LegId;
-use crate::sip::header::NameAddr;
-use crate::sip::leg::{CallError, Dial, Leg};
-use crate::sip::registrar::aor_among;
+use callring_app::{Event, Phone, Phones};
+use callring_base::time::Instant;
+use callring_sip::effect::LegId;
+use callring_sip::header::NameAddr;
+use callring_sip::leg::{CallError, Dial, Leg};
+use callring_sip::registrar::aor_among;
 
 impl Running<'_> {
     /// It is known where somebody's phones are. The legs that go on by another connection since.

@@ -4,15 +4,15 @@
 //! long as somebody answers there.
 
 use super::Running;
-use crate::app::Books;
-use crate::base::flow::{Flow, Transport};
-use crate::base::shares::Pin;
-use crate::base::time::Instant;
 use crate::shard::ground::Ground;
 use crate::shard::ground::pins::Old;
-use crate::sip::dialog::next_hop_of;
-use crate::sip::digest::Shown;
-use crate::sip::message::Message;
+use callring_app::Books;
+use callring_base::flow::{Flow, Transport};
+use callring_base::shares::Pin;
+use callring_base::time::Instant;
+use callring_sip::dialog::next_hop_of;
+use callring_sip::digest::Shown;
+use callring_sip::message::Message;
 
 impl Running<'_> {
     /// Whether a request inside the call comes from whom it should. If not it is dealt with:

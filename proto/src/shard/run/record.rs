@@ -2,11 +2,11 @@
 //! heir goes on from.
 
 use super::Running;
-use crate::base::limits::APP_STATE_BYTES_MAX;
-use crate::base::time::Instant;
-use crate::cluster::policy::When;
 use crate::shard::live::LiveCall;
-use crate::wire::Ending;
+use callring_base::limits::APP_STATE_BYTES_MAX;
+use callring_base::time::Instant;
+use callring_cluster::policy::When;
+use callring_cluster::wire::Ending;
 
 impl Running<'_> {
     /// Writes the record if it is to say something else. Whether the application's state could not

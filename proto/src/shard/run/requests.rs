@@ -2,12 +2,12 @@
 //! say is the leg's to know.
 
 use super::Running;
-use crate::app::{Draft, Event};
-use crate::base::time::{Duration, Instant};
-use crate::sip::dialog::body::description_in;
-use crate::sip::effect::LegId;
-use crate::sip::leg::{CallError, Egress};
-use crate::sip::method::Method;
+use callring_app::{Draft, Event};
+use callring_base::time::{Duration, Instant};
+use callring_sip::dialog::body::description_in;
+use callring_sip::effect::LegId;
+use callring_sip::leg::{CallError, Egress};
+use callring_sip::method::Method;
 
 /// How long a request may wait for its turn. Each of two legs may wait for what the other one's
 /// peer has asked; then both are told that nothing came of it.

@@ -6,12 +6,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::Running;
 use super::requests::TURN_WAIT;
-use crate::app::{Command, Event, Reply, Scene, Task, TaskError, TaskId};
-use crate::base::time::Instant;
 use crate::shard::registrar::ask_for_phones;
-use crate::sip::effect::{Event as SipEvent, LegId};
-use crate::sip::leg::{CallError, Leg};
-use crate::sip::locator::Sealer;
+use callring_app::{Command, Event, Reply, Scene, Task, TaskError, TaskId};
+use callring_base::time::Instant;
+use callring_sip::effect::{Event as SipEvent, LegId};
+use callring_sip::leg::{CallError, Leg};
+use callring_sip::locator::Sealer;
 
 /// Events that one event may lead to at once: so many legs in a row that can't be begun.
 pub(super) const TELL_MAX: u16 = 1_000;

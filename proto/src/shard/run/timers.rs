@@ -2,9 +2,9 @@
 //! most others: they may have taken the call over, and then their timer is the one that counts.
 
 use super::Running;
-use crate::base::time::{Duration, Instant};
 use crate::shard::live::LiveCall;
-use crate::sip::leg::Leg;
+use callring_base::time::{Duration, Instant};
+use callring_sip::leg::Leg;
 
 /// Times that one call's timers are looked at without time going on.
 const ROUNDS_MAX: u8 = 100;

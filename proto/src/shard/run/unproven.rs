@@ -11,13 +11,13 @@ use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 
 use super::Running;
-use crate::app::Books;
-use crate::base::flow::Flow;
-use crate::base::time::{Duration, Instant};
 use crate::shard::ground::Ground;
-use crate::sip::effect::LegId;
-use crate::sip::leg::reply_flow;
-use crate::sip::message::Message;
+use callring_app::Books;
+use callring_base::flow::Flow;
+use callring_base::time::{Duration, Instant};
+use callring_sip::effect::LegId;
+use callring_sip::leg::reply_flow;
+use callring_sip::message::Message;
 
 /// Different messages that are said whatever they cost; a final answer always is.
 const SAID_MAX: usize = 6;

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::app::shared::{Change, Only};
-use crate::app::{Shared, SharedVersion};
-use crate::base::limits::T1_X64;
-use crate::base::time::millis;
-use crate::cluster::names::{Aged, Kinds};
+use callring_app::shared::{Change, Only};
+use callring_app::{Shared, SharedVersion};
+use callring_base::limits::T1_X64;
+use callring_base::time::millis;
+use callring_cluster::names::{Aged, Kinds};
 
 /// Changes by which a repetition is known. Above: the oldest is forgotten.
 const TRIES_MAX: usize = 128;
@@ -58,11 +58,8 @@ impl Cell {
     /// What whoever has asked under this print is told.
     pub(super) fn told(&self, print: u64) -> Shared {
         let mut tries = self.tries.iter().chain([&self.by]);
-        Shared {
-            value: self.value.clone(),
-            version: self.version(),
-            written: tries.any(|one| one.print == print && one.written),
-        }
+        let written = tries.any(|one| one.print == print && one.written);
+        Shared::new(self.value.clone(), self.version(), written)
     }
 
     /// Makes a change, unless it was tried before. Whether the state is another one now.
@@ -141,7 +138,7 @@ mod tests {
     use rand::RngExt as _;
 
     use super::*;
-    use crate::base::rng::{Rng, from_seed};
+    use callring_base::rng::{Rng, from_seed};
 
     fn put(only: Only, lasts_ms: u32) -> Change {
         Change {

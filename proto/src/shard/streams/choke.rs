@@ -3,9 +3,9 @@
 //! bulk is left out before that, as if it had been lost inside the cluster: it comes again (F1.2).
 
 use super::Streams;
-use crate::base::flow::Flow;
-use crate::sip::message::Message;
-use crate::sip::method::Method;
+use callring_base::flow::Flow;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
 
 /// Requests of calls pass up to this size, which a desk phone's INVITE does not reach.
 const SMALL: usize = 4 << 10;

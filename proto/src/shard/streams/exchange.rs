@@ -3,13 +3,13 @@
 
 use bytes::Bytes;
 
-use crate::base::flow::Flow;
-use crate::base::limits::T1_X64;
-use crate::base::time::{Duration, Instant};
-use crate::sip::header::HeaderName;
-use crate::sip::message::Message;
-use crate::sip::method::Method;
-use crate::sip::transaction::timer::Retransmit;
+use callring_base::flow::Flow;
+use callring_base::limits::T1_X64;
+use callring_base::time::{Duration, Instant};
+use callring_sip::header::HeaderName;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::transaction::timer::Retransmit;
 
 /// An INVITE may ring so long (RFC 3261 16.6, Timer C, and some).
 const RINGS: Duration = Duration::from_mins(4);

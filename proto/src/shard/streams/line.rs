@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::Unsaid;
-use crate::base::flow::Flow;
-use crate::base::ids::CallId;
 use crate::io::Output;
 use crate::shard::ground::Ground;
-use crate::sip::locator::Locator;
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_sip::locator::Locator;
 
 /// Users who registered by a connection last, and whose names' owners hear of its end.
 const USERS_TOLD: usize = 8;

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use super::{Stay, Streams, Unsaid, told};
-use crate::base::flow::Flow;
-use crate::base::time::{Duration, Instant};
+use callring_base::flow::Flow;
+use callring_base::time::{Duration, Instant};
 
 /// A connection that is closed, and the calls whose owners are to know.
 pub(in crate::shard) type Parted = (Flow, Vec<Unsaid>);

@@ -2,10 +2,10 @@
 //! to have it, ours is closed as soon as nothing is open on it.
 
 use super::Streams;
-use crate::base::flow::Flow;
-use crate::base::time::{Duration, Instant};
 use crate::io::Output;
 use crate::shard::ground::Ground;
+use callring_base::flow::Flow;
+use callring_base::time::{Duration, Instant};
 
 /// From one look at such a connection to the next.
 const LOOK: Duration = Duration::from_secs(1);

@@ -3,12 +3,12 @@
 
 use super::super::Ground;
 use super::table::Rank;
-use crate::base::flow::Flow;
-use crate::base::ids::MemberId;
-use crate::base::shares::{Ban, BanWord, Net, Shares};
-use crate::base::time::{Duration, Instant};
 use crate::io::{Input, Output};
-use crate::wire::{Address, Bans, Frame};
+use callring_base::flow::Flow;
+use callring_base::ids::MemberId;
+use callring_base::shares::{Ban, BanWord, Net, Shares};
+use callring_base::time::{Duration, Instant};
+use callring_cluster::wire::{Address, Bans, Frame};
 
 impl Ground {
     /// A source goes on though it is refused.

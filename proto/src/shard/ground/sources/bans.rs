@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::base::shares::{Ban, BanWord, Net, Shares};
-use crate::base::time::{Duration, Instant, millis};
+use callring_base::shares::{Ban, BanWord, Net, Shares};
+use callring_base::time::{Duration, Instant, millis};
 
 /// Words in the list above which a flood adds none: its source is still held to its share.
 const FLOODS_MAX: usize = 4_096;

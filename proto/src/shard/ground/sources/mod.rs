@@ -23,13 +23,13 @@ use self::bans::Bans;
 use self::bar::Bar;
 use self::table::{Load, Rank, Sender, TICKS_PER_SECOND, Table};
 use super::Ground;
-use crate::app::{Apps, Books};
-use crate::base::flow::Flow;
-use crate::base::map::KeyedState;
-use crate::base::shares::{BanWord, Net, Shares};
-use crate::base::time::Instant;
 use crate::io::{Output, SourceSummary, SourcesSummary};
-use crate::sip::message::Message;
+use callring_app::{Apps, Books};
+use callring_base::flow::Flow;
+use callring_base::map::KeyedState;
+use callring_base::shares::{BanWord, Net, Shares};
+use callring_base::time::Instant;
+use callring_sip::message::Message;
 
 /// Work, where an ACK, a BYE or a response is one, and each kilobyte another.
 const WORK_REQUEST: u32 = 4;

@@ -4,8 +4,8 @@
 //!
 //! Counts only.
 
-use crate::base::map::{KeyedState, guarded};
-use crate::base::shares::Net;
+use callring_base::map::{KeyedState, guarded};
+use callring_base::shares::Net;
 
 const ROWS: usize = 512;
 const PLACES: usize = 4;

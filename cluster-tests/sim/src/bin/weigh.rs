@@ -1,0 +1,163 @@
+//! What calls cost a shard in instructions, memory and allocations, the same in every run, beside
+//! what they may cost by `weights.txt`. `turns` tells the time, with the allocator that the server
+//! has: counting takes some.
+//!
+//! Usage: `weigh [--lower]`: the file takes over what has become less. `weigh play NODES CALLS` is
+//! what Valgrind is given to count.
+
+#![expect(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a command line program"
+)]
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode};
+
+use callring_sim::weigh::{Findings, Used, play, weigh, weigh_copies};
+use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+
+#[global_allocator]
+static ALLOCATOR: &StatsAlloc<std::alloc::System> = &INSTRUMENTED_SYSTEM;
+
+/// How far a figure may be from the one that is noted down, as a part of it; of small ones a little
+/// more, for a table that is shared by all calls is in them too.
+const TOLERANCE: f64 = 0.03;
+const LITTLE: f64 = 64.0;
+const CALLS: u32 = 50_000;
+const COPIED: u32 = 10_000;
+/// Valgrind is some fifty times slower than a processor.
+const COUNTED: u32 = 500;
+
+fn used() -> Used {
+    let stats = ALLOCATOR.stats();
+    Used {
+        held: stats.bytes_allocated.wrapping_sub(stats.bytes_deallocated),
+        taken: stats.bytes_allocated,
+        times: stats.allocations + stats.reallocations,
+        ..Used::default()
+    }
+}
+
+/// Instructions that the shards' turns take, by Callgrind: no processor has to count, and no other
+/// load does.
+fn instructions(nodes: &str) -> Result<f64, String> {
+    let me = std::env::current_exe().map_err(|error| error.to_string())?;
+    let output = Command::new("valgrind")
+        .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
+        .arg("--toggle-collect=callring_sim::weigh::Node::turn")
+        .arg(me)
+        .args(["play", nodes, &COUNTED.to_string()])
+        .output()
+        .map_err(|error| format!("valgrind: {error}; apt-get install valgrind"))?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    let collected = said.lines().find_map(|line| line.split_once("Collected :"));
+    let count = collected.and_then(|(_, count)| count.trim().parse::<f64>().ok());
+    let count = count.filter(|count| output.status.success() && *count > 0.0);
+    count
+        .map(|count| count / f64::from(COUNTED))
+        .ok_or_else(|| format!("valgrind has counted nothing:\n{said}"))
+}
+
+fn measure() -> Findings {
+    let mut found = weigh(CALLS, used);
+    found.retain(|(_, what)| !what.starts_with("us ") && !what.starts_with("ms "));
+    found.extend(weigh_copies(COPIED, used));
+    let counted = [
+        ("1", "instructions a call"),
+        ("2", "instructions a call that has a copy"),
+    ];
+    for (nodes, what) in counted {
+        match instructions(nodes) {
+            Ok(number) => found.push((number, what)),
+            Err(error) => eprintln!("weigh: {what}: not counted: {error}"),
+        }
+    }
+    found
+}
+
+fn file() -> PathBuf {
+    [env!("CARGO_MANIFEST_DIR"), "weights.txt"].iter().collect()
+}
+
+/// What is noted down of this figure.
+fn noted(text: &str, what: &str) -> Option<f64> {
+    let mut lines = text.lines().map(str::trim);
+    let number = lines.find_map(|line| line.strip_suffix(what)?.strip_suffix(' '))?;
+    number.parse().ok()
+}
+
+/// How it differs from what is noted down, and whether that will do.
+fn remark(number: f64, noted: Option<f64>) -> (String, bool) {
+    let Some(noted) = noted else {
+        return (", not in the file yet: `weigh --lower`".into(), false);
+    };
+    let slack = (noted * TOLERANCE).max(LITTLE);
+    if number > noted + slack {
+        let heavier = format!(", more than {noted:.0}: a call has become heavier");
+        (heavier, false)
+    } else if number < noted - slack {
+        let lighter = format!(", less than {noted:.0}: have that noted down by `weigh --lower`");
+        (lighter, true)
+    } else {
+        (String::new(), true)
+    }
+}
+
+/// Prints what was found. The file as it should be, and whether all is as it says.
+fn compare(text: &str, found: &Findings) -> (String, bool) {
+    let comments = text.lines().filter(|line| line.starts_with('#'));
+    let mut lower: String = comments.flat_map(|line| [line, "\n"]).collect();
+    let mut holds = true;
+    for (number, what) in found {
+        let number = &number.max(0.0); // what all calls share may have shrunk meanwhile
+        let noted = noted(text, what);
+        // Other builds take less, and are only looked at.
+        let (remark, fits) = match cfg!(debug_assertions) {
+            true => remark(*number, noted),
+            false => (String::new(), true),
+        };
+        holds &= fits;
+        println!("{number:>10.0} {what}{remark}");
+        let least = noted.map_or(*number, |noted| noted.min(*number));
+        lower.push_str(&format!("{least:>10.0} {what}\n"));
+    }
+    (lower, holds)
+}
+
+fn run(words: &[&str]) -> Result<bool, String> {
+    if let ["play", nodes, calls] = words {
+        let number = |word: &str| {
+            word.parse::<u32>()
+                .map_err(|_| format!("{word}: no number"))
+        };
+        play(number(nodes)? as usize, number(calls)?);
+        return Ok(true);
+    }
+    let lowers = match words {
+        [] => false,
+        ["--lower"] if cfg!(debug_assertions) => true,
+        ["--lower"] => return Err("the file is of a build as the tests have it".into()),
+        _ => return Err("usage: weigh [--lower]".into()),
+    };
+    let complain = |error| format!("{}: {error}", file().display());
+    let text = fs::read_to_string(file()).map_err(complain)?;
+    let (lower, holds) = compare(&text, &measure());
+    if lowers {
+        fs::write(file(), lower).map_err(complain)?;
+    }
+    Ok(holds || lowers)
+}
+
+fn main() -> ExitCode {
+    let words: Vec<String> = std::env::args().skip(1).collect();
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    match run(&words) {
+        Ok(holds) => ExitCode::from(u8::from(!holds)),
+        Err(error) => {
+            eprintln!("weigh: {error}");
+            ExitCode::from(2)
+        }
+    }
+}

@@ -1,0 +1,409 @@
+//! What calls cost a shard: memory held, allocations, time, and the longest it was busy with one
+//! thing while its tables grew and shrank. One shard without sockets, or two, of which the second
+//! holds copies; phones are texts.
+//!
+//! May touch: the core and the application that answers. Must not know: who counts what is
+//! allocated.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use callring_apps::answer::Answer;
+use callring_proto::app::Apps;
+use callring_proto::base::flow::{Flow, Transport};
+use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
+use callring_proto::base::time::{Duration, Instant};
+use callring_proto::cluster::policy::Replication;
+use callring_proto::cluster::view::{MemberInfo, MemberState, Metadata, View};
+use callring_proto::io::{Input, Output};
+use callring_proto::shard::{Listener, Scope, Shard, ShardConfig};
+use callring_proto::sip::Message;
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::node::sealer;
+
+/// Calls that are set up in a second of the shard's time.
+const RATE: u32 = 4_000;
+/// What a frame takes from one shard to the other.
+const LINK: Duration = Duration::from_micros(50);
+
+/// What the program has used until now.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Used {
+    /// Bytes that are allocated.
+    pub held: usize,
+    /// Bytes that ever were.
+    pub taken: usize,
+    /// Allocations.
+    pub times: usize,
+    /// Time of a processor.
+    pub worked: Duration,
+}
+
+/// Who counts that, or some of it: counting one takes some of the other.
+pub type Count = fn() -> Used;
+
+/// The time that this thread has had of a processor: other load does not count.
+#[must_use]
+pub fn worked() -> Duration {
+    let now = clock_gettime(ClockId::ThreadCPUTime);
+    let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
+    Duration::new(seconds, u32::try_from(now.tv_nsec).unwrap_or(0))
+}
+
+/// A shard and what it took, the phones and the wire left out.
+struct Node {
+    shard: Shard,
+    me: MemberId,
+    outputs: Vec<Output>,
+    /// Bytes it has; less than nothing if it frees what was there before.
+    held: i64,
+    times: usize,
+    worked: Duration,
+    /// The longest that one input took, and the most that was allocated for one.
+    longest: Duration,
+    hungriest: usize,
+}
+
+impl Node {
+    /// Hands over an input, or has it look at the time, and waits for all that follows. `weigh`
+    /// counts the instructions in here by this name.
+    #[inline(never)]
+    fn turn(&mut self, now: Instant, input: Option<Input>) {
+        match input {
+            Some(input) => self.shard.handle(now, input),
+            None => self.shard.handle_timeout(now),
+        }
+        while let Some(output) = self.shard.poll_output(now) {
+            self.outputs.push(output);
+        }
+    }
+
+    fn count(&mut self, before: Used, after: Used) {
+        let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
+        let grown = signed(after.held).saturating_sub(signed(before.held));
+        self.held = self.held.saturating_add(grown);
+        self.times += after.times.saturating_sub(before.times);
+        let taken = after.taken.saturating_sub(before.taken);
+        self.hungriest = self.hungriest.max(taken);
+        let took = after.worked.saturating_sub(before.worked);
+        self.longest = self.longest.max(took);
+        self.worked += took;
+    }
+}
+
+struct Bench {
+    /// Calls come to the first; the second, if there is one, has the copies.
+    nodes: Vec<Node>,
+    now: Instant,
+    count: Count,
+    /// Frames that arrive then, at which node.
+    wire: VecDeque<(Instant, usize, Bytes)>,
+    answers: Vec<Message>,
+}
+
+fn member(index: usize) -> MemberInfo {
+    let name = format!("n{}", index + 1);
+    MemberInfo {
+        id: MemberId {
+            node: NodeId::of(&name),
+            incarnation: Incarnation { number: 1, boot: 1 },
+        },
+        name: name.into(),
+        state: MemberState::Alive,
+        cluster_addr: ([127, 0, 0, 1], 7060).into(),
+        meta: Metadata::default(),
+        known: true,
+    }
+}
+
+fn node(me: MemberId, view: &Arc<View>) -> Node {
+    let shard = Shard::new(ShardConfig {
+        shard: 0,
+        shards: 1,
+        listeners: vec![Listener {
+            transport: Transport::Udp,
+            advertise: "192.0.2.1:5060".into(),
+            scope: Scope::Node,
+        }],
+        replication: Replication::default(),
+        sealer: sealer(),
+        apps: Apps::from(Answer::default()),
+        view: Arc::clone(view),
+        seed: [9; 32],
+        wire_max: callring_proto::wire::VERSION,
+        joined_by: None,
+        move_rate: 200,
+    });
+    Node {
+        shard,
+        me,
+        // It never grows: that would count.
+        outputs: Vec::with_capacity(1 << 16),
+        held: 0,
+        times: 0,
+        worked: Duration::ZERO,
+        longest: Duration::ZERO,
+        hungriest: 0,
+    }
+}
+
+impl Bench {
+    /// So many shards that see each other, and have served a call already.
+    fn new(nodes: usize, count: Count) -> Self {
+        let members: Vec<MemberInfo> = (0..nodes).map(member).collect();
+        let ids: Vec<MemberId> = members.iter().map(|one| one.id).collect();
+        let view = |me| Arc::new(View::new(1, me, members.clone()));
+        let mut bench = Self {
+            nodes: ids.iter().map(|me| node(*me, &view(*me))).collect(),
+            now: Instant::START,
+            count,
+            wire: VecDeque::with_capacity(1 << 16),
+            answers: Vec::new(),
+        };
+        for (at, me) in ids.iter().enumerate() {
+            bench.turn(at, || Some(Input::View(view(*me))));
+            for other in ids.iter().filter(|other| *other != me) {
+                let link = Input::LinkUp {
+                    member: *other,
+                    session: 1,
+                    shards: 1,
+                    wire: callring_proto::wire::VERSION,
+                };
+                bench.turn(at, || Some(link));
+            }
+        }
+        bench.pass(Duration::from_secs(5));
+        let tag = bench.set_up(u32::MAX);
+        bench.hang_up(u32::MAX, &tag);
+        bench.pass(Duration::from_secs(100));
+        for node in &mut bench.nodes {
+            (node.held, node.times, node.worked) = (0, 0, Duration::ZERO);
+            (node.longest, node.hungriest) = (Duration::ZERO, 0);
+        }
+        bench
+    }
+
+    /// What comes in belongs to the node that reads it, and what goes out until it is sent.
+    fn turn(&mut self, at: usize, input: impl FnOnce() -> Option<Input>) {
+        let node = &mut self.nodes[at];
+        let before = (self.count)();
+        node.turn(self.now, input());
+        node.count(before, (self.count)());
+        let (from, sent) = (node.me, std::mem::take(&mut node.outputs));
+        for output in &sent {
+            match output {
+                Output::Sip { bytes, .. } => {
+                    let message = Message::parse(Bytes::copy_from_slice(bytes));
+                    self.answers.extend(message);
+                }
+                Output::Frame { to, bytes } => {
+                    assert_ne!(*to, from, "nobody writes to itself");
+                    let to = self.nodes.iter().position(|one| one.me == *to);
+                    let bytes = Bytes::copy_from_slice(bytes);
+                    #[expect(clippy::arithmetic_side_effects, reason = "Instant saturates")]
+                    let arrives = self.now + LINK;
+                    self.wire.extend(to.map(|to| (arrives, to, bytes)));
+                }
+                _ => {}
+            }
+        }
+        let node = &mut self.nodes[at];
+        node.outputs = sent;
+        let before = (self.count)();
+        node.outputs.clear();
+        node.count(before, (self.count)());
+    }
+
+    fn receive(&mut self, text: &str) {
+        let flow = Flow {
+            connection: None,
+            ingress: NodeId::of("n1"),
+            listener: 0,
+            remote: ([192, 0, 2, 9], 5070).into(),
+            advertise: "192.0.2.1:5060".into(),
+        };
+        self.turn(0, || {
+            let bytes = Bytes::copy_from_slice(text.as_bytes());
+            Some(Input::Sip { flow, bytes })
+        });
+    }
+
+    /// Lets time pass.
+    fn pass(&mut self, span: Duration) {
+        #[expect(clippy::arithmetic_side_effects, reason = "Instant saturates")]
+        let until = self.now + span;
+        loop {
+            let shards = self.nodes.iter().enumerate();
+            let due = shards.filter_map(|(at, node)| Some((node.shard.next_deadline()?, at)));
+            let due = due.min().filter(|(when, _)| *when <= until);
+            let frame = self.wire.front().map(|(when, ..)| *when);
+            let frame = frame.filter(|when| *when <= until);
+            if let Some(when) = frame.filter(|when| due.is_none_or(|(due, _)| *when <= due)) {
+                self.now = self.now.max(when);
+                self.arrive();
+            } else if let Some((when, at)) = due {
+                self.now = self.now.max(when);
+                self.turn(at, || None);
+            } else {
+                break;
+            }
+        }
+        self.now = until;
+    }
+
+    /// The next frame on the wire is at its end.
+    fn arrive(&mut self) {
+        let Some((_, to, bytes)) = self.wire.pop_front() else {
+            return;
+        };
+        let from = self.nodes[1 - to].me;
+        self.turn(to, || {
+            Some(Input::Frame {
+                from,
+                session: 1,
+                bytes: Bytes::copy_from_slice(&bytes),
+            })
+        });
+    }
+
+    /// Waits for the final answer, which may have to wait for a copy.
+    fn answer(&mut self) -> Message {
+        for _ in 0..1_000 {
+            let mut answers = self.answers.drain(..);
+            let answer = answers.find(|one| one.status().is_some_and(|status| status >= 200));
+            drop(answers);
+            if let Some(answer) = answer {
+                assert_eq!(answer.status(), Some(200), "{answer:?}");
+                return answer;
+            }
+            self.pass(LINK);
+        }
+        panic!("there is no answer");
+    }
+
+    /// Our tag in the call, which stands then.
+    fn set_up(&mut self, number: u32) -> String {
+        let sdp = "v=0\r\no=- 1 1 IN IP4 192.0.2.9\r\ns=-\r\nc=IN IP4 192.0.2.9\r\nt=0 0\r\n\
+                   m=audio 4000 RTP/AVP 0 8 101\r\na=rtpmap:0 PCMU/8000\r\na=rtpmap:8 PCMA/8000\r\n\
+                   a=rtpmap:101 telephone-event/8000\r\na=fmtp:101 0-15\r\na=ptime:20\r\n";
+        self.receive(&request("INVITE", number, 1, "", sdp));
+        let answer = self.answer();
+        let tag = answer.to_tag().expect("an answer has a tag").to_owned();
+        self.receive(&request("ACK", number, 1, &tag, ""));
+        tag
+    }
+
+    fn hang_up(&mut self, number: u32, tag: &str) {
+        self.receive(&request("BYE", number, 2, tag, ""));
+        self.answer();
+    }
+}
+
+fn request(method: &str, number: u32, cseq: u32, tag: &str, body: &str) -> String {
+    let tag = match tag {
+        "" => String::new(),
+        tag => format!(";tag={tag}"),
+    };
+    let kind = match body {
+        "" => "",
+        _ => "Content-Type: application/sdp\r\n",
+    };
+    format!(
+        "{method} sip:ivr@192.0.2.1 SIP/2.0\r\n\
+         Via: SIP/2.0/UDP 192.0.2.9:5070;branch=z9hG4bK-{number}-{cseq}-{method};rport\r\n\
+         From: \"A\" <sip:a{number}@192.0.2.9>;tag=a{number}\r\nTo: <sip:ivr@192.0.2.1>{tag}\r\n\
+         Call-ID: {number}-7294@192.0.2.9\r\nCSeq: {cseq} {method}\r\nMax-Forwards: 70\r\n\
+         Contact: <sip:a{number}@192.0.2.9:5070>\r\nAllow: INVITE, ACK, BYE, CANCEL, UPDATE\r\n\
+         User-Agent: weigh\r\n{kind}Content-Length: {}\r\n\r\n{body}",
+        body.len()
+    )
+}
+
+/// What was found, one line each: a number and what it is of.
+pub type Findings = Vec<(f64, &'static str)>;
+
+fn each(sum: impl TryInto<i64>, calls: u32) -> f64 {
+    let sum = sum.try_into().unwrap_or(i64::MAX);
+    #[expect(clippy::cast_precision_loss, reason = "far below 2^52")]
+    let sum = sum as f64;
+    sum / f64::from(calls)
+}
+
+/// Sets up so many calls, lets them rest, ends them, and lets them be forgotten.
+///
+/// # Panics
+/// If one does not stand or end.
+#[must_use]
+pub fn weigh(calls: u32, count: Count) -> Findings {
+    let mut bench = Bench::new(1, count);
+    let micros = |span: Duration| span.as_secs_f64() * 1e6 / f64::from(calls);
+    let millis = |span: Duration| span.as_secs_f64() * 1e3;
+    let step = Duration::from_secs(1) / RATE;
+    let mut tags = Vec::new();
+    for number in 0..calls {
+        tags.push(bench.set_up(number));
+        bench.pass(step);
+    }
+    let node = &mut bench.nodes[0];
+    let mut found = vec![
+        (micros(node.worked), "us to set a call up"),
+        (each(node.times, calls), "allocations to set a call up"),
+        (millis(node.longest), "ms the longest turn meanwhile"),
+        (
+            each(node.hungriest, 1_000),
+            "kB the most that a turn allocated meanwhile",
+        ),
+    ];
+    node.longest = Duration::ZERO;
+    bench.pass(Duration::from_secs(40));
+    found.push((each(bench.nodes[0].held, calls), "bytes a held call"));
+    bench.nodes[0].worked = Duration::ZERO;
+    for (number, tag) in (0..).zip(&tags) {
+        bench.hang_up(number, tag);
+        bench.pass(step);
+    }
+    let node = &bench.nodes[0];
+    found.push((micros(node.worked), "us to end a call"));
+    found.push((each(node.held, calls), "bytes an ended call"));
+    bench.pass(Duration::from_secs(100));
+    let node = &bench.nodes[0];
+    found.push((millis(node.longest), "ms the longest turn since"));
+    found.push((each(node.held, calls), "bytes when it is forgotten"));
+    found
+}
+
+/// What calls take that have a copy, at their owner and where the copy is.
+///
+/// # Panics
+/// As above.
+#[must_use]
+pub fn weigh_copies(calls: u32, count: Count) -> Findings {
+    let mut bench = Bench::new(2, count);
+    for number in 0..calls {
+        bench.set_up(number);
+    }
+    bench.pass(Duration::from_secs(40));
+    let [owner, holder] = &bench.nodes[..] else {
+        unreachable!("there are two");
+    };
+    vec![
+        (each(owner.held, calls), "bytes a held call that has a copy"),
+        (each(holder.held, calls), "bytes a copy"),
+    ]
+}
+
+/// Sets calls up and ends them, copied if there are two `nodes`, until they are forgotten: for who
+/// counts the instructions.
+///
+/// # Panics
+/// As above.
+pub fn play(nodes: usize, calls: u32) {
+    let mut bench = Bench::new(nodes, Used::default);
+    for number in 0..calls {
+        let tag = bench.set_up(number);
+        bench.hang_up(number, &tag);
+    }
+    bench.pass(Duration::from_secs(100));
+}

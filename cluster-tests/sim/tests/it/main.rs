@@ -1,0 +1,4 @@
+//! Tests that run the simulator.
+
+mod seeds;
+mod swim;

@@ -1,0 +1,55 @@
+//! The test tools in one binary: `cargo tools COMMAND [ARGUMENT]...`.
+
+#![expect(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a command line program"
+)]
+
+mod crowd;
+mod fire;
+mod floor;
+mod phones;
+mod sim;
+mod swim;
+mod turns;
+
+use std::process::{ExitCode, Termination as _};
+
+use cluster_tests::swarm;
+
+/// The server's allocator, so that `turns` measures what a node would.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+const USAGE: &str = "usage: tools COMMAND [ARGUMENT]...
+
+  sim     simulate clusters from seeds, or replay a capture file
+  swim    simulate membership with up to a thousand nodes
+  fire    inject faults into real nodes under call load
+  phones  inject faults into real nodes under registration load
+  crowd   hold calls as commanded on standard input
+  floor   answer calls without state, as a baseline for benchmarks
+  turns   measure the CPU time of a shard without sockets";
+
+fn main() -> ExitCode {
+    match std::env::args().nth(1).as_deref() {
+        Some("crowd") => crowd::main(),
+        Some("fire") => fire::main(),
+        Some("floor") => floor::main().report(),
+        Some("phones") => phones::main(),
+        Some("sim") => sim::main(),
+        Some("swim") => swim::main(),
+        Some("turns") => turns::main().report(),
+        Some(swarm::WORKER) => swarm::work().report(),
+        Some("-h" | "--help") => println!("{USAGE}").report(),
+        Some(other) => {
+            eprintln!("tools: unknown command {other:?}\n{USAGE}");
+            ExitCode::from(2)
+        }
+        None => {
+            eprintln!("{USAGE}");
+            ExitCode::from(2)
+        }
+    }
+}

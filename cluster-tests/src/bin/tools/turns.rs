@@ -1,0 +1,22 @@
+//! How long a shard is busy with calls, each and the longest turn, while it gets 200,000 of them.
+//! `weigh` tells what they take of the memory.
+//!
+//! Usage: `turns [CALLS]`
+
+use callring_sim::weigh::{Used, weigh, worked};
+
+fn used() -> Used {
+    Used {
+        worked: worked(),
+        ..Used::default()
+    }
+}
+
+pub(crate) fn main() {
+    let calls = std::env::args().nth(2).and_then(|text| text.parse().ok());
+    for (number, what) in weigh(calls.unwrap_or(200_000), used) {
+        if what.contains(" the longest") || what.starts_with("us") {
+            println!("{number:>10.2} {what}");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Several peers at one address, as two accounts with one carrier are: whose a call is. One that
+//! comes in names its account, one that goes out has `;peer=NAME` at the end of its target.
+
+use callring_app::{Message, PeerName, Source};
+use callring_sip::Uri;
+use callring_sip::dialog::next_hop_of;
+
+use super::routes::{Peer, uri_of};
+
+/// A target as it is sent, and the peer that it names.
+#[doc(hidden)]
+pub fn split(target: &str) -> (&str, Option<&str>) {
+    // A user part may have semicolons, and the caller may have chosen it.
+    let named = target
+        .rsplit_once(";peer=")
+        .filter(|(_, name)| !name.contains('@'));
+    named.map_or((target, None), |(uri, name)| (uri, Some(name)))
+}
+
+/// Who is called at `target`. Of several there the one that it names, else the first that has its
+/// port, else the first.
+#[doc(hidden)]
+pub fn called<'p>(peers: &'p [Peer], target: &str) -> Option<&'p Peer> {
+    let (target, named) = split(target);
+    let address = next_hop_of(target, &[]).address();
+    let uri = Uri::parse(target).ok()?;
+    let there = peers.iter().filter(|peer| match address {
+        Some(address) => peer.is_at(address.ip().to_canonical()),
+        None => peer
+            .rules
+            .names
+            .iter()
+            .any(|name| name.is_of(uri.host.as_str())),
+    });
+    there.min_by_key(|peer| {
+        let exact = address.is_some_and(|address| peer.rules.addresses.contains(&address));
+        (named != Some(&peer.rules.name), !exact)
+    })
+}
+
+/// The peer that a registered user is, wherever he has registered from.
+pub(super) fn registered<'p>(peers: &'p [Peer], user: &str) -> Option<&'p Peer> {
+    let own = peers.iter().find(|peer| peer.user.as_deref() == Some(user));
+    let anywhere = |peer: &Peer| {
+        peer.sources.is_empty() && peer.tls_names.is_empty() && peer.rules.names.is_empty()
+    };
+    own.or_else(|| peers.iter().find(|peer| peer.registered && anywhere(peer)))
+}
+
+/// The peer whose account `request` is for, among those that fit `source` as well as `first` does.
+/// A carrier calls the Contact that was registered, or has the account in To.
+pub(super) fn calling<'p>(
+    peers: &'p [Peer],
+    first: &Peer,
+    request: &Message,
+    source: Source<'_>,
+) -> Option<&'p Peer> {
+    let fits = |peer: &Peer| {
+        // Of several whose name leads to an address, `source` says only one.
+        let is_own = |name: &PeerName| peer.rules.names.iter().any(|own| own.is_of(name.host()));
+        let same = source.peer == Some(&first.rules.name) && first.rules.names.iter().all(is_own);
+        let named = if same {
+            Some(&*peer.rules.name)
+        } else {
+            source.peer
+        };
+        peer.weight() == first.weight()
+            && peer.fits(Source {
+                peer: named,
+                ..source
+            })
+    };
+    let uris = [request.request_uri(), uri_of(request.header_named("To"))];
+    uris.into_iter().find_map(|uri| {
+        let user = Uri::parse(uri).ok()?.user?;
+        peers.iter().find(|peer| {
+            let account = peer.rules.register.as_ref();
+            account.is_some_and(|account| account.user() == user) && fits(peer)
+        })
+    })
+}

@@ -1,0 +1,358 @@
+//! Who is believed when it says who calls, and who is told: the edge of a trust domain (RFC 3325),
+//! privacy (RFC 3323, RFC 7044 10.1), and hosts that are nobody's business outside.
+//!
+//! Header fields and addresses in, fewer of them out. Whom to trust the router says.
+
+use std::net::IpAddr;
+
+use callring_app::{Callee, Message, Source};
+use callring_sip::passing::is_vouched_for;
+use callring_sip::uri::unescape;
+use callring_sip::{HeaderName, NameAddr, Uri};
+use serde::{Deserialize, Serialize};
+
+use super::expand::{IN_USER, percented};
+use super::{Router, Rules};
+
+const ASSERTED: &str = "P-Asserted-Identity";
+/// Fields that say who is at the phone.
+const WHO: [&str; 2] = [ASSERTED, "Remote-Party-ID"];
+/// Where a call has been.
+const HISTORY: [&str; 2] = ["Diversion", "History-Info"];
+/// What else gives away somebody who wants to be unknown (RFC 3323 5.3, RFC 5379 4.1).
+const PERSONAL: [&str; 12] = [
+    "Call-Info",
+    "Geolocation",
+    "Identity",
+    "Identity-Info",
+    "In-Reply-To",
+    "Organization",
+    "Referred-By",
+    "Reply-To",
+    "Server",
+    "Subject",
+    "User-Agent",
+    "Warning",
+];
+/// Fields that a call does without if they name an internal host.
+const HOSTED: [&str; 6] = [
+    "Alert-Info",
+    "Call-Info",
+    "Error-Info",
+    "In-Reply-To",
+    "Reply-To",
+    "Warning",
+];
+/// Labels of names that mean something inside one site only (RFC 6762 G, RFC 8375).
+const INSIDE: [&str; 9] = [
+    "arpa",
+    "corp",
+    "home",
+    "internal",
+    "intranet",
+    "lan",
+    "local",
+    "localdomain",
+    "private",
+];
+/// RFC 3323 4.1.1.3.
+const ANONYMOUS: &str = "\"Anonymous\" <sip:anonymous@anonymous.invalid>";
+
+type Fields = Vec<(String, String)>;
+
+/// How far somebody is trusted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Trust {
+    /// Neither believed nor told.
+    #[default]
+    Stranger,
+    /// A user of ours: not believed, but told what nobody has asked to be kept from him.
+    User,
+    /// Believed, and told everything: it keeps secrets itself.
+    Trusted,
+}
+
+impl Trust {
+    /// That of whoever is called at `target`.
+    pub(crate) fn at(router: &dyn Router, target: &str) -> Self {
+        Self::of(router.trusts_target(target), Callee::of(target).is_some())
+    }
+
+    const fn of(is_trusted: bool, is_user: bool) -> Self {
+        match (is_trusted, is_user) {
+            (true, _) => Self::Trusted,
+            (false, true) => Self::User,
+            (false, false) => Self::Stranger,
+        }
+    }
+}
+
+/// One end of a call. What it has once asked to be hidden stays so: few repeat it in a BYE.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Party {
+    trust: Trust,
+    hides_name: bool,
+    hides_history: bool,
+}
+
+impl Party {
+    pub(crate) fn new(trust: Trust) -> Self {
+        Self {
+            trust,
+            ..Self::default()
+        }
+    }
+
+    /// The sender of a request that begins something.
+    pub(crate) fn calling(router: &dyn Router, request: &Message, source: Source<'_>) -> Self {
+        let trusted = router.trusts_caller(request, source);
+        let mut party = Self::new(Trust::of(trusted, source.user.is_some()));
+        party.hear(request);
+        party
+    }
+
+    /// Takes note of its wishes. Anybody may have them: they hide nothing but himself.
+    fn hear(&mut self, message: &Message) {
+        let asked = message
+            .fields()
+            .filter(|field| field.name == HeaderName::Privacy);
+        for wish in asked.flat_map(|field| field.value.split([';', ','])) {
+            self.hides_name |= is_among(wish.trim(), &["id", "user", "header"]);
+            self.hides_history |= is_among(wish.trim(), &["history", "header"]);
+        }
+        let older = message.header_named("Remote-Party-ID");
+        self.hides_name |= older.is_some_and(is_marked_private);
+    }
+}
+
+/// Both ends of a call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Parties {
+    pub(super) caller: Party,
+    /// Whoever is tried, or has answered.
+    pub(super) callee: Party,
+}
+
+impl Parties {
+    /// The way of a message from one of them, whose wishes in it count from now on.
+    pub(super) fn crossing(&mut self, by_caller: bool, message: &Message) -> Crossing {
+        let (from, to) = match by_caller {
+            true => (&mut self.caller, self.callee),
+            false => (&mut self.callee, self.caller),
+        };
+        from.hear(message);
+        Crossing { from: *from, to }
+    }
+}
+
+/// From one end to the other.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Crossing {
+    pub(crate) from: Party,
+    pub(crate) to: Party,
+}
+
+impl Crossing {
+    /// What the other end gets of these.
+    pub(crate) fn screened(self, mut fields: Fields) -> Fields {
+        fields.retain(|(name, value)| self.passes(name, value));
+        for (name, value) in &mut fields {
+            if self.from.trust != Trust::Trusted && is_among(name, &["Refer-To", "r"]) {
+                *value = without_claims(value);
+            }
+        }
+        fields
+    }
+
+    /// Whether the other end would learn from this message who is at the phone.
+    pub(super) fn tells_who(self, message: &Message) -> bool {
+        let passes = |name| {
+            message
+                .header_named(name)
+                .is_some_and(|who| self.passes(name, who))
+        };
+        WHO.into_iter().any(passes)
+    }
+
+    /// The fields of a request that begins something; its sender has proven to be `user`.
+    pub(super) fn first(self, rules: &Rules, request: &Message, user: Option<&str>) -> Fields {
+        let mut fields = self.screened(rules.passed(request));
+        // RFC 3325 5, 6: what a phone says of itself is no word of ours; its password is.
+        // A phone would show it in the place of From, which has the caller's name too.
+        let claims = request.header_named(ASSERTED).is_some();
+        let least = if claims { Trust::User } else { Trust::Trusted };
+        let vouches = self.from.trust == Trust::User && self.to.trust >= least;
+        if let Some((name, domain)) = user.and_then(|user| user.rsplit_once('@'))
+            && vouches
+            && rules.lets((HeaderName::PAssertedIdentity, ASSERTED))
+        {
+            let name = percented(name, IN_USER);
+            fields.push((ASSERTED.to_owned(), format!("<sip:{name}@{domain}>")));
+        }
+        // What a route adds is the operator's word, and goes to anybody unless it is a secret.
+        let mut fields = rules.completed(fields, request);
+        fields.retain(|(name, value)| !self.is_secret(name, value));
+        fields
+    }
+
+    fn passes(self, name: &str, value: &str) -> bool {
+        let told = if is_vouched_for(name) {
+            let shown = is_among(name, &WHO) || is_among(name, &HISTORY);
+            let least = if shown { Trust::User } else { Trust::Trusted };
+            self.from.trust == Trust::Trusted && self.to.trust >= least
+        } else {
+            self.to.trust != Trust::Stranger || !names_internal_host(name, value)
+        };
+        told && !self.is_secret(name, value)
+    }
+
+    fn is_secret(self, name: &str, value: &str) -> bool {
+        if self.to.trust == Trust::Trusted {
+            return false;
+        }
+        if is_among(name, &HISTORY) {
+            return self.from.hides_history || is_marked_private(value);
+        }
+        // Subject, Referred-By and Identity have compact forms.
+        let lists: [&[&str]; 3] = [&WHO, &PERSONAL, &["s", "b", "y"]];
+        self.from.hides_name && lists.iter().any(|list| is_among(name, list))
+    }
+
+    /// From and To of an INVITE to `target`; the caller knows us as `ours`.
+    pub(crate) fn addresses(
+        self,
+        [from, to]: [String; 2],
+        target: &str,
+        ours: &str,
+    ) -> [String; 2] {
+        let hidden = self.from.hides_name && self.to.trust != Trust::Trusted;
+        let from = if hidden { ANONYMOUS.to_owned() } else { from };
+        let ours = format!("sip:{ours}");
+        let (Ok(target), Ok(ours)) = (Uri::parse(target), Uri::parse(&ours)) else {
+            return [from, to];
+        };
+        let (there, ours) = (target.host.as_str(), ours.host.as_str());
+        let (outside, stranger) = (!is_internal(there), self.to.trust == Trust::Stranger);
+        let leaks = |host: &str| {
+            let far = outside || stranger && address(host).is_none();
+            far && self.to.trust != Trust::User && is_internal(host)
+        };
+        // Which names of a trusted site are internal can't be seen from them.
+        let leaves = self.from.trust == Trust::Trusted && stranger;
+        let ours = if outside && is_internal(ours) {
+            there
+        } else {
+            ours
+        };
+        let gives_away = |host: &str| leaks(host) || leaves && !host.ends_with(".invalid");
+        [
+            rehosted(&from, ours, |host| host != there && gives_away(host)).unwrap_or(from),
+            rehosted(&to, there, leaks).unwrap_or(to),
+        ]
+    }
+}
+
+/// An exchange copies the headers of a Refer-To's URI into its INVITE, which is then believed.
+fn without_claims(refer_to: &str) -> String {
+    let uri = NameAddr::parse(refer_to).ok().map(|address| address.uri);
+    let parts = uri
+        .as_ref()
+        .and_then(|uri| Some((uri.as_str(), uri.as_str().split_once('?')?)));
+    let Some((whole, (bare, headers))) = parts else {
+        return refer_to.to_owned();
+    };
+    let honest = headers.split('&').filter(|header| {
+        let mut names = header.split('?').filter_map(|one| one.split('=').next());
+        !names.any(|name| is_vouched_for(&unescape(name)))
+    });
+    let kept = format!("{bare}?{}", honest.collect::<Vec<_>>().join("&"));
+    refer_to.replace(whole, kept.trim_end_matches('?'))
+}
+
+fn is_among(name: &str, names: &[&str]) -> bool {
+    names.iter().any(|one| one.eq_ignore_ascii_case(name))
+}
+
+/// Whether a value asks for privacy by itself (RFC 5806 4, RFC 7044 10.1.1).
+fn is_marked_private(value: &str) -> bool {
+    let parts = value.split([';', '?', '&', ',', '>']);
+    parts
+        .filter_map(|part| part.split_once('='))
+        .any(|(name, how)| {
+            let how = how.trim().trim_matches('"');
+            is_among(name.trim(), &["privacy"]) && !is_among(how, &["off", "none"])
+        })
+}
+
+fn address(host: &str) -> Option<IpAddr> {
+    host.trim_matches(['[', ']']).parse().ok()
+}
+
+fn is_internal(host: &str) -> bool {
+    match address(host).map(|address| address.to_canonical()) {
+        Some(IpAddr::V4(ip)) => {
+            let shared = matches!(ip.octets(), [100, 64..128, ..]); // RFC 6598
+            ip.is_private() || ip.is_loopback() || ip.is_link_local() || shared
+        }
+        Some(IpAddr::V6(ip)) => {
+            ip.is_unique_local() || ip.is_loopback() || ip.is_unicast_link_local()
+        }
+        None => {
+            // The label before the last is what somebody has registered: home.nl is public.
+            let mut labels = host.trim_end_matches('.').rsplit('.').enumerate();
+            !host.contains('.') || labels.any(|(nth, label)| nth != 1 && is_among(label, &INSIDE))
+        }
+    }
+}
+
+fn names_internal_host(name: &str, value: &str) -> bool {
+    let words = value.split(|one: char| !one.is_ascii_alphanumeric() && !"-.".contains(one));
+    let dotted = words.filter(|word| word.trim_matches('.').contains('.'));
+    let bracketed = value
+        .split(['[', ']'])
+        .filter(|word| address(word).is_some());
+    is_among(name, &HOSTED) && dotted.chain(bracketed).any(is_internal)
+}
+
+/// A From or To with another host, if its own is `unfit`. Parameters may name hosts too, and go.
+fn rehosted(value: &str, host: &str, unfit: impl Fn(&str) -> bool) -> Option<String> {
+    let NameAddr { display, uri, .. } = NameAddr::parse(value).ok()?;
+    if !uri.is_sip() || !unfit(uri.host.as_str()) {
+        return None;
+    }
+    let (scheme, _) = uri.as_str().split_once(':')?;
+    let display = display
+        .map(|name| format!("\"{name}\" "))
+        .unwrap_or_default();
+    let user = uri.user.map(|user| format!("{user}@")).unwrap_or_default();
+    let kind = uri
+        .param("user")
+        .map(|kind| format!(";user={kind}"))
+        .unwrap_or_default();
+    Some(format!("{display}<{scheme}:{user}{host}{kind}>"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stranger_smuggles_no_claim_in_refer_to() {
+        let crossing = Crossing {
+            from: Party::default(),
+            to: Party::new(Trust::Trusted),
+        };
+        for (said, passed) in [
+            ("<sip:a@h?%50-Asserted-Identity=x>", "<sip:a@h>"),
+            (
+                "<sip:a@h?diversion=x&Replaces=c%3Bto-tag%3D1>;x",
+                "<sip:a@h?Replaces=c%3Bto-tag%3D1>;x",
+            ),
+        ] {
+            assert_eq!(
+                crossing.screened(vec![("Refer-To".into(), said.into())])[0].1,
+                passed
+            );
+        }
+    }
+}

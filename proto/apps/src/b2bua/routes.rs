@@ -1,0 +1,445 @@
+//! Routes as a table: who may call, and where calls go by what their INVITE says. The first route
+//! that matches counts. SIP.md S8.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use callring_app::{
+    Callee, Choice, Choose, Message, Method, Passage, PeerRules, Placing, Reply, Source,
+};
+use callring_sip::dialog::next_hop_of;
+use callring_sip::uri::escaped_byte;
+use callring_sip::{NameAddr, Uri};
+use ipnet::IpNet;
+use regex_lite::{Captures, Regex};
+
+use super::expand::IN_USER;
+use super::identity::{Crossing, Party, Trust};
+use super::placing::Wish;
+use super::{Plan, Redirects, Router, Rules, accounts, ask, expand};
+
+/// Who may call, by where its messages come from.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Peer {
+    /// Its name, which routes call it by, its limits, and where it is asked.
+    pub rules: PeerRules,
+    /// Its networks.
+    pub sources: Vec<IpNet>,
+    /// Names of which its certificate has to prove one, `*.` for any one label. Empty: it need not
+    /// show any.
+    pub tls_names: Vec<String>,
+    /// Whose password it has to show, as `user@domain`.
+    pub user: Option<String>,
+    /// It is whoever shows the password of any user.
+    pub registered: bool,
+    /// Option tags that its INVITEs may require, whichever application serves them.
+    pub accept: Vec<String>,
+    /// It is believed when it says who calls, and is told what others are not (RFC 3325).
+    pub trusted: bool,
+}
+
+impl Peer {
+    /// Whether it is who has sent something: it has to fit all that it names.
+    pub(super) fn fits(&self, source: Source<'_>) -> bool {
+        let named = self.rules.names.iter().any(|name| !name.called);
+        let somewhere = !self.sources.is_empty() || named;
+        let known = source.peer == Some(self.rules.name.as_str());
+        let comes = known || self.is_at(source.address.to_canonical());
+        let proves = !self.tls_names.is_empty() || self.user.is_some() || self.registered;
+        let user = self.user.as_deref();
+        (self.tls_names.is_empty() || self.is_proven(source.names))
+            && (user.is_none() || user == source.user)
+            && (!self.registered || source.user.is_some())
+            && (comes || proves && !somewhere)
+    }
+
+    /// How much it names: of two who fit the one that names more is meant.
+    pub(super) const fn weight(&self) -> u8 {
+        let user = if self.user.is_some() { 2 } else { 0 };
+        let names = if self.tls_names.is_empty() { 0 } else { 4 };
+        user + names + self.registered as u8
+    }
+
+    /// Whether a certificate for `names` proves that it is this one (RFC 6125 6.4.3).
+    fn is_proven(&self, names: &[String]) -> bool {
+        let fits = |wanted: &String| {
+            names.iter().any(|name| match wanted.strip_prefix("*.") {
+                Some(domain) => name
+                    .split_once('.')
+                    .is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
+                None => name.eq_ignore_ascii_case(wanted),
+            })
+        };
+        self.tls_names.iter().any(fits)
+    }
+
+    /// Whether it is at an address, by what was said of it.
+    pub(super) fn is_at(&self, address: IpAddr) -> bool {
+        let mut asked = self.rules.addresses.iter();
+        let mut sources = self.sources.iter();
+        sources.any(|net| net.contains(&address)) || asked.any(|one| one.ip() == address)
+    }
+}
+
+/// What a route asks of an INVITE; what is `None` is not asked. Addresses are matched as URIs,
+/// without display name and parameters of the field, and without escapes they could do without.
+#[derive(Clone, Debug, Default)]
+pub struct Matches {
+    /// Of the Request-URI.
+    pub uri: Option<Regex>,
+    /// Of the URI in To.
+    pub to: Option<Regex>,
+    /// Of the URI in From.
+    pub from: Option<Regex>,
+    /// Of any value of the field of this name.
+    pub header: Option<(String, Regex)>,
+    /// The peer it comes from.
+    pub peer: Option<String>,
+    /// The method is one of these; none: any.
+    pub methods: Vec<Method>,
+}
+
+/// Where calls go that match.
+#[derive(Clone, Debug)]
+pub struct Route {
+    /// Which calls.
+    pub matches: Matches,
+    /// Request-URIs, tried in turn. `$1` is the first group of the first pattern there is, of
+    /// `uri`, `to`, `from`, `header` in this order, escaped for where it stands; `$$` a dollar.
+    pub to: Vec<String>,
+    /// How long each may ring.
+    pub ring_timeout: Duration,
+    /// How often each is the first, see [`Plan::weights`].
+    pub weights: Vec<u16>,
+    /// What becomes of a 3xx.
+    pub redirects: Redirects,
+    /// Which header fields pass. What is added may have groups in it, as `to` does.
+    pub rules: Rules,
+    /// Asked first; `to` counts if it has no answer, or says nothing else.
+    pub ask: Option<Hook>,
+    /// The application that serves such calls, if not the node's own.
+    pub app: Option<&'static str>,
+    /// Whether they have copies before they are answered, if not as the replication policy says.
+    pub early: Option<bool>,
+    /// At which member they begin.
+    pub wish: Wish,
+}
+
+/// Where routes are asked for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hook {
+    /// What JSON is posted to.
+    pub url: String,
+    /// How long the answer may take.
+    pub timeout: Duration,
+}
+
+/// The table.
+#[derive(Clone, Debug, Default)]
+pub struct Routes {
+    /// In order.
+    pub routes: Vec<Route>,
+    /// Nobody else is served.
+    pub peers: Vec<Peer>,
+    /// Everybody is served.
+    pub open: bool,
+    /// Strangers are asked for a password: some have one.
+    pub asks: bool,
+    /// What registered users belong to; who names none of them belongs to the first.
+    pub domains: Vec<String>,
+}
+
+/// What a target is, or begins with, that is a user of ours: the one who is called, or the one that
+/// stands behind a colon.
+pub const REGISTERED: &str = "registered";
+
+/// A request, and its addresses as patterns see them.
+struct Asked<'m> {
+    request: &'m Message,
+    /// Request-URI, To, From.
+    uris: [String; 3],
+}
+
+impl<'m> Asked<'m> {
+    fn new(request: &'m Message) -> Self {
+        let uris = [
+            request.request_uri(),
+            uri_of(request.header_named("To")),
+            uri_of(request.header_named("From")),
+        ];
+        Self {
+            request,
+            uris: uris.map(plain),
+        }
+    }
+}
+
+/// A URI without escapes that it could do without, its scheme and host in small letters: whoever
+/// is barred must not get by through writing the same number in another way (RFC 3261 19.1.4).
+fn plain(text: &str) -> String {
+    let Ok(uri) = Uri::parse(text) else {
+        return text.to_owned();
+    };
+    let (scheme, rest) = text.split_once(':').unwrap_or_default();
+    let scheme = scheme.to_ascii_lowercase();
+    let (user, host) = match uri.user.and(rest.split_once('@')) {
+        Some((user, host)) => (format!("{}@", unescaped(user)), host),
+        None if uri.is_sip() => (String::new(), rest),
+        None => return format!("{scheme}:{}", unescaped(rest)),
+    };
+    let (place, params) = host.split_at(host.find([';', '?']).unwrap_or(host.len()));
+    format!("{scheme}:{user}{}{params}", place.to_ascii_lowercase())
+}
+
+/// Without escapes of what may stand in a user part as it is.
+fn unescaped(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some((before, escape)) = rest.find('%').and_then(|at| rest.split_at_checked(at)) {
+        out.push_str(before);
+        let byte = escaped_byte(escape.as_bytes()).map(|(byte, _)| byte);
+        let plain = byte.filter(|byte| byte.is_ascii_alphanumeric() || IN_USER.contains(byte));
+        out.push(plain.map_or('%', char::from));
+        let read = if plain.is_some() { 3 } else { 1 };
+        rest = escape.get(read..).unwrap_or_default();
+    }
+    out + rest
+}
+
+pub(crate) fn uri_of(value: Option<&str>) -> &str {
+    let value = value.unwrap_or_default();
+    NameAddr::parse(value).map_or(value, |name| name.uri.as_str())
+}
+
+impl Matches {
+    /// Whether `invite` is meant; with what the first pattern found in it.
+    fn find<'m>(&self, asked: &'m Asked<'m>, peer: Option<&str>) -> Option<Option<Captures<'m>>> {
+        let invite = asked.request;
+        let foreign = self.peer.as_deref().is_some_and(|name| Some(name) != peer);
+        let other = !self.methods.is_empty() && !self.methods.contains(invite.method());
+        if foreign || other {
+            return None;
+        }
+        let [uri, to, from] = &asked.uris;
+        let texts = [(&self.uri, uri), (&self.to, to), (&self.from, from)];
+        let mut first = None;
+        for (pattern, text) in texts {
+            if let Some(pattern) = pattern {
+                let found = pattern.captures(text)?;
+                first.get_or_insert(found);
+            }
+        }
+        if let Some((name, pattern)) = &self.header {
+            let same = |field: &callring_sip::Field<'m>| field.name_text.eq_ignore_ascii_case(name);
+            let mut values = invite.fields().filter(same).map(|field| field.value);
+            let found = values.find_map(|value| pattern.captures(value))?;
+            first.get_or_insert(found);
+        }
+        Some(first)
+    }
+}
+
+impl Routes {
+    /// The peer that something came from; none if everybody is served, or has shown a password.
+    /// 401: a stranger who may have one; 403: any other.
+    fn admit<'a>(&'a self, source: Source<'a>) -> Result<Option<&'a str>, u16> {
+        match self.peer_from(source) {
+            None if self.open || source.user.is_some() => Ok(None),
+            None if self.asks => Err(401),
+            None => Err(403),
+            peer => Ok(peer),
+        }
+    }
+
+    /// The user whose phones are called: the one that a target names, or the Request-URI. Many a
+    /// phone knows us by address: its user belongs to the first domain.
+    fn registered(
+        &self,
+        user: &str,
+        found: Option<&Captures<'_>>,
+        invite: &Message,
+    ) -> Result<String, u16> {
+        let named = match user.strip_prefix(':') {
+            Some(user) if user.contains('@') => expand::target(&format!("sip:{user}"), found),
+            Some(user) => expand::target(&format!("sip:{user}@0.0.0.0"), found),
+            None => Some(invite.request_uri().to_owned()),
+        };
+        let named = named.ok_or(484_u16)?;
+        let uri = Uri::parse(&named).map_err(|_| 484_u16)?;
+        let user = uri
+            .user_text()
+            .filter(|user| !user.is_empty())
+            .ok_or(484_u16)?;
+        let ours = |one: &&String| one.eq_ignore_ascii_case(uri.host.as_str());
+        let first = self.domains.first().filter(|_| uri.host.ip().is_some());
+        let domain = self.domains.iter().find(ours).or(first).ok_or(404_u16)?;
+        let user = &format!("{user}@{}", domain.to_ascii_lowercase());
+        // RFC 5627 6.1: one of his phones is meant, unless the route leads to somebody else.
+        let dialled = invite
+            .uri()
+            .ok()
+            .filter(|one| one.user_text() == uri.user_text());
+        let instance = dialled.and_then(|one| one.param("gr"));
+        Ok(Callee { user, instance }.to_string())
+    }
+
+    fn find<'m>(
+        &self,
+        asked: &'m Asked<'m>,
+        peer: Option<&str>,
+    ) -> Option<(&Route, Option<Captures<'m>>)> {
+        let mut routes = self.routes.iter();
+        routes.find_map(|route| Some((route, route.matches.find(asked, peer)?)))
+    }
+}
+
+impl Choose for Routes {
+    fn peer<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
+        self.peer_from(source)
+    }
+
+    fn accepts(&self, source: Source<'_>, tag: &str) -> bool {
+        let name = self.peer_from(source);
+        let own = self
+            .peers
+            .iter()
+            .filter(|peer| Some(peer.rules.name.as_str()) == name);
+        own.flat_map(|peer| &peer.accept)
+            .any(|one| one.eq_ignore_ascii_case(tag))
+    }
+
+    fn placing(&self, request: &Message, source: Source<'_>) -> Placing<'_> {
+        if self.routes.iter().all(|one| one.wish == Wish::default()) {
+            return Placing::default();
+        }
+        let (asked, peer) = (Asked::new(request), self.caller(request, source));
+        let found = self.find(&asked, peer);
+        found.map_or_else(Placing::default, |(route, _)| route.wish.placing(request))
+    }
+
+    fn choose(&self, request: &Message, source: Source<'_>) -> Result<Choice, u16> {
+        let peer = self.admit(source)?;
+        let mut routes = self.routes.iter();
+        if !routes.any(|route| route.app.is_some() || route.early.is_some()) {
+            return Ok(Choice::default());
+        }
+        let asked = Asked::new(request);
+        let found = self.find(&asked, peer.and_then(|_| self.caller(request, source)));
+        Ok(found.map_or_else(Choice::default, |(route, _)| Choice {
+            app: route.app,
+            early: route.early,
+        }))
+    }
+
+    fn pass(&self, request: &Message, source: Source<'_>) -> Result<Passage, u16> {
+        let plan = self.route(request, source).map_err(|reply| reply.status)?;
+        // Any member draws the same for the same MESSAGE.
+        let drawn = |sum: u64, byte: u8| sum.wrapping_mul(31).wrapping_add(byte.into());
+        let targets = plan.in_turn(request.call_id().bytes().fold(7, drawn));
+        let sent = |target: &String| accounts::split(target).0.to_owned();
+        // It is not known here which of them gets it.
+        let least = targets.iter().map(|target| Trust::at(self, target)).min();
+        let (from, to) = (
+            Party::calling(self, request, source),
+            Party::new(least.unwrap_or_default()),
+        );
+        Ok(Passage {
+            targets: targets.iter().map(sent).collect(),
+            headers: Crossing { from, to }.first(&plan.rules, request, source.user),
+        })
+    }
+}
+
+impl Router for Routes {
+    fn route(&self, invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
+        let peer = self.admit(source).map_err(Reply::new)?;
+        let peer = peer.and_then(|_| self.caller(invite, source));
+        let asked = Asked::new(invite);
+        let (route, found) = self.find(&asked, peer).ok_or_else(|| Reply::new(404))?;
+        // RFC 3261 21.4.22: what was dialled makes no address.
+        let incomplete = || Reply::new(484);
+        let targets = route.to.iter().map(|to| match to.strip_prefix(REGISTERED) {
+            Some(user) => self
+                .registered(user, found.as_ref(), invite)
+                .map_err(Reply::new),
+            None => expand::target(to, found.as_ref()).ok_or_else(incomplete),
+        });
+        let targets: Result<Vec<String>, Reply> = targets.collect();
+        let mut rules = route.rules.clone();
+        for (_, value) in &mut rules.add {
+            *value = expand::with_source(value, source.address);
+            *value = expand::value(value, found.as_ref()).ok_or_else(incomplete)?;
+        }
+        let hook = route.ask.as_ref();
+        Ok(Plan {
+            targets: targets?,
+            ring_timeout: route.ring_timeout,
+            weights: route.weights.clone(),
+            rules,
+            redirects: route.redirects,
+            ask: hook
+                .map(|hook| ask::task(&hook.url, hook.timeout, invite, (source.address, peer))),
+        })
+    }
+
+    fn peers(&self) -> Vec<PeerRules> {
+        self.peers.iter().map(|peer| peer.rules.clone()).collect()
+    }
+
+    /// Where calls go anyway: to peers, and to where routes lead.
+    fn may_call(&self, _: &str, address: SocketAddr) -> bool {
+        let mut targets = self.routes.iter().flat_map(|route| &route.to);
+        let leads = |to: &String| next_hop_of(to, &[]).address() == Some(address);
+        self.peer_at(address.ip()).is_some() || targets.any(leads)
+    }
+
+    fn user_at(&self, target: &str) -> Option<String> {
+        let uri = Uri::parse(target).ok().filter(|uri| uri.port.is_none())?;
+        let host = uri.host.as_str().to_ascii_lowercase();
+        let is_it = |one: &String| one.eq_ignore_ascii_case(&host);
+        let is_ours = self.domains.iter().any(is_it);
+        is_ours.then_some(format!("{}@{host}", uri.user_text()?))
+    }
+
+    fn peer_at(&self, address: IpAddr) -> Option<&str> {
+        let address = address.to_canonical();
+        let found = self.peers.iter().find(|peer| peer.is_at(address));
+        found.map(|peer| peer.rules.name.as_str())
+    }
+
+    /// It has to fit all that a peer names; of two the one that names more.
+    fn peer_from<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
+        let fitting = self.peers.iter().filter(|peer| peer.fits(source));
+        // Of several that name as much, the first.
+        let found = fitting.rev().max_by_key(|peer| peer.weight());
+        found.map(|peer| peer.rules.name.as_str())
+    }
+
+    fn trusts_caller(&self, request: &Message, source: Source<'_>) -> bool {
+        let mut trusted = self.peers.iter().filter(|peer| peer.trusted).peekable();
+        let name = trusted.peek().and_then(|_| self.caller(request, source));
+        trusted.any(|peer| Some(peer.rules.name.as_str()) == name)
+    }
+
+    fn trusts_target(&self, target: &str) -> bool {
+        let peer = match Callee::of(target) {
+            Some(callee) => accounts::registered(&self.peers, callee.user),
+            None => accounts::called(&self.peers, target),
+        };
+        peer.is_some_and(|peer| peer.trusted)
+    }
+
+    fn peer_of(&self, target: &str) -> Option<&str> {
+        accounts::called(&self.peers, target).map(|peer| peer.rules.name.as_str())
+    }
+
+    fn caller<'a>(&'a self, request: &Message, source: Source<'a>) -> Option<&'a str> {
+        let name = self.peer_from(source)?;
+        let first = self.peers.iter().find(|peer| peer.rules.name == name)?;
+        let peer = accounts::calling(&self.peers, first, request, source);
+        Some(&peer.unwrap_or(first).rules.name)
+    }
+}
+
+#[cfg(test)]
+mod tests;

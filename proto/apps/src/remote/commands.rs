@@ -1,0 +1,383 @@
+//! What an application says: answers and orders, read and checked by themselves. Must not know a
+//! call. `docs/api/exchange.schema.json` describes the same, and a test holds the two together.
+
+use std::collections::BTreeMap;
+
+use callring_app::Callee;
+use callring_base::ids::CallId;
+use callring_sip::Uri;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+use serde_json::{Map, Value};
+
+use super::Ms;
+use crate::b2bua::is_reserved;
+use crate::sound::Style;
+
+/// Bytes of an application's state, and of the commands of one answer.
+const BYTES_MAX: usize = 16 * 1024;
+/// Bytes of the body of a signal or a request.
+pub(super) const BODY_MAX: usize = 4 * 1024;
+/// Commands in one answer; targets and sounds in one command.
+const LIST_MAX: usize = 32;
+const NAME_MAX: usize = 64;
+/// Keys in one `digits`.
+pub(super) const DIGITS_MAX: u8 = 64;
+/// 30 days: a record counts ms in 32 bits.
+const SECONDS_MAX: f64 = 2_592_000.0;
+const KEYS: &str = "0123456789*#ABCD";
+
+/// The name of a leg, a timer, a recording or a version.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct Name(pub(super) String);
+
+impl TryFrom<String> for Name {
+    type Error = String;
+
+    fn try_from(name: String) -> Result<Self, String> {
+        match (1..=NAME_MAX).contains(&name.len()) && !name.contains(char::is_control) {
+            true => Ok(Self(name)),
+            false => Err(format!("expected a name of 1 to {NAME_MAX} bytes")),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(try_from = "f64")]
+pub(super) struct Seconds(pub(super) Ms);
+
+impl TryFrom<f64> for Seconds {
+    type Error = String;
+
+    fn try_from(seconds: f64) -> Result<Self, String> {
+        match (0.0..=SECONDS_MAX).contains(&seconds) {
+            true => Ok(Self((seconds * 1_000.0).round() as Ms)),
+            false => Err(format!("expected 0 to {SECONDS_MAX} seconds")),
+        }
+    }
+}
+
+/// One text, or several.
+#[derive(Debug)]
+pub(super) struct Texts(pub(super) Vec<String>);
+
+impl<'de> Deserialize<'de> for Texts {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let texts = match Value::deserialize(from)? {
+            Value::String(one) => vec![one],
+            list => serde_json::from_value(list).unwrap_or_default(),
+        };
+        let fits = (1..=LIST_MAX).contains(&texts.len()) && !texts.contains(&String::new());
+        let why = || D::Error::custom(format!("expected a text, or a list of 1 to {LIST_MAX}"));
+        fits.then_some(Self(texts)).ok_or_else(why)
+    }
+}
+
+/// Further header fields.
+#[derive(Debug, Default, Deserialize)]
+#[serde(try_from = "BTreeMap<String, String>")]
+pub(super) struct Headers(pub(super) Vec<(String, String)>);
+
+impl TryFrom<BTreeMap<String, String>> for Headers {
+    type Error = String;
+
+    fn try_from(fields: BTreeMap<String, String>) -> Result<Self, String> {
+        for (name, value) in &fields {
+            let is_token = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+            if name.is_empty() || !name.chars().all(is_token) || value.contains(char::is_control) {
+                return Err(format!("headers: {name:?} is no header field of one line"));
+            }
+            if is_reserved(name) && !name.eq_ignore_ascii_case("Retry-After") {
+                return Err(format!("headers: {name} is written by callring"));
+            }
+        }
+        Ok(Self(fields.into_iter().collect()))
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Dial {
+    pub(super) to: Texts,
+    #[serde(rename = "as")]
+    pub(super) name: Option<Name>,
+    pub(super) from: Option<String>,
+    pub(super) ring_s: Option<Seconds>,
+    pub(super) join: Option<Name>,
+    #[serde(default)]
+    pub(super) headers: Headers,
+    pub(super) media: Option<Style>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Collect {
+    pub(super) max: Option<u8>,
+    pub(super) end: Option<String>,
+    pub(super) first_s: Option<Seconds>,
+    pub(super) next_s: Option<Seconds>,
+    #[serde(default)]
+    pub(super) secret: bool,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Record {
+    pub(super) name: Option<Name>,
+    pub(super) max_s: Option<Seconds>,
+    pub(super) end: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Request {
+    pub(super) method: Option<String>,
+    #[serde(rename = "type")]
+    pub(super) kind: Option<String>,
+    pub(super) body: Option<String>,
+    #[serde(default)]
+    pub(super) headers: Headers,
+}
+
+/// What `stop` stops, if not all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Activity {
+    Play,
+    Collect,
+    Record,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "lowercase", deny_unknown_fields)]
+pub(super) enum Verb {
+    Ring {},
+    Answer {},
+    Reject {
+        status: Option<u16>,
+        #[serde(default)]
+        headers: Headers,
+    },
+    Dial(Dial),
+    Collect(Collect),
+    Play(Texts),
+    Record(Record),
+    Stop {
+        what: Option<Activity>,
+    },
+    Request(Request),
+    Transfer {
+        to: String,
+    },
+    Timer(BTreeMap<Name, Option<Seconds>>),
+    Tell {
+        #[serde(deserialize_with = "key")]
+        call: CallId,
+        #[serde(default)]
+        body: Value,
+    },
+    Join([Name; 2]),
+    Hold {},
+    Hangup {},
+}
+
+fn key<'de, D: Deserializer<'de>>(from: D) -> Result<CallId, D::Error> {
+    let key = String::deserialize(from)?.parse();
+    key.map_err(|_| D::Error::custom("call: expected what an event has as `call`"))
+}
+
+fn expect(holds: bool, what: &str) -> Result<(), String> {
+    holds.then_some(()).ok_or_else(|| what.to_owned())
+}
+
+/// Whether it can stand between angle brackets, and be called.
+pub(super) fn is_uri(text: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_graphic() && !"<>\"".contains(c);
+    text.chars().all(is_plain) && Uri::parse(text).is_ok()
+}
+
+impl Dial {
+    fn check(&self) -> Result<(), String> {
+        let is_target = |to: &String| Callee::of(to).is_some() || is_uri(to);
+        let what = "to: expected sip:USER@HOST or registered:USER@DOMAIN";
+        expect(self.to.0.iter().all(is_target), what)?;
+        let from = self.from.as_deref();
+        expect(from.is_none_or(is_uri), "from: expected sip:USER@HOST")
+    }
+}
+
+impl Verb {
+    /// What its types do not say.
+    fn check(&self) -> Result<(), String> {
+        let keys = |end: &Option<String>| {
+            let mut keys = end.iter().flat_map(|end| end.chars());
+            let known = keys.all(|key| KEYS.contains(key));
+            expect(known, "end: expected keys, of 0 to 9, *, #, A to D")
+        };
+        let small = |bytes| expect(bytes <= BODY_MAX, "body: more than 4 KiB");
+        match self {
+            Self::Reject { status, .. } => {
+                let refuses = status.is_none_or(|status| (400..700).contains(&status));
+                expect(refuses, "status: expected 400 to 699")
+            }
+            Self::Dial(dial) => dial.check(),
+            Self::Collect(Collect { max, end, .. }) => {
+                let fits = max.is_none_or(|max| (1..=DIGITS_MAX).contains(&max));
+                expect(fits, "max: expected 1 to 64").and(keys(end))
+            }
+            Self::Record(record) => keys(&record.end),
+            Self::Request(request) => {
+                let method = request.method.as_deref();
+                let known = matches!(method, None | Some("INFO" | "MESSAGE" | "OPTIONS"));
+                expect(known, "method: expected INFO, MESSAGE or OPTIONS")?;
+                let is_type = |kind: &str| kind.contains('/') && !kind.contains(char::is_control);
+                let kind = request.kind.as_deref();
+                expect(
+                    kind.is_none_or(is_type),
+                    "type: expected one like text/plain",
+                )?;
+                small(request.body.as_ref().map_or(0, String::len))
+            }
+            Self::Transfer { to } => expect(is_uri(to), "to: expected sip:USER@HOST"),
+            Self::Tell { body, .. } => small(body.to_string().len()),
+            Self::Join([one, other]) => expect(one != other, "expected two different legs"),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// One entry of `do`.
+#[derive(Debug)]
+pub(super) struct Command {
+    pub(super) verb: Verb,
+    /// Said beside the verb, or among its arguments.
+    pub(super) leg: Option<Name>,
+}
+
+impl Command {
+    fn read(command: Value) -> Result<Self, String> {
+        let shape = || r#"expected one command, like {"hangup": {}}"#.to_owned();
+        let Value::Object(mut command) = command else {
+            return Err(shape());
+        };
+        let mut leg = command.remove("leg");
+        let alone = command.len() == 1;
+        let first = command.iter_mut().next();
+        let (verb, arguments) = first.filter(|_| alone).ok_or_else(shape)?;
+        let name = verb.clone();
+        if matches!(&*name, "dial" | "timer" | "tell" | "join") {
+            expect(leg.is_none(), &format!("{name} takes no leg"))?;
+        } else if let Value::Object(arguments) = arguments {
+            leg = arguments.remove("leg").or(leg);
+        }
+        let said = |error: serde_json::Error| {
+            let why = error.to_string();
+            let why = why.replace("struct variant", "an object: {}");
+            format!("{name}: {}", why.replace("unknown variant", "unknown word"))
+        };
+        let leg = serde_json::from_value(leg.unwrap_or_default()).map_err(said)?;
+        let verb: Verb = serde_json::from_value(command.into()).map_err(said)?;
+        verb.check().map_err(|why| format!("{name}: {why}"))?;
+        Ok(Self { verb, leg })
+    }
+}
+
+/// Reads a `do` list.
+pub(super) fn read_commands(json: &str) -> Result<Vec<Command>, String> {
+    expect(json.len() <= BYTES_MAX, "do: more than 16 KiB")?;
+    let list: Vec<Value> = serde_json::from_str(json).map_err(|_| "do: expected a list")?;
+    expect(list.len() <= LIST_MAX, "do: more than 32 commands")?;
+    let read = |(at, one)| Command::read(one).map_err(|why| format!("do[{at}]: {why}"));
+    list.into_iter().enumerate().map(read).collect()
+}
+
+/// Checks a `do` list, in JSON, as far as that can be done without a call.
+///
+/// # Errors
+/// Which command is wrong, and what was expected: a line for people.
+pub fn check_commands(json: &str) -> Result<(), String> {
+    read_commands(json).map(drop)
+}
+
+/// An object whose values stay as they were written.
+type Fields<'a> = BTreeMap<String, &'a RawValue>;
+
+/// What an application wants kept; what it does not say stays.
+#[derive(Debug, Default)]
+pub(super) struct Kept {
+    pub(super) state: Option<String>,
+    pub(super) version: Option<String>,
+}
+
+impl Kept {
+    fn take(fields: &mut Fields<'_>) -> Result<Self, String> {
+        let state = fields.remove("state").map(RawValue::get);
+        let fits = state.is_none_or(|state| state.len() <= BYTES_MAX);
+        expect(fits, "state: more than 16 KiB")?;
+        let version = fields.remove("version").map_or("null", RawValue::get);
+        let version: Option<Name> =
+            serde_json::from_str(version).map_err(|_| r#"version: expected a text, like "2""#)?;
+        Ok(Self {
+            state: state.map(str::to_owned),
+            version: version.map(|name| name.0),
+        })
+    }
+}
+
+/// The answer to an event.
+#[derive(Debug, Default)]
+pub(super) struct Answer {
+    pub(super) kept: Kept,
+    pub(super) commands: Vec<Command>,
+}
+
+impl Answer {
+    /// None if it is no JSON object; an error if it is one, and wrong.
+    pub(super) fn read(text: &str) -> Option<Result<Self, String>> {
+        if text.trim().is_empty() {
+            return Some(Ok(Self::default()));
+        }
+        serde_json::from_str(text).ok().map(Self::of)
+    }
+
+    fn of(mut fields: Fields<'_>) -> Result<Self, String> {
+        let kept = Kept::take(&mut fields)?;
+        let commands = match fields.remove("do").map(RawValue::get) {
+            None | Some("null") => Vec::new(),
+            Some(list) => read_commands(list)?,
+        };
+        // A worker says which question it answers.
+        let is_other = |name: &&String| !matches!(name.as_str(), "call" | "id" | "n");
+        match fields.keys().find(is_other) {
+            Some(name) => Err(format!("{name}: unknown; expected state, do or version")),
+            None => Ok(Self { kept, commands }),
+        }
+    }
+}
+
+/// A call that is ordered from outside: its first `dial`, and its first state.
+#[derive(Debug)]
+pub(super) struct Order {
+    pub(super) kept: Kept,
+    pub(super) dial: Dial,
+}
+
+impl Order {
+    pub(super) fn read(order: &[u8]) -> Result<Self, String> {
+        let said = |error: serde_json::Error| error.to_string();
+        let mut fields: Fields<'_> = serde_json::from_slice(order).map_err(said)?;
+        let kept = Kept::take(&mut fields)?;
+        fields.remove("app");
+        let bytes: usize = fields.values().map(|value| value.get().len()).sum();
+        expect(bytes <= BYTES_MAX, "more than 16 KiB beside the state")?;
+        let mut rest = Map::new();
+        for (name, value) in fields {
+            rest.insert(name, serde_json::from_str(value.get()).map_err(said)?);
+        }
+        let dial: Dial = serde_json::from_value(rest.into()).map_err(said)?;
+        expect(dial.join.is_none(), "join: the call has no other leg")?;
+        dial.check().map(|()| Self { kept, dial })
+    }
+}

@@ -1,0 +1,71 @@
+//! Payloads of a task that is run for one after the other, each until it has ended well. Must not
+//! know what they say.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use callring_app::TaskOutcome;
+use serde::{Deserialize, Serialize};
+
+use super::{Ms, is_due};
+
+/// Bytes that may wait before no more is taken.
+const BYTES_MAX: usize = 8 * 1024;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Outbox {
+    waiting: VecDeque<Bytes>,
+    runs: bool,
+    failures: u32,
+    pause: Option<Ms>,
+}
+
+/// The pause after so many failures in a row: a quarter of a second, up to 16 s.
+pub(super) fn pause_after(failures: u32) -> Ms {
+    125 << failures.clamp(1, 7)
+}
+
+impl Outbox {
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.waiting.iter().map(Bytes::len).sum::<usize>() >= BYTES_MAX
+    }
+
+    pub(super) fn push(&mut self, payload: &impl Serialize) {
+        let payload = postcard::to_stdvec(payload).map(Bytes::from);
+        self.waiting.extend(payload);
+    }
+
+    pub(super) fn first(&self) -> Bytes {
+        self.waiting.front().cloned().unwrap_or_default()
+    }
+
+    /// Whether a run is to begin now.
+    pub(super) fn begins(&mut self) -> bool {
+        let begins = !self.runs && self.pause.is_none() && !self.waiting.is_empty();
+        self.runs |= begins;
+        begins
+    }
+
+    pub(super) fn on_outcome(&mut self, outcome: &TaskOutcome, now: Ms) {
+        self.runs = false;
+        if outcome.is_ok() {
+            self.waiting.pop_front();
+            self.failures = 0;
+        } else {
+            self.failures += 1;
+            self.pause = Some(now + pause_after(self.failures));
+        }
+    }
+
+    pub(super) const fn deadline(&self) -> Option<Ms> {
+        self.pause
+    }
+
+    pub(super) fn on_time(&mut self, now: Ms) {
+        is_due(&mut self.pause, now);
+    }
+}

@@ -1,0 +1,374 @@
+//! What a party hears and is asked for: sounds one after the other, keys, a recording; and `hold`
+//! where there would be silence. It keeps their clocks. Must not know how an engine is asked.
+
+use serde::{Deserialize, Serialize};
+
+use super::asking::Asking;
+use super::commands::{Activity, Collect, DIGITS_MAX, Record};
+use super::engine::speaks_early;
+use super::events::{Said, Written};
+use super::inbox::Entry;
+use super::party::{Party, Stage};
+use super::{Ms, Turn, is_due};
+use crate::sound::RINGING;
+
+const FIRST_KEY: Ms = 10_000;
+const NEXT_KEY: Ms = 5_000;
+/// A phone repeats the end of a key (RFC 4733 2.5.1.4), and the next secret may follow at once.
+const HIDDEN_AFTER: Ms = 1_000;
+const RECORDING_MAX: Ms = 3_600_000;
+/// How soon `hold` begins again at the earliest.
+const HOLD_LEAST: Ms = 300;
+/// When it is tried again after it could not be played.
+const HOLD_AGAIN: Ms = 10_000;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Playing {
+    number: u32,
+    /// The first plays, or is next.
+    sounds: Vec<String>,
+    /// Its end, once it has begun.
+    until: Option<Ms>,
+    /// The length of all that have begun.
+    ms: Ms,
+    is_hold: bool,
+}
+
+impl Playing {
+    pub(super) const fn is_prompt(&self) -> bool {
+        !self.is_hold
+    }
+
+    pub(super) const fn deadline(&self) -> Option<Ms> {
+        self.until
+    }
+
+    /// Its number, and the sound that is to begin.
+    pub(super) fn due(&self) -> Option<(u32, String)> {
+        let sound = self.sounds.first().filter(|_| self.until.is_none())?;
+        Some((self.number, sound.clone()))
+    }
+
+    /// What is left of the sound will not be heard.
+    fn cut(&mut self, now: Ms) {
+        let left = self.until.take().map_or(0, |end| end.saturating_sub(now));
+        self.ms = self.ms.saturating_sub(left);
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Collecting {
+    digits: String,
+    max: u8,
+    end: String,
+    first: Ms,
+    next: Ms,
+    is_secret: bool,
+    until: Option<Ms>,
+    /// The time has run out, and word of that waits behind keys that may have come before.
+    is_late: bool,
+}
+
+impl Collecting {
+    pub(super) const fn is_secret(&self) -> bool {
+        self.is_secret
+    }
+
+    pub(super) fn digits(&self) -> &str {
+        &self.digits
+    }
+
+    pub(super) const fn deadline(&self) -> Option<Ms> {
+        self.until
+    }
+
+    const fn stop_clock(&mut self) {
+        (self.until, self.is_late) = (None, false);
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Recording {
+    pub(super) name: String,
+    /// Names what one engine records of it; none until it is to begin there.
+    pub(super) take: Option<u32>,
+    party: u32,
+    end: String,
+    max: Ms,
+    began: Option<Ms>,
+}
+
+impl Recording {
+    pub(super) fn deadline(&self) -> Option<Ms> {
+        self.began.map(|began| began + self.max)
+    }
+}
+
+impl Turn<'_, '_> {
+    pub(super) fn play(&mut self, at: usize, sounds: Vec<String>) {
+        self.pick_up(at);
+        let number = self.state.number();
+        let party = &mut self.state.parties[at];
+        party.playing = Some(Playing {
+            number,
+            sounds,
+            ..Playing::default()
+        });
+        party.collecting.iter_mut().for_each(Collecting::stop_clock);
+    }
+
+    /// A sound of the `play` with this number has begun, and is so long; or can't be played.
+    pub(super) fn on_playing(&mut self, at: usize, number: u32, ms: Option<Ms>) {
+        let playing = self.state.parties[at].playing.as_mut();
+        match (playing.filter(|one| one.number == number), ms) {
+            (Some(hold), _) if hold.is_hold => {
+                hold.until = Some(self.now + ms.unwrap_or(HOLD_AGAIN).max(HOLD_LEAST));
+            }
+            (Some(playing), Some(ms)) => {
+                playing.ms += ms;
+                playing.until = Some(self.now + ms);
+            }
+            (Some(_), None) => self.end_playing(at, "failed"),
+            (None, _) => {}
+        }
+    }
+
+    /// `played` is told unless the sound has only led up to something else.
+    fn end_playing(&mut self, at: usize, why: &str) {
+        let party = &mut self.state.parties[at];
+        let Some(mut playing) = party.playing.take().filter(Playing::is_prompt) else {
+            return;
+        };
+        let follows = |one: &Recording| one.party == party.number && one.began.is_none();
+        let leads = party.collecting.is_some() || self.state.recording.iter().any(follows);
+        if !leads && !party.is_leaving {
+            playing.cut(self.now);
+            let (name, ms) = (playing.sounds.first().map_or("", |one| one), playing.ms);
+            self.state.tell(at, &Said::Played { name, ms, why });
+        }
+    }
+
+    pub(super) fn collect(&mut self, at: usize, collect: Collect) {
+        self.pick_up(at);
+        self.state.has_secret |= collect.secret;
+        // Where one key is asked for, # is one of the choices.
+        let end = if collect.max == Some(1) { "" } else { "#" };
+        self.state.parties[at].collecting = Some(Collecting {
+            digits: String::new(),
+            max: collect.max.unwrap_or(DIGITS_MAX),
+            end: collect.end.unwrap_or_else(|| end.to_owned()),
+            first: collect.first_s.map_or(FIRST_KEY, |span| span.0),
+            next: collect.next_s.map_or(NEXT_KEY, |span| span.0),
+            is_secret: collect.secret,
+            until: None,
+            is_late: false,
+        });
+    }
+
+    /// A key is pressed now. Whether there is room for it.
+    pub(super) fn on_key(&mut self, at: usize, key: char, otherwise: Option<Written>) -> bool {
+        let party = &mut self.state.parties[at];
+        let number = party.number;
+        let ends = |one: &Recording| one.party == number && one.end.contains(key);
+        if self.state.recording.iter().any(ends) {
+            party.playing = None;
+            self.end_recording(at, "key");
+            return true;
+        }
+        if party.collecting.is_some() {
+            party.playing.take_if(|one| one.is_prompt());
+        }
+        self.state.inbox.offer(Entry::Key(number, key, otherwise))
+    }
+
+    /// The turn of a key has come: what is told of it.
+    pub(super) fn take_key(
+        &mut self,
+        party: u32,
+        key: char,
+        otherwise: Option<Written>,
+    ) -> Option<Written> {
+        let at = self.state.numbered(party)?;
+        let party = &mut self.state.parties[at];
+        let Some(collecting) = &mut party.collecting else {
+            return otherwise;
+        };
+        party.playing.take_if(|one| one.is_prompt());
+        collecting.stop_clock();
+        if collecting.end.contains(key) {
+            return self.collected(at, "end");
+        }
+        collecting.digits.push(key);
+        let is_full = collecting.digits.len() >= collecting.max.into();
+        is_full.then(|| self.collected(at, "full"))?
+    }
+
+    /// The same of a time that has run out.
+    pub(super) fn take_silence(&mut self, party: u32) -> Option<Written> {
+        let at = self.state.numbered(party)?;
+        let is_late = self.state.parties[at].collecting.as_ref()?.is_late;
+        is_late.then(|| self.collected(at, "time"))?
+    }
+
+    fn collected(&mut self, at: usize, why: &str) -> Option<Written> {
+        let party = &mut self.state.parties[at];
+        let digits = party.collecting.as_ref()?.digits();
+        let event = party.says(&Said::Digits { digits, why });
+        party.hidden_until = party.is_secret().then_some(self.now + HIDDEN_AFTER);
+        party.collecting = None;
+        Some(event)
+    }
+
+    pub(super) fn record(&mut self, at: usize, record: Record) {
+        self.pick_up(at);
+        self.end_any_recording("stopped");
+        self.state.recording = Some(Recording {
+            name: record.name.map_or_else(|| "call".to_owned(), |name| name.0),
+            take: None,
+            party: self.state.parties[at].number,
+            end: record.end.unwrap_or_default(),
+            max: record.max_s.map_or(RECORDING_MAX, |span| span.0),
+            began: None,
+        });
+        let why = match self.settings.media && self.settings.recordings {
+            true if !self.state.deliveries.is_full() => return,
+            true => "too many recordings of this call have not been taken",
+            false => "it takes [[media]], and `recordings` in [app.NAME]",
+        };
+        self.warn(why, "the call can't be recorded");
+        self.end_recording(at, "failed");
+    }
+
+    pub(super) fn end_any_recording(&mut self, why: &str) {
+        for at in 0..self.state.parties.len() {
+            self.end_recording(at, why);
+        }
+    }
+
+    /// Ends the recording if it is this party's.
+    pub(super) fn end_recording(&mut self, at: usize, why: &str) {
+        let number = self.state.parties[at].number;
+        if let Some(ended) = self.state.recording.take_if(|one| one.party == number) {
+            let ms = ended.began.map_or(0, |at| self.now.saturating_sub(at));
+            let name = &ended.name;
+            self.state.tell(at, &Said::Recorded { name, ms, why });
+        }
+    }
+
+    pub(super) fn stop(&mut self, at: usize, what: Option<Activity>) {
+        let means = |one| what.is_none_or(|what| what == one);
+        if means(Activity::Play) {
+            self.state.parties[at].is_held = false;
+            self.end_playing(at, "stopped");
+        }
+        if means(Activity::Collect) {
+            self.state.parties[at].collecting = None;
+        }
+        if means(Activity::Record) {
+            self.end_recording(at, "stopped");
+        }
+    }
+
+    /// The call is at another engine.
+    pub(super) fn begin_prompts_anew(&mut self) {
+        for party in &mut self.state.parties {
+            party.playing.iter_mut().for_each(|one| one.cut(self.now));
+            party.collecting.iter_mut().for_each(Collecting::stop_clock);
+        }
+        if let Some(recording) = &mut self.state.recording {
+            recording.take = None;
+        }
+    }
+
+    pub(super) fn on_prompt_time(&mut self, at: usize) {
+        let party = &mut self.state.parties[at];
+        is_due(&mut party.hidden_until, self.now);
+        if let Some(collecting) = &mut party.collecting
+            && is_due(&mut collecting.until, self.now)
+        {
+            collecting.is_late = true;
+            self.state.inbox.push(Entry::Late(party.number));
+        }
+        if let Some(playing) = &mut party.playing
+            && is_due(&mut playing.until, self.now)
+        {
+            match playing.sounds.len() {
+                ..=1 => self.end_playing(at, "end"),
+                _ => drop(playing.sounds.remove(0)),
+            }
+        }
+        let end = self.state.recording.as_ref().and_then(Recording::deadline);
+        if end.is_some_and(|end| end <= self.now) {
+            self.end_recording(at, "time");
+        }
+    }
+
+    /// What fills a party's silence: while it is held, while somebody rings for it, or while its
+    /// application says nothing.
+    fn filler(&self, at: usize) -> Option<String> {
+        let (state, party) = (&self.state, &self.state.parties[at]);
+        let bound = state.bound_to(at);
+        let bound = || bound.iter().map(|at| &state.parties[*at]);
+        let is_heard = |one: &Party| one.stage == Stage::Up && !one.talk.holds || speaks_early(one);
+        if !self.settings.media || party.stage != Stage::Up || bound().any(is_heard) {
+            return None;
+        }
+        let hold = self.settings.hold.clone();
+        if bound().any(|one| one.stage == Stage::Dialing && one.has_rung) {
+            return hold.or_else(|| Some(RINGING.to_owned()));
+        }
+        let is_busy = party.collecting.is_some() || state.recording.is_some();
+        let waits = state.asking.as_ref().is_some_and(Asking::is_slow) && !is_busy;
+        hold.filter(|_| party.is_held || waits || bound().any(|one| one.talk.holds))
+    }
+
+    fn settle_filler(&mut self, at: usize) {
+        let filler = self.filler(at);
+        if filler.is_none() || self.state.parties[at].playing.is_none() {
+            self.state.parties[at].playing = filler.map(|sound| Playing {
+                number: self.state.number(),
+                sounds: vec![sound],
+                is_hold: true,
+                ..Playing::default()
+            });
+        }
+    }
+
+    /// Begins what has waited for a prompt to end.
+    pub(super) fn settle_prompts(&mut self) {
+        for at in 0..self.state.parties.len() {
+            let party = &self.state.parties[at];
+            if !self.settings.media && party.listens() && party.is_prompted() {
+                self.warn("there is no [[media]]", "a sound can't be played");
+                self.end_playing(at, "failed");
+            }
+            let party = &self.state.parties[at];
+            if party.is_prompted() && !(party.is_leaving && party.talk.holds) {
+                continue;
+            }
+            if self.state.parties[at].is_leaving {
+                self.hang_up(at);
+            }
+            self.settle_filler(at);
+            if self.state.parties[at].listens() {
+                self.start_clocks(at);
+            }
+        }
+    }
+
+    fn start_clocks(&mut self, at: usize) {
+        let party = &mut self.state.parties[at];
+        if let Some(one) = party.collecting.as_mut().filter(|one| !one.is_late) {
+            let span = [one.next, one.first][usize::from(one.digits.is_empty())];
+            one.until.get_or_insert(self.now + span);
+        }
+        let is_due = |one: &mut Recording| one.party == party.number && one.take.is_none();
+        if let Some(recording) = self.state.recording.take_if(is_due) {
+            self.state.recording = Some(Recording {
+                take: Some(self.state.number()),
+                began: recording.began.or(Some(self.now)),
+                ..recording
+            });
+        }
+    }
+}

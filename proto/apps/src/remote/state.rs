@@ -1,0 +1,152 @@
+//! What a call of a remote application keeps in its record, and how its parties are found. Plain
+//! data: it says nothing to anybody.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+
+use callring_app::LegId;
+use serde::{Deserialize, Serialize};
+
+use super::Ms;
+use super::asking::Asking;
+use super::commands::Kept;
+use super::dialing::Origin;
+use super::engine::Engine;
+use super::events::{Charges, Said};
+use super::inbox::{Entry, Inbox};
+use super::life::Life;
+use super::outbox::Outbox;
+use super::party::{Party, Stage};
+use super::prompts::Recording;
+
+/// Names of legs that are remembered after their end.
+const NAMES_MAX: usize = 32;
+
+/// What is kept of a call.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct State {
+    /// The application's own, as it wrote it.
+    memory: Option<String>,
+    pub(super) version: Option<String>,
+    pub(super) life: Life,
+    pub(super) inbox: Inbox,
+    pub(super) asking: Option<Asking>,
+    /// The fallback was done, and no answer has been taken since.
+    pub(super) has_fallen: bool,
+    /// Secret keys were asked for: whatever the application says from then on may have them in it.
+    pub(super) has_secret: bool,
+    /// Eldest first. One is removed when its end is told, and at no other time.
+    pub(super) parties: Vec<Party>,
+    names: VecDeque<String>,
+    pub(super) origin: Option<Origin>,
+    pub(super) timers: BTreeMap<String, Ms>,
+    pub(super) engine: Engine,
+    pub(super) recording: Option<Recording>,
+    pub(super) tellings: Outbox,
+    pub(super) deliveries: Outbox,
+    pub(super) charges: Charges,
+    count: u32,
+}
+
+/// For `callring call`: without the keys that wait.
+impl fmt::Debug for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.has_secret {
+            return write!(
+                f,
+                "secret; asking {:?}, legs {:?}",
+                self.asking,
+                self.legs()
+            );
+        }
+        f.debug_struct("State")
+            .field("events", &self.charges.events)
+            .field("asking", &self.asking)
+            .field("waiting", &self.inbox.len())
+            .field("legs", &self.legs())
+            .field("timers", &self.timers.keys())
+            .field("version", &self.version)
+            .field("state", &format_args!("{}", self.memory()))
+            .finish()
+    }
+}
+
+impl State {
+    pub(super) fn memory(&self) -> &str {
+        self.memory.as_deref().unwrap_or("{}")
+    }
+
+    pub(super) fn keep(&mut self, kept: Kept) {
+        self.memory = kept.state.or(self.memory.take());
+        self.version = kept.version.or(self.version.take());
+    }
+
+    /// One that nothing else in the call has; never 0.
+    pub(super) fn number(&mut self) -> u32 {
+        self.count = self.count.wrapping_add(1).max(1);
+        self.count
+    }
+
+    /// Gives it a number and a line.
+    pub(super) fn add(&mut self, mut party: Party) {
+        (party.number, party.line) = (self.number(), self.engine.new_line());
+        self.names.retain(|name| name != party.name());
+        self.names.push_back(party.name().to_owned());
+        if self.names.len() > NAMES_MAX {
+            self.names.remove(1); // the first is the one that an application is sure to remember
+        }
+        self.parties.push(party);
+    }
+
+    pub(super) fn legs(&self) -> BTreeMap<&str, Stage> {
+        let there = self.parties.iter().filter(|one| one.is_there());
+        there.map(|one| (one.name(), one.stage)).collect()
+    }
+
+    pub(super) fn has_had(&self, name: &str) -> bool {
+        self.named(name).is_some() || self.names.iter().any(|one| one == name)
+    }
+
+    pub(super) fn named(&self, name: &str) -> Option<usize> {
+        self.parties.iter().rposition(|one| one.name() == name)
+    }
+
+    pub(super) fn numbered(&self, number: u32) -> Option<usize> {
+        self.parties.iter().position(|one| one.number == number)
+    }
+
+    pub(super) fn on_leg(&self, leg: LegId) -> Option<usize> {
+        self.parties.iter().position(|one| one.leg == Some(leg))
+    }
+
+    pub(super) fn partner_of(&self, at: usize) -> Option<usize> {
+        self.numbered(self.parties[at].partner?)
+    }
+
+    /// Those who are joined to this party, or dialled for it.
+    pub(super) fn bound_to(&self, at: usize) -> Vec<usize> {
+        let number = Some(self.parties[at].number);
+        let all = 0..self.parties.len();
+        all.filter(|one| self.parties[*one].partner == number)
+            .collect()
+    }
+
+    /// Has the application hear this of a party.
+    pub(super) fn tell(&mut self, at: usize, said: &Said<'_>) {
+        self.inbox.push(Entry::Event(self.parties[at].says(said)));
+    }
+
+    pub(super) fn deadline(&self) -> Option<Ms> {
+        let own = [
+            self.life.deadline(),
+            self.asking.as_ref().and_then(Asking::deadline),
+            self.engine.deadline(),
+            self.recording.as_ref().and_then(Recording::deadline),
+            self.tellings.deadline(),
+            self.deliveries.deadline(),
+        ];
+        let parties = self.parties.iter().flat_map(Party::deadlines);
+        let all = own.into_iter().flatten().chain(parties);
+        all.chain(self.timers.values().copied()).min()
+    }
+}

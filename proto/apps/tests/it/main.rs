@@ -1,0 +1,4 @@
+//! Tests of the built-in applications on a shard without sockets.
+
+mod b2bua;
+mod remote;

@@ -1,0 +1,90 @@
+//! Goal: the JSON Schema and the code have one vocabulary. Method: a validator that others wrote
+//! judges commands beside the code, and every event that the tests here bring about.
+
+use std::collections::BTreeSet;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+
+use callring_apps::remote::check_commands;
+use serde_json::{Value, json};
+
+const SCHEMA: &str = include_str!("../../../../../docs/api/exchange.schema.json");
+const VALIDATE: &str = "
+import json, sys, jsonschema
+schema, values = json.load(sys.stdin)
+judge = jsonschema.Draft202012Validator(schema)
+print(json.dumps([next((e.message for e in judge.iter_errors(v)), None) for v in values]))";
+
+/// What is wrong with each of `values` as a `what` of the schema.
+pub(super) fn faults(what: &str, values: &[Value]) -> Vec<Option<String>> {
+    let mut schema: Value = serde_json::from_str(SCHEMA).unwrap();
+    schema["anyOf"] = json!([{ "$ref": format!("#/$defs/{what}") }]);
+    let mut python = Command::new("/usr/bin/python3");
+    python.args(["-c", VALIDATE]);
+    let python = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+    let mut python = python.expect("./test.sh installs python3-jsonschema");
+    write!(python.stdin.take().unwrap(), "{}", json!([schema, values])).unwrap();
+    serde_json::from_slice(&python.wait_with_output().unwrap().stdout).unwrap()
+}
+
+/// The words that the code says it expects in the place of `x`.
+fn expected(command: &Value) -> BTreeSet<String> {
+    let error = check_commands(&json!([command]).to_string()).unwrap_err();
+    let quoted = error.split('`').skip(3).step_by(2);
+    quoted.map(str::to_owned).collect()
+}
+
+#[test]
+fn both_know_the_same_commands_and_arguments() {
+    let schema: Value = serde_json::from_str(SCHEMA).unwrap();
+    let mut verbs = BTreeSet::new();
+    for command in schema["$defs"]["command"]["oneOf"].as_array().unwrap() {
+        let verb = command["required"][0].as_str().unwrap();
+        verbs.insert(verb.to_owned());
+        if let Some(arguments) = command["properties"][verb]["properties"].as_object() {
+            let named = arguments.keys().filter(|name| *name != "leg").cloned();
+            assert_eq!(
+                expected(&json!({verb: {"x": 1}})),
+                named.collect(),
+                "{verb}"
+            );
+        }
+    }
+    assert_eq!(expected(&json!({"x": {}})), verbs);
+}
+
+#[test]
+fn both_take_and_refuse_the_same() {
+    let good = json!([
+        {"answer": {}}, {"reject": {"status": 486}}, {"play": "a"}, {"play": ["a"], "leg": "b"},
+        {"hangup": {"leg": "a"}}, {"hangup": {}, "leg": "a"}, {"timer": {"leg": 0.5, "b": null}},
+        {"dial": {"to": "sip:a@b", "as": "x", "media": "webrtc", "headers": {"X-A": "1"}}},
+        {"collect": {"max": 64, "end": "*#", "secret": true}}, {"join": ["a", "b"]},
+    ]);
+    let bad = json!([
+        "answer", {}, {"answer": {}, "ring": {}}, {"answer": true}, {"reject": {"status": 200}},
+        {"play": []}, {"play": ""}, {"play": 7}, {"timer": {"a": -1}}, {"timer": {"a": 1e9}},
+        {"dial": {}}, {"dial": {"to": "sip:a@b"}, "leg": "a"}, {"collect": {"max": 0}},
+        {"collect": {"end": "x"}}, {"join": ["a"]}, {"join": ["a", "a"]}, {"hold": {}, "leg": ""},
+        {"request": {"method": "BYE"}}, {"stop": {"what": "it"}},
+    ]);
+    for (commands, is_good) in [(good, true), (bad, false)] {
+        let commands = commands.as_array().unwrap();
+        for (command, fault) in commands.iter().zip(faults("command", commands)) {
+            let read = check_commands(&json!([command]).to_string());
+            assert_eq!([read.is_ok(), fault.is_none()], [is_good; 2], "{command}");
+        }
+    }
+}
+
+#[test]
+fn nothing_is_smuggled_into_a_message() {
+    for dial in [
+        json!({"to": "sip:a@b\r\nX: y"}),
+        json!({"to": "sip:a@b", "from": "sip:a@b>;tag=1"}),
+        json!({"to": "sip:a@b", "headers": {"X": "a\r\nRoute: <sip:c>"}}),
+        json!({"to": "sip:a@b", "headers": {"route": "<sip:c;lr>"}}),
+    ] {
+        assert!(check_commands(&json!([{ "dial": dial }]).to_string()).is_err());
+    }
+}

@@ -1,0 +1,84 @@
+//! The majority (PROTOCOL.md section 4): whether those that are heard are most of those that there
+//! were when everybody was heard. Whoever is cut off with the few acts for nobody.
+
+use std::collections::BTreeSet;
+
+use super::Ground;
+use crate::view::{MemberInfo, MemberState};
+use callring_base::ids::{CallId, MemberId, NodeId};
+
+/// The nodes of the last view in which everybody was heard: who they are decides what a majority
+/// is.
+#[derive(Debug, Default)]
+pub(super) struct Settled(BTreeSet<NodeId>);
+
+impl<H> Ground<H> {
+    /// Looks whether the present view is one that everybody agrees on: all its members are heard,
+    /// and they are more than half of those before, or of those and the newcomers. Who left by
+    /// itself is missed by nobody.
+    pub(crate) fn settle_view(&mut self) {
+        let is_known = |info: &MemberInfo| self.settled.0.contains(&info.id.node);
+        if self.view.live().count() == self.settled.0.len() && self.view.live().all(is_known) {
+            return;
+        }
+        let left = |node: &NodeId| {
+            let info = self.view.node(*node);
+            info.is_some_and(|info| info.state == MemberState::Left)
+        };
+        let before: BTreeSet<NodeId> = self
+            .settled
+            .0
+            .iter()
+            .copied()
+            .filter(|n| !left(n))
+            .collect();
+        let live: BTreeSet<NodeId> = self.view.live().map(|info| info.id.node).collect();
+        let heard = |member: MemberId| member == self.me || self.is_heard(member);
+        let all_heard = self.view.live().all(|info| heard(info.id));
+        let half = |of: usize, among: &BTreeSet<NodeId>| live.intersection(among).count() * 2 > of;
+        // Whoever starts members in the place of lost ones has decided which side is to go on.
+        let all: BTreeSet<NodeId> = before.union(&live).copied().collect();
+        let enough = before.len() <= 2 || half(before.len(), &before) || half(all.len(), &all);
+        self.settled.0 = if all_heard && enough { live } else { before };
+    }
+
+    /// Linked, and none of its shards that have to do with us silent.
+    fn is_heard(&self, member: MemberId) -> bool {
+        let mut lanes = self.lanes.iter().filter(|(seat, _)| seat.member == member);
+        lanes.any(|(seat, lane)| lane.session().is_some() && self.liveness.is_trusted(*seat))
+    }
+
+    /// Whether more than half of the last settled view can be heard, this member included. Of two,
+    /// one will do. Elsewhere nothing may end for time alone: the others may have taken the call
+    /// over, and then their timer is the one that counts.
+    pub(crate) fn holds_majority(&self, key: CallId) -> bool {
+        self.is_majority(|member| {
+            !self.view.is_gone(member) && self.liveness.is_trusted(self.seat(member, key))
+        })
+    }
+
+    /// Whether too few can be heard to act for the cluster, whichever call it is about.
+    pub(crate) fn is_in_minority(&self) -> bool {
+        !self.is_majority(|member| self.is_heard(member))
+    }
+
+    fn is_majority(&self, hears: impl Fn(MemberId) -> bool) -> bool {
+        let total = self.settled.0.len();
+        let present = self.settled.0.iter().filter(|node| {
+            let info = self.view.node(**node);
+            info.is_some_and(|info| info.id == self.me || hears(info.id))
+        });
+        let present = present.count();
+        present * 2 > total || (total <= 2 && present * 2 >= total)
+    }
+
+    /// Whether we may act for `owner` with nobody asking: its life is over beyond doubt, or we hold
+    /// the majority.
+    pub(crate) fn may_speak_for(&self, owner: MemberId, key: CallId) -> bool {
+        let known = self.view.node(owner.node);
+        let certain = known.is_some_and(|known| {
+            known.id.incarnation > owner.incarnation || known.state == MemberState::Left
+        });
+        certain || self.holds_majority(key)
+    }
+}

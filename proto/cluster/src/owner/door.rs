@@ -1,0 +1,178 @@
+//! What the shard asks of the owner's side.
+
+use bytes::Bytes;
+
+use super::{Handler, Owned};
+use crate::Cluster;
+use crate::effect::Effect;
+use crate::entry::{Entry, Role};
+use crate::ground::Wake;
+use crate::wire::{Ending, Members};
+use callring_base::ids::{Ballot, CallId, MemberId, Version};
+use callring_base::limits::{CSEQ_LEASE, T1_X64};
+use callring_base::time::Instant;
+
+impl<H> Cluster<H> {
+    pub(crate) fn owner(&mut self) -> Handler<'_, H> {
+        Handler {
+            ground: &mut self.ground,
+            calls: &mut self.calls,
+        }
+    }
+
+    /// A call is born here. It has no copies until its first [`Cluster::changed`].
+    pub fn born(&mut self, key: CallId, now: Instant) {
+        let ballot = Ballot {
+            epoch: 1,
+            owner: self.ground.me(),
+        };
+        let mut entry = Entry::new(now);
+        entry.promised = ballot;
+        entry.role = Role::Owned(Box::new(Owned::born(key, ballot, now)));
+        self.calls.insert(key, entry);
+    }
+
+    /// The call's state changed to `state`. Outputs held from now on wait for this version.
+    pub fn changed(&mut self, key: CallId, state: Bytes, end: Ending, now: Instant) {
+        if let Some(owned) = self.calls.owned_mut(key) {
+            owned.change(&mut self.ground, state, end, now);
+            self.settle(now);
+        }
+    }
+
+    /// Holds `output` until the call's present version may be told; at once if it may be already.
+    /// One that only time caused (`by_timer`) also waits while this member is cut off from most
+    /// others: they may have taken the call over, and their timer is the one that counts.
+    pub fn hold(&mut self, key: CallId, output: H, by_timer: bool, now: Instant) {
+        match self.calls.owned_mut(key) {
+            Some(owned) => owned.hold(&mut self.ground, output, by_timer, now),
+            None => self.ground.effect(Effect::Drop { key, output }),
+        }
+        self.settle(now);
+    }
+
+    /// Something leaves that need not wait for the call's present version. An heir should know of
+    /// it soon all the same.
+    pub fn tell_soon(&mut self, key: CallId) {
+        if let Some(owned) = self.calls.owned(key) {
+            owned.hurry(&mut self.ground);
+        }
+    }
+
+    /// If the call has ended, it still has something to say: it is kept as if it had ended now.
+    pub fn put_off_purge(&mut self, key: CallId, now: Instant) {
+        if let Some(owned) = self.calls.owned_mut(key) {
+            owned.ended_at = owned.ended_at.map(|at| at.max(now));
+        }
+    }
+
+    /// If the call has ended, it is kept as if it ended only `then` (rule 30).
+    pub fn keep_end(&mut self, key: CallId, then: Instant, now: Instant) {
+        let owned = self.calls.owned_mut(key);
+        if let Some(at) = owned.and_then(|owned| owned.ended_at.as_mut()) {
+            self.ground.call_off(*at + T1_X64, Wake::Purge(key));
+            *at = then.max(now);
+            self.ground.wake_at(*at + T1_X64, Wake::Purge(key));
+        }
+    }
+
+    /// Whether [`Effect::Outbid`] is wanted.
+    pub fn tell_outbid(&mut self, wanted: bool) {
+        self.ground.tells_outbid = wanted;
+    }
+
+    /// The call is over and was never worth a copy: nothing of it is kept.
+    pub fn forget(&mut self, key: CallId) {
+        debug_assert!(self.calls.owned(key).is_none_or(Owned::is_early));
+        self.calls.remove(key);
+    }
+
+    /// Whether outputs of this call are waiting, so that later ones must queue behind them.
+    #[must_use]
+    pub fn is_holding(&self, key: CallId) -> bool {
+        self.held(key) > 0
+    }
+
+    /// How many outputs of a call are held.
+    #[must_use]
+    pub fn held(&self, key: CallId) -> usize {
+        self.calls.owned(key).map_or(0, Owned::held)
+    }
+
+    /// Whether an heir would know all that this member does; so too while nobody is to know of it.
+    #[must_use]
+    pub fn is_committed(&self, key: CallId) -> bool {
+        let owned = self.calls.owned(key);
+        owned.is_some_and(|owned| owned.is_early() || owned.committed >= owned.record.version)
+    }
+
+    /// Up to which version the call may be told, and which other members have that.
+    #[must_use]
+    pub fn witnesses(&self, key: CallId) -> (Version, Members) {
+        let Some(owned) = self.calls.owned(key) else {
+            return (0, Members::new());
+        };
+        let has = |member: &MemberId| owned.acked(*member) >= Some(owned.committed);
+        (owned.committed, owned.record.listed().filter(has).collect())
+    }
+
+    /// The epoch at which this member owns the call.
+    #[must_use]
+    pub fn epoch(&self, key: CallId) -> Option<u32> {
+        let owned = self.calls.owned(key)?;
+        Some(owned.record.ballot.epoch)
+    }
+
+    /// Whether this member owns the call and may act for it.
+    #[must_use]
+    pub fn is_active(&self, key: CallId) -> bool {
+        self.calls.owned(key).is_some_and(Owned::is_running)
+    }
+
+    /// Whether the call never had a copy elsewhere.
+    #[must_use]
+    pub fn is_early(&self, key: CallId) -> bool {
+        self.calls.owned(key).is_some_and(Owned::is_early)
+    }
+
+    /// Whether the call would have copies, had somebody been there to hold one.
+    #[must_use]
+    pub fn is_unshared(&self, key: CallId) -> bool {
+        self.calls.owned(key).is_some_and(Owned::is_unshared)
+    }
+
+    /// Whether some other live member could hold a copy.
+    #[must_use]
+    pub fn is_alone(&self, key: CallId) -> bool {
+        let alone = || self.ground.propose(key, &Members::new()).is_empty();
+        self.ground.policy().copies > 1 && alone()
+    }
+
+    // ---- own CSeq numbers (rule 23) -------------------------------------------------------
+    //
+    // A block of numbers lies in the record before any of them is used, so that an heir begins
+    // above all that may have been.
+
+    /// The highest own CSeq number that may be used, and whether all live listed members know of
+    /// the lease.
+    #[must_use]
+    pub fn lease(&self, key: CallId) -> (u32, bool) {
+        let Some(owned) = self.calls.owned(key) else {
+            return (0, false);
+        };
+        let (me, record) = (self.ground.me(), &owned.record);
+        let others = record.listed().filter(|member| *member != me);
+        let knows = |member: MemberId| owned.acked(member).is_some();
+        let known = others
+            .filter(|member| !self.ground.is_absent(*member, key))
+            .all(knows);
+        (record.lease, known)
+    }
+
+    /// Leases another block, with the next change.
+    pub fn extend_lease(&mut self, key: CallId) {
+        if let Some(owned) = self.calls.owned_mut(key) {
+            owned.record.lease = owned.record.lease.saturating_add(CSEQ_LEASE);
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Records on their way into a store, and out of it after all members were down (PROTOCOL.md rule
+//! 31). Must not know what a store is, nor whether it is right to read one: that is `night`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::BuildHasher as _;
+
+use super::engine::Cluster;
+use super::entry::{Copy, Entry, Role};
+use super::upkeep::note_orphan;
+use crate::wire::{Members, Record};
+use callring_base::ids::{CallId, MemberId};
+use callring_base::limits::CSEQ_LEASE;
+use callring_base::map::KeyedState;
+use callring_base::time::Instant;
+
+/// What a store has, and what may differ from it.
+#[derive(Debug, Default)]
+pub(super) struct Unstored {
+    touched: BTreeSet<CallId>,
+    /// A hash of each record as it was given; 0: of another one.
+    given: BTreeMap<CallId, u64>,
+    /// Where the last look ended: busy calls at the ring's beginning starve no others.
+    next: CallId,
+}
+
+impl Unstored {
+    #[cold]
+    pub(super) fn touch(&mut self, key: CallId) {
+        self.touched.insert(key);
+    }
+
+    fn pop(&mut self) -> Option<CallId> {
+        let next = self.touched.range(self.next..).next();
+        self.next = *next.or_else(|| self.touched.first())?;
+        self.touched.take(&self.next)
+    }
+}
+
+/// What there is to store of a call.
+fn stored<H>(entry: &Entry<H>, now: Instant) -> Option<Record> {
+    match &entry.role {
+        Role::None => None,
+        Role::Copy(copy) => Some(copy.aged(now)),
+        Role::Claiming(claiming) => Some(claiming.copy().aged(now)).filter(|one| !one.is_nothing()),
+        Role::Owned(owned) => (!owned.is_early()).then(|| owned.aged(now)),
+    }
+}
+
+fn print(record: &Record) -> u64 {
+    // Copies of a name are joined, and may differ at one version.
+    let state = record.key.is_name().then_some(&record.state);
+    KeyedState::new(0, 0).hash_one((record.rank(), state)) | 1
+}
+
+impl<H> Cluster<H> {
+    /// The store is empty, and is to have all that lies here from now on.
+    pub fn store_all(&mut self) {
+        let touched = self.calls.iter().map(|(key, _)| key).collect();
+        self.calls.unstored = Some(Box::new(Unstored {
+            touched,
+            ..Unstored::default()
+        }));
+    }
+
+    /// Whether [`Cluster::take_unstored`] has anything to look at.
+    #[must_use]
+    pub fn has_unstored(&self) -> bool {
+        let unstored = self.calls.unstored.as_ref();
+        unstored.is_some_and(|one| !one.touched.is_empty())
+    }
+
+    /// What a store has to take or, without a record, to drop; of so many calls at most.
+    pub fn take_unstored(&mut self, most: usize, now: Instant) -> Vec<(CallId, Option<Record>)> {
+        let Some(mut unstored) = self.calls.unstored.take() else {
+            return Vec::new();
+        };
+        let mut changes = Vec::new();
+        for _ in 0..most {
+            let Some(key) = unstored.pop() else { break };
+            let record = self.calls.get(key).and_then(|entry| stored(entry, now));
+            let print = record.as_ref().map(print);
+            let before = match print {
+                Some(print) => unstored.given.insert(key, print),
+                None => unstored.given.remove(&key),
+            };
+            if before != print {
+                changes.push((key, record));
+            }
+        }
+        self.calls.unstored = Some(unstored);
+        changes
+    }
+
+    /// A record of before all were down becomes a copy whose owner is gone, unless somebody has
+    /// come for its call since. Who had it then is its heir, so phones find their addresses again.
+    pub fn restore(&mut self, mut record: Record, now: Instant) {
+        let key = record.key;
+        if let Some(unstored) = &mut self.calls.unstored {
+            unstored.given.entry(key).or_insert(0);
+            unstored.touch(key);
+        }
+        if self.calls.get(key).is_some() || self.calls.mark(key).is_some() {
+            return;
+        }
+        let (view, me) = (self.ground.view(), self.ground.me());
+        let before = std::iter::once(record.ballot.owner).chain(record.listed());
+        let back = before.filter_map(|one| view.node(one.node).map(|info| info.id));
+        let mut members = Members::new();
+        for member in back.filter(|one| view.is_live(*one)).chain([me]) {
+            if !members.contains(&member) {
+                members.push(member);
+            }
+        }
+        (record.members, record.old) = (members, Members::new());
+        record.ballot.owner = MemberId::DARK;
+        // Rule 23: the next block may have been in use, and not yet on any disk.
+        record.lease = record.lease.saturating_add(CSEQ_LEASE);
+        let entry = self.calls.entry(key, now);
+        entry.promised = record.ballot;
+        entry.role = Role::Copy(Box::new(Copy { record, at: now }));
+        note_orphan(&mut self.ground, MemberId::DARK, now);
+    }
+}

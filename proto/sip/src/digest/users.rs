@@ -1,0 +1,112 @@
+//! Whom a request may be from, by who has which password: for what realm its sender is asked, and
+//! by which algorithms.
+
+use super::Hash;
+use crate::message::Message;
+use crate::uri::Uri;
+use crate::users::{Known, Secret, Users};
+
+impl Known {
+    fn secret(&self, hash: Hash) -> Option<&Secret> {
+        match hash {
+            Hash::Md5 => self.md5.as_ref(),
+            Hash::Sha256 => self.sha256.as_ref(),
+            Hash::Sha512_256 => None,
+        }
+    }
+
+    fn hashes(&self) -> Vec<Hash> {
+        let all = [Hash::Md5, Hash::Sha256].into_iter();
+        all.filter(|hash| self.secret(*hash).is_some()).collect()
+    }
+}
+
+impl Users {
+    /// What the sender of a request has a password for: the domain in From, or in its target, or
+    /// the first of ours, for many a phone knows us by address. None: nobody has any.
+    #[must_use]
+    pub fn realm(&self, request: &Message) -> Option<&str> {
+        let ours = |uri: &Uri<'_>| {
+            let host = uri.host.as_str();
+            let mut domains = self.domains().iter();
+            domains.find(|domain| domain.eq_ignore_ascii_case(host))
+        };
+        let from = request.from().ok();
+        let from = from.as_ref().and_then(|from| ours(&from.uri));
+        let target = || request.uri().ok().as_ref().and_then(ours);
+        let found = from.or_else(target).or(self.domains().first());
+        found.map(String::as_str)
+    }
+
+    /// By what a user is known in a realm.
+    #[must_use]
+    pub fn secret(&self, user: &str, realm: &str, hash: Hash) -> Option<&Secret> {
+        self.get(user, realm)?.secret(hash)
+    }
+
+    /// What the sender of a request can be asked for: what the user in From has, since some phones
+    /// take the first that is offered whether they have it or not. A stranger is asked for what
+    /// most users have.
+    #[must_use]
+    pub fn hashes(&self, request: &Message, realm: &str) -> Vec<Hash> {
+        let from = request.from().ok();
+        let user = from.and_then(|from| from.uri.user_text());
+        let known = user.and_then(|user| self.get(&user, realm));
+        if let Some(known) = known {
+            return known.hashes();
+        }
+        let all = [Hash::Md5, Hash::Sha256].into_iter();
+        let usual = all.zip(self.most_have()).filter(|(_, has)| *has);
+        usual.map(|(hash, _)| hash).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MD5: &str = "939e7578ed9e3c518a452acee763bce9";
+    const SHA: &str = "7a2dc1f1cd7a1e3ba2a8f3f6f0ee6bd09dd5d1ebc9c3f6a7c5a6bd21b4f3fa10";
+
+    fn request(target: &str, from: &str) -> Message {
+        let text = format!(
+            "INVITE {target} SIP/2.0\r\nVia: SIP/2.0/UDP h;branch=z9hG4bK1\r\nFrom: <{from}>;tag=1\
+             \r\nTo: <sip:b@h>\r\nCall-ID: c\r\nCSeq: 1 INVITE\r\n\r\n"
+        );
+        Message::parse(text.into()).expect("it reads")
+    }
+
+    // Goal: a phone that takes the first algorithm offered is never offered one it has no password
+    // of, and nobody learns from the question whether there is such a user of the usual kind.
+    #[test]
+    fn each_is_asked_for_what_he_has() {
+        let text = format!(
+            "old:example.com:{MD5}\nnew:example.com:{SHA}\nboth:example.com:{MD5}\n\
+             both:example.com:{SHA}\nolder:example.com:{MD5}\nolder:example.org:{MD5}"
+        );
+        let domains = ["Example.com".to_owned(), "example.org".to_owned()];
+        let users = Users::read(&text, &domains).expect("they are right");
+        for (from, realm, expected) in [
+            ("sip:old@example.com", "example.com", vec![Hash::Md5]),
+            ("sip:new@example.com", "example.com", vec![Hash::Sha256]),
+            (
+                "sip:both@192.0.2.1",
+                "example.com",
+                vec![Hash::Md5, Hash::Sha256],
+            ),
+            ("sip:nobody@example.com", "example.com", vec![Hash::Md5]),
+            ("sip:old@EXAMPLE.org", "example.org", vec![Hash::Md5]),
+        ] {
+            let request = request("sip:1@192.0.2.2", from);
+            assert_eq!(users.realm(&request), Some(realm), "{from}");
+            assert_eq!(users.hashes(&request, realm), expected, "{from}");
+        }
+        let elsewhere = request("sip:1@example.org", "sip:x@192.0.2.2");
+        assert_eq!(users.realm(&elsewhere), Some("example.org"));
+        assert_eq!(Users::default().realm(&elsewhere), None);
+        assert_eq!(
+            format!("{users:?}"),
+            "5 users of [\"example.com\", \"example.org\"]"
+        );
+    }
+}

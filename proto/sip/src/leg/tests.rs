@@ -1,0 +1,161 @@
+//! A leg from outside: what holds whatever was under way before.
+
+use super::*;
+use crate::write::ResponseBuilder;
+use callring_base::ids::NodeId;
+use callring_base::time::Duration;
+
+fn flow() -> Flow {
+    Flow {
+        connection: None,
+        ingress: NodeId(1),
+        listener: 0,
+        remote: "192.0.2.9:5060".parse().expect("an address"),
+        advertise: "192.0.2.1".into(),
+    }
+}
+
+fn egress(branch: &str) -> Egress {
+    Egress {
+        flow: flow(),
+        branch: format!("z9hG4bK{branch}").into(),
+        ack_branch: Some(format!("z9hG4bK{branch}ack").into()),
+        cseq_floor: 0,
+    }
+}
+
+fn request(method: &str, cseq: u32, to: &str, extra: &str) -> Message {
+    let text = format!(
+        "{method} sip:a@192.0.2.1 SIP/2.0\r\n\
+         Via: SIP/2.0/UDP 192.0.2.9;branch=z9hG4bK{method}{cseq}\r\nMax-Forwards: 70\r\n\
+         From: <sip:b@192.0.2.9>;tag=b\r\nTo: <sip:a@192.0.2.1>{to}\r\nCall-ID: c\r\n\
+         CSeq: {cseq} {method}\r\nContact: <sip:b@192.0.2.9>\r\n{extra}Content-Length: 0\r\n\r\n"
+    );
+    Message::parse(text.into()).expect("it reads")
+}
+
+/// Lets everything out; what was sent.
+fn sent(leg: &mut Leg, now: Instant) -> Vec<Message> {
+    let mut sent = Vec::new();
+    loop {
+        let effects = leg.take_effects();
+        if effects.is_empty() {
+            return sent;
+        }
+        for effect in effects {
+            match effect {
+                Effect::Ready(outgoing) => leg.emit(outgoing, now),
+                Effect::Send { bytes, .. } => {
+                    sent.push(Message::parse(bytes).expect("it reads"));
+                }
+                Effect::Event(_) => {}
+            }
+        }
+    }
+}
+
+/// The peer answers a request of ours.
+fn answer(leg: &mut Leg, asked: &Message, status: u16, now: Instant) {
+    let response = ResponseBuilder::new(asked, status).to_tag("b");
+    let response = response.contact("<sip:b@192.0.2.9>").build();
+    let response = Message::parse(response.expect("it can be written"));
+    leg.on_response(&response.expect("it reads"), now);
+}
+
+/// What the peer has begun, and we have answered with 200.
+fn accepted(method: &str, extra: &str) -> Leg {
+    let now = Instant::START;
+    let mut leg = Leg::incoming(request(method, 1, "", extra), &flow(), "us", now);
+    let (id, _) = leg.open_requests().remove(0);
+    assert_eq!(leg.respond(id, &Reply::new(200)), Ok(()));
+    sent(&mut leg, now);
+    leg
+}
+
+// Goal: a leg that has ended has nothing under way, whatever was asked for before. Method: the peer
+// hangs up while a BYE of ours waits for its ACK, and before it answers our REFER.
+#[test]
+fn what_was_under_way_ends_with_the_leg() {
+    let now = Instant::START;
+    let mut leg = accepted("INVITE", "");
+    let asked = leg.request(Method::Refer, &[], None, 0, egress("refer"));
+    assert!(asked.is_ok() && !leg.hang_up(), "it waits for the ACK");
+    let refer = sent(&mut leg, now).remove(0);
+    leg.on_request(request("BYE", 2, ";tag=us", ""), &flow(), now);
+    assert_eq!(leg.ended(), Some(Cause::PeerBye));
+    answer(&mut leg, &refer, 202, now);
+    sent(&mut leg, now);
+    assert!(leg.take_changed() && leg.is_at_rest(), "{leg:?}");
+}
+
+// Goal: an INVITE inside the dialog that is taken back says nothing of the one that began it.
+// Method: a leg of ours, answered long ago, and a re-INVITE that its application takes back.
+#[test]
+fn a_re_invite_taken_back_leaves_the_leg_as_it_was() {
+    let now = Instant::START;
+    let dial = Dial::new("sip:b@192.0.2.9:5060", "<sip:a@192.0.2.1>");
+    let mut leg = Leg::outgoing(&dial, ["c", "us"], egress("dial")).expect("it can be written");
+    let invite = sent(&mut leg, now).remove(0);
+    answer(&mut leg, &invite, 200, now);
+    sent(&mut leg, now);
+    let asked = leg.request(Method::Invite, &[], None, 7, egress("again"));
+    assert!(asked.is_ok(), "{asked:?}");
+    let again = sent(&mut leg, now).remove(0);
+    answer(&mut leg, &again, 180, now);
+    leg.take_back(7);
+    assert_eq!(*sent(&mut leg, now).remove(0).method(), Method::Cancel);
+    assert!(leg.is_picked_up() && !leg.is_cancelled());
+}
+
+// Goal: a subscription that has ended stays as it is. Method: its subscriber refuses a NOTIFY, and
+// the time passes that it was granted.
+#[test]
+fn a_subscription_that_has_ended_does_not_expire() {
+    let now = Instant::START;
+    let mut leg = accepted("SUBSCRIBE", "Event: presence\r\nExpires: 60\r\n");
+    assert!(leg.owes_notify(now));
+    assert_eq!(leg.send_notify(egress("notify"), now), Ok(()));
+    let notify = sent(&mut leg, now).remove(0);
+    answer(&mut leg, &notify, 481, now);
+    assert_eq!(leg.ended(), Some(Cause::Lost));
+    leg.on_timeout(now + Duration::from_secs(50));
+    assert!(leg.take_changed() && leg.next_deadline().is_none());
+    leg.on_timeout(now + Duration::from_secs(70));
+    assert!(!leg.take_changed());
+    assert_eq!(leg.publish("text/plain", "x".into()), Err(CallError::Ended));
+}
+
+// Goal: that a phone knew of its session once says nothing of the next 2xx. Method: the ACK of the
+// first has gone to a dead member, and the phone answers our refresh; that of the second never
+// comes.
+#[test]
+fn each_2xx_is_waited_for_anew() {
+    let mut now = Instant::START;
+    let mut leg = accepted("INVITE", "Allow: INVITE, ACK, BYE, UPDATE\r\n");
+    leg.on_moved(&flow());
+    leg.plan_refresh(now);
+    assert!(leg.owes_refresh(now));
+    assert_eq!(leg.send_refresh(egress("update"), now), Ok(()));
+    let update = sent(&mut leg, now).remove(0);
+    answer(&mut leg, &update, 200, now);
+    let mut pass = |leg: &mut Leg| {
+        for _ in 0..40 {
+            now += Duration::from_secs(1);
+            leg.on_timeout(now);
+            sent(leg, now);
+        }
+        now
+    };
+    let now = pass(&mut leg);
+    assert!(
+        !leg.is_unacked() && !leg.owes_bye(),
+        "the phone has its session"
+    );
+    assert!(leg.take_changed() && leg.is_at_rest(), "{leg:?}");
+    leg.on_request(request("INVITE", 2, ";tag=us", ""), &flow(), now);
+    let (id, _) = leg.open_requests().remove(0);
+    assert_eq!(leg.respond(id, &Reply::new(200)), Ok(()));
+    sent(&mut leg, now);
+    pass(&mut leg);
+    assert!(leg.owes_bye(), "RFC 3261 13.3.1.4");
+}

@@ -1,0 +1,127 @@
+//! A callee whose Contact, or a proxy whose Record-Route, names a host: where that is has to be
+//! looked up before the ACK of its 2xx can go there (RFC 3261 12.2.1.1, RFC 3263). The callee
+//! repeats its 2xx meanwhile. And a host that stands for several servers, of which the one that a
+//! leg speaks to has died.
+//!
+//! In no record: an heir goes on by the way that the INVITE went.
+
+use super::Leg;
+use super::client::ClientTx;
+use crate::dialog::hop_of;
+use crate::uri::Uri;
+use callring_base::flow::{Flow, FlowId};
+
+/// How far that is.
+#[derive(Clone, Debug, Default)]
+pub(super) enum Turning {
+    /// The way is known.
+    #[default]
+    No,
+    /// It is to be looked up.
+    Wanted,
+    /// It is being looked up.
+    Sought,
+    /// It was found, and is not this one, which the INVITE went by.
+    Turned(Box<Flow>),
+}
+
+impl Leg {
+    /// The callee has said where it is.
+    pub(super) fn look_where_it_is(&mut self) {
+        let hop = hop_of(&self.dialog.remote_target, &self.dialog.route_set);
+        let host = Uri::parse(&hop)
+            .ok()
+            .filter(Uri::is_sip)
+            .map(|uri| uri.host);
+        let named = host
+            .filter(|host| host.ip().is_none())
+            .map(|host| host.as_str());
+        let asked = self.host_sought();
+        let same = |name: &str| {
+            let asked = asked.as_deref().unwrap_or_default();
+            name.eq_ignore_ascii_case(asked)
+        };
+        if !self.dialog.is_behind_nat() && named.is_some_and(|name| !same(name)) {
+            self.turning = Turning::Wanted;
+        }
+    }
+
+    /// What is to be looked up.
+    #[must_use]
+    pub fn wants_turn(&self) -> Option<String> {
+        let wanted = matches!(self.turning, Turning::Wanted);
+        wanted.then(|| hop_of(&self.dialog.remote_target, &self.dialog.route_set))
+    }
+
+    /// It is being looked up.
+    pub fn seek_turn(&mut self) {
+        self.turning = Turning::Sought;
+    }
+
+    /// Whether an ACK waits for that.
+    #[must_use]
+    pub fn is_turning(&self) -> bool {
+        matches!(self.turning, Turning::Wanted | Turning::Sought)
+    }
+
+    /// It is known where the callee is; none: as before.
+    pub fn turn(&mut self, way: Option<Flow>) {
+        self.turning = match way {
+            Some(way) => {
+                let before = std::mem::replace(&mut self.dialog.flow, way);
+                Turning::Turned(Box::new(before))
+            }
+            None => Turning::No,
+        };
+        self.out.change();
+    }
+
+    /// Nobody can be connected to there: it is reached as it was called. Whether that is so.
+    pub(super) fn turn_back(&mut self, lost: FlowId) -> bool {
+        let led_there = self.dialog.flow.id() == Some(lost);
+        match std::mem::take(&mut self.turning) {
+            Turning::Turned(before) if led_there => {
+                self.dialog.flow = *before;
+                true
+            }
+            other => {
+                self.turning = other;
+                false
+            }
+        }
+    }
+
+    /// Whether a request inside the dialog was said so often that a server that lives would have
+    /// answered.
+    #[must_use]
+    pub fn is_ignored(&self) -> bool {
+        self.clients.iter().any(ClientTx::is_ignored)
+    }
+
+    /// That is seen to: what is to be looked up, if the next hop is a host.
+    pub fn take_ignored(&mut self) -> Option<String> {
+        self.clients.count_anew();
+        let hop = hop_of(&self.dialog.remote_target, &self.dialog.route_set);
+        let named = Uri::parse(&hop).is_ok_and(|uri| uri.is_sip() && uri.host.ip().is_none());
+        (named && !self.dialog.is_behind_nat()).then_some(hop)
+    }
+
+    /// What still has no answer goes to another server of that host, and so does all that follows.
+    pub fn try_server(&mut self, way: Flow) {
+        if !self.clients.iter().any(ClientTx::is_unheard) {
+            return;
+        }
+        self.clients.follow(&way, ClientTx::is_unheard);
+        for client in self.clients.iter().filter(|one| one.is_unheard()) {
+            self.out.send(way.clone(), client.request.clone());
+        }
+        self.dialog.flow = way;
+        self.out.change();
+    }
+
+    /// The way to it, if it is another one than the INVITE's.
+    #[must_use]
+    pub fn turned(&self) -> Option<&Flow> {
+        matches!(self.turning, Turning::Turned(_)).then_some(&self.dialog.flow)
+    }
+}

@@ -1,0 +1,500 @@
+//! Requests of our own inside the call's dialog: how they are written, with the ACK of a 2xx and
+//! the CANCEL of an INVITE, and which an heir sends again. RFC 3261 9.1, 12.2.1, 13.2.2.4, 15.1.1.
+//!
+//! [`Requests`] touches what a request is made of, and knows no outcome.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::client::{Ack, ClientTx, Purpose};
+use super::clients::Clients;
+use super::dialing::{Dial, Dialing};
+use super::offers::{HeldAnswer, follow};
+use super::outbox::Outbox;
+use super::{ALLOW, CallError, Leg, SUPPORTED_VALUE};
+use crate::dialog::body::{description_in, with_description};
+use crate::dialog::offer::{Negotiation, Open};
+use crate::dialog::{Dialog, NextHop, Stage, is_session_refresh, is_target_refresh, next_hop};
+use crate::digest::{Proof, Signed};
+use crate::effect::{Event, OwnRequestId};
+use crate::header::HeaderName;
+use crate::message::Field;
+use crate::method::Method;
+use crate::write::{RequestBuilder, cancel_of};
+use callring_base::flow::Flow;
+
+/// What a request of ours needs from outside the call.
+#[derive(Clone, Debug)]
+pub struct Egress {
+    /// The listener it leaves by; its remote address is the fallback if the next hop is a name.
+    pub flow: Flow,
+    /// Its branch: a sealed locator.
+    pub branch: Box<str>,
+    /// The branch of an INVITE's ACK, if it is one.
+    pub ack_branch: Option<Box<str>>,
+    /// Own CSeq numbers start above this (PROTOCOL.md rule 23).
+    pub cseq_floor: u32,
+}
+
+/// A request that is to be sent, or once more.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Again {
+    /// Its number, if that is known: of a leg's first request, or of the same by another way.
+    /// Otherwise it gets one of its own.
+    pub(super) number: Option<u32>,
+    method: Method,
+    headers: Vec<(String, String)>,
+    body: Option<(String, Bytes)>,
+    purpose: Purpose,
+    mark: u32,
+    /// What it shows of us. In no record: an heir is asked anew.
+    #[serde(skip)]
+    proof: Option<Box<Proof>>,
+}
+
+/// What says who sends a request.
+const CREDENTIALS: [HeaderName; 2] = [HeaderName::Authorization, HeaderName::ProxyAuthorization];
+
+impl Again {
+    /// The INVITE that begins a leg, for the first time.
+    pub(super) fn first(dial: &Dial) -> Self {
+        Self {
+            number: Some(1),
+            method: Method::Invite,
+            headers: dial.fields(),
+            body: dial.body.clone(),
+            purpose: Purpose::Dial,
+            mark: 0,
+            proof: None,
+        }
+    }
+
+    /// The same request, for another server. RFC 3263 4.3: nothing but its branch is new, so that a
+    /// phone which both lead to rings once (RFC 3261 8.2.2.2).
+    pub(super) fn same(client: &ClientTx) -> Option<Self> {
+        let number = client.cseq();
+        Self::of(client).map(|again| Self { number, ..again })
+    }
+
+    pub(super) fn of(client: &ClientTx) -> Option<Self> {
+        let request = client.message()?;
+        // Where we are known, nobody else's word goes with ours.
+        let shown = client.proof.is_some();
+        // What `write` writes by itself.
+        let own = |field: &Field<'_>| match field.name {
+            HeaderName::Via
+            | HeaderName::MaxForwards
+            | HeaderName::Route
+            | HeaderName::From
+            | HeaderName::To
+            | HeaderName::CallId
+            | HeaderName::CSeq
+            | HeaderName::Contact
+            | HeaderName::Allow
+            | HeaderName::ContentType
+            | HeaderName::ContentLength => true,
+            HeaderName::Supported => is_own_supported(field.value),
+            name => shown && CREDENTIALS.contains(&name),
+        };
+        let fields = request.fields().filter(|field| !own(field));
+        let kind = request.content_type().map(str::to_owned);
+        Some(Self {
+            number: None,
+            method: client.method.clone(),
+            headers: fields
+                .map(|field| (field.name_text.to_owned(), field.value.to_owned()))
+                .collect(),
+            body: kind.map(|kind| (kind, Bytes::copy_from_slice(request.body()))),
+            purpose: client.purpose,
+            mark: client.mark,
+            proof: client.proof.clone(),
+        })
+    }
+
+    /// As it was before anybody asked who sends it.
+    #[must_use]
+    pub fn without_credentials(&self) -> Self {
+        let mut bare = self.clone();
+        let said = |name: &str| CREDENTIALS.contains(&HeaderName::from_bytes(name.as_bytes()));
+        bare.headers.retain(|(name, _)| !said(name));
+        bare
+    }
+
+    /// Bytes of its further fields and of its body.
+    pub(super) fn size(&self) -> usize {
+        let fields = self.headers.iter();
+        let fields = fields.flat_map(|(name, value)| [name.len(), value.len(), ": \r\n".len()]);
+        let body = self.body.iter();
+        let body = body.flat_map(|(kind, body)| [kind.len(), body.len()]);
+        fields.chain(body).sum()
+    }
+
+    /// The mark and method of one whose outcome the application waits for.
+    pub(super) fn told(&self) -> Option<(u32, Method)> {
+        let tells = self.purpose == Purpose::App && self.method != Method::Bye;
+        tells.then(|| (self.mark, self.method.clone()))
+    }
+
+    /// With another value of a field that it has once at most.
+    pub(super) fn replace(&mut self, name: &str, value: &str) {
+        self.headers
+            .retain(|(other, _)| !other.eq_ignore_ascii_case(name));
+        self.headers.push((name.to_owned(), value.to_owned()));
+    }
+}
+
+/// The way by which a request leaves, where its next hop is. One of our connections to a peer that
+/// has lost its own leads there by itself.
+pub(crate) fn onward(way: &Flow, dialog: &Dialog, hop: &NextHop) -> Flow {
+    let back = way.is_ours() && dialog.flow.is_stream() && !dialog.flow.is_ours();
+    let to = hop.address().unwrap_or(dialog.flow.remote);
+    if back { way.clone() } else { way.toward(to) }
+}
+
+/// What writing a request may touch.
+pub(super) struct Requests<'a> {
+    dialog: &'a mut Dialog,
+    clients: &'a mut Clients,
+    negotiation: &'a mut Negotiation,
+    answer: &'a mut HeldAnswer,
+    out: &'a mut Outbox,
+    /// Max-Forwards of an INVITE that begins the leg.
+    dial_forwards: u8,
+    /// What the next one shows of us.
+    proof: Option<Box<Proof>>,
+}
+
+impl Requests<'_> {
+    /// Writes a request inside the dialog, or the INVITE that asks for one.
+    pub(super) fn write(
+        &mut self,
+        method: Method,
+        headers: &[(String, String)],
+        body: Option<(&str, &[u8])>,
+        egress: Egress,
+        purpose: Purpose,
+    ) -> Result<OwnRequestId, CallError> {
+        let hop = next_hop(self.dialog);
+        // SIP.md S6: a next hop that is a name is reached by the way the peer's last request came.
+        let flow = onward(&egress.flow, self.dialog, &hop);
+        let cseq = self.dialog.next_seq(egress.cseq_floor);
+        let offer = self.offer(&method, body, cseq);
+        let body = body.map(|(kind, body)| (kind, offer.as_deref().unwrap_or(body)));
+        let signed = Signed {
+            method: method.as_str(),
+            uri: &hop.uri,
+            body: body.unwrap_or_default().1,
+        };
+        let shown = self.proof.as_mut();
+        let shown = shown.map(|proof| proof.show(&signed, &egress.branch));
+        if is_target_refresh(&method) {
+            self.dialog.set_contact(&flow);
+        }
+        let dialog = &self.dialog;
+        let mut builder = RequestBuilder::new(method.clone(), hop.uri)
+            .via(
+                flow.transport(),
+                flow.advertise.as_ref(),
+                egress.branch.as_ref(),
+            )
+            .from(dialog.local_value())
+            .to(dialog.remote_value())
+            .call_id(dialog.call_id.as_str())
+            .cseq(cseq)
+            .max_forwards(match purpose {
+                Purpose::Dial => self.dial_forwards,
+                _ => 70,
+            })
+            .routes(hop.routes);
+        if is_target_refresh(&method) {
+            builder = builder.contact(dialog.contact.as_str());
+        }
+        if is_session_refresh(&method) {
+            // RFC 3262 5: an offer in a reliable provisional wants its answer in the PRACK, and who
+            // dials without an offer has none before the 200.
+            let asks = purpose == Purpose::Dial && body.is_none();
+            let supported = if asks { "timer" } else { SUPPORTED_VALUE };
+            builder = builder
+                .header("Allow", ALLOW)
+                .header("Supported", supported);
+        }
+        for (name, value) in headers.iter().chain(shown.iter().flatten()) {
+            builder = builder.header(name.as_str(), value.as_str());
+        }
+        if let Some((kind, body)) = body {
+            builder = builder.body(kind, body);
+        }
+        let request: Bytes = builder.build()?;
+        let (branch, ack_branch) = (&egress.branch, egress.ack_branch);
+        let client = ClientTx {
+            proof: self.proof.take(),
+            ..ClientTx::new(branch, method, flow, request, purpose, ack_branch)
+        };
+        Ok(self.clients.begin(client, self.out))
+    }
+
+    /// The body of a request of ours that makes an offer, as it may be said.
+    fn offer(&mut self, method: &Method, body: Option<(&str, &[u8])>, cseq: u32) -> Option<Bytes> {
+        let (kind, body) = body.filter(|_| is_session_refresh(method))?;
+        let offer = with_description(kind, body, |offer| {
+            follow(self.negotiation, &self.dialog.session, offer)
+        })?;
+        self.negotiation.on_our_offer(cseq);
+        Some(offer)
+    }
+
+    /// RFC 3261 13.2.2.4: the ACK of a 2xx is a request of its own, in the dialog. It says that the
+    /// change is agreed on, so it leaves when the change is safe.
+    /// `way`: if it leaves by another one than the INVITE.
+    pub(super) fn acknowledge(&mut self, id: OwnRequestId, way: Option<&Flow>) {
+        let Some(invite) = self.clients.find(id).and_then(ClientTx::message) else {
+            return;
+        };
+        let number = invite.cseq_number();
+        let session = &mut self.dialog.session;
+        let answer = self.answer.take(number, self.negotiation, session);
+        let hop = next_hop(self.dialog);
+        let dialog = &self.dialog;
+        let Some(client) = self.clients.find(id) else {
+            return;
+        };
+        let branch = client.invite().and_then(|one| one.ack_branch.as_ref());
+        let Some(branch) = branch else {
+            return;
+        };
+        let flow = onward(way.unwrap_or(&client.flow), dialog, &hop);
+        let mut ack = RequestBuilder::new(Method::Ack, hop.uri)
+            .via(flow.transport(), flow.advertise.as_ref(), branch.as_ref())
+            .from(dialog.local_value())
+            .to(dialog.remote_value())
+            .call_id(dialog.call_id.as_str())
+            .cseq(number)
+            .routes(hop.routes);
+        // RFC 3261 13.2.2.4: nobody may ask for them in an ACK.
+        for name in CREDENTIALS {
+            for value in invite.headers(name) {
+                ack = ack.header(name.as_str(), value);
+            }
+        }
+        if let Some(answer) = &answer {
+            ack = ack.body("application/sdp", answer.as_ref());
+        }
+        let Ok(bytes) = ack.build() else {
+            return;
+        };
+        self.clients.decide_ack(id, Ack { flow, bytes }, self.out);
+    }
+
+    /// The CANCEL of an INVITE of ours; whether it could be written.
+    pub(super) fn cancel(&mut self, id: OwnRequestId, says: &[(String, String)]) -> bool {
+        let Some(invite) = self.clients.find(id) else {
+            return false;
+        };
+        let (flow, branch) = (invite.flow.clone(), invite.key.branch.clone());
+        let Some(invite) = invite.message() else {
+            return false;
+        };
+        let mut cancel = cancel_of(&invite);
+        for (name, value) in says {
+            cancel = cancel.header(name.as_str(), value.as_str());
+        }
+        let Ok(request) = cancel.build().or_else(|_| cancel_of(&invite).build()) else {
+            return false;
+        };
+        let purpose = Purpose::Cancel;
+        let client = ClientTx::new(&branch, Method::Cancel, flow, request, purpose, None);
+        self.clients.begin(client, self.out);
+        true
+    }
+}
+
+/// Whether `write` has said so, and not the application.
+fn is_own_supported(value: &str) -> bool {
+    matches!(value, SUPPORTED_VALUE | "timer")
+}
+
+impl Leg {
+    /// Begins a request inside the dialog, called `mark`. It is put to the policy table like any
+    /// output.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call has ended or the request can't be written.
+    pub fn request(
+        &mut self,
+        method: Method,
+        headers: &[(String, String)],
+        body: Option<(&str, &[u8])>,
+        mark: u32,
+        egress: Egress,
+    ) -> Result<OwnRequestId, CallError> {
+        if self.dialog.stage == Stage::Ended {
+            return Err(CallError::Ended);
+        }
+        if !self.may_request(
+            &method,
+            body.is_some_and(|(kind, body)| description_in(kind, body).is_some()),
+        ) {
+            return Err(CallError::Busy);
+        }
+        let mut requests = self.requests();
+        let id = requests.write(method, headers, body, egress, Purpose::App)?;
+        self.clients.mark(id, mark);
+        Ok(id)
+    }
+
+    pub(super) fn requests(&mut self) -> Requests<'_> {
+        let dialing = self.origin.dialing();
+        Requests {
+            dial_forwards: dialing.map_or(70, Dialing::max_forwards),
+            dialog: &mut self.dialog,
+            clients: &mut self.clients,
+            negotiation: &mut self.negotiation,
+            answer: &mut self.answer,
+            out: &mut self.out,
+            proof: None,
+        }
+    }
+
+    /// Whether a request that the application calls `mark` is under way, or was.
+    #[must_use]
+    pub fn has_asked(&self, mark: u32) -> bool {
+        self.clients.iter().any(|client| client.mark == mark)
+    }
+
+    /// Whether a request of ours may go now: RFC 3261 14.1 and RFC 3311 5.1 for what makes an offer
+    /// (`described`) or asks for one.
+    #[must_use]
+    pub fn may_request(&self, method: &Method, described: bool) -> bool {
+        if !self.dialog.is_established() {
+            return false;
+        }
+        let confirmed = self.dialog.stage == Stage::Confirmed;
+        let offers = self.negotiation.may_offer(confirmed) && !self.provisionals.is_described();
+        match method {
+            Method::Invite => {
+                let theirs = |(_, open): &(_, Method)| *open == Method::Invite;
+                let open = self.clients.has_open(&Method::Invite);
+                let open = open || self.open_requests().iter().any(theirs);
+                confirmed && offers && !open && !self.is_unacked()
+            }
+            Method::Update if described => offers,
+            _ => true,
+        }
+    }
+
+    /// What an heir must send anew, because its answer would go to a dead member's address: taken
+    /// out of the call, to be asked for again with a new number (SIP.md S4). An INVITE stays, for a
+    /// 2xx to it may still come and has to be acknowledged; a BYE stays for
+    /// [`Leg::repeat_bye`]; a refresh is the heir's own business.
+    pub fn take_unanswered(&mut self) -> Vec<Again> {
+        self.take_unanswered_state();
+        let again = self.clients.take_unanswered();
+        if let Some(Open::Ours(_)) = self.negotiation.open()
+            && !self.clients.has_open(&Method::Invite)
+        {
+            self.negotiation.forget_ours(); // it is made anew
+        }
+        again.iter().filter_map(Again::of).collect()
+    }
+
+    /// A BYE of an owner before this one that nobody has answered goes out again, byte for byte, by
+    /// `way`: to a peer that has had it, it is a repetition and no second BYE (RFC 3261 17.2.3),
+    /// answered to where it came from (18.2.1). An answer that still goes to the dead owner is no
+    /// loss, the call is over.
+    ///
+    /// One that may never have left goes to the policy table like any output.
+    pub fn repeat_bye(&mut self, way: &Flow) {
+        let hop = next_hop(&self.dialog);
+        let remote = hop.address().unwrap_or(self.dialog.flow.remote);
+        self.clients.repeat_bye(&way.toward(remote), &mut self.out);
+    }
+
+    /// Whether an owner before this one has sent an INVITE that nobody has answered finally. From
+    /// now on it is not waited for: the heir settles with an offer of its own. While its
+    /// transaction lives it is repeated, and a 2xx to it is acknowledged.
+    pub fn give_up_invites(&mut self) -> bool {
+        let lost = self.clients.give_up_invites(&mut self.out);
+        if !lost.is_empty() {
+            self.negotiation.forget_ours();
+        }
+        for (purpose, mark) in &lost {
+            if *purpose == Purpose::App {
+                self.out.tell(Event::Response {
+                    mark: *mark,
+                    method: Method::Invite,
+                    message: None,
+                });
+            }
+        }
+        !lost.is_empty()
+    }
+
+    /// Sends a request anew, such as [`Leg::take_unanswered`] names.
+    ///
+    /// # Errors
+    /// [`CallError`] if it can't be written.
+    pub fn again(&mut self, again: &Again, egress: Egress) -> Result<(), CallError> {
+        let body = again.body.as_ref();
+        let body = body.map(|(kind, body)| (kind.as_str(), body.as_ref()));
+        let method = again.method.clone();
+        let mut requests = self.requests();
+        requests.proof.clone_from(&again.proof);
+        let id = requests.write(method, &again.headers, body, egress, again.purpose)?;
+        self.clients.mark(id, again.mark);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Reply;
+    use super::*;
+    use crate::effect::{Cause, Effect};
+    use crate::message::Message;
+    use callring_base::ids::NodeId;
+    use callring_base::time::{Duration, Instant};
+
+    const INVITE: &str = "INVITE sip:a@192.0.2.1 SIP/2.0\r\n\
+        Via: SIP/2.0/UDP 192.0.2.9;branch=z9hG4bKa\r\nMax-Forwards: 70\r\n\
+        From: <sip:b@192.0.2.9>;tag=b\r\nTo: <sip:a@192.0.2.1>\r\nCall-ID: c\r\n\
+        CSeq: 1 INVITE\r\nSupported: timer\r\nSession-Expires: 90;refresher=uac\r\n\
+        Content-Length: 0\r\n\r\n";
+
+    // Goal: a peer that gave nobody its address is not asked to hang up for ever. Method: the
+    // session of such a call runs out.
+    #[test]
+    fn a_call_ends_whose_bye_cannot_be_written() {
+        let flow = Flow {
+            connection: None,
+            ingress: NodeId(1),
+            listener: 0,
+            remote: "192.0.2.9:5060".parse().expect("an address"),
+            advertise: "192.0.2.1".into(),
+        };
+        let start = Instant::START;
+        let invite = Message::parse(Bytes::from_static(INVITE.as_bytes())).expect("an INVITE");
+        let mut call = Leg::incoming(invite, &flow, "us", start);
+        let (id, _) = call.open_requests().remove(0);
+        assert_eq!(call.respond(id, &Reply::new(200)), Ok(()));
+        let mut late = start;
+        while !call.owes_bye() {
+            for effect in call.take_effects() {
+                if let Effect::Ready(outgoing) = effect {
+                    call.emit(outgoing, late);
+                }
+            }
+            late += Duration::from_secs(1);
+            call.on_timeout(late);
+        }
+        let egress = Egress {
+            flow,
+            branch: "z9hG4bKb".into(),
+            ack_branch: None,
+            cseq_floor: 0,
+        };
+        assert!(matches!(call.bye(egress), Err(CallError::Write(_))));
+        assert_eq!(call.ended(), Some(Cause::OwnBye));
+        assert!(!call.owes_bye() && call.take_changed());
+        assert!(call.next_deadline().is_none_or(|at| at > late));
+    }
+}

@@ -1,0 +1,197 @@
+//! The lines of a head: where they end, and how a head that is not plain is made so. One pass each,
+//! linear in the input's length whatever it holds.
+//!
+//! Must not know: what a line says. RFC 3261 7.3.1 (folds), 25.1.
+
+use bytes::Bytes;
+use memchr::{memchr, memchr3_iter};
+use smallvec::SmallVec;
+
+use super::block::{BLOCK, controls};
+use super::parse::{Fault, bad, head_len};
+use super::scan;
+use callring_base::limits;
+
+/// What comes next in a head.
+pub(super) enum Line {
+    /// A line, from its first byte to its CR.
+    Text(usize, usize),
+    /// One that may end with white space.
+    Ragged(usize, usize),
+    /// The empty line; with it the head is so long.
+    End(usize),
+}
+
+/// The lines of a plain head: it ends, and has no CR, LF or NUL but at the ends of its lines. What
+/// is not plain has no [`Line::End`]. Whether a line is folded is seen by whoever reads it.
+pub(super) struct Plain<'a> {
+    scope: &'a [u8],
+    /// Where the next line begins.
+    begin: usize,
+    /// Where the block being looked at ends.
+    end: usize,
+    /// The control characters left in it.
+    marks: u64,
+}
+
+impl<'a> Plain<'a> {
+    pub(super) const fn new(head: &'a str) -> Self {
+        Self {
+            scope: head.as_bytes(),
+            begin: 0,
+            end: 0,
+            marks: 0,
+        }
+    }
+
+    #[inline(always)]
+    fn next_block(&mut self) -> Option<()> {
+        let end = self.end.wrapping_add(BLOCK);
+        let marks = match self.scope.get(self.end..end).and_then(<[u8]>::first_chunk) {
+            Some(block) => controls(block),
+            None => last_controls(self.scope, self.end)?,
+        };
+        // The LF of a line end that the block before began is no end of its own.
+        self.marks = marks & u64::MAX << u32::from(self.begin > self.end);
+        self.end = end;
+        Some(())
+    }
+}
+
+/// Those from `from` on, which no longer fill a block.
+#[cold]
+fn last_controls(scope: &[u8], from: usize) -> Option<u64> {
+    let mut block = [u8::MAX; BLOCK];
+    let rest = scope.get(from..)?;
+    block.get_mut(..rest.len())?.copy_from_slice(rest);
+    (!rest.is_empty()).then(|| controls(&block))
+}
+
+impl Iterator for Plain<'_> {
+    type Item = Line;
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<Line> {
+        loop {
+            while self.marks == 0 {
+                self.next_block()?;
+            }
+            let offset = self.marks.trailing_zeros() as usize;
+            let (begin, at) = (
+                self.begin,
+                self.end.wrapping_sub(BLOCK).wrapping_add(offset),
+            );
+            self.marks &= self.marks.wrapping_sub(1);
+            // Together: the line's last byte and its end. No line that is empty has the first.
+            let from = at.wrapping_sub(1);
+            let around = self.scope.get(from..from.wrapping_add(3));
+            let line = match around.and_then(<[u8]>::first_chunk) {
+                Some([last, b'\r', b'\n']) if *last > b' ' => Line::Text(begin, at),
+                _ => match rare_end(self.scope, begin, at)? {
+                    Some(Line::End(len)) => return Some(Line::End(len)),
+                    Some(line) => line,
+                    None => continue,
+                },
+            };
+            self.marks &= self.marks.wrapping_sub(1);
+            self.begin = at.wrapping_add(2);
+            return Some(line);
+        }
+    }
+}
+
+/// What the control character at `at` ends, if anything, in a line that began at `begin`; nothing
+/// if it has no place in a plain head.
+#[cold]
+fn rare_end(scope: &[u8], begin: usize, at: usize) -> Option<Option<Line>> {
+    match scope.get(at..)? {
+        [b'\r', b'\n', ..] if at == begin => Some(Some(Line::End(at.wrapping_add(2)))),
+        [b'\r', b'\n', ..] => Some(Some(Line::Ragged(begin, at))),
+        [0 | b'\r' | b'\n', ..] => None,
+        _ => Some(None),
+    }
+}
+
+/// The lines of a head that [`straightened`] has made plain.
+pub(super) struct Straight<'a> {
+    head: &'a [u8],
+    begin: usize,
+}
+
+impl<'a> Straight<'a> {
+    pub(super) fn new(head: &'a str, head_len: usize) -> Self {
+        Self {
+            head: head.as_bytes().get(..head_len).unwrap_or_default(),
+            begin: 0,
+        }
+    }
+}
+
+impl Iterator for Straight<'_> {
+    type Item = Line;
+
+    fn next(&mut self) -> Option<Line> {
+        let begin = self.begin;
+        let end = line_end(self.head, begin);
+        if end == begin {
+            return Some(Line::End(self.head.len()));
+        }
+        self.begin = end.saturating_add(2).min(self.head.len());
+        Some(Line::Ragged(begin, end))
+    }
+}
+
+/// The long way, for heads that are not plain: the bytes with one that is, and how long it is.
+pub(super) fn straightened(bytes: Bytes) -> (Bytes, usize, Option<Fault>) {
+    let scope = bytes.get(..limits::SIP_MESSAGE_BYTES_MAX).unwrap_or(&bytes);
+    let (head_len, fault) = match head_len(scope) {
+        Some(len) => (len, None),
+        None => (scope.len(), Some(bad("the head does not end"))),
+    };
+    scan::scanned(head_len);
+    let (bytes, control) = normalise(bytes, head_len);
+    (bytes, head_len, fault.or(control))
+}
+
+/// Makes every line of the head one run without line ends, without moving anything: folds become
+/// spaces, stray control characters spaces (and a fault).
+fn normalise(bytes: Bytes, head_len: usize) -> (Bytes, Option<Fault>) {
+    let head = bytes.get(..head_len).unwrap_or_default();
+    scan::scanned(head.len());
+    let mut fault = None;
+    let mut blanks: SmallVec<[usize; 8]> = SmallVec::new();
+    for at in memchr3_iter(b'\r', b'\n', 0, head) {
+        let byte_at = |index: Option<usize>| index.and_then(|index| head.get(index)).copied();
+        let (before, after) = (byte_at(at.checked_sub(1)), byte_at(at.checked_add(1)));
+        let paired = match byte_at(Some(at)) {
+            Some(b'\r') => after == Some(b'\n'),
+            Some(b'\n') => before == Some(b'\r'),
+            // RFC 3261 25.1: a NUL is allowed as a quoted pair, and nowhere else.
+            _ => before == Some(b'\\'),
+        };
+        if !paired {
+            fault = Some(bad("a control character stands outside a quoted pair"));
+            blanks.push(at);
+        } else if before == Some(b'\r') && matches!(after, Some(b' ' | b'\t')) {
+            // RFC 3261 7.3.1: a line that begins with white space continues the one before.
+            blanks.extend([at.saturating_sub(1), at]);
+        }
+    }
+    if blanks.is_empty() {
+        return (bytes, fault);
+    }
+    let mut copy = bytes.to_vec();
+    for at in blanks {
+        if let Some(byte) = copy.get_mut(at) {
+            *byte = b' ';
+        }
+    }
+    (Bytes::from(copy), fault)
+}
+
+/// Where the line that begins at `from` ends: at its CR, or with the head. A CR is always half of a
+/// line end here.
+fn line_end(head: &[u8], from: usize) -> usize {
+    let rest = head.get(from..).unwrap_or_default();
+    memchr(b'\r', rest).map_or(head.len(), |at| from.saturating_add(at))
+}

@@ -1,0 +1,491 @@
+//! From bytes to a message: framing of the head, index of its header fields, framing of the body.
+//! One pass each, linear in the input's length whatever it holds.
+//!
+//! Must not know: which fields are mandatory (`validate`), who sent it. RFC 3261 7, 18.3.
+
+use bytes::Bytes;
+use memchr::memmem;
+use smallvec::SmallVec;
+
+use super::header::HeaderName;
+use super::lines::{Line, Plain, Straight, straightened};
+use super::message::{FieldSpan, Known, Message, StartLine};
+use super::method::Method;
+use super::scan::{self, Span, SyntaxError};
+use super::text::Text;
+use super::validate::{Declared, Reader, SINGLE, marks};
+use callring_base::limits;
+
+/// Why a message was refused: the peer's fault; nothing changed here.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{status} {reason}")]
+pub struct Malformed {
+    /// The status to answer with.
+    pub status: u16,
+    /// What was wrong: text of ours, never an echo.
+    pub reason: &'static str,
+    /// The request, if it can be answered at all (it is no ACK and its first Via can be read);
+    /// absent for responses, keep-alives and garbage: those are dropped. Good for a response only.
+    pub partial: Option<Box<Message>>,
+}
+
+/// A status to answer with, and why.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Fault {
+    pub(super) status: u16,
+    pub(super) reason: &'static str,
+}
+
+/// `reason` of a datagram that holds nothing but line ends (RFC 5626 3.5.1).
+const KEEP_ALIVE: &str = "keep-alive";
+
+const NO_START: &str = "this is no start line of SIP";
+
+pub(super) const fn bad(reason: &'static str) -> Fault {
+    Fault {
+        status: 400,
+        reason,
+    }
+}
+
+impl Malformed {
+    /// Whether nothing was refused: the datagram held nothing but line ends.
+    #[must_use]
+    pub fn is_keep_alive(&self) -> bool {
+        self.reason == KEEP_ALIVE
+    }
+
+    const fn dropped(status: u16, reason: &'static str) -> Self {
+        Self {
+            status,
+            reason,
+            partial: None,
+        }
+    }
+}
+
+/// How long the head of the message at the start of `bytes` is, its empty line included; none while
+/// that line is not there. For streams, which cut their input before they parse it.
+#[must_use]
+pub fn head_len(bytes: &[u8]) -> Option<usize> {
+    memmem::find(bytes, b"\r\n\r\n").map(|at| at.saturating_add(4))
+}
+
+impl Message {
+    /// Reads one datagram, or one message that was cut out of a stream.
+    ///
+    /// # Errors
+    /// If it is no message, or one that RFC 3261 lets us refuse. See [`Malformed`].
+    pub fn parse(datagram: Bytes) -> Result<Self, Malformed> {
+        let bytes = without_blank_lines(datagram);
+        let nothing = |byte: &u8| matches!(byte, b'\r' | b'\n' | 0);
+        if bytes.iter().all(nothing) {
+            return Err(Malformed::dropped(400, KEEP_ALIVE));
+        }
+        read(bytes)
+    }
+
+    fn unread(text: Text) -> Self {
+        Self {
+            text,
+            start: StartLine::NONE,
+            method: Method::Invite,
+            fields: SmallVec::new(),
+            body_start: 0,
+            known: Known::NONE,
+        }
+    }
+}
+
+/// Reads `bytes` into the message that is returned: to move what was just written costs more than
+/// to read it.
+fn read(bytes: Bytes) -> Result<Message, Malformed> {
+    let mut read = Ok(Message::unread(Text::new(bytes)));
+    if let Ok(message) = &mut read
+        && let Some(fault) = fill(message)
+    {
+        read = read.and_then(|message| Err(refused(message, fault)));
+    }
+    read
+}
+
+/// Reads the text of `message`: what is wrong with it, if anything is.
+#[inline(always)]
+fn fill(message: &mut Message) -> Option<Fault> {
+    match read_head(message, true, Plain::new) {
+        Some(found) => finish(message, &found, None),
+        None => fill_straightened(message),
+    }
+}
+
+#[cold]
+fn fill_straightened(message: &mut Message) -> Option<Fault> {
+    let (bytes, head_len, fault) = straightened(message.text.bytes().clone());
+    *message = Message::unread(Text::new(bytes));
+    match read_head(message, false, |head| Straight::new(head, head_len)) {
+        Some(found) => finish(message, &found, fault),
+        None => Some(bad(NO_START)),
+    }
+}
+
+/// Cuts the body to its length: what is wrong with the message, if anything is.
+#[inline(always)]
+fn finish(message: &mut Message, found: &Found, fault: Option<Fault>) -> Option<Fault> {
+    let size = message.bytes().len();
+    let too_large = (size > limits::SIP_MESSAGE_BYTES_MAX).then_some(Fault {
+        status: 513,
+        reason: "the message is too large",
+    });
+    let fault = too_large.or(fault).or(found.torn);
+    match body_length(found.declared, size.saturating_sub(message.body_start)) {
+        Ok(length) => {
+            let end = message.body_start.saturating_add(length);
+            message.text.truncate(end);
+            fault.or(found.invalid)
+        }
+        Err(short) => fault.or(Some(short)),
+    }
+}
+
+#[cold]
+fn refused(message: Message, fault: Fault) -> Malformed {
+    // RFC 3261 17.1.1.3: nobody waits for an answer to an ACK.
+    let answerable = message.is_request() && message.method != Method::Ack;
+    Malformed {
+        status: fault.status,
+        reason: fault.reason,
+        partial: (answerable && message.known.via.is_some()).then(|| Box::new(message)),
+    }
+}
+
+/// RFC 3261 7.5: empty lines before the start line are ignored.
+fn without_blank_lines(datagram: Bytes) -> Bytes {
+    if !datagram.starts_with(b"\r\n") {
+        return datagram;
+    }
+    let blank = datagram
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .take_while(|pair| *pair == b"\r\n")
+        .count();
+    let mut bytes = datagram;
+    bytes.split_off(blank.saturating_mul(2).min(bytes.len()))
+}
+
+/// The Content-Length of a complete head, for streams; no number of it where it has none. Folds,
+/// compact forms and case are as in [`Message::parse`].
+///
+/// # Errors
+/// If the head has no start line of SIP, or Content-Length is no number, or there are several that
+/// differ: where the next message begins can't be known then.
+pub fn declared_length(head: &Bytes) -> Result<Option<usize>, SyntaxError> {
+    let text = Text::new(head.clone());
+    let all = text.scope();
+    if let Some(Ok(found)) = length_in(all, true, Plain::new(all)) {
+        return Ok(found);
+    }
+    let (bytes, head_len, _) = straightened(head.clone());
+    let text = Text::new(bytes);
+    let all = text.scope();
+    length_in(all, false, Straight::new(all, head_len)).unwrap_or(Err(SyntaxError::new(NO_START)))
+}
+
+fn length_in(
+    head: &str,
+    folds: bool,
+    mut lines: impl Iterator<Item = Line>,
+) -> Option<Result<Option<usize>, SyntaxError>> {
+    start_line(
+        head,
+        lines.next(),
+        &mut { StartLine::NONE },
+        &mut Method::Invite,
+    )?;
+    let mut found = None;
+    for line in lines {
+        let (Line::Text(at, end) | Line::Ragged(at, end)) = line else {
+            return Some(Ok(found));
+        };
+        if folds && continues(head, at) {
+            return None;
+        }
+        let Ok(field) = field(head, at, end) else {
+            continue;
+        };
+        if field.name != HeaderName::ContentLength {
+            continue;
+        }
+        let length = scan::number(head.get(field.value.range()).unwrap_or_default())
+            .and_then(|length| usize::try_from(length).ok());
+        if length.is_none() {
+            return Some(Err(SyntaxError::new("Content-Length is no number")));
+        }
+        if found.is_some() && found != length {
+            return Some(Err(SyntaxError::new("there are several Content-Lengths")));
+        }
+        found = length;
+    }
+    None
+}
+
+/// RFC 3261 7.3.1: a line that begins with white space continues the one before.
+fn continues(head: &str, at: usize) -> bool {
+    !head.as_bytes().get(at).is_some_and(scan::is_text)
+}
+
+/// What a head says of the message as a whole.
+struct Found {
+    /// A line that can't be read.
+    torn: Option<Fault>,
+    /// Fields that make no whole message.
+    invalid: Option<Fault>,
+    declared: Declared,
+}
+
+/// Reads the start line and every header field into `message`. With `folds`, lines may be folded:
+/// such a head has to be made plain first.
+#[inline(always)]
+fn read_head<'a, L: Iterator<Item = Line>>(
+    message: &'a mut Message,
+    folds: bool,
+    lines: impl FnOnce(&'a str) -> L,
+) -> Option<Found> {
+    let head = message.text.scope();
+    let mut lines = lines(head);
+    let mut torn = start_line(head, lines.next(), &mut message.start, &mut message.method)?;
+    let (start, method, known) = (message.start, &mut message.method, &mut message.known);
+    let mut reader = Reader::new(head, start, method, known);
+    message.fields = SmallVec::from_buf_and_len([FieldSpan::NONE; 24], 24);
+    let mut places = message.fields.iter_mut();
+    let mut more = Vec::new();
+    let mut seen = reader.nothing_seen();
+    for line in lines {
+        let (at, end) = match line {
+            Line::Text(at, end) | Line::Ragged(at, end) => (at, end),
+            Line::End(head_len) => {
+                message.body_start = head_len;
+                let unused = places.len();
+                message.fields.truncate(24_usize.saturating_sub(unused));
+                if !more.is_empty() {
+                    message.fields.extend(more);
+                }
+                return Some(Found {
+                    torn,
+                    invalid: reader.fault(seen).map(Fault::from),
+                    declared: reader.content_length,
+                });
+            }
+        };
+        let usual = match line {
+            Line::Text(..) => usual_field(head.as_bytes(), at, end),
+            _ => None,
+        };
+        let found = match usual {
+            Some(found) => found,
+            None if folds && continues(head, at) => return None,
+            None => match field(head, at, end) {
+                Ok(found) => found,
+                Err(reason) => {
+                    torn = torn.or(Some(bad(reason)));
+                    continue;
+                }
+            },
+        };
+        match places.next() {
+            Some(place) => *place = found,
+            None if more.len() < MORE_MAX => more.push(found),
+            None => {
+                torn = torn.or(Some(bad("there are too many header fields")));
+                continue;
+            }
+        }
+        let marks = marks(found.name);
+        if marks & seen != 0 {
+            reader.take(found.name, found.value, marks & seen);
+        }
+        seen |= marks & SINGLE;
+    }
+    None
+}
+
+/// Fields beyond those that a message has room for in itself.
+const MORE_MAX: usize = limits::SIP_HEADERS_MAX.saturating_sub(24);
+
+fn field(head: &str, at: usize, end: usize) -> Result<FieldSpan, &'static str> {
+    const NO_COLON: &str = "a header field has no colon";
+    let line = head.get(at..end).ok_or(NO_COLON)?;
+    let bytes = line.as_bytes();
+    let mut length = scan::TOKEN.span(bytes);
+    let mut colon = length;
+    if bytes.get(length) != Some(&b':') {
+        // RFC 3261 25.1 HCOLON: white space may stand before the colon.
+        colon = scan::find(line, b':').ok_or(NO_COLON)?;
+        let name = scan::trim(line.get(..colon).unwrap_or_default());
+        if !scan::is_token(name) || !line.starts_with(name) {
+            return Err("a header field's name is no token");
+        }
+        length = name.len();
+    }
+    let name = bytes.get(..length).unwrap_or_default();
+    if name.is_empty() {
+        return Err("a header field's name is no token");
+    }
+    let text = line.get(colon.saturating_add(1)..).unwrap_or_default();
+    let value = scan::trim(text.strip_prefix(' ').unwrap_or(text));
+    if value.len() > limits::SIP_HEADER_BYTES_MAX {
+        return Err("a header field is too long");
+    }
+    Ok(FieldSpan {
+        name: HeaderName::from_bytes(name),
+        name_text: Span::new(at..at.saturating_add(length)),
+        value: Span::of(head.as_bytes(), value),
+    })
+}
+
+/// A field of a name that this room knows, on a line without white space at its end, written as RFC
+/// 3261 writes it, with one space behind its colon: found by looking at its first bytes together.
+#[inline(always)]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "a head has at most 65,535 bytes"
+)]
+fn usual_field(head: &[u8], at: usize, end: usize) -> Option<FieldSpan> {
+    let (name, length) = HeaderName::written(head.get(at..)?)?;
+    scan::scanned(length);
+    let colon = at.wrapping_add(length);
+    // No name has a CR, so the line does not end before the colon, nor before a byte above the
+    // space.
+    let [_, space, first] = head.get(colon..colon.wrapping_add(3))?.first_chunk()?;
+    let fits = end.wrapping_sub(colon) <= limits::SIP_HEADER_BYTES_MAX;
+    let usual = *space == b' ' && *first > b' ' && fits;
+    usual.then_some(FieldSpan {
+        name,
+        name_text: Span::between(at as u16, colon as u16),
+        value: Span::between(colon.wrapping_add(2) as u16, end as u16),
+    })
+}
+
+/// Reads the first line into `start` and `method`: what is wrong with it, if anything is.
+fn start_line(
+    head: &str,
+    line: Option<Line>,
+    start: &mut StartLine,
+    method: &mut Method,
+) -> Option<Option<Fault>> {
+    let Some(Line::Text(_, end) | Line::Ragged(_, end)) = line else {
+        return None;
+    };
+    let line = head.get(..end).unwrap_or_default();
+    if let Some(status) = usual_status_line(line.as_bytes()) {
+        *start = status;
+        return Some(None);
+    }
+    if line
+        .get(..4)
+        .is_some_and(|start| start.eq_ignore_ascii_case("SIP/"))
+    {
+        return status_line(head.as_bytes(), line, start);
+    }
+    let (name, rest) = scan::cut(line, b' ')?;
+    *method = Method::from_bytes(name.as_bytes())?;
+    let (uri, fault) = match rest.strip_suffix(" SIP/2.0") {
+        Some(uri) => (uri, uri_fault(uri)),
+        None => {
+            let (uri, version) = rest.rsplit_once(' ').unwrap_or((rest, ""));
+            (uri, version_fault(version).or(uri_fault(uri)))
+        }
+    };
+    *start = StartLine::Request {
+        uri: Span::of(head.as_bytes(), uri),
+    };
+    Some(fault)
+}
+
+fn version_fault(version: &str) -> Option<Fault> {
+    let number = version
+        .get(..4)
+        .filter(|name| name.eq_ignore_ascii_case("SIP/"));
+    let number = number.and_then(|_| version.get(4..));
+    let Some((major, minor)) = number.and_then(|number| number.split_once('.')) else {
+        return Some(bad("the request line does not end in a SIP version"));
+    };
+    if scan::number(major).is_none() || scan::number(minor).is_none() {
+        return Some(bad("the request line does not end in a SIP version"));
+    }
+    // RFC 3261 21.5.6.
+    if (major, minor) != ("2", "0") {
+        return Some(Fault {
+            status: 505,
+            reason: "the version of SIP is not 2.0",
+        });
+    }
+    None
+}
+
+/// RFC 3261 21.4.12.
+fn uri_fault(uri: &str) -> Option<Fault> {
+    (uri.len() > limits::SIP_URI_BYTES_MAX).then_some(Fault {
+        status: 414,
+        reason: "the Request-URI is too long",
+    })
+}
+
+/// What most status lines look like.
+#[inline]
+fn usual_status_line(line: &[u8]) -> Option<StartLine> {
+    let (code, _) = line.strip_prefix(b"SIP/2.0 ")?.split_first_chunk()?;
+    let [
+        first @ b'1'..=b'6',
+        second @ b'0'..=b'9',
+        third @ b'0'..=b'9',
+        b' ',
+    ] = code
+    else {
+        return None;
+    };
+    let add = |sum: u16, digit: &u8| sum.wrapping_mul(10).wrapping_add(u16::from(digit & 15));
+    Some(StartLine::Response {
+        status: [first, second, third].into_iter().fold(0, add),
+        reason: Span::new(12..line.len()),
+    })
+}
+
+fn status_line(head: &[u8], line: &str, start: &mut StartLine) -> Option<Option<Fault>> {
+    let (version, rest) = scan::cut(line, b' ')?;
+    // The space after the code is mandatory, but an empty reason loses it on the way.
+    let (code, reason) = rest.split_once(' ').unwrap_or((rest, ""));
+    let code = if code.len() == 3 {
+        scan::number(code)
+    } else {
+        None
+    };
+    let status = code.and_then(|code| u16::try_from(code).ok());
+    let fault = if !version.eq_ignore_ascii_case("SIP/2.0") {
+        Some(Fault {
+            status: 505,
+            reason: "the version of SIP is not 2.0",
+        })
+    } else if !status.is_some_and(|status| (100..700).contains(&status)) {
+        Some(bad("the status code is not between 100 and 699"))
+    } else {
+        None
+    };
+    *start = StartLine::Response {
+        status: status.unwrap_or_default(),
+        reason: Span::of(head, reason),
+    };
+    Some(fault)
+}
+
+/// RFC 3261 18.3: what lies beyond Content-Length is cut, what is shorter refused.
+fn body_length(declared: Declared, available: usize) -> Result<usize, Fault> {
+    match declared {
+        Declared::Nothing => Ok(available),
+        Declared::NoNumber => Err(bad("Content-Length is no number")),
+        Declared::Bytes(length) if length > available => {
+            Err(bad("the body is shorter than Content-Length"))
+        }
+        Declared::Bytes(length) => Ok(length),
+    }
+}

@@ -1,0 +1,246 @@
+//! What is kept of a reply: the records that lead on, however many it had.
+//!
+//! Must not know: who asked, the time.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use callring_base::dns::{Data, Kind, Name, Question, Record, Reply, Srv};
+use callring_base::flow::Transport;
+use callring_base::limits::{
+    ADDRESSES_PER_NAME_MAX, ALIASES_MAX, DNS_RECORDS_MAX, NAME_TTL_MAX, NAME_TTL_MIN,
+};
+
+/// The answer to one question.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Answer {
+    pub(super) records: Arc<Records>,
+    /// How long it holds, and all that came with it.
+    pub(super) ttl: Duration,
+    /// Answers to questions that follow from it. They hold for whoever asked this one, and for
+    /// nobody else: a domain may say what it likes of its own servers, not of another's.
+    pub(super) beside: Vec<(Question, Arc<Records>)>,
+}
+
+/// Records of one kind; none if there are none.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Records {
+    Naptr(Vec<Naptr>),
+    Srv(Vec<Srv>),
+    Addresses(Vec<IpAddr>),
+}
+
+/// A NAPTR record that names a transport of SIP, in the order of preference.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Naptr {
+    pub(super) order: u16,
+    pub(super) preference: u16,
+    pub(super) transport: Transport,
+    pub(super) replacement: Name,
+}
+
+impl Answer {
+    /// Reads a reply to this question; `None` if it is a failure. Costs the same however long the
+    /// reply is: of each section, what is beyond the bound is not looked at.
+    pub(super) fn read(question: &Question, reply: Reply) -> Option<Self> {
+        let Reply::Said {
+            answer,
+            additional,
+            ttl_of_none,
+        } = reply
+        else {
+            return None;
+        };
+        let mut ttl = u32::MAX;
+        let owner = follow(question, &answer, &mut ttl);
+        let (records, least) = Records::pick(&owner, question.kind, &answer);
+        let beside = match &records {
+            records if records.is_empty() => {
+                // An alias of something that has none.
+                ttl = ttl.min(ttl_of_none);
+                Vec::new()
+            }
+            records => {
+                ttl = ttl.min(least);
+                records.beside(&additional, &mut ttl)
+            }
+        };
+        let ttl = Duration::from_secs(ttl.into()).clamp(NAME_TTL_MIN, NAME_TTL_MAX);
+        Some(Self {
+            records: Arc::new(records),
+            ttl,
+            beside,
+        })
+    }
+
+    /// About how many bytes it takes.
+    pub(super) fn size(&self) -> usize {
+        let beside = self.beside.iter();
+        let beside = beside.map(|(question, records)| {
+            let name = question.name.as_str().len();
+            records.size().saturating_add(name).saturating_add(64)
+        });
+        beside.fold(self.records.size(), usize::saturating_add)
+    }
+}
+
+/// Whose records answer the question: the name itself, or what it is an alias of (RFC 1034 3.6.2).
+/// Aliases of aliases are followed some steps far, so a loop of them ends as well.
+fn follow(question: &Question, answer: &[Record], ttl: &mut u32) -> Name {
+    let mut owner = question.name.clone();
+    for _ in 0..ALIASES_MAX {
+        let mut aliases = answer.iter().take(DNS_RECORDS_MAX);
+        let alias = aliases.find_map(|record| match &record.data {
+            Data::Cname(name) if record.owner == owner => Some((name, record.ttl)),
+            _ => None,
+        });
+        let Some((name, held)) = alias else { break };
+        *ttl = held.min(*ttl);
+        owner = name.clone();
+    }
+    owner
+}
+
+impl Records {
+    pub(super) fn is_empty(&self) -> bool {
+        match self {
+            Self::Naptr(records) => records.is_empty(),
+            Self::Srv(records) => records.is_empty(),
+            Self::Addresses(addresses) => addresses.is_empty(),
+        }
+    }
+
+    /// The records of this name and kind that are of use, and the least time that one of them
+    /// holds.
+    fn pick(owner: &Name, kind: Kind, section: &[Record]) -> (Self, u32) {
+        let mut ttl = u32::MAX;
+        let mut found = match kind {
+            Kind::Naptr => Self::Naptr(Vec::new()),
+            Kind::Srv => Self::Srv(Vec::new()),
+            Kind::A | Kind::Aaaa => Self::Addresses(Vec::new()),
+        };
+        let own = section.iter().take(DNS_RECORDS_MAX);
+        for record in own.filter(|record| record.owner == *owner) {
+            if found.add(kind, &record.data) {
+                ttl = ttl.min(record.ttl);
+            }
+        }
+        if let Self::Naptr(records) = &mut found {
+            records.sort();
+        }
+        (found, ttl)
+    }
+
+    /// Whether the record is of this kind.
+    fn add(&mut self, kind: Kind, data: &Data) -> bool {
+        match (self, data) {
+            (Self::Srv(records), Data::Srv(srv)) => {
+                // A port of zero is nowhere; of a service that is not there it says nothing.
+                if srv.port != 0 || srv.target.is_root() {
+                    records.push(srv.clone());
+                }
+                true
+            }
+            (Self::Addresses(addresses), Data::Address(address)) => {
+                let wanted = address.is_ipv6() == (kind == Kind::Aaaa);
+                let room = addresses.len() < ADDRESSES_PER_NAME_MAX;
+                if wanted && room && is_host(*address) && !addresses.contains(address) {
+                    addresses.push(*address);
+                }
+                wanted
+            }
+            (Self::Naptr(records), data @ Data::Naptr { .. }) => {
+                records.extend(Naptr::read(data));
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// What the additional section says of the names in these records.
+    fn beside(&self, additional: &[Record], ttl: &mut u32) -> Vec<(Question, Arc<Self>)> {
+        let named: Vec<&Name> = match self {
+            Self::Naptr(records) => records.iter().map(|naptr| &naptr.replacement).collect(),
+            Self::Srv(records) => records.iter().map(|srv| &srv.target).collect(),
+            Self::Addresses(_) => return Vec::new(),
+        };
+        // Each set of records comes whole or not at all (RFC 2181 5.2, 9).
+        let mut found: BTreeMap<Question, Self> = BTreeMap::new();
+        for record in additional.iter().take(DNS_RECORDS_MAX) {
+            let (kind, none) = match &record.data {
+                Data::Srv(_) => (Kind::Srv, Self::Srv(Vec::new())),
+                Data::Address(IpAddr::V4(_)) => (Kind::A, Self::Addresses(Vec::new())),
+                Data::Address(IpAddr::V6(_)) => (Kind::Aaaa, Self::Addresses(Vec::new())),
+                Data::Cname(_) | Data::Naptr { .. } => continue,
+            };
+            // A NAPTR record's answer may bring SRV records, and the addresses of those.
+            let far = matches!(self, Self::Naptr(_)) && kind != Kind::Srv;
+            if !far && !named.contains(&&record.owner) {
+                continue;
+            }
+            let name = record.owner.clone();
+            let records = found.entry(Question { name, kind }).or_insert(none);
+            if records.add(kind, &record.data) {
+                *ttl = record.ttl.min(*ttl);
+            }
+        }
+        found.retain(|_, records| !records.is_empty());
+        let found = found.into_iter();
+        found
+            .map(|(question, records)| (question, Arc::new(records)))
+            .collect()
+    }
+
+    fn size(&self) -> usize {
+        let name = |name: &Name| name.as_str().len().saturating_add(32);
+        match self {
+            Self::Naptr(records) => {
+                let sizes = records.iter().map(|naptr| name(&naptr.replacement));
+                sizes.fold(0, usize::saturating_add)
+            }
+            Self::Srv(records) => {
+                let sizes = records.iter().map(|srv| name(&srv.target));
+                sizes.fold(0, usize::saturating_add)
+            }
+            Self::Addresses(addresses) => addresses.len().saturating_mul(17),
+        }
+    }
+}
+
+impl Naptr {
+    /// RFC 3263 4.1: what is no transport of SIP, or leads to no SRV record, is discarded.
+    fn read(data: &Data) -> Option<Self> {
+        const SERVICES: [(&str, Transport); 3] = [
+            ("SIP+D2U", Transport::Udp),
+            ("SIP+D2T", Transport::Tcp),
+            ("SIPS+D2T", Transport::Tls),
+        ];
+        let Data::Naptr {
+            order,
+            preference,
+            flags,
+            service,
+            replacement,
+        } = data
+        else {
+            return None;
+        };
+        let mut known = SERVICES.iter();
+        let (_, transport) = known.find(|(name, _)| service.eq_ignore_ascii_case(name))?;
+        let leads_on = flags.eq_ignore_ascii_case("s") && !replacement.is_root();
+        leads_on.then(|| Self {
+            order: *order,
+            preference: *preference,
+            transport: *transport,
+            replacement: replacement.clone(),
+        })
+    }
+}
+
+/// Whether an address can be one host's.
+fn is_host(address: IpAddr) -> bool {
+    let broadcast = matches!(address, IpAddr::V4(address) if address.is_broadcast());
+    !address.is_unspecified() && !address.is_multicast() && !broadcast
+}

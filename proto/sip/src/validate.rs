@@ -1,0 +1,323 @@
+//! What makes a message whole: mandatory fields, single where they must be, readable, in bounds.
+//! One look at each field, in order.
+//!
+//! Must not know: extensions, schemes that can be routed, dialogs. RFC 3261 8.1.1, 8.2.2, 20.
+
+use super::header::{CSeq, HeaderName, NameAddr, Via};
+use super::message::{Known, StartLine, TopVia};
+use super::method::Method;
+use super::parse::{Fault, bad};
+use super::scan::{self, ListValues, Span, SyntaxError};
+use super::uri::Uri;
+use super::usual::Usual;
+use callring_base::limits;
+
+/// What Content-Length says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Declared {
+    Nothing,
+    NoNumber,
+    Bytes(usize),
+}
+
+impl From<SyntaxError> for Fault {
+    fn from(error: SyntaxError) -> Self {
+        bad(error.reason)
+    }
+}
+
+/// A message being read: what was found in its fields, and what is wrong first. Every field is
+/// looked at even behind a fault, so that an answer to a partial request has all that could be
+/// read.
+pub(super) struct Reader<'a> {
+    head: &'a str,
+    start: StartLine,
+    method: &'a mut Method,
+    known: &'a mut Known,
+    pub(super) content_length: Declared,
+    fault: Option<SyntaxError>,
+    hops: usize,
+    routes: usize,
+    recorded: usize,
+    contacts: usize,
+}
+
+/// The mark of names whose values are looked at.
+const READ: u32 = 1 << 31;
+
+/// The mark of those that are looked at in a request: what it is routed by, and what a dialog would
+/// remember. A response is not dropped for these: who needs one of them finds that it cannot be
+/// read.
+const READ_IN_REQUESTS: u32 = 1 << 30;
+
+/// The marks of names that must be single, each its own.
+pub(super) const SINGLE: u32 = READ_IN_REQUESTS - 1;
+
+/// What is marked of each name: a bit of its own if it must be single, and whether it is looked at.
+#[expect(clippy::indexing_slicing, reason = "the compiler runs it")]
+const MARKS: [u32; 256] = {
+    let (mut marks, mut next, mut names) = ([0; 256], 1_u32, HeaderName::KNOWN);
+    while let Some((name, more)) = names.split_first() {
+        use HeaderName::{
+            CSeq, CallId, Contact, ContentLength, From, MaxForwards, RecordRoute, Route, To, Via,
+        };
+        if name.is_single() {
+            marks[*name as usize] = next;
+            next <<= 1;
+        }
+        marks[*name as usize] |= match name {
+            CSeq | CallId | ContentLength | From | To | Via => READ,
+            Contact | MaxForwards | RecordRoute | Route => READ_IN_REQUESTS,
+            _ => 0,
+        };
+        names = more;
+    }
+    assert!(next <= READ_IN_REQUESTS);
+    marks
+};
+
+#[inline(always)]
+pub(super) fn marks(name: HeaderName) -> u32 {
+    MARKS.get(name as usize).copied().unwrap_or_default()
+}
+
+impl<'a> Reader<'a> {
+    pub(super) const fn new(
+        head: &'a str,
+        start: StartLine,
+        method: &'a mut Method,
+        known: &'a mut Known,
+    ) -> Self {
+        Self {
+            head,
+            start,
+            method,
+            known,
+            content_length: Declared::Nothing,
+            fault: None,
+            hops: 0,
+            routes: 0,
+            recorded: 0,
+            contacts: 0,
+        }
+    }
+
+    /// What was seen before the first field.
+    pub(super) const fn nothing_seen(&self) -> u32 {
+        if self.is_request() { !SINGLE } else { READ }
+    }
+
+    /// Looks at a field of a name that was seen before or is looked at, as `marks` say.
+    pub(super) fn take(&mut self, name: HeaderName, value: Span, marks: u32) {
+        // RFC 3261 7.3.1: only a list may stand on several lines.
+        let found = if marks & SINGLE != 0 {
+            Err(SyntaxError::new(
+                "a header field that must be single is not",
+            ))
+        } else {
+            self.read(name, value)
+        };
+        if let Err(found) = found {
+            self.fault = self.fault.or(Some(found));
+        }
+    }
+
+    /// What is wrong first, after fields with the marks `seen`.
+    pub(super) fn fault(&self, seen: u32) -> Option<SyntaxError> {
+        let fault = self.fault.or(self.missing(seen));
+        fault.or_else(|| self.request_uri().err())
+    }
+
+    /// RFC 3261 8.1.1.
+    fn missing(&self, seen: u32) -> Option<SyntaxError> {
+        let has = |name| seen & marks(name) & SINGLE != 0;
+        if self.hops == 0 {
+            Some(SyntaxError::new("Via is missing"))
+        } else if !has(HeaderName::CallId) {
+            Some(SyntaxError::new("Call-ID is missing"))
+        } else if !has(HeaderName::CSeq) {
+            Some(SyntaxError::new("CSeq is missing"))
+        } else if !has(HeaderName::From) || !has(HeaderName::To) {
+            Some(SyntaxError::new("From or To is missing"))
+        } else {
+            None
+        }
+    }
+
+    #[inline(always)]
+    fn read(&mut self, name: HeaderName, value: Span) -> Result<(), SyntaxError> {
+        match name {
+            HeaderName::Via => self.vias(value),
+            HeaderName::CallId => {
+                self.known.call_id = value;
+                self.call_id(value)
+            }
+            HeaderName::CSeq => self.cseq(value),
+            HeaderName::From => {
+                self.known.from_tag = self.tag(value)?;
+                Ok(())
+            }
+            HeaderName::To => {
+                self.known.to_tag = self.tag(value)?;
+                Ok(())
+            }
+            HeaderName::ContentLength => {
+                let length = self.number(value);
+                self.content_length = length.map_or(Declared::NoNumber, |length| {
+                    Declared::Bytes(usize::try_from(length).unwrap_or(usize::MAX))
+                });
+                Ok(())
+            }
+            HeaderName::MaxForwards => self
+                .number(value)
+                .map(|_| ())
+                .ok_or(SyntaxError::new("Max-Forwards is no number")),
+            HeaderName::Route => {
+                self.routes = self.addresses(value, self.routes, false)?;
+                Ok(())
+            }
+            HeaderName::RecordRoute => {
+                self.recorded = self.addresses(value, self.recorded, false)?;
+                Ok(())
+            }
+            // RFC 3261 10.2.2: a REGISTER's Contact may be a star.
+            HeaderName::Contact => {
+                self.contacts = self.addresses(value, self.contacts, true)?;
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    const fn is_request(&self) -> bool {
+        matches!(self.start, StartLine::Request { .. })
+    }
+
+    fn text(&self, span: Span) -> &'a str {
+        self.head.get(span.range()).unwrap_or_default()
+    }
+
+    const fn head(&self) -> &'a [u8] {
+        self.head.as_bytes()
+    }
+
+    fn number(&self, value: Span) -> Option<u64> {
+        let usual = Usual::whole_number(self.head(), value);
+        usual.map_or_else(
+            || scan::number(self.text(value)),
+            |number| Some(number.into()),
+        )
+    }
+
+    fn span(&self, part: &str) -> Span {
+        Span::of(self.head(), part)
+    }
+
+    /// RFC 3261 20.42.
+    fn vias(&mut self, value: Span) -> Result<(), SyntaxError> {
+        if self.hops == 0 && Usual::via(self.head(), value, &mut self.known.via) {
+            self.hops = 1;
+            return Ok(());
+        }
+        for value in ListValues::new(self.text(value)) {
+            let first = self.hops == 0;
+            self.hops = self.hops.saturating_add(1);
+            let (via, well_formed) = Via::read(value)?;
+            if first {
+                self.known.via = Some(TopVia::of(self.head(), &via));
+            }
+            if !well_formed {
+                return Err(SyntaxError::new("a Via's parameters are torn"));
+            }
+            if via
+                .branch
+                .is_some_and(|branch| branch.len() > limits::SIP_TOKEN_BYTES_MAX)
+            {
+                return Err(SyntaxError::new("a branch is too long"));
+            }
+            if self.hops > limits::SIP_HOPS_MAX {
+                return Err(SyntaxError::new("there are too many Vias"));
+            }
+        }
+        Ok(())
+    }
+
+    /// RFC 3261 20.8.
+    fn call_id(&self, value: Span) -> Result<(), SyntaxError> {
+        if value.is_empty() {
+            return Err(SyntaxError::new("Call-ID is missing"));
+        }
+        if value.len() > limits::SIP_TOKEN_BYTES_MAX {
+            return Err(SyntaxError::new("Call-ID is too long"));
+        }
+        let several = |text: &str| memchr::memchr3(b' ', b'\t', 0, text.as_bytes()).is_some();
+        if !Usual::is_word(self.head(), value) && several(self.text(value)) {
+            return Err(SyntaxError::new("Call-ID is more than one word"));
+        }
+        Ok(())
+    }
+
+    /// RFC 3261 8.1.1.5 and 20.16.
+    fn cseq(&mut self, value: Span) -> Result<(), SyntaxError> {
+        if let Some(number) = Usual::cseq(self.head(), value, self.method.as_str().as_bytes()) {
+            self.known.cseq = number;
+            return Ok(());
+        }
+        let cseq = CSeq::parse(self.text(value))?;
+        self.known.cseq = cseq.number;
+        if !self.is_request() {
+            *self.method = cseq.method;
+        } else if *self.method != cseq.method {
+            return Err(SyntaxError::new("CSeq names another method"));
+        }
+        Ok(())
+    }
+
+    fn tag(&self, value: Span) -> Result<Option<Span>, SyntaxError> {
+        if let Some(tag) = Usual::address(self.head(), value)
+            && tag.is_none_or(|tag| tag.len() <= limits::SIP_TOKEN_BYTES_MAX)
+        {
+            return Ok(tag);
+        }
+        match NameAddr::read(self.text(value))?.1 {
+            Some("") => Err(SyntaxError::new("a tag is empty")),
+            Some(tag) if tag.len() > limits::SIP_TOKEN_BYTES_MAX => {
+                Err(SyntaxError::new("a tag is too long"))
+            }
+            tag => Ok(tag.map(|tag| self.span(tag))),
+        }
+    }
+
+    fn request_uri(&self) -> Result<(), SyntaxError> {
+        let StartLine::Request { uri } = self.start else {
+            return Ok(());
+        };
+        if Usual::is_uri(self.head(), uri) {
+            return Ok(());
+        }
+        let uri = Uri::parse(self.text(uri))?;
+        // RFC 3261 19.1.1: a Request-URI has no headers.
+        if uri.is_sip() && uri.has_headers() {
+            return Err(SyntaxError::new("the Request-URI has headers"));
+        }
+        Ok(())
+    }
+
+    /// Checks a list of addresses, which `count` came before: how many there are with it.
+    fn addresses(&self, value: Span, count: usize, star: bool) -> Result<usize, SyntaxError> {
+        let mut count = count;
+        if count < limits::SIP_HOPS_MAX && Usual::address(self.head(), value).is_some() {
+            return Ok(count.saturating_add(1));
+        }
+        for value in ListValues::new(self.text(value)) {
+            if !star || value != "*" {
+                NameAddr::parse(value)?;
+            }
+            count = count.saturating_add(1);
+            if count > limits::SIP_HOPS_MAX {
+                return Err(SyntaxError::new("there are too many routes or contacts"));
+            }
+        }
+        Ok(count)
+    }
+}

@@ -1,0 +1,395 @@
+//! One shard that runs `b2bua`, without sockets, and what its two phones say to it.
+
+#![expect(missing_docs, reason = "test fixtures whose names say what they are")]
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use callring_proto::app::{Apps, Message, Method, Reply, Source, TaskOutcome, TaskRun};
+use callring_proto::base::dns::{Data, Kind, Question, Record, Reply as DnsReply};
+use callring_proto::base::flow::{Flow, Transport};
+use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
+use callring_proto::base::peer::PeersNews;
+use callring_proto::base::time::Instant;
+use callring_proto::cluster::policy::Replication;
+use callring_proto::cluster::view::{MemberInfo, MemberState, Metadata, View};
+use callring_proto::io::{Ask, Input, Output};
+use callring_proto::shard::{Listener, Scope, Shard, ShardConfig};
+use callring_proto::sip::ResponseBuilder;
+use callring_proto::sip::locator::{SealKey, SealKeys, Sealer};
+
+use callring_apps::b2bua::{B2bua, Plan, Router, Rules, ask};
+
+const MS: Duration = Duration::from_millis(1);
+pub const SECOND: Duration = Duration::from_secs(1);
+pub const URL: &str = "http://192.0.2.5/route";
+pub const CALLER: &str = "192.0.2.9:5070";
+pub const CALLEE: &str = "192.0.2.20:5080";
+pub const OTHER: &str = "192.0.2.30:5090";
+pub const OFFER: &str =
+    "v=0\r\no=- 1 1 IN IP4 192.0.2.9\r\ns=-\r\nt=0 0\r\nm=audio 4000 RTP/AVP 0\r\n";
+pub const ANSWER: &str =
+    "v=0\r\no=b 5 1 IN IP4 192.0.2.20\r\ns=-\r\nt=0 0\r\nm=audio 6 RTP/AVP 0\r\n";
+
+/// `ivr` has two targets, `one` and `asked` have one, `me` leads back here, nobody else has any.
+/// Of `asked` a URL knows more.
+pub fn route(invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
+    let uri = |host| format!("sip:ivr@{host}");
+    let targets = match invite.request_uri() {
+        "sip:ivr@192.0.2.1" => vec![uri(CALLEE), uri(OTHER)],
+        "sip:one@192.0.2.1" | "sip:asked@192.0.2.1" => vec![uri(CALLEE)],
+        "sip:me@192.0.2.1" => vec!["sip:me@192.0.2.1".to_owned(), uri(CALLEE)],
+        "sip:name@192.0.2.1" => vec![
+            "sip:somewhere.example".to_owned(),
+            format!("{}?Subject=a", uri(OTHER)),
+            uri(CALLEE),
+        ],
+        _ => return Err(Reply::new(404)),
+    };
+    Ok(Plan {
+        targets,
+        ring_timeout: SECOND * 20,
+        ask: (invite.request_uri() == "sip:asked@192.0.2.1")
+            .then(|| ask::task(URL, SECOND, invite, (source.address, Some("carrier")))),
+        rules: rules(),
+        ..Plan::default()
+    })
+}
+
+fn rules() -> Rules {
+    Rules {
+        pass: Vec::new(),
+        drop: vec!["X-Secret*".to_owned(), "subject".to_owned()],
+        add: vec![("X-Trunk".to_owned(), "seven".to_owned())],
+    }
+}
+
+/// Hosts and their addresses.
+const HOSTS: [(&str, &str); 3] = [
+    ("carrier.example", "192.0.2.20"),
+    ("carrier.example", "192.0.2.30"),
+    ("office.example", "192.0.2.9"),
+];
+
+pub struct Desk {
+    shard: Shard,
+    sealer: Arc<Sealer>,
+    now: Instant,
+    /// What was sent, and where to.
+    sent: Vec<(String, Message)>,
+    /// What was asked outside.
+    pub tasks: Vec<TaskRun>,
+    /// What it has told the other members of its peers.
+    pub said: PeersNews,
+    told: usize,
+}
+
+impl Desk {
+    pub fn new() -> Self {
+        Self::with(route)
+    }
+
+    pub fn with(router: impl Router) -> Self {
+        Self::running(B2bua::new(router).into())
+    }
+
+    pub fn running(apps: Apps) -> Self {
+        let me = MemberId {
+            node: NodeId::of("n1"),
+            incarnation: Incarnation { number: 1, boot: 1 },
+        };
+        let info = MemberInfo {
+            id: me,
+            name: "n1".into(),
+            state: MemberState::Alive,
+            cluster_addr: "127.0.0.1:7060".parse().unwrap(),
+            meta: Metadata::default(),
+            known: true,
+        };
+        let keys = SealKeys {
+            current: SealKey {
+                id: 1,
+                key: [7; 32],
+            },
+            previous: None,
+            position_secret: [1; 16],
+            stateless_secret: [2; 16],
+        };
+        let view = Arc::new(View::new(1, me, vec![info]));
+        let sealer = Arc::new(Sealer::new(keys).unwrap());
+        let mut shard = Shard::new(ShardConfig {
+            shard: 0,
+            shards: 1,
+            listeners: vec![Listener {
+                transport: Transport::Udp,
+                advertise: "192.0.2.1:5060".into(),
+                scope: Scope::Node,
+            }],
+            replication: Replication {
+                copies: 1,
+                ..Replication::default()
+            },
+            sealer: Arc::clone(&sealer),
+            apps,
+            view: Arc::clone(&view),
+            seed: [9; 32],
+            wire_max: callring_proto::wire::VERSION,
+            joined_by: None,
+            move_rate: 200,
+        });
+        shard.handle(Instant::START, Input::View(view));
+        Self {
+            shard,
+            sealer,
+            now: Instant::START,
+            sent: Vec::new(),
+            tasks: Vec::new(),
+            said: PeersNews::new(),
+            told: 0,
+        }
+    }
+
+    pub fn drain(&mut self) {
+        while let Some(output) = self.shard.poll_output(self.now) {
+            match output {
+                Output::Sip { flow, bytes } => {
+                    let message = Message::parse(bytes).expect("our own message reads");
+                    self.sent.push((flow.remote.to_string(), message));
+                }
+                Output::Task(run) => self.tasks.push(run),
+                Output::Resolve(question) => {
+                    let reply = Self::dns(&question);
+                    self.shard
+                        .handle(self.now, Input::Resolved { question, reply });
+                }
+                Output::Peers(news) => self.said = news,
+                _ => {}
+            }
+        }
+    }
+
+    /// DNS knows the hosts of [`HOSTS`], and nothing else.
+    fn dns(question: &Question) -> DnsReply {
+        let known = HOSTS
+            .iter()
+            .filter(|(name, _)| *name == question.name.as_str() && question.kind == Kind::A);
+        let record = |(_, address): &(&str, &str)| Record {
+            owner: question.name.clone(),
+            ttl: 60,
+            data: Data::Address(address.parse().unwrap()),
+        };
+        DnsReply::Said {
+            answer: known.map(record).collect(),
+            additional: Vec::new(),
+            ttl_of_none: 60,
+        }
+    }
+
+    /// Lets time pass; says what was sent meanwhile, and to whom.
+    pub fn pass(&mut self, span: Duration) -> String {
+        let until = self.now + span;
+        while let Some(due) = self.shard.next_deadline().filter(|due| *due <= until) {
+            self.now = self.now.max(due);
+            self.shard.handle_timeout(self.now);
+            self.drain();
+        }
+        self.now = until;
+        let lines = self.sent[self.told..].iter().map(|(to, message)| {
+            let what = match message.status() {
+                Some(status) => format!("{status} {}", message.method()),
+                None => message.method().to_string(),
+            };
+            let who = match to.as_str() {
+                CALLER => "caller",
+                CALLEE => "callee",
+                _ => "other",
+            };
+            format!("{what} to {who}")
+        });
+        let lines: Vec<String> = lines.collect();
+        self.told = self.sent.len();
+        lines.join(", ")
+    }
+
+    /// What the other members say of peers.
+    pub fn hear(&mut self, news: PeersNews) {
+        self.shard.handle(self.now, Input::Peers(Arc::new(news)));
+        self.drain();
+    }
+
+    pub fn receive(&mut self, from: &str, bytes: Bytes) -> String {
+        let flow = Flow {
+            connection: None,
+            ingress: NodeId::of("n1"),
+            listener: 0,
+            remote: from.parse().unwrap(),
+            advertise: "192.0.2.1:5060".into(),
+        };
+        self.give(Input::Sip { flow, bytes })
+    }
+
+    /// Something happens.
+    pub fn give(&mut self, input: Input) -> String {
+        self.shard.handle(self.now, input);
+        self.drain();
+        self.pass(MS)
+    }
+
+    /// Something is said to the caller's call from outside.
+    pub fn signal(&mut self, json: &str) -> String {
+        let mut answers = self.sent.iter().map(|(_, message)| message);
+        let tag = answers.find_map(|one| one.to_tag().filter(|_| one.call_id() == "c"));
+        let located = self.sealer.open_tag(b"c", tag.expect("it was answered"));
+        let request = Ask::Signal {
+            key: located.expect("our own tag").call,
+            body: Bytes::from(json.to_owned()),
+        };
+        self.shard.handle(self.now, Input::Ask { ask: 1, request });
+        self.drain();
+        self.pass(MS)
+    }
+
+    /// What was asked last has an answer.
+    pub fn outside(&mut self, outcome: TaskOutcome) -> String {
+        let run = self.tasks.last().expect("something was asked").clone();
+        let input = Input::TaskDone {
+            key: run.key,
+            number: run.number,
+            epoch: run.epoch,
+            outcome,
+        };
+        self.shard.handle(self.now, input);
+        self.drain();
+        self.pass(MS)
+    }
+
+    /// The caller's request; `to` is the user it calls, `extra` further fields.
+    pub fn caller(&mut self, method: &str, cseq: u32, extra: &str, body: &str) -> String {
+        self.caller_of("ivr", method, cseq, extra, body)
+    }
+
+    pub fn caller_of(
+        &mut self,
+        to: &str,
+        method: &str,
+        cseq: u32,
+        extra: &str,
+        body: &str,
+    ) -> String {
+        let tag = Some(self.tag_of_caller()).filter(|tag| !tag.is_empty());
+        let tag = tag.filter(|_| method != "CANCEL" || cseq > 1);
+        let tag = tag.map(|tag| format!(";tag={tag}")).unwrap_or_default();
+        let kind = if body.is_empty() {
+            ""
+        } else {
+            "Content-Type: application/sdp\r\n"
+        };
+        let text = format!(
+            "{method} sip:{to}@192.0.2.1 SIP/2.0\r\n\
+             Via: SIP/2.0/UDP {CALLER};branch=z9hG4bK{cseq}{}\r\n\
+             From: \"A\" <sip:a@192.0.2.9>;tag=a\r\nTo: <sip:{to}@192.0.2.1>{tag}\r\n\
+             Call-ID: c\r\nCSeq: {cseq} {method}\r\nMax-Forwards: 70\r\n\
+             Contact: <sip:a@{CALLER}>\r\n{extra}{kind}Content-Length: {}\r\n\r\n{body}",
+            if method == "ACK" { "ack" } else { "" },
+            body.len()
+        );
+        self.receive(CALLER, text.into())
+    }
+
+    /// Our tag in the caller's dialog; empty before there is one.
+    pub fn tag_of_caller(&self) -> String {
+        let answers = self.sent.iter().map(|(_, message)| message);
+        let mut ours = answers.filter(|one| !one.is_request() && one.call_id() == "c");
+        let tag = ours.find_map(Message::to_tag);
+        tag.unwrap_or_default().to_owned()
+    }
+
+    /// All that was sent to `who`.
+    pub fn said_to(&self, who: &str) -> Vec<Message> {
+        let sent = self.sent.iter().filter(|(to, _)| to == who);
+        sent.map(|(_, message)| message.clone()).collect()
+    }
+
+    /// The newest request of ours to `who`.
+    pub fn asked(&self, who: &str, method: &Method) -> Message {
+        let mut sent = self.sent.iter().rev();
+        let found = sent.find(|(to, one)| to == who && one.is_request() && one.method() == method);
+        found.expect("it was sent").1.clone()
+    }
+
+    /// `who` answers `request`.
+    pub fn answers(&mut self, who: &str, request: &Message, status: u16, body: &str) -> String {
+        let contact = format!("<sip:b@{who}>");
+        let mut reply = ResponseBuilder::new(request, status)
+            .to_tag("b")
+            .contact(contact.as_str())
+            .header("X-Said", "by the callee");
+        if !body.is_empty() {
+            reply = reply.body("application/sdp", body.as_bytes());
+        }
+        let bytes = reply.build().expect("a response");
+        self.receive(who, bytes)
+    }
+
+    /// The callee's own request in its dialog.
+    pub fn callee(&mut self, method: &str, cseq: u32, body: &str) -> String {
+        let kind = if body.is_empty() {
+            ""
+        } else {
+            "Content-Type: application/sdp\r\n"
+        };
+        let rest = format!("{kind}Content-Length: {}\r\n\r\n{body}", body.len());
+        self.callee_says(method, cseq, &rest)
+    }
+
+    /// The same; `rest` are its further fields and its body.
+    pub fn callee_says(&mut self, method: &str, cseq: u32, rest: &str) -> String {
+        let ack = self.asked(CALLEE, &Method::Ack);
+        let field = |name| ack.header_named(name).expect("it is there").to_owned();
+        let (from, to, call_id) = (field("To"), field("From"), field("Call-ID"));
+        let text = format!(
+            "{method} sip:192.0.2.1 SIP/2.0\r\n\
+             Via: SIP/2.0/UDP {CALLEE};branch=z9hG4bKcallee{cseq}{method}\r\n\
+             From: {from}\r\nTo: {to}\r\nCall-ID: {call_id}\r\nCSeq: {cseq} {method}\r\n\
+             Max-Forwards: 70\r\nContact: <sip:b@{CALLEE}>\r\n{rest}"
+        );
+        self.receive(CALLEE, text.into())
+    }
+
+    /// A call that stands.
+    pub fn answered() -> Self {
+        let mut desk = Self::new();
+        desk.caller("INVITE", 1, "", OFFER);
+        let invite = desk.asked(CALLEE, &Method::Invite);
+        let said = desk.answers(CALLEE, &invite, 200, ANSWER);
+        assert_eq!(said, "ACK to callee, 200 INVITE to caller");
+        assert_eq!(desk.caller("ACK", 1, "", ""), "");
+        desk
+    }
+
+    pub fn newest(&self) -> &Message {
+        &self.sent.last().expect("something was sent").1
+    }
+
+    /// After all timers nothing is left.
+    pub fn is_empty(&mut self) {
+        self.pass(SECOND * 80);
+        let residue = self.shard.residue();
+        assert_eq!((residue.calls, residue.setups), (0, 0));
+    }
+}
+
+/// Sends an INVITE for `user`, with `name` as its Call-ID, tag and branch.
+pub fn invite_to(desk: &mut Desk, user: &str, name: &str) -> String {
+    let text = format!(
+        "INVITE sip:{user}@192.0.2.1 SIP/2.0\r\n\
+         Via: SIP/2.0/UDP {CALLER};branch=z9hG4bK{name}\r\n\
+         From: <sip:a@192.0.2.9>;tag={name}\r\nTo: <sip:ivr@192.0.2.1>\r\n\
+         Call-ID: {name}\r\nCSeq: 1 INVITE\r\nMax-Forwards: 70\r\n\
+         Contact: <sip:a@{CALLER}>\r\nContent-Type: application/sdp\r\n\
+         Content-Length: {}\r\n\r\n{OFFER}",
+        OFFER.len()
+    );
+    desk.receive(CALLER, text.into())
+}

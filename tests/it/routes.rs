@@ -1,0 +1,5 @@
+//! Routes and peers, from the configuration file to a shard without sockets.
+
+mod accounts;
+mod apps;
+mod table;
