@@ -24,6 +24,11 @@
 //! Every node runs the real [`Shard`](callring_proto::shard::Shard)s and the real membership; every
 //! frame and every SIP message is bytes. What is simulated is the world: links, datagrams, clocks,
 //! crashes, phones. A seed decides everything, so a failing seed replays exactly.
+//!
+//! A run first injects faults: crashes (also timed to a frame), restarts, pauses, one-way cuts,
+//! isolation, partitions, slow nodes and links, clock drift and drains. It then repairs everything
+//! and checks the nodes' final state. The reference model is what the user agents have received. A
+//! run also fails if a node logs an ERROR or if too little happened to test anything.
 
 mod bindings;
 mod books;
