@@ -46,6 +46,7 @@ impl fmt::Debug for Env {
 impl Env {
     /// The process's own.
     #[must_use]
+    #[expect(clippy::disallowed_methods, reason = "the only reader")]
     pub fn of_process() -> Self {
         let ours = std::env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;

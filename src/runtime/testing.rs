@@ -81,6 +81,7 @@ impl Ca {
 }
 
 /// Logs of a failing test, as `RUST_LOG` has them.
+#[expect(clippy::disallowed_methods, reason = "tests read RUST_LOG")]
 fn logs() {
     let wanted = std::env::var("RUST_LOG").unwrap_or_default();
     let wanted: Targets = wanted.parse().expect("RUST_LOG has targets and levels");

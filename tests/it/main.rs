@@ -1,5 +1,7 @@
 //! Tests of the command line, the configuration and the admin API.
 
+#![allow(clippy::disallowed_methods, reason = "tests may read the environment")]
+
 mod admin;
 mod cli;
 mod dns;

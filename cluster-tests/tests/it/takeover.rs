@@ -75,7 +75,6 @@ fn the_callers_bye_is_answered_elsewhere() {
     arena.finish(&[&phone]);
 }
 
-// README: CSeq numbers towards a phone rise, across owners
 #[test]
 fn another_node_sends_the_bye() {
     let mut arena = Arena::start(plan(), 5);

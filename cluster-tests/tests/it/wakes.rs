@@ -1,7 +1,5 @@
 //! Members that stand still and go on, and one that hears nobody (PROTOCOL.md rules 26 and 27):
 //! what phones were told meanwhile stands, and nothing old is said.
-//!
-//! What these hold of README.md is written beside each test, in its words; `tidy` compares them.
 
 use std::time::Duration;
 
@@ -49,8 +47,6 @@ fn ask_all(phone: &Phone, calls: &[CallNo], to: std::net::SocketAddr) {
     }
 }
 
-// README: An answer that a phone has seen is known to whoever serves the call next
-// README: One node speaks for a call at a time
 #[test]
 fn who_wakes_has_forgotten_nothing_that_phones_were_told() {
     // Goal: a member that was given up while it stood still brings no old state back. Method: it
@@ -76,7 +72,6 @@ fn who_wakes_has_forgotten_nothing_that_phones_were_told() {
     arena.finish(&[&phone]);
 }
 
-// README: A call that was ended stays ended
 #[test]
 fn who_wakes_revives_no_call() {
     // Goal: calls that were ended while their owner stood still stay so. Method: their BYEs are

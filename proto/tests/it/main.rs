@@ -50,7 +50,6 @@ mod sip_torture_uas;
 mod streams;
 mod subscribe;
 mod tasks;
-mod tidy;
 mod trying;
 mod uac;
 mod uas;

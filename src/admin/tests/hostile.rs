@@ -182,6 +182,7 @@ async fn put(seed: u64) -> bool {
 
 /// Goal: no request makes the interface stumble, and each refusal is JSON that says why.
 #[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "a test reads its parameters")]
 async fn damaged_requests_are_answered() {
     let number = |name| {
         std::env::var(name)

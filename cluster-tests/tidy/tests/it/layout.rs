@@ -1,0 +1,39 @@
+//! The top level of the repository.
+
+use crate::{PATHS, assert_none};
+
+const TOP_LEVEL: &[&str] = &[
+    "ARCHITECTURE.md",
+    "CHANGELOG.md",
+    "Cargo.lock",
+    "Cargo.toml",
+    "LICENSE-APACHE",
+    "LICENSE-MIT",
+    "README.md",
+    "benches",
+    "clients",
+    "clippy.toml",
+    "cluster-tests",
+    "deny.toml",
+    "deploy",
+    "docs",
+    "examples",
+    "proto",
+    "rustfmt.toml",
+    "src",
+    "test.sh",
+    "tests",
+];
+
+#[test]
+fn top_level_has_only_known_entries() {
+    let mut findings: Vec<String> = PATHS
+        .iter()
+        .filter_map(|path| path.split('/').next())
+        .filter(|name| !name.starts_with('.') && !name.ends_with(".log"))
+        .filter(|name| !TOP_LEVEL.contains(name))
+        .map(|name| format!("{name}: move this into an existing top-level folder"))
+        .collect();
+    findings.dedup();
+    assert_none(&findings);
+}

@@ -1,0 +1,155 @@
+//! Checks that references to files point to files that exist. Anchors and URLs are not checked.
+
+use crate::{PATHS, SOURCES, Source, assert_none, sources_ending_with};
+
+#[test]
+fn markdown_links_resolve() {
+    let mut findings = Vec::new();
+    for source in sources_ending_with(".md") {
+        for (number, line) in prose(source) {
+            for target in link_targets(line) {
+                if !resolve(source.path, target).is_some_and(|path| exists(&path)) {
+                    findings.push(format!("{}:{number}: broken link {target}", source.path));
+                }
+            }
+        }
+    }
+    assert_none(&findings);
+}
+
+/// A path may be relative to the root or to the document. A Rust or Markdown file may also be
+/// named by the end of its path.
+#[test]
+fn backquoted_paths_exist() {
+    let mut findings = Vec::new();
+    for source in sources_ending_with(".md") {
+        for (number, line) in prose(source) {
+            for path in code_spans(line).filter_map(repository_path) {
+                let found = exists(path)
+                    || resolve(source.path, path).is_some_and(|path| exists(&path))
+                    || (is_rust_or_markdown(path) && is_suffix_of_a_path(path));
+                if !found {
+                    findings.push(format!("{}:{number}: no such file: {path}", source.path));
+                }
+            }
+        }
+    }
+    assert_none(&findings);
+}
+
+/// Code and scripts cite the specifications by bare names, such as PROTOCOL.md.
+#[test]
+fn cited_documents_exist() {
+    let mut findings = Vec::new();
+    for source in SOURCES.iter() {
+        for (number, line) in source.lines() {
+            for name in document_names(line).filter(|name| !is_suffix_of_a_path(name)) {
+                findings.push(format!("{}:{number}: no such file: {name}", source.path));
+            }
+        }
+    }
+    assert_none(&findings);
+}
+
+/// The lines outside fenced code blocks.
+fn prose(source: &Source) -> impl Iterator<Item = (usize, &str)> {
+    let mut fenced = false;
+    source.lines().filter(move |(_, line)| {
+        let fence = line.trim_start().starts_with("```");
+        fenced ^= fence;
+        !fenced && !fence
+    })
+}
+
+fn code_spans(line: &str) -> impl Iterator<Item = &str> {
+    line.split('`').skip(1).step_by(2)
+}
+
+/// The files that `[text](target)` and `[label]: target` link to.
+fn link_targets(line: &str) -> Vec<&str> {
+    let outside_code = line.split('`').step_by(2);
+    let inline = outside_code.flat_map(|text| text.split("](").skip(1));
+    let definition = line
+        .strip_prefix('[')
+        .and_then(|rest| rest.split_once(']')?.1.strip_prefix(": "));
+    inline
+        .chain(definition)
+        .filter_map(|rest| rest.split([')', '#', ' ']).next())
+        .filter(|target| !target.is_empty() && !target.contains(':'))
+        .collect()
+}
+
+/// The path in a code span, without a trailing `::item`. A span counts as a path if it names a Rust
+/// or Markdown file or begins with a top-level folder, which leaves out MIME types and the like.
+fn repository_path(span: &str) -> Option<&str> {
+    let path = span.split("::").next()?;
+    let path = path.strip_prefix("./").unwrap_or(path);
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+    let in_top_level_folder = path.split_once('/').is_some_and(|(top, _)| exists(top));
+    let is_path = path.chars().all(plain) && (is_rust_or_markdown(path) || in_top_level_folder);
+    is_path.then_some(path)
+}
+
+fn is_rust_or_markdown(path: &str) -> bool {
+    let parts = path.rsplit_once('.');
+    parts.is_some_and(|(stem, extension)| !stem.is_empty() && matches!(extension, "rs" | "md"))
+}
+
+/// The names of Markdown files that are written in capitals.
+fn document_names(line: &str) -> impl Iterator<Item = &str> {
+    line.match_indices(".md").filter_map(|(at, extension)| {
+        let before = line[..at].trim_end_matches(|c: char| c.is_ascii_uppercase() || c == '_');
+        (before.len() < at).then(|| &line[before.len()..at + extension.len()])
+    })
+}
+
+/// Resolves `target` against the folder of `document`. Returns `None` if it leaves the repository.
+fn resolve(document: &str, target: &str) -> Option<String> {
+    let mut parts: Vec<&str> = document.split('/').collect();
+    parts.pop();
+    for part in target.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => _ = parts.pop()?,
+            name => parts.push(name),
+        }
+    }
+    Some(parts.join("/"))
+}
+
+/// Whether the repository has this file or folder.
+fn exists(path: &str) -> bool {
+    let folder = format!("{}/", path.trim_end_matches('/'));
+    PATHS
+        .iter()
+        .any(|known| known == path || known.starts_with(&folder))
+}
+
+fn is_suffix_of_a_path(path: &str) -> bool {
+    let suffix = format!("/{path}");
+    PATHS
+        .iter()
+        .any(|known| known == path || known.ends_with(&suffix))
+}
+
+#[test]
+fn link_targets_exclude_urls_anchors_and_code() {
+    let line = "[`a`](a.md#x), [b](https://example.com), [c](#c), `f[0](x)`, ![d](d.svg \"D\")";
+    assert_eq!(link_targets(line), ["a.md", "d.svg"]);
+    assert_eq!(link_targets("[label]: ../e.md"), ["../e.md"]);
+}
+
+#[test]
+fn only_repository_paths_are_checked() {
+    assert_eq!(repository_path("gate.rs::release"), Some("gate.rs"));
+    assert_eq!(repository_path("./docs/missing"), Some("docs/missing"));
+    for span in ["application/sdp", "/etc/hosts", "src/*.rs", ".rs", "a::b"] {
+        assert_eq!(repository_path(span), None, "{span}");
+    }
+}
+
+#[test]
+fn links_cannot_leave_the_repository() {
+    assert_eq!(resolve("docs/a.md", "../src/").as_deref(), Some("src"));
+    assert_eq!(resolve("docs/a.md", "../../b.md"), None);
+}
