@@ -1,0 +1,80 @@
+//! Configuration keys, their enumerated values, and environment variables.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::Value;
+
+use super::files::{RELEASES, path, read};
+use super::json::{difference, lines};
+use crate::cli::{Dir, callring, stderr};
+
+fn show(file: &str) -> Command {
+    let mut command = callring(&["config", "show", "--json"]);
+    command.env("CALLRING_CONFIG", file);
+    command
+}
+
+/// Requires `config show` to succeed and to print each of the `expected` settings.
+fn assert_shown<'a>(mut show: Command, expected: impl IntoIterator<Item = &'a Value>) {
+    let output = show.output().unwrap();
+    assert!(output.status.success(), "{}", stderr(&output));
+    let shown: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
+    for setting in expected {
+        let found = shown.iter().any(|one| difference(setting, one).is_none());
+        assert!(found, "`config show` does not print {setting}");
+    }
+}
+
+#[test]
+fn released_keys_are_accepted_and_shown() {
+    for release in RELEASES {
+        let file = path(&format!("{release}/config/all-keys.toml"));
+        let settings = lines(&read(&format!("{release}/config/all-keys.jsonl")));
+        assert_shown(show(file.to_str().unwrap()), &settings);
+    }
+}
+
+#[test]
+fn released_values_are_accepted_and_shown() {
+    let dir = Dir::new("released-values");
+    let file = dir.path("node.toml");
+    for case in lines(&read("3bb3eee/config/values.jsonl")) {
+        fs::write(&file, case["file"].as_str().unwrap()).unwrap();
+        assert_shown(show(&file), [&case["setting"]]);
+    }
+}
+
+#[test]
+fn released_variables_override_settings() {
+    let dir = Dir::new("released-variables");
+    let file = dir.path("node.toml");
+    fs::write(&file, "[[route]]\nto = [\"sip:a@192.0.2.1\"]\n").unwrap();
+    let cases = lines(&read("3bb3eee/config/environment.jsonl"));
+    let mut command = show(&file);
+    for case in &cases {
+        let text = |key: &str| case[key].as_str().unwrap();
+        command.env(text("variable"), text("value"));
+    }
+    assert_shown(command, cases.iter().map(|case| &case["setting"]));
+}
+
+/// These variables are not settings, so an invalid value shows that they are read. The tests that
+/// start a node use `CALLRING_ADMIN`, `CALLRING_ADMIN_TOKEN` and `CALLRING_STATE`.
+#[test]
+fn other_released_variables_are_read() {
+    // The missing directory ends a node that ignores the variable.
+    let node = ["node", "--name=sip-1", "--pki=/nonexistent/pki"];
+    let status = ["status", "--admin", "https://127.47.0.9:8060"];
+    for (args, variable, value, expected) in [
+        (node, "CALLRING_LOG", "a=invalid", "invalid"),
+        (node, "CALLRING_LOG_FORMAT", "invalid", "LOG_FORMAT"),
+        (node, "CALLRING_TOKEN", "invalid", "join-"),
+        (status, "CALLRING_ADMIN_CA", "/invalid.pem", "/invalid.pem"),
+    ] {
+        let output = callring(&args).env(variable, value).output().unwrap();
+        let error = stderr(&output);
+        assert!(!output.status.success(), "{variable}");
+        assert!(error.contains(expected), "{variable}: {error}");
+    }
+}

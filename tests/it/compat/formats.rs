@@ -1,0 +1,81 @@
+//! JSON formats of public types, with every field and variant, and the capture file.
+
+use callring::admin::api;
+use callring::capture::{Capture, Line};
+use callring::proto::app::Signal;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::files::{RELEASES, read};
+use super::json::{assert_contains, assert_round_trip, lines};
+
+fn round_trip<T: Serialize + DeserializeOwned>(release: &str, name: &str) {
+    let name = format!("{release}/{name}.jsonl");
+    assert_round_trip::<T>(&name, &read(&name));
+}
+
+#[test]
+fn admin_responses_round_trip() {
+    for release in RELEASES {
+        round_trip::<api::CallAnswer>(release, "admin/call");
+        round_trip::<api::CallsAnswer>(release, "admin/calls");
+        round_trip::<api::Draining>(release, "admin/drain");
+        round_trip::<api::Refusal>(release, "admin/error");
+        round_trip::<api::MembersAnswer>(release, "admin/members");
+        round_trip::<api::PeersAnswer>(release, "admin/peers");
+        round_trip::<api::RingAnswer>(release, "admin/ring");
+        round_trip::<api::SafeToStop>(release, "admin/safe-to-stop");
+        round_trip::<api::StatusAnswer>(release, "admin/status");
+    }
+    let release = "3bb3eee";
+    round_trip::<api::SettingsAnswer>(release, "admin/config");
+    round_trip::<api::DutiesAnswer>(release, "admin/duties");
+    round_trip::<api::FlowsAnswer>(release, "admin/flows");
+    round_trip::<api::MediaAnswer>(release, "admin/media");
+    round_trip::<api::RegistrationsAnswer>(release, "admin/registrations");
+    round_trip::<api::Reloaded>(release, "admin/reload");
+    round_trip::<callring::Revoked>(release, "admin/revoke");
+    round_trip::<api::SourcesAnswer>(release, "admin/sources");
+    round_trip::<api::TraceAnswer>(release, "admin/trace");
+}
+
+#[test]
+fn trace_entries_round_trip() {
+    round_trip::<callring::trace::Entry>("3bb3eee", "members/trace-entries");
+}
+
+#[test]
+fn capture_lines_round_trip() {
+    round_trip::<Line>("3bb3eee", "members/capture-lines");
+}
+
+#[test]
+fn application_signals_round_trip() {
+    round_trip::<callring::apps::remote::errands::Word>("3bb3eee", "signals/application");
+    round_trip::<callring::apps::sound::News>("3bb3eee", "signals/media");
+}
+
+/// A signal that the core does not recognise would be passed to the application without an error.
+#[test]
+fn core_signals_round_trip() {
+    for line in read("3bb3eee/signals/core.jsonl").lines() {
+        let encoded = match Signal::read(line.to_owned().into()) {
+            Signal::HangUp => Signal::HANG_UP.into(),
+            Signal::EndedElsewhere => Signal::ENDED_ELSEWHERE.into(),
+            Signal::FlowLost(signal) => signal.body(),
+            Signal::Phones(signal) => signal.body(),
+            _ => panic!("the core does not recognise {line}"),
+        };
+        assert_eq!(encoded, line);
+    }
+}
+
+#[test]
+fn capture_file_loads_whole() {
+    let text = read("3bb3eee/capture.jsonl");
+    let (golden, loaded) = (lines(&text), lines(&Capture::read(&text).unwrap().write()));
+    assert_eq!(loaded.len(), golden.len());
+    for (index, (golden, loaded)) in golden.iter().zip(&loaded).enumerate() {
+        assert_contains(&format!("capture.jsonl:{}", index + 1), golden, loaded);
+    }
+}
