@@ -38,6 +38,8 @@
 //! - `rsip`: messages to and from the types of the [rsip](https://docs.rs/rsip) crate
 //!   (`Message::to_rsip`, `Reply::typed`).
 
+#[cfg(all(test, feature = "server"))]
+mod compat;
 #[cfg(feature = "server")]
 mod files;
 mod legacy;

@@ -307,3 +307,6 @@ pub(super) async fn ask_one(
         Err(error) => Err(format!("the member's answer can't be read: {error}")),
     }
 }
+
+#[cfg(test)]
+mod compat;

@@ -4,6 +4,8 @@
 //! nothing: states are read whoever it believes alive, and joined with membership's members by name
 //! and life. May use the fabric; knows the view's plain metadata only.
 
+#[cfg(all(test, feature = "server"))]
+mod compat;
 mod said;
 mod transport;
 

@@ -1,5 +1,7 @@
 //! The exposition text against a golden file: metric names are a contract with dashboards.
 
+mod compat;
+
 use callring_proto::io::{DutyKind, DutySummary, PeerSummary};
 
 use super::*;

@@ -326,3 +326,6 @@ pub(super) fn renamed(mut fields: Vec<(String, String)>, place: &Place) -> Vec<(
     }
     fields
 }
+
+#[cfg(test)]
+mod compat;
