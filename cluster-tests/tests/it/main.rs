@@ -39,4 +39,5 @@ mod subscriptions;
 mod takeover;
 mod translated;
 mod trunks;
+mod upgrade;
 mod wakes;

@@ -1,0 +1,170 @@
+//! A rolling upgrade from the released binary to this build, and the rollback, under calls.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use callring::demo::cluster::TempDir;
+use callring::proto::io::CallState;
+use callring::proto::sip::Method;
+use cluster_tests::arena::{PATIENCE, wait_until};
+use cluster_tests::binary;
+use cluster_tests::fire::Report;
+use cluster_tests::fleet::{Common, Fleet, Spec};
+use cluster_tests::load::{Load, Pace};
+use cluster_tests::referee::Rule;
+
+/// Three members and an edge. The edge is replaced second, so it serves both versions in each
+/// direction.
+const ORDER: [usize; 4] = [0, 3, 1, 2];
+const EDGE: usize = 3;
+/// Calls that begin before the upgrade and end after the rollback.
+const LONG_CALLS: usize = 30;
+/// On a busy machine a member can count as silent, and another then sends from its own address.
+const TOLERATED: [Rule; 2] = [Rule::WrongWay, Rule::Contact];
+
+struct Cluster {
+    fleet: Fleet,
+    /// The fleet starts nodes through this symbolic link.
+    link: PathBuf,
+    short_calls: Load,
+    long_calls: Load,
+}
+
+fn released_binary() -> PathBuf {
+    let path = std::env::var_os("CALLRING_RELEASED_BINARY").expect(
+        "set CALLRING_RELEASED_BINARY to a callring binary built from commit 3bb3eee, \
+         or run ./test.sh --long",
+    );
+    std::fs::canonicalize(&path)
+        .unwrap_or_else(|error| panic!("CALLRING_RELEASED_BINARY={}: {error}", path.display()))
+}
+
+impl Cluster {
+    fn start(link: PathBuf) -> Self {
+        let mut specs = vec![Spec::default(); ORDER.len()];
+        specs[EDGE].role = "edge";
+        let common = Common {
+            binary: Some(link.clone()),
+            ..Common::default()
+        };
+        let fleet = Fleet::start(common, &specs);
+        let (short_calls, long_calls) = (Load::new(2), Load::new(1));
+        let addresses = fleet.sips(&fleet.running());
+        let pace = |bye_after| Pace {
+            calls_per_s: 20,
+            infos_per_s: 10,
+            bye_after,
+        };
+        short_calls.set(pace(Some(Duration::from_secs(3))), &addresses);
+        long_calls.set(pace(None), &addresses);
+        let held = || (long_calls.held_count() >= LONG_CALLS).then_some(());
+        wait_until(PATIENCE, held).expect("the long calls are answered");
+        long_calls.quiet();
+        Self {
+            fleet,
+            link,
+            short_calls,
+            long_calls,
+        }
+    }
+
+    /// The binary that each running node executes, by node name.
+    fn binaries(&self) -> BTreeMap<String, PathBuf> {
+        let binary = |at| {
+            let exe = format!("/proc/{}/exe", self.fleet.node(at).pid());
+            (self.fleet.name(at), std::fs::read_link(exe).unwrap())
+        };
+        self.fleet.running().into_iter().map(binary).collect()
+    }
+
+    /// The owner of each established call, by key, once all members respond to the node `at`.
+    fn owners(&self, at: usize) -> BTreeMap<String, String> {
+        let complete = || {
+            self.fleet
+                .calls(at)
+                .filter(|list| list.unreachable.is_empty())
+        };
+        let list = wait_until(PATIENCE, complete).expect("all members list their calls");
+        let calls = list.calls.into_iter();
+        let calls = calls.filter(|call| call.state == CallState::Confirmed);
+        calls.map(|call| (call.key, call.owner)).collect()
+    }
+
+    /// Restarts a node with `binary`. Returns how many of its calls moved to a member that runs
+    /// `binary` already, that is, from one version to the other.
+    fn replace(&mut self, at: usize, binary: &PathBuf) -> usize {
+        let name = self.fleet.name(at);
+        let others: Vec<usize> = ORDER.into_iter().filter(|other| *other != at).collect();
+        self.short_calls.set_doors(&self.fleet.sips(&others));
+        let (before, address) = (self.owners(at), self.fleet.sip(at));
+        self.fleet.leave(at);
+        self.short_calls.leave_out(address);
+        let (after, binaries) = (self.owners(others[0]), self.binaries());
+        let crossed = after.iter().filter(|(key, owner)| {
+            before.get(*key) == Some(&name) && binaries.get(*owner) == Some(binary)
+        });
+        let crossed = crossed.count();
+
+        std::fs::remove_file(&self.link).unwrap();
+        std::os::unix::fs::symlink(binary, &self.link).unwrap();
+        self.fleet.restart(at);
+        self.fleet.meet();
+        assert_eq!(self.binaries()[&name], *binary);
+        self.short_calls.set_doors(&self.fleet.sips(&ORDER));
+        let placed = self.short_calls.placed().len();
+        let more = || (self.short_calls.placed().len() >= placed + 40).then_some(());
+        wait_until(PATIENCE, more).expect("new calls are placed");
+        self.request_in_long_calls(&Method::Info);
+        crossed
+    }
+
+    /// Sends a request in every long call, through all nodes in turn.
+    fn request_in_long_calls(&self, method: &Method) {
+        let (load, addresses) = (&self.long_calls, self.fleet.sips(&ORDER));
+        let calls = load.held();
+        assert!(calls.len() >= LONG_CALLS, "{} long calls", calls.len());
+        let requests = load.ask_all(&calls, method, &addresses, 100);
+        load.settle(&requests, PATIENCE);
+        assert_eq!(load.times(&requests).failed, 0, "{method} requests failed");
+    }
+}
+
+fn all_requests_completed(load: &Load) -> bool {
+    let mut phones = load.phones().iter();
+    phones
+        .all(|phone| phone.look(|agent| agent.exchanges().iter().all(|one| one.outcome.is_some())))
+}
+
+#[test]
+#[ignore = "long suite: needs a build of the released commit in CALLRING_RELEASED_BINARY"]
+fn no_call_fails_during_upgrade_and_rollback() {
+    let released = released_binary();
+    let current = binary::callring().canonicalize().unwrap();
+    assert_ne!(released, current, "the released binary is this build");
+    let dir = TempDir::new().unwrap();
+    let link = dir.path().join("callring");
+    std::os::unix::fs::symlink(&released, &link).unwrap();
+    let mut cluster = Cluster::start(link);
+    let mut report = Report::default();
+
+    for (phase, binary) in [("upgrade", &current), ("rollback", &released)] {
+        let crossed: usize = ORDER.map(|at| cluster.replace(at, binary)).iter().sum();
+        report.tell(format!("{phase}: {crossed} calls moved between versions"));
+        assert!(crossed > 0, "{phase}: no call moved between versions");
+    }
+
+    cluster.short_calls.quiet();
+    cluster.request_in_long_calls(&Method::Bye);
+    for load in [&cluster.short_calls, &cluster.long_calls] {
+        let ended = || (load.held_count() == 0 && all_requests_completed(load)).then_some(());
+        report.expect(wait_until(PATIENCE, ended).is_some(), || {
+            "calls are left".into()
+        });
+        // Reports every failed in-dialog request, except an INFO that its call's BYE overtook.
+        let tally = report.judge(&mut cluster.fleet, load, &TOLERATED);
+        let failed = tally.placed - tally.answered + tally.ended_there;
+        report.expect(failed == 0, || format!("{failed} calls failed: {tally}"));
+    }
+    report.expect_clean();
+}
