@@ -1,7 +1,23 @@
 //! Paths of earlier releases for items that have moved.
 
+mod sdp;
+
 /// The built-in applications, from the crate `callring-apps`.
 pub mod apps {
     #[doc(inline)]
     pub use callring_apps::*;
+
+    #[doc(hidden)]
+    pub mod sdp {
+        #[allow(deprecated)]
+        pub use crate::legacy::sdp::*;
+    }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `callring::Node`")]
+pub type NodeHandle = crate::Node;
+
+#[doc(hidden)]
+#[deprecated(note = "a task may return any `Result<impl Into<Bytes>, impl Into<BoxError>>`")]
+pub type TaskResult = crate::tasks::TaskResult;

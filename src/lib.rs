@@ -45,7 +45,9 @@ mod files;
 mod legacy;
 mod locked;
 mod memory;
-mod node;
+// Public only for the paths `callring::node::*` of earlier releases.
+#[doc(hidden)]
+pub mod node;
 mod pipe;
 pub mod pki;
 mod runtime;
@@ -104,7 +106,6 @@ pub use callring_proto::base::task::{Periodic, Tick};
 pub use callring_proto::rsip;
 #[doc(inline)]
 pub use callring_proto::sip::sdp::{self, Media};
-#[doc(inline)]
 pub use legacy::*;
 pub use node::{
     AdminService, ClusterConfig, MembershipPreset, Node, NodeConfig, NodeFailed, NotRevoked, Pki,

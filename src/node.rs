@@ -33,6 +33,9 @@ use crate::tasks::Tasks;
 pub use self::placement::Placement;
 pub use self::revoke::{NotRevoked, Revoked};
 pub use self::sip::{SipCertificate, SipLimits, SipListener, Transport};
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::legacy::NodeHandle;
 
 /// Everything a node is told at its start. Plain and already validated in itself; what depends on
 /// the machine (addresses that can be bound, certificates that fit) is found out by

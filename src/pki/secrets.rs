@@ -38,7 +38,8 @@ pub struct SealKey {
 impl ClusterSecrets {
     /// The keys as the core's sealer takes them. The error is one line without a secret: there are
     /// not one or two keys with numbers of their own, one of them the current.
-    pub(super) fn seal_keys(&self) -> Result<SealKeys, String> {
+    #[doc(hidden)] // public in earlier releases
+    pub fn seal_keys(&self) -> Result<SealKeys, String> {
         let key = |seal: &SealKey| locator::SealKey {
             id: seal.id,
             key: seal.key.into_array(),

@@ -15,7 +15,8 @@ use bytes::Bytes;
 use callring_proto::app::{BoxError, TaskRun};
 
 /// What a run returns: bytes for [`callring_proto::app::Event::Task`], or why there are none.
-pub(crate) type TaskResult = Result<Bytes, String>;
+#[doc(hidden)] // public in earlier releases
+pub type TaskResult = Result<Bytes, String>;
 
 type Function = dyn Fn(TaskRun) -> Pin<Box<dyn Future<Output = TaskResult> + Send>> + Send + Sync;
 

@@ -11,3 +11,8 @@
 #[allow(warnings, clippy::all, clippy::pedantic, clippy::restriction)]
 #[path = "3bb3eee/mod.rs"]
 mod release_3bb3eee;
+
+#[rustfmt::skip]
+#[allow(warnings, clippy::all, clippy::pedantic, clippy::restriction)]
+#[path = "caf3a55/mod.rs"]
+mod release_caf3a55;

@@ -33,6 +33,8 @@ use callring_sip::HeaderName;
 use callring_sip::dialog::sdp_of;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::legacy::IntoRouter;
 use conversation::Conversation;
 pub use fields::Rules;
 #[doc(hidden)]
@@ -158,11 +160,12 @@ struct Pending {
 }
 
 impl B2bua {
-    /// One that asks `router`.
+    /// Creates a B2BUA that routes calls with `router`: a [`Router`], or a closure
+    /// `Fn(&Message, Source<'_>) -> Result<Plan, Reply>`.
     #[must_use]
-    pub fn new(router: impl Router) -> Self {
+    pub fn new<Kind>(router: impl IntoRouter<Kind>) -> Self {
         Self {
-            router: Arc::new(router),
+            router: router.into_router(),
         }
     }
 

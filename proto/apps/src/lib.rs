@@ -3,6 +3,7 @@
 
 pub mod answer;
 pub mod b2bua;
+mod legacy;
 pub mod remote;
 pub mod sound;
 

@@ -18,6 +18,7 @@
 pub mod dns;
 pub mod flow;
 pub mod ids;
+mod legacy;
 pub mod limits;
 pub mod map;
 pub mod peer;

@@ -42,6 +42,7 @@ pub mod effect;
 mod engine;
 mod entry;
 mod ground;
+mod legacy;
 mod look;
 mod lookups;
 pub mod membership;
@@ -63,5 +64,7 @@ mod work;
 
 pub use births::{PROVEN, Wanted};
 pub use engine::Cluster;
+#[doc(hidden)]
+pub use legacy::{gate, lane, liveness};
 pub use look::{Gauges, Holding, Kept};
 pub use sabotage::{Break, Sabotage};

@@ -145,12 +145,6 @@ impl<H> Cluster<H> {
         &self.ground.stats
     }
 
-    /// Present values of all calls.
-    #[cfg(test)]
-    pub(super) fn gauges(&self) -> Gauges {
-        self.gauges_in(0, 1).0
-    }
-
     /// Present values of the calls in one of so many stretches of the ring, and how many entries
     /// were looked at for them.
     #[must_use]

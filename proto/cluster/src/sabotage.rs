@@ -109,7 +109,7 @@ impl Break {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sabotage {
     #[cfg(any(test, debug_assertions, feature = "sabotage"))]
-    broken: Option<Break>,
+    pub(crate) broken: Option<Break>,
 }
 
 #[cfg(not(any(test, debug_assertions, feature = "sabotage")))]

@@ -25,6 +25,7 @@ mod fuzz;
 mod glance;
 mod handoff;
 mod judge;
+mod legacy;
 mod names;
 mod net;
 mod reach;

@@ -50,6 +50,7 @@ mod dtmf;
 pub mod effect;
 pub mod header;
 pub mod leg;
+mod legacy;
 #[cfg(test)]
 mod linear;
 mod lines;

@@ -25,6 +25,8 @@ use super::message::Message;
 use super::method::Method;
 use callring_base::flow::Flow;
 
+#[allow(deprecated)]
+pub use crate::legacy::is_sdp;
 use body::description_in;
 pub use origin::{following, version};
 pub(crate) use target::BACK;

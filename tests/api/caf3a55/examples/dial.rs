@@ -1,0 +1,86 @@
+//! A UAC: it calls a target, stays for a while, hangs up, and says what became of it. The time to
+//! hang up and the report lie in the call's record, so that any node keeps both.
+#![allow(clippy::print_stdout)]
+
+use bytes::Bytes;
+use callring::apps::sdp::{Origin, offer};
+use callring::proto::app::{App, Call, Dial, Event, Method, Reply, Task, TaskRun};
+use callring::{Node, NodeConfig, Tasks};
+use std::{error::Error, time::Duration};
+
+const ANSWERED: u16 = 1;
+const OVER: u16 = 2;
+const HANG_UP: u16 = 3;
+
+struct Caller;
+
+impl App for Caller {
+    type State = u64; // how long to stay, milliseconds
+
+    fn name(&self) -> &'static str {
+        "caller"
+    }
+
+    /// An order is a target and how long to stay there: `sip:bob@192.0.2.1 3000`.
+    fn begin(&self, order: &[u8]) -> Result<(Dial, u64), callring::BoxError> {
+        let order = std::str::from_utf8(order).map_err(|error| error.to_string())?;
+        let (target, stay) = order.split_once(' ').unwrap_or((order, "1000"));
+        let stay = stay.parse().map_err(|_| format!("{stay} is no time"))?;
+        let origin = Origin {
+            address: [127, 0, 0, 1].into(),
+            id: 1,
+            version: 1,
+        };
+        let mut dial =
+            Dial::new(target, "\"callring\" <sip:caller@127.0.0.1>").offer(offer(origin));
+        dial.ring_timeout = Duration::from_secs(30);
+        Ok((dial, stay))
+    }
+
+    fn on_event(&self, call: &mut Call<'_, u64>, event: Event) {
+        match event {
+            Event::Response {
+                message,
+                method: Method::Invite,
+                ..
+            } => {
+                let status = message.and_then(|message| message.status()).unwrap_or(408);
+                call.run_task(ANSWERED, Task::new("report", format!("answered {status}")));
+                if status < 300 {
+                    call.set_timer(HANG_UP, Duration::from_millis(*call.state));
+                }
+            }
+            Event::Timer(HANG_UP) => call.hang_up(),
+            Event::Ended { cause, .. } => {
+                call.run_task(OVER, Task::new("report", format!("over: {cause:?}")));
+            }
+            Event::Request { id, .. } => call.respond(id, Reply::new(200)),
+            _ => {}
+        }
+    }
+}
+
+async fn report(run: TaskRun) -> Result<Bytes, String> {
+    let said = String::from_utf8_lossy(&run.task.payload);
+    println!("{} {said}", run.key);
+    Ok(Bytes::new())
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let mut args = std::env::args().skip(1);
+    let listen = args.next().unwrap_or("127.0.0.1:5060".into()).parse()?;
+    let mut config = NodeConfig::standalone("caller", listen, Caller);
+    config.tasks = Tasks::builtin().with("report", report);
+    let node = Node::start(config).await?;
+    println!("ready sip={}", node.sip_addrs()[0].0);
+    for target in args {
+        match node.begin(format!("{target} 500")).await {
+            Ok(key) => println!("{key} calling {target}"),
+            Err(why) => println!("no call to {target}: {why}"),
+        }
+    }
+    tokio::signal::ctrl_c().await?;
+    node.shutdown().await;
+    Ok(())
+}
