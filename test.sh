@@ -1,17 +1,61 @@
 #!/bin/sh
-# All tests, on a fresh machine: installs what they need, then runs them. Arguments go to cargo.
+# Installs what the tests need, builds them and runs them. docs/testing.md describes the suites.
 #
-# While you write, the core's tests alone do, and need nothing installed:
-#
-#   cargo test -p callring-proto --test it                    50 s after a change
-#   cargo test -p callring-proto --test it -- --skip deaths   30 s
-#   cargo test -p callring-proto --test it -- tidy            20 s: sizes, words, maps and tables
-#
-# That is on two cores, one of them busy, of which the build takes 16 s. The first build takes minutes.
+#   ./test.sh [FILTER]...          the regular suite, or its tests whose names contain a FILTER
+#   ./test.sh --long [FILTER]...   also the soak tests, many simulator seeds and all scenarios
 set -eu
 cd "$(dirname "$0")"
-./cluster-tests/setup.sh
-# nft and ip live in sbin, which is not in every user's path.
-PATH="$PATH:/usr/sbin:/sbin"
-export PATH
-exec cargo test --workspace "$@"
+# nft and ip are in sbin, which is not in every user's path.
+export PATH="$PATH:/usr/sbin:/sbin"
+
+long=
+if [ "${1:-}" = --long ]; then
+    long=yes
+    shift
+fi
+./cluster-tests/setup.sh ${long:+sipjs}
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+
+# Builds the last release, which the upgrade tests run beside this build.
+build_release() {
+    commit=3bb3eee
+    source=$target/released/$commit
+    if [ ! -d "$source" ]; then
+        mkdir -p "$source.new"
+        git archive --output "$source.tar" $commit
+        tar -xf "$source.tar" -C "$source.new"
+        rm "$source.tar"
+        mv "$source.new" "$source"
+    fi
+    CARGO_PROFILE_DEV_DEBUG=false cargo build --locked --bin callring \
+        --manifest-path "$source/Cargo.toml" --target-dir "$source/target"
+    export CALLRING_RELEASED_BINARY="$source/target/debug/callring"
+    # The scenario full-join-upgrade knows it by this name.
+    export BEFORE="$CALLRING_RELEASED_BINARY"
+}
+[ -z "$long" ] || build_release
+
+cargo test --locked --workspace --profile suite --no-run
+export CALLRING_TEST_BINARY="$target/suite/callring"
+
+if ! ./cluster-tests/isolate.sh true; then
+    echo "test.sh: cannot create a network namespace. Run as root, or allow user namespaces." >&2
+    exit 1
+fi
+host=$(rustc -vV | sed -n 's/^host: //p')
+runner="target.$host.runner = ['$PWD/cluster-tests/isolate.sh']"
+
+# The long suite runs the ignored tests, except for these: one is started by another test, and
+# two only print measurements.
+[ -z "$long" ] || set -- "$@" --include-ignored \
+    --skip addresses::tests::moves --skip speed_of_a_lane --skip fuzz::survey
+
+if cargo nextest --version >/dev/null 2>&1; then
+    cargo nextest run --config "$runner" --locked --workspace --cargo-profile suite \
+        ${long:+--profile long} -- "$@"
+    # nextest does not run the examples in doc comments.
+    cargo test --locked --workspace --profile suite --doc -- "$@"
+else
+    echo "test.sh: cargo-nextest is not installed, so process tests run one at a time." >&2
+    cargo test --config "$runner" --locked --workspace --profile suite -- "$@"
+fi

@@ -11,8 +11,8 @@ say() { printf 'package: %s\n' "$*" >&2; }
 program=${1:-}
 if [ -z "$program" ]; then
     say "building callring, some minutes"
-    cargo build --release --locked --quiet --bin callring
-    program=${CARGO_TARGET_DIR:-target}/release/callring
+    cargo build --profile dist --locked --quiet --bin callring
+    program=${CARGO_TARGET_DIR:-target}/dist/callring
 fi
 version=$("$program" --version | cut -d ' ' -f 2)
 machine=$(dpkg --print-architecture 2>/dev/null || uname -m)

@@ -1,7 +1,6 @@
-//! The `callring` binary that real-process tests start: built once per test run by the cargo that
-//! runs the tests, in their profile and target directory, so that it is never an old one.
-//!
-//! Must not know: clusters.
+//! The `callring` binary that process tests start. `test.sh` names it in `CALLRING_TEST_BINARY`.
+//! Without that variable it is built in the tests' profile and target directory, so that it is
+//! never out of date.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +13,8 @@ use std::sync::OnceLock;
 #[must_use]
 pub fn callring() -> PathBuf {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
-    BINARY.get_or_init(build).clone()
+    let given = || std::env::var_os("CALLRING_TEST_BINARY").map(PathBuf::from);
+    BINARY.get_or_init(|| given().unwrap_or_else(build)).clone()
 }
 
 fn build() -> PathBuf {
@@ -41,8 +41,8 @@ fn build() -> PathBuf {
         .arg(ancestor(Path::new(env!("CARGO_MANIFEST_DIR")), 1).join("Cargo.toml"))
         .arg("--target-dir")
         .arg(target_dir);
-    if profile_dir.ends_with("release") {
-        cargo.arg("--release");
+    if let Some(profile) = profile_dir.file_name().filter(|name| *name != "debug") {
+        cargo.arg("--profile").arg(profile);
     }
     // What cargo tells this test of its package is not true of that build: build scripts that heed
     // it would run again, and half of the tree with them.

@@ -8,6 +8,13 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use super::draft::Draft;
 use super::place::Problem;
 
+/// Log targets are module paths. These are the old and the new path of each module that has moved.
+const MOVED: [(&str, &str); 3] = [
+    ("callring::apps", "callring_apps"),
+    ("callring_proto::app::", "callring_app::"),
+    ("callring_proto::cluster", "callring_cluster"),
+];
+
 pub(super) fn judge(draft: &Draft, problems: &mut Vec<Problem>) -> String {
     let Some(given) = &draft.log_level else {
         return "info".to_owned();
@@ -19,15 +26,72 @@ pub(super) fn judge(draft: &Draft, problems: &mut Vec<Problem>) -> String {
 pub(crate) fn targets(filter: &str) -> Result<Targets, String> {
     if let Ok(level) = LevelFilter::from_str(filter) {
         let others = level.min(LevelFilter::WARN);
-        let ours = ["callring", "callring_proto"].map(|target| (target, level));
-        return Ok(Targets::new().with_default(others).with_targets(ours));
+        // A target matches by prefix, so this covers every `callring_*` crate.
+        return Ok(Targets::new()
+            .with_default(others)
+            .with_target("callring", level));
     }
     // A misspelt level would be the name of a target, and nothing would be logged any more.
     let list = Targets::from_str(filter).ok();
-    list.filter(|_| filter.contains('=')).ok_or_else(|| {
+    let list = list.filter(|_| filter.contains('='));
+    list.map(with_moved_modules).ok_or_else(|| {
         format!(
             "\"{}\" is no log level: error, warn, info, debug, trace, off, or target=level,..",
             filter.escape_debug()
         )
     })
+}
+
+/// Extends a filter written for an earlier release to the present paths of the same modules.
+fn with_moved_modules(filter: Targets) -> Targets {
+    let mut given: Vec<(&str, LevelFilter)> = filter.iter().collect();
+    // A later entry for the same target replaces an earlier one, so the more specific one wins.
+    given.sort_by_key(|(target, _)| target.len());
+    let mut extended = filter.clone();
+    for (target, level) in &given {
+        for (old, new) in MOVED {
+            if let Some(rest) = target.strip_prefix(old) {
+                extended = extended.with_target(format!("{new}{rest}"), *level);
+            } else if old.starts_with(target) && !new.starts_with(target) {
+                extended = extended.with_target(new, *level);
+            }
+        }
+    }
+    extended.with_targets(given)
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::targets;
+
+    #[test]
+    fn filters_match_modules_by_their_old_paths() {
+        for (filter, target, enabled) in [
+            ("debug", "callring_cluster::owner", true),
+            ("callring_proto=debug", "callring_cluster::owner", true),
+            ("callring_proto=debug", "callring_app::erased", true),
+            ("callring_proto=debug", "callring_apps::b2bua", false),
+            ("callring::apps::b2bua=debug", "callring_apps::b2bua", true),
+            (
+                "callring::apps::b2bua=debug",
+                "callring_apps::remote",
+                false,
+            ),
+            (
+                "callring_proto::cluster=off,callring_proto=debug",
+                "callring_cluster::owner",
+                false,
+            ),
+            (
+                "callring_cluster=off,callring_proto=debug",
+                "callring_cluster::owner",
+                false,
+            ),
+        ] {
+            let matches = targets(filter).unwrap().would_enable(target, &Level::DEBUG);
+            assert_eq!(matches, enabled, "{filter} for {target}");
+        }
+    }
 }

@@ -1,5 +1,5 @@
 //! Ownership under fire: experiments with real processes, thousands of calls and real kills, each
-//! with a verdict. Full size by `cargo run --release -p cluster-tests --bin fire`, reduced in
+//! with a verdict. Full size by `cargo tools fire`, reduced in
 //! `cluster-tests/tests/it/fire.rs`.
 //!
 //! | file | what is done to the cluster |
@@ -12,7 +12,7 @@
 //! | `partition` | two of five are cut off for a while |
 //! | `sites` | one of two sites is lost while calls are answered |
 //! | `siege` | good callers beside attackers |
-//! | `registrar` | the same and more to a cluster that phones register with, by `--bin phones` |
+//! | `registrar` | the same and more to a cluster that phones register with, by `tools phones` |
 //! | this one | options, the report, what all have in common |
 //!
 //! May touch: fleets, loads, the referee. What is a violation never depends on speed, but where

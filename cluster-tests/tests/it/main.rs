@@ -18,6 +18,7 @@ mod hostile;
 mod legs;
 mod linphone;
 mod load;
+mod long;
 mod members;
 mod peers;
 mod phones;

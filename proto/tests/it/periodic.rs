@@ -240,7 +240,7 @@ fn it_outlives_partitions_pauses_drains_and_deaths() {
 }
 
 #[test]
-#[ignore = "minutes: cargo test -p callring-proto --test it periodic -- --ignored"]
+#[ignore = "long suite: ./test.sh --long"]
 fn the_same_by_many_seeds() {
     (8..200).for_each(troubles);
 }

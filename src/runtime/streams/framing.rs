@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes minutes: cargo test --lib framing -- --ignored"]
+    #[ignore = "long suite: ./test.sh --long"]
     fn millions_of_damaged_frames() {
         fuzz(5_000..2_000_000);
     }

@@ -77,6 +77,12 @@ fn measure() -> Findings {
     found
 }
 
+/// Whether this binary was built with the profile that `weights.txt` describes.
+fn has_fixed_profile() -> bool {
+    let binary = std::env::current_exe().unwrap_or_default();
+    binary.parent().is_some_and(|dir| dir.ends_with("weigh"))
+}
+
 fn file() -> PathBuf {
     [env!("CARGO_MANIFEST_DIR"), "weights.txt"].iter().collect()
 }
@@ -113,8 +119,8 @@ fn compare(text: &str, found: &Findings) -> (String, bool) {
     for (number, what) in found {
         let number = &number.max(0.0); // what all calls share may have shrunk meanwhile
         let noted = noted(text, what);
-        // Other builds take less, and are only looked at.
-        let (remark, fits) = match cfg!(debug_assertions) {
+        // Figures of other profiles are printed without a comparison.
+        let (remark, fits) = match has_fixed_profile() {
             true => remark(*number, noted),
             false => (String::new(), true),
         };
@@ -137,8 +143,10 @@ fn run(words: &[&str]) -> Result<bool, String> {
     }
     let lowers = match words {
         [] => false,
-        ["--lower"] if cfg!(debug_assertions) => true,
-        ["--lower"] => return Err("the file is of a build as the tests have it".into()),
+        ["--lower"] if has_fixed_profile() => true,
+        ["--lower"] => {
+            return Err("--lower needs the profile `weigh`: run `cargo weigh --lower`".into());
+        }
         _ => return Err("usage: weigh [--lower]".into()),
     };
     let complain = |error| format!("{}: {error}", file().display());

@@ -1,6 +1,6 @@
 //! Membership at small scale, simulated: what it costs, what it notices, whom it wrongs.
 //!
-//! The table for a thousand members is `cargo run --release -p cluster-tests --bin swim`.
+//! The table for a thousand members is `cargo tools swim`.
 
 use callring_proto::base::time::Duration;
 use callring_sim::swim::{Net, Outcome, Plan, Preset, presets, run};

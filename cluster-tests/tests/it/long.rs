@@ -1,0 +1,34 @@
+//! Simulator runs with many seeds and soak tests, each through the `tools` binary.
+
+use std::process::Command;
+
+use cluster_tests::arena::turn;
+
+macro_rules! long_runs {
+    ($($test:ident: $arguments:literal,)*) => {
+        $(
+            #[test]
+            #[ignore = "long suite: ./test.sh --long"]
+            fn $test() {
+                run($arguments);
+            }
+        )*
+    };
+}
+
+fn run(arguments: &str) {
+    let _turn = turn();
+    let mut tools = Command::new(env!("CARGO_BIN_EXE_tools"));
+    let status = tools.args(arguments.split(' ')).status();
+    assert!(status.expect("tools runs").success(), "tools {arguments}");
+}
+
+long_runs! {
+    simulated_answered_calls: "sim --seeds 300",
+    simulated_b2bua_calls: "sim --joined --seeds 100",
+    simulated_media_changes: "sim --talks --seeds 200",
+    simulated_webhook_application: "sim --remote --seeds 100",
+    simulated_registrations: "sim --registered --seeds 200",
+    simulated_site_loss: "sim --sites --seeds 200",
+    soak_with_attackers_and_kills: "fire soak --lenient",
+}
