@@ -4,6 +4,8 @@
 set -eu
 user=
 [ "$(id -u)" -eq 0 ] || user=--map-root-user
+# .config/nextest.toml explains the groups.
+[ "${NEXTEST_TEST_GROUP:-}" != virtual-time ] || set -- chrt --idle 0 "$@"
 # baresip does not dial without a default route.
 exec unshare $user --net -- sh -ec 'ip -batch - <<END
 link set lo up
