@@ -85,6 +85,12 @@ pub struct Desk {
     told: usize,
 }
 
+impl Default for Desk {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Desk {
     pub fn new() -> Self {
         Self::with(route)

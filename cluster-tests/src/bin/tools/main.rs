@@ -40,9 +40,12 @@ fn main() -> ExitCode {
         Some("phones") => phones::main(),
         Some("sim") => sim::main(),
         Some("swim") => swim::main(),
-        Some("turns") => turns::main().report(),
+        Some("turns") => turns::main(),
         Some(swarm::WORKER) => swarm::work().report(),
-        Some("-h" | "--help") => println!("{USAGE}").report(),
+        Some("-h" | "--help") => {
+            println!("{USAGE}");
+            ExitCode::SUCCESS
+        }
         Some(other) => {
             eprintln!("tools: unknown command {other:?}\n{USAGE}");
             ExitCode::from(2)

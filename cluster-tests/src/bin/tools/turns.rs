@@ -3,6 +3,8 @@
 //!
 //! Usage: `turns [CALLS]`
 
+use std::process::ExitCode;
+
 use callring_sim::weigh::{Used, weigh, worked};
 
 fn used() -> Used {
@@ -12,11 +14,12 @@ fn used() -> Used {
     }
 }
 
-pub(crate) fn main() {
+pub(crate) fn main() -> ExitCode {
     let calls = std::env::args().nth(2).and_then(|text| text.parse().ok());
     for (number, what) in weigh(calls.unwrap_or(200_000), used) {
         if what.contains(" the longest") || what.starts_with("us") {
             println!("{number:>10.2} {what}");
         }
     }
+    ExitCode::SUCCESS
 }
