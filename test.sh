@@ -29,14 +29,14 @@ build_release() {
     fi
     CARGO_PROFILE_DEV_DEBUG=false cargo build --locked --bin callring \
         --manifest-path "$source/Cargo.toml" --target-dir "$source/target"
-    export CALLRING_RELEASED_BINARY="$source/target/debug/callring"
+    export TEST_RELEASED_BINARY="$source/target/debug/callring"
     # The scenario full-join-upgrade knows it by this name.
-    export BEFORE="$CALLRING_RELEASED_BINARY"
+    export BEFORE="$TEST_RELEASED_BINARY"
 }
 [ -z "$long" ] || build_release
 
 cargo test --locked --workspace --profile suite --no-run
-export CALLRING_TEST_BINARY="$target/suite/callring"
+export TEST_CALLRING_BINARY="$target/suite/callring"
 
 if ! ./cluster-tests/isolate.sh true; then
     echo "test.sh: cannot create a network namespace. Run as root, or allow user namespaces." >&2

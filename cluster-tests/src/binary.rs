@@ -1,4 +1,4 @@
-//! The `callring` binary that process tests start. `test.sh` names it in `CALLRING_TEST_BINARY`.
+//! The `callring` binary that process tests start. `test.sh` names it in `TEST_CALLRING_BINARY`.
 //! Without that variable it is built in the tests' profile and target directory, so that it is
 //! never out of date.
 
@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 #[must_use]
 pub fn callring() -> PathBuf {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
-    let given = || std::env::var_os("CALLRING_TEST_BINARY").map(PathBuf::from);
+    let given = || std::env::var_os("TEST_CALLRING_BINARY").map(PathBuf::from);
     BINARY.get_or_init(|| given().unwrap_or_else(build)).clone()
 }
 

@@ -32,12 +32,12 @@ struct Cluster {
 }
 
 fn released_binary() -> PathBuf {
-    let path = std::env::var_os("CALLRING_RELEASED_BINARY").expect(
-        "set CALLRING_RELEASED_BINARY to a callring binary built from commit 3bb3eee, \
+    let path = std::env::var_os("TEST_RELEASED_BINARY").expect(
+        "set TEST_RELEASED_BINARY to a callring binary built from commit 3bb3eee, \
          or run ./test.sh --long",
     );
     std::fs::canonicalize(&path)
-        .unwrap_or_else(|error| panic!("CALLRING_RELEASED_BINARY={}: {error}", path.display()))
+        .unwrap_or_else(|error| panic!("TEST_RELEASED_BINARY={}: {error}", path.display()))
 }
 
 impl Cluster {
@@ -137,7 +137,7 @@ fn all_requests_completed(load: &Load) -> bool {
 }
 
 #[test]
-#[ignore = "long suite: needs a build of the released commit in CALLRING_RELEASED_BINARY"]
+#[ignore = "long suite: needs a build of the released commit in TEST_RELEASED_BINARY"]
 fn no_call_fails_during_upgrade_and_rollback() {
     let released = released_binary();
     let current = binary::callring().canonicalize().unwrap();
