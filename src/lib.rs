@@ -51,7 +51,9 @@ pub mod node;
 mod pipe;
 pub mod pki;
 mod runtime;
+mod spawn;
 pub mod store;
+mod stream;
 pub mod tasks;
 mod together;
 

@@ -236,10 +236,10 @@ impl Client {
         let failed = |error: std::io::Error| error.to_string();
         let stream = TcpStream::connect(&self.authority).await.map_err(failed)?;
         match &self.tls {
-            None => http::send(stream, request, ANSWER_BYTES_MAX).await,
+            None => http::send(Box::new(stream), request, ANSWER_BYTES_MAX).await,
             Some((tls, name)) => {
                 let stream = tls.connect(name.clone(), stream).await.map_err(failed)?;
-                http::send(stream, request, ANSWER_BYTES_MAX).await
+                http::send(Box::new(stream), request, ANSWER_BYTES_MAX).await
             }
         }
     }

@@ -66,7 +66,7 @@ pub(super) async fn serve(desk: &Desk, node: &Node, dir: &Path) {
     // The files change with a rotation. Never none: that would be no TLS.
     let current = || shown(dir, node.name()).or_else(|| Some(first.clone()));
     let (door, never) = (&*desk.gather.door, std::future::pending());
-    super::listen::accept(("issuer's", listener), app, door, current, never).await;
+    super::listen::accept(("issuer's", listener), app, door, &current, Box::pin(never)).await;
 }
 
 /// The node's certificate, with the authorities behind it.
@@ -143,7 +143,7 @@ async fn ask(token: &Token, stream: TcpStream, body: String) -> Result<Parcel, S
         )
     })?;
     let request = http::request(at, (Method::POST, PATH), body.into())?;
-    let (status, body) = http::send(stream, request, PARCEL_BYTES_MAX).await?;
+    let (status, body) = http::send(Box::new(stream), request, PARCEL_BYTES_MAX).await?;
     serde_json::from_slice(&body).map_err(|_| match serde_json::from_slice(&body) {
         Ok(Refusal { error }) => format!("the issuer at {at} refuses: {error}"),
         Err(_) => format!("the issuer at {at} answers {status}"),

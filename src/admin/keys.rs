@@ -22,6 +22,7 @@ use crate::Node;
 use crate::pki::rotation::{Rotation, Stage};
 use crate::pki::tokens::TOKENS;
 use crate::pki::{Authority, CA_KEY, Identity, Parcel, PkiError};
+use crate::spawn::JoinSetExt as _;
 
 /// Between two rounds of the issuer's.
 const ROUND: Duration = Duration::from_secs(1);
@@ -95,7 +96,7 @@ impl Desk {
         if !dir.join(CA_KEY).exists() {
             return tasks;
         }
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             // Several nodes of one machine may have the same directory.
             let _alone = loop {
                 match File::open(dir.join(TOKENS)) {

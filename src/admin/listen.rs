@@ -7,6 +7,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,6 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -31,6 +31,8 @@ use super::door::Door;
 use super::guard::Remote;
 use super::places::{Places, Seat};
 use super::server::router;
+use crate::spawn::{JoinSetExt as _, boxed};
+use crate::stream::Stream;
 
 /// A handshake, and then the whole head of each request, have to be there by then.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +67,14 @@ pub async fn serve(
         }
         desk.watchers.dismiss(); // or their answers would be waited for
     };
-    accept(("admin", listener), app, &*door, || shown.tls(), stop).await;
+    accept(
+        ("admin", listener),
+        app,
+        &*door,
+        &|| shown.tls(),
+        boxed(stop),
+    )
+    .await;
     Ok(())
 }
 
@@ -74,13 +83,12 @@ pub(super) async fn accept(
     (what, listener): (&'static str, TcpListener),
     app: Router,
     door: &dyn Door,
-    tls: impl Fn() -> Option<Arc<ServerConfig>>,
-    stop: impl Future<Output = ()>,
+    tls: &(dyn Fn() -> Option<Arc<ServerConfig>> + Sync),
+    mut stop: Pin<Box<dyn Future<Output = ()> + Send + '_>>,
 ) {
     let mut places = Places::default();
     let (ending, ended) = watch::channel(());
     let mut connections = JoinSet::new();
-    tokio::pin!(stop);
     loop {
         let accepted = tokio::select! {
             () = &mut stop => break,
@@ -99,7 +107,7 @@ pub(super) async fn accept(
                 let app = app.layer(from_fn_with_state(seat.clone(), answer));
                 let (tls, ended) = (tls().map(TlsAcceptor::from), ended.clone());
                 let _ = stream.set_nodelay(true); // it works without, only later
-                connections.spawn(async move {
+                connections.spawn_boxed(async move {
                     tokio::select! {
                         () = connection((what, stream, remote), tls, app, ended, &seat) => {}
                         () = seat.lost() => {}
@@ -129,10 +137,10 @@ async fn connection(
     seat: &Seat,
 ) {
     let Some(tls) = tls else {
-        return speak(stream, app, ended, Some(seat)).await;
+        return speak(Box::new(stream), app, ended, Some(seat)).await;
     };
     let why = match timeout(HEAD_TIMEOUT, tls.accept(stream)).await {
-        Ok(Ok(stream)) => return speak(stream, app, ended, Some(seat)).await,
+        Ok(Ok(stream)) => return speak(Box::new(stream), app, ended, Some(seat)).await,
         Ok(Err(error)) => error.to_string(),
         Err(_) => "too slow".to_owned(),
     };
@@ -141,7 +149,7 @@ async fn connection(
 
 /// HTTP/1.1 until the client goes, is too slow, or has been here for long.
 pub(super) async fn speak(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    stream: Box<dyn Stream>,
     app: Router,
     mut ended: watch::Receiver<()>,
     seat: Option<&Seat>,

@@ -10,6 +10,7 @@ use super::desk::Desk;
 use super::gather::{Gather, Question, Reply, ask_one};
 use crate::Node;
 use crate::media::{Drain, EngineReport, Engines};
+use crate::spawn::JoinSetExt as _;
 
 /// How often one other member is asked, in turn.
 const GOSSIP: Duration = Duration::from_secs(1);
@@ -42,7 +43,7 @@ impl Desk {
     #[must_use]
     pub fn watch_media(&self, engines: Engines, node: &Node) -> JoinSet<()> {
         let mut tasks = self.gather.media.get_or_init(|| engines).watch(node);
-        tasks.spawn(self.gather.clone().gossip());
+        tasks.spawn_boxed(self.gather.clone().gossip());
         tasks
     }
 

@@ -19,6 +19,7 @@ use super::desk::Desk;
 use super::gather::{Gather, Question, Reply, ask_one};
 use super::server::{Failure, Parameters, bad, limit, nothing_left, parse_key};
 use crate::Node;
+use crate::spawn::JoinSetExt as _;
 use crate::trace::{Entry, Sought, Tracer, Wanted, What, latest, now_us};
 
 /// Messages hold proofs of passwords and keys of media: no token that only reads may see them.
@@ -113,8 +114,8 @@ impl Desk {
         let (node, (copies, waiting)) = (node.clone(), mpsc::channel(COPIES_MAX));
         let tracer = self.gather.tracer.get_or_init(|| tracer).clone();
         let mut tasks = JoinSet::new();
-        tasks.spawn(async move { tracer.run(&node, copies).await });
-        tasks.spawn(self.gather.clone().pass_copies(waiting));
+        tasks.spawn_boxed(async move { tracer.run(&node, copies).await });
+        tasks.spawn_boxed(self.gather.clone().pass_copies(waiting));
         tasks
     }
 

@@ -71,7 +71,7 @@ impl Capture {
     /// Which line is wrong, and how.
     pub fn read(text: &str) -> Result<Self, String> {
         let mut all = text.lines();
-        let head: Head = serde_json::from_str(all.next().unwrap_or_default())
+        let head: Head = serde_json::from_slice(all.next().unwrap_or_default().as_bytes())
             .map_err(|_| "line 1: this is no file of `callring capture`")?;
         if head.callring_capture != FORMAT {
             let format = head.callring_capture;
@@ -83,7 +83,7 @@ impl Capture {
             return Err("line 1: no capture lasts for two days".into());
         }
         let read = |(line, number): (&str, u64)| {
-            serde_json::from_str(line).map_err(|why| format!("line {number}: {why}"))
+            serde_json::from_slice(line.as_bytes()).map_err(|why| format!("line {number}: {why}"))
         };
         let mut lines: Vec<Line> = all.zip(2..).map(read).collect::<Result<_, _>>()?;
         lines.sort_by_key(|line| line.at_us);

@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 
 use super::line::{Happened, Line, Member};
 use crate::config::Setting;
+use crate::spawn::spawn;
 use crate::trace::now_us;
 use crate::{Node, Recording};
 
@@ -104,7 +105,7 @@ impl Deck {
                 idle: 0,
             });
             tracing::info!("all SIP messages are recorded for `callring capture`");
-            tokio::spawn(tick(Arc::downgrade(&self.reel), poll.id));
+            spawn(tick(Arc::downgrade(&self.reel), poll.id));
         }
         let reel = place.as_mut().filter(|reel| reel.id == poll.id)?;
         reel.idle = 0;

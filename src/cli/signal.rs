@@ -19,7 +19,7 @@ pub(super) struct SignalArgs {
 }
 
 pub(super) fn signal(args: &SignalArgs, env: &Env) -> Outcome {
-    if let Err(error) = serde_json::from_str::<Value>(&args.body) {
+    if let Err(error) = serde_json::from_slice::<Value>(args.body.as_bytes()) {
         return Err(Failure(format!("the signal is not valid JSON: {error}")));
     }
     let path = format!("/v1/calls/{}/signal", args.key);

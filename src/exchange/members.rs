@@ -15,6 +15,7 @@ use super::health::Tried;
 use super::pool::{Key, Loan, Offer, Wish};
 use super::{Exchange, locked};
 use crate::Node;
+use crate::spawn::spawn;
 
 /// What a batch begins with. Notes of another shape need another number; new kinds may be appended.
 const MARK: &[u8] = b"\0exchange1";
@@ -65,7 +66,7 @@ impl Members {
         let mut outboxes = locked(&self.outboxes);
         let outbox = outboxes.entry(to).or_insert_with(|| {
             let (outbox, notes) = mpsc::channel(NOTES_MAX);
-            tokio::spawn(carry(node.clone(), to, notes));
+            spawn(carry(node.clone(), to, notes));
             outbox
         });
         let yields = matches!(note, Note::Seen(..)) && outbox.capacity() < NOTES_MAX / 2;
@@ -139,7 +140,7 @@ impl Exchange {
                 app.pool.hear(from, offers);
             }
             Note::Lend(app, worker, loan) => {
-                tokio::spawn(self.clone().relay(from, app, worker, loan));
+                spawn(self.clone().relay(from, app, worker, loan));
             }
             Note::Back(app, worker, key, tried) => {
                 self.app(&app)?.pool.answer(worker, &key, tried);

@@ -80,11 +80,11 @@ impl Exchange {
 
 fn data(question: &Question, verdict: &Verdict) -> Option<Value> {
     let mut answer: Map<String, Value> = match verdict {
-        Verdict::Answered(text) => serde_json::from_str(text).unwrap_or_default(),
+        Verdict::Answered(text) => serde_json::from_slice(text.as_bytes()).unwrap_or_default(),
         Verdict::Bug(_) => Map::new(),
         Verdict::Later(_) | Verdict::Overloaded => return None,
     };
-    let mut event: Map<String, Value> = serde_json::from_str(&question.body).ok()?;
+    let mut event: Map<String, Value> = serde_json::from_slice(question.body.as_bytes()).ok()?;
     let commands = answer.remove("do").map(serde_json::from_value);
     let mut commands: Vec<Map<String, Value>> = commands.and_then(Result::ok).unwrap_or_default();
     event.remove("state");

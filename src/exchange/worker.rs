@@ -166,7 +166,7 @@ impl Worker {
     }
 
     fn hear(&mut self, text: &str) -> Result<(), &'static str> {
-        let said: Said = serde_json::from_str(text).map_err(|_| SHAPE)?;
+        let said: Said = serde_json::from_slice(text.as_bytes()).map_err(|_| SHAPE)?;
         let (Some(call), Some(id)) = (said.call, said.id) else {
             self.offer.slots = said.slots.ok_or(SHAPE)?.min(SLOTS_MAX);
             if let Some(versions) = said.versions {

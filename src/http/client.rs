@@ -14,13 +14,14 @@ use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::connect::connect;
 use super::url::{Origin, Url};
 use crate::locked::locked;
+use crate::spawn::spawn;
+use crate::stream::Stream;
 
 /// Connections that wait for a request, at most.
 const KEPT_MAX: usize = 256;
@@ -178,27 +179,23 @@ impl Client {
     async fn open(&self, origin: &Origin) -> Result<Kept, Failed> {
         let stream = connect(origin, self.0.allow_plain).await?;
         if !origin.secure {
-            return self.speak(origin, stream).await;
+            return self.speak(origin, Box::new(stream)).await;
         }
         let tls = self.0.tls.get_or_init(|| connector(machine_roots()?));
         let tls = tls.as_ref().map_err(unreached)?;
         let name = ServerName::try_from(origin.host.clone()).map_err(unreached)?;
         let stream = tls.connect(name, stream).await.map_err(unreached)?;
-        self.speak(origin, stream).await
+        self.speak(origin, Box::new(stream)).await
     }
 
-    async fn speak(
-        &self,
-        origin: &Origin,
-        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    ) -> Result<Kept, Failed> {
+    async fn speak(&self, origin: &Origin, stream: Box<dyn Stream>) -> Result<Kept, Failed> {
         let mut builder = Builder::new();
         builder.max_buf_size(BUFFER_BYTES_MAX);
         let begun = builder.handshake(TokioIo::new(stream)).await;
         let (sender, mut connection) = begun.map_err(unreached)?;
         let shared = Arc::downgrade(&self.0);
         // It ends with its sender, which a look at the kept ones drops in time.
-        tokio::spawn(async move {
+        spawn(async move {
             while timeout(IDLE, &mut connection).await.is_err() {
                 if let Some(shared) = shared.upgrade() {
                     drop(shared.kept());

@@ -7,7 +7,8 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
+
+use crate::stream::Stream;
 
 /// A request with JSON for `path` at `authority`.
 pub(crate) fn request(
@@ -26,7 +27,7 @@ pub(crate) fn request(
 
 /// Sends it, and takes up to `most` bytes of answer.
 pub(crate) async fn send(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: Box<dyn Stream>,
     request: Request<Full<Bytes>>,
     most: usize,
 ) -> Result<(StatusCode, Bytes), String> {

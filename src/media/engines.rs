@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use super::keys::{self, Keys};
 use super::ng::Ng;
 use super::{Fault, hash, locked, sweep, watch};
+use crate::spawn::JoinSetExt as _;
 use crate::{CallId, Node};
 
 /// Commands under way to one engine: more would overflow its socket, and pings with them.
@@ -228,15 +229,15 @@ impl Engines {
         let mut tasks = JoinSet::new();
         for engine in self.0.iter() {
             let one = engine.clone();
-            tasks.spawn(async move { one.ng.listen().await });
-            tasks.spawn(watch::ping(engine.clone()));
-            tasks.spawn(watch::look_after(
+            tasks.spawn_boxed(async move { one.ng.listen().await });
+            tasks.spawn_boxed(watch::ping(engine.clone()));
+            tasks.spawn_boxed(watch::look_after(
                 self.clone(),
                 engine.clone(),
                 node.clone(),
             ));
-            tasks.spawn(keys::listen(engine.clone(), node.clone()));
-            tasks.spawn(sweep::sweep(engine.clone(), node.clone()));
+            tasks.spawn_boxed(keys::listen(engine.clone(), node.clone()));
+            tasks.spawn_boxed(sweep::sweep(engine.clone(), node.clone()));
         }
         tasks
     }

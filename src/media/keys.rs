@@ -16,6 +16,7 @@ use tokio::time::{Instant, interval, sleep, timeout};
 use super::watch::{Part, is_over, part, tell};
 use super::{Engine, bencode, hash, locked};
 use crate::apps::sound::{KeyMark, Line, News};
+use crate::spawn::spawn;
 use crate::{CallId, Node};
 
 /// Before a line's number in the tag of its phone. Keys of other tags are nobody's news.
@@ -175,7 +176,7 @@ async fn hear(mut stream: TcpStream, engine: &Arc<Engine>, node: &Node) -> io::R
             if let Some(call) = engine.call_of(&message["data"]["callid"])
                 && engine.keys.note(call, &message["data"]) == Some(true)
             {
-                tokio::spawn(bring(engine.clone(), node.clone(), call));
+                spawn(bring(engine.clone(), node.clone(), call));
             }
         }
         buffer.drain(..buffer.len() - rest.len());

@@ -98,7 +98,7 @@ impl Courier {
 
     pub(super) async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
         let delivery: Delivery = postcard::from_bytes(&run.task.payload)?;
-        let tape: Tape = serde_json::from_str(&delivery.place)?;
+        let tape: Tape = serde_json::from_slice(delivery.place.as_bytes())?;
         let app = self
             .exchange
             .app(&delivery.app)

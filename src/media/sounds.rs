@@ -22,6 +22,7 @@ use super::{EngineConfig, locked, ng};
 use crate::BoxError;
 use crate::apps::sound::RINGING;
 use crate::exchange::Application;
+use crate::spawn::JoinSetExt as _;
 
 const SOUND_MAX: usize = 16 << 20;
 /// Bytes and sounds that are kept; the oldest make room.
@@ -164,7 +165,7 @@ impl Sounds {
         }
         let listener = TcpListener::bind(wanted).await?;
         let (bound, mut serving) = (listener.local_addr()?, JoinSet::new());
-        serving.spawn(accept(listener, self.shelf.clone()));
+        serving.spawn_boxed(accept(listener, self.shelf.clone()));
         doors.insert(wanted, (bound, serving));
         Ok(bound)
     }
@@ -208,7 +209,7 @@ async fn accept(listener: TcpListener, shelf: Shelf) {
         };
         while serving.try_join_next().is_some() {}
         if serving.len() < CONNECTIONS_MAX {
-            serving.spawn(serve(stream, shelf.clone()));
+            serving.spawn_boxed(serve(stream, shelf.clone()));
         }
     }
 }

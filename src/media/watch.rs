@@ -17,6 +17,7 @@ use tracing::{info, warn};
 
 use super::{Engine, Engines, bencode, locked, ng};
 use crate::apps::sound::News;
+use crate::spawn::JoinSetExt as _;
 use crate::{CallId, Node, SignalError};
 
 const PING: Duration = Duration::from_millis(200);
@@ -159,7 +160,7 @@ async fn tell_lost(engine: &Arc<Engine>, node: &Node, calls: Vec<CallId>) {
     for some in calls.chunks(PACE.0) {
         for &key in some {
             let (engine, node) = (engine.clone(), node.clone());
-            told.spawn(async move {
+            told.spawn_boxed(async move {
                 let part = part(&node, key).await;
                 if part == Part::Nothing
                     || is_over(&tell(&node, key, &News::Lost {}).await)

@@ -29,6 +29,7 @@ use super::shard_loop::{LocalInput, ShardPort};
 use super::stats::NodeCounters;
 use super::twins::Twins;
 use super::{join, journal};
+use crate::spawn::spawn;
 
 /// How often links and metadata are looked after.
 const TICK: Duration = Duration::from_millis(100);
@@ -463,7 +464,7 @@ impl Control {
             && !cluster.seeds.is_empty()
         {
             let (seeds, resolved) = (cluster.seeds.clone(), self.resolved.0.clone());
-            tokio::spawn(async move {
+            spawn(async move {
                 let addresses = join::resolve_all(seeds).await;
                 // One is waiting already: as good.
                 let _ = resolved.try_send(addresses);

@@ -21,6 +21,7 @@ use super::scribe::{self, HEAD, Page};
 use super::shard_loop::{LocalInput, Records, ShardPort};
 use crate::locked::locked;
 use crate::node::{NodeConfig, StartError};
+use crate::spawn::spawn;
 use crate::store::Keeping;
 
 /// For so long after a start a member that comes late still brings its records. Others remember the
@@ -158,7 +159,7 @@ impl Dawn {
         }
         say(&running.commands, night).await;
         let commands = running.commands.downgrade();
-        tokio::spawn(keep_told(self.cluster, views.clone(), way, commands));
+        spawn(keep_told(self.cluster, views.clone(), way, commands));
         let all_serve = |view: &Arc<View>| !view.live().any(|one| one.meta.night.waits());
         let _ = timeout(FOLLOW, views.wait_for(all_serve)).await; // shards wait on by themselves
         Ok(())

@@ -11,6 +11,7 @@ use tokio::sync::Semaphore;
 use super::shard_loop::{LocalInput, ShardPort};
 use super::stats::NodeCounters;
 use crate::dns::Dns;
+use crate::spawn::HandleExt as _;
 
 /// Questions at once of one shard. Above: as if DNS failed.
 const QUESTIONS_MAX: usize = 512;
@@ -39,7 +40,7 @@ impl DnsRunner {
     pub(crate) fn ask(&self, question: Question, port: &ShardPort) {
         let room = Arc::clone(&self.room).try_acquire_owned();
         let (runner, local) = (self.clone(), port.local.clone());
-        self.runtime.spawn(async move {
+        self.runtime.spawn_boxed(async move {
             let reply = match room {
                 Ok(_room) => runner.dns.ask(&question).await,
                 Err(_) => Reply::Failed,

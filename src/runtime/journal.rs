@@ -7,6 +7,7 @@ use callring_proto::cluster::view::{MemberState, View};
 use callring_proto::io::CallEnd;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::spawn::spawn;
 use crate::together::together;
 use callring_proto::base::shown::Shown;
 
@@ -32,7 +33,7 @@ impl Journal {
         }
         let (ends, mut waiting) = mpsc::channel::<(Box<CallEnd>, u64)>(WAITING_MAX);
         let (open, mut closed) = oneshot::channel::<()>();
-        tokio::spawn(async move {
+        spawn(async move {
             let (mut batch, mut is_open) = (Vec::new(), true);
             while waiting.recv_many(&mut batch, WAITING_MAX).await > 0 {
                 together(|| {

@@ -366,7 +366,8 @@ fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
             .and_then(|load| u32::try_from(load).ok())
             .unwrap_or_default(),
         telling: get("telling") == Some("true"),
-        night: serde_json::from_str(get("night").unwrap_or_default()).unwrap_or_default(),
+        night: serde_json::from_slice(get("night").unwrap_or_default().as_bytes())
+            .unwrap_or_default(),
     })
 }
 

@@ -43,6 +43,7 @@ use super::{FabricError, shutdown};
 use crate::locked::locked;
 use crate::memory::Memory;
 use crate::node::{AdminService, NodeConfig, NotRevoked, Revoked, SipLimits, StartError};
+use crate::spawn::spawn;
 
 /// How long a start waits for the members that a seed promises.
 const COMPANY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -228,9 +229,9 @@ impl Running {
         let control = Control::start(parts)
             .await
             .map_err(|error| system("metadata gossip", std::io::Error::other(error)))?;
-        tokio::spawn(control.run());
+        spawn(control.run());
         let (intake, own) = (Intake::new(&config.placement), self.counters.clone());
-        tokio::spawn(intake.run((self.clock, own), self.commands.downgrade()));
+        spawn(intake.run((self.clock, own), self.commands.downgrade()));
         if company {
             self.wait_for_company().await;
         }

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use super::shard_loop::{LocalInput, ShardPort};
 use super::stats::NodeCounters;
 use super::thread::caught;
+use crate::spawn::HandleExt as _;
 use crate::tasks::Tasks;
 
 /// Runs at once at one node. Above: [`TaskError::Busy`].
@@ -42,7 +43,7 @@ impl TaskRunner {
         self.counters.tasks.one();
         let room = Arc::clone(&self.room).try_acquire_owned();
         let (runner, local) = (self.clone(), port.local.clone());
-        self.runtime.spawn(async move {
+        self.runtime.spawn_boxed(async move {
             let (key, number, epoch) = (run.key, run.number, run.epoch);
             let name = run.task.name.clone();
             let outcome = runner.outcome(run, room).await;

@@ -19,6 +19,7 @@ use crate::files;
 use crate::media::{self, Engines};
 use crate::pki::Identity;
 use crate::pki::tokens::Token;
+use crate::spawn::spawn;
 use crate::trace::Tracer;
 use crate::{Node, NodeConfig};
 
@@ -153,7 +154,7 @@ async fn live(
     let (desk, renewing) = renew::begin((&node, desk), running, remotes, hangup);
     let _watching = desk.watch_media(engines, &node);
     let (stopping, stopped) = watch::channel(());
-    let serving = tokio::spawn(serve(admin, desk, access, ended(stopped)));
+    let serving = spawn(serve(admin, desk, access, ended(stopped)));
     super::say(&ready_line(&node, &admin_url, api_url))?;
     manager::ready(&node);
 

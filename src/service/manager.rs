@@ -10,13 +10,14 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, warn};
 
 use crate::Node;
+use crate::spawn::spawn;
 
 /// The node serves. From now on the manager's watchdog, if it has one, is fed for as long as every
 /// shard answers.
 pub(super) fn ready(node: &Node) {
     say(&[NotifyState::Ready]);
     if let Some(patience) = sd_notify::watchdog_enabled() {
-        tokio::spawn(feed(node.clone(), patience));
+        spawn(feed(node.clone(), patience));
     }
 }
 

@@ -11,6 +11,7 @@ use crate::Node;
 use crate::admin::{Access, serve_api};
 use crate::config::Config;
 use crate::exchange::Exchange;
+use crate::spawn::spawn;
 
 pub(super) struct Remotes {
     pub(super) exchange: Arc<Exchange>,
@@ -36,7 +37,7 @@ impl Remotes {
     /// Serves to the process's end: calls that are handed over need their workers until then. The
     /// API's URL, if there is one.
     pub(super) fn serve(&mut self, node: &Node) -> Option<String> {
-        tokio::spawn(self.exchange.clone().serve(node.clone()));
+        spawn(self.exchange.clone().serve(node.clone()));
         let (listener, access) = (self.listener.take()?, self.access.subscribe());
         let scheme = if access.borrow().is_tls() {
             "https"
@@ -44,7 +45,7 @@ impl Remotes {
             "http"
         };
         let address = listener.local_addr();
-        tokio::spawn(serve_api(
+        spawn(serve_api(
             listener,
             node.clone(),
             self.exchange.clone(),

@@ -18,6 +18,7 @@ use super::settings::Settings;
 use crate::admin::{Desk, Renewed};
 use crate::config::{Change, Config, Env, Setting, UsersFile, certificate_files};
 use crate::locked::locked;
+use crate::spawn::spawn;
 use crate::trace::Tracer;
 use crate::{Node, files};
 
@@ -60,7 +61,7 @@ pub(super) fn begin(
     });
     let all = renewer.clone();
     let desk = desk.reloading(Arc::new(move || all.all()));
-    let watching = tokio::spawn(watch(renewer, desk.clone(), hangup));
+    let watching = spawn(watch(renewer, desk.clone(), hangup));
     (desk, watching.abort_handle())
 }
 

@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::entry::{Entry, What};
 use super::story::sentence;
 use crate::http::{Client, Url};
+use crate::spawn::spawn;
 
 /// Spans that wait, and that go in one request.
 const WAITING_MAX: usize = 4_096;
@@ -31,7 +32,7 @@ pub(super) struct Exporter(mpsc::Sender<(Url, Value)>);
 impl Exporter {
     pub(super) fn start() -> Self {
         let (spans, waiting) = mpsc::channel(WAITING_MAX);
-        tokio::spawn(post(waiting));
+        spawn(post(waiting));
         Self(spans)
     }
 

@@ -14,7 +14,6 @@ use std::time::Duration;
 use callring_app::{
     App, Call, Event, Message, Method, Reply, RequestId, Task, TaskId, TaskOutcome, TimerId,
 };
-use callring_base::task::Post;
 use callring_sip::sdp::{Direction, Media};
 use serde::{Deserialize, Serialize};
 
@@ -218,12 +217,7 @@ fn question(url: &str, invite: &Message) -> Task {
         "from": uri_of(invite.header_named("From")),
         "to": uri_of(invite.header_named("To")),
     });
-    let payload = Post {
-        url: url.to_owned(),
-        body: body.to_string().into_bytes(),
-    }
-    .payload();
-    Task::new(Post::NAME, payload).timeout(ASK_TIMEOUT)
+    Task::post(url, &body).timeout(ASK_TIMEOUT)
 }
 
 /// From now on the call lasts so long. Whether `body` says that.

@@ -19,6 +19,7 @@ use crate::admin::server::{Failure, Named, bad};
 use crate::admin::sse;
 use crate::admin::tokens::Right;
 use crate::exchange::Worker;
+use crate::spawn::spawn;
 
 const PROTOCOL: &str = "callring.1";
 /// A remark so often keeps proxies from closing a quiet stream, and finds who has gone.
@@ -47,7 +48,7 @@ pub(super) async fn worker(
         .headers_mut()
         .insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(PROTOCOL));
     let worker = Worker::join(api.exchange, app).ok_or_else(|| too_many("workers"))?;
-    tokio::spawn(async move {
+    spawn(async move {
         let Ok(stream) = hyper::upgrade::on(request).await else {
             return;
         };
@@ -70,7 +71,7 @@ pub(super) async fn events(
         .exchange
         .watch(&app)
         .ok_or_else(|| too_many("watchers"))?;
-    tokio::spawn(async move {
+    spawn(async move {
         let remarks = async {
             while sender.send(Bytes::from_static(b":\n\n")).await.is_ok() {
                 let _ = timeout(REMARK, sender.closed()).await;

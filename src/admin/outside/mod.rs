@@ -71,8 +71,8 @@ pub(crate) async fn serve(
         ("API", listener),
         router,
         &node,
-        tls,
-        std::future::pending(),
+        &tls,
+        Box::pin(std::future::pending()),
     )
     .await;
 }

@@ -24,7 +24,10 @@ async fn nobody_stays_for_ever() {
     let talk = |room| {
         let (ours, theirs) = duplex(room);
         let app = app(Access::default());
-        (ours, tokio::spawn(speak(theirs, app, ended.clone(), None)))
+        (
+            ours,
+            tokio::spawn(speak(Box::new(theirs), app, ended.clone(), None)),
+        )
     };
     let begun = Instant::now();
     let (mut client, server) = talk(64 * 1024);
@@ -86,7 +89,7 @@ async fn probes_are_cheap() {
 async fn heads_are_bounded() {
     let (_ending, ended) = watch::channel(());
     let (mut client, theirs) = duplex(1024 * 1024);
-    let server = tokio::spawn(speak(theirs, app(Access::default()), ended, None));
+    let server = tokio::spawn(speak(Box::new(theirs), app(Access::default()), ended, None));
     let head = format!(
         "GET /v1/ring HTTP/1.1\r\nHost: localhost\r\nX: {}",
         "x".repeat(20_000)

@@ -15,6 +15,7 @@ use super::hello::{self, HELLO_TIMEOUT, HelloError};
 use super::link::{self, CloseCode, FarEnd};
 use super::places::{Places, Source};
 use super::tls;
+use crate::spawn::spawn;
 
 /// How long the other end may take to close what is done with.
 const LINGER: Duration = Duration::from_secs(2);
@@ -33,7 +34,7 @@ pub(super) async fn run(fabric: Arc<Fabric>) {
             continue;
         };
         let fabric = fabric.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             let greeted = tokio::select! {
                 greeted = receive(&fabric, incoming) => greeted,
                 _ = place => None,

@@ -26,6 +26,7 @@ use crate::runtime::clock::Clock;
 use crate::runtime::shard_loop::ShardPort;
 use crate::runtime::stats::{FabricCounters, FabricStats, LinkStats};
 use crate::runtime::udp;
+use crate::spawn::HandleExt as _;
 
 /// How long the last packets may take to leave.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -152,7 +153,7 @@ impl Fabric {
             service: RwLock::default(),
             table: Mutex::default(),
         });
-        fabric.home.spawn(accept::run(fabric.clone()));
+        fabric.home.spawn_boxed(accept::run(fabric.clone()));
         Ok(fabric)
     }
 
@@ -224,7 +225,7 @@ impl Fabric {
         }
         table.begin_dial(address);
         drop(table);
-        self.home.spawn(dial::run(self.clone(), address));
+        self.home.spawn_boxed(dial::run(self.clone(), address));
     }
 
     /// Asks whoever listens at `address` what it knows of this node's name.
@@ -255,7 +256,8 @@ impl Fabric {
     pub(crate) fn knock(self: &Arc<Self>) {
         let due = self.table().knocks(self.clock.now());
         for (address, member) in due {
-            self.home.spawn(knock::run(self.clone(), address, member));
+            self.home
+                .spawn_boxed(knock::run(self.clone(), address, member));
         }
     }
 

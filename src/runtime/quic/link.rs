@@ -26,6 +26,7 @@ use super::fabric::{Fabric, FabricEvent};
 use super::{revoke, service};
 use crate::runtime::shard_loop::FabricInput;
 use crate::runtime::stats::FabricCounters;
+use crate::spawn::JoinSetExt as _;
 
 /// Lane frames that wait to be written. Full: the member does not keep up, and the link is closed.
 const LANE_QUEUE: usize = 16_384;
@@ -172,18 +173,18 @@ impl Link {
             session,
         };
         let mut tasks = JoinSet::new();
-        tasks.spawn(write_lane(lane_out, lane_queue, counters.clone()));
-        tasks.spawn(read_lane(lane_in, inbound.clone()));
-        tasks.spawn(write_short(
+        tasks.spawn_boxed(write_lane(lane_out, lane_queue, counters.clone()));
+        tasks.spawn_boxed(read_lane(lane_in, inbound.clone()));
+        tasks.spawn_boxed(write_short(
             connection.clone(),
             short_queue,
             counters.clone(),
         ));
-        tasks.spawn(accept_short(connection.clone(), inbound));
+        tasks.spawn_boxed(accept_short(connection.clone(), inbound));
         let requests = service::accept(fabric.clone(), connection.clone(), member.node);
-        tasks.spawn(requests);
-        tasks.spawn(read_datagrams(fabric.clone(), connection.clone(), member));
-        tasks.spawn(revoke::watch(fabric.clone(), connection.clone()));
+        tasks.spawn_boxed(requests);
+        tasks.spawn_boxed(read_datagrams(fabric.clone(), connection.clone(), member));
+        tasks.spawn_boxed(revoke::watch(fabric.clone(), connection.clone()));
         let End(code, why) = End::of(tasks.join_next().await);
         fabric.note_close(&connection);
         if code == CloseCode::Garbage && connection.close_reason().is_none() {
@@ -363,7 +364,7 @@ async fn accept_short(connection: quinn::Connection, inbound: Inbound) -> End {
     loop {
         tokio::select! {
             stream = connection.accept_uni() => match stream {
-                Ok(stream) => { readers.spawn(read_short(stream, inbound.clone())); }
+                Ok(stream) => { readers.spawn_boxed(read_short(stream, inbound.clone())); }
                 Err(error) => return End::stream(error),
             },
             Some(ended) = readers.join_next() => match ended {

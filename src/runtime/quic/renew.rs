@@ -9,6 +9,7 @@ use super::link::{self, CloseCode};
 use super::tls::Tls;
 use crate::locked::locked;
 use crate::node::{Pki, StartError};
+use crate::spawn::HandleExt as _;
 
 /// Between two links that are ended: each is back before the next one goes.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -29,7 +30,7 @@ impl Fabric {
         // What a former CA has signed revokes only what that has issued.
         self.revoked
             .send_if_modified(|all| all.forget_unsigned(&pki.ca_pem));
-        self.elsewhere.spawn(self.clone().end_distrusted());
+        self.elsewhere.spawn_boxed(self.clone().end_distrusted());
         Ok(())
     }
 

@@ -30,6 +30,7 @@ use super::tls::{self, Certificates};
 use super::web::{HEAD_BYTES_MAX, Rules, Web};
 use super::{Bound, Hall, all_know, proxy};
 use crate::node::StartError;
+use crate::spawn::spawn;
 use callring_proto::base::shown::Shown;
 
 /// Silence after which the system asks whether the other end is still there.
@@ -117,7 +118,7 @@ pub(super) async fn serve(
         match socket.accept().await {
             Ok((stream, remote)) => {
                 let (hall, listener) = (hall.clone(), listener.clone());
-                tokio::spawn(receive(hall, listener, stream, remote, arrival));
+                spawn(receive(hall, listener, stream, remote, arrival));
             }
             Err(error) => {
                 tracing::warn!(
@@ -247,7 +248,7 @@ impl Caller {
         hall.tally
             .opened(transport, hall.clock.now().since(self.begun));
         let halves = tokio::io::split(stream);
-        tokio::spawn(stand(self.hall, (halves, framing), self.place, flow));
+        spawn(stand(self.hall, (halves, framing), self.place, flow));
     }
 
     /// Opens a WebSocket, where that is what is spoken.

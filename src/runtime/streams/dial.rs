@@ -12,7 +12,7 @@ use callring_proto::base::flow::Flow;
 use callring_proto::io::FlowEnd;
 use callring_proto::sip::stream::Assembler;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite, split};
+use tokio::io::split;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -27,6 +27,8 @@ use super::tls::{self, Certificates};
 use super::writer::{Words, Writer, way};
 use super::{Doors, Hall, StreamInput};
 use crate::locked::locked;
+use crate::spawn::HandleExt as _;
+use crate::stream::Stream;
 use callring_proto::base::shown::Shown;
 
 /// Whoever has not answered by then is not there.
@@ -44,10 +46,6 @@ pub(crate) struct Dialer {
     runtime: Handle,
     rouser: Rouser,
 }
-
-/// A connection of either kind.
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 impl Dialer {
     /// On the runtime that this is called on.
@@ -74,7 +72,7 @@ impl Dialer {
         let ending = place.as_ref().map(|place| place.ending.clone());
         let (writer, words) = way(ending.unwrap_or_default());
         let (dialer, own) = (self.clone(), writer.clone());
-        self.runtime.spawn(async move {
+        self.runtime.spawn_boxed(async move {
             let Some(place) = place else {
                 return dialer.fail(flow, "full", "all connections are taken").await;
             };

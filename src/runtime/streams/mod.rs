@@ -69,6 +69,7 @@ pub(crate) use self::writer::Writer;
 use super::clock::Clock;
 use super::shard_loop::ShardPort;
 use crate::node::{SipCertificate, SipLimits, SipListener, StartError};
+use crate::spawn::spawn;
 
 /// Connections that wait for their handshake. The rest waits in the kernel.
 const ARRIVALS: usize = 1_024;
@@ -243,7 +244,7 @@ impl Streams {
             return Self(Vec::new());
         }
         let beating = hall.clone();
-        let pulse = tokio::spawn(async move {
+        let pulse = spawn(async move {
             let watching = beating.standing.watch_addresses();
             tokio::join!(beating.pulse.beat(), beating.addresses.listen(), watching)
         });
@@ -251,10 +252,10 @@ impl Streams {
         for Shut { listener, socket } in doors.shut {
             if let Some(address) = listener.moving {
                 let watching = standing::watch_arrival(hall.clone(), listener.place, address);
-                tasks.push(tokio::spawn(watching).abort_handle());
+                tasks.push(spawn(watching).abort_handle());
             }
             let (hall, views) = (hall.clone(), views.clone());
-            let serving = tokio::spawn(accept::serve(hall, listener, socket, views));
+            let serving = spawn(accept::serve(hall, listener, socket, views));
             tasks.push(serving.abort_handle());
         }
         Self(tasks)

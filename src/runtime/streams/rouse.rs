@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::Tally;
 use super::addresses::{Addresses, Changes, has_left};
 use crate::locked::locked;
+use crate::spawn::HandleExt as _;
 
 /// While the address is on its way here: when it is looked for again at the latest.
 const PAUSES_S: [u64; 16] = [1, 1, 1, 1, 1, 1, 1, 4, 4, 8, 8, 30, 30, 30, 30, 30];
@@ -75,7 +76,7 @@ impl Rouser {
         }
         drop(all);
         let rouser = self.clone();
-        self.runtime.spawn(async move {
+        self.runtime.spawn_boxed(async move {
             rouser.try_to_wake(ends).await;
             locked(&rouser.under_way).remove(&ends);
         });

@@ -1,0 +1,45 @@
+//! Spawns tasks as boxed futures.
+//!
+//! tokio compiles its task machinery once per future type and scheduler, about 4,000 lines of
+//! LLVM IR for each `spawn` call. A boxed future has one type per output type.
+
+use std::pin::Pin;
+
+use tokio::runtime::Handle;
+use tokio::task::{AbortHandle, JoinHandle, JoinSet};
+
+/// Erases the type of a future.
+pub(crate) fn boxed<'a, T>(
+    future: impl Future<Output = T> + Send + 'a,
+) -> Pin<Box<dyn Future<Output = T> + Send + 'a>> {
+    Box::pin(future)
+}
+
+/// Like [`tokio::spawn`].
+pub(crate) fn spawn<T: Send + 'static>(
+    future: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    tokio::spawn(boxed(future))
+}
+
+/// Adds [`Handle::spawn`] for boxed futures.
+pub(crate) trait HandleExt {
+    fn spawn_boxed(&self, future: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()>;
+}
+
+impl HandleExt for Handle {
+    fn spawn_boxed(&self, future: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+        self.spawn(boxed(future))
+    }
+}
+
+/// Adds [`JoinSet::spawn`] for boxed futures.
+pub(crate) trait JoinSetExt<T> {
+    fn spawn_boxed(&mut self, future: impl Future<Output = T> + Send + 'static) -> AbortHandle;
+}
+
+impl<T: Send + 'static> JoinSetExt<T> for JoinSet<T> {
+    fn spawn_boxed(&mut self, future: impl Future<Output = T> + Send + 'static) -> AbortHandle {
+        self.spawn(boxed(future))
+    }
+}
