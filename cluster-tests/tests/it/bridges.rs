@@ -47,8 +47,17 @@ fn is_up(state: CallState) -> bool {
     state == CallState::Answered
 }
 
-/// A phone ends these calls, each by way of another living node. All of them are told 200.
+/// Sends a BYE for each call, to the living nodes in turn, and expects 200 for each.
 fn end(phone: &Phone, calls: &[CallNo], troupe: &Troupe, living: &[usize]) {
+    // Hundreds of BYEs at once can keep a node off the CPU for longer than `silence_ms`. The owner
+    // then responds from its own address, which is correct, but the traffic check rejects it.
+    const OUTSTANDING_MAX: usize = 40;
+    for batch in calls.chunks(OUTSTANDING_MAX) {
+        end_at_once(phone, batch, troupe, living);
+    }
+}
+
+fn end_at_once(phone: &Phone, calls: &[CallNo], troupe: &Troupe, living: &[usize]) {
     let byes = calls.iter().enumerate().map(|(at, call)| {
         let node = living[at % living.len()];
         (*call, phone.request(*call, Method::Bye, troupe.sip(node)))
