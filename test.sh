@@ -3,16 +3,18 @@
 #
 #   ./test.sh [FILTER]...          the regular suite, or its tests whose names contain a FILTER
 #   ./test.sh --long [FILTER]...   also the soak tests, many simulator seeds and all scenarios
+#   ./test.sh --build              only installs and builds
 set -eu
 cd "$(dirname "$0")"
 # nft and ip are in sbin, which is not in every user's path.
 export PATH="$PATH:/usr/sbin:/sbin"
 
 long=
-if [ "${1:-}" = --long ]; then
-    long=yes
-    shift
-fi
+only_build=
+case ${1:-} in
+--long) long=yes && shift ;;
+--build) only_build=yes ;;
+esac
 ./cluster-tests/setup.sh ${long:+sipjs}
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 
@@ -36,6 +38,7 @@ build_release() {
 [ -z "$long" ] || build_release
 
 cargo test --locked --workspace --profile suite --no-run
+[ -z "$only_build" ] || exit 0
 export TEST_CALLRING_BINARY="$target/suite/callring"
 
 if ! ./cluster-tests/isolate.sh true; then
