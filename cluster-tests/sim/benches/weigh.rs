@@ -80,7 +80,9 @@ fn measure() -> Findings {
 /// Whether this binary was built with the profile that `weights.txt` describes.
 fn has_fixed_profile() -> bool {
     let binary = std::env::current_exe().unwrap_or_default();
-    binary.parent().is_some_and(|dir| dir.ends_with("weigh"))
+    binary
+        .parent()
+        .is_some_and(|dir| dir.ends_with("suite/deps"))
 }
 
 fn file() -> PathBuf {
@@ -142,10 +144,11 @@ fn run(words: &[&str]) -> Result<bool, String> {
         return Ok(true);
     }
     let lowers = match words {
-        [] => false,
+        // `cargo bench` passes this flag.
+        [] | ["--bench"] => false,
         ["--lower"] if has_fixed_profile() => true,
         ["--lower"] => {
-            return Err("--lower needs the profile `weigh`: run `cargo weigh --lower`".into());
+            return Err("--lower needs the profile `suite`: run `cargo weigh --lower`".into());
         }
         _ => return Err("usage: weigh [--lower]".into()),
     };
