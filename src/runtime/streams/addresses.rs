@@ -132,13 +132,17 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn the_kernel_says_when_an_address_moves() {
         let mut again = Command::new("unshare");
-        again.args(["--net", "--map-root-user"]);
-        again.arg(std::env::current_exe().unwrap());
+        // Root needs no user namespace, and cannot create one inside a chroot.
+        if !rustix::process::geteuid().is_root() {
+            again.arg("--map-root-user");
+        }
+        again.arg("--net").arg(std::env::current_exe().unwrap());
         let ran = again
             .args(["--ignored", "addresses::tests::moves"])
-            .output();
-        let said = String::from_utf8(ran.expect("unshare runs").stdout).unwrap();
-        assert!(said.contains(" 1 passed"), "{said}");
+            .output()
+            .expect("unshare runs");
+        let stdout = String::from_utf8_lossy(&ran.stdout);
+        assert!(stdout.contains(" 1 passed"), "{ran:?}");
     }
 
     #[tokio::test]
