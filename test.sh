@@ -13,8 +13,17 @@ long=
 only_build=
 case ${1:-} in
 --long) long=yes && shift ;;
---build) only_build=yes ;;
+--build) only_build=yes && shift ;;
 esac
+for filter in "$@"; do
+    case $filter in
+    -*)
+        echo "test.sh: unexpected option $filter. Usage: ./test.sh [--long | --build] [FILTER]..." >&2
+        exit 2
+        ;;
+    esac
+done
+filters=$*
 ./cluster-tests/setup.sh ${long:+sipjs}
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 
@@ -57,8 +66,16 @@ if cargo nextest --version >/dev/null 2>&1; then
     cargo nextest run --config "$runner" --locked --workspace --cargo-profile suite \
         ${long:+--profile long} -- "$@"
     # nextest does not run the examples in doc comments.
-    cargo test --locked --workspace --profile suite --doc -- "$@"
+    [ -n "$filters" ] || cargo test --locked --workspace --profile suite --doc
 else
     echo "test.sh: cargo-nextest is not installed, so process tests run one at a time." >&2
+    # Unlike nextest, cargo test passes when it finds no test.
+    if [ -n "$filters" ]; then
+        found=$(cargo test --quiet --locked --workspace --profile suite --tests -- --list "$@")
+        if ! echo "$found" | grep -q ': test$'; then
+            echo "test.sh: no test name contains: $filters" >&2
+            exit 4
+        fi
+    fi
     cargo test --config "$runner" --locked --workspace --profile suite -- "$@"
 fi
