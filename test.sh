@@ -4,6 +4,7 @@
 #   ./test.sh [FILTER]...          the regular suite, or its tests whose names contain a FILTER
 #   ./test.sh --long [FILTER]...   also the soak tests, many simulator seeds and all scenarios
 #   ./test.sh --build              only installs and builds
+#   ./test.sh OPTION...            passes all arguments to cargo test, as in -- --nocapture
 set -eu
 cd "$(dirname "$0")"
 # nft and ip are in sbin, which is not in every user's path.
@@ -15,16 +16,22 @@ case ${1:-} in
 --long) long=yes && shift ;;
 --build) only_build=yes && shift ;;
 esac
-for filter in "$@"; do
-    case $filter in
-    -*)
-        echo "test.sh: unexpected option $filter. Usage: ./test.sh [--long | --build] [FILTER]..." >&2
-        exit 2
-        ;;
+for_cargo=
+profile=--profile=suite
+for argument in "$@"; do
+    case $argument in
+    -r | --release | --profile | --profile=*) for_cargo=yes profile= ;;
+    -*) for_cargo=yes ;;
     esac
 done
+if [ -n "$for_cargo" ] && [ -n "$long$only_build" ]; then
+    echo "test.sh: --long and --build take no other option, but got: $*" >&2
+    exit 2
+fi
 filters=$*
 ./cluster-tests/setup.sh ${long:+sipjs}
+# The process tests then build the binary themselves, and run one at a time.
+[ -z "$for_cargo" ] || exec cargo test --workspace ${profile:+"$profile"} "$@"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 
 # Builds the last release, which the upgrade tests run beside this build.

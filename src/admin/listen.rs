@@ -31,7 +31,7 @@ use super::door::Door;
 use super::guard::Remote;
 use super::places::{Places, Seat};
 use super::server::router;
-use crate::spawn::{JoinSetExt as _, boxed};
+use crate::spawn::JoinSetExt as _;
 use crate::stream::Stream;
 
 /// A handshake, and then the whole head of each request, have to be there by then.
@@ -72,7 +72,7 @@ pub async fn serve(
         app,
         &*door,
         &|| shown.tls(),
-        boxed(stop),
+        Box::pin(stop),
     )
     .await;
     Ok(())
