@@ -24,6 +24,7 @@ need nft nftables
 need fail2ban-regex fail2ban
 need rtpengine rtpengine-daemon
 need redis-server redis-server
+need faketime faketime
 need sngrep sngrep
 need ip iproute2
 need unshare util-linux

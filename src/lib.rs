@@ -55,7 +55,6 @@ mod spawn;
 pub mod store;
 mod stream;
 pub mod tasks;
-mod together;
 
 // The program's own rooms. They are public for its tests and promise nothing to others.
 #[cfg(feature = "server")]

@@ -403,13 +403,33 @@ impl Node {
         self.running.stop_asked().await;
     }
 
-    /// Drains for up to the configured `stop_timeout`, then [`Node::shutdown`].
+    /// Makes [`Node::stop`] hang up the calls that no member can take over, even with a store.
+    pub fn hang_up_at_stop(&self) {
+        let hangs_up = &self.running.hangs_up;
+        hangs_up.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Stops counting a member that is down towards the majority, at this node. Returns false if
+    /// the member is unknown or alive. Call it only if the member's machine is known to be off.
+    pub async fn forget_member(&self, name: &str) -> bool {
+        self.running.forget_member(NodeId::of(name)).await
+    }
+
+    /// Why the store does not hold this node's records, if it has one and that is so.
+    #[cfg(feature = "server")]
+    pub(crate) fn store_problem(&self) -> Option<String> {
+        self.running.store.as_ref()?.problem()
+    }
+
+    /// Drains for up to the configured `stop_timeout`, then [`Node::shutdown`]. If no member can
+    /// take the calls over, a node with a store writes them there and stops at once, and a node
+    /// without one hangs them up after the timeout.
     ///
     /// # Errors
     /// [`Undrained`] if calls were left: the members take those over that have copies. The node has
     /// ended all the same.
     pub async fn stop(&self) -> Result<(), Undrained> {
-        let drained = self.drain(self.running.stop_timeout()).await;
+        let drained = self.running.drain_to_stop().await;
         self.shutdown().await;
         drained
     }

@@ -73,7 +73,7 @@ groups:
           summary: "A URL of application {{ $labels.app }} fails"
           description: "The nodes' logs say why. Callers fall back after patience_s."
       - alert: CallringStoreFails
-        expr: increase(callring_store_failures_total[1m]) > 0
+        expr: callring_store_failing == 1 or increase(callring_store_failures_total[1m]) > 0
         for: 2m
         labels: { severity: warning }
         annotations:

@@ -108,6 +108,8 @@ impl Desk {
             unreachable: &replies.unreachable,
             silent: &silent,
             other_users: &names(view, replies.other_users(own.summary.users_hash)),
+            stores: &replies.problems(view, |node| node.store_problem.as_ref()),
+            keys: &replies.problems(view, |node| node.keys_problem.as_ref()),
             shards_mute: own.shards_mute,
             copies: self.about.copies,
             under_replicated: sum.under_replicated,
@@ -410,6 +412,8 @@ impl Desk {
             fabric: fabric.totals,
             node: self.gather.door.node_stats(),
             streams: self.gather.door.stream_stats(),
+            store_failing: own.store_problem.is_some(),
+            log_lines_dropped: crate::service::log::lines_dropped(),
             summary: own.summary,
             apps: self.app_figures(),
         }

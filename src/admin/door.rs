@@ -17,6 +17,12 @@ use crate::runtime::{FabricStats, NodeStats, Standing, StreamStats, Twin};
 pub(crate) trait Door: Send + Sync + 'static {
     /// The members just now.
     fn view(&self) -> Arc<View>;
+    /// Whether a live member has this IP address.
+    fn has_member_at(&self, ip: std::net::IpAddr) -> bool {
+        self.view()
+            .live()
+            .any(|member| member.cluster_addr.ip() == ip)
+    }
     /// Asks this node's shards.
     async fn ask(&self, request: Ask) -> Vec<Answer>;
     /// Takes away what a user has registered.

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use super::api::{Flow, Peer};
 use super::door::Door;
 use super::flows::FlowFilter;
-use super::keys::Keyring;
+use super::keys::{Keyring, SecretFile};
 use super::lines::peer_line;
 use super::total::total;
 use crate::capture::{Batch, Deck, Poll};
@@ -56,6 +56,8 @@ pub(super) enum Question {
     Keep(Vec<Entry>),
     Keys(Box<Parcel>),
     Capture(Poll),
+    Forget(String),
+    ClusterKey,
 }
 
 /// The reply to a [`Question`].
@@ -74,6 +76,7 @@ pub(super) enum Reply {
     /// Whether there are more, and the time of day there.
     Entries(Vec<Entry>, bool, u64),
     Batch(Batch),
+    ClusterKey(SecretFile),
     Done,
     Error(String),
 }
@@ -86,6 +89,12 @@ pub(super) struct NodeSummary {
     /// What it has sent to each member, over the link that stands.
     #[serde(default)]
     pub(super) sent_bytes: BTreeMap<String, u64>,
+    /// Why its store does not hold its records.
+    #[serde(default)]
+    pub(super) store_problem: Option<String>,
+    /// Why it has refused the issuer's keys.
+    #[serde(default)]
+    pub(super) keys_problem: Option<String>,
 }
 
 /// The replies of all live members, and who gave none.
@@ -116,6 +125,21 @@ impl Replies {
             Some(Reply::Summary(node)) => (**node).clone(),
             _ => NodeSummary::default(),
         }
+    }
+
+    /// The members that report a problem, by name, and their problems.
+    pub(super) fn problems(
+        &self,
+        view: &View,
+        of: fn(&NodeSummary) -> Option<&String>,
+    ) -> Vec<(String, String)> {
+        let problems = self.by_node.iter().filter_map(|(node, reply)| match reply {
+            Reply::Summary(summary) => Some((view.name(*node).to_string(), of(summary)?.clone())),
+            _ => None,
+        });
+        let mut problems = Vec::from_iter(problems);
+        problems.sort();
+        problems
     }
 
     /// Members that know other users or passwords than those of this hash.
@@ -188,6 +212,8 @@ impl Gather {
             sent_bytes: links.map(|link| (link.name, link.sent_bytes)).collect(),
             shards_mute: self.shards.saturating_sub(summaries.len()),
             summary: total(summaries),
+            store_problem: self.door.node().and_then(crate::Node::store_problem),
+            keys_problem: self.keyring.get().and_then(Keyring::problem),
         }
     }
 
@@ -244,6 +270,8 @@ impl Gather {
                 Reply::Done
             }),
             Question::Keys(parcel) => self.take_keys(*parcel).await,
+            Question::ClusterKey => self.cluster_key().await,
+            Question::Forget(name) => self.forget(&name).await,
             Question::Capture(poll) => self.batch(&poll).await,
             Question::Settings => Reply::Settings(locked(&self.settings).clone()),
             Question::Flows(filter) => Reply::Flows(filter.of_all(self.door.connections())),

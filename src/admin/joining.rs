@@ -66,7 +66,14 @@ pub(super) async fn serve(desk: &Desk, node: &Node, dir: &Path) {
     // The files change with a rotation. Never none: that would be no TLS.
     let current = || shown(dir, node.name()).or_else(|| Some(first.clone()));
     let (door, never) = (&*desk.gather.door, std::future::pending());
-    super::listen::accept(("issuer's", listener), app, door, &current, Box::pin(never)).await;
+    super::listen::accept(
+        ("issuer's", listener),
+        app,
+        &|ip| door.has_member_at(ip),
+        &current,
+        Box::pin(never),
+    )
+    .await;
 }
 
 /// The node's certificate, with the authorities behind it.

@@ -19,9 +19,11 @@ use tracing::{info, warn};
 use super::desk::Desk;
 use super::gather::{Gather, Question, Reply, ask_one};
 use crate::Node;
+use crate::locked::locked;
+use crate::pki::generation::read_cluster_key;
 use crate::pki::rotation::{Rotation, Stage};
 use crate::pki::tokens::TOKENS;
-use crate::pki::{Authority, CA_KEY, Identity, Parcel, PkiError};
+use crate::pki::{Authority, CA_KEY, Identity, OUTDATED, Parcel, PkiError};
 use crate::spawn::JoinSetExt as _;
 
 /// Between two rounds of the issuer's.
@@ -40,6 +42,18 @@ pub(crate) struct Keyring {
     read: Arc<Read>,
     /// One parcel at a time.
     turn: Mutex<()>,
+    /// When keys were last refused as outdated, and why.
+    refused: std::sync::Mutex<Option<(Instant, String)>>,
+}
+
+/// The contents of `cluster.key`, which no log may show.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+pub(super) struct SecretFile(String);
+
+impl std::fmt::Debug for SecretFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SecretFile")
+    }
 }
 
 impl Keyring {
@@ -49,7 +63,16 @@ impl Keyring {
             dir: dir.into(),
             read,
             turn: Mutex::default(),
+            refused: std::sync::Mutex::default(),
         }
+    }
+
+    /// Why this member refuses the keys that the issuer keeps sending.
+    pub(super) fn problem(&self) -> Option<String> {
+        let refused = locked(&self.refused).clone();
+        refused
+            .filter(|(at, _)| at.elapsed() < 5 * ROUND)
+            .map(|(_, why)| why)
     }
 
     async fn take(&self, parcel: Parcel) -> Result<(), String> {
@@ -60,7 +83,13 @@ impl Keyring {
             taken.map_err(|error| error.to_string())?;
             read()
         });
-        let renewed = self.node.renew_identity(identity.await?).await;
+        let identity = identity.await;
+        let outdated = identity.as_ref().err().filter(|why| why.contains(OUTDATED));
+        if let Some(why) = outdated.filter(|_| self.problem().is_none()) {
+            warn!(why, "keys from the issuer were refused");
+        }
+        *locked(&self.refused) = outdated.map(|why| (Instant::now(), why.clone()));
+        let renewed = self.node.renew_identity(identity?).await;
         renewed.map_err(|error| error.to_string())
     }
 }
@@ -75,6 +104,15 @@ pub(super) async fn blocking<T: Send + 'static, E: ToString + Send + 'static>(
 }
 
 impl Gather {
+    /// This member's `cluster.key`, for an issuer that was restored from an old backup.
+    pub(super) async fn cluster_key(&self) -> Reply {
+        let Some(dir) = self.keyring.get().map(|keyring| keyring.dir.clone()) else {
+            return Reply::Error("it has no key directory".to_owned());
+        };
+        let file = blocking(move || read_cluster_key(&dir)).await;
+        file.map_or_else(Reply::Error, |file| Reply::ClusterKey(SecretFile(file)))
+    }
+
     pub(super) async fn take_keys(&self, parcel: Parcel) -> Reply {
         let Some(keyring) = self.keyring.get() else {
             return Reply::Error("it takes no keys".to_owned());
@@ -173,6 +211,9 @@ impl Issuer {
                 None if self.sent.get(&name).is_some_and(|one| one.1 == parcel) => Ok(()),
                 None => Err("not there: start it, or revoke it".to_owned()),
             };
+            if sent.as_ref().is_err_and(|why| why.contains(OUTDATED)) {
+                return self.catch_up(authority, &name).await;
+            }
             missing.extend(sent.err().map(|why| format!("{name} ({why})")));
         }
         let Some(rotation) = rotation else {
@@ -189,6 +230,39 @@ impl Issuer {
             return blocking(move || rotation.go_on(&dir, SystemTime::now())).await;
         };
         blocking(move || Rotation { waits, ..rotation }.write(&dir)).await
+    }
+
+    /// A member has later keys, so this directory is an old backup. Takes the member's keys.
+    async fn catch_up(&mut self, authority: Authority, name: &str) -> Result<(), String> {
+        let gather = &self.desk.gather;
+        let request = serde_json::json!(Question::ClusterKey).to_string();
+        let reply = ask_one(&*gather.door, NodeId::of(name), request.into(), TIMEOUT).await?;
+        let Reply::ClusterKey(SecretFile(file)) = reply else {
+            return Err(format!("{name} has later keys, and did not send them"));
+        };
+        let generation = match blocking(move || authority.adopt_later_generation(&file)).await {
+            Ok(generation) => generation,
+            Err(why) => {
+                // Tags that this node sealed would be rejected by every other member.
+                gather.door.set_draining(true).await;
+                return Err(format!("{why}; this node takes no calls"));
+            }
+        };
+        warn!(
+            generation,
+            member = name,
+            "this node's cluster.key was outdated, and was replaced by a member's"
+        );
+        let keyring = gather
+            .keyring
+            .get()
+            .ok_or("this node has no key directory")?;
+        let read = keyring.read.clone();
+        let renewed = keyring
+            .node
+            .renew_identity(blocking(move || read()).await?)
+            .await;
+        renewed.map_err(|error| error.to_string())
     }
 
     /// Sends a member its parcel, unless it has that.

@@ -6,7 +6,7 @@
 //! can still be asked. Knows nothing of what is asked.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,6 @@ use tokio_rustls::TlsAcceptor;
 
 use super::access::Access;
 use super::desk::Desk;
-use super::door::Door;
 use super::guard::Remote;
 use super::places::{Places, Seat};
 use super::server::router;
@@ -70,7 +69,7 @@ pub async fn serve(
     accept(
         ("admin", listener),
         app,
-        &*door,
+        &|ip| door.has_member_at(ip),
         &|| shown.tls(),
         Box::pin(stop),
     )
@@ -82,7 +81,7 @@ pub async fn serve(
 pub(super) async fn accept(
     (what, listener): (&'static str, TcpListener),
     app: Router,
-    door: &dyn Door,
+    is_member: &(dyn Fn(IpAddr) -> bool + Sync),
     tls: &(dyn Fn() -> Option<Arc<ServerConfig>> + Sync),
     mut stop: Pin<Box<dyn Future<Output = ()> + Send + '_>>,
 ) {
@@ -97,9 +96,8 @@ pub(super) async fn accept(
         };
         match accepted {
             Ok((stream, remote)) => {
-                let (view, ip) = (door.view(), remote.ip().to_canonical());
-                let is_member = view.live().any(|member| member.cluster_addr.ip() == ip);
-                let Some(seat) = places.take(ip, is_member) else {
+                let ip = remote.ip().to_canonical();
+                let Some(seat) = places.take(ip, is_member(ip)) else {
                     tracing::warn!(%remote, "{what} connection refused: too many are open");
                     continue;
                 };

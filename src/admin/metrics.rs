@@ -30,6 +30,9 @@ pub(crate) struct Facts {
     pub(crate) shards_mute: usize,
     /// This node hands its calls over and takes no new ones.
     pub(crate) draining: bool,
+    /// The store does not hold this node's records.
+    pub(crate) store_failing: bool,
+    pub(crate) log_lines_dropped: u64,
     /// Members by state, this node included.
     pub(crate) members: Vec<(State, u64)>,
     /// Names of members found silent just now.
@@ -60,6 +63,16 @@ pub(crate) fn render(facts: &Facts) -> String {
         "1 while this node hands its calls over and takes no new ones.",
     );
     text.sample("draining", &[], u8::from(facts.draining));
+    text.gauge(
+        "store_failing",
+        "1 while the store does not hold this node's records.",
+    );
+    text.sample("store_failing", &[], u8::from(facts.store_failing));
+    text.counter(
+        "log_lines_dropped_total",
+        "Log lines that stderr did not take in time.",
+    );
+    text.sample("log_lines_dropped_total", &[], facts.log_lines_dropped);
     render_summary(&mut text, &facts.summary);
     render_setup(&mut text, &facts.summary);
     render_peers(&mut text, &facts.summary);

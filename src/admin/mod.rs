@@ -13,6 +13,8 @@
 //! | `exchanging` | what it does for remote applications |
 //! | `gather` | asks this node's shards and the other members, and answers theirs |
 //! | `health` | whether the shards answer, for whoever may ask |
+//! | `starting` | responses while the node starts |
+//! | `forget` | removes a dead member from the majority |
 //! | `door` | what they need of a node |
 //! | `listen`, `places` | connections: how many, how long, over TLS or not |
 //! | `access`, `tokens` | what a network needs before it may ask |
@@ -38,6 +40,7 @@ mod door;
 mod duties;
 mod exchanging;
 mod flows;
+mod forget;
 mod gather;
 mod guard;
 mod health;
@@ -57,6 +60,7 @@ mod safety;
 mod server;
 mod sources;
 mod sse;
+mod starting;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -73,6 +77,7 @@ pub(crate) use self::keys::Keyring;
 pub use self::listen::serve;
 pub(crate) use self::outside::serve as serve_api;
 pub use self::renew::{Reload, Renewed};
+pub(crate) use self::starting::Starting;
 pub use self::tokens::Tokens;
 
 /// Where the admin interface is if nothing else is said.

@@ -43,6 +43,7 @@ pub(super) fn router(desk: Desk, access: Arc<Access>) -> Router {
         .route("/v1/status", get(status))
         .route("/v1/watch", get(watch))
         .route("/v1/members", get(members))
+        .route("/v1/members/forget", post(super::forget::forget))
         .route("/v1/peers", get(peers))
         .route("/v1/config", get(settings))
         .route("/v1/drain", get(drain_state).post(drain))
@@ -155,8 +156,19 @@ async fn undrain(State(desk): State<Desk>) -> Response {
     Json(desk.set_draining(false).await).into_response()
 }
 
-async fn leave(State(desk): State<Desk>) -> Response {
-    Json(desk.leave().await).into_response()
+async fn leave(State(desk): State<Desk>, query: Parameters) -> Result<Response, Failure> {
+    let Query(query) = query.map_err(|error| bad(error.body_text()))?;
+    match query.get("hang_up").map(String::as_str) {
+        Some("true") => desk
+            .gather
+            .door
+            .node()
+            .into_iter()
+            .for_each(crate::Node::hang_up_at_stop),
+        Some("false") | None => {}
+        Some(_) => return Err(bad("hang_up is true or false")),
+    }
+    Ok(Json(desk.leave().await).into_response())
 }
 
 async fn reload(State(desk): State<Desk>) -> Result<Response, Failure> {

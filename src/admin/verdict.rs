@@ -25,6 +25,10 @@ pub(crate) struct Evidence<'a> {
     pub(crate) silent: &'a [String],
     /// Members whose file of users says something else than this one's.
     pub(crate) other_users: &'a [String],
+    /// Members whose store fails, and why.
+    pub(crate) stores: &'a [(String, String)],
+    /// Members that have refused the issuer's keys, and why.
+    pub(crate) keys: &'a [(String, String)],
     /// Shards of this node that did not answer.
     pub(crate) shards_mute: usize,
     /// Copies per call, as configured, the owner's included.
@@ -66,6 +70,7 @@ pub(crate) fn judge(evidence: &Evidence<'_>) -> (Verdict, Vec<String>) {
     judge_outside(evidence, &mut find);
     if evidence.clustered {
         judge_members(evidence, &mut find);
+        judge_stores_and_keys(evidence, &mut find);
         judge_revoked(evidence, &mut find);
         judge_draining(evidence, &mut find);
         judge_copies(evidence, &mut find);
@@ -123,7 +128,7 @@ fn judge_members(evidence: &Evidence<'_>, find: &mut impl FnMut(Verdict, String)
             Verdict::Degraded,
             format!(
                 "{names}: down, its calls are taken over; `systemctl start callring` there, \
-                 unless it is gone for good"
+                 or `callring members forget NAME` if it is gone for good"
             ),
         );
     }
@@ -145,7 +150,8 @@ fn judge_members(evidence: &Evidence<'_>, find: &mut impl FnMut(Verdict, String)
             format!(
                 "{me} hears half of the cluster or less: calls of those missing wait until a phone \
                  asks for them, and no call ends for time alone; `callring members` says who is \
-                 missing: start them, or mend the network"
+                 missing: start them, repair the network, or run `callring members forget NAME` \
+                 for each machine that is off"
             ),
         );
     }
@@ -169,6 +175,22 @@ fn judge_members(evidence: &Evidence<'_>, find: &mut impl FnMut(Verdict, String)
                  asks for them; if it stays so: `callring preflight` there"
             ),
         );
+    }
+}
+
+fn judge_stores_and_keys(evidence: &Evidence<'_>, find: &mut impl FnMut(Verdict, String)) {
+    let is_holder = |member: &&Member| is_live(member) && member.role == "member";
+    let holders = evidence.members.iter().filter(is_holder).count();
+    let (verdict, effect) = match evidence.stores.len() >= evidence.copies.min(holders) {
+        true => (Verdict::Critical, "a power cut would lose calls"),
+        false => (Verdict::Degraded, "a power cut would leave fewer copies"),
+    };
+    for (name, why) in evidence.stores {
+        let text = format!("the store of {name} is failing, so {effect}: {why}");
+        find(verdict, text);
+    }
+    for (name, why) in evidence.keys {
+        find(Verdict::Critical, format!("{name}: {why}"));
     }
 }
 

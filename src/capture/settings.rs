@@ -16,7 +16,8 @@ pub const PASSWORD_FILE: &str = "{password}";
 /// Tables that decide nothing over calls.
 const DROPPED: &str = "admin api task trace";
 /// Keys that do not, or that a replay has no use for.
-const DROPPED_KEYS: &str = "ca disk events_url origins recording_dir redis seeds store_wait_s";
+const DROPPED_KEYS: &str = "ca disk events_url origins recording_dir redis redis_ca \
+                            redis_password_file redis_sentinels seeds store_wait_s";
 const URLS: &str = "cdr hangup_url push_url recordings url";
 const PATHS: &str = "certificates clients pki secret_file sounds";
 /// Where each of several is a table.

@@ -70,10 +70,25 @@ pub(super) fn undrain(query: &Query, env: &Env) -> Outcome {
     output::result(&format!("{} takes calls again", state.name))
 }
 
-pub(super) fn leave(query: &Query, env: &Env) -> Outcome {
+/// `callring leave`
+#[derive(Debug, clap::Args)]
+pub(super) struct LeaveArgs {
+    /// Hang up the calls that no member can take over, instead of keeping them in the store
+    #[arg(long)]
+    hang_up: bool,
+    #[command(flatten)]
+    query: Query,
+}
+
+pub(super) fn leave(LeaveArgs { hang_up, query }: &LeaveArgs, env: &Env) -> Outcome {
     let client = query.client(env)?;
     let mut progress = Progress::new();
-    let mut state: Draining = client.post("/v1/leave", NOTHING)?;
+    let path = if *hang_up {
+        "/v1/leave?hang_up=true"
+    } else {
+        "/v1/leave"
+    };
+    let mut state: Draining = client.post(path, NOTHING)?;
     let limit = Duration::from_secs(state.stop_timeout_s) + GOODBYE;
     while let Some(next) = look(&client)? {
         progress.tell(&next);

@@ -103,6 +103,7 @@ pub(super) const MEMBERS: &str = "\
 Examples:
   callring members
   callring members --watch 0.5
+  callring members forget sip-3                    # its machine is gone for good
   callring members --json | jq -r '.[] | select(.state != \"alive\").name'";
 
 pub(super) const PEERS: &str = "\
@@ -154,8 +155,14 @@ Example:
   callring undrain";
 
 pub(super) const LEAVE: &str = "\
-Example:
-  callring leave                                   # as SIGTERM does";
+Examples:
+  callring leave                                   # as SIGTERM does
+  callring leave --hang-up                         # the last node, which will not start again";
+
+pub(super) const STORE_INSPECT: &str = "\
+Examples:
+  callring store inspect /var/lib/callring
+  callring store inspect /var/lib/callring/records.previous.1 --records";
 
 pub(super) const SAFE_TO_STOP: &str = "\
 Examples:

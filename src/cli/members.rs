@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use callring::admin::Client;
 use callring::admin::api::{Member, MembersAnswer, SettingsAnswer, State};
 use callring::config::Env;
 
@@ -9,8 +10,37 @@ use super::screen::{Page, Watched};
 use super::table::{Table, micros, safe};
 use super::{Failure, Outcome, Query};
 
-pub(super) fn run(args: &Watched, env: &Env) -> Outcome {
-    args.show(env, |query| ask(query, env))
+/// `callring members`
+#[derive(Debug, clap::Args)]
+pub(super) struct MembersArgs {
+    /// What to do before listing
+    #[arg(requires = "name")]
+    action: Option<Action>,
+    /// The member's name
+    name: Option<String>,
+    #[command(flatten)]
+    watched: Watched,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Action {
+    /// Stop counting a member towards the majority; its machine must be off, not just unreachable
+    Forget,
+}
+
+pub(super) fn run(args: &MembersArgs, env: &Env) -> Outcome {
+    if let Some(Action::Forget) = args.action {
+        let path = Client::path("/v1/members/forget", &[("name", args.name.as_deref())]);
+        let answer: MembersAnswer = args.watched.query.client(env)?.post(&path, "{}".into())?;
+        if !answer.unreachable.is_empty() {
+            return Err(Failure(format!(
+                "{} did not confirm: unreachable, not upgraded, or still in contact with that \
+                 member; run the command again",
+                safe(&answer.unreachable.join(", "))
+            )));
+        }
+    }
+    args.watched.show(env, |query| ask(query, env))
 }
 
 fn ask(query: &Query, env: &Env) -> Result<Page, Failure> {

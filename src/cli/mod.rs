@@ -14,6 +14,7 @@
 //! | `sources` | who sends how much; bans |
 //! | `drain`, `safe_to_stop` | taking a node out, and whether it may be stopped |
 //! | `reload` | configuration and certificates are read anew |
+//! | `store` | the contents of a store's file |
 //! | `resolve` | where requests to a URI go |
 //! | `preflight`, `config`, `pki` | before a node starts: machine, settings, certificates |
 //! | `joining` | a new cluster, tokens to join it, new keys for it |
@@ -48,6 +49,7 @@ mod screen;
 mod signal;
 mod sources;
 mod status;
+mod store;
 mod table;
 mod top;
 mod trace;
@@ -118,9 +120,9 @@ enum Command {
     /// Show how the cluster is, and what to look at
     #[command(after_help = examples::STATUS)]
     Status(Watched),
-    /// List the members
+    /// List the members, or forget one that is down
     #[command(after_help = examples::MEMBERS)]
-    Members(Watched),
+    Members(members::MembersArgs),
     /// List peers with a name: their calls, their limits, whether they answer
     #[command(after_help = examples::PEERS)]
     Peers(Watched),
@@ -177,7 +179,7 @@ enum Command {
     Undrain(Query),
     /// Make a node hand its calls over, leave the cluster and end
     #[command(after_help = examples::LEAVE)]
-    Leave(Query),
+    Leave(drain::LeaveArgs),
     /// Have a node read its configuration, certificates, users, secrets and tokens anew
     #[command(after_help = examples::RELOAD)]
     Reload(Query),
@@ -193,6 +195,9 @@ enum Command {
     /// Kill an application, a node and a media engine under test calls; say what callers heard
     #[command(after_help = examples::REHEARSE)]
     Rehearse(Box<callring::demo::RehearseArgs>),
+    /// Inspect a store
+    #[command(subcommand)]
+    Store(store::StoreCommand),
     /// Check a configuration, or print an example
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -323,7 +328,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Signal(args) => signal::signal(&args, &env),
         Command::Drain(args) => drain::drain(&args, &env),
         Command::Undrain(query) => drain::undrain(&query, &env),
-        Command::Leave(query) => drain::leave(&query, &env),
+        Command::Leave(args) => drain::leave(&args, &env),
         Command::Reload(query) => reload::run(&query, &env),
         Command::SafeToStop(query) => safe_to_stop::run(&query, &env),
         Command::Top(args) => top::run(&args, &env),
@@ -331,6 +336,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Man { dir } => completions::manual(&dir),
         Command::Demo(args) => return callring::demo::run(&args),
         Command::Rehearse(args) => return callring::demo::rehearse(&args),
+        Command::Store(command) => store::run(&command),
         Command::Config(command) => config::run(&command, &env),
     };
     match outcome {

@@ -63,6 +63,9 @@ pub(crate) struct Draft {
     pub(crate) silence_ms: Option<Given<u64>>,
     pub(crate) disk: Option<Given<String>>,
     pub(crate) redis: Option<Given<String>>,
+    pub(crate) redis_sentinels: Vec<Given<String>>,
+    pub(crate) redis_password_file: Option<Given<String>>,
+    pub(crate) redis_ca: Option<Given<String>>,
     pub(crate) store_wait_s: Option<Given<u64>>,
     pub(crate) alone: Option<Given<String>>,
     pub(crate) merged: Option<Given<String>>,
@@ -239,6 +242,9 @@ impl Draft {
         self.alone = replication.string("alone");
         self.disk = replication.string("disk");
         self.redis = replication.string("redis");
+        self.redis_sentinels = replication.one_or_more("redis_sentinels");
+        self.redis_password_file = replication.string("redis_password_file");
+        self.redis_ca = replication.string("redis_ca");
         self.store_wait_s = replication.number("store_wait_s");
         replication.finish();
     }

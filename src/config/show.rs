@@ -333,6 +333,11 @@ pub(super) fn harmless(key: &str, value: Value) -> Value {
         Value::Null => Value::Null,
         _ if !key.ends_with("_file") && SECRETS.iter().any(|word| key.contains(word)) => hidden(),
         Value::String(text) => match text.split_once("://") {
+            // The password of a Redis URL may have an unescaped `/` or `@`.
+            Some((scheme @ ("redis" | "rediss"), rest)) if rest.contains('@') => {
+                let place = rest.rsplit('@').next().unwrap_or_default();
+                json!(format!("{scheme}://(secret)@{place}"))
+            }
             // A URL with a user may have a password.
             Some((scheme, rest)) if rest.split('/').next().is_some_and(|at| at.contains('@')) => {
                 let place = rest.split_once('@').map_or("", |(_, place)| place);

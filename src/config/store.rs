@@ -1,13 +1,20 @@
-//! Where a member keeps its records too: `disk`, `redis` and `store_wait_s` of `[replication]`.
+//! The settings of the store in `[replication]`: `disk`, `redis` and related keys.
 
-use std::path::PathBuf;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use rustix::fs::{Access, access, statvfs};
 
 use super::draft::Draft;
 use super::place::Problem;
-use crate::store::{Disk, Keeping};
+#[cfg(feature = "redis")]
+use crate::store::Redis;
+use crate::store::{Disk, DiskContents, Keeping};
 
 const WAIT_S_MAX: u64 = 3_600;
+/// `preflight` warns of a disk with less free space.
+const FREE_BYTES_MIN: u64 = 64 << 20;
 
 /// A store, validated.
 #[derive(Clone, Debug)]
@@ -18,42 +25,93 @@ pub struct StoreConfig {
     patience: Duration,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 enum StorePlace {
     Disk(PathBuf),
-    Redis(String),
+    #[cfg(feature = "redis")]
+    Redis(RedisConfig),
 }
 
-impl std::fmt::Debug for StorePlace {
+#[cfg(feature = "redis")]
+#[derive(Clone)]
+struct RedisConfig {
+    url: String,
+    sentinels: Vec<String>,
+    password_file: Option<String>,
+    ca: Option<String>,
+}
+
+#[cfg(feature = "redis")]
+impl std::fmt::Debug for RedisConfig {
     /// A URL may have a password.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Disk(dir) => dir.fmt(f),
-            Self::Redis(_) => f.write_str("Redis"),
-        }
+        f.write_str("RedisConfig")
     }
 }
 
 #[cfg(feature = "redis")]
-fn redis(url: &str, name: &str) -> Result<Keeping, &'static str> {
-    crate::store::Redis::new(url, name).map(Keeping::new)
+impl RedisConfig {
+    fn open(&self, hash: &str) -> Result<Redis, &'static str> {
+        let mut redis = Redis::new(&self.url, hash)?;
+        for url in &self.sentinels {
+            redis = redis.sentinel(url)?;
+        }
+        let redis = self.password_file.iter().fold(redis, Redis::password_file);
+        Ok(self.ca.iter().fold(redis, Redis::ca_file))
+    }
+}
+
+#[cfg(feature = "redis")]
+fn redis(
+    draft: &Draft,
+    url: &super::place::Given<String>,
+    problems: &mut Vec<Problem>,
+) -> Option<StorePlace> {
+    for url in [url].into_iter().chain(&draft.redis_sentinels) {
+        problems.extend(Redis::new(&url.value, "").err().map(|why| url.problem(why)));
+    }
+    let [password_file, ca] = [&draft.redis_password_file, &draft.redis_ca]
+        .map(|given| given.as_ref().filter(|one| !one.value.is_empty()));
+    let is_tls = |url: &str| url.starts_with("rediss://");
+    if !is_tls(&url.value) && !draft.redis_sentinels.iter().any(|one| is_tls(&one.value)) {
+        problems.extend(ca.map(|ca| ca.problem("this needs a URL that begins with rediss://")));
+    }
+    Some(StorePlace::Redis(RedisConfig {
+        url: url.value.clone(),
+        sentinels: draft
+            .redis_sentinels
+            .iter()
+            .map(|one| one.value.clone())
+            .collect(),
+        password_file: password_file.map(|one| one.value.clone()),
+        ca: ca.map(|one| one.value.clone()),
+    }))
 }
 
 #[cfg(not(feature = "redis"))]
-fn redis(_url: &str, _name: &str) -> Result<Keeping, &'static str> {
-    Err("this program was built without the feature `redis`")
+fn redis(
+    _: &Draft,
+    url: &super::place::Given<String>,
+    problems: &mut Vec<Problem>,
+) -> Option<StorePlace> {
+    problems.push(url.problem("this program was built without the feature `redis`"));
+    None
 }
 
 pub(super) fn judge(draft: &Draft, problems: &mut Vec<Problem>) -> Option<StoreConfig> {
     let waits = draft.ack.as_ref().filter(|ack| ack.value == "disk");
     let named = [&draft.disk, &draft.redis].map(Option::as_ref);
     let [disk, url] = named.map(|given| given.filter(|one| !one.value.is_empty()));
+    if url.is_none() {
+        let files = draft.redis_password_file.iter().chain(&draft.redis_ca);
+        let unused = files
+            .chain(&draft.redis_sentinels)
+            .filter(|one| !one.value.is_empty());
+        problems.extend(unused.map(|one| one.problem("this has no effect without `redis`")));
+    }
     let (given, place) = match (disk, url) {
         (Some(dir), None) => (dir, StorePlace::Disk(dir.value.clone().into())),
-        (None, Some(url)) => {
-            problems.extend(redis(&url.value, "").err().map(|why| url.problem(why)));
-            (url, StorePlace::Redis(url.value.clone()))
-        }
+        (None, Some(url)) => (url, redis(draft, url, problems)?),
         (Some(_), Some(url)) => {
             problems.push(url.problem("records go to `disk` or to `redis`, not to both"));
             return None;
@@ -79,14 +137,82 @@ pub(super) fn judge(draft: &Draft, problems: &mut Vec<Problem>) -> Option<StoreC
 
 impl StoreConfig {
     /// The store of this member of this cluster.
+    #[cfg_attr(
+        not(feature = "redis"),
+        expect(unused_variables, reason = "they name the hash")
+    )]
     pub(super) fn open(&self, cluster: &str, node: &str) -> Result<Keeping, String> {
         let mut keeping = match &self.place {
-            StorePlace::Redis(url) => redis(url, &format!("callring:{cluster}:{node}"))?,
+            #[cfg(feature = "redis")]
+            StorePlace::Redis(redis) => {
+                Keeping::new(redis.open(&format!("callring:{cluster}:{node}"))?)
+            }
             StorePlace::Disk(dir) => Disk::open(dir).map(Keeping::new).map_err(|error| {
                 format!("{}: records can't be kept there: {error}", dir.display())
             })?,
         };
         (keeping.waits, keeping.patience) = (self.waits, self.patience);
         Ok(keeping)
+    }
+
+    /// Checks the store without changing it. Blocks. An error says whether it prevents a start.
+    pub(crate) fn check(&self) -> Result<String, (bool, String)> {
+        match &self.place {
+            StorePlace::Disk(dir) => check_disk(dir),
+            #[cfg(feature = "redis")]
+            StorePlace::Redis(redis) => {
+                let mut redis = redis
+                    .open("callring:preflight")
+                    .map_err(|why| (true, why.to_owned()))?;
+                let unusable = |error| {
+                    (
+                        false,
+                        format!("{error}; calls would not survive a power cut"),
+                    )
+                };
+                Ok(format!(
+                    "Redis at {} responds",
+                    redis.check().map_err(unusable)?
+                ))
+            }
+        }
+    }
+}
+
+fn check_disk(dir: &Path) -> Result<String, (bool, String)> {
+    let (shown, file) = (dir.display(), dir.join("records"));
+    let existing = dir
+        .ancestors()
+        .find(|one| one.exists())
+        .unwrap_or(Path::new("."));
+    if !existing.is_dir() {
+        return Err((true, format!("{} is not a directory", existing.display())));
+    }
+    for path in [existing, &file].into_iter().filter(|path| path.exists()) {
+        let denied = |error| (true, format!("{} is not writable: {error}", path.display()));
+        access(path, Access::WRITE_OK).map_err(denied)?;
+    }
+    let free = statvfs(existing).map(|one| one.f_bavail.saturating_mul(one.f_frsize));
+    if let Some(free) = free.ok().filter(|free| *free < FREE_BYTES_MIN) {
+        return Err((false, format!("{shown} has only {} MiB free", free >> 20)));
+    }
+    let bytes = match std::fs::read(&file) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            return Err((true, format!("{}: {error}", file.display())));
+        }
+        bytes => bytes.unwrap_or_default(),
+    };
+    match DiskContents::parse(&bytes) {
+        _ if bytes.is_empty() => Ok(format!("{shown} is writable, and has no records yet")),
+        Some(contents) if !contents.is_damaged() => {
+            Ok(format!("{shown} is writable, and its records are intact"))
+        }
+        _ => Err((
+            false,
+            format!(
+                "{} is damaged or has another format; the node will archive it",
+                file.display()
+            ),
+        )),
     }
 }

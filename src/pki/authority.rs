@@ -183,8 +183,14 @@ impl Authority {
 
     /// Signs it for the process that has drawn this number at its start.
     pub(crate) fn sign(&self, parcel: &mut Parcel, boot: u32) {
+        parcel.signature = self.signature(&parcel.statement(boot));
+    }
+
+    /// The CA's signature. It is empty, and thus invalid, if signing fails.
+    pub(super) fn signature(&self, statement: &[u8]) -> String {
         let signer = Signer::new(self.key_pem.as_bytes());
-        let signature = signer.and_then(|signer| signer.sign(&parcel.statement(boot)));
-        parcel.signature = signature.unwrap_or_default();
+        signer
+            .and_then(|signer| signer.sign(statement))
+            .unwrap_or_default()
     }
 }

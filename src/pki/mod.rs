@@ -10,10 +10,13 @@
 //! | `make`, `authority` | a new cluster; certificates are issued and renewed |
 //! | `revoked`, `signed` | certificates that count no more; signatures |
 //! | `tokens`, `parcel` | who may join; what members are sent |
+//! | `generation` | the number that rises with each change of keys |
 //! | `rotation` | a key takes another's place |
 
 #[cfg(feature = "server")]
 mod authority;
+#[cfg(feature = "server")]
+pub(crate) mod generation;
 mod load;
 #[cfg(feature = "server")]
 mod make;
@@ -44,7 +47,10 @@ pub use self::revoked::Revocations;
 pub use self::secrets::ClusterSecrets;
 pub(crate) use self::signed::{Signer, is_signed};
 #[cfg(feature = "server")]
-pub(crate) use self::{authority::Authority, parcel::Parcel};
+pub(crate) use self::{
+    authority::Authority,
+    parcel::{OUTDATED, Parcel},
+};
 
 /// The directory of a cluster that is joined by token, if no other is named.
 pub const USUAL_DIR: &str = "pki";

@@ -8,8 +8,12 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 
+use super::generation::{generation_of, read_cluster_key};
 use super::make::write_over;
 use super::{CA_KEY, CA_PEM, CLUSTER_KEY, PkiError, REVOKED, Revocations, is_signed, read};
+
+/// Part of a member's refusal of outdated keys. The issuer looks for it, so it must not change.
+pub(crate) const OUTDATED: &str = "the issuer sent the older generation";
 
 /// The contents of its files.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +49,16 @@ impl Parcel {
         }
         if dir.join(CA_KEY).exists() && dir.join(super::tokens::TOKENS).exists() {
             return Ok(()); // the issuer's own, where it has come from
+        }
+        let (offered, own) = (
+            generation_of(&self.secrets),
+            generation_of(&read_cluster_key(dir)?),
+        );
+        if offered < own {
+            let text = format!(
+                "has generation {own}, and {OUTDATED} {offered}: it was restored from an old backup"
+            );
+            return Err(PkiError::new(&dir.join(CLUSTER_KEY), text));
         }
         self.unpack(dir, name)
     }

@@ -52,6 +52,16 @@ fn secrets(dir: &Path) -> Result<ClusterSecrets, PkiError> {
     ClusterSecrets::from_toml(&text).map_err(|why| PkiError::new(&path, why))
 }
 
+/// Ends the rotation in `dir`, if one is under way.
+pub(super) fn abandon(dir: &Path) -> Result<(), PkiError> {
+    match std::fs::remove_file(dir.join(ROTATION)) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(PkiError::new(&dir.join(ROTATION), error.to_string()))
+        }
+        _ => Ok(()),
+    }
+}
+
 impl Rotation {
     /// The one that is under way in `dir`.
     #[must_use]
@@ -114,9 +124,7 @@ impl Rotation {
         if self.stateless && self.stage == Stage::Used {
             secrets.stateless = random().map_err(unlucky)?;
         }
-        if self.stateless || self.locator.is_some() {
-            write_over(&dir.join(CLUSTER_KEY), &secrets.to_toml())?;
-        }
+        Authority::read(dir)?.write_next_generation(&secrets)?;
         self.waits = "the members".to_owned();
         self.write(dir)
     }

@@ -10,6 +10,7 @@
 //! | `targets` | where the names lead that calls go to |
 //! | `media` | media engines |
 //! | `remotes` | applications that run elsewhere |
+//! | `store` | the directory or the Redis server |
 //! | `host` | limits of the machine |
 //!
 //! Looks and changes nothing. May use the configuration, certificates and the runtime's sockets.
@@ -22,6 +23,7 @@ mod names;
 mod ports;
 mod reach;
 mod remotes;
+mod store;
 mod targets;
 
 use std::time::SystemTime;
@@ -114,6 +116,7 @@ pub async fn look(config: &Config) -> Vec<Finding> {
             Err(error) => findings.push(Finding::fail("certificates", error.to_string())),
         }
     }
+    findings.extend(store::look(config).await);
     findings.extend(strangers(config));
     findings.extend(targets::look(config).await);
     findings.extend(media::look(config).await);

@@ -32,12 +32,16 @@ impl Clock {
     }
 }
 
+/// The wall clock, as the time since 1970.
+pub(super) fn wall() -> Duration {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
 /// The highest number that a life or the era can have just now: the seconds since 1970.
 ///
 /// Honest numbers are nowhere near it, so the time of day decides nothing among honest members.
 /// But a liar can't use the numbers up: a second later there is a higher one, at every member
 /// alike, also at one that has just started and has nothing else to compare with.
 pub(super) fn ceiling() -> u32 {
-    let since = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-    u32::try_from(since.as_secs()).unwrap_or(u32::MAX)
+    u32::try_from(wall().as_secs()).unwrap_or(u32::MAX)
 }

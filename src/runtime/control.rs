@@ -9,13 +9,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_proto::base::ids::{Incarnation, MemberId};
+use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
 use callring_proto::base::rng;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::membership::{
     Identity, Membership, MembershipConfig, MembershipEffect,
 };
-use callring_proto::cluster::view::{Metadata, View};
+use callring_proto::cluster::view::{MemberState, Metadata, View};
 use callring_proto::io::Input;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
@@ -39,6 +39,8 @@ const BEGIN_AGAIN_PAUSE: Duration = Duration::from_secs(10);
 const NEWS_TICKS: u64 = 2;
 /// Ticks between two calls of chitchat to members of which nothing is known.
 const CALL_TICKS: u64 = 5;
+/// Ticks between two checks whether the port of a member that is down is closed.
+const PORT_CHECK_TICKS: u64 = 5;
 /// Ticks between two looks at how many calls run here.
 const LOAD_TICKS: u64 = 20;
 /// Ticks between two look-ups of the seeds' addresses.
@@ -52,6 +54,8 @@ pub(super) enum Command {
     Draining(bool, oneshot::Sender<()>),
     /// Change what this member says of itself.
     Say(Box<dyn FnOnce(&mut Metadata) + Send>),
+    /// Treat a member that is down as one that has left. The reply is false if it is not down.
+    Forget(NodeId, oneshot::Sender<bool>),
     /// Say good-bye; then control ends.
     Leave(oneshot::Sender<()>),
 }
@@ -193,6 +197,11 @@ impl Control {
                     change(&mut self.meta);
                     self.publish_own().await;
                 }
+                Next::Command(Some(Command::Forget(node, done))) => {
+                    let is_forgotten = self.membership.mark_left(node, now);
+                    self.carry_out().await;
+                    let _ = done.send(is_forgotten);
+                }
                 Next::Seeds(seeds) => {
                     if seeds != self.seeds {
                         self.seeds = seeds;
@@ -248,6 +257,17 @@ impl Control {
             self.membership.set_heard_as(member, now);
         }
         cluster.fabric.dial_due();
+        // A closed port proves that a member is dead. One member that is down is tried per turn.
+        if self.ticks.is_multiple_of(PORT_CHECK_TICKS) {
+            let members = self.membership.view().members().iter();
+            let down = Vec::from_iter(members.filter(|one| one.state == MemberState::Down));
+            let turn = usize::try_from(self.ticks / PORT_CHECK_TICKS).unwrap_or_default();
+            if let Some(index) = turn.checked_rem(down.len()) {
+                cluster
+                    .fabric
+                    .check_port(down[index].cluster_addr, down[index].id);
+            }
+        }
         if let Some(gossip) = &mut self.gossip {
             for (member, meta) in gossip.read() {
                 if self.told.get(&member) != Some(&meta) {

@@ -2,10 +2,11 @@
 //! another. What becomes of its calls is the core's matter; this only looks.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_proto::cluster::view::View;
+use callring_proto::cluster::view::{MemberInfo, View};
 use callring_proto::io::{Answer, Ask, CallFilter, Summary};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -22,6 +23,43 @@ const HANG_UP: &[u8] = br#"{"hangup":{}}"#;
 const WORD: Duration = Duration::from_secs(1);
 
 impl Running {
+    /// Whether calls that no member takes over are left in the store for the next start.
+    fn keeps_calls(&self) -> bool {
+        self.store.is_some() && !self.hangs_up.load(Ordering::Relaxed)
+    }
+
+    /// Drains before a stop. If no member can take its calls, a node waits for them to end only if
+    /// it neither keeps them nor has been asked to hang up.
+    pub(crate) async fn drain_to_stop(&self) -> Result<(), Undrained> {
+        let no_successor = async {
+            loop {
+                // In the first pause, calls that are still ringing get a record.
+                sleep(LOOK).await;
+                let view = self.views().borrow().clone();
+                let may_take = |one: &MemberInfo| !one.known || one.takes_calls();
+                let is_decided = self.store.is_some() || self.hangs_up.load(Ordering::Relaxed);
+                if is_decided && !view.live().any(|one| one.id != view.me && may_take(one)) {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            drained = self.drain(self.stop_timeout()) => drained,
+            () = no_successor => {
+                if self.keeps_calls() {
+                    let calls = self.left().await.calls;
+                    match self.store.as_ref().and_then(|store| store.problem()) {
+                        None => tracing::info!(calls, "the calls stay in the store for a restart"),
+                        Some(why) => tracing::warn!(calls, why, "these calls may not be restored"),
+                    }
+                } else {
+                    self.hang_up().await;
+                }
+                Ok(())
+            }
+        }
+    }
+
     pub(crate) async fn drain(&self, limit: Duration) -> Result<(), Undrained> {
         let until = Instant::now() + limit;
         self.set_draining(true).await;
@@ -29,7 +67,7 @@ impl Running {
         let mut left = first;
         while left != Undrained::default() {
             if Instant::now() >= until {
-                if !self.is_alone() {
+                if self.keeps_calls() || !self.is_alone() {
                     return Err(left);
                 }
                 self.hang_up().await;

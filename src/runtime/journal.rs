@@ -8,7 +8,6 @@ use callring_proto::io::CallEnd;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::spawn::spawn;
-use crate::together::together;
 use callring_proto::base::shown::Shown;
 
 /// Ends that wait to be written. More: they are counted.
@@ -36,17 +35,15 @@ impl Journal {
         spawn(async move {
             let (mut batch, mut is_open) = (Vec::new(), true);
             while waiting.recv_many(&mut batch, WAITING_MAX).await > 0 {
-                together(|| {
-                    for (end, left_out) in batch.drain(..) {
-                        if left_out > 0 {
-                            tracing::warn!(
-                                left_out,
-                                "calls ended faster than lines can be written; some have no line"
-                            );
-                        }
-                        tell_end(&end);
+                for (end, left_out) in batch.drain(..) {
+                    if left_out > 0 {
+                        tracing::warn!(
+                            left_out,
+                            "calls ended faster than lines can be written; some have no line"
+                        );
                     }
-                });
+                    tell_end(&end);
+                }
                 if is_open {
                     is_open = tokio::time::timeout(PAUSE, &mut closed).await.is_err();
                 }

@@ -21,6 +21,7 @@ use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
 use callring_proto::base::peer::PeersNews;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::membership::Identity;
+use callring_proto::cluster::night::Night;
 use callring_proto::cluster::view::{Metadata, Role, View};
 use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion,
@@ -310,6 +311,13 @@ fn write(meta: &Metadata) -> Vec<(String, String)> {
         Role::Member => "member",
         Role::Edge => "edge",
     };
+    // Release 3bb3eee would take the in-memory marker for a list of members.
+    let is_unread = meta.night.is_store_unread();
+    let night = if is_unread {
+        Night::Woke([].into())
+    } else {
+        meta.night.clone()
+    };
     [
         ("zone", meta.zone.to_string()),
         ("site", meta.site.to_string()),
@@ -325,7 +333,8 @@ fn write(meta: &Metadata) -> Vec<(String, String)> {
         ("config_hash", format!("{:016x}", meta.config_hash)),
         ("load", meta.load.to_string()),
         ("telling", meta.telling.to_string()),
-        ("night", serde_json::json!(meta.night).to_string()),
+        ("night", serde_json::json!(night).to_string()),
+        ("store_unread", is_unread.to_string()),
         (COMPLETE, "1".to_owned()),
     ]
     .map(|(key, value)| (key.to_owned(), value))
@@ -366,8 +375,10 @@ fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
             .and_then(|load| u32::try_from(load).ok())
             .unwrap_or_default(),
         telling: get("telling") == Some("true"),
-        night: serde_json::from_slice(get("night").unwrap_or_default().as_bytes())
-            .unwrap_or_default(),
+        night: match get("store_unread") {
+            Some("true") => Night::store_unread(),
+            _ => serde_json::from_str(get("night").unwrap_or_default()).unwrap_or_default(),
+        },
     })
 }
 
@@ -404,7 +415,7 @@ mod tests {
             config_hash: u64::MAX - 1,
             load: 77,
             telling: true,
-            night: callring_proto::cluster::night::Night::Woke([MemberId::DARK].into()),
+            night: Night::store_unread(),
         };
         assert_eq!(through(&meta, |_| ()), Some(meta.clone()));
         let strange = through(&meta, |keys| {

@@ -22,7 +22,7 @@
 //! | `parts` | what a node is made of, out of its configuration |
 //! | `running` | a running node: how it starts, what it can be asked |
 //! | `renew` | what can be changed while it runs |
-//! | `dawn`, `scribe` | records out of the store when it starts, and into it |
+//! | `recovery`, `store_writer` | reading the store at the start, and writing to it |
 //! | `drain` | waiting for a node to own nothing |
 //! | `shutdown` | the order in which things end |
 //! | `task_runner` | durable tasks |
@@ -35,7 +35,6 @@
 mod asking;
 mod clock;
 mod control;
-mod dawn;
 mod dns_runner;
 mod drain;
 mod era;
@@ -49,12 +48,13 @@ mod parts;
 mod peers;
 mod pktinfo;
 mod quic;
+mod recovery;
 mod renew;
 mod running;
-mod scribe;
 mod shard_loop;
 mod shutdown;
 mod stats;
+mod store_writer;
 mod streams;
 mod tap;
 mod tape;

@@ -16,10 +16,10 @@ use tokio::sync::mpsc;
 
 use super::clock::Clock;
 use super::control::{self, Clustered};
-use super::dawn::Dawn;
 use super::intake::Intake;
 use super::join;
 use super::quic::{Fabric, FabricConfig};
+use super::recovery::Recovery;
 use super::shard_loop::{Machine, ShardPort};
 use super::thread::ShardThread;
 use crate::node::{ClusterConfig, MembershipPreset, NodeConfig, StartError};
@@ -48,7 +48,7 @@ pub(super) fn home<M: Machine + 'static>(threads: &[ShardThread<M>]) -> Handle {
 /// Who this node is to be: the seeds know which life of its name begins. Also whether others are
 /// there.
 pub(super) async fn find_company(
-    (config, dawn): (&NodeConfig, Option<&Dawn>),
+    (config, recovery): (&NodeConfig, Option<&Recovery>),
     ports: &Arc<[ShardPort]>,
     clock: Clock,
     home: Handle,
@@ -68,7 +68,7 @@ pub(super) async fn find_company(
     if heard.answers == 0 && !wanted.seeds.is_empty() {
         tracing::warn!(seeds = ?wanted.seeds, "no seed answers; the node starts alone");
     }
-    let known = heard.known.max(dawn.map_or(0, Dawn::life));
+    let known = heard.known.max(recovery.map_or(0, Recovery::incarnation));
     life.number = known.saturating_add(1);
     parts.fabric.set_life(life);
     let identity = identity(parts.fabric.address(), life);
@@ -137,7 +137,11 @@ pub(super) fn drawn_keys() -> Result<SealKeys, StartError> {
     })
 }
 
-pub(super) fn own_metadata(config: &NodeConfig, sip: &[Listener], dawn: Option<&Dawn>) -> Metadata {
+pub(super) fn own_metadata(
+    config: &NodeConfig,
+    sip: &[Listener],
+    recovery: Option<&Recovery>,
+) -> Metadata {
     let labels = config.placement.labels.iter();
     Metadata {
         zone: config.zone.as_str().into(),
@@ -157,7 +161,7 @@ pub(super) fn own_metadata(config: &NodeConfig, sip: &[Listener], dawn: Option<&
         config_hash: config.config_hash,
         load: 0,
         telling: false,
-        night: dawn.map(Dawn::night).unwrap_or_default(),
+        night: recovery.map(Recovery::first_state).unwrap_or_default(),
     }
 }
 

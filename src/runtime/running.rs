@@ -3,7 +3,7 @@
 //! Plumbing only: may use every other file of the runtime, decides nothing of their matters.
 
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -20,7 +20,6 @@ use tokio::time::timeout;
 
 use super::clock::Clock;
 use super::control::{Command, Control, ControlParts};
-use super::dawn::Dawn;
 use super::dns_runner::DnsRunner;
 use super::intake::Intake;
 use super::listeners::{Sockets, listen};
@@ -30,6 +29,7 @@ use super::parts::{
 };
 use super::peers::Board;
 use super::quic::Fabric;
+use super::recovery::Recovery;
 use super::shard_loop::{LocalInput, Machine, ShardParts, ShardPort, ShardQueues, port};
 use super::stats::{FabricStats, NodeCounters, NodeStats};
 use super::streams::{
@@ -44,6 +44,7 @@ use crate::locked::locked;
 use crate::memory::Memory;
 use crate::node::{AdminService, NodeConfig, NotRevoked, Revoked, SipLimits, StartError};
 use crate::spawn::spawn;
+use crate::store::Health;
 
 /// How long a start waits for the members that a seed promises.
 const COMPANY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,7 +70,11 @@ pub(crate) struct Running {
     twins: Arc<Twins>,
     /// Who has last begun to record.
     pub(super) tape: Mutex<Option<Head>>,
-    clock: Clock,
+    pub(super) clock: Clock,
+    /// `None` if the node has no store.
+    pub(crate) store: Option<Arc<Health>>,
+    /// Calls that no member takes over are hung up at a stop, although there is a store.
+    pub(crate) hangs_up: AtomicBool,
     pub(super) fabric: Option<Arc<Fabric>>,
     pub(super) commands: mpsc::Sender<Command>,
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -102,9 +107,10 @@ impl Running {
         let threads = threads(config.shards)?;
         let (ports, queues): (Vec<_>, Vec<_>) = (0..config.shards).map(|_| port()).unzip();
         let ports: Arc<[ShardPort]> = ports.into();
-        let dawn = Dawn::read(&config, &keys).await;
+        let (counters, first_keys) = (Arc::<NodeCounters>::default(), keys.borrow().clone());
+        let recovery = Recovery::read(&config, first_keys, &counters).await;
         let (identity, company, cluster) =
-            find_company((&config, dawn.as_ref()), &ports, clock, home(&threads)).await?;
+            find_company((&config, recovery.as_ref()), &ports, clock, home(&threads)).await?;
         let me = identity.member();
         let (failed, failed_end) = watch::channel(None);
         let (commands, commands_end) = mpsc::channel(COMMANDS);
@@ -115,7 +121,9 @@ impl Running {
             urls: listening.urls,
             views: views_end,
             ports: ports.clone(),
-            counters: Arc::default(),
+            counters,
+            store: recovery.as_ref().map(Recovery::health),
+            hangs_up: AtomicBool::new(false),
             tally: Arc::default(),
             certificates: listening.doors.certificates(),
             hall: OnceLock::new(),
@@ -135,7 +143,7 @@ impl Running {
             stopping: tokio::sync::Mutex::new(false),
         };
         let (hall, board) = (running.hall(me, config.limits), Arc::new(Board::default()));
-        let joined_by = (company || dawn.is_some()).then(|| clock.now() + COMPANY_TIMEOUT);
+        let joined_by = (company || recovery.is_some()).then(|| clock.now() + COMPANY_TIMEOUT);
         let dialer = Dialer::new(&hall, &listening.doors, running.bound());
         let shards = running.shards(&config, &listening.named, (me, joined_by), &board, dialer);
         let own = threads
@@ -146,7 +154,7 @@ impl Running {
             identity,
             config: preset(config.cluster.as_ref()),
             seed: seed()?,
-            meta: own_metadata(&config, &listening.named, dawn.as_ref()),
+            meta: own_metadata(&config, &listening.named, recovery.as_ref()),
             clock,
             ports,
             views,
@@ -158,19 +166,19 @@ impl Running {
             cluster,
         };
         running.control(parts, &config, company).await?;
-        running.let_in(dawn, listening.doors, &hall).await?;
+        running.let_in(recovery, listening.doors, &hall).await?;
         Ok(running)
     }
 
     /// Phones may connect, once their calls are here.
     async fn let_in(
         &self,
-        dawn: Option<Dawn>,
+        recovery: Option<Recovery>,
         doors: Doors,
         hall: &Arc<Hall>,
     ) -> Result<(), StartError> {
-        if let Some(dawn) = dawn {
-            dawn.run(self).await?;
+        if let Some(recovery) = recovery {
+            recovery.run(self).await?;
         }
         // Once in a node's life.
         let _ = self.streams.set(Streams::open(doors, hall, &self.views));
@@ -315,6 +323,12 @@ impl Running {
             // An error: control has ended, and nobody is left to be told.
             let _ = told.await;
         }
+    }
+
+    pub(crate) async fn forget_member(&self, node: NodeId) -> bool {
+        let (done, forgotten) = oneshot::channel();
+        let _ = self.commands.send(Command::Forget(node, done)).await;
+        forgotten.await.unwrap_or_default()
     }
 
     pub(crate) fn ask_to_stop(&self) {

@@ -39,10 +39,9 @@ use crate::memory::Memory;
 
 mod inputs;
 mod outputs;
-mod records;
+mod store;
 
-use self::records::Keeper;
-pub(crate) use self::records::Records;
+pub(crate) use self::store::{StoreInput, StoreLink};
 
 /// Frames and link events that wait for a shard. Full: the link's reader waits (back-pressure).
 const FABRIC_QUEUE: usize = 4_096;
@@ -185,7 +184,7 @@ pub(crate) enum LocalInput {
     /// Who records from now on.
     Record(Head),
     /// Of the store.
-    Records(Records),
+    Store(StoreInput),
     /// The end.
     Stop,
 }
@@ -300,7 +299,7 @@ pub(super) struct Loop<M> {
     board: Arc<Board>,
     memory: Memory,
     /// None: there is no store.
-    keeper: Option<Keeper>,
+    store: Option<StoreLink>,
     links: HashMap<MemberId, (u64, LinkSender)>,
     /// Connections of phones, by their numbers.
     streams: HashMap<u64, Writer>,
@@ -355,7 +354,7 @@ impl<M: Machine> Loop<M> {
             tape: Tape::default(),
             board: parts.board,
             memory: parts.memory,
-            keeper: None,
+            store: None,
             links: HashMap::new(),
             streams: HashMap::new(),
             choked: BTreeSet::new(),
@@ -387,8 +386,9 @@ impl<M: Machine> Loop<M> {
                 turns_at_once = 0;
             }
             self.turn();
-            self.store().await;
+            self.write_store().await;
         }
+        self.close_store().await;
     }
 
     /// Waits until there is something to do. Whether it had to wait at all.
@@ -448,7 +448,7 @@ impl<M: Machine> Loop<M> {
         self.take_datagrams(more, now);
         let now = self.clock.now();
         while let Some(output) = self.machine.poll_output(now) {
-            match self.keeper.as_mut().and_then(|one| one.held.as_mut()) {
+            match self.store.as_mut().and_then(|one| one.held.as_mut()) {
                 Some(held) => held.push(output),
                 None => self.carry_out(output),
             }

@@ -17,8 +17,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long QUIC is given to put the good-bye on the wire.
 const FLUSH: Duration = Duration::from_millis(50);
-/// How long a shard may take to finish its turn.
-const SHARD_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a shard may take to finish its turn and its last write.
+const SHARD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Ends everything, within [`SHUTDOWN_TIMEOUT`].
 pub(super) async fn run(running: &Running) {
@@ -42,6 +42,9 @@ async fn steps(running: &Running) {
     }
     for port in running.ports.iter() {
         let _ = timeout(SHARD_TIMEOUT, port.local.send(LocalInput::Stop)).await;
+    }
+    // Each shard writes its last changes to the store first.
+    for port in running.ports.iter() {
         if timeout(SHARD_TIMEOUT, port.local.closed()).await.is_err() {
             tracing::error!("a shard does not stop in time; the node ends without it");
         }

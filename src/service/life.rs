@@ -2,6 +2,8 @@
 //! end.
 
 use std::io::IsTerminal as _;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::time::Duration;
 
 use clap::ValueEnum as _;
 use tokio::net::TcpListener;
@@ -13,7 +15,7 @@ use super::remote::Remotes;
 use super::renew::Source;
 use super::settings::Settings;
 use super::{Own, keys, log, manager, renew};
-use crate::admin::{About, Access, Desk, serve};
+use crate::admin::{About, Access, Desk, Starting, serve};
 use crate::config::{Config, Env, Setting, TaskConfig};
 use crate::files;
 use crate::media::{self, Engines};
@@ -24,6 +26,9 @@ use crate::trace::Tracer;
 use crate::{Node, NodeConfig};
 
 type Outcome = Result<(), String>;
+
+/// The longest wait for stdout or stderr.
+const LOG_FLUSH: Duration = Duration::from_secs(1);
 
 /// What a node's command line takes: its settings, and how it logs.
 #[derive(Debug, clap::Args)]
@@ -42,6 +47,15 @@ pub struct NodeArgs {
 }
 
 pub(super) fn run(args: &NodeArgs, own: Option<Own>, env: &Env) -> Outcome {
+    let outcome = catch_unwind(AssertUnwindSafe(|| start_and_serve(args, own, env)));
+    if !log::flush(LOG_FLUSH) && !matches!(outcome, Ok(Ok(()))) {
+        // The caller would block on stderr when it prints the error.
+        std::process::exit(1);
+    }
+    outcome.unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+fn start_and_serve(args: &NodeArgs, own: Option<Own>, env: &Env) -> Outcome {
     if own.is_some() {
         args.settings.refuse_apps(env)?;
     }
@@ -141,7 +155,11 @@ async fn live(
         stop_timeout: config.stop_timeout,
         settings: settings.clone(),
     };
+    let store = node_config.store.as_ref().map(|store| store.health.clone());
+    let starting = Starting::serve(&admin, &access, store.clone());
+    let starting = starting.map_err(|error| format!("the admin interface can't start: {error}"))?;
     let node = tokio::select! {
+        never = manager::extend_start(store.as_deref()) => match never {},
         started = Node::start(node_config) => started.map_err(|error| error.to_string())?,
         () = stop.wait() => return Ok(()),
     };
@@ -154,8 +172,9 @@ async fn live(
     let (desk, renewing) = renew::begin((&node, desk), running, remotes, hangup);
     let _watching = desk.watch_media(engines, &node);
     let (stopping, stopped) = watch::channel(());
+    starting.finish(&desk);
     let serving = spawn(serve(admin, desk, access, ended(stopped)));
-    super::say(&ready_line(&node, &admin_url, api_url))?;
+    print_ready(ready_line(&node, &admin_url, api_url)).await?;
     manager::ready(&node);
 
     tokio::select! {
@@ -219,6 +238,18 @@ fn node_config(
         node.tasks = own.tasks;
     }
     Ok(node)
+}
+
+/// Prints the line after the log lines that precede it. A blocked stdout only delays it.
+async fn print_ready(line: String) -> Outcome {
+    let printed = tokio::task::spawn_blocking(move || {
+        log::flush(LOG_FLUSH / 4);
+        super::say(&line)
+    });
+    match tokio::time::timeout(LOG_FLUSH, printed).await {
+        Ok(Ok(outcome)) => outcome,
+        _ => Ok(()),
+    }
 }
 
 /// The one line that says that the node serves, with the addresses that are really bound.

@@ -1,10 +1,14 @@
 //! Where logs go: stderr, as text or JSON lines. stdout belongs to a command's result.
 //!
 //! Each place in the code writes a few lines at a time at most (`flood`), and what leaves is one
-//! harmless line whatever was put into it (`line`).
+//! harmless line whatever was put into it (`line`). No thread waits for stderr (`queue`).
 
 mod flood;
 mod line;
+mod queue;
+
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::io::Write as _;
 
 use tracing_subscriber::Registry;
 use tracing_subscriber::filter::Targets;
@@ -14,6 +18,8 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use self::flood::{Flood, WINDOW};
 use self::line::Lines;
+use self::queue::Queue;
+pub(crate) use self::queue::{flush, lines_dropped};
 use crate::config::log_targets as targets;
 
 /// What is logged can be changed by this.
@@ -41,10 +47,7 @@ pub(crate) fn init(filter: &str, format: Format) -> Result<Level, String> {
     let (targets, level) = Layer::new(targets(filter)?);
     let registry = tracing_subscriber::registry().with(targets);
     let cuts = format == Format::Text;
-    let to = move || Lines {
-        to: std::io::stderr(),
-        cuts,
-    };
+    let to = move || Lines { to: Queue, cuts };
     let layer = tracing_subscriber::fmt::layer().with_writer(to);
     let flood = Flood::default();
     let registry = registry.with(flood.clone());
@@ -59,10 +62,22 @@ pub(crate) fn init(filter: &str, format: Format) -> Result<Level, String> {
             flood.turn();
         }
     };
-    let thread = std::thread::Builder::new().name("log".into()).spawn(turns);
-    thread
-        .map(|_| Level(level))
-        .map_err(|error| format!("the log can't be started: {error}"))
+    // The default hook writes to stderr, which would block a shard whose application panics.
+    std::panic::set_hook(Box::new(|panic| {
+        let thread = std::thread::current();
+        let (name, trace) = (thread.name().unwrap_or("unnamed"), Backtrace::capture());
+        let mut text = format!("thread '{name}' {panic}\n");
+        if trace.status() == BacktraceStatus::Captured {
+            text += &trace.to_string();
+        }
+        let _ = Queue.write_all(text.as_bytes()); // The queue cannot fail.
+    }));
+    let thread = || std::thread::Builder::new().name("log".into());
+    (thread()
+        .spawn(turns)
+        .and_then(|_| thread().spawn(queue::run)))
+    .map(|_| Level(level))
+    .map_err(|error| format!("the log can't be started: {error}"))
 }
 
 #[cfg(test)]

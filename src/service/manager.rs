@@ -2,20 +2,45 @@
 //!
 //! Knows the node's public API. A word that can't be said costs nothing: the node serves.
 
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use callring_proto::io::Ask;
 use sd_notify::NotifyState;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{debug, warn};
 
 use crate::Node;
 use crate::spawn::spawn;
+use crate::store::Health;
+
+/// Extends the manager's start timeout for as long as it is polled. The node's own waits are
+/// bounded by `store_wait_s`.
+pub(super) async fn extend_start(store: Option<&Health>) -> Infallible {
+    loop {
+        sleep(Duration::from_secs(1)).await;
+        if let Some(why) = store.and_then(Health::problem) {
+            HAS_STATUS.store(true, Ordering::Relaxed);
+            let status = format!("Starting: {why}");
+            say(&[
+                NotifyState::ExtendTimeoutUsec(30_000_000),
+                NotifyState::Status(&status),
+            ]);
+        }
+    }
+}
+
+/// Whether a status text was sent during the start.
+static HAS_STATUS: AtomicBool = AtomicBool::new(false);
 
 /// The node serves. From now on the manager's watchdog, if it has one, is fed for as long as every
 /// shard answers.
 pub(super) fn ready(node: &Node) {
     say(&[NotifyState::Ready]);
+    if HAS_STATUS.load(Ordering::Relaxed) {
+        say(&[NotifyState::Status("")]);
+    }
     if let Some(patience) = sd_notify::watchdog_enabled() {
         spawn(feed(node.clone(), patience));
     }

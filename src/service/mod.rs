@@ -19,7 +19,7 @@
 
 mod keys;
 mod life;
-mod log;
+pub(crate) mod log;
 mod manager;
 mod remote;
 mod renew;

@@ -1,9 +1,8 @@
-//! Where a member keeps its records beside its memory, for the day when all members are down at
-//! once: a file, Redis, or a [`Store`] of yours.
-//!
-//! Bytes under keys. Must not know what they say, nor whether they still count.
+//! Durable storage for a member's records, from which the cluster recovers after all members were
+//! down: a file, Redis, or your own [`Store`].
 
 mod disk;
+mod health;
 #[cfg(feature = "redis")]
 mod redis;
 
@@ -12,37 +11,79 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub use self::disk::Disk;
+#[doc(hidden)]
+pub use self::disk::DiskContents;
+pub(crate) use self::health::{Health, WRITE_TIMEOUT};
 #[cfg(feature = "redis")]
 pub use self::redis::Redis;
 
-/// Names a record.
+/// The key of a record.
 pub type Key = [u8; 16];
 
-/// Records that nobody has written for so long are not read, and a store may drop them all.
-pub const EXPIRY: Duration = Duration::from_hours(48);
+/// Records are not restored from a store that has not been written for this long, so a store may
+/// drop them.
+pub const EXPIRY: Duration = callring_proto::cluster::recovery::EXPIRY;
 
-/// What one member keeps. It is called from a thread of its own, and may block.
+/// Why the contents of a store are archived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Archive {
+    /// The node has started, and is about to replace or drop the records.
+    Previous,
+    /// They are damaged, or were written by another cluster or a later release.
+    Unreadable,
+}
+
+impl Archive {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Previous => "previous",
+            Self::Unreadable => "unreadable",
+        }
+    }
+}
+
+/// Stores one member's records as opaque bytes. Its methods may block.
 ///
-/// After an error nothing is assumed of it: it is cleared until that works, and given all again.
+/// The node calls [`Store::list`] until it succeeds, and writes nothing before that. After a failed
+/// write it calls [`Store::repair`] and [`Store::list`], and then writes every record again.
 pub trait Store: Send + 'static {
-    /// All that it has.
+    /// Returns all entries.
     ///
     /// # Errors
-    /// If it can't be asked. What is damaged is left out instead.
+    /// If the store cannot be reached. Damaged entries are left out instead.
     fn list(&mut self) -> io::Result<Vec<(Key, Vec<u8>)>>;
 
-    /// Keeps these, in this order, and drops those without bytes. Returns when that would outlast a
-    /// power cut. Each second in which nothing has changed it is called with none.
+    /// Writes the entries in order, and deletes those without a value. Returns when the changes are
+    /// durable. It is called at least once a second, without changes if there are none.
     ///
     /// # Errors
-    /// If it has not, or has lost something.
+    /// If the changes are not durable, or the store has lost earlier ones.
     fn write(&mut self, changes: &[(Key, Option<Vec<u8>>)]) -> io::Result<()>;
 
-    /// Drops all.
+    /// Deletes all entries.
     ///
     /// # Errors
-    /// If it has not.
+    /// If entries may remain.
     fn clear(&mut self) -> io::Result<()>;
+
+    /// Makes the store usable after a failed write. The default calls [`Store::clear`]. Override it
+    /// to keep the entries, so that they survive a power cut before they are written again.
+    ///
+    /// # Errors
+    /// If the store is still unusable.
+    fn repair(&mut self) -> io::Result<()> {
+        self.clear()
+    }
+
+    /// Keeps a copy of the present entries, and returns its location for the log. The default keeps
+    /// none.
+    ///
+    /// # Errors
+    /// If the copy cannot be made.
+    fn archive(&mut self, _kind: Archive) -> io::Result<Option<String>> {
+        Ok(None)
+    }
 }
 
 /// A store, and how a node uses it.
@@ -50,20 +91,22 @@ pub trait Store: Send + 'static {
 #[non_exhaustive]
 pub struct Keeping {
     pub(crate) store: Arc<Mutex<dyn Store>>,
-    /// Nothing leaves the node before the store has what was changed until then.
+    pub(crate) health: Arc<Health>,
+    /// If true, outputs are held until the store has durably written all earlier changes.
     pub waits: bool,
-    /// How long a node that finds records waits for the members that it knew.
+    /// How long a starting node waits for its store, and then for the members that it knew.
     pub patience: Duration,
 }
 
 impl Keeping {
-    /// The usual [`Keeping::patience`].
+    /// The default of [`Keeping::patience`].
     pub const PATIENCE: Duration = Duration::from_secs(30);
 
-    /// One that nothing waits for.
+    /// Uses `store` without holding outputs for it.
     pub fn new(store: impl Store) -> Self {
         Self {
             store: Arc::new(Mutex::new(store)),
+            health: Arc::default(),
             waits: false,
             patience: Self::PATIENCE,
         }

@@ -1,172 +1,349 @@
-//! One hash in Redis for each member. A few commands of RESP2 over a plain connection are all that
-//! it takes, where the usual client would bring a parser of URLs and all of Unicode.
+//! A store in Redis, with one hash per member.
 
-use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpStream, ToSocketAddrs as _};
-use std::time::Duration;
+use std::io;
+use std::path::PathBuf;
 
-use super::{EXPIRY, Key, Store};
+use percent_encoding::percent_decode_str;
+use redis::{
+    Client, Connection, ConnectionAddr, IntoConnectionInfo as _, Pipeline, RedisConnectionInfo,
+    RedisError, TlsCertificates, Value,
+};
 
-const TIMEOUT: Duration = Duration::from_secs(2);
-/// Longer than any record, and than any line.
-const BULK_MAX: u64 = 4 << 20;
+use super::{Archive, EXPIRY, Key, Store, WRITE_TIMEOUT};
 
-/// A member's records in a Redis server. It shows no password.
-pub struct Redis {
-    address: String,
-    /// What is said first on each connection.
-    greeting: Vec<Vec<String>>,
-    name: String,
-    connection: Option<BufReader<TcpStream>>,
+const URL_FORM: &str = "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] is expected, or rediss:// \
+                        for TLS";
+/// Release 3bb3eee expects this field in a hash that Redis has not dropped.
+const MARKER: &str = "whole";
+/// The field that counts the writes. An unexpected count shows that Redis has lost some.
+const WRITES: &str = "writes";
+/// Commands per pipeline, so that a large write does not time out.
+const PIPELINE_MAX: usize = 2_000;
+
+/// The fields of a hash, and their values.
+type Fields = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// The address and credentials of a server.
+#[derive(Clone, PartialEq, Eq)]
+struct Server {
+    tls: bool,
+    host: String,
+    port: u16,
+    user: String,
+    password: String,
+    database: u16,
 }
 
-fn other(why: impl Into<String>) -> io::Error {
-    io::Error::other(why.into())
-}
-
-/// One reply: the texts and numbers in it, in order.
-fn read(from: &mut BufReader<TcpStream>, parts: &mut Vec<Vec<u8>>) -> io::Result<()> {
-    let mut left = 1_u64;
-    while left > 0 {
-        left -= 1;
-        let mut line = String::new();
-        from.take(BULK_MAX).read_line(&mut line)?;
-        let line = line.trim_end().split_at_checked(1);
-        let (kind, rest) = line.ok_or_else(|| other("Redis has closed the connection"))?;
-        match (kind, rest.parse::<u64>()) {
-            ("+" | ":", _) => parts.push(rest.into()),
-            ("*", Ok(count)) => left = left.saturating_add(count),
-            ("$", Ok(length @ ..=BULK_MAX)) => {
-                let mut bulk = vec![0; length as usize + 2];
-                from.read_exact(&mut bulk)?;
-                bulk.truncate(length as usize);
-                parts.push(bulk);
-            }
-            _ => return Err(other(format!("Redis says: {}", rest.escape_debug()))),
-        }
-    }
-    Ok(())
-}
-
-/// Says all of them, and gives the reply to the last.
-fn ask<W: AsRef<[u8]>>(
-    connection: &mut BufReader<TcpStream>,
-    commands: &[Vec<W>],
-) -> io::Result<Vec<Vec<u8>>> {
-    let (mut bytes, mut parts) = (Vec::new(), Vec::new());
-    for command in commands {
-        write!(bytes, "*{}\r\n", command.len())?;
-        for word in command.iter().map(W::as_ref) {
-            write!(bytes, "${}\r\n", word.len())?;
-            bytes.extend([word, b"\r\n"].into_iter().flatten());
-        }
-    }
-    connection.get_mut().write_all(&bytes)?;
-    for _ in commands {
-        parts.clear();
-        read(connection, &mut parts)?;
-    }
-    Ok(parts)
-}
-
-impl Redis {
-    /// The hash `name` at `redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`. Connects when it is
-    /// first asked.
-    ///
-    /// # Errors
-    /// If that is no such URL.
-    pub fn new(url: &str, name: &str) -> Result<Self, &'static str> {
-        const FORM: &str = "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] is expected";
-        let rest = url.strip_prefix("redis://").ok_or(FORM)?;
-        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let (host, database) = rest.split_once('/').unwrap_or((rest, ""));
-        let mut greeting = Vec::new();
-        if !login.is_empty() {
-            let (user, password) = login.split_once(':').ok_or(FORM)?;
-            let words = ["AUTH", user, password].map(str::to_owned).into_iter();
-            greeting.push(words.filter(|word| !word.is_empty()).collect());
-        }
-        if !database.is_empty() {
-            let number: u16 = database.parse().map_err(|_| FORM)?;
-            greeting.push(vec!["SELECT".to_owned(), number.to_string()]);
-        }
-        let address = match host.rsplit_once(':').filter(|_| !host.ends_with(']')) {
-            Some((_, port)) if port.parse::<u16>().is_ok() => host.to_owned(),
-            None if !host.is_empty() => format!("{host}:6379"),
-            _ => return Err(FORM),
+impl Server {
+    /// Unlike the `url` crate, and like `redis-cli`, this accepts an unescaped `/` in a password.
+    fn parse(url: &str, default_port: u16) -> Option<Self> {
+        let (scheme, rest) = url.split_once("://")?;
+        let tls = match scheme {
+            "redis" => false,
+            "rediss" => true,
+            _ => return None,
         };
-        Ok(Self {
-            address,
-            greeting,
-            name: name.to_owned(),
-            connection: None,
+        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (user, password) = login.split_once(':').unwrap_or(("", login));
+        let decode = |text| Some(percent_decode_str(text).decode_utf8().ok()?.into_owned());
+        let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
+        let (host, port) = match address.rsplit_once(':') {
+            Some((host, port)) if !address.ends_with(']') => (host, port.parse().ok()?),
+            _ => (address, default_port),
+        };
+        let database = match database {
+            "" => 0,
+            number => number.parse().ok()?,
+        };
+        (!host.is_empty()).then_some(Self {
+            tls,
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port,
+            user: decode(user)?,
+            password: decode(password)?,
+            database,
         })
     }
 
-    fn connect(&self) -> io::Result<BufReader<TcpStream>> {
-        let mut stream = Err(other("its name leads nowhere"));
-        for address in self.address.to_socket_addrs()? {
-            stream = stream.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUT));
+    fn connect(&self, ca: Option<&[u8]>) -> Result<Connection, RedisError> {
+        let (host, port) = (self.host.clone(), self.port);
+        let address = if self.tls {
+            // The client uses the process's default provider. An error means that there is one.
+            let _ = rustls::crypto::ring::default_provider().install_default();
+            ConnectionAddr::TcpTls {
+                host,
+                port,
+                insecure: false,
+                tls_params: None,
+            }
+        } else {
+            ConnectionAddr::Tcp(host, port)
+        };
+        let mut settings = RedisConnectionInfo::default().set_skip_set_lib_name();
+        settings = settings.set_db(self.database.into());
+        if !self.user.is_empty() {
+            settings = settings.set_username(&self.user);
         }
-        let stream = stream?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.set_write_timeout(Some(TIMEOUT))?;
-        let mut connection = BufReader::new(stream);
-        ask(&mut connection, &self.greeting)?;
+        if !self.password.is_empty() {
+            settings = settings.set_password(&self.password);
+        }
+        let info = address.into_connection_info()?.set_redis_settings(settings);
+        let info = info.set_tcp_settings(redis::io::tcp::TcpSettings::default().set_nodelay(true));
+        let client = match ca.filter(|_| self.tls) {
+            Some(ca) => {
+                let certificates = TlsCertificates {
+                    client_tls: None,
+                    root_cert: Some(ca.to_vec()),
+                };
+                Client::build_with_tls(info, certificates)?
+            }
+            None => Client::open(info)?,
+        };
+        let connection = client.get_connection_with_timeout(WRITE_TIMEOUT)?;
+        connection.set_read_timeout(Some(WRITE_TIMEOUT))?;
+        connection.set_write_timeout(Some(WRITE_TIMEOUT))?;
         Ok(connection)
     }
 
-    /// A connection on which anything has gone wrong is not used again.
-    fn ask(&mut self, commands: &[Vec<&[u8]>]) -> io::Result<Vec<Vec<u8>>> {
-        let mut connection = self.connection.take().map_or_else(|| self.connect(), Ok)?;
-        let reply = ask(&mut connection, commands)?;
-        self.connection = Some(connection);
+    fn error(&self, what: &str, error: &RedisError) -> io::Error {
+        let why = match error.is_timeout() {
+            true => format!("no response within {} s", WRITE_TIMEOUT.as_secs()),
+            false => error.to_string(),
+        };
+        io::Error::other(format!("{what} at {}:{}: {why}", self.host, self.port))
+    }
+}
+
+/// A member's records in a Redis server. It connects on first use.
+pub struct Redis {
+    server: Server,
+    sentinels: Vec<Server>,
+    password_file: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
+    name: String,
+    connection: Option<(Server, Connection)>,
+    /// The expected value of [`WRITES`].
+    writes: i64,
+}
+
+impl Redis {
+    /// Uses the hash `name` at `redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`. With
+    /// `rediss://` the connection uses TLS. The user and the password may have percent-escapes.
+    ///
+    /// # Errors
+    /// If the URL has another form.
+    pub fn new(url: &str, name: &str) -> Result<Self, &'static str> {
+        Ok(Self {
+            server: Server::parse(url, 6379).ok_or(URL_FORM)?,
+            sentinels: Vec::new(),
+            password_file: None,
+            ca_file: None,
+            name: name.to_owned(),
+            connection: None,
+            writes: 0,
+        })
+    }
+
+    /// Adds a Sentinel, by a URL of the same form. The host in the store's own URL is then the name
+    /// of the master.
+    ///
+    /// # Errors
+    /// If the URL has another form.
+    pub fn sentinel(mut self, url: &str) -> Result<Self, &'static str> {
+        self.sentinels
+            .push(Server::parse(url, 26379).ok_or(URL_FORM)?);
+        Ok(self)
+    }
+
+    /// Reads the password from the first line of this file, at each connection.
+    #[must_use]
+    pub fn password_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.password_file = Some(path.into());
+        self
+    }
+
+    /// Trusts the CA certificates in this PEM file instead of the system's.
+    #[must_use]
+    pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.ca_file = Some(path.into());
+        self
+    }
+
+    /// Writes a short-lived key beside the hash, and returns the address of the server.
+    ///
+    /// # Errors
+    /// If the server cannot be reached, rejects the credentials, or takes no writes.
+    pub fn check(&mut self) -> io::Result<String> {
+        // The key expires at once.
+        self.query::<()>(
+            redis::pipe()
+                .pset_ex(format!("{}:check", self.name), "", 1)
+                .ignore(),
+        )?;
+        let server = self
+            .connection
+            .as_ref()
+            .map_or(&self.server, |(server, _)| server);
+        Ok(format!("{}:{}", server.host, server.port))
+    }
+
+    fn connect(&self) -> io::Result<(Server, Connection)> {
+        let read = |path: &PathBuf| {
+            let with_path = |error| io::Error::other(format!("{}: {error}", path.display()));
+            std::fs::read(path).map_err(with_path)
+        };
+        let ca = self.ca_file.as_ref().map(read).transpose()?;
+        let ca = ca.map(|ca| {
+            ca.strip_prefix("\u{feff}".as_bytes())
+                .unwrap_or(&ca)
+                .to_vec()
+        });
+        let mut server = self.server.clone();
+        if let Some(path) = &self.password_file {
+            let text =
+                crate::pki::secret(path).map_err(|error| io::Error::other(error.to_string()))?;
+            let line = text.trim_start_matches('\u{feff}').lines().next();
+            let empty = || io::Error::other(format!("{}: the password is missing", path.display()));
+            server.password = line
+                .filter(|line| !line.is_empty())
+                .ok_or_else(empty)?
+                .into();
+        }
+        if self.sentinels.is_empty() {
+            let connection = server.connect(ca.as_deref());
+            return Ok((
+                server.clone(),
+                connection.map_err(|error| server.error("Redis", &error))?,
+            ));
+        }
+        let mut errors = Vec::new();
+        for sentinel in &self.sentinels {
+            match connect_to_master(sentinel, server.clone(), ca.as_deref()) {
+                Ok(connected) => return Ok(connected),
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+        Err(io::Error::other(errors.join("; ")))
+    }
+
+    /// Sends the commands. A connection is not used again after an error.
+    fn query<T: redis::FromRedisValue>(&mut self, commands: &Pipeline) -> io::Result<T> {
+        let (server, mut connection) = self.connection.take().map_or_else(|| self.connect(), Ok)?;
+        let reply = commands.query(&mut connection);
+        let reply = reply.map_err(|error| server.error("Redis", &error))?;
+        self.connection = Some((server, connection));
         Ok(reply)
     }
 }
 
-/// A field that is no record: while it is there, Redis has not dropped the hash.
-const WHOLE: &[u8] = b"whole";
+/// Follows the Sentinel client specification. The crate's own lookup has no timeout, so a Sentinel
+/// whose machine has died would block the store.
+fn connect_to_master(
+    sentinel: &Server,
+    mut server: Server,
+    ca: Option<&[u8]>,
+) -> io::Result<(Server, Connection)> {
+    let mut lookup = redis::cmd("SENTINEL");
+    lookup.arg("get-master-addr-by-name").arg(&server.host);
+    let address = sentinel
+        .connect(ca)
+        .and_then(|mut one| lookup.query(&mut one));
+    let address: Option<(String, u16)> =
+        address.map_err(|error| sentinel.error("Sentinel", &error))?;
+    let (name, host, port) = (&server.host, &sentinel.host, sentinel.port);
+    let unknown = || io::Error::other(format!("Sentinel at {host}:{port} has no master {name}"));
+    (server.host, server.port) = address.ok_or_else(unknown)?;
+    let connected = server.connect(ca).and_then(|mut connection| {
+        let role: Vec<Value> = redis::cmd("ROLE").query(&mut connection)?;
+        Ok((role, connection))
+    });
+    let (role, connection) = connected.map_err(|error| server.error("Redis", &error))?;
+    if role.first() != Some(&Value::BulkString(b"master".to_vec())) {
+        let (host, port) = (server.host, server.port);
+        return Err(io::Error::other(format!(
+            "Redis at {host}:{port} is not the master"
+        )));
+    }
+    Ok((server, connection))
+}
 
 impl Store for Redis {
     fn list(&mut self) -> io::Result<Vec<(Key, Vec<u8>)>> {
-        let (name, mut cursor, mut all) = (self.name.clone(), b"0".to_vec(), Vec::new());
+        let (mut cursor, mut entries) = (0_u64, std::collections::BTreeMap::new());
+        self.writes = 0;
         loop {
-            let scan = vec![b"HSCAN", name.as_bytes(), &cursor, b"COUNT", b"1000"];
-            let mut parts = self.ask(&[scan])?.into_iter();
-            cursor = parts.next().ok_or_else(|| other("Redis names no cursor"))?;
-            while let Some((key, record)) = parts.next().zip(parts.next()) {
-                all.extend(Key::try_from(key).ok().map(|key| (key, record)));
+            let mut scan = redis::pipe();
+            scan.cmd("HSCAN")
+                .arg(&self.name)
+                .arg(cursor)
+                .arg("COUNT")
+                .arg(1_000);
+            let ((next, fields),): ((u64, Fields),) = self.query(&scan)?;
+            for (field, value) in fields {
+                if field == WRITES.as_bytes() {
+                    self.writes = String::from_utf8_lossy(&value).parse().unwrap_or_default();
+                } else if let Ok(key) = Key::try_from(field) {
+                    entries.insert(key, value);
+                }
             }
-            if cursor == b"0" {
-                return Ok(all);
+            if next == 0 {
+                return Ok(entries.into_iter().collect());
             }
+            cursor = next;
         }
     }
 
     fn write(&mut self, changes: &[(Key, Option<Vec<u8>>)]) -> io::Result<()> {
-        let (name, seconds) = (self.name.clone(), EXPIRY.as_secs().to_string());
-        let name = name.as_bytes();
-        let mut commands: Vec<Vec<&[u8]>> = Vec::new();
-        for (key, record) in changes {
-            commands.push(match record {
-                Some(record) => vec![b"HSET", name, key, record],
-                None => vec![b"HDEL", name, key],
-            });
+        let mut chunks = changes.chunks(PIPELINE_MAX);
+        for chunk in std::iter::once(chunks.next().unwrap_or_default()).chain(chunks) {
+            let (mut commands, name) = (redis::pipe(), &self.name);
+            for (key, value) in chunk {
+                match value {
+                    Some(value) => commands.cmd("HSET").arg(name).arg(&key[..]).arg(value),
+                    None => commands.cmd("HDEL").arg(name).arg(&key[..]),
+                }
+                .ignore();
+            }
+            commands
+                .cmd("HSETNX")
+                .arg(name)
+                .arg(MARKER)
+                .arg("")
+                .ignore();
+            commands.cmd("HINCRBY").arg(name).arg(WRITES).arg(1);
+            commands
+                .cmd("EXPIRE")
+                .arg(name)
+                .arg(EXPIRY.as_secs())
+                .ignore();
+            let (writes,): (i64,) = self.query(&commands)?;
+            if std::mem::replace(&mut self.writes, writes) + 1 != writes {
+                return Err(io::Error::other("Redis has lost earlier writes"));
+            }
         }
-        commands.push(vec![b"EXPIRE", name, seconds.as_bytes()]);
-        commands.push(vec![b"HEXISTS", name, WHOLE]);
-        let is_whole = self.ask(&commands)? == [b"1"];
-        let lost = || other("Redis has dropped the records");
-        is_whole.then_some(()).ok_or_else(lost)
+        Ok(())
     }
 
     fn clear(&mut self) -> io::Result<()> {
-        let name = self.name.clone();
-        let name = name.as_bytes();
-        self.ask(&[vec![b"DEL", name], vec![b"HSET", name, WHOLE, b""]])
-            .map(drop)
+        self.writes = 0;
+        self.query(redis::pipe().del(&self.name).ignore())
+    }
+
+    fn repair(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn archive(&mut self, kind: Archive) -> io::Result<Option<String>> {
+        // COPY would need Redis 6.2.
+        let (dump,): (Option<Vec<u8>>,) = self.query(redis::pipe().cmd("DUMP").arg(&self.name))?;
+        let Some(dump) = dump else { return Ok(None) };
+        let (mut restore, key) = (redis::pipe(), format!("{}:{}", self.name, kind.name()));
+        restore
+            .cmd("RESTORE")
+            .arg(&key)
+            .arg(EXPIRY.as_secs() * 1_000);
+        self.query::<()>(restore.arg(dump).arg("REPLACE").ignore())?;
+        Ok(Some(format!("Redis key {key}")))
     }
 }
 
@@ -176,24 +353,38 @@ mod tests {
 
     #[test]
     fn urls_are_read_as_redis_cli_reads_them() {
-        let read =
-            |url| Redis::new(url, "n").map(|one| (one.address, one.greeting.concat().join(" ")));
-        for (url, address, greeting) in [
-            ("redis://db", "db:6379", ""),
-            ("redis://[::1]/2", "[::1]:6379", "SELECT 2"),
-            ("redis://:p@ss@db:7", "db:7", "AUTH p@ss"),
-            ("redis://me:p/w@[::1]:7/", "[::1]:7", "AUTH me p/w"),
+        for (url, expected) in [
+            ("redis://db", "false db 6379 : 0"),
+            ("rediss://[::1]/2", "true ::1 6379 : 2"),
+            ("redis://:p@ss@db:7", "false db 7 :p@ss 0"),
+            ("redis://me:p/w@[::1]:7/", "false ::1 7 me:p/w 0"),
+            (
+                "redis://m%65:a%2Bb%2F+100%@db",
+                "false db 6379 me:a+b/+100% 0",
+            ),
+            ("redis://secret@db", "false db 6379 :secret 0"),
         ] {
-            assert_eq!(read(url), Ok((address.into(), greeting.into())));
+            let Server {
+                tls,
+                host,
+                port,
+                user,
+                password,
+                database,
+            } = Server::parse(url, 6379).unwrap();
+            assert_eq!(
+                format!("{tls} {host} {port} {user}:{password} {database}"),
+                expected
+            );
         }
         for url in [
             "db",
-            "rediss://db",
+            "http://db",
             "redis://",
             "redis://db:x",
             "redis://db/x",
         ] {
-            assert!(read(url).is_err(), "{url}");
+            assert!(Redis::new(url, "n").is_err(), "{url}");
         }
     }
 }

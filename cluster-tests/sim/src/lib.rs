@@ -12,6 +12,7 @@
 //! | `bindings` | runs about phones that register |
 //! | `remote` | runs about an application that is asked for each event |
 //! | `sites` | runs in which a site is lost |
+//! | `outage` | power cuts and store faults, with an event loop of its own |
 //! | `swim` | membership of a thousand nodes on a simulated network |
 //! | `weigh` | what calls cost a shard |
 //! | `model` | what each phone was told |
@@ -53,6 +54,7 @@ mod mutations;
 pub mod net;
 #[doc(hidden)]
 pub mod node;
+pub mod outage;
 mod phone;
 mod plan;
 mod remote;

@@ -237,6 +237,12 @@ impl Life {
         }
     }
 
+    /// The node's own clock at the world's time `at`.
+    #[must_use]
+    pub fn local(&self, at: Instant) -> Instant {
+        self.clock.local(at)
+    }
+
     /// Calls these seeds.
     pub fn join(&mut self, seeds: &[SocketAddr], at: Instant) {
         self.membership.join(seeds, self.clock.local(at));

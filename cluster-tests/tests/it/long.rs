@@ -30,5 +30,6 @@ long_runs! {
     simulated_webhook_application: "sim --remote --seeds 100",
     simulated_registrations: "sim --registered --seeds 200",
     simulated_site_loss: "sim --sites --seeds 200",
+    simulated_store_faults: "sim --stores --seeds 10000",
     soak_with_attackers_and_kills: "fire soak --lenient",
 }

@@ -122,14 +122,14 @@ async def past(site):
         file.seek(os.path.getsize(file.name) // 2)
         file.write(bytes(4096))
     await night.dawn(site.nodes)
-    assert "its stored records are dropped" in written("n1") and "is damaged" in written("n3")
+    assert "is damaged" in written("n3") and os.path.exists("n3.store/records.unreadable.1")
     assert all(await each(night.goes_on, stands))
     assert {(await near.ask("INFO")).status for near, _ in ended} == {481}
 
     # One that restarts among the living has no use for its records either.
     n2.kill()
     await night.dawn([n2])
-    assert "its stored records are dropped" in written("n2")
+    assert all(await each(night.goes_on, stands))
 
 
 async def alone(site):
@@ -161,8 +161,8 @@ async def redis(site):
     assert all(node.metric("store_failures_total") for node in site.nodes)
     server = start_redis()
     await until("all go on", lambda: all("stored again" in written(node.name) for node in site.nodes))
-    # Two copies of each call, and two fields of each member's own.
-    await until("Redis has all again", lambda: sum(map(fields, site.nodes)) >= 2 * len(calls) + 2 * 3)
+    # Two copies of each call, and three fields of each member's own.
+    await until("Redis has all again", lambda: sum(map(fields, site.nodes)) >= 2 * len(calls) + 3 * 3)
     night.cut()
     await night.dawn(site.nodes)
     assert all(await each(night.goes_on, calls))

@@ -28,6 +28,7 @@ import dark
 import deaths
 import delays
 import joins
+import outages
 import places
 import recipes
 import reloads
@@ -46,6 +47,7 @@ SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)
 SCENES.update(reloads.SCENES)
 SCENES.update(dark.SCENES)
+SCENES.update(outages.SCENES)
 SCENES.update({**traces.SCENES, **joins.SCENES, **places.SCENES, **captures.SCENES})
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 

@@ -7,6 +7,7 @@ use super::claim::Claiming;
 use super::entry::{Entry, Role};
 use super::ground::Ground;
 use super::owner::Owned;
+use super::recovery::PendingRecords;
 use super::stored::Unstored;
 use crate::wire::{Members, Record};
 use callring_base::ids::{Ballot, CallId, Version};
@@ -53,6 +54,7 @@ pub(super) struct Calls<H> {
     had: Remembered,
     /// None: there is no store.
     pub(super) unstored: Option<Box<Unstored>>,
+    pub(super) pending: PendingRecords,
 }
 
 impl<H> Calls<H> {
@@ -61,11 +63,12 @@ impl<H> Calls<H> {
             entries: Map::with_hasher(hasher),
             had: Remembered::default(),
             unstored: None,
+            pending: PendingRecords::default(),
         }
     }
 
     /// Whoever gets an entry to change comes by here.
-    fn touch(&mut self, key: CallId) {
+    pub(super) fn touch(&mut self, key: CallId) {
         if let Some(unstored) = &mut self.unstored {
             unstored.touch(key);
         }

@@ -18,6 +18,7 @@ use super::lookups::Lookups;
 use super::names::Kinds;
 use super::owner::Owned;
 use super::policy::Replication;
+use super::recovery::{AbsentStores, Answer};
 use super::sabotage::Sabotage;
 use super::upkeep::Upkeep;
 use super::view::View;
@@ -38,6 +39,7 @@ pub struct Cluster<H> {
     pub(super) offers: Offers,
     pub(super) births: Births,
     pub(super) upkeep: Upkeep,
+    absent_stores: AbsentStores,
 }
 
 impl<H> Cluster<H> {
@@ -60,6 +62,7 @@ impl<H> Cluster<H> {
             offers: Offers::default(),
             births: Births::new(hasher),
             upkeep: Upkeep::default(),
+            absent_stores: AbsentStores::default(),
         }
     }
 
@@ -83,6 +86,10 @@ impl<H> Cluster<H> {
             let is_ours = |key| calls.owned(key).is_some();
             let (ground, births) = (&mut self.ground, &mut self.births);
             births::Handler { ground, births }.births_in_view(is_ours, now);
+        }
+        if self.calls.unstored.is_some() {
+            let gone = gone.iter().map(|member| member.node);
+            self.absent_stores.on_view(self.ground.view(), gone, now);
         }
         for member in gone {
             self.ground.forget(member);
@@ -160,8 +167,14 @@ impl<H> Cluster<H> {
             Frame::Release(release) => self.copies().on_release(seat, release, now),
             Frame::Locate(locate) => self.copies().on_locate(seat, locate.key, now),
             Frame::LocateAll(all) => self.copies().on_locate_all(seat, all, now),
-            Frame::Unknown(unknown) => self.lookups().on_unknown(from, unknown, now),
+            Frame::Unknown(unknown) => {
+                for key in &unknown.keys {
+                    self.on_recovery_answer(from, *key, Answer::Unknown, now);
+                }
+                self.lookups().on_unknown(from, unknown, now);
+            }
             Frame::Located(located) => {
+                self.on_recovery_answer(from, located.key, Answer::from(&located.standing), now);
                 self.copies().owner_answered(from, &located, now);
                 self.lookups().on_located(from, located, now);
             }
@@ -177,20 +190,27 @@ impl<H> Cluster<H> {
             Frame::Relay(relay) => self.lookups().on_relay(from, relay, now),
             Frame::NotOwner(not_owner) => self.on_not_owner(from, &not_owner, now),
             Frame::Offer(offer) => self.copies().on_offer(seat, &offer, now),
-            Frame::Taken(taken) => self.copies().on_taken(&taken, now),
+            Frame::Taken(taken) => {
+                self.on_pending_taken(&taken, now);
+                self.copies().on_taken(&taken, now);
+            }
             Frame::Egress(egress) => self.ground.effect(Effect::Egress(egress)),
             Frame::SignalAnswer(answer) => self.ground.effect(Effect::SignalAnswer(answer)),
             birth => self.births().on_frame(seat, birth, now),
         }
         if was_silent {
-            tracing::debug!(?seat, "heard again");
-            self.upkeep().forget_deserted(from);
-            self.rouse(seat, now);
-            self.births().repeat_births(seat, now);
-            // It may hold copies again for those that lack some.
-            self.upkeep().start_sweep(now);
+            self.on_heard_again(seat, now);
         }
         self.settle(now);
+    }
+
+    fn on_heard_again(&mut self, seat: Seat, now: Instant) {
+        tracing::debug!(?seat, "heard again");
+        self.upkeep().forget_deserted(seat.member);
+        self.rouse(seat, now);
+        self.births().repeat_births(seat, now);
+        // It may hold copies again for those that lack some.
+        self.upkeep().start_sweep(now);
     }
 
     fn on_session_frame(&mut self, seat: Seat, session: u64, frame: Frame, now: Instant) {
@@ -279,6 +299,8 @@ impl<H> Cluster<H> {
                 Wake::Offers => self.copies().offer_some(now),
                 Wake::Questions => self.lookups().ask_gathered(now),
                 Wake::Fade => self.upkeep().fade_some(now),
+                Wake::Recovery => self.recover_some(now),
+                Wake::PartitionEnds => self.ground.report_partition_ends(now),
                 Wake::Roused => {
                     let roused = self.ground.roused(now);
                     roused.into_iter().for_each(|key| self.look(key, now));
@@ -376,11 +398,23 @@ impl<H> Cluster<H> {
                     self.lookups().bring_later(key, queue, ballot, now);
                 }
                 Work::Via(key, via) => self.lookups().relay_via(key, via, now),
-                Work::Nobody(key, brought) => self.births().nobody_has(key, brought, now),
+                // The record was loaded while the members were asked.
+                Work::Nobody(key, brought) if self.is_stored_only(key) => {
+                    self.ground.bring_all(key, vec![brought]);
+                }
+                Work::Nobody(key, brought) => {
+                    let (view, copies) = (self.ground.view(), self.ground.policy().copies);
+                    let may_return = self.absent_stores.may_hold_calls(view, copies, now);
+                    self.births().nobody_has(key, brought, may_return, now);
+                }
                 Work::Offer(key, to) => self.copies().offer(key, to, now),
                 Work::Heir(key) => self.births().inherit_birth(key, now),
             }
         }
+    }
+
+    fn is_stored_only(&self, key: CallId) -> bool {
+        self.calls.pending.parks(key) && matches!(self.calls.role(key), None | Some(Role::None))
     }
 
     /// Looks at everything about `key` that may wait for somebody.

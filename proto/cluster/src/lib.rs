@@ -19,7 +19,8 @@
 //! | `lookups` | whose a call is, what waits for that | ground, calls | rule 9 |
 //! | `names` | | | records that are found by a name: what is joined, and where they lie |
 //! | `stored` | what a store has not been given yet | ground, calls | rule 31 |
-//! | `night` | | | rule 31: whether what a store has still counts |
+//! | `night` | | | rule 31: the recovery state that members publish |
+//! | `recovery` | records loaded from a store | ground, calls | rule 31 |
 //! | `births` | notices of calls without a record | ground | rule 27, SIP.md S3 |
 //! | `upkeep` | how far each round has come | ground, calls | rules 16, 17, 19, 21 |
 //! | `membership` | SWIM, the roster of lives | | rule 1 |
@@ -50,6 +51,7 @@ pub mod names;
 pub mod night;
 mod owner;
 pub mod policy;
+pub mod recovery;
 mod renamed;
 pub mod ring;
 mod sabotage;

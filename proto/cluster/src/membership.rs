@@ -211,6 +211,20 @@ impl Membership {
         self.publish();
     }
 
+    /// Treats a member that is down as one that has left, so that it no longer counts towards the
+    /// majority. Returns whether the node is down or has left. It may still rejoin.
+    pub fn mark_left(&mut self, node: NodeId, now: Instant) -> bool {
+        let is_gone = self.view.node(node).is_some_and(|one| !one.state.is_live());
+        let Some(identity) = self.roster.identity(node).filter(|_| is_gone).cloned() else {
+            return false;
+        };
+        self.roster.set_leaving(&identity);
+        if let Ok(true) = self.roster.observe(&identity, MemberState::Down, now) {
+            self.publish();
+        }
+        true
+    }
+
     /// What a member says of itself, as the metadata gossip brings it; this node's own as well.
     pub fn set_metadata(&mut self, member: MemberId, meta: Metadata) {
         if self.roster.set_metadata(member, meta) {

@@ -1,6 +1,5 @@
-//! Whether what a member finds in its store still counts (PROTOCOL.md rule 31). It does if all were
-//! down; otherwise the others have gone on, and it has calls that have ended since. No clock tells
-//! the two apart, only who remembers whom. Pure functions of a view; must not know records.
+//! The recovery state that a member publishes, and the members that it writes to its store's head
+//! (PROTOCOL.md rule 31).
 
 use std::sync::Arc;
 
@@ -29,6 +28,18 @@ impl Night {
     pub const fn waits(&self) -> bool {
         matches!(self, Self::Waits(_))
     }
+
+    /// The state of a member that serves although it could not read its store.
+    #[must_use]
+    pub fn store_unread() -> Self {
+        Self::Woke([MemberId::DARK].into())
+    }
+
+    /// Whether this is [`Night::store_unread`].
+    #[must_use]
+    pub fn is_store_unread(&self) -> bool {
+        matches!(self, Self::Woke(members) if **members == [MemberId::DARK])
+    }
 }
 
 /// Who was there when a member wrote to its store last.
@@ -40,7 +51,8 @@ pub struct Evening {
     pub lives: Vec<MemberId>,
 }
 
-/// What a member is to do with the records in its store.
+/// The result of [`Evening::judge`].
+#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Wait for these, as they were; after a while go on without them.
@@ -73,7 +85,9 @@ impl Evening {
         Self { me: view.me, lives }
     }
 
-    /// What follows from those who are there now.
+    /// The verdict on a whole store by which release 3bb3eee recovers.
+    #[doc(hidden)]
+    #[deprecated(note = "use `recovery::Evidence`, which decides per record")]
     #[must_use]
     pub fn judge(&self, view: &View) -> Verdict {
         let others = view.live().filter(has_store);
@@ -148,6 +162,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(deprecated, reason = "members of release 3bb3eee still judge this way")]
     fn a_store_counts_only_if_nobody_went_on_without_its_member() {
         let waits = |all: &[u32]| Night::Waits(lives(all));
         let (all, wait) = ([11, 21, 31], |all| Verdict::Wait(lives(all).to_vec()));

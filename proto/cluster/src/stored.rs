@@ -1,11 +1,11 @@
-//! Records on their way into a store, and out of it after all members were down (PROTOCOL.md rule
-//! 31). Must not know what a store is, nor whether it is right to read one: that is `night`.
+//! Tracks which records a store lacks, and turns stored records into copies (PROTOCOL.md rule 31).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher as _;
 
 use super::engine::Cluster;
 use super::entry::{Copy, Entry, Role};
+use super::ground::Ground;
 use super::upkeep::note_orphan;
 use crate::wire::{Members, Record};
 use callring_base::ids::{CallId, MemberId};
@@ -55,9 +55,16 @@ fn print(record: &Record) -> u64 {
 impl<H> Cluster<H> {
     /// The store is empty, and is to have all that lies here from now on.
     pub fn store_all(&mut self) {
-        let touched = self.calls.iter().map(|(key, _)| key).collect();
+        self.resync_store(&[]);
+    }
+
+    /// The store holds entries of unknown content under `keys`. [`Cluster::take_unstored`] then
+    /// returns every record, and a deletion for each key that is no longer in use.
+    pub fn resync_store(&mut self, keys: &[CallId]) {
+        let known = self.calls.iter().map(|(key, _)| key);
         self.calls.unstored = Some(Box::new(Unstored {
-            touched,
+            touched: known.chain(keys.iter().copied()).collect(),
+            given: keys.iter().map(|key| (*key, 0)).collect(),
             ..Unstored::default()
         }));
     }
@@ -78,6 +85,9 @@ impl<H> Cluster<H> {
         for _ in 0..most {
             let Some(key) = unstored.pop() else { break };
             let record = self.calls.get(key).and_then(|entry| stored(entry, now));
+            if record.is_none() && self.calls.pending.contains(key) {
+                continue;
+            }
             let print = record.as_ref().map(print);
             let before = match print {
                 Some(print) => unstored.given.insert(key, print),
@@ -91,33 +101,46 @@ impl<H> Cluster<H> {
         changes
     }
 
-    /// A record of before all were down becomes a copy whose owner is gone, unless somebody has
-    /// come for its call since. Who had it then is its heir, so phones find their addresses again.
-    pub fn restore(&mut self, mut record: Record, now: Instant) {
+    /// Makes the record a copy whose owner is gone, unless the call is known here. Prefer
+    /// [`Cluster::load`], which first finds out whether the call still exists.
+    pub fn restore(&mut self, record: Record, now: Instant) {
         let key = record.key;
         if let Some(unstored) = &mut self.calls.unstored {
             unstored.given.entry(key).or_insert(0);
             unstored.touch(key);
         }
-        if self.calls.get(key).is_some() || self.calls.mark(key).is_some() {
-            return;
+        if self.calls.get(key).is_none() && self.calls.mark(key).is_none() {
+            self.insert_orphan(record, &[], now);
         }
-        let (view, me) = (self.ground.view(), self.ground.me());
-        let before = std::iter::once(record.ballot.owner).chain(record.listed());
-        let back = before.filter_map(|one| view.node(one.node).map(|info| info.id));
-        let mut members = Members::new();
-        for member in back.filter(|one| view.is_live(*one)).chain([me]) {
-            if !members.contains(&member) {
-                members.push(member);
-            }
-        }
-        (record.members, record.old) = (members, Members::new());
-        record.ballot.owner = MemberId::DARK;
-        // Rule 23: the next block may have been in use, and not yet on any disk.
-        record.lease = record.lease.saturating_add(CSEQ_LEASE);
-        let entry = self.calls.entry(key, now);
-        entry.promised = record.ballot;
+    }
+
+    /// Inserts a stored record as a copy, from which the call will be claimed. The members in
+    /// `lacking` have no copy, so they are listed last and are not waited for.
+    pub(super) fn insert_orphan(&mut self, record: Record, lacking: &[MemberId], now: Instant) {
+        let mut record = as_orphan(record, &self.ground);
+        record.members.sort_by_key(|one| lacking.contains(one));
+        let entry = self.calls.entry(record.key, now);
+        entry.promised = entry.promised.max(record.ballot);
         entry.role = Role::Copy(Box::new(Copy { record, at: now }));
         note_orphan(&mut self.ground, MemberId::DARK, now);
     }
+}
+
+/// Rewrites a stored record for the present members. Its former owner is listed first, so that the
+/// endpoints find the call at the address that they know.
+pub(super) fn as_orphan<H>(mut record: Record, ground: &Ground<H>) -> Record {
+    let view = ground.view();
+    let before = std::iter::once(record.ballot.owner).chain(record.listed());
+    let back = before.filter_map(|one| view.node(one.node).map(|info| info.id));
+    let mut members = Members::new();
+    for member in back.filter(|one| view.is_live(*one)).chain([ground.me()]) {
+        if !members.contains(&member) {
+            members.push(member);
+        }
+    }
+    (record.members, record.old) = (members, Members::new());
+    record.ballot.owner = MemberId::DARK;
+    // Rule 23: the next block may have been in use before it reached any store.
+    record.lease = record.lease.saturating_add(CSEQ_LEASE);
+    record
 }

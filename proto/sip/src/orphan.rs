@@ -71,9 +71,20 @@ fn of_invite(response: &Message, method: Method, uri: &str, to: &str) -> Option<
 /// The BYE in a dialog that no call has, and where it goes if it leaves by `way`.
 #[must_use]
 pub fn bye_in(dialog: &Dialog, way: &Flow, branch: &str) -> Option<(Flow, Bytes)> {
+    request_in(dialog, Method::Bye, way, branch)
+}
+
+/// Like [`bye_in`], for any request without a body that is not a target refresh.
+#[must_use]
+pub fn request_in(
+    dialog: &Dialog,
+    method: Method,
+    way: &Flow,
+    branch: &str,
+) -> Option<(Flow, Bytes)> {
     let hop = next_hop(dialog);
     let flow = onward(way, dialog, &hop);
-    let bye = RequestBuilder::new(Method::Bye, hop.uri.as_str())
+    let request = RequestBuilder::new(method, hop.uri.as_str())
         .via(flow.transport(), flow.advertise.as_ref(), branch)
         .from(dialog.local_value())
         .to(dialog.remote_value())
@@ -81,7 +92,7 @@ pub fn bye_in(dialog: &Dialog, way: &Flow, branch: &str) -> Option<(Flow, Bytes)
         .cseq(dialog.local_seq.checked_add(1)?)
         .routes(hop.routes.iter().map(String::as_str))
         .build();
-    Some((flow, bye.ok()?))
+    Some((flow, request.ok()?))
 }
 
 /// The BYE of a [`Farewell`] once more, with what somebody has asked for (RFC 3261 22.2).

@@ -12,6 +12,7 @@ use super::ShardConfig;
 use super::asks::Asks;
 use super::births;
 use super::calls::{self, Calls, Siblings};
+use super::dialog_probes::DialogProbes;
 use super::duties::Duties;
 use super::farewells::Farewells;
 use super::front::backlog::Backlog;
@@ -52,6 +53,7 @@ pub struct Shard {
     pub(super) registrar: Registrar,
     pub(super) errands: Errands,
     pub(super) farewells: Farewells,
+    pub(super) probes: DialogProbes,
     pub(super) duties: Duties,
     pub(super) whereabouts: Whereabouts,
     pub(super) joining: Joining,
@@ -94,6 +96,7 @@ impl Shard {
             registrar: Registrar::default(),
             errands: Errands::default(),
             farewells: Farewells::default(),
+            probes: DialogProbes::default(),
             joining,
             backlog: Backlog::new(hasher),
             returns: Returns::default(),
@@ -273,6 +276,7 @@ impl Shard {
         self.registrar.on_timeout(&mut self.ground, now);
         self.errands.repeat(&mut self.ground, now);
         self.farewells.repeat(&mut self.ground, now);
+        self.probes.on_timeout(&mut self.ground, &self.books, now);
         self.asks.answer_late(&mut self.ground, now);
         if self.looks.next_deadline().is_some_and(|at| at <= now) {
             self.look_some(now);
@@ -303,10 +307,11 @@ impl Shard {
             match self.ground.cluster.poll_effect(now) {
                 Some(effect) => self.on_effect(effect, now),
                 None => {
-                    return self
-                        .calls
-                        .tell(now)
-                        .or_else(|| self.books.tell(now).map(Output::Peers));
+                    let Some(event) = self.ground.cluster.poll_probe() else {
+                        let counts = self.calls.tell(now);
+                        return counts.or_else(|| self.books.tell(now).map(Output::Peers));
+                    };
+                    self.probes.on_event(&mut self.ground, event, now);
                 }
             }
         }
@@ -326,6 +331,7 @@ impl Shard {
             self.registrar.next_deadline(),
             self.errands.next_deadline(),
             self.farewells.next_deadline(),
+            self.probes.next_deadline(),
             self.duties.next_deadline(),
             self.whereabouts.next_deadline(),
             self.books.next_deadline(),

@@ -31,6 +31,7 @@
 //! | `shared` | wishes under way | ground | records that applications share |
 //! | `asks` | who waits for an outcome | ground | each ask is answered once |
 //! | `farewells` | dialogs that nobody wants | ground | they are acknowledged and ended |
+//! | `dialog_probes` | OPTIONS under way | ground, books | whether a stored call still exists |
 //! | `kinds` | | | who reads the states of which names |
 //! | `duties` | the next three | ground, books | what one member does for all |
 //! | `periodic` | periodic tasks | ground | the owner of a task's name runs it |
@@ -64,6 +65,7 @@ mod asks;
 mod births;
 mod calls;
 mod desk;
+mod dialog_probes;
 mod duties;
 mod effects;
 mod engine;

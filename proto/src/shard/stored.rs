@@ -1,15 +1,20 @@
-//! What a shell needs that keeps a shard's records in a store (PROTOCOL.md rule 31). All of it is
-//! the cluster room's.
+//! The shard's interface to a store (PROTOCOL.md rule 31).
 
 use super::Shard;
 use callring_base::ids::CallId;
-use callring_base::time::Instant;
+use callring_base::time::{Duration, Instant};
+use callring_cluster::recovery::{Assessed, RecoveryCounts};
 use callring_cluster::wire::Record;
 
 impl Shard {
-    /// The store is empty, and is to have every record from now on.
+    /// Starts to track changes for a store that is empty.
     pub fn store_all(&mut self) {
         self.ground.cluster.store_all();
+    }
+
+    /// Starts to track changes for a store that holds entries under `keys`.
+    pub fn resync_store(&mut self, keys: &[CallId]) {
+        self.ground.cluster.resync_store(keys);
     }
 
     /// Whether a record may differ from what the store was given.
@@ -18,13 +23,24 @@ impl Shard {
         self.ground.cluster.has_unstored()
     }
 
-    /// What the store has to take or, without a record, to drop; of so many calls at most.
+    /// Returns the records to write and the keys to delete, for at most `most` calls.
     pub fn take_unstored(&mut self, most: usize, now: Instant) -> Vec<(CallId, Option<Record>)> {
         self.ground.cluster.take_unstored(most, now)
     }
 
-    /// Takes up a record that the store had when all members were down. Its age has to include that
-    /// time.
+    /// Takes a record from the store. For up to `patience` it waits for the nodes that it lists.
+    pub fn load_record(&mut self, record: Assessed, patience: Duration, now: Instant) {
+        self.ground.cluster.load(record, patience, now);
+    }
+
+    /// What has become of the loaded records.
+    #[must_use]
+    pub fn recovery_counts(&self) -> RecoveryCounts {
+        self.ground.cluster.recovery_counts()
+    }
+
+    /// Restores a record without asking the members. Its age must include the downtime. Prefer
+    /// [`Shard::load_record`].
     pub fn restore(&mut self, record: Record, now: Instant) {
         self.ground.cluster.restore(record, now);
     }

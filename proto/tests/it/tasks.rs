@@ -222,3 +222,32 @@ fn the_end_of_the_call_is_not_delayed_by_a_task() {
     let summary = world.summary(0);
     assert_eq!((summary.calls_owned, summary.held), (0, 0));
 }
+
+#[test]
+fn handover_waits_for_an_open_task() {
+    let mut world = answered();
+    world.signal(0, "task 1 look-up 30");
+    world.pass(20 * MS);
+    world.change(0, |info| info.meta.draining = true);
+    world.pass(1_500 * MS);
+    assert_eq!(world.owners(), [0]);
+    world.task_done(&world.tasks[0].clone(), Ok(DONE));
+    world.pass(5 * SECOND);
+    assert_ne!(world.owners(), [0]);
+    assert_eq!(world.tasks.len(), 1, "the task is not repeated");
+}
+
+#[test]
+fn handover_waits_for_an_open_request_for_a_limited_time() {
+    let mut world = answered();
+    // The application reports the outcome in an INFO request, which gets no response.
+    world.signal(0, "task 1 look-up 30");
+    world.pass(20 * MS);
+    world.task_done(&world.tasks[0].clone(), Ok(DONE));
+    world.pass(20 * MS);
+    world.change(0, |info| info.meta.draining = true);
+    world.pass(900 * MS);
+    assert_eq!(world.owners(), [0]);
+    world.pass(5 * SECOND);
+    assert_ne!(world.owners(), [0]);
+}

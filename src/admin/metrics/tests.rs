@@ -57,6 +57,8 @@ fn facts() -> Facts {
     Facts {
         version: "0.1.0".into(),
         uptime_s: 90,
+        store_failing: true,
+        log_lines_dropped: 91,
         apps: Vec::new(),
         summary: Summary {
             calls_owned: 1,

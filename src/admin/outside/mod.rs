@@ -70,7 +70,7 @@ pub(crate) async fn serve(
     listen::accept(
         ("API", listener),
         router,
-        &node,
+        &|ip| super::door::Door::has_member_at(&node, ip),
         &tls,
         Box::pin(std::future::pending()),
     )

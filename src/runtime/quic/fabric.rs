@@ -98,6 +98,7 @@ pub(crate) struct Fabric {
     pub(super) keeping: tokio::sync::Mutex<()>,
     closing: watch::Sender<bool>,
     service: RwLock<Option<AdminService>>,
+    pub(super) reporter: std::sync::OnceLock<super::store_report::Reporter>,
     table: Mutex<Table>,
 }
 
@@ -151,6 +152,7 @@ impl Fabric {
             keeping: tokio::sync::Mutex::default(),
             closing: watch::Sender::new(false),
             service: RwLock::default(),
+            reporter: std::sync::OnceLock::new(),
             table: Mutex::default(),
         });
         fabric.home.spawn_boxed(accept::run(fabric.clone()));
@@ -256,9 +258,14 @@ impl Fabric {
     pub(crate) fn knock(self: &Arc<Self>) {
         let due = self.table().knocks(self.clock.now());
         for (address, member) in due {
-            self.home
-                .spawn_boxed(knock::run(self.clone(), address, member));
+            self.check_port(address, member);
         }
+    }
+
+    /// Notifies the shards if the member's port is closed. Returns at once.
+    pub(crate) fn check_port(self: &Arc<Self>, address: SocketAddr, member: MemberId) {
+        self.home
+            .spawn_boxed(knock::run(self.clone(), address, member));
     }
 
     /// Sends one chitchat message; lost if there is no link.

@@ -10,6 +10,7 @@
 //! | `places` | who may begin a handshake when many want to |
 //! | `link` | one link's queues and tasks |
 //! | `service` | requests between members |
+//! | `store_report` | the request of a node that recovers from its store |
 //! | `revoke` | certificates that count no more |
 //! | `renew` | other certificates while it runs |
 //! | `probe` | knocking without a link to come of it |
@@ -31,6 +32,7 @@ mod probe;
 mod renew;
 mod revoke;
 mod service;
+mod store_report;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::fabric::Fabric;
 use super::link::End;
-use super::revoke;
+use super::{revoke, store_report};
 use crate::runtime::FabricError;
 
 /// How long a request may take in all.
@@ -102,6 +102,9 @@ async fn answer(
         fabric.admin_service(),
     ) {
         (Some(lines), _) => vec![Bytes::from_static(ANSWER), fabric.on_revoked(lines).await],
+        _ if request == store_report::REQUEST => {
+            vec![Bytes::from_static(ANSWER), fabric.on_store_report()]
+        }
         (None, None) => vec![Bytes::from_static(NO_SERVICE)],
         (None, Some(service)) => vec![
             Bytes::from_static(ANSWER),

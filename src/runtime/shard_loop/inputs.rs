@@ -74,7 +74,7 @@ impl<M: Machine> Loop<M> {
                     self.tap = Some(tap);
                 }
                 LocalInput::Record(head) => self.tape.begin(head),
-                LocalInput::Records(told) => told.tell(&mut self.machine, &mut self.keeper, now),
+                LocalInput::Store(input) => input.apply(&mut self.machine, &mut self.store, now),
                 LocalInput::Stop => self.stopping = true,
             }
         }

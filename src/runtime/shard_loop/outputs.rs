@@ -58,10 +58,10 @@ impl<M: Machine> Loop<M> {
                 // What may begin a call leaves room for what belongs to one.
                 let room = if fresh { FRESH_ROOM } else { 0 };
                 let port = port.filter(|port| port.local.capacity() > room);
-                let sent = port.map(|port| port.local.try_send(LocalInput::Input(input)));
-                match sent {
-                    Some(Ok(())) => self.counters.forwarded.one(),
-                    Some(Err(_)) | None => self.counters.forwards_dropped.one(),
+                if port.is_some_and(|port| port.local.try_send(LocalInput::Input(input)).is_ok()) {
+                    self.counters.forwarded.one();
+                } else {
+                    self.counters.forwards_dropped.one();
                 }
             }
             Output::Task(run) => {

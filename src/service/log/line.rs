@@ -4,8 +4,6 @@
 use std::borrow::Cow;
 use std::io::{self, Write};
 
-use crate::together::keep;
-
 /// Longest line of text. JSON is not cut: half an object helps nobody.
 const BYTES_MAX: usize = 8 * 1024;
 
@@ -16,15 +14,6 @@ pub(super) struct Lines<W> {
     pub(super) cuts: bool,
 }
 
-impl<W: Write> Lines<W> {
-    fn pass(&mut self, line: &[u8]) -> io::Result<()> {
-        if keep(line) {
-            return Ok(());
-        }
-        self.to.write_all(line)
-    }
-}
-
 impl<W: Write> Write for Lines<W> {
     /// Gets one whole event.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
@@ -33,7 +22,7 @@ impl<W: Write> Write for Lines<W> {
             *last == b'\n' && line.iter().all(|byte| matches!(byte, b' '..=b'~'))
         });
         if ends && (!self.cuts || event.len() <= BYTES_MAX) {
-            self.pass(event)?;
+            self.to.write_all(event)?;
             return Ok(event.len());
         }
         let text = String::from_utf8_lossy(event);
@@ -42,7 +31,7 @@ impl<W: Write> Write for Lines<W> {
             let end = line.floor_char_boundary(BYTES_MAX);
             line = format!("{}.. ({} bytes)", &line[..end], line.len()).into();
         }
-        self.pass(format!("{line}\n").as_bytes())?;
+        self.to.write_all(format!("{line}\n").as_bytes())?;
         Ok(event.len())
     }
 

@@ -1,4 +1,5 @@
 //! Tests that run the simulator.
 
+mod outage;
 mod seeds;
 mod swim;

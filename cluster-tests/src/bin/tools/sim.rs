@@ -1,10 +1,10 @@
 //! `cargo sim --seeds N [--from S]` runs many simulated clusters and says what they exercised,
 //! `cargo sim --seed S -v` one of them aloud; `--joined` gives every call two legs, `--talks` has
 //! pairs of phones that change their media, `--registered` phones that register, `--remote` an
-//! application that is asked for each event, `--sites` two sites of which one is lost;
-//! `--break RULE` breaks a rule on purpose, `--mutations` each in turn. The last line is a summary;
-//! exit code 0 only without violations, and, from 100 seeds on, only if the runs were not too
-//! quiet.
+//! application that is asked for each event, `--sites` two sites of which one is lost, `--stores`
+//! power cuts with store faults; `--break RULE` breaks a rule on purpose, `--mutations` each in
+//! turn. The last line is a summary; exit code 0 only without violations, and, from 100 seeds on,
+//! only if the runs were not too quiet.
 //!
 //! `cargo sim --replay FILE` replays what `callring capture` has written, by one seed unless more
 //! are asked for; `-v` shows each call. Exit code 0 only if all calls went as they did then.
@@ -18,7 +18,7 @@ use std::time::Instant;
 use callring::capture::Capture;
 use callring_proto::cluster::policy::AckPolicy;
 use callring_proto::cluster::{Break, Sabotage};
-use callring_sim::{self as sim, Calls, Caught, Exercise, Invariant, Outcome};
+use callring_sim::{self as sim, Calls, Caught, Exercise, Invariant, Outcome, outage};
 
 struct Args {
     from: u64,
@@ -26,12 +26,13 @@ struct Args {
     verbose: bool,
     sabotage: Sabotage,
     mutations: bool,
+    stores: bool,
     calls: Calls,
     replay: Option<String>,
 }
 
 const USAGE: &str = "usage: sim [--seeds N] [--from S] [--seed S] [-v] [--joined | --talks | \
-                     --registered | --remote | --sites | --break RULE | --mutations | \
+                     --registered | --remote | --sites | --stores | --break RULE | --mutations | \
                      --replay FILE]";
 /// Violations of one seed that are printed.
 const SHOWN: usize = 3;
@@ -43,6 +44,7 @@ fn parse() -> Result<Args, String> {
         verbose: false,
         sabotage: Sabotage::default(),
         mutations: false,
+        stores: false,
         calls: Calls::default(),
         replay: None,
     };
@@ -63,6 +65,7 @@ fn parse() -> Result<Args, String> {
             "-v" | "--verbose" => args.verbose = true,
             "--mutations" => args.mutations = true,
             "--replay" => args.replay = Some(words.next().ok_or("--replay wants a file")?),
+            "--stores" => args.stores = true,
             "--joined" => args.calls = Calls::Joined,
             "--remote" => args.calls = Calls::Remote,
             "--sites" => args.calls = Calls::Sites(AckPolicy::Site),
@@ -91,6 +94,9 @@ pub(crate) fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+    if args.stores {
+        return stores(&args);
+    }
     if args.mutations {
         return mutations(&args);
     }
@@ -112,6 +118,51 @@ pub(crate) fn main() -> ExitCode {
         outcome
     });
     summary(&outcomes, began, args.calls)
+}
+
+/// Runs power cuts with store faults. With `--mutations`, removes each part of the rule in turn.
+fn stores(args: &Args) -> ExitCode {
+    let (began, seeds) = (
+        Instant::now(),
+        args.from..args.from.saturating_add(args.seeds),
+    );
+    if args.mutations {
+        let noticed = on_all_cores(&outage::Mutation::ALL, |mutation| {
+            let fails = |seed| {
+                !outage::run(seed, Some(*mutation), false)
+                    .violations
+                    .is_empty()
+            };
+            let seed = seeds.clone().find(|seed| fails(*seed));
+            println!("{mutation:?}: first failing seed: {seed:?}");
+            seed.is_some()
+        });
+        return ExitCode::from(u8::from(noticed.contains(&false)));
+    }
+    let outcomes = on_all_cores(&Vec::from_iter(seeds), |seed| {
+        let outcome = outage::run(*seed, None, args.verbose);
+        for violation in outcome.violations.iter().take(SHOWN) {
+            println!("seed {seed}: {violation}");
+        }
+        outcome
+    });
+    let mut counts = BTreeMap::<_, u64>::new();
+    for (what, count) in outcomes.iter().flat_map(|outcome| &outcome.counts) {
+        *counts.entry(what).or_default() += count;
+    }
+    for (what, count) in counts {
+        println!("{count:>12} {what}");
+    }
+    let failed = outcomes
+        .iter()
+        .filter(|one| !one.violations.is_empty())
+        .count();
+    let seconds = began.elapsed().as_secs_f32();
+    println!(
+        "{} seeds, {failed} with violations, {seconds:.1} s",
+        args.seeds
+    );
+    ExitCode::from(u8::from(failed > 0))
 }
 
 fn replay(args: &Args, file: &str) -> Result<ExitCode, String> {

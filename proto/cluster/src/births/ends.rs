@@ -127,14 +127,21 @@ impl<H> Handler<'_, H> {
     }
 
     /// Nobody has a record of `key`.
-    pub(crate) fn nobody_has(&mut self, key: CallId, brought: Brought, now: Instant) {
+    /// `may_return`: a store that has not been read may hold one.
+    pub(crate) fn nobody_has(
+        &mut self,
+        key: CallId,
+        brought: Brought,
+        may_return: bool,
+        now: Instant,
+    ) {
         let message = brought.message;
         if !brought.binding && now.since(brought.since) >= T1_X64 {
             self.ground.stats.dropped += 1; // it may begin a call, and its sender has given it up
             return;
         }
         if !is_nudge(&message) {
-            let cut_off = self.ground.is_in_minority();
+            let cut_off = may_return || self.ground.is_in_minority();
             return self.ground.effect(Effect::NotFound {
                 key,
                 message,

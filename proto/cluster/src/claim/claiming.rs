@@ -185,7 +185,14 @@ impl Claiming {
         match record {
             PromiseRecord::Known(record) => {
                 self.holders.push(from);
-                let newer = ground.is_newer(record.rank(), self.best.record.rank());
+                let best = &self.best.record;
+                // Rule 31: a stored record no longer names its owner, so its version decides.
+                let is_stored = [record.ballot.owner, best.ballot.owner].contains(&MemberId::DARK);
+                let newer = if is_stored && record.ballot.epoch == best.ballot.epoch {
+                    record.version > best.version
+                } else {
+                    ground.is_newer(record.rank(), best.rank())
+                };
                 let other = Copy { record, at: now };
                 if self.copy.record.key.is_name() {
                     // NAMES.md N3: all that is promised together.
@@ -277,7 +284,9 @@ impl Claiming {
         let lapsed = self.lapsed.iter().find(|(member, mark)| {
             let named = best.members.contains(member) || best.ballot.owner == *member;
             let purged = mark.1 == ENDED && mark.0 >= best.ballot;
-            (named && *mark >= best.rank()) || purged
+            // Rule 31: the holders of the later versions may have lost them.
+            let is_stored = best.ballot.owner == MemberId::DARK;
+            (named && !is_stored && *mark >= best.rank()) || purged
         });
         lapsed.map(|(_, mark)| *mark)
     }

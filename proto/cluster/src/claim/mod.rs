@@ -61,6 +61,7 @@ impl<H> Handler<'_, H> {
     pub(super) fn on_take_over(&mut self, seat: Seat, take_over: &TakeOver, now: Instant) {
         let key = take_over.key;
         let refusal = match self.calls.role(key) {
+            None | Some(Role::None) if self.calls.pending.parks(key) => None,
             None | Some(Role::None) => Some(Refusal::NoCopy),
             Some(Role::Owned(owned)) if owned.is_active() => Some(Refusal::Owner {
                 ballot: owned.record().ballot,

@@ -29,6 +29,18 @@ impl<H> Handler<'_, H> {
         if ballot.owner != from {
             return;
         }
+        // The claimant repeats its claim. Rule 31: an ordered call may be in the unread store.
+        let is_birth = ballot.epoch == 1 && !key.is_name();
+        if is_birth && self.is_loading_store() {
+            return;
+        }
+        // Rule 16: a request has been sent since the invitation.
+        if let Some(owned) = self.calls.owned_mut(key)
+            && owned.has_invited(from, now)
+            && !owned.may_hand_over(now)
+        {
+            return;
+        }
         if let Some(refusal) = self.refusal(key, ballot, now) {
             self.refuse(from, key, ballot, refusal);
             if let Some(owned) = self.calls.owned_mut(key) {
@@ -62,6 +74,12 @@ impl<H> Handler<'_, H> {
     }
 
     fn refusal(&self, key: CallId, ballot: Ballot, now: Instant) -> Option<Refusal> {
+        let epoch = self.calls.pending.epoch(key);
+        if ballot.epoch <= epoch && self.calls.record(key).is_none() {
+            let owner = MemberId::DARK;
+            let ballot = Ballot { epoch, owner };
+            return Some(Refusal::Promised { ballot });
+        }
         let entry = self.calls.get(key)?;
         if self.ground.breaks(Break::NoFencing) {
             return None;
@@ -163,15 +181,17 @@ impl<H> Handler<'_, H> {
             self.claimant().abort_claim(key, ballot, now);
         }
         let mark = self.calls.mark(key);
+        let stored = self.calls.pending.promised(key, self.ground, now);
         let entry = self.calls.entry(key, now);
         entry.promised = entry.promised.max(ballot);
         let record = match &entry.role {
             Role::Copy(copy) => PromiseRecord::Known(copy.aged(now)),
             Role::Owned(owned) => PromiseRecord::Known(owned.aged(now)),
             Role::Claiming(claiming) => PromiseRecord::Known(claiming.copy().aged(now)),
-            Role::None => match mark {
-                Some((ballot, version)) => PromiseRecord::Released { ballot, version },
-                None => PromiseRecord::Unknown,
+            Role::None => match (mark, stored) {
+                (Some((ballot, version)), _) => PromiseRecord::Released { ballot, version },
+                (None, Some(record)) => PromiseRecord::Known(record),
+                (None, None) => PromiseRecord::Unknown,
             },
         };
         if matches!(entry.role, Role::None) {

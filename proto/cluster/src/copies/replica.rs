@@ -6,6 +6,8 @@ use super::Handler;
 use crate::entry::{Copy, Role};
 use crate::ground::Wake;
 use crate::ground::liveness::Seat;
+use crate::ground::release::ENDED;
+use crate::recovery::QUERY_MARKER;
 use crate::sabotage::Break;
 use crate::upkeep::note_orphan;
 use crate::wire::{Ack, Batch, Frame, Keys, Located, Record, Refused, Release, Standing};
@@ -200,7 +202,11 @@ impl<H> Handler<'_, H> {
             .get(key)
             .map(|entry| (&entry.role, entry.ballot()))
         {
-            None | Some((Role::None, _)) => Standing::Unknown { let_go },
+            None | Some((Role::None, _)) if self.is_loading_store() => return,
+            None | Some((Role::None, _)) => {
+                let stored = self.calls.pending.standing(key, self.ground.me());
+                stored.unwrap_or(Standing::Unknown { let_go })
+            }
             Some((Role::Owned(owned), ballot)) if owned.record().ballot == ballot => {
                 Standing::Owner { ballot }
             }
@@ -224,11 +230,26 @@ impl<H> Handler<'_, H> {
 
     /// The same of many calls, most of which nobody has.
     pub(crate) fn on_locate_all(&mut self, seat: Seat, all: Keys, now: Instant) {
-        let is_known = |key: &CallId| !matches!(self.calls.role(*key), None | Some(Role::None));
+        // A recovering member is also told which calls have ended.
+        let is_recovery = all.keys.first() == Some(&QUERY_MARKER);
+        let has_ended = |key| self.calls.mark(key).is_some_and(|mark| mark.1 == ENDED);
+        let is_known = |key: &CallId| {
+            !matches!(self.calls.role(*key), None | Some(Role::None))
+                || self.calls.pending.parks(*key)
+                || (is_recovery && has_ended(*key))
+        };
         let (known, keys): (Vec<_>, Vec<_>) = all.keys.into_iter().partition(is_known);
         known
             .into_iter()
             .for_each(|key| self.on_locate(seat, key, now));
-        self.ground.send_shard(seat, Frame::Unknown(Keys { keys }));
+        if !self.is_loading_store() {
+            self.ground.send_shard(seat, Frame::Unknown(Keys { keys }));
+        }
+    }
+
+    /// Rule 31: until its store is loaded, a member cannot state that it lacks a call.
+    pub(super) fn is_loading_store(&self) -> bool {
+        let own = self.ground.view().member(self.ground.me());
+        own.is_some_and(|info| info.meta.night.waits())
     }
 }

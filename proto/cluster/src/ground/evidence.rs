@@ -143,11 +143,14 @@ impl<H> Ground<H> {
 
     /// Nobody listens at a member's address. Returns what is silent for that.
     pub(crate) fn refused(&mut self, member: MemberId, now: Instant) -> Vec<Seat> {
+        self.port_closed.insert(member);
+        self.settle_view();
         self.liveness.refused(member, now)
     }
 
     /// A frame came. Whether its sender was silent.
     pub(crate) fn hear(&mut self, seat: Seat, now: Instant) -> bool {
+        self.port_closed.remove(&seat.member);
         let was_deaf = self.liveness.is_deaf();
         let heard = self.liveness.heard(seat, now);
         if was_deaf {

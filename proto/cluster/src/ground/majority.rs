@@ -14,8 +14,8 @@ pub(super) struct Settled(BTreeSet<NodeId>);
 
 impl<H> Ground<H> {
     /// Looks whether the present view is one that everybody agrees on: all its members are heard,
-    /// and they are more than half of those before, or of those and the newcomers. Who left by
-    /// itself is missed by nobody.
+    /// and they are more than half of those before, or of those and the newcomers. A member that
+    /// has left, or is proven dead, no longer counts.
     pub(crate) fn settle_view(&mut self) {
         let is_known = |info: &MemberInfo| self.settled.0.contains(&info.id.node);
         if self.view.live().count() == self.settled.0.len() && self.view.live().all(is_known) {
@@ -23,7 +23,7 @@ impl<H> Ground<H> {
         }
         let left = |node: &NodeId| {
             let info = self.view.node(*node);
-            info.is_some_and(|info| info.state == MemberState::Left)
+            info.is_some_and(|info| info.state == MemberState::Left || self.is_proven_dead(info))
         };
         let before: BTreeSet<NodeId> = self
             .settled
@@ -33,17 +33,29 @@ impl<H> Ground<H> {
             .filter(|n| !left(n))
             .collect();
         let live: BTreeSet<NodeId> = self.view.live().map(|info| info.id.node).collect();
-        let heard = |member: MemberId| member == self.me || self.is_heard(member);
-        let all_heard = self.view.live().all(|info| heard(info.id));
         let half = |of: usize, among: &BTreeSet<NodeId>| live.intersection(among).count() * 2 > of;
         // Whoever starts members in the place of lost ones has decided which side is to go on.
         let all: BTreeSet<NodeId> = before.union(&live).copied().collect();
         let enough = before.len() <= 2 || half(before.len(), &before) || half(all.len(), &all);
-        self.settled.0 = if all_heard && enough { live } else { before };
+        self.settled.0 = if self.hears_all() && enough {
+            live
+        } else {
+            before
+        };
+    }
+
+    /// Whether the member is down and its port is closed, so it cannot be across a partition.
+    pub(super) fn is_proven_dead(&self, info: &MemberInfo) -> bool {
+        info.state == MemberState::Down && self.port_closed.contains(&info.id)
+    }
+
+    pub(super) fn hears_all(&self) -> bool {
+        let mut members = self.view.live();
+        members.all(|info| info.id == self.me || self.is_heard(info.id))
     }
 
     /// Linked, and none of its shards that have to do with us silent.
-    fn is_heard(&self, member: MemberId) -> bool {
+    pub(super) fn is_heard(&self, member: MemberId) -> bool {
         let mut lanes = self.lanes.iter().filter(|(seat, _)| seat.member == member);
         lanes.any(|(seat, lane)| lane.session().is_some() && self.liveness.is_trusted(*seat))
     }

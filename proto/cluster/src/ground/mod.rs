@@ -15,6 +15,7 @@
 //! | `missed` | holders say when they have found us silent |
 //! | `doubt` | standstills: when nothing is known of others |
 //! | `majority` | whether those that are heard are most |
+//! | `partition_ends` | ended calls that an unreachable member may still have |
 //! | `taken` | whose calls were taken over, as a line in the log |
 
 mod batch;
@@ -25,6 +26,7 @@ mod links;
 pub(super) mod liveness;
 mod majority;
 mod missed;
+mod partition_ends;
 pub(super) mod release;
 mod taken;
 mod waiting;
@@ -82,6 +84,10 @@ pub(super) enum Wake {
     Fade,
     /// Ask what look-ups have gathered.
     Questions,
+    /// Query the members about records from the store.
+    Recovery,
+    /// Report ended calls to members that have returned from a partition.
+    PartitionEnds,
 }
 
 /// What has changed with a view.
@@ -108,6 +114,9 @@ pub(super) struct Ground<H> {
     previous: Arc<View>,
     shards: BTreeMap<MemberId, u16>,
     settled: majority::Settled,
+    /// Members whose port was found closed since they were last heard.
+    port_closed: BTreeSet<MemberId>,
+    partition_ends: partition_ends::PartitionEnds,
     /// When membership last declared us down while we lived: copies from before may be stale.
     renamed_at: Option<Instant>,
     /// Since when no other member is known.
@@ -157,6 +166,8 @@ impl<H> Ground<H> {
             view,
             shards: BTreeMap::new(),
             settled: majority::Settled::default(),
+            port_closed: BTreeSet::new(),
+            partition_ends: partition_ends::PartitionEnds::default(),
             renamed_at: None,
             lonely_since: None,
             ran_at: Instant::START,
@@ -227,6 +238,8 @@ impl<H> Ground<H> {
     /// Membership or metadata changed.
     pub(super) fn look_around(&mut self, view: Arc<View>, now: Instant) -> Change {
         self.previous = std::mem::replace(&mut self.view, view);
+        self.port_closed
+            .retain(|one| self.view.member(*one).is_some());
         let known = |member| self.previous.is_live(member);
         let came = !self.view.live().all(|info| known(info.id));
         self.lonely_since = if self.view.live().all(|info| info.id == self.me) {

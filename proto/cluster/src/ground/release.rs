@@ -84,6 +84,13 @@ impl Releases {
         }
     }
 
+    /// The members that have not confirmed a release of `key`.
+    pub(super) fn awaiting(&self, key: CallId) -> impl Iterator<Item = MemberId> + '_ {
+        let has = move |due: &Due| due.unsaid.contains_key(&key) || due.said.contains_key(&key);
+        let seats = self.0.iter().filter(move |(_, due)| has(due));
+        seats.map(|(seat, _)| seat.member)
+    }
+
     /// Everything said in this session before `echo` has been heard.
     fn echoed(&mut self, seat: Seat, session: u64, echo: Instant) {
         let Some(due) = self.0.get_mut(&seat) else {

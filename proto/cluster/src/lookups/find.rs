@@ -64,7 +64,9 @@ impl<H> Handler<'_, H> {
         brought: Brought,
         now: Instant,
     ) {
+        let is_pending = self.calls.pending.parks(key);
         let queued = match self.calls.role_mut(key) {
+            Some(Role::None) | None if is_pending => self.calls.pending.park(key, brought),
             Some(Role::Owned(owned)) if owned.is_running() => {
                 return self.deliver(key, brought);
             }
@@ -373,6 +375,7 @@ impl<H> Handler<'_, H> {
         let copy = matches!(role, Some(Role::Copy(_)));
         let creates = creates(key, &relay.message);
         let knows = matches!(role, Some(Role::Owned(_) | Role::Claiming(_)))
+            || self.calls.pending.parks(key)
             || ((copy || key.is_name() || creates) && hops <= HOPS_MAX);
         let strays = !copy && creates;
         if knows || strays {

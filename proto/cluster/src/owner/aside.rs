@@ -19,6 +19,8 @@ pub(super) struct Affairs {
     pub(super) stray: Members,
     /// Whom we have asked to claim the call, and when (rule 16).
     pub(super) invited: Option<(MemberId, Instant)>,
+    /// Since when a handover has waited for the call to become idle.
+    pub(super) handover_since: Option<Instant>,
     /// A claim that a listed member made in vain, and when to rise above it.
     pub(super) contested: Option<(Ballot, Instant)>,
     /// The silent owner that it is taken over from, until it runs here.
@@ -58,7 +60,7 @@ impl Aside {
     pub(super) fn tidy(&mut self) {
         let claims = self.invited.is_some() || self.contested.is_some() || !self.queue.is_empty();
         let moves = self.change.is_some() || self.taken_from.is_some() || !self.stray.is_empty();
-        if !claims && !moves {
+        if !claims && !moves && self.handover_since.is_none() {
             self.0 = None;
         }
     }

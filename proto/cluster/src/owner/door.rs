@@ -76,6 +76,16 @@ impl<H> Cluster<H> {
         }
     }
 
+    /// Sets whether the call has an open request or task. A handover waits briefly for those.
+    pub fn set_busy(&mut self, key: CallId, busy: bool) {
+        if let Some(owned) = self.calls.owned_mut(key) {
+            owned.busy = busy;
+            if owned.aside.handover_since.is_some() {
+                owned.aside.handover_since = None;
+            }
+        }
+    }
+
     /// Whether [`Effect::Outbid`] is wanted.
     pub fn tell_outbid(&mut self, wanted: bool) {
         self.ground.tells_outbid = wanted;

@@ -45,6 +45,9 @@ use callring_base::time::{Duration, Instant, millis};
 /// An invitation stands for this long; a claim that comes later is refused.
 const INVITED_FOR: Duration = Duration::from_secs(2);
 
+/// A handover waits at most this long for the call's open requests and tasks.
+const BUSY_WAIT: Duration = Duration::from_secs(2);
+
 /// Names that begin to be owned here are looked at after this, whether they live.
 const FADE: Duration = Duration::from_secs(30);
 
@@ -68,6 +71,8 @@ pub(super) struct Owned<H> {
     stage: Stage,
     /// It is worth a copy, and nobody is there to hold one: it stays [`Stage::Early`] until then.
     unshared: bool,
+    /// The call has an open request or task, which a successor would repeat.
+    busy: bool,
     /// Latest version of this ballot that each member acknowledged, and our stamp that it echoed.
     acked: SmallVec<[(MemberId, Version, Instant); 2]>,
     /// Everything up to here may be told.
@@ -106,6 +111,7 @@ impl<H> Owned<H> {
             at: now,
             stage,
             unshared: false,
+            busy: false,
             acked: SmallVec::new(),
             committed: 0,
             gate: Gate::default(),
@@ -347,6 +353,10 @@ impl<H> Owned<H> {
             ground.wake_at(now + T1_X64 / 8, Wake::Purge(key));
             return None;
         }
+        if self.record.end == Ending::ByPhone {
+            let holders = self.record.listed().chain(self.aside.stray.iter().copied());
+            ground.keep_end(key, holders, now);
+        }
         let mark = (self.record.ballot, ENDED);
         for member in self.record.listed() {
             ground.release_copy(member, key, mark, now);
@@ -357,6 +367,15 @@ impl<H> Owned<H> {
     }
 
     // ---- invitations (rule 16) ------------------------------------------------------------
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.busy
+    }
+
+    /// Whether the call is idle, or a handover has waited long enough for that.
+    pub(super) fn may_hand_over(&mut self, now: Instant) -> bool {
+        !self.busy || now.since(*self.aside.handover_since.get_or_insert(now)) >= BUSY_WAIT
+    }
 
     /// Asks `heir` to claim the call.
     pub(super) fn invite(&mut self, ground: &mut Ground<H>, heir: MemberId, now: Instant) {

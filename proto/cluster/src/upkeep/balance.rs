@@ -108,7 +108,8 @@ impl<H> Handler<'_, H> {
 
     /// Offers the call if one of those that hold its copies is due some. Whether it did.
     fn give_back(&mut self, key: CallId, now: Instant) -> bool {
-        let Some(owned) = self.calls.owned_mut(key).filter(|owned| owned.is_at_rest()) else {
+        let owned = self.calls.owned_mut(key);
+        let Some(owned) = owned.filter(|owned| owned.is_at_rest() && !owned.is_busy()) else {
             return false;
         };
         let holds = |member: MemberId| owned.record().members.contains(&member);

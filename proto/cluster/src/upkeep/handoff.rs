@@ -95,7 +95,7 @@ impl<H> Handler<'_, H> {
             // Only what has a record can be claimed; next time it has one.
             return self.ground.effect(Effect::Expose { key });
         }
-        if !owned.is_at_rest() {
+        if !owned.is_at_rest() || !owned.may_hand_over(now) {
             return;
         }
         let takes_calls = |member: MemberId| {

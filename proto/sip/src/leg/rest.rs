@@ -28,6 +28,12 @@ impl Leg {
             && self.clients.iter().all(ClientTx::is_settled)
     }
 
+    /// Whether a request that this side sent in the confirmed dialog has no final response.
+    #[must_use]
+    pub fn has_open_request(&self) -> bool {
+        self.dialog.stage == Stage::Confirmed && self.clients.iter().any(ClientTx::is_open)
+    }
+
     /// Whether all that may still come to it is answered by what the message itself says: it was
     /// answered and has ended, and the last words were a BYE and its bare 200.
     #[must_use]

@@ -190,6 +190,9 @@ impl Unacked {
             return None;
         };
         let mut actions = Vec::new();
+        // If the call was not running, as during a power cut, an ACK could not be received.
+        let was_suspended =
+            (one.machine.next_deadline()).is_some_and(|at| now.since(at) > ASK_AFTER);
         one.machine.on_timeout(now, &mut actions);
         let mut over = actions.contains(&Action::Failed(Failure::Timeout));
         match one.haste {
@@ -200,7 +203,7 @@ impl Unacked {
             Some(Haste::Ask(at)) => over |= at <= now,
             Some(Haste::Repeat(_)) | None => {}
         }
-        if over && one.haste.is_some() && one.astray == Astray::No {
+        if over && (one.haste.is_some() || was_suspended) && one.astray == Astray::No {
             one.astray = Astray::Maybe;
         }
         out.act(&one.flow, actions);

@@ -22,6 +22,8 @@ pub(in crate::shard) struct Place {
     pub(super) counted: bool,
     /// It counts as one that has no leg.
     pub(super) legless: bool,
+    /// The cluster has been told that it has an open request or task.
+    pub(super) busy: bool,
     /// A keyed hash of the source that it counts for; 0 if we have begun it.
     pub(super) caller: u32,
     /// The deadline that stands for it.

@@ -9,6 +9,7 @@ use callring_base::ids::CallId;
 use callring_base::time::Instant;
 use callring_cluster::wire::Outcome;
 use callring_sip::effect::{LegId, Outgoing};
+use callring_sip::leg::Leg;
 
 impl Handler<'_> {
     /// Lets a call do everything that it wants, and puts its outputs to the gate. `by_timer`: see
@@ -94,6 +95,10 @@ impl Handler<'_> {
             books: self.books,
         };
         one.leave_peers(now);
+        let busy = !one.call.tasks.is_empty() || one.call.sip.find(Leg::has_open_request).is_some();
+        if std::mem::replace(&mut one.call.place.busy, busy) != busy {
+            one.ground.cluster.set_busy(key, busy);
+        }
         self.moves.note(one.ground, key, one.call);
         if self.calls.recount(key)
             && let Some(mut one) = self.running(key)

@@ -1,0 +1,450 @@
+//! Records that were loaded from a store and are neither restored nor dropped yet.
+//!
+//! A pending record is not a copy: it fences nobody and is never claimed from. All members are
+//! asked about it first, so that a restart does not disturb the calls that are running.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::evidence::{Assessed, holders};
+use crate::engine::Cluster;
+use crate::entry::{Brought, Copy, Queue, Role};
+use crate::ground::liveness::Seat;
+use crate::ground::{Ground, Wake};
+use crate::names::print_of;
+use crate::stored::as_orphan;
+use crate::wire::{Frame, Keys, Members, Message, Offer, Record, Standing, Taken};
+use callring_base::ids::{Ballot, CallId, MemberId};
+use callring_base::limits::{CSEQ_LEASE, T1_X64};
+use callring_base::time::{Duration, Instant};
+
+/// The first key of a `LocateAll` that asks about pending records. No call has it.
+pub(crate) const QUERY_MARKER: CallId = CallId {
+    position: 0,
+    nonce: 0,
+};
+/// At most this many records are looked at per turn: 12,800 a second.
+const RECORDS_PER_TURN: usize = 256;
+const TURN: Duration = Duration::from_millis(20);
+/// A query is repeated to the members that have not answered after this long.
+const REPEAT: Duration = Duration::from_millis(200);
+/// A record that cannot be decided yet is queried anew after this long.
+const RETRY: Duration = Duration::from_secs(1);
+/// The CSeq blocks that later owners may have leased since an outdated record was written.
+const LEASES_SKIPPED: u32 = 256;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// The members are being asked.
+    Querying,
+    /// A running member holds the record, so messages for it take the usual route.
+    HeldElsewhere,
+    /// The shard is probing the endpoints.
+    Probing,
+}
+
+#[derive(Debug)]
+struct Pending {
+    copy: Copy,
+    outdated: bool,
+    stage: Stage,
+    /// Until then, listed nodes that are down and members that are silent are waited for.
+    wait_until: Instant,
+    /// When it is looked at next.
+    due: Instant,
+    /// The members that have answered in this round, without being its owner.
+    answered: Members,
+    /// Those of them that do not have the record.
+    lacking: Members,
+    /// Messages that wait for the decision.
+    parked: Queue,
+}
+
+/// A member's answer about a pending record.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Answer {
+    Unknown,
+    /// The member has purged the call's tombstone at this ballot.
+    Ended(Ballot),
+    Owner(Ballot),
+    /// The member holds a copy that did not come from a store.
+    Copy,
+    /// The member has loaded the record from its store too.
+    Stored {
+        outdated: bool,
+    },
+}
+
+impl From<&Standing> for Answer {
+    fn from(standing: &Standing) -> Self {
+        match *standing {
+            Standing::Unknown { let_go } => let_go.map_or(Self::Unknown, Self::Ended),
+            Standing::Owner { ballot } => Self::Owner(ballot),
+            Standing::Copy {
+                ballot,
+                owner_silent,
+                ..
+            } if ballot.owner == MemberId::DARK => Self::Stored {
+                outdated: !owner_silent,
+            },
+            Standing::Copy { .. } => Self::Copy,
+        }
+    }
+}
+
+/// Work for the shard, which knows SIP. It ends with [`Cluster::end_probe`].
+#[derive(Debug)]
+pub enum ProbeEvent {
+    /// Ask the endpoints of this call whether they still have it.
+    Start(Box<Record>),
+    /// A SIP message has arrived for a call that is being probed.
+    Message(CallId, Message),
+}
+
+/// What has become of the records that a shard loaded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecoveryCounts {
+    /// Not decided yet.
+    pub pending: usize,
+    /// Restored as copies.
+    pub restored: u64,
+    /// Dropped, because they have an owner, have ended or have expired.
+    pub superseded: u64,
+    /// Dropped, because they were outdated and no endpoint confirmed them.
+    pub unconfirmed: u64,
+}
+
+/// The pending records of one shard.
+#[derive(Debug, Default)]
+pub(crate) struct PendingRecords {
+    records: BTreeMap<CallId, Pending>,
+    due: BTreeSet<(Instant, CallId)>,
+    probes: VecDeque<ProbeEvent>,
+    counts: RecoveryCounts,
+}
+
+impl PendingRecords {
+    pub(crate) fn contains(&self, key: CallId) -> bool {
+        self.records.contains_key(&key)
+    }
+
+    /// Whether messages for `key` wait here.
+    pub(crate) fn parks(&self, key: CallId) -> bool {
+        let pending = self.records.get(&key);
+        pending.is_some_and(|one| one.stage != Stage::HeldElsewhere)
+    }
+
+    /// Keeps a message until the record is decided. Returns whether there was room.
+    pub(crate) fn park(&mut self, key: CallId, brought: Brought) -> bool {
+        let Some(pending) = self.records.get_mut(&key) else {
+            return false;
+        };
+        if pending.stage == Stage::Probing && matches!(brought.message, Message::Sip { .. }) {
+            let event = ProbeEvent::Message(key, brought.message);
+            self.probes.push_back(event);
+            return true;
+        }
+        let is_first = pending.parked.is_empty() && pending.stage == Stage::Querying;
+        let has_room = pending.parked.push(brought);
+        if is_first {
+            self.schedule(key, Instant::START);
+        }
+        has_room
+    }
+
+    /// The answer to a `Locate`. Its epoch is 0, so that any real ballot takes precedence.
+    pub(crate) fn standing(&self, key: CallId, me: MemberId) -> Option<Standing> {
+        let pending = self.records.get(&key).filter(|_| self.parks(key))?;
+        let owner = MemberId::DARK;
+        Some(Standing::Copy {
+            ballot: Ballot { epoch: 0, owner },
+            members: Members::from_iter([me]),
+            owner_silent: !pending.outdated,
+        })
+    }
+
+    /// The record for a promise, because it may be newer than the claimant's.
+    pub(crate) fn promised<H>(
+        &self,
+        key: CallId,
+        ground: &Ground<H>,
+        now: Instant,
+    ) -> Option<Record> {
+        let pending = self.records.get(&key)?;
+        Some(as_orphan(pending.copy.aged(now), ground))
+    }
+
+    /// The epoch of the record, or 0.
+    pub(crate) fn epoch(&self, key: CallId) -> u32 {
+        let pending = self.records.get(&key);
+        pending.map_or(0, |one| one.copy.record.ballot.epoch)
+    }
+
+    fn schedule(&mut self, key: CallId, at: Instant) {
+        if let Some(pending) = self.records.get_mut(&key) {
+            self.due.remove(&(pending.due, key));
+            pending.due = at;
+            self.due.insert((at, key));
+        }
+    }
+
+    /// Begins a new round of queries at `at`.
+    fn restart(&mut self, key: CallId, stage: Stage, at: Instant) {
+        if let Some(pending) = self.records.get_mut(&key) {
+            pending.stage = stage;
+            pending.answered.clear();
+            pending.lacking.clear();
+        }
+        self.schedule(key, at);
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Restored,
+    Superseded,
+    Unconfirmed,
+}
+
+impl<H> Cluster<H> {
+    /// Takes a record from the store. For up to `patience` it waits for the nodes that it lists.
+    pub fn load(&mut self, assessed: Assessed, patience: Duration, now: Instant) {
+        let Assessed {
+            mut record,
+            outdated,
+        } = assessed;
+        if outdated {
+            record.lease = record.lease.saturating_add(LEASES_SKIPPED * CSEQ_LEASE);
+        }
+        let key = record.key;
+        let pending = Pending {
+            copy: Copy { record, at: now },
+            outdated,
+            stage: Stage::Querying,
+            wait_until: now + patience,
+            due: now,
+            answered: Members::new(),
+            lacking: Members::new(),
+            parked: Queue::default(),
+        };
+        self.calls.pending.records.insert(key, pending);
+        self.calls.pending.schedule(key, now);
+        self.ground.arm(now, Wake::Recovery);
+    }
+
+    /// What has become of the loaded records.
+    #[must_use]
+    pub fn recovery_counts(&self) -> RecoveryCounts {
+        RecoveryCounts {
+            pending: self.calls.pending.records.len(),
+            ..self.calls.pending.counts
+        }
+    }
+
+    /// The next piece of work for probes.
+    pub fn poll_probe(&mut self) -> Option<ProbeEvent> {
+        self.calls.pending.probes.pop_front()
+    }
+
+    /// Reports whether an endpoint has confirmed the call.
+    pub fn end_probe(&mut self, key: CallId, confirmed: bool, now: Instant) {
+        let pending = self.calls.pending.records.get_mut(&key);
+        let Some(pending) = pending.filter(|one| one.stage == Stage::Probing) else {
+            return;
+        };
+        if confirmed {
+            pending.outdated = false;
+            self.calls.pending.restart(key, Stage::Querying, now);
+            self.ground.arm(now, Wake::Recovery);
+        } else {
+            self.resolve(key, Outcome::Unconfirmed, now);
+            self.settle(now);
+        }
+    }
+
+    /// Queries the members about the records that are due.
+    pub(crate) fn recover_some(&mut self, now: Instant) {
+        let mut queries: BTreeMap<Seat, Vec<CallId>> = BTreeMap::new();
+        for _ in 0..RECORDS_PER_TURN {
+            let due = self.calls.pending.due.first();
+            let Some(&(_, key)) = due.filter(|(at, _)| *at <= now) else {
+                break;
+            };
+            self.calls.pending.schedule(key, now + REPEAT);
+            if self.is_superseded_here(key, now) {
+                self.resolve(key, Outcome::Superseded, now);
+                continue;
+            }
+            for member in self.decide(key, now) {
+                let keys = queries.entry(self.ground.seat(member, key));
+                keys.or_insert_with(|| vec![QUERY_MARKER]).push(key);
+            }
+        }
+        for (seat, keys) in queries {
+            self.ground.ping(seat, now);
+            self.ground
+                .send_shard(seat, Frame::LocateAll(Keys { keys }));
+        }
+        if !self.calls.pending.due.is_empty() {
+            self.ground.arm(now + TURN, Wake::Recovery);
+        }
+    }
+
+    /// Whether this member has received a later state than the pending record.
+    fn is_superseded_here(&mut self, key: CallId, now: Instant) -> bool {
+        let Some(pending) = self.calls.pending.records.get(&key) else {
+            return true;
+        };
+        if !key.is_name() {
+            return self.calls.record(key).is_some() || self.calls.mark(key).is_some();
+        }
+        if self.ground.is_over(&pending.copy, now) {
+            return true;
+        }
+        let offer = offer_of(&pending.copy, now);
+        if let Some(Role::Copy(copy)) = self.calls.role(key) {
+            return self.ground.copy_has_all(copy, &pending.copy, now);
+        }
+        let me = self.ground.me();
+        let owned = self.calls.owned_mut(key);
+        owned.is_some_and(|one| one.take_in(&mut self.ground, me, &offer, now).is_some())
+    }
+
+    /// Decides the record if every member has answered. Returns those that have not.
+    fn decide(&mut self, key: CallId, now: Instant) -> Members {
+        let Some(pending) = self.calls.pending.records.get(&key) else {
+            return Members::new();
+        };
+        let (ground, view) = (&self.ground, self.ground.view());
+        let waits = now < pending.wait_until;
+        let unanswered: Members = (view.live().map(|info| info.id))
+            .filter(|member| *member != ground.me() && !pending.answered.contains(member))
+            .filter(|member| waits || !ground.is_absent(*member, key))
+            .collect();
+        if !unanswered.is_empty() {
+            return unanswered;
+        }
+        let is_down = |one: MemberId| !view.node(one.node).is_some_and(|one| one.state.is_live());
+        let record = &pending.copy.record;
+        if !matches!(self.calls.role(key), None | Some(Role::None)) {
+            self.defer(key, now);
+        } else if waits && !key.is_name() && holders(record).any(is_down) {
+            let pending = &mut self.calls.pending;
+            pending.restart(key, Stage::Querying, now + RETRY);
+        } else if !pending.outdated {
+            self.resolve(key, Outcome::Restored, now);
+        } else if record.has_ended() {
+            self.resolve(key, Outcome::Superseded, now);
+        } else {
+            self.start_probe(key);
+        }
+        Members::new()
+    }
+
+    fn start_probe(&mut self, key: CallId) {
+        let all = &mut self.calls.pending;
+        let Some(pending) = all.records.get_mut(&key) else {
+            return;
+        };
+        pending.stage = Stage::Probing;
+        all.due.remove(&(pending.due, key));
+        let record = Box::new(pending.copy.record.clone());
+        all.probes.push_back(ProbeEvent::Start(record));
+        self.ground.bring_all(key, pending.parked.take());
+    }
+
+    /// A running member holds the record. It stays pending until it has an owner.
+    fn defer(&mut self, key: CallId, now: Instant) {
+        let all = &mut self.calls.pending;
+        all.restart(key, Stage::HeldElsewhere, now + RETRY);
+        if let Some(pending) = all.records.get_mut(&key) {
+            self.ground.bring_all(key, pending.parked.take());
+        }
+    }
+
+    /// Takes a member's answer to a query.
+    pub(crate) fn on_recovery_answer(
+        &mut self,
+        from: MemberId,
+        key: CallId,
+        answer: Answer,
+        now: Instant,
+    ) {
+        let pending = self.calls.pending.records.get_mut(&key);
+        let Some(pending) = pending.filter(|one| one.stage != Stage::Probing) else {
+            return;
+        };
+        let record = &pending.copy.record;
+        // With a running holder, ordinary look-ups are answered too, and their marks mean less.
+        let is_query = pending.stage == Stage::Querying && !key.is_name();
+        match answer {
+            Answer::Owner(_) if key.is_name() => {
+                let offer = offer_of(&pending.copy, now);
+                self.ground.send(from, key, Frame::Offer(offer));
+                return self.defer(key, now);
+            }
+            Answer::Owner(ballot) => {
+                self.ground.say_ended(key, record.end, ballot);
+                return self.resolve(key, Outcome::Superseded, now);
+            }
+            Answer::Ended(ballot) if is_query && ballot.epoch >= record.ballot.epoch => {
+                return self.resolve(key, Outcome::Superseded, now);
+            }
+            Answer::Copy => return self.defer(key, now),
+            // The call is restored anyway, and this version may be the newest.
+            Answer::Stored { outdated } => pending.outdated &= outdated,
+            Answer::Ended(_) | Answer::Unknown if pending.lacking.contains(&from) => {}
+            Answer::Ended(_) | Answer::Unknown => pending.lacking.push(from),
+        }
+        if !pending.answered.contains(&from) {
+            pending.answered.push(from);
+        }
+        self.decide(key, now);
+    }
+
+    /// The owner of a name has joined the pending state into its own.
+    pub(crate) fn on_pending_taken(&mut self, taken: &Taken, now: Instant) {
+        let pending = self.calls.pending.records.get(&taken.key);
+        if pending.is_some_and(|one| print_of(&one.copy.record.state) == taken.print) {
+            self.resolve(taken.key, Outcome::Superseded, now);
+        }
+    }
+
+    fn resolve(&mut self, key: CallId, outcome: Outcome, now: Instant) {
+        let all = &mut self.calls.pending;
+        let Some(mut pending) = all.records.remove(&key) else {
+            return;
+        };
+        all.due.remove(&(pending.due, key));
+        tracing::debug!(?key, ?outcome, "stored record resolved");
+        let counts = &mut all.counts;
+        match outcome {
+            Outcome::Restored => counts.restored += 1,
+            Outcome::Superseded => counts.superseded += 1,
+            Outcome::Unconfirmed => counts.unconfirmed += 1,
+        }
+        if all.records.is_empty() {
+            tracing::info!(
+                restored = counts.restored,
+                superseded = counts.superseded,
+                unconfirmed = counts.unconfirmed,
+                "a shard has recovered its stored records"
+            );
+        }
+        if outcome == Outcome::Restored {
+            self.insert_orphan(pending.copy.aged(now), &pending.lacking, now);
+        }
+        self.calls.touch(key);
+        let mut parked = pending.parked.take();
+        parked.retain(|one| now.since(one.since) < T1_X64);
+        self.ground.bring_all(key, parked);
+    }
+}
+
+fn offer_of(copy: &Copy, now: Instant) -> Offer {
+    Offer {
+        key: copy.record.key,
+        age_ms: copy.age_ms(now),
+        state: copy.record.state.clone(),
+    }
+}

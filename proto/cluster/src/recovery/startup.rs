@@ -1,0 +1,76 @@
+//! Which nodes and stores are still expected back after an outage.
+
+use std::collections::BTreeMap;
+
+use crate::night::{Evening, Night};
+use crate::view::{MemberState, View};
+use callring_base::ids::NodeId;
+use callring_base::time::{Duration, Instant};
+
+/// For this long a node with a store is expected back, and a request for an unknown call is
+/// answered with 503 instead of 481.
+pub const LATE_JOIN: Duration = Duration::from_mins(5);
+
+/// The nodes with a store that were members at the last write, and have not rejoined.
+#[must_use]
+pub fn missing_nodes(last: &Evening, view: &View) -> Vec<NodeId> {
+    let is_back = |node: NodeId| view.live().any(|one| one.known && one.id.node == node);
+    let nodes = last.lives.iter().map(|member| member.node);
+    nodes
+        .filter(|node| *node != view.me.node && !is_back(*node))
+        .collect()
+}
+
+/// Whether another member has survived, or has already stopped waiting for the same nodes.
+#[must_use]
+pub fn others_serve(last: &Evening, view: &View) -> bool {
+    let mut others = view.live().filter(|one| one.known && one.id != view.me);
+    others.any(|other| match &other.meta.night {
+        Night::Over => true,
+        _ if last.lives.contains(&other.id) => true,
+        Night::Woke(members) => members.iter().any(|one| one.node == view.me.node),
+        Night::None | Night::Waits(_) => false,
+    })
+}
+
+/// Tracks whether a call that no member has may still come back from a store.
+#[derive(Debug, Default)]
+pub(crate) struct AbsentStores {
+    /// The members that this one has lost, and when.
+    lost: BTreeMap<NodeId, Instant>,
+    /// A member that started recently lacks its own store, or a node that it waited for.
+    is_incomplete: bool,
+}
+
+fn is_absent(view: &View, node: NodeId) -> bool {
+    view.node(node)
+        .is_none_or(|info| info.state == MemberState::Down)
+}
+
+impl AbsentStores {
+    /// Takes a new view, and the members that are gone in it.
+    pub(crate) fn on_view(
+        &mut self,
+        view: &View,
+        gone: impl Iterator<Item = NodeId>,
+        now: Instant,
+    ) {
+        self.lost.retain(|_, since| now.since(*since) < LATE_JOIN);
+        self.lost.extend(gone.map(|node| (node, now)));
+        self.is_incomplete = view.live().any(|member| match &member.meta.night {
+            night if night.is_store_unread() => true,
+            Night::Waits(last) | Night::Woke(last) => {
+                last.iter().any(|one| is_absent(view, one.node))
+            }
+            Night::None | Night::Over => false,
+        });
+    }
+
+    /// Whether a call that no member has may be in an absent store.
+    pub(crate) fn may_hold_calls(&self, view: &View, copies: usize, now: Instant) -> bool {
+        let lost = self.lost.iter();
+        let lost =
+            lost.filter(|(node, since)| now.since(**since) < LATE_JOIN && is_absent(view, **node));
+        self.is_incomplete || lost.count() >= copies.max(1)
+    }
+}

@@ -1,0 +1,178 @@
+//! Asks the endpoints of an outdated stored call whether they still have it (PROTOCOL.md rule 31).
+//!
+//! The call does not run meanwhile, so one that has ended produces no event, task or CDR. The probe
+//! is an OPTIONS request in each confirmed dialog. A call without one is not confirmed.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::ground::Ground;
+use super::ground::lines::WayBack;
+use super::live::read_state;
+use callring_app::Books;
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::limits::{REFRESH_PACE, T1_X64};
+use callring_base::time::Instant;
+use callring_cluster::recovery::ProbeEvent;
+use callring_cluster::wire::{self, Record};
+use callring_sip::call::SipCall;
+use callring_sip::dialog::{Dialog, Stage};
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::orphan::request_in;
+use callring_sip::transaction::RELIABLE;
+use callring_sip::transaction::client_other::ClientOther;
+
+struct Request {
+    branch: Box<str>,
+    flow: Flow,
+    transaction: ClientOther,
+}
+
+/// The probe of one call.
+struct Probe {
+    requests: Vec<Request>,
+    /// The dialogs that have not been denied. One that cannot be reached may still send a request.
+    undecided: usize,
+    give_up_at: Instant,
+}
+
+/// The probes of one shard. They start at the pace of target refreshes.
+#[derive(Default)]
+pub(super) struct DialogProbes {
+    queue: VecDeque<(CallId, Vec<Dialog>)>,
+    next_start: Option<Instant>,
+    running: BTreeMap<CallId, Probe>,
+    deadlines: BTreeSet<(Instant, CallId)>,
+}
+
+fn confirmed_dialogs(record: &Record, now: Instant) -> Vec<Dialog> {
+    let Ok(state) = read_state(&record.state) else {
+        return Vec::new();
+    };
+    let call = SipCall::restore(state.base.sip, state.more, state.legs, now);
+    let dialogs = call.legs().map(|(_, leg)| leg.dialog());
+    let confirmed = dialogs.filter(|dialog| dialog.stage == Stage::Confirmed);
+    confirmed.cloned().collect()
+}
+
+impl DialogProbes {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        let retransmit = self.deadlines.first().map(|(at, _)| *at);
+        retransmit.into_iter().chain(self.next_start).min()
+    }
+
+    pub(super) fn on_event(&mut self, ground: &mut Ground, event: ProbeEvent, now: Instant) {
+        match event {
+            ProbeEvent::Start(record) => {
+                let dialogs = confirmed_dialogs(&record, now);
+                if dialogs.is_empty() {
+                    return ground.cluster.end_probe(record.key, false, now);
+                }
+                self.queue.push_back((record.key, dialogs));
+                self.next_start.get_or_insert(now);
+            }
+            ProbeEvent::Message(key, message) => self.on_message(ground, key, message, now),
+        }
+    }
+
+    fn on_message(
+        &mut self,
+        ground: &mut Ground,
+        key: CallId,
+        message: wire::Message,
+        now: Instant,
+    ) {
+        let wire::Message::Sip { bytes, .. } = &message else {
+            return;
+        };
+        let Ok(parsed) = Message::parse(bytes.clone()) else {
+            return;
+        };
+        let Some(status) = parsed.status() else {
+            self.queue.retain(|(queued, _)| *queued != key);
+            self.finish(ground, key, true, now);
+            return ground.cluster.bring(key, None, message, now);
+        };
+        let Some(probe) = self.running.get_mut(&key).filter(|_| status >= 200) else {
+            return;
+        };
+        let mut branches = probe.requests.iter().map(|request| &*request.branch);
+        let Some(index) = branches.position(|branch| Some(branch) == parsed.branch()) else {
+            return;
+        };
+        probe.requests.swap_remove(index);
+        probe.undecided = probe.undecided.saturating_sub(1);
+        // RFC 5057 5.1 lists the responses that end a dialog. A proxy sends 503 if it cannot reach
+        // the endpoint. Any other response, such as 500 for an old CSeq, comes from the dialog.
+        let denied = matches!(status, 404 | 408 | 410 | 416 | 481..=485 | 502 | 503 | 604);
+        if !denied || probe.undecided == 0 {
+            self.finish(ground, key, !denied, now);
+        }
+    }
+
+    fn finish(&mut self, ground: &mut Ground, key: CallId, confirmed: bool, now: Instant) {
+        self.running.remove(&key);
+        ground.cluster.end_probe(key, confirmed, now);
+    }
+
+    pub(super) fn on_timeout(&mut self, ground: &mut Ground, books: &Books, now: Instant) {
+        if self.next_start.is_some_and(|at| at <= now) {
+            if let Some((key, dialogs)) = self.queue.pop_front() {
+                let send = |dialog| send_options(ground, books, key, dialog, now);
+                let probe = Probe {
+                    requests: dialogs.iter().filter_map(send).collect(),
+                    undecided: dialogs.len(),
+                    give_up_at: now + T1_X64,
+                };
+                self.running.insert(key, probe);
+                self.deadlines.insert((now, key));
+            }
+            self.next_start = (!self.queue.is_empty()).then(|| now + REFRESH_PACE);
+        }
+        while let Some(&(at, key)) = self.deadlines.first().filter(|(at, _)| *at <= now) {
+            self.deadlines.remove(&(at, key));
+            let Some(probe) = self.running.get_mut(&key) else {
+                continue;
+            };
+            if now >= probe.give_up_at {
+                self.finish(ground, key, false, now);
+                continue;
+            }
+            let mut next = probe.give_up_at;
+            for request in &mut probe.requests {
+                let mut actions = Vec::new();
+                request.transaction.on_timeout(now, &mut actions);
+                ground.carry_out(Some(key), &request.flow, actions);
+                next = request
+                    .transaction
+                    .next_deadline()
+                    .map_or(next, |at| at.min(next));
+            }
+            self.deadlines.insert((next, key));
+        }
+    }
+}
+
+fn send_options(
+    ground: &mut Ground,
+    books: &Books,
+    key: CallId,
+    dialog: &Dialog,
+    now: Instant,
+) -> Option<Request> {
+    let way = match ground.way_back(dialog, books, Some(key)) {
+        WayBack::By(flow) => flow,
+        WayBack::Sought(_) | WayBack::None => ground.way_to(dialog, Some(key))?,
+    };
+    let branch = ground.seal_branch(key, &dialog.call_id);
+    let (flow, bytes) = request_in(dialog, Method::Options, &way, &branch)?;
+    let mut actions = Vec::new();
+    let transaction = ClientOther::new(RELIABLE, bytes, now, &mut actions);
+    ground.carry_out(Some(key), &flow, actions);
+    Some(Request {
+        branch,
+        flow,
+        transaction,
+    })
+}

@@ -1,0 +1,87 @@
+//! The admin interface of a node that is still starting, which can take minutes with a store.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use hyper::service::Service as _;
+use hyper_util::service::TowerToHyperService;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::access::Access;
+use super::desk::Desk;
+use super::listen::accept;
+use super::server::{Failure, router};
+use crate::spawn::spawn;
+use crate::store::Health;
+
+/// A request waits this long for the start to finish. The CLI gives up after 2 s.
+const WAIT: Duration = Duration::from_millis(1_500);
+
+/// Serves `/healthz`, and rejects other requests with 503 and the reason.
+pub(crate) struct Starting {
+    started: watch::Sender<Option<Router>>,
+    access: Access,
+}
+
+impl Starting {
+    /// Accepts connections on a duplicate of `listener`, until this is finished or dropped.
+    pub(crate) fn serve(
+        listener: &TcpListener,
+        access: &Access,
+        store: Option<Arc<Health>>,
+    ) -> io::Result<Self> {
+        let duplicate = std::os::fd::AsFd::as_fd(listener).try_clone_to_owned()?;
+        let listener = TcpListener::from_std(duplicate.into())?;
+        let (started, mut receiver) = watch::channel(None);
+        let (waiting, shown) = (receiver.clone(), access.clone());
+        let app = Router::new().fallback(move |request| respond(waiting, store, request));
+        spawn(async move {
+            // The sender's end is a change too.
+            let stop = Box::pin(async move { drop(receiver.changed().await) });
+            accept(("admin", listener), app, &|_| false, &|| shown.tls(), stop).await;
+        });
+        let access = access.clone();
+        Ok(Self { started, access })
+    }
+
+    /// Passes the waiting requests to the running node.
+    pub(crate) fn finish(self, desk: &Desk) {
+        self.started
+            .send_replace(Some(router(desk.clone(), Arc::new(self.access))));
+    }
+}
+
+async fn respond(
+    mut started: watch::Receiver<Option<Router>>,
+    store: Option<Arc<Health>>,
+    request: Request,
+) -> Response {
+    let unavailable = StatusCode::SERVICE_UNAVAILABLE;
+    match request.uri().path() {
+        "/healthz" => return "ok\n".into_response(),
+        "/readyz" => return (unavailable, "starting\n").into_response(),
+        _ => {}
+    }
+    let app = timeout(WAIT, async {
+        started.wait_for(Option::is_some).await.ok()?.clone()
+    });
+    if let Ok(Some(app)) = app.await {
+        let Ok(response) = TowerToHyperService::new(app).call(request).await;
+        return response;
+    }
+    // The request is not authenticated, so only a local client gets the details.
+    let remote = request.extensions().get::<super::guard::Remote>();
+    let is_local = remote.is_some_and(|remote| remote.0.ip().to_canonical().is_loopback());
+    let why = store
+        .filter(|_| is_local)
+        .and_then(|health| health.problem());
+    let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+    Failure(unavailable, format!("the node is starting{why}")).into_response()
+}

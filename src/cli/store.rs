@@ -1,0 +1,180 @@
+//! `callring store inspect`: shows what a store's file holds, without changing it.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use callring::proto::base::ids::{SHARED, USER};
+use callring::proto::cluster::recovery::{Contents, StoredRecord};
+use callring::store::DiskContents;
+use serde::Serialize;
+
+use super::table::Table;
+use super::{Failure, Outcome, examples, output};
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum StoreCommand {
+    /// Show what a store's file holds; a running node is not disturbed
+    #[command(after_help = examples::STORE_INSPECT)]
+    Inspect {
+        /// The directory that `disk` names, or a records file or archive in it
+        path: PathBuf,
+        /// List every record
+        #[arg(long)]
+        records: bool,
+        /// Print JSON, with every record
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+#[derive(Serialize)]
+struct Report {
+    file: String,
+    bytes: usize,
+    damaged_bytes: u64,
+    undecodable_entries: usize,
+    /// Seconds since 1970. It is null if the file has no head, or has never been complete.
+    current_at: Option<u64>,
+    members: usize,
+    records: Vec<Record>,
+}
+
+#[derive(Serialize)]
+struct Record {
+    key: String,
+    kind: &'static str,
+    epoch: u32,
+    version: u64,
+    bytes: usize,
+}
+
+const KINDS: [&str; 5] = [
+    "call",
+    "ended call",
+    "registration",
+    "shared record",
+    "periodic task",
+];
+
+impl From<&StoredRecord> for Record {
+    fn from(StoredRecord { record, .. }: &StoredRecord) -> Self {
+        let [call, ended, registration, shared, periodic] = KINDS;
+        Self {
+            key: record.key.to_string(),
+            kind: match record.key.kind() {
+                None if record.has_ended() => ended,
+                None => call,
+                Some(USER) => registration,
+                Some(SHARED) => shared,
+                Some(_) => periodic,
+            },
+            epoch: record.ballot.epoch,
+            version: record.version,
+            bytes: record.state.len(),
+        }
+    }
+}
+
+fn read(path: &Path) -> Result<Report, Failure> {
+    let path = if path.is_dir() {
+        path.join("records")
+    } else {
+        path.to_owned()
+    };
+    let file = path.display().to_string();
+    if file.contains("://") {
+        return Err(Failure(
+            "a directory or a file is expected, not a URL".into(),
+        ));
+    }
+    if path.exists() && !path.is_file() {
+        return Err(Failure(format!("{file}: a regular file is expected")));
+    }
+    let bytes = std::fs::read(&path).map_err(|error| format!("{file}: {error}"))?;
+    let disk = DiskContents::parse(&bytes).ok_or_else(|| {
+        format!(
+            "{file}: the first line must be \"callring records 1\"; this is no store, or it is \
+             damaged, or a later release wrote it"
+        )
+    })?;
+    let contents = Contents::parse(&disk.entries);
+    let head = contents.head.unwrap_or_default();
+    Ok(Report {
+        file,
+        bytes: bytes.len(),
+        damaged_bytes: disk.damaged,
+        undecodable_entries: contents.undecodable,
+        current_at: Some(head.current_at.as_secs()).filter(|seconds| *seconds > 0),
+        members: head.members.lives.len(),
+        records: contents.records.iter().map(Record::from).collect(),
+    })
+}
+
+fn render(report: &Report, with_records: bool) -> String {
+    let date = |seconds| {
+        let time = time::OffsetDateTime::from_unix_timestamp(i64::try_from(seconds).ok()?).ok()?;
+        let (hour, minute, second) = time.to_hms();
+        let age = UNIX_EPOCH
+            .elapsed()
+            .ok()?
+            .saturating_sub(Duration::from_secs(seconds));
+        Some(format!(
+            "{} {hour:02}:{minute:02}:{second:02} UTC, {} s ago",
+            time.date(),
+            age.as_secs()
+        ))
+    };
+    let written = report.current_at.and_then(date);
+    let (bytes, entries) = (report.damaged_bytes, report.undecodable_entries);
+    let mut lines = vec![
+        (
+            "file".to_owned(),
+            format!("{} ({} bytes)", report.file, report.bytes),
+        ),
+        (
+            "current at".to_owned(),
+            written.unwrap_or_else(|| "unknown".into()),
+        ),
+        ("members".to_owned(), report.members.to_string()),
+        (
+            "damage".to_owned(),
+            format!("{bytes} bytes, {entries} undecodable entries"),
+        ),
+    ];
+    for kind in KINDS {
+        let count = report.records.iter().filter(|one| one.kind == kind).count();
+        lines.push((format!("{kind}s"), count.to_string()));
+    }
+    let mut text: String = lines
+        .iter()
+        .map(|(name, value)| format!("{name:<15} {value}\n"))
+        .collect();
+    if with_records {
+        let mut table = Table::new(&["KEY", "KIND", "EPOCH", "VERSION", "BYTES"], &[2, 3, 4]);
+        for one in &report.records {
+            let numbers = [
+                one.epoch.to_string(),
+                one.version.to_string(),
+                one.bytes.to_string(),
+            ];
+            let [epoch, version, bytes] = numbers;
+            table.row([one.key.clone(), one.kind.to_owned(), epoch, version, bytes]);
+        }
+        text = format!("{text}\n{}", table.render());
+    }
+    text
+}
+
+pub(super) fn run(
+    StoreCommand::Inspect {
+        path,
+        records,
+        json,
+    }: &StoreCommand,
+) -> Outcome {
+    let report = read(path)?;
+    if *json {
+        return output::json(&report);
+    }
+    output::result(render(&report, *records).trim_end())
+}

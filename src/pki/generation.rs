@@ -1,0 +1,77 @@
+//! The generation of a cluster's keys, which rises with each stage of a rotation.
+//!
+//! It is the last line of `cluster.key`: a comment with the number and the CA's signature. Release
+//! 3bb3eee ignores comments, so it reads the file as before. A file without the line has
+//! generation 0.
+
+use std::path::Path;
+
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+
+use super::authority::Authority;
+use super::make::write_over;
+use super::{CLUSTER_KEY, ClusterSecrets, PkiError, is_signed, read_secret};
+
+const PREFIX: &str = "# generation ";
+
+/// Splits the file into the text before the line, the number and the signature.
+fn split(file: &str) -> (&str, u64, &str) {
+    let parts = file.rsplit_once(PREFIX).and_then(|(before, line)| {
+        let mut words = line.split_whitespace();
+        Some((
+            before,
+            words.next()?.parse().ok()?,
+            words.next().unwrap_or_default(),
+        ))
+    });
+    parts.unwrap_or((file, 0, ""))
+}
+
+/// The generation of a `cluster.key` file.
+pub(crate) fn generation_of(file: &str) -> u64 {
+    split(file).1
+}
+
+/// The contents of `cluster.key` in `dir`.
+pub(crate) fn read_cluster_key(dir: &Path) -> Result<String, PkiError> {
+    read_secret(&dir.join(CLUSTER_KEY), "`callring init` makes it")
+}
+
+impl Authority {
+    fn statement(&self, secrets: &str, generation: u64) -> Vec<u8> {
+        let all = ("callring key generation", generation, &self.ca_pem, secrets);
+        postcard::to_stdvec(&all).unwrap_or_default()
+    }
+
+    /// Writes `secrets` as the next generation.
+    pub(super) fn write_next_generation(&self, secrets: &ClusterSecrets) -> Result<(), PkiError> {
+        let generation = generation_of(&read_cluster_key(&self.dir)?) + 1;
+        let secrets = secrets.to_toml();
+        let signature = self.signature(&self.statement(&secrets, generation));
+        let file = format!("{secrets}{PREFIX}{generation} {signature}\n");
+        write_over(&self.dir.join(CLUSTER_KEY), &file).map(drop)
+    }
+
+    /// Replaces `cluster.key` by a member's, if that has a later generation and this CA signed it.
+    /// A rotation that the outdated directory had under way is abandoned.
+    pub(crate) fn adopt_later_generation(&self, file: &str) -> Result<u64, PkiError> {
+        let path = self.dir.join(CLUSTER_KEY);
+        let (secrets, generation, signature) = split(file);
+        let statement = self.statement(secrets, generation);
+        let mut trusted = CertificateDer::pem_slice_iter(self.ca_pem.as_bytes()).flatten();
+        if generation <= generation_of(&read_cluster_key(&self.dir)?)
+            || !trusted.any(|ca| is_signed(&ca, &statement, signature))
+        {
+            let text = "is older than the members', and theirs was edited or belongs to another \
+                        ca.pem; restore a later backup, or see \"A lost issuer\" in the manual";
+            return Err(PkiError::new(&path, text));
+        }
+        super::rotation::abandon(&self.dir)?;
+        write_over(
+            &path,
+            &format!("{secrets}{PREFIX}{generation} {signature}\n"),
+        )?;
+        Ok(generation)
+    }
+}

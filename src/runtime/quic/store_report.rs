@@ -1,0 +1,40 @@
+//! The request by which a recovering node asks a member for its [`Report`].
+
+use bytes::Bytes;
+use callring_proto::base::ids::NodeId;
+use callring_proto::cluster::recovery::Report;
+
+use super::fabric::Fabric;
+use crate::runtime::FabricError;
+
+/// The request, and the start of its response. Release 3bb3eee responds with an error in JSON.
+pub(super) const REQUEST: &[u8] = b"\0store report\n";
+
+/// Makes this node's report.
+pub(crate) type Reporter = Box<dyn Fn() -> Report + Send + Sync>;
+
+impl Fabric {
+    pub(crate) fn set_store_report(&self, reporter: Reporter) {
+        self.reporter.get_or_init(|| reporter);
+    }
+
+    /// The response. It has no report until this node has read its store.
+    pub(super) fn on_store_report(&self) -> Bytes {
+        let report = self.reporter.get().map(|report| report());
+        let response = postcard::to_extend(&report, REQUEST.to_vec());
+        response.unwrap_or_default().into()
+    }
+
+    /// Asks a member. Returns `None` if it runs a release without reports.
+    pub(crate) async fn store_report(&self, node: NodeId) -> Result<Option<Report>, FabricError> {
+        let response = match self.request(node, REQUEST).await {
+            Err(FabricError::NoService) => return Ok(None),
+            response => response?,
+        };
+        let Some(report) = response.strip_prefix(REQUEST) else {
+            return Ok(None);
+        };
+        let report: Option<Report> = postcard::from_bytes(report).ok().flatten();
+        report.map(Some).ok_or(FabricError::NoService)
+    }
+}

@@ -1,0 +1,220 @@
+//! Passes a shard's changes to the store's writer. While the writer is slow, only the keys of
+//! changed records are kept, and after [`BACKLOG_MAX`] not even those.
+
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, TrySendError};
+use std::time::Duration;
+
+use callring_proto::base::ids::CallId;
+use callring_proto::base::time::Instant;
+use callring_proto::cluster::recovery::{Assessed, encode_change};
+use callring_proto::io::Output;
+use callring_proto::shard::Shard;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use super::{Loop, Machine};
+use crate::runtime::clock::wall;
+use crate::runtime::store_writer::{Batch, Job};
+use crate::store::{Health, WRITE_TIMEOUT};
+
+/// A change waits this long for others, so that one flush serves them all.
+const GATHER: Duration = Duration::from_millis(50);
+/// Calls looked at per turn, and the pause before more.
+const LOOKS: usize = 1_024;
+const PAUSE: Duration = Duration::from_millis(2);
+/// If the writer takes nothing for this long, changes are dropped until it resynchronises.
+const BACKLOG_MAX: Duration = Duration::from_secs(10);
+
+/// A message to a shard about its store.
+#[derive(Debug)]
+pub(crate) enum StoreInput {
+    Attach(StoreLink),
+    /// Records from the store, and for how long they wait for the nodes that they list.
+    Load(Vec<Assessed>, Duration, oneshot::Sender<()>),
+    /// The number of a resynchronisation, and this shard's keys in the store.
+    Resync(u64, Vec<CallId>),
+}
+
+/// A shard's connection to the writer.
+#[derive(Debug)]
+pub(crate) struct StoreLink {
+    writer: SyncSender<Job>,
+    health: Arc<Health>,
+    /// With `ack = "disk"`, the outputs of this turn.
+    pub(super) held: Option<Vec<Output>>,
+    /// A batch that the writer had no room for, and since when.
+    unsent: Option<(Batch, Instant)>,
+    /// A batch has been sent that nothing has waited for.
+    is_behind: bool,
+    /// The resynchronisation under way.
+    resync: Option<u64>,
+    next: Instant,
+}
+
+impl StoreInput {
+    pub(super) fn apply(
+        self,
+        machine: &mut impl Machine,
+        link: &mut Option<StoreLink>,
+        now: Instant,
+    ) {
+        let Some(shard) = machine.shard() else { return };
+        match self {
+            Self::Attach(attached) => {
+                shard.store_all();
+                *link = Some(attached);
+            }
+            Self::Load(records, patience, _loaded) => {
+                for record in records {
+                    shard.load_record(record, patience, now);
+                }
+            }
+            Self::Resync(number, keys) => {
+                shard.resync_store(&keys);
+                if let Some(link) = link {
+                    (link.unsent, link.resync) = (None, Some(number));
+                }
+            }
+        }
+    }
+}
+
+impl StoreLink {
+    pub(in crate::runtime) fn new(
+        writer: SyncSender<Job>,
+        health: Arc<Health>,
+        waits: bool,
+    ) -> Self {
+        Self {
+            writer,
+            health,
+            held: waits.then(Vec::new),
+            unsent: None,
+            is_behind: false,
+            resync: None,
+            next: Instant::START,
+        }
+    }
+
+    /// Adds the changes of up to `most` calls to `batch`.
+    fn fill(
+        &mut self,
+        batch: &mut Batch,
+        (number, shard): (u16, &mut Shard),
+        most: usize,
+        now: Instant,
+    ) {
+        let (changes, wall) = (shard.take_unstored(most, now), wall());
+        batch
+            .changes
+            .extend(changes.iter().map(|change| encode_change(change, wall)));
+        if let Some(resync) = self.resync.take_if(|_| !shard.has_unstored()) {
+            batch.completes = Some((number, resync));
+        }
+    }
+
+    /// Sends some changes without waiting.
+    fn send_some(&mut self, number: u16, shard: &mut Shard, now: Instant) {
+        if !self.health.is_tracking() {
+            shard.take_unstored(LOOKS, now);
+            (self.unsent, self.resync) = (None, None);
+        } else {
+            let (batch, since) = self.unsent.take().unwrap_or_else(|| {
+                let mut batch = Batch::default();
+                self.fill(&mut batch, (number, shard), LOOKS, now);
+                (batch, now)
+            });
+            if !batch.changes.is_empty() || batch.completes.is_some() {
+                self.is_behind = true;
+                if let Err(TrySendError::Full(Job::Write(batch))) =
+                    self.writer.try_send(Job::Write(batch))
+                {
+                    self.unsent = Some((batch, since));
+                    if now.since(since) > BACKLOG_MAX {
+                        self.health.set_tracking(false);
+                    }
+                }
+            }
+        }
+        let has_more = self.unsent.is_none() && shard.has_unstored();
+        self.next = now + if has_more { PAUSE } else { GATHER };
+    }
+
+    /// Sends all changes, and waits until they are durable. Returns whether they are.
+    async fn write_all(&mut self, number: u16, shard: &mut Shard, now: Instant) -> bool {
+        let mut batch = self
+            .unsent
+            .take()
+            .map(|(batch, _)| batch)
+            .unwrap_or_default();
+        self.fill(&mut batch, (number, shard), usize::MAX, now);
+        if batch.changes.is_empty() && batch.completes.is_none() && !self.is_behind {
+            return true;
+        }
+        let (durable, written) = oneshot::channel();
+        batch.durable = Some(durable);
+        self.unsent = Some((batch, now));
+        let write = async {
+            while let Some((batch, _)) = self.unsent.take() {
+                if let Err(TrySendError::Full(Job::Write(batch))) =
+                    self.writer.try_send(Job::Write(batch))
+                {
+                    self.unsent = Some((batch, now));
+                    sleep(PAUSE).await;
+                }
+            }
+            written.await.is_ok()
+        };
+        let Ok(is_durable) = timeout(WRITE_TIMEOUT, write).await else {
+            if self.health.set_responsive(false) {
+                let problem = format!("a write took more than {} s", WRITE_TIMEOUT.as_secs());
+                warn!("{problem}; outputs no longer wait for the store");
+                self.health.set_problem(Some(problem));
+            }
+            self.is_behind = true;
+            return false;
+        };
+        self.is_behind = false;
+        is_durable
+    }
+}
+
+impl<M: Machine> Loop<M> {
+    /// When changes are to be sent next.
+    pub(super) fn store_due(&mut self) -> Option<Instant> {
+        let link = self.store.as_ref()?;
+        let is_pending = link.unsent.is_some() || link.resync.is_some();
+        (is_pending || self.machine.shard()?.has_unstored()).then_some(link.next)
+    }
+
+    /// Sends the changes that are due, and releases the outputs that have waited for them.
+    pub(super) async fn write_store(&mut self) {
+        let (Some(link), Some(shard)) = (&mut self.store, self.machine.shard()) else {
+            return;
+        };
+        let now = self.clock.now();
+        let held = link.held.as_mut().map(std::mem::take).unwrap_or_default();
+        if !held.is_empty() && link.health.is_responsive() {
+            link.write_all(self.shard, shard, now).await;
+        } else if now >= link.next {
+            link.send_some(self.shard, shard, now);
+        }
+        if !held.is_empty() {
+            held.into_iter().for_each(|output| self.carry_out(output));
+            self.flush();
+        }
+    }
+
+    /// Writes the last changes before the shard ends.
+    pub(super) async fn close_store(&mut self) {
+        let (Some(link), Some(shard)) = (&mut self.store, self.machine.shard()) else {
+            return;
+        };
+        let now = self.clock.now();
+        if !link.health.is_tracking() || !link.write_all(self.shard, shard, now).await {
+            warn!("the node stops, and its latest changes could not be stored");
+        }
+    }
+}
