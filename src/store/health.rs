@@ -49,7 +49,6 @@ impl Health {
     }
 
     /// Why the store does not hold the node's records, as a clause that begins with its subject.
-    #[cfg(feature = "server")]
     pub(crate) fn problem(&self) -> Option<String> {
         let writing = locked(&self.writing_since).map(|since| since.elapsed());
         let stalled = writing.filter(|span| *span > WRITE_TIMEOUT);
