@@ -61,6 +61,8 @@ pub mod admin;
 #[doc(hidden)]
 pub mod capture;
 #[cfg(feature = "server")]
+mod cdr;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod config;
 #[cfg(feature = "server")]

@@ -72,6 +72,13 @@ groups:
         annotations:
           summary: "A URL of application {{ $labels.app }} is failing"
           description: "See the node logs for the cause. Calls that get no response use the application's fallback after patience_s."
+      - alert: CallringCdrSinkFails
+        expr: callring_cdr_sink_failing == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot deliver CDRs to its {{ $labels.sink }}"
+          description: "The CDRs are kept and retried, up to a limit. callring status shows the error."
       - alert: CallringStoreFails
         expr: callring_store_failing == 1 or increase(callring_store_failures_total[1m]) > 0
         for: 2m

@@ -40,18 +40,19 @@ use callring_base::ids::{CallId, MemberId};
 use callring_base::limits::T1_X64;
 use callring_base::peer::PeerReportMap;
 use callring_base::quota::Ban;
+use callring_base::reason::Outcome;
 use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::view::View;
 use callring_sip::htdigest::Users;
 pub use control::{
-    CallDetail, CallFilter, CallState, CallSummary, ControlRequest, ControlResponse, FlowSummary,
-    Histogram, PeerSummary, SEARCH_TIMEOUT, Summary,
+    CallDetail, CallFilter, CallState, CallSummary, CdrSinkSummary, ControlRequest,
+    ControlResponse, FlowSummary, Histogram, PeerSummary, SEARCH_TIMEOUT, Summary,
 };
 pub use duties::{DutyKind, DutyState, DutySummary};
 pub use registrations::{PhoneSummary, UserFilter, UserSummary};
 pub use sources::{CallCounts, SourceSummary, SourcesSummary};
-pub use trace::{Step, TraceRules};
+pub use trace::{RejectedRequest, Step, TraceRules};
 
 /// Returns whether a runtime that handles at `now` what was `due` earlier has stalled for longer
 /// than a transaction lasts (64*T1, RFC 3261 17.2). A request queued that long would start a
@@ -257,7 +258,7 @@ pub enum Output {
     Task(TaskRun),
     /// Sends a DNS query. The core times out if no [`Input::Resolved`] arrives.
     Resolve(Question),
-    /// The CDR of a call that this shard owned. Only emitted after
+    /// The end of a call that this shard owned. Only emitted after
     /// [`crate::shard::Shard::tell_ends`].
     Ended(Box<CallEnd>),
     /// A trace event of a call that this shard owns. Only emitted after an [`Input::Trace`].
@@ -273,7 +274,7 @@ pub enum Output {
     },
 }
 
-/// The CDR of an ended call. Its SIP fields are as the remote UA sent them.
+/// The summary of an ended call. Its SIP fields are as the remote UA sent them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallEnd {
     /// The call key.
@@ -294,7 +295,9 @@ pub struct CallEnd {
     pub app: String,
     /// Final status of the first leg's INVITE; 0 if it had none.
     pub status: u16,
-    /// A short description of why the call ended.
+    /// The reason code, and the party that ended the call.
+    pub outcome: Outcome,
+    /// How the first leg ended, in a few words.
     pub why: &'static str,
     /// The final status and end reason of the leg to `destination`.
     pub callee: Option<(u16, &'static str)>,

@@ -1,7 +1,7 @@
 //! Sums the summaries of shards or members.
 
 use callring_proto::base::ids::MemberId;
-use callring_proto::io::{FlowSummary, Histogram, PeerSummary, Summary};
+use callring_proto::io::{CdrSinkSummary, FlowSummary, Histogram, PeerSummary, Summary};
 
 /// The sum of `parts`.
 pub(crate) fn total<'a>(parts: impl IntoIterator<Item = &'a Summary>) -> Summary {
@@ -27,6 +27,19 @@ fn add_flows(sum: &mut FlowSummary, part: &FlowSummary) {
     sum.hung_up_unheard_total += part.hung_up_unheard_total;
     add_labelled(&mut sum.repaired, &part.repaired);
     add_histogram(&mut sum.repair, &part.repair);
+}
+
+fn add_cdr_sinks(sum: &mut Vec<CdrSinkSummary>, part: &[CdrSinkSummary]) {
+    for one in part {
+        let Some(known) = sum.iter_mut().find(|known| known.sink == one.sink) else {
+            sum.push(one.clone());
+            continue;
+        };
+        known.pending += one.pending;
+        known.delivered_total += one.delivered_total;
+        known.dropped_total += one.dropped_total;
+        known.error = known.error.take().or_else(|| one.error.clone());
+    }
 }
 
 fn add(sum: &mut Summary, part: &Summary) {
@@ -68,6 +81,9 @@ fn add(sum: &mut Summary, part: &Summary) {
         sip_in,
         sip_out,
         sip_rejected,
+        calls_ended,
+        requests_rejected,
+        cdr_sinks,
         auth,
         flows,
         frames_bad_total,
@@ -93,6 +109,8 @@ fn add(sum: &mut Summary, part: &Summary) {
     by! { add_labelled, sum; sip_in sip_out sip_rejected auth registers duty_runs }
     add_flows(&mut sum.flows, flows);
     sum.users_hash = sum.users_hash.or(*users_hash);
+    by! { add_labelled, sum; calls_ended requests_rejected }
+    by! { add_cdr_sinks, sum; cdr_sinks }
     by! { add_histogram, sum; gate_hold takeover batch_records }
     add_members(&mut sum.silent, silent);
     peers.iter().for_each(|peer| add_peer(&mut sum.peers, peer));

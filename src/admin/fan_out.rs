@@ -31,7 +31,7 @@ use crate::pki::CredentialBundle;
 use crate::pki::issuer::{Keyring, SecretFile};
 use crate::settings::Setting;
 use crate::store::Health;
-use crate::trace::{Entry, EntryQuery, TraceFilter, Tracer, now_us};
+use crate::trace::{Entry, EntryQuery, Failure, TraceFilter, Tracer, now_us};
 use crate::util::locked;
 
 /// The default time limit for a member's reply.
@@ -56,6 +56,7 @@ pub(super) enum MemberQuery {
     Media(Vec<EngineReport>),
     Find(TraceFilter),
     Entries(EntryQuery),
+    Failures(usize),
     Follow(TraceFilter, TraceRules),
     Keep(Vec<Entry>),
     Keys(Box<CredentialBundle>),
@@ -79,6 +80,7 @@ pub(super) enum MemberReply {
     Found(Vec<(u64, u64)>),
     /// The entries, whether more exist, and the member's wall-clock time in microseconds.
     Entries(Vec<Entry>, bool, u64),
+    Failures(Vec<Failure>),
     Batch(Batch),
     ClusterKey(SecretFile),
     Done,
@@ -261,6 +263,9 @@ impl FanOut {
                 let (entries, more) = tracer.entries(&wanted);
                 MemberReply::Entries(entries, more, now_us())
             }),
+            MemberQuery::Failures(limit) => {
+                self.with_tracer(|tracer| MemberReply::Failures(tracer.failures(limit)))
+            }
             MemberQuery::Follow(filter, rules) => {
                 self.with_tracer(|tracer| match tracer.lease(filter, rules) {
                     true => MemberReply::Done,

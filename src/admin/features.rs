@@ -22,7 +22,7 @@ use crate::pki::issuer::{IssuerCluster, KeyUser, SecretFile};
 use crate::pki::{CredentialBundle, Identity};
 use crate::registrar::admin::RegistrarCluster;
 use crate::trace::admin::{MemberEntries, TraceCluster};
-use crate::trace::{Entry, EntryQuery, TraceFilter};
+use crate::trace::{Entry, EntryQuery, Failure, TraceFilter};
 
 /// The time limit for a member's reply to the issuer.
 const ISSUER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -95,6 +95,11 @@ impl TraceCluster for AdminHandler {
             MemberReply::Entries(entries, more, now_us) => Some((entries, more, now_us)),
             _ => None,
         })
+    }
+
+    async fn failures(&self, limit: usize) -> Replies<Vec<Failure>> {
+        let replies = self.fan_out.query_all(MemberQuery::Failures(limit)).await;
+        replies.select(content_of!(MemberReply::Failures))
     }
 
     async fn lease(&self, filter: TraceFilter, rules: TraceRules) -> Replies<bool> {

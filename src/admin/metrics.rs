@@ -6,7 +6,7 @@ use callring_proto::io::{FlowSummary, Summary};
 use super::api::State;
 use crate::runtime::{FabricTotals, NodeStats, StreamStats};
 use crate::util::metrics::{MetricsWriter, micros};
-use crate::{registrar, remote};
+use crate::{cdr, registrar, remote};
 
 /// Media type of the text.
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -133,6 +133,7 @@ fn render_summary(text: &mut MetricsWriter, summary: &Summary) {
     text.labelled("sip_rejected_total", help, "reason", &summary.sip_rejected);
     let help = "Digest authentication challenges and checks, by result.";
     text.labelled("auth_total", help, "result", &summary.auth);
+    cdr::metrics::render(text, summary);
     registrar::metrics::render(text, summary);
     render_duties(text, summary);
 }

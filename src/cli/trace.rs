@@ -123,9 +123,9 @@ pub(super) fn why(args: &WhyArgs, env: &Env) -> Outcome {
     }
     if text.is_empty() {
         return Err(Failure(
-            "no matching call found. Each member keeps the last few thousand calls that ended on \
-             it until it restarts; older ones are in the log. Requests rejected before a call was \
-             created are logged by source address and shown by `callring trace --follow`"
+            "no matching call or rejected request found. Each member keeps its last few thousand \
+             until it restarts; older ones are in the log. If there is none, the request may not \
+             have arrived: `callring trace --follow` shows messages as they do"
                 .into(),
         ));
     }

@@ -72,6 +72,7 @@ impl ConfigDiff {
         let applies_certs = differ.iter().all(|one| one.table != "sip.listener");
         let is_applied = |one: &Setting| match (&*one.table, &*one.key) {
             ("sip", "certificates") => applies_certs,
+            ("cdr", _) => has_rules,
             _ => is_independently_reloadable(one) || applies_rules && is_rule(one),
         };
         let mut config = Config {
@@ -79,6 +80,9 @@ impl ConfigDiff {
             trace: reloaded.trace,
             ..current.clone()
         };
+        if has_rules {
+            config.cdr = reloaded.cdr;
+        }
         if applies_certs {
             config.certificates = reloaded.certificates;
         }

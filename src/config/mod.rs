@@ -38,6 +38,7 @@ pub(crate) use self::logging::targets as log_targets;
 pub use self::peer_credentials::PeerLogin;
 pub use self::periodic::TaskConfig;
 use self::raw::RawConfig;
+pub use crate::cdr::CdrConfig;
 use crate::node::{
     ClusterConfig, MembershipPreset, NodeConfig, Placement, SipCertificate, SipLimits, SipListener,
 };
@@ -101,6 +102,8 @@ pub struct Config {
     pub placement: Placement,
     /// Which calls are traced.
     pub trace: TraceConfig,
+    /// Where CDRs are delivered.
+    pub cdr: CdrConfig,
     /// The node's weight on the ring, which sets its share of replicas; the default is 100.
     pub weight: u16,
     /// Whether the node is a member or an edge node.

@@ -9,6 +9,7 @@ use super::peer::{RawPeer, read_peer};
 use super::periodic::{RawTask, read_task};
 use super::placement::RawPlacement;
 use super::routing::{RawRoute, read_route};
+use crate::cdr::config::RawCdr;
 use crate::media;
 use crate::media::config::RawMedia;
 use crate::registrar::config::RawRegistrar;
@@ -37,6 +38,7 @@ pub(crate) struct RawConfig {
     pub(crate) zone: Option<Sourced<String>>,
     pub(super) placement: RawPlacement,
     pub(super) trace: RawTrace,
+    pub(super) cdr: RawCdr,
     pub(crate) scanners: Vec<Sourced<String>>,
     pub(crate) role: Option<Sourced<String>>,
     pub(crate) weight: Option<Sourced<u64>>,
@@ -135,6 +137,7 @@ impl RawConfig {
             draft.read_limits(limits);
         }
         draft.trace = top.table("trace").map(RawTrace::read).unwrap_or_default();
+        draft.cdr = top.table("cdr").map(RawCdr::read).unwrap_or_default();
         top.finish();
         Ok((draft, document.into_problems()))
     }

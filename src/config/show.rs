@@ -21,6 +21,7 @@ const TABLES: &[&str] = &[
     "replication",
     "limits",
     "trace",
+    "cdr",
     "admin",
     "api",
     "app",

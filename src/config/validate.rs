@@ -69,6 +69,7 @@ pub(super) fn validate(draft: &RawConfig, problems: Vec<Problem>) -> Result<Conf
         zone: placement::short_name(check, "zone", draft.zone.as_ref()),
         placement: placement::validate(check, draft),
         trace: draft.trace.validate(check, &peer_names),
+        cdr: draft.cdr.validate(check),
         store: draft.store.validate(check, draft.ack.as_ref(), has_pki),
         log_level: super::logging::validate(check, draft.log_level.as_ref()),
         weight: check.number(draft.weight.as_ref(), 0, WEIGHT_MAX, 100),

@@ -220,6 +220,7 @@ impl Node {
     /// the calls that have replicas.
     pub async fn stop(&self) -> Result<(), DrainTimeout> {
         let drained = self.runtime.drain_to_stop().await;
+        self.runtime.wait_for_cdrs().await;
         self.shutdown().await;
         drained
     }

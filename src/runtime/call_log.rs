@@ -81,7 +81,9 @@ fn log_call_end(end: &CallEnd) {
                 to = %Escaped(&end.to),
                 user = end.user.as_deref(),
                 status = end.status,
-                why = end_reason((end.status, end.why), end.callee, &end.app),
+                reason = %end.outcome.reason.code(),
+                ended_by = %end.outcome.ended_by.code(),
+                why = end.outcome.reason.text(),
                 duration_ms = u64::try_from(end.duration.as_millis()).unwrap_or(u64::MAX),
                 owner = %end.owner,
                 takeovers = end.takeovers,
@@ -97,33 +99,6 @@ fn log_call_end(end: &CallEnd) {
         // which may be rate-limited.
         401 | 403 | 407 => tell!("callring::refused", "call refused"),
         _ => tell!("callring::calls", "call ended"),
-    }
-}
-
-/// Explains the end of a call, given the status and cause of its first leg (the log's `source`) and
-/// of its outgoing leg (`destination`). The causes are also JSON values of the trace API, so they
-/// are reworded here and not where they are defined.
-fn end_reason(
-    (status, cause): (u16, &'static str),
-    callee: Option<(u16, &str)>,
-    app: &str,
-) -> &'static str {
-    match (cause, callee) {
-        ("the peer hung up", _) => "BYE from source",
-        ("hung up", Some((_, "the peer hung up"))) => "BYE from destination",
-        ("hung up", Some((_, "the peer lost it"))) => "destination lost the dialog or timed out",
-        ("hung up", _) => "ended by callring: application, operator, missing ACK or timer",
-        ("cancelled", _) => "cancelled by source, or its connection was lost",
-        ("refused", Some((0 | 408, "rejected"))) => "destination timed out or is unreachable",
-        ("refused", Some((487, "rejected"))) => "cancelled before destination answered",
-        ("refused", Some((300.., "rejected"))) => "rejected by destination",
-        ("refused", None) if status == 404 && app == "b2bua" => {
-            "no matching route, unknown user, or rejected by the route's `url`"
-        }
-        ("refused", _) => "rejected by callring",
-        ("rejected", _) => "outgoing INVITE was rejected, cancelled or timed out",
-        ("the peer lost it", _) => "source lost the dialog or timed out",
-        (other, _) => other,
     }
 }
 
@@ -188,25 +163,6 @@ mod tests {
             known: true,
         };
         View::new(1, id("me", 1), members.iter().map(info).collect())
-    }
-
-    /// Fails if a cause is renamed without `end_reason`.
-    #[test]
-    fn end_reason_names_the_side_that_ended_the_call() {
-        use callring_proto::app::EndCause::{Lost, OwnBye, PeerBye, Refused, Rejected};
-        for (first, status, second, expected) in [
-            (PeerBye, 200, OwnBye, "BYE from source"),
-            (OwnBye, 200, PeerBye, "BYE from destination"),
-            (OwnBye, 200, OwnBye, "ended by callring"),
-            (OwnBye, 200, Lost, "destination lost the dialog"),
-            (Lost, 200, OwnBye, "source lost the dialog"),
-            (Refused, 408, Rejected, "destination timed out"),
-            (Refused, 486, Rejected, "rejected by destination"),
-        ] {
-            let callee = Some((status, second.as_str()));
-            let reason = end_reason((status, first.as_str()), callee, "b2bua");
-            assert!(reason.starts_with(expected), "{reason}");
-        }
     }
 
     /// Each change of state or draining flag is reported once. A new incarnation counts as a new

@@ -20,6 +20,8 @@ use super::NodeRuntime;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a node without a successor spends hanging up its calls.
 const HANG_UP_TIME: Duration = Duration::from_secs(2);
+/// How long a stopping node waits for its CDRs to be delivered.
+const CDR_TIME: Duration = Duration::from_secs(2);
 /// How long a node that is to hang up waits to adopt restored calls.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The signal that ends a call. See [`callring_proto::app::Signal`].
@@ -157,6 +159,15 @@ impl NodeRuntime {
         }
         // their last messages are still being forwarded
         sleep(POLL_INTERVAL.min(until - Instant::now())).await;
+    }
+
+    /// Waits briefly for the sinks that work to confirm their CDRs.
+    pub(crate) async fn wait_for_cdrs(&self) {
+        let pending = |summary: &Summary| {
+            let working = summary.cdr_sinks.iter().filter(|one| one.error.is_none());
+            working.map(|one| one.pending).sum()
+        };
+        self.wait_for_zero(pending, Instant::now() + CDR_TIME).await;
     }
 
     /// Waits until `gauge` is zero or the deadline passes. Returns its last value.

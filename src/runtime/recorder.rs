@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use callring_proto::app::CdrSink;
 use callring_proto::base::dns::{Question, Reply};
 use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::CallId;
@@ -152,7 +153,8 @@ impl ShardRecorder {
     }
 
     pub(super) fn task_started(&mut self, run: &TaskRun) {
-        if self.sink.is_some() && !run.key.is_name() {
+        let is_cdr = |sink: &CdrSink| sink.function() == run.task.name;
+        if self.sink.is_some() && !run.key.is_name() && !CdrSink::ALL.iter().any(is_cdr) {
             let function = run.task.name.clone();
             self.runs.insert((run.key, run.number, run.epoch), function);
         }

@@ -380,6 +380,9 @@ impl<M: ShardMachine> ShardLoop<M> {
             self.write_store(false).await;
         }
         self.write_store(true).await;
+        if let Some(shard) = self.machine.shard() {
+            shard.log_undelivered_cdrs(self.clock.now());
+        }
     }
 
     /// Waits for an input or a deadline. Returns false if one was already available.

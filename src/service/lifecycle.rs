@@ -14,6 +14,7 @@ use super::flags::Settings;
 use super::reload::{self, ConfigSource};
 use super::{EmbeddedApps, credentials, log, systemd};
 use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve};
+use crate::cdr::CdrWriter;
 use crate::config::{Config, Env, Setting, TaskConfig};
 use crate::media::{self, Engines};
 use crate::node::{Node, NodeConfig};
@@ -72,6 +73,7 @@ fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -
         level: start_log(args, env, &config)?,
         has_configured_apps: embedded.is_none(),
         tracer: Tracer::new(config.trace.clone()),
+        cdrs: CdrWriter::open(&config.cdr)?,
     };
     for warning in &config.warnings {
         warn!("{warning}");
@@ -154,7 +156,7 @@ async fn run_node(
         .as_ref()
         .map(|identity| identity.secrets.cluster.clone());
     let engines = engines(&config, cluster.as_deref()).await?;
-    let mut node_config = node_config(&config, identity, embedded)?;
+    let mut node_config = node_config(&config, &source.cdrs, identity, embedded)?;
     node_config.tasks = media::with_media_tasks(apps.tasks(node_config.tasks), &engines, &apps);
     let about = NodeInfo {
         cluster: cluster.unwrap_or_default(),
@@ -234,11 +236,13 @@ async fn admin_listener(config: &Config, access: &Access) -> Result<(TcpListener
 
 fn node_config(
     config: &Config,
+    cdrs: &CdrWriter,
     identity: Option<Identity>,
     embedded: Option<EmbeddedApps>,
 ) -> Result<NodeConfig, String> {
     let mut node = config.node(identity)?;
     node.limits.connections = fd_limit::raise_limit(node.limits.connections);
+    let has_configured_apps = embedded.is_none();
     if let Some(embedded) = embedded {
         node.config_hash ^= embedded.fingerprint();
         let quotas = embedded
@@ -249,6 +253,12 @@ fn node_config(
         let apps = embedded.apps.shares(quotas);
         node.apps = config.app.tasks.iter().fold(apps, TaskConfig::add);
         node.tasks = embedded.tasks;
+    }
+    if config.cdr.sinks().next().is_some() {
+        node.apps = node.apps.cdrs(config.cdr.sinks());
+    }
+    if has_configured_apps || config.cdr.sinks().next().is_some() {
+        node.tasks = cdrs.add_tasks(node.tasks);
     }
     Ok(node)
 }

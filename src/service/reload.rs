@@ -17,6 +17,7 @@ use tracing::{info, warn};
 use super::flags::Settings;
 use super::log::LevelHandle;
 use crate::admin::{AdminHandler, ReloadOutcome};
+use crate::cdr::CdrWriter;
 use crate::config::{Config, ConfigDiff, Env, Setting, UsersFile, certificate_files};
 use crate::node::Node;
 use crate::remote::service::Remotes;
@@ -35,6 +36,7 @@ pub(super) struct ConfigSource {
     /// True if the applications come from the configuration instead of the embedding program.
     pub(super) has_configured_apps: bool,
     pub(super) tracer: Arc<Tracer>,
+    pub(super) cdrs: CdrWriter,
 }
 
 struct Reloader {
@@ -90,8 +92,11 @@ impl Reloader {
             .has_configured_apps
             .then(|| config.apps())
             .transpose()?;
+        let apply_cdrs = source.cdrs.prepare(&config.cdr)?;
         let reloaded = self.reload_files(config)?;
+        apply_cdrs();
         if let Some(apps) = apps {
+            let apps = apps.cdrs(config.cdr.sinks());
             let applying = self.node.renew_apps(apps, config.shared_hash());
             self.runtime.block_on(applying);
         }

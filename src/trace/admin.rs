@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use super::failures::{self, Failure, FailuresResponse};
 use super::{Entry, EntryKind, EntryQuery, TraceFilter, Tracer, latest, now_us};
 use crate::http::server::{HttpError, JsonResult, Params, bad_request};
 use crate::node::Node;
@@ -66,6 +67,7 @@ pub(crate) trait TraceCluster: Clone + Send + Sync + 'static {
     async fn active_calls(&self, filter: CallFilter) -> BTreeMap<CallId, u64>;
     async fn find(&self, filter: TraceFilter) -> Replies<Vec<(u64, u64)>>;
     async fn entries(&self, query: EntryQuery) -> Replies<MemberEntries>;
+    async fn failures(&self, limit: usize) -> Replies<Vec<Failure>>;
     async fn lease(&self, filter: TraceFilter, rules: TraceRules) -> Replies<bool>;
     /// Sends entries to one other member.
     async fn keep(&self, member: NodeId, entries: Vec<Entry>, time_limit: Duration);
@@ -75,6 +77,7 @@ pub(crate) fn routes<C: TraceCluster>() -> Router<C> {
     Router::new()
         .route(MESSAGES, get(show::<C, true>))
         .route("/v1/why", get(show::<C, false>))
+        .route("/v1/failures", get(list_failures::<C>))
         .route("/v1/trace/follow", post(follow::<C>))
 }
 
@@ -125,6 +128,19 @@ async fn show<C: TraceCluster, const MESSAGES: bool>(
         call.entries.retain(is_shown);
     }
     Ok(Json(response))
+}
+
+async fn list_failures<C: TraceCluster>(
+    State(cluster): State<C>,
+    mut params: Params,
+) -> JsonResult<FailuresResponse> {
+    let limit = params.limit(CALLS_MAX)?;
+    params.finish()?;
+    let replies = cluster.failures(limit).await;
+    Ok(Json(FailuresResponse {
+        failures: failures::latest(replies.by_node.into_values().flatten().collect(), limit),
+        unreachable: replies.unreachable,
+    }))
 }
 
 async fn follow<C: TraceCluster>(

@@ -34,6 +34,10 @@ impl TraceBuffer {
         self.set_budget(self.budget);
     }
 
+    pub(super) fn latest_first(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().rev()
+    }
+
     pub(super) fn set_budget(&mut self, budget: usize) {
         self.budget = budget;
         while self.bytes > budget
@@ -115,9 +119,7 @@ pub(super) fn entries(buffers: &[TraceBuffer], query: &EntryQuery) -> (Vec<Entry
         .last_us
         .map_or(0, |span| super::now_us().saturating_sub(span));
     let is_wanted = |one: &&Entry| one.at_us >= from && query.positions.contains(&one.key.position);
-    let all = buffers
-        .iter()
-        .flat_map(|buffer| buffer.entries.iter().rev());
+    let all = buffers.iter().flat_map(TraceBuffer::latest_first);
     let mut all: Vec<&Entry> = all.filter(is_wanted).collect();
     // If the reply is too large, the oldest SIP messages are dropped first.
     all.sort_by_key(|entry| matches!(entry.what, EntryKind::Message(_)));

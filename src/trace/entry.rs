@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use callring_proto::app::{EndCause, EndedBy, Reason};
 use callring_proto::base::ids::CallId;
-use callring_proto::io::{CallEnd, Step};
+use callring_proto::io::{CallEnd, RejectedRequest, Step};
 use callring_proto::sip::message::Message;
 use data_encoding::BASE64;
 use serde::de::Error as _;
@@ -68,7 +69,7 @@ pub struct Packet {
     pub sip: Bytes,
 }
 
-/// The summary of an ended call.
+/// The summary of an ended call, or of a request that was rejected without starting one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
     /// The first leg's Call-ID.
@@ -83,6 +84,18 @@ pub struct End {
     pub takeovers: u32,
     /// The first leg, and the one that was answered or tried last.
     pub legs: Vec<LegEnd>,
+    /// The reason code. Members of earlier versions report none.
+    #[serde(default)]
+    pub reason: Option<Reason>,
+    /// The party that ended the call.
+    #[serde(default)]
+    pub ended_by: Option<EndedBy>,
+    /// The method of a rejected request; `None` for a call.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub method: Option<String>,
+    /// Why the request was rejected, in more detail than the reason code.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
 }
 
 /// The outcome of one leg.
@@ -92,7 +105,7 @@ pub struct LegEnd {
     pub remote: SocketAddr,
     /// The final status of its INVITE; 0 if it had none.
     pub status: u16,
-    /// The cause, as worded in the call log.
+    /// How the leg ended, in a few words.
     pub why: String,
 }
 
@@ -113,7 +126,11 @@ impl Entry {
         (member, boot, serial): (Arc<str>, u32, u64),
     ) -> Self {
         let what = match event.seen {
-            TraceEventKind::Step(step) => EntryKind::Step(step),
+            TraceEventKind::Step(step) => match *step {
+                // Members of earlier versions can read this form.
+                Step::Rejected(request) => EntryKind::End(Box::new(End::from_rejection(*request))),
+                _ => EntryKind::Step(step),
+            },
             TraceEventKind::End(end) => EntryKind::End(Box::new(End::from_call_end(*end))),
             TraceEventKind::Message {
                 sent,
@@ -178,7 +195,10 @@ impl Entry {
         let texts = parties.map_or(0, |(id, [from, to])| id.len() + from.len() + to.len());
         let own = match &self.what {
             EntryKind::Message(one) => size_of::<Packet>() + one.title.len() + one.sip.len() + 96,
-            EntryKind::End(_) => size_of::<End>() + 2 * size_of::<LegEnd>() + 48,
+            EntryKind::End(end) => {
+                let text = end.text.as_ref().map_or(0, String::len);
+                size_of::<End>() + 2 * size_of::<LegEnd>() + text + 48
+            }
             EntryKind::Step(_) => size_of::<Step>() + 64,
         };
         size_of::<Self>() + own + texts
@@ -217,6 +237,28 @@ impl End {
             duration_ms: u64::try_from(end.duration.as_millis()).unwrap_or(u64::MAX),
             takeovers: end.takeovers,
             legs: std::iter::once(first).chain(callee).collect(),
+            reason: Some(end.outcome.reason),
+            ended_by: Some(end.outcome.ended_by),
+            method: None,
+            text: None,
+        }
+    }
+
+    fn from_rejection(request: RejectedRequest) -> Self {
+        let leg = LegEnd {
+            remote: request.source,
+            status: request.status,
+            why: EndCause::Refused.as_str().to_owned(),
+        };
+        Self {
+            call_id: request.call_id,
+            parties: request.parties,
+            legs: vec![leg],
+            reason: Some(request.reason),
+            ended_by: Some(EndedBy::Callring),
+            method: Some(request.method),
+            text: Some(request.text),
+            ..Self::default()
         }
     }
 }

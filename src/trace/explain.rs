@@ -1,5 +1,6 @@
 //! Explains trace entries in English sentences, for `callring why` and OTLP spans.
 
+use callring_proto::app::Reason;
 use callring_proto::io::Step;
 
 use super::entry::{End, Entry, EntryKind, LegEnd};
@@ -80,6 +81,7 @@ fn describe_step(step: &Step) -> String {
         Step::Yielded => "passed the call to its new owner.".into(),
         Step::ToldToHangUp => "received an external hangup command; see the audit log.".into(),
         Step::FlowLost => "detected the loss of an endpoint's connection.".into(),
+        Step::Rejected(request) => format!("rejected a request: {}.", request.text),
     }
 }
 
@@ -93,16 +95,27 @@ fn describe_end(end: &End) -> String {
     legs.sort_by_key(|(is_ours, _)| *is_ours); // the cause before its consequence
     let legs: Vec<String> = legs.into_iter().map(|(_, text)| text).collect();
     let lasted = span(end.duration_ms.saturating_mul(1_000));
-    // With a single leg, the B2BUA has rejected the call itself.
-    let cause = match &end.legs[..] {
-        [leg] if end.app == "b2bua" && leg.why == "refused" => match leg.status {
-            404 => " (no route matches, or the user does not exist)",
-            480 => " (the user is not registered or not reachable, or the route has no target)",
-            _ => "",
-        },
-        _ => "",
+    let codes = end.reason.zip(end.ended_by);
+    let Some((reason, ended_by)) = codes else {
+        return format!("ended the call after {lasted}: {}.", legs.join("; "));
     };
-    format!("ended the call after {lasted}: {}{cause}.", legs.join("; "))
+    let codes = format!("reason {}, ended by {}", reason.code(), ended_by.code());
+    let text = end.text.as_deref().unwrap_or(reason.text());
+    match (&end.method, end.legs.first()) {
+        (Some(method), Some(LegEnd { remote, status, .. })) => {
+            format!("rejected {method} from {remote} with {status} ({codes}): {text}.")
+        }
+        _ if reason == Reason::Hangup => {
+            format!(
+                "ended the call after {lasted} ({codes}): {}.",
+                legs.join("; ")
+            )
+        }
+        _ => format!(
+            "ended the call after {lasted} ({codes}): {text}; {}.",
+            legs.join("; ")
+        ),
+    }
 }
 
 /// Returns whether callring ended the leg, and a description of how it ended.

@@ -7,6 +7,7 @@ mod buffer;
 pub(crate) mod config;
 mod entry;
 pub mod explain;
+mod failures;
 mod hep;
 #[cfg(feature = "otlp")]
 mod otlp;
@@ -27,6 +28,7 @@ use crate::util::locked;
 pub use self::buffer::{EntryQuery, TraceFilter, latest};
 pub use self::config::TraceConfig;
 pub use self::entry::{End, Entry, EntryKind, LegEnd, Packet, now_us};
+pub use self::failures::{Failure, FailuresResponse};
 
 /// The maximum number of events queued by the shards. Further events are dropped, and counted in
 /// `callring_traces_dropped_total`.
@@ -34,6 +36,8 @@ const QUEUE_MAX: usize = 4_096;
 /// The interval at which the queue is drained. Waking a task would cost a shard more than all its
 /// other tracing work.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
+/// The buffer size for rejected requests, in bytes.
+const REJECTIONS_BYTES: usize = 1 << 20;
 /// The maximum number of traces that can be followed at once.
 const LEASES_MAX: usize = 16;
 /// How long a followed call is traced unless the client renews the lease.
@@ -44,9 +48,9 @@ struct TracerState {
     config: TraceConfig,
     /// The followed traces, each with its filter, its extra rules and its expiry.
     leases: Vec<(TraceFilter, TraceRules, Instant)>,
-    /// Separate buffers for traced calls and for the others, so that neither evicts the other's
-    /// entries.
-    buffers: [TraceBuffer; 2],
+    /// Separate buffers for traced calls, for other calls and for rejected requests, so that none
+    /// evicts another's entries.
+    buffers: [TraceBuffer; 3],
 }
 
 /// Collects, buffers and exports a node's trace entries.
@@ -60,8 +64,9 @@ impl Tracer {
     /// Creates a tracer, which receives no events before [`Tracer::run`].
     #[must_use]
     pub fn new(config: TraceConfig) -> Arc<Self> {
+        let [traced, others] = config.budgets;
         let state = TracerState {
-            buffers: config.budgets.map(TraceBuffer::new),
+            buffers: [traced, others, REJECTIONS_BYTES].map(TraceBuffer::new),
             config,
             leases: Vec::new(),
         };
@@ -109,7 +114,7 @@ impl Tracer {
 
     /// Stores entries replicated from another member, so that they outlive it.
     pub fn keep(&self, entries: Vec<Entry>) {
-        let [traced, _] = &mut locked(&self.state).buffers;
+        let [traced, ..] = &mut locked(&self.state).buffers;
         entries.into_iter().for_each(|entry| traced.push(entry));
     }
 
@@ -126,6 +131,17 @@ impl Tracer {
         let active = same.flat_map(|(_, rules, _)| &rules.keys);
         found.extend(active.map(|key| (key.position, 0)));
         found
+    }
+
+    /// Returns the latest failed calls and rejected requests, up to `limit` of each.
+    #[must_use]
+    pub fn failures(&self, limit: usize) -> Vec<Failure> {
+        let state = locked(&self.state);
+        let latest = |buffer: &TraceBuffer| -> Vec<Failure> {
+            let failures = buffer.latest_first().filter_map(Failure::of);
+            failures.take(limit).collect()
+        };
+        failures::latest(state.buffers.iter().flat_map(latest).collect(), limit)
     }
 
     /// Returns the local entries of these calls, and whether the size limit left some out.
@@ -172,7 +188,11 @@ impl Tracer {
                     // this member still has the entry
                     let _ = copies.try_send(entry.clone());
                 }
-                state.buffers[usize::from(!is_traced)].push(entry);
+                let buffer = match &entry.what {
+                    EntryKind::End(end) if end.method.is_some() => 2,
+                    _ => usize::from(!is_traced),
+                };
+                state.buffers[buffer].push(entry);
             }
             sleep(DRAIN_INTERVAL).await;
         }

@@ -1,6 +1,8 @@
 //! Tests a node's log: one line per ended call, rate limiting, and no log injection through SIP
 //! messages.
 
+mod outcomes;
+
 use std::fs;
 use std::net::{SocketAddr, UdpSocket};
 
@@ -10,7 +12,7 @@ use crate::harness::{Dir, LOOPBACK, Process, TIMEOUT, callring, command_line, st
 
 /// A standalone node that logs to a file.
 struct LoggingNode {
-    _process: Process,
+    process: Process,
     ready: ReadyLine,
     log: String,
 }
@@ -23,7 +25,7 @@ impl LoggingNode {
         let process = Process::start(command.args(extra_args).stderr(file));
         Self {
             ready: process.ready(),
-            _process: process,
+            process,
             log,
         }
     }
@@ -116,7 +118,7 @@ fn a_call_is_one_line() {
         " INFO callring::calls: ",
         " call_id=one ",
         &format!(" from={from} to=sip:bob@127.0.0.1 status=200 "),
-        " why=\"BYE from source\" duration_ms=",
+        " reason=hangup ended_by=caller why=\"the call was hung up\" duration_ms=",
         " owner=standalone takeovers=0 app=answer",
     ] {
         assert!(line.contains(field), "{field} in {line}");

@@ -1,6 +1,8 @@
 //! Tests the webhooks of the `b2bua` and `answer` applications and of periodic tasks. The test acts
 //! as both the HTTP server and the endpoints.
 
+mod cdr;
+
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, Sender, channel};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_base::error::SignalRejection;
 use callring_base::ids::{CallId, MemberId};
+use callring_base::reason::Outcome;
 use callring_base::task::{Task, TaskId};
 use callring_base::time::Instant;
 use callring_sip::call::SipCall;
@@ -79,6 +80,10 @@ pub enum Command {
     Enter(String),
     /// Records a call attempt that exceeded this peer's limit.
     TurnedAway(String, PeerLimitExceeded),
+    /// Gives the reason for a rejection with this status, or without a status for any end.
+    Explain(Option<u16>, Outcome),
+    /// Names the call's route in its CDR.
+    NameRoute(String),
 }
 
 /// An application's handle on a call during one event.
@@ -111,6 +116,8 @@ pub struct CallContext<'a> {
     pub now: Instant,
     /// When the call started. See [`Call::age`].
     pub born: Instant,
+    /// Whether the call gets a CDR, so that [`Command::NameRoute`] has an effect.
+    pub has_cdr: bool,
     /// The call's current owner. See [`Call::draw`].
     pub owner: MemberId,
     /// The leg whose remote UA has authenticated, and its user.
@@ -346,6 +353,19 @@ impl<'a, S> Call<'a, S> {
     pub fn publish(&mut self, content_type: &str, body: impl Into<Bytes>) {
         let command = Command::Publish(content_type.to_owned(), body.into());
         self.tell(command);
+    }
+
+    /// Gives the reason why the application is about to reject or hang up the call. The log,
+    /// `callring why`, the metrics and the CDR report it. Without this, callring derives a reason
+    /// from what happened on the legs.
+    pub fn explain_end(&mut self, outcome: Outcome) {
+        self.tell(Command::Explain(None, outcome));
+    }
+
+    /// Like [`Call::explain_end`], for an attempt that has failed while others may follow. The
+    /// reason applies only if the call is finally rejected with `status`.
+    pub fn explain_failure(&mut self, status: u16, outcome: Outcome) {
+        self.tell(Command::Explain(Some(status), outcome));
     }
 
     /// Ends all legs.

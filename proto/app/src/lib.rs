@@ -25,8 +25,10 @@ pub use shared_record::{SharedName, SharedRecord, SharedVersion};
 pub use signal::{FlowLost, Phones, Signal};
 pub use source::Source;
 
+pub use callring_base::cdr::CdrSink;
 pub use callring_base::error::{BoxError, OriginateError, SignalError, SignalRejection};
 pub use callring_base::peer::{PeerName, PeerRules};
+pub use callring_base::reason::{EndedBy, Outcome, Reason};
 pub use callring_base::task::{Task, TaskError, TaskId, TaskOutcome, TaskRun};
 pub use callring_sip::dialog::Dialog;
 pub use callring_sip::digest::{BadLogin, Login};

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_base::{peer::PeerRules, quota::Quotas, task::Periodic};
+use callring_base::{cdr::CdrSink, peer::PeerRules, quota::Quotas, task::Periodic};
 use callring_sip::registrar::RegistrationLimits as RegistrarRules;
 use callring_sip::{Message, digest::Login, htdigest::Users};
 
@@ -119,6 +119,7 @@ pub struct Apps {
     registrar: Option<RegistrarRules>,
     urls: Arc<RegistrarUrls>,
     quotas: Option<Arc<Quotas>>,
+    cdr_sinks: Vec<CdrSink>,
 }
 
 impl fmt::Debug for Apps {
@@ -143,6 +144,7 @@ impl<A: App> From<A> for Apps {
             registrar: None,
             urls: Arc::default(),
             quotas: None,
+            cdr_sinks: Vec::new(),
         }
     }
 }
@@ -205,6 +207,20 @@ impl Apps {
     pub fn shares(mut self, quotas: Quotas) -> Self {
         self.quotas = Some(quotas.into());
         self
+    }
+
+    /// Delivers a CDR of every call to these sinks, at least once. The node must have a task
+    /// function for each: see [`CdrSink::function`].
+    #[must_use]
+    pub fn cdrs(mut self, sinks: impl IntoIterator<Item = CdrSink>) -> Self {
+        self.cdr_sinks = sinks.into_iter().collect();
+        self
+    }
+
+    /// Returns the sinks set with [`Apps::cdrs`].
+    #[must_use]
+    pub fn cdr_sinks(&self) -> &[CdrSink] {
+        &self.cdr_sinks
     }
 
     /// Returns the quotas set with [`Apps::shares`].

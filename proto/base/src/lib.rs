@@ -1,6 +1,7 @@
 //! Basic types shared by all protocol crates: time, identifiers, limits, flows, deterministic hash
-//! tables and random numbers, DNS data, quotas and durable tasks.
+//! tables and random numbers, DNS data, quotas, durable tasks, reason codes and CDRs.
 
+pub mod cdr;
 pub mod dns;
 pub mod error;
 #[doc(hidden)]
@@ -12,6 +13,7 @@ pub mod limits;
 pub mod map;
 pub mod peer;
 pub mod quota;
+pub mod reason;
 pub mod rng;
 pub mod task;
 pub mod time;

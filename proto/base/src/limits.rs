@@ -75,6 +75,10 @@ pub const SUBSCRIPTIONS_PER_CALL_MAX: usize = 8;
 /// counted.
 pub const PEERS_PER_CALL_MAX: usize = 8;
 
+/// The maximum number of undelivered CDRs per sink and shard. Each takes about 3 kB with its
+/// tombstone. Further CDRs are written to the log instead, and counted.
+pub const CDRS_PENDING_MAX: usize = 100_000;
+
 /// The maximum number of concurrent legs per call. Further legs are not created (SIP.md S2.4).
 pub const LEGS_PER_CALL_MAX: usize = 24;
 

@@ -31,6 +31,9 @@ impl LegId {
     /// The leg that a call begins with.
     #[doc(hidden)]
     pub const FIRST: Self = Self(0);
+    /// An ID that no leg has.
+    #[doc(hidden)]
+    pub const NONE: Self = Self(u16::MAX);
 
     /// The ID that is assigned `count` legs after this one.
     #[must_use]

@@ -312,6 +312,15 @@ pub struct Summary {
     pub sip_out: Vec<(String, u64)>,
     /// SIP messages rejected or dropped, by reason.
     pub sip_rejected: Vec<(String, u64)>,
+    /// Ended calls, keyed by reason code and ending party separated by a space.
+    #[serde(default)]
+    pub calls_ended: Vec<(String, u64)>,
+    /// Requests that were rejected without starting a call, by reason code.
+    #[serde(default)]
+    pub requests_rejected: Vec<(String, u64)>,
+    /// The configured CDR sinks.
+    #[serde(default)]
+    pub cdr_sinks: Vec<CdrSinkSummary>,
     /// Digest challenges and authentication results, by outcome.
     #[serde(default)]
     pub auth: Vec<(String, u64)>,
@@ -341,6 +350,21 @@ pub struct Summary {
     pub duties: Vec<DutySummary>,
     /// Duty runs, keyed by kind and outcome separated by a space.
     pub duty_runs: Vec<(String, u64)>,
+}
+
+/// The delivery state of a CDR sink.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CdrSinkSummary {
+    /// `file` or `url`.
+    pub sink: String,
+    /// Gauge: CDRs that the sink has not confirmed.
+    pub pending: u64,
+    /// CDRs that it has confirmed.
+    pub delivered_total: u64,
+    /// CDRs that were written to the log instead.
+    pub dropped_total: u64,
+    /// Why the last attempt failed, if it did.
+    pub error: Option<String>,
 }
 
 impl Summary {

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use callring_base::ids::{CallId, Version};
+use callring_base::reason::Reason;
 
 /// Selects the calls to trace: those that match any field. The default matches none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,4 +93,25 @@ pub enum Step {
     ToldToHangUp,
     /// The connection of one of the call's UAs was lost.
     FlowLost,
+    /// A request was rejected without starting a call. The key has only its position.
+    Rejected(Box<RejectedRequest>),
+}
+
+/// A request that was rejected without starting a call.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RejectedRequest {
+    /// Its method.
+    pub method: String,
+    /// Its Call-ID.
+    pub call_id: String,
+    /// Its From and To URIs.
+    pub parties: [String; 2],
+    /// Its source address.
+    pub source: SocketAddr,
+    /// The status of the response.
+    pub status: u16,
+    /// The reason code.
+    pub reason: Reason,
+    /// The reason in more detail.
+    pub text: String,
 }

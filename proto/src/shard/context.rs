@@ -49,8 +49,8 @@ pub(crate) struct ShardContext {
     pub(crate) tracer: Tracer,
     pub(crate) stats: ShardStats,
     pub(crate) outbox: Outbox,
-    /// Whether to emit CDRs.
-    pub(crate) emits_cdrs: bool,
+    /// Whether to emit [`Output::Ended`].
+    pub(crate) reports_ends: bool,
 }
 
 impl ShardContext {
@@ -82,7 +82,7 @@ impl ShardContext {
             tracer: Tracer::default(),
             stats: ShardStats::default(),
             outbox: Outbox::default(),
-            emits_cdrs: false,
+            reports_ends: false,
         }
     }
 
@@ -121,6 +121,7 @@ impl ShardContext {
         Authenticator {
             state: &mut self.auth,
             sources: &mut self.sources,
+            is_tracing: self.tracer.rules.is_some(),
             sender,
         }
     }
@@ -133,6 +134,7 @@ impl ShardContext {
             peers: &self.peers,
             node: &self.node,
             sealer: &self.ids.sealer,
+            is_tracing: self.tracer.rules.is_some(),
             stats: &mut self.stats,
             outbox: &mut self.outbox,
         }

@@ -18,6 +18,7 @@ use callring_app::{AnyApp, Source};
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::HELD_OUTPUTS_MAX;
+use callring_base::reason::Reason;
 use callring_base::time::Instant;
 use callring_cluster::AUTHENTICATED;
 use callring_cluster::policy::AlonePolicy;
@@ -96,7 +97,12 @@ pub(crate) fn create(
     };
     let budget = SendBudget::of(cx, invite, flow).filter(|_| selected.user.is_none());
     let sip = SipCall::incoming(initial.invite, flow, &tag, now);
-    let mut call = Box::new(ActiveCall::new(sip, selected.app, now));
+    let mut call = Box::new(ActiveCall::new(sip, selected.app, &cx.apps, now));
+    if call.accounting.cdr.is_some()
+        && let Some(peer) = cx.peer_of(flow)
+    {
+        call.accounting.on_peer(call.sip.first_name(), peer);
+    }
     call.early = selected.early;
     call.send_budget = budget;
     let first = call.sip.first_name();
@@ -173,14 +179,15 @@ pub(crate) fn select_app(
             .auth
             .is_impersonating(apps, sealer, request, flow, source)
         {
-            return Err(403);
+            return Err((403, Some(Reason::Forbidden)));
         }
         let chosen = cx.apps.choose(request, source);
+        let chosen = chosen.map_err(|status| (status, None));
         chosen.map(|(app, early)| (Arc::clone(app), early))
     };
     let chosen = catch_unwind(AssertUnwindSafe(choose)).unwrap_or_else(|_| {
         tracing::error!("panic while choosing an application; rejecting the call with 500");
-        Err(500)
+        Err((500, Some(Reason::ApplicationFailed)))
     });
     let nonce_hash = match auth {
         AuthResult::Known { nonce, .. } => Some(nonce),
@@ -193,8 +200,14 @@ pub(crate) fn select_app(
             user,
             nonce_hash,
         }),
-        Err(401) if cx.authenticator().challenge(request, flow, &auth) => None,
-        Err(status) => {
+        Err((401, _)) if cx.authenticator().challenge(request, flow, &auth) => None,
+        Err((status, Some(reason))) => {
+            let mut admission = cx.admission();
+            admission.log_rejection_as(request, flow, status, ("not_served", reason));
+            cx.sender().respond(request, flow, status);
+            None
+        }
+        Err((status, None)) => {
             cx.reject(request, flow, status, "not_served");
             None
         }

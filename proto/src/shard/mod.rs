@@ -28,6 +28,7 @@ mod auth;
 mod call_runner;
 mod call_state;
 mod calls;
+mod cdr_queue;
 pub mod commit_policy;
 mod common;
 mod config;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_apps::b2bua::{B2bua, HeaderPolicy, Plan, Router, route_webhook};
 use callring_proto::app::{Apps, Message, Method, Reply, Source, TaskOutcome, TaskRun};
+use callring_proto::base::cdr::{AgedCdr, Cdr, CdrSink};
 use callring_proto::base::peer::PeerReportMap;
 use callring_proto::io::Input;
 
@@ -248,6 +249,26 @@ impl B2buaFixture {
         assert_eq!(sent, "ACK to callee, 200 INVITE to caller");
         assert_eq!(self.caller("ACK", 1, "", ""), "");
         self
+    }
+
+    /// Runs until the call has ended, and returns its CDR. The file sink must be enabled.
+    pub fn cdr(&mut self) -> Cdr {
+        self.advance(SECOND * 200);
+        let mut runs = self.tasks.iter();
+        let run = runs.rfind(|run| run.task.name == CdrSink::File.function());
+        let payload = &run.expect("the call has ended").task.payload;
+        let [aged]: [AgedCdr; 1] = serde_json::from_slice(payload).expect("one CDR");
+        aged.cdr
+    }
+
+    /// Returns the CDR's status, reason and ending party, and asserts that the metrics agree.
+    pub fn outcome(&mut self) -> String {
+        let Cdr {
+            status, outcome, ..
+        } = self.cdr();
+        let labels = format!("{} {}", outcome.reason.code(), outcome.ended_by.code());
+        assert_eq!(self.world.summary(0).calls_ended, [(labels.clone(), 1)]);
+        format!("{status} {labels}")
     }
 
     pub fn last_sent(&self) -> &Message {

@@ -6,6 +6,7 @@ mod b2bua_failure;
 mod bodies;
 mod call_end;
 mod call_setup;
+mod cdr;
 mod connections;
 mod contacts;
 mod digest_client;

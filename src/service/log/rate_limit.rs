@@ -33,9 +33,10 @@ const COUNTERS: u64 = 8_192;
 pub(super) const WINDOW: Duration = Duration::from_secs(10);
 /// The targets that are never limited, because each of their lines records an authorised action or
 /// event.
-const EXEMPT_TARGETS: [&str; 4] = [
+const EXEMPT_TARGETS: [&str; 5] = [
     "callring::audit",
     "callring::calls",
+    "callring::cdr",
     "callring::log",
     "callring::members",
 ];

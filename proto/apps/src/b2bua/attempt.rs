@@ -2,8 +2,8 @@
 //! the caller, and ends each leg when the other ends (RFC 3261 15, 16.7).
 
 use callring_app::{
-    Callee, Dial, EndCause, HangupOptions, Message, Reliability, Reply, RequestId, TaskId,
-    TaskOutcome,
+    Callee, Command, Dial, EndCause, HangupOptions, Message, Reason, Reliability, Reply, RequestId,
+    TaskId, TaskOutcome,
 };
 use callring_sip::HeaderName;
 use callring_sip::dialog::body::combine_with_sdp;
@@ -15,7 +15,7 @@ use super::bridge::{
 use super::dialog_id::{DialogLocation, rewrite_dialog_ids};
 use super::identity::{Party, Trust};
 use super::router::Router;
-use super::state::Call;
+use super::state::{Call, explain};
 use super::{forking, peers, replaces, route_webhook};
 use crate::common::{best_target, check_limits, ms, start_leg, uri_of};
 
@@ -28,16 +28,31 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
     call.state.caller = call.leg();
     // RFC 3261 16.3: reject a request whose Max-Forwards is exhausted.
     if invite.max_forwards() == Some(0) {
+        explain(call, 483, Reason::Loop);
         return call.respond(id, Reply::new(483));
     }
     let source = call.source();
     call.state.parties.caller = Party::from_request(router, invite, source);
+    if call.scene().has_cdr
+        && let Some(name) = router.route_name(invite, source)
+    {
+        call.tell(Command::NameRoute(name));
+    }
     let plan = match router.route(invite, source) {
         Ok(plan) => plan,
         Err(rejection) => {
             // An INVITE with Replaces or Join needs no route: it follows the call that it names.
             let has_no_route = matches!(rejection.status, 404 | 484);
             if !(has_no_route && replaces::start_lookup(router, call, id, invite)) {
+                let has_route = router.route_name(invite, source).is_some();
+                let reason = match rejection.status {
+                    403 if !has_route => Reason::UnknownSource,
+                    404 if has_route => Reason::UnknownUser,
+                    404 => Reason::NoRoute,
+                    484 => Reason::IncompleteAddress,
+                    _ => Reason::Rejected,
+                };
+                explain(call, rejection.status, reason);
                 call.respond(id, rejection);
             }
             return;
@@ -66,6 +81,7 @@ pub(super) fn dial_dialog(
     dialog: Option<DialogLocation>,
 ) {
     let Some(dialog) = dialog else {
+        explain(call, 481, Reason::UnknownDialog);
         return call.respond(id, Reply::new(481)); // RFC 3891 3
     };
     call.state.targets = vec![dialog.target.clone()];
@@ -93,11 +109,16 @@ pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcom
                 call.state.targets = response.to;
             }
         }
-        Err(reason) => tracing::warn!(
-            key = ?call.id(),
-            why = reason,
-            "the routing webhook failed; using the route's own targets, if any"
-        ),
+        Err(reason) => {
+            tracing::warn!(
+                key = ?call.id(),
+                why = reason,
+                "the routing webhook failed; using the route's own targets, if any"
+            );
+            if call.state.targets.is_empty() {
+                explain(call, 480, Reason::RouteWebhookFailed);
+            }
+        }
     }
     dial_next(router, call, &invite);
 }
@@ -130,6 +151,7 @@ fn try_target(router: &dyn Router, call: &mut Call<'_>, invite: &Message, target
     if call.state.came_back && uri == invite.request_uri() {
         // RFC 3261 16.3: the Request-URI is unchanged, so this is a loop.
         call.state.targets.clear();
+        explain(call, 482, Reason::Loop);
         respond_to_caller(call, Reply::new(482));
         return true;
     }
@@ -153,6 +175,9 @@ fn try_target(router: &dyn Router, call: &mut Call<'_>, invite: &Message, target
             dial = dial.header("Require", "replaces"); // The remote UA must support it.
         }
         dial.routes.clone_from(&dialog.routes);
+    }
+    if call.is_target_down(uri) {
+        explain(call, 503, Reason::PeerDown);
     }
     let leg = start_leg(call, router.peer_of(target), dial);
     call.state.callee = leg.or(call.state.callee);

@@ -13,12 +13,12 @@
 use std::time::Duration;
 
 use callring_app::{
-    Binding, Callee, Command, Dial, EndCause, HangupOptions, Leg, LegId, Message, Reply, TaskError,
-    TaskId, TimerId,
+    Binding, Callee, Command, Dial, EndCause, HangupOptions, Leg, LegId, Message, Reason, Reply,
+    TaskError, TaskId, TimerId,
 };
 
 use super::bridge::{caller_invite, complete_invite};
-use super::state::{Call, Fork, ForkState};
+use super::state::{Call, Fork, ForkState, explain};
 
 /// The first task ID for push notifications.
 pub(super) const PUSH_TASK: TaskId = 2;
@@ -99,7 +99,11 @@ pub(super) fn on_bindings(
     if bindings.is_empty() || call.state.refusal.is_none() {
         // NAMES.md N17: 480 if the user has no bindings, 404 if the user is unknown.
         let is_unknown = bindings.is_empty() && !is_user;
-        let status = if is_unknown { 404 } else { 480 };
+        let (status, reason) = match is_unknown {
+            true => (404, Reason::UnknownUser),
+            false => (480, Reason::NotRegistered),
+        };
+        explain(call, status, reason);
         call.state.record_failure(Reply::new(status));
     }
     true
@@ -239,8 +243,14 @@ pub(super) fn on_poll(call: &mut Call<'_>) {
 
 /// Ends forking at the ring timeout.
 pub(super) fn on_ring_timeout(call: &mut Call<'_>) {
+    let has_rung = unresponsive_forks(call).len() < call.state.forks().count();
     let legs = clear(call);
-    let status = if legs.is_empty() { 480 } else { 408 };
+    let (status, reason) = match (legs.is_empty(), has_rung) {
+        (true, _) => (480, Reason::NotRegistered),
+        (false, true) => (408, Reason::NoAnswer),
+        (false, false) => (408, Reason::NoResponse),
+    };
+    explain(call, status, reason);
     for leg in legs {
         call.at(leg).hang_up();
     }

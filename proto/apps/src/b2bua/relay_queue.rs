@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use callring_app::{Call, Command, LegId, Message, Method, Reply, RequestId};
+use callring_app::{Call, Command, EndedBy, LegId, Message, Method, Reason, Reply, RequestId};
 use callring_sip::dialog::body::{find_sdp, map_sdp};
 use callring_sip::dialog::{has_sdp, sdp_of};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -376,6 +376,7 @@ fn ack_with_previous_sdp(call: &mut Call<'_, Relayed>) {
 /// Ends a call whose media could not be set up.
 fn fail_call(call: &mut Call<'_, Relayed>, rejection: &Reply) {
     call.state.held.clear();
+    call.explain_end(Reason::MediaFailed.by(EndedBy::Callring));
     with_inner(call, |call| {
         call.state.targets.clear();
         forking::stop(call);

@@ -1,7 +1,7 @@
 //! The replicated state of a B2BUA call. Records hold it in postcard, so a change to the fields
 //! needs a new `STATE_VERSION` and a conversion in `state_migration`.
 
-use callring_app::{LegId, Reply, RequestId};
+use callring_app::{EndedBy, LegId, Reason, Reply, RequestId};
 use serde::{Deserialize, Serialize};
 
 use super::dialog_id::DialogLocation;
@@ -12,6 +12,11 @@ use super::redirect::RedirectHistory;
 
 /// The handle on a B2BUA call.
 pub(super) type Call<'a> = callring_app::Call<'a, State>;
+
+/// Gives callring's own reason for an attempt that failed with `status`.
+pub(super) fn explain(call: &mut Call<'_>, status: u16, reason: Reason) {
+    call.explain_failure(status, reason.by(EndedBy::Callring));
+}
 
 /// The per-call state of `B2bua`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

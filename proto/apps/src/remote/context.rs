@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use callring_app::{
-    Call, Event, Message, Method, Reply, RequestId, Signal, SignalRejection, Task, TaskOutcome,
-    TimerId,
+    Call, EndedBy, Event, Message, Method, Outcome, Reason, Reply, RequestId, Signal,
+    SignalRejection, Task, TaskOutcome, TimerId,
 };
 use callring_base::ids::CallId;
 use callring_sip::leg::ALLOW;
@@ -35,6 +35,9 @@ use crate::b2bua::Router;
 use crate::common::{Ms, header_uri, is_due, ms, retry_later, unavailable};
 use crate::media::commands::{DELIVER_RECORDING, MediaEvent};
 use crate::media::profile::drops_encryption;
+
+/// The outcome of a call that ends because its application did not handle an event.
+const APP_FAILED: Outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
 
 /// Fires at the earliest deadline in the state.
 const DEADLINE_TIMER: TimerId = 1;
@@ -401,6 +404,7 @@ impl EventContext<'_> {
             Some(DeliveryOutcome::Bug(reason)) if is_last => self.reject_response(&reason),
             Some(DeliveryOutcome::Bug(reason)) => self.on_app_error(&reason),
             Some(DeliveryOutcome::Overloaded) => {
+                self.call.explain_end(APP_FAILED);
                 self.legs().reject(unavailable());
                 self.discard();
             }
@@ -495,6 +499,7 @@ impl EventContext<'_> {
             let message = "the `fallback` commands are not valid for this call";
             self.legs().warn(reason, message);
         }
+        self.call.explain_end(APP_FAILED);
         match commands {
             Some(Ok(commands)) => self.execute(commands, Some(number)),
             _ if is_ringing => self.legs().reject(unavailable()),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use callring_app::{Reply, TaskOutcome};
+use callring_app::{EndedBy, Reason, Reply, TaskOutcome};
 
 use super::legs::Legs;
 use super::party::{Party, PartyStage};
@@ -181,7 +181,11 @@ impl MediaControl<'_> {
                 let at = legs.parties.on_line(line).filter(waits)?;
                 match result {
                     StepResult::Described(sdp) => legs.respond_with_sdp(at, sdp),
-                    _ => legs.reply_to_offer(at, Reply::new(488)),
+                    _ => {
+                        let outcome = Reason::MediaFailed.by(EndedBy::Callring);
+                        legs.call.explain_failure(488, outcome);
+                        legs.reply_to_offer(at, Reply::new(488));
+                    }
                 }
             }
             (StepPurpose::Ring(line), StepResult::Described(sdp)) => {
@@ -237,6 +241,8 @@ impl MediaControl<'_> {
     fn on_no_engine(&mut self) {
         let legs = &mut self.legs;
         self.engine.on_no_engine(legs.now);
+        let outcome = Reason::MediaFailed.by(EndedBy::Callring);
+        legs.call.explain_failure(503, outcome);
         for at in legs.parties.indexes() {
             legs.reply_to_offer(at, unavailable());
             let unsent = legs.parties[at].forks().filter(|fork| fork.leg.is_none());

@@ -7,6 +7,7 @@ mod events;
 mod identity;
 mod interop;
 mod peers;
+mod reasons;
 mod redirects;
 pub(crate) mod registered;
 mod reinvite;

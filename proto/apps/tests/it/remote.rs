@@ -1,6 +1,7 @@
 //! A webhook application receives every event of a call once and in order, and its outages and
 //! errors affect callers as little as possible. The tests run one shard without sockets.
 
+mod cdr;
 mod clients;
 mod fixture;
 mod legs;

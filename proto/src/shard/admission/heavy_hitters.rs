@@ -70,6 +70,8 @@ pub(super) struct SecondCounts {
     pub(super) rejected: u32,
     pub(super) calls_started: u32,
     pub(super) failed_logins: u32,
+    /// Rejections that were reported as trace events.
+    pub(super) reported: u32,
 }
 
 impl SecondCounts {

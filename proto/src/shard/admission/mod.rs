@@ -6,13 +6,14 @@
 mod bans;
 mod heavy_hitters;
 mod reasons;
+mod rejections;
 mod shedding;
 
 use bytes::Bytes;
 
 use self::bans::BanList;
 use self::heavy_hitters::{Load, SourceClass, SourceEntry, SourceTable, TICKS_PER_SECOND};
-use self::reasons::explain;
+use self::rejections::ReportBudget;
 use self::shedding::LoadShedder;
 use super::common::{LocalNode, Outbox, ShardStats};
 use crate::io::{Input, Output, SourceSummary, SourcesSummary};
@@ -63,6 +64,7 @@ pub(crate) struct Admission {
     table: SourceTable,
     shedder: LoadShedder,
     bans: BanList,
+    reports: ReportBudget,
     /// See [`crate::io::Input::Room`].
     pub(crate) free_bytes: u64,
 }
@@ -73,6 +75,7 @@ impl Admission {
             table: SourceTable::new(hasher),
             shedder: LoadShedder::default(),
             bans: BanList::default(),
+            reports: ReportBudget::default(),
             free_bytes: u64::MAX,
         }
     }
@@ -80,6 +83,7 @@ impl Admission {
     fn tick(&mut self, now: Instant) -> u64 {
         let tick = now.as_nanos() / (1_000_000_000 / TICKS_PER_SECOND);
         self.shedder.advance(tick);
+        self.reports.advance(tick / TICKS_PER_SECOND);
         tick
     }
 
@@ -238,6 +242,8 @@ pub(crate) struct AdmissionControl<'a> {
     pub(crate) peers: &'a PeerTable,
     pub(crate) node: &'a LocalNode,
     pub(crate) sealer: &'a Sealer,
+    /// Whether trace events are enabled.
+    pub(crate) is_tracing: bool,
     pub(crate) stats: &'a mut ShardStats,
     pub(crate) outbox: &'a mut Outbox,
 }
@@ -374,41 +380,6 @@ impl AdmissionControl<'_> {
             *free = free.saturating_sub(bytes * u64::from(self.node.shards));
             None
         }
-    }
-
-    // ---- rejections ----
-
-    /// Counts and logs a dropped message, and charges it to its source. Unauthenticated sources can
-    /// cause any number of these lines, so the log output is rate-limited downstream.
-    pub(crate) fn log_drop(&mut self, why: &'static str, flow: &Flow) {
-        self.stats.rejected.count(why);
-        self.sources.count_rejection(flow);
-        let (source, why) = (flow.remote, explain(why, 0));
-        tracing::info!(target: "callring::refused", %source, why, "SIP message refused");
-    }
-
-    /// Counts and logs a rejected request. It does not send the response.
-    pub(crate) fn log_rejection(
-        &mut self,
-        request: &Message,
-        flow: &Flow,
-        status: u16,
-        why: &'static str,
-    ) {
-        self.stats.rejected.count(why);
-        if status != 503 || matches!(why, "over_share" | "calls_per_source" | "setups_per_source") {
-            self.sources.count_rejection(flow);
-        } else if matches!(why, "gate" | "calls" | "setups" | "alone") {
-            self.stats.failed += 1; // this member's fault, not the source's
-        }
-        tracing::info!(
-            target: "callring::refused",
-            method = %request.method(),
-            source = %flow.remote,
-            status,
-            why = explain(why, status),
-            "request refused"
-        );
     }
 
     // ---- bans ----

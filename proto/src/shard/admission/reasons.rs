@@ -1,12 +1,33 @@
-//! The reasons that the log gives for rejected messages.
+//! The reason codes and explanations of rejected messages, by their counter label.
+
+use callring_base::reason::Reason;
+
+/// Returns the reason code of a request that was rejected with `status` under a counter label.
+pub(super) fn reason_of(label: &str, status: u16) -> Reason {
+    match (label, status) {
+        ("not_served" | "no_route", 401 | 403) => Reason::UnknownSource,
+        ("not_served" | "no_route", 404) => Reason::NoRoute,
+        ("not_served" | "no_route", 484) => Reason::IncompleteAddress,
+        ("not_served", _) => Reason::Rejected,
+        ("no_route", 480) | ("no_way_out", _) => Reason::Unreachable,
+        ("loop", _) | (_, 483) => Reason::Loop,
+        ("merged", _) => Reason::Duplicate,
+        ("not_registered", 403) | ("replayed" | "not_proven" | "pinned", _) => Reason::Forbidden,
+        ("not_registered", 404) => Reason::UnknownDomain,
+        ("alone" | "nobody_serves", _) => Reason::NoMember,
+        ("gate" | "over_share" | "overloaded", _) => Reason::Overloaded,
+        (_, 413 | 503) => Reason::Limit,
+        (_, 481) => Reason::UnknownDialog,
+        _ => Reason::InvalidRequest,
+    }
+}
 
 /// Explains a rejection's counter label to the operator, with a remedy if the caller cannot fix it.
-pub(super) fn explain(why: &'static str, status: u16) -> &'static str {
+pub(super) fn explain(why: &str, status: u16) -> Option<&'static str> {
     // The fail2ban filter exempts reasons that begin with "it is for a call".
-    match (why, status) {
+    Some(match (why, status) {
         ("not_served", 403) => {
-            "the source is not a known [[peer]] (add its address to one, or set `open`), or the \
-             authenticated user may not use this From address"
+            "the source is not a known [[peer]]; add its address to one, or set `open`"
         }
         ("not_served", _) => "no application accepted the request",
         ("screened", _) => screening_reason(status),
@@ -41,8 +62,8 @@ pub(super) fn explain(why: &'static str, status: u16) -> &'static str {
             "no member can take the call: all are draining, are edge nodes, or lack the route's \
              label"
         }
-        _ => why,
-    }
+        _ => return None,
+    })
 }
 
 /// Why stateless screening rejects a request with `status`.

@@ -4,9 +4,10 @@
 use super::connection_auth::asserted_identity;
 use super::http_directory::{Account, LookupStatus};
 use super::state::{AuthState, full_name};
-use crate::shard::admission::Admission;
+use crate::shard::admission::{Admission, AdmissionControl};
 use crate::shard::transport::Sender;
 use callring_base::flow::Flow;
+use callring_base::reason::{EndedBy, Reason};
 use callring_sip::digest::{AuthResult, Source};
 use callring_sip::header::HeaderName;
 use callring_sip::message::Message;
@@ -15,6 +16,8 @@ use callring_sip::message::Message;
 pub(crate) struct Authenticator<'a> {
     pub(crate) state: &'a mut AuthState,
     pub(crate) sources: &'a mut Admission,
+    /// Whether trace events are enabled.
+    pub(crate) is_tracing: bool,
     pub(crate) sender: Sender<'a>,
 }
 
@@ -77,25 +80,53 @@ impl Authenticator<'_> {
         let hashes = known.map_or_else(|| users.hashes(request, server.realm), |hash| vec![hash]);
         let stale = *auth == AuthResult::Stale;
         let challenges = server.challenges(&source, &hashes, stale, &mut rng);
-        self.sender.stats.auth.count(match auth {
+        let result = match auth {
             AuthResult::Nothing | AuthResult::Known { .. } => "asked",
             AuthResult::Stale => "stale",
             AuthResult::Wrong { user } => {
-                self.sources.count_failed_login(flow);
-                tracing::warn!(
-                    target: "callring::login",
-                    method = %request.method(),
-                    source = %flow.remote,
-                    user,
-                    "a login failed: unknown user or wrong password"
-                );
+                let is_listed = |hash: &_| users.secret(user, server.realm, *hash).is_some();
+                let exists = known.is_some() || hashes.iter().any(is_listed);
+                self.on_failed_login(request, flow, user, exists);
                 "wrong"
             }
-        });
+        };
+        self.sender.stats.auth.count(result);
         let fields = challenges.iter().map(|value| ("WWW-Authenticate", value));
         let fields: Vec<_> = fields.collect();
         self.sender.respond_with(request, flow, 401, None, &fields);
         true
+    }
+
+    /// Counts, logs and reports a failed login. The response does not reveal whether the user
+    /// `exists`.
+    fn on_failed_login(&mut self, request: &Message, flow: &Flow, user: &str, exists: bool) {
+        let reason = [Reason::UnknownLogin, Reason::WrongPassword][usize::from(exists)];
+        self.sources.count_failed_login(flow);
+        tracing::warn!(
+            target: "callring::login",
+            method = %request.method(),
+            source = %flow.remote,
+            user,
+            reason = %reason.code(),
+            ended_by = %EndedBy::Callring.code(),
+            "a login failed: {}",
+            reason.text()
+        );
+        let why = (reason, reason.text());
+        self.admission().trace_rejection(request, flow, 401, why);
+    }
+
+    fn admission(&mut self) -> AdmissionControl<'_> {
+        AdmissionControl {
+            sources: self.sources,
+            apps: self.sender.apps,
+            peers: self.sender.peers,
+            node: self.sender.node,
+            sealer: &self.sender.ids.sealer,
+            is_tracing: self.is_tracing,
+            stats: self.sender.stats,
+            outbox: self.sender.outbox,
+        }
     }
 
     /// Starts a directory lookup if the request's user is not known locally.
@@ -124,6 +155,8 @@ impl Authenticator<'_> {
     /// its password as wrong and stop retrying.
     pub(crate) fn reject_unverifiable(&mut self, request: &Message, flow: &Flow) {
         self.sender.stats.auth.count("unknown");
+        let mut admission = self.admission();
+        admission.report_rejection(request, flow, 503, Reason::DirectoryFailed);
         self.sender.respond_unavailable(request, flow);
     }
 }

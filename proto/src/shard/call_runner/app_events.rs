@@ -7,12 +7,14 @@ use std::sync::Arc;
 
 use super::CallRunner;
 use super::requests::DEFER_TIMEOUT;
+use crate::shard::call_state::bounded;
 use crate::shard::registrar::{keep_best_flows, request_bindings};
 use crate::shard::transport::DnsResult;
 use callring_app::{
     CallContext, Command, Event, PeerLimitExceeded, Phones, Reply, Task, TaskError, TaskId,
 };
 use callring_base::limits::PEERS_PER_CALL_MAX;
+use callring_base::reason::{EndedBy, Reason};
 use callring_base::time::Instant;
 use callring_sip::effect::LegId;
 use callring_sip::leg::{CallError, Leg};
@@ -37,6 +39,9 @@ impl CallRunner<'_> {
             let Some((leg, event)) = next else {
                 return;
             };
+            let age_ms = self.age_ms(now);
+            let call = &mut *self.call;
+            call.accounting.on_event(&call.sip, leg, &event, age_ms);
             let mut commands = self.invoke_app(leg, event, now).into_iter();
             while let Some((leg, command)) = commands.next() {
                 // A callee has a connection to us only if it registered over it.
@@ -85,6 +90,7 @@ impl CallRunner<'_> {
             user: call.user.as_deref(),
             sealer: &self.cx.ids.sealer,
             born: call.started,
+            has_cdr: call.accounting.cdr.is_some(),
             owner: self.cx.node.me(),
             now,
         };
@@ -130,6 +136,8 @@ impl CallRunner<'_> {
     pub(super) fn on_app_fault(&mut self, reason: &'static str) {
         self.cx.stats.rejected.count(reason);
         let call = &mut *self.call;
+        let outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
+        call.accounting.note(None, outcome);
         call.faulted = true;
         call.state = call.app.fresh(); // discard inconsistent or oversized state
         call.timers.clear();
@@ -161,12 +169,25 @@ impl CallRunner<'_> {
                     Command::Enter(peer) if *leg == id => Some(peer.as_str()),
                     _ => None,
                 });
+                call.accounting.on_dial(id, &dial);
                 return Some((id, self.dialer().dial(id, &mut dial, peer, now)?));
             }
             Command::Keep(request) => call.kept.push((id, request)),
             // Any BYE is sent when the call is driven.
-            Command::HangUp(options) => call.sip.hang_up(id, options),
-            Command::HangUpAll => call.sip.hang_up_all(),
+            Command::HangUp(options) => {
+                call.accounting.on_hang_up(Some(id));
+                call.sip.hang_up(id, options);
+            }
+            Command::HangUpAll => {
+                call.accounting.on_hang_up(None);
+                call.sip.hang_up_all();
+            }
+            Command::Explain(status, outcome) => call.accounting.note(status, outcome),
+            Command::NameRoute(name) => {
+                if let Some(cdr) = &mut call.accounting.cdr {
+                    cdr.route = Some(bounded(&name));
+                }
+            }
             Command::SetTimer(id, after) => call.set_timer(id, now + after),
             Command::CancelTimer(id) => call.timers.retain(|(other, _)| *other != id),
             Command::RunTask(id, task) => call.tasks.add(id, task),
@@ -203,6 +224,7 @@ impl CallRunner<'_> {
     /// them without the application.
     fn count_for_peer(&mut self, leg: LegId, peer: String, now: Instant) {
         self.cx.peers.wanted(&peer, true, now);
+        self.call.accounting.on_peer(leg, &peer);
         if self.call.peers.len() < PEERS_PER_CALL_MAX {
             if self.call.index.counted {
                 self.cx.peers.begin(&peer, now);
@@ -214,6 +236,8 @@ impl CallRunner<'_> {
     /// Records an attempt that exceeded a peer's limit.
     fn on_peer_limit(&mut self, peer: &str, exceeded: PeerLimitExceeded, now: Instant) {
         self.cx.peers.wanted(peer, false, now);
+        let outcome = Reason::PeerLimit.by(EndedBy::Callring);
+        self.call.accounting.note(Some(503), outcome);
         self.cx.stats.rejected.count(match exceeded {
             PeerLimitExceeded::Calls => "peer_calls",
             PeerLimitExceeded::Rate => "peer_cps",

@@ -3,6 +3,7 @@
 
 mod after_takeover;
 mod app_events;
+mod call_end;
 mod dial;
 mod in_dialog_auth;
 mod reconnect;
@@ -17,10 +18,9 @@ pub(crate) use self::dial::{apply_peer_rules, note_overload};
 pub(crate) use self::in_dialog_auth::InDialogAuth;
 use self::reconnect::FlowRepair;
 use self::requests::RequestSender;
-use super::call_state::{ActiveCall, from_and_to, uri_of};
+use super::call_state::ActiveCall;
 use super::common::{GatedOutput, earliest};
 use super::context::ShardContext;
-use crate::io::{CallEnd, Output};
 use callring_app::Event;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
@@ -99,8 +99,11 @@ impl CallRunner<'_> {
             let effects = self.call.sip.take_effects();
             if effects.is_empty() {
                 let postponed = by_timer && self.call.postponed.is_some();
-                if self.call.sip.owes_bye() && !postponed && self.requests().send_bye() {
-                    continue;
+                if self.call.sip.owes_bye() && !postponed {
+                    self.note_missed_message();
+                    if self.requests().send_bye() {
+                        continue;
+                    }
                 }
                 self.repair().resolve_next_hops(now);
                 if self.requests().send_due(now) {
@@ -119,6 +122,7 @@ impl CallRunner<'_> {
             }
         }
         touched |= self.call.lingering.is_some() && self.linger();
+        touched |= self.update_accounting(now);
         let faulty = self.write_record(touched, now);
         if let Some(expiry) = self.call.sip.refer_expiry() {
             // The record of an ended call is kept for as long as a NOTIFY may arrive.
@@ -128,6 +132,7 @@ impl CallRunner<'_> {
             let tasks = self.call.tasks.take_new();
             ready.extend(tasks.into_iter().map(GatedOutput::Task));
         }
+        ready.extend(self.take_cdr().map(GatedOutput::Cdr));
         (ready, faulty)
     }
 
@@ -184,42 +189,6 @@ impl CallRunner<'_> {
             }
         }
         self.cx.sender().send_sip(Some(self.key), flow, bytes);
-    }
-
-    /// Counts a failed call and emits the CDR: see [`Output::Ended`].
-    pub(crate) fn report_end(&mut self, now: Instant) {
-        let first = self.call.sip.first();
-        if matches!(first.status(), Some(500..600)) {
-            let mut callees = self.call.sip.legs().skip(1);
-            let from_callee = callees.any(|(_, leg)| leg.status() >= Some(500));
-            self.cx.stats.failed += u64::from(!from_callee);
-        }
-        let Some(cause) = self.call.sip.ended().filter(|_| self.cx.emits_cdrs) else {
-            return;
-        };
-        let dialog = first.dialog();
-        let (from, to) = from_and_to(dialog);
-        let record = self.cx.cluster.record(self.key);
-        let callees = self.call.sip.legs().skip(1);
-        let callee = callees.max_by_key(|(_, leg)| leg.status().is_some_and(|status| status < 300));
-        let end = CallEnd {
-            key: self.key,
-            call_id: dialog.call_id.clone(),
-            from: uri_of(from),
-            to: uri_of(to),
-            source: dialog.flow.remote,
-            destination: callee.map(|(_, leg)| leg.dialog().flow.remote),
-            user: self.call.user.as_deref().map(|(_, user)| user.clone()),
-            app: self.call.app.name().to_owned(),
-            status: first.status().unwrap_or(0),
-            why: cause.as_str(),
-            callee: callee
-                .and_then(|(_, leg)| Some((leg.status().unwrap_or(0), leg.ended()?.as_str()))),
-            duration: now.since(self.call.started),
-            owner: self.cx.node.view.name(self.cx.node.me().node),
-            takeovers: record.map_or(0, |(record, _)| record.ballot.epoch.saturating_sub(1)),
-        };
-        self.cx.outbox.push(Output::Ended(Box::new(end)));
     }
 
     /// Processes the expired timers. The call must then be driven. Their actions are deferred while

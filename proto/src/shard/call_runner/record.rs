@@ -37,6 +37,8 @@ impl CallRunner<'_> {
         let recorded = early || !unknown || self.cx.cluster.is_unshared(self.key);
         // A successor that responds to the caller must know of the ringing outgoing legs.
         let answered = call.sip.is_confirmed() || !call.sip.is_plain() || !call.tasks.is_empty();
+        // A successor must be able to deliver the CDR, also that of a rejected call.
+        let force = force || call.accounting.cdr.is_some() && call.sip.ended().is_some();
         if !changed || !(recorded || answered || force || call.sip.is_open()) {
             return false;
         }
@@ -103,10 +105,26 @@ impl CallRunner<'_> {
         }
     }
 
+    /// Records which sinks have yet to confirm the call's CDR.
+    pub(crate) fn set_cdr_pending(&mut self, pending: u8, now: Instant) {
+        let cdr = self.call.accounting.cdr.as_mut();
+        let Some(delivery) = cdr.and_then(|cdr| cdr.delivery.as_mut()) else {
+            return;
+        };
+        delivery.pending &= pending;
+        let cluster = &mut self.cx.cluster;
+        if cluster.is_active(self.key) && !cluster.is_early(self.key) {
+            let wire = self.cx.node.common_wire();
+            let state = self.call.encode(wire, self.call.app_state(), now);
+            cluster.changed(self.key, state, ending(self.call), now);
+        }
+    }
+
     /// Ends a denied call that already has replicas, so that they discard it.
     pub(crate) fn abandon(&mut self, now: Instant) {
         self.call.sip.abandon();
         self.call.close();
+        self.call.accounting.cdr = None; // the call that won has the CDR
         let wire = self.cx.node.common_wire();
         let state = self.call.encode(wire, self.call.app_state(), now);
         let cluster = &mut self.cx.cluster;

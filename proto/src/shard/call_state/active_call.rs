@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::accounting::Accounting;
 use super::anti_amplification::SendBudget;
 use super::compress;
 use super::index_entry::IndexEntry;
@@ -45,6 +46,7 @@ pub(crate) struct ActiveCall {
     pub(crate) timers: Vec<(TimerId, Instant)>,
     pub(crate) tasks: Tasks,
     pub(crate) started: Instant,
+    pub(crate) accounting: Accounting,
     /// Set if the call may outlive its legs.
     pub(crate) lingering: Option<Box<Lingering>>,
     /// Local CSeq numbers start above this (PROTOCOL.md rule 23).
@@ -124,6 +126,9 @@ pub(crate) struct StateV2 {
     /// The third trailing section. If there is no user, an empty user name precedes it.
     #[serde(skip)]
     pub(crate) lingering: Option<Box<Lingering>>,
+    /// In the record, this is the last entry of `peers`.
+    #[serde(skip)]
+    pub(crate) accounting: Option<Accounting>,
 }
 
 /// The legs whose INVITE is unsent, or in progress to one of several targets. Older members ignore
@@ -142,6 +147,7 @@ impl From<StateV1> for StateV2 {
             pending_invites: Vec::new(),
             user: None,
             lingering: None,
+            accounting: None,
         }
     }
 }
@@ -165,6 +171,7 @@ pub(crate) enum StateError {
 
 fn read_plain(body: &[u8]) -> Result<StateV2, postcard::Error> {
     let (mut state, rest) = postcard::take_from_bytes::<StateV2>(body)?;
+    state.accounting = Accounting::take_from(&mut state.peers);
     if !rest.is_empty() {
         let (invites, rest) = postcard::take_from_bytes(rest)?;
         state.pending_invites = invites;
@@ -203,11 +210,12 @@ pub fn plain_state(state: &[u8]) -> Vec<u8> {
 }
 
 impl ActiveCall {
-    pub(crate) fn new(mut sip: SipCall, app: Arc<dyn AnyApp>, now: Instant) -> Self {
+    pub(crate) fn new(mut sip: SipCall, app: Arc<dyn AnyApp>, apps: &Apps, now: Instant) -> Self {
         let lingering = app.lingers().then(|| Lingering::of(&sip));
         sip.keep_open(lingering.is_some());
         Self {
             lingering,
+            accounting: Accounting::new(&sip, !apps.cdr_sinks().is_empty(), true),
             ..Self::with_state(sip, app.fresh(), app, now)
         }
     }
@@ -227,6 +235,7 @@ impl ActiveCall {
             timers: Vec::new(),
             tasks: Tasks::default(),
             started: now,
+            accounting: Accounting::default(),
             cseq_floor: 0,
             postponed: None,
             pending_setup: None,
@@ -266,7 +275,9 @@ impl ActiveCall {
         let mut out = Vec::with_capacity(1_024);
         let app_version = self.app.state_version();
         let plain = self.sip.is_plain() && !self.sip.is_subscription();
-        let bare = self.tasks.is_empty() && self.peers.is_empty() && self.lingering.is_none();
+        let mut peers = self.peers.clone();
+        peers.extend(self.accounting.encode(self.sip.ended().is_some()));
+        let bare = self.tasks.is_empty() && peers.is_empty() && self.lingering.is_none();
         let fits_v1 = plain && bare && app_version == 1;
         let least = if fits_v1 { 1 } else { PLAIN };
         // Compress only established calls: other states are soon replaced.
@@ -285,7 +296,7 @@ impl ActiveCall {
                 legs: self.sip.more_legs(now),
                 app_version,
                 tasks: self.tasks.snapshot(),
-                peers: self.peers.clone(),
+                peers,
                 ..StateV2::from(base)
             };
             postcard::to_extend(&whole, out).and_then(|out| self.encode_tail(out))
@@ -351,6 +362,7 @@ impl ActiveCall {
             pending_invites,
             user,
             lingering,
+            accounting,
         } = read_state(state)?;
         peers.truncate(PEERS_PER_CALL_MAX);
         if !legs.is_sound() {
@@ -370,7 +382,14 @@ impl ActiveCall {
         let span = |ms: u32| Duration::from_millis(u64::from(ms));
         let app_state = app.decode(app_version, &state.app_state)?;
         let timers = state.timers.into_iter();
+        // If an ended call has no accounting, its owner had no CDR to deliver.
+        let with_cdr = !apps.cdr_sinks().is_empty() && sip.ended().is_none();
+        let mut accounting = accounting.unwrap_or_else(|| Accounting::new(&sip, false, false));
+        if with_cdr && accounting.cdr.is_none() {
+            accounting.cdr = Accounting::new(&sip, true, false).cdr;
+        }
         Ok(Self {
+            accounting,
             tasks: Tasks::restore(tasks),
             timers: timers.map(|(id, ms)| (id, written + span(ms))).collect(),
             started: written - span(state.age_ms),

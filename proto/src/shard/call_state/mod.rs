@@ -1,5 +1,6 @@
 //! The state of one call, in memory and in its record.
 
+mod accounting;
 mod active_call;
 mod anti_amplification;
 mod compress;
@@ -8,6 +9,7 @@ mod lingering;
 mod pending_setup;
 mod tasks;
 
+pub(crate) use self::accounting::{Accounting, Delivery, bounded};
 pub use self::active_call::plain_state;
 pub(crate) use self::active_call::{
     ActiveCall, DeferredRequest, StateV2, from_and_to, read_state, uri_of,

@@ -7,6 +7,7 @@ use super::CallsHandler;
 use super::target_refresh::RefreshReason;
 use crate::io::{Output, Step};
 use crate::shard::call_runner::{CallRunner, InDialogAuth};
+use crate::shard::call_state::ActiveCall;
 use crate::shard::common::{GatedOutput, Requester};
 use crate::shard::trace::reason_step;
 use crate::shard::transport::DnsResult;
@@ -15,6 +16,7 @@ use callring_base::error::{SignalError, SignalRejection};
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::HELD_OUTPUTS_PER_CALL_MAX;
+use callring_base::reason::{EndedBy, Reason};
 use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::Instant;
 use callring_sip::call::ResponseDisposition;
@@ -217,13 +219,19 @@ impl CallsHandler<'_> {
         match signal {
             Signal::HangUp => {
                 runner.cx.trace_step(key, Step::ToldToHangUp);
+                let outcome = Reason::Hangup.by(EndedBy::Operator);
+                runner.call.accounting.note(None, outcome);
                 runner.call.sip.hang_up_all();
                 if runner.call.sip.is_open() {
                     let body = Bytes::from_static(Signal::HANG_UP);
                     runner.deliver_call_event(Event::Signal(body), now);
                 }
             }
-            Signal::EndedElsewhere => runner.call.sip.ended_elsewhere(),
+            Signal::EndedElsewhere => {
+                let outcome = Reason::EndedElsewhere.by(EndedBy::Callring);
+                runner.call.accounting.note(None, outcome);
+                runner.call.sip.ended_elsewhere();
+            }
             Signal::FlowLost(lost) => {
                 runner.cx.trace_step(key, Step::FlowLost);
 
@@ -255,6 +263,23 @@ impl CallsHandler<'_> {
             runner.call.index.deadline = None;
             runner.on_deadline(now);
             self.drive(key, true, now);
+        }
+    }
+
+    /// Updates an ended call's tombstone with the sinks that have yet to confirm its CDR.
+    pub(crate) fn on_cdr_confirmed(&mut self, key: CallId, pending: u8, now: Instant) {
+        self.resume(key, now);
+        if let Some(mut runner) = self.runner(key) {
+            runner.set_cdr_pending(pending, now);
+            return self.drive(key, false, now);
+        }
+        // Only the tombstone is left.
+        let cx = &mut *self.cx;
+        let state = cx.cluster.state(key, now);
+        let call =
+            state.and_then(|(state, age)| ActiveCall::decode(&state, age, &cx.apps, now).ok());
+        if let Some(call) = &mut call.filter(|call| call.sip.ended().is_some()) {
+            CallRunner { key, call, cx }.set_cdr_pending(pending, now);
         }
     }
 

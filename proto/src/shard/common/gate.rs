@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 
+use crate::shard::cdr_queue::QueuedCdr;
 use crate::shard::commit_policy::{TASK, Wait, wait};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
@@ -33,6 +34,8 @@ pub(crate) enum GatedOutput {
     Signal(CallId, Bytes),
     /// A task of a named record.
     Run(Box<TaskRun>),
+    /// The CDR of an ended call.
+    Cdr(Box<QueuedCdr>),
 }
 
 /// The cluster layer, with the outputs that it holds.
@@ -57,7 +60,7 @@ impl GatedOutput {
                 let recorded = !cluster.is_early(key);
                 (wait(class, recorded), class == Class::Request)
             }
-            Self::Task(_) => (TASK, true),
+            Self::Task(_) | Self::Cdr(_) => (TASK, true),
             Self::Originated(_) => (wait(Class::Answer, true), true),
             Self::Stateless(..) | Self::Signal(..) | Self::Run(_) | Self::SignalReply(..) => {
                 (Wait::Replicated, true)
@@ -86,6 +89,7 @@ impl GatedOutput {
             Self::Stateless(..) => "a response",
             Self::Task(_) | Self::Run(_) => "a task",
             Self::Originated(_) | Self::SignalReply(..) => "an API response",
+            Self::Cdr(_) => "the CDR",
             Self::Signal(..) => "a message to another call",
         }
     }

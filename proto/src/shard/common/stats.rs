@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::io::{DutyKind, FlowSummary, Histogram};
+use callring_base::reason::Outcome;
 use callring_base::time::{Duration, micros};
 use callring_cluster::stats::{Buckets, MICROS};
 
@@ -46,6 +47,10 @@ pub(crate) struct ShardStats {
     pub(crate) sip_in: LabelledCounter,
     pub(crate) sip_out: LabelledCounter,
     pub(crate) rejected: LabelledCounter,
+    /// Requests that were rejected without starting a call, by reason code.
+    pub(crate) rejected_requests: LabelledCounter,
+    /// Ended calls, by outcome.
+    ended: BTreeMap<Outcome, u64>,
     /// REGISTER responses, by status.
     pub(crate) registers: LabelledCounter,
     /// Digest challenges and authentication results.
@@ -66,6 +71,17 @@ pub(crate) struct ShardStats {
 }
 
 impl ShardStats {
+    pub(crate) fn count_ended(&mut self, outcome: Outcome) {
+        *self.ended.entry(outcome).or_insert(0) += 1;
+    }
+
+    /// Returns the numbers of ended calls, as [`crate::io::Summary::calls_ended`] has them.
+    pub(crate) fn ended(&self) -> Vec<(String, u64)> {
+        let label = |one: &Outcome| format!("{} {}", one.reason.code(), one.ended_by.code());
+        let counts = self.ended.iter();
+        counts.map(|(one, count)| (label(one), *count)).collect()
+    }
+
     pub(crate) fn repair(&mut self, how: &'static str, downtime: Duration) {
         self.repaired.count(how);
         self.repair.record(micros(downtime));
@@ -98,6 +114,8 @@ impl Default for ShardStats {
             sip_in: LabelledCounter::default(),
             sip_out: LabelledCounter::default(),
             rejected: LabelledCounter::default(),
+            rejected_requests: LabelledCounter::default(),
+            ended: BTreeMap::new(),
             registers: LabelledCounter::default(),
             auth: LabelledCounter::default(),
             duties: LabelledCounter::default(),

@@ -6,6 +6,7 @@ use super::Shard;
 use crate::io::{ControlResponse, Output, Step};
 use crate::shard::auth::DIRECTORY;
 use crate::shard::calls::CallsHandler;
+use crate::shard::cdr_queue::CDR_TASKS;
 use crate::shard::common::{GatedOutput, Requester, is_user};
 use crate::shard::context::NO_REPLY;
 use crate::shard::originate::{self, OriginateRequest};
@@ -17,6 +18,7 @@ use callring_app::Signal;
 use callring_base::error::SignalError;
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, SHARED};
+use callring_base::reason::Reason;
 use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::effect::Effect;
@@ -121,6 +123,7 @@ impl Shard {
             GatedOutput::Stateless(flow, bytes) => {
                 self.cx.sender().send_sip(Some(key), flow, bytes);
             }
+            GatedOutput::Cdr(cdr) => self.cdrs.push(&mut self.cx, key, cdr, now),
             GatedOutput::Run(run) => self.cx.outbox.push(Output::Task(*run)),
             GatedOutput::Signal(call, body) => self.cx.send_signal(call, body, now),
         }
@@ -138,7 +141,9 @@ impl Shard {
             return task.on_end(&mut self.cx, run, outcome.as_ref().err(), now);
         }
         let (number, _) = run;
-        if key == DIRECTORY {
+        if key == CDR_TASKS {
+            self.cdrs.on_task_done(&mut self.cx, run, outcome, now);
+        } else if key == DIRECTORY {
             let directory = self.cx.auth.directory.as_mut();
             let request = directory.and_then(|one| one.on_response(number, outcome));
             self.redeliver(Vec::from_iter(request), now);
@@ -318,12 +323,16 @@ impl Shard {
         if cut_off {
             self.cx.stats.rejected.count("cut_off");
             if message.is_request() {
+                let mut admission = self.cx.admission();
+                admission.report_rejection(&message, &flow, 503, Reason::NoMember);
                 // RFC 3263 4.3: the UA may try another member, and the dialog survives.
                 self.cx.sender().respond_unavailable(&message, &flow);
             }
         } else if message.is_request() {
             self.cx.stats.rejected.count("no_call");
             self.cx.sources.charge_lookup(&flow);
+            let mut admission = self.cx.admission();
+            admission.report_rejection(&message, &flow, 481, Reason::UnknownDialog);
             self.cx.sender().respond(&message, &flow, 481);
         } else if !self.orphans.on_response(&mut self.cx, &message, now) {
             let cx = &mut self.cx;

@@ -94,8 +94,13 @@ impl Shard {
             match found {
                 ScanResult::Totals(requesters, totals) => {
                     let connections = self.connections.remaining();
-                    let summary =
-                        inspect::summary(&self.cx, &self.duties, &totals, connections, now);
+                    let summary = inspect::summary(
+                        &self.cx,
+                        (&self.duties, &self.cdrs),
+                        &totals,
+                        connections,
+                        now,
+                    );
                     for id in requesters {
                         let response = ControlResponse::Summary(Box::new(summary.clone()));
                         self.cx.outbox.answer(id, response);

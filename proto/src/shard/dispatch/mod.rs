@@ -19,6 +19,7 @@ use self::record_kinds::AllKinds;
 use super::auth::PinProbes;
 use super::call_runner::note_overload;
 use super::calls::{CallTable, CallsHandler, NodeCounts, TargetRefreshes};
+use super::cdr_queue::CdrQueue;
 use super::common::{earliest, forward};
 use super::config::ShardConfig;
 use super::connections::{ClosedConnection, ConnectionTable, Redelivery};
@@ -59,6 +60,7 @@ const DUE_MAX: usize = 200;
 pub struct Shard {
     cx: ShardContext,
     calls: CallTable,
+    cdrs: CdrQueue,
     pins: PinProbes,
     refreshes: TargetRefreshes,
     connections: ConnectionTable,
@@ -101,6 +103,7 @@ impl Shard {
             peer_resolver: PeerResolver::new(&cx.peers),
             cx,
             calls,
+            cdrs: CdrQueue::default(),
             pins: PinProbes::default(),
             refreshes: TargetRefreshes::NONE,
             connections,
@@ -121,9 +124,14 @@ impl Shard {
         self.cx.cluster.sabotage(sabotage);
     }
 
-    /// Enables CDRs. The owner of a call emits one [`Output::Ended`] when the call ends.
+    /// Makes the owner of a call emit one [`Output::Ended`] when the call ends.
     pub fn tell_ends(&mut self) {
-        self.cx.emits_cdrs = true;
+        self.cx.reports_ends = true;
+    }
+
+    /// Logs the undelivered CDRs that no other member has. Call it before the node stops.
+    pub fn log_undelivered_cdrs(&self, now: Instant) {
+        self.cdrs.log_unreplicated(&self.cx, now);
     }
 
     /// Returns this member's id.
@@ -187,6 +195,7 @@ impl Shard {
         self.calls.set_node_counts(node_counts);
         self.cx.peers.renew(apps.peers(), now);
         self.cx.apps = apps;
+        self.cdrs.reload(&mut self.cx, now);
         self.cx.transport.update_single_peers(&self.cx.peers);
         self.peer_resolver.reload(&self.cx.peers);
         self.duties.pings = OptionsPings::default();
@@ -353,6 +362,8 @@ impl Shard {
 
     /// Processes the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
+        // This comes first, so that no tombstone with an undelivered CDR is purged after a stall.
+        self.cdrs.on_timeout(&mut self.cx, now);
         self.cx.cluster.on_timeout(now);
         self.cx.dns.on_timeout(now);
         self.duties.on_timeout(&mut self.cx, now);
@@ -406,6 +417,10 @@ impl Shard {
                 self.on_resolved(requester, found, now);
                 continue;
             }
+            if let Some((key, pending)) = self.cdrs.confirmed.pop() {
+                self.calls().on_cdr_confirmed(key, pending, now);
+                continue;
+            }
             match self.cx.cluster.poll_effect(now) {
                 Some(effect) => self.on_effect(effect, now),
                 None => {
@@ -427,6 +442,7 @@ impl Shard {
             self.cx.dns.next_deadline(),
             self.pins.next_deadline(),
             self.calls.next_deadline(),
+            self.cdrs.next_deadline(),
             self.refreshes.next_deadline(),
             self.connections.next_deadline(),
             self.requests.next_deadline(),

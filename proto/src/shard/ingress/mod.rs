@@ -22,6 +22,7 @@ use super::transport::{InboundRequest, NO_FIELDS};
 use crate::io::Output;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
+use callring_base::reason::Reason;
 use callring_base::time::Instant;
 use callring_cluster::wire;
 use callring_sip::dialog::{has_sdp, sdp_of};
@@ -94,6 +95,9 @@ impl IngressHandler<'_> {
                 } else if !bad.is_keep_alive() {
                     self.cx.admission().log_drop("malformed", &flow);
                     if let Some(request) = bad.partial {
+                        let why = (Reason::InvalidRequest, bad.reason);
+                        let mut admission = self.cx.admission();
+                        admission.trace_rejection(&request, &flow, bad.status, why);
                         let reason = Some(bad.reason);
                         self.cx
                             .sender()
@@ -189,6 +193,13 @@ impl IngressHandler<'_> {
         // The ACK of a stateless rejection is expected. No ACK gets a response.
         if *request.method() != Method::Ack || !request.to_tag().is_some_and(is_stateless_tag) {
             self.cx.admission().log_drop("foreign_tag", flow);
+            if *request.method() != Method::Ack {
+                let why = (
+                    Reason::UnknownDialog,
+                    "its To tag was not issued by this cluster",
+                );
+                self.cx.admission().trace_rejection(request, flow, 481, why);
+            }
             self.cx.sender().respond(request, flow, 481);
         }
     }

@@ -2,6 +2,7 @@
 
 use super::scan::Totals;
 use crate::io::{PeerSummary, Summary};
+use crate::shard::cdr_queue::CdrQueue;
 use crate::shard::common::histogram;
 use crate::shard::context::ShardContext;
 use crate::shard::duties::Duties;
@@ -13,7 +14,7 @@ use callring_sip::resolve::Target;
 /// Returns a shard's statistics, given the `connections` that a drain still waits for.
 pub(crate) fn summary(
     cx: &ShardContext,
-    duties: &Duties,
+    (duties, cdrs): (&Duties, &CdrQueue),
     sums: &Totals,
     connections: usize,
     now: Instant,
@@ -57,6 +58,9 @@ pub(crate) fn summary(
         sip_in: cx.stats.sip_in.list(),
         sip_out: cx.stats.sip_out.list(),
         sip_rejected: cx.stats.rejected.list(),
+        calls_ended: cx.stats.ended(),
+        requests_rejected: cx.stats.rejected_requests.list(),
+        cdr_sinks: cdrs.summaries(cx),
         auth: cx.stats.auth.list(),
         flows: cx.stats.flows(sums.unreachable),
         frames_bad_total: cx.stats.frames_bad,

@@ -54,7 +54,7 @@ pub(crate) fn create(
     check_replica(cx, key)?;
     let sip = first_leg(cx, key, &dial, &call_id, remote)?;
     cx.cluster.born(key, now);
-    let mut call = Box::new(ActiveCall::new(sip, app, now));
+    let mut call = Box::new(ActiveCall::new(sip, app, &cx.apps, now));
     call.state = state;
     call.index = IndexEntry::new(None, source);
     if remote.is_none() {

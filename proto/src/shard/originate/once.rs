@@ -58,7 +58,7 @@ impl OriginateRequest {
             );
             return None;
         };
-        let mut call = ActiveCall::new(SipCall::legless(&flow), Arc::clone(app), now);
+        let mut call = ActiveCall::new(SipCall::legless(&flow), Arc::clone(app), &cx.apps, now);
         if let Some(lingering) = &mut call.lingering {
             lingering.ticket = Some(self.ticket);
         }

@@ -17,6 +17,7 @@ use callring_base::flow::{Flow, Transport};
 use callring_base::ids::CallId;
 use callring_base::limits::{T1, T2};
 use callring_base::quota::Net;
+use callring_base::reason::Reason;
 use callring_base::rng;
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
@@ -166,6 +167,13 @@ impl Fork {
             }
             (_, None) => 480,
         };
+        let reason = match status {
+            403 => Reason::PeerAuthFailed,
+            480 => Reason::NotRegistered,
+            _ => Reason::Rejected,
+        };
+        cx.admission()
+            .report_rejection(request, flow, status, reason);
         cx.sender().respond(request, flow, status);
     }
 }

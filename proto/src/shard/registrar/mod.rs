@@ -37,6 +37,7 @@ use callring_base::error::SignalError;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::{CONTACTS_MAX, HELD_OUTPUTS_PER_CALL_MAX};
+use callring_base::reason::Reason;
 use callring_base::task::TaskOutcome;
 use callring_base::time::Instant;
 use callring_sip::message::Message;
@@ -153,6 +154,14 @@ impl Registrar {
                 .close_abandoned(phones, &bindings.phones(), key, now);
         }
         cx.stats.registers.count(status_label(status));
+        // A 423 is the normal negotiation of the expiry.
+        if status >= 400 && status != 423 {
+            let code = match status {
+                403 | 503 => Reason::Limit,
+                _ => Reason::InvalidRequest,
+            };
+            cx.admission().report_rejection(request, flow, status, code);
+        }
         let built = build_stateless(&cx.ids.sealer, request, flow, status, reason, &fields);
         if let Some((flow, bytes)) = built {
             cx.cluster

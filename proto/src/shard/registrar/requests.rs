@@ -10,6 +10,7 @@ use crate::shard::context::ShardContext;
 use callring_app::Phones;
 use callring_base::flow::{Flow, FlowId};
 use callring_base::ids::CallId;
+use callring_base::reason::Reason;
 use callring_base::time::Instant;
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
@@ -122,6 +123,8 @@ pub(crate) fn respond_not_registered(cx: &mut ShardContext, request_body: &[u8],
         }
         Ok(RegistrarRequest::Message(ForwardedMessage { flow, bytes, .. })) => {
             if let Ok(request) = Message::parse(bytes) {
+                let mut admission = cx.admission();
+                admission.report_rejection(&request, &flow, 480, Reason::NotRegistered);
                 cx.sender().respond(&request, &flow, 480);
             }
         }

@@ -11,7 +11,7 @@ use callring_apps::remote::task_payloads::{
     DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EventDelivery,
 };
 use callring_apps::remote::{Remote, Settings};
-use callring_proto::app::{Method, TaskRun};
+use callring_proto::app::{Apps, CdrSink, Method, TaskRun};
 use callring_proto::io::Input;
 use callring_testkit::{ANSWER, B2buaFixture, CALLER, OFFER, SECOND, route};
 use serde::Serialize;
@@ -58,8 +58,16 @@ impl AppFixture {
     }
 
     pub(super) fn idle(settings: Settings) -> Self {
+        Self::running(Remote::new(settings, Arc::new(route)).into())
+    }
+
+    pub(super) fn with_cdrs(settings: Settings) -> Self {
+        Self::running(Apps::from(Remote::new(settings, Arc::new(route))).cdrs([CdrSink::File]))
+    }
+
+    fn running(apps: Apps) -> Self {
         Self {
-            shard: with_registrar(Remote::new(settings, Arc::new(route)).into()),
+            shard: with_registrar(apps),
             engine: 1,
             is_slow: false,
             steps: Vec::new(),

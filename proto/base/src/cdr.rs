@@ -1,0 +1,109 @@
+//! Call detail records (CDRs), and the tasks by which the core passes them to the runtime
+//! (PROTOCOL.md rule 33).
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::reason::Outcome;
+
+/// A destination of CDRs. Each has its own queue, so that one that fails does not delay the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CdrSink {
+    /// A file on the node.
+    File,
+    /// An HTTP endpoint.
+    Url,
+}
+
+impl CdrSink {
+    /// Every sink.
+    pub const ALL: [Self; 2] = [Self::File, Self::Url];
+
+    /// Returns the sink's key in `[cdr]`, which is also its metric label.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::File => "file",
+            Self::Url => "url",
+        }
+    }
+
+    /// Returns the name of the task function that delivers to this sink. Its payload is a JSON
+    /// array of [`AgedCdr`], and its result a [`CdrReceipt`] in JSON.
+    #[must_use]
+    pub const fn function(self) -> &'static str {
+        match self {
+            Self::File => "cdr-file",
+            Self::Url => "cdr-url",
+        }
+    }
+}
+
+/// The parties of one leg.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CdrLeg {
+    /// The Call-ID, or an empty string if the leg could not be started.
+    pub call_id: String,
+    /// The From URI.
+    pub from: String,
+    /// The To URI.
+    pub to: String,
+    /// The Request-URI of the INVITE, if it is known.
+    pub uri: Option<String>,
+    /// The remote address, if it is known.
+    pub address: Option<SocketAddr>,
+    /// The name of the peer at the remote end.
+    pub peer: Option<String>,
+}
+
+/// The CDR of an ended call. The core has no wall clock, so all times are durations.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cdr {
+    /// The call key.
+    pub id: String,
+    /// The incoming leg, unless callring originated the call.
+    pub incoming: Option<CdrLeg>,
+    /// The outgoing leg that answered, or else the last one that was tried.
+    pub outgoing: Option<CdrLeg>,
+    /// The authenticated caller, as `name@domain`.
+    pub user: Option<String>,
+    /// The name or number of the route.
+    pub route: Option<String>,
+    /// The application's name.
+    pub app: String,
+    /// The final status of the call's INVITE, or 0 if it had none.
+    pub status: u16,
+    /// Why the call ended.
+    pub outcome: Outcome,
+    /// Milliseconds from the start to the answer.
+    pub answered_ms: Option<u32>,
+    /// Milliseconds from the start to the end.
+    pub ended_ms: u32,
+    /// Whether an earlier owner kept no CDR data, so that fields are missing or estimated.
+    pub partial: bool,
+    /// The number of changes of owner before the end.
+    pub takeovers: u32,
+    /// The member that owned the call at its end.
+    pub node: String,
+}
+
+/// A CDR, with the information that relates it to the wall clock.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgedCdr {
+    /// Milliseconds since the call started.
+    pub age_ms: u64,
+    /// The CDR.
+    #[serde(flatten)]
+    pub cdr: Cdr,
+}
+
+/// The result of a delivery task. A task that returns an error has delivered nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CdrReceipt {
+    /// The indexes of the CDRs that were not delivered.
+    pub failed: Vec<usize>,
+    /// Why the first of them was not.
+    pub error: Option<String>,
+}

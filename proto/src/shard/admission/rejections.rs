@@ -1,0 +1,152 @@
+//! Counts and logs rejected requests, and reports them as trace events for `callring why`.
+
+use super::AdmissionControl;
+use super::reasons::{explain, reason_of};
+use crate::io::{Output, RejectedRequest, Step};
+use crate::shard::call_state::bounded;
+use callring_base::escape::Escaped;
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::quota::Net;
+use callring_base::reason::{EndedBy, Reason};
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+
+/// The maximum number of rejections reported as trace events per second, in total and per source. A
+/// flood therefore neither fills the trace queue nor hides other sources' rejections.
+const REPORTS_MAX: u32 = 200;
+const REPORTS_PER_SOURCE_MAX: u32 = 10;
+
+/// The number of rejections reported in the current second.
+#[derive(Debug, Default)]
+pub(super) struct ReportBudget {
+    second: u64,
+    used: u32,
+}
+
+impl ReportBudget {
+    pub(super) fn advance(&mut self, second: u64) {
+        if second != self.second {
+            *self = Self { second, used: 0 };
+        }
+    }
+}
+
+fn parties(request: &Message) -> [&str; 2] {
+    [request.from(), request.to()].map(|end| end.map_or("", |end| end.uri.as_str()))
+}
+
+impl AdmissionControl<'_> {
+    /// Counts and logs a dropped message, and charges it to its source. Unauthenticated sources can
+    /// cause any number of these lines, so the log output is rate-limited downstream.
+    pub(crate) fn log_drop(&mut self, label: &'static str, flow: &Flow) {
+        self.stats.rejected.count(label);
+        self.sources.count_rejection(flow);
+        let (source, why) = (flow.remote, explain(label, 0).unwrap_or(label));
+        tracing::info!(target: "callring::refused", %source, why, "SIP message refused");
+    }
+
+    /// Counts, logs and reports a request that is rejected under the counter label `label`. It does
+    /// not send the response.
+    pub(crate) fn log_rejection(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+        status: u16,
+        label: &'static str,
+    ) {
+        self.log_rejection_as(request, flow, status, (label, reason_of(label, status)));
+    }
+
+    /// Like [`AdmissionControl::log_rejection`], for a label that covers several reasons.
+    pub(crate) fn log_rejection_as(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+        status: u16,
+        (label, reason): (&'static str, Reason),
+    ) {
+        self.stats.rejected.count(label);
+        if status != 503
+            || matches!(
+                label,
+                "over_share" | "calls_per_source" | "setups_per_source"
+            )
+        {
+            self.sources.count_rejection(flow);
+        } else if matches!(label, "gate" | "calls" | "setups" | "alone") {
+            self.stats.failed += 1; // this member's fault, not the source's
+        }
+        let detail = explain(label, status).filter(|_| reason == reason_of(label, status));
+        self.log_and_trace(
+            request,
+            flow,
+            status,
+            (reason, detail.unwrap_or(reason.text())),
+        );
+    }
+
+    /// Logs and reports a rejection that is not charged to its source.
+    pub(crate) fn report_rejection(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+        status: u16,
+        reason: Reason,
+    ) {
+        // An ACK gets no response.
+        if *request.method() != Method::Ack {
+            self.log_and_trace(request, flow, status, (reason, reason.text()));
+        }
+    }
+
+    fn log_and_trace(&mut self, request: &Message, flow: &Flow, status: u16, why: (Reason, &str)) {
+        // The fail2ban filter relies on the order of the first four fields.
+        tracing::info!(
+            target: "callring::refused",
+            method = %request.method(),
+            source = %flow.remote,
+            status,
+            why = why.1,
+            reason = %why.0.code(),
+            ended_by = %EndedBy::Callring.code(),
+            from = %Escaped(parties(request)[0]),
+            to = %Escaped(parties(request)[1]),
+            "request refused"
+        );
+        self.trace_rejection(request, flow, status, why);
+    }
+
+    /// Counts a rejection by its reason, and emits its trace event within the rate limits.
+    pub(crate) fn trace_rejection(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+        status: u16,
+        (reason, text): (Reason, &str),
+    ) {
+        self.stats.rejected_requests.count(reason.code());
+        if !self.is_tracing || self.sources.reports.used >= REPORTS_MAX {
+            return;
+        }
+        if let Some(sender) = self.sources.table.find(Net::source(flow.remote.ip())) {
+            if sender.current.reported >= REPORTS_PER_SOURCE_MAX {
+                return;
+            }
+            sender.current.reported += 1;
+        }
+        self.sources.reports.used += 1;
+        let position = self.sealer.position(request.call_id().as_bytes());
+        let step = Step::Rejected(Box::new(RejectedRequest {
+            method: bounded(request.method().as_str()),
+            call_id: bounded(request.call_id()),
+            parties: parties(request).map(bounded),
+            source: flow.remote,
+            status,
+            reason,
+            text: text.to_owned(),
+        }));
+        let key = CallId { position, nonce: 0 };
+        self.outbox.push(Output::Step(key, Box::new(step)));
+    }
+}

@@ -1,0 +1,133 @@
+//! Reports the end of a call: its counters, its log entry and its CDR.
+
+use super::CallRunner;
+use crate::io::{CallEnd, Output};
+use crate::shard::call_state::{Delivery, from_and_to, uri_of};
+use crate::shard::cdr_queue::{QueuedCdr, sink_bits};
+use callring_base::cdr::Cdr;
+use callring_base::reason::{EndedBy, Reason};
+use callring_base::time::{Instant, millis};
+use callring_sip::leg::Leg;
+
+impl CallRunner<'_> {
+    /// Returns the call's age in milliseconds.
+    pub(super) fn age_ms(&self, now: Instant) -> u32 {
+        millis(now.since(self.call.started))
+    }
+
+    fn takeovers(&self) -> u32 {
+        let record = self.cx.cluster.record(self.key);
+        record.map_or(0, |(record, _)| record.ballot.epoch.saturating_sub(1))
+    }
+
+    /// Notes the missing ACK or session refresh because of which a BYE is due.
+    pub(super) fn note_missed_message(&mut self) {
+        let missed = self.call.sip.legs().find_map(|(_, leg)| leg.has_missed());
+        let reason = match missed {
+            Some("ACK") => Reason::NoAck,
+            Some(_) => Reason::SessionExpired,
+            None => return,
+        };
+        self.call
+            .accounting
+            .note(None, reason.by(EndedBy::Callring));
+    }
+
+    /// Updates the accounting of a call that has run to completion. Returns whether the call has
+    /// just got a CDR, which must be in its record.
+    pub(super) fn update_accounting(&mut self, now: Instant) -> bool {
+        let age_ms = self.age_ms(now);
+        let call = &mut *self.call;
+        call.accounting.update_answer(&call.sip, age_ms);
+        if call.sip.ended().is_none() {
+            // The application of a lingering call has chosen to continue, unless a BYE is waiting.
+            if call.lingering.is_some() && call.sip.find(Leg::is_unacked).is_none() {
+                call.accounting.forget_causes();
+            }
+            return false;
+        }
+        call.accounting.close(&call.sip, age_ms);
+        let takeovers = self.takeovers();
+        let cdr = self.call.accounting.cdr.as_mut();
+        let Some(cdr) = cdr.filter(|cdr| cdr.delivery.is_none()) else {
+            return false;
+        };
+        cdr.delivery = Some(Delivery {
+            pending: sink_bits(self.cx.apps.cdr_sinks()),
+            node: self.cx.node.view.name(self.cx.node.me().node).to_string(),
+            takeovers,
+        });
+        true
+    }
+
+    /// Returns the call's CDR, once for each owner, if a sink has not confirmed it.
+    pub(super) fn take_cdr(&mut self) -> Option<Box<QueuedCdr>> {
+        let call = &mut *self.call;
+        let (end, state) = (call.accounting.end?, call.accounting.cdr.as_mut()?);
+        let delivery = state.delivery.as_ref().filter(|one| one.pending != 0)?;
+        if std::mem::replace(&mut state.submitted, true) {
+            return None;
+        }
+        let cdr = Cdr {
+            id: self.key.to_string(),
+            incoming: state.incoming.clone(),
+            outgoing: state.outgoing().cloned(),
+            user: call.user.as_deref().map(|(_, user)| user.clone()),
+            route: state.route.clone(),
+            app: call.app.name().to_owned(),
+            status: end.status,
+            outcome: end.outcome,
+            answered_ms: call.accounting.answered_ms,
+            ended_ms: end.at_ms,
+            partial: state.partial,
+            takeovers: delivery.takeovers,
+            node: delivery.node.clone(),
+        };
+        Some(Box::new(QueuedCdr {
+            cdr,
+            started: call.started,
+            pending: delivery.pending,
+        }))
+    }
+
+    /// Counts a call that has ended, and emits [`Output::Ended`].
+    pub(crate) fn report_end(&mut self, now: Instant) {
+        let age_ms = self.age_ms(now);
+        let outcome = self.call.accounting.close(&self.call.sip, age_ms).outcome;
+        self.cx.stats.count_ended(outcome);
+        let first = self.call.sip.first();
+        if matches!(first.status(), Some(500..600)) {
+            let mut callees = self.call.sip.legs().skip(1);
+            let from_callee = callees.any(|(_, leg)| leg.status() >= Some(500));
+            // A trunk that is down says nothing about this node.
+            let is_external = from_callee || outcome.reason == Reason::PeerDown;
+            self.cx.stats.failed += u64::from(!is_external);
+        }
+        let Some(cause) = self.call.sip.ended().filter(|_| self.cx.reports_ends) else {
+            return;
+        };
+        let dialog = first.dialog();
+        let (from, to) = from_and_to(dialog);
+        let callees = self.call.sip.legs().skip(1);
+        let callee = callees.max_by_key(|(_, leg)| leg.status().is_some_and(|status| status < 300));
+        let end = CallEnd {
+            key: self.key,
+            call_id: dialog.call_id.clone(),
+            from: uri_of(from),
+            to: uri_of(to),
+            source: dialog.flow.remote,
+            destination: callee.map(|(_, leg)| leg.dialog().flow.remote),
+            user: self.call.user.as_deref().map(|(_, user)| user.clone()),
+            app: self.call.app.name().to_owned(),
+            status: first.status().unwrap_or(0),
+            outcome,
+            why: cause.as_str(),
+            callee: callee
+                .and_then(|(_, leg)| Some((leg.status().unwrap_or(0), leg.ended()?.as_str()))),
+            duration: now.since(self.call.started),
+            owner: self.cx.node.view.name(self.cx.node.me().node),
+            takeovers: self.takeovers(),
+        };
+        self.cx.outbox.push(Output::Ended(Box::new(end)));
+    }
+}

@@ -1,0 +1,403 @@
+//! Determines why a call ended and who ended it, and collects the data of its CDR.
+//!
+//! The call's *main leg* is its incoming leg or, if callring originated the call, the outgoing leg
+//! that answered first. Its answer and its end are the call's. Anything that may end that leg is
+//! noted as a *cause*, and the cause that fits becomes the outcome when the leg ends.
+
+use data_encoding::BASE64_NOPAD;
+use serde::{Deserialize, Serialize};
+
+use super::{from_and_to, uri_of};
+use callring_app::{Dial, Event};
+use callring_base::cdr::CdrLeg;
+use callring_base::limits::LEGS_PER_CALL_MAX;
+use callring_base::reason::{EndedBy, Outcome, Reason};
+use callring_sip::call::SipCall;
+use callring_sip::effect::{EndCause, LegId};
+use callring_sip::leg::Leg;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+
+/// In a record, the accounting is a pseudo-entry of the list of peers under this leg ID, which no
+/// leg has. Members that do not know it can therefore still take the call over.
+const CARRIER: LegId = LegId::NONE;
+
+/// The maximum number of causes that are remembered.
+const CAUSES_MAX: usize = 8;
+/// The maximum length of a text in a CDR, in bytes.
+const TEXT_BYTES_MAX: usize = 512;
+
+/// The accounting state of one call. Its layout is part of the record: a reader ignores trailing
+/// bytes, so new data goes after it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Accounting {
+    /// The causes so far, oldest first. A cause with a status explains only a rejection with it.
+    causes: Vec<(Option<u16>, Outcome)>,
+    /// The main leg, once it is known.
+    main: Option<LegId>,
+    /// Milliseconds from the start of the call to the answer.
+    pub(crate) answered_ms: Option<u32>,
+    pub(crate) end: Option<MainLegEnd>,
+    /// Set if CDRs are enabled.
+    pub(crate) cdr: Option<Box<CdrState>>,
+}
+
+/// How and when the main leg ended.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct MainLegEnd {
+    pub(crate) outcome: Outcome,
+    /// The final status of its INVITE, or 0.
+    pub(crate) status: u16,
+    /// Milliseconds from the start of the call.
+    pub(crate) at_ms: u32,
+}
+
+/// What a CDR needs and the legs do not keep.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct CdrState {
+    pub(crate) incoming: Option<CdrLeg>,
+    /// The outgoing legs that the CDR may yet report.
+    outgoing: Vec<OutgoingLeg>,
+    pub(crate) route: Option<String>,
+    /// See [`callring_base::cdr::Cdr::partial`].
+    pub(crate) partial: bool,
+    /// Set when the call has ended.
+    pub(crate) delivery: Option<Delivery>,
+    /// Whether this owner has submitted the CDR to the gate.
+    #[serde(skip)]
+    pub(crate) submitted: bool,
+}
+
+/// The delivery state of an ended call's CDR.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Delivery {
+    /// One bit for each sink that has not confirmed the CDR.
+    pub(crate) pending: u8,
+    /// The owner at the end, and its number of takeovers. Every repeated delivery has the same.
+    pub(crate) node: String,
+    pub(crate) takeovers: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct OutgoingLeg {
+    id: LegId,
+    answered: bool,
+    ended: bool,
+    parties: CdrLeg,
+}
+
+/// Shortens a text to [`TEXT_BYTES_MAX`].
+pub(crate) fn bounded(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
+}
+
+/// Copies what the dialog knows about the parties.
+fn read_dialog(parties: &mut CdrLeg, leg: &Leg) {
+    let dialog = leg.dialog();
+    let (from, to) = from_and_to(dialog);
+    parties.call_id = bounded(&dialog.call_id);
+    (parties.from, parties.to) = (bounded(&uri_of(from)), bounded(&uri_of(to)));
+    let address = Some(dialog.flow.remote).filter(|one| !one.ip().is_unspecified());
+    parties.address = parties.address.filter(|_| !leg.is_ours()).or(address);
+}
+
+/// Returns the party at the remote end of a leg.
+fn remote_party(leg: &Leg) -> EndedBy {
+    match leg.is_ours() {
+        true => EndedBy::Callee,
+        false => EndedBy::Caller,
+    }
+}
+
+fn is_answered(leg: &Leg) -> bool {
+    leg.is_picked_up() || leg.status().is_some_and(|status| status < 300)
+}
+
+/// Returns the status and the outcome of an outgoing INVITE that failed. Without a `response`, it
+/// timed out.
+fn dial_failure(leg: Option<&Leg>, response: Option<&Message>) -> (u16, Outcome) {
+    let Some(status) = response.and_then(Message::status) else {
+        let rang = leg.is_some_and(|leg| !leg.dialog().remote_tag.is_empty());
+        let reason = [Reason::NoResponse, Reason::NoAnswer][usize::from(rang)];
+        return (408, reason.by(EndedBy::Callring));
+    };
+    let reason = match status {
+        401 | 407 => Reason::PeerAuthFailed,
+        482 | 483 => Reason::Loop,
+        486 | 600 => Reason::Busy,
+        603 => Reason::Declined,
+        _ => Reason::Rejected,
+    };
+    (status, reason.by(EndedBy::Callee))
+}
+
+impl CdrState {
+    /// Returns the outgoing leg that answered, or else the last one.
+    pub(crate) fn outgoing(&self) -> Option<&CdrLeg> {
+        let leg = self.outgoing.iter().max_by_key(|leg| leg.answered);
+        leg.map(|leg| &leg.parties)
+    }
+
+    /// Adds an outgoing leg, and forgets the earlier ones that have failed.
+    fn add_outgoing(&mut self, id: LegId, parties: CdrLeg) {
+        self.outgoing.retain(|leg| leg.answered || !leg.ended);
+        if self.outgoing.len() < LEGS_PER_CALL_MAX {
+            self.outgoing.push(OutgoingLeg {
+                id,
+                answered: false,
+                ended: false,
+                parties,
+            });
+        }
+    }
+
+    /// Updates an outgoing leg that has been answered or has ended.
+    fn settle(&mut self, sip: &SipCall, id: LegId, answered: bool) {
+        // Of the dialogs of a forked INVITE, only the one that answers replaces the first.
+        let root = sip.root(id).filter(|_| answered).unwrap_or(id);
+        let Some(at) = self.outgoing.iter().position(|leg| leg.id == root) else {
+            return;
+        };
+        let entry = &mut self.outgoing[at];
+        if let Some(leg) = sip.leg(id).filter(|_| !entry.answered) {
+            read_dialog(&mut entry.parties, leg);
+        }
+        entry.ended |= !answered;
+        if answered {
+            (entry.id, entry.answered) = (id, true);
+            self.outgoing.retain(|leg| leg.id == id);
+        }
+    }
+}
+
+impl Accounting {
+    /// Creates the accounting of a call from its legs. `is_new` is false if an earlier owner kept
+    /// none.
+    pub(crate) fn new(sip: &SipCall, with_cdr: bool, is_new: bool) -> Self {
+        let first = sip.first();
+        let is_incoming = !first.is_ours() && !first.dialog().call_id.is_empty();
+        let answered = sip.legs().find(|(_, leg)| is_answered(leg));
+        let incoming = is_incoming.then(|| sip.first_name());
+        let main = incoming.or(answered.map(|(id, _)| id));
+        let mut accounting = Self {
+            main,
+            answered_ms: main.and_then(|id| is_answered(sip.leg(id)?).then_some(0)),
+            ..Self::default()
+        };
+        if with_cdr && !sip.is_subscription() {
+            let mut cdr = Box::<CdrState>::default();
+            cdr.partial = !is_new;
+            for (id, leg) in sip.legs() {
+                let mut parties = CdrLeg::default();
+                read_dialog(&mut parties, leg);
+                if leg.is_ours() {
+                    parties.uri = is_new.then(|| bounded(&leg.dialog().remote_target));
+                    cdr.add_outgoing(id, parties);
+                } else if Some(id) == incoming {
+                    let invite = leg.open_invite();
+                    parties.uri = invite.map(|(_, invite)| bounded(invite.request_uri()));
+                    cdr.incoming = Some(parties);
+                }
+            }
+            if let Some(id) = sip.find(Leg::is_picked_up) {
+                cdr.settle(sip, id, true);
+            }
+            accounting.cdr = Some(cdr);
+        }
+        accounting
+    }
+
+    /// Returns the entry for the record, unless a successor can derive all that it needs from the
+    /// legs.
+    pub(super) fn encode(&self, has_ended: bool) -> Option<(LegId, String)> {
+        let is_open = !has_ended && (self.end.is_some() || !self.causes.is_empty());
+        (self.cdr.is_some() || is_open).then(|| {
+            let bytes = postcard::to_stdvec(self).expect("writing to a Vec cannot fail");
+            (CARRIER, BASE64_NOPAD.encode(&bytes))
+        })
+    }
+
+    /// Removes the entry from a record's list of peers, and decodes it.
+    pub(super) fn take_from(peers: &mut Vec<(LegId, String)>) -> Option<Self> {
+        let (_, text) = peers.pop_if(|(leg, _)| *leg == CARRIER)?;
+        postcard::from_bytes(&BASE64_NOPAD.decode(text.as_bytes()).ok()?).ok()
+    }
+
+    /// Notes a cause. With a `status`, it replaces an earlier one for that status.
+    pub(crate) fn note(&mut self, status: Option<u16>, outcome: Outcome) {
+        // Without a status, the first cause stands: the others are its consequences.
+        let is_later = status.is_none() && self.cause(None).is_some();
+        if self.end.is_some() || is_later {
+            return;
+        }
+        self.causes.retain(|(other, _)| *other != status);
+        if self.causes.len() >= CAUSES_MAX {
+            self.causes.remove(0);
+        }
+        self.causes.push((status, outcome));
+    }
+
+    fn cause(&self, status: Option<u16>) -> Option<Outcome> {
+        let found = self.causes.iter().find(|(other, _)| *other == status);
+        found.map(|(_, outcome)| *outcome)
+    }
+
+    /// Forgets the causes that did not end the main leg.
+    pub(crate) fn forget_causes(&mut self) {
+        if self.main.is_some() {
+            self.causes.clear();
+        }
+    }
+
+    /// Notes an outgoing leg that the application is about to start.
+    pub(crate) fn on_dial(&mut self, id: LegId, dial: &Dial) {
+        // The call continues, so an earlier hang-up of another leg has not ended it.
+        self.causes.retain(|(status, _)| status.is_some());
+        if let Some(cdr) = &mut self.cdr {
+            let parties = CdrLeg {
+                from: bounded(&uri_of(&dial.from)),
+                uri: Some(bounded(&dial.target)),
+                ..CdrLeg::default()
+            };
+            cdr.add_outgoing(id, parties);
+        }
+    }
+
+    /// Notes the peer at the remote end of a leg.
+    pub(crate) fn on_peer(&mut self, id: LegId, peer: &str) {
+        let Some(cdr) = &mut self.cdr else {
+            return;
+        };
+        let parties = match cdr.outgoing.iter_mut().find(|leg| leg.id == id) {
+            Some(leg) => Some(&mut leg.parties),
+            None => cdr.incoming.as_mut().filter(|_| self.main == Some(id)),
+        };
+        if let Some(parties) = parties {
+            parties.peer = Some(bounded(peer));
+        }
+    }
+
+    /// Notes the application's request to hang up one leg, or with `None` all legs.
+    pub(crate) fn on_hang_up(&mut self, id: Option<LegId>) {
+        if id.is_none() || self.main.is_none_or(|main| Some(main) == id) {
+            self.note(None, Reason::Hangup.by(EndedBy::Application));
+        }
+    }
+
+    /// Observes an event before the application receives it. `age_ms` is the call's age.
+    pub(crate) fn on_event(&mut self, sip: &SipCall, id: LegId, event: &Event, age_ms: u32) {
+        let leg = sip.leg(id);
+        match event {
+            Event::Response {
+                mark: 0,
+                method: Method::Invite,
+                message,
+            } if leg.is_some_and(Leg::is_ours) => {
+                if !leg.is_some_and(Leg::is_picked_up) {
+                    let (status, outcome) = dial_failure(leg, message.as_ref());
+                    return self.note(Some(status), outcome);
+                }
+                self.main.get_or_insert(id);
+                if let Some(cdr) = &mut self.cdr {
+                    cdr.settle(sip, id, true);
+                }
+            }
+            Event::Ended { cause, message } => {
+                self.update_answer(sip, age_ms);
+                if let Some(cdr) = &mut self.cdr {
+                    cdr.settle(sip, id, false);
+                }
+                self.on_leg_end(id, leg, (*cause, message.is_some()), age_ms);
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles the end of a leg. `by_request` is true if its UA sent BYE or CANCEL.
+    fn on_leg_end(
+        &mut self,
+        id: LegId,
+        leg: Option<&Leg>,
+        (cause, by_request): (EndCause, bool),
+        age_ms: u32,
+    ) {
+        let party = leg.map_or(EndedBy::Callee, remote_party);
+        let (answered, status) = (leg.is_some_and(is_answered), leg.and_then(Leg::status));
+        let own = match cause {
+            EndCause::PeerBye if !by_request => Some(Reason::EndedElsewhere.by(party)),
+            EndCause::PeerBye if answered => Some(Reason::Hangup.by(party)),
+            EndCause::Unsubscribed => Some(Reason::Hangup.by(party)),
+            EndCause::PeerBye | EndCause::Cancelled if by_request => {
+                Some(Reason::Cancelled.by(party))
+            }
+            EndCause::Cancelled => Some(Reason::ConnectionLost.by(party)),
+            EndCause::Lost if answered || self.main == Some(id) => {
+                Some(Reason::DialogLost.by(party))
+            }
+            EndCause::NoAck => Some(Reason::NoAck.by(EndedBy::Callring)),
+            EndCause::Expired => Some(Reason::SessionExpired.by(EndedBy::Callring)),
+            _ => None,
+        };
+        if self.main == Some(id) {
+            self.finish(own, status.unwrap_or(0), age_ms);
+        } else if let Some(outcome) = own.filter(|_| answered) {
+            self.note(None, outcome);
+        } else if cause == EndCause::Rejected
+            && status.is_none()
+            && !leg.is_some_and(Leg::is_cancelled)
+        {
+            // RFC 3261 8.1.3.1: a transport failure counts as a 503.
+            self.note(Some(503), Reason::Unreachable.by(EndedBy::Callring));
+        }
+    }
+
+    /// Records the answer of the main leg.
+    pub(crate) fn update_answer(&mut self, sip: &SipCall, age_ms: u32) {
+        let leg = self.main.and_then(|id| sip.leg(id));
+        if self.answered_ms.is_none() && self.end.is_none() && leg.is_some_and(is_answered) {
+            self.answered_ms = Some(age_ms);
+            self.causes.retain(|(status, _)| status.is_none());
+        }
+    }
+
+    /// Fixes the outcome: that of the main leg itself, or else the cause that fits its `status`.
+    fn finish(&mut self, own: Option<Outcome>, status: u16, at_ms: u32) {
+        if self.end.is_some() {
+            return;
+        }
+        let is_answered = self.answered_ms.is_some();
+        let fallback = [Reason::Rejected, Reason::Hangup][usize::from(is_answered)];
+        // A BYE of ours that waits for an ACK may cross the UA's, which is then no cause.
+        let earlier = self.cause(None).filter(|_| is_answered || own.is_none());
+        let outcome = earlier.or(own).or(self.cause(Some(status)));
+        let mut outcome = outcome.unwrap_or(fallback.by(EndedBy::Application));
+        if outcome.reason == Reason::Hangup && !is_answered && status != 0 {
+            outcome.reason = Reason::Cancelled;
+        }
+        self.causes = Vec::new();
+        self.end = Some(MainLegEnd {
+            outcome,
+            status,
+            at_ms,
+        });
+    }
+
+    /// Completes the accounting of a call that has ended, and returns its end.
+    pub(crate) fn close(&mut self, sip: &SipCall, age_ms: u32) -> MainLegEnd {
+        if self.end.is_none() {
+            // No leg of an originated call was answered, or the main leg ended under an owner that
+            // kept no accounting.
+            let main = self.main.and_then(|id| sip.leg(id)).and_then(Leg::status);
+            let failure = self.causes.iter().rev().find_map(|(status, _)| *status);
+            if self.main.is_none() && failure.is_some() {
+                self.causes.retain(|(status, one)| {
+                    status.is_some() || one.ended_by != EndedBy::Application
+                });
+            }
+            let unknown = self.main.map(|_| Reason::Other.by(EndedBy::Callring));
+            let idle = (self.causes.is_empty()).then_some(Reason::Hangup.by(EndedBy::Application));
+            self.finish(unknown.or(idle), main.or(failure).unwrap_or(0), age_ms);
+        }
+        self.end.expect("`finish` sets the end")
+    }
+}

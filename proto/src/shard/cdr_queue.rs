@@ -1,0 +1,304 @@
+//! Delivers the CDRs of ended calls to the sinks, and retries until each sink confirms them
+//! (PROTOCOL.md rule 33).
+//!
+//! Each sink has one delivery task at a time. While a CDR is in the queue, its call's tombstone is
+//! kept, so a successor delivers it if this member fails.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::context::ShardContext;
+use crate::io::{CdrSinkSummary, Output};
+use callring_base::cdr::{AgedCdr, Cdr, CdrReceipt, CdrSink};
+use callring_base::ids::CallId;
+use callring_base::limits::CDRS_PENDING_MAX;
+use callring_base::task::{Task, TaskOutcome, TaskRun};
+use callring_base::time::{Duration, Instant};
+
+/// The key of the delivery tasks. No call or named record has this key.
+pub(crate) const CDR_TASKS: CallId = CallId {
+    position: 0,
+    nonce: 2,
+};
+/// The timeout of one delivery task, and how much longer the core waits for its outcome.
+const TIMEOUT: Duration = Duration::from_secs(15);
+const GRACE: Duration = Duration::from_secs(1);
+/// The pause after a failed delivery doubles from the first value to the second.
+const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
+/// How often the purge of an undelivered CDR's tombstone is postponed. It must be well below 64*T1.
+const KEEP_INTERVAL: Duration = Duration::from_secs(15);
+/// The maximum number of purges postponed at one time.
+const KEEPS_MAX: usize = 1_000;
+
+/// Returns the maximum number of CDRs in one task. Those for a URL are posted concurrently.
+const fn batch_max(sink: CdrSink) -> usize {
+    match sink {
+        CdrSink::Url => 64,
+        _ => 512,
+    }
+}
+
+const fn bit(sink: CdrSink) -> u8 {
+    1 << sink as u8
+}
+
+/// Returns the sinks as a bit set.
+pub(crate) fn sink_bits(sinks: &[CdrSink]) -> u8 {
+    sinks.iter().fold(0, |bits, sink| bits | bit(*sink))
+}
+
+/// A CDR that a sink has not confirmed.
+pub(crate) struct QueuedCdr {
+    pub(crate) cdr: Cdr,
+    /// When the call started.
+    pub(crate) started: Instant,
+    /// The sinks that have not confirmed it: see [`sink_bits`].
+    pub(crate) pending: u8,
+}
+
+impl QueuedCdr {
+    fn aged(&self, now: Instant) -> AgedCdr {
+        AgedCdr {
+            age_ms: u64::try_from(now.since(self.started).as_millis()).unwrap_or(u64::MAX),
+            cdr: self.cdr.clone(),
+        }
+    }
+
+    /// Writes the CDR to the log, which is then the only place that has it.
+    fn log(&self, why: &str, now: Instant) {
+        let cdr = serde_json::to_string(&self.aged(now)).unwrap_or_default();
+        tracing::warn!(target: "callring::cdr", why, %cdr, "a CDR was not delivered");
+    }
+}
+
+/// The delivery state of one sink.
+#[derive(Default)]
+struct SinkQueue {
+    waiting: VecDeque<CallId>,
+    /// The CDRs of the running task.
+    running: Vec<CallId>,
+    /// The number of the latest task.
+    number: u32,
+    /// When the running task times out, or else when the next may start.
+    deadline: Option<Instant>,
+    /// The current pause between attempts, and why the last one failed.
+    failure: Option<(Duration, String)>,
+    delivered: u64,
+    dropped: u64,
+}
+
+/// A shard's undelivered CDRs.
+#[derive(Default)]
+pub(crate) struct CdrQueue {
+    cdrs: BTreeMap<CallId, Box<QueuedCdr>>,
+    sinks: [SinkQueue; CdrSink::ALL.len()],
+    /// When each tombstone's purge must next be postponed, earliest first.
+    keeps: VecDeque<(Instant, CallId)>,
+    /// The calls whose records must be updated, with the sinks that are still pending.
+    pub(crate) confirmed: Vec<(CallId, u8)>,
+}
+
+impl CdrQueue {
+    /// Adds a CDR that the gate has released.
+    pub(crate) fn push(
+        &mut self,
+        cx: &mut ShardContext,
+        key: CallId,
+        mut cdr: Box<QueuedCdr>,
+        now: Instant,
+    ) {
+        if self.cdrs.contains_key(&key) {
+            return;
+        }
+        let wanted = cdr.pending;
+        for (sink, queue) in CdrSink::ALL.into_iter().zip(&mut self.sinks) {
+            if wanted & bit(sink) == 0 {
+                continue;
+            }
+            if !cx.apps.cdr_sinks().contains(&sink) {
+                cdr.log(&format!("this node has no [cdr] `{}`", sink.name()), now);
+            } else if queue.waiting.len() >= CDRS_PENDING_MAX {
+                cdr.log(&format!("the queue of `{}` is full", sink.name()), now);
+            } else {
+                queue.waiting.push_back(key);
+                continue;
+            }
+            queue.dropped += 1;
+            cdr.pending &= !bit(sink);
+        }
+        if cdr.pending != wanted {
+            self.confirmed.push((key, cdr.pending));
+        }
+        if cdr.pending != 0 {
+            self.cdrs.insert(key, cdr);
+            cx.cluster.put_off_purge(key, now);
+            self.keeps.push_back((now + KEEP_INTERVAL, key));
+            self.start_tasks(cx, now);
+        }
+    }
+
+    fn start_tasks(&mut self, cx: &mut ShardContext, now: Instant) {
+        for (sink, queue) in CdrSink::ALL.into_iter().zip(&mut self.sinks) {
+            if queue.deadline.is_some() || queue.waiting.is_empty() {
+                continue;
+            }
+            let count = queue.waiting.len().min(batch_max(sink));
+            queue.running.extend(queue.waiting.drain(..count));
+            let cdrs = queue.running.iter().map(|key| self.cdrs[key].aged(now));
+            let payload = serde_json::to_vec(&cdrs.collect::<Vec<_>>()).unwrap_or_default();
+            queue.number = queue.number.wrapping_add(1);
+            queue.deadline = Some(now + TIMEOUT + GRACE);
+            cx.outbox.push(Output::Task(TaskRun {
+                key: CDR_TASKS,
+                number: queue.number,
+                epoch: sink as u32,
+                task: Task::new(sink.function(), payload).timeout(TIMEOUT),
+            }));
+        }
+    }
+
+    /// Handles the outcome of a delivery task.
+    pub(crate) fn on_task_done(
+        &mut self,
+        cx: &mut ShardContext,
+        (number, epoch): (u32, u32),
+        outcome: TaskOutcome,
+        now: Instant,
+    ) {
+        let sink = CdrSink::ALL.into_iter().find(|sink| *sink as u32 == epoch);
+        let is_running = |queue: &SinkQueue| queue.number == number && !queue.running.is_empty();
+        let Some(sink) = sink.filter(|sink| is_running(&self.sinks[*sink as usize])) else {
+            return;
+        };
+        let receipt = outcome.map_err(|error| error.to_string());
+        let parse = |json: &[u8]| serde_json::from_slice(json).map_err(|error| error.to_string());
+        self.finish(sink, receipt.and_then(|json| parse(&json)), now);
+        self.start_tasks(cx, now);
+    }
+
+    /// Ends the running task of a sink. Failed CDRs go to the back, so that one that the sink always
+    /// rejects does not block the others.
+    fn finish(&mut self, sink: CdrSink, receipt: Result<CdrReceipt, String>, now: Instant) {
+        let others = CdrSink::ALL.into_iter().zip(&self.sinks);
+        let mut others = others.filter(|(other, _)| *other != sink);
+        let other_fails = others.any(|(_, queue)| queue.failure.is_some());
+        let queue = &mut self.sinks[sink as usize];
+        let running = std::mem::take(&mut queue.running);
+        let CdrReceipt { failed, error } = receipt.unwrap_or_else(|error| CdrReceipt {
+            failed: (0..running.len()).collect(),
+            error: Some(error),
+        });
+        let delivered_before = queue.delivered;
+        for (index, key) in running.into_iter().enumerate() {
+            let Some(cdr) = self.cdrs.get_mut(&key).filter(|_| !failed.contains(&index)) else {
+                queue.waiting.push_back(key);
+                continue;
+            };
+            queue.delivered += 1;
+            cdr.pending &= !bit(sink);
+            // While both sinks work, one update of the record is enough.
+            if cdr.pending == 0 || other_fails {
+                self.confirmed.push((key, cdr.pending));
+            }
+            if cdr.pending == 0 {
+                self.cdrs.remove(&key);
+            }
+        }
+        queue.deadline = None;
+        let (name, before) = (sink.name(), queue.failure.take());
+        if failed.is_empty() {
+            if before.is_some() {
+                tracing::info!(target: "callring::cdr", sink = name, "CDRs are delivered again");
+            }
+            return;
+        }
+        let why = error.unwrap_or_default();
+        // `callring status` has the latest error. Logging each would flood the log.
+        if before.is_none() {
+            let text = "cannot deliver CDRs; they are kept and retried";
+            tracing::warn!(target: "callring::cdr", sink = name, why, "{text}");
+        }
+        let pause = match before.filter(|_| queue.delivered == delivered_before) {
+            Some((pause, _)) => (pause * 2).min(RETRY.1),
+            None => RETRY.0,
+        };
+        (queue.deadline, queue.failure) = (Some(now + pause), Some((pause, why)));
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        let keep = self.keeps.front().map(|(at, _)| *at);
+        let sinks = self.sinks.iter().filter_map(|queue| queue.deadline);
+        sinks.chain(keep).min()
+    }
+
+    pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
+        if self.next_deadline().is_none_or(|at| at > now) {
+            return;
+        }
+        for _ in 0..KEEPS_MAX {
+            // The entries of delivered CDRs are removed early, so that each costs no wake-up.
+            let is_due = |(at, key): &mut (Instant, _)| *at <= now || !self.cdrs.contains_key(key);
+            let Some((_, key)) = self.keeps.pop_front_if(is_due) else {
+                break;
+            };
+            if self.cdrs.contains_key(&key) {
+                cx.cluster.put_off_purge(key, now);
+                self.keeps.push_back((now + KEEP_INTERVAL, key));
+            }
+        }
+        for sink in CdrSink::ALL {
+            let queue = &mut self.sinks[sink as usize];
+            if queue.deadline.take_if(|at| *at <= now).is_some() && !queue.running.is_empty() {
+                self.finish(sink, Err("timed out".to_owned()), now);
+            }
+        }
+        self.start_tasks(cx, now);
+    }
+
+    /// Applies a new configuration: retries at once, and gives up on the sinks that were removed.
+    pub(crate) fn reload(&mut self, cx: &mut ShardContext, now: Instant) {
+        for (sink, queue) in CdrSink::ALL.into_iter().zip(&mut self.sinks) {
+            if !cx.apps.cdr_sinks().contains(&sink) {
+                queue.failure = None;
+                for key in queue.running.drain(..).chain(queue.waiting.drain(..)) {
+                    let Some(cdr) = self.cdrs.get_mut(&key) else {
+                        continue;
+                    };
+                    cdr.log(&format!("[cdr] `{}` was removed", sink.name()), now);
+                    cdr.pending &= !bit(sink);
+                    queue.dropped += 1;
+                    self.confirmed.push((key, cdr.pending));
+                }
+            }
+            if queue.running.is_empty() {
+                queue.deadline = None;
+            }
+        }
+        self.cdrs.retain(|_, cdr| cdr.pending != 0);
+        self.start_tasks(cx, now);
+    }
+
+    /// Logs the CDRs that no other member has, because this node is about to stop.
+    pub(crate) fn log_unreplicated(&self, cx: &ShardContext, now: Instant) {
+        for (key, cdr) in &self.cdrs {
+            let (_, replicas) = cx.cluster.witnesses(*key);
+            if replicas.iter().all(|one| cx.node.view.is_gone(*one)) {
+                cdr.log("the node is stopping", now);
+            }
+        }
+    }
+
+    /// Returns the state of each configured sink.
+    pub(crate) fn summaries(&self, cx: &ShardContext) -> Vec<CdrSinkSummary> {
+        let summary = |sink: &CdrSink| {
+            let queue = &self.sinks[*sink as usize];
+            CdrSinkSummary {
+                sink: sink.name().to_owned(),
+                pending: (queue.waiting.len() + queue.running.len()) as u64,
+                delivered_total: queue.delivered,
+                dropped_total: queue.dropped,
+                error: queue.failure.as_ref().map(|(_, why)| why.clone()),
+            }
+        };
+        cx.apps.cdr_sinks().iter().map(summary).collect()
+    }
+}

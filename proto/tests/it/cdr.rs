@@ -1,0 +1,176 @@
+//! Every call's CDR reaches every sink, also if its owner fails or a sink is down (PROTOCOL.md rule
+//! 33).
+
+use std::time::Duration;
+
+use callring_proto::app::{CdrSink, EndedBy, Reason, TaskError};
+use callring_proto::base::cdr::{AgedCdr, CdrReceipt};
+use callring_testkit::{MS, SECOND, World};
+
+/// A cluster, and the CDRs that its sinks have confirmed.
+struct Site {
+    world: World,
+    down: Vec<CdrSink>,
+    delivered: Vec<(CdrSink, AgedCdr)>,
+}
+
+impl Site {
+    fn new(nodes: usize) -> Self {
+        Self {
+            world: World::with_apps(nodes, |apps| apps.cdrs(CdrSink::ALL)),
+            down: Vec::new(),
+            delivered: Vec::new(),
+        }
+    }
+
+    /// Advances time, and completes the delivery tasks of live nodes.
+    fn run(&mut self, span: Duration) {
+        let until = self.world.now + span;
+        while self.world.now < until {
+            self.world.advance(span.min(50 * MS));
+            for task in std::mem::take(&mut self.world.tasks) {
+                let mut sinks = CdrSink::ALL.into_iter();
+                let sink = sinks
+                    .find(|one| one.function() == task.1.task.name)
+                    .unwrap();
+                if !self.world.live().contains(&task.0) {
+                    continue;
+                }
+                if self.down.contains(&sink) {
+                    let error = TaskError::Failed("connection refused".into());
+                    self.world.task_done(&task, Err(error));
+                    continue;
+                }
+                let cdrs: Vec<AgedCdr> = serde_json::from_slice(&task.1.task.payload).unwrap();
+                self.delivered
+                    .extend(cdrs.into_iter().map(|cdr| (sink, cdr)));
+                let receipt = serde_json::to_vec(&CdrReceipt::default()).unwrap();
+                self.world.task_done(&task, Ok(receipt.into()));
+            }
+        }
+    }
+
+    fn at(&self, sink: CdrSink) -> Vec<&AgedCdr> {
+        let own = self.delivered.iter().filter(|(one, _)| *one == sink);
+        own.map(|(_, cdr)| cdr).collect()
+    }
+
+    /// Establishes a call at node 0 that lasts 61 s, so that it hibernates, and sends its BYE.
+    fn call(&mut self) -> String {
+        let tag = self.world.establish("");
+        self.run(60 * SECOND);
+        self.world.send(0, "BYE", "c", 2, "b", &tag);
+        tag
+    }
+}
+
+#[test]
+fn confirmed_cdr_is_not_repeated_by_a_successor() {
+    let mut site = Site::new(3);
+    site.call();
+    site.run(SECOND);
+    site.world.crash(0);
+    site.run(80 * SECOND);
+    for sink in CdrSink::ALL {
+        let [AgedCdr { cdr, .. }] = site.at(sink)[..] else {
+            panic!("{:?}", site.delivered);
+        };
+        assert_eq!(cdr.outcome, Reason::Hangup.by(EndedBy::Caller));
+        assert_eq!((cdr.status, cdr.takeovers, cdr.partial), (200, 0, false));
+        assert_eq!((cdr.ended_ms - cdr.answered_ms.unwrap()) / 1_000, 61);
+        assert_eq!(cdr.incoming.as_ref().unwrap().from, "sip:a@192.0.2.9");
+    }
+    site.world.assert_no_state();
+}
+
+#[test]
+fn cdr_is_delivered_whenever_the_owner_dies_during_the_bye() {
+    for ms in 0..12 {
+        let mut site = Site::new(3);
+        let tag = site.call();
+        let sent = site.world.advance(ms * MS);
+        site.world.crash(0);
+        if sent.is_empty() {
+            site.world.send(1, "BYE", "c", 2, "b", &tag);
+        }
+        site.run(80 * SECOND);
+        for sink in CdrSink::ALL {
+            let [AgedCdr { cdr, .. }] = site.at(sink)[..] else {
+                panic!("after {ms} ms: {:?}", site.delivered);
+            };
+            assert_eq!(cdr.id, site.world.key_of("c").to_string());
+            assert_eq!(cdr.outcome, Reason::Hangup.by(EndedBy::Caller), "{ms}");
+            assert_eq!((cdr.ended_ms - cdr.answered_ms.unwrap()) / 1_000, 61);
+        }
+        site.world.assert_no_state();
+    }
+}
+
+#[test]
+fn cdr_outlasts_a_long_sink_outage_and_two_owners() {
+    for extra in ["", "X-Refuse: 403\n"] {
+        let mut site = Site::new(4);
+        site.down = vec![CdrSink::Url];
+        site.run(SECOND);
+        if extra.is_empty() {
+            site.call();
+        } else {
+            site.world.send(0, "INVITE", "c", 1, "i", extra);
+        }
+        site.run(300 * SECOND);
+        for _ in 0..2 {
+            let mut nodes = site.world.live().into_iter();
+            let owner = nodes.find(|node| site.world.summary(*node).cdr_sinks[1].pending == 1);
+            let error = site.world.summary(owner.unwrap()).cdr_sinks[1]
+                .error
+                .clone();
+            assert_eq!(error.as_deref(), Some("connection refused"));
+            site.world.crash(owner.unwrap());
+            site.run(300 * SECOND);
+        }
+        site.down.clear();
+        site.run(80 * SECOND);
+        let ([.., written], [posted]) = (&site.at(CdrSink::File)[..], &site.at(CdrSink::Url)[..])
+        else {
+            panic!("{:?}", site.delivered);
+        };
+        assert_eq!(written.cdr, posted.cdr);
+        assert!(site.at(CdrSink::File).len() <= 2);
+        assert!(posted.age_ms > 900_000);
+        site.world.assert_no_state();
+    }
+}
+
+#[test]
+fn lone_node_retries_after_it_has_forgotten_the_call() {
+    let mut site = Site::new(1);
+    site.down = vec![CdrSink::File];
+    site.call();
+    site.run(300 * SECOND);
+    site.down.clear();
+    site.run(11 * SECOND);
+    assert_eq!(CdrSink::ALL.map(|sink| site.at(sink).len()), [1, 1]);
+}
+
+#[test]
+fn cdr_that_the_sink_always_rejects_does_not_block_others() {
+    let mut world = World::with_apps(1, |apps| apps.cdrs([CdrSink::Url]));
+    let mut accepted = 0;
+    for call in 0..200 {
+        let name = format!("c{call}");
+        world.send(0, "INVITE", &name, 1, &name, "X-Refuse: 403\n");
+    }
+    for _ in 0..100 {
+        world.advance(SECOND);
+        for task in std::mem::take(&mut world.tasks) {
+            let cdrs: Vec<AgedCdr> = serde_json::from_slice(&task.1.task.payload).unwrap();
+            let is_bad = |at: &usize| cdrs[*at].cdr.incoming.as_ref().unwrap().call_id == "c0";
+            let failed: Vec<usize> = (0..cdrs.len()).filter(is_bad).collect();
+            accepted += cdrs.len() - failed.len();
+            let error = failed.first().map(|_| "status 400".to_owned());
+            let receipt = serde_json::to_vec(&CdrReceipt { failed, error }).unwrap();
+            world.task_done(&task, Ok(receipt.into()));
+        }
+    }
+    assert_eq!((accepted, world.summary(0).cdr_sinks[0].pending), (199, 1));
+}

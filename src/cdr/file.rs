@@ -1,0 +1,68 @@
+//! Appends lines to the CDR file durably.
+//!
+//! The file is opened for each batch, so the next batch after a rotation creates a new one.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::Path;
+
+/// CDRs are personal data, so other users may not read a new file.
+const MODE: u32 = 0o640;
+
+/// Appends complete `lines`, and returns when they are on disk.
+pub(super) fn append(path: &Path, lines: &[u8]) -> Result<(), String> {
+    try_append(path, lines)
+        .map_err(|error| format!("{}: cannot write the CDR file: {error}", path.display()))
+}
+
+fn try_append(path: &Path, lines: &[u8]) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    let mut file = options.append(true).create(true).mode(MODE).open(path)?;
+    let metadata = file.metadata()?;
+    if !metadata.is_file() {
+        return file.write_all(lines); // a pipe or a terminal, such as /dev/stdout
+    }
+    let length = metadata.len();
+    if length == 0 {
+        // The new file's directory entry must be durable too. Not every file system can do that.
+        let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let _ = File::open(parent.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all());
+    } else if !ends_with_newline(path, length) {
+        file.write_all(b"\n")?; // a crash has left half a line
+    }
+    file.write_all(lines)
+        .and_then(|()| file.sync_data())
+        .inspect_err(|_| {
+            // The whole batch is retried, so a part of it must not stay. A rotation may have
+            // shortened the file meanwhile.
+            if file.metadata().is_ok_and(|now| now.len() > length) {
+                let _ = file.set_len(length);
+            }
+        })
+}
+
+/// Returns true also if the file cannot be read.
+fn ends_with_newline(path: &Path, length: u64) -> bool {
+    let mut last = [0];
+    let read = File::open(path).and_then(|file| file.read_exact_at(&mut last, length - 1));
+    read.is_err() || last == *b"\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn half_a_line_does_not_spoil_the_next_and_errors_name_the_file() {
+        let path = std::env::temp_dir().join(format!("callring-cdr-{}", std::process::id()));
+        std::fs::write(&path, "{}\n{\"id").unwrap();
+        append(&path, b"{\"a\":1}\n").unwrap();
+        append(&path, b"{\"b\":2}\n").unwrap();
+        let text = std::fs::read_to_string(&path).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!(text, "{}\n{\"id\n{\"a\":1}\n{\"b\":2}\n");
+        let error = append(Path::new("/dev/full"), b"{}\n").unwrap_err();
+        assert!(error.starts_with("/dev/full: ") && error.contains("No space"));
+    }
+}

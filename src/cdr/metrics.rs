@@ -1,0 +1,31 @@
+//! Renders the metrics of reason codes and CDR delivery.
+
+use callring_proto::io::{CdrSinkSummary, Summary};
+
+use crate::util::metrics::MetricsWriter;
+
+pub(crate) fn render(text: &mut MetricsWriter, summary: &Summary) {
+    let help = "Ended calls, by reason code and by the party that ended them.";
+    text.metric("calls_ended_total", help);
+    for (labels, count) in &summary.calls_ended {
+        let (reason, ended_by) = labels.split_once(' ').unwrap_or_default();
+        text.sample(&[("reason", reason), ("ended_by", ended_by)], count);
+    }
+    let help = "Requests rejected without starting a call, by reason code.";
+    let rejected = &summary.requests_rejected;
+    text.labelled("requests_rejected_total", help, "reason", rejected);
+    let mut by_sink = |name, help, value: fn(&CdrSinkSummary) -> u64| {
+        text.metric(name, help);
+        for one in &summary.cdr_sinks {
+            text.sample(&[("sink", &one.sink)], value(one));
+        }
+    };
+    let help = "CDRs that the sink has not confirmed yet.";
+    by_sink("cdrs_pending", help, |one| one.pending);
+    let help = "CDRs that the sink has confirmed.";
+    by_sink("cdrs_delivered_total", help, |one| one.delivered_total);
+    let help = "CDRs that were written to the log because they could not be kept for the sink.";
+    by_sink("cdrs_dropped_total", help, |one| one.dropped_total);
+    let help = "1 while the last attempt to deliver CDRs to the sink has failed.";
+    by_sink("cdr_sink_failing", help, |one| one.error.is_some().into());
+}

@@ -1,0 +1,131 @@
+//! Call detail records: the `[cdr]` settings, and the task functions that write CDRs to a file and
+//! post them to a URL. The core queues and retries them (PROTOCOL.md rule 33).
+
+pub(crate) mod config;
+mod file;
+pub(crate) mod metrics;
+mod record;
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use callring_proto::app::{CdrSink, TaskRun};
+use callring_proto::base::cdr::{AgedCdr, CdrReceipt};
+use hyper::Method;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::timeout;
+
+pub use self::config::CdrConfig;
+use crate::http::{Client, Url};
+use crate::tasks::Tasks;
+use crate::util::{JoinSetExt as _, locked};
+
+/// The time limit for one HTTP request.
+const POST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The size limit of a response body, and how much of it an error message quotes.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+const QUOTED_CHARS: usize = 200;
+
+/// The node's CDR sinks.
+#[derive(Clone, Debug)]
+pub(crate) struct CdrWriter {
+    config: Arc<Mutex<CdrConfig>>,
+    /// Held while the file is written. A write that blocks thus occupies only one thread.
+    file_lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl CdrWriter {
+    /// Creates the writer, and the file if it does not exist.
+    pub(crate) fn open(config: &CdrConfig) -> Result<Self, String> {
+        let writer = Self {
+            config: Arc::default(),
+            file_lock: Arc::default(),
+        };
+        writer.prepare(config)?();
+        Ok(writer)
+    }
+
+    /// Checks that the file of `config` can be written, and creates it if necessary. Returns the
+    /// function that switches to `config`.
+    pub(crate) fn prepare(&self, config: &CdrConfig) -> Result<impl FnOnce() + use<>, String> {
+        if let Some(path) = &config.file {
+            file::append(path, b"")?;
+        }
+        let (current, config) = (self.config.clone(), config.clone());
+        Ok(move || *locked(&current) = config)
+    }
+
+    /// Adds the task function of each sink.
+    pub(crate) fn add_tasks(&self, tasks: Tasks) -> Tasks {
+        let (file, url, client) = (self.clone(), self.clone(), Client::new(true));
+        tasks
+            .with(CdrSink::File.function(), move |run| {
+                file.clone().write(run, SystemTime::now())
+            })
+            .with(CdrSink::Url.function(), move |run| {
+                url.clone().post(client.clone(), run, SystemTime::now())
+            })
+    }
+
+    async fn write(self, run: TaskRun, now: SystemTime) -> Result<Vec<u8>, String> {
+        let path = locked(&self.config).file.clone();
+        let path = path.ok_or("[cdr] `file` is not set")?;
+        let mut lines = Vec::new();
+        for json in render(&run, now)? {
+            lines.extend(json);
+            lines.push(b'\n');
+        }
+        let guard = self.file_lock.lock_owned().await;
+        let written = spawn_blocking(move || {
+            let _guard = guard;
+            file::append(&path, &lines)
+        });
+        written.await.map_err(|error| error.to_string())??;
+        serde_json::to_vec(&CdrReceipt::default()).map_err(|error| error.to_string())
+    }
+
+    async fn post(self, client: Client, run: TaskRun, now: SystemTime) -> Result<Vec<u8>, String> {
+        let url = locked(&self.config).url.clone();
+        let url = url.ok_or("[cdr] `url` is not set")?;
+        let mut requests = JoinSet::new();
+        for (index, json) in render(&run, now)?.into_iter().enumerate() {
+            let (client, url) = (client.clone(), url.clone());
+            requests.spawn_boxed(async move { (index, post_one(&client, &url, json).await) });
+        }
+        let mut receipt = CdrReceipt::default();
+        while let Some(joined) = requests.join_next().await {
+            if let (index, Err(why)) = joined.map_err(|error| error.to_string())? {
+                receipt.failed.push(index);
+                receipt.error.get_or_insert(format!("{url}: {why}"));
+            }
+        }
+        serde_json::to_vec(&receipt).map_err(|error| error.to_string())
+    }
+}
+
+/// Returns the JSON of each CDR in a task that started at `now`.
+fn render(run: &TaskRun, now: SystemTime) -> Result<Vec<Vec<u8>>, String> {
+    let cdrs = serde_json::from_slice::<Vec<AgedCdr>>(&run.task.payload);
+    let json = |cdr: &AgedCdr| serde_json::to_vec(&record::CdrRecord::new(cdr, now));
+    let all = cdrs.and_then(|cdrs| cdrs.iter().map(json).collect());
+    all.map_err(|error| error.to_string())
+}
+
+async fn post_one(client: &Client, url: &Url, json: Vec<u8>) -> Result<(), String> {
+    let headers = [("content-type", "application/json")];
+    let sent = client.send(
+        (Method::POST, url),
+        &headers,
+        json.into(),
+        RESPONSE_BYTES_MAX,
+    );
+    let response = timeout(POST_TIMEOUT, sent).await;
+    let response = response.map_err(|_| format!("no response in {} s", POST_TIMEOUT.as_secs()))?;
+    let response = response.map_err(|error| error.to_string())?;
+    if response.status().is_success() {
+        return Ok(());
+    }
+    let body = String::from_utf8_lossy(response.body());
+    let start: String = body.trim().chars().take(QUOTED_CHARS).collect();
+    Err(format!("status {}, body {start:?}", response.status()))
+}
