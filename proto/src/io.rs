@@ -47,7 +47,7 @@ use callring_cluster::view::View;
 use callring_sip::htdigest::Users;
 pub use control::{
     CallDetail, CallFilter, CallState, CallSummary, CdrSinkSummary, ControlRequest,
-    ControlResponse, FlowSummary, Histogram, PeerSummary, SEARCH_TIMEOUT, Summary,
+    ControlResponse, FlowSummary, Histogram, OutcomeSummary, PeerSummary, SEARCH_TIMEOUT, Summary,
 };
 pub use duties::{DutyKind, DutyState, DutySummary};
 pub use registrations::{PhoneSummary, UserFilter, UserSummary};

@@ -1,7 +1,7 @@
 //! Sums the summaries of shards or members.
 
 use callring_proto::base::ids::MemberId;
-use callring_proto::io::{CdrSinkSummary, FlowSummary, Histogram, PeerSummary, Summary};
+use callring_proto::io::{FlowSummary, Histogram, OutcomeSummary, PeerSummary, Summary};
 
 /// The sum of `parts`.
 pub(crate) fn total<'a>(parts: impl IntoIterator<Item = &'a Summary>) -> Summary {
@@ -29,8 +29,11 @@ fn add_flows(sum: &mut FlowSummary, part: &FlowSummary) {
     add_histogram(&mut sum.repair, &part.repair);
 }
 
-fn add_cdr_sinks(sum: &mut Vec<CdrSinkSummary>, part: &[CdrSinkSummary]) {
-    for one in part {
+fn add_outcomes(sum: &mut OutcomeSummary, part: &OutcomeSummary) {
+    add_labelled(&mut sum.calls_ended, &part.calls_ended);
+    add_labelled(&mut sum.requests_rejected, &part.requests_rejected);
+    let sum = &mut sum.cdr_sinks;
+    for one in &part.cdr_sinks {
         let Some(known) = sum.iter_mut().find(|known| known.sink == one.sink) else {
             sum.push(one.clone());
             continue;
@@ -81,9 +84,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         sip_in,
         sip_out,
         sip_rejected,
-        calls_ended,
-        requests_rejected,
-        cdr_sinks,
+        outcomes,
         auth,
         flows,
         frames_bad_total,
@@ -109,8 +110,7 @@ fn add(sum: &mut Summary, part: &Summary) {
     by! { add_labelled, sum; sip_in sip_out sip_rejected auth registers duty_runs }
     add_flows(&mut sum.flows, flows);
     sum.users_hash = sum.users_hash.or(*users_hash);
-    by! { add_labelled, sum; calls_ended requests_rejected }
-    by! { add_cdr_sinks, sum; cdr_sinks }
+    by! { add_outcomes, sum; outcomes }
     by! { add_histogram, sum; gate_hold takeover batch_records }
     add_members(&mut sum.silent, silent);
     peers.iter().for_each(|peer| add_peer(&mut sum.peers, peer));

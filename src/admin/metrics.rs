@@ -133,7 +133,7 @@ fn render_summary(text: &mut MetricsWriter, summary: &Summary) {
     text.labelled("sip_rejected_total", help, "reason", &summary.sip_rejected);
     let help = "Digest authentication challenges and checks, by result.";
     text.labelled("auth_total", help, "result", &summary.auth);
-    cdr::metrics::render(text, summary);
+    cdr::metrics::render(text, &summary.outcomes);
     registrar::metrics::render(text, summary);
     render_duties(text, summary);
 }

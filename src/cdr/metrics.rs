@@ -1,10 +1,10 @@
 //! Renders the metrics of reason codes and CDR delivery.
 
-use callring_proto::io::{CdrSinkSummary, Summary};
+use callring_proto::io::{CdrSinkSummary, OutcomeSummary};
 
 use crate::util::metrics::MetricsWriter;
 
-pub(crate) fn render(text: &mut MetricsWriter, summary: &Summary) {
+pub(crate) fn render(text: &mut MetricsWriter, summary: &OutcomeSummary) {
     let help = "Ended calls, by reason code and by the party that ended them.";
     text.metric("calls_ended_total", help);
     for (labels, count) in &summary.calls_ended {

@@ -164,7 +164,11 @@ impl NodeRuntime {
     /// Waits briefly for the sinks that work to confirm their CDRs.
     pub(crate) async fn wait_for_cdrs(&self) {
         let pending = |summary: &Summary| {
-            let working = summary.cdr_sinks.iter().filter(|one| one.error.is_none());
+            let working = summary
+                .outcomes
+                .cdr_sinks
+                .iter()
+                .filter(|one| one.error.is_none());
             working.map(|one| one.pending).sum()
         };
         self.wait_for_zero(pending, Instant::now() + CDR_TIME).await;

@@ -312,15 +312,9 @@ pub struct Summary {
     pub sip_out: Vec<(String, u64)>,
     /// SIP messages rejected or dropped, by reason.
     pub sip_rejected: Vec<(String, u64)>,
-    /// Ended calls, keyed by reason code and ending party separated by a space.
+    /// Reason codes and CDR delivery.
     #[serde(default)]
-    pub calls_ended: Vec<(String, u64)>,
-    /// Requests that were rejected without starting a call, by reason code.
-    #[serde(default)]
-    pub requests_rejected: Vec<(String, u64)>,
-    /// The configured CDR sinks.
-    #[serde(default)]
-    pub cdr_sinks: Vec<CdrSinkSummary>,
+    pub outcomes: OutcomeSummary,
     /// Digest challenges and authentication results, by outcome.
     #[serde(default)]
     pub auth: Vec<(String, u64)>,
@@ -350,6 +344,18 @@ pub struct Summary {
     pub duties: Vec<DutySummary>,
     /// Duty runs, keyed by kind and outcome separated by a space.
     pub duty_runs: Vec<(String, u64)>,
+}
+
+/// Statistics of reason codes and CDR delivery.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OutcomeSummary {
+    /// Ended calls, keyed by reason code and ending party separated by a space.
+    pub calls_ended: Vec<(String, u64)>,
+    /// Requests that were rejected without starting a call, by reason code.
+    pub requests_rejected: Vec<(String, u64)>,
+    /// The configured CDR sinks.
+    pub cdr_sinks: Vec<CdrSinkSummary>,
 }
 
 /// The delivery state of a CDR sink.

@@ -267,7 +267,10 @@ impl B2buaFixture {
             status, outcome, ..
         } = self.cdr();
         let labels = format!("{} {}", outcome.reason.code(), outcome.ended_by.code());
-        assert_eq!(self.world.summary(0).calls_ended, [(labels.clone(), 1)]);
+        assert_eq!(
+            self.world.summary(0).outcomes.calls_ended,
+            [(labels.clone(), 1)]
+        );
         format!("{status} {labels}")
     }
 

@@ -120,8 +120,9 @@ fn cdr_outlasts_a_long_sink_outage_and_two_owners() {
         site.run(300 * SECOND);
         for _ in 0..2 {
             let mut nodes = site.world.live().into_iter();
-            let owner = nodes.find(|node| site.world.summary(*node).cdr_sinks[1].pending == 1);
-            let error = site.world.summary(owner.unwrap()).cdr_sinks[1]
+            let owner =
+                nodes.find(|node| site.world.summary(*node).outcomes.cdr_sinks[1].pending == 1);
+            let error = site.world.summary(owner.unwrap()).outcomes.cdr_sinks[1]
                 .error
                 .clone();
             assert_eq!(error.as_deref(), Some("connection refused"));
@@ -172,5 +173,8 @@ fn cdr_that_the_sink_always_rejects_does_not_block_others() {
             world.task_done(&task, Ok(receipt.into()));
         }
     }
-    assert_eq!((accepted, world.summary(0).cdr_sinks[0].pending), (199, 1));
+    assert_eq!(
+        (accepted, world.summary(0).outcomes.cdr_sinks[0].pending),
+        (199, 1)
+    );
 }

@@ -75,7 +75,7 @@ impl ShardStats {
         *self.ended.entry(outcome).or_insert(0) += 1;
     }
 
-    /// Returns the numbers of ended calls, as [`crate::io::Summary::calls_ended`] has them.
+    /// Returns the numbers of ended calls, as [`crate::io::OutcomeSummary::calls_ended`] has them.
     pub(crate) fn ended(&self) -> Vec<(String, u64)> {
         let label = |one: &Outcome| format!("{} {}", one.reason.code(), one.ended_by.code());
         let counts = self.ended.iter();

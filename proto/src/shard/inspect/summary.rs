@@ -1,7 +1,7 @@
 //! Builds a shard's statistics.
 
 use super::scan::Totals;
-use crate::io::{PeerSummary, Summary};
+use crate::io::{OutcomeSummary, PeerSummary, Summary};
 use crate::shard::cdr_queue::CdrQueue;
 use crate::shard::common::histogram;
 use crate::shard::context::ShardContext;
@@ -58,9 +58,11 @@ pub(crate) fn summary(
         sip_in: cx.stats.sip_in.list(),
         sip_out: cx.stats.sip_out.list(),
         sip_rejected: cx.stats.rejected.list(),
-        calls_ended: cx.stats.ended(),
-        requests_rejected: cx.stats.rejected_requests.list(),
-        cdr_sinks: cdrs.summaries(cx),
+        outcomes: OutcomeSummary {
+            calls_ended: cx.stats.ended(),
+            requests_rejected: cx.stats.rejected_requests.list(),
+            cdr_sinks: cdrs.summaries(cx),
+        },
         auth: cx.stats.auth.list(),
         flows: cx.stats.flows(sums.unreachable),
         frames_bad_total: cx.stats.frames_bad,
