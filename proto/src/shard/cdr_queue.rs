@@ -216,6 +216,9 @@ impl CdrQueue {
         if before.is_none() {
             let text = "cannot deliver CDRs; they are kept and retried";
             tracing::warn!(target: "callring::cdr", sink = name, why, "{text}");
+            // Record what the other sink has confirmed, so that a successor does not repeat it.
+            let pending = self.cdrs.iter().map(|(key, cdr)| (*key, cdr.pending));
+            self.confirmed.extend(pending);
         }
         let pause = match before.filter(|_| queue.delivered == delivered_before) {
             Some((pause, _)) => (pause * 2).min(RETRY.1),

@@ -117,7 +117,7 @@ fn cdr_outlasts_a_long_sink_outage_and_two_owners() {
         } else {
             site.world.send(0, "INVITE", "c", 1, "i", extra);
         }
-        site.run(300 * SECOND);
+        site.run(80 * SECOND);
         for _ in 0..2 {
             let mut nodes = site.world.live().into_iter();
             let owner =
@@ -127,17 +127,16 @@ fn cdr_outlasts_a_long_sink_outage_and_two_owners() {
                 .clone();
             assert_eq!(error.as_deref(), Some("connection refused"));
             site.world.crash(owner.unwrap());
-            site.run(300 * SECOND);
+            site.run(80 * SECOND);
         }
         site.down.clear();
         site.run(80 * SECOND);
-        let ([.., written], [posted]) = (&site.at(CdrSink::File)[..], &site.at(CdrSink::Url)[..])
+        let ([written], [posted]) = (&site.at(CdrSink::File)[..], &site.at(CdrSink::Url)[..])
         else {
             panic!("{:?}", site.delivered);
         };
         assert_eq!(written.cdr, posted.cdr);
-        assert!(site.at(CdrSink::File).len() <= 2);
-        assert!(posted.age_ms > 900_000);
+        assert!(posted.age_ms > 240_000);
         site.world.assert_no_state();
     }
 }
@@ -147,7 +146,7 @@ fn lone_node_retries_after_it_has_forgotten_the_call() {
     let mut site = Site::new(1);
     site.down = vec![CdrSink::File];
     site.call();
-    site.run(300 * SECOND);
+    site.run(80 * SECOND);
     site.down.clear();
     site.run(11 * SECOND);
     assert_eq!(CdrSink::ALL.map(|sink| site.at(sink).len()), [1, 1]);

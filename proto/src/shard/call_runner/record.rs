@@ -111,6 +111,9 @@ impl CallRunner<'_> {
         let Some(delivery) = cdr.and_then(|cdr| cdr.delivery.as_mut()) else {
             return;
         };
+        if delivery.pending & !pending == 0 {
+            return;
+        }
         delivery.pending &= pending;
         let cluster = &mut self.cx.cluster;
         if cluster.is_active(self.key) && !cluster.is_early(self.key) {
