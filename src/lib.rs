@@ -121,6 +121,9 @@ pub use runtime::{RecordedEvent, Recording};
 #[cfg(feature = "server")]
 pub use service::{run, run_with};
 pub use tasks::Tasks;
+// Public for the binary, and not a stable API.
+#[doc(hidden)]
+pub use util::text_file;
 
 // The names of earlier releases.
 #[cfg(feature = "server")]

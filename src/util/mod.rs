@@ -17,6 +17,7 @@ mod spawn;
 mod stream;
 #[cfg(test)]
 pub(crate) mod testing;
+pub mod text_file;
 pub(crate) mod tls;
 
 pub(crate) use self::buffer_io::BufferIo;
