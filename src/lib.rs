@@ -121,6 +121,7 @@ pub use runtime::{RecordedEvent, Recording};
 #[cfg(feature = "server")]
 pub use service::{run, run_with};
 pub use tasks::Tasks;
+pub use util::Dscp;
 // Public for the binary, and not a stable API.
 #[doc(hidden)]
 pub use util::text_file;

@@ -1,8 +1,8 @@
 //! `callring config check FILE`, `callring config show` and `callring config example`.
 
 use callring::admin::api::SettingsResponse;
-use callring::config::{Config, EXAMPLE, Env, Flags, Problems, Setting};
-use callring::service::{Settings, read};
+use callring::config::{Config, EXAMPLE, Env, Flags, Setting};
+use callring::service::{Settings, check_startup, read};
 use serde_json::Value;
 
 use super::{Failure, Outcome, Query, examples, output};
@@ -10,11 +10,14 @@ use super::{Failure, Outcome, Query, examples, output};
 /// `callring config`
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum ConfigCommand {
-    /// Validate a configuration file, ignoring flags and environment variables
+    /// Check that a node can start on this machine with a configuration file
     #[command(after_help = examples::CONFIG_CHECK)]
     Check {
         /// The file, or - for stdin
         file: String,
+        /// Check only the file itself, not the files and addresses that it names
+        #[arg(long)]
+        syntax_only: bool,
     },
     /// Print the effective settings and the source of each
     #[command(after_help = examples::CONFIG_SHOW)]
@@ -37,28 +40,35 @@ pub(super) fn run(command: &ConfigCommand, env: &Env) -> Outcome {
     match command {
         ConfigCommand::Show(args) => show(args, env),
         ConfigCommand::Example => output::result(EXAMPLE),
-        ConfigCommand::Check { file } => check(file),
+        ConfigCommand::Check { file, syntax_only } => check(file, *syntax_only, env),
     }
 }
 
-fn check(file: &str) -> Outcome {
+fn check(file: &str, syntax_only: bool, env: &Env) -> Outcome {
     let text = read(file)?;
-    match Config::load(Some((file, &text)), &Env::default(), &Flags::default()) {
+    let loaded = Config::load(Some((file, &text)), &Env::default(), &Flags::default());
+    let (warnings, errors) = match loaded {
+        Ok(config) if syntax_only => (config.warnings, Vec::new()),
         Ok(config) => {
-            for warning in &config.warnings {
-                output::remark(&format!("{file}: warning: {warning}"));
-            }
-            output::result(&format!("{file}: ok"))
+            let report = check_startup(&config, env);
+            ([config.warnings, report.warnings].concat(), report.errors)
         }
-        Err(Problems(problems)) => {
-            // Print all problems but the last, which becomes the command's error.
-            let (last, others) = problems.split_last().expect("a refusal has a reason");
-            for problem in others {
-                output::failure(&problem.to_string());
-            }
-            Err(Failure(last.to_string()))
-        }
+        Err(problems) => (
+            Vec::new(),
+            problems.0.iter().map(ToString::to_string).collect(),
+        ),
+    };
+    for warning in warnings {
+        output::remark(&format!("{file}: warning: {warning}"));
     }
+    // Print all errors but the last, which becomes the command's error.
+    let Some((last, others)) = errors.split_last() else {
+        return output::result(&format!("{file}: ok"));
+    };
+    for error in others {
+        output::failure(error);
+    }
+    Err(Failure(last.clone()))
 }
 
 fn show(args: &ShowArgs, env: &Env) -> Outcome {

@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use super::certificates::{RawTlsFiles, TlsFiles};
 use crate::http::server::access::Access;
 use crate::http::server::tokens::Tokens;
 use crate::pki::{self, PkiError};
@@ -24,23 +25,14 @@ pub struct Admin {
     pub token_file: Option<PathBuf>,
 }
 
-/// The PEM files of a certificate and its key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsFiles {
-    /// The certificate, followed by its chain.
-    pub cert: PathBuf,
-    /// The private key, which only the node's user may be able to read.
-    pub key: PathBuf,
-}
-
 impl super::Config {
     /// Reads the files that `[api]` names.
     pub(crate) fn api_access(&self) -> Result<Access, String> {
         let Some(api) = &self.api else {
             return Ok(Access::default());
         };
-        let access = api.access_by(&self.name, Tokens::parse_api);
-        access.map_err(|error| error.to_string())
+        api.api_access(&self.name)
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -51,6 +43,11 @@ impl Admin {
     /// If a file is missing, accessible to other users, or invalid.
     pub fn access(&self, name: &str) -> Result<Access, PkiError> {
         self.access_by(name, Tokens::parse)
+    }
+
+    /// Like [`Admin::access`], for `[api]`.
+    pub(crate) fn api_access(&self, name: &str) -> Result<Access, PkiError> {
+        self.access_by(name, Tokens::parse_api)
     }
 
     fn access_by(
@@ -67,14 +64,13 @@ impl Admin {
             Some(path) => parse(&pki::secret(path)?).map_err(|reason| wrong(path, reason))?,
         };
         let access = Access::new(name, tokens);
-        let Some(TlsFiles { cert, key }) = &self.tls else {
+        let Some(files) = &self.tls else {
             return Ok(access);
         };
-        let key_pem = pki::secret(key)?;
-        let cert_pem =
-            std::fs::read(cert).map_err(|error| wrong(cert, format!("cannot be read: {error}")))?;
-        let secured = access.with_tls(&cert_pem, key_pem.as_bytes());
-        secured.map_err(|reason| wrong(cert, reason))
+        let pems = files.read()?;
+        pki::check_private(&files.key)?;
+        let secured = access.with_tls(&pems.chain_pem, &pems.key_pem);
+        secured.map_err(|reason| wrong(&files.cert, reason))
     }
 }
 
@@ -82,29 +78,8 @@ impl Admin {
 #[derive(Clone, Debug, Default)]
 pub(super) struct RawAdmin {
     pub(super) listen: Option<Sourced<String>>,
-    tls: Option<RawTls>,
+    tls: Option<RawTlsFiles>,
     token_file: Option<Sourced<String>>,
-}
-
-/// `tls = { .. }` as written.
-#[derive(Clone, Debug)]
-struct RawTls {
-    cert: Option<Sourced<String>>,
-    key: Option<Sourced<String>>,
-}
-
-impl RawTls {
-    fn files(&self, problems: &mut Vec<Problem>) -> Option<TlsFiles> {
-        if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
-            let (cert, key) = (path(cert), path(key));
-            return Some(TlsFiles { cert, key });
-        }
-        if let Some(only_one) = self.cert.as_ref().or(self.key.as_ref()) {
-            let text = "tls needs both files: tls = { cert = \"FILE\", key = \"FILE\" }";
-            problems.push(only_one.problem(text));
-        }
-        None
-    }
 }
 
 fn path(given: &Sourced<String>) -> PathBuf {
@@ -114,11 +89,7 @@ fn path(given: &Sourced<String>) -> PathBuf {
 impl RawAdmin {
     pub(super) fn read(mut admin: Section<'_, '_>) -> Self {
         let listen = admin.string("listen");
-        let tls = admin.table("tls").map(|mut tls| {
-            let (cert, key) = (tls.string("cert"), tls.string("key"));
-            tls.finish();
-            RawTls { cert, key }
-        });
+        let tls = admin.table("tls").map(RawTlsFiles::read);
         let token_file = admin.string("token_file");
         admin.finish();
         Self {
@@ -162,7 +133,12 @@ impl RawAdmin {
         pki: Option<&Path>,
         problems: &mut Vec<Problem>,
     ) -> Admin {
-        let listen = match self.listen.as_ref().map(socket_addr) {
+        let default_port = (table == "admin").then_some(LISTEN_DEFAULT.1);
+        let listen = match self
+            .listen
+            .as_ref()
+            .map(|given| socket_addr(given, default_port))
+        {
             None => LISTEN_DEFAULT.into(),
             Some(Ok(listen)) => listen,
             Some(Err(problem)) => {
@@ -172,7 +148,7 @@ impl RawAdmin {
         };
         let open = self.listen.as_ref().filter(|_| !listen.ip().is_loopback());
         let tls = match (&self.tls, pki) {
-            (Some(tls), _) => tls.files(problems),
+            (Some(tls), _) => tls.validate("tls", problems),
             (None, Some(pki)) if open.is_some() => Some(TlsFiles {
                 cert: pki.join(format!("{name}.pem")),
                 key: pki.join(format!("{name}.key")),

@@ -142,6 +142,7 @@ impl AppConfig {
         }
         for engine in &self.media {
             text += &format!(" {}", engine.ng);
+            text.extend(engine.dscp.map(|dscp| format!(" {dscp:?}")));
         }
         for task in &self.tasks {
             text += &format!(" {task:?}");

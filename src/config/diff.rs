@@ -81,6 +81,7 @@ impl ConfigDiff {
         };
         if applies_certs {
             config.certificates = reloaded.certificates;
+            config.certificate_keys = reloaded.certificate_keys;
         }
         config.limits.connections = reloaded.limits.connections;
         config.limits.connections_per_source = reloaded.limits.connections_per_source;

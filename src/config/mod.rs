@@ -3,6 +3,7 @@
 
 mod admin;
 mod app;
+mod certificates;
 mod diff;
 mod env;
 mod keywords;
@@ -20,7 +21,7 @@ mod validate;
 
 use std::hash::Hasher as _;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use callring_proto::app::Apps;
@@ -30,17 +31,17 @@ use callring_proto::cluster::view::Role;
 use callring_proto::shard::Scope;
 use siphasher::sip::SipHasher24;
 
-pub use self::admin::{Admin, TlsFiles};
+pub use self::admin::Admin;
 pub use self::app::{AppConfig, AppKind};
+pub use self::certificates::TlsFiles;
+pub(crate) use self::certificates::certificate_files;
 pub(crate) use self::diff::ConfigDiff;
 pub use self::env::Env;
 pub(crate) use self::logging::targets as log_targets;
 pub use self::peer_credentials::PeerLogin;
 pub use self::periodic::TaskConfig;
 use self::raw::RawConfig;
-use crate::node::{
-    ClusterConfig, MembershipPreset, NodeConfig, Placement, SipCertificate, SipLimits, SipListener,
-};
+use crate::node::{ClusterConfig, MembershipPreset, NodeConfig, Placement, SipLimits, SipListener};
 use crate::pki::Identity;
 pub use crate::registrar::config::UsersFile;
 pub use crate::remote::config::RemoteConfig;
@@ -50,6 +51,7 @@ pub use crate::settings::{Place, Problem, Problems, Setting};
 pub use crate::store::config::StoreConfig;
 use crate::tasks::Tasks;
 use crate::trace::TraceConfig;
+use crate::util::Dscp;
 
 /// The full example with every key and its default, which `callring config example` prints.
 pub const EXAMPLE: &str = include_str!("../../deploy/callring.toml");
@@ -116,9 +118,13 @@ pub struct Config {
     pub sip: Vec<SipListener>,
     /// For each listener, the CA file that verifies its clients' certificates, if any.
     pub clients: Vec<Option<PathBuf>>,
-    /// The SIP server certificates, each as a path without its extension: `PATH.pem` (the chain)
-    /// and `PATH.key`.
+    /// The SIP server certificates. Each is the file with the chain if it has an entry in
+    /// `certificate_keys`, and otherwise stands for `PATH.pem` and `PATH.key`.
     pub certificates: Vec<PathBuf>,
+    /// For each certificate, its key file if the configuration names one.
+    pub certificate_keys: Vec<Option<PathBuf>>,
+    /// The code point of SIP packets.
+    pub dscp: Option<Dscp>,
     /// The limits on SIP connections.
     pub limits: SipLimits,
     /// The cluster; `None` for a standalone node.
@@ -174,10 +180,20 @@ impl Config {
         env: &Env,
         flags: &Flags,
     ) -> Result<Vec<Setting>, Problems> {
+        Self::load_shown(file, env, flags).map(|(_, settings)| settings)
+    }
+
+    /// Returns the results of both `load` and `show`.
+    pub(crate) fn load_shown(
+        file: Option<(&str, &str)>,
+        env: &Env,
+        flags: &Flags,
+    ) -> Result<(Self, Vec<Setting>), Problems> {
         let (draft, config) = Self::layers(file, env, flags)?;
         let (name, text) = file.unwrap_or_default();
         let written = toml_reader::written(name, text)?;
-        Ok(show::list(&draft, &config, name, written))
+        let settings = show::list(&draft, &config, name, written);
+        Ok((config, settings))
     }
 
     fn layers(
@@ -276,30 +292,20 @@ impl Config {
     }
 
     /// Returns the listeners, with their client CA files loaded.
-    fn listeners(&self) -> Result<Vec<SipListener>, String> {
+    pub(crate) fn listeners(&self) -> Result<Vec<SipListener>, String> {
         let mut listeners = self.sip.clone();
         for (listener, clients) in listeners.iter_mut().zip(&self.clients) {
             if let Some(file) = clients.as_ref().filter(|_| listener.transport.is_secure()) {
-                listener.clients_pem = Some(read(file)?);
+                listener.clients_pem =
+                    Some(certificates::read_client_cas(file).map_err(|error| error.to_string())?);
             }
         }
         Ok(listeners)
     }
 
-    /// Reads the SIP server certificates.
-    ///
-    /// # Errors
-    /// If a file cannot be read.
-    pub(crate) fn certificates(&self) -> Result<Vec<SipCertificate>, String> {
-        let all = self.certificates.iter().map(|path| {
-            let [chain, key] = certificate_files(path);
-            Ok(SipCertificate {
-                name: chain.display().to_string(),
-                chain_pem: read(&chain)?,
-                key_pem: read(&key)?,
-            })
-        });
-        all.collect()
+    /// Whether the node holds call records, and so uses its store.
+    pub(crate) fn has_records(&self) -> bool {
+        self.role == Role::Member
     }
 
     /// Builds the configuration to start a node with. `identity` comes from the cluster's `pki`
@@ -308,7 +314,7 @@ impl Config {
     /// # Errors
     /// If a cluster node has no identity, or a file cannot be read.
     pub fn node(&self, identity: Option<Identity>) -> Result<NodeConfig, String> {
-        let holds = identity.as_ref().filter(|_| self.role == Role::Member);
+        let holds = identity.as_ref().filter(|_| self.has_records());
         let store = self.store.as_ref().zip(holds);
         let store = store.map(|(store, of)| store.open(&of.secrets.cluster, &self.name));
         let cluster = match (&self.cluster, identity) {
@@ -331,7 +337,8 @@ impl Config {
             weight: self.weight,
             role: self.role,
             sip: self.listeners()?,
-            certificates: self.certificates()?,
+            certificates: self.read_certificates().collect::<Result<_, _>>()?,
+            dscp: self.dscp,
             limits: self.limits,
             cluster,
             shards: self.shards.unwrap_or_else(|| {
@@ -348,19 +355,6 @@ impl Config {
             stop_timeout: self.stop_timeout,
         })
     }
-}
-
-/// Returns the paths of a SIP certificate's chain and key.
-pub(crate) fn certificate_files(path: &Path) -> [PathBuf; 2] {
-    [".pem", ".key"].map(|end| {
-        let mut name = path.as_os_str().to_owned();
-        name.push(end);
-        name.into()
-    })
-}
-
-fn read(file: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(file).map_err(|error| format!("{}: cannot be read: {error}", file.display()))
 }
 
 #[cfg(test)]

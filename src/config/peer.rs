@@ -1,6 +1,8 @@
 //! Parses and validates the `[[peer]]` tables, and derives the addresses that each peer is called
 //! and pinged at.
 
+use std::collections::HashSet;
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use ipnet::IpNet;
 
 use super::peer_credentials::registration;
 use crate::settings::address::is_host;
-use crate::settings::{NOT_YET, Place, Problem, Section, Sourced, in_range};
+use crate::settings::{NOT_YET, Place, Problem, Section, Sourced, in_range, networks};
 
 /// The longest peer name in characters. The name is replicated with every change.
 const NAME_MAX: usize = 64;
@@ -118,12 +120,11 @@ pub(super) fn read_peer(mut peer: Section<'_, '_>) -> RawPeer {
 /// Validates the peers, and rejects duplicate names.
 pub(super) fn validate_peers(drafts: &[RawPeer], problems: &mut Vec<Problem>) -> Vec<Peer> {
     let mut peers: Vec<Peer> = Vec::new();
+    let mut names = HashSet::new();
     for draft in drafts {
         let mut peer = validate_peer(draft, problems);
         peer.rules.names.extend(outbound_proxy(draft, problems));
-        let twice = peers
-            .iter()
-            .any(|other| other.rules.name == peer.rules.name);
+        let twice = !names.insert(peer.rules.name.clone());
         if let Some(name) = draft.name.as_ref().filter(|_| twice) {
             let shown = name.value.escape_debug();
             problems.push(name.problem(format!("duplicate peer name \"{shown}\"")));
@@ -154,15 +155,16 @@ fn validate_sources(draft: &RawPeer, problems: &mut Vec<Problem>) -> (Vec<IpNet>
     let (mut sources, mut names) = (Vec::new(), Vec::new());
     for source in &draft.sources {
         let shown = source.value.escape_debug();
-        match network(&source.value) {
-            Some(net) => sources.push(net),
-            None if is_host(&source.value) && source.value.contains('.') => names.push(PeerName {
+        let is_name = is_host(&source.value) && !networks::is_numeric(&source.value);
+        match networks::parse(&source.value) {
+            Some(networks) => sources.extend(networks),
+            None if is_name && source.value.contains('.') => names.push(PeerName {
                 uri: format!("sip:{}", source.value),
                 called: false,
             }),
             None => problems.push(source.problem(format!(
                 "\"{shown}\" is not a valid network, IP address or host name, e.g. 192.0.2.0/24, \
-                 192.0.2.7, 2001:db8::/32 or sip.example.com"
+                 192.0.2.7, 192.0.2.1-192.0.2.9, 2001:db8::/32 or sip.example.com"
             ))),
         }
     }
@@ -271,6 +273,15 @@ enum PeerTarget {
     Name(PeerName),
 }
 
+impl fmt::Display for PeerTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => address.fmt(f),
+            Self::Name(name) => f.write_str(&name.uri),
+        }
+    }
+}
+
 fn parse_target(text: &str) -> Result<PeerTarget, String> {
     if let Some(address) = address(text) {
         return Ok(PeerTarget::Address(address));
@@ -321,14 +332,14 @@ pub(super) fn find_addresses(
 ) {
     let targets = routes.iter().flat_map(|route| &route.to);
     let targets = targets.map(|target| super::routing::without_groups(target));
+    let mut seen = HashSet::new();
     let targets: Vec<PeerTarget> = targets
         .filter_map(|target| parse_target(&target).ok())
+        .filter(|target| seen.insert(target.to_string()))
         .collect();
     for (draft, peer) in drafts.iter().zip(peers) {
         if draft.address.is_empty() {
-            targets
-                .iter()
-                .for_each(|target| add_if_in_sources(peer, target));
+            add_targets_in_sources(peer, &targets);
         }
         let Some(interval) = &draft.options_interval_s else {
             continue;
@@ -352,32 +363,27 @@ pub(super) fn find_addresses(
     }
 }
 
-/// Adds a route target to a peer's addresses, if it lies within the peer's `sources`.
-fn add_if_in_sources(peer: &mut Peer, target: &PeerTarget) {
-    let PeerRules {
-        addresses, names, ..
-    } = &mut peer.rules;
-    match target {
-        PeerTarget::Address(target) => {
-            let own = peer.sources.iter().any(|net| net.contains(&target.ip()));
-            if own && !addresses.contains(target) {
-                addresses.push(*target);
+/// Adds the route targets that lie within a peer's `sources` to its addresses. `targets` has no
+/// duplicates.
+fn add_targets_in_sources(peer: &mut Peer, targets: &[PeerTarget]) {
+    let (addresses, names) = (peer.rules.addresses.clone(), peer.rules.names.clone());
+    let contains = |ip: IpAddr| peer.sources.iter().any(|net| net.contains(&ip));
+    for target in targets {
+        match target {
+            PeerTarget::Address(target) => {
+                if contains(target.ip()) && !addresses.contains(target) {
+                    peer.rules.addresses.push(*target);
+                }
             }
-        }
-        PeerTarget::Name(target) => {
-            let address = target.host().parse::<IpAddr>();
-            let own = names.iter().any(|name| name.is_of(target.host()))
-                || address.is_ok_and(|ip| peer.sources.iter().any(|net| net.contains(&ip)));
-            if own && !names.contains(target) {
-                names.push(target.clone());
+            PeerTarget::Name(target) => {
+                let own = names.iter().any(|name| name.is_of(target.host()))
+                    || target.host().parse().is_ok_and(contains);
+                if own && !names.contains(target) {
+                    peer.rules.names.push(target.clone());
+                }
             }
         }
     }
-}
-
-fn network(text: &str) -> Option<IpNet> {
-    let single = text.parse::<IpAddr>().map(IpNet::from);
-    text.parse().ok().or(single.ok())
 }
 
 fn address(text: &str) -> Option<SocketAddr> {

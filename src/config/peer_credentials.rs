@@ -40,15 +40,23 @@ impl PeerLogin {
             text: text.to_owned(),
         };
         let text = pki::secret(&self.password_file)?;
-        let mut lines = text.lines();
+        let mut lines = text.trim().lines();
         match (lines.next(), lines.next()) {
-            (Some(password), None) if !password.is_empty() => {
+            (Some(password), None) => {
                 Login::new(&self.user, password).map_err(|bad| wrong(&bad.to_string()))
             }
             _ => Err(wrong(
                 "the file must contain exactly one line, with the password",
             )),
         }
+    }
+
+    /// Returns a warning if the password has spaces at either end, since `read` removes them.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let text = pki::secret(&self.password_file).ok()?;
+        let line = text.lines().find(|line| !line.trim().is_empty())?;
+        let file = self.password_file.display();
+        (line != line.trim()).then(|| format!("{file}: the spaces around the password are ignored"))
     }
 }
 

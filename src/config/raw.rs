@@ -4,6 +4,7 @@ use std::str::FromStr;
 
 use super::Flags;
 use super::admin::RawAdmin;
+use super::certificates::RawCertificate;
 use super::env::Env;
 use super::peer::{RawPeer, read_peer};
 use super::periodic::{RawTask, read_task};
@@ -17,6 +18,7 @@ use crate::settings::toml_reader::Document;
 use crate::settings::{NOT_YET, Place, Problem, Problems, Section, Sourced};
 use crate::store::config::RawStore;
 use crate::trace::config::RawTrace;
+use crate::util::Dscp;
 
 /// A `[[sip.listener]]`, or one `--sip`.
 #[derive(Clone, Debug)]
@@ -60,7 +62,8 @@ pub(crate) struct RawConfig {
     pub(crate) merged: Option<Sourced<String>>,
     pub(crate) flow_wait_s: Option<Sourced<u64>>,
     pub(crate) session_expires_s: Option<Sourced<u64>>,
-    pub(crate) certificates: Vec<Sourced<String>>,
+    pub(super) certificates: Vec<RawCertificate>,
+    pub(crate) dscp: Option<Sourced<Dscp>>,
     pub(crate) connections: Option<Sourced<u64>>,
     pub(crate) connections_per_source: Option<Sourced<u64>>,
     pub(crate) move_rate: Option<Sourced<u64>>,
@@ -99,7 +102,9 @@ impl RawConfig {
             draft.session_expires_s = sip.number("session_expires_s");
             draft.flow_wait_s = sip.number("flow_wait_s");
             draft.move_rate = sip.number("move_rate");
-            draft.certificates = sip.strings("certificates");
+            let certificates = sip.strings_or_tables("certificates").into_iter();
+            draft.certificates = certificates.map(RawCertificate::read).collect();
+            draft.dscp = sip.parsed("dscp");
             for listener in sip.tables("listener") {
                 draft.read_listener(&document, listener);
             }

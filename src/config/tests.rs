@@ -7,6 +7,7 @@ use super::*;
 use crate::util::testing::{assert_contains, assert_ends_with, assert_starts_with};
 
 mod example;
+mod notation;
 mod pages;
 mod routing;
 
@@ -123,7 +124,7 @@ fn listener_errors_give_line_and_remedy() {
         (
             "[[sip.listener]]\nlisten = \"tls://10.0.0.1:5061\"",
             "c.toml:2: sip.listener.listen: a TLS listener needs a server certificate; set \
-             certificates = [\"PATH\"] in [sip] to load PATH.pem and PATH.key",
+             certificates = [{ cert = \"FILE\", key = \"FILE\" }] in [sip]",
         ),
         (
             "[[sip.listener]]\nlisten = \"ws://10.0.0.1:80\"\norigins = [\"example.com\"]",
@@ -171,9 +172,9 @@ fn cluster_errors_give_line_and_remedy() {
              --pki DIR (`callring pki init` creates them)",
         ),
         (
-            "[node]\nname = \"a\"\n[cluster]\npki = \"p\"\nseeds = [\"10.0.0.2\"]",
-            "c.toml:5: cluster.seeds: \"10.0.0.2\" is not a valid seed; expected the cluster \
-             address of another node as HOST:PORT",
+            "[node]\nname = \"a\"\n[cluster]\npki = \"p\"\nseeds = [\"10.0.0.2:0\"]",
+            "c.toml:5: cluster.seeds: \"10.0.0.2:0\" is not a valid seed; expected the cluster \
+             address of another node as HOST or HOST:PORT",
         ),
         (
             "[node]\nname = \"a\"\n[cluster]\npki = \"p\"\nlisten = \"0.0.0.0:7060\"",

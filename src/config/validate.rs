@@ -1,6 +1,7 @@
 //! Validates the raw settings (ranges, keywords and conflicts) and applies the defaults. Collects
 //! all errors before it fails.
 
+use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -63,6 +64,9 @@ pub(super) fn validate(draft: &RawConfig, problems: Vec<Problem>) -> Result<Conf
     let (has_pki, shards) = (draft.pki.is_some(), draft.shards.as_ref());
     let stop_timeout_s = draft.stop_timeout_s.as_ref();
     let clients = |one: &RawListener| one.clients.as_ref().map(path);
+    let certificates = draft.certificates.iter();
+    let certificates = certificates.filter_map(|one| one.validate(&mut check.problems));
+    let (certificates, certificate_keys) = certificates.unzip();
     let config = Config {
         api: draft.api.api(&name, pki, &mut check.problems),
         name,
@@ -75,7 +79,9 @@ pub(super) fn validate(draft: &RawConfig, problems: Vec<Problem>) -> Result<Conf
         role: role(check, draft.role.as_ref(), has_pki),
         shards: shards.map(|_| check.number(shards, 1, SHARDS_MAX.into(), 1)),
         stop_timeout: Duration::from_secs(check.number(stop_timeout_s, 1, STOP_TIMEOUT_S_MAX, 10)),
-        certificates: draft.certificates.iter().map(path).collect(),
+        certificates,
+        certificate_keys,
+        dscp: draft.dscp.as_ref().map(|dscp| dscp.value),
         clients: draft.listeners.iter().map(clients).collect(),
         limits: connections(check, draft),
         sip,
@@ -88,8 +94,29 @@ pub(super) fn validate(draft: &RawConfig, problems: Vec<Problem>) -> Result<Conf
     let Validator { problems, warnings } = validator;
     match problems.is_empty() {
         true => Ok(Config { warnings, ..config }),
-        false => Err(Problems(problems)),
+        false => Err(Problems(without_consequences(problems))),
     }
+}
+
+/// Removes each "`KEY` is missing" whose key was written, but with a value of the wrong type.
+fn without_consequences(mut problems: Vec<Problem>) -> Vec<Problem> {
+    let key = |problem: &Problem| match &problem.place {
+        Place::File { key, .. } => Some(key.clone()),
+        _ => None,
+    };
+    let mistyped = problems.iter().filter(|one| one.text.contains(", found "));
+    let mistyped: HashSet<String> = mistyped.filter_map(key).collect();
+    problems.retain(|problem| {
+        let missing = problem
+            .text
+            .strip_prefix('`')
+            .and_then(|text| text.split_once("` is missing"));
+        let missing = key(problem)
+            .zip(missing)
+            .map(|(table, (key, _))| format!("{table}.{key}"));
+        missing.is_none_or(|key| !mistyped.contains(&key))
+    });
+    problems
 }
 
 fn name(check: &mut Validator, draft: &RawConfig) -> String {
@@ -185,8 +212,8 @@ fn streams(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) {
         && draft.certificates.is_empty()
         && let Some(listener) = draft.listeners.get(place)
     {
-        let text = "a TLS listener needs a server certificate; set certificates = [\"PATH\"] \
-                    in [sip] to load PATH.pem and PATH.key";
+        let text = "a TLS listener needs a server certificate; set certificates = [{ cert = \
+                    \"FILE\", key = \"FILE\" }] in [sip]";
         check.error(&listener.listen, text);
     }
     let streams = sip.iter().any(|listener| listener.transport.is_stream());
@@ -321,14 +348,14 @@ fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Opt
         );
     }
     let listen = match &draft.cluster_listen {
-        Some(listen) => check.socket_addr(listen),
+        Some(listen) => check.socket_addr(listen, CLUSTER_PORT),
         // By default, the fabric uses the IP address of the first SIP listener.
         None => sip
             .first()
             .map(|first| SocketAddr::new(first.listen.ip(), CLUSTER_PORT)),
     };
     let advertise = draft.cluster_advertise.as_ref().and_then(|advertise| {
-        let address = check.socket_addr(advertise)?;
+        let address = check.socket_addr(advertise, listen.map_or(CLUSTER_PORT, |at| at.port()))?;
         if address.ip().is_unspecified() || address.port() == 0 {
             let text = format!(
                 "other nodes cannot reach {address}; expected a specific IP address and a \
@@ -355,11 +382,12 @@ fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Opt
             ),
         });
     }
-    seeds(check, &draft.seeds);
+    let seeds = draft.seeds.iter().filter_map(|one| seed(check, one));
+    let seeds = seeds.collect();
     Some(Cluster {
         listen: listen?,
         advertise,
-        seeds: Sourced::values(&draft.seeds),
+        seeds,
         pki: PathBuf::from(&pki.value),
         membership: check.choice(draft.membership.as_ref(), &PRESETS, MembershipPreset::Lan),
         wire_max: check.number(
@@ -371,17 +399,18 @@ fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Opt
     })
 }
 
-fn seeds(check: &mut Validator, seeds: &[Sourced<String>]) {
-    for seed in seeds {
-        if !matches!(host_port(&seed.value), Some((_, Some(_)))) {
-            let text = format!(
-                "\"{}\" is not a valid seed; expected the cluster address of another node as \
-                 HOST:PORT",
-                seed.value.escape_debug()
-            );
-            check.error(seed, text);
-        }
-    }
+/// Validates a seed, and returns it as `HOST:PORT`.
+fn seed(check: &mut Validator, seed: &Sourced<String>) -> Option<String> {
+    let Some((host, port)) = host_port(&seed.value) else {
+        let text = format!(
+            "\"{}\" is not a valid seed; expected the cluster address of another node as HOST or \
+             HOST:PORT",
+            seed.value.escape_debug()
+        );
+        check.error(seed, text);
+        return None;
+    };
+    Some(format!("{host}:{}", port.unwrap_or(CLUSTER_PORT)))
 }
 
 fn replication(check: &mut Validator, draft: &RawConfig, clustered: bool) -> Replication {

@@ -12,15 +12,14 @@ use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::connect::connect;
 use super::url::{Origin, Url};
-use crate::util::{Stream, locked, spawn};
+use crate::util::{Stream, locked, pem, spawn};
 
 /// The maximum number of idle connections.
 const POOL_MAX: usize = 256;
@@ -99,9 +98,9 @@ impl Client {
     /// If `ca_pem` contains no PEM certificate.
     pub fn trusting(ca_pem: &[u8], allow_plain: bool) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(ca_pem).flatten());
+        roots.add_parsable_certificates(pem::certificates(ca_pem)?);
         if roots.is_empty() {
-            return Err("no PEM certificate found".into());
+            return Err("contains no certificate that can be used as a CA".into());
         }
         let client = Self::new(allow_plain);
         client.0.tls.get_or_init(|| connector(roots)).clone()?;

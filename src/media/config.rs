@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::media::EngineConfig;
 use crate::settings::address::socket_addr;
 use crate::settings::{Place, Problem, Section, Sourced, Validator};
+use crate::util::Dscp;
 
 /// A `[[media]]` as written.
 #[derive(Clone, Debug)]
@@ -17,6 +18,7 @@ pub(crate) struct RawMedia {
     sweep_s: Option<Sourced<u64>>,
     sounds_port: Option<Sourced<u64>>,
     recording_dir: Option<Sourced<String>>,
+    dscp: Option<Sourced<Dscp>>,
 }
 
 pub(crate) fn read(mut media: Section<'_, '_>) -> RawMedia {
@@ -28,6 +30,7 @@ pub(crate) fn read(mut media: Section<'_, '_>) -> RawMedia {
         sweep_s: media.number("sweep_s"),
         sounds_port: media.number("sounds_port"),
         recording_dir: media.string("recording_dir"),
+        dscp: media.parsed("dscp"),
     };
     media.finish();
     draft
@@ -63,13 +66,14 @@ pub(crate) fn validate(check: &mut Validator, drafts: &[RawMedia]) -> Vec<Engine
             sweep: Duration::from_secs(check.number(draft.sweep_s.as_ref(), 1, 3_600, 60)),
             sounds_port: check.number(draft.sounds_port.as_ref(), 0, 65_535, 0),
             recording_dir: draft.recording_dir.as_ref().map(|dir| (&dir.value).into()),
+            dscp: draft.dscp.as_ref().map(|dscp| dscp.value),
         });
     }
     engines
 }
 
 fn server_address(check: &mut Validator, given: &Sourced<String>) -> Option<SocketAddr> {
-    let problem = match socket_addr(given) {
+    let problem = match socket_addr(given, None) {
         Ok(at) if at.port() != 0 && !at.ip().is_unspecified() => return Some(at),
         Ok(_) => {
             given.problem("expected a specific IP address and a non-zero port, e.g. 10.0.0.5:2223")

@@ -21,7 +21,7 @@ use super::dtmf::{self, DtmfBuffer};
 use super::ng::NgClient;
 use super::{MediaError, hash, health, locked, orphan_cleanup};
 use crate::node::Node;
-use crate::util::JoinSetExt as _;
+use crate::util::{Dscp, JoinSetExt as _};
 
 /// The maximum number of commands in flight to one engine. More would overflow its socket and drop
 /// pings too.
@@ -46,6 +46,8 @@ pub struct EngineConfig {
     pub sounds_port: u16,
     /// The engine's recording directory, if this member mounts it at another path.
     pub recording_dir: Option<PathBuf>,
+    /// The code point of the media packets that the engine sends; `None` uses its `--tos`.
+    pub dscp: Option<Dscp>,
 }
 
 /// The operator's latest drain setting for an engine. Of two values, the greater wins.

@@ -53,6 +53,10 @@ impl<'a> EngineSession<'a> {
         self.commands_sent += 1;
         fields["command"] = command.into();
         fields["call-id"] = format!("{}{}", self.engine.prefix, self.key).into();
+        // An offer or answer without `TOS` would reset the call to the engine's default.
+        if let (Some(dscp), "offer" | "answer") = (self.engine.config.dscp, command) {
+            fields["TOS"] = dscp.tos().into();
+        }
         let cookie = format!(
             "{}-{}{}",
             self.cookie,

@@ -129,7 +129,7 @@ impl Authority {
     /// Returns the certificate issued to `name` in this directory, unless it is revoked.
     pub(super) fn issued(&self, name: &str) -> Option<String> {
         check_name(&self.dir, name).ok()?;
-        let pem = std::fs::read_to_string(self.dir.join(format!("{name}.pem"))).ok()?;
+        let pem = read(&self.dir.join(format!("{name}.pem")), "").ok()?;
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         let parsed = webpki::EndEntityCert::try_from(&der).ok()?;
         // The directory may also contain SIP certificates.

@@ -34,6 +34,8 @@ use crate::http::server::listen::{accept, has_member_at};
 use crate::http::server::tokens::Tokens;
 use crate::http::server::{ErrorResponse, JsonResult, forbidden, with_fallbacks};
 use crate::util::blocking;
+use crate::util::pem;
+use crate::util::text_file::{PEM_MAX, read_bytes};
 use crate::util::tls::{ChainCheck, Verifier, provider, tls13_client};
 
 const PATH: &str = "/v1/join";
@@ -88,9 +90,13 @@ pub(super) async fn serve(
 /// Builds a TLS configuration from the node's certificate, followed by the CA certificates.
 fn server_tls_config(dir: &Path, name: &str) -> Option<Arc<rustls::ServerConfig>> {
     let files = [format!("{name}.pem"), CA_PEM.into(), format!("{name}.key")];
-    let [own, ca, key] = files.map(|file| std::fs::read(dir.join(file)).ok());
+    let [own, ca, key] = files.map(|file| read_bytes(&dir.join(file), PEM_MAX).ok());
+    let [own, ca] = [own?, ca?].map(|file| pem::strict(&file).ok());
     let access = Access::new(name, Tokens::default());
-    access.with_tls(&[own?, ca?].concat(), &key?).ok()?.tls()
+    access
+        .with_tls(&[own?, ca?].concat().into_bytes(), &key?)
+        .ok()?
+        .tls()
 }
 
 async fn admit(

@@ -124,7 +124,8 @@ pub fn revoke(dir: &Path, name: &str, now: SystemTime) -> Result<String, PkiErro
     let mut revoked = Revocations::default();
     revoked.read(dir, ca_pem.as_bytes())?;
     // The clock may have been ahead when the last certificate was issued.
-    let last = CertificateDer::from_pem_file(dir.join(format!("{name}.pem")));
+    let last = read(&dir.join(format!("{name}.pem")), "").unwrap_or_default();
+    let last = CertificateDer::from_pem_slice(last.as_bytes());
     let last = last.ok().and_then(|last| valid_from(&last));
     let last = last.max(revoked.revoked_until(name).map(|time| time + 1));
     let time = (now - BACKDATED)

@@ -7,15 +7,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use callring_proto::sip::locator::SealKeys;
 use rustls::crypto::ring::default_provider;
-use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime};
+use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use rustls::sign::CertifiedKey;
 use webpki::{EndEntityCert, Error as Fault, KeyUsage};
 
 use super::{
     CA_PEM, CLUSTER_KEY, ClusterSecrets, PkiError, REVOKED, Revocations, read, read_secret,
 };
+use crate::util::pem;
+#[cfg(feature = "server")]
+use crate::util::text_file::{PEM_MAX, SECRET_MAX, read_bytes};
 
 #[cfg(feature = "server")]
 use rustls::pki_types::ServerName;
@@ -105,7 +107,7 @@ pub fn load(dir: impl AsRef<Path>, name: &str, now: SystemTime) -> Result<Identi
     let ca = Certificate::read(dir.join(CA_PEM), ca_hint)?;
     let own = Certificate::read(dir.join(format!("{name}.pem")), &hint)?;
     let key_path = dir.join(format!("{name}.key"));
-    let key_pem = read_secret(&key_path, &hint)?;
+    let key_pem = read_secret(&key_path, &hint)?.into_bytes();
     let secrets_path = dir.join(CLUSTER_KEY);
     let damaged = |text| PkiError::new(&secrets_path, text);
     let secrets = ClusterSecrets::from_toml(&read_secret(&secrets_path, ca_hint)?);
@@ -124,7 +126,7 @@ pub fn load(dir: impl AsRef<Path>, name: &str, now: SystemTime) -> Result<Identi
             cluster_id: secrets.id_hex(),
             ca_pem: ca.pem.into_bytes(),
             cert_pem: own.pem.into_bytes(),
-            key_pem: key_pem.into_bytes(),
+            key_pem: strict(&key_path, &key_pem)?.into_bytes(),
             revoked: Revocations::default(),
         },
         keys,
@@ -144,18 +146,25 @@ pub(crate) fn check_sip_certificate<'h>(
     hosts: &[&'h str],
     now: SystemTime,
 ) -> Result<(Vec<&'h str>, Vec<String>), PkiError> {
-    let hint = "[sip] certificates takes the path without its extension (.pem, .key)";
-    let key_pem = read(&key, hint)?;
-    let certificate = Certificate::read(certificate, hint)?;
+    let chain_pem = read_bytes(&certificate, PEM_MAX)?;
+    let mut certificate = Certificate::parse(certificate, &chain_pem)?;
+    let signer = pem::private_key(&read_bytes(&key, SECRET_MAX)?);
+    let signer = signer.map_err(|text| PkiError::new(&key, text))?;
+    let ordered = pem::certified_key(certificate.chain.clone(), signer);
+    certificate.chain = ordered.map_err(|text| certificate.error(text))?.cert;
     let mut warnings = Vec::new();
     certificate.check_dates(now, &mut warnings)?;
-    certificate.check_key(&key, &key_pem)?;
     let parsed = certificate.parsed()?;
     let is_named = |host: &&&str| {
         let name = ServerName::try_from(**host);
         name.is_ok_and(|name| parsed.verify_is_valid_for_subject_name(&name).is_ok())
     };
     Ok((hosts.iter().filter(is_named).copied().collect(), warnings))
+}
+
+/// Rewrites the content of a file in strict PEM, which the fabric and the issuer expect.
+fn strict(path: &Path, content: &[u8]) -> Result<String, PkiError> {
+    pem::strict(content).map_err(|text| PkiError::new(path, text))
 }
 
 /// A certificate and its file.
@@ -168,15 +177,16 @@ struct Certificate {
 
 impl Certificate {
     fn read(path: PathBuf, hint: &str) -> Result<Self, PkiError> {
-        let pem = read(&path, hint)?;
-        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-        let chain = chain.unwrap_or_default();
-        if chain.is_empty() {
-            return Err(PkiError::new(&path, "is not a PEM certificate"));
-        }
-        let this = Self { path, pem, chain };
+        let content = read(&path, hint)?;
+        let this = Self::parse(path, content.as_bytes())?;
         this.parsed()?;
         Ok(this)
+    }
+
+    fn parse(path: PathBuf, content: &[u8]) -> Result<Self, PkiError> {
+        let chain = pem::certificates(content).map_err(|text| PkiError::new(&path, text))?;
+        let pem = strict(&path, content)?;
+        Ok(Self { path, pem, chain })
     }
 
     fn parsed(&self) -> Result<EndEntityCert<'_>, PkiError> {
@@ -267,10 +277,8 @@ impl Certificate {
         Ok(())
     }
 
-    fn check_key(&self, path: &Path, pem: &str) -> Result<(), PkiError> {
-        let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok();
-        let key = key.and_then(|key| any_supported_type(&key).ok());
-        let key = key.ok_or_else(|| PkiError::new(path, "is not a PEM private key (PKCS#8)"))?;
+    fn check_key(&self, path: &Path, key_pem: &[u8]) -> Result<(), PkiError> {
+        let key = pem::private_key(key_pem).map_err(|text| PkiError::new(path, text))?;
         let both = CertifiedKey::new(self.chain.clone(), key);
         both.keys_match().map_err(|_| {
             let text = format!("does not match {}", self.path.display());

@@ -27,7 +27,6 @@ mod signature;
 #[doc(hidden)]
 pub mod tokens;
 
-use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -48,6 +47,7 @@ pub(crate) use self::{
     authority::Authority,
     bundle::{CredentialBundle, OUTDATED},
 };
+use crate::util::text_file::{self, SECRET_MAX, TextFileError};
 
 /// The default PKI directory of a node that joins by token.
 pub const DEFAULT_DIR: &str = "pki";
@@ -71,11 +71,21 @@ pub struct PkiError {
 }
 
 impl PkiError {
-    fn new(path: &Path, text: impl Into<String>) -> Self {
+    pub(crate) fn new(path: &Path, text: impl Into<String>) -> Self {
         Self {
             path: path.into(),
             text: text.into(),
         }
+    }
+}
+
+impl From<TextFileError> for PkiError {
+    fn from(error: TextFileError) -> Self {
+        let text = match error.line() {
+            Some(line) => format!("line {line} {}", error.cause),
+            None => error.cause.to_string(),
+        };
+        Self::new(&error.path, text)
     }
 }
 
@@ -84,14 +94,24 @@ impl PkiError {
 /// # Errors
 /// If the file cannot be read, or other users can read it.
 pub fn secret(path: &Path) -> Result<String, PkiError> {
-    read_secret(path, "the configuration refers to it")
+    secret_up_to(path, SECRET_MAX)
+}
+
+/// Like [`secret`], for a file of at most `limit` bytes.
+pub(crate) fn secret_up_to(path: &Path, limit: u64) -> Result<String, PkiError> {
+    let content = read_up_to(path, limit, "the configuration refers to it")?;
+    check_private(path).map(|()| content)
 }
 
 /// Reads a file. If it is missing, the error includes `hint`, which explains how to create it.
 fn read(path: &Path, hint: &str) -> Result<String, PkiError> {
-    std::fs::read_to_string(path).map_err(|error| match error.kind() {
-        ErrorKind::NotFound => PkiError::new(path, format!("is missing; {hint}")),
-        _ => PkiError::new(path, format!("cannot be read: {error}")),
+    read_up_to(path, SECRET_MAX, hint)
+}
+
+fn read_up_to(path: &Path, limit: u64, hint: &str) -> Result<String, PkiError> {
+    text_file::read(path, limit).map_err(|error| match error.is_not_found() {
+        true => PkiError::new(path, format!("is missing; {hint}")),
+        false => error.into(),
     })
 }
 
@@ -107,6 +127,11 @@ fn is_exposed(owner: u32, me: u32, mode: u32) -> bool {
 /// Reads a file that only its owner may read.
 fn read_secret(path: &Path, hint: &str) -> Result<String, PkiError> {
     let content = read(path, hint)?;
+    check_private(path).map(|()| content)
+}
+
+/// Checks that other users cannot access a file.
+pub(crate) fn check_private(path: &Path) -> Result<(), PkiError> {
     let meta = path
         .metadata()
         .map_err(|error| PkiError::new(path, error.to_string()))?;
@@ -121,7 +146,7 @@ fn read_secret(path: &Path, hint: &str) -> Result<String, PkiError> {
         );
         return Err(PkiError::new(path, text));
     }
-    Ok(content)
+    Ok(())
 }
 
 #[cfg(all(test, feature = "server"))]

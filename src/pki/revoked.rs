@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
-use std::io::{ErrorKind, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use super::signature::is_signed;
 use super::{PkiError, REVOKED};
+use crate::util::text_file;
 
 /// The known revocations, and the file in which new ones are saved. The default is empty and has no
 /// file.
@@ -133,9 +134,9 @@ impl Revocations {
 }
 
 fn content(path: &Path) -> Result<String, PkiError> {
-    match std::fs::read_to_string(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
-        read => read.map_err(|error| PkiError::new(path, format!("cannot be read: {error}"))),
+    match text_file::read(path, text_file::PEM_MAX) {
+        Err(error) if error.is_not_found() => Ok(String::new()),
+        read => Ok(read?),
     }
 }
 

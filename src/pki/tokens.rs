@@ -272,7 +272,7 @@ impl Authority {
                  pki revoke {name}` first"
             ));
         }
-        let stolen = std::fs::read_to_string(dir.join(format!("{name}.pem.revoked")));
+        let stolen = super::read(&dir.join(format!("{name}.pem.revoked")), "");
         if stolen.is_ok_and(|pem| matches_key(&pem, &key)) {
             return Err(format!("this private key was revoked; remove {name}.key"));
         }

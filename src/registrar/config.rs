@@ -9,6 +9,7 @@ use callring_proto::base::limits::CONTACTS_MAX;
 use crate::pki::{self, PkiError};
 use crate::settings::address::is_host;
 use crate::settings::{self, Section, Sourced, Validator, in_range};
+use crate::util::text_file::USERS_MAX;
 
 /// The longest registration: one day.
 const EXPIRES_S_MAX: u64 = 86_400;
@@ -47,13 +48,33 @@ impl UsersFile {
         let text = self
             .path
             .as_deref()
-            .map(pki::secret)
+            .map(|path| pki::secret_up_to(path, USERS_MAX))
             .transpose()?
             .unwrap_or_default();
         Users::read(&text, &self.domains).map_err(|bad| PkiError {
             path: self.path.clone().unwrap_or_default(),
             text: bad.to_string(),
         })
+    }
+
+    /// Reads the file and returns its probable mistakes. There are none if it is unusable.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let users = self.read();
+        users.map_or_else(|_| Vec::new(), |users| self.warnings_for(&users))
+    }
+
+    /// Returns the probable mistakes in the `users` that were read from the file.
+    pub(crate) fn warnings_for(&self, users: &Users) -> Vec<String> {
+        let Some(path) = self.path.as_ref().map(|path| path.display()) else {
+            return Vec::new();
+        };
+        if users.count() == 0 && self.urls.users.is_none() {
+            return vec![format!(
+                "{path}: contains no users, so no phone can authenticate"
+            )];
+        }
+        let lines = users.warnings().iter();
+        lines.map(|line| format!("{path}: {line}")).collect()
     }
 }
 

@@ -12,6 +12,7 @@ use super::config::RemoteConfig;
 use super::locked;
 use crate::http::{Client, HttpError, Url};
 use crate::pki;
+use crate::util::text_file::{PEM_MAX, read_bytes};
 use crate::util::wall;
 
 /// Sends HTTP requests on behalf of one application. The caller applies the timeout.
@@ -70,9 +71,7 @@ impl WebhookClient {
     pub fn new(config: &RemoteConfig) -> Result<Self, String> {
         let client = match &config.ca {
             None => Client::new(config.allow_plain),
-            Some(path) => std::fs::read(path)
-                .map_err(|error| format!("cannot be read: {error}"))
-                .and_then(|pem| Client::trusting(&pem, config.allow_plain))
+            Some(path) => Client::trusting(&read_bytes(path, PEM_MAX)?, config.allow_plain)
                 .map_err(|reason| format!("{}: {reason}", path.display()))?,
         };
         let secrets = Mutex::new(Secrets::read(config)?);

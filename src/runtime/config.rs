@@ -14,6 +14,7 @@ use callring_proto::sip::locator::{BadSealKeys, SealKeys};
 use crate::pki::{Identity, Pki};
 use crate::store::StoreOptions;
 use crate::tasks::Tasks;
+use crate::util::Dscp;
 
 pub use callring_proto::base::flow::Transport;
 
@@ -37,6 +38,8 @@ pub struct NodeConfig {
     pub sip: Vec<SipListener>,
     /// Server certificates for TLS listeners.
     pub certificates: Vec<SipCertificate>,
+    /// The code point of all SIP packets that the node sends. `None` leaves them unmarked.
+    pub dscp: Option<Dscp>,
     /// Limits on SIP connections.
     pub limits: SipLimits,
     /// Cluster settings, or `None` for a standalone node.
@@ -70,6 +73,7 @@ impl NodeConfig {
             role: Role::Member,
             sip: vec![SipListener::new(listen)],
             certificates: Vec::new(),
+            dscp: None,
             limits: SipLimits::default(),
             cluster: None,
             shards: 1,

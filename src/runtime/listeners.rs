@@ -12,6 +12,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::config::{NodeConfig, SipListener, StartError};
 use super::connections::{self, BoundStreamListener};
 use super::udp;
+use crate::util::Dscp;
 
 /// The TCP listen backlog.
 const BACKLOG: i32 = 4_096;
@@ -44,6 +45,15 @@ enum ListenerSockets {
     Connections(TcpListener),
 }
 
+impl ListenerSockets {
+    fn mark(&self, dscp: Dscp) -> io::Result<()> {
+        match self {
+            Self::Datagrams(sockets) => sockets.iter().try_for_each(|one| dscp.mark(one)),
+            Self::Connections(socket) => dscp.mark(socket),
+        }
+    }
+}
+
 /// One shard's UDP sockets, each with its listener's index and advertised address.
 pub(super) type Sockets = Vec<(u16, UdpSocket, Arc<str>)>;
 
@@ -55,6 +65,11 @@ pub(super) fn listen(
     let shards = config.shards;
     let bound = config.sip.iter().map(|listener| bind(listener, shards));
     let bound: Vec<BoundListener> = bound.collect::<Result<_, _>>()?;
+    if let Some(dscp) = config.dscp {
+        let marked = bound.iter().try_for_each(|one| one.sockets.mark(dscp));
+        let what = "cannot set the DSCP of a SIP listener";
+        marked.map_err(|source| StartError::System { what, source })?;
+    }
     let address = |one: &BoundListener| (one.address, one.descriptor.advertise.clone());
     let url = |one: &BoundListener| {
         let transport = one.descriptor.transport.uri_name();
@@ -69,7 +84,7 @@ pub(super) fn listen(
         addresses,
         urls,
         sockets,
-        streams: connections::prepare(stream_listeners, &config.certificates, sealer)?,
+        streams: connections::prepare(stream_listeners, config, sealer)?,
     })
 }
 

@@ -1,9 +1,10 @@
 //! A node's settings as command-line flags, shared by `callring node`, `preflight` and `config
 //! show`.
 
-use std::io::Read as _;
+use std::path::Path;
 
 use crate::config::{Config, Env, Flags, Setting};
+use crate::util::text_file::{self, CONFIG_MAX};
 
 /// The flags that configure a node.
 #[derive(Clone, Debug, clap::Args)]
@@ -96,9 +97,7 @@ impl Settings {
     /// As [`Settings::load`].
     pub fn load_shown(&self, env: &Env) -> Result<(Config, Vec<Setting>), String> {
         let (file, text) = self.file(env)?;
-        let (file, flags) = (file.zip(text.as_deref()), self.flags());
-        let config = Config::load(file, env, &flags);
-        let both = config.and_then(|config| Ok((config, Config::show(file, env, &flags)?)));
+        let both = Config::load_shown(file.zip(text.as_deref()), env, &self.flags());
         both.map_err(|problems| problems.to_string())
     }
 
@@ -142,12 +141,8 @@ impl Settings {
 /// # Errors
 /// The name of the file that cannot be read, and the reason.
 pub fn read(file: &str) -> Result<String, String> {
-    let read = match file {
-        "-" => {
-            let mut text = String::new();
-            std::io::stdin().read_to_string(&mut text).map(|_| text)
-        }
-        file => std::fs::read_to_string(file),
-    };
-    read.map_err(|error| format!("{file}: cannot be read: {error}"))
+    Ok(match file {
+        "-" => text_file::read_from(file, std::io::stdin(), CONFIG_MAX)?,
+        file => text_file::read(Path::new(file), CONFIG_MAX)?,
+    })
 }

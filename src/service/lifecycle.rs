@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use super::flags::Settings;
 use super::reload::{self, ConfigSource};
-use super::{EmbeddedApps, credentials, log, systemd};
+use super::{EmbeddedApps, credentials, log, startup_check, systemd};
 use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve};
 use crate::config::{Config, Env, Setting, TaskConfig};
 use crate::media::{self, Engines};
@@ -73,7 +73,11 @@ fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -
         has_configured_apps: embedded.is_none(),
         tracer: Tracer::new(config.trace.clone()),
     };
-    for warning in &config.warnings {
+    for warning in config
+        .warnings
+        .iter()
+        .chain(&startup_check::file_warnings(&config))
+    {
         warn!("{warning}");
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()

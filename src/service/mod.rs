@@ -11,6 +11,7 @@ mod flags;
 mod lifecycle;
 pub(crate) mod log;
 mod reload;
+mod startup_check;
 mod systemd;
 
 use std::hash::Hasher as _;
@@ -23,6 +24,7 @@ use siphasher::sip::SipHasher24;
 
 pub use self::flags::{Settings, read};
 pub use self::lifecycle::NodeArgs;
+pub use self::startup_check::{StartupReport, check_startup};
 use crate::config::Env;
 use crate::tasks::Tasks;
 

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 use super::flags::Settings;
 use super::log::LevelHandle;
 use crate::admin::{AdminHandler, ReloadOutcome};
-use crate::config::{Config, ConfigDiff, Env, Setting, UsersFile, certificate_files};
+use crate::config::{Config, ConfigDiff, Env, Setting, UsersFile};
 use crate::node::Node;
 use crate::remote::service::Remotes;
 use crate::trace::Tracer;
@@ -121,7 +121,7 @@ impl Reloader {
 
     /// Reloads certificates, users, secrets and tokens.
     fn reload_files(&self, config: &Config) -> Result<ReloadOutcome, String> {
-        let certificates = config.certificates()?;
+        let certificates = config.read_certificates().collect::<Result<Vec<_>, _>>()?;
         let file = config.app.users.as_ref();
         let file = file.filter(|users| users.path.is_some());
         let users = file.map(UsersFile::read).transpose();
@@ -129,6 +129,11 @@ impl Reloader {
         if users.as_ref().is_some_and(|users| users.count() == 0) {
             // The file is most likely being written.
             return Err("the users file contains no users".to_owned());
+        }
+        if let Some((file, users)) = file.zip(users.as_ref()) {
+            for warning in file.warnings_for(users) {
+                warn!("{warning}");
+            }
         }
         let apply_remotes = config
             .api_access()
@@ -195,10 +200,8 @@ async fn watch(reloader: Arc<Reloader>, admin_handler: AdminHandler, mut hangup:
 
 /// Returns the modification time of each watched file.
 fn modification_times(config: &Config) -> Vec<Option<SystemTime>> {
-    let files = config
-        .certificates
-        .iter()
-        .flat_map(|path| certificate_files(path));
+    let files = config.certificate_files().into_iter();
+    let files = files.flat_map(|files| [files.cert, files.key]);
     let users = config
         .app
         .users

@@ -52,9 +52,18 @@ pub(crate) fn host_port(text: &str) -> Option<(&str, Option<u16>)> {
     }
 }
 
-/// Parses `IP:PORT`.
-pub(crate) fn socket_addr(given: &Sourced<String>) -> Result<SocketAddr, Problem> {
-    given.value.parse().map_err(|_| {
+/// Parses `IP:PORT`, or `IP` alone if there is a default port.
+fn ip_port(text: &str, default_port: Option<u16>) -> Option<SocketAddr> {
+    let with_default = || format!("{text}:{}", default_port?).parse().ok();
+    text.parse().ok().or_else(with_default)
+}
+
+/// Parses `IP:PORT`, or `IP` alone if there is a default port.
+pub(crate) fn socket_addr(
+    given: &Sourced<String>,
+    default_port: Option<u16>,
+) -> Result<SocketAddr, Problem> {
+    ip_port(&given.value, default_port).ok_or_else(|| {
         let shown = given.value.escape_debug();
         given.problem(format!(
             "\"{shown}\" is not a valid IP:PORT, e.g. 10.0.0.1:7060 or [2001:db8::1]:7060"
@@ -62,8 +71,8 @@ pub(crate) fn socket_addr(given: &Sourced<String>) -> Result<SocketAddr, Problem
     })
 }
 
-/// A parsed listener URL: `udp://IP:PORT[?advertise=HOST:PORT]`. A WebSocket listener may have a
-/// path.
+/// A parsed listener URL: `udp://IP[:PORT][?advertise=HOST:PORT]`. A WebSocket listener may have
+/// a path.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Listener {
     pub(crate) transport: Transport,
@@ -79,12 +88,13 @@ pub(crate) fn listener(text: &str) -> Result<Listener, String> {
     let Some((scheme, rest)) = text.split_once("://") else {
         return Err(format!("\"{shown}\" has no transport; {form}"));
     };
-    let transport = match scheme {
-        "udp" => Transport::Udp,
-        "tcp" => Transport::Tcp,
-        "tls" => Transport::Tls,
-        "ws" => Transport::Ws,
-        "wss" => Transport::Wss,
+    // The default ports are those of RFC 3261 19.1.2 and RFC 6455 3.
+    let (transport, default_port) = match &*scheme.to_ascii_lowercase() {
+        "udp" => (Transport::Udp, 5060),
+        "tcp" => (Transport::Tcp, 5060),
+        "tls" => (Transport::Tls, 5061),
+        "ws" => (Transport::Ws, 80),
+        "wss" => (Transport::Wss, 443),
         _ => {
             return Err(format!(
                 "\"{shown}\" has an unknown transport (supported: udp, tcp, tls, ws, wss); {form}"
@@ -105,7 +115,7 @@ pub(crate) fn listener(text: &str) -> Result<Listener, String> {
             path.escape_debug()
         ));
     }
-    let listen = address.parse().map_err(|_| {
+    let listen = ip_port(address, Some(default_port)).ok_or_else(|| {
         format!(
             "\"{}\" is not a valid IP:PORT; {form}",
             address.escape_debug()

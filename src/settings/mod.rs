@@ -2,7 +2,10 @@
 //! own tables, and `config` assembles those.
 
 pub(crate) mod address;
+mod duration;
+pub(crate) mod networks;
 mod origin;
+mod syntax_hint;
 pub(crate) mod toml_reader;
 mod validator;
 

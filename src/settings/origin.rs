@@ -109,6 +109,8 @@ impl fmt::Display for Problems {
 pub(crate) fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     known
         .iter()
+        // The comparison needs memory for the product of both lengths.
+        .filter(|candidate| word.len() <= 4 * candidate.len())
         .map(|candidate| (strsim::damerau_levenshtein(word, candidate), *candidate))
         .filter(|(distance, candidate)| *distance <= 1 + candidate.len() / 3)
         .min()

@@ -3,18 +3,23 @@
 
 use std::cell::RefCell;
 use std::ops::Range;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use serde_json::Value;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
+use super::duration::TimeUnit;
 use super::origin::{Place, Problem, Problems, Sourced, nearest};
+use super::syntax_hint::hint;
 
 /// A TOML text and the errors found in it so far.
 pub(crate) struct Document<'a> {
     file: Arc<str>,
     text: &'a str,
+    /// The offset of each newline in `text`.
+    newlines: Vec<usize>,
     problems: RefCell<Vec<Problem>>,
 }
 
@@ -24,6 +29,7 @@ impl<'a> Document<'a> {
         Self {
             file: file.into(),
             text,
+            newlines: text.match_indices('\n').map(|(at, _)| at).collect(),
             problems: RefCell::default(),
         }
     }
@@ -31,8 +37,14 @@ impl<'a> Document<'a> {
     /// Parses the text as a whole.
     pub(crate) fn parse(&self) -> Result<Spanned<DeTable<'a>>, Problems> {
         DeTable::parse(self.text).map_err(|error| {
-            let place = self.place(&error.span().unwrap_or_default(), "");
-            let text = error.message().replace('\n', "; ");
+            let span = error.span().unwrap_or_default();
+            let place = self.place(&span, "");
+            let mut text = error.message().replace('\n', "; ");
+            let (before, rest) = self.text.split_at_checked(span.start).unwrap_or_default();
+            let before = before.rsplit('\n').next().unwrap_or_default();
+            if let Some(fix) = hint(&text, before, rest.lines().next().unwrap_or_default()) {
+                text = format!("{text}; {fix}");
+            }
             Problems(vec![Problem { place, text }])
         })
     }
@@ -72,8 +84,7 @@ impl<'a> Document<'a> {
     }
 
     fn line(&self, span: &Range<usize>) -> usize {
-        let before = self.text.get(..span.start).unwrap_or(self.text);
-        1 + before.bytes().filter(|byte| *byte == b'\n').count()
+        1 + self.newlines.partition_point(|at| *at < span.start)
     }
 }
 
@@ -124,8 +135,12 @@ impl Document<'_> {
                 DeValue::Table(_) if path == "app" => {
                     self.collect(&format!("{path}.{}", key.get_ref()), None, value, found);
                 }
+                // `certificates` is one setting, whether it lists paths or tables.
                 DeValue::Array(items)
-                    if !path.contains('.') && !items.is_empty() && tables(items) =>
+                    if !path.contains('.')
+                        && key.get_ref() != "certificates"
+                        && !items.is_empty()
+                        && tables(items) =>
                 {
                     self.collect(&format!("{path}.{}", key.get_ref()), None, value, found);
                 }
@@ -133,11 +148,23 @@ impl Document<'_> {
                     table: path.to_owned(),
                     item,
                     key: key.get_ref().to_string(),
-                    value: to_json(plain),
+                    value: durations_as_numbers(to_json(plain), TimeUnit::of(key.get_ref())),
                     line: self.line(&value.span()),
                 }),
             }
         }
+    }
+}
+
+/// Replaces a duration, or each duration in a table, with its number of `unit`.
+fn durations_as_numbers(value: Value, unit: Option<TimeUnit>) -> Value {
+    match (value, unit) {
+        (Value::String(text), Some(unit)) => unit.count(&text).map_or(text.into(), Value::from),
+        (Value::Object(fields), Some(_)) => {
+            let convert = |(key, value)| (key, durations_as_numbers(value, unit));
+            Value::Object(fields.into_iter().map(convert).collect())
+        }
+        (value, _) => value,
     }
 }
 
@@ -160,6 +187,12 @@ fn to_json(value: &DeValue<'_>) -> Value {
     }
 }
 
+/// An item of a list that may have both strings and tables.
+pub(crate) enum StringOrTable<'t, 'a> {
+    String(Sourced<String>),
+    Table(Section<'t, 'a>),
+}
+
 /// A table of the document, read key by key.
 pub(crate) struct Section<'t, 'a> {
     document: &'t Document<'a>,
@@ -180,7 +213,7 @@ impl<'t, 'a> Section<'t, 'a> {
         self.scalar(key, "a string", string)
     }
 
-    /// Reads an array of strings.
+    /// Reads an array of strings. A single string counts as an array of one.
     pub(crate) fn strings(&mut self, key: &'static str) -> Vec<Sourced<String>> {
         let all = self.array(key, ["an array of strings", "a string"], string);
         all.unwrap_or_default()
@@ -188,11 +221,29 @@ impl<'t, 'a> Section<'t, 'a> {
 
     /// Reads a string or an array of strings.
     pub(crate) fn one_or_more(&mut self, key: &'static str) -> Vec<Sourced<String>> {
-        let mut all = self.table.iter();
-        if all.any(|(name, value)| name.get_ref() == key && value.get_ref().is_str()) {
-            return self.string(key).into_iter().collect();
-        }
         self.strings(key)
+    }
+
+    /// Reads an array whose items are strings or tables. A single item counts as an array of one.
+    pub(crate) fn strings_or_tables(&mut self, key: &'static str) -> Vec<StringOrTable<'t, 'a>> {
+        let Some((value, _)) = self.take(key) else {
+            return Vec::new();
+        };
+        let items = value.get_ref().as_array();
+        let items = items.map_or(std::slice::from_ref(value), |items| &items[..]);
+        let read = |item: &'t Spanned<DeValue<'a>>| {
+            let place = self.document.place(&item.span(), &self.path_of(key));
+            match item.get_ref() {
+                DeValue::String(text) => {
+                    Some(StringOrTable::String(Sourced::new(text.to_string(), place)))
+                }
+                DeValue::Table(table) => {
+                    Some(StringOrTable::Table(self.child(key, item.span(), table)))
+                }
+                _ => self.mistyped(item, place, "a string or a table"),
+            }
+        };
+        items.iter().filter_map(read).collect()
     }
 
     /// Reads a value of any type as JSON.
@@ -218,12 +269,43 @@ impl<'t, 'a> Section<'t, 'a> {
         found
     }
 
-    /// Reads a non-negative integer.
+    /// Reads a non-negative integer. If the name of the key or of its table ends in `_s` or `_ms`,
+    /// it may also be a duration such as `"30s"`, which is converted to that unit.
     pub(crate) fn number(&mut self, key: &'static str) -> Option<Sourced<u64>> {
-        self.scalar(key, "a non-negative integer", non_negative)
+        // The tables in `[app]` have user-defined names.
+        let table = Some(&*self.path).filter(|path| !path.starts_with("app."));
+        let Some(unit) = TimeUnit::of(key).or_else(|| TimeUnit::of(table?)) else {
+            return self.scalar(key, "a non-negative integer", non_negative);
+        };
+        let (given, place) = self.take(key)?;
+        let text = given.get_ref().as_str();
+        let value = text.map_or_else(|| non_negative(given.get_ref()), |text| unit.count(text));
+        match (value, text) {
+            (Some(value), _) => Some(Sourced { value, place }),
+            (None, None) => self.mistyped(given, place, &unit.expected()),
+            (None, Some(text)) => {
+                let (shown, expected) = (text.escape_debug(), unit.expected());
+                let text = format!("invalid value \"{shown}\"; expected {expected}");
+                self.document.report(Problem { place, text });
+                None
+            }
+        }
     }
 
-    /// Reads an array of non-negative integers.
+    /// Reads a string or an integer, and parses it. The parser's error is reported as it is.
+    pub(crate) fn parsed<T: FromStr<Err = String>>(
+        &mut self,
+        key: &'static str,
+    ) -> Option<Sourced<T>> {
+        let text =
+            |value: &DeValue<'_>| string(value).or(non_negative(value).map(|n| n.to_string()));
+        let given = self.scalar(key, "a string or a non-negative integer", text)?;
+        let parsed = given.value.parse();
+        let value = parsed.map_err(|text| self.document.report(given.problem(text)));
+        Some(Sourced::new(value.ok()?, given.place))
+    }
+
+    /// Reads an array of non-negative integers. A single integer counts as an array of one.
     pub(crate) fn numbers(&mut self, key: &'static str) -> Vec<Sourced<u64>> {
         let expected = ["an array of non-negative integers"; 2];
         self.array(key, expected, non_negative).unwrap_or_default()
@@ -338,7 +420,10 @@ impl<'t, 'a> Section<'t, 'a> {
     ) -> Option<Vec<Sourced<T>>> {
         let (value, place) = self.take(key)?;
         let Some(items) = value.get_ref().as_array() else {
-            return self.mistyped(value, place, expected[0]);
+            return match read(value.get_ref()) {
+                Some(value) => Some(vec![Sourced { value, place }]),
+                None => self.mistyped(value, place, expected[0]),
+            };
         };
         let all = items.iter().map(|item| {
             let place = self.document.place(&item.span(), &self.path_of(key));

@@ -24,8 +24,12 @@ impl Validator {
         self.warnings.push(given.problem(text).to_string());
     }
 
-    pub(crate) fn socket_addr(&mut self, given: &Sourced<String>) -> Option<SocketAddr> {
-        let parsed = socket_addr(given);
+    pub(crate) fn socket_addr(
+        &mut self,
+        given: &Sourced<String>,
+        default_port: u16,
+    ) -> Option<SocketAddr> {
+        let parsed = socket_addr(given, Some(default_port));
         parsed.map_err(|problem| self.problems.push(problem)).ok()
     }
 

@@ -155,6 +155,28 @@ impl RawStore {
 }
 
 impl StoreConfig {
+    /// Checks that the directory of a disk store is writable or can be created.
+    pub(crate) fn check_directory(&self) -> Result<(), String> {
+        match &self.location {
+            StoreLocation::Disk(dir) => super::preflight::check_writable(dir).map(drop),
+            #[cfg(feature = "redis")]
+            StoreLocation::Redis(_) => Ok(()),
+        }
+    }
+
+    /// Checks the password and CA files of a Redis store. A node starts without them, but cannot
+    /// connect.
+    pub(crate) fn check_redis_files(&self) -> Result<(), String> {
+        match &self.location {
+            StoreLocation::Disk(_) => Ok(()),
+            #[cfg(feature = "redis")]
+            StoreLocation::Redis(redis) => {
+                let read = redis.open("")?.read_files().map(drop);
+                read.map_err(|error| format!("{error}; the node cannot connect to Redis"))
+            }
+        }
+    }
+
     /// Opens the store of the member `node` of `cluster`.
     #[cfg_attr(
         not(feature = "redis"),

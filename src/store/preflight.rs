@@ -42,27 +42,24 @@ fn check_redis(config: &super::config::RedisConfig) -> Outcome {
     Ok(format!("Redis at {at} responds"))
 }
 
-fn check_disk(dir: &Path, cluster: Option<u64>) -> Outcome {
-    let (shown, file) = (dir.display(), dir.join("records"));
-    let existing = dir
-        .ancestors()
-        .find(|one| one.exists())
-        .unwrap_or(Path::new("."));
+/// Checks that a store can be opened in `dir`. Returns `dir`, or its nearest existing ancestor.
+pub(super) fn check_writable(dir: &Path) -> Result<&Path, String> {
+    let existing = dir.ancestors().find(|one| one.exists());
+    let existing = existing.unwrap_or(Path::new("."));
     if !existing.is_dir() {
-        return Err((
-            Level::Fail,
-            format!("{} is not a directory", existing.display()),
-        ));
+        return Err(format!("{} is not a directory", existing.display()));
     }
+    let file = dir.join("records");
     for path in [existing, &file].into_iter().filter(|path| path.exists()) {
-        let denied = |error| {
-            (
-                Level::Fail,
-                format!("{} is not writable: {error}", path.display()),
-            )
-        };
+        let denied = |error| format!("{} is not writable: {error}", path.display());
         access(path, Access::WRITE_OK).map_err(denied)?;
     }
+    Ok(existing)
+}
+
+fn check_disk(dir: &Path, cluster: Option<u64>) -> Outcome {
+    let (shown, file) = (dir.display(), dir.join("records"));
+    let existing = check_writable(dir).map_err(|text| (Level::Fail, text))?;
     let free = statvfs(existing).map(|one| one.f_bavail.saturating_mul(one.f_frsize));
     if let Some(free) = free.ok().filter(|free| *free < FREE_BYTES_MIN) {
         return Err((

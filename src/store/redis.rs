@@ -10,6 +10,9 @@ use redis::{
 };
 
 use super::{Archive, EXPIRY, Key, Store, WRITE_TIMEOUT};
+use crate::pki::{self, PkiError};
+use crate::util::pem;
+use crate::util::text_file::{PEM_MAX, read_bytes};
 
 const URL_FORM: &str = "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] is expected, or rediss:// \
                         for TLS";
@@ -199,34 +202,32 @@ impl Redis {
         Ok(format!("{}:{}", server.host, server.port))
     }
 
-    fn connect(&self) -> io::Result<(Server, Connection)> {
-        let read = |path: &PathBuf| {
-            let with_path = |error| io::Error::other(format!("{}: {error}", path.display()));
-            std::fs::read(path).map_err(with_path)
-        };
-        let ca = self.ca_file.as_ref().map(read).transpose()?;
-        let ca = ca.map(|ca| {
-            ca.strip_prefix("\u{feff}".as_bytes())
-                .unwrap_or(&ca)
-                .to_vec()
+    /// Returns the CA certificates and the password, from the files that are configured.
+    pub(super) fn read_files(&self) -> Result<(Option<Vec<u8>>, Option<String>), PkiError> {
+        let ca = self.ca_file.as_deref().map(|path| {
+            let content = read_bytes(path, PEM_MAX)?;
+            let strict = pem::certificates(&content).and_then(|_| pem::strict(&content));
+            let wrong =
+                |why| PkiError::new(path, format!("{why}; a certificate in PEM is expected"));
+            strict.map(String::into_bytes).map_err(wrong)
         });
-        if let Some((path, ca)) = self.ca_file.as_ref().zip(ca.as_ref())
-            && !String::from_utf8_lossy(ca).contains("-----BEGIN CERTIFICATE-----")
-        {
-            let why =
-                "a certificate in PEM is expected, beginning with -----BEGIN CERTIFICATE-----";
-            return Err(io::Error::other(format!("{}: {why}", path.display())));
-        }
+        let password = self.password_file.as_deref().map(|path| {
+            let text = pki::secret(path)?;
+            let line = text
+                .trim()
+                .lines()
+                .next()
+                .map(|line| line.trim_end().to_owned());
+            line.ok_or_else(|| PkiError::new(path, "the password is missing"))
+        });
+        Ok((ca.transpose()?, password.transpose()?))
+    }
+
+    fn connect(&self) -> io::Result<(Server, Connection)> {
+        let (ca, password) = self.read_files().map_err(io::Error::other)?;
         let mut server = self.server.clone();
-        if let Some(path) = &self.password_file {
-            let text =
-                crate::pki::secret(path).map_err(|error| io::Error::other(error.to_string()))?;
-            let line = text.trim_start_matches('\u{feff}').lines().next();
-            let empty = || io::Error::other(format!("{}: the password is missing", path.display()));
-            server.password = line
-                .filter(|line| !line.is_empty())
-                .ok_or_else(empty)?
-                .into();
+        if let Some(password) = password {
+            server.password = password;
         }
         if self.sentinels.is_empty() {
             let connection = server.connect(ca.as_deref());

@@ -3,6 +3,7 @@
 mod buffer_io;
 mod checksum;
 mod clock;
+mod dscp;
 #[cfg(feature = "server")]
 pub(crate) mod fd_limit;
 #[cfg(feature = "server")]
@@ -13,6 +14,7 @@ pub(crate) mod log_queue;
 pub(crate) mod memory_limit;
 #[cfg(feature = "server")]
 pub(crate) mod metrics;
+pub(crate) mod pem;
 mod spawn;
 mod stream;
 #[cfg(test)]
@@ -23,6 +25,7 @@ pub(crate) mod tls;
 pub(crate) use self::buffer_io::BufferIo;
 pub(crate) use self::checksum::{checksum, octets};
 pub(crate) use self::clock::{Clock, ceiling, wall};
+pub use self::dscp::Dscp;
 #[cfg(feature = "server")]
 pub use self::finding::{Finding, Level};
 pub(crate) use self::lock::{locked, read_locked, write_locked};

@@ -1,5 +1,8 @@
 //! Tests the operator's commands against a cluster of real processes, also while one node hangs.
 
+mod dscp;
+mod input_files;
+
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 

@@ -10,6 +10,9 @@ use siphasher::sip::SipHasher13;
 /// The maximum length of a user name in bytes.
 const NAME_MAX: usize = 128;
 
+/// The maximum number of warnings that are kept for one file.
+const WARNINGS_MAX: usize = 10;
+
 /// An HA1 in hexadecimal: the hash of user, realm and password.
 pub type Ha1 = String;
 
@@ -22,6 +25,7 @@ pub struct Users {
     known: BTreeMap<String, UserHashes>,
     most_have: [bool; 2],
     fingerprint: u64,
+    warnings: Vec<BadUsers>,
 }
 
 /// The password hashes of one user.
@@ -67,6 +71,12 @@ impl Users {
             }
             let added = users.add_line(entry);
             added.map_err(|fault| BadUsers { line, fault })?;
+            if let Some(fault) =
+                probable_mistake(entry).filter(|_| users.warnings.len() < WARNINGS_MAX)
+            {
+                let fault = fault.to_owned();
+                users.warnings.push(BadUsers { line, fault });
+            }
         }
         users.most_have = users.common_algorithms();
         let mut hasher = SipHasher13::new();
@@ -118,6 +128,12 @@ impl Users {
         Ok(())
     }
 
+    /// The first few lines that are valid, but with which a phone probably cannot authenticate.
+    #[must_use]
+    pub fn warnings(&self) -> &[BadUsers] {
+        &self.warnings
+    }
+
     /// The number of users.
     #[must_use]
     pub fn count(&self) -> usize {
@@ -155,6 +171,27 @@ impl Users {
         let sha256 = sha256.count() >= half && half > 0;
         let md5 = self.known.values().filter(|one| one.md5.is_some());
         [md5.count() >= half || !sha256, sha256]
+    }
+}
+
+/// Describes why the HA1 of a valid line probably differs from the one that a phone computes.
+fn probable_mistake(entry: &str) -> Option<&'static str> {
+    let mut fields = entry.split(':');
+    let (user, realm) = (fields.next()?, fields.next()?);
+    if user.contains('@') {
+        Some(
+            "the user name contains @; phones authenticate with the part before it, so \
+             create the line again without the domain",
+        )
+    } else if user != user.trim() {
+        Some("the user name ends with a space")
+    } else if realm.contains(|c: char| c.is_ascii_uppercase()) {
+        Some(
+            "the realm has capitals, but challenges name it in lower case; the HA1 must \
+             be computed from the lower-case realm",
+        )
+    } else {
+        None
     }
 }
 
@@ -203,6 +240,19 @@ mod tests {
             read(&twice).err(),
             Some("line 2: bob has two passwords for the same algorithm".to_owned())
         );
+    }
+
+    #[test]
+    fn lines_that_lock_a_user_out_cause_warnings() {
+        let users = [
+            "a:example.com",
+            "b@example.com:example.com",
+            "c :example.com",
+            "d:Example.com",
+        ];
+        let users = read(&users.map(|user| format!("{user}:{MD5}\n")).concat()).unwrap();
+        let lines: Vec<usize> = users.warnings().iter().map(|one| one.line).collect();
+        assert_eq!((users.count(), lines), (4, vec![2, 3, 4]));
     }
 
     #[test]

@@ -4,14 +4,14 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::sign::SingleCertAndKey;
+use rustls::{ClientConfig, ServerConfig};
 use webpki::EndEntityCert;
 
 use super::tokens::Tokens;
-use crate::util::locked;
 use crate::util::tls::{tls13_client, tls13_server};
+use crate::util::{locked, pem};
 
 /// The TLS configuration, shared by all clones so that a reload reaches them. The accepted names
 /// stay those of the first certificate.
@@ -42,13 +42,11 @@ impl Access {
     /// # Errors
     /// If the arguments are not a matching PEM certificate and key.
     pub fn with_tls(mut self, cert_pem: &[u8], key_pem: &[u8]) -> Result<Self, String> {
-        let chain = certificates(cert_pem)?;
-        let leaf = chain[0].clone();
-        let key = PrivateKeyDer::from_pem_slice(key_pem).map_err(|_| "no PEM private key found")?;
+        let key = pem::certified_key(pem::certificates(cert_pem)?, pem::private_key(key_pem)?)?;
+        let leaf = key.cert[0].clone();
         let mut config = tls13_server()
             .with_no_client_auth()
-            .with_single_cert(chain, key)
-            .map_err(|error| format!("certificate and key: {error}"))?;
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         self.tls = Some((Arc::new(Mutex::new(Arc::new(config))), leaf));
         Ok(self)
@@ -128,19 +126,7 @@ pub(crate) fn host_of(authority: &str) -> &str {
 
 /// Builds a TLS client configuration that trusts only the given CA.
 pub(crate) fn client_tls_config(ca_pem: &[u8]) -> Result<ClientConfig, String> {
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates(ca_pem)? {
-        roots.add(certificate).map_err(|error| error.to_string())?;
-    }
+    let roots = pem::roots(ca_pem).map_err(|reason| format!("the CA file: {reason}"))?;
     let config = tls13_client().with_root_certificates(roots);
     Ok(config.with_no_client_auth())
-}
-
-/// Parses a PEM chain, which must hold at least one certificate.
-fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match read {
-        Ok(chain) if !chain.is_empty() => Ok(chain),
-        _ => Err("no PEM certificate found".to_owned()),
-    }
 }

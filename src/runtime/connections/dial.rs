@@ -28,7 +28,7 @@ use super::tcp_tickle::TcpTickler;
 use super::tls::{self, SipCertificates};
 use super::writer::{ConnectionWriter, WriteReceiver, write_queue};
 use super::{ConnectionContext, PendingListeners, StreamInput};
-use crate::util::{HandleExt as _, Stream, locked};
+use crate::util::{Dscp, HandleExt as _, Stream, locked};
 
 /// The TCP connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,6 +38,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct Dialer {
     context: Arc<ConnectionContext>,
     certificates: Arc<SipCertificates>,
+    dscp: Option<Dscp>,
     /// The listeners' bound addresses, in order.
     addresses: Arc<[SocketAddr]>,
     /// TLS connectors, by advertised name.
@@ -61,6 +62,7 @@ impl Dialer {
             ),
             context: context.clone(),
             certificates: listeners.certificates.clone(),
+            dscp: listeners.dscp,
             addresses,
             connectors: Arc::default(),
             runtime: Handle::current(),
@@ -149,6 +151,9 @@ impl Dialer {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
             SocketAddr::V6(_) => TcpSocket::new_v6()?,
         };
+        if let Some(dscp) = self.dscp {
+            dscp.mark(&socket)?;
+        }
         if let Some(own) = own {
             // This fails if the address is not assigned to this host.
             let _ = socket.bind(SocketAddr::new(own.ip(), 0));

@@ -37,9 +37,9 @@ use self::admission::Admission;
 use self::handshakes::HandshakePool;
 use self::host_addresses::AddressWatcher;
 use self::stall_detector::StallDetector;
-use super::config::{SipCertificate, SipLimits, SipListener, StartError};
+use super::config::{NodeConfig, SipLimits, SipListener, StartError};
 use super::shard_loop::ShardPort;
-use crate::util::{Clock, spawn};
+use crate::util::{Clock, Dscp, spawn};
 
 pub(crate) use self::dial::Dialer;
 pub use self::registry::ConnectionInfo;
@@ -190,6 +190,8 @@ struct PendingListener {
 pub(crate) struct PendingListeners {
     listeners: Vec<PendingListener>,
     certificates: Arc<SipCertificates>,
+    /// The code point for outbound connections.
+    dscp: Option<Dscp>,
 }
 
 impl PendingListeners {
@@ -202,10 +204,10 @@ impl PendingListeners {
 /// Loads the certificates and configures each listener.
 pub(crate) fn prepare(
     bound: Vec<BoundStreamListener>,
-    certificates: &[SipCertificate],
+    config: &NodeConfig,
     sealer: &watch::Receiver<Arc<Sealer>>,
 ) -> Result<PendingListeners, StartError> {
-    let certificates = Arc::new(SipCertificates::read(certificates)?);
+    let certificates = Arc::new(SipCertificates::read(&config.certificates)?);
     let listeners = bound.into_iter().map(|one| {
         let (listener, socket) = StreamListener::new(one, &certificates, sealer)?;
         Ok(PendingListener { listener, socket })
@@ -214,6 +216,7 @@ pub(crate) fn prepare(
     Ok(PendingListeners {
         listeners: listeners?,
         certificates,
+        dscp: config.dscp,
     })
 }
 

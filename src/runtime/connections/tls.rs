@@ -10,19 +10,18 @@ use std::time::{Duration, SystemTime};
 use callring_proto::sip::locator::Sealer;
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoClientAuth, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::{ClientConfig, ServerConfig, SignatureScheme};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use webpki::KeyUsage;
 
 use super::tickets::SessionTickets;
 use crate::runtime::config::{SipCertificate, StartError};
-use crate::util::{read_locked, wall, write_locked};
+use crate::util::{pem, read_locked, wall, write_locked};
 
 /// The maximum number of names read from a client certificate.
 const NAMES_MAX: usize = 16;
@@ -96,10 +95,9 @@ impl SipCertificates {
 }
 
 fn read(all: &[SipCertificate]) -> Result<Arc<[LoadedCertificate]>, StartError> {
-    let provider = ring::default_provider();
     let read = all.iter().map(|one| {
         let bad = |why: String| StartError::Certificate(format!("{}: {why}", one.name));
-        let certificate = certified(one, &provider).map_err(bad)?;
+        let certificate = certified(one).map_err(bad)?;
         let expires = expiry(&certificate.cert)
             .ok_or_else(|| bad("cannot read its validity dates".into()))?;
         Ok(LoadedCertificate {
@@ -153,16 +151,10 @@ fn verification_error(chain: &[CertificateDer<'_>], at: Duration) -> Option<webp
     result.err()
 }
 
-fn certified(one: &SipCertificate, provider: &CryptoProvider) -> Result<CertifiedKey, String> {
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&one.chain_pem).collect();
-    let chain = chain.map_err(|_| "is not a PEM certificate".to_owned())?;
-    if chain.is_empty() {
-        return Err("no PEM certificate found".into());
-    }
-    let key = PrivateKeyDer::from_pem_slice(&one.key_pem);
-    let key = key.map_err(|_| "its .key file contains no PEM private key".to_owned())?;
-    CertifiedKey::from_der(chain, key, provider)
-        .map_err(|error| format!("certificate and key: {error}"))
+fn certified(one: &SipCertificate) -> Result<CertifiedKey, String> {
+    let chain = pem::certificates(&one.chain_pem)?;
+    let key = pem::private_key(&one.key_pem).map_err(|text| format!("its key file {text}"))?;
+    pem::certified_key(chain, key)
 }
 
 /// Selects the certificate for the SNI name, or else for `host`.
@@ -203,7 +195,7 @@ pub(super) fn acceptor(
     }
     let provider = Arc::new(ring::default_provider());
     let verifier: Arc<dyn ClientCertVerifier> = match clients {
-        Some(pem) => verifier(pem, &provider).map_err(bad)?,
+        Some(ca_pem) => verifier(ca_pem, &provider).map_err(bad)?,
         None => Arc::new(NoClientAuth),
     };
     let mut config = ServerConfig::builder_with_provider(provider)
@@ -235,16 +227,10 @@ pub(super) fn connector(all: &Arc<SipCertificates>, host: &str) -> Result<TlsCon
 }
 
 fn verifier(
-    pem: &[u8],
+    ca_pem: &[u8],
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    let mut roots = RootCertStore::empty();
-    for root in CertificateDer::pem_slice_iter(pem) {
-        let root = root.map_err(|error| format!("client CA certificates: {error}"))?;
-        roots
-            .add(root)
-            .map_err(|error| format!("client CA certificates: {error}"))?;
-    }
+    let roots = pem::roots(ca_pem).map_err(|text| format!("client CA certificates: {text}"))?;
     WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone())
         .allow_unauthenticated()
         .build()

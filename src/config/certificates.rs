@@ -1,0 +1,148 @@
+//! The settings that name a TLS certificate and its key, and the reading of those files.
+
+use std::path::{Path, PathBuf};
+
+use super::Config;
+use crate::node::SipCertificate;
+use crate::pki::PkiError;
+use crate::settings::toml_reader::StringOrTable;
+use crate::settings::{Place, Problem, Section, Sourced};
+use crate::util::pem;
+use crate::util::text_file::{self, PEM_MAX, SECRET_MAX};
+
+const BOTH_FILES: &str = "{ cert = \"FILE\", key = \"FILE\" }";
+
+/// The PEM files of a certificate and its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsFiles {
+    /// The certificate and its chain.
+    pub cert: PathBuf,
+    /// The private key, which only the node's user should be able to read.
+    pub key: PathBuf,
+}
+
+impl TlsFiles {
+    /// Reads both files, and checks that they belong together.
+    pub(super) fn read(&self) -> Result<SipCertificate, PkiError> {
+        let name = self.cert.display().to_string();
+        let chain_pem = text_file::read_bytes(&self.cert, PEM_MAX)?;
+        let key_pem = text_file::read_bytes(&self.key, SECRET_MAX)?;
+        let in_chain = |text| PkiError::new(&self.cert, text);
+        let in_key = |text| PkiError::new(&self.key, format!("{text} (the key for {name})"));
+        let chain = pem::certificates(&chain_pem).map_err(in_chain)?;
+        let key = pem::private_key(&key_pem).map_err(in_key)?;
+        pem::certified_key(chain, key)
+            .map_err(|text| in_chain(format!("{text} (the key is {})", self.key.display())))?;
+        Ok(SipCertificate {
+            name,
+            chain_pem,
+            key_pem,
+        })
+    }
+}
+
+/// `{ cert = .., key = .. }` as written.
+#[derive(Clone, Debug)]
+pub(super) struct RawTlsFiles {
+    place: Place,
+    cert: Option<Sourced<String>>,
+    key: Option<Sourced<String>>,
+}
+
+impl RawTlsFiles {
+    pub(super) fn read(mut table: Section<'_, '_>) -> Self {
+        let (place, cert, key) = (table.place(), table.string("cert"), table.string("key"));
+        table.finish();
+        Self { place, cert, key }
+    }
+
+    /// Checks that both files are named. `what` is the subject of the error.
+    pub(super) fn validate(&self, what: &str, problems: &mut Vec<Problem>) -> Option<TlsFiles> {
+        if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
+            let (cert, key) = ((&cert.value).into(), (&key.value).into());
+            return Some(TlsFiles { cert, key });
+        }
+        let given = self.cert.as_ref().or(self.key.as_ref());
+        problems.push(Problem {
+            place: given.map_or(&self.place, |given| &given.place).clone(),
+            text: format!("{what} needs both files: {BOTH_FILES}"),
+        });
+        None
+    }
+}
+
+/// An entry of `[sip] certificates` as written.
+#[derive(Clone, Debug)]
+pub(super) enum RawCertificate {
+    /// The path of both files, without their extensions.
+    Stem(Sourced<String>),
+    Files(RawTlsFiles),
+}
+
+impl RawCertificate {
+    pub(super) fn read(entry: StringOrTable<'_, '_>) -> Self {
+        match entry {
+            StringOrTable::String(stem) => Self::Stem(stem),
+            StringOrTable::Table(table) => Self::Files(RawTlsFiles::read(table)),
+        }
+    }
+
+    /// Returns this entry's part of `Config::certificates` and of `Config::certificate_keys`.
+    pub(super) fn validate(
+        &self,
+        problems: &mut Vec<Problem>,
+    ) -> Option<(PathBuf, Option<PathBuf>)> {
+        match self {
+            Self::Stem(stem) => Some(((&stem.value).into(), None)),
+            Self::Files(files) => {
+                let TlsFiles { cert, key } = files.validate("a certificate", problems)?;
+                Some((cert, Some(key)))
+            }
+        }
+    }
+}
+
+impl Config {
+    /// Returns the files of each SIP server certificate.
+    pub(crate) fn certificate_files(&self) -> Vec<TlsFiles> {
+        let files = |(index, path): (usize, &PathBuf)| {
+            let [cert, key] = match self.certificate_keys.get(index) {
+                Some(Some(key)) => [path.clone(), key.clone()],
+                _ => certificate_files(path),
+            };
+            TlsFiles { cert, key }
+        };
+        self.certificates.iter().enumerate().map(files).collect()
+    }
+
+    /// Reads the SIP server certificates. Each result is a certificate or the reason why it is
+    /// unusable.
+    pub(crate) fn read_certificates(&self) -> impl Iterator<Item = Result<SipCertificate, String>> {
+        let all = self.certificate_files().into_iter().zip(&self.certificates);
+        all.map(|(files, written)| {
+            files.read().map_err(|error| match files.cert != *written && !error.path.exists() {
+                true => format!(
+                    "{error}; a path in `certificates` stands for PATH.pem and PATH.key, and files \
+                     with other names need {BOTH_FILES}"
+                ),
+                false => error.to_string(),
+            })
+        })
+    }
+}
+
+/// Returns the paths of the chain and the key for a path without an extension.
+pub(crate) fn certificate_files(path: &Path) -> [PathBuf; 2] {
+    [".pem", ".key"].map(|end| {
+        let mut name = path.as_os_str().to_owned();
+        name.push(end);
+        name.into()
+    })
+}
+
+/// Reads a file of the CAs that sign client certificates.
+pub(super) fn read_client_cas(path: &Path) -> Result<Vec<u8>, PkiError> {
+    let bytes = text_file::read_bytes(path, PEM_MAX)?;
+    pem::roots(&bytes).map_err(|text| PkiError::new(path, text))?;
+    Ok(bytes)
+}

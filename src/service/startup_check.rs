@@ -1,0 +1,178 @@
+//! Finds what would keep a node with a valid configuration from starting on this machine.
+//!
+//! The check reads each file with the function that a starting node uses. It changes nothing and
+//! sends nothing, so it can run next to the node.
+
+use std::io::ErrorKind;
+use std::net::{SocketAddr, UdpSocket};
+
+use super::credentials;
+use crate::config::{Config, Env, PeerLogin, UsersFile};
+use crate::pki;
+use crate::remote::WebhookClient;
+
+/// The result of [`check_startup`]. Each line begins with the file or setting concerned.
+#[derive(Debug, Default)]
+pub struct StartupReport {
+    /// The reasons why a node would not start.
+    pub errors: Vec<String>,
+    /// Probable mistakes with which a node still starts.
+    pub warnings: Vec<String>,
+}
+
+impl StartupReport {
+    fn record<T>(&mut self, outcome: Result<T, impl ToString>) -> Option<T> {
+        let error = match outcome {
+            Ok(value) => return Some(value),
+            Err(error) => error.to_string(),
+        };
+        // Several settings may name the same file.
+        if !self.errors.contains(&error) {
+            self.errors.push(error);
+        }
+        None
+    }
+}
+
+/// Reads all files that `config` names, and checks that its addresses can be bound together.
+#[must_use]
+pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
+    let mut report = StartupReport::default();
+    let mut admin = config.admin.clone();
+    let mut api = config.api.clone();
+    match config.cluster.as_ref().filter(|_| will_join(config, env)) {
+        // The node's own certificate, which both listeners may use, does not exist yet.
+        Some(cluster) => {
+            for listener in api.iter_mut().chain([&mut admin]) {
+                listener
+                    .tls
+                    .take_if(|tls| tls.cert.starts_with(&cluster.pki));
+            }
+        }
+        None => {
+            let identity = report.record(credentials::identity(config, env)).flatten();
+            report
+                .warnings
+                .extend(identity.into_iter().flat_map(|one| one.warnings));
+        }
+    }
+    report.record(admin.access(&config.name));
+    if let Some(api) = &api {
+        report.record(api.api_access(&config.name));
+    }
+    for certificate in config.read_certificates() {
+        report.record(certificate);
+    }
+    report.record(config.listeners());
+    for login in &config.app.logins {
+        report.record(login.read());
+    }
+    if let Some(users) = &config.app.users {
+        report.record(users.read());
+    }
+    for remote in &config.app.remotes {
+        report.record(WebhookClient::new(remote));
+    }
+    if let Some(store) = config.store.as_ref().filter(|_| config.has_records()) {
+        report.record(store.check_directory());
+        report.warnings.extend(store.check_redis_files().err());
+    }
+    report.errors.extend(address_errors(config));
+    report.warnings.extend(file_warnings(config));
+    report
+}
+
+/// Whether the node will obtain its certificate with a join token when it starts.
+fn will_join(config: &Config, env: &Env) -> bool {
+    let certificate = format!("{}.pem", config.name);
+    let mut dirs = config.cluster.iter().map(|cluster| &cluster.pki);
+    env.get("CALLRING_TOKEN").is_some() && !dirs.any(|dir| dir.join(&certificate).exists())
+}
+
+/// Returns the warnings about files that are usable.
+pub(super) fn file_warnings(config: &Config) -> Vec<String> {
+    let keys = config
+        .certificate_files()
+        .into_iter()
+        .map(|files| files.key);
+    let exposed = keys
+        .filter(|key| key.exists())
+        .filter_map(|key| pki::check_private(&key).err());
+    let passwords = config.app.logins.iter().filter_map(PeerLogin::warning);
+    let users = config.app.users.iter().flat_map(UsersFile::warnings);
+    exposed
+        .map(|error| error.to_string())
+        .chain(passwords)
+        .chain(users)
+        .collect()
+}
+
+/// An address that the node binds.
+struct Binding {
+    setting: &'static str,
+    is_tcp: bool,
+    address: SocketAddr,
+}
+
+impl Binding {
+    const SIP: &str = "sip.listener.listen";
+
+    fn overlaps(&self, other: &Self) -> bool {
+        let (own, theirs) = (self.address, other.address);
+        let is_wildcard = own.ip().is_unspecified() || theirs.ip().is_unspecified();
+        self.is_tcp == other.is_tcp
+            && own.port() != 0
+            && own.port() == theirs.port()
+            && own.is_ipv4() == theirs.is_ipv4()
+            && (is_wildcard || own.ip() == theirs.ip())
+    }
+
+    /// Whether this machine lacks the address. Only a SIP listener waits for its address to arrive.
+    fn is_unassigned(&self) -> bool {
+        let mut any_port = self.address;
+        any_port.set_port(0);
+        self.setting != Self::SIP
+            && UdpSocket::bind(any_port).is_err_and(|e| e.kind() == ErrorKind::AddrNotAvailable)
+    }
+}
+
+fn address_errors(config: &Config) -> Vec<String> {
+    let sip = config.sip.iter();
+    let sip = sip.map(|one| (Binding::SIP, one.transport.is_stream(), one.listen));
+    let cluster = config
+        .cluster
+        .iter()
+        .map(|one| ("cluster.listen", false, one.listen));
+    let api = config
+        .api
+        .iter()
+        .map(|one| ("api.listen", true, one.listen));
+    let all = sip
+        .chain(cluster)
+        .chain(api)
+        .chain([("admin.listen", true, config.admin.listen)]);
+    let all: Vec<Binding> = all
+        .map(|(setting, is_tcp, address)| Binding {
+            setting,
+            is_tcp,
+            address,
+        })
+        .collect();
+    let mut errors = Vec::new();
+    for (index, one) in all.iter().enumerate() {
+        let (setting, address) = (one.setting, one.address);
+        if let Some(other) = all[..index].iter().find(|other| one.overlaps(other)) {
+            errors.push(format!(
+                "{setting}: {address} conflicts with {} in {}; choose another port",
+                other.address, other.setting
+            ));
+        }
+        if one.is_unassigned() {
+            errors.push(format!(
+                "{setting}: {} is not an address of this machine",
+                address.ip()
+            ));
+        }
+    }
+    errors
+}
