@@ -155,16 +155,22 @@ fn validate_sources(draft: &RawPeer, problems: &mut Vec<Problem>) -> (Vec<IpNet>
     let (mut sources, mut names) = (Vec::new(), Vec::new());
     for source in &draft.sources {
         let shown = source.value.escape_debug();
-        let is_name = is_host(&source.value) && !networks::is_numeric(&source.value);
+        let is_name = is_host(&source.value) && source.value.contains('.');
         match networks::parse(&source.value) {
             Some(networks) => sources.extend(networks),
-            None if is_name && source.value.contains('.') => names.push(PeerName {
+            None if is_name && networks::is_numeric(&source.value) => {
+                problems.push(source.problem(format!(
+                    "\"{shown}\" is not a valid network or ascending range, e.g. 192.0.2.0/24 or \
+                     192.0.2.1-192.0.2.9"
+                )));
+            }
+            None if is_name => names.push(PeerName {
                 uri: format!("sip:{}", source.value),
                 called: false,
             }),
             None => problems.push(source.problem(format!(
                 "\"{shown}\" is not a valid network, IP address or host name, e.g. 192.0.2.0/24, \
-                 192.0.2.7, 192.0.2.1-192.0.2.9, 2001:db8::/32 or sip.example.com"
+                 192.0.2.7, 2001:db8::/32 or sip.example.com"
             ))),
         }
     }
