@@ -1,6 +1,8 @@
 //! Compares the exposition text with a golden file, because dashboards depend on the metric names.
 
-use callring_proto::io::{DutyKind, DutySummary, Histogram, PeerSummary};
+use callring_proto::io::{
+    CdrSinkSummary, DutyKind, DutySummary, Histogram, OutcomeSummary, PeerSummary,
+};
 
 use super::*;
 use crate::compat::files::{RELEASES, read};
@@ -52,6 +54,20 @@ fn labelled(pairs: &[(&str, u64)]) -> Vec<(String, u64)> {
     owned.collect()
 }
 
+fn outcomes() -> OutcomeSummary {
+    OutcomeSummary {
+        calls_ended: labelled(&[("hangup caller", 92)]),
+        requests_rejected: labelled(&[("wrong_password", 93)]),
+        cdr_sinks: vec![CdrSinkSummary {
+            sink: "url".into(),
+            pending: 94,
+            delivered_total: 95,
+            dropped_total: 96,
+            error: Some("refused".into()),
+        }],
+    }
+}
+
 fn snapshot() -> MetricsSnapshot {
     MetricsSnapshot {
         version: "0.1.0".into(),
@@ -60,6 +76,7 @@ fn snapshot() -> MetricsSnapshot {
         log_lines_dropped: 91,
         apps: Vec::new(),
         summary: Summary {
+            outcomes: outcomes(),
             calls_owned: 1,
             calls_replica: 2,
             under_replicated: 3,
