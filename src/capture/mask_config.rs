@@ -116,20 +116,25 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
             let user = span(text, |byte| byte != b'@');
             mask.user(&mut text[..user]);
         }),
-        Value::String(text) if is("to register address add") && text.contains(':') => {
-            edit(text, |text| template(mask, text, is("add")));
+        Value::String(text)
+            if is("to register address add from to_header") && text.contains(':') =>
+        {
+            edit(text, |text| template(mask, text, key));
         }
         _ => {}
     }
 }
 
-/// Masks a target URI or a `Name: value` header, keeping placeholders such as `$1` and `${source}`.
-fn template(mask: &mut Mask, text: &mut [u8], is_field: bool) {
+/// Masks a target URI, an address or a `Name: value` header, keeping placeholders such as `$1` and
+/// `${source}`.
+fn template(mask: &mut Mask, text: &mut [u8], key: &str) {
     let plain = text.to_vec();
     let name = span(text, |byte| byte != b':');
-    if is_field {
+    if key == "add" {
         mask.words(&mut text[name..]);
-    } else if is_among("sip sips tel registered", &text[..name]) {
+    } else if matches!(key, "from" | "to_header")
+        || is_among("sip sips tel registered", &text[..name])
+    {
         mask.words(text);
     }
     for at in (0..plain.len()).filter(|at| plain[*at] == b'$') {

@@ -1,18 +1,22 @@
 //! Parses and validates the `[[route]]` tables, and builds the routing table from them and the
 //! peers.
 
+mod pattern_lint;
+
 use std::time::Duration;
 
-use callring_apps::b2bua::routes::{Hook, Matches, REGISTERED, Route, Routes};
-use callring_apps::b2bua::{HeaderPolicy, accounts, is_reserved};
+use callring_apps::b2bua::routes::{
+    DialPlan, DryRun, Hook, Matches, REGISTERED, Route, Routes, TestCall,
+};
+pub(super) use callring_apps::b2bua::template::with_sample_values as without_groups;
+use callring_apps::b2bua::{AddressField, HeaderPolicy, accounts, is_reserved};
 use callring_proto::app::Method;
 use callring_proto::cluster::policy::ReplicateFrom;
-use callring_proto::sip::Uri;
-use regex_lite::Regex;
+use callring_proto::sip::{HeaderName, Uri};
 
 use super::app::{AppConfig, AppKind};
-use super::keywords;
 use super::peer::{RawPeer, check_reachable, find_addresses, validate_peers};
+use super::{Config, keywords};
 use crate::settings::{Place, Problem, Section, Sourced, in_range, pattern, url};
 
 /// The largest `ring_timeout_s`: one hour, to allow for call queues.
@@ -27,17 +31,22 @@ const URL_TIMEOUT_MS: u64 = 2_000;
 const HEADERS: [&str; 3] = ["pass", "drop", "add"];
 /// The largest value in a route's `weights`.
 const WEIGHT_MAX: u16 = 1_000;
+/// The longest `name` of a route, in characters.
+const NAME_MAX: usize = 63;
 
 /// A `[[route]]` as written.
 #[derive(Clone, Debug)]
 pub(super) struct RawRoute {
     place: Place,
+    name: Option<Sourced<String>>,
     /// `uri`, `to`, `from`.
     patterns: [Option<Sourced<String>>; 3],
     header: Option<Sourced<String>>,
     method: Option<Sourced<String>>,
     peer: Option<Sourced<String>>,
     to: Vec<Sourced<String>>,
+    /// `from`, `to_header`.
+    addresses: [Option<Sourced<String>>; 2],
     weights: Vec<Sourced<u64>>,
     /// `pass`, `drop`, `add`.
     headers: [Vec<Sourced<String>>; 3],
@@ -58,12 +67,14 @@ pub(super) fn read_route(mut route: Section<'_, '_>) -> RawRoute {
     let [uri, to, from, header, method, peer] = route.nested("match", matches, Section::string);
     let draft = RawRoute {
         place: route.place(),
+        name: route.string("name"),
         placement,
         patterns: [uri, to, from],
         header,
         method,
         peer,
         to: route.strings("to"),
+        addresses: ["from", "to_header"].map(|key| route.string(key)),
         weights: route.numbers("weights"),
         headers: route.nested("headers", HEADERS, Section::strings),
         ring_timeout_s: route.number("ring_timeout_s"),
@@ -162,11 +173,8 @@ fn validate_route(
         peer: draft.peer.as_ref().map(|peer| peer.value.clone()),
         methods: methods(draft.method.as_ref(), kind, problems),
     };
-    for target in &draft.to {
-        if let Err(text) = check_target(&target.value) {
-            problems.push(target.problem(text));
-        }
-    }
+    problems.extend(draft.name.as_ref().and_then(invalid_name));
+    problems.extend(invalid_templates(draft, &matches));
     let seconds = draft.ring_timeout_s.as_ref();
     let seconds = in_range(seconds, RING_TIMEOUT_S_MAX, problems).map_or(RING_TIMEOUT_S, u64::from);
     Route {
@@ -182,6 +190,40 @@ fn validate_route(
         early,
         wish: super::placement::placement_rule(draft, problems),
     }
+}
+
+fn invalid_name(name: &Sourced<String>) -> Option<Problem> {
+    let text = &name.value;
+    // A route without a name is reported by its number.
+    let is_valid = text.chars().count() <= NAME_MAX
+        && !text.contains(char::is_control)
+        && !text.trim().bytes().all(|byte| byte.is_ascii_digit());
+    let expected = format!("expected 1 to {NAME_MAX} printable characters, and not only digits");
+    (!is_valid).then(|| name.problem(expected))
+}
+
+/// Returns an error for each target, address and added header that cannot be expanded as intended.
+fn invalid_templates(draft: &RawRoute, matches: &Matches) -> Vec<Problem> {
+    let written = draft.patterns.iter().chain([&draft.header]).flatten();
+    let compiled = [&matches.uri, &matches.to, &matches.from]
+        .into_iter()
+        .flatten();
+    if written.count() != compiled.count() + matches.header.iter().count() {
+        return Vec::new(); // The groups of an invalid pattern are unknown.
+    }
+    let targets = draft.to.iter().map(|to| {
+        let checked = matches.check_template(&to.value);
+        (to, checked.and_then(|()| check_target(&to.value)))
+    });
+    let addresses = draft.addresses.iter().flatten();
+    let addresses = addresses.map(|given| (given, matches.check_address(&given.value)));
+    // Without a pattern, a header may contain a plain `$`, which only causes a warning.
+    let [_, _, added] = &draft.headers;
+    let added = added.iter().filter(|_| matches.has_pattern());
+    let added = added.map(|given| (given, matches.check_template(&given.value)));
+    let all = targets.chain(addresses).chain(added);
+    all.filter_map(|(given, checked)| Some(given.problem(checked.err()?)))
+        .collect()
 }
 
 fn choice<T: Copy>(
@@ -287,16 +329,29 @@ fn rules(draft: &RawRoute, problems: &mut Vec<Problem>) -> HeaderPolicy {
             added.push((name.to_owned(), value.to_owned()));
         }
     }
-    HeaderPolicy {
+    let mut policy = HeaderPolicy {
         pass: Sourced::values(pass),
         drop: Sourced::values(drop),
         add: added,
+    };
+    let fields = [AddressField::From, AddressField::To];
+    for (field, given) in fields.into_iter().zip(&draft.addresses) {
+        if let Some(given) = given {
+            policy.set_address(field, &given.value);
+        }
     }
+    policy
 }
 
 fn reserved(name: &str) -> String {
+    let remedy = match HeaderName::from_bytes(name.as_bytes()) {
+        HeaderName::From => "; set `from` in the route instead",
+        HeaderName::To => "; set `to_header` in the route instead",
+        _ => "",
+    };
     format!(
-        "callring manages the {name} header on each leg, so a route cannot pass, drop or add it"
+        "callring manages the {name} header on each leg, so a route cannot pass, drop or add \
+         it{remedy}"
     )
 }
 
@@ -314,12 +369,6 @@ fn hook(draft: &RawRoute, problems: &mut Vec<Problem>) -> Option<Hook> {
         url,
         timeout: Duration::from_millis(millis),
     })
-}
-
-/// Replaces a target's placeholders, such as `$1`, with a dummy value.
-pub(super) fn without_groups(target: &str) -> String {
-    let groups = Regex::new(r"\$(\{\w+\}|\w+|\$)").expect("a valid pattern");
-    groups.replace_all(target, "1").into_owned()
 }
 
 /// Whether the target is the bindings of a registered user.
@@ -345,6 +394,9 @@ fn check_target(target: &str) -> Result<(), String> {
         .rsplit('@')
         .next()
         .is_some_and(|host| host.contains('$'));
+    if uri.user == Some("") {
+        return Err(format!("\"{shown}\" has an empty user part"));
+    }
     if uri.has_headers() {
         return Err(format!(
             "\"{shown}\" contains URI headers (`?`); use `headers.add` instead"
@@ -396,21 +448,34 @@ pub(super) fn invalid_registered_targets(drafts: &[RawRoute], app: &AppConfig) -
     errors.collect()
 }
 
-/// Returns a warning for each route whose application ignores `to`.
+/// Returns a warning for each setting of a route that is valid but cannot have its intended effect.
 pub(super) fn ignored_targets(drafts: &[RawRoute], app: &AppConfig) -> Vec<String> {
-    let served = drafts.iter().zip(&app.routes.routes);
-    let served = served.filter(|(_, route)| !is_bridged(route, app.kind));
-    let given = served.filter_map(|(draft, route)| Some((draft.to.first()?, route.app)));
-    given
-        .map(|(to, name)| {
-            let name = name.unwrap_or(app.kind.name());
-            let text = format!(
-                "`{name}` handles this route and ignores `to`; remove `to`, or set app = \
+    let mut warnings = Vec::new();
+    for (draft, route) in drafts.iter().zip(&app.routes.routes) {
+        let [from, to_header] = draft.addresses.each_ref().map(Option::as_ref);
+        let given = [
+            ("to", draft.to.first()),
+            ("from", from),
+            ("to_header", to_header),
+        ];
+        let ignored = given.into_iter().filter(|_| !is_bridged(route, app.kind));
+        warnings.extend(ignored.filter_map(|(key, given)| {
+            let name = route.app.unwrap_or(app.kind.name());
+            Some(given?.problem(format!(
+                "`{name}` handles this route and ignores `{key}`; remove `{key}`, or set app = \
                  \"b2bua\""
-            );
-            to.problem(text).to_string()
-        })
-        .collect()
+            )))
+        }));
+        for given in draft.patterns.iter().flatten() {
+            warnings.extend(pattern_lint::check(&given.value).map(|text| given.problem(text)));
+        }
+        let [_, _, added] = &draft.headers;
+        for given in added.iter().filter(|_| !route.matches.has_pattern()) {
+            let checked = route.matches.check_template(&given.value);
+            warnings.extend(checked.err().map(|text| given.problem(text)));
+        }
+    }
+    warnings.iter().map(Problem::to_string).collect()
 }
 
 /// Returns an error if `b2bua` has no route, or would be an open relay.
@@ -432,4 +497,25 @@ pub(super) fn check_b2bua(app: &AppConfig, exposed: Option<&str>) -> Option<Stri
         "b2bua on {listener} would be an open relay; add a [[peer]] with `sources`, or allow all \
          callers with --open"
     ))
+}
+
+impl AppConfig {
+    /// Indexes the routes for calls.
+    pub(super) fn dial_plan(&self) -> DialPlan {
+        DialPlan::new(self.routes.clone())
+    }
+}
+
+impl Config {
+    /// Reports how the node would route a call that arrives at its first listener.
+    ///
+    /// # Errors
+    /// If the description of the call is invalid, or names an unknown peer.
+    pub fn test_route(&self, call: &TestCall) -> Result<DryRun, String> {
+        let listener = self.sip.first().ok_or("there is no SIP listener")?;
+        let ours = listener.advertise.clone();
+        let ours = ours.unwrap_or_else(|| listener.listen.to_string());
+        let dial_plan = self.app.dial_plan();
+        dial_plan.dry_run(call, self.app.kind.name(), &ours)
+    }
 }

@@ -2,4 +2,5 @@
 
 mod accounts;
 mod apps;
+mod caller_id;
 mod table;

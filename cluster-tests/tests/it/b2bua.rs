@@ -239,12 +239,14 @@ fn looped_and_spiralling_calls_are_rejected() {
 }
 
 // The first target is ringing when the owner is killed, so its response would go to a dead address.
-// The successor cancels that INVITE and calls the same target again, not the second.
+// The successor cancels that INVITE and calls the same target again, not the second, with the
+// route's From and To.
 #[test]
 fn ringing_callee_is_redialled_after_owner_failure() {
     let (mut first, mut second) = (ManualUa::new(), ManualUa::new());
     let (a, b) = (first.local(), second.local());
     let app = format!("{B2BUA}[[route]]\nto = [\"sip:a@{a}\", \"sip:b@{b}\"]\n");
+    let app = app + "from = 'Desk <tel:+4930555>'\nto_header = 'sip:7@carrier.example'\n";
     let mut cluster = TestCluster::start(NodeSpec::local(2).app(app).times(3));
     let mut caller = ManualUa::new();
     let invite = caller.request("INVITE", "rings", 1, "i", "");
@@ -258,6 +260,10 @@ fn ringing_callee_is_redialled_after_owner_failure() {
     first.respond("CANCEL", 200, "");
     let redialled = first.expect_more("INVITE", 1, SOON);
     assert!(redialled, "{:?}", first.summaries());
+    let (_, again) = first.latest("INVITE");
+    let [from, to] = ["From", "To"].map(|name| again.header_named(name).unwrap_or_default());
+    assert!(from.starts_with("\"Desk\" <tel:+4930555>;tag="), "{from}");
+    assert_eq!(to, "<sip:7@carrier.example>");
     first.respond("INVITE", 200, &sdp(6000));
     caller.expect("200 INVITE", SOON);
     first.expect("ACK", SOON);

@@ -34,7 +34,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use callring_app::{App, Call, Event, Method, PeerRules, TimerId};
-pub use header_policy::HeaderPolicy;
+pub use header_policy::{AddressField, HeaderPolicy};
 use replaces::LookupResult;
 pub use router::{Plan, Redirects, Router};
 pub use state::State;

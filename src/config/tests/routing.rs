@@ -58,7 +58,7 @@ fn weights_targets_and_headers_are_validated() {
         (
             "[[route]]\nheaders = { add = [\"f: <sip:a@b>\"] }",
             "2: route.headers.add: callring manages the f header on each leg, so a route cannot \
-             pass, drop or add it",
+             pass, drop or add it; set `from` in the route instead",
         ),
     ];
     check(&cases);
@@ -187,4 +187,108 @@ fn relaying_needs_b2bua_and_a_media_server() {
             "2: route.media: relaying needs a media server; add a [[media]] table",
         ),
     ]);
+}
+
+#[test]
+fn placeholders_must_be_groups_or_variables() {
+    for (setting, expected) in [
+        (
+            "to = ['sip:$rU@192.0.2.9']",
+            "to: ${rU} is not a group or a variable; capture",
+        ),
+        (
+            "to = ['sip:${EXTEN:1}@192.0.2.9']",
+            "to: ${EXTEN:1} is not a group",
+        ),
+        ("to = ['sip:$(rU)@192.0.2.9']", "to: `$(` is not a group"),
+        (
+            "to = ['sip:${1@192.0.2.9']",
+            "to: `${` needs a name and a closing",
+        ),
+        (
+            "to = ['sip:$2@192.0.2.9']",
+            "to: $2 needs group 2 of `match.uri`, which has 1;",
+        ),
+        ("to = ['registered:$2']", "to: $2 needs group 2"),
+        ("to = ['sip:$100@192.0.2.9']", "to: $100 needs group 100"),
+        (
+            "to = ['sip:$1x@192.0.2.9']",
+            "to: $1x is not a group; write ${1}x",
+        ),
+        (
+            r"to = ['sip:\1@192.0.2.9']",
+            r"to: `\1` is not a group; write $1",
+        ),
+        (
+            "to = ['sip:@192.0.2.9']",
+            "to: \"sip:@192.0.2.9\" has an empty user part",
+        ),
+        (
+            "from = 'sip:${from.1}@h'",
+            "from: ${from.1} needs a group, but `match` has no pattern",
+        ),
+        (
+            "from = 'sip:${uri.2}@h'",
+            "from: ${uri.2}: the pattern `match.uri` has no such group",
+        ),
+        (
+            r#"from = '"\$1" <sip:h>'"#,
+            "from: a backslash does not escape `$`",
+        ),
+        (
+            "from = '+4930123'",
+            "from: not a valid address: \"+4930123\" is not a valid URI; e.g.",
+        ),
+        (
+            "to_header = '<sip:h>;tag=1'",
+            "to_header: not a valid address: it must end with",
+        ),
+        (
+            "headers = { add = ['X-A: $fU'] }",
+            "headers.add: ${fU} is not a group",
+        ),
+        (
+            "name = '7'",
+            "name: expected 1 to 63 printable characters, and not only digits",
+        ),
+    ] {
+        let error = first_error(&format!(
+            "[[route]]\nmatch = {{ uri = '^sip:(.+)@' }}\n{setting}"
+        ));
+        assert_starts_with(&error, &format!("c.toml:3: route.{expected}"));
+    }
+    assert_starts_with(
+        &first_error("[[route]]\nto = ['sip:$1@192.0.2.9']"),
+        "c.toml:2: route.to: $1 needs a group, but `match` has no pattern; capture",
+    );
+}
+
+#[test]
+fn settings_without_effect_cause_a_warning() {
+    for (setting, expected) in [
+        (
+            "from = 'sip:a@h'",
+            "from: `answer` handles this route and ignores `from`",
+        ),
+        (
+            "match = { uri = '^0[0-9]+$' }",
+            "match.uri: the pattern is applied to the whole URI",
+        ),
+        (
+            "match = { from = '_0X.' }",
+            "match.from: this is an Asterisk pattern",
+        ),
+        (
+            "headers = { add = ['X-Price: $5'] }",
+            "headers.add: $5 needs a group",
+        ),
+    ] {
+        let text = format!("[[route]]\n{setting}");
+        let config = Config::load(Some(("c.toml", &text)), &Env::default(), &Flags::default());
+        let warnings = config.unwrap().warnings.join("\n");
+        assert!(
+            warnings.contains(&format!("c.toml:2: route.{expected}")),
+            "{warnings}"
+        );
+    }
 }

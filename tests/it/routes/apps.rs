@@ -9,7 +9,7 @@ use callring_testkit::invite_to;
 use callring_testkit::{ANSWER, B2buaFixture, CALLEE, OFFER};
 
 /// Starts a shard with this configuration.
-fn start_shard(text: &str) -> B2buaFixture {
+pub(super) fn start_shard(text: &str) -> B2buaFixture {
     let config = Config::load(Some(("c.toml", text)), &Env::default(), &Flags::default());
     let config = config.unwrap_or_else(|problems| panic!("{:?}", problems.0));
     B2buaFixture::running(config.node(None).unwrap().apps)

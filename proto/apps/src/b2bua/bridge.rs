@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_app::{Dial, Leg, LegId, Message, Reply, RequestId};
+use callring_app::{Callee, Dial, Leg, LegId, Message, Reply, RequestId};
 
 use super::header_policy;
 use super::identity::IdentityFilter;
@@ -39,9 +39,11 @@ pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message)
     let call = call.at(caller);
     let (dialog, user) = (call.dialog(), call.source().user);
     let filter = call.state.parties.filter_for(true, invite);
-    let addresses = [dial.from, dialog.local_uri.clone()];
-    let [from, to] = filter.addresses(addresses, &dial.target, &dialog.flow.advertise);
-    let mut headers = filter.initial_headers(&call.state.rules, invite, user);
+    let (rules, ours) = (&call.state.rules, &dialog.flow.advertise);
+    let received = [dial.from, dialog.local_uri.clone()];
+    let target = (dial.target.as_str(), Callee::of(&call.state.trying));
+    let [from, to] = filter.routed_addresses((rules, invite), received, target, ours);
+    let mut headers = filter.initial_headers(rules, invite, user);
     headers.extend(header_policy::required(invite));
     Dial {
         from,

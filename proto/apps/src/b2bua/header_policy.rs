@@ -92,11 +92,34 @@ pub fn is_reserved(name: &str) -> bool {
 pub struct HeaderPolicy {
     /// If not empty, only these fields are forwarded.
     pub pass: Vec<String>,
-    /// These fields are not forwarded.
+    /// These fields are not forwarded. [`HeaderPolicy::set_address`] also stores its values here.
     pub drop: Vec<String>,
     /// Names and values added to the callee's INVITE. They replace forwarded fields of the same
     /// name.
     pub add: Vec<(String, String)>,
+}
+
+/// An address in the outgoing INVITE that a route can replace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AddressField {
+    /// From. A caller that requests privacy stays anonymous outside the trust domain.
+    From,
+    /// To.
+    To,
+    /// The identity that is asserted for an authenticated user whose From is replaced (RFC 3325).
+    AssertedIdentity,
+}
+
+impl AddressField {
+    /// Returns the start of the entry in `HeaderPolicy::drop` that holds this address.
+    const fn prefix(self) -> &'static str {
+        match self {
+            Self::From => "From: ",
+            Self::To => "To: ",
+            Self::AssertedIdentity => "P-Asserted-Identity: ",
+        }
+    }
 }
 
 /// Returns whether `rule` matches this field name.
@@ -119,6 +142,23 @@ fn copy_fields(message: &Message, wanted: impl Fn(&Field<'_>) -> bool) -> Fields
 }
 
 impl HeaderPolicy {
+    /// Replaces an address in the INVITE to every target. `value` has no tag.
+    ///
+    /// The address is stored in `drop` as `Name: value`, which matches no field. It is therefore
+    /// replicated without a change to the layout of the call's state, and a member of an earlier
+    /// release ignores it.
+    pub fn set_address(&mut self, field: AddressField, value: &str) {
+        self.drop.retain(|rule| !rule.starts_with(field.prefix()));
+        self.drop.push(format!("{}{value}", field.prefix()));
+    }
+
+    /// Returns the replacement for an address, if one is set.
+    #[must_use]
+    pub fn address(&self, field: AddressField) -> Option<&str> {
+        let mut rules = self.drop.iter();
+        rules.find_map(|rule| rule.strip_prefix(field.prefix()))
+    }
+
     /// Returns whether a field with this name is forwarded.
     pub(super) fn forwards(&self, field: (HeaderName, &str)) -> bool {
         let matches = |rules: &[String]| rules.iter().any(|rule| matches_rule(rule, field));

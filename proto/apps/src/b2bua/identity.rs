@@ -12,7 +12,7 @@ use callring_sip::uri::{unescape, user_address};
 use callring_sip::{HeaderName, NameAddr, Uri};
 use serde::{Deserialize, Serialize};
 
-use super::header_policy::HeaderPolicy;
+use super::header_policy::{AddressField, HeaderPolicy};
 use super::router::Router;
 use crate::common::{Fields, is_among};
 
@@ -194,7 +194,10 @@ impl IdentityFilter {
             && asserts
             && rules.forwards((HeaderName::PAssertedIdentity, ASSERTED))
         {
-            fields.push((ASSERTED.to_owned(), user_address(user)));
+            let replaced = self.replaced_from(rules, request);
+            let identity = replaced.and(rules.address(AddressField::AssertedIdentity));
+            let identity = identity.map_or_else(|| user_address(user), str::to_owned);
+            fields.push((ASSERTED.to_owned(), identity));
         }
         // The operator configured the added fields, so any recipient gets them unless privacy
         // applies.
@@ -226,6 +229,36 @@ impl IdentityFilter {
         self.from.hides_name && lists.iter().any(|list| is_among(name, list))
     }
 
+    /// Returns the route's From, unless it would identify a caller that withholds its identity.
+    fn replaced_from<'r>(self, rules: &'r HeaderPolicy, request: &Message) -> Option<&'r str> {
+        let from = rules.address(AddressField::From)?;
+        let is_withheld = match self.from.hides_name {
+            true => self.to.trust != Trust::Trusted,
+            // Without a Privacy header, not even a trusted peer would hide the new address.
+            false => request.from().is_ok_and(|from| is_anonymous(&from.uri)),
+        };
+        (!is_withheld).then_some(from)
+    }
+
+    /// Like `addresses`, with the route's replacements, which are sent as configured. `callee` is
+    /// set if the INVITE goes to a registered user.
+    pub(super) fn routed_addresses(
+        self,
+        (rules, request): (&HeaderPolicy, &Message),
+        received: [String; 2],
+        (target, callee): (&str, Option<Callee<'_>>),
+        ours: &str,
+    ) -> [String; 2] {
+        let [from, to] = self.addresses(received, target, ours);
+        // The address-of-record selects the account on a UA with several.
+        let to = callee.map_or(to, |callee| user_address(callee.user));
+        [
+            self.replaced_from(rules, request)
+                .map_or(from, str::to_owned),
+            rules.address(AddressField::To).map_or(to, str::to_owned),
+        ]
+    }
+
     /// Returns From and To for an INVITE to `target`. `ours` is our address as the caller knows it.
     pub(crate) fn addresses(
         self,
@@ -255,6 +288,12 @@ impl IdentityFilter {
             replace_host(&to, target_host, leaks).unwrap_or(to),
         ]
     }
+}
+
+/// Returns whether a URI is a placeholder for a withheld identity (RFC 3323 4.1.1.3).
+fn is_anonymous(uri: &Uri<'_>) -> bool {
+    let user = uri.user.unwrap_or_default();
+    is_among(user, &["anonymous"]) || is_among(uri.host.as_str(), &["anonymous.invalid"])
 }
 
 /// Removes identity headers from a Refer-To URI. A PBX would copy them into its INVITE, where they

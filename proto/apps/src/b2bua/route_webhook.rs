@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use callring_app::{Message, Task, TaskOutcome};
+use callring_sip::Uri;
 use serde::{Deserialize, Serialize};
 
 use crate::common::{header_uri, is_among};
@@ -88,10 +89,26 @@ pub(super) fn parse_response(outcome: TaskOutcome) -> Result<RouteResponse, Stri
     let bytes = outcome.map_err(|error| error.to_string())?;
     let response: RouteResponse =
         serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
+    let has_empty_user = |to: &&String| Uri::parse(to).is_ok_and(|uri| uri.user == Some(""));
+    if let Some(to) = response.to.iter().find(has_empty_user) {
+        return Err(format!("the target {to} has an empty user part"));
+    }
     match response.refuse {
         Some(status) if !(300..=699).contains(&status) => Err(format!(
             "refuse is {status}; expected a status from 300 to 699"
         )),
         _ => Ok(response),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn target_with_an_empty_user_is_invalid() {
+        let parsed = parse_response(Ok(br#"{"to": ["sip:@192.0.2.1"]}"#.to_vec().into()));
+        let expected = "the target sip:@192.0.2.1 has an empty user part";
+        assert_eq!(parsed.unwrap_err(), expected);
     }
 }

@@ -31,7 +31,7 @@ pub struct Plan {
     /// the same way. Without weights, the listed order applies. A target with weight 0 is a last
     /// resort.
     pub weights: Vec<u16>,
-    /// Which header fields are forwarded between the legs.
+    /// Which header fields are forwarded between the legs, and which addresses are replaced.
     pub rules: HeaderPolicy,
     /// A task to run first. It returns other targets or a rejection, in JSON (see `route_webhook`).
     /// If it fails or returns `{}`, the call goes to `targets`.
@@ -99,6 +99,13 @@ pub trait Router: Send + Sync + 'static {
     /// # Errors
     /// The reply that rejects the call.
     fn route(&self, invite: &Message, source: Source<'_>) -> Result<Plan, Reply>;
+
+    /// Returns the name of the route that matches `invite`, or its number, counted from 1, if it has
+    /// no name. A route that matches may still reject the call.
+    fn route_name(&self, invite: &Message, source: Source<'_>) -> Option<String> {
+        let _ = (invite, source);
+        None
+    }
 
     /// Returns the peers whose calls are counted. See [`callring_app::App::peers`].
     fn peers(&self) -> Vec<PeerRules> {

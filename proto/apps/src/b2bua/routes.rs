@@ -1,46 +1,37 @@
 //! The routing table: admits callers and routes requests by their content. The first matching route
 //! applies (SIP.md S8).
 
+mod dial_plan;
+mod dry_run;
+mod index;
+mod literals;
+mod lookup;
+mod matching;
+mod test_call;
+mod variables;
+
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use callring_app::{
-    AppSelection, Callee, Choose, Message, Method, OutOfDialogRoute, PeerRules, PlacementHint,
-    Reply, Source,
+    AppSelection, Callee, Choose, Message, OutOfDialogRoute, PeerRules, PlacementHint, Reply,
+    Source,
 };
 use callring_sip::Uri;
 use callring_sip::dialog::next_hop_of;
-use callring_sip::header::HeaderName;
-use callring_sip::uri::escaped_byte;
-use regex_lite::{Captures, Regex};
 
+pub use self::dial_plan::DialPlan;
+pub use self::dry_run::{DryRun, DryRunTarget, RouteLabel, SkippedRoute};
+use self::lookup::Lookup;
+pub use self::lookup::RouteRejection;
+pub use self::matching::Matches;
+pub use self::test_call::TestCall;
 use super::header_policy::HeaderPolicy;
-use super::identity::{IdentityFilter, Party, Trust};
+use super::peers;
 #[doc(inline)]
 pub use super::peers::Peer;
 use super::placement::PlacementRule;
 use super::router::{Plan, Redirects, Router};
-use super::template::USER_UNRESERVED;
-use super::{peers, route_webhook, template};
-use crate::common::header_uri;
-
-/// The conditions of a route. `None` matches anything. Addresses are matched as URIs, without
-/// display name, header parameters or unnecessary escapes.
-#[derive(Clone, Debug, Default)]
-pub struct Matches {
-    /// The pattern for the Request-URI.
-    pub uri: Option<Regex>,
-    /// The pattern for the URI in To.
-    pub to: Option<Regex>,
-    /// The pattern for the URI in From.
-    pub from: Option<Regex>,
-    /// A header name and a pattern that one of its values must match.
-    pub header: Option<(String, Regex)>,
-    /// The peer that the request must come from.
-    pub peer: Option<String>,
-    /// The allowed methods. If empty, any method matches.
-    pub methods: Vec<Method>,
-}
 
 /// One entry of the routing table.
 #[derive(Clone, Debug)]
@@ -56,7 +47,7 @@ pub struct Route {
     pub weights: Vec<u16>,
     /// How 3xx responses are handled.
     pub redirects: Redirects,
-    /// Which header fields are forwarded. Added values may refer to groups, as in `to`.
+    /// Which header fields are forwarded. Added values and addresses are templates, as in `to`.
     pub rules: HeaderPolicy,
     /// A webhook to query first. `to` applies if it fails or returns no decision.
     pub ask: Option<Hook>,
@@ -77,7 +68,7 @@ pub struct Hook {
     pub timeout: Duration,
 }
 
-/// The routing table and its peers.
+/// The routing table and its peers. It tests its routes one by one; [`DialPlan`] adds an index.
 #[derive(Clone, Debug, Default)]
 pub struct Routes {
     /// The routes, in order of precedence.
@@ -96,94 +87,6 @@ pub struct Routes {
 /// following colon.
 pub const REGISTERED: &str = "registered";
 
-/// The status for a dialled number that yields no valid address (RFC 3261 21.4.22).
-const INCOMPLETE: u16 = 484;
-
-/// A request and its normalised URIs, ready for pattern matching.
-struct MatchInput<'m> {
-    request: &'m Message,
-    /// Request-URI, To, From.
-    uris: [String; 3],
-}
-
-impl<'m> MatchInput<'m> {
-    fn new(request: &'m Message) -> Self {
-        let [to, from] = ["To", "From"].map(|name| header_uri(request, name));
-        let uris = [request.request_uri(), to, from].map(normalize_uri);
-        Self { request, uris }
-    }
-}
-
-/// Normalises a URI: removes unnecessary escapes and lowercases the scheme and host. Otherwise a
-/// caller could bypass a barring rule by spelling a number differently (RFC 3261 19.1.4).
-fn normalize_uri(text: &str) -> String {
-    let Ok(uri) = Uri::parse(text) else {
-        return text.to_owned();
-    };
-    let (scheme, rest) = text.split_once(':').unwrap_or_default();
-    let scheme = scheme.to_ascii_lowercase();
-    let (user, host) = match uri.user.and(rest.split_once('@')) {
-        Some((user, host)) => (format!("{}@", unescaped(user)), host),
-        None if uri.is_sip() => (String::new(), rest),
-        None => return format!("{scheme}:{}", unescaped(rest)),
-    };
-    let (host_port, params) = host.split_at(host.find([';', '?']).unwrap_or(host.len()));
-    format!("{scheme}:{user}{}{params}", host_port.to_ascii_lowercase())
-}
-
-/// Decodes the escapes of characters that need none in a user part.
-fn unescaped(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((before, escape)) = rest.find('%').and_then(|at| rest.split_at_checked(at)) {
-        out.push_str(before);
-        let byte = escaped_byte(escape.as_bytes()).map(|(byte, _)| byte);
-        let plain =
-            byte.filter(|byte| byte.is_ascii_alphanumeric() || USER_UNRESERVED.contains(byte));
-        out.push(plain.map_or('%', char::from));
-        let read = if plain.is_some() { 3 } else { 1 };
-        rest = escape.get(read..).unwrap_or_default();
-    }
-    out + rest
-}
-
-impl Matches {
-    /// Returns `None` if the request does not match, or else the captures of the first pattern, if
-    /// any.
-    fn find<'m>(
-        &self,
-        input: &'m MatchInput<'m>,
-        peer: Option<&str>,
-    ) -> Option<Option<Captures<'m>>> {
-        let invite = input.request;
-        let foreign = self.peer.as_deref().is_some_and(|name| Some(name) != peer);
-        let other = !self.methods.is_empty() && !self.methods.contains(invite.method());
-        if foreign || other {
-            return None;
-        }
-        let [uri, to, from] = &input.uris;
-        let texts = [(&self.uri, uri), (&self.to, to), (&self.from, from)];
-        let mut first = None;
-        for (pattern, text) in texts {
-            if let Some(pattern) = pattern {
-                let found = pattern.captures(text)?;
-                first.get_or_insert(found);
-            }
-        }
-        if let Some((name, pattern)) = &self.header {
-            let known = HeaderName::from_bytes(name.as_bytes());
-            let same = |field: &callring_sip::Field<'m>| match known {
-                HeaderName::Other => field.name_text.eq_ignore_ascii_case(name),
-                known => field.name == known,
-            };
-            let mut values = invite.fields().filter(same).map(|field| field.value);
-            let found = values.find_map(|value| pattern.captures(value))?;
-            first.get_or_insert(found);
-        }
-        Some(first)
-    }
-}
-
 impl Routes {
     /// Returns the peer that `source` is, or `None` for an authenticated user or an open table.
     /// Other sources get 401 if challenges are enabled, and 403 if not.
@@ -196,41 +99,17 @@ impl Routes {
         }
     }
 
-    /// Returns the target for the registered user that `user` or else the Request-URI names. Many
-    /// UAs address the server by IP address, which selects the first domain.
-    fn registered_target(
-        &self,
-        user: &str,
-        found: Option<&Captures<'_>>,
-        invite: &Message,
-    ) -> Result<String, u16> {
-        let named = match user.strip_prefix(':') {
-            Some(user) if user.contains('@') => template::target(&format!("sip:{user}"), found),
-            Some(user) => template::target(&format!("sip:{user}@0.0.0.0"), found),
-            None => Some(invite.request_uri().to_owned()),
-        };
-        let named = named.ok_or(INCOMPLETE)?;
-        let uri = Uri::parse(&named).map_err(|_| INCOMPLETE)?;
-        let user = uri.user_text().filter(|user| !user.is_empty());
-        let user = user.ok_or(INCOMPLETE)?;
-        let ours = |one: &&String| one.eq_ignore_ascii_case(uri.host.as_str());
-        let first = self.domains.first().filter(|_| uri.host.ip().is_some());
-        let domain = self.domains.iter().find(ours).or(first).ok_or(404_u16)?;
-        let user = &format!("{user}@{}", domain.to_ascii_lowercase());
-        // RFC 5627 6.1: a GRUU selects one device, unless the route leads to another user.
-        let is_same = |one: &Uri<'_>| one.user_text() == uri.user_text();
-        let dialled = invite.uri().ok().filter(is_same);
-        let instance = dialled.and_then(|one| one.param("gr"));
-        Ok(Callee { user, instance }.to_string())
+    /// Returns the addresses that the routes' targets name.
+    fn target_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        let targets = self.routes.iter().flat_map(|route| &route.to);
+        targets.filter_map(|to| next_hop_of(to, &[]).address())
     }
 
-    fn find<'m>(
-        &self,
-        input: &'m MatchInput<'m>,
-        peer: Option<&str>,
-    ) -> Option<(&Route, Option<Captures<'m>>)> {
-        let mut routes = self.routes.iter();
-        routes.find_map(|route| Some((route, route.matches.find(input, peer)?)))
+    fn lookup(&self) -> Lookup<'_> {
+        Lookup {
+            table: self,
+            index: None,
+        }
     }
 }
 
@@ -247,74 +126,26 @@ impl Choose for Routes {
     }
 
     fn placing(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
-        let is_unconstrained = |one: &Route| one.wish == PlacementRule::default();
-        if self.routes.iter().all(is_unconstrained) {
-            return PlacementHint::default();
-        }
-        let (input, peer) = (MatchInput::new(request), self.caller(request, source));
-        let found = self.find(&input, peer);
-        let hint = found.map(|(route, _)| route.wish.hint(request));
-        hint.unwrap_or_default()
+        self.lookup().placement(request, source)
     }
 
     fn choose(&self, request: &Message, source: Source<'_>) -> Result<AppSelection, u16> {
-        let peer = self.admit(source)?;
-        let mut routes = self.routes.iter();
-        if !routes.any(|route| route.app.is_some() || route.early.is_some()) {
-            return Ok(AppSelection::default());
-        }
-        let input = MatchInput::new(request);
-        let found = self.find(&input, peer.and_then(|_| self.caller(request, source)));
-        let (app, early) = found.map_or((None, None), |(route, _)| (route.app, route.early));
-        Ok(AppSelection { app, early })
+        self.lookup().application(request, source)
     }
 
     fn pass(&self, request: &Message, source: Source<'_>) -> Result<OutOfDialogRoute, u16> {
-        let plan = self.route(request, source).map_err(|reply| reply.status)?;
-        // Seed with the Call-ID, so that every member orders a MESSAGE's targets alike.
-        let hash = |sum: u64, byte: u8| sum.wrapping_mul(31).wrapping_add(byte.into());
-        let targets = plan.ordered_targets(request.call_id().bytes().fold(7, hash));
-        let sent = |target: &String| peers::split(target).0.to_owned();
-        // Any target may receive it, so apply the lowest trust level.
-        let trusts = targets.iter().map(|target| Trust::of_target(self, target));
-        let to = Party::new(trusts.min().unwrap_or_default());
-        let from = Party::from_request(self, request, source);
-        Ok(OutOfDialogRoute {
-            targets: targets.iter().map(sent).collect(),
-            headers: IdentityFilter { from, to }.initial_headers(&plan.rules, request, source.user),
-        })
+        self.lookup().message_route(request, source)
     }
 }
 
 impl Router for Routes {
     fn route(&self, invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
-        let peer = self.admit(source).map_err(Reply::new)?;
-        let peer = peer.and_then(|_| self.caller(invite, source));
-        let input = MatchInput::new(invite);
-        let (route, found) = self.find(&input, peer).ok_or_else(|| Reply::new(404))?;
+        Ok(self.lookup().plan(invite, source)?)
+    }
 
-        let targets = route.to.iter().map(|to| match to.strip_prefix(REGISTERED) {
-            Some(user) => self.registered_target(user, found.as_ref(), invite),
-            None => template::target(to, found.as_ref()).ok_or(INCOMPLETE),
-        });
-        let targets: Result<Vec<String>, u16> = targets.collect();
-        let mut rules = route.rules.clone();
-        for (_, value) in &mut rules.add {
-            *value = template::with_source(value, source.address);
-            *value =
-                template::value(value, found.as_ref()).ok_or_else(|| Reply::new(INCOMPLETE))?;
-        }
-        let hook = route.ask.as_ref();
-        Ok(Plan {
-            targets: targets.map_err(Reply::new)?,
-            ring_timeout: route.ring_timeout,
-            weights: route.weights.clone(),
-            rules,
-            redirects: route.redirects,
-            ask: hook.map(|hook| {
-                route_webhook::task(&hook.url, hook.timeout, invite, (source.address, peer))
-            }),
-        })
+    fn route_name(&self, invite: &Message, source: Source<'_>) -> Option<String> {
+        let position = self.lookup().position(invite, source)?;
+        Some((position + 1).to_string())
     }
 
     fn peers(&self) -> Vec<PeerRules> {
@@ -323,9 +154,7 @@ impl Router for Routes {
 
     /// Allows redirects only to peers and to the targets of routes.
     fn may_call(&self, _: &str, address: SocketAddr) -> bool {
-        let mut targets = self.routes.iter().flat_map(|route| &route.to);
-        let leads = |to: &String| next_hop_of(to, &[]).address() == Some(address);
-        self.peer_at(address.ip()).is_some() || targets.any(leads)
+        self.peer_at(address.ip()).is_some() || self.target_addresses().any(|one| one == address)
     }
 
     fn user_at(&self, target: &str) -> Option<String> {

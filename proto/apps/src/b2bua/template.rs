@@ -1,17 +1,38 @@
-//! Substitutes regex captures into a route's URI and header templates.
+//! Substitutes capture groups and variables into a route's URI, address and header templates.
 //!
-//! The caller controls the captured text. It is escaped for its position (RFC 3261 25.1), so that
-//! it cannot change any other component, above all the destination.
+//! The caller controls the substituted text. It is escaped for its position (RFC 3261 25.1), so
+//! that it cannot change any other component, above all the destination.
+
+use std::net::IpAddr;
 
 use callring_sip::Uri;
 pub(super) use callring_sip::uri::USER_UNRESERVED;
 use callring_sip::uri::escaped_byte;
-use regex_lite::Captures;
 
-/// The syntactic position of a capture group in a template.
+/// The longest From or To that a template may yield, in bytes.
+const ADDRESS_MAX: usize = 1_024;
+
+/// The replacement for a placeholder.
+pub(super) enum Value<'a> {
+    /// Text from a message, which may contain percent escapes.
+    Captured(&'a str),
+    /// Text without escapes, such as a user name.
+    Decoded(String),
+    /// An IP address.
+    Address(IpAddr),
+    /// The placeholder stays as it is written.
+    Literal,
+    /// The request has no such value, for this reason.
+    Missing(&'static str),
+}
+
+/// Returns the value of the placeholder with this name.
+pub(super) type Values<'v, 'a> = &'v dyn Fn(&str) -> Value<'a>;
+
+/// The syntactic position of a placeholder in a template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum UriPosition {
-    /// The whole URI, or everything after the scheme. Nothing is escaped.
+    /// The whole URI, or everything after the scheme.
     Whole,
     /// The user part, or the password.
     User,
@@ -27,17 +48,26 @@ enum UriPosition {
     Text,
 }
 
-/// Expands a target template to a Request-URI. Returns `None` if the result is not a valid one.
-pub(super) fn target(template: &str, captures: Option<&Captures<'_>>) -> Option<String> {
-    let uri = expand(template, captures, uri_position)?;
-    let parsed = Uri::parse(&uri).ok()?;
-    // RFC 3261 19.1.1: a Request-URI has no headers.
-    (!parsed.has_headers()).then_some(uri)
+/// Expands a target template to a Request-URI. The error is the reason why it is not a valid one.
+pub(super) fn target(template: &str, values: Values<'_, '_>) -> Result<String, String> {
+    let uri = expand(template, values, uri_position)?;
+    check_uri(&uri).map(|()| uri)
+}
+
+/// Checks a URI for use as a Request-URI, or in From or To (RFC 3261 19.1.1).
+pub(super) fn check_uri(text: &str) -> Result<(), String> {
+    let fault = match Uri::parse(text) {
+        Err(_) => "is not a valid URI",
+        Ok(uri) if uri.has_headers() => "contains URI headers",
+        Ok(uri) if uri.user == Some("") => "has an empty user part",
+        Ok(_) => return Ok(()),
+    };
+    Err(format!("\"{}\" {fault}", text.escape_debug()))
 }
 
 /// Expands a header value template.
-pub(super) fn value(template: &str, captures: Option<&Captures<'_>>) -> Option<String> {
-    expand(template, captures, |before, after| {
+pub(super) fn value(template: &str, values: Values<'_, '_>) -> Result<String, String> {
+    expand(template, values, |before, after| {
         if is_quoted(before) {
             return UriPosition::Quoted;
         }
@@ -49,12 +79,81 @@ pub(super) fn value(template: &str, captures: Option<&Captures<'_>>) -> Option<S
     })
 }
 
-/// Replaces `${source}` in a template with the caller's address.
-pub(super) fn with_source(template: &str, source: std::net::IpAddr) -> String {
-    let source = source.to_canonical().to_string();
-    let parts = template.split("$$");
-    let parts: Vec<_> = parts.map(|one| one.replace("${source}", &source)).collect();
-    parts.join("$$")
+/// A template for From or To. Its two parts are expanded separately, so neither can affect the
+/// other, and nothing can follow them.
+pub(super) struct AddressTemplate<'t> {
+    /// The display name, as the content of a quoted string.
+    display: String,
+    pub(super) uri: &'t str,
+}
+
+impl<'t> AddressTemplate<'t> {
+    /// Parses `"Name" <URI>`, `Name <URI>`, `<URI>` or `URI`.
+    pub(super) fn parse(template: &'t str) -> Result<Self, String> {
+        let template = template.trim();
+        if template.contains(char::is_control) {
+            return Err("it contains a line break or another control character".to_owned());
+        }
+        let Some((name, rest)) = template.rsplit_once('<') else {
+            let (display, uri) = (String::new(), template);
+            return Ok(Self { display, uri });
+        };
+        let uri = rest.strip_suffix('>');
+        let uri = uri.ok_or("it must end with the `>` that closes the URI")?;
+        let name = name.trim();
+        let display = match name.strip_prefix('"') {
+            None if name.contains(['<', '>']) => return Err("it has more than one URI".to_owned()),
+            None => quote(name),
+            Some(rest) => {
+                let mut ends = name.match_indices('"').skip(1);
+                let end = ends.find(|(at, _)| !name.get(..=*at).is_some_and(is_quoted));
+                let is_closed = end.is_some_and(|(at, _)| at + 1 == name.len());
+                let display = rest.strip_suffix('"').filter(|_| is_closed);
+                display
+                    .ok_or("its display name has unbalanced quotes")?
+                    .to_owned()
+            }
+        };
+        Ok(Self { display, uri })
+    }
+
+    /// Expands the template to a name-addr. An empty display name is left out.
+    pub(super) fn expand(&self, values: Values<'_, '_>) -> Result<String, String> {
+        let uri = target(self.uri, values)?;
+        let address = match expand(&self.display, values, |_, _| UriPosition::Quoted)?.trim_start()
+        {
+            "" => format!("<{uri}>"),
+            display => format!("\"{display}\" <{uri}>"),
+        };
+        if address.len() > ADDRESS_MAX {
+            return Err(format!("the address is longer than {ADDRESS_MAX} bytes"));
+        }
+        Ok(address)
+    }
+}
+
+/// Returns the names of the placeholders in a template.
+pub(super) fn placeholders(mut template: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        loop {
+            let (_, reference) = template.split_once('$')?;
+            let (name, after) = split_group_name(reference);
+            if !name.is_empty() {
+                template = after;
+                return Some(name);
+            }
+            template = reference.strip_prefix('$').unwrap_or(reference);
+        }
+    })
+}
+
+/// Replaces each placeholder with `1`, so that the rest of a template can be checked.
+#[doc(hidden)]
+pub fn with_sample_values(template: &str) -> String {
+    let sample = expand(template, &|_| Value::Captured("1"), |_, _| {
+        UriPosition::Text
+    });
+    sample.unwrap_or_default()
 }
 
 /// Returns whether `text` ends inside a quoted string.
@@ -92,32 +191,34 @@ fn uri_position(before: &str, after: &str) -> UriPosition {
 
 fn expand(
     template: &str,
-    captures: Option<&Captures<'_>>,
+    values: Values<'_, '_>,
     position: impl Fn(&str, &str) -> UriPosition,
-) -> Option<String> {
+) -> Result<String, String> {
     let mut out = String::with_capacity(template.len());
-    let (mut before, mut rest) = (0, template);
-    while let Some((plain, group)) = rest.split_once('$') {
+    let mut rest = template;
+    while let Some((plain, reference)) = rest.split_once('$') {
         out.push_str(plain);
-        before += plain.len();
-        let (name, after) = split_group_name(group);
-        match captures {
-            Some(captures) if !name.is_empty() => {
-                let numbered = name.parse().ok().and_then(|number| captures.get(number));
-                let text = numbered.or_else(|| captures.name(name));
-                let text = text.map_or("", |text| text.as_str());
-                out.push_str(&escaped(text, position(template.get(..before)?, after))?);
-                rest = after;
-            }
-            _ => {
+        let before = template.get(..template.len() - reference.len() - 1);
+        let (name, after) = split_group_name(reference);
+        let position = position(before.unwrap_or_default(), after);
+        let value = (!name.is_empty()).then(|| values(name));
+        let text = match value.unwrap_or(Value::Literal) {
+            Value::Captured(text) => escape_captured(text, position),
+            Value::Decoded(text) => escape_decoded(&text, position),
+            Value::Address(address) => escape_captured(&address.to_string(), position),
+            Value::Missing(reason) => return Err(format!("${{{name}}} has no value: {reason}")),
+            Value::Literal => {
                 out.push('$');
-                rest = group.strip_prefix('$').unwrap_or(group);
+                rest = reference.strip_prefix('$').unwrap_or(reference);
+                continue;
             }
-        }
-        before = template.len() - rest.len();
+        };
+        let misfit = || format!("the value of ${{{name}}} is not valid in that part of a URI");
+        out.push_str(&text.ok_or_else(misfit)?);
+        rest = after;
     }
     out.push_str(rest);
-    Some(out)
+    Ok(out)
 }
 
 /// Splits `text` into a group reference (`1` or `{name}`) and the remainder.
@@ -130,10 +231,10 @@ fn split_group_name(text: &str) -> (&str, &str) {
 }
 
 /// Escapes `text` for `position`. Returns `None` if no escaping makes it valid there.
-fn escaped(text: &str, position: UriPosition) -> Option<String> {
+fn escape_captured(text: &str, position: UriPosition) -> Option<String> {
     let is_host = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
     match position {
-        UriPosition::Whole => Some(text.to_owned()),
+        UriPosition::Whole => (!text.contains(['<', '>', '"'])).then(|| text.to_owned()),
         UriPosition::User => Some(percent_encode(text, USER_UNRESERVED)),
         UriPosition::Param => Some(percent_encode(text, b"-_.!~*'()[]/:&+$")),
         UriPosition::HostPart => text.bytes().all(is_host).then(|| text.to_owned()),
@@ -141,9 +242,29 @@ fn escaped(text: &str, position: UriPosition) -> Option<String> {
             let is_host = |byte: u8| is_host(byte) || b"[]:".contains(&byte);
             text.bytes().all(is_host).then(|| text.to_owned())
         }
-        UriPosition::Quoted => Some(text.replace('\\', "\\\\").replace('"', "\\\"")),
+        UriPosition::Quoted => Some(quote(text)),
         UriPosition::Text => Some(text.to_owned()),
     }
+}
+
+/// Like `escape_captured`, for a name. A name never supplies the structure of a URI or a header.
+fn escape_decoded(text: &str, position: UriPosition) -> Option<String> {
+    let encoded = || text.replace('%', "%25");
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte);
+    match position {
+        UriPosition::Quoted => Some(quote(text)),
+        UriPosition::User | UriPosition::Param => escape_captured(&encoded(), position),
+        UriPosition::Text => Some(percent_encode(&encoded(), b"-_.!~*'+")),
+        UriPosition::Whole | UriPosition::Host | UriPosition::HostPart => {
+            text.bytes().all(is_plain).then(|| text.to_owned())
+        }
+    }
+}
+
+/// Escapes `text` for a quoted string. Control characters become spaces.
+fn quote(text: &str) -> String {
+    let text = text.replace('\\', "\\\\").replace('"', "\\\"");
+    text.replace(char::is_control, " ")
 }
 
 /// Percent-encodes everything except letters, digits and `plain`. Existing escapes are kept.
@@ -163,9 +284,18 @@ pub fn percent_encode(text: &str, plain: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use regex_lite::Regex;
+    use callring_sip::NameAddr;
+    use regex_lite::{Captures, Regex};
 
     use super::*;
+
+    fn groups<'a>(captures: &Captures<'a>) -> impl Fn(&str) -> Value<'a> {
+        |name| {
+            let numbered = name.parse().ok().and_then(|number| captures.get(number));
+            let group = numbered.or_else(|| captures.name(name));
+            Value::Captured(group.map_or("", |group| group.as_str()))
+        }
+    }
 
     // A caller controls only the component that the template leaves to it.
     #[test]
@@ -189,15 +319,18 @@ mod tests {
             "sip:(.*)  sip:a@192.0.2.7;lr  sip:$1  sip:a@192.0.2.7;lr",
             ".*  sip:a@192.0.2.7?Route=x  $0  -",
             ".*  nobody  $0  -",
+            ".*  sip:@192.0.2.7  $0  -",
+            "^sip:(\\d*)  sip:a@h  sip:$1@192.0.2.1  -",
             ".*  a  sip:$9$$@192.0.2.7  sip:$@192.0.2.7",
         ] {
             let columns: Vec<&str> = case.split_whitespace().collect();
             let [pattern, text, template, expected] = columns.try_into().unwrap();
             let captures = Regex::new(pattern).unwrap().captures(text).unwrap();
-            let expanded = target(template, Some(&captures));
+            let expanded = target(template, &groups(&captures));
             assert_eq!(expanded.as_deref().unwrap_or("-"), expected, "{case}");
         }
-        assert_eq!(target("sip:a$$b@h", None).as_deref(), Some("sip:a$b@h"));
+        let expanded = target("sip:a$$b@h", &|_| Value::Literal);
+        assert_eq!(expanded.as_deref(), Ok("sip:a$b@h"));
     }
 
     #[test]
@@ -208,7 +341,7 @@ mod tests {
         for number in 0..16_usize.pow(3) {
             let text = [0, 4, 8].map(|shift| pieces[number >> shift & 15]).concat();
             let captures = all.captures(&text).unwrap();
-            let expanded = target("sip:x$0y@192.0.2.1:5070;a=$0;lr", Some(&captures)).unwrap();
+            let expanded = target("sip:x$0y@192.0.2.1:5070;a=$0;lr", &groups(&captures)).unwrap();
             let uri = Uri::parse(&expanded).unwrap();
             let address = (uri.host.as_str(), uri.port);
             assert_eq!(address, ("192.0.2.1", Some(5070)), "{expanded}");
@@ -221,8 +354,56 @@ mod tests {
     fn header_values_are_escaped_like_uris() {
         let all = Regex::new(".*").unwrap();
         let captures = all.captures("a\"@b>").unwrap();
-        let expanded = value("\"x $0\" <sip:$0@192.0.2.1;u=$0>;of=$0", Some(&captures));
+        let expanded = value("\"x $0\" <sip:$0@192.0.2.1;u=$0>;of=$0", &groups(&captures));
         let expected = "\"x a\\\"@b>\" <sip:a%22%40b%3E@192.0.2.1;u=a%22%40b%3E>;of=a\"@b>";
-        assert_eq!(expanded.as_deref(), Some(expected));
+        assert_eq!(expanded.as_deref(), Ok(expected));
+    }
+
+    #[test]
+    fn no_value_changes_the_structure_of_an_address() {
+        let template = AddressTemplate::parse("\"x $0\" <sip:x$0@h.example;user=phone>").unwrap();
+        let pieces = "@|:|;tag=1|?|%|%0a|\\|,|\"|<|>| |\r\n|é|\0|$0".split('|');
+        let pieces: Vec<&str> = pieces.collect();
+        for number in 0..16_usize.pow(3) {
+            let text = [0, 4, 8].map(|shift| pieces[number >> shift & 15]).concat();
+            let captured = template.expand(&|_| Value::Captured(&text));
+            let decoded = template.expand(&|_| Value::Decoded(text.clone())).unwrap();
+            for expanded in [&captured.unwrap(), &decoded] {
+                let uri = NameAddr::parse(expanded).unwrap().uri;
+                assert_eq!((uri.host.as_str(), uri.params().count()), ("h.example", 1));
+                assert!(expanded.ends_with(&format!("\" <{}>", uri.as_str())));
+                assert!(!expanded.contains(char::is_control), "{expanded:?}");
+            }
+            let user = NameAddr::parse(&decoded).unwrap().uri.user_text();
+            assert_eq!(user, Some(format!("x{text}")));
+        }
+    }
+
+    #[test]
+    fn address_templates_are_normalised_or_rejected() {
+        for (template, expected) in [
+            ("sip:$1@h;user=phone", Some("<sip:7@h;user=phone>")),
+            (
+                "Desk, B\u{fc}ro $1<tel:+$1>",
+                Some("\"Desk, B\u{fc}ro 7\" <tel:+7>"),
+            ),
+            (r#""a \"<b>\"" <sip:h>"#, Some(r#""a \"<b>\"" <sip:h>"#)),
+            ("\"\" <sip:h>", Some("<sip:h>")),
+            ("<sip:h>;tag=1", None),
+            ("<sip:a@h>, <sip:b@h>", None),
+            ("\"a <sip:h>", None),
+            ("\"a\" \"b\" <sip:h>", None),
+            (r#""a\" <sip:h>"#, None),
+            ("a\r\nX: y <sip:h>", None),
+            ("<sip:h?Subject=x>", None),
+            ("+4930123", None),
+        ] {
+            let parsed = AddressTemplate::parse(template);
+            let expanded = parsed.and_then(|one| one.expand(&|_| Value::Captured("7")));
+            assert_eq!(expanded.ok().as_deref(), expected, "{template}");
+        }
+        let template = AddressTemplate::parse("$1 <sip:h>").unwrap();
+        let long = template.expand(&|_| Value::Decoded("a".repeat(ADDRESS_MAX)));
+        assert_eq!(long.unwrap_err(), "the address is longer than 1024 bytes");
     }
 }

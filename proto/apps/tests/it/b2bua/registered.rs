@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use callring_apps::B2bua;
-use callring_apps::b2bua::{HeaderPolicy, Plan};
+use callring_apps::b2bua::{AddressField, HeaderPolicy, Plan};
 use callring_proto::app::{
     Apps, Login, Message, Method, RegistrarRules, RegistrarUrls, Source, TaskError, Users,
 };
@@ -148,6 +148,19 @@ pub(crate) fn respond(
     let extra = format!("To-tag: b\nContact: <sip:b@{}>", flow.remote);
     let body = if status == 200 { ANSWER } else { "" };
     receive_on(shard, flow, response(invite, status, &extra, body))
+}
+
+#[test]
+fn registered_ua_gets_the_addresses_of_the_route() {
+    let mut plan = Plan::to(&format!("registered:b@{REALM}"));
+    plan.rules.set_address(AddressField::From, "<tel:1>");
+    let route = move |_: &Message, _: Source<'_>| Ok(plan.clone());
+    let mut shard = with_registrar(Apps::from(B2bua::new(route)));
+    let flow = connect(&mut shard, (1, 5060), Transport::Tcp, CALLEE);
+    register(&mut shard, &flow, 0);
+    let invite = shard.dial("", OFFER);
+    assert_eq!(invite.from().unwrap().uri.as_str(), "tel:1");
+    assert_eq!(invite.header_named("To"), Some("<sip:b@example.com>"));
 }
 
 #[test]

@@ -1,0 +1,150 @@
+//! A routing table that is ready for calls: indexed, with the names of its routes, and shared.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use callring_app::{
+    AppSelection, Choose, Message, OutOfDialogRoute, PeerRules, PlacementHint, Reply, Source,
+};
+
+use super::dry_run::{self, DryRun};
+use super::index::RouteIndex;
+use super::lookup::Lookup;
+use super::{Routes, TestCall};
+use crate::b2bua::router::{Plan, Router};
+
+/// An immutable [`Routes`] with an index, so that the cost of a call does not grow with the number
+/// of routes. It makes the same decisions as the table itself. Clones share the table.
+///
+/// The index is built from the text of the patterns, so it does not see the `ignore_whitespace`
+/// option of a `RegexBuilder`. Use the flag `(?x)` instead.
+#[derive(Clone, Debug, Default)]
+pub struct DialPlan {
+    table: Arc<Routes>,
+    index: Arc<RouteIndex>,
+    names: Arc<[Option<String>]>,
+}
+
+impl DialPlan {
+    /// Indexes a table.
+    #[must_use]
+    pub fn new(table: Routes) -> Self {
+        Self {
+            index: Arc::new(RouteIndex::new(&table)),
+            table: Arc::new(table),
+            names: Arc::default(),
+        }
+    }
+
+    /// Sets the names of the routes, in the order of the table.
+    #[must_use]
+    pub fn with_names(mut self, names: &[Option<String>]) -> Self {
+        self.names = names.into();
+        self
+    }
+
+    /// Routes a call without making it. `default_app` serves the calls whose route names no
+    /// application, and `ours` is the `host[:port]` that the node advertises to the caller.
+    ///
+    /// # Errors
+    /// If the description of the call is invalid, or names an unknown peer.
+    pub fn dry_run(
+        &self,
+        call: &TestCall,
+        default_app: &str,
+        ours: &str,
+    ) -> Result<DryRun, String> {
+        let caller = call.caller(&self.table)?;
+        let invite = call.invite(&self.table, &caller, ours)?;
+        Ok(dry_run::run(
+            self,
+            (&invite, caller.source()),
+            default_app,
+            ours,
+        ))
+    }
+
+    pub(super) fn name(&self, position: usize) -> Option<String> {
+        self.names.get(position)?.clone()
+    }
+
+    pub(super) fn lookup(&self) -> Lookup<'_> {
+        Lookup {
+            table: &self.table,
+            index: Some(&self.index),
+        }
+    }
+}
+
+// A method that is not forwarded would silently get the trait's default.
+#[deny(clippy::missing_trait_methods)]
+impl Choose for DialPlan {
+    fn choose(&self, request: &Message, source: Source<'_>) -> Result<AppSelection, u16> {
+        self.lookup().application(request, source)
+    }
+
+    fn placing(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
+        self.lookup().placement(request, source)
+    }
+
+    fn pass(&self, request: &Message, source: Source<'_>) -> Result<OutOfDialogRoute, u16> {
+        self.lookup().message_route(request, source)
+    }
+
+    fn peer<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
+        self.table.peer(source)
+    }
+
+    fn accepts(&self, source: Source<'_>, tag: &str) -> bool {
+        self.table.accepts(source, tag)
+    }
+}
+
+#[deny(clippy::missing_trait_methods)]
+impl Router for DialPlan {
+    fn route(&self, invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
+        Ok(self.lookup().plan(invite, source)?)
+    }
+
+    fn route_name(&self, invite: &Message, source: Source<'_>) -> Option<String> {
+        let position = self.lookup().position(invite, source)?;
+        self.name(position)
+            .or_else(|| Some((position + 1).to_string()))
+    }
+
+    fn may_call(&self, _: &str, address: SocketAddr) -> bool {
+        self.peer_at(address.ip()).is_some() || self.index.target_addresses.contains(&address)
+    }
+
+    fn peers(&self) -> Vec<PeerRules> {
+        self.table.peers()
+    }
+
+    fn peer_at(&self, address: IpAddr) -> Option<&str> {
+        self.table.peer_at(address)
+    }
+
+    fn user_at(&self, target: &str) -> Option<String> {
+        self.table.user_at(target)
+    }
+
+    fn peer_from<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
+        self.table.peer_from(source)
+    }
+
+    fn caller<'a>(&'a self, request: &Message, source: Source<'a>) -> Option<&'a str> {
+        self.table.caller(request, source)
+    }
+
+    fn trusts_caller(&self, request: &Message, source: Source<'_>) -> bool {
+        self.table.trusts_caller(request, source)
+    }
+
+    fn trusts_target(&self, target: &str) -> bool {
+        self.table.trusts_target(target)
+    }
+
+    fn peer_of(&self, target: &str) -> Option<&str> {
+        self.table.peer_of(target)
+    }
+}

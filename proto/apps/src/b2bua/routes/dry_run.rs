@@ -1,0 +1,173 @@
+//! Reports what a dial plan would do with an INVITE, using the functions that real calls use.
+
+use callring_app::{Callee, Message, Source};
+use serde::{Deserialize, Serialize};
+
+use super::dial_plan::DialPlan;
+use super::lookup::RouteRejection;
+use super::matching::{MatchInput, Matches, Mismatch, PATTERN_NAMES};
+use crate::b2bua::identity::{IdentityFilter, Party, Trust};
+use crate::b2bua::media_relay::Relay;
+use crate::b2bua::peers;
+use crate::b2bua::router::{Plan, Router as _};
+
+/// The largest number of skipped routes that a report explains.
+const SKIPPED_MAX: usize = 20;
+
+/// The routing decision for an INVITE, and how it was reached.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DryRun {
+    /// The Request-URI of the INVITE.
+    pub uri: String,
+    /// The peer that the caller is identified as.
+    pub peer: Option<String>,
+    /// The first route that matches.
+    pub route: Option<RouteLabel>,
+    /// The application that gets the call.
+    pub app: Option<String>,
+    /// Why the call is rejected, if it is.
+    pub rejection: Option<RouteRejection>,
+    /// Whether the route's webhook would be queried first. A dry run does not query it.
+    pub webhook: bool,
+    /// The targets, in the order of the route.
+    pub targets: Vec<DryRunTarget>,
+    /// The first 20 routes that were passed over.
+    pub skipped: Vec<SkippedRoute>,
+    /// The number of routes that were passed over.
+    pub skipped_count: usize,
+}
+
+/// Identifies a route.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RouteLabel {
+    /// The route's position in the table, counted from 1.
+    pub number: usize,
+    /// The route's name.
+    pub name: Option<String>,
+}
+
+/// A route that does not match.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SkippedRoute {
+    /// The route.
+    pub route: RouteLabel,
+    /// The first condition that is not met.
+    pub reason: String,
+}
+
+/// The INVITE that one target would receive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DryRunTarget {
+    /// The Request-URI, or `registered:USER@DOMAIN`.
+    pub uri: String,
+    /// The peer at the target.
+    pub peer: Option<String>,
+    /// The target's weight, if the route has weights.
+    pub weight: Option<u16>,
+    /// From, without its tag.
+    pub from: String,
+    /// To.
+    pub to: String,
+    /// The forwarded and added header fields, as names and values.
+    pub headers: Vec<(String, String)>,
+}
+
+pub(super) fn run(
+    dial_plan: &DialPlan,
+    (invite, source): (&Message, Source<'_>),
+    default_app: &str,
+    ours: &str,
+) -> DryRun {
+    let (lookup, mut report) = (dial_plan.lookup(), DryRun::default());
+    invite.request_uri().clone_into(&mut report.uri);
+    let input = match lookup.admit(invite, source) {
+        Ok(input) => input,
+        Err(rejection) => {
+            report.rejection = Some(rejection);
+            return report;
+        }
+    };
+    let label = |position: usize| RouteLabel {
+        number: position + 1,
+        name: dial_plan.name(position),
+    };
+    let (routes, position) = (&lookup.table.routes, lookup.position(invite, source));
+    report.peer = input.peer.map(str::to_owned);
+    report.route = position.map(label);
+    report.skipped_count = position.unwrap_or(routes.len());
+    let skipped = routes.iter().take(report.skipped_count.min(SKIPPED_MAX));
+    let skipped = skipped.enumerate().filter_map(|(at, route)| {
+        let reason = describe(route.matches.test(&input).err()?, &route.matches, &input);
+        let route = label(at);
+        Some(SkippedRoute { route, reason })
+    });
+    report.skipped = skipped.collect();
+    let selection = lookup.application(invite, source).unwrap_or_default();
+    let app = selection.app.unwrap_or(default_app);
+    report.app = Some(app.to_owned());
+    if !["b2bua", Relay::NAME].contains(&app) {
+        return report;
+    }
+    match lookup.plan(invite, source) {
+        Ok(plan) => {
+            report.webhook = plan.ask.is_some();
+            report.targets = targets(dial_plan, &plan, (invite, source), ours);
+        }
+        Err(rejection) => report.rejection = Some(rejection),
+    }
+    report
+}
+
+fn targets(
+    dial_plan: &DialPlan,
+    plan: &Plan,
+    (invite, source): (&Message, Source<'_>),
+    ours: &str,
+) -> Vec<DryRunTarget> {
+    let received = ["From", "To"].map(|name| {
+        let value = invite.header_named(name).unwrap_or_default();
+        // The tag follows the URI, whose own parameters end at the `>`.
+        let end = value.rfind('>').map_or(value.len(), |at| at + 1);
+        value.get(..end).unwrap_or(value).to_owned()
+    });
+    let describe = |(at, target): (usize, &String)| {
+        let filter = IdentityFilter {
+            from: Party::from_request(dial_plan, invite, source),
+            to: Party::new(Trust::of_target(dial_plan, target)),
+        };
+        let (uri, _) = peers::split(target);
+        let (request, callee) = ((&plan.rules, invite), Callee::of(target));
+        let [from, to] = filter.routed_addresses(request, received.clone(), (uri, callee), ours);
+        DryRunTarget {
+            uri: uri.to_owned(),
+            peer: dial_plan.peer_of(target).map(str::to_owned),
+            weight: plan.weights.get(at).copied(),
+            from,
+            to,
+            headers: filter.initial_headers(&plan.rules, invite, source.user),
+        }
+    };
+    plan.targets.iter().enumerate().map(describe).collect()
+}
+
+fn describe(mismatch: Mismatch, matches: &Matches, input: &MatchInput<'_>) -> String {
+    match mismatch {
+        Mismatch::Method => "it does not apply to INVITE".to_owned(),
+        Mismatch::Peer => {
+            let peer = matches.peer.as_deref().unwrap_or_default();
+            format!("the caller is not the peer \"{peer}\"")
+        }
+        Mismatch::Pattern(at) => {
+            let pattern = matches.patterns()[at].map_or("", |one| one.as_str());
+            let header = matches.header.as_ref().map_or("", |(name, _)| name);
+            match input.uris.get(at) {
+                Some(uri) => format!("{} '{pattern}' does not match {uri}", PATTERN_NAMES[at]),
+                None => format!("no {header} header matches '{pattern}'"),
+            }
+        }
+    }
+}

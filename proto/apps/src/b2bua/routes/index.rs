@@ -1,0 +1,229 @@
+//! An index that narrows a routing table down to the routes that may match a request.
+//!
+//! Each route is filed under literal text that one of its URI patterns requires, such as the digits
+//! of a number. A lookup finds all such text in the request's URIs, and yields those routes, and
+//! the routes without literal text, in the order of the table.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::net::SocketAddr;
+
+use super::literals::{Run, required_runs};
+use super::{Route, Routes};
+
+/// The longest key, in bytes. It bounds the work for each byte of a URI.
+const KEY_MAX: usize = 64;
+
+/// The index of a routing table, and other facts that would take a scan of all routes.
+#[derive(Debug, Default)]
+pub(super) struct RouteIndex {
+    /// The keys for the Request-URI, To and From.
+    tries: [Trie; 3],
+    /// The positions of the routes that have no key.
+    unindexed: Vec<usize>,
+    pub(super) has_placement: bool,
+    pub(super) has_selection: bool,
+    pub(super) target_addresses: BTreeSet<SocketAddr>,
+}
+
+impl RouteIndex {
+    pub(super) fn new(table: &Routes) -> Self {
+        let mut index = Self {
+            has_placement: table.routes.iter().any(Route::has_placement),
+            has_selection: table.routes.iter().any(Route::has_selection),
+            target_addresses: table.target_addresses().collect(),
+            ..Self::default()
+        };
+        let runs: Vec<Vec<(usize, Run)>> = table.routes.iter().map(runs_of).collect();
+        let mut uses: BTreeMap<(usize, &[u8]), usize> = BTreeMap::new();
+        for (uri, run) in runs.iter().flatten() {
+            for text in run {
+                *uses.entry((*uri, key(text))).or_default() += 1;
+            }
+        }
+        for (position, runs) in runs.iter().enumerate() {
+            // The best run is shared with the fewest routes. Among those, a long one is rarest.
+            let best = runs.iter().min_by_key(|(uri, run)| {
+                let shared = run.iter().map(|text| uses.get(&(*uri, key(text)))).max();
+                (shared, Reverse(run.iter().map(String::len).min()))
+            });
+            match best.and_then(|(uri, run)| Some((index.tries.get_mut(*uri)?, run))) {
+                Some((trie, run)) => run.iter().for_each(|text| trie.insert(key(text), position)),
+                None => index.unindexed.push(position),
+            }
+        }
+        index
+    }
+
+    /// Returns the positions of the routes that may match these URIs, in ascending order.
+    pub(super) fn candidates(&self, uris: &[String; 3]) -> impl Iterator<Item = usize> {
+        let found = self.tries.iter().zip(uris);
+        let lists = found.flat_map(|(trie, uri)| trie.find_in(uri.as_bytes()));
+        // The lists are merged lazily, because the caller stops at the first match.
+        let lists = lists.chain([self.unindexed.as_slice()]);
+        let mut heads: BinaryHeap<_> = lists.filter_map(<[_]>::split_first).map(Reverse).collect();
+        let mut previous = None;
+        std::iter::from_fn(move || {
+            loop {
+                let Reverse((&position, rest)) = heads.pop()?;
+                heads.extend(rest.split_first().map(Reverse));
+                if previous.replace(position) != Some(position) {
+                    return Some(position);
+                }
+            }
+        })
+    }
+}
+
+/// Returns the runs of a route's URI patterns, each with the position of its URI.
+fn runs_of(route: &Route) -> Vec<(usize, Run)> {
+    let [uri, to, from, _] = route.matches.patterns();
+    let mut all = Vec::new();
+    for (at, pattern) in [uri, to, from].into_iter().enumerate() {
+        let runs = pattern.map(|pattern| required_runs(pattern.as_str()));
+        all.extend(runs.into_iter().flatten().map(|run| (at, run)));
+    }
+    all
+}
+
+fn key(text: &str) -> &[u8] {
+    text.as_bytes().get(..KEY_MAX).unwrap_or(text.as_bytes())
+}
+
+/// A prefix tree of lower-case keys. The first node is the root.
+#[derive(Debug, Default)]
+struct Trie(Vec<TrieNode>);
+
+#[derive(Debug, Default)]
+struct TrieNode {
+    children: Vec<(u8, usize)>,
+    /// The positions of the routes with this key, in ascending order.
+    routes: Vec<usize>,
+}
+
+impl Trie {
+    fn child(&self, node: usize, byte: u8) -> Option<usize> {
+        let mut children = self.0.get(node)?.children.iter();
+        children.find(|(edge, _)| *edge == byte).map(|(_, at)| *at)
+    }
+
+    fn insert(&mut self, key: &[u8], position: usize) {
+        if self.0.is_empty() {
+            self.0.push(TrieNode::default());
+        }
+        let mut node = 0;
+        for &byte in key {
+            node = self.child(node, byte).unwrap_or_else(|| {
+                let child = self.0.len();
+                self.0[node].children.push((byte, child));
+                self.0.push(TrieNode::default());
+                child
+            });
+        }
+        self.0[node].routes.push(position);
+    }
+
+    /// Returns the routes of each distinct key that occurs in `text`.
+    fn find_in(&self, text: &[u8]) -> impl Iterator<Item = &[usize]> {
+        let mut found = BTreeSet::new();
+        for start in 0..text.len() {
+            let path = text[start..].iter().scan(0, |node, byte| {
+                *node = self.child(*node, byte.to_ascii_lowercase())?;
+                Some(*node)
+            });
+            found.extend(path.filter(|node| !self.0[*node].routes.is_empty()));
+        }
+        found.into_iter().map(|node| self.0[node].routes.as_slice())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use callring_app::Message;
+    use regex_lite::Regex;
+
+    use super::super::Matches;
+    use super::super::lookup::Lookup;
+    use super::*;
+    use crate::b2bua::placement::PlacementRule;
+    use crate::b2bua::{HeaderPolicy, Redirects};
+
+    /// Builds an open table from patterns for the Request-URI and From, separated by a space.
+    fn table(patterns: impl Iterator<Item = String>) -> Routes {
+        let route = |text: String| {
+            let mut patterns = text.split(' ').map(|one| Regex::new(one).unwrap());
+            Route {
+                matches: Matches {
+                    uri: patterns.next(),
+                    from: patterns.next(),
+                    ..Matches::default()
+                },
+                to: Vec::new(),
+                ring_timeout: Duration::ZERO,
+                weights: Vec::new(),
+                redirects: Redirects::Pass,
+                rules: HeaderPolicy::default(),
+                ask: None,
+                app: None,
+                early: None,
+                wish: PlacementRule::default(),
+            }
+        };
+        Routes {
+            routes: patterns.map(route).collect(),
+            open: true,
+            ..Routes::default()
+        }
+    }
+
+    #[test]
+    fn candidates_do_not_grow_with_the_number_of_routes() {
+        for pattern in [
+            r"^sip:\+4930N@",
+            r"^sips?:(?:\+|00)4930(N\d*)@carrier\.example\.com",
+            r"^sip:.*N@",
+            r"^sip:(\+\d+)@ ^sip:N@",
+        ] {
+            let counts = [10, 10_000].map(|size| {
+                let numbers = (0..size).map(|number| (10_000 + number).to_string());
+                let routes = table(numbers.map(|number| pattern.replace('N', &number)));
+                let last = 10_000 + size - 1;
+                let uri = format!("sip:+4930{last}@carrier.example.com");
+                let uris = [uri.clone(), uri, format!("sip:{last}@h")];
+                let found: Vec<usize> = RouteIndex::new(&routes).candidates(&uris).collect();
+                assert!(found.contains(&(size - 1)), "{pattern}");
+                found.len()
+            });
+            assert_eq!(counts, [1, 1], "{pattern}");
+        }
+    }
+
+    #[test]
+    fn index_finds_the_same_first_match_as_a_scan() {
+        let patterns = r"^sip:12@ ^sip:1(\d+)2@ 21 ^sip:(11|2\d)@ ^sip:\d{3}@ ^sip:2 (?i)^sip:A
+                         ^sip:A1 ^sip:1[12]?@ \d\d\d\d ^sip:1|a@";
+        let mut patterns: Vec<&str> = patterns.split_whitespace().collect();
+        let letters = ["", "1", "2", "a", "A"];
+        for _ in 0..patterns.len() {
+            patterns.rotate_left(1);
+            let table = &table(patterns.iter().map(|one| (*one).to_owned()));
+            let index = RouteIndex::new(table);
+            for number in 1..5_usize.pow(4) {
+                let user = [1, 5, 25, 125]
+                    .map(|unit| letters[number / unit % 5])
+                    .concat();
+                let invite = format!(
+                    "INVITE sip:{user}@h SIP/2.0\r\nVia: SIP/2.0/UDP h;branch=z9hG4bK1\r\n\
+                     From: <sip:a@h>;tag=a\r\nTo: <sip:b@h>\r\nCall-ID: c\r\nCSeq: 1 INVITE\r\n\r\n"
+                );
+                let invite = Message::parse(invite.into()).unwrap();
+                let source = std::net::IpAddr::from([192, 0, 2, 1]).into();
+                let [indexed, scanned] = [Some(&index), None]
+                    .map(|index| Lookup { table, index }.position(&invite, source));
+                assert_eq!(indexed, scanned, "{user} {patterns:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Recognises URI patterns that are valid regular expressions but cannot match what was meant.
+
+/// The schemes with which a pattern for a whole URI may start.
+const SCHEMES: [&str; 3] = ["sip", "tel", "urn"];
+
+/// Returns a warning with a remedy if `pattern` is a common mistake.
+pub(super) fn check(pattern: &str) -> Option<String> {
+    const WHOLE: &str = "the pattern is applied to the whole URI, such as sip:0301234@example.com";
+    if let Some(translated) = from_asterisk(pattern) {
+        return Some(format!(
+            "this is an Asterisk pattern, but a regular expression for the whole URI is expected; \
+             write '^sip:({translated})@'"
+        ));
+    }
+    if pattern.contains("sip:+") || pattern.contains("tel:+") {
+        return Some("`+` repeats the colon before it; write `\\+` for a plus sign".to_owned());
+    }
+    let body = pattern.strip_prefix('^')?;
+    if let Some(number) = body.strip_prefix("sip:") {
+        let number = number
+            .strip_suffix('$')
+            .filter(|number| is_number(number))?;
+        return Some(format!(
+            "{WHOLE}, so a host follows the number; write '^sip:{number}@'"
+        ));
+    }
+    let lower = body.to_ascii_lowercase();
+    let start = body
+        .trim_start_matches("(?:")
+        .trim_start_matches(['(', '[']);
+    let starts_with_user = start.starts_with(|first: char| first.is_ascii_digit())
+        || ["\\d", "\\+", "\\*", "#", "+", "*"]
+            .iter()
+            .any(|one| start.starts_with(one))
+        || body.starts_with(|first: char| first.is_ascii_alphabetic());
+    if !starts_with_user || body.replace("(?:", "").contains(':') {
+        return None;
+    }
+    let remedy = match body.strip_suffix('$').filter(|user| !user.contains('@')) {
+        Some(user) => format!("^sip:{user}@"),
+        None => format!("^sip:{body}"),
+    };
+    let names_scheme = SCHEMES.iter().any(|scheme| lower.contains(scheme));
+    (!names_scheme).then(|| format!("{WHOLE}, which starts with its scheme; write '{remedy}'"))
+}
+
+/// Returns whether a pattern can match only digits and signs.
+fn is_number(pattern: &str) -> bool {
+    let is_plain = |letter: char| letter.is_ascii_digit() || "\\+*#?-()[]{},".contains(letter);
+    pattern.replace("\\d", "").chars().all(is_plain)
+}
+
+/// Translates a pattern of an Asterisk dial plan, such as `_0X.`, to a regular expression.
+fn from_asterisk(pattern: &str) -> Option<String> {
+    let body = pattern.strip_prefix('_').filter(|body| !body.is_empty())?;
+    let mut in_class = false;
+    let parts = body.chars().map(|letter| {
+        in_class = letter == '[' || in_class && letter != ']';
+        Some(match letter {
+            'X' | 'x' => "\\d".to_owned(),
+            'Z' | 'z' => "[1-9]".to_owned(),
+            'N' | 'n' => "[2-9]".to_owned(),
+            '.' => "[^@]+".to_owned(),
+            '!' => "[^@]*".to_owned(),
+            '-' if !in_class => String::new(),
+            '+' | '*' => format!("\\{letter}"),
+            '0'..='9' | '#' | '[' | ']' | '-' => letter.to_string(),
+            _ => return None,
+        })
+    });
+    parts.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::testing::assert_ends_with;
+
+    #[test]
+    fn mistakes_get_a_corrected_pattern() {
+        for (pattern, remedy) in [
+            ("^0[0-9]+$", "'^sip:0[0-9]+@'"),
+            (r"^(\+49\d+)", r"'^sip:(\+49\d+)'"),
+            (r"^[1-9]\d\d$", r"'^sip:[1-9]\d\d@'"),
+            ("^alice@", "'^sip:alice@'"),
+            (r"^sip:(0\d{3,})$", r"'^sip:(0\d{3,})@'"),
+            ("_0X.", r"'^sip:(0\d[^@]+)@'"),
+            ("_+1N-[2-4]!", r"'^sip:(\+1[2-9][2-4][^@]*)@'"),
+            ("^sip:+49", r"`\+` for a plus sign"),
+        ] {
+            assert_ends_with(&check(pattern).expect(pattern), remedy);
+        }
+    }
+
+    #[test]
+    fn working_patterns_get_no_warning() {
+        let patterns = r"^sip:0\d+@ ^sips?:1 ^(sip|tel):\+49 ^.*@h$ bob _test ^[a-z]+:1 ^(.*)$
+                         ^sip:10\.0\.0\.1$ ^urn:service:sos$ ^mailto:a 0\d+ ^\w+:1";
+        for pattern in patterns.split_whitespace() {
+            assert_eq!(check(pattern), None, "{pattern}");
+        }
+    }
+}
