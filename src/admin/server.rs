@@ -12,6 +12,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use callring_apps::b2bua::routes::{DryRun, TestCall};
 use callring_proto::base::escape::Escaped;
 use callring_proto::base::ids::NodeId;
 use callring_proto::io::CallFilter;
@@ -97,6 +98,7 @@ pub(super) fn router(handler: AdminHandler, access: Arc<Access>) -> Router {
         .route("/v1/reload", post(reload))
         .route("/v1/revoke", post(revoke))
         .route("/v1/safe-to-stop", get(safe_to_stop))
+        .route("/v1/routes/test", get(test_route))
         .route("/v1/ring", get(ring))
         .route("/v1/flows", get(flows))
         .route("/v1/duties", get(duties::list))
@@ -213,6 +215,24 @@ async fn revoke(handler: Handler, mut params: Params) -> JsonResult<RevocationRe
     let node = handler.fan_out.node_api.node();
     let node = node.ok_or_else(|| conflict(RevokeError::Standalone))?;
     node.revoke(&line).await.map(Json).map_err(conflict)
+}
+
+async fn test_route(handler: Handler, mut params: Params) -> JsonResult<DryRun> {
+    let mut call = TestCall::default();
+    call.uri = params.require("uri", "a Request-URI or a number")?;
+    [call.from, call.to, call.peer, call.user] =
+        ["from", "to", "peer", "user"].map(|name| params.take(name));
+    let source = params.take("source").map(|address| address.parse());
+    call.source = source
+        .transpose()
+        .map_err(|_| bad_request("source must be an IP address"))?;
+    let headers = params.take("headers").unwrap_or_default();
+    call.headers = headers.lines().map(str::to_owned).collect();
+    params.finish()?;
+    let tester = handler.route_tester.clone();
+    let tester = tester.ok_or_else(|| conflict("this node's own application routes its calls"))?;
+    let report = blocking(move || tester(&call)).await;
+    report.map(Json).map_err(bad_request)
 }
 
 async fn ring(handler: Handler, mut params: Params) -> JsonResult<RingResponse> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use callring_apps::b2bua::routes::{DryRun, TestCall};
 use callring_proto::app::SignalError;
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::cluster::view::{MemberState, Role, View};
@@ -65,6 +66,9 @@ pub struct NodeInfo {
 /// A callback that reloads the node's files. If it returns an error, nothing has changed.
 pub type Reload = Arc<dyn Fn() -> Result<ReloadOutcome, String> + Send + Sync>;
 
+/// A callback that routes a call by the node's current dial plan, without making it. It may block.
+type RouteTester = Arc<dyn Fn(&TestCall) -> Result<DryRun, String> + Send + Sync>;
+
 /// What a reload changed, apart from the certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReloadOutcome {
@@ -90,6 +94,7 @@ pub struct AdminHandler {
     health: Arc<Mutex<Option<(time::Instant, usize)>>>,
     pub(super) watchers: Arc<Watchers>,
     reload: Option<Reload>,
+    pub(super) route_tester: Option<RouteTester>,
     remote_apps: Option<Arc<RemoteApps>>,
 }
 
@@ -112,6 +117,7 @@ impl AdminHandler {
             health: Arc::default(),
             watchers: Arc::default(),
             reload: None,
+            route_tester: None,
             remote_apps: None,
         }
     }
@@ -145,6 +151,13 @@ impl AdminHandler {
     #[must_use]
     pub fn reloading(mut self, reload: Reload) -> Self {
         self.reload = Some(reload);
+        self
+    }
+
+    /// Returns the handler with `GET /v1/routes/test` enabled.
+    #[must_use]
+    pub fn testing_routes(mut self, tester: RouteTester) -> Self {
+        self.route_tester = Some(tester);
         self
     }
 

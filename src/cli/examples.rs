@@ -129,6 +129,39 @@ Examples:
   callring ring
   callring ring --key 9f3c0a1b2c3d4e5f0011223344556677";
 
+pub(super) const ROUTE_TEST: &str = "\
+Examples:
+  callring route test 0301234 --user alice
+  callring route test sip:+49305550@192.0.2.1 --peer carrier --from +49401234
+  callring route test 0301234 --user alice --header 'Privacy: id' --config callring.toml
+
+The exit code is 1 if the call would be rejected. No call is made and no webhook is queried.";
+
+pub(super) const USERS_ADD: &str = "\
+Examples:
+  callring users add alice --config /etc/callring/callring.toml
+  callring users add bob@example.com --file users --password-file bob.password
+  callring users add carol --file users --algorithm sha-256 --algorithm md5
+
+A node reads the changed file within 30 seconds, or at once on `callring reload`. Every member
+needs the same file.";
+
+pub(super) const USERS_PASSWD: &str = "\
+Examples:
+  callring users passwd alice --config /etc/callring/callring.toml
+  cat alice.password | callring users passwd alice --file users";
+
+pub(super) const USERS_REMOVE: &str = "\
+Examples:
+  callring users remove alice --config /etc/callring/callring.toml
+
+`callring unregister` removes the bindings of the user's phones.";
+
+pub(super) const USERS_LIST: &str = "\
+Examples:
+  callring users list --config /etc/callring/callring.toml
+  callring users list --file users --json";
+
 pub(super) const RESOLVE: &str = "\
 Examples:
   callring resolve sip:example.com

@@ -14,8 +14,8 @@ const GROUPS: [(&str, &str); 6] = [
         "Maintenance",
         "safe-to-stop drain undrain leave reload unregister store",
     ),
-    ("Security", "sources token pki"),
-    ("Tools", "resolve demo rehearse completions man"),
+    ("Security", "sources users token pki"),
+    ("Tools", "route resolve demo rehearse completions man"),
 ];
 
 /// Returns clap's help template with the grouped commands in place of its flat list.

@@ -24,6 +24,7 @@ mod registrations;
 mod reload;
 mod resolve;
 mod ring;
+mod route;
 mod safe_to_stop;
 mod signal;
 mod sources;
@@ -32,6 +33,7 @@ mod store;
 mod table;
 mod top;
 mod trace;
+mod users;
 mod watch;
 
 use std::fmt::Display;
@@ -40,9 +42,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use callring::admin::{Client, ClientError, Credentials, DEFAULT_URL, Tokens};
-use callring::config::Env;
+use callring::config::{Config, Env, Flags};
 use callring::pki as secrets;
 use callring::service::{self, NodeArgs};
+use callring::text_file::{self, PEM_MAX};
 use clap::{Args, Parser, Subcommand};
 use serde::de::DeserializeOwned;
 use watch::WatchArgs;
@@ -166,12 +169,18 @@ enum Command {
     /// List SIP traffic by source address, or ban or unban a source
     #[command(after_help = examples::SOURCES)]
     Sources(sources::SourcesArgs),
+    /// Add, remove or list the users in the users file, or change a password
+    #[command(subcommand)]
+    Users(users::UsersCommand),
     /// Create, list or revoke tokens with which nodes join the cluster
     #[command(after_help = examples::TOKEN)]
     Token(enroll::TokenArgs),
     /// Create a CA, issue or revoke node certificates, or rotate keys
     #[command(subcommand)]
     Pki(pki::PkiCommand),
+    /// Test how a file or a running node would route a call
+    #[command(subcommand)]
+    Route(route::RouteCommand),
     /// Resolve a SIP URI to transports and addresses (NAPTR, SRV, A, AAAA)
     #[command(after_help = examples::RESOLVE)]
     Resolve(resolve::ResolveArgs),
@@ -228,7 +237,11 @@ impl Query {
         let read_error =
             |path: &Path, reason: &dyn Display| Failure(format!("{}: {reason}", path.display()));
         let ca_pem = match &ca {
-            Some(path) => Some(std::fs::read(path).map_err(|error| read_error(path, &error))?),
+            Some(path) => Some(
+                text_file::read(path, PEM_MAX)
+                    .map_err(String::from)?
+                    .into_bytes(),
+            ),
             None => None,
         };
         let token = match &self.token_file {
@@ -253,6 +266,13 @@ impl Query {
         let client = self.client(env)?;
         wait(SEARCH_TIMEOUT, client.get_async(path))
     }
+}
+
+/// Loads a configuration file as a node in this environment would.
+fn config_file(file: &str, env: &Env) -> Result<Config, Failure> {
+    let text = service::read(file)?;
+    let config = Config::load(Some((file, &text)), env, &Flags::default());
+    config.map_err(|problems| Failure(problems.to_string()))
 }
 
 /// Waits for `response`, and fails after `timeout` so that a hung node cannot block the command.
@@ -292,6 +312,8 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Peers(args) => peers::run(&args, &env),
         Command::Ring(args) => ring::run(&args, &env),
         Command::Resolve(args) => resolve::run(&args),
+        Command::Route(command) => route::run(&command, &env),
+        Command::Users(command) => users::run(&command, &env),
         Command::Flows(args) => flows::run(&args, &env),
         Command::Media(args) => media::run(&args, &env),
         Command::Sources(args) => sources::run(&args, &env),

@@ -43,6 +43,11 @@ pub(super) fn remark(text: &str) {
     eprintln!("{text}");
 }
 
+/// Prints a prompt to stderr, without a newline.
+pub(super) fn prompt(text: &str) {
+    eprint!("{text}");
+}
+
 /// Prints a command's error message to stderr.
 pub(crate) fn failure(text: &str) {
     eprintln!("callring: {text}");

@@ -15,57 +15,66 @@ const PREFLIGHT: &str = "admin-listen app cluster-advertise cluster-listen confi
 const CONFIG_SHOW: &str = "admin admin-listen app ca cluster-advertise cluster-listen config json \
                            membership name open pki role seed shards sip token-file wire-max zone";
 
+const ROUTE_TEST: &str = "admin ca config from header json peer source to token-file user";
+
+/// Each command and its flags.
+const COMMANDS: &[(&str, &str)] = &[
+    (
+        "node",
+        "admin-listen app cluster-advertise cluster-listen config log-format log-level \
+             membership name open pki role seed shards sip token wire-max zone",
+    ),
+    ("init", "cluster dir name"),
+    ("token", "at dir minutes uses"),
+    ("pki rotate", "dir"),
+    ("why", "admin ca call-id from json limit to token-file"),
+    ("trace", TRACE),
+    ("pki init", "cluster dir"),
+    ("pki issue", "dir name san"),
+    ("pki revoke", "admin ca dir json token-file"),
+    ("status", "admin ca json token-file watch"),
+    ("members", "admin ca json token-file watch"),
+    ("peers", "admin ca json token-file watch"),
+    ("ring", "admin ca json key token-file"),
+    ("resolve", "dns json transports"),
+    (
+        "calls",
+        "admin app-version ca call-id from json limit owner peer state to token-file watch",
+    ),
+    ("call", "admin ca json token-file"),
+    (
+        "hangup",
+        "admin all ca from json owner peer to token-file yes",
+    ),
+    ("signal", "admin ca json token-file"),
+    ("drain", "admin ca json timeout token-file"),
+    ("undrain", "admin ca json token-file"),
+    ("leave", "admin ca hang-up json token-file"),
+    ("store inspect", "json records"),
+    ("safe-to-stop", "admin ca json token-file"),
+    ("top", "admin ca count every json token-file"),
+    ("completions", ""),
+    ("man", ""),
+    ("demo", "app balancer calls menu nodes pause phones wav"),
+    ("rehearse", REHEARSE),
+    ("preflight", PREFLIGHT),
+    ("config check", ""),
+    ("config show", CONFIG_SHOW),
+    ("config example", ""),
+    ("route test", ROUTE_TEST),
+    ("users add", "algorithm config file password-file"),
+    ("users passwd", "algorithm config file password-file"),
+    ("users remove", "config file"),
+    ("users list", "config file json"),
+];
+
 /// Also checks that every command and flag has help text.
 #[test]
 fn commands_and_flags_match_the_contract() {
-    let expected = [
-        (
-            "node",
-            "admin-listen app cluster-advertise cluster-listen config log-format log-level \
-             membership name open pki role seed shards sip token wire-max zone",
-        ),
-        ("init", "cluster dir name"),
-        ("token", "at dir minutes uses"),
-        ("pki rotate", "dir"),
-        ("why", "admin ca call-id from json limit to token-file"),
-        ("trace", TRACE),
-        ("pki init", "cluster dir"),
-        ("pki issue", "dir name san"),
-        ("pki revoke", "admin ca dir json token-file"),
-        ("status", "admin ca json token-file watch"),
-        ("members", "admin ca json token-file watch"),
-        ("peers", "admin ca json token-file watch"),
-        ("ring", "admin ca json key token-file"),
-        ("resolve", "dns json transports"),
-        (
-            "calls",
-            "admin app-version ca call-id from json limit owner peer state to token-file watch",
-        ),
-        ("call", "admin ca json token-file"),
-        (
-            "hangup",
-            "admin all ca from json owner peer to token-file yes",
-        ),
-        ("signal", "admin ca json token-file"),
-        ("drain", "admin ca json timeout token-file"),
-        ("undrain", "admin ca json token-file"),
-        ("leave", "admin ca hang-up json token-file"),
-        ("store inspect", "json records"),
-        ("safe-to-stop", "admin ca json token-file"),
-        ("top", "admin ca count every json token-file"),
-        ("completions", ""),
-        ("man", ""),
-        ("demo", "app balancer calls menu nodes pause phones wav"),
-        ("rehearse", REHEARSE),
-        ("preflight", PREFLIGHT),
-        ("config check", ""),
-        ("config show", CONFIG_SHOW),
-        ("config example", ""),
-    ];
     let mut root = Cli::command();
     root.build();
     root.clone().debug_assert();
-    for (path, flags) in expected {
+    for &(path, flags) in COMMANDS {
         let mut command = &root;
         for word in path.split(' ') {
             command = command

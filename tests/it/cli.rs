@@ -1,6 +1,9 @@
 //! Tests the binary as a script uses it: exit codes, error messages, the example configuration, PKI
 //! commands, the ready line, draining, signals and systemd notifications.
 
+mod route;
+mod users;
+
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixDatagram;

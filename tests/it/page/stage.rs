@@ -35,6 +35,22 @@ const DOMAIN: &str = "example.com";
 const PASSWORD: &str = "secret";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The file that the example of `callring route test` reads.
+const DIAL_PLAN: &str = r#"
+app = { kind = "b2bua" }
+peer = [{ name = "pbx", sources = ["10.0.0.10"] }]
+[[route]]
+name = "emergency"
+match = { uri = '^sip:(110|112)@' }
+to = ["sip:$1@192.0.2.10"]
+[[route]]
+name = "national"
+match = { uri = '^sip:0(\d+)@' }
+to = ["sip:+49$1@192.0.2.10"]
+from = '"Example Ltd" <sip:+4930555${from.user}@carrier.example>'
+to_header = "sip:+49$1@carrier.example"
+"#;
+
 pub(super) struct DocsCluster {
     _engine: Engine,
     _alice: Phone,
@@ -295,4 +311,5 @@ fn write_example_config(cluster: &Cluster) {
         ready.admin.trim_start_matches("http://"),
     );
     std::fs::write(cluster.dir().join("callring.toml"), text).unwrap();
+    std::fs::write(cluster.dir().join("dial-plan.toml"), DIAL_PLAN).unwrap();
 }

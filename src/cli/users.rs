@@ -1,0 +1,333 @@
+//! `callring users add|remove|passwd|list`: edits the registrar's users file.
+
+mod locked_file;
+mod password;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use callring::config::Env;
+use callring::proto::app::Users;
+use callring::proto::sip::Uri;
+use callring::proto::sip::digest::Hash;
+use callring::text_file::{self, USERS_MAX};
+use serde_json::json;
+
+use self::locked_file::LockedFile;
+use super::table::{Table, escape_controls};
+use super::{Failure, Outcome, config_file, examples, output};
+
+/// `callring users`
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum UsersCommand {
+    /// Add a user; the password comes from a prompt, stdin or a file
+    #[command(after_help = examples::USERS_ADD)]
+    Add(PasswordArgs),
+    /// Change a user's password
+    #[command(after_help = examples::USERS_PASSWD)]
+    Passwd(PasswordArgs),
+    /// Remove a user
+    #[command(after_help = examples::USERS_REMOVE)]
+    Remove(UserArgs),
+    /// List the users and their digest algorithms
+    #[command(after_help = examples::USERS_LIST)]
+    List {
+        #[command(flatten)]
+        location: Location,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+/// The flags that select the users file.
+#[derive(Debug, clap::Args)]
+pub(super) struct Location {
+    /// Configuration file that names the users file and the domains [env: CALLRING_CONFIG]
+    #[arg(long, value_name = "FILE")]
+    config: Option<String>,
+    /// The users file itself, instead of --config
+    #[arg(long, value_name = "FILE", conflicts_with = "config")]
+    file: Option<PathBuf>,
+}
+
+/// The arguments that select a user.
+#[derive(Debug, clap::Args)]
+pub(super) struct UserArgs {
+    /// The user; the default domain is the first of `domains`, or the only one in --file
+    #[arg(value_name = "NAME[@DOMAIN]")]
+    user: String,
+    #[command(flatten)]
+    location: Location,
+}
+
+/// `callring users add` and `callring users passwd`
+#[derive(Debug, clap::Args)]
+pub(super) struct PasswordArgs {
+    #[command(flatten)]
+    user: UserArgs,
+    /// Read the password from this file instead of the terminal or stdin
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// Digest algorithm; may be repeated [default: those that the user has, or md5]
+    #[arg(long, value_name = "NAME")]
+    algorithm: Vec<Algorithm>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+enum Algorithm {
+    Md5,
+    #[value(name = "sha-256", alias = "sha256")]
+    Sha256,
+}
+
+impl Algorithm {
+    const fn hash(self) -> Hash {
+        match self {
+            Self::Md5 => Hash::Md5,
+            Self::Sha256 => Hash::Sha256,
+        }
+    }
+}
+
+/// A user's name and lower-case realm.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct User {
+    name: String,
+    realm: String,
+}
+
+impl std::fmt::Display for User {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&escape_controls(&format!("{}@{}", self.name, self.realm)))
+    }
+}
+
+/// Returns the user and algorithm of a `user:realm:HA1` line, and `None` for any other line.
+fn entry(line: &str) -> Option<(User, Algorithm)> {
+    let line = Some(line.trim()).filter(|line| !line.starts_with('#'))?;
+    let (name, rest) = line.split_once(':')?;
+    let (realm, ha1) = rest.split_once(':')?;
+    let (name, realm) = (name.to_owned(), realm.to_ascii_lowercase());
+    let algorithm = match ha1.len() {
+        64 => Algorithm::Sha256,
+        _ => Algorithm::Md5,
+    };
+    Some((User { name, realm }, algorithm))
+}
+
+fn realms(text: &str) -> Vec<String> {
+    let realms = text.lines().filter_map(entry).map(|(user, _)| user.realm);
+    Vec::from_iter(realms.collect::<BTreeSet<_>>())
+}
+
+/// Returns `text` with `lines` in place of the user's lines, or at the end if the user has none.
+fn replace_user(text: &str, user: &User, mut lines: String) -> String {
+    let mut edited = String::with_capacity(text.len() + lines.len());
+    for line in text.lines() {
+        match entry(line).is_some_and(|(one, _)| one == *user) {
+            true => edited += &std::mem::take(&mut lines),
+            false => edited.extend([line, "\n"]),
+        }
+    }
+    edited + &lines
+}
+
+/// The users file, and the registrar's domains if the configuration is known.
+struct UsersFile {
+    path: PathBuf,
+    domains: Option<Vec<String>>,
+}
+
+impl UsersFile {
+    fn locate(location: &Location, env: &Env) -> Result<Self, Failure> {
+        if let Some(path) = location.file.clone() {
+            return Ok(Self {
+                path,
+                domains: None,
+            });
+        }
+        let file = location.config.as_deref().or(env.get("CALLRING_CONFIG"));
+        let missing = "name the configuration with --config FILE, or the users file with --file";
+        let file = file.ok_or_else(|| missing.to_owned())?;
+        let users = config_file(file, env)?.app.users;
+        let found = users.and_then(|users| Some((users.path?, Some(users.domains))));
+        let unset = || format!("{file} has no users file; set users = \"FILE\" in [registrar]");
+        let (path, domains) = found.ok_or_else(unset)?;
+        Ok(Self { path, domains })
+    }
+
+    fn read(&self, may_be_missing: bool) -> Result<String, Failure> {
+        match text_file::read(&self.path, USERS_MAX) {
+            Err(error) if may_be_missing && error.is_not_found() => Ok(String::new()),
+            read => Ok(read.map_err(String::from)?),
+        }
+    }
+
+    /// Checks `text` as a node would, and returns the number of users.
+    fn validate(&self, text: &str) -> Result<usize, String> {
+        let domains = self.domains.clone().unwrap_or_else(|| realms(text));
+        let users = Users::read(text, &domains);
+        let users =
+            users.map_err(|bad| format!("{}:{}: {}", self.path.display(), bad.line, bad.fault));
+        Ok(users?.count())
+    }
+
+    /// Parses `NAME[@DOMAIN]`. `text` is the content of the file.
+    fn user(&self, given: &str, text: &str) -> Result<User, Failure> {
+        let (name, realm) = match (given.rsplit_once('@'), &self.domains) {
+            (Some((name, realm)), _) => (name, Some(realm.to_owned())),
+            (None, Some(domains)) => (given, domains.first().cloned()),
+            (None, None) => (
+                given,
+                <[_; 1]>::try_from(realms(text)).ok().map(|[only]| only),
+            ),
+        };
+        let shown = name.escape_debug();
+        let realm =
+            realm.ok_or_else(|| format!("the domain is not known; write {shown}@DOMAIN"))?;
+        let (name, realm) = (name.to_owned(), realm.to_ascii_lowercase());
+        Ok(User { name, realm })
+    }
+
+    /// Checks that a node would accept a line for `user`, and would read it as that user.
+    fn check_new(&self, user: &User) -> Result<(), String> {
+        let User { name, realm } = user;
+        let is_forbidden = |letter: char| letter.is_control() || ":@\u{feff}".contains(letter);
+        if name.contains(is_forbidden) || name.starts_with('#') || name.trim() != name {
+            return Err(
+                "a user name has no `:`, `@` or control character, does not start with \
+                        `#`, and does not start or end with a space"
+                    .to_owned(),
+            );
+        }
+        let uri = format!("sip:{realm}");
+        if realm.contains(':') || !Uri::parse(&uri).is_ok_and(|uri| uri.host.as_str() == realm) {
+            return Err("its domain is not valid, e.g. example.com".to_owned());
+        }
+        let domains = self.domains.clone().unwrap_or_else(|| vec![realm.clone()]);
+        let line = format!("{name}:{realm}:{}", Hash::Md5.secret(name, realm, ""));
+        Users::read(&line, &domains)
+            .map(drop)
+            .map_err(|bad| bad.fault)
+    }
+
+    /// Returns the user's algorithms. Fails unless the user exists exactly if `is_new` is false.
+    fn algorithms(&self, text: &str, user: &User, is_new: bool) -> Result<Vec<Algorithm>, String> {
+        let own = text
+            .lines()
+            .filter_map(entry)
+            .filter(|(one, _)| one == user);
+        let own: Vec<Algorithm> = own.map(|(_, algorithm)| algorithm).collect();
+        let path = self.path.display();
+        match (is_new, own.is_empty()) {
+            (true, false) => Err(format!(
+                "{user} is already in {path}; `callring users passwd` changes the password"
+            )),
+            (false, true) => Err(format!("{user} is not in {path}")),
+            _ => Ok(own),
+        }
+    }
+
+    /// Replaces the lines of `user` with those that `lines` returns for the user's algorithms.
+    /// Returns the number of users that remain.
+    fn edit(
+        &self,
+        user: &User,
+        is_new: bool,
+        lines: impl FnOnce(Vec<Algorithm>) -> String,
+    ) -> Result<usize, Failure> {
+        let file = LockedFile::lock(&self.path)?;
+        let text = self.read(is_new)?;
+        let edited = replace_user(&text, user, lines(self.algorithms(&text, user, is_new)?));
+        let count = self.validate(&edited).map_err(|in_edited| {
+            // Line numbers must refer to the file as it is.
+            let reason = self.validate(&text).err().unwrap_or(in_edited);
+            format!("{reason}; nothing was changed")
+        })?;
+        if edited.len() as u64 > USERS_MAX {
+            let limit = USERS_MAX >> 20;
+            return Err(Failure(format!(
+                "the file would exceed its limit of {limit} MiB"
+            )));
+        }
+        file.replace(&edited)?;
+        Ok(count)
+    }
+}
+
+pub(super) fn run(command: &UsersCommand, env: &Env) -> Outcome {
+    match command {
+        UsersCommand::Add(args) => set_password(args, true, env),
+        UsersCommand::Passwd(args) => set_password(args, false, env),
+        UsersCommand::Remove(args) => remove(args, env),
+        UsersCommand::List { location, json } => list(&UsersFile::locate(location, env)?, *json),
+    }
+}
+
+fn set_password(args: &PasswordArgs, is_new: bool, env: &Env) -> Outcome {
+    let file = UsersFile::locate(&args.user.location, env)?;
+    // Mistakes are reported before the prompt, and the lock is taken only after it.
+    let text = file.read(is_new)?;
+    let user = file.user(&args.user.user, &text)?;
+    let checked = file.check_new(&user);
+    checked.map_err(|reason| format!("{user} cannot be a user: {reason}"))?;
+    file.algorithms(&text, &user, is_new)?;
+    let password = password::read(args.password_file.as_deref(), &user.to_string())?;
+    file.edit(&user, is_new, |existing| {
+        let choices = [args.algorithm.clone(), existing, vec![Algorithm::Md5]];
+        let chosen = choices.into_iter().find(|all| !all.is_empty());
+        let User { name, realm } = &user;
+        let ha1 = |one: Algorithm| one.hash().secret(name, realm, &password);
+        let chosen = BTreeSet::from_iter(chosen.unwrap_or_default()).into_iter();
+        chosen
+            .map(|one| format!("{name}:{realm}:{}\n", ha1(one)))
+            .collect()
+    })?;
+    if file.domains.is_none() && !realms(&text).contains(&user.realm) {
+        output::remark(&format!(
+            "note: a node rejects the file unless {} is one of its `domains`",
+            user.realm
+        ));
+    }
+    let path = file.path.display();
+    output::result(&match is_new {
+        true => format!("added {user} to {path}"),
+        false => format!("changed the password of {user} in {path}"),
+    })
+}
+
+fn remove(args: &UserArgs, env: &Env) -> Outcome {
+    let file = UsersFile::locate(&args.location, env)?;
+    let user = file.user(&args.user, &file.read(false)?)?;
+    if file.edit(&user, false, |_| String::new())? == 0 {
+        output::remark(&format!(
+            "warning: no user is left, and a running node does not load an empty file; it accepts \
+             {user} until another user is added or it is restarted"
+        ));
+    }
+    output::result(&format!("removed {user} from {}", file.path.display()))
+}
+
+fn list(file: &UsersFile, as_json: bool) -> Outcome {
+    let text = file.read(false)?;
+    file.validate(&text)?;
+    let mut users: BTreeMap<User, BTreeSet<&str>> = BTreeMap::new();
+    for (user, algorithm) in text.lines().filter_map(entry) {
+        users
+            .entry(user)
+            .or_default()
+            .insert(algorithm.hash().as_str());
+    }
+    if as_json {
+        let rows = users.iter().map(|(user, algorithms)| {
+            json!({ "name": user.name, "domain": user.realm, "algorithms": algorithms })
+        });
+        return output::json(&json!({ "users": rows.collect::<Vec<_>>() }));
+    }
+    let mut table = Table::new(["USER", "ALGORITHMS"], &[]);
+    for (user, algorithms) in users {
+        table.row([user.to_string(), Vec::from_iter(algorithms).join(", ")]);
+    }
+    output::result(&table.render())
+}
