@@ -1,16 +1,31 @@
-//! Serves the web UI's three static files. They contain no cluster data and need no token: the page
+//! Serves the web UI's static files. They contain no cluster data and need no token: the page
 //! fetches its data like any other client.
 
-use axum::Router;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::routing::get;
+use axum::{Json, Router};
+use callring_proto::app::Reason;
+use serde_json::{Value, json};
 
 /// The path, media subtype and content of each file.
-const FILES: [[&str; 3]; 3] = [
+const FILES: [[&str; 3]; 9] = [
     ["/", "html", include_str!("page/index.html")],
     ["/page.css", "css", include_str!("page/page.css")],
     ["/page.js", "javascript", include_str!("page/page.js")],
+    ["/api.js", "javascript", include_str!("page/api.js")],
+    ["/call.js", "javascript", include_str!("page/call.js")],
+    ["/dom.js", "javascript", include_str!("page/dom.js")],
+    ["/ladder.js", "javascript", include_str!("page/ladder.js")],
+    [
+        "/outcomes.js",
+        "javascript",
+        include_str!("page/outcomes.js"),
+    ],
+    ["/trunks.js", "javascript", include_str!("page/trunks.js")],
 ];
+
+/// The path of the reason codes, which the page would otherwise have to repeat.
+const REASONS: &str = "/reasons.json";
 
 /// The Content-Security-Policy. Callers control much of the displayed text, so text must never
 /// become markup.
@@ -19,11 +34,20 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
                       require-trusted-types-for 'script'";
 
 pub(super) fn is_asset(path: &str) -> bool {
-    FILES.iter().any(|[own, ..]| *own == path)
+    path == REASONS || FILES.iter().any(|[own, ..]| *own == path)
+}
+
+/// Returns the meaning of each reason code.
+async fn reasons() -> Json<Value> {
+    let describe = |reason: &Reason| {
+        let meaning = json!({ "text": reason.text(), "is_failure": reason.is_failure() });
+        (reason.code(), meaning)
+    };
+    Json(Reason::ALL.iter().map(describe).collect())
 }
 
 pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
-    let mut router = Router::new();
+    let mut router = Router::new().route(REASONS, get(reasons));
     for [path, kind, text] in FILES {
         let kind = [(CONTENT_TYPE, format!("text/{kind}; charset=utf-8"))];
         let rules = [

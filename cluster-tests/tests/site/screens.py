@@ -16,7 +16,9 @@ from hosts import FAR, HERE, PATIENCE, VIRTUAL, secret, spawn, until
 
 MONITORING = Path(__file__).parents[3] / "deploy/monitoring"
 TOKEN = "0123456789abcdef-reads"
+FULL_TOKEN = "0123456789abcdef-writes"
 MARKUP = "<img src=x onerror=alert(1)>"
+TRUNK = "10.9.0.98"
 
 
 class Page:
@@ -71,19 +73,26 @@ class Page:
     def resize(self, width):
         self.order("Emulation.setDeviceMetricsOverride", width=width, height=960, deviceScaleFactor=1, mobile=False)
 
+    def fits_narrow_screen(self, name):
+        self.resize(360)
+        assert self.value("document.documentElement.scrollWidth") <= 360
+        self.picture(name)
+        self.resize(1280)
+
     def picture(self, name):
         if place := os.environ.get("PICTURES"):
             Path(place, f"{name}.png").write_bytes(base64.b64decode(self.order("Page.captureScreenshot")["data"]))
 
 
-async def busy(site):
+async def busy(site, peers="", tables=""):
     """Three members with one of everything; the first owns a call."""
-    secret("tokens", f"looker {TOKEN} read\n")
+    secret("tokens", f"looker {TOKEN} read\nadmin {FULL_TOKEN}\n")
     os.environ["CALLRING_ADMIN_TOKEN"] = TOKEN
     site.app += ', menu = { url = ["http://127.0.0.1:9/"] }'
     site.tables = f"""admin = {{ token_file = "tokens" }}
         media = [{{ ng = "{HERE}:2223", ng_tcp = "{HERE}:2224" }}]
-        peer = [{{ name = "carrier", sources = ["10.9.0.99"], address = ["10.9.0.99"], options_interval_s = 1 }}]"""
+        peer = [{{ name = "carrier", sources = ["10.9.0.99"], address = ["10.9.0.99"], options_interval_s = 1 }}{peers}]
+        {tables}"""
     nodes = await site.cluster(["alice", "far"])
     await Agent("far", doors=lambda: [VIRTUAL]).listen(FAR)
     alice = Agent("alice", "tcp", lambda: [VIRTUAL])
@@ -96,13 +105,91 @@ async def busy(site):
     return sorted(nodes, key=lambda node: node.name != owner)
 
 
+async def trunks(site):
+    """Returns two peers of a carrier that accepts the registration of one and rejects the other's."""
+    site.has(TRUNK)
+    secret("password", "secret\n")
+    carrier = await Agent("trunk").listen((TRUNK, 5060))
+    carrier.objection = lambda request: (403,) if "locked" in request["From"] else (200, ["Expires: 600"])
+    return "".join(f""", {{ name = "{name}", sources = ["{TRUNK}"], address = ["{TRUNK}"], options_interval_s = 1, \
+        register = "sip:{name}@{TRUNK}", login = "{name}", password_file = "password" }}""" for name in ("sales", "locked"))
+
+
+async def fail():
+    """Causes an untraced and a traced failed call, a normal call and three rejected requests."""
+    far = await Agent("far", doors=lambda: [VIRTUAL]).listen((HERE, 5081))
+    far.objection = lambda request: (500, [f"Warning: 399 far {MARKUP}"])
+    send = far.send
+    far.send = lambda data, to: send(data.replace(b"500 So", f"500 {MARKUP}\u202e".encode()), to)
+    alice = await Agent("alice", doors=lambda: [VIRTUAL]).listen((HERE, 5082))
+    await (await alice.call("sip:far7001@example.com")).does("BYE")
+    assert (await alice.dial("sip:zed7002@example.com").ask("INVITE")).status == 404
+    assert (await alice.dial("sip:broken7003@example.com").ask("INVITE")).status == 500
+    stranger = await Agent("$(reboot)", doors=lambda: [VIRTUAL]).listen((HERE, 5083))
+    for _ in range(3):
+        assert (await stranger.binding().ask("REGISTER")).status >= 400
+
+
+async def overview(page):
+    """The first panel and the ladders behind it, with a read-only token and then with a full one."""
+    await page.shows("#problems", "^Problems3 of 3 members alive.*media engine .* does not respond")
+    await page.shows("#trunks tr", "^carrierdownunreachable: .*10.9.0.99")
+    await page.shows("#trunks tr", "^salesup.*[0-9]registeredexpires in")
+    await page.shows("#trunks tr", "^lockedup.*not registered.*403.*next attempt in")
+    await page.shows("#failed-calls", "broken7003.*500rejected.*callee.*zed7002.*404unknown_user.*callring$")
+    assert "far7001" not in page.value("document.querySelector('#failures').textContent")
+    await page.shows("#rejected-requests tr", r"3 times\$\(reboot\)@example.com.*REGISTERunknown_login")
+    page.picture("overview")
+    page.click("#rejected-requests [href='#overview?all=1']")
+    await page.shows("#rejected-requests", "(REGISTERunknown_login.*){3}")
+    page.click("#failed-calls [data-column=Reason]")
+    await page.shows("#call dl", "rejected.*Ended bycallee.*broken7003")
+    await page.shows("#ladder .inferred .callee.received", f"^500 .*{HERE}:5081")
+    await page.shows("#call", "read-only token cannot fetch SIP messages")
+    page.picture("read-only")
+
+    page.click("#sign-out")
+    await page.shows("#login")
+    page.type(f"{FULL_TOKEN}\r")
+    await page.shows("#ladder .caller.received", "^INVITE")
+    await page.shows("#ladder .callee.sent", "^INVITE")
+    await page.shows("#ladder .callee.received", re.escape(f"500 {MARKUP}\\u{{202e}}"))
+    page.click("#ladder .callee.received")
+    await page.shows("#ladder pre", f"Warning: 399 far {re.escape(MARKUP)}")
+    page.value("document.querySelector('#call').append('outdated'); dispatchEvent(new Event('hashchange'))")
+    await until("a refresh", lambda: "outdated" not in page.value("document.querySelector('#call').textContent"))
+    assert page.value("document.querySelectorAll('#ladder [open]').length") == 1
+    page.picture("ladder")
+    page.fits_narrow_screen("ladder-narrow")
+
+    page.type("0")
+    await page.shows("#rejected-requests", "3 times")
+    page.fits_narrow_screen("overview-narrow")
+    page.click("#rejected-requests a")
+    await page.shows("#call", "(?s)^Rejected REGISTER.*unknown_login.*callring trace --from NUMBER --follow")
+    page.picture("rejected")
+    page.type("/700\r")
+    await page.shows("#past-calls", "broken7003.*zed7002.*far7001.*hangupthe call was hung upcaller")
+    page.click("#past-calls tr:last-child a")
+    await page.shows("#ladder", "BYEfrom.*BYEto.*hangup, ended by caller")
+    await page.shows("#call", "No SIP messages were recorded.*callring trace --from alice --follow")
+    page.picture("search")
+    page.value(f"location.hash = '#calls?key={'1' * 32}'")
+    await page.shows("#call", "No member has a record")
+
+
 async def page(site):
-    owner, _, asked = await busy(site)
+    site.route_list = f"""{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{site.far}"] }}, \
+        {{ match = {{ uri = "^sip:(broken[^@]*)@" }}, to = ["sip:$1@{HERE}:5081"] }}, {{ to = ["registered"] }}"""
+    owner, _, asked = await busy(site, await trunks(site), 'trace = { numbers = ["far4930", "broken"] }')
+    await fail()
     page = Page(asked)
     await page.shows("#login")
     page.type("wrong\r")
     await page.shows("#trouble", "rejected the token")
     page.type(f"{TOKEN}\r")
+    await overview(page)
+    page.value("location.hash = '#cluster'")
     await page.shows("#ring .link", "n. → n.: .* kB/s")
     await page.shows("#rates .card", "^Calls1$")
     await page.shows("#members", "n1alive.*n2alive.*n3alive")
@@ -121,7 +208,11 @@ async def page(site):
     await page.shows("#call-list", "far4930")
     page.click("#call-list a")
     await page.shows("#call", "has version")
+    await page.shows("#ladder .caller.received", "^ACK")
+    page.click("#internals summary")
+    await page.shows("#internals dd", "incoming, confirmed")
     page.picture("call")
+    call = page.value("location.hash")
     ground = "getComputedStyle(document.body).backgroundColor"
     light = page.value(ground)
     page.type("t1")
@@ -131,9 +222,14 @@ async def page(site):
     await page.shows("#ring .bad")
     await page.shows("#advice", owner.name)
     page.picture("dark")
-    page.resize(360)
-    assert page.value("document.documentElement.scrollWidth") <= 360
-    page.picture("narrow")
+    page.fits_narrow_screen("narrow")
+    page.type("0")
+    await page.shows("#problems", owner.name)
+    page.picture("overview-dark")
+    page.value(f"location.hash = {call!r}")
+    await page.shows("#ladder .note", f"took the call over from {owner.name}")
+    page.picture("takeover-dark")
+    page.type("1")
     page.order("Page.reload")
     await page.shows("#timeline", f"{owner.name} is down")
     asked.kill()

@@ -1,27 +1,26 @@
 // The page of a cluster. It only reads: a picture each second from v1/watch, and the list of the
 // panel that is open. Text never becomes markup, for callers choose much of it.
 
+import { SILENCE_MS, ask, get } from './api.js'
+import { callDetail } from './call.js'
+import { badge, faint, h, link, mood, number, prose, span, table } from './dom.js'
+import { failureList, pastCallList } from './outcomes.js'
+import { trunkList } from './trunks.js'
+
 const $ = selector => document.querySelector(selector)
 const PANELS = [...document.querySelectorAll('nav a')]
-const SECONDS_KEPT = 120, NEWS_KEPT = 200, SILENCE_MS = 10000, LIST_MS = 2000
+const SECONDS_KEPT = 120, NEWS_KEPT = 200, LIST_MS = 2000
 
 let picture, rates = new Map(), paused = false, listed = 0, nextList
 const history = [], news = []
 
 // ---- drawing ----
 
-function h(tag, attributes, ...children) {
-  const node = /^(svg|g|path|polyline|text|title)$/.test(tag)
-    ? document.createElementNS('http://www.w3.org/2000/svg', tag) : document.createElement(tag)
-  for (const name in attributes) node.setAttribute(name, attributes[name])
-  node.append(...children.flat().map(child => child ?? ''))
-  return node
-}
-
 // Changes only what differs, so that focus, selection and scrolling stay.
 function patch(parent, children) {
   children.forEach((child, at) => {
     const old = parent.childNodes[at]
+    if (old?.open && old.id === child.id) child.open = true
     if (!old) parent.append(child)
     else if (old.cloneNode().isEqualNode(child.cloneNode())) patch(old, [...child.childNodes])
     else old.replaceWith(child)
@@ -30,20 +29,8 @@ function patch(parent, children) {
 }
 
 const show = (selector, ...children) => patch($(selector), [...h('div', {}, ...children).childNodes])
-const faint = text => h('p', { class: 'faint' }, text)
-const mood = state => /^(ok|alive|up|back|confirmed|reachable)$/.test(state) ? 'good' : /^(critical|down|dead)$/.test(state) ? 'bad' : 'warn'
-const badge = (state, text = state) => h('span', { class: mood(state) }, text)
-const number = value => Number.isFinite(value) ? value.toLocaleString('en', { maximumFractionDigits: value < 10 ? 1 : 0 }) : '–'
 const calls = count => `${number(count)} call${count === 1 ? '' : 's'}`
-const span = s => s < 120 ? `${s} s` : s < 7200 ? `${Math.floor(s / 60)} min` : `${Math.floor(s / 3600)} h`
 const sum = values => values.reduce((all, one) => all + one, 0)
-const link = (text, query) => h('a', { href: `#calls?${new URLSearchParams(query)}` }, text)
-
-function table(rows, none, columns) {
-  if (!rows.length) return faint(none)
-  const head = h('tr', {}, Object.keys(columns).map(name => h('th', { scope: 'col' }, name)))
-  return h('table', {}, head, rows.map(row => h('tr', {}, Object.values(columns).map(cell => h('td', {}, cell(row))))))
-}
 
 function stateOf({ name, state, draining }) {
   if (state !== 'alive') return state
@@ -84,11 +71,14 @@ function tile(name) {
 }
 
 function draw() {
-  const { status, members, peers, engines, timeline } = picture
+  const { status, members, engines, timeline } = picture
   document.title = `${status.verdict} · ${status.cluster || status.name} · callring`
   show('#name', `${status.cluster || 'standalone'}, as seen from ${status.name}`)
   show('#verdict', badge(status.verdict))
-  show('#advice', status.advice.map(line => h('li', {}, line)))
+  $('#problems').dataset.verdict = status.verdict
+  show('#summary', h('h2', {}, status.verdict === 'ok' ? 'No problems' : 'Problems'),
+    faint(`${status.members_alive} of ${status.members_total} members alive · ${calls(status.calls_owned)}`))
+  show('#advice', status.advice.map(line => h('li', {}, prose(line))))
   show('#rates', Object.keys(history.at(-1)).map(tile))
   show('#ring', ring())
   const changes = timeline.map(one => ({ ...one, text: `${one.member} ${one.state === 'left' ? 'has' : 'is'} ${one.state}` }))
@@ -100,11 +90,6 @@ function draw() {
     Calls: one => number(one.calls_owned), Replicas: one => number(one.calls_replica),
     'SIP in/s': rate('sipIn'), 'SIP out/s': rate('sipOut'), 'RTT (ms)': one => number((one.rtt_us ?? NaN) / 1000),
     Role: one => one.role, Zone: one => one.zone, SIP: one => one.sip.join(' '), Version: one => one.version
-  }))
-  show('#peer-list', table(peers, 'No [[peer]] is configured.', {
-    Peer: one => link(one.name, { peer: one.name }), State: one => one.state === 'unasked' ? 'not monitored' : badge(one.state, one.state === 'partly' ? 'partly up' : one.state),
-    Calls: one => number(one.calls), 'Max calls': one => number(one.max_calls),
-    Reachable: one => one.up.join(' '), Unreachable: one => one.down.join(' ')
   }))
   show('#engines', table(engines, 'No [[media]] engine is configured.', {
     Engine: one => one.engine, State: one => badge(one.state), Calls: one => number(one.calls), 'Unreachable from': one => one.unheard_by.join(' ')
@@ -149,15 +134,6 @@ function take(next) {
 
 // ---- asking ----
 
-async function ask(path, signal) {
-  const headers = sessionStorage.token ? { Authorization: `Bearer ${sessionStorage.token}` } : {}
-  const response = await fetch(`v1/${path}`, { headers, signal, cache: 'no-store' })
-  if (!response.ok) throw Object.assign(new Error((await response.json()).error), { status: response.status })
-  return response
-}
-
-const get = async (path, query = {}) => (await ask(`${path}?${new URLSearchParams(query)}`, AbortSignal.timeout(SILENCE_MS))).json()
-
 function trouble(text) {
   show('#trouble', text)
   document.body.classList.toggle('stale', Boolean(text))
@@ -190,6 +166,7 @@ async function watch() {
 function askForToken(asks) {
   $('#login').hidden = !asks
   $('main').hidden = asks
+  $('#sign-out').hidden = asks || !sessionStorage.token
   trouble(asks && sessionStorage.token ? 'This node rejected the token.' : '')
   if (asks) $('#login input').focus()
 }
@@ -210,18 +187,6 @@ async function callList({ number: wanted, key: _, ...filter }) {
   }), gaps(answers)]
 }
 
-async function callDetail({ key }) {
-  if (!key) return []
-  const call = await get(`calls/${encodeURIComponent(key)}`)
-  const facts = {
-    'Call-ID': call.call_id, Owner: `${call.owner}, epoch ${call.epoch}`, Legs: call.dialogs.join('\n'),
-    Copies: call.copies.map(one => `${one.member} has version ${one.version}`).join(', '), State: call.app_state,
-    Timers: call.timers.map(one => `in ${number(one.left_ms / 1000)} s`).join(', '), Tasks: call.tasks.map(one => one.name).join(', ')
-  }
-  const lines = Object.entries(facts).flatMap(([name, fact]) => fact ? [h('dt', {}, name), h('dd', {}, fact)] : [])
-  return [h('h2', {}, `Call ${key}`), h('dl', {}, lines)]
-}
-
 async function phoneList(query) {
   const answer = await get('registrations', query)
   const phones = answer.registrations.flatMap(({ aor, contacts }) => contacts.map(one => ({ aor, ...one })))
@@ -240,7 +205,10 @@ function place() {
 // A list may cost members a walk through all they have: the longer it took, the later it is renewed.
 async function list(isAsked) {
   const { name, query } = place(), turn = ++listed, began = performance.now()
-  const lists = { calls: { '#call': callDetail, '#call-list': callList }, registrations: { '#phones': phoneList } }[name]
+  const lists = {
+    overview: { '#trunks': trunkList, '#failures': failureList }, peers: { '#peer-list': trunkList },
+    calls: { '#call': callDetail, '#call-list': callList, '#past-calls': pastCallList }, registrations: { '#phones': phoneList }
+  }[name]
   const isWanted = !$('main').hidden && (isAsked || !paused && !document.hidden)
   clearTimeout(nextList)
   await Promise.all(Object.entries(isWanted && lists || {}).map(async ([selector, make]) => {
@@ -257,7 +225,7 @@ function go() {
   for (const one of PANELS) one.setAttribute('aria-current', one.hash === `#${name}`)
   for (const one of document.querySelectorAll('section')) one.hidden = one.dataset.panel !== name
   for (const one of document.querySelectorAll('section input')) one.value = query[one.name] ?? ''
-  scrollTo(0, 0)
+  if (!query.all) scrollTo(0, 0)
   list(true)
 }
 
@@ -275,11 +243,18 @@ addEventListener('submit', event => {
 addEventListener('keydown', event => {
   if (event.key === 'Escape') event.target.blur()
   if (event.target.matches('input') || event.ctrlKey || event.metaKey || event.altKey) return
-  if (event.key !== '/') return (PANELS[event.key - 1] ?? { p: $('#pause'), t: $('#theme') }[event.key])?.click()
+  if (event.key !== '/') return (PANELS[event.key] ?? { p: $('#pause'), t: $('#theme') }[event.key])?.click()
   event.preventDefault()
   if (!$('section:not([hidden]) input')) window.history.pushState(null, '', '#calls')
   go()
   $('section:not([hidden]) input').select()
+})
+addEventListener('click', ({ target }) => {
+  if (!target.closest('a') && getSelection().isCollapsed) target.closest('.call-rows tr')?.querySelector('a')?.click()
+})
+$('#sign-out').addEventListener('click', () => {
+  delete sessionStorage.token
+  location.reload()
 })
 $('#pause').addEventListener('click', () => $('#pause').setAttribute('aria-pressed', paused = !paused))
 $('#theme').addEventListener('click', () => {
@@ -287,5 +262,6 @@ $('#theme').addEventListener('click', () => {
   $('html').dataset.theme = localStorage.theme = isDark ? 'light' : 'dark'
 })
 $('html').dataset.theme = localStorage.theme ?? ''
+$('#sign-out').hidden = !sessionStorage.token
 go()
 watch()

@@ -1,0 +1,115 @@
+// The details of one call or rejected request: its outcome or its current state, and its ladder.
+
+import { get, getReasons, nullOn } from './api.js'
+import { badge, duration, faint, h, localTime, missingMembers, number, prose, span } from './dom.js'
+import { ladder } from './ladder.js'
+import { finalEntry, outcome } from './outcomes.js'
+
+/** @typedef {import('./api.js').End} End */
+/** @typedef {import('./api.js').Reasons} Reasons */
+/** @typedef {import('./api.js').Trace} Trace */
+/** @typedef {Record<string, import('./dom.js').Content>} Facts */
+/**
+ * @typedef {object} ActiveCall The response of /v1/calls/KEY.
+ * @property {string} call_id
+ * @property {string} from
+ * @property {string} to
+ * @property {string} state
+ * @property {number} age_s
+ * @property {string} owner
+ * @property {number} epoch
+ * @property {string[]} dialogs
+ * @property {{ member: string, version: number }[]} copies
+ * @property {string} app_state
+ * @property {{ left_ms: number }[]} timers
+ * @property {{ name: string }[]} tasks
+ */
+
+/**
+ * The token that may not read SIP messages. The node logs each refusal, so it is tried only once.
+ * @type {string | null}
+ */
+let readOnlyToken = null
+
+const isReadOnly = () => readOnlyToken === sessionStorage.token
+
+/**
+ * Fetches a call's entries, with its SIP messages if the token allows that.
+ * @param {string} key
+ * @returns {Promise<Trace>}
+ */
+async function getTrace(key) {
+  const trace = isReadOnly() ? null : await get('trace', { key }).catch(nullOn(403))
+  if (!trace) readOnlyToken = sessionStorage.token
+  return trace ?? get('why', { key })
+}
+
+/**
+ * @param {ActiveCall} call
+ * @returns {Facts}
+ */
+const activeFacts = call => ({
+  From: call.from, To: call.to, State: badge(call.state), Age: span(call.age_s), 'Call-ID': call.call_id,
+  Owner: `${call.owner}, epoch ${call.epoch}`, Copies: call.copies.map(one => `${one.member} has version ${one.version}`).join(', ')
+})
+
+/**
+ * @param {ActiveCall} call
+ * @returns {Facts}
+ */
+const internalFacts = call => ({
+  Legs: call.dialogs.join('\n'), Application: call.app_state,
+  Timers: call.timers.map(one => `in ${number(one.left_ms / 1000)} s`).join(', '), Tasks: call.tasks.map(one => one.name).join(', ')
+})
+
+/**
+ * @param {{ at_us: number, member: string, end: End }} entry
+ * @param {Reasons} reasons
+ * @returns {Facts}
+ */
+const endedFacts = ({ at_us, member, end }, reasons) => ({
+  Reason: outcome(end, reasons), 'Ended by': end.ended_by, From: end.parties[0], To: end.parties[1],
+  Time: `${localTime(at_us)} on ${member}${end.method ? '' : `, after ${duration(end.duration_ms)}`}`,
+  Legs: end.legs.map(leg => `${leg.remote}, ${leg.status ? `status ${leg.status}` : 'no final status'}`).join('\n'),
+  'Call-ID': end.call_id, Application: end.app, Takeovers: end.takeovers
+})
+
+/** @param {Facts} facts */
+const factList = facts => h('dl', {}, Object.entries(facts).flatMap(([name, fact]) => fact ? [h('dt', {}, name), h('dd', {}, fact)] : []))
+
+/**
+ * Explains why the ladder has no SIP messages, and how to get them.
+ * @param {string} key
+ * @param {End | undefined} end
+ */
+function howToTrace(key, end) {
+  const inferred = end ? 'The dashed lines show only how each leg ended. ' : ''
+  if (isReadOnly()) {
+    return `${inferred}A read-only token cannot fetch SIP messages, because they contain credentials. If this was traced, sign in with a full token to see them.`
+  }
+  // The caller chooses the From URI, and the operator may paste this command into a shell.
+  const user = end?.parties[0].match(/^\w+:([\w+][\w+.-]{0,63})[@;]/)?.[1] ?? 'NUMBER'
+  const live = end ? `\`callring trace --from ${user} --follow\` and repeat the attempt` : `\`callring trace ${key} --follow\``
+  return `${inferred}No SIP messages were recorded. To record them, run ${live}, or select calls in advance with \`[trace]\` in the configuration.`
+}
+
+/** @param {{ key?: string }} query */
+export async function callDetail({ key }) {
+  if (!key) return []
+  const [trace, reasons] = await Promise.all([getTrace(key), getReasons()])
+  const entries = trace.calls.flatMap(one => one.entries), last = finalEntry(entries)
+  // A rejected request may belong to a call that is still active.
+  /** @type {ActiveCall | null} */
+  const active = last && !last.end.method ? null : await get(`calls/${encodeURIComponent(key)}`).catch(nullOn(404))
+  const ended = active ? undefined : last
+  const title = h('h2', {}, ended?.end.method ? `Rejected ${ended.end.method} ` : 'Call ', h('code', {}, key))
+  if (!active && !entries.length) {
+    return [title, faint('No member has a record of this call any more. Search the log for its key.'), missingMembers(trace.unreachable)]
+  }
+  const facts = active ? activeFacts(active) : ended ? endedFacts(ended, reasons) : {}
+  const internals = active && h('details', { id: 'internals' }, h('summary', {}, 'Dialogs and application state'), factList(internalFacts(active)))
+  const hint = entries.some(one => one.message) ? 'Click a message to read it.' : howToTrace(key, ended?.end)
+  const callId = active?.call_id || ended?.end.call_id
+  return [title, h('div', { class: 'facts' }, factList(facts), internals), h('div', { class: 'flow' }, ladder(entries, callId), faint(prose(hint)),
+    trace.more ? faint('The trace is too large, so its oldest messages are missing.') : null, missingMembers(trace.unreachable))]
+}
