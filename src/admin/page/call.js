@@ -50,7 +50,7 @@ async function getTrace(key) {
  */
 const activeFacts = call => ({
   From: call.from, To: call.to, State: badge(call.state), Age: span(call.age_s), 'Call-ID': call.call_id,
-  Owner: `${call.owner}, epoch ${call.epoch}`, Copies: call.copies.map(one => `${one.member} has version ${one.version}`).join(', ')
+  Owner: `${call.owner}, epoch ${call.epoch}`, Copies: call.copies.map(one => `${one.member} has version ${one.version}`).join('\n')
 })
 
 /**
@@ -110,6 +110,6 @@ export async function callDetail({ key }) {
   const internals = active && h('details', { id: 'internals' }, h('summary', {}, 'Dialogs and application state'), factList(internalFacts(active)))
   const hint = entries.some(one => one.message) ? 'Click a message to read it.' : howToTrace(key, ended?.end)
   const callId = active?.call_id || ended?.end.call_id
-  return [title, h('div', { class: 'facts' }, factList(facts), internals), h('div', { class: 'flow' }, ladder(entries, callId), faint(prose(hint)),
-    trace.more ? faint('The trace is too large, so its oldest messages are missing.') : null, missingMembers(trace.unreachable))]
+  return [title, h('div', { class: 'facts' }, factList(facts)), h('div', { class: 'flow' }, ladder(entries, callId, active), faint(prose(hint)),
+    trace.more ? faint('The trace is too large, so its oldest messages are missing.') : null, missingMembers(trace.unreachable)), internals]
 }

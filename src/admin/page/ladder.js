@@ -10,6 +10,8 @@ import { duration, faint, h, localTime } from './dom.js'
 /** @typedef {import('./api.js').Step} Step */
 /** @typedef {'caller' | 'callee'} Side */
 /** @typedef {'sent' | 'received' | 'none'} Direction */
+/** @typedef {{ member: string, at_us?: number }} Origin The member and the time of a row; no time means now. */
+/** @typedef {{ owner: string, dialogs: string[] }} ActiveLegs */
 
 const ROWS_MAX = 500
 /** A shorter wait for another member is routine. `callring why` omits it too. */
@@ -62,11 +64,11 @@ function describeLeg({ status, why }, { reason, method = 'INVITE' }) {
   }
 }
 
-/** @param {Entry} entry */
-const clock = ({ at_us }) => h('time', {}, `${localTime(at_us).slice(11)}.${String(Math.floor(at_us / 1000) % 1000).padStart(3, '0')}`)
+/** @param {Origin} origin */
+const clock = ({ at_us }) => h('time', {}, at_us === undefined ? 'now' : `${localTime(at_us).slice(11)}.${String(Math.floor(at_us / 1000) % 1000).padStart(3, '0')}`)
 
 /**
- * @param {Entry} entry
+ * @param {Origin} entry
  * @param {Side} side
  * @param {Direction} direction
  * @param {string} title
@@ -111,6 +113,16 @@ function legRows(entry, end) {
   return legs.sort((a, b) => Number(a.direction === 'sent') - Number(b.direction === 'sent')).map(one => one.row)
 }
 
+/**
+ * Draws the state of each leg of an active call.
+ * @param {ActiveLegs} call
+ */
+const dialogRows = ({ owner, dialogs }) => dialogs.flatMap(dialog => {
+  const [, direction, state, remote] = dialog.match(/^(\w+), (\w+);.*?; target \S* at ([^\s;]+)/) ?? []
+  const side = direction === 'incoming' ? 'caller' : 'callee'
+  return remote ? h('div', { class: 'rung inferred' }, arrow({ member: owner }, side, 'none', `dialog ${state}`, remote)) : []
+})
+
 /** @param {End} end */
 function describeEnd({ method, reason, ended_by }) {
   if (method) return `rejected the ${method}: ${reason}`
@@ -120,8 +132,9 @@ function describeEnd({ method, reason, ended_by }) {
 /**
  * @param {Entry[]} entries In time order.
  * @param {string | undefined} callId The Call-ID of the first leg, which is drawn on the left.
+ * @param {ActiveLegs | null} active The call, unless it has ended.
  */
-export function ladder(entries, callId) {
+export function ladder(entries, callId, active) {
   const messages = entries.flatMap(one => one.message ?? [])
   const callerId = callId ?? messages[0]?.call_id
   const rows = entries.flatMap(entry => {
@@ -131,6 +144,7 @@ export function ladder(entries, callId) {
     const text = step && describeStep(step)
     return text ? note(entry, text) : []
   })
+  if (active && !messages.length) rows.push(...dialogRows(active))
   if (!rows.length) return []
   const head = h('div', { class: 'rung head' }, ['Caller', 'callring', 'Callee'].map(name => h('b', {}, name)))
   return [rows.length > ROWS_MAX ? faint(`Only the latest ${ROWS_MAX} of ${rows.length} rows are shown.`) : null,

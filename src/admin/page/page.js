@@ -225,6 +225,8 @@ function go() {
   for (const one of PANELS) one.setAttribute('aria-current', one.hash === `#${name}`)
   for (const one of document.querySelectorAll('section')) one.hidden = one.dataset.panel !== name
   for (const one of document.querySelectorAll('section input')) one.value = query[one.name] ?? ''
+  if ($('#call').dataset.key !== query.key) show('#call')
+  $('#call').dataset.key = query.key
   if (!query.all) scrollTo(0, 0)
   list(true)
 }
