@@ -26,9 +26,15 @@ need rtpengine rtpengine-daemon
 need redis-server redis-server
 need faketime faketime
 need sngrep sngrep
+need keepalived keepalived
+need curl curl
+need jq jq
+need logrotate logrotate
+need systemd-analyze systemd
 need ip iproute2
 need unshare util-linux
 /usr/bin/python3 -c 'import jsonschema' 2>/dev/null || missing="$missing python3-jsonschema"
+/usr/bin/python3 -c 'import yaml' 2>/dev/null || missing="$missing python3-yaml"
 need node nodejs
 
 # PJSIP is on PyPI as a library for Python, and goes where the build goes.

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Builds what callring is installed from, into target/package: a Debian package, a tarball, and, where
-# podman or docker is here, a container image. Needs no network beyond cargo's registry.
+# podman or docker is here, a container image. Only cargo and the image need the network.
 #   deploy/package.sh                  # builds the program first
 #   deploy/package.sh PATH/callring    # packs one that is built
 set -eu
@@ -35,6 +35,12 @@ put 644 deploy/callring.toml usr/share/doc/callring/example.toml
 for part in filter.d jail.d; do
     put 644 deploy/fail2ban/$part/callring.conf usr/share/doc/callring/fail2ban/$part/callring.conf
 done
+for file in deploy/site/*; do
+    put 644 "$file" "usr/share/doc/callring/site/$(basename "$file")"
+done
+put 755 deploy/rolling-restart.sh usr/bin/callring-rolling-restart
+put 644 deploy/callring.logrotate etc/logrotate.d/callring
+put 644 deploy/callring.tmpfiles usr/lib/tmpfiles.d/callring.conf
 put 644 deploy/debian/callring.toml etc/callring/callring.toml
 # The package's program is not a local one.
 sed 's,/usr/local/bin/,/usr/bin/,' deploy/callring.service >"$out/callring.service"
@@ -67,7 +73,7 @@ fi
 for builder in podman docker; do
     if "$builder" info >/dev/null 2>&1; then
         cp "$root/usr/bin/callring" "$out/callring"
-        if "$builder" build --quiet -t "callring:$version" -t callring:latest -f deploy/Dockerfile "$out" >/dev/null; then
+        if "$builder" build --quiet --network host -t "callring:$version" -t callring:latest -f deploy/Dockerfile "$out" >/dev/null; then
             say "image callring:$version"
         else
             say "$builder could not build the image, see above; the rest is there"

@@ -21,7 +21,8 @@ if ! $engine image inspect $base >/dev/null 2>&1 && ! timeout 60 $engine pull -q
     tar -C "$fresh" -c . | $engine import - $base >/dev/null
     rm -rf "$fresh"
 fi
-$engine build --quiet -t callring:latest -f Dockerfile "$(dirname "$callring")" >/dev/null
+$engine build --quiet --network host -t callring:latest -f Dockerfile "$(dirname "$callring")" >/dev/null
+$engine run --rm --network none --entrypoint test callring:latest -s /etc/ssl/certs/ca-certificates.crt
 
 end() {
     $engine rm -f calls >/dev/null 2>&1 || true

@@ -31,6 +31,10 @@ cp "$deb" "$fresh/callring.deb"
 say "apt install ./callring.deb"
 inside apt-get install -y -qq /callring.deb >/dev/null
 inside sh -c 'test "$(stat -c %U:%G:%a /etc/callring/pki)" = root:callring:750'
+inside test -s /etc/ssl/certs/ca-certificates.crt
+inside logrotate --debug /etc/logrotate.d/callring 2>/dev/null
+inside callring-rolling-restart --help >/dev/null
+inside test -f /usr/share/doc/callring/site/keepalived.conf
 inside callring config check /etc/callring/callring.toml
 # The one edit, and what systemd would run.
 sed -i 's,127.0.0.1:5060,127.0.0.1:15060,' "$fresh/etc/callring/callring.toml"

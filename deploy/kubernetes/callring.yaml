@@ -67,14 +67,21 @@ spec:
         - name: callring
           image: callring:latest
           imagePullPolicy: IfNotPresent
+          # An IPv6 address needs brackets before a port, and Kubernetes cannot add them.
+          command:
+            - /bin/sh
+            - -c
+            - |
+              case $HOST in *:*) HOST="[$HOST]" ;; esac
+              export CALLRING_SIP="${CALLRING_SIP:-udp://$HOST:5060}"
+              export CALLRING_CLUSTER_LISTEN="${CALLRING_CLUSTER_LISTEN:-$HOST:7060}"
+              exec callring node
           env:
             # The pod's name is also the name of the node and of its certificate.
             - name: CALLRING_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: HOST
               valueFrom: {fieldRef: {fieldPath: status.hostIP}}
-            - {name: CALLRING_SIP, value: "udp://$(HOST):5060"}
-            - {name: CALLRING_CLUSTER_LISTEN, value: "$(HOST):7060"}
             - {name: CALLRING_SEED, value: "callring:7060"}
             - {name: CALLRING_PKI, value: /pki}
           ports:
@@ -93,7 +100,10 @@ spec:
             preStop:
               exec: {command: [callring, leave]}
           resources:
-            requests: {cpu: "1", memory: 512Mi}
+            requests: {cpu: "1", memory: 1Gi}
+            # The node reads this limit, and rejects new calls before it is reached. See
+            # docs/sizing.md. There is no CPU limit, because a throttled node looks dead.
+            limits: {memory: 1Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -1,9 +1,11 @@
-//! DNS stub resolver. It checks `/etc/hosts`, then queries the servers in `/etc/resolv.conf`.
+//! DNS stub resolver. It checks `/etc/hosts`, then queries the servers in `/etc/resolv.conf`, with
+//! the search list of that file.
 //!
 //! Caching is left to the sans-IO resolver. Queries never run on a shard's thread.
 
 #[cfg(feature = "server")]
 mod resolve;
+mod search;
 mod system_config;
 mod wire;
 
@@ -20,6 +22,7 @@ use tokio::time::timeout;
 
 #[cfg(feature = "server")]
 pub use resolve::resolve_uri;
+use search::SearchList;
 use wire::Query;
 
 /// How long to wait for a response before also querying the next server. A single server is queried
@@ -60,13 +63,20 @@ impl Dns {
 
     /// Resolves one query. Gives up when the sans-IO resolver's own query timeout has passed.
     pub async fn ask(&self, query: &Question) -> Reply {
-        if self.servers.is_empty()
-            && let Some(reply) = system_config::lookup_hosts(query)
-        {
-            return reply;
+        let mut search = SearchList::default();
+        if self.servers.is_empty() {
+            if let Some(reply) = system_config::lookup_hosts(query) {
+                return reply;
+            }
+            search = system_config::search_list();
         }
-        let reply = timeout(DNS_QUERY_TIMEOUT, query_servers(&self.servers(), query)).await;
-        reply.ok().flatten().unwrap_or(Reply::Failed)
+        let servers = &self.servers();
+        let send = |question: Question| async move {
+            let reply = query_servers(servers, &question).await;
+            reply.unwrap_or(Reply::Failed)
+        };
+        let reply = timeout(DNS_QUERY_TIMEOUT, search.resolve(query, send)).await;
+        reply.unwrap_or(Reply::Failed)
     }
 }
 

@@ -1,10 +1,11 @@
-//! Reads `/etc/hosts` and `/etc/resolv.conf`. Names are treated as fully qualified, so `search` and
-//! `ndots` are ignored.
+//! Reads `/etc/hosts` and `/etc/resolv.conf`.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use callring_proto::sip::resolve::{Name, Question, Record, RecordData, RecordType, Reply};
+
+use super::search::{SearchList, host_of};
 
 const HOSTS: &str = "/etc/hosts";
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -13,6 +14,10 @@ const DNS_PORT: u16 = 53;
 /// Returns the configured name servers, or localhost if there are none (resolv.conf(5)).
 pub(super) fn servers() -> Vec<SocketAddr> {
     read_servers(&fs::read_to_string(RESOLV_CONF).unwrap_or_default())
+}
+
+pub(super) fn search_list() -> SearchList {
+    SearchList::parse(&fs::read_to_string(RESOLV_CONF).unwrap_or_default())
 }
 
 /// Looks the query up in `/etc/hosts`. `None` means that DNS must be queried.
@@ -38,12 +43,7 @@ fn read_servers(text: &str) -> Vec<SocketAddr> {
 /// A hosts entry is authoritative: the host has exactly these addresses, and no SRV or NAPTR
 /// records.
 fn read_host(text: &str, query: &Question) -> Option<Reply> {
-    let mut host = query.name.as_str();
-    while let Some((label, rest)) = host.split_once('.')
-        && label.starts_with('_')
-    {
-        host = rest;
-    }
+    let host = host_of(&query.name);
     let mut addresses: Vec<IpAddr> = Vec::new();
     for line in text.lines() {
         let line = line.split('#').next().unwrap_or_default();

@@ -6,6 +6,7 @@ mod certificates;
 mod host;
 mod members;
 mod ports;
+mod recordings;
 mod resolve;
 
 use std::time::SystemTime;
@@ -50,6 +51,7 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
     let app = &config.app;
     let records = app.remotes.iter().any(|app| app.recordings.is_some());
     findings.extend(media::preflight::check(&app.media, records).await);
+    findings.extend(recordings::check(config));
     if let Err(reason) = config.api_access() {
         findings.push(Finding::fail("api", reason));
     }

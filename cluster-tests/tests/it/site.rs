@@ -129,6 +129,13 @@ scenarios! {
     capture_phones: "capture-phones",
     capture_application: "capture-application",
     capture_bounded: "capture-bounded",
+    example_site: "example-site",
+    deploy_unit: "deploy-unit",
+    deploy_ca_certificates: "deploy-ca-certificates",
+    deploy_recordings: "deploy-recordings",
+    deploy_rolling_restart: "deploy-rolling-restart",
+    deploy_kubernetes: "deploy-kubernetes",
+    deploy_dns_search: "deploy-dns-search",
 }
 
 mod long {
@@ -228,6 +235,7 @@ mod long {
         full_dark_price_redis: "full-dark-price-redis",
         full_dark_price_asked: "full-dark-price-asked",
         full_join_rotation: "full-join-rotation",
+        full_billing: "full-billing",
         full_join_upgrade: "full-join-upgrade",
     }
 }

@@ -22,12 +22,15 @@ sys.dont_write_bytecode = True
 
 import apps
 import asterisk_calls
+import billing
 import captures
 import corners
 import crowds
 import dark
 import deaths
 import delays
+import deployment
+import example_site
 import joins
 import outages
 import places
@@ -51,6 +54,7 @@ SCENES.update(reloads.SCENES)
 SCENES.update(dark.SCENES)
 SCENES.update(outages.SCENES)
 SCENES.update({**traces.SCENES, **joins.SCENES, **places.SCENES, **captures.SCENES})
+SCENES.update({**deployment.SCENES, **example_site.SCENES, **billing.SCENES})
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 

@@ -1,0 +1,210 @@
+"""Tests the files in deploy/: the unit, the rolling restart and the Kubernetes manifest."""
+
+import asyncio
+import json
+import os
+import re
+from pathlib import Path
+
+from agent import Agent
+from carrier import EchoCall, TimedCall
+from hosts import FAR, HERE, run, spawn, until
+from machine import DEPLOY, HAS_USERS, TOP, Machine, shell
+from office import Extension, Office, issue_certificate
+
+LOCAL = '[[sip.listener]]\nlisten = "udp://203.0.113.11:5060"\n'
+
+
+async def unit(site):
+    """The unit is valid, may bind port 443, and reloads without procps."""
+    machine = await Machine(1).boot(site)
+    findings = await machine.run(
+        "systemd-analyze verify --man=no --recursive-errors=no /etc/systemd/system/callring.service"
+    )
+    assert "callring.service" not in findings, findings
+    unit_section = (DEPLOY / "callring.service").read_text().split("[Service]")[0]
+    assert "\nStartLimitIntervalSec=0\n" in unit_section
+    issue_certificate()
+    await machine.run("""echo 1024 > /proc/sys/net/ipv4/ip_unprivileged_port_start
+        install -o callring -m 600 fullchain.pem /etc/callring/sip.pem
+        install -o callring -m 600 privkey.pem /etc/callring/sip.key""")
+    config = '[sip]\ncertificates = ["/etc/callring/sip"]\n'
+    config += '[[sip.listener]]\nlisten = "wss://203.0.113.11:443/sip"\n'
+    machine.configure(config)
+    await machine.run("systemctl start callring")
+    await asyncio.open_connection(machine.address, 443)
+    machine.configure(config + "[limits]\ncalls = 4321\n")
+    await machine.run("systemctl reload callring")
+
+    async def is_reloaded():
+        return "4321" in await machine.run("callring config show")
+
+    await until("the node has reloaded", is_reloaded)
+
+
+async def ca_certificates(_):
+    """The package and the image install CA certificates. deploy/try-*.sh test the built ones."""
+    assert re.search(r"(?m)^Depends:.* ca-certificates", (DEPLOY / "debian/control").read_text())
+    assert re.search(r"apt-get install .* ca-certificates", (DEPLOY / "Dockerfile").read_text())
+
+
+async def recordings(site):
+    """A node under the unit deletes the recording of an rtpengine that runs as another user."""
+    machine, uploads = await Machine(1).boot(site), []
+
+    async def application(reader, writer):
+        head = await reader.readuntil(b"\r\n\r\n")
+        body = await reader.readexactly(int(re.search(rb"(?i)content-length: (\d+)", head)[1]))
+        commands = []
+        if head.startswith(b"POST /recordings"):
+            uploads.append(body)
+        elif json.loads(body)["event"] == "incoming":
+            commands = [{"record": {"name": "a", "max_s": 1}}]
+        body = json.dumps({"do": commands})
+        head = f"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n"
+        writer.write((head + body).encode())
+        writer.close()
+
+    await asyncio.start_server(application, HERE, 9000)
+    # These are the owner and mode in Debian's package.
+    await machine.run("install -d -o rtpengine -g rtpengine -m 770 /var/spool/rtpengine")
+    line = re.search(r"(?ms)^rtpengine .*?(?=```)", (TOP / "docs/media.md").read_text())[0]
+    line = line.replace("\\", "").replace("10.0.0.5", machine.address)
+    as_user = ["setpriv", "--reuid=rtpengine", "--regid=rtpengine", "--keep-groups"]
+    spawn("rtpengine", *machine.prefix, *as_user, *line.split())
+    await until("rtpengine listens", lambda: ":2224" in run("ip netns exec sip-1 ss -ltn"))
+    machine.configure(f"""{LOCAL}[app]\nkind = "menu"
+        [app.menu]\nurl = "http://{HERE}:9000/"\nrecordings = "http://{HERE}:9000/recordings"
+        [[media]]\nng = "{machine.address}:2223"\nng_tcp = "{machine.address}:2224"
+        dead_ms = 30000""")
+    preflight = "setpriv --reuid=callring --regid=callring --keep-groups"
+    preflight += " callring preflight --config /etc/callring/callring.toml"
+    if HAS_USERS:
+        assert "will not be deleted" in " ".join((await machine.run(preflight)).split())
+    await machine.run("systemd-tmpfiles --create callring.conf")
+    assert "pcaps is writable" in await machine.run(preflight)
+    await machine.run("systemctl start callring")
+    caller = await Agent("alice", doors=lambda: [machine.address]).listen(FAR)
+    caller.new_call = EchoCall
+    call = await caller.call("sip:menu@example.com")
+    await until("the recording is delivered", lambda: uploads)
+    await call.does("BYE")
+    pcaps = machine.files / "spool/rtpengine/pcaps"
+    await until("the recording is deleted", lambda: not os.listdir(pcaps))
+
+
+async def rolling_restart(site):
+    """The script keeps calls, and fails if a node is missing or has not restarted."""
+    office = await Office().start(site, TimedCall)
+    first, second, third = office.machines
+    cases = "".join(
+        f'{one.name}) exec {" ".join(one.prefix)} sh -c "$2";;\n' for one in office.machines
+    )
+    Path("ssh").write_text(f'case $1 in\n{cases}esac\necho "unknown host $1" >&2; exit 255')
+    script = f"{DEPLOY}/rolling-restart.sh --ssh 'sh ssh'"
+
+    async def fails(options, code, message):
+        result = await shell(f"{script} {options}")
+        assert result[0] == code and message in result[1], result
+
+    async def incarnations():
+        return [member["incarnation"] for member in await first.query("members")]
+
+    phone = await Extension(200).start()
+    call = phone.dial_number("+4940123")
+    await call.does("INVITE")
+    far = await office.carrier.pstn.call_for("+4940123")
+    before = await incarnations()
+    await fails("--timeout soon", 2, "--timeout must be")
+    await fails("sip-1 --timeout 5", 2, "options come before")
+    await fails("sip-1 sip-9", 1, "sip-9: no node responds; nothing was restarted")
+    await fails("--restart false sip-1 sip-2", 1, 'sip-1: "false" failed')
+    assert await incarnations() == before
+
+    code, output = await shell(f"{script} sip-1 sip-2 sip-3")
+    assert code == 0, output
+    assert all(old != new for old, new in zip(before, await incarnations(), strict=True))
+    await far.does("INVITE", "sendonly")
+    await call.does("BYE")
+    await far.hears("BYE")
+    await office.wait_cdrs(1)
+    await office.wait_healthy()
+    office.assert_no_faults()
+
+    await fails("--timeout 3 --restart true sip-1", 1, "the node has not restarted")
+    await third.run("systemctl kill --signal=KILL callring")
+    await fails("--timeout 1 sip-1", 1, "not restarted: down or draining: sip-3")
+    await office.revive(third)
+    await fails("--timeout 3 --restart 'systemctl stop callring' sip-2", 1, "does not respond")
+    code, output = await second.attempt("callring-rolling-restart")
+    assert code == 1 and "this machine: no node responds" in output, output
+
+
+def kubernetes_container():
+    convert = "import json, sys, yaml; json.dump(list(yaml.safe_load_all(sys.stdin)), sys.stdout)"
+    documents = json.loads(run(f"/usr/bin/python3 -c '{convert}' < {DEPLOY}/kubernetes/*.yaml"))
+    (stateful_set,) = (one for one in documents if one["kind"] == "StatefulSet")
+    return stateful_set["spec"]["template"]["spec"]["containers"][0]
+
+
+async def kubernetes(site):
+    """The manifest's command starts a node on IPv4 and IPv6 hosts."""
+    container = kubernetes_container()
+    assert container["resources"]["limits"]["memory"]
+    hosts = {"10.9.0.201": "udp://10.9.0.201:5060", "fd00::201": "udp://[fd00::201]:5060"}
+    run("ip address add 10.9.0.201 dev lo; ip address add fd00::201 dev lo nodad")
+    run(f"""{site.binary} pki init --dir pki --cluster k8s
+        {site.binary} pki issue --dir pki --name callring-0
+        mkdir bin; ln -s {site.binary} bin/callring""")
+    await site.dns()
+    for host, listener in hosts.items():
+        fields = {"metadata.name": "callring-0", "status.hostIP": host}
+        environment = {
+            one["name"]: one.get("value") or fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
+            for one in container["env"]
+        }
+        environment.update(CALLRING_PKI="pki", PATH=f"bin:{os.environ['PATH']}")
+        pod = spawn("pod", *container["command"], **environment)
+
+        async def members(pod=pod):
+            assert pod.poll() is None, "the pod has exited: see pod.log"
+            code, output = await shell(f"{site.binary} members --json")
+            return code == 0 and json.loads(output)
+
+        assert (await until("the pod responds", members))[0]["sip"] == [listener]
+        pod.terminate()
+        await until("the pod has stopped", lambda pod=pod: pod.poll() is not None)
+
+
+async def dns_search(site):
+    """Short names of SIP targets resolve through a pod's search list."""
+    with open("resolv.conf", "a") as file:
+        file.write("search voice.svc.cluster.local svc.cluster.local\noptions ndots:5\n")
+    await site.dns(
+        f"host-record=pbx.voice.svc.cluster.local,{HERE}",
+        "srv-host=_sip._udp.sbc.voice.svc.cluster.local,pbx.voice.svc.cluster.local,5080",
+        f"host-record=sip.carrier.example,{HERE}",
+    )
+    targets = ["pbx:5080", "pbx.voice:5080", "sbc", "sbc.voice", "sip.carrier.example:5080"]
+    machine = await Machine(1).boot(site)
+    routes = "".join(
+        f'[[route]]\nmatch = {{ uri = "^sip:{user}@" }}\nto = ["sip:{user}@{target}"]\n'
+        for user, target in enumerate([*targets, "unknown"])
+    )
+    machine.configure(f'{LOCAL}[app]\nkind = "b2bua"\nopen = true\n{routes}')
+    await machine.run("systemctl start callring")
+    await Agent("far").listen(FAR)
+    caller = await Agent("alice", doors=lambda: [machine.address]).listen((HERE, 5100))
+    for user in range(len(targets)):
+        await caller.call(f"sip:{user}@example.com")
+    assert (await caller.dial(f"sip:{len(targets)}@example.com").ask("INVITE")).status == 503
+
+
+SCENES = {
+    "deploy-unit": unit,
+    "deploy-ca-certificates": ca_certificates,
+    "deploy-recordings": recordings,
+    "deploy-rolling-restart": rolling_restart,
+    "deploy-kubernetes": kubernetes,
+    "deploy-dns-search": dns_search,
+}

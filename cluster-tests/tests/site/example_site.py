@@ -1,0 +1,172 @@
+"""Runs the example site with keepalived, Kamailio, baresip and linphone, and kills each node."""
+
+import asyncio
+import json
+import os
+import wave
+from pathlib import Path
+
+from carrier import EchoCall
+from hosts import HERE, PASSWORD, spawn, until, written
+from office import DOMAIN, Office, guide
+from phones import Baresip, Linphone
+
+
+class DeskPhone(Baresip):
+    """baresip over UDP."""
+
+    SAYS = dict(Baresip.SAYS, over=r"Call with .* terminated")
+
+    async def start(self):
+        home = Path(self.log).absolute()
+        home.mkdir()
+        with wave.open(f"{home}/silence.wav", "w") as sound:
+            sound.setparams((1, 2, 8000, 0, "NONE", ""))
+            sound.writeframes(bytes(16_000 * 600))
+        (home / "config").write_text(
+            f"sip_listen {HERE}:{5000 + 2 * self.number}\nnet_interface {HERE}\n"
+            "module_path /usr/lib/baresip/modules\nmodule g711.so\nmodule aufile.so\n"
+            "module_tmp account.so\nmodule_app menu.so\nmodule_app ctrl_tcp.so\n"
+            f"ctrl_tcp_listen 127.0.0.1:{4444 + self.number}\n"
+            f"audio_source aufile,{home}/silence.wav\naudio_player aufile,/dev/null\n"
+        )
+        (home / "accounts").write_text(f"<sip:{self.number}@{DOMAIN}>;auth_pass={PASSWORD}\n")
+        await self.run(home)
+
+
+class Softphone(Linphone):
+    """linphone over TLS. It verifies the certificate, and uses its GRUU as the Contact of calls."""
+
+    async def start(self):
+        home = Path(self.log).absolute()
+        (home / ".local/share/linphone").mkdir(parents=True)
+        rtp_port = 7000 + 2 * self.number
+        (home / "linphonerc").write_text(
+            f"[sip]\nsip_port=-1\nsip_tcp_port=-1\nsip_tls_port=-1\ndefault_proxy=0\n"
+            f"root_ca={os.getcwd()}/root.pem\n[rtp]\naudio_rtp_port={rtp_port}\n"
+            f"[proxy_0]\nreg_proxy=<sip:{DOMAIN};transport=tls>\n"
+            f"reg_identity=sip:{self.number}@{DOMAIN}\nreg_sendregister=1\n"
+            f"[auth_info_0]\nusername={self.number}\npasswd={PASSWORD}\nrealm={DOMAIN}\n"
+        )
+        command = ["stdbuf", "-oL", "linphonec", "-d", "6", "-c", home / "linphonerc"]
+        self.process = spawn(self.log, *command, HOME=home)
+        self.order("soundcard use files")
+
+
+class PhoneCall:
+    """A call between a phone and the telephone network."""
+
+    def __init__(self, office, phone, inbound, number):
+        self.pstn, self.phone, self.inbound = office.carrier.pstn, phone, inbound
+        self.number, self.did = number, f"+4930555{phone.number}"
+        self.ended_before = phone.count("over")
+
+    async def connect(self):
+        phone = self.phone
+        rang, connected = phone.count("rings"), phone.count("talks")
+        if self.inbound:
+            self.far = self.pstn.dial_number(self.number, self.did)
+            invite = asyncio.ensure_future(self.far.does("INVITE"))
+            await phone.says("rings", rang + 1)
+            phone.order("answer")
+            await invite
+        else:
+            phone.order("call", f"sip:0{self.number.removeprefix('+49')}@{DOMAIN}")
+            self.far = await self.pstn.call_for(self.number)
+            invite = self.far.heard[0]
+            assert invite["From"].startswith(f'"Example Ltd" <sip:{self.did}@'), invite.head
+            assert invite["To"] == f"<sip:{self.number}@sip.carrier.example>", invite.head
+            assert [self.did in one for one in invite.all("P-Asserted-Identity")] == [True]
+            await self.far.hears("ACK")
+        await phone.says("talks", connected + 1)
+        await self.wait_audio()
+
+    async def wait_audio(self):
+        packets = self.far.packets
+        await until(f"audio from {self.phone.log}", lambda: self.far.packets > packets + 10)
+
+    async def exercise(self):
+        """Holds and resumes the call, which takes both legs and a response from the phone."""
+        held = await self.far.does("INVITE", "sendonly")
+        assert "a=recvonly" in held.body or "a=inactive" in held.body, held.body
+        await self.far.does("INVITE")
+        await self.wait_audio()
+        assert not self.far.ended_at and self.phone.count("over") == self.ended_before
+
+    async def hang_up(self, by_phone):
+        if by_phone:
+            self.phone.order("hangup")
+            await self.far.hears("BYE")
+        else:
+            await self.far.does("BYE")
+        await self.phone.says("over", self.ended_before + 1)
+        self.ended_by = "callee" if by_phone == self.inbound else "caller"
+
+    def check(self, cdrs):
+        field = "from" if self.inbound else "out_uri"
+        copies = [cdr for cdr in cdrs if self.number in cdr[field]]
+        assert len({cdr["id"] for cdr in copies}) == 1, (self.number, copies)
+        for cdr in copies:
+            route = "inbound-extension" if self.inbound else "outbound-national"
+            assert (cdr["status"], cdr["reason"], cdr["route"]) == (200, "hangup", route), cdr
+            assert cdr["ended_by"] == self.ended_by and cdr["billable_ms"] > 0, cdr
+            assert self.did in cdr["to" if self.inbound else "out_from"], cdr
+
+
+async def example_site(site):
+    office = await Office().start(site, EchoCall)
+    phones = [DeskPhone(200), DeskPhone(201), Softphone(202), Softphone(203)]
+    for phone in phones:
+        await phone.start()
+    for phone in phones:
+        await phone.says("registered")
+    killed, made = [], []
+
+    async def connect_all():
+        calls = [
+            PhoneCall(office, phone, (at + len(killed)) % 2 == 0, f"+4940{1000 + len(made) + at}")
+            for at, phone in enumerate(phones)
+        ]
+        made.extend(calls)
+        await asyncio.gather(*(call.connect() for call in calls))
+        return calls
+
+    for power_cut, by_phone in (True, True), (False, False), (True, False):
+        calls = await connect_all()
+        victim = await office.holder()
+        assert victim not in killed
+        killed.append(victim)
+        print(f"killing {victim.name}", "and its machine" * power_cut)
+        await office.kill(victim, power_cut)
+        await asyncio.gather(*(call.exercise() for call in calls))
+        await asyncio.gather(*(call.hang_up(by_phone) for call in calls))
+        # The first victim's keepalived starts late, so that each node holds the address in turn.
+        await office.revive(victim, "callring")
+        if len(killed) > 1:
+            for machine in killed:
+                await machine.run("systemctl start keepalived")
+
+    # New calls work after the last kill, and their CDRs go to new files after a rotation.
+    await office.wait_cdrs(len(made))
+    for machine in office.machines:
+        await machine.run("logrotate --force --state /var/lib/rotated /etc/logrotate.d/callring")
+    calls = await connect_all()
+    await asyncio.gather(*(call.hang_up(True) for call in calls))
+    await office.wait_idle()
+    cdrs = [cdr for copies in (await office.wait_cdrs(len(made))).values() for cdr in copies]
+    for call in made:
+        call.check(cdrs)
+    assert any(cdr["takeovers"] for cdr in cdrs)
+    assert ";gr=urn:uuid:" in written(phones[-1].log), "linphone did not use a GRUU"
+    current = "".join(one.read_text() for one in Path().glob("sip-?/log/callring/cdr.jsonl"))
+    assert all(call.number in current for call in calls), "CDRs went to a rotated file"
+
+    for commands in guide("Check the site"):
+        await office.machines[0].run(commands)
+    (merge,) = guide("CDRs")
+    merged = await office.machines[0].run(f"cat() {{ command cat sip-?/log/callring/*; }}\n{merge}")
+    assert len([json.loads(line) for line in merged.splitlines()]) == len(made)
+    office.assert_no_faults()
+
+
+SCENES = {"example-site": example_site}

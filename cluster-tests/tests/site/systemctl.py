@@ -1,0 +1,132 @@
+#!/usr/bin/python3
+"""Stands in for systemctl on a test machine, which has no systemd.
+
+It runs the commands of deploy/callring.service with that unit's user, capabilities, environment and
+writable directories. It does not restart a failed service, and applies no system call filter.
+"""
+
+import os
+import pwd
+import select
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+FILES = Path(os.environ["MACHINE_FILES"])
+PROTECTED = ["/etc", "/var/lib", "/var/log", "/var/spool"]
+START_TIMEOUT_S = 90
+UNIT = defaultdict(list)
+for line in Path("/etc/systemd/system/callring.service").read_text().splitlines():
+    key, _, value = line.partition("=")
+    UNIT[key].append(value)
+
+
+def main_pid(service):
+    """Returns None unless the service is running."""
+    try:
+        pid = int((FILES / f"{service}.pid").read_text())
+        exited = select.select([os.pidfd_open(pid)], [], [], 0)[0]
+    except (FileNotFoundError, ProcessLookupError):
+        return None
+    return None if exited else pid
+
+
+def spawn(service, command, **environment):
+    with open(FILES / f"{service}.log", "a") as log:
+        return subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            cwd="/",
+            env={**os.environ, **environment},
+            start_new_session=True,
+        )
+
+
+def capabilities(key):
+    names = " ".join(UNIT[key]).split()
+    return "-all" + "".join(f",+{name.removeprefix('CAP_').lower()}" for name in names)
+
+
+def run_in_unit(command, **environment):
+    user = pwd.getpwnam(UNIT["User"][0])
+    writable = [f"/var/lib/{name}" for name in UNIT["StateDirectory"]]
+    writable += [f"/var/log/{name}" for name in UNIT["LogsDirectory"]]
+    for path in writable:
+        os.makedirs(path, 0o750, exist_ok=True)
+        os.chown(path, user.pw_uid, user.pw_gid)
+    writable += filter(os.path.exists, (path.lstrip("-") for path in UNIT["ReadWritePaths"]))
+    script = [f"mount --bind {path} {path}" for path in writable]
+    script += [f"mount -o remount,bind,ro {path}" for path in PROTECTED]
+    ambient = capabilities("AmbientCapabilities")
+    privileges = [f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--no-new-privs"]
+    # An unprivileged user namespace has only the user 0, and does not allow setgroups(2).
+    privileges += ["--clear-groups" if user.pw_uid else "--keep-groups"]
+    privileges += [f"--bounding-set={capabilities('CapabilityBoundingSet')}"]
+    privileges += [f"--inh-caps={ambient}", f"--ambient-caps={ambient}"]
+    environment.update(pair.replace("%S", "/var/lib").split("=") for pair in UNIT["Environment"])
+    sandbox = ["unshare", "--mount", "sh", "-ec", "; ".join([*script, 'exec "$@"']), "sh"]
+    words = [*sandbox, "setpriv", *privileges, *shlex.split(command)]
+    return spawn("callring", words, **environment)
+
+
+def start_callring():
+    if run_in_unit(UNIT["ExecStartPre"][0]).wait():
+        sys.exit("ExecStartPre failed")
+    notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    notify.bind(f"\0notify-{os.getpid()}")
+    process = run_in_unit(UNIT["ExecStart"][0], NOTIFY_SOCKET=f"@notify-{os.getpid()}")
+    exited = os.pidfd_open(process.pid)
+    while select.select([notify, exited], [], [], START_TIMEOUT_S)[0] == [notify]:
+        if b"READY=1" in notify.recv(4096):
+            return process
+    sys.exit("callring did not become ready")
+
+
+def start(service):
+    if main_pid(service):
+        return
+    if service == "callring":
+        process = start_callring()
+    else:
+        options = [f"--pid={FILES}/keepalived.main", f"--vrrp_pid={FILES}/keepalived.vrrp"]
+        process = spawn(service, ["keepalived", "--dont-fork", "--log-console", *options])
+    (FILES / f"{service}.pid").write_text(str(process.pid))
+
+
+def stop(service, number=signal.SIGTERM):
+    if pid := main_pid(service):
+        exited = os.pidfd_open(pid)
+        (os.killpg if number == signal.SIGKILL else os.kill)(pid, number)
+        if not select.select([exited], [], [], START_TIMEOUT_S)[0]:
+            sys.exit(f"{service} did not stop")
+
+
+def main():
+    verb, *services = (word for word in sys.argv[1:] if not word.startswith("-"))
+    for service in services:
+        if verb in ("start", "enable"):
+            start(service)
+        elif verb == "stop":
+            stop(service)
+        elif verb == "kill":
+            assert "--signal=KILL" in sys.argv
+            stop(service, signal.SIGKILL)
+        elif verb == "restart":
+            stop(service)
+            start(service)
+        elif verb == "reload":
+            command = UNIT["ExecReload"][0].replace("${MAINPID}", str(main_pid(service)))
+            sys.exit(run_in_unit(command).wait())
+        elif verb == "is-active":
+            sys.exit(0 if main_pid(service) else 3)
+        else:
+            sys.exit(f"unknown command {verb}")
+
+
+main()

@@ -1,0 +1,118 @@
+#!/bin/sh
+# Restarts the nodes of a cluster one at a time. The package installs it as
+# callring-rolling-restart.
+set -eu
+
+usage() {
+    cat <<'END'
+Usage: callring-rolling-restart [OPTION]... [HOST]...
+
+Restarts callring on each HOST in turn, or on this machine if there is none. Before and after
+each restart, it waits until all members are alive and all calls have their replicas.
+
+  --restart COMMAND   what to run on each host (default: systemctl restart callring)
+  --ssh COMMAND       how to run a shell command on a host (default: ssh)
+  --timeout SECONDS   how long each wait may take (default: 120)
+
+Exits with 0 if every node has restarted, 1 at the first failure, and 2 for a usage error.
+END
+}
+
+fail() { # EXIT-CODE MESSAGE
+    printf 'callring-rolling-restart: %s\n' "$2" >&2
+    exit "$1"
+}
+
+on_host() { # SHELL-COMMAND
+    if [ -z "$host" ]; then
+        sh -c "$1"
+    else
+        # shellcheck disable=SC2086 # the command may have options
+        $ssh "$host" "$1"
+    fi </dev/null
+}
+
+# Succeeds if the cluster can lose a node, and sets $members and $incarnation. Otherwise it sets
+# $problem. jq succeeds on empty input, so only an explicit "ready" counts.
+cluster_is_ready() { # MINIMUM-MEMBERS INCARNATION-THAT-MUST-BE-GONE
+    if ! report=$(on_host 'callring status --json && callring members --json'); then
+        problem="the node does not respond"
+        return 1
+    fi
+    problem=$(printf '%s' "$report" | jq -rs --argjson minimum "$1" --arg old "$2" '
+        .[0] as $status
+        | [.[1][] | select(.state != "left")] as $members
+        | [$members[] | select(.state != "alive" or .draining or .calls_owned == null)] as $absent
+        | ($members[] | select(.name == $status.name) | .incarnation | tostring) as $incarnation
+        | if $incarnation == $old then "the node has not restarted"
+          elif $absent != [] then "down or draining: \($absent | map(.name) | join(", "))"
+          elif ($members | length) < $minimum then "\($members | length) of \($minimum) members"
+          elif $status.under_replicated != 0 then "\($status.under_replicated) calls lack replicas"
+          elif $status.verdict == "critical" then "the status is critical: \($status.advice[0])"
+          else "ready \($members | length) \($incarnation)"
+          end') || problem=
+    case $problem in
+    "ready "*)
+        incarnation=${problem##* }
+        members=${problem#ready }
+        members=${members% *}
+        ;;
+    "") problem="callring status printed no valid report" && return 1 ;;
+    *) return 1 ;;
+    esac
+}
+
+node_can_stop() {
+    cluster_is_ready "$members" "" && problem=$(on_host 'callring safe-to-stop' 2>&1)
+}
+
+wait_until() { # FAILURE-MESSAGE COMMAND...
+    message=$1 deadline=$(($(date +%s) + timeout))
+    shift
+    until "$@"; do
+        [ "$(date +%s)" -lt "$deadline" ] || fail 1 "$label: $message: $problem"
+        sleep 1
+    done
+}
+
+restart='systemctl restart callring' ssh=ssh timeout=120
+while [ $# -gt 0 ]; do
+    case $1 in
+    -h | --help) usage && exit ;;
+    --restart | --ssh | --timeout) [ -n "${2:-}" ] || fail 2 "$1 needs a value" ;;
+    -*) fail 2 "unknown option $1; see --help" ;;
+    *) break ;;
+    esac
+    case $1 in
+    --restart) restart=$2 ;;
+    --ssh) ssh=$2 ;;
+    --timeout) timeout=$2 ;;
+    esac
+    shift 2
+done
+case $timeout in
+*[!0-9]* | 0* | ??????*) fail 2 "--timeout must be from 1 to 99999 seconds, not $timeout" ;;
+esac
+for host in "$@"; do
+    case $host in
+    "" | -*) fail 2 "\"$host\" is not a host; options come before the hosts" ;;
+    esac
+done
+command -v jq >/dev/null || fail 1 "jq is not installed"
+[ $# -gt 0 ] || set -- ""
+
+# A mistyped host or a stopped node is found before anything is restarted.
+for host in "$@"; do
+    on_host 'callring status --json' >/dev/null ||
+        fail 1 "${host:-this machine}: no node responds; nothing was restarted"
+done
+
+members=1
+for host in "$@"; do
+    label=${host:-this machine}
+    wait_until "not restarted" node_can_stop
+    echo "$label: restarting"
+    on_host "$restart" || fail 1 "$label: \"$restart\" failed"
+    wait_until "the cluster has not recovered" cluster_is_ready "$members" "$incarnation"
+    echo "$label: restarted; members alive: $members"
+done

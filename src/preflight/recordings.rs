@@ -1,0 +1,42 @@
+//! Checks that the node can delete recordings after it has delivered them.
+
+use std::path::Path;
+
+use rustix::fs::{Access, access};
+
+use super::Finding;
+use crate::config::Config;
+
+/// The `--recording-dir` of Debian's rtpengine package.
+const DEFAULT_DIR: &str = "/var/spool/rtpengine";
+
+pub(super) fn check(config: &Config) -> Vec<Finding> {
+    let app = &config.app;
+    if app.remotes.iter().all(|app| app.recordings.is_none()) {
+        return Vec::new();
+    }
+    let dirs = app.media.iter().map(|one| one.recording_dir.as_deref());
+    let mut dirs: Vec<&Path> = dirs
+        .map(|dir| dir.unwrap_or(DEFAULT_DIR.as_ref()))
+        .collect();
+    dirs.sort_unstable();
+    dirs.dedup();
+    dirs.into_iter().filter_map(check_dir).collect()
+}
+
+/// Returns `None` if the directory does not exist, which the check of the engine reports.
+fn check_dir(dir: &Path) -> Option<Finding> {
+    let pcaps = dir.join("pcaps");
+    let shown = pcaps.display();
+    match access(&pcaps, Access::WRITE_OK | Access::EXEC_OK) {
+        Ok(()) => Some(Finding::ok("recordings", format!("{shown} is writable"))),
+        Err(rustix::io::Errno::NOENT) => None,
+        Err(error) => Some(Finding::warn(
+            "recordings",
+            format!(
+                "cannot write to {shown}: {error}. Delivered recordings will not be deleted; see \
+                 \"Recordings\" in install.md"
+            ),
+        )),
+    }
+}
