@@ -53,7 +53,10 @@ async def recordings(site):
     machine, uploads = await Machine(1).boot(site), []
 
     async def application(reader, writer):
-        head = await reader.readuntil(b"\r\n\r\n")
+        try:
+            head = await reader.readuntil(b"\r\n\r\n")
+        except EOFError:  # `callring preflight` only connects
+            return
         body = await reader.readexactly(int(re.search(rb"(?i)content-length: (\d+)", head)[1]))
         commands = []
         if head.startswith(b"POST /recordings"):
@@ -74,7 +77,8 @@ async def recordings(site):
     spawn("rtpengine", *machine.prefix, *as_user, *line.split())
     await until("rtpengine listens", lambda: ":2224" in run("ip netns exec sip-1 ss -ltn"))
     machine.configure(f"""{LOCAL}[app]\nkind = "menu"
-        [app.menu]\nurl = "http://{HERE}:9000/"\nrecordings = "http://{HERE}:9000/recordings"
+        [app.menu]\nallow_plain = true\nurl = "http://{HERE}:9000/"
+        recordings = "http://{HERE}:9000/recordings"
         [[media]]\nng = "{machine.address}:2223"\nng_tcp = "{machine.address}:2224"
         dead_ms = 30000""")
     preflight = "setpriv --reuid=callring --regid=callring --keep-groups"
@@ -142,7 +146,7 @@ async def rolling_restart(site):
 
 def kubernetes_container():
     convert = "import json, sys, yaml; json.dump(list(yaml.safe_load_all(sys.stdin)), sys.stdout)"
-    documents = json.loads(run(f"/usr/bin/python3 -c '{convert}' < {DEPLOY}/kubernetes/*.yaml"))
+    documents = json.loads(run(f"/usr/bin/python3 -c '{convert}' < {DEPLOY}/kubernetes/callring.yaml"))
     (stateful_set,) = (one for one in documents if one["kind"] == "StatefulSet")
     return stateful_set["spec"]["template"]["spec"]["containers"][0]
 

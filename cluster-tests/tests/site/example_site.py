@@ -20,15 +20,12 @@ class DeskPhone(Baresip):
     async def start(self):
         home = Path(self.log).absolute()
         home.mkdir()
-        with wave.open(f"{home}/silence.wav", "w") as sound:
-            sound.setparams((1, 2, 8000, 0, "NONE", ""))
-            sound.writeframes(bytes(16_000 * 600))
         (home / "config").write_text(
             f"sip_listen {HERE}:{5000 + 2 * self.number}\nnet_interface {HERE}\n"
             "module_path /usr/lib/baresip/modules\nmodule g711.so\nmodule aufile.so\n"
             "module_tmp account.so\nmodule_app menu.so\nmodule_app ctrl_tcp.so\n"
             f"ctrl_tcp_listen 127.0.0.1:{4444 + self.number}\n"
-            f"audio_source aufile,{home}/silence.wav\naudio_player aufile,/dev/null\n"
+            f"audio_source aufile,{os.getcwd()}/silence.wav\naudio_player aufile,/dev/null\n"
         )
         (home / "accounts").write_text(f"<sip:{self.number}@{DOMAIN}>;auth_pass={PASSWORD}\n")
         await self.run(home)
@@ -51,6 +48,7 @@ class Softphone(Linphone):
         command = ["stdbuf", "-oL", "linphonec", "-d", "6", "-c", home / "linphonerc"]
         self.process = spawn(self.log, *command, HOME=home)
         self.order("soundcard use files")
+        self.order("play silence.wav")
 
 
 class PhoneCall:
@@ -115,6 +113,9 @@ class PhoneCall:
 
 async def example_site(site):
     office = await Office().start(site, EchoCall)
+    with wave.open("silence.wav", "w") as sound:
+        sound.setparams((1, 2, 8000, 0, "NONE", ""))
+        sound.writeframes(bytes(16_000 * 600))
     phones = [DeskPhone(200), DeskPhone(201), Softphone(202), Softphone(203)]
     for phone in phones:
         await phone.start()

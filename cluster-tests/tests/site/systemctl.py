@@ -79,8 +79,10 @@ def start_callring():
     if run_in_unit(UNIT["ExecStartPre"][0]).wait():
         sys.exit("ExecStartPre failed")
     notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-    notify.bind(f"\0notify-{os.getpid()}")
-    process = run_in_unit(UNIT["ExecStart"][0], NOTIFY_SOCKET=f"@notify-{os.getpid()}")
+    path = f"/run/notify-{os.getpid()}"
+    notify.bind(path)
+    os.chmod(path, 0o666)
+    process = run_in_unit(UNIT["ExecStart"][0], NOTIFY_SOCKET=path)
     exited = os.pidfd_open(process.pid)
     while select.select([notify, exited], [], [], START_TIMEOUT_S)[0] == [notify]:
         if b"READY=1" in notify.recv(4096):
