@@ -15,7 +15,7 @@ from phones import Baresip, Linphone
 class DeskPhone(Baresip):
     """baresip over UDP."""
 
-    SAYS = dict(Baresip.SAYS, over=r"Call with .* terminated")
+    SAYS = dict(Baresip.SAYS, over="terminate call|session closed")
 
     async def start(self):
         home = Path(self.log).absolute()
@@ -158,6 +158,8 @@ async def example_site(site):
     for call in made:
         call.check(cdrs)
     assert any(cdr["takeovers"] for cdr in cdrs)
+    for phone in phones[2:]:
+        assert "Connection refused" not in written(phone.log), f"{phone.log} had to back off"
     assert ";gr=urn:uuid:" in written(phones[-1].log), "linphone did not use a GRUU"
     current = "".join(one.read_text() for one in Path().glob("sip-?/log/callring/cdr.jsonl"))
     assert all(call.number in current for call in calls), "CDRs went to a rotated file"
