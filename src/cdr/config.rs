@@ -18,6 +18,11 @@ pub struct CdrConfig {
 }
 
 impl CdrConfig {
+    /// Checks that the file could be written, without creating it.
+    pub(crate) fn check_file(&self) -> Result<(), String> {
+        self.file.as_deref().map_or(Ok(()), super::file::check)
+    }
+
     /// Returns the sinks that are set.
     pub(crate) fn sinks(&self) -> impl Iterator<Item = CdrSink> {
         let file = self.file.as_ref().map(|_| CdrSink::File);

@@ -7,13 +7,37 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
+use rustix::fs::{Access, access};
+
 /// CDRs are personal data, so other users may not read a new file.
 const MODE: u32 = 0o640;
 
 /// Appends complete `lines`, and returns when they are on disk.
 pub(super) fn append(path: &Path, lines: &[u8]) -> Result<(), String> {
-    try_append(path, lines)
-        .map_err(|error| format!("{}: cannot write the CDR file: {error}", path.display()))
+    try_append(path, lines).map_err(|error| describe(path, &error))
+}
+
+/// Checks that the file can be written or created, and changes nothing.
+pub(super) fn check(path: &Path) -> Result<(), String> {
+    let checked = match path.exists() {
+        _ if path.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
+        true => access(path, Access::WRITE_OK).map_err(io::Error::from),
+        false => access(directory(path), Access::WRITE_OK).map_err(io::Error::from),
+    };
+    checked.map_err(|error| describe(path, &error))
+}
+
+fn describe(path: &Path, error: &io::Error) -> String {
+    let why = match error.kind() {
+        io::ErrorKind::NotFound => "its directory does not exist".to_owned(),
+        _ => error.to_string(),
+    };
+    format!("{}: cannot write the CDR file: {why}", path.display())
+}
+
+fn directory(path: &Path) -> &Path {
+    let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    parent.unwrap_or(Path::new("."))
 }
 
 fn try_append(path: &Path, lines: &[u8]) -> io::Result<()> {
@@ -26,8 +50,7 @@ fn try_append(path: &Path, lines: &[u8]) -> io::Result<()> {
     let length = metadata.len();
     if length == 0 {
         // The new file's directory entry must be durable too. Not every file system can do that.
-        let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-        let _ = File::open(parent.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all());
+        let _ = File::open(directory(path)).and_then(|dir| dir.sync_all());
     } else if !ends_with_newline(path, length) {
         file.write_all(b"\n")?; // a crash has left half a line
     }
@@ -64,5 +87,13 @@ mod tests {
         assert_eq!(text, "{}\n{\"id\n{\"a\":1}\n{\"b\":2}\n");
         let error = append(Path::new("/dev/full"), b"{}\n").unwrap_err();
         assert!(error.starts_with("/dev/full: ") && error.contains("No space"));
+        assert_eq!(check(&path), Ok(()));
+        let absent = path.join("cdr.jsonl");
+        assert_eq!(check(&absent), append(&absent, b""));
+        assert!(
+            check(&absent)
+                .unwrap_err()
+                .ends_with("its directory does not exist")
+        );
     }
 }

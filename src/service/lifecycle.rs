@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use super::flags::Settings;
 use super::reload::{self, ConfigSource};
-use super::{EmbeddedApps, credentials, log, systemd};
+use super::{EmbeddedApps, credentials, log, startup_check, systemd};
 use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve};
 use crate::cdr::CdrWriter;
 use crate::config::{Config, Env, Setting, TaskConfig};
@@ -75,7 +75,11 @@ fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -
         tracer: Tracer::new(config.trace.clone()),
         cdrs: CdrWriter::open(&config.cdr)?,
     };
-    for warning in &config.warnings {
+    for warning in config
+        .warnings
+        .iter()
+        .chain(&startup_check::file_warnings(&config))
+    {
         warn!("{warning}");
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
