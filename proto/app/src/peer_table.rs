@@ -4,6 +4,7 @@
 //! Counts cannot drift. The local count covers the calls that this shard runs, whose records name
 //! their peers. The remote count is the sum of the live members' latest reports.
 
+mod local_domains;
 mod overload;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -47,6 +48,8 @@ pub struct PeerTable {
     /// Call counts of peers that are not currently configured. A reload may add them.
     unlisted: BTreeMap<String, u32>,
     overloaded: OverloadedServers,
+    /// The registrar's domains, in lower case.
+    local_domains: Vec<String>,
     /// See [`PeerTable::has_egress_rules`].
     has_egress_rules: bool,
     last_report: PeerReportMap,
@@ -280,6 +283,7 @@ impl PeerTable {
         Self {
             has_egress_rules: rules.iter().any(has_egress_rules),
             overloaded: OverloadedServers::default(),
+            local_domains: Vec::new(),
             peers: rules.into_iter().map(PeerEntry::new).collect(),
             unlisted: BTreeMap::new(),
             last_report: PeerReportMap::new(),

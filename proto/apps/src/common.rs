@@ -78,6 +78,13 @@ pub(crate) fn start_leg<S>(
     }
 }
 
+/// Returns the target as `registered:USER` if it is a URI of one of the registrar's domains, and
+/// otherwise unchanged.
+pub(crate) fn resolve_local<S>(call: &Call<'_, S>, target: String) -> String {
+    let registered = call.scene().books.registered_target(&target);
+    registered.unwrap_or(target)
+}
+
 /// Returns the index of the first target that is not down, or 0 if all are down.
 pub(crate) fn best_target<S>(call: &Call<'_, S>, targets: &[String]) -> usize {
     let is_up = |target: &String| !call.is_target_down(target);

@@ -27,6 +27,7 @@ use callring_cluster::named_record::NamedRecordMerge;
 use callring_cluster::policy::Replication;
 use callring_cluster::view::View;
 use callring_cluster::wire::{self, Frame};
+use callring_sip::htdigest::Users;
 use callring_sip::locator::Locator;
 use callring_sip::message::Message;
 
@@ -66,9 +67,11 @@ impl ShardContext {
         let mut cluster = Cluster::new(place, policy.clone(), kinds, rng::fork(&mut rng));
         cluster.tell_outbid(config.apps.any_lingers());
         let mut dns = DnsLookups::new(rng::fork(&mut rng), &config.listeners);
-        let transport = TransportLayer::new(node.me().node, config.listeners, config.apps.peers());
+        let peers = config.apps.peers();
+        let mut transport = TransportLayer::new(node.me().node, config.listeners, peers);
+        transport.on_view(&node.view);
         dns.set_transports(transport.supported_transports(&node.view));
-        Self {
+        let mut cx = Self {
             ids: Identifiers::new(config.sealer, node.me().node, rng),
             node,
             peers: PeerTable::new(config.apps.peers()),
@@ -83,7 +86,11 @@ impl ShardContext {
             stats: ShardStats::default(),
             outbox: Outbox::default(),
             emits_cdrs: false,
+        };
+        if let Some(users) = cx.auth.users.clone() {
+            cx.set_users(users);
         }
+        cx
     }
 
     // ---- handlers ----
@@ -181,10 +188,19 @@ impl ShardContext {
         self.outbox.push(Output::Sip { flow, bytes });
     }
 
+    /// Installs a user table. With a registrar, its realms are the cluster's own domains.
+    pub(crate) fn set_users(&mut self, users: Arc<Users>) {
+        if self.apps.registers().is_some() {
+            self.peers.set_local_domains(users.domains());
+        }
+        self.auth.users = Some(users);
+    }
+
     /// Installs a new membership view. Returns the previous one.
     pub(crate) fn set_view(&mut self, view: Arc<View>, now: Instant) -> Arc<View> {
         let transports = self.transport.supported_transports(&view);
         self.dns.set_transports(transports);
+        self.transport.on_view(&view);
         self.cluster.on_view(Arc::clone(&view), now);
         self.node.set_view(view)
     }

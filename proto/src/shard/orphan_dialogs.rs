@@ -101,7 +101,8 @@ impl OrphanDialogs {
         };
         cx.stats.rejected.count("orphan_2xx");
         if !out_flow.is_stream() {
-            out_flow.remote = requests.next_hop.unwrap_or(flow.remote);
+            let is_foreign = |hop: &_| !cx.flows(key).is_own_listener(*hop);
+            out_flow.remote = requests.next_hop.filter(is_foreign).unwrap_or(flow.remote);
         }
         cx.sender()
             .send_sip(Some(key), out_flow.clone(), requests.ack);

@@ -2,6 +2,8 @@
 //! previous flow if that fails. This also applies after the peer's own connection is lost (RFC 3261
 //! 12.2.1.1, FLOWS.md F4.3).
 
+mod own_addresses;
+
 use callring_proto::base::flow::{TlsIdentity, Transport};
 use callring_proto::io::FlowEnd;
 use callring_proto::sip::Method;

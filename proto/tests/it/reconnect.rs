@@ -6,7 +6,7 @@ use std::sync::Arc;
 use callring_proto::cluster::view::Role;
 use callring_proto::io::Input;
 use callring_testkit::{
-    MS, Request, SECOND, USERS, UaConnection, World, address, authorization, request,
+    MS, Request, SECOND, USERS, UaConnection, World, Zone, address, authorization, request,
 };
 
 /// Sends the UA's `nth` registration on this connection.
@@ -206,6 +206,37 @@ fn late_reconnect_finds_call() {
     assert_eq!(world.advance(60 * SECOND), "");
     reconnect(&mut world, 1);
     assert_eq!(world.advance(3 * SECOND), "200 REGISTER, UPDATE");
+}
+
+/// Linphone's Contact is its public GRUU, whose domain resolves to the cluster. The other Contacts
+/// are a listener, and a name that resolves to one.
+#[test]
+fn request_waits_for_a_ua_whose_contact_names_the_cluster() {
+    for contact in [
+        "<sip:alice@example.com;gr=urn:uuid:1>",
+        "<sip:alice@EXAMPLE.com.;transport=tcp>",
+        "<sip:alice@n1.example:5061;transport=tcp>",
+        "<sip:alice@alias.example>",
+    ] {
+        let mut world = super::outbound::world();
+        let zone = "example.com A 192.0.2.77\nn1.example A 192.0.2.77\nalias.example A 192.0.2.101";
+        world.zone = Zone::new(zone);
+        let mut conn = UaConnection::tcp(&mut world, 0, 1);
+        register(&mut world, &mut conn, 1);
+        world.advance(100 * MS);
+        conn.write(&mut world, invite("").contact(contact));
+        assert_eq!(world.advance(100 * MS), "200 INVITE");
+        let (tag, key) = (world.tag_line(), world.key_of("c1"));
+        conn.write(&mut world, request("ACK", "c1", 1, "a", &tag));
+        world.advance(SECOND);
+        world.remove(0);
+        world.signal_call(2, key, "INFO");
+        assert_eq!(world.advance(10 * SECOND), "", "{contact}");
+        assert_eq!(world.opened, [], "{contact}");
+        let conn = reconnect(&mut world, 1);
+        assert_eq!(world.advance(150 * MS), "200 REGISTER, INFO", "{contact}");
+        assert_eq!(world.last_sent().conn, Some(conn.flow));
+    }
 }
 
 /// The UA has a new address, and nothing closes its old connection (FLOWS.md F3.2).

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::commands;
 use super::task_payloads::PUSH_TASK;
-use crate::common::{Ms, best_target};
+use crate::common::{Ms, best_target, resolve_local};
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::line_session::LineSession;
 use crate::media::profile::is_websocket;
@@ -83,7 +83,8 @@ impl Dialing {
         if self.untried.is_empty() {
             return false;
         }
-        self.target = self.untried.remove(best_target(call, &self.untried));
+        let target = self.untried.remove(best_target(call, &self.untried));
+        self.target = resolve_local(call, target);
         (self.status, self.redials) = (480, 0);
         true
     }

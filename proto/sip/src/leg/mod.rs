@@ -1230,6 +1230,12 @@ impl Leg {
         self.out.mark_changed();
     }
 
+    /// Sends requests on the dialog's flow instead of to its remote target, without a lookup.
+    pub fn keep_flow(&mut self) {
+        self.dialog.go_as_before();
+        self.turn(None);
+    }
+
     /// The resolved flow, if it replaced the INVITE's.
     #[must_use]
     pub fn turned(&self) -> Option<&Flow> {

@@ -57,7 +57,9 @@ impl FlowRepair<'_> {
     /// others, tries the next one.
     fn try_next_server(&mut self, id: LegId, silent: &Flow, targets: &Targets) {
         let all = targets.found().iter().map(|found| found.target);
-        let all = all.filter(|target| target.transport == silent.transport());
+        let all = all.filter(|target| {
+            target.transport == silent.transport() && !self.is_cluster(id, *target)
+        });
         let mut all: Vec<_> = all.map(|target| target.address).collect();
         all.sort_unstable();
         let host = silent.remote.ip().to_canonical();
@@ -71,8 +73,29 @@ impl FlowRepair<'_> {
         }
     }
 
-    /// Finds a new flow for each leg that has just lost its connection.
+    /// Returns whether a leg's next hop has resolved to one of the cluster's own listeners.
+    fn is_cluster(&self, id: LegId, target: Target) -> bool {
+        let (flows, leg) = (self.cx.flows(self.key), self.sip.leg(id));
+        leg.is_some_and(|leg| flows.resolves_to_cluster(leg.dialog(), target.address))
+    }
+
+    /// Keeps the requests of each leg whose Contact names the cluster on the leg's flow (SIP.md
+    /// S6). An inbound connection is used in any case.
+    fn ignore_own_contacts(&mut self) {
+        let flows = self.cx.flows(self.key);
+        for leg in self.sip.legs_mut() {
+            let dialog = leg.dialog();
+            let is_inbound = dialog.flow.is_stream() && !dialog.flow.is_ours();
+            if !is_inbound && dialog.route_set.is_empty() && flows.contact_names_cluster(dialog) {
+                leg.keep_flow();
+            }
+        }
+    }
+
+    /// Finds a new flow for each leg that has just lost its connection, or whose Contact would lead
+    /// back to the cluster.
     pub(super) fn reconnect_legs(&mut self, now: Instant) {
+        self.ignore_own_contacts();
         let wants = |leg: &Leg| leg.wants_way_back().is_some_and(|at| at <= now);
         while let Some(id) = self.sip.find(wants) {
             let Some(leg) = self.sip.leg_mut(id) else {
@@ -143,7 +166,7 @@ impl FlowRepair<'_> {
             return; // otherwise the UA has reconnected by itself
         }
         let out_flow = match found {
-            Ok(targets) => self.flow_to_first(&like, hop, &targets, new_hop),
+            Ok(targets) => self.flow_to_first((id, &like), hop, &targets, new_hop),
             Err(why) => {
                 tracing::info!(?key, %why, "cannot resolve the next hop of a dialog");
                 None
@@ -163,10 +186,10 @@ impl FlowRepair<'_> {
 
     /// Returns a flow to the first target that is not known to be down. A reconnect must keep the
     /// transport that its messages were built for. For a `new_hop`, returns `None` if the current
-    /// server is among the targets.
+    /// server is among the targets. It never returns a flow to the cluster itself.
     fn flow_to_first(
         &self,
-        like: &Flow,
+        (id, like): (LegId, &Flow),
         hop: &str,
         targets: &Targets,
         new_hop: bool,
@@ -177,7 +200,7 @@ impl FlowRepair<'_> {
             return None;
         }
         let target = usable_first(targets, &self.cx.peers).target()?;
-        if !new_hop && target.transport != like.transport() {
+        if !new_hop && target.transport != like.transport() || self.is_cluster(id, target) {
             return None;
         }
         let name = Uri::parse(hop).ok()?.host;

@@ -329,7 +329,7 @@ impl Shard {
             }
             Input::Refused(member) => self.cx.cluster.on_refused(member, now),
             Input::Peers(news) => self.cx.peers.on_news(&news),
-            Input::Users(users) => self.cx.auth.users = Some(users),
+            Input::Users(users) => self.cx.set_users(users),
             Input::Era(era) => self.cx.auth.set_nonce_epoch(era),
             Input::Overloaded(overloaded) => self.cx.sources.set_overloaded(overloaded, now),
             Input::Room(bytes) => self.cx.sources.free_bytes = bytes,

@@ -131,7 +131,8 @@ impl MessageProxy<'_> {
         let target = targets.find(|target| !self.cx.peers.is_target_down(target));
         let target = target.or_else(|| route.targets.first());
         let target = target.ok_or(NO_ROUTE)?;
-        if let Some(callee) = Callee::of(target) {
+        let registered = self.cx.peers.registered_target(target);
+        if let Some(callee) = Callee::of(registered.as_ref().unwrap_or(target)) {
             if !self.cx.auth.has_user(callee.user) {
                 return Err((404, "no_route"));
             }

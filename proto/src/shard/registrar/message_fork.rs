@@ -209,6 +209,7 @@ fn flow_to_binding(cx: &ShardContext, key: CallId, binding: &Binding) -> Option<
     let back = flows.binding_flow(&binding.flow);
     let back = back.filter(|_| binding.is_there);
     let hop = next_hop_of(&binding.uri, &binding.routes).target;
+    let hop = hop.filter(|hop| proxied || !flows.is_own_listener(hop.address));
     match hop.filter(|_| proxied || back.is_none() && binding.listens()) {
         Some(hop) if hop.transport == Transport::Udp => flows.flow_near(&binding.flow, hop.address),
         Some(target) if target.transport == Transport::Tcp => {

@@ -4,6 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use super::own_addresses::OwnAddresses;
 use crate::shard::config::{Listener, Scope};
 use callring_app::{PeerRules, PeerTable};
 use callring_base::flow::{Flow, Transport, host_of};
@@ -47,6 +48,7 @@ pub(crate) struct TransportLayer {
     pub(super) listeners: Vec<Listener>,
     /// The peers to which only one member connects.
     pub(super) single_peers: Vec<PeerRules>,
+    pub(super) own_addresses: OwnAddresses,
 }
 
 impl TransportLayer {
@@ -56,7 +58,13 @@ impl TransportLayer {
             node,
             listeners,
             single_peers: peers,
+            own_addresses: OwnAddresses::default(),
         }
+    }
+
+    /// Updates the cluster's own addresses from a membership view.
+    pub(crate) fn on_view(&mut self, view: &View) {
+        self.own_addresses = OwnAddresses::new(&self.listeners, view);
     }
 
     /// Returns the listener that a flow of this node refers to.

@@ -3,6 +3,7 @@
 mod egress;
 mod inbound;
 mod layer;
+mod own_addresses;
 mod resolve;
 mod select_flow;
 mod sender;

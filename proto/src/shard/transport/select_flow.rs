@@ -10,9 +10,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::layer::{ConnectTarget, TransportLayer, UNSPECIFIED, has_host, matches_family};
+use super::own_addresses::host_in;
 use crate::shard::common::{GatedCluster, Identifiers, LocalNode};
 use crate::shard::config::Scope;
-use callring_app::{Apps, PeerRules, PeerTable};
+use callring_app::{Apps, PeerRules, PeerTable, PeerTarget};
 use callring_base::flow::{Flow, Transport, host_of};
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_cluster::view::{MemberInfo, Role};
@@ -290,6 +291,58 @@ impl<'a> FlowSelector<'a> {
         tcp
     }
 
+    // ---- the cluster's own addresses ----
+
+    /// Returns whether the dialog's next hop is a Contact that names the cluster: a URI of one of
+    /// its domains, such as a GRUU, or one of its listeners. It does not locate the UA.
+    pub(crate) fn contact_names_cluster(&self, dialog: &Dialog) -> bool {
+        let (own, host) = (
+            &self.transport.own_addresses,
+            host_in(&dialog.remote_target),
+        );
+        let is_listener = || {
+            Uri::parse(&dialog.remote_target).is_ok_and(|uri| {
+                let address = target_of(&uri).map_or(UNSPECIFIED, |one| one.address);
+                own.has_uri(&uri) && !self.is_peer_address(host, address)
+            })
+        };
+        (self.peers.local_domain(host).is_some() || own.may_have_host(host) && is_listener())
+            && !self.is_routed(dialog)
+    }
+
+    /// Returns whether `address`, which the dialog's next hop resolved to, is a listener of the
+    /// cluster that no route leads to.
+    pub(crate) fn resolves_to_cluster(&self, dialog: &Dialog, address: SocketAddr) -> bool {
+        // A listener that advertises a name is also known by the address that the UA connected to.
+        let inbound = dialog.flow.connection.as_ref().filter(|one| !one.is_ours());
+        let is_local = inbound.is_some_and(|one| one.local == address);
+        (is_local || self.is_own_listener(address)) && !self.is_routed(dialog)
+    }
+
+    /// Returns whether a member advertises `address`.
+    pub(crate) fn is_own_listener(&self, address: SocketAddr) -> bool {
+        self.transport.own_addresses.has_address(address) && !self.is_peer_address("", address)
+    }
+
+    /// Returns whether a peer is called there. A listener may advertise the address of a proxy.
+    fn is_peer_address(&self, host: &str, address: SocketAddr) -> bool {
+        let mut peers = self.peers.all();
+        peers.any(|peer| {
+            let is_there = |one: &PeerTarget| one.target.address == address;
+            let mut names = peer.rules.names.iter();
+            peer.addresses.iter().any(is_there) || names.any(|name| name.is_of(host))
+        })
+    }
+
+    /// Returns whether a route, and not the remote UA, has determined the dialog's next hop: it has
+    /// a route set, its INVITE has no response yet, or the cluster has called itself.
+    fn is_routed(&self, dialog: &Dialog) -> bool {
+        let (call_id, tag) = (dialog.call_id.as_bytes(), &dialog.remote_tag);
+        !dialog.route_set.is_empty() && !dialog.is_behind_nat()
+            || !dialog.is_established()
+            || self.ids.sealer.open_tag(call_id, tag).is_some()
+    }
+
     // ---- outbound connections ----
 
     /// Returns the flow to a resolved target, for a call that arrived on `like`. `name` is the
@@ -412,6 +465,9 @@ impl<'a> FlowSelector<'a> {
         else {
             return Reconnect::None;
         };
+        if self.contact_names_cluster(dialog) {
+            return Reconnect::None; // the UA's next REGISTER provides its flow
+        }
         let tls_names = self.peers.source_of(flow).names;
         let known = !tls_names.is_empty() || self.peers.is_peer(flow.remote.ip());
         let Some(target) = Uri::parse(&hop).ok().as_ref().and_then(target_of) else {

@@ -60,6 +60,20 @@ fn unknown_or_unreachable_user_is_rejected() {
 }
 
 #[test]
+fn uri_of_a_local_user_is_not_resolved_by_dns() {
+    for (uri, expected) in [
+        ("sip:alice@example.com", (1, 1)),
+        ("sip:alice@Example.com.;gr=urn:x:mobile", (0, 1)),
+    ] {
+        let (mut world, [desk, mobile]) = two_devices();
+        world.send(2, "MESSAGE", "m", 1, "m", &format!("X-Pass: {uri}\n"));
+        world.advance(30 * MS);
+        let received = (desk.received(&world).len(), mobile.received(&world).len());
+        assert_eq!(received, expected, "{uri}");
+    }
+}
+
+#[test]
 fn gruu_selects_one_binding() {
     let (mut world, [desk, mobile]) = two_devices();
     let granted = String::from_utf8_lossy(world.last().bytes());
