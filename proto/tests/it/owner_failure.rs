@@ -207,3 +207,19 @@ fn an_owner_dies_at_a_prack() {
         assert_no_violations(&world, &phone, &what);
     }
 }
+
+/// A dead replica stays listed until a member joins that can replace it. The change of the replica
+/// set must not make it silent again, which `callring status` would report until the next view.
+#[test]
+fn replaced_member_that_is_gone_is_not_silent() {
+    let mut world = World::new(4);
+    world.declare_down(3);
+    world.establish("");
+    world.crash(1);
+    world.advance(5 * SECOND);
+    assert_eq!(world.summary(0).under_replicated, 1);
+    world.join(3);
+    world.advance(5 * SECOND);
+    let summary = world.summary(0);
+    assert_eq!((summary.under_replicated, summary.silent), (0, Vec::new()));
+}

@@ -410,6 +410,10 @@ impl<H> ClusterContext<H> {
 
     /// Queues the latest version of `key` for `member`, and wakes the call on its reply.
     /// `may_linger` means that no output waits for the ack.
+    ///
+    /// A record still lists a member that is gone while its replica set changes. Expecting that
+    /// member's ack would recreate the state that [`Self::forget`] has dropped, and it would stay
+    /// silent until the next view.
     pub(crate) fn replicate(
         &mut self,
         member: MemberId,
@@ -417,6 +421,9 @@ impl<H> ClusterContext<H> {
         may_linger: bool,
         now: Instant,
     ) {
+        if self.view().is_gone(member) {
+            return;
+        }
         let shard = self.topology.shard_of(member, key);
         let stream = self.streams.to(shard);
         if may_linger {
