@@ -357,11 +357,13 @@ impl PeerTable {
     #[must_use]
     pub fn is_target_down(&self, target: &str) -> bool {
         if let Some(proxy) = self.proxy_of(target) {
-            return self.is_host_down(proxy.host());
+            return self.is_host_down(proxy.host(), None);
         }
         match next_hop_of(target, &[]).address() {
             Some(address) => self.is_down(address),
-            None => Uri::parse(target).is_ok_and(|uri| self.is_host_down(uri.host.as_str())),
+            None => {
+                Uri::parse(target).is_ok_and(|uri| self.is_host_down(uri.host.as_str(), uri.port))
+            }
         }
     }
 
@@ -376,13 +378,17 @@ impl PeerTable {
             .outbound_proxy()
     }
 
-    /// Returns whether `host` is a peer's host name and all its resolved addresses are down.
-    fn is_host_down(&self, host: &str) -> bool {
+    /// Returns whether `host` is a peer's host name and all its resolved addresses are down. A
+    /// `port` that is not pinged may be another server, so it is never down.
+    fn is_host_down(&self, host: &str, port: Option<u16>) -> bool {
         self.peers.iter().any(|entry| {
             let mut named = entry.rules.names.iter().zip(&entry.resolved);
             named.any(|(name, found)| {
                 let down = |target: &Target| entry.down.contains(&target.address);
-                name.is_of(host) && !found.targets.is_empty() && found.targets.iter().all(down)
+                let is_meant = |one: &Target| port.is_none_or(|port| port == one.address.port());
+                name.is_of(host)
+                    && found.targets.iter().any(is_meant)
+                    && found.targets.iter().all(down)
             })
         })
     }
@@ -570,7 +576,7 @@ impl PeerTable {
         }
         let peer = &entry.rules.name;
         if down {
-            tracing::warn!(peer, %address, "peer address is down; it will be tried last");
+            tracing::warn!(peer, %address, "peer address is down; calls avoid it until it responds");
             entry.down.push(address);
         } else {
             tracing::info!(peer, %address, "peer address is up again");

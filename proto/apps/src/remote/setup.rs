@@ -235,7 +235,7 @@ impl LegSetup<'_> {
         }
         party.dialing = Some(dialing);
         if leg.is_none() {
-            self.legs.parties.on_fork_failed(line, 503); // The peer is at its limit.
+            self.legs.parties.on_fork_failed(line, 503); // The peer is down or at its limit.
         }
     }
 

@@ -24,6 +24,9 @@ use callring_sip::write::RequestBuilder;
 
 /// Consecutive unanswered pings after which an address is down. They are sent back to back.
 const MISSED_MAX: u8 = 3;
+/// The longest interval between pings to an address that is down. Calls to it are rejected until it
+/// responds, so its recovery must be noticed soon.
+const DOWN_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// The ping state of one peer address. It exists on every shard, but only one sends the pings.
 struct PingTarget {
@@ -100,6 +103,7 @@ impl OptionsPings {
                 (ping.due, ping.pending) = (None, None);
             }
             cx.peers.set_asks(ping.peer, mine, now);
+            ping.hurry_if_down(cx, now);
         }
     }
 
@@ -167,6 +171,7 @@ impl OptionsPings {
         ping.missed = if down { MISSED_MAX } else { 0 };
         ping.last_response = Some(now);
         cx.peers.set_down(ping.peer, address, down, now);
+        ping.hurry_if_down(cx, now);
         recovered.then_some(ping.peer)
     }
 }
@@ -187,10 +192,23 @@ impl PingTarget {
             } else {
                 let address = self.destination.target.address;
                 cx.peers.set_down(self.peer, address, true, now);
+                self.hurry_if_down(cx, now);
             }
         }
         if self.pending.is_none() && self.due.is_some_and(|due| due <= now) {
             self.pending = self.begin(cx, now);
+        }
+    }
+
+    /// Brings the next ping forward if the address is down.
+    fn hurry_if_down(&mut self, cx: &ShardContext, now: Instant) {
+        let (peer, address) = (
+            cx.peers.all().nth(self.peer),
+            self.destination.target.address,
+        );
+        if peer.is_some_and(|peer| peer.down.contains(&address)) {
+            let latest = self.last_sent.unwrap_or(now) + DOWN_INTERVAL_MAX;
+            self.due = self.due.map(|due| due.min(latest.max(now)));
         }
     }
 

@@ -151,7 +151,7 @@ fn pings(shard: &mut B2buaFixture, span: Duration) -> (usize, bool) {
 }
 
 #[test]
-fn target_is_tried_last_until_it_responds_to_options() {
+fn target_is_skipped_until_it_responds_to_options() {
     let carrier = PeerRules {
         addresses: vec![CALLEE.parse().expect("an address")],
         options_interval: Some(SECOND * 10),
@@ -176,7 +176,10 @@ fn target_is_tried_last_until_it_responds_to_options() {
     assert_eq!((count, down), (12, true));
     assert_eq!(invite(&mut shard, "one"), "INVITE to other");
     let sent = shard.reply(OTHER, &Method::Invite, 503, "");
-    assert_eq!(sent, "ACK to other, INVITE to callee", "it is tried last");
+    assert_eq!(
+        sent, "ACK to other, 503 INVITE to caller",
+        "it is not tried"
+    );
     // Pinged every ten seconds, next in five. After a 503 it stays down, and after a 200 it is up.
     for (status, pause, first) in [(503, 6, "INVITE to other"), (200, 10, "INVITE to callee")] {
         shard.advance(SECOND * pause);
@@ -212,6 +215,11 @@ fn peer_health_from_another_member_is_used() {
 
 /// Creates peers that are identified only by host name. The carrier is a target and is monitored.
 fn named(office: &str) -> B2buaFixture {
+    named_at(office, 5080)
+}
+
+/// Like [`named`], with a route to this port of the carrier's host.
+fn named_at(office: &str, port: u16) -> B2buaFixture {
     let peer = |name: &str, uri: &str, called: bool| Peer {
         rules: PeerRules {
             name: name.to_owned(),
@@ -227,9 +235,37 @@ fn named(office: &str) -> B2buaFixture {
     let office = peer("office", office, false);
     let carrier = peer("carrier", "sip:carrier.example:5080", true);
     table(
-        vec!["sip:ivr@carrier.example:5080".to_owned()],
+        vec![format!("sip:ivr@carrier.example:{port}")],
         vec![office, carrier],
     )
+}
+
+/// Another port of the carrier's host is not pinged, so nothing is known about it.
+#[test]
+fn call_fails_at_once_if_its_only_target_is_down() {
+    for (port, is_rejected) in [(5080, true), (5081, false)] {
+        let mut shard = named_at("sip:office.example", port);
+        shard.advance(SECOND * 20);
+        let sent = invite(&mut shard, "one");
+        let expected = ["INVITE to ", "503 INVITE to caller"][usize::from(is_rejected)];
+        assert!(sent.starts_with(expected), "{port}: {sent}");
+    }
+}
+
+#[test]
+fn down_address_is_pinged_every_ten_seconds() {
+    let carrier = PeerRules {
+        addresses: vec![CALLEE.parse().expect("an address")],
+        options_interval: Some(SECOND * 600),
+        ..PeerRules::default()
+    };
+    let mut shard = setup(PeerRules::default(), carrier);
+    assert_eq!(pings(&mut shard, SECOND * 13), (12, true));
+    assert_eq!(pings(&mut shard, SECOND * 6), (2, true));
+    shard.reply(CALLEE, &Method::Options, 503, "");
+    assert_eq!(pings(&mut shard, SECOND * 10), (2, true));
+    shard.reply(CALLEE, &Method::Options, 200, "");
+    assert_eq!(pings(&mut shard, SECOND * 500), (0, false));
 }
 
 #[test]
