@@ -14,8 +14,8 @@ use callring_base::limits::ORPHAN_BYES_MAX;
 use callring_base::time::Instant;
 use callring_sip::dialog::Dialog;
 use callring_sip::digest::{ChallengeOutcome, DigestClient};
+use callring_sip::header::HeaderName;
 use callring_sip::message::Message;
-use callring_sip::method::Method;
 use callring_sip::orphan_2xx::{ack_and_bye, bye_in, bye_with_credentials};
 use callring_sip::transaction::Action;
 use callring_sip::transaction::client_non_invite::ClientNonInvite;
@@ -31,6 +31,11 @@ struct OrphanBye {
     transaction: ClientNonInvite,
     /// The digest state, once the BYE has been challenged.
     digest: Option<DigestClient>,
+}
+
+/// Returns a branch whose responses are routed to this shard, and not to the owner of the call.
+fn bye_branch(cx: &mut ShardContext, key: CallId, call_id: &str) -> Box<str> {
+    cx.ids.seal_branch(CallId { nonce: 0, ..key }, call_id)
 }
 
 impl OrphanBye {
@@ -49,7 +54,7 @@ impl OrphanBye {
         if digest.hear(challenge) != ChallengeOutcome::Asked {
             return;
         }
-        let branch = cx.ids.seal_branch(self.key, &self.call_id);
+        let branch = bye_branch(cx, self.key, &self.call_id);
         let Some(request) = bye_with_credentials(&bye, &self.flow, &branch, digest) else {
             return;
         };
@@ -94,14 +99,16 @@ impl OrphanDialogs {
             return;
         };
         let call_id = response.call_id();
-        let branches = [(); 2].map(|()| cx.ids.seal_branch(key, call_id));
-        let [ack, bye] = &branches;
+        let ack = &cx.ids.seal_branch(key, call_id);
+        let bye = &bye_branch(cx, key, call_id);
         let Some(requests) = ack_and_bye(response, &out_flow, [ack, bye]) else {
             return cx.sender().on_late_response(key, flow, response);
         };
         cx.stats.rejected.count("orphan_2xx");
         if !out_flow.is_stream() {
-            let is_foreign = |hop: &_| !cx.flows(key).is_own_listener(*hop);
+            // SIP.md S6: only a route leads to the cluster's own listeners.
+            let is_routed = response.header(HeaderName::RecordRoute).is_some();
+            let is_foreign = |hop: &_| is_routed || !cx.flows(key).is_own_listener(*hop);
             out_flow.remote = requests.next_hop.filter(is_foreign).unwrap_or(flow.remote);
         }
         cx.sender()
@@ -118,7 +125,7 @@ impl OrphanDialogs {
         dialog: &Dialog,
         now: Instant,
     ) {
-        let branch = cx.ids.seal_branch(key, &dialog.call_id);
+        let branch = bye_branch(cx, key, &dialog.call_id);
         let out_flow = cx.flows(key).dialog_flow(dialog);
         if let Some(bye) = out_flow.and_then(|out_flow| bye_in(dialog, &out_flow, &branch)) {
             let names = [dialog.call_id.as_str(), &dialog.remote_tag, &branch];
@@ -158,19 +165,11 @@ impl OrphanDialogs {
         }
     }
 
-    /// Consumes a response to one of these BYEs. Returns false if it belongs to none.
-    pub(crate) fn on_response(
-        &mut self,
-        cx: &mut ShardContext,
-        response: &Message,
-        now: Instant,
-    ) -> bool {
-        if self.pending.is_empty() || *response.method() != Method::Bye {
-            return false;
-        }
+    /// Handles a response to one of these BYEs.
+    pub(crate) fn on_response(&mut self, cx: &mut ShardContext, response: &Message, now: Instant) {
         let mut pending = self.pending.iter_mut();
         let Some(one) = pending.find(|one| Some(&*one.branch) == response.branch()) else {
-            return false;
+            return;
         };
         let status = response.status().unwrap_or_default();
         let mut actions = Vec::new();
@@ -179,7 +178,6 @@ impl OrphanDialogs {
             one.retry_with_credentials(cx, response, now);
         }
         self.update_deadline();
-        true
     }
 
     /// Retransmits the BYEs that are due.

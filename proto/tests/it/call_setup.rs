@@ -400,7 +400,8 @@ fn orphan_2xx_gets_ack_and_bye() {
              Content-Length: 0\n\n"
         )
     };
-    for node in 0..3 {
+    // With a virtual IP, the response to the BYE may arrive at another member.
+    for (node, holder) in [(0, 0), (0, 1), (1, 1), (1, 2), (2, 2), (2, 0)] {
         let mut world = World::new(3);
         world.datagram(node, text("SIP/2.0 200 OK", &branch));
         assert_eq!(world.advance(100 * MS), "ACK, BYE");
@@ -419,7 +420,7 @@ fn orphan_2xx_gets_ack_and_bye() {
         assert_eq!(world.advance(SECOND), "BYE");
         let bye = world.last().clone();
         assert_eq!(bye.cseq_number(), 6);
-        world.respond(node, &bye, 200, "", "");
+        world.respond(holder, &bye, 200, "", "");
         assert_eq!(world.advance(SECOND * 40), "");
         // A rejection needs an ACK even if its call is gone (RFC 3261 17.1.1.3).
         world.datagram(node, text("SIP/2.0 486 Busy Here", &branch));

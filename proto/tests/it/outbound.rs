@@ -331,6 +331,23 @@ fn one_member_connects_for_all() {
     assert_ne!(later[0], first[0]);
 }
 
+/// Only the member with the sender's connection can deliver the response.
+#[test]
+fn message_response_at_any_member_reaches_the_senders_connection() {
+    for holder in 0..3 {
+        let (mut world, to) = (world(), "192.0.2.20:5070");
+        let mut conn = UaConnection::tcp(&mut world, 0, 7);
+        let pass = format!("X-Pass: sip:b@{to}\n");
+        conn.write(&mut world, request("MESSAGE", "a", 1, "m", &pass));
+        assert_eq!(world.advance(20 * MS), "MESSAGE");
+        let mut sent = world.latest("MESSAGE");
+        sent.node = holder;
+        world.respond_on_flow(&sent, 200, "To-tag: b", "");
+        assert_eq!(world.advance(10 * SECOND), "200 MESSAGE", "{holder}");
+        assert_eq!(world.last_sent().conn, Some(conn.flow));
+    }
+}
+
 /// An out-of-dialog MESSAGE and its response cross between UDP and TCP.
 #[test]
 fn a_message_passes_between_transports() {

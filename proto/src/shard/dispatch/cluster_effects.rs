@@ -325,7 +325,7 @@ impl Shard {
             self.cx.stats.rejected.count("no_call");
             self.cx.sources.charge_lookup(&flow);
             self.cx.sender().respond(&message, &flow, 481);
-        } else if !self.orphans.on_response(&mut self.cx, &message, now) {
+        } else {
             let cx = &mut self.cx;
             self.orphans.ack_and_bye(cx, key, &flow, &message, now);
         }

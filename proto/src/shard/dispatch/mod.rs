@@ -573,7 +573,7 @@ impl Shard {
             if !self.calls().on_request(key, message, flow, now) {
                 return;
             }
-        } else if !self.orphans.on_response(&mut self.cx, &message, now) {
+        } else {
             if message.status() == Some(503)
                 && let Some(call) = self.calls.get(key)
             {

@@ -5,8 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
-
+use super::forwarded_response;
 use crate::shard::context::ShardContext;
 use crate::shard::registrar::send_message;
 use crate::shard::transport::{DnsRequester, DnsResult, usable_first};
@@ -17,6 +16,7 @@ use callring_base::time::Instant;
 use callring_sip::dialog::{next_hop_uri, udp_destination};
 use callring_sip::header::Via;
 use callring_sip::leg::ALLOW;
+use callring_sip::locator::owner_hint;
 use callring_sip::message::Message;
 use callring_sip::resolve::Target;
 use callring_sip::screening::unsupported;
@@ -24,6 +24,9 @@ use callring_sip::stateless_proxy::{Forwarding, forward_request, forward_respons
 use callring_sip::uri::Uri;
 
 const MAGIC_COOKIE: &str = "z9hG4bK";
+/// The Via parameter with the owner hint of the member that has the response path. It is not part
+/// of the branch, which must be the same on every member.
+const MEMBER_PARAM: &str = "member";
 
 /// A status code, and the reason's counter label.
 type Rejection = (u16, &'static str);
@@ -219,9 +222,10 @@ impl MessageProxy<'_> {
         let name = uri.as_ref().map_or("", |uri| uri.host.as_str());
         let out_flow = self.cx.flows(None).flow_to_target(flow, to, name);
         let out_flow = out_flow.ok_or((480, "no_way_out"))?;
-        let branch = self.proxy_branch(request, &via);
+        let mut branch = self.proxy_branch(request, &via);
         if flow.is_stream() || out_flow.is_stream() || out_flow.listener != flow.listener {
             self.response_paths.insert(&branch, flow, now);
+            branch += &format!(";{MEMBER_PARAM}={}", owner_hint(self.cx.node.me().node));
         }
         let forwarding = Forwarding {
             target,
@@ -241,8 +245,14 @@ impl MessageProxy<'_> {
         ours.is_some() && message.branch() == ours.as_deref()
     }
 
-    /// Forwards a response to a proxied MESSAGE. Returns false if it is not one.
-    pub(super) fn on_response(&mut self, flow: &Flow, bytes: &Bytes, response: &Message) -> bool {
+    /// Forwards a response to a proxied MESSAGE. Returns false if it is not one. `is_forwarded`
+    /// means that it arrived at another member.
+    pub(super) fn on_response(
+        &mut self,
+        flow: &Flow,
+        response: &Message,
+        is_forwarded: bool,
+    ) -> bool {
         if !self.has_our_via(response) {
             return false;
         }
@@ -262,16 +272,32 @@ impl MessageProxy<'_> {
         let position = self.cx.ids.position(response.call_id());
         let branch = response.branch().unwrap_or_default();
         if let Some(shard) = self.cx.node.other_shard(position) {
-            self.cx
-                .forward_sip(shard, flow.clone(), bytes.clone(), false);
-        } else if all_udp {
-            let out_flow = self.response_paths.find(branch).unwrap_or(flow).toward(to);
+            let bytes = response.bytes().clone();
+            self.cx.forward_sip(shard, flow.clone(), bytes, false);
+            return true;
+        }
+        let path = self.response_paths.find(branch);
+        if path.is_none()
+            && !is_forwarded
+            && let Some(hint) = member_hint(response)
+            && forwarded_response::forward(self.cx, (hint, position), flow, response)
+        {
+            return true;
+        }
+        if all_udp {
+            let out_flow = path.unwrap_or(flow).toward(to);
             self.cx.sender().send_sip(None, out_flow, forwarded);
-        } else if let Some(out_flow) = self.response_paths.find(branch) {
+        } else if let Some(out_flow) = path {
             self.cx.sender().send_sip(None, out_flow.clone(), forwarded);
         } else {
             self.cx.stats.rejected.count("stray_response");
         }
         true
     }
+}
+
+/// Returns the value of [`MEMBER_PARAM`] in our Via.
+fn member_hint(response: &Message) -> Option<u16> {
+    let via = response.top_via().ok()?;
+    via.params.get(MEMBER_PARAM)?.text().parse().ok()
 }

@@ -3,6 +3,7 @@
 //! The sealed locator decides, never a host name (SIP.md S1.4). Foreign messages are rejected at
 //! constant cost. Ingress runs no call; it returns such messages to the dispatcher.
 
+mod forwarded_response;
 mod message_proxy;
 mod out_of_dialog;
 
@@ -204,9 +205,38 @@ impl IngressHandler<'_> {
         let call_id = response.call_id().as_bytes();
         match self.cx.ids.sealer.open_branch(call_id, branch) {
             Some(locator) => return self.on_located(locator, flow, bytes, response, now),
-            None if self.proxy().on_response(&flow, &bytes, &response) => {}
+            None if self.proxy().on_response(&flow, &response, false) => {}
             None => self.cx.admission().log_drop("stray_response", &flow),
         }
+        None
+    }
+
+    /// Handles the response to a request that this shard has sent outside any record.
+    fn on_own_response(
+        &mut self,
+        position: u64,
+        response: Message,
+        now: Instant,
+    ) -> Option<IngressRoute> {
+        if *response.method() == Method::Bye {
+            self.orphans.on_response(self.cx, &response, now);
+            return None;
+        }
+        Some(IngressRoute::Peer(position, response))
+    }
+
+    /// Handles a response that arrived at another member on `flow`. It is not forwarded again.
+    fn on_forwarded_response(
+        &mut self,
+        flow: &Flow,
+        response: Message,
+        now: Instant,
+    ) -> Option<IngressRoute> {
+        let (call_id, branch) = (response.call_id().as_bytes(), response.branch()?);
+        if let Some(locator) = self.cx.ids.sealer.open_branch(call_id, branch) {
+            return self.on_own_response(locator.call.position, response, now);
+        }
+        self.proxy().on_response(flow, &response, true);
         None
     }
 
@@ -223,25 +253,17 @@ impl IngressHandler<'_> {
         if let Some(shard) = self.cx.node.other_shard(key.position) {
             self.cx.forward_sip(shard, flow, bytes, false);
         } else if key.nonce == 0 {
-            // A response to a virtual IP arrives at its holder, which need not be the sender.
-            let view = &self.cx.node.view;
-            let other = view
-                .by_hint(locator.hint)
-                .filter(|_| locator.hint != owner_hint(view.me.node));
-            let Some(sender) = other else {
-                return Some(IngressRoute::Peer(key.position, message));
-            };
-            let submit = wire::Submit {
-                hops: 0,
-                flow,
-                bytes,
-            };
-            self.cx.cluster.pass_on(key.position, sender, submit);
+            // The request belongs to no record, so only its sender can handle the response.
+            let sender = (locator.hint, key.position);
+            forwarded_response::forward(self.cx, sender, &flow, &message);
+            if locator.hint == owner_hint(self.cx.node.me().node) {
+                return self.on_own_response(key.position, message, now);
+            }
         } else if self.calls.contains(key) && self.cx.cluster.is_active(key) {
             return Some(IngressRoute::Call(key, message, flow));
         } else if self.calls.ended.contains(key) {
             self.cx.sender().respond_for_ended_call(&message, &flow);
-        } else if message.is_request() || !self.orphans.on_response(self.cx, &message, now) {
+        } else {
             let message = wire::RelayPayload::Sip { flow, bytes };
             let cluster = &mut self.cx.cluster;
             cluster.bring(key, Some(locator.hint), message, now);

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 
-use super::{IngressHandler, IngressRoute};
+use super::{IngressHandler, IngressRoute, forwarded_response};
 use crate::shard::incoming_call::{InitialInvite, select_app};
 use crate::shard::transport::InboundRequest;
 use callring_app::{PlacementHint, Source};
@@ -272,12 +272,8 @@ impl IngressHandler<'_> {
         hops: u8,
         now: Instant,
     ) -> Option<IngressRoute> {
-        if bytes.starts_with(b"SIP/") {
-            // A peer's response to our OPTIONS or REGISTER, which arrived at another member.
-            let response = Message::parse(bytes).ok()?;
-            let (call_id, branch) = (response.call_id().as_bytes(), response.branch()?);
-            let key = self.cx.ids.sealer.open_branch(call_id, branch)?.call;
-            return Some(IngressRoute::Peer(key.position, response));
+        if let Some(response) = forwarded_response::parse(&bytes) {
+            return self.on_forwarded_response(&flow, response, now);
         }
         self.on_out_of_dialog(InboundRequest::parse(flow, bytes, hops)?, now)
     }

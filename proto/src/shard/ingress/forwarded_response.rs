@@ -1,0 +1,58 @@
+//! Forwards a response to the member that sent its request, where no record's owner leads to that
+//! member. A response to a virtual IP arrives at the holder of the address (SIP.md S6).
+
+use bytes::Bytes;
+
+use crate::shard::context::ShardContext;
+use callring_base::flow::Flow;
+use callring_cluster::wire::Submit;
+use callring_sip::locator::owner_hint;
+use callring_sip::message::Message;
+
+/// Precedes a response in a `Submit` frame. Release 3bb3eee handles every message in that frame as
+/// a request and would respond to it, but it drops bytes that it cannot parse.
+const RESPONSE_MARK: &[u8] = b"\0";
+
+/// Sends `response` to the shard at `position` of each other live member with this owner hint.
+/// Returns whether there was one.
+pub(super) fn forward(
+    cx: &mut ShardContext,
+    (hint, position): (u16, u64),
+    flow: &Flow,
+    response: &Message,
+) -> bool {
+    let (view, mut is_forwarded) = (&cx.node.view, false);
+    for member in view.live().map(|info| info.id) {
+        if member != view.me && owner_hint(member.node) == hint {
+            let submit = Submit {
+                hops: 0,
+                flow: flow.clone(),
+                bytes: [RESPONSE_MARK, response.bytes()].concat().into(),
+            };
+            cx.cluster.pass_on(position, member, submit);
+            is_forwarded = true;
+        }
+    }
+    is_forwarded
+}
+
+/// Returns the response in the bytes of a `Submit` frame, or `None` if they are a request.
+pub(super) fn parse(bytes: &Bytes) -> Option<Message> {
+    let response = bytes.slice_ref(bytes.strip_prefix(RESPONSE_MARK)?);
+    Message::parse(response).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn marked_response_is_not_a_sip_message() {
+        let response = "SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP a;branch=z9hG4bKa\r\n\
+                        From: <sip:a>;tag=a\r\nTo: <sip:b>\r\nCall-ID: c\r\n\
+                        CSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n";
+        let marked = Bytes::from([RESPONSE_MARK, response.as_bytes()].concat());
+        assert_eq!(parse(&marked).and_then(|one| one.status()), Some(200));
+        assert!(Message::parse(marked).is_err());
+    }
+}
