@@ -3,7 +3,7 @@
 use super::api::{Member, State, Verdict};
 use crate::media::EngineReport;
 use crate::remote::AppStats;
-use crate::runtime::DuplicateNodeName;
+use crate::runtime::{BACK_OFF_PERCENT, DuplicateNodeName};
 
 /// The observations on which the diagnosis is based.
 #[derive(Clone, Debug, Default)]
@@ -93,6 +93,7 @@ pub(crate) fn diagnose(observed: &Observations<'_>) -> (Verdict, Vec<String>) {
         check_stores_and_keys(observed, &mut report);
         check_revoked(observed, &mut report);
         check_draining(observed, &mut report);
+        check_intake(observed, &mut report);
         check_replication(observed, &mut report);
         check_consistency(observed, &mut report);
     } else {
@@ -244,6 +245,24 @@ fn check_draining(observed: &Observations<'_>, report: &mut Report) {
             "{name}: draining{left}, handing its calls over to other members; to cancel, run \
              `callring undrain` there"
         ));
+    }
+}
+
+/// Reports the members that accept less than their share of new calls for a while.
+fn check_intake(observed: &Observations<'_>, report: &mut Report) {
+    for member in observed.members.iter().filter(|one| is_live(one)) {
+        let name = &member.name;
+        match member.intake {
+            Some(BACK_OFF_PERCENT) => report.degraded(format!(
+                "{name}: in back-off, because it rejected most new calls with 5xx; it gets \
+                 {BACK_OFF_PERCENT}% of its share of forwarded calls. `callring why` shows the \
+                 reasons"
+            )),
+            Some(percent @ 1..100) => report.ok(format!(
+                "{name}: ramping up, and gets {percent}% of its share of forwarded calls"
+            )),
+            _ => {}
+        }
     }
 }
 
@@ -409,6 +428,11 @@ mod tests {
         check(found, Degraded, "c: configuration differs from a");
         let found = third(|c| c.version = "2".into());
         check(found, Verdict::Ok, "c: version differs from a (1)");
+        check(third(|c| c.intake = Some(5)), Degraded, "c: in back-off");
+        let found = third(|c| c.intake = Some(10));
+        check(found, Verdict::Ok, "c: ramping up, and gets 10%");
+        check(third(|c| c.intake = Some(0)), Verdict::Ok, "");
+        check(third(|c| c.intake = Some(100)), Verdict::Ok, "");
         let found = advise(&[member("a", Alive), member("b", Left)], |_| {});
         check(found, Critical, "no other member is available");
         let found = advise(&[], |seen| seen.clustered = false);

@@ -22,7 +22,8 @@ const SAMPLE_MIN: u64 = 20;
 /// How long a failing member backs off.
 const BACK_OFF_TIME: Duration = Duration::from_secs(30);
 /// The percentage during back-off, which is enough to detect that the member is still failing.
-const BACK_OFF_PERCENT: u8 = 5;
+/// It is below [`STEP`], so other members can tell a back-off from a ramp-up.
+pub(crate) const BACK_OFF_PERCENT: u8 = 5;
 /// The step of the ramp, in percent. It is coarse because each step creates a new view on every
 /// member.
 const STEP: u8 = 10;

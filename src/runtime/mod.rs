@@ -33,11 +33,12 @@ mod thread;
 mod trace_tap;
 mod udp;
 
+#[cfg(feature = "server")]
+pub(crate) use admission_weight::BACK_OFF_PERCENT;
 pub use config::{
     ClusterConfig, MembershipPreset, NodeConfig, Placement, SipCertificate, SipLimits, SipListener,
     StartError, Transport,
 };
-#[cfg(feature = "server")]
 pub(crate) use connections::can_tickle;
 pub use connections::{ConnectionCounts, ConnectionInfo, StreamStats};
 pub use drain::DrainTimeout;
