@@ -63,6 +63,7 @@ exercise! {
     books 90 "audits of counters and replicas",
     registered 0 "responses to REGISTER",
     questions 0 "requests to a remote application",
+    address_moves 0 "moves of the virtual IP",
     to_the_last 3 "runs until no state was left",
 }
 

@@ -34,7 +34,9 @@ mod random;
 mod remote;
 mod scenario;
 pub mod swim;
+mod trunk;
 mod ua;
+mod virtual_ip;
 pub mod weigh;
 mod world;
 
@@ -43,5 +45,6 @@ pub use invariants::{Invariant, Violation};
 pub use log::describe_panic;
 pub use mutations::{MutationResult, regressions, test_mutation};
 pub use plan::{CrashTrigger, Fault, FaultBudget, Kind, OfferAnswerPlan, Plan, TriggerFrame};
-pub use scenario::{Scenario, run, run_scenario};
+pub use scenario::{Scenario, run, run_scenario, run_with};
+pub use virtual_ip::Addressing;
 pub use world::{Outcome, World};

@@ -14,12 +14,13 @@ use callring_proto::cluster::membership::{Identity, Membership, MembershipEffect
 use callring_proto::cluster::policy::Replication;
 use callring_proto::cluster::view::{Metadata, View};
 use callring_proto::io::{ControlRequest, ControlResponse, Input, Output, Summary};
-use callring_proto::shard::{Listener, Scope, Shard, ShardConfig};
+use callring_proto::shard::{Listener, Shard, ShardConfig};
 use callring_proto::sip::locator::{SealKey, SealKeys, Sealer};
 use callring_proto::wire;
 use rand::RngExt as _;
 
 use crate::clock::Clock;
+use crate::virtual_ip::Addressing;
 
 /// How long a joining node waits for the members once a seed has responded. It mirrors the
 /// runtime's timeout.
@@ -89,22 +90,27 @@ pub(crate) fn identity(index: usize, incarnation: Incarnation) -> Identity {
     }
 }
 
-pub(crate) fn metadata(index: usize, shards: u16) -> Metadata {
+pub(crate) fn metadata(addressing: Addressing, index: usize, shards: u16) -> Metadata {
     Metadata {
-        sip: vec![format!("udp://{}", sip_addr(index)).into()],
+        sip: vec![format!("udp://{}", addressing.address(index)).into()],
         shards,
         ..Metadata::default()
     }
 }
 
 /// Returns the input for a SIP datagram that node `index` receives from `remote`.
-pub(crate) fn udp_input(remote: SocketAddr, index: usize, bytes: Bytes) -> Input {
+pub(crate) fn udp_input(
+    addressing: Addressing,
+    remote: SocketAddr,
+    index: usize,
+    bytes: Bytes,
+) -> Input {
     let flow = Flow {
         connection: None,
         ingress: NodeId::of(&name(index)),
         listener: 0,
         remote,
-        advertise: sip_addr(index).to_string().into(),
+        advertise: addressing.address(index).to_string().into(),
     };
     Input::Sip { flow, bytes }
 }
@@ -124,6 +130,7 @@ pub fn sealer() -> Arc<Sealer> {
 
 /// Returns the configuration of a shard with one UDP listener and a random seed.
 pub(crate) fn shard_config(
+    addressing: Addressing,
     (index, me): (usize, MemberId),
     (shard, shards): (u16, u16),
     apps: Apps,
@@ -134,8 +141,8 @@ pub(crate) fn shard_config(
         shards,
         listeners: vec![Listener {
             transport: Transport::Udp,
-            advertise: sip_addr(index).to_string().into(),
-            scope: Scope::Node,
+            advertise: addressing.address(index).to_string().into(),
+            scope: addressing.scope(),
         }],
         replication: Replication::default(),
         sealer: sealer(),

@@ -7,8 +7,9 @@ use callring_proto::cluster::policy::AckPolicy;
 use crate::exercise::Exercise;
 use crate::invariants::{Invariant, Violation};
 use crate::plan::{Plan, sites};
+use crate::virtual_ip::Addressing;
 use crate::world::{Outcome, World};
-use crate::{bindings, log, offer_answer, remote};
+use crate::{bindings, log, offer_answer, remote, trunk};
 
 /// Runs one seed of the default scenario. A thread can run only one seed at a time.
 #[must_use]
@@ -32,12 +33,26 @@ pub enum Scenario {
     Remote,
     /// Calls to `answer` under this ack policy, in two sites of which one fails.
     Sites(AckPolicy),
+    /// No calls: the cluster registers with a carrier and pings it with OPTIONS.
+    Trunk,
 }
 
-/// Runs one seed of a scenario.
+/// Runs one seed of a scenario, in which each node has its own address.
 #[must_use]
 pub fn run_scenario(scenario: Scenario, seed: u64, sabotage: Sabotage, verbose: bool) -> Outcome {
-    let plan = match scenario {
+    run_with((scenario, Addressing::PerNode), seed, sabotage, verbose)
+}
+
+/// Runs one seed of a scenario, with this addressing.
+#[must_use]
+pub fn run_with(
+    (scenario, addressing): (Scenario, Addressing),
+    seed: u64,
+    sabotage: Sabotage,
+    verbose: bool,
+) -> Outcome {
+    let mut plan = match scenario {
+        Scenario::Trunk => trunk::plan(seed),
         Scenario::Talks => offer_answer::plan(seed),
         Scenario::Remote => remote::plan(seed),
         Scenario::Sites(ack) => sites::plan(seed, ack),
@@ -47,6 +62,7 @@ pub fn run_scenario(scenario: Scenario, seed: u64, sabotage: Sabotage, verbose: 
             ..Plan::draw(seed)
         },
     };
+    plan.addressing = addressing;
     if verbose {
         log::eprintln_line(&format!("{plan:#?}"));
     }

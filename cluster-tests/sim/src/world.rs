@@ -20,6 +20,7 @@ use crate::node::name;
 use crate::offer_answer::Negotiations;
 use crate::plan::{CALLS_START, Fault, FaultBudget, Kind, Plan};
 use crate::remote::Customers;
+use crate::trunk::Carrier;
 
 /// The longest that a run continues after its audit.
 const RUN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -60,6 +61,7 @@ impl World {
     pub fn new(plan: Plan, sabotage: Sabotage, verbose: bool) -> Self {
         let workload: Box<dyn Workload> = match plan.offer_answer {
             Some(_) => Box::<Negotiations>::default(),
+            None if plan.trunk => Box::<Carrier>::default(),
             None if plan.customers > 0 => Box::<Customers>::default(),
             None if plan.users > 0 => Box::<Registrations>::default(),
             None => Box::<Calls>::default(),
@@ -78,6 +80,7 @@ impl World {
         for node in 0..plan.nodes {
             self.driver().start_node(node);
         }
+        self.driver().check_virtual_ip();
         self.workload.start(&mut self.env);
         for (at, fault) in &plan.faults {
             self.env.push(CALLS_START + *at, Event::Fault(*fault));
@@ -138,6 +141,7 @@ impl World {
             Event::Undrain(node) => self.driver().set_draining(node, false),
             Event::Restart(node) => self.driver().start_node(node),
             Event::Resume(node, me) => self.driver().resume(node, me),
+            Event::CheckVirtualIp => self.driver().check_virtual_ip(),
             Event::EndFaults => self.end_faults(),
             Event::Audit => self.audit(),
         }

@@ -38,6 +38,9 @@ const RELINK_US: Range<u64> = 60_000..700_000;
 /// The time in which metadata reaches another node, in microseconds.
 const METADATA_US: Range<u64> = 50_000..400_000;
 
+/// The interval at which the holder of the virtual IP is checked.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 /// A scenario's application, its UAs and its checks.
 pub(crate) trait Workload {
     /// Returns the applications of a node that starts.
@@ -132,7 +135,13 @@ impl<'a> Driver<'a> {
                 },
                 wire_max: plan.wire_max(node),
                 joined_by: env.nodes.live().next().map(|_| first + JOIN_TIMEOUT),
-                ..shard_config((node, me), (shard, plan.shards), apps.clone(), rng)
+                ..shard_config(
+                    plan.addressing,
+                    (node, me),
+                    (shard, plan.shards),
+                    apps.clone(),
+                    rng,
+                )
             });
             shard.sabotage(env.sabotage);
             shard
@@ -145,7 +154,7 @@ impl<'a> Driver<'a> {
         Metadata {
             site: if is_west { "west" } else { "" }.into(),
             draining: self.env.nodes.all[node].draining,
-            ..metadata(node, self.env.plan.shards)
+            ..metadata(self.env.plan.addressing, node, self.env.plan.shards)
         }
     }
 
@@ -175,6 +184,31 @@ impl<'a> Driver<'a> {
         for other in self.env.nodes.others(node) {
             let at = self.env.after_us(METADATA_US);
             self.send_metadata((node, me), other, at);
+        }
+    }
+
+    /// Runs the health check of the virtual IP, which a node passes while `/readyz` would return
+    /// 200, and notifies a new holder.
+    pub(crate) fn check_virtual_ip(&mut self) {
+        let env = &mut *self.env;
+        let is_ready = |node: &usize| {
+            let is_running = env.nodes.get(*node).is_some_and(|one| one.paused.is_none());
+            is_running && !env.nodes.all[*node].draining
+        };
+        let ready = Vec::from_iter((0..env.plan.nodes).filter(is_ready));
+        let Some(virtual_ip) = &mut env.virtual_ip else {
+            return;
+        };
+        let holder = virtual_ip.check(&ready, env.now);
+        env.push(env.now + HEALTH_CHECK_INTERVAL, Event::CheckVirtualIp);
+        if let Some((node, me)) = holder.and_then(|node| Some((node, env.nodes.member(node)?))) {
+            env.exercise.address_moves += 1;
+            env.log(|| format!("the virtual IP moves to {}", name(node)));
+            // The runtime reports the arrival only if the address also has a stream listener.
+            let is_reported = env.plan.seed.is_multiple_of(2);
+            for shard in (0..env.plan.shards).filter(|_| is_reported) {
+                self.deliver(node, me, Inbound::Shard(shard, Input::Arrived(0)));
+            }
         }
     }
 
@@ -408,7 +442,7 @@ impl<'a> Driver<'a> {
             Output::Frame { to, bytes } => self.send_frame(from, to, &bytes),
             Output::Answer { ask, answer } => workload.on_control_response(env, ask, answer),
             Output::Task(run) => workload.on_task(env, from, &run),
-            Output::Peers(_) => {} // The simulation has no named peers.
+            Output::Peers(_) => {} // No scenario routes calls by the state of a peer.
             // No UA has a connection or a host name, and nothing subscribes to steps or CDRs.
             other => unreachable!("unexpected output {other:?}"),
         }

@@ -28,6 +28,7 @@ use crate::plan::{CrashTrigger, Fault, FaultBudget, Plan};
 use crate::queue::EventQueue;
 use crate::random::{random_us, seeded};
 use crate::ua::{UaContext, UaOutput};
+use crate::virtual_ip::VirtualIp;
 
 pub(crate) enum Event {
     Node(usize, MemberId, Box<Inbound>),
@@ -42,6 +43,7 @@ pub(crate) enum Event {
     Undrain(usize),
     Restart(usize),
     Resume(usize, MemberId),
+    CheckVirtualIp,
     /// All faults end.
     EndFaults,
     Audit,
@@ -56,6 +58,7 @@ pub(crate) struct Env {
     pub(crate) net: Net,
     pub(crate) sealer: Arc<Sealer>,
     pub(crate) nodes: Nodes,
+    pub(crate) virtual_ip: Option<VirtualIp>,
     /// The plan's crash trigger, until it fires or the faults end. Its `nth` counts down.
     pub(crate) trigger: Option<CrashTrigger>,
     pub(crate) checker: Checker,
@@ -78,6 +81,7 @@ impl Env {
             net: Net::new(&plan),
             sealer: sealer(),
             nodes: Nodes::new(plan.nodes),
+            virtual_ip: VirtualIp::new(plan.addressing, plan.seed),
             trigger: plan.trigger,
             checker: Checker::new(&plan),
             trace: DefaultHasher::new(),
@@ -145,12 +149,19 @@ impl Env {
         }
     }
 
-    /// Sends a datagram from a UA to a random shard of a node.
+    /// Returns the node that receives a datagram for `node`: the holder of the virtual IP, if there
+    /// is one.
+    fn receiver(&self, node: usize) -> usize {
+        self.virtual_ip.as_ref().map_or(node, |ip| ip.holder)
+    }
+
+    /// Sends a datagram from a UA to a node's address. It arrives at a random shard.
     pub(crate) fn send_to_node(&mut self, from: SocketAddr, node: usize, bytes: &Bytes) {
+        let node = self.receiver(node);
         for at in self.net.datagram(self.now, &mut self.rng) {
             if let Some(member) = self.nodes.member(node) {
                 let shard = self.rng.random_range(0..self.plan.shards);
-                let input = udp_input(from, node, bytes.clone());
+                let input = udp_input(self.plan.addressing, from, node, bytes.clone());
                 self.push_input(at, (node, member), Inbound::Shard(shard, input));
             }
         }
@@ -166,7 +177,11 @@ impl Env {
     ) {
         self.log(|| {
             let message = Message::parse(bytes.clone()).expect("a UA's own message can be parsed");
-            format!("{ua} -> {} to {}", first_line(&message), name(node))
+            format!(
+                "{ua} -> {} to {}",
+                first_line(&message),
+                name(self.receiver(node))
+            )
         });
         self.send_to_node(from, node, bytes);
     }

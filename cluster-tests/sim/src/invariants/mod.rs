@@ -38,6 +38,8 @@ pub enum Invariant {
     SameMedia,
     /// An acknowledged binding is visible on every node until the UA changes it.
     BindingsKept,
+    /// One member keeps the trunk registered and monitored, and receives the responses.
+    TrunkKept,
     /// The application responses that a call applied form one history, in the order of its events.
     EventsInOrder,
     /// Each input that a call accepted reaches its application once, and each command runs once.

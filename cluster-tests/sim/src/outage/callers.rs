@@ -18,7 +18,7 @@ use rand::RngExt as _;
 use super::cluster::{Cluster, Event};
 use super::plan::{Fault, as_millis};
 use crate::apps::{DOMAIN, users};
-use crate::node::{Inbound, name, sealer, sip_addr, udp_input};
+use crate::node::{Inbound, name, sealer, udp_input};
 use crate::random::random_ms;
 
 const CALLERS: usize = 20;
@@ -129,7 +129,8 @@ impl Caller {
         self.is_confirmed |= last.is_some_and(|last| {
             last.status() == Some(200) && Instant::START + last.sent_at >= settled_at
         });
-        if let Some(node) = node.map(sip_addr).filter(|_| is_idle) {
+        if let Some(node) = node.filter(|_| is_idle) {
+            let node = cluster.addressing.address(node);
             let is_up = self.state() == Some(CallState::Answered);
             let agent = &mut self.agent;
             let request = match (self.script, self.requests) {
@@ -164,14 +165,15 @@ impl Caller {
         let index = self.index;
         while let Some(out) = self.agent.poll_send() {
             let node = match out.bytes.starts_with(b"SIP/") {
-                true => (0..cluster.nodes.len()).find(|node| sip_addr(*node) == out.to),
+                true => (0..cluster.nodes.len())
+                    .find(|node| cluster.addressing.address(*node) == out.to),
                 false => cluster.ready_node(),
             };
-            let (Some(node), bytes) = (node, out.bytes) else {
+            let (Some(node), bytes) = (node.map(|node| cluster.receiver(node)), out.bytes) else {
                 continue;
             };
             cluster.log(|| format!("caller {index} -> {}: {}", name(node), first_line(&bytes)));
-            let input = udp_input(address(index), node, bytes);
+            let input = udp_input(cluster.addressing, address(index), node, bytes);
             cluster.send(None, node, Inbound::Shard(0, input));
         }
     }
@@ -282,7 +284,9 @@ impl Callers {
             && nodes.all(|(node, fault)| {
                 node.process.is_none() || matches!(fault, Some(Fault::Unreadable | Fault::Torn))
             });
-        caller.agent.on_datagram(clock, sip_addr(from), bytes);
+        caller
+            .agent
+            .on_datagram(clock, cluster.addressing.address(from), bytes);
         let call = caller.agent.calls().first();
         if let Some(call) = call.filter(|call| call.was_answered() && caller.key.is_none()) {
             let tag = call.remote_tag.as_deref().unwrap_or_default();

@@ -29,6 +29,7 @@ use crate::node::{
 };
 use crate::queue::EventQueue;
 use crate::random::{choose, random_ms, random_us, seeded};
+use crate::virtual_ip::{Addressing, VirtualIp};
 
 /// The delay before changes are written, as in the runtime.
 const WRITE_DELAY: Duration = Duration::from_millis(50);
@@ -70,6 +71,8 @@ pub(super) enum Event {
 
 pub(super) struct Cluster {
     pub(super) plan: Plan,
+    pub(super) addressing: Addressing,
+    virtual_ip: Option<VirtualIp>,
     mutation: Option<Mutation>,
     pub(super) outcome: Outcome,
     pub(super) now: Instant,
@@ -91,10 +94,17 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(plan: Plan, apps: Apps, mutation: Option<Mutation>, verbose: bool) -> Self {
+    pub(super) fn new(
+        (plan, addressing): (Plan, Addressing),
+        apps: Apps,
+        mutation: Option<Mutation>,
+        verbose: bool,
+    ) -> Self {
         Self {
             nodes: plan.faults.iter().map(|_| Node::default()).collect(),
             rng: seeded(plan.seed, 32, 32),
+            addressing,
+            virtual_ip: VirtualIp::new(addressing, plan.seed),
             plan,
             mutation,
             outcome: Outcome::default(),
@@ -281,7 +291,7 @@ impl Cluster {
                 ..Replication::default()
             },
             joined_by: Some(joined_by),
-            ..shard_config(node, shard, apps, &mut self.rng)
+            ..shard_config(self.addressing, node, shard, apps, &mut self.rng)
         });
         shard.tell_ends();
         shard.store_all();
@@ -425,7 +435,7 @@ impl Cluster {
         let (member, night) = (sender.instance.me, sender.state.clone());
         let metadata = Metadata {
             night,
-            ..metadata(from, self.plan.shards)
+            ..metadata(self.addressing, from, self.plan.shards)
         };
         if let Some(process) = &mut self.nodes[to].process {
             process.instance.membership.set_metadata(member, metadata);
@@ -562,7 +572,18 @@ impl Cluster {
     pub(super) fn ready_node(&mut self) -> Option<usize> {
         let mut ready = self.running();
         ready.retain(|index| !self.process(*index).state.waits());
+        if let Some(virtual_ip) = &mut self.virtual_ip {
+            let has_moved = virtual_ip.check(&ready, self.now).is_some();
+            self.outcome
+                .count("moves of the virtual IP", has_moved.into());
+        }
         choose(&mut self.rng, &ready)
+    }
+
+    /// Returns the node that receives a datagram for `node`: the holder of the virtual IP, if there
+    /// is one.
+    pub(super) fn receiver(&self, node: usize) -> usize {
+        self.virtual_ip.as_ref().map_or(node, |ip| ip.holder)
     }
 
     /// Queries every shard for its registered users.

@@ -19,13 +19,25 @@ use self::cluster::{Cluster, Event};
 pub use self::plan::Mutation;
 use self::plan::Plan;
 use crate::log;
+use crate::virtual_ip::Addressing;
 
-/// Runs one seed.
+/// Runs one seed, in which each node has its own address.
 #[must_use]
 pub fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Outcome {
+    run_with(Addressing::PerNode, seed, mutation, verbose)
+}
+
+/// Runs one seed with this addressing.
+#[must_use]
+pub fn run_with(
+    addressing: Addressing,
+    seed: u64,
+    mutation: Option<Mutation>,
+    verbose: bool,
+) -> Outcome {
     let run = || {
         simulate(Cluster::new(
-            Plan::draw(seed),
+            (Plan::draw(seed), addressing),
             callers::apps(),
             mutation,
             verbose,

@@ -11,6 +11,7 @@ use rand::RngExt as _;
 
 use crate::clock::NOMINAL_PPM;
 use crate::random::seeded;
+use crate::virtual_ip::Addressing;
 
 /// The time at which the calls start. The cluster gets four seconds to form.
 pub(crate) const CALLS_START: Instant =
@@ -240,6 +241,10 @@ pub struct Plan {
     pub users: usize,
     /// The number of customers in the remote application scenario.
     pub customers: usize,
+    /// Whether the trunk scenario replaces the ordinary calls.
+    pub trunk: bool,
+    /// The addresses at which the nodes receive SIP.
+    pub addressing: Addressing,
     /// The fault pattern.
     pub kind: Kind,
     /// The fault budget, which selects the invariants that must hold.
@@ -311,6 +316,8 @@ impl Plan {
             offer_answer: None,
             users: 0,
             customers: 0,
+            trunk: false,
+            addressing: Addressing::PerNode,
             kind,
             budget: FaultBudget::Within,
             nodes: rng.random_range(fewest..=6),

@@ -28,7 +28,7 @@ use crate::cluster::driver::{Driver, Workload};
 use crate::cluster::env::{Env, Event};
 use crate::invariants::Invariant;
 use crate::log::first_line;
-use crate::node::{Inbound, name, sip_addr};
+use crate::node::{Inbound, name};
 use crate::plan::{CALLS_START, FaultBudget, Plan};
 use crate::random::{choose, random_ms};
 use crate::ua::{Host, index_of};
@@ -96,7 +96,7 @@ impl Workload for Customers {
         let repeats = env.rng.random_range(0..20) == 0 && env.plan.budget == FaultBudget::Within;
         let customer = &mut self.all[index];
         customer.agent.on_time(env.now.since(Instant::START));
-        let request = customer.step(&env.sealer, sip_addr(0), env.now);
+        let request = customer.step(&env.sealer, env.plan.addressing.address(0), env.now);
         let repeats = repeats && customer.is_originated;
         let late = || repeats.then(|| customer.originate_request(&env.sealer));
         if let Some(request) = request.or_else(late) {
@@ -115,7 +115,9 @@ impl Workload for Customers {
         env.log(|| format!("customer {index} <- {line} of {call} from {}", name(from)));
         let (customer, clock) = (&mut self.all[index], env.now.since(Instant::START));
         let bytes = message.bytes().clone();
-        customer.agent.on_datagram(clock, sip_addr(from), bytes);
+        customer
+            .agent
+            .on_datagram(clock, env.plan.addressing.address(from), bytes);
         send_from(env, index, customer);
     }
 
@@ -231,7 +233,7 @@ fn send_from(env: &mut Env, index: usize, customer: &mut Customer) {
         let message = Message::parse(out.bytes).expect("a UA's own message can be parsed");
         let node = match message.is_request() {
             true => random_live_node(env),
-            false => (0..env.plan.nodes).find(|node| sip_addr(*node) == out.to),
+            false => (0..env.plan.nodes).find(|node| env.plan.addressing.address(*node) == out.to),
         };
         if let Some(node) = node {
             let (from, bytes) = (customer.address, customer::with_digit(&message));

@@ -23,6 +23,7 @@ pub(crate) enum Host {
     Callees,
     Registrants,
     Customers,
+    Carrier,
 }
 
 impl Host {

@@ -3,3 +3,4 @@
 mod outage;
 mod seeds;
 mod swim;
+mod virtual_ip;

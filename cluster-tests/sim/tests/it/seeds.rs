@@ -58,6 +58,12 @@ fn sixty_seeds_of_registrations_are_clean() {
 }
 
 #[test]
+fn trunk_stays_registered_and_monitored() {
+    let granted = run_clean(Scenario::Trunk, 0..10).registered;
+    assert!(granted > 50, "too few registrations: {granted}");
+}
+
+#[test]
 fn regression_seeds_are_clean() {
     for (scenario, seed, found) in sim::regressions() {
         let outcome = sim::run_scenario(scenario, seed, Sabotage::default(), false);

@@ -8,7 +8,9 @@
 //! - `--registered`: user agents register.
 //! - `--remote`: a remote application handles each event.
 //! - `--sites`: one of two sites is lost.
+//! - `--trunk`: the cluster registers with a carrier and pings it.
 //! - `--stores`: power cuts with store faults.
+//! - `--virtual-ip`: with any of these, the nodes' only listener is a virtual IP that moves.
 //! - `--break RULE`: breaks a protocol rule on purpose. `--mutations` breaks each in turn.
 //!
 //! The last output line is a summary. The exit code is 0 only if there were no violations and, with
@@ -26,7 +28,9 @@ use std::time::Instant;
 use callring::capture::Capture;
 use callring_proto::cluster::policy::AckPolicy;
 use callring_proto::cluster::{Break, Sabotage};
-use callring_sim::{self as sim, Exercise, Invariant, MutationResult, Outcome, Scenario, outage};
+use callring_sim::{
+    self as sim, Addressing, Exercise, Invariant, MutationResult, Outcome, Scenario, outage,
+};
 
 struct Args {
     from: u64,
@@ -36,12 +40,13 @@ struct Args {
     mutations: bool,
     stores: bool,
     calls: Scenario,
+    addressing: Addressing,
     replay: Option<String>,
 }
 
-const USAGE: &str = "usage: sim [--seeds N] [--from S] [--seed S] [-v] [--joined | --talks | \
-                     --registered | --remote | --sites | --stores | --break RULE | --mutations | \
-                     --replay FILE]";
+const USAGE: &str = "usage: sim [--seeds N] [--from S] [--seed S] [-v] [--virtual-ip] [--joined | \
+                     --talks | --registered | --remote | --sites | --trunk | --stores | --break \
+                     RULE | --mutations | --replay FILE]";
 /// The maximum number of violations printed per seed.
 const PRINTED_MAX: usize = 3;
 
@@ -54,6 +59,7 @@ fn parse() -> Result<Args, String> {
         mutations: false,
         stores: false,
         calls: Scenario::default(),
+        addressing: Addressing::default(),
         replay: None,
     };
     let mut words = std::env::args().skip(2);
@@ -77,6 +83,8 @@ fn parse() -> Result<Args, String> {
             "--joined" => args.calls = Scenario::Joined,
             "--remote" => args.calls = Scenario::Remote,
             "--sites" => args.calls = Scenario::Sites(AckPolicy::Site),
+            "--trunk" => args.calls = Scenario::Trunk,
+            "--virtual-ip" => args.addressing = Addressing::VirtualIp,
             "--talks" => args.calls = Scenario::Talks,
             "--registered" => args.calls = Scenario::Registered,
             "--break" => {
@@ -87,6 +95,9 @@ fn parse() -> Result<Args, String> {
             }
             other => return Err(format!("unknown argument {other}")),
         }
+    }
+    if args.addressing == Addressing::VirtualIp && (args.mutations || args.replay.is_some()) {
+        return Err("--virtual-ip cannot be combined with --mutations or --replay".to_owned());
     }
     if args.seeds == 0 {
         args.seeds = if args.replay.is_some() { 1 } else { 100 };
@@ -117,7 +128,12 @@ pub(crate) fn main() -> ExitCode {
     let started = Instant::now();
     let seeds: Vec<u64> = (args.from..args.from.saturating_add(args.seeds)).collect();
     let outcomes = on_all_cores(&seeds, |seed| {
-        let outcome = sim::run_scenario(args.calls, *seed, args.sabotage, args.verbose);
+        let outcome = sim::run_with(
+            (args.calls, args.addressing),
+            *seed,
+            args.sabotage,
+            args.verbose,
+        );
         for violation in outcome.violations.iter().take(PRINTED_MAX) {
             let (at, invariant) = (violation.at, violation.invariant);
             let (kind, what) = (outcome.kind, &violation.what);
@@ -148,7 +164,7 @@ fn stores(args: &Args) -> ExitCode {
         return ExitCode::from(u8::from(noticed.contains(&false)));
     }
     let outcomes = on_all_cores(&Vec::from_iter(seeds), |seed| {
-        let outcome = outage::run(*seed, None, args.verbose);
+        let outcome = outage::run_with(args.addressing, *seed, None, args.verbose);
         for violation in outcome.violations.iter().take(PRINTED_MAX) {
             println!("seed {seed}: {violation}");
         }

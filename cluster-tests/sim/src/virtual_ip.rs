@@ -1,0 +1,83 @@
+//! A virtual IP that is managed as keepalived would. Every node sends from the address, and only
+//! its holder receives.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use callring_proto::base::rng::Rng;
+use callring_proto::base::time::Instant;
+use callring_proto::shard::Scope;
+
+use crate::node::sip_addr;
+use crate::random::{choose, random_ms, seeded};
+
+/// The time for which the address stays at a holder that has failed, in milliseconds.
+const FAILOVER_MS: Range<u64> = 200..2_500;
+/// The time between two moves that no failure has caused, in milliseconds.
+const TENURE_MS: Range<u64> = 500..6_000;
+
+/// The addresses at which the nodes receive SIP.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Addressing {
+    /// Each node has its own address, and UAs send to any live node.
+    #[default]
+    PerNode,
+    /// The only listener of every node is a virtual IP, which moves.
+    VirtualIp,
+}
+
+impl Addressing {
+    /// Returns the address that a node advertises and sends from.
+    pub(crate) fn address(self, node: usize) -> SocketAddr {
+        match self {
+            Self::PerNode => sip_addr(node),
+            Self::VirtualIp => SocketAddr::from(([10, 0, 0, 100], 5060)),
+        }
+    }
+
+    pub(crate) const fn scope(self) -> Scope {
+        match self {
+            Self::PerNode => Scope::Node,
+            Self::VirtualIp => Scope::Cluster,
+        }
+    }
+}
+
+/// The holder of the address. It has its own generator, so a seed draws the same plan with either
+/// [`Addressing`].
+pub(crate) struct VirtualIp {
+    pub(crate) holder: usize,
+    rng: Rng,
+    /// When the address next moves.
+    moves_at: Instant,
+    /// Whether the holder has failed its health check since it received the address.
+    has_failed: bool,
+}
+
+impl VirtualIp {
+    /// Creates the address at node 0, if the run has one.
+    pub(crate) fn new(addressing: Addressing, seed: u64) -> Option<Self> {
+        (addressing == Addressing::VirtualIp).then(|| Self {
+            holder: 0,
+            rng: seeded(seed, 9, 9),
+            moves_at: Instant::START,
+            has_failed: false,
+        })
+    }
+
+    /// Runs a health check, which the nodes in `ready` pass. Returns the new holder if the address
+    /// has moved.
+    pub(crate) fn check(&mut self, ready: &[usize], now: Instant) -> Option<usize> {
+        if !ready.contains(&self.holder) && !std::mem::replace(&mut self.has_failed, true) {
+            self.moves_at = now + random_ms(&mut self.rng, FAILOVER_MS);
+        }
+        if now < self.moves_at {
+            return None;
+        }
+        let others = ready.iter().copied().filter(|node| *node != self.holder);
+        self.holder = choose(&mut self.rng, &Vec::from_iter(others))?;
+        self.moves_at = now + random_ms(&mut self.rng, TENURE_MS);
+        self.has_failed = false;
+        Some(self.holder)
+    }
+}

@@ -1,0 +1,74 @@
+//! Runs a few seeds of each scenario behind a virtual IP that moves. `cargo sim --virtual-ip` runs
+//! more.
+
+use callring_proto::cluster::Sabotage;
+use callring_proto::cluster::policy::AckPolicy;
+use callring_sim::{self as sim, Addressing, Exercise, Scenario, outage};
+
+/// Runs seeds that must have no violations. Returns the sum of their counters.
+fn run_clean(scenario: Scenario, seeds: u64) -> Exercise {
+    let mut total = Exercise::default();
+    for seed in 0..seeds {
+        let setup = (scenario, Addressing::VirtualIp);
+        let outcome = sim::run_with(setup, seed, Sabotage::default(), false);
+        let violations = outcome.violations;
+        assert!(violations.is_empty(), "{scenario:?} {seed}: {violations:?}");
+        total.add(&outcome.exercise);
+    }
+    assert!(total.address_moves > 3 * seeds, "{total}");
+    total
+}
+
+#[track_caller]
+fn assert_most_calls_answered(total: &Exercise) {
+    assert!(total.answered * 10 > total.calls * 8, "{total}");
+}
+
+#[test]
+fn answered_calls() {
+    assert_most_calls_answered(&run_clean(Scenario::Answered, 6));
+}
+
+#[test]
+fn calls_with_two_legs() {
+    assert_most_calls_answered(&run_clean(Scenario::Joined, 4));
+}
+
+#[test]
+fn offer_answer() {
+    assert_most_calls_answered(&run_clean(Scenario::Talks, 10));
+}
+
+#[test]
+fn remote_application() {
+    assert_most_calls_answered(&run_clean(Scenario::Remote, 4));
+}
+
+#[test]
+fn loss_of_a_site() {
+    assert_most_calls_answered(&run_clean(Scenario::Sites(AckPolicy::Site), 2));
+}
+
+#[test]
+fn registrations() {
+    let responses = run_clean(Scenario::Registered, 6).registered;
+    assert!(responses > 2_000, "too few registrations: {responses}");
+}
+
+#[test]
+fn trunk_registration_and_options() {
+    let granted = run_clean(Scenario::Trunk, 10).registered;
+    assert!(granted > 50, "too few registrations: {granted}");
+}
+
+#[test]
+fn power_cuts_with_store_faults() {
+    let mut probes = 0;
+    for seed in 0..30 {
+        let outcome = outage::run_with(Addressing::VirtualIp, seed, None, false);
+        assert_eq!(outcome.violations, [""; 0], "seed {seed}");
+        assert!(outcome.counts["moves of the virtual IP"] > 0);
+        probes += outcome.counts["probes"];
+    }
+    assert!(probes > 0, "no stored call was probed");
+}
