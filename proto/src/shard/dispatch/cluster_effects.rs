@@ -334,7 +334,7 @@ impl Shard {
             let mut admission = self.cx.admission();
             admission.report_rejection(&message, &flow, 481, Reason::UnknownDialog);
             self.cx.sender().respond(&message, &flow, 481);
-        } else if !self.orphans.on_response(&mut self.cx, &message, now) {
+        } else {
             let cx = &mut self.cx;
             self.orphans.ack_and_bye(cx, key, &flow, &message, now);
         }
