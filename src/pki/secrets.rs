@@ -73,9 +73,11 @@ impl ClusterSecrets {
     /// Parses `cluster.key`. The error is a single line, without the file's name or any secret.
     pub(crate) fn from_toml(text: &str) -> Result<Self, String> {
         // Discard the parser's error, which may quote a secret.
-        let mut top: Table = text
-            .parse()
-            .map_err(|_| "is not a valid cluster key file: invalid TOML".to_owned())?;
+        let mut top: Table = text.parse().map_err(|error: toml::de::Error| {
+            let before = text.get(..error.span().unwrap_or_default().start);
+            let line = 1 + before.unwrap_or_default().matches('\n').count();
+            format!("is not a valid cluster key file: invalid TOML on line {line}")
+        })?;
         let mut secrets = Self {
             cluster: take(&mut top, "cluster", "a name", |value| {
                 value.as_str().map(str::to_owned)

@@ -30,6 +30,8 @@ pub(super) fn hint(message: &str, before: &str, rest: &str) -> Option<String> {
         .any(|text| text.starts_with(';') || text.starts_with("//"))
     {
         "a comment begins with #"
+    } else if line.starts_with("```") {
+        "remove this Markdown code fence"
     } else if is_foreign_assignment(code) {
         "a setting has the form key = value"
     } else if let Some(boolean) = boolean(&word) {

@@ -114,6 +114,7 @@ fn syntax_errors_suggest_a_fix() {
         ("name => 'a'", "key = value"),
         ("sources = [10.0.0.1]", "between quotes"),
         ("listen = udp://10.0.0.1:5060", "between quotes"),
+        ("```toml", "code fence"),
         ("[route]", "double brackets"),
     ] {
         let error = load_file(&format!("[route]\n{line}\n")).unwrap_err();

@@ -1,6 +1,6 @@
 //! Captures the packets of a node and its rtpengine on loopback, and checks their DSCP.
 
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::time::Instant;
@@ -187,4 +187,40 @@ fn relayed_audio_is_marked_in_both_directions() {
     let reinvite = phone.request(call, Method::Invite, sip);
     assert_eq!(phone.wait_final(reinvite, TIMEOUT).unwrap().status, 200);
     expect_marks();
+}
+
+#[test]
+fn prompts_of_an_application_are_marked() {
+    let (site, processes) = (Site::new(), ProcessSet::default());
+    let engine = Engine::start_in(&processes, site.dir()).unwrap();
+    let prompt = callring::media::pcm::wav(&[4_000, -4_000].repeat(120_000));
+    std::fs::write(site.dir().join("prompt.wav"), prompt).unwrap();
+    let webhook = TcpListener::bind("127.0.0.1:0").unwrap();
+    let node = site.start(&format!(
+        "sip.listener = [{{ listen = 'udp://127.0.0.1:0' }}]\n[app]\nkind = 'menu'\n\
+         menu = {{ url = 'http://{}/', sounds = '.', timeout_ms = '30s' }}\n{}dscp = 'ef'",
+        webhook.local_addr().unwrap(),
+        engine.table()
+    ));
+    std::thread::spawn(move || {
+        let (mut stream, _) = webhook.accept().unwrap();
+        let mut head = BufReader::new(&stream).lines();
+        head.find(|line| line.as_ref().unwrap().is_empty());
+        let body = r#"{"do": [{"play": "prompt.wav"}]}"#;
+        let length = body.len();
+        write!(
+            stream,
+            "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}"
+        )
+        .unwrap();
+        // Closing with unread data would reset the connection.
+        let _ = stream.read_to_end(&mut Vec::new());
+    });
+    let (caller, capture) = (
+        Caller::new(Ipv4Addr::LOCALHOST.into(), 0).unwrap(),
+        Capture::start(),
+    );
+    let (_, response) = invite(caller.phone(), node.ready().sip[0], "menu", AckRule::Same);
+    assert_eq!(response.status, 200);
+    capture.expect(EF, |packet| Some(packet.from) == caller.engine());
 }
