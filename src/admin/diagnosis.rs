@@ -30,6 +30,8 @@ pub(crate) struct Observations<'a> {
     pub(crate) store_pending: usize,
     /// Members that rejected the issuer's keys, and why.
     pub(crate) keys: &'a [(String, String)],
+    /// Members that cannot deliver CDRs, and why.
+    pub(crate) cdrs: &'a [(String, String)],
     /// Shards of this node that did not respond.
     pub(crate) unresponsive_shards: usize,
     /// The configured replication factor, which includes the owner.
@@ -118,6 +120,9 @@ fn check_external_services(observed: &Observations<'_>, report: &mut Report) {
                     reach it";
         let text = format!("media engine {engine} does not respond to {me}: {text}");
         report.add(verdict, text);
+    }
+    for (member, problem) in observed.cdrs {
+        report.degraded(format!("{member}: {problem}"));
     }
     for AppStats { app, .. } in observed.apps.iter().filter(|one| one.urls_down > 0) {
         let text = "see `journalctl -u callring` on that node";

@@ -125,6 +125,17 @@ impl Summaries {
         peers
     }
 
+    /// The members that cannot deliver CDRs, by name, and the state of each failing sink.
+    pub(super) fn cdr_problems(&self) -> Vec<(String, String)> {
+        let mut problems = Vec::new();
+        for (node, one) in &self.by_node {
+            let sinks = one.summary.outcomes.cdr_sinks.iter();
+            let texts = sinks.filter_map(crate::cdr::problem);
+            problems.extend(texts.map(|text| (self.view.name(*node).to_string(), text)));
+        }
+        problems
+    }
+
     /// The members that report a problem, by name, and their problems.
     pub(super) fn problems(
         &self,

@@ -233,6 +233,7 @@ impl AdminHandler {
             stores: &replies.problems(|node| node.store_problem.as_ref()),
             store_pending: replies.by_node.values().map(|one| one.store_pending).sum(),
             keys: &replies.problems(|node| node.keys_problem.as_ref()),
+            cdrs: &replies.cdr_problems(),
             unresponsive_shards: own.shards_mute,
             copies: self.info.copies,
             under_replicated: sum.under_replicated,

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use callring_proto::app::{CdrSink, TaskRun};
 use callring_proto::base::cdr::{AgedCdr, CdrReceipt};
+use callring_proto::io::CdrSinkSummary;
 use hyper::Method;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
@@ -101,6 +102,18 @@ impl CdrWriter {
         }
         serde_json::to_vec(&receipt).map_err(|error| error.to_string())
     }
+}
+
+/// Describes a failing sink for `callring status`.
+pub(crate) fn problem(state: &CdrSinkSummary) -> Option<String> {
+    let (sink, pending, error) = (&state.sink, state.pending, state.error.as_ref()?);
+    let dropped = match state.dropped_total {
+        0 => String::new(),
+        count => format!(", and {count} were written to the log instead"),
+    };
+    Some(format!(
+        "cannot deliver CDRs to [cdr] `{sink}` ({error}); {pending} are kept and retried{dropped}"
+    ))
 }
 
 /// Returns the JSON of each CDR in a task that started at `now`.

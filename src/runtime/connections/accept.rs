@@ -98,8 +98,8 @@ pub(super) async fn serve(
         tracing::warn!(
             transport,
             advertise,
-            "not accepting SIP connections until all members run this release, because older \
-             members could not take over their calls"
+            "not accepting SIP connections until every member is known to support them; this lasts \
+             a moment when nodes start together, and until the upgrade if one runs an older release"
         );
         // An error means that the node is stopping.
         if views
