@@ -139,7 +139,7 @@ async fn list_failures<C: TraceCluster>(
     let replies = cluster.failures(limit).await;
     Ok(Json(FailuresResponse {
         failures: failures::latest(replies.by_node.into_values().flatten().collect(), limit),
-        unreachable: replies.unreachable,
+        unreachable: with_down_members(replies.unreachable, &replies.view),
     }))
 }
 
@@ -234,15 +234,19 @@ async fn entries(
         let key = key.unwrap_or(known).to_string();
         TracedCall { key, entries }
     };
-    let mut unreachable = replies.unreachable;
-    let members = view.members().iter();
-    let down = members.filter(|one| one.state == MemberState::Down);
-    unreachable.extend(down.map(|one| format!("{} (down)", one.name)));
     TraceResponse {
         calls: keys.into_iter().map(call).collect(),
         more: truncated,
-        unreachable,
+        unreachable: with_down_members(replies.unreachable, &view),
     }
+}
+
+/// Adds the members that are down, because their entries are missing too.
+fn with_down_members(mut unreachable: Vec<String>, view: &View) -> Vec<String> {
+    let members = view.members().iter();
+    let down = members.filter(|one| one.state == MemberState::Down);
+    unreachable.extend(down.map(|one| format!("{} (down)", one.name)));
+    unreachable
 }
 
 async fn replicate_entries(cluster: impl TraceCluster, mut waiting: mpsc::Receiver<Entry>) {

@@ -13,7 +13,7 @@ use super::entry::{Entry, EntryKind};
 pub struct FailuresResponse {
     /// The failures, latest first.
     pub failures: Vec<Failure>,
-    /// Members that did not respond.
+    /// Members that did not respond, or are down.
     pub unreachable: Vec<String>,
 }
 

@@ -120,7 +120,8 @@ fn cdr_file_is_rotated_and_complete_after_a_stop() {
     let node = start(&dir, &callee);
     let (sip, path) = (node.ready.sip[0], dir.path("cdr.jsonl"));
     let (call, _) = invite(&phone, sip, "100", AckRule::Same);
-    phone.wait_final(phone.request(call, Method::Bye, sip), TIMEOUT);
+    let bye = phone.request(call, Method::Bye, sip);
+    assert_eq!(phone.wait_final(bye, TIMEOUT).unwrap().status, 200);
     let first = cdr(&path, 1);
     assert_eq!([&first["reason"], &first["ended_by"]], ["hangup", "caller"]);
     assert_eq!(first["request_uri"], format!("sip:100@{sip}"));
