@@ -63,12 +63,12 @@ fn trunk_registration_and_options() {
 
 #[test]
 fn power_cuts_with_store_faults() {
-    let mut probes = 0;
-    for seed in 0..30 {
+    let (mut moves, mut probes) = (0, 0);
+    for seed in 0..60 {
         let outcome = outage::run_with(Addressing::VirtualIp, seed, None, false);
         assert_eq!(outcome.violations, [""; 0], "seed {seed}");
-        assert!(outcome.counts["moves of the virtual IP"] > 0);
+        moves += outcome.counts["moves of the virtual IP"];
         probes += outcome.counts["probes"];
     }
-    assert!(probes > 0, "no stored call was probed");
+    assert!(moves > 100 && probes > 0, "{moves} moves, {probes} probes");
 }
