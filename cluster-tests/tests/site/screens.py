@@ -249,7 +249,7 @@ async def page(site):
 
 
 async def prometheus(site):
-    node, other, _ = await busy(site)
+    node, other, _ = await busy(site, tables='cdr = { file = "NODE.cdr" }')
     job = {"job_name": "sip", "authorization": {"credentials": TOKEN}, "static_configs": [{"targets": ["127.0.0.1:8060"]}]}
     Path("prometheus.yml").write_text(json.dumps({
         "global": {"scrape_interval": "2s", "evaluation_interval": "1s"},
