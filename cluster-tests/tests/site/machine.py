@@ -71,6 +71,7 @@ class Machine:
         self.prefix += ["PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"]
         self.prefix += [f"MACHINE_FILES={files}"]
         await self.run("install -d -m 750 -g callring /etc/callring/pki")
+        await self.run("systemd-tmpfiles --create callring.conf")
         return self
 
     def write_files(self):
