@@ -232,7 +232,7 @@ Examples:
 pub(super) const CONFIG_CHECK: &str = "\
 Examples:
   callring config check /etc/callring/callring.toml
-  callring config example | callring config check -";
+  callring config example | callring config check --syntax-only -";
 
 pub(super) const CONFIG_EXAMPLE: &str = "\
 Example:

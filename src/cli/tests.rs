@@ -58,7 +58,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("demo", "app balancer calls menu nodes pause phones wav"),
     ("rehearse", REHEARSE),
     ("preflight", PREFLIGHT),
-    ("config check", ""),
+    ("config check", "syntax-only"),
     ("config show", CONFIG_SHOW),
     ("config example", ""),
     ("route test", ROUTE_TEST),

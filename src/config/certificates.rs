@@ -132,7 +132,7 @@ impl Config {
 }
 
 /// Returns the paths of the chain and the key for a path without an extension.
-pub(crate) fn certificate_files(path: &Path) -> [PathBuf; 2] {
+fn certificate_files(path: &Path) -> [PathBuf; 2] {
     [".pem", ".key"].map(|end| {
         let mut name = path.as_os_str().to_owned();
         name.push(end);

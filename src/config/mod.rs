@@ -34,7 +34,6 @@ use siphasher::sip::SipHasher24;
 pub use self::admin::Admin;
 pub use self::app::{AppConfig, AppKind};
 pub use self::certificates::TlsFiles;
-pub(crate) use self::certificates::certificate_files;
 pub(crate) use self::diff::ConfigDiff;
 pub use self::env::Env;
 pub(crate) use self::logging::targets as log_targets;

@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use super::Finding;
-use crate::config::{Config, certificate_files};
+use crate::config::{Config, TlsFiles};
 use crate::http::server::access::host_of;
 use crate::pki::check_sip_certificate;
 
@@ -23,10 +23,9 @@ pub(super) fn check(config: &Config, now: SystemTime) -> Vec<Finding> {
     hosts.dedup();
     let mut findings = Vec::new();
     let mut uncovered = hosts.clone();
-    for path in &config.certificates {
-        let files = certificate_files(path);
-        let file = files[0].display().to_string();
-        match check_sip_certificate(files, &hosts, now) {
+    for TlsFiles { cert, key } in config.certificate_files() {
+        let file = cert.display().to_string();
+        match check_sip_certificate([cert, key], &hosts, now) {
             Ok((names, warnings)) => {
                 uncovered.retain(|host| !names.contains(host));
                 let text = match names.as_slice() {

@@ -66,7 +66,7 @@ fn exit_codes() {
 fn example_passes_its_own_check() {
     let example = run_expecting(0, &["config", "example"]);
     let check = |text: &[u8]| {
-        let mut command = callring(&["config", "check", "-"]);
+        let mut command = callring(&["config", "check", "--syntax-only", "-"]);
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
