@@ -63,7 +63,12 @@ impl Runs {
 
     fn or(self, other: &Self) -> Self {
         let union = |runs: [Option<&Run>; 2]| -> Option<Run> {
-            let all: Run = runs.into_iter().flatten().flatten().cloned().collect();
+            let mut all = Run::new();
+            for text in runs.into_iter().flatten().flatten() {
+                if !all.contains(text) {
+                    all.push(text.clone());
+                }
+            }
             (all.len() <= ALTERNATIVES_MAX).then_some(all)
         };
         let first = union([self.0.first(), other.0.first()]);
