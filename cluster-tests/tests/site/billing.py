@@ -6,12 +6,15 @@ BILLING_KILLS (5) times, with and without its machine, while calls start and end
 
 Each endpoint measures from the 200 to the BYE, as it sends or receives them. A failover delays
 such a message by seconds, and the two endpoints of that call then disagree. The CDR must be within
-one second of one of them.
+one second of one of them. A call whose INVITE is pending at a kill may get 500
+(docs/guarantees.md), and must then not be billed.
 """
 
 import asyncio
+import math
 import os
 import random
+import time
 
 from carrier import TimedCall
 from hosts import until
@@ -22,14 +25,18 @@ RATE = float(os.environ.get("BILLING_RATE", "40"))
 KILLS = int(os.environ.get("BILLING_KILLS", "5"))
 
 
-async def make_call(pstn, phone, index):
-    """Returns the caller's and the callee's side of a call that has ended."""
+async def make_call(pstn, phone, index, kills):
+    """Returns the caller's and the callee's side of an ended call. A lost INVITE has no callee."""
     choices, number = random.Random(index), f"+4940{1_000_000 + index}"
     if choices.random() < 0.5:
         caller, called = pstn.dial_number(number, f"+4930555{phone.user}"), phone
     else:
         caller, called = phone.dial_number(number), pstn
-    await caller.does("INVITE")
+    sent_at = time.monotonic()
+    response = await caller.ask("INVITE")
+    if response.status == 500 and kills and kills[-1] > sent_at:
+        return caller, None
+    assert response.status == 200, response.head.splitlines()[0]
     callee = await called.call_for(number)
     await callee.hears("ACK")
     await asyncio.sleep(choices.uniform(1, 20))
@@ -43,7 +50,7 @@ async def make_call(pstn, phone, index):
 async def billing(site):
     office = await Office().start(site, TimedCall, edit="/^max_calls/d")
     phones = [await Extension(user).start() for user in range(200, 204)]
-    calls = []
+    calls, kills = [], []
 
     async def kill_holders():
         for kill in range(1, KILLS + 1):
@@ -54,20 +61,26 @@ async def billing(site):
             assert len(calls) < CALLS, "the calls were over before the last kill"
             victim, power_cut = await office.holder(), kill % 2 == 1
             print(f"call {len(calls)}: killing {victim.name}", "and its machine" * power_cut)
+            # The time is known only once the kill is over.
+            kills.append(math.inf)
             await office.kill(victim, power_cut)
+            kills[-1] = time.monotonic()
             await office.revive(victim)
 
     killer = asyncio.ensure_future(kill_holders())
     for index in range(CALLS):
         phone = phones[index % len(phones)]
-        calls.append(asyncio.ensure_future(make_call(office.carrier.pstn, phone, index)))
+        calls.append(asyncio.ensure_future(make_call(office.carrier.pstn, phone, index, kills)))
         await asyncio.sleep(1 / RATE)
-    await killer
     results = await asyncio.gather(*calls, return_exceptions=True)
+    await killer
     failures = [f"call {at}: {one!r}" for at, one in enumerate(results) if type(one) is not tuple]
     assert not failures, f"{len(failures)} calls failed:\n" + "\n".join(failures[:10])
     await office.wait_idle()
-    compare(results, await office.wait_cdrs(CALLS))
+    answered = [sides for sides in results if sides[1]]
+    rejected = {caller.name for caller, callee in results if not callee}
+    print(f"{len(rejected)} calls got 500 because their node was killed during setup")
+    compare(answered, await office.wait_cdrs(len(answered), rejected))
     office.assert_no_faults()
 
 

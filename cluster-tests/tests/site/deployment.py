@@ -146,7 +146,9 @@ async def rolling_restart(site):
 
 def kubernetes_container():
     convert = "import json, sys, yaml; json.dump(list(yaml.safe_load_all(sys.stdin)), sys.stdout)"
-    documents = json.loads(run(f"/usr/bin/python3 -c '{convert}' < {DEPLOY}/kubernetes/callring.yaml"))
+    documents = json.loads(
+        run(f"/usr/bin/python3 -c '{convert}' < {DEPLOY}/kubernetes/callring.yaml")
+    )
     (stateful_set,) = (one for one in documents if one["kind"] == "StatefulSet")
     return stateful_set["spec"]["template"]["spec"]["containers"][0]
 

@@ -151,10 +151,20 @@ class Office:
                     by_call[cdr["call_id"]].append(cdr)
         return by_call
 
-    async def wait_cdrs(self, count):
-        """Waits for the CDRs of `count` calls, and checks that each call has one id of its own."""
-        await until(f"{count} calls have a CDR", lambda: len(self.cdrs()) >= count, every=0.5)
-        by_call = self.cdrs()
+    async def wait_cdrs(self, count, rejected=()):
+        """Waits for the CDRs of `count` calls, and checks that each call has one id of its own.
+
+        The calls in `rejected` are not counted, and must not be billed.
+        """
+
+        def complete():
+            by_call = self.cdrs()
+            for call_id in rejected:
+                copies = by_call.pop(call_id, [])
+                assert not any(cdr["billable_ms"] for cdr in copies), copies
+            return len(by_call) >= count and by_call
+
+        by_call = await until(f"{count} calls have a CDR", complete, every=0.5)
         assert len(by_call) == count, f"CDRs for {len(by_call)} calls, but {count} were made"
         for copies in by_call.values():
             assert len({cdr["id"] for cdr in copies}) == 1, copies
