@@ -85,7 +85,7 @@ async def recordings(site):
     preflight += " callring preflight --config /etc/callring/callring.toml"
     if HAS_USERS:
         assert "will not be deleted" in " ".join((await machine.run(preflight)).split())
-    await machine.run("systemd-tmpfiles --create callring.conf")
+    await machine.apply_tmpfiles()
     assert "pcaps is writable" in await machine.run(preflight)
     await machine.run("systemctl start callring")
     caller = await Agent("alice", doors=lambda: [machine.address]).listen(FAR)

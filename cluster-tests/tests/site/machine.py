@@ -71,8 +71,15 @@ class Machine:
         self.prefix += ["PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"]
         self.prefix += [f"MACHINE_FILES={files}"]
         await self.run("install -d -m 750 -g callring /etc/callring/pki")
-        await self.run("systemd-tmpfiles --create callring.conf")
+        await self.apply_tmpfiles()
         return self
+
+    async def apply_tmpfiles(self):
+        if HAS_USERS:
+            await self.run("systemd-tmpfiles --create callring.conf")
+        else:
+            # systemd-tmpfiles needs a /var that belongs to root. A single user needs no ACL.
+            await self.run("mkdir -p /var/lib/callring /var/log/callring")
 
     def write_files(self):
         os.umask(0o022)
