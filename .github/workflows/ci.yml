@@ -17,3 +17,5 @@ jobs:
       # Each test runs in a network namespace of its own.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
+      # These scenarios need root for keepalived and for file permissions.
+      - run: sudo python3 cluster-tests/tests/site/play.py target/suite/callring example-site deploy-

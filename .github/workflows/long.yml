@@ -14,3 +14,5 @@ jobs:
       - uses: taiki-e/install-action@nextest
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: ./test.sh --long
+      # keepalived needs root.
+      - run: sudo python3 cluster-tests/tests/site/play.py target/suite/callring full-billing

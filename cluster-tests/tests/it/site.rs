@@ -10,7 +10,20 @@ use cluster_tests::util::lock_machine;
 
 const SITE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/site");
 
+/// The scenarios with keepalived, whose health check calls setgroups(2). An unprivileged user
+/// namespace does not allow that. The workflows run these with sudo.
+const NEED_ROOT: [&str; 3] = ["example-site", "deploy-rolling-restart", "full-billing"];
+
+fn may_set_groups() -> bool {
+    let policy = std::fs::read_to_string("/proc/self/setgroups").expect("/proc is mounted");
+    rustix::process::geteuid().is_root() && policy.trim() == "allow"
+}
+
 fn play(scenario: &str) {
+    if NEED_ROOT.contains(&scenario) && !may_set_groups() {
+        eprintln!("skipped: {scenario} needs root");
+        return;
+    }
     let files = Path::new(env!("CARGO_TARGET_TMPDIR"));
     if scenario == "sound-examples" && jssip_library(files).is_none() {
         return;

@@ -65,6 +65,7 @@ class Extension(Agent):
 class Office:
     async def start(self, site, call_type, edit=""):
         """`edit` is a sed script for the installed configuration."""
+        assert HAS_USERS, "run as root: keepalived cannot run its check in a user namespace"
         self.machines = [await Machine(number).boot(site) for number in (1, 2, 3)]
         run(f"ip route replace 203.0.113.0/24 dev switch src {HERE}")
         await site.dns(f"host-record={DOMAIN},{VIP}", f"host-record={CARRIER_DOMAIN},{PROXY}")
@@ -86,11 +87,8 @@ class Office:
         _, install = guide("Install each node")
         await machine.run(f"NAME={machine.name} CLUSTER_IP={machine.cluster_ip}\n{install}")
         await machine.run(f"sed -i '{edit}' /etc/callring/callring.toml")
-        if not HAS_USERS:
-            # /usr/bin/curl does not belong to the root of this user namespace.
-            await machine.run("sed -i /enable_script_security/d /etc/keepalived/keepalived.conf")
         (start,) = guide("Start each node")
-        await machine.run(start.replace("runuser -u callring -- ", "") if not HAS_USERS else start)
+        await machine.run(start)
 
     def holders(self):
         return [one for one in self.machines if f" {VIP}/" in run(f"ip -n {one.name} -4 address")]
