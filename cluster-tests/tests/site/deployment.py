@@ -85,7 +85,7 @@ async def recordings(site):
     preflight += " callring preflight --config /etc/callring/callring.toml"
     if HAS_USERS:
         assert "will not be deleted" in " ".join((await machine.run(preflight)).split())
-    await machine.run("systemd-tmpfiles --create callring.conf")
+    await machine.apply_tmpfiles()
     assert "pcaps is writable" in await machine.run(preflight)
     await machine.run("systemctl start callring")
     caller = await Agent("alice", doors=lambda: [machine.address]).listen(FAR)
@@ -146,7 +146,9 @@ async def rolling_restart(site):
 
 def kubernetes_container():
     convert = "import json, sys, yaml; json.dump(list(yaml.safe_load_all(sys.stdin)), sys.stdout)"
-    documents = json.loads(run(f"/usr/bin/python3 -c '{convert}' < {DEPLOY}/kubernetes/callring.yaml"))
+    documents = json.loads(
+        run(f"/usr/bin/python3 -c '{convert}' < {DEPLOY}/kubernetes/callring.yaml")
+    )
     (stateful_set,) = (one for one in documents if one["kind"] == "StatefulSet")
     return stateful_set["spec"]["template"]["spec"]["containers"][0]
 

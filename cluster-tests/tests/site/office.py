@@ -65,6 +65,7 @@ class Extension(Agent):
 class Office:
     async def start(self, site, call_type, edit=""):
         """`edit` is a sed script for the installed configuration."""
+        assert HAS_USERS, "run as root: keepalived cannot run its check in a user namespace"
         self.machines = [await Machine(number).boot(site) for number in (1, 2, 3)]
         run(f"ip route replace 203.0.113.0/24 dev switch src {HERE}")
         await site.dns(f"host-record={DOMAIN},{VIP}", f"host-record={CARRIER_DOMAIN},{PROXY}")
@@ -86,11 +87,8 @@ class Office:
         _, install = guide("Install each node")
         await machine.run(f"NAME={machine.name} CLUSTER_IP={machine.cluster_ip}\n{install}")
         await machine.run(f"sed -i '{edit}' /etc/callring/callring.toml")
-        if not HAS_USERS:
-            # /usr/bin/curl does not belong to the root of this user namespace.
-            await machine.run("sed -i /enable_script_security/d /etc/keepalived/keepalived.conf")
         (start,) = guide("Start each node")
-        await machine.run(start.replace("runuser -u callring -- ", "") if not HAS_USERS else start)
+        await machine.run(start)
 
     def holders(self):
         return [one for one in self.machines if f" {VIP}/" in run(f"ip -n {one.name} -4 address")]
@@ -151,10 +149,20 @@ class Office:
                     by_call[cdr["call_id"]].append(cdr)
         return by_call
 
-    async def wait_cdrs(self, count):
-        """Waits for the CDRs of `count` calls, and checks that each call has one id of its own."""
-        await until(f"{count} calls have a CDR", lambda: len(self.cdrs()) >= count, every=0.5)
-        by_call = self.cdrs()
+    async def wait_cdrs(self, count, rejected=()):
+        """Waits for the CDRs of `count` calls, and checks that each call has one id of its own.
+
+        The calls in `rejected` are not counted, and must not be billed.
+        """
+
+        def complete():
+            by_call = self.cdrs()
+            for call_id in rejected:
+                copies = by_call.pop(call_id, [])
+                assert not any(cdr["billable_ms"] for cdr in copies), copies
+            return len(by_call) >= count and by_call
+
+        by_call = await until(f"{count} calls have a CDR", complete, every=0.5)
         assert len(by_call) == count, f"CDRs for {len(by_call)} calls, but {count} were made"
         for copies in by_call.values():
             assert len({cdr["id"] for cdr in copies}) == 1, copies
