@@ -1,6 +1,10 @@
 //! Derives the health verdict and advice of `callring status` from the cluster's state.
 
-use super::api::{Member, State, Verdict};
+mod trunks;
+
+use callring_proto::io::DutySummary;
+
+use super::api::{Member, Peer, State, Verdict};
 use crate::media::EngineReport;
 use crate::remote::AppStats;
 use crate::runtime::{BACK_OFF_PERCENT, DuplicateNodeName};
@@ -32,6 +36,12 @@ pub(crate) struct Observations<'a> {
     pub(crate) keys: &'a [(String, String)],
     /// Members that cannot deliver CDRs, and why.
     pub(crate) cdrs: &'a [(String, String)],
+    /// The issuer and what it waits for, if a key rotation is in progress.
+    pub(crate) rotations: &'a [(String, String)],
+    /// The configured peers.
+    pub(crate) peers: &'a [Peer],
+    /// The duties of all members.
+    pub(crate) duties: &'a [DutySummary],
     /// Shards of this node that did not respond.
     pub(crate) unresponsive_shards: usize,
     /// The configured replication factor, which includes the owner.
@@ -89,6 +99,7 @@ pub(crate) fn diagnose(observed: &Observations<'_>) -> (Verdict, Vec<String>) {
                     shows the busiest sources. Raise [limits] `memory_mb`, or add a node";
         report.critical(format!("{} {text}", observed.me));
     }
+    trunks::check_trunks(observed, &mut report);
     check_external_services(observed, &mut report);
     if observed.clustered {
         check_members(observed, &mut report);
@@ -223,6 +234,12 @@ fn check_stores_and_keys(observed: &Observations<'_>, report: &mut Report) {
     }
     for (name, reason) in observed.keys {
         report.critical(format!("{name}: {reason}"));
+    }
+    for (issuer, waits_for) in observed.rotations {
+        report.ok(format!(
+            "a key rotation is in progress, and waits for {waits_for}; `callring pki rotate` on \
+             {issuer} follows it"
+        ));
     }
 }
 
@@ -450,6 +467,9 @@ mod tests {
         let found = advise(&all, |seen| seen.store_pending = 5);
         let text = "recovery from the stores is in progress: 5 records";
         check(found, Verdict::Ok, text);
+        let rotations = [("b".to_owned(), "the members".to_owned())];
+        let found = advise(&all, |seen| seen.rotations = &rotations);
+        check(found, Verdict::Ok, "a key rotation is in progress");
         let found = advise(&all, |seen| seen.unreachable = &names);
         check(found, Degraded, "b: alive but did not respond");
         let found = advise(&all, |seen| seen.silent = &names);

@@ -107,6 +107,9 @@ pub(super) struct NodeSummary {
     /// The reason why it rejected the issuer's keys, if it did.
     #[serde(default)]
     pub(super) keys_problem: Option<String>,
+    /// What the key rotation waits for, if it is the issuer and one is in progress.
+    #[serde(default)]
+    pub(super) rotation_waits_for: Option<String>,
 }
 
 /// Every member's summary.
@@ -239,6 +242,7 @@ impl FanOut {
             has_store: store.is_some(),
             store_pending: store.map_or(0, Health::pending),
             keys_problem: self.keyring.get().and_then(|keyring| keyring.problem()),
+            rotation_waits_for: self.keyring.get().and_then(|one| one.rotation_waits_for()),
         }
     }
 

@@ -64,6 +64,8 @@ pub(crate) struct Keyring {
     install_lock: Mutex<()>,
     /// When and why keys were last rejected as outdated.
     last_rejection: std::sync::Mutex<Option<(Instant, String)>>,
+    /// What the rotation in progress waited for in the issuer's latest round.
+    rotation_waits_for: std::sync::Mutex<Option<String>>,
 }
 
 /// The contents of `cluster.key`, redacted in `Debug` output.
@@ -84,6 +86,7 @@ impl Keyring {
             read,
             install_lock: Mutex::default(),
             last_rejection: std::sync::Mutex::default(),
+            rotation_waits_for: std::sync::Mutex::default(),
         }
     }
 
@@ -93,6 +96,11 @@ impl Keyring {
         refused
             .filter(|(at, _)| at.elapsed() < 5 * ROUND_INTERVAL)
             .map(|(_, reason)| reason)
+    }
+
+    /// Returns what the rotation in progress waits for, if this member is the issuer.
+    pub(crate) fn rotation_waits_for(&self) -> Option<String> {
+        locked(&self.rotation_waits_for).clone()
     }
 
     /// This member's `cluster.key`, for an issuer that was restored from an old backup.
@@ -198,6 +206,7 @@ impl Issuer {
     async fn round(&mut self) -> Result<(), String> {
         let dir = self.keyring.dir.clone();
         let (authority, rotation, bundles) = blocking(move || read_files(&dir)).await?;
+        *locked(&self.keyring.rotation_waits_for) = rotation.as_ref().map(|one| one.waits.clone());
         let view = self.cluster.view();
         let is_listed = |name: &str| bundles.iter().any(|(listed, _)| listed == name);
         self.sent.retain(|name, _| is_listed(name));

@@ -33,6 +33,12 @@ impl Admin {
         self.0.text("/metrics").ok()
     }
 
+    /// Returns whether `/readyz` succeeds.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.0.text("/readyz").is_ok()
+    }
+
     /// `callring status`.
     #[must_use]
     pub fn status(&self) -> Option<Status> {

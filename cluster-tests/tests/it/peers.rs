@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use callring::admin::api::PeerState;
+use callring::admin::api::{PeerState, SafeToStop, Verdict};
 use callring::demo::phone::{AckRule, CallNo, Phone};
 use callring::proto::io::CallState;
 use callring::proto::sip::{Method, ResponseBuilder};
@@ -202,5 +202,47 @@ fn unresponsive_target_is_skipped_until_it_recovers() {
         wait_for_routing(&caller, cluster.sip(node), &trunk, true);
     }
     assert_ne!(trunk.sources(&Method::Options).pop(), Some(pinger));
+    cluster.finish();
+}
+
+/// The trunk ignores REGISTER, so it is never registered.
+#[test]
+fn status_names_a_failed_trunk_but_the_nodes_stay_ready() {
+    let (caller, trunk) = (phone_at(1), Trunk::start());
+    let peers = format!(
+        "[[peer]]\nname = \"phones\"\nsources = [\"127.0.0.1\"]\n\
+         [[peer]]\nname = \"carrier\"\nsources = [\"127.0.0.8\"]\noptions_interval_s = 1\n\
+         register = \"sip:account@{}\"",
+        trunk.local
+    );
+    let cluster = start_cluster(&peers, &[trunk.local]);
+    let wait_for_advice = |expected: &[&str]| {
+        for node in 0..3 {
+            let status = || cluster.admin(node).status().expect("a status");
+            let is_reached = eventually(TIMEOUT, || {
+                let (status, mut expected) = (status(), expected.iter());
+                let mut advice = status.advice.iter().filter(|one| one.starts_with("trunk"));
+                status.verdict == Verdict::Degraded
+                    && expected.all(|text| advice.next().is_some_and(|one| one.starts_with(text)))
+                    && advice.next().is_none()
+            });
+            assert!(is_reached, "{:?}", status().advice);
+        }
+    };
+    let unregistered = "trunk carrier is not registered";
+    wait_for_advice(&[unregistered]);
+    trunk.responsive.store(false, Ordering::Relaxed);
+    wait_for_advice(&["trunk carrier is down", unregistered]);
+    for node in 0..3 {
+        // A call that starts before the node has the report rings out after two seconds.
+        let is_rejected = eventually(TIMEOUT, || call(&caller, cluster.sip(node)).1 == Some(503));
+        assert!(is_rejected, "node {node}");
+        let admin = cluster.admin(node);
+        assert!(admin.is_ready(), "node {node}");
+        let stop: SafeToStop = admin.get("/v1/safe-to-stop").expect("a response");
+        assert!(stop.safe, "{}", stop.reason);
+    }
+    trunk.responsive.store(true, Ordering::Relaxed);
+    wait_for_advice(&[unregistered]);
     cluster.finish();
 }

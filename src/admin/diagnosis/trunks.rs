@@ -1,0 +1,153 @@
+//! The findings about trunks. They are never critical, because the cluster itself is intact and
+//! scripts for rolling restarts wait for a verdict that is not critical.
+
+use std::collections::BTreeMap;
+
+use callring_proto::base::escape::Escaped;
+use callring_proto::io::{DutyKind, DutyState, DutySummary};
+
+use super::{Observations, Report};
+use crate::admin::api::{Peer, PeerState};
+
+/// For how many seconds the first REGISTER may be unanswered before that is reported. A member
+/// starts a new registration whenever the duty moves to it.
+const FIRST_RESPONSE_S: u64 = 2;
+
+pub(super) fn check_trunks(observed: &Observations<'_>, report: &mut Report) {
+    for peer in observed.peers {
+        if let Some(text) = reachability(peer, observed.duties) {
+            report.degraded(format!("trunk {} {text}", peer.name));
+        }
+    }
+    // Two members may run a duty for a moment, and each trunk is reported once.
+    let registrations = observed.duties.iter();
+    let registrations = registrations.filter(|duty| duty.kind == DutyKind::Register);
+    let failures = registrations.filter_map(|duty| Some((&duty.name, registration_failure(duty)?)));
+    for (name, reason) in BTreeMap::from_iter(failures) {
+        report.degraded(format!(
+            "trunk {name} is not registered, so it may deliver no calls: {reason}. Check its \
+             `register`, `login` and `password_file`; `callring duties` shows the next attempt"
+        ));
+    }
+}
+
+/// Describes why a monitored peer cannot be called at some or all of its addresses.
+fn reachability(peer: &Peer, duties: &[DutySummary]) -> Option<String> {
+    let down = peer.down.join(", ");
+    match peer.state {
+        PeerState::Up => None,
+        PeerState::Down => Some(format!(
+            "is down: OPTIONS to {down} gets no response or 503. Its calls go to the next target \
+             or fail with 503; check the network and the trunk's operator"
+        )),
+        PeerState::Partly => Some(format!(
+            "is partly down: OPTIONS to {down} gets no response or 503. Its calls use the other \
+             addresses"
+        )),
+        // A peer whose host name does not resolve has no address to ping.
+        PeerState::Unasked => {
+            let is_own = |duty: &&DutySummary| {
+                (duty.kind, &duty.name, duty.state)
+                    == (DutyKind::Options, &peer.name, DutyState::Failed)
+            };
+            let reason = duties.iter().find(is_own)?.error.as_ref()?;
+            Some(format!("is unreachable: {reason}; check its `address`"))
+        }
+    }
+}
+
+fn registration_failure(duty: &DutySummary) -> Option<String> {
+    match (duty.state, &duty.error) {
+        // The error contains the trunk's reason phrase.
+        (DutyState::Failed, Some(error)) => Some(Escaped(error).to_string()),
+        (DutyState::Tried, _) if duty.last_s >= Some(FIRST_RESPONSE_S) => {
+            Some("REGISTER has no response yet".to_owned())
+        }
+        (DutyState::Done, _) if duty.left_s == Some(0) => {
+            Some("the registration has expired before its refresh got a response".to_owned())
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::api::Verdict;
+    use crate::util::testing::assert_starts_with;
+
+    /// Checks that there is one finding with this prefix, or none if it is empty.
+    #[track_caller]
+    fn check(state: PeerState, duties: &[DutySummary], prefix: &str) {
+        let peer = Peer {
+            name: "t".into(),
+            state,
+            calls: 0,
+            max_calls: None,
+            max_cps: None,
+            answered_ms: None,
+            up: Vec::new(),
+            down: vec!["192.0.2.1:5060".into()],
+        };
+        let observed = Observations {
+            peers: &[peer],
+            duties,
+            ..Observations::default()
+        };
+        let mut report = Report::default();
+        check_trunks(&observed, &mut report);
+        assert_eq!(report.0.len(), usize::from(!prefix.is_empty()));
+        for (verdict, text) in report.0 {
+            assert_eq!(verdict, Verdict::Degraded);
+            assert_starts_with(&text, prefix);
+        }
+    }
+
+    fn failed(kind: DutyKind, error: &str) -> DutySummary {
+        DutySummary {
+            state: DutyState::Failed,
+            error: Some(error.into()),
+            ..DutySummary::new(kind, "t")
+        }
+    }
+
+    #[test]
+    fn unreachable_trunk_is_named() {
+        check(PeerState::Up, &[], "");
+        check(PeerState::Unasked, &[], "");
+        check(
+            PeerState::Down,
+            &[],
+            "trunk t is down: OPTIONS to 192.0.2.1",
+        );
+        check(PeerState::Partly, &[], "trunk t is partly down");
+        let duties = [failed(DutyKind::Options, "no address")];
+        check(
+            PeerState::Unasked,
+            &duties,
+            "trunk t is unreachable: no address",
+        );
+    }
+
+    #[test]
+    fn unregistered_trunk_is_named_once() {
+        let prefix = "trunk t is not registered, so it may deliver no calls: ";
+        let duties = [(); 2].map(|()| failed(DutyKind::Register, "403 \x1b[2J"));
+        check(PeerState::Up, &duties, &format!("{prefix}403 \\u{{1b}}"));
+        for (state, last_s, left_s, expected) in [
+            (DutyState::Tried, None, None, ""),
+            (DutyState::Tried, Some(1), None, ""),
+            (DutyState::Tried, Some(2), None, prefix),
+            (DutyState::Done, Some(9), Some(1), ""),
+            (DutyState::Done, Some(9), Some(0), prefix),
+        ] {
+            let duty = DutySummary {
+                state,
+                last_s,
+                left_s,
+                ..DutySummary::new(DutyKind::Register, "t")
+            };
+            check(PeerState::Up, &[duty], expected);
+        }
+    }
+}
