@@ -63,6 +63,8 @@ pub struct AppConfig {
     pub remotes: Vec<RemoteConfig>,
     /// The peers that may call, and the routes.
     pub routes: Routes,
+    /// The `name` of each route.
+    pub(super) route_names: Vec<Option<String>>,
     /// The cluster-wide periodic tasks.
     pub tasks: Vec<TaskConfig>,
     /// The media servers.
@@ -123,6 +125,9 @@ impl AppConfig {
         if !self.routes.routes.is_empty() {
             text += &format!(" {:?}", self.routes);
         }
+        if self.route_names.iter().any(Option::is_some) {
+            text += &format!(" {:?}", self.route_names);
+        }
         if let Some(users) = &self.users {
             text += &format!(" {:?} {:?}", users.domains, users.rules);
             // The URLs may differ, because each member may have its own local server.
@@ -158,15 +163,16 @@ impl AppConfig {
         let mut options = self.answer.clone();
         options.media_address = media_address.unwrap_or(options.media_address);
         let bridges = self.serves(AppKind::B2bua);
-        let routes = if bridges {
-            self.routes.clone()
+        let dial_plan = self.dial_plan();
+        let (peers, routes) = if bridges {
+            (self.routes.clone(), dial_plan.clone())
         } else {
-            Routes::default()
+            Default::default()
         };
-        let answer = Answer::new(options).with_peers(routes.clone());
+        let answer = Answer::new(options).with_peers(peers);
         let b2bua = B2bua::new(routes);
         let relay = Relay(b2bua.clone());
-        let router = Arc::new(self.routes.clone());
+        let router = Arc::new(dial_plan.clone());
         let remote = |one: &RemoteConfig| Remote::new(one.settings.clone(), router.clone());
         let is_first = |one: &&RemoteConfig| one.settings.name == self.kind.name();
         let apps = match self.remotes.iter().find(is_first) {
@@ -188,10 +194,10 @@ impl AppConfig {
             apps = apps.registrar_urls(users.urls.clone());
         }
         if bridges || checks_callers || !self.routes.routes.is_empty() || self.users.is_some() {
-            apps = apps.chosen_by(self.routes.clone());
+            apps = apps.chosen_by(dial_plan.clone());
         }
         if !self.refer_hidden.is_empty() {
-            let (routes, names) = (self.routes.clone(), self.refer_hidden.clone());
+            let (routes, names) = (dial_plan.clone(), self.refer_hidden.clone());
             apps = apps.hide_refer_from(move |source| {
                 let peer = routes.peer_from(source).or(source.peer);
                 let peer = peer.or_else(|| routes.peer_at(source.address));
@@ -205,10 +211,9 @@ impl AppConfig {
         for login in &self.logins {
             logins.insert(login.peer.clone(), Arc::new(login.read()?));
         }
-        let routes = self.routes.clone();
         Ok(apps.logins(move |source| {
             // If two trunks share an address, the REGISTER or the leg identifies its own peer.
-            let peer = source.peer.or_else(|| routes.peer_at(source.address));
+            let peer = source.peer.or_else(|| dial_plan.peer_at(source.address));
             logins.get(peer?).cloned()
         }))
     }
@@ -239,6 +244,7 @@ pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListe
         remotes,
         answer: answer(check, draft),
         routes,
+        route_names: draft.routes.iter().map(RawRoute::name).collect(),
         tasks: periodic::validate(&draft.tasks, &mut check.problems),
         media: media::config::validate(check, &draft.media),
         session_expires: session_expires(check, draft),
@@ -257,7 +263,7 @@ pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListe
     peer_credentials::validate_tls_names(&draft.peers, requests_certs, &mut check.problems);
     check
         .warnings
-        .extend(routing::ignored_targets(&draft.routes, &app));
+        .extend(routing::warnings(&draft.routes, &app));
     app.routes.asks = app.users.is_some();
     check
         .problems

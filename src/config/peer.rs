@@ -497,8 +497,8 @@ mod tests {
         let text = |address: &str| {
             format!(
                 "[app]\nkind = \"b2bua\"\n[[peer]]\nname = \"x\"\nsources = [\"192.0.2.0/24\"]\n\
-                 options_interval_s = 5\n{address}\n[[route]]\nto = [\"sip:$1@192.0.2.10\", \
-                 \"sip:a@192.0.2.11:5080\", \"sip:b@192.0.2.10\", \"sip:$1@198.51.100.1\"]"
+                 options_interval_s = 5\n{address}\n[[route]]\nto = [\"sip:1@192.0.2.10\", \
+                 \"sip:a@192.0.2.11:5080\", \"sip:b@192.0.2.10\", \"sip:1@198.51.100.1\"]"
             )
         };
         for (address, expected) in [
@@ -544,7 +544,7 @@ mod tests {
         let text = |address: &str| {
             format!(
                 "[app]\nkind = \"b2bua\"\n[[peer]]\nname = \"x\"\nsources = [\"sip.example.com\"]\n\
-                 options_interval_s = 5\n{address}\n[[route]]\nto = [\"sip:$1@sip.example.com\", \
+                 options_interval_s = 5\n{address}\n[[route]]\nto = [\"sip:1@sip.example.com\", \
                  \"sip:a@sip.example.org\"]"
             )
         };

@@ -61,6 +61,12 @@ pub(super) struct RawRoute {
     pub(super) placement: [Option<Sourced<String>>; 2],
 }
 
+impl RawRoute {
+    pub(super) fn name(&self) -> Option<String> {
+        self.name.as_ref().map(|name| name.value.clone())
+    }
+}
+
 pub(super) fn read_route(mut route: Section<'_, '_>) -> RawRoute {
     let placement = ["label", "affinity"].map(|key| route.string(key));
     let matches = ["uri", "to", "from", "header", "method", "peer"];
@@ -449,7 +455,7 @@ pub(super) fn invalid_registered_targets(drafts: &[RawRoute], app: &AppConfig) -
 }
 
 /// Returns a warning for each setting of a route that is valid but cannot have its intended effect.
-pub(super) fn ignored_targets(drafts: &[RawRoute], app: &AppConfig) -> Vec<String> {
+pub(super) fn warnings(drafts: &[RawRoute], app: &AppConfig) -> Vec<String> {
     let mut warnings = Vec::new();
     for (draft, route) in drafts.iter().zip(&app.routes.routes) {
         let [from, to_header] = draft.addresses.each_ref().map(Option::as_ref);
@@ -502,7 +508,7 @@ pub(super) fn check_b2bua(app: &AppConfig, exposed: Option<&str>) -> Option<Stri
 impl AppConfig {
     /// Indexes the routes for calls.
     pub(super) fn dial_plan(&self) -> DialPlan {
-        DialPlan::new(self.routes.clone())
+        DialPlan::new(self.routes.clone()).with_names(&self.route_names)
     }
 }
 

@@ -65,6 +65,13 @@ pub(super) fn start(
     });
     let all = reloader.clone();
     let admin_handler = admin_handler.reloading(Arc::new(move || all.reload_all()));
+    let current = reloader.clone();
+    let admin_handler = admin_handler.testing_routes(Arc::new(move |call| {
+        if !current.source.has_configured_apps {
+            return Err("this node's own application routes its calls".to_owned());
+        }
+        locked(&current.running).0.test_route(call)
+    }));
     let watching = spawn(watch(reloader, admin_handler.clone(), hangup));
     (admin_handler, watching.abort_handle())
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{json, run_expecting};
-use crate::harness::{Dir, stderr, stdout};
+use crate::harness::{Dir, LOOPBACK, Process, command_line, stderr, stdout};
 
 const DIAL_PLAN: &str = r#"
 [app]
@@ -97,4 +97,24 @@ fn explains_rejections_and_mistakes() {
         let text = stdout(&output) + &stderr(&output);
         assert!(text.contains(expected), "{args}: {text}");
     }
+}
+
+#[test]
+fn running_node_reports_the_dial_plan_that_it_has_loaded() {
+    let dir = Dir::new();
+    let path = write_config(&dir, DIAL_PLAN);
+    let node = Process::start(&mut command_line(&format!(
+        "node --config {path} {LOOPBACK}"
+    )));
+    let admin = node.ready().admin;
+    let args = "sip:040123@h --peer pbx --from A&B<sip:217@h> --header X-A:1 --header X-B:2 --json";
+    let test = |place| json(&route_test(0, place, args));
+    let before = test(["--config", &path]);
+    write_config(&dir, &format!("{DIAL_PLAN}name = 'national'"));
+    assert_eq!(test(["--admin", &admin]), before);
+    run_expecting(0, &["reload", "--admin", &admin]);
+    let route = json!({ "number": 3, "name": "national" });
+    assert_eq!(test(["--admin", &admin])["route"], route);
+    let error = stderr(&route_test(1, ["--admin", &admin], "1 --peer x"));
+    assert!(error.contains("no peer is named"), "{error}");
 }

@@ -5,19 +5,18 @@ use callring_app::{
     Callee, Command, Dial, EndCause, HangupOptions, Message, Reason, Reliability, Reply, RequestId,
     TaskId, TaskOutcome,
 };
-use callring_sip::HeaderName;
 use callring_sip::dialog::body::combine_with_sdp;
 use callring_sip::dialog::has_sdp;
 
 use super::bridge::{
     body_of, caller_invite, complete_invite, forwarded_headers, forwarded_reply, respond_to_caller,
 };
-use super::dialog_id::{DialogLocation, rewrite_dialog_ids};
+use super::dialog_id::DialogLocation;
 use super::identity::{Party, Trust};
 use super::router::Router;
 use super::state::{Call, explain};
 use super::{forking, peers, replaces, route_webhook};
-use crate::common::{best_target, check_limits, ms, start_leg, uri_of};
+use crate::common::{best_target, check_limits, ms, resolve_local, start_leg, uri_of};
 
 /// How often a target is redialled because the call's owner failed while it was ringing.
 const REDIALS_MAX: u8 = 3;
@@ -134,7 +133,10 @@ pub(super) fn try_next(router: &dyn Router, call: &mut Call<'_>) {
 fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
     while !call.state.targets.is_empty() {
         let best = best_target(call, &call.state.targets);
-        let target = call.state.targets.remove(best);
+        let mut target = call.state.targets.remove(best);
+        if call.state.replaces.iter().all(|one| one.routes.is_empty()) {
+            target = resolve_local(call, target);
+        }
         if try_target(router, call, invite, &target) {
             return;
         }
@@ -168,17 +170,8 @@ fn try_target(router: &dyn Router, call: &mut Call<'_>, invite: &Message, target
         return true;
     }
     let dial = Dial::new(uri, &call.at(call.state.caller).dialog().remote_uri);
-    let mut dial = complete_invite(call, dial, invite);
-    if let Some(dialog) = &call.state.replaces {
-        dial.headers = rewrite_dialog_ids(dial.headers, dialog);
-        if invite.lists(HeaderName::Require, "replaces") {
-            dial = dial.header("Require", "replaces"); // The remote UA must support it.
-        }
-        dial.routes.clone_from(&dialog.routes);
-    }
-    if call.is_target_down(uri) {
-        explain(call, 503, Reason::PeerDown);
-    }
+    let dial = complete_invite(call, dial, invite);
+    let dial = replaces::direct_to_dialog(call, dial, invite);
     let leg = start_leg(call, router.peer_of(target), dial);
     call.state.callee = leg.or(call.state.callee);
     leg.is_some()

@@ -153,13 +153,10 @@ fn dial(
     to: impl FnOnce(&str) -> Dial,
 ) -> LegId {
     let dial = to(&call.at(call.state.caller).dialog().remote_uri);
-    let mut dial = complete_invite(call, dial, invite);
+    let dial = complete_invite(call, dial, invite);
+    let mut dial = super::replaces::direct_to_dialog(call, dial, invite);
     // Waking takes longer than the failover timeout.
     dial.others &= binding.wake.is_none();
-    if let Some(ringing) = &call.state.ringing {
-        // Selects the account on a UA with several.
-        dial.to = callring_sip::uri::user_address(&ringing.user);
-    }
     let (leg, by, phone) = (call.dial(dial), binding.id, binding.phone);
     if let Some(ringing) = &mut call.state.ringing {
         ringing.legs.push(Fork { leg, by, phone });

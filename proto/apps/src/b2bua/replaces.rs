@@ -17,11 +17,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use callring_app::{LegId, Message, Method, RequestId, TimerId};
+use callring_app::{Dial, LegId, Message, Method, RequestId, TimerId};
 use callring_base::ids::CallId;
+use callring_sip::HeaderName;
 use serde::{Deserialize, Serialize};
 
-use super::dialog_id::{DialogLocation, DialogRef};
+use super::dialog_id::{DialogLocation, DialogRef, rewrite_dialog_ids};
 use super::router::Router;
 use super::state::{Call, PendingLookup};
 
@@ -164,6 +165,21 @@ pub(super) fn on_adopted(router: &dyn Router, call: &mut Call<'_>) {
     }
 }
 
+/// Adapts an outgoing INVITE to the dialog that the caller's `invite` replaces or joins, if any.
+pub(super) fn direct_to_dialog(call: &Call<'_>, mut dial: Dial, invite: &Message) -> Dial {
+    let Some(dialog) = &call.state.replaces else {
+        return dial;
+    };
+    dial.headers = rewrite_dialog_ids(dial.headers, dialog);
+    if invite.lists(HeaderName::Require, "replaces") {
+        dial = dial.header("Require", "replaces"); // The remote UA must support it.
+    }
+    if !dialog.routes.is_empty() {
+        dial.routes.clone_from(&dialog.routes);
+    }
+    dial
+}
+
 fn locate(call: &Call<'_>, name: DialogRef) -> Option<DialogLocation> {
     let legs = call.scene().legs;
     let with_tag = |tag: &str| {
@@ -176,10 +192,19 @@ fn locate(call: &Call<'_>, name: DialogRef) -> Option<DialogLocation> {
         None => with_tag(&name.from_tag)?,
     };
     let dialog = legs.leg(id)?.dialog();
-    let routes = if dialog.is_behind_nat() {
-        vec![format!("<sip:{};lr>", dialog.flow.remote)]
-    } else {
+    // Only the registrar can reach a UA on a connection. It resolves a GRUU that has no route.
+    let is_registered = || {
+        call.scene()
+            .books
+            .registered_target(&dialog.remote_target)
+            .is_some()
+    };
+    let routes = if !dialog.is_behind_nat() {
         dialog.route_set.clone()
+    } else if dialog.flow.is_stream() && is_registered() {
+        Vec::new()
+    } else {
+        vec![format!("<sip:{};lr>", dialog.flow.remote)]
     };
     Some(DialogLocation {
         name: DialogRef {

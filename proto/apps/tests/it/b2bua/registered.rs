@@ -15,8 +15,8 @@ use callring_proto::base::task::Post;
 use callring_proto::io::{FlowEnd, Input};
 use callring_proto::sip::digest::{ChallengeOutcome, DigestClient, Hash, SignedRequest};
 use callring_testkit::{
-    ANSWER, B2buaFixture, CALLEE, OFFER, OTHER, Request, SECOND, URL, accepted_flow, request,
-    response, udp_flow,
+    ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, OTHER, Request, SECOND, URL, accepted_flow,
+    request, response, udp_flow,
 };
 
 const REALM: &str = "example.com";
@@ -152,15 +152,23 @@ pub(crate) fn respond(
 
 #[test]
 fn registered_ua_gets_the_addresses_of_the_route() {
-    let mut plan = Plan::to(&format!("registered:b@{REALM}"));
-    plan.rules.set_address(AddressField::From, "<tel:1>");
-    let route = move |_: &Message, _: Source<'_>| Ok(plan.clone());
-    let mut shard = with_registrar(Apps::from(B2bua::new(route)));
-    let flow = connect(&mut shard, (1, 5060), Transport::Tcp, CALLEE);
-    register(&mut shard, &flow, 0);
-    let invite = shard.dial("", OFFER);
-    assert_eq!(invite.from().unwrap().uri.as_str(), "tel:1");
-    assert_eq!(invite.header_named("To"), Some("<sip:b@example.com>"));
+    for to in [None, Some("<tel:2>")] {
+        let mut plan = Plan::to(&format!("registered:b@{REALM}"));
+        plan.rules.set_address(AddressField::From, "<tel:1>");
+        if let Some(to) = to {
+            plan.rules.set_address(AddressField::To, to);
+        }
+        let route = move |_: &Message, _: Source<'_>| Ok(plan.clone());
+        let mut shard = with_registrar(Apps::from(B2bua::new(route)));
+        let flow = connect(&mut shard, (1, 5060), Transport::Tcp, CALLEE);
+        register(&mut shard, &flow, 0);
+        let invite = shard.dial("", OFFER);
+        assert_eq!(invite.from().unwrap().uri.as_str(), "tel:1");
+        assert_eq!(
+            invite.header_named("To"),
+            to.or(Some("<sip:b@example.com>"))
+        );
+    }
 }
 
 #[test]
@@ -298,6 +306,41 @@ fn gruu_rings_only_its_instance() {
         register(&mut shard, &flow, 0);
         assert_eq!(shard.caller("INVITE", 1, "", OFFER), sent);
     }
+}
+
+#[test]
+fn target_in_a_local_domain_is_resolved_by_the_registrar() {
+    for (target, sent) in [
+        ("sip:b@example.com", "INVITE to callee"),
+        ("sip:b@EXAMPLE.com;gr=urn:uuid:1", "INVITE to callee"),
+        ("sip:b@example.com;gr=urn:uuid:2", "480 INVITE to caller"),
+        ("sip:nobody@example.com", "404 INVITE to caller"),
+    ] {
+        let route = move |_: &Message, _: Source<'_>| Ok(Plan::to(target));
+        let mut shard = with_registrar(B2bua::new(route).into());
+        let flow = connect(&mut shard, (1, 5060), Transport::Tcp, CALLEE);
+        register(&mut shard, &flow, 0);
+        assert_eq!(shard.caller("INVITE", 1, "", OFFER), sent, "{target}");
+    }
+}
+
+/// An attended transfer to a UA whose Contact is its GRUU, as linphone's is.
+#[test]
+fn replaces_reaches_a_gruu_over_its_connection() {
+    let (mut shard, flow) = registered(Transport::Tcp);
+    let first = shard.dial("", OFFER);
+    let extra = format!("To-tag: b\nContact: <sip:b@{REALM};gr=urn:uuid:1>");
+    receive_on(&mut shard, &flow, response(&first, 200, &extra, ANSWER));
+    shard.caller("ACK", 1, "", "");
+    let ours = shard.tag_of_caller();
+    let extra = format!("Require: replaces\nReplaces: c;to-tag={ours};from-tag=a\n");
+    let invite = request("INVITE", "third", 1, "third", &extra).sdp(OFFER);
+    assert_eq!(shard.receive(CALLER, invite.bytes()), "INVITE to callee");
+    let second = shard.last_request(CALLEE, &Method::Invite);
+    assert_eq!(second.top_via().expect("a Via").transport, "TCP");
+    let (call_id, tag) = (first.call_id(), first.from_tag().expect("a tag"));
+    let theirs = format!("{call_id};to-tag=b;from-tag={tag}");
+    assert_eq!(second.header_named("Replaces"), Some(theirs.as_str()));
 }
 
 /// The domain in a GRUU does not resolve to the UA itself.
