@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_app::{Call, Dial, InDialogRequest, LegId, Message, Method, PeerLimitExceeded, Reply};
+use callring_app::{
+    Call, Dial, EndedBy, InDialogRequest, LegId, Message, Method, PeerLimitExceeded, Reason, Reply,
+};
 use callring_sip::NameAddr;
 use callring_sip::dialog::next_hop_uri;
 
@@ -67,11 +69,6 @@ pub(crate) fn check_limits<S>(call: &mut Call<'_, S>, peer: Option<&str>) -> Opt
     }
 }
 
-/// Returns whether every address of `target` fails its OPTIONS pings or is within a Retry-After.
-pub(crate) fn is_down<S>(call: &Call<'_, S>, target: &str) -> bool {
-    call.is_target_down(target)
-}
-
 /// Starts a leg that counts as a call of `peer`, if any. Returns `None` if the peer is down or at a
 /// limit.
 pub(crate) fn start_leg<S>(
@@ -83,7 +80,8 @@ pub(crate) fn start_leg<S>(
         Some(peer) => {
             // The parameter selects the outbound proxy, if several peers share the host.
             let hop = format!("{};peer={peer}", next_hop_uri(&dial.target, &dial.routes));
-            if dial.way.is_none() && is_down(call, &hop) {
+            if dial.way.is_none() && call.is_target_down(&hop) {
+                call.explain_failure(503, Reason::PeerDown.by(EndedBy::Callring));
                 return None;
             }
             call.dial_peer(peer, dial).ok()
@@ -101,6 +99,6 @@ pub(crate) fn resolve_local<S>(call: &Call<'_, S>, target: String) -> String {
 
 /// Returns the index of the first target that is not down, or 0 if all are down.
 pub(crate) fn best_target<S>(call: &Call<'_, S>, targets: &[String]) -> usize {
-    let is_up = |target: &String| !is_down(call, target);
+    let is_up = |target: &String| !call.is_target_down(target);
     targets.iter().position(is_up).unwrap_or(0)
 }

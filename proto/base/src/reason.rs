@@ -64,6 +64,7 @@ reasons! {
     ConnectionLost = "connection_lost", "the caller's connection was lost before the answer";
     EndedElsewhere = "ended_elsewhere",
         "an endpoint hung up at another member during a network partition";
+    OwnerFailed = "owner_failed", "the call's node failed before it had replicated the call";
     MediaFailed = "media_failed", "no media engine was available, or it rejected the SDP";
     ApplicationFailed = "application_failed",
         "the application failed, did not respond or was overloaded";

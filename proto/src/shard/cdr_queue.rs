@@ -175,8 +175,8 @@ impl CdrQueue {
         self.start_tasks(cx, now);
     }
 
-    /// Ends the running task of a sink. Failed CDRs go to the back, so that one that the sink always
-    /// rejects does not block the others.
+    /// Ends the running task of a sink. Failed CDRs go to the back, so that one that the sink
+    /// always rejects does not block the others.
     fn finish(&mut self, sink: CdrSink, receipt: Result<CdrReceipt, String>, now: Instant) {
         let others = CdrSink::ALL.into_iter().zip(&self.sinks);
         let mut others = others.filter(|(other, _)| *other != sink);

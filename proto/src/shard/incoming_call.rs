@@ -273,6 +273,11 @@ pub(crate) fn forward_to_winner(
 /// Sends the fallback response of a call whose owner failed before the call had a record.
 pub(crate) fn send_fallback(cx: &mut ShardContext, key: CallId, end: &[u8]) {
     if let Ok(FallbackResponse { flow, bytes }) = postcard::from_bytes(end) {
+        // The response has the request's method, Call-ID and parties.
+        if let Ok(response) = Message::parse(bytes.clone()) {
+            let mut admission = cx.admission();
+            admission.report_rejection(&response, &flow, 500, Reason::OwnerFailed);
+        }
         cx.sender().send_sip(Some(key), flow, bytes);
     }
 }

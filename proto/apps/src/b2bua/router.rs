@@ -100,8 +100,8 @@ pub trait Router: Send + Sync + 'static {
     /// The reply that rejects the call.
     fn route(&self, invite: &Message, source: Source<'_>) -> Result<Plan, Reply>;
 
-    /// Returns the name of the route that matches `invite`, or its number, counted from 1, if it has
-    /// no name. A route that matches may still reject the call.
+    /// Returns the name of the route that matches `invite`, or its number, counted from 1, if it
+    /// has no name. A route that matches may still reject the call.
     fn route_name(&self, invite: &Message, source: Source<'_>) -> Option<String> {
         let _ = (invite, source);
         None

@@ -2,9 +2,11 @@
 
 use callring_apps::B2bua;
 use callring_apps::b2bua::Plan;
-use callring_proto::app::{Apps, CdrSink, Message, Method, Source, TaskError};
+use callring_apps::b2bua::routes::{Peer, Routes};
+use callring_proto::app::{Apps, CdrSink, Message, Method, PeerRules, Source, TaskError};
 use callring_testkit::{B2buaFixture, CALLEE, OFFER, OTHER, SECOND, route};
 
+use super::peers::route_to;
 use super::registered::with_registrar;
 
 fn fixture() -> B2buaFixture {
@@ -96,6 +98,35 @@ fn routing_failures_are_distinguished() {
     shard.caller_to("asked", "INVITE", 1, "", OFFER);
     shard.complete_task(Err(TaskError::TimedOut));
     assert_eq!(shard.outcome(), "480 route_webhook_failed callring");
+}
+
+#[test]
+fn peer_that_is_down_or_at_its_limit_is_the_reason() {
+    for (max_calls, expected) in [
+        (0, "503 peer_limit callring"),
+        (9, "503 peer_down callring"),
+    ] {
+        let rules = PeerRules {
+            name: "carrier".to_owned(),
+            max_calls: Some(max_calls),
+            addresses: vec![CALLEE.parse().unwrap()],
+            options_interval: (max_calls > 0).then_some(SECOND),
+            ..PeerRules::default()
+        };
+        let routes = Routes {
+            routes: vec![route_to(vec![format!("sip:b@{CALLEE}")])],
+            peers: vec![Peer {
+                rules,
+                ..Peer::default()
+            }],
+            open: true,
+            ..Routes::default()
+        };
+        let mut shard = B2buaFixture::running(Apps::from(B2bua::new(routes)).cdrs([CdrSink::File]));
+        shard.advance(60 * SECOND);
+        shard.caller("INVITE", 1, "", OFFER);
+        assert_eq!(shard.outcome(), expected);
+    }
 }
 
 #[test]
