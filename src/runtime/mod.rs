@@ -39,6 +39,7 @@ pub use config::{
     ClusterConfig, MembershipPreset, NodeConfig, Placement, SipCertificate, SipLimits, SipListener,
     StartError, Transport,
 };
+#[cfg(feature = "server")]
 pub(crate) use connections::can_tickle;
 pub use connections::{ConnectionCounts, ConnectionInfo, StreamStats};
 pub use drain::DrainTimeout;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use cluster_tests::binary;
 use cluster_tests::browser::jssip_library;
-use cluster_tests::util::lock_machine;
+use cluster_tests::util::{lock_machine, print_note};
 
 const SITE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/site");
 
@@ -21,7 +21,7 @@ fn may_set_groups() -> bool {
 
 fn play(scenario: &str) {
     if NEED_ROOT.contains(&scenario) && !may_set_groups() {
-        eprintln!("skipped: {scenario} needs root");
+        print_note(&format!("NOT RUN: {scenario} needs root"));
         return;
     }
     let files = Path::new(env!("CARGO_TARGET_TMPDIR"));

@@ -21,22 +21,33 @@ const DISCONNECT_BOUNDS: &[u64] = &[
 
 /// Counters by label. The labels are static, so their number is bounded.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LabelledCounter(BTreeMap<&'static str, u64>);
+pub(crate) struct LabelledCounter(Vec<(&'static str, u64)>);
 
 impl LabelledCounter {
     pub(crate) fn count(&mut self, name: &'static str) {
-        *self.0.entry(name).or_insert(0) += 1;
+        if let Some(count) = self.find(name) {
+            *count += 1;
+        } else {
+            let at = self.0.partition_point(|(other, _)| *other < name);
+            self.0.insert(at, (name, 1));
+        }
+    }
+
+    /// A counter has few labels, so a linear search is faster than a map.
+    fn find(&mut self, name: &str) -> Option<&mut u64> {
+        let found = self.0.iter_mut().find(|(other, _)| *other == name);
+        found.map(|(_, count)| count)
     }
 
     /// Undoes a count that another shard will make instead.
     pub(crate) fn uncount(&mut self, name: &'static str) {
-        if let Some(count) = self.0.get_mut(name) {
+        if let Some(count) = self.find(name) {
             *count = count.saturating_sub(1);
         }
     }
 
     pub(crate) fn list(&self) -> Vec<(String, u64)> {
-        let owned = |(name, count): (&&str, &u64)| ((*name).to_owned(), *count);
+        let owned = |(name, count): &(&str, u64)| ((*name).to_owned(), *count);
         self.0.iter().map(owned).collect()
     }
 }
@@ -161,7 +172,9 @@ pub(crate) fn label(first_line: &[u8]) -> &'static str {
         "491", "500", "503",
     ];
     if let Some(rest) = first_line.strip_prefix(b"SIP/2.0 ") {
-        let exact = CODES.iter().find(|code| rest.starts_with(code.as_bytes()));
+        let digits = rest.first_chunk::<3>();
+        let is_exact = |code: &&&str| code.as_bytes().first_chunk() == digits;
+        let exact = CODES.iter().find(is_exact);
         return match (exact, rest.first()) {
             (Some(code), _) => code,
             (None, Some(b'1')) => "1xx",

@@ -1,5 +1,5 @@
 //! The addresses at which the cluster itself receives SIP. A request that is sent to one of them
-//! comes back as a request from a stranger (SIP.md S6).
+//! comes back as a request from an unknown source (SIP.md S6).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -38,7 +38,8 @@ impl OwnAddresses {
     /// Returns whether a listener may have this host. It is a cheap filter for [`Self::has_uri`].
     pub(super) fn may_have_host(&self, host: &str) -> bool {
         let is_normal = |byte: u8| byte != b':' && !byte.is_ascii_uppercase();
-        self.0.contains_key(host) || host.ends_with('.') || !host.bytes().all(is_normal)
+        let is_absolute = host.as_bytes().last() == Some(&b'.');
+        self.0.contains_key(host) || is_absolute || !host.bytes().all(is_normal)
     }
 
     /// Returns whether the host and port of `uri` are those of a listener.
@@ -76,8 +77,12 @@ pub(super) fn host_in(uri: &str) -> &str {
     let after = |mark| uri.bytes().position(|byte| byte == mark);
     let start = after(b'@').or_else(|| after(b':')).map_or(0, |at| at + 1);
     let rest = uri.get(start..).unwrap_or_default();
-    let end = rest.bytes().position(|byte| matches!(byte, b';' | b'?'));
-    host_of(end.and_then(|end| rest.get(..end)).unwrap_or(rest))
+    if rest.as_bytes().first() == Some(&b'[') {
+        return host_of(rest);
+    }
+    let is_end = |byte| matches!(byte, b':' | b';' | b'?');
+    let end = rest.bytes().position(is_end);
+    end.and_then(|end| rest.get(..end)).unwrap_or(rest)
 }
 
 #[cfg(test)]
