@@ -1,6 +1,5 @@
 //! Derives the health verdict and advice of `callring status` from the cluster's state.
 
-mod services;
 mod trunks;
 
 use callring_proto::io::DutySummary;
@@ -9,7 +8,6 @@ use super::api::{Member, Peer, State, Verdict};
 use crate::media::EngineReport;
 use crate::remote::AppStats;
 use crate::runtime::{BACK_OFF_PERCENT, DuplicateNodeName};
-use crate::service_errors::FailingService;
 
 /// The observations on which the diagnosis is based.
 #[derive(Clone, Debug, Default)]
@@ -38,8 +36,6 @@ pub(crate) struct Observations<'a> {
     pub(crate) keys: &'a [(String, String)],
     /// Members that cannot deliver CDRs, and why.
     pub(crate) cdrs: &'a [(String, String)],
-    /// The failing services of each member.
-    pub(crate) services: &'a [(String, Vec<FailingService>)],
     /// The issuer and what it waits for, if a key rotation is in progress.
     pub(crate) rotations: &'a [(String, String)],
     /// The configured peers.
@@ -105,7 +101,6 @@ pub(crate) fn diagnose(observed: &Observations<'_>) -> (Verdict, Vec<String>) {
     }
     trunks::check_trunks(observed, &mut report);
     check_external_services(observed, &mut report);
-    services::check_services(observed, &mut report);
     if observed.clustered {
         check_members(observed, &mut report);
         check_stores_and_keys(observed, &mut report);

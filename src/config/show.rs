@@ -22,7 +22,6 @@ const TABLES: &[&str] = &[
     "limits",
     "trace",
     "cdr",
-    "http",
     "admin",
     "api",
     "app",
@@ -112,10 +111,7 @@ impl SettingList {
     fn add_written(&mut self, file: &str, written: WrittenKey) {
         let known =
             |setting: &Setting| setting.table == written.table && setting.key == written.key;
-        let repeated = matches!(
-            written.table.as_str(),
-            "peer" | "route" | "task" | "media" | "http"
-        );
+        let repeated = matches!(written.table.as_str(), "peer" | "route" | "task" | "media");
         if repeated || written.table != "sip.listener" && !self.all.iter().any(known) {
             self.all.push(Setting {
                 table: written.table,

@@ -11,7 +11,6 @@ use super::config::RemoteConfig;
 use super::{RemoteApps, api};
 use crate::http::server::access::Access;
 use crate::node::Node;
-use crate::tasks::Tasks;
 use crate::util::spawn;
 
 /// The event delivery and API listener of a node's remote applications.
@@ -25,7 +24,6 @@ impl Remotes {
     /// Does everything that can fail, so that errors are reported before the node starts.
     pub(crate) async fn prepare(
         configs: &[RemoteConfig],
-        tasks: &Tasks,
         api: Option<SocketAddr>,
         access: impl FnOnce() -> Result<Access, String>,
     ) -> Result<Self, String> {
@@ -35,7 +33,7 @@ impl Remotes {
             listener = Some(TcpListener::bind(listen).await.map_err(failed)?);
         }
         Ok(Self {
-            apps: RemoteApps::of_node(configs, tasks)?,
+            apps: RemoteApps::new(configs)?,
             access: watch::Sender::new(access()?),
             listener,
         })

@@ -10,10 +10,7 @@ mod commands;
 mod context;
 mod delivery;
 mod dialing;
-mod display_name;
-mod early_media;
 mod events;
-mod extension;
 mod inbox;
 mod ivr;
 mod legs;
@@ -25,7 +22,6 @@ mod settings;
 mod setup;
 mod state;
 pub mod task_payloads;
-mod uploads;
 
 use std::fmt;
 use std::sync::Arc;
@@ -36,7 +32,7 @@ use callring_base::ids::CallId;
 pub use commands::check_commands;
 use context::EventContext;
 pub use settings::Settings;
-pub use state::{CallSnapshot, State};
+pub use state::State;
 use task_payloads::{RECORDING_TASK, SIGNAL_TASK};
 
 use crate::b2bua::Router;

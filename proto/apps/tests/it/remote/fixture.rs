@@ -39,8 +39,6 @@ pub(super) struct AppFixture {
     pub(super) engine: u8,
     /// If true, the mock engine leaves its steps pending.
     pub(super) is_slow: bool,
-    /// For how long the recorded audio has been silent. `None` while somebody speaks.
-    pub(super) silent_ms: Option<u32>,
     steps: Vec<String>,
     /// Every delivered event, for validation against the schema.
     pub(super) events: Vec<Value>,
@@ -72,7 +70,6 @@ impl AppFixture {
             shard: with_registrar(apps),
             engine: 1,
             is_slow: false,
-            silent_ms: None,
             steps: Vec::new(),
             events: Vec::new(),
             cseq: 1,
@@ -161,8 +158,6 @@ impl AppFixture {
                 postcard::from_bytes(&run.task.payload).unwrap();
             let sdp = ANSWER.replace("audio 6", &format!("audio {}000", self.engine));
             let done = match &step {
-                // The file of a failed engine is still there.
-                MediaStep::Recorded(_) => StepResult::Recorded("there".into()),
                 _ if self.engine == 0 => StepResult::Lost,
                 MediaStep::Move(lines) => {
                     StepResult::Moved(lines.iter().map(|it| (it.0, sdp.clone())).collect())
@@ -173,13 +168,11 @@ impl AppFixture {
                     StepResult::Refused("no such file".into())
                 }
                 MediaStep::Play(..) => StepResult::Plays(2_000),
-                MediaStep::Silence(_) => StepResult::Silent(self.silent_ms.unwrap_or(0)),
+                MediaStep::Recorded(_) => StepResult::Recorded("there".into()),
                 _ => StepResult::Nothing,
             };
             if done != StepResult::Lost {
-                if !matches!(step, MediaStep::Recorded(_)) {
-                    memo = vec![self.engine];
-                }
+                memo = vec![self.engine];
                 self.steps.push(match step {
                     MediaStep::Answer(line, _) => format!("Answer({line})"),
                     MediaStep::Accept(line, _) => format!("Accept({line})"),
@@ -203,10 +196,7 @@ impl AppFixture {
     }
 
     pub(super) fn pass(&mut self, seconds: u32) -> String {
-        let tenth = |_| {
-            self.silent_ms = self.silent_ms.map(|ms| ms + 100);
-            self.shard.advance(Duration::from_millis(100)) + &self.run_engine()
-        };
+        let tenth = |_| self.shard.advance(Duration::from_millis(100)) + &self.run_engine();
         (0..=seconds * 10).map(tenth).collect()
     }
 
