@@ -54,7 +54,13 @@ build_release() {
 [ -z "$long" ] || ./cluster-tests/fetch-asterisk.sh "$target/asterisk"
 [ -z "$long" ] || build_release
 
+# The engines are downloaded during the build.
+for release in trixie sid; do
+    ./cluster-tests/fetch-rtpengine.sh $release "$target/rtpengine-$release"
+done &
+engines=$!
 cargo test --locked --workspace --profile suite --no-run
+wait $engines
 [ -z "$only_build" ] || exit 0
 export TEST_CALLRING_BINARY="$target/suite/callring"
 

@@ -29,41 +29,6 @@ if [ -x /usr/sbin/asterisk ]; then
 fi
 
 command -v apt-get >/dev/null || fail "install Asterisk with chan_pjsip as /usr/sbin/asterisk"
-work=$(mktemp -d "$dir/apt.XXXXXX")
-trap 'rm -r "$work"' EXIT
-mkdir -p "$work/lists/partial" "$work/archives/partial" "$work/empty"
-# With an empty status file, apt downloads every dependency, including the C library.
-: >"$work/status"
-set -- -qq -o "Dir::State::Lists=$work/lists" -o "Dir::State::status=$work/status" \
-    -o "Dir::Cache=$work" -o "APT::Sandbox::User=$(id -un)"
-
-if grep -qx ID=debian /etc/os-release; then
-    release=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
-    # shellcheck disable=SC2016 # apt expands the fields.
-    mirror=$(apt-get indextargets --no-release-info --format '$(RELEASE) $(REPO_URI)' \
-        'Component: main' | sed -nE "s,^($release|stable|testing|unstable|sid) (.*/debian/)$,\2,p" |
-        head -n 1)
-    [ -n "$mirror" ] || fail "apt has no mirror that ends in /debian; install Asterisk instead"
-    keyring=/usr/share/keyrings/debian-archive-keyring.gpg
-    echo "deb [signed-by=$keyring] $mirror sid main" >"$work/sources.list"
-    set -- "$@" -o "Dir::Etc::SourceList=$work/sources.list" -o "Dir::Etc::SourceParts=$work/empty"
-fi
-
-echo "fetch-asterisk: unpacking Asterisk into $dir" >&2
-apt-get "$@" update
-apt-get "$@" install --yes --download-only --no-install-recommends asterisk
-for package in "$work"/archives/*.deb; do
-    dpkg-deb --extract "$package" "$dir/root"
-done
-
-# The launcher uses the unpacked loader and libraries. It is written last, and marks success.
-loader=$(cd "$dir/root" && find . -type f -name 'ld-linux*.so.*' | head -n 1)
-[ -n "$loader" ] || fail "the packages contain no dynamic loader"
-triplet=$(basename "$(dirname "$loader")")
-cat >"$dir/bin/asterisk" <<LAUNCHER
-#!/bin/sh
-root=\$(dirname "\$0")/../root
-libraries=\$root/usr/lib/$triplet:\$root/lib/$triplet:\$root/usr/lib
-exec "\$root/$loader" --library-path "\$libraries" "\$root/usr/sbin/asterisk" "\$@"
-LAUNCHER
-chmod +x "$dir/bin/asterisk"
+release=own
+! grep -qx ID=debian /etc/os-release || release=sid
+exec "$(dirname "$0")/unpack-package.sh" "$release" asterisk usr/sbin/asterisk "$dir"

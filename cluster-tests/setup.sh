@@ -26,8 +26,10 @@ need rtpengine rtpengine-daemon
 need redis-server redis-server
 need faketime faketime
 need sngrep sngrep
+need espeak-ng espeak-ng
 need keepalived keepalived
 need curl curl
+need tinyproxy tinyproxy-bin
 need jq jq
 need logrotate logrotate
 need systemd-analyze systemd
@@ -39,7 +41,9 @@ need node nodejs
 
 # PJSIP is on PyPI as a library for Python, and goes where the build goes.
 pjsip="${CARGO_TARGET_DIR:-target}/pjsua2"
-[ -d "$pjsip" ] || python3 -m pip --version >/dev/null 2>&1 || missing="$missing python3-pip"
+webhooks="${CARGO_TARGET_DIR:-target}/standardwebhooks"
+{ [ -d "$pjsip" ] && [ -d "$webhooks" ]; } || python3 -m pip --version >/dev/null 2>&1 ||
+    missing="$missing python3-pip"
 # JsSIP is in the npm registry, and goes there too, in one file.
 jssip="${CARGO_TARGET_DIR:-target}/jssip"
 [ -d "$jssip" ] || need npm npm
@@ -97,6 +101,14 @@ if [ ! -d "$pjsip" ]; then
             >"$pjsip.new/missing"
     fi
     mv "$pjsip.new" "$pjsip"
+fi
+
+# The reference library of Standard Webhooks verifies callring's signatures.
+if [ ! -d "$webhooks" ]; then
+    echo "setup: installing standardwebhooks into $webhooks" >&2
+    python3 -m pip install --quiet --no-deps --only-binary :all: --target "$webhooks.new" \
+        standardwebhooks==1.4.2
+    mv "$webhooks.new" "$webhooks"
 fi
 
 # Each package by its version, what a library needs itself included. Nothing of theirs runs but esbuild.

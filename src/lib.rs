@@ -39,6 +39,8 @@
 
 #[cfg(all(test, feature = "server"))]
 mod compat;
+#[cfg(feature = "server")]
+mod http_config;
 mod legacy;
 // Public only for the paths `callring::node::*` of earlier releases.
 #[doc(hidden)]
@@ -47,6 +49,7 @@ pub mod pki;
 #[cfg(feature = "server")]
 mod registrar;
 mod runtime;
+mod service_errors;
 #[cfg(feature = "server")]
 mod settings;
 pub mod store;

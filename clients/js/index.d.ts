@@ -2,6 +2,10 @@ import type { RequestListener, Server } from 'node:http'
 
 type Headers = Record<string, string>
 type OfLeg = { leg?: string }
+/** The legs of a join that stay when the other ends. */
+type Keep = string | string[]
+/** A prompt that could not be played, and why. */
+export type PromptFailure = { name: string, error: string }
 export type Cause = 'bye' | 'hangup' | 'cancelled' | 'rejected' | 'lost'
 export type Legs = Record<string, 'ringing' | 'dialing' | 'up'>
 
@@ -17,18 +21,18 @@ export interface Cdr {
 
 /** What each event says. */
 export interface Events {
-  incoming: { leg: string, from: string, to: string, uri: string, call_id: string, peer: string | null, user: string | null, headers: Headers }
+  incoming: { leg: string, from: string, from_name: string | null, to: string, uri: string, call_id: string, peer: string | null, user: string | null, headers: Headers }
   ringing: { leg: string, status: number }
   answered: { leg: string, status: number, to: string }
   failed: { leg: string, status: number }
-  digits: { leg: string, digits: string, why: 'full' | 'end' | 'time' }
-  played: { leg: string, name: string, ms: number, why: 'end' | 'stopped' | 'failed' }
-  recorded: { leg: string, name: string, ms: number, why: 'key' | 'time' | 'stopped' | 'left' | 'failed' }
+  digits: { leg: string, digits: string, why: 'full' | 'end' | 'time', prompt_failed?: PromptFailure }
+  played: { leg: string, name: string, ms: number, why: 'end' | 'stopped' | 'failed', prompt_failed?: PromptFailure }
+  recorded: { leg: string, name: string, ms: number, why: 'key' | 'time' | 'silence' | 'stopped' | 'left' | 'failed', prompt_failed?: PromptFailure }
   request: { leg: string, method: string, type: string | null, body: string }
   done: { leg: string, command: 'request' | 'transfer', status: number | 'unknown' }
   timer: { name: string }
   signal: { signal_id: string | null, body: any }
-  left: { leg: string, cause: Cause, digits?: string }
+  left: { leg: string, cause: Cause, digits?: string, prompt_failed?: PromptFailure }
   over: { cdr: Cdr }
 }
 
@@ -48,13 +52,17 @@ export interface Commands {
   /** Refuses the caller: 486 is busy, 404 no such number. */
   reject(status?: number, options?: { headers?: Headers }): this
   /** Calls one target after the other. Leads to `answered` or `failed`. */
-  dial(to: string | string[], options?: { as?: string, join?: string, from?: string, ring_s?: number, headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): this
+  dial(to: string | string[], options?: { as?: string, join?: string, keep?: Keep, early_media?: boolean, from?: string, from_name?: string | null, ring_s?: number, headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): this
   /** Plays files or URLs in the place of what plays. Leads to `played`. */
   play(sounds: string | string[], options?: OfLeg): this
+  /** Like `play`, with speech that the application's `tts_url` synthesises. */
+  say(texts: string | string[], options?: OfLeg): this
+  /** Like `play`, with DTMF digits. `w` is a pause of half a second. */
+  dtmf(digits: string, options?: OfLeg): this
   /** Takes keys. Leads to `digits`. */
   collect(max?: number, options?: OfLeg & { end?: string, first_s?: number, next_s?: number, secret?: boolean }): this
   /** Records the call. Leads to `recorded`. */
-  record(name?: string, options?: OfLeg & { max_s?: number, end?: string }): this
+  record(name?: string, options?: OfLeg & { max_s?: number, silence_s?: number, end?: string }): this
   /** Stops one of the three, or all. */
   stop(what?: 'play' | 'collect' | 'record', options?: OfLeg): this
   /** Sends a SIP request to the phone. Leads to `done`. */
@@ -65,8 +73,8 @@ export interface Commands {
   timer(name: string, seconds: number | null): this
   /** Another call of this application hears `signal`. */
   tell(call: string, body: unknown): this
-  /** The two legs talk to each other, and end together. */
-  join(one: string, other: string): this
+  /** Bridges two legs. When one ends, the other is hung up unless `keep` names it. */
+  join(one: string, other: string, options?: { keep?: Keep }): this
   /** The leg is joined to nobody, and hears the `hold` sound. */
   hold(leg?: string): this
   /** Ends one leg, or all. */
@@ -98,4 +106,31 @@ export class App<S = any> {
   serve(port?: number, host?: string): Server
   /** Answers as a worker at `wss://MEMBER:8443/v1/workers/APP`, or the next URL. Fails if the token is refused. */
   work(urls: string | string[], token: string, options?: { slots?: number, ca?: string | Uint8Array }): Promise<never>
+}
+
+/** The response to `GET /v1/calls/KEY`. */
+export interface CallStatus<S = any> {
+  call: string, app: string, from: string, to: string, age_s: number
+  status: 'early' | 'answered' | 'confirmed' | 'legless' | 'ending'
+  legs?: Legs, timers?: string[], events?: number, queued?: number
+  pending?: { event: string, tries: number } | null, state_version?: string | null, state?: S
+}
+
+/** The node rejected a request. `status` is the HTTP status. */
+export class ApiError extends Error { status: number }
+
+type Idempotent = { idempotencyKey?: string }
+
+/**
+ * The API of one member, such as `https://node1:8443`. After a 503 or a broken connection, repeat
+ * the request with the same `idempotencyKey`, on any member.
+ */
+export class Api {
+  constructor(url: string, token?: string, options?: { ca?: string | Uint8Array, timeoutMs?: number })
+  /** Starts an outbound call and returns its key. */
+  startCall(to: string | string[], options?: Idempotent & { app?: string, state?: unknown, version?: string, as?: string, from?: string, from_name?: string | null, ring_s?: number, headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): Promise<string>
+  /** Sends a `signal` event to a call. */
+  signal(call: string, body: unknown, options?: Idempotent): Promise<void>
+  /** Returns the current state of a call, or null if it does not exist any more. */
+  getCall<S = any>(call: string): Promise<CallStatus<S> | null>
 }

@@ -3,6 +3,7 @@
 'use strict'
 const crypto = require('node:crypto')
 const http = require('node:http')
+const { Api, ApiError } = require('./api.js')
 const { work } = require('./worker.js')
 
 const EVENTS = ['incoming', 'ringing', 'answered', 'failed', 'digits', 'played', 'recorded',
@@ -27,6 +28,8 @@ class Call {
   reject(status, options) { return this.#do({ reject: { status, ...options } }) }
   dial(to, options) { return this.#do({ dial: { to, ...options } }) }
   play(sounds, options) { return this.#do({ play: sounds, ...options }) }
+  say(texts, options) { return this.#do({ say: texts, ...options }) }
+  dtmf(digits, options) { return this.#do({ dtmf: digits, ...options }) }
   collect(max, options) { return this.#do({ collect: { max, ...options } }) }
   record(name, options) { return this.#do({ record: { name, ...options } }) }
   stop(what, options) { return this.#do({ stop: { what, ...options } }) }
@@ -34,7 +37,7 @@ class Call {
   transfer(to, options) { return this.#do({ transfer: { to, ...options } }) }
   timer(name, seconds) { return this.#do({ timer: { [name]: seconds } }) }
   tell(call, body) { return this.#do({ tell: { call, body } }) }
-  join(one, other) { return this.#do({ join: [one, other] }) }
+  join(one, other, options) { return this.#do({ join: [one, other], ...options }) }
   hold(leg) { return this.#do({ hold: { leg } }) }
   hangup(leg) { return this.#do({ hangup: { leg } }) }
 }
@@ -108,4 +111,4 @@ class App {
   }
 }
 
-module.exports = { App, UnreadableVersion }
+module.exports = { Api, ApiError, App, UnreadableVersion }

@@ -5,10 +5,10 @@ type Application<S> = App<S> | ((event: Event<S>) => Answer<S> | Promise<Answer<
 /** A call without a server. The test is the phones and the clock; each sound takes one second. */
 export class FakeCall<S = any> {
   private constructor()
-  /** Somebody calls. */
-  static incoming<S>(app: Application<S>, fields?: Partial<Events['incoming']>): Promise<FakeCall<S>>
+  /** Starts an incoming call. The prompts in `missing` cannot be played. */
+  static incoming<S>(app: Application<S>, fields?: Partial<Events['incoming']> & { missing?: string[] }): Promise<FakeCall<S>>
   /** It is begun from outside, by this body of `POST /v1/calls`. */
-  static ordered<S>(app: Application<S>, order: { to: string | string[], as?: string, from?: string, state?: S }): Promise<FakeCall<S>>
+  static ordered<S>(app: Application<S>, order: { to: string | string[], as?: string, from?: string, state?: S }, options?: { missing?: string[] }): Promise<FakeCall<S>>
   /** The sounds of each leg. */
   readonly heard: Record<string, string[]>
   readonly dialled: string[]
@@ -30,4 +30,6 @@ export class FakeCall<S = any> {
   send<E extends keyof Events>(event: E, fields: Events[E]): Promise<void>
   /** Time passes: sounds end, timers go off, phones ring in vain. */
   wait(seconds: number): Promise<void>
+  /** Like `wait`, but nobody speaks, so a recording with `silence_s` ends. */
+  staySilent(seconds: number): Promise<void>
 }

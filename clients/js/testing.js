@@ -7,6 +7,12 @@ const { randomUUID } = require('node:crypto')
 // What would not survive JSON is lost here too.
 const carried = value => JSON.parse(JSON.stringify(value))
 
+const isDtmf = prompt => prompt.startsWith('dtmf:')
+const eventName = prompt => isDtmf(prompt) ? 'dtmf' : prompt
+const milliseconds = prompt => isDtmf(prompt)
+  ? [...prompt.slice('dtmf:'.length)].reduce((sum, digit) => sum + (digit === 'w' ? 500 : 300), 0)
+  : 1000
+
 class FakeCall {
   heard = {}
   dialled = []
@@ -16,6 +22,7 @@ class FakeCall {
   over = false
   #step
   #version
+  #missing = []
   #key = randomUUID()
   #now = 0
   #legs = []
@@ -25,22 +32,27 @@ class FakeCall {
 
   constructor(app) { this.#step = app.step ? event => app.step(event) : app }
 
-  static async incoming(app, { from = 'sip:alice@example.com', to = 'sip:app@example.com', ...more } = {}) {
+  static async incoming(app, { from = 'sip:alice@example.com', to = 'sip:app@example.com', missing = [], ...more } = {}) {
     const call = new FakeCall(app)
+    call.#missing = missing
     call.#add('caller', 'ringing', from, to)
-    await call.send('incoming', { leg: 'caller', from, to, uri: to, call_id: call.#key, peer: null, user: null, headers: {}, ...more })
+    await call.send('incoming', { leg: 'caller', from, from_name: null, to, uri: to, call_id: call.#key, peer: null, user: null, headers: {}, ...more })
     return call
   }
 
-  static async ordered(app, order) {
+  static async ordered(app, order, { missing = [] } = {}) {
     const call = new FakeCall(app)
+    call.#missing = missing
     call.state = order.state ?? {}
     call.#dial(order)
     return call
   }
 
   get legs() { return Object.fromEntries(this.#legs.map(leg => [leg.name, leg.stage])) }
-  get joined() { return this.#legs.filter(leg => leg.partner && leg.stage === 'up').map(leg => leg.name) }
+  get joined() {
+    const quiet = this.#legs.filter(leg => leg.stage === 'up' && !leg.play)
+    return quiet.filter(leg => quiet.includes(leg.partner)).map(leg => leg.name)
+  }
 
   async press(keys, name = 'caller') {
     const leg = this.#in('up', name)
@@ -64,7 +76,7 @@ class FakeCall {
     this.#tell('answered', leg, { status: 200, to: leg.charge.to })
     if (partner) {
       this.#join(leg, partner)
-      this.#drop(partner, 'play')
+      if (!partner.announcing) this.#drop(partner, 'play')
       for (const rival of this.#legs) if (rival.partner === partner && rival !== leg) this.#leave(rival, 'hangup')
     }
     await this.#run()
@@ -89,7 +101,7 @@ class FakeCall {
   }
 
   async wait(seconds) {
-    const until = this.#now + seconds * 1000
+    const until = this.#now + Math.round(seconds * 1000)
     for (;;) {
       const [name, clock] = [...this.#clocks].sort((one, other) => one[1].at - other[1].at)[0] ?? []
       if (!(clock?.at <= until)) break
@@ -99,6 +111,16 @@ class FakeCall {
       await this.#run()
     }
     this.#now = until
+  }
+
+  async staySilent(seconds) {
+    for (const leg of this.#legs.filter(one => one.record?.silence_s)) {
+      const starts = 'began' in leg.record ? this.#now : this.#clocks.get(`play ${leg.name}`)?.at ?? this.#now
+      const limit = (starts - this.#now) / 1000 + leg.record.silence_s
+      this.#after(limit, `silence ${leg.name}`, () => this.#recorded(leg, 'silence'))
+    }
+    await this.wait(seconds)
+    for (const leg of this.#legs) this.#drop(leg, 'silence')
   }
 
   #in(stage, name) {
@@ -111,10 +133,17 @@ class FakeCall {
     return this.#legs.find(leg => leg.name === name)
   }
 
-  #tell(event, leg, fields) { this.#waiting.push({ event, leg: leg?.name, ...fields }) }
+  #tell(event, leg, fields) {
+    const failure = leg && ['played', 'digits', 'recorded', 'left'].includes(event) ? this.#drop(leg, 'failure') : undefined
+    this.#waiting.push({ event, leg: leg?.name, prompt_failed: failure, ...fields })
+  }
+
+  #length(prompts) {
+    return prompts.filter(one => !this.#missing.includes(one)).reduce((sum, one) => sum + milliseconds(one), 0)
+  }
 
   #after(seconds, name, act) {
-    if (!this.#clocks.has(name)) this.#clocks.set(name, { at: this.#now + seconds * 1000, act })
+    if (!this.#clocks.has(name)) this.#clocks.set(name, { at: this.#now + Math.round(seconds * 1000), act })
   }
 
   // Ends what the leg does of this kind, with its clock, and returns it.
@@ -132,7 +161,8 @@ class FakeCall {
         this.over = true
         const recordings = this.events.filter(one => one.event === 'recorded').map(one => one.name)
         const counts = { events: this.events.length + 1, fallbacks: 0, digits_dropped: 0, legs_omitted: 0 }
-        this.#tell('over', undefined, { cdr: { started_ms: 0, ms: this.#now, legs: this.#charges, recordings, ...counts } })
+        const ms = Math.max(...this.#charges.map(charge => charge.ended_ms))
+        this.#tell('over', undefined, { cdr: { started_ms: 0, ms, legs: this.#charges, recordings, ...counts } })
       }
       if (!this.#waiting.length) return
       await this.#ask(this.#waiting.shift())
@@ -141,7 +171,11 @@ class FakeCall {
 
   #settle(leg) {
     const { name, play, collect, record } = leg
-    if (play) return this.#after(play.length, `play ${name}`, () => this.#played(leg, 'end'))
+    if (play) {
+      const span = this.#length(play), why = this.#missing.includes(play.at(-1)) ? 'failed' : 'end'
+      if (span) return this.#after(span / 1000, `play ${name}`, () => this.#played(leg, why))
+      this.#played(leg, why)
+    }
     if (leg.leaving) return this.#leave(leg, 'hangup')
     if (collect) {
       const span = collect.digits ? collect.next_s ?? 5 : collect.first_s ?? 10
@@ -163,18 +197,37 @@ class FakeCall {
     assert(Buffer.byteLength(JSON.stringify(this.state)) <= 16384, 'state: more than 16 KiB')
     this.#version = answer.version ?? this.#version
     const usual = ['ringing', 'failed', 'left'].includes(event.event) ? undefined : event.leg
-    const addressed = new Set()
+    const addressed = new Map() // the length of `heard` before each leg's prompt
+    const joining = new Set()
     for (const command of answer.do ?? []) {
       this.commands.push(command)
-      const [verb, value] = Object.entries(command).find(([word]) => word !== 'leg')
+      let [verb, value] = Object.entries(command).find(([word]) => word !== 'leg' && word !== 'keep')
+      if (verb === 'say' || verb === 'dtmf') [verb, value] = ['play', [value].flat().map(one => `${verb}:${one}`)]
       const named = verb === 'timer' ? undefined : value.leg ?? command.leg
       const leg = named ?? usual ? this.#named(named ?? usual) : this.#legs[0]
-      if (verb === 'play') addressed.add(leg)
+      if (verb === 'play' && leg) {
+        if (addressed.has(leg) && leg.play) {
+          process.emitWarning(`a prompt for '${leg.name}' is replaced in the same response and is never played; to play both, list them in one \`play\``)
+          this.heard[leg.name].length = addressed.get(leg)
+        }
+        addressed.set(leg, this.heard[leg.name].length)
+      }
+      for (const name of verb === 'join' ? value : verb === 'dial' ? [value.join] : []) joining.add(name)
+      if (verb === 'join') this.#keep(value, command.keep)
       if (verb === 'hangup') {
         const ending = this.#legs.filter(one => !named || one === leg)
         for (const one of ending) one.leaving = addressed.has(one)
         for (const one of ending) if (!one.leaving) this.#leave(one, 'hangup')
       } else this.#obey(verb, value, leg)
+    }
+    for (const leg of addressed.keys()) leg.announcing = joining.has(leg.name)
+  }
+
+  #keep(names, keep = []) {
+    const kept = [keep].flat(), [one, other] = names.map(name => this.#named(name))
+    assert(kept.every(name => names.includes(name)), `keep: expected '${names[0]}', '${names[1]}' or both`)
+    for (const [leg, partner] of one && other ? [[one, other], [other, one]] : []) {
+      leg.survives[kept.includes(leg.name) ? 'add' : 'delete'](partner)
     }
   }
 
@@ -202,7 +255,9 @@ class FakeCall {
     this.#drop(leg, verb)
     leg[verb] = verb === 'play' ? [value].flat() : { ...value, digits: '' }
     if (verb !== 'play') return
-    this.heard[leg.name].push(...leg.play)
+    const missing = leg.play.findIndex(one => this.#missing.includes(one))
+    if (missing >= 0) leg.play.length = missing + 1
+    this.heard[leg.name].push(...leg.play.filter(one => !this.#missing.includes(one)))
     this.#clocks.delete(`collect ${leg.name}`)
   }
 
@@ -215,13 +270,17 @@ class FakeCall {
   #played(leg, why) {
     const sounds = this.#drop(leg, 'play')
     const leads = leg.collect || leg.leaving || leg.record && !('began' in leg.record)
-    if (sounds && !leads) this.#tell('played', leg, { name: sounds.at(-1), ms: 1000 * sounds.length, why })
+    if (!sounds) return
+    const name = eventName(sounds.at(-1))
+    if (why === 'failed') leg.failure = { name, error: 'the prompt is missing' }
+    if (!leads) this.#tell('played', leg, { name, ms: this.#length(sounds), why })
   }
 
   #collected(leg, why) { this.#tell('digits', leg, { digits: this.#drop(leg, 'collect').digits, why }) }
 
   #recorded(leg, why) {
     if (!leg.record) return
+    this.#drop(leg, 'silence')
     const { name = 'call', began = this.#now } = this.#drop(leg, 'record')
     this.#tell('recorded', leg, { name, ms: this.#now - began, why })
   }
@@ -230,7 +289,7 @@ class FakeCall {
     assert(!this.legs[name], `dial: the call has a leg '${name}' already`)
     const charge = { leg: name, incoming: stage === 'ringing', from, to, call_id: null, peer: null, began_ms: this.#now, answered_ms: null }
     this.#charges.push(charge)
-    this.#legs.push({ name, stage, charge })
+    this.#legs.push({ name, stage, charge, survives: new Set() })
     this.heard[name] ??= []
     return this.#legs.at(-1)
   }
@@ -240,11 +299,13 @@ class FakeCall {
     Object.assign(leg.charge, { answered_ms: this.#now, status: 200 })
   }
 
-  #dial({ to, as, from = '', join, ring_s: ring = 60 }) {
+  #dial({ to, as, from = '', join, keep, early_media: early, ring_s: ring = 60 }) {
     const free = ['', ...'23456789'].map(count => `callee${count}`).find(name => !this.legs[name])
     const partner = join && this.#named(join), targets = [to].flat()
     assert(targets.every(target => target.includes(':')), 'dial: to: expected sip:USER@HOST')
     const leg = Object.assign(this.#add(as ?? free, 'dialing', from, ''), { partner, targets, patience: ring })
+    assert(join || !(keep || early), 'dial: keep and early_media require join')
+    if (join) this.#keep([leg.name, join], keep)
     if (join && !partner) this.#leave(leg, 'hangup')
     else this.#nextTarget(leg, 480)
   }
@@ -281,7 +342,10 @@ class FakeCall {
     Object.assign(leg.charge, { ended_ms: this.#now, cause, status: leg.charge.status ?? status })
     if (cause === 'failed') this.#tell('failed', leg, { status })
     else this.#tell('left', leg, { cause, digits: collect?.digits || undefined })
-    for (const other of this.#legs) if (other.partner === leg && !other.leaving) this.#leave(other, 'hangup')
+    for (const other of this.#legs.filter(one => one.partner === leg)) {
+      if (other.stage !== 'dialing' && other.survives.has(leg)) delete other.partner
+      else if (!other.leaving) this.#leave(other, 'hangup')
+    }
   }
 }
 

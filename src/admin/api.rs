@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::http::server::ErrorResponse;
 pub use crate::media::admin::{MediaEngine, MediaEnginesResponse};
 pub use crate::registrar::admin::{Contact, Registration, RegistrationsResponse};
+pub use crate::service_errors::CallError;
 use crate::settings::Setting;
 pub use crate::trace::admin::{TraceResponse, TracedCall};
 

@@ -1,13 +1,15 @@
 //! Derives the health verdict and advice of `callring status` from the cluster's state.
 
+mod services;
 mod trunks;
 
 use callring_proto::io::DutySummary;
 
 use super::api::{Member, Peer, State, Verdict};
-use crate::media::EngineReport;
+use crate::media::{Capacity, EngineReport};
 use crate::remote::AppStats;
 use crate::runtime::{BACK_OFF_PERCENT, DuplicateNodeName};
+use crate::service_errors::FailingService;
 
 /// The observations on which the diagnosis is based.
 #[derive(Clone, Debug, Default)]
@@ -36,6 +38,8 @@ pub(crate) struct Observations<'a> {
     pub(crate) keys: &'a [(String, String)],
     /// Members that cannot deliver CDRs, and why.
     pub(crate) cdrs: &'a [(String, String)],
+    /// The failing services of each member.
+    pub(crate) services: &'a [(String, Vec<FailingService>)],
     /// The issuer and what it waits for, if a key rotation is in progress.
     pub(crate) rotations: &'a [(String, String)],
     /// The configured peers.
@@ -101,6 +105,7 @@ pub(crate) fn diagnose(observed: &Observations<'_>) -> (Verdict, Vec<String>) {
     }
     trunks::check_trunks(observed, &mut report);
     check_external_services(observed, &mut report);
+    services::check_services(observed, &mut report);
     if observed.clustered {
         check_members(observed, &mut report);
         check_stores_and_keys(observed, &mut report);
@@ -130,6 +135,17 @@ fn check_external_services(observed: &Observations<'_>, report: &mut Report) {
         let text = "check that rtpengine is running; `callring media` shows which members can \
                     reach it";
         let text = format!("media engine {engine} does not respond to {me}: {text}");
+        report.add(verdict, text);
+    }
+    let live = || engines.iter().filter(|one| one.up);
+    let has_capacity = live().any(|one| one.capacity == Capacity::Available);
+    for one in live() {
+        let (verdict, advice) = match (has_capacity, one.capacity) {
+            (false, _) => (Verdict::Critical, "new calls with media get 503"),
+            (true, Capacity::Full) => (Verdict::Degraded, "new calls go to other engines"),
+            (true, _) => continue,
+        };
+        let text = format!("media engine {} is full: {advice}", one.engine);
         report.add(verdict, text);
     }
     for (member, problem) in observed.cdrs {

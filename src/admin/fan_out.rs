@@ -29,6 +29,7 @@ use crate::node::Node;
 use crate::node::replies::Replies;
 use crate::pki::CredentialBundle;
 use crate::pki::issuer::{Keyring, SecretFile};
+use crate::service_errors::{CallError, FailingService, ServiceErrors};
 use crate::settings::Setting;
 use crate::store::Health;
 use crate::trace::{Entry, EntryQuery, Failure, TraceFilter, Tracer, now_us};
@@ -63,6 +64,8 @@ pub(super) enum MemberQuery {
     Capture(Poll),
     Forget(String),
     ClusterKey,
+    /// The service errors of the calls at these ring positions.
+    CallErrors(Vec<u64>),
 }
 
 /// The reply to a [`MemberQuery`].
@@ -81,6 +84,7 @@ pub(super) enum MemberReply {
     /// The entries, whether more exist, and the member's wall-clock time in microseconds.
     Entries(Vec<Entry>, bool, u64),
     Failures(Vec<Failure>),
+    CallErrors(Vec<(u64, CallError)>),
     Batch(Batch),
     ClusterKey(SecretFile),
     Done,
@@ -110,6 +114,9 @@ pub(super) struct NodeSummary {
     /// What the key rotation waits for, if it is the issuer and one is in progress.
     #[serde(default)]
     pub(super) rotation_waits_for: Option<String>,
+    /// The services whose last attempt failed.
+    #[serde(default)]
+    pub(super) failing_services: Vec<FailingService>,
 }
 
 /// Every member's summary.
@@ -137,6 +144,15 @@ impl Summaries {
             problems.extend(texts.map(|text| (self.view.name(*node).to_string(), text)));
         }
         problems
+    }
+
+    /// The failing services of each member, by name.
+    pub(super) fn failing_services(&self) -> Vec<(String, Vec<FailingService>)> {
+        let (all, name) = (self.by_node.iter(), |node| self.view.name(node).to_string());
+        let mut all =
+            Vec::from_iter(all.map(|(node, one)| (name(*node), one.failing_services.clone())));
+        all.sort_by(|one, other| one.0.cmp(&other.0));
+        all
     }
 
     /// The members that report a problem, by name, and their problems.
@@ -243,7 +259,14 @@ impl FanOut {
             store_pending: store.map_or(0, Health::pending),
             keys_problem: self.keyring.get().and_then(|keyring| keyring.problem()),
             rotation_waits_for: self.keyring.get().and_then(|one| one.rotation_waits_for()),
+            failing_services: self.service_errors().failing(),
         }
+    }
+
+    /// Returns this node's record of service errors.
+    pub(super) fn service_errors(&self) -> ServiceErrors {
+        let errors = self.node_api.node().map(|node| node.tasks().errors());
+        errors.cloned().unwrap_or_default()
     }
 
     /// Executes a query on this node only.
@@ -305,6 +328,9 @@ impl FanOut {
                 }
                 None => MemberReply::Error("the member has no key directory".to_owned()),
             },
+            MemberQuery::CallErrors(calls) => {
+                MemberReply::CallErrors(self.service_errors().of_calls(&calls))
+            }
             MemberQuery::Forget(name) => self.forget(&name).await,
             MemberQuery::Capture(poll) => self.capture_batch(&poll).await,
             MemberQuery::Settings => MemberReply::Settings(locked(&self.settings).clone()),

@@ -21,6 +21,7 @@ use crate::node::replies::Replies;
 use crate::pki::issuer::{IssuerCluster, KeyUser, SecretFile};
 use crate::pki::{CredentialBundle, Identity};
 use crate::registrar::admin::RegistrarCluster;
+use crate::service_errors::CallError;
 use crate::trace::admin::{MemberEntries, TraceCluster};
 use crate::trace::{Entry, EntryQuery, Failure, TraceFilter};
 
@@ -95,6 +96,11 @@ impl TraceCluster for AdminHandler {
             MemberReply::Entries(entries, more, now_us) => Some((entries, more, now_us)),
             _ => None,
         })
+    }
+
+    async fn call_errors(&self, positions: Vec<u64>) -> Replies<Vec<(u64, CallError)>> {
+        let replies = self.fan_out.query_all(MemberQuery::CallErrors(positions));
+        replies.await.select(content_of!(MemberReply::CallErrors))
     }
 
     async fn failures(&self, limit: usize) -> Replies<Vec<Failure>> {

@@ -41,6 +41,8 @@ pub(crate) struct MetricsSnapshot {
     pub(crate) streams: StreamStats,
     /// The statistics of remote applications.
     pub(crate) apps: Vec<remote::AppStats>,
+    /// The number of errors of each kind of service.
+    pub(crate) service_errors: Vec<(&'static str, u64)>,
 }
 
 /// Returns the exposition text.
@@ -65,6 +67,13 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
     render_members(&mut text, metrics);
     render_runtime(&mut text, metrics);
     render_streams(&mut text, &metrics.streams, &metrics.summary.flows);
+    let help = "Failed webhook requests, prompts, uploads, exports and tasks, by service.";
+    text.labelled(
+        "service_errors_total",
+        help,
+        "service",
+        &metrics.service_errors,
+    );
     remote::metrics::render(&mut text, &metrics.apps);
     text.text
 }

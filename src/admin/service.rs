@@ -234,6 +234,7 @@ impl AdminHandler {
             store_pending: replies.by_node.values().map(|one| one.store_pending).sum(),
             keys: &replies.problems(|node| node.keys_problem.as_ref()),
             cdrs: &replies.cdr_problems(),
+            services: &replies.failing_services(),
             rotations: &replies.problems(|node| node.rotation_waits_for.as_ref()),
             peers: &replies.peers(),
             duties: &sum.duties,
@@ -517,6 +518,7 @@ impl AdminHandler {
             log_lines_dropped: crate::util::log_queue::lines_dropped(),
             summary: own.summary,
             apps: self.app_stats(),
+            service_errors: self.fan_out.service_errors().totals(),
         }
     }
 

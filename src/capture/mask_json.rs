@@ -70,7 +70,7 @@ fn media_response(MediaResponse { memo, done }: &mut MediaResponse) {
         StepResult::Described(text) => mask_sdp(text),
         StepResult::Moved(all) => all.iter_mut().for_each(|(_, text)| mask_sdp(text)),
         StepResult::Recorded(text) | StepResult::Refused(text) => edit(text, blank),
-        StepResult::Nothing | StepResult::Plays(_) | StepResult::Lost => {}
+        StepResult::Nothing | StepResult::Plays(_) | StepResult::Silent(_) | StepResult::Lost => {}
     }
     // Only the media server's driver reads the memo.
     *memo = vec![0; memo.len().min(1)];

@@ -11,21 +11,22 @@ use std::time::{Duration, SystemTime};
 
 use callring_proto::app::{CdrSink, TaskRun};
 use callring_proto::base::cdr::{AgedCdr, CdrReceipt};
+use callring_proto::base::ids::CallId;
 use callring_proto::io::CdrSinkSummary;
 use hyper::Method;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 pub use self::config::CdrConfig;
-use crate::http::{Client, Url};
+use crate::http::{Client, Url, describe_response};
+use crate::service_errors::{Service, ServiceErrors, ServiceKind};
 use crate::tasks::Tasks;
 use crate::util::{JoinSetExt as _, locked};
 
 /// The time limit for one HTTP request.
 const POST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The size limit of a response body, and how much of it an error message quotes.
+/// The size limit of a response body.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-const QUOTED_CHARS: usize = 200;
 
 /// The node's CDR sinks.
 #[derive(Clone, Debug)]
@@ -58,13 +59,20 @@ impl CdrWriter {
 
     /// Adds the task function of each sink.
     pub(crate) fn add_tasks(&self, tasks: Tasks) -> Tasks {
-        let (file, url, client) = (self.clone(), self.clone(), Client::new(true));
+        let (file, url, client) = (self.clone(), self.clone(), tasks.http_client());
+        let (errors, path) = (tasks.errors().clone(), self.config.clone());
         tasks
+            .with_service(CdrSink::File.function(), move |_| {
+                let path = locked(&path).file.clone()?;
+                Some(Service::new(ServiceKind::Cdr, &path.display()))
+            })
+            .with_service(CdrSink::Url.function(), |_| None)
             .with(CdrSink::File.function(), move |run| {
                 file.clone().write(run, SystemTime::now())
             })
             .with(CdrSink::Url.function(), move |run| {
-                url.clone().post(client.clone(), run, SystemTime::now())
+                let sink = (client.clone(), errors.clone());
+                url.clone().post(sink, run, SystemTime::now())
             })
     }
 
@@ -72,7 +80,7 @@ impl CdrWriter {
         let path = locked(&self.config).file.clone();
         let path = path.ok_or("[cdr] `file` is not set")?;
         let mut lines = Vec::new();
-        for json in render(&run, now)? {
+        for (_, json) in render(&run, now)? {
             lines.extend(json);
             lines.push(b'\n');
         }
@@ -85,21 +93,29 @@ impl CdrWriter {
         serde_json::to_vec(&CdrReceipt::default()).map_err(|error| error.to_string())
     }
 
-    async fn post(self, client: Client, run: TaskRun, now: SystemTime) -> Result<Vec<u8>, String> {
+    async fn post(
+        self,
+        (client, errors): (Client, ServiceErrors),
+        run: TaskRun,
+        now: SystemTime,
+    ) -> Result<Vec<u8>, String> {
         let url = locked(&self.config).url.clone();
         let url = url.ok_or("[cdr] `url` is not set")?;
         let mut requests = JoinSet::new();
-        for (index, json) in render(&run, now)?.into_iter().enumerate() {
+        let (service, began) = (Service::new(ServiceKind::Cdr, &url), Instant::now());
+        for (index, (call, json)) in render(&run, now)?.into_iter().enumerate() {
             let (client, url) = (client.clone(), url.clone());
-            requests.spawn_boxed(async move { (index, post_one(&client, &url, json).await) });
+            requests.spawn_boxed(async move { (index, call, post_one(&client, &url, json).await) });
         }
         let mut receipt = CdrReceipt::default();
         while let Some(joined) = requests.join_next().await {
-            if let (index, Err(why)) = joined.map_err(|error| error.to_string())? {
+            if let (index, call, Err(why)) = joined.map_err(|error| error.to_string())? {
+                errors.report(&service, call, &why);
                 receipt.failed.push(index);
-                receipt.error.get_or_insert(format!("{url}: {why}"));
+                receipt.error.get_or_insert(why);
             }
         }
+        errors.succeeded(&service, began);
         serde_json::to_vec(&receipt).map_err(|error| error.to_string())
     }
 }
@@ -116,10 +132,16 @@ pub(crate) fn problem(state: &CdrSinkSummary) -> Option<String> {
     ))
 }
 
-/// Returns the JSON of each CDR in a task that started at `now`.
-fn render(run: &TaskRun, now: SystemTime) -> Result<Vec<Vec<u8>>, String> {
+/// A CDR's call and its JSON.
+type RenderedCdr = (Option<CallId>, Vec<u8>);
+
+/// Renders the CDRs of a task that started at `now`.
+fn render(run: &TaskRun, now: SystemTime) -> Result<Vec<RenderedCdr>, String> {
     let cdrs = serde_json::from_slice::<Vec<AgedCdr>>(&run.task.payload);
-    let json = |cdr: &AgedCdr| serde_json::to_vec(&record::CdrRecord::new(cdr, now));
+    let json = |aged: &AgedCdr| {
+        let json = serde_json::to_vec(&record::CdrRecord::new(aged, now))?;
+        Ok((aged.cdr.id.parse().ok(), json))
+    };
     let all = cdrs.and_then(|cdrs| cdrs.iter().map(json).collect());
     all.map_err(|error| error.to_string())
 }
@@ -133,12 +155,11 @@ async fn post_one(client: &Client, url: &Url, json: Vec<u8>) -> Result<(), Strin
         RESPONSE_BYTES_MAX,
     );
     let response = timeout(POST_TIMEOUT, sent).await;
-    let response = response.map_err(|_| format!("no response in {} s", POST_TIMEOUT.as_secs()))?;
-    let response = response.map_err(|error| error.to_string())?;
+    let limit_s = POST_TIMEOUT.as_secs();
+    let response = response.map_err(|_| format!("{url}: no response in {limit_s} s"))?;
+    let response = response.map_err(|error| format!("{url}: {error}"))?;
     if response.status().is_success() {
         return Ok(());
     }
-    let body = String::from_utf8_lossy(response.body());
-    let start: String = body.trim().chars().take(QUOTED_CHARS).collect();
-    Err(format!("status {}, body {start:?}", response.status()))
+    Err(describe_response(url, &response))
 }

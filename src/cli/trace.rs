@@ -111,13 +111,13 @@ pub(super) fn why(args: &WhyArgs, env: &Env) -> Outcome {
         let live = fetch_live_call(args, call, env);
         // Omit prompt replication, which is the normal case and explains nothing.
         call.entries.retain(|entry| !is_routine(entry));
-        if call.entries.is_empty() && live.is_none() {
+        if call.entries.is_empty() && call.errors.is_empty() && live.is_none() {
             continue;
         }
         text += &head(call, live.as_ref());
-        for entry in &call.entries {
-            let description = escape_controls(&sentence(entry).unwrap_or_default());
-            text += &format!("  {}  {} {description}\n", clock(entry.at_us), entry.member);
+        for (at_us, member, description) in timeline(call) {
+            let description = escape_controls(&description);
+            text += &format!("  {}  {member} {description}\n", clock(at_us));
         }
         text += &live.as_ref().map(render_live_call).unwrap_or_default();
     }
@@ -130,6 +130,24 @@ pub(super) fn why(args: &WhyArgs, env: &Env) -> Outcome {
         ));
     }
     output::result(&text)
+}
+
+/// Returns a call's entries and service errors in time order, each with its member and description.
+fn timeline(call: &TracedCall) -> Vec<(u64, &str, String)> {
+    let mut lines = Vec::new();
+    for error in &call.errors {
+        let description = match error.count {
+            1 => format!("reported that {}", error.text),
+            count => format!("reported {count} times that {}", error.text),
+        };
+        lines.push((error.at_us, &*error.member, description));
+    }
+    for entry in &call.entries {
+        let description = sentence(entry).unwrap_or_default();
+        lines.push((entry.at_us, &*entry.member, description));
+    }
+    lines.sort_by_key(|(at_us, ..)| *at_us);
+    lines
 }
 
 fn key(text: &str) -> Result<CallId, String> {

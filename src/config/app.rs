@@ -28,6 +28,7 @@ use crate::pki::PkiError;
 use crate::registrar::config::UsersFile;
 use crate::remote;
 use crate::remote::config::{NodeFeatures, RemoteConfig};
+use crate::service_errors::ServiceKind;
 use crate::settings::{Place, Problem, Validator, url};
 
 /// The longest ringing time: one minute, well within a caller's Timer C.
@@ -146,13 +147,30 @@ impl AppConfig {
             text += &format!(" {:?}", remote.settings);
         }
         for engine in &self.media {
-            text += &format!(" {}", engine.ng);
+            text += &format!(" {}", engine.name());
             text.extend(engine.dscp.map(|dscp| format!(" {dscp:?}")));
         }
         for task in &self.tasks {
             text += &format!(" {task:?}");
         }
         text
+    }
+
+    /// Returns the purpose of each URL that calls and registrations post to.
+    pub(crate) fn webhook_kinds(&self) -> BTreeMap<String, ServiceKind> {
+        let mut kinds = BTreeMap::new();
+        let mut add = |url: Option<&String>, kind| kinds.extend(url.map(|url| (url.clone(), kind)));
+        for route in &self.routes.routes {
+            add(
+                route.ask.as_ref().map(|hook| &hook.url),
+                ServiceKind::Routing,
+            );
+        }
+        if let Some(users) = &self.users {
+            add(users.urls.push.as_ref(), ServiceKind::Push);
+            add(users.urls.events.as_ref(), ServiceKind::RegistrationEvents);
+        }
+        kinds
     }
 
     /// Builds the applications, with `media_address` as the address in their SDP.

@@ -36,7 +36,9 @@ fn rules_depend_on(setting: &Setting) -> bool {
 fn is_independently_reloadable(setting: &Setting) -> bool {
     matches!(
         (&*setting.table, &*setting.key),
-        ("node", "log_level") | ("trace", _) | ("limits", "connections" | "connections_per_source")
+        ("node", "log_level")
+            | ("trace" | "http", _)
+            | ("limits", "connections" | "connections_per_source")
     )
 }
 
@@ -78,6 +80,7 @@ impl ConfigDiff {
         let mut config = Config {
             log_level: reloaded.log_level,
             trace: reloaded.trace,
+            http: reloaded.http,
             ..current.clone()
         };
         if has_rules {

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use crate::http_config::is_proxy_variable;
 use crate::settings::nearest;
 
-/// Every variable that callring reads.
+/// Every variable of callring's own.
 pub(super) const KNOWN: [&str; 22] = [
     "CALLRING_ADMIN",
     "CALLRING_ADMIN_CA",
@@ -32,7 +33,7 @@ pub(super) const KNOWN: [&str; 22] = [
     "CALLRING_ZONE",
 ];
 
-/// The variables that begin with `CALLRING_`.
+/// The variables that begin with `CALLRING_`, and those that configure HTTP proxies.
 #[derive(Clone, Default)]
 pub struct Env(BTreeMap<String, String>);
 
@@ -50,7 +51,7 @@ impl Env {
     pub fn of_process() -> Self {
         let ours = std::env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
-            name.starts_with("CALLRING_")
+            (name.starts_with("CALLRING_") || is_proxy_variable(&name))
                 .then(|| (name, value.to_string_lossy().into_owned()))
         });
         Self(ours.collect())
@@ -73,6 +74,13 @@ impl Env {
             .get(name)
             .map(String::as_str)
             .filter(|value| !value.is_empty())
+    }
+
+    /// Returns the proxy variables that are not empty, with their values.
+    pub(super) fn proxy_variables(&self) -> Vec<(String, String)> {
+        let all = self.0.clone().into_iter();
+        all.filter(|(name, value)| is_proxy_variable(name) && !value.is_empty())
+            .collect()
     }
 
     /// Whether any variable configures a node, as opposed to the admin client, the log or the state
@@ -98,7 +106,8 @@ impl Env {
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let unknown = self.0.keys().filter(|name| {
-            !KNOWN.contains(&name.as_str())
+            name.starts_with("CALLRING_")
+                && !KNOWN.contains(&name.as_str())
                 && !name.starts_with("CALLRING_SERVICE_")
                 && !name.starts_with("CALLRING_PORT")
         });

@@ -22,6 +22,7 @@ mod validate;
 use std::hash::Hasher as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use callring_proto::app::Apps;
@@ -41,6 +42,7 @@ pub use self::peer_credentials::PeerLogin;
 pub use self::periodic::TaskConfig;
 use self::raw::RawConfig;
 pub use crate::cdr::CdrConfig;
+use crate::http_config::HttpConfig;
 use crate::node::{ClusterConfig, MembershipPreset, NodeConfig, Placement, SipLimits, SipListener};
 use crate::pki::Identity;
 pub use crate::registrar::config::UsersFile;
@@ -105,6 +107,8 @@ pub struct Config {
     pub trace: TraceConfig,
     /// Where CDRs are delivered.
     pub cdr: CdrConfig,
+    /// The settings of outgoing HTTP requests.
+    pub(crate) http: Arc<HttpConfig>,
     /// The node's weight on the ring, which sets its share of replicas; the default is 100.
     pub weight: u16,
     /// Whether the node is a member or an edge node.
@@ -209,7 +213,7 @@ impl Config {
         };
         problems.extend(draft.overlay_env(env));
         draft.overlay_flags(flags);
-        let mut config = validate::validate(&draft, problems)?;
+        let mut config = validate::validate(&draft, env, problems)?;
         config.warnings.extend(env.warnings());
         Ok((draft, config))
     }

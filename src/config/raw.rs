@@ -11,6 +11,7 @@ use super::periodic::{RawTask, read_task};
 use super::placement::RawPlacement;
 use super::routing::{RawRoute, read_route};
 use crate::cdr::config::RawCdr;
+use crate::http_config::RawHttp;
 use crate::media;
 use crate::media::config::RawMedia;
 use crate::registrar::config::RawRegistrar;
@@ -41,6 +42,7 @@ pub(crate) struct RawConfig {
     pub(super) placement: RawPlacement,
     pub(super) trace: RawTrace,
     pub(super) cdr: RawCdr,
+    pub(super) http: Vec<RawHttp>,
     pub(crate) scanners: Vec<Sourced<String>>,
     pub(crate) role: Option<Sourced<String>>,
     pub(crate) weight: Option<Sourced<u64>>,
@@ -143,6 +145,7 @@ impl RawConfig {
         }
         draft.trace = top.table("trace").map(RawTrace::read).unwrap_or_default();
         draft.cdr = top.table("cdr").map(RawCdr::read).unwrap_or_default();
+        draft.http = top.tables("http").into_iter().map(RawHttp::read).collect();
         top.finish();
         Ok((draft, document.into_problems()))
     }

@@ -22,6 +22,7 @@ const TABLES: &[&str] = &[
     "limits",
     "trace",
     "cdr",
+    "http",
     "admin",
     "api",
     "app",
@@ -111,7 +112,10 @@ impl SettingList {
     fn add_written(&mut self, file: &str, written: WrittenKey) {
         let known =
             |setting: &Setting| setting.table == written.table && setting.key == written.key;
-        let repeated = matches!(written.table.as_str(), "peer" | "route" | "task" | "media");
+        let repeated = matches!(
+            written.table.as_str(),
+            "peer" | "route" | "task" | "media" | "http"
+        );
         if repeated || written.table != "sip.listener" && !self.all.iter().any(known) {
             self.all.push(Setting {
                 table: written.table,

@@ -4,6 +4,7 @@
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use callring_proto::cluster::policy::{
@@ -13,7 +14,8 @@ use callring_proto::cluster::view::Role;
 use callring_proto::wire;
 
 use super::raw::{RawConfig, RawListener};
-use super::{Cluster, Config, keywords, placement};
+use super::{Cluster, Config, Env, keywords, placement};
+use crate::http_config::HttpConfig;
 use crate::node::{MembershipPreset, Scope, SipLimits, SipListener};
 use crate::settings::address::{advertised, host_port, is_dns_label, listener};
 use crate::settings::{NOT_YET, Place, Problem, Problems, Sourced, Validator};
@@ -47,14 +49,26 @@ const CLUSTER_PORT: u16 = 7060;
 const SIP_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 5060);
 
 /// Validates `draft`. `problems` holds the errors already found during parsing.
-pub(super) fn validate(draft: &RawConfig, problems: Vec<Problem>) -> Result<Config, Problems> {
+pub(super) fn validate(
+    draft: &RawConfig,
+    env: &Env,
+    problems: Vec<Problem>,
+) -> Result<Config, Problems> {
     let warnings = Vec::new();
     let mut validator = Validator { problems, warnings };
     let check = &mut validator;
     let sip = listeners(check, &draft.listeners);
     streams(check, draft, &sip);
     let cluster = cluster(check, draft, &sip);
-    let app = super::app::validate(check, draft, &sip);
+    let http = Arc::new(HttpConfig::validate(
+        check,
+        &draft.http,
+        &env.proxy_variables(),
+    ));
+    let mut app = super::app::validate(check, draft, &sip);
+    for remote in &mut app.remotes {
+        remote.http = http.clone();
+    }
     let name = name(check, draft);
     let pki = cluster.as_ref().map(|cluster| cluster.pki.as_path());
     let admin = draft.admin.check(&name, pki, &mut check.problems);
@@ -74,6 +88,7 @@ pub(super) fn validate(draft: &RawConfig, problems: Vec<Problem>) -> Result<Conf
         placement: placement::validate(check, draft),
         trace: draft.trace.validate(check, &peer_names),
         cdr: draft.cdr.validate(check),
+        http,
         store: draft.store.validate(check, draft.ack.as_ref(), has_pki),
         log_level: super::logging::validate(check, draft.log_level.as_ref()),
         weight: check.number(draft.weight.as_ref(), 0, WEIGHT_MAX, 100),

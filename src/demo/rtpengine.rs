@@ -36,6 +36,14 @@ impl Engine {
     /// # Errors
     /// If rtpengine is not installed or does not start.
     pub fn start_in(processes: &ProcessSet, dir: &Path) -> io::Result<Self> {
+        Self::start_with(processes, dir, &[])
+    }
+
+    /// Like [`Engine::start_in`], with further options. They override the default port range.
+    ///
+    /// # Errors
+    /// If rtpengine is not installed or does not start.
+    pub fn start_with(processes: &ProcessSet, dir: &Path, options: &[&str]) -> io::Result<Self> {
         let address = free_address(PORT)?;
         let mut command = Command::new("rtpengine");
         command
@@ -44,7 +52,8 @@ impl Engine {
             .args(["--port-min=20000", "--port-max=29999"])
             .arg(format!("--interface={}", address.ip()))
             .arg(format!("--listen-ng={address}"))
-            .arg(format!("--listen-tcp-ng={address}"));
+            .arg(format!("--listen-tcp-ng={address}"))
+            .args(options);
         let process = Server::start(processes, command, address, dir).map_err(explain_missing)?;
         let engine = Self { process, address };
         engine.calls()?;

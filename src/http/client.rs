@@ -2,14 +2,16 @@
 //!
 //! It follows no redirects and sets no request timeout. Dropping a request closes its connection.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::error::Error;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
+use http_body_util::Full;
 use hyper::client::conn::http1::{Builder, SendRequest};
+use hyper::header::{AUTHORIZATION, HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
@@ -17,7 +19,10 @@ use rustls::{ClientConfig, RootCertStore};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 
+use super::body::read_body;
 use super::connect::connect;
+use super::proxy::Proxy;
+use super::settings::{HttpSettings, SharedHttpSettings};
 use super::url::{Origin, Url};
 use crate::util::{Stream, locked, pem, spawn};
 
@@ -49,21 +54,69 @@ pub enum HttpError {
 
 /// An HTTP client. Clones share its connection pool.
 #[derive(Clone)]
-pub struct Client(Arc<ClientInner>);
+pub struct Client(Arc<ClientInner>, SharedHttpSettings);
+
+/// The header fields and body of one request.
+#[derive(Default)]
+pub(crate) struct Content {
+    pub(crate) headers: Vec<(String, String)>,
+    pub(crate) body: Bytes,
+}
+
+impl Content {
+    pub(crate) fn new(headers: &[(&str, &str)], body: Bytes) -> Self {
+        let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+        let headers = headers.iter().map(owned).collect();
+        Self { headers, body }
+    }
+}
 
 struct ClientInner {
     allow_plain: bool,
     /// Initialised on first use, which loads the system's root certificates.
-    tls: OnceLock<Result<TlsConnector, String>>,
+    tls: OnceLock<Result<Arc<ClientConfig>, String>>,
     /// Idle connections, least recently used first.
     pool: Mutex<VecDeque<PooledConnection>>,
 }
 
 struct PooledConnection {
     origin: Origin,
+    /// The TLS settings of the URL that it was opened for, if that has its own.
+    tls: Option<Arc<ClientConfig>>,
+    /// The proxy that receives its requests. A tunnel has none.
+    proxy: Option<Proxy>,
     sender: SendRequest<Full<Bytes>>,
     opened_at: Instant,
     last_used: Instant,
+}
+
+impl PooledConnection {
+    /// Builds a request to be sent on this connection.
+    fn request(
+        &self,
+        (method, url): (&Method, &Url),
+        authorization: Option<&str>,
+        content: Content,
+    ) -> Result<Request<Full<Bytes>>, HttpError> {
+        let agent = concat!("callring/", env!("CARGO_PKG_VERSION"));
+        let mut request = Request::builder().method(method).uri(&url.path);
+        request = request.header(HOST, &url.authority);
+        request = request.header(USER_AGENT, HeaderValue::from_static(agent));
+        if let Some(proxy) = &self.proxy {
+            // A proxy needs the whole URL (RFC 9112 3.2.2).
+            request = request.uri(format!("http://{}{}", url.authority, url.path));
+            if let Some(authorization) = &proxy.authorization {
+                request = request.header(PROXY_AUTHORIZATION, authorization);
+            }
+        }
+        if let Some(authorization) = authorization {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        for (name, value) in content.headers {
+            request = request.header(name, value);
+        }
+        request.body(Full::new(content.body)).map_err(connect_error)
+    }
 }
 
 impl ClientInner {
@@ -85,11 +138,22 @@ impl Client {
     /// URLs must resolve to loopback.
     #[must_use]
     pub fn new(allow_plain: bool) -> Self {
-        Self(Arc::new(ClientInner {
+        let inner = ClientInner {
             allow_plain,
             tls: OnceLock::new(),
             pool: Mutex::default(),
-        }))
+        };
+        Self(Arc::new(inner), SharedHttpSettings::default())
+    }
+
+    /// Returns the client with a node's proxies, credentials and CAs.
+    pub(crate) fn with_settings(self, settings: &SharedHttpSettings) -> Self {
+        Self(self.0, settings.clone())
+    }
+
+    /// Returns the settings in effect.
+    pub(crate) fn settings(&self) -> Arc<HttpSettings> {
+        self.1.current()
     }
 
     /// Creates a client that trusts only the CAs in `ca_pem`.
@@ -97,19 +161,18 @@ impl Client {
     /// # Errors
     /// If `ca_pem` contains no PEM certificate.
     pub fn trusting(ca_pem: &[u8], allow_plain: bool) -> Result<Self, String> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(pem::certificates(ca_pem)?);
-        if roots.is_empty() {
-            return Err("contains no certificate that can be used as a CA".into());
-        }
         let client = Self::new(allow_plain);
-        client.0.tls.get_or_init(|| connector(roots)).clone()?;
+        client
+            .0
+            .tls
+            .get_or_init(|| tls_config_trusting(ca_pem))
+            .clone()?;
         Ok(client)
     }
 
     /// Sends a request and returns the response, whatever its status, with a body of up to `max`
-    /// bytes. A request that fails on a pooled connection is retried once on a new one, because
-    /// servers may close idle connections at any time.
+    /// bytes after decompression. A request that fails on a pooled connection is retried once on a
+    /// new one, because servers may close idle connections at any time.
     ///
     /// # Errors
     /// [`HttpError`].
@@ -120,21 +183,28 @@ impl Client {
         body: Bytes,
         max: usize,
     ) -> Result<Response<Bytes>, HttpError> {
-        let agent = concat!("callring/", env!("CARGO_PKG_VERSION"));
-        let own = [("host", &*url.authority), ("user-agent", agent)];
-        let mut pooled = self.take_pooled(&url.origin).await;
+        let content = &mut || Content::new(headers, body.clone());
+        self.exchange((method, url), None, content, max).await
+    }
+
+    /// Like [`Client::send`], but calls `content` each time that the request is sent. With
+    /// `shared_with`, the URL's Authorization header is sent only if one of those URLs has it too.
+    pub(crate) async fn exchange(
+        &self,
+        (method, url): (Method, &Url),
+        shared_with: Option<&[Url]>,
+        content: &mut (dyn FnMut() -> Content + Send),
+        max: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let settings = self.settings();
+        let authorization = settings.authorization(url, shared_with);
+        let mut pooled = self.take_pooled(&url.origin, settings.tls(url)).await;
         let (mut connection, response) = loop {
-            let mut request = Request::builder().method(&method).uri(&url.path);
-            for (name, value) in own.iter().chain(headers) {
-                request = request.header(*name, *value);
-            }
-            let request = request
-                .body(Full::new(body.clone()))
-                .map_err(connect_error)?;
             let (mut connection, is_new) = match pooled.take() {
                 Some(pooled) => (pooled, false),
-                None => (Box::pin(self.open(&url.origin)).await?, true),
+                None => (Box::pin(self.open(url, &settings)).await?, true),
             };
+            let request = connection.request((&method, url), authorization, content())?;
             match connection.sender.send_request(request).await {
                 Ok(response) => break (connection, response),
                 Err(error) if is_new || error.is_parse() => return Err(broken(&error)),
@@ -142,18 +212,20 @@ impl Client {
             }
         };
         let (head, body) = response.into_parts();
-        let body = match Limited::new(body, max).collect().await {
-            Ok(body) => body.to_bytes(),
-            // An error status is still useful if its body is too long or unreadable.
-            Err(_) if !head.status.is_success() => {
-                return Ok(Response::from_parts(head, Bytes::new()));
+        let (mut body, error) = read_body(&head.headers, body, max).await;
+        match error {
+            Some(error) if head.status.is_success() => return Err(error),
+            None if connection.opened_at.elapsed() < MAX_AGE => {
+                connection.last_used = Instant::now();
+                self.0.lock_pool().push_back(connection);
             }
-            Err(error) if error.is::<LengthLimitError>() => return Err(HttpError::TooLarge(max)),
-            Err(error) => return Err(broken(&*error)),
-        };
-        if connection.opened_at.elapsed() < MAX_AGE {
-            connection.last_used = Instant::now();
-            self.0.lock_pool().push_back(connection);
+            // An error status is still useful if its body is too long or unreadable.
+            _ => {}
+        }
+        if !head.status.is_success()
+            && let Cow::Owned(redacted) = settings.redact(&body)
+        {
+            body = redacted.into();
         }
         Ok(Response::from_parts(head, body))
     }
@@ -163,15 +235,22 @@ impl Client {
     /// # Errors
     /// [`HttpError`].
     pub async fn reach(&self, url: &Url) -> Result<(), HttpError> {
-        self.open(&url.origin).await.map(drop)
+        self.open(url, &self.settings()).await.map(drop)
     }
 
     /// Takes the most recently used connection to `origin`, so that surplus ones expire.
-    async fn take_pooled(&self, origin: &Origin) -> Option<PooledConnection> {
+    async fn take_pooled(
+        &self,
+        origin: &Origin,
+        tls: Option<&Arc<ClientConfig>>,
+    ) -> Option<PooledConnection> {
+        let fits = |one: &PooledConnection| {
+            one.origin == *origin && one.tls.as_ref().map(Arc::as_ptr) == tls.map(Arc::as_ptr)
+        };
         loop {
             let mut found = {
                 let mut pool = self.0.lock_pool();
-                let index = pool.iter().rposition(|one| one.origin == *origin)?;
+                let index = pool.iter().rposition(fits)?;
                 pool.remove(index)?
             };
             if found.sender.ready().await.is_ok() {
@@ -180,23 +259,42 @@ impl Client {
         }
     }
 
-    async fn open(&self, origin: &Origin) -> Result<PooledConnection, HttpError> {
-        let stream = connect(origin, self.0.allow_plain).await?;
-        if !origin.secure {
-            return self.handshake(origin, Box::new(stream)).await;
+    async fn open(
+        &self,
+        url: &Url,
+        settings: &HttpSettings,
+    ) -> Result<PooledConnection, HttpError> {
+        let (origin, own_tls) = (&url.origin, settings.tls(url));
+        let proxy = match settings.proxy_rule(url) {
+            Some(rule) => rule.select(url, self.0.allow_plain).await?,
+            None => None,
+        };
+        let mut stream: Box<dyn Stream> = match proxy {
+            Some(proxy) => proxy.connect(origin).await?,
+            None => Box::new(connect(origin, self.0.allow_plain).await?),
+        };
+        if origin.secure {
+            let default = || self.0.tls.get_or_init(|| tls_config(system_roots()?));
+            let tls = own_tls.map_or_else(|| default().as_ref(), Ok);
+            let tls = TlsConnector::from(tls.map_err(connect_error)?.clone());
+            let name = ServerName::try_from(origin.host.clone()).map_err(connect_error)?;
+            stream = Box::new(tls.connect(name, stream).await.map_err(connect_error)?);
         }
-        let tls = self.0.tls.get_or_init(|| connector(system_roots()?));
-        let tls = tls.as_ref().map_err(connect_error)?;
-        let name = ServerName::try_from(origin.host.clone()).map_err(connect_error)?;
-        let stream = tls.connect(name, stream).await.map_err(connect_error)?;
-        self.handshake(origin, Box::new(stream)).await
+        let (sender, now) = (self.handshake(stream).await?, Instant::now());
+        Ok(PooledConnection {
+            origin: origin.clone(),
+            tls: own_tls.cloned(),
+            proxy: proxy.filter(|_| !origin.secure).cloned(),
+            sender,
+            opened_at: now,
+            last_used: now,
+        })
     }
 
     async fn handshake(
         &self,
-        origin: &Origin,
         stream: Box<dyn Stream>,
-    ) -> Result<PooledConnection, HttpError> {
+    ) -> Result<SendRequest<Full<Bytes>>, HttpError> {
         let mut builder = Builder::new();
         builder.max_buf_size(BUFFER_BYTES_MAX);
         let result = builder.handshake(TokioIo::new(stream)).await;
@@ -211,13 +309,7 @@ impl Client {
                 }
             }
         });
-        let now = Instant::now();
-        Ok(PooledConnection {
-            origin: origin.clone(),
-            sender,
-            opened_at: now,
-            last_used: now,
-        })
+        Ok(sender)
     }
 }
 
@@ -225,7 +317,7 @@ fn connect_error(error: impl ToString) -> HttpError {
     HttpError::Unreached(error.to_string())
 }
 
-fn broken(error: &dyn Error) -> HttpError {
+pub(super) fn broken(error: &dyn Error) -> HttpError {
     HttpError::Broken(
         error
             .source()
@@ -233,13 +325,23 @@ fn broken(error: &dyn Error) -> HttpError {
     )
 }
 
-fn connector(roots: RootCertStore) -> Result<TlsConnector, String> {
+/// Returns TLS settings that trust only the CAs in `ca_pem`.
+pub(crate) fn tls_config_trusting(ca_pem: &[u8]) -> Result<Arc<ClientConfig>, String> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(pem::certificates(ca_pem)?);
+    if roots.is_empty() {
+        return Err("contains no certificate that can be used as a CA".into());
+    }
+    tls_config(roots)
+}
+
+fn tls_config(roots: RootCertStore) -> Result<Arc<ClientConfig>, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
         .with_root_certificates(roots);
-    Ok(Arc::new(config.with_no_client_auth()).into())
+    Ok(Arc::new(config.with_no_client_auth()))
 }
 
 /// Loads the system's root certificates, or those in `SSL_CERT_FILE`.

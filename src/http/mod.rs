@@ -1,18 +1,32 @@
 //! HTTP/1.1 clients and servers, over plain TCP or TLS.
 
+mod body;
 mod client;
 mod connect;
 #[cfg(feature = "server")]
 mod one_shot;
+mod proxy;
+mod response;
 #[cfg(feature = "server")]
 pub(crate) mod server;
+mod settings;
 mod url;
 
 pub(crate) use self::client::system_roots;
 pub use self::client::{Client, HttpError};
 #[cfg(feature = "server")]
 pub(crate) use self::one_shot::{request, send};
+pub(crate) use self::response::describe_response;
+#[cfg(feature = "server")]
+pub(crate) use self::response::retry_after;
+pub(crate) use self::settings::SharedHttpSettings;
 pub use self::url::Url;
+#[cfg(feature = "server")]
+pub(crate) use self::{
+    client::{Content, tls_config_trusting},
+    proxy::ProxyRule,
+    settings::{HttpSettings, UrlSettings},
+};
 
 // The names of earlier releases.
 #[doc(hidden)]

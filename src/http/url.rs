@@ -43,7 +43,10 @@ impl FromStr for Url {
             None if authority.as_str() == authority.host() => default_port,
             None => return Err("the URL has an invalid port"),
         };
-        let host = authority.host().trim_matches(['[', ']']).to_owned();
+        let host = authority
+            .host()
+            .trim_matches(['[', ']'])
+            .to_ascii_lowercase();
         let query = parsed.query().map(|query| format!("?{query}"));
         Ok(Self {
             origin: Origin { secure, host, port },
@@ -53,7 +56,31 @@ impl FromStr for Url {
     }
 }
 
+impl Origin {
+    /// Returns `HOST:PORT`, with an IPv6 address in brackets.
+    pub(super) fn host_and_port(&self) -> String {
+        match self.host.contains(':') {
+            true => format!("[{}]:{}", self.host, self.port),
+            false => format!("{}:{}", self.host, self.port),
+        }
+    }
+}
+
 impl Url {
+    /// Returns whether the scheme is `https`.
+    #[must_use]
+    pub const fn is_secure(&self) -> bool {
+        self.origin.secure
+    }
+
+    /// Returns whether this URL has the origin of `prefix`, and its path begins with the same
+    /// segments.
+    pub(crate) fn starts_with(&self, prefix: &Self) -> bool {
+        let rest = self.path.strip_prefix(prefix.path.trim_end_matches('/'));
+        self.origin == prefix.origin
+            && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?']))
+    }
+
     /// Checks the destination policy, as far as that is possible without DNS.
     ///
     /// # Errors

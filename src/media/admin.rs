@@ -12,7 +12,7 @@ use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::view::View;
 use serde::{Deserialize, Serialize};
 
-use super::engines::EngineReport;
+use super::{Capacity, EngineReport};
 use crate::http::server::{JsonResult, Params, bad_request};
 use crate::node::replies::Replies;
 
@@ -33,7 +33,7 @@ pub struct MediaEnginesResponse {
 pub struct MediaEngine {
     /// Its `ng` address.
     pub engine: String,
-    /// `up`, `draining`, or `dead` if it responds to no member.
+    /// `up`, `draining`, `full`, or `dead` if it responds to no member.
     pub state: String,
     /// Whether it is set to drain, even if it is dead.
     pub draining: bool,
@@ -86,9 +86,11 @@ pub(crate) async fn list(cluster: &impl MediaCluster) -> MediaEnginesResponse {
     }
     let to_row = |own: EngineReport| {
         let all = || reports.iter().filter(|(_, one)| one.engine == own.engine);
+        let has = |capacity| all().any(|(_, one)| one.capacity == capacity);
         let state = match all().any(|(_, one)| one.up) {
             false => "dead",
-            true if own.drain.draining => "draining",
+            true if own.drain.draining || has(Capacity::Zero) => "draining",
+            true if has(Capacity::Full) => "full",
             true => "up",
         };
         let failing = all().filter(|(_, one)| !(one.up && one.connected));
@@ -115,7 +117,7 @@ async fn drain<C: MediaCluster, const DRAINS: bool>(
     params.finish()?;
     list(&cluster).await; // catch up, so that the new number exceeds all earlier ones
     let mut all = cluster.merge(&[]).into_iter();
-    let report = all.find(|one| one.engine == engine);
+    let report = all.find(|one| one.engine.eq_ignore_ascii_case(&engine));
     let unknown = "unknown media engine; expected the `ng` address of a [[media]] entry";
     let mut report = report.ok_or_else(|| bad_request(unknown))?;
     report.drain.number = report.drain.number.saturating_add(1);

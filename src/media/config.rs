@@ -1,10 +1,10 @@
 //! Parses and validates the `[[media]]` tables, which configure media servers.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use crate::media::EngineConfig;
-use crate::settings::address::socket_addr;
+use crate::settings::address::host_port;
 use crate::settings::{Place, Problem, Section, Sourced, Validator};
 use crate::util::Dscp;
 
@@ -46,14 +46,15 @@ pub(crate) fn validate(check: &mut Validator, drafts: &[RawMedia]) -> Vec<Engine
             });
             continue;
         };
-        let (Some(ng), Some(ng_tcp)) = (server_address(check, given), server_address(check, tcp))
+        let (Some((ng, ng_host)), Some((ng_tcp, ng_tcp_host))) =
+            (server_address(check, given), server_address(check, tcp))
         else {
             continue;
         };
-        if engines
-            .iter()
-            .any(|other| other.ng == ng || other.ng_tcp == ng_tcp)
-        {
+        if engines.iter().any(|other| {
+            (other.ng, &other.ng_host) == (ng, &ng_host)
+                || (other.ng_tcp, &other.ng_tcp_host) == (ng_tcp, &ng_tcp_host)
+        }) {
             check.error(
                 given,
                 "another media server has the same `ng` or `ng_tcp` address",
@@ -61,7 +62,9 @@ pub(crate) fn validate(check: &mut Validator, drafts: &[RawMedia]) -> Vec<Engine
         }
         engines.push(EngineConfig {
             ng,
+            ng_host,
             ng_tcp,
+            ng_tcp_host,
             dead: Duration::from_millis(check.number(draft.dead_ms.as_ref(), 150, 60_000, 600)),
             sweep: Duration::from_secs(check.number(draft.sweep_s.as_ref(), 1, 3_600, 60)),
             sounds_port: check.number(draft.sounds_port.as_ref(), 0, 65_535, 0),
@@ -72,15 +75,24 @@ pub(crate) fn validate(check: &mut Validator, drafts: &[RawMedia]) -> Vec<Engine
     engines
 }
 
-fn server_address(check: &mut Validator, given: &Sourced<String>) -> Option<SocketAddr> {
-    let problem = match socket_addr(given, None) {
-        Ok(at) if at.port() != 0 && !at.ip().is_unspecified() => return Some(at),
-        Ok(_) => {
-            given.problem("expected a specific IP address and a non-zero port, e.g. 10.0.0.5:2223")
+/// Parses `IP:PORT`, or `NAME:PORT` into an unspecified address and the name.
+fn server_address(
+    check: &mut Validator,
+    given: &Sourced<String>,
+) -> Option<(SocketAddr, Option<String>)> {
+    match (given.value.parse::<SocketAddr>(), host_port(&given.value)) {
+        (Ok(at), _) if at.port() != 0 && !at.ip().is_unspecified() => return Some((at, None)),
+        (Err(_), Some((host, Some(port)))) => {
+            let name = host.to_ascii_lowercase();
+            return Some(((Ipv4Addr::UNSPECIFIED, port).into(), Some(name)));
         }
-        Err(problem) => problem,
-    };
-    check.problems.push(problem);
+        _ => {}
+    }
+    check.problems.push(given.problem(format!(
+        "\"{}\" is not valid; expected a host name or a specific IP address, and a non-zero port, \
+         e.g. 10.0.0.5:2223",
+        given.value.escape_debug()
+    )));
     None
 }
 
@@ -90,12 +102,33 @@ mod tests {
 
     const MEDIA: &str = "[[media]]\nng = \"10.0.0.5:2223\"\nng_tcp = \"10.0.0.5:2224\"\n";
 
+    fn named(host: &str) -> String {
+        MEDIA.replace("10.0.0.5", host)
+    }
+
+    #[test]
+    fn engines_are_named_by_their_host_names() {
+        let config = load(&(named("RTP-1.example.com") + &named("rtp-2") + MEDIA)).unwrap();
+        let names = Vec::from_iter(config.app.media.iter().map(super::EngineConfig::name));
+        assert_eq!(
+            names,
+            ["rtp-1.example.com:2223", "rtp-2:2223", "10.0.0.5:2223"]
+        );
+    }
+
     #[test]
     fn media_server_is_validated_and_part_of_shared_hash() {
         for (text, expected) in [
             (MEDIA.replace("ng_tcp", "#"), "needs `ng` and `ng_tcp`"),
             (MEDIA.replace("2223", "0"), "a non-zero port"),
             (MEDIA.repeat(2), "another media server"),
+            (
+                MEDIA.replace("10.0.0.5", "0.0.0.0"),
+                "a specific IP address",
+            ),
+            (MEDIA.replace("10.0.0.5", "a b"), "expected a host name"),
+            (MEDIA.replace("10.0.0.5:2223", "rtp"), "a non-zero port"),
+            (named("rtp") + &named("RTP"), "another media server"),
         ] {
             let problems = format!("{:?}", load(&text).expect_err(expected));
             assert!(problems.contains(expected), "{problems}");

@@ -155,12 +155,19 @@ async fn forward_digits(engine: Arc<Engine>, node: Node, call: CallId) {
 /// Maintains the TCP connection on which the engine reports digits.
 pub(super) async fn listen(engine: Arc<Engine>, node: Node) {
     loop {
-        if let Ok(Ok(stream)) = timeout(PING, TcpStream::connect(engine.config.ng_tcp)).await {
-            let ended = read_events(stream, &engine, &node).await;
+        let mut current = engine.ng_tcp.subscribe();
+        let address = *current.borrow();
+        if !address.ip().is_unspecified()
+            && let Ok(Ok(stream)) = timeout(PING, TcpStream::connect(address)).await
+        {
+            let ended = tokio::select! {
+                ended = read_events(stream, &engine, &node) => ended,
+                _ = current.wait_for(|one| *one != address) => Ok(()),
+            };
             engine.connected.store(false, Relaxed);
             tracing::debug!(
                 ?ended,
-                address = %engine.config.ng_tcp,
+                %address,
                 "the TCP connection to the media engine was closed"
             );
         }

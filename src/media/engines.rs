@@ -1,6 +1,7 @@
 //! The configured media engines (rtpengine) as this member sees them, and the selection of an
 //! engine for a call.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::net::SocketAddr;
@@ -17,9 +18,10 @@ use tokio::sync::watch::Sender;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 
+use super::capacity::{self, Capacity};
 use super::dtmf::{self, DtmfBuffer};
 use super::ng::NgClient;
-use super::{MediaError, hash, health, locked, orphan_cleanup};
+use super::{MediaError, hash, health, locked, orphan_cleanup, resolve};
 use crate::node::Node;
 use crate::util::{Dscp, JoinSetExt as _};
 
@@ -34,10 +36,15 @@ pub type EngineId = u32;
 /// A validated `[[media]]` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineConfig {
-    /// The UDP address of the ng control protocol.
+    /// The UDP address of the ng control protocol. With `ng_host`, its IP address is unspecified.
     pub ng: SocketAddr,
-    /// The TCP address on which the engine reports DTMF events.
+    /// The host name in `ng`, in lower case.
+    pub ng_host: Option<String>,
+    /// The TCP address on which the engine reports DTMF events. With `ng_tcp_host`, its IP address
+    /// is unspecified.
     pub ng_tcp: SocketAddr,
+    /// The host name in `ng_tcp`, in lower case.
+    pub ng_tcp_host: Option<String>,
     /// The engine is declared down after three missed pings within this time.
     pub dead: Duration,
     /// The interval between scans for orphaned sessions.
@@ -48,6 +55,17 @@ pub struct EngineConfig {
     pub recording_dir: Option<PathBuf>,
     /// The code point of the media packets that the engine sends; `None` uses its `--tos`.
     pub dscp: Option<Dscp>,
+}
+
+impl EngineConfig {
+    /// Returns `ng` as configured. It identifies the engine, whatever a host name resolves to.
+    #[must_use]
+    pub fn name(&self) -> String {
+        match &self.ng_host {
+            Some(host) => format!("{host}:{}", self.ng.port()),
+            None => self.ng.to_string(),
+        }
+    }
 }
 
 /// The operator's latest drain setting for an engine. Of two values, the greater wins.
@@ -71,6 +89,8 @@ pub struct EngineReport {
     pub connected: bool,
     /// Its drain setting.
     pub drain: Drain,
+    /// Whether it accepts new sessions.
+    pub capacity: Capacity,
     /// The number of this member's calls on it.
     pub calls: u64,
     /// How often it was declared down.
@@ -86,11 +106,16 @@ pub struct EngineReport {
 /// The client for one rtpengine instance.
 #[derive(Debug)]
 pub struct Engine {
+    /// Its host names are not resolved; see [`Engine::resolved_config`].
     pub(super) config: EngineConfig,
+    id: EngineId,
     /// Prefixed to the call key in the engine's call IDs, since other clusters may share the
     /// engine.
     pub(super) prefix: String,
     pub(super) ng: NgClient,
+    /// The current address of `ng_tcp`.
+    pub(super) ng_tcp: Sender<SocketAddr>,
+    pub(super) capacity: Sender<Capacity>,
     permits: Semaphore,
     pub(super) up: Sender<bool>,
     pub(super) connected: AtomicBool,
@@ -108,10 +133,52 @@ pub struct Engine {
 }
 
 impl Engine {
+    /// Opens the client. An engine whose host name does not resolve starts as down.
+    pub(super) async fn open(config: &EngineConfig, cluster: &str) -> io::Result<Self> {
+        let resolved = resolve::resolve(config).await;
+        let current = resolved.as_ref().unwrap_or(config);
+        Ok(Self {
+            config: config.clone(),
+            id: (hash(&[config.name().as_bytes()]) >> 32) as EngineId,
+            prefix: format!("{cluster}-"),
+            ng: NgClient::open(current.ng).await?,
+            ng_tcp: Sender::new(current.ng_tcp),
+            capacity: Sender::default(),
+            permits: Semaphore::new(COMMANDS_MAX),
+            up: Sender::new(resolved.is_ok()),
+            connected: AtomicBool::default(),
+            alarm: Notify::new(),
+            drain: Mutex::default(),
+            own_calls: Mutex::default(),
+            listed: Mutex::default(),
+            dtmf: DtmfBuffer::default(),
+            deaths: AtomicU64::default(),
+            swept: AtomicU64::default(),
+            rejected: AtomicU64::default(),
+        })
+    }
+
     /// Returns the ID that call records use for this engine.
     #[must_use]
-    pub fn id(&self) -> EngineId {
-        (hash(&[self.config.ng.to_string().as_bytes()]) >> 32) as EngineId
+    pub const fn id(&self) -> EngineId {
+        self.id
+    }
+
+    /// Returns the configuration with the engine's current addresses.
+    pub(super) fn resolved_config(&self) -> EngineConfig {
+        EngineConfig {
+            ng: self.ng.address(),
+            ng_tcp: *self.ng_tcp.borrow(),
+            ..self.config.clone()
+        }
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.connected.load(Relaxed)
+    }
+
+    fn has_capacity(&self) -> bool {
+        *self.capacity.borrow() == Capacity::Available
     }
 
     pub(super) fn is_up(&self) -> bool {
@@ -149,6 +216,10 @@ impl Engine {
         if reason.eq_ignore_ascii_case("unknown call-id") {
             return Err(MediaError::Lost);
         }
+        if capacity::is_exhausted(&answer, reason) {
+            capacity::mark_full(self, reason);
+            return Err(MediaError::Full(reason.to_owned()));
+        }
         self.rejected.fetch_add(1, Relaxed);
         Err(MediaError::Refused(format!(
             "the media engine returned an error: {reason}"
@@ -174,9 +245,10 @@ impl Engine {
 
     fn report(&self) -> EngineReport {
         EngineReport {
-            engine: self.config.ng.to_string(),
+            engine: self.config.name(),
             up: self.is_up(),
-            connected: self.connected.load(Relaxed),
+            connected: self.is_connected(),
+            capacity: *self.capacity.borrow(),
             drain: *locked(&self.drain),
             calls: locked(&self.own_calls).len() as u64,
             deaths: self.deaths.load(Relaxed),
@@ -200,7 +272,7 @@ impl Engines {
     ) -> Result<(), MediaError> {
         let is_control_port = |to: SocketAddr| {
             let host = to.ip().to_canonical();
-            let mut all = self.0.iter().map(|engine| engine.config.ng);
+            let mut all = self.0.iter().map(|engine| engine.ng.address());
             all.any(|ng| ng.port() == to.port() && (ng.ip() == host || host.is_loopback()))
         };
         match targets.into_iter().any(is_control_port) {
@@ -218,22 +290,7 @@ impl Engines {
     pub async fn open(configs: &[EngineConfig], cluster: &str) -> io::Result<Self> {
         let mut all = Vec::new();
         for config in configs {
-            all.push(Arc::new(Engine {
-                config: config.clone(),
-                prefix: format!("{cluster}-"),
-                ng: NgClient::open(config.ng).await?,
-                permits: Semaphore::new(COMMANDS_MAX),
-                up: Sender::new(true),
-                connected: AtomicBool::default(),
-                alarm: Notify::new(),
-                drain: Mutex::default(),
-                own_calls: Mutex::default(),
-                listed: Mutex::default(),
-                dtmf: DtmfBuffer::default(),
-                deaths: AtomicU64::default(),
-                swept: AtomicU64::default(),
-                rejected: AtomicU64::default(),
-            }));
+            all.push(Arc::new(Engine::open(config, cluster).await?));
         }
         Ok(Self(all.into()))
     }
@@ -246,6 +303,10 @@ impl Engines {
             let one = engine.clone();
             tasks.spawn_boxed(async move { one.ng.listen().await });
             tasks.spawn_boxed(health::ping_loop(engine.clone()));
+            tasks.spawn_boxed(capacity::probe_loop(engine.clone()));
+            if engine.config.ng_host.is_some() || engine.config.ng_tcp_host.is_some() {
+                tasks.spawn_boxed(resolve::refresh_loop(engine.clone()));
+            }
             tasks.spawn_boxed(health::monitor_calls(
                 self.clone(),
                 engine.clone(),
@@ -264,20 +325,34 @@ impl Engines {
     }
 
     /// Selects an engine for a call by rendezvous hashing among those that are up. One that is
-    /// draining or has no DTMF connection is a last resort.
+    /// full, is draining or has no DTMF connection is a last resort.
     #[must_use]
     pub fn choose(&self, key: CallId) -> Option<&Engine> {
-        let up = self.0.iter().map(Arc::as_ref).filter(|one| one.is_up());
-        up.max_by_key(|one| {
-            let score = hash(&[&key.to_bytes(), &one.id().to_be_bytes()]);
-            (one.accepts_calls(), one.connected.load(Relaxed), score)
-        })
+        self.candidates(key, &[]).first().copied()
+    }
+
+    /// Returns the engines that are up and not `excluded`, in the order in which a call tries them.
+    pub(super) fn candidates(&self, key: CallId, excluded: &[EngineId]) -> Vec<&Engine> {
+        let all = self.0.iter().map(Arc::as_ref);
+        let mut up = Vec::from_iter(all.filter(|one| one.is_up() && !excluded.contains(&one.id)));
+        // The state may change during the sort, so each key is computed once.
+        up.sort_by_cached_key(|one| {
+            let score = hash(&[&key.to_bytes(), &one.id.to_be_bytes()]);
+            Reverse((
+                one.accepts_calls(),
+                one.has_capacity(),
+                one.is_connected(),
+                score,
+            ))
+        });
+        up
     }
 
     /// Returns whether a better engine is available for this one's calls.
     pub(super) fn should_evacuate(&self, engine: &Engine) -> bool {
-        let rank = |one: &Engine| (one.is_up(), one.accepts_calls());
-        self.0.iter().any(|other| rank(other) > rank(engine))
+        let rank = (engine.is_up(), engine.accepts_calls());
+        let mut all = self.0.iter();
+        all.any(|one| (one.is_up(), one.accepts_calls() && one.has_capacity()) > rank)
     }
 
     /// Returns whether the call can stay on `engine`.
@@ -301,7 +376,7 @@ impl Engines {
     /// Adopts newer drain settings from another member's reports.
     pub fn learn(&self, reports: &[EngineReport]) {
         for one in self.0.iter() {
-            let name = one.config.ng.to_string();
+            let name = one.config.name();
             if let Some(report) = reports.iter().find(|report| report.engine == name) {
                 let mut drain = locked(&one.drain);
                 *drain = report.drain.max(*drain);

@@ -36,6 +36,9 @@ const HEAD_START: Duration = Duration::from_millis(300);
 
 /// Pings an engine from a new connected socket, which reports a closed port as an error.
 pub(crate) async fn ping_once(to: SocketAddr, cookie: &str) -> io::Result<()> {
+    if to.ip().is_unspecified() {
+        return Err(ErrorKind::ConnectionRefused.into()); // The host name is not resolved yet.
+    }
     let socket = ng::socket(to).await?;
     socket.connect(to).await?;
     let ping = bencode::write(cookie, &json!({"command": "ping"}));
@@ -51,11 +54,12 @@ pub(crate) async fn ping_once(to: SocketAddr, cookie: &str) -> io::Result<()> {
 
 /// Pings the engine periodically and updates whether it is up.
 pub(super) async fn ping_loop(engine: Arc<Engine>) {
-    let (address, ping_timeout) = (engine.config.ng, engine.config.dead / 3);
-    let mut missed = 0_u8;
+    let (address, ping_timeout) = (engine.config.name(), engine.config.dead / 3);
+    let mut missed: u8 = if engine.is_up() { 0 } else { 3 };
     loop {
         let (began, responses) = (Instant::now(), engine.ng.responses.load(Relaxed));
-        missed = match timeout(ping_timeout, ping_once(address, &engine.ng.new_cookie())).await {
+        let (to, cookie) = (engine.ng.address(), engine.ng.new_cookie());
+        missed = match timeout(ping_timeout, ping_once(to, &cookie)).await {
             Ok(Ok(())) => 0,
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => 3,
             _ if engine.ng.responses.load(Relaxed) != responses => 0,

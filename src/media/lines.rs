@@ -13,11 +13,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::dtmf::UA_TAG;
-use super::sdp::{EndpointSdp, OfferParams, SdpLayout, StreamMode, build_sdp};
-use super::{DISCARD_ADDR, EngineSession, MediaError};
+use super::dtmf_sender::{DigitStream, DtmfSender};
+use super::event_converter::{DEFAULT_PAYLOAD_TYPE, EventConverters};
+use super::sdp::{
+    EndpointSdp, INNER_FLAGS, Law, OfferParams, SdpLayout, StreamMode, build_sdp,
+    event_payload_type, inner_sdp,
+};
+use super::{DISCARD_ADDR, EngineSession, MediaError, hash};
 
-/// The telephone-event payload type at inner ends: the first that an engine assigns.
-const EVENT_PAYLOAD_TYPE: u8 = 96;
 /// Without this flag an engine allocates new ports whenever an address changes.
 const SAME_PORTS: &str = "port latching";
 /// Packets, and thus digits, are accepted only from the source of the first ones.
@@ -49,6 +52,12 @@ pub(super) struct LineTable {
     /// Whether to use the alternative fingerprint hash. A browser repeats the DTLS handshake only
     /// for a new fingerprint, and an engine that has lost a call still has the same certificate.
     has_other_digest: bool,
+    /// Release 3bb3eee has no such field, so it is stored in the memo's extension.
+    #[serde(skip)]
+    pub(super) events: EventConverters,
+    /// The line to which this node is sending a digit, and the address from which it sends.
+    #[serde(skip)]
+    digit_source: Option<(LineId, SocketAddr)>,
 }
 
 impl LineTable {
@@ -63,6 +72,7 @@ impl LineTable {
     /// Removes all lines, before they are rebuilt on the same engine or another.
     pub(super) fn clear(&mut self, is_same_engine: bool) {
         self.ends.clear();
+        self.events = EventConverters::default();
         self.has_other_digest = is_same_engine && !self.has_other_digest;
     }
 
@@ -70,13 +80,26 @@ impl LineTable {
         self.ends.get(&line)?.key.clone()
     }
 
-    const fn law(&self) -> u8 {
-        if self.is_alaw { 8 } else { 0 }
+    const fn law(&self) -> Law {
+        if self.is_alaw { Law::Pcma } else { Law::Pcmu }
     }
 
     /// Parses a UA's offer, preferring the codec that needs the least transcoding.
     pub(super) fn parse_offer(&self, offer: &str) -> Result<EndpointSdp, MediaError> {
-        EndpointSdp::parse(offer, &[self.law(), self.law() ^ 8])
+        let law = self.law() as u8;
+        EndpointSdp::parse(offer, &[law, law ^ 8])
+    }
+
+    /// Returns the address to which the line's inner end sends.
+    fn destination(&self, line: LineId) -> SocketAddr {
+        if let Some((_, source)) = self.digit_source.filter(|(to, _)| *to == line) {
+            return source;
+        }
+        let end = self.ends.get(&line).filter(|end| end.manner.is_some());
+        let other = end.and_then(|end| self.ends.get(&end.partner.unwrap_or(line)));
+        other.map_or(DISCARD_ADDR, |other| {
+            self.events.address(line).unwrap_or(other.inner)
+        })
     }
 }
 
@@ -88,8 +111,10 @@ fn inner_tag(line: LineId) -> String {
     format!("inner{line}")
 }
 
-fn filter_command(filter: &str, is_open: bool) -> String {
-    format!("{}{filter}", if is_open { "un" } else { "" })
+/// Returns whether the UA has given the default payload type to its codec or its events. The engine
+/// then cannot assign it, so the UA's payload types are offered to the inner end as well.
+fn uses_default_payload_type(sdp: &EndpointSdp) -> bool {
+    sdp.payload_types.contains(&DEFAULT_PAYLOAD_TYPE)
 }
 
 /// Operates on a call's lines during one step.
@@ -104,28 +129,21 @@ impl Lines<'_> {
         end.ok_or_else(|| MediaError::Refused("the leg has no audio".into()))
     }
 
-    /// Queries an inner end's local address. The engine's SDP has its public NAT address, which it
-    /// may be unable to reach itself.
     async fn inner_end(&self, line: LineId) -> Result<SocketAddr, MediaError> {
-        let query = json!({"command": "query", "from-tag": inner_tag(line)});
-        let response = self
-            .session
-            .engine
-            .request_uncached(self.session.key, query)
-            .await?;
-        let stream = &response["tags"][inner_tag(line)]["medias"][0]["streams"][0];
-        let host = stream["local address"]
-            .as_str()
-            .and_then(|host| host.parse().ok());
-        let port = stream["local port"]
-            .as_u64()
-            .and_then(|port| port.try_into().ok());
-        let found = host
-            .zip(port)
-            .map(|(host, port)| SocketAddr::new(host, port));
-        found.ok_or_else(|| {
-            MediaError::Refused("the media engine returned no address and port".into())
-        })
+        self.session.local_address(&inner_tag(line)).await
+    }
+
+    /// Opens or closes a filter for the packets that the engine receives from this tag.
+    async fn set_filter(
+        &mut self,
+        filter: &str,
+        tag: String,
+        is_open: bool,
+    ) -> Result<(), MediaError> {
+        let command = format!("{}{filter}", if is_open { "un" } else { "" });
+        // Without the flag, rtpengine 12.5 and later ignore the tag and filter the whole call.
+        let fields = json!({"from-tag": tag, "flags": ["directional"]});
+        self.session.ask(&command, fields).await.map(drop)
     }
 
     /// Returns whether the engine has these lines, rather than leftovers of a move whose owner
@@ -168,7 +186,8 @@ impl Lines<'_> {
         for (line, end) in &ends {
             let receives = end.manner.is_some_and(|mode| mode.listens);
             let other = end.partner.and_then(|other| ends.get(&other));
-            let open = other.map_or([true, false, false], |other| {
+            let gets_digit = self.table.digit_source.is_some_and(|(to, _)| to == *line);
+            let open = other.map_or([true, gets_digit, gets_digit], |other| {
                 // In-band tones cannot be removed in time, so the audio is silenced. It is never
                 // blocked: the digits would wait for the missing packets and be sent later.
                 let is_mute = other.hides && !other.manner.is_some_and(|one| one.has_events);
@@ -176,10 +195,7 @@ impl Lines<'_> {
             });
             for (at, filter) in FILTERS.into_iter().enumerate() {
                 if open[at] != end.open[at] {
-                    let tag = json!({"from-tag": inner_tag(*line)});
-                    self.session
-                        .ask(&filter_command(filter, open[at]), tag)
-                        .await?;
+                    self.set_filter(filter, inner_tag(*line), open[at]).await?;
                 }
             }
             self.line_mut(*line)?.open = open;
@@ -187,28 +203,92 @@ impl Lines<'_> {
         Ok(())
     }
 
-    /// Answers the UA's offer from the inner end, which sets where the inner end sends. It may be
-    /// repeated.
-    async fn connect_inner(&mut self, line: LineId) -> Result<Value, MediaError> {
-        let LineState {
-            manner: Some(mode),
-            partner,
-            ..
-        } = *self.line_mut(line)?
-        else {
-            return Ok(Value::Null);
-        };
-        let (law, direction) = (self.table.law(), mode.answer());
-        let rest = format!(
-            "{law} {EVENT_PAYLOAD_TYPE}\r\na=rtpmap:{EVENT_PAYLOAD_TYPE} telephone-event/8000\r\n"
-        );
-        let to = self.line_mut(partner.unwrap_or(line))?.inner;
+    /// Answers the UA's offer from the inner end, which sets where the inner end sends and the
+    /// payload type of its events. It may be repeated.
+    async fn answer_from_inner(
+        &mut self,
+        line: LineId,
+        mode: StreamMode,
+        events: u8,
+    ) -> Result<Value, MediaError> {
+        let (to, law) = (self.table.destination(line), self.table.law());
         let answer = json!({
             "from-tag": ua_tag(line), "to-tag": inner_tag(line),
-            "sdp": build_sdp(to, "RTP/AVP", &format!("{rest}{direction}\r\n")),
-            "flags": [SAME_PORTS, STRICT, "asymmetric"], "replace": OWN_ADDRESS,
+            "sdp": inner_sdp(to, law, &[events], mode.answer()),
+            "flags": INNER_FLAGS, "replace": OWN_ADDRESS,
         });
         self.session.ask("answer", answer).await
+    }
+
+    /// Makes the inner end send to its current destination, unless the UA has yet to answer.
+    async fn connect_inner(&mut self, line: LineId) -> Result<Value, MediaError> {
+        let Some(mode) = self.line_mut(line)?.manner else {
+            return Ok(Value::Null);
+        };
+        let events = self.table.events.payload_type(line);
+        self.answer_from_inner(line, mode, events).await
+    }
+
+    /// Submits the UA's offer, and returns the payload type that the engine offers to the inner end
+    /// for events.
+    async fn submit_offer(&mut self, line: LineId, sdp: &EndpointSdp) -> Result<u8, MediaError> {
+        let mask = Vec::from_iter((!uses_default_payload_type(sdp)).then_some("full"));
+        let mut flags = vec![SAME_PORTS];
+        flags.extend((!sdp.params.has_ice).then_some(STRICT));
+        let offer = json!({
+            "from-tag": ua_tag(line), "to-tag": inner_tag(line), "sdp": sdp.text, "flags": flags,
+            "codec": {"mask": mask, "transcode": [self.table.law().name(), "telephone-event"]},
+            "transport-protocol": "RTP/AVP", "rtcp-mux": ["demux"], "address-family": "IP4",
+            "ICE": "remove", "ICE-lite": "backward", "DTLS-reverse": "passive",
+        });
+        let offer = self.session.describe("offer", offer).await?;
+        event_payload_type(&offer).ok_or_else(|| {
+            let reason =
+                "the media engine did not add telephone-event; it needs transcoding support";
+            MediaError::Refused(reason.into())
+        })
+    }
+
+    /// Submits the UA's offer, and returns the payload type that the inner end must use for events.
+    async fn negotiate_events(
+        &mut self,
+        line: LineId,
+        sdp: &EndpointSdp,
+        is_reoffer: bool,
+    ) -> Result<u8, MediaError> {
+        let current = self.table.events.payload_type(line);
+        let mut offered = self.submit_offer(line, sdp).await?;
+        if is_reoffer && offered != current {
+            // rtpengine 12.5 alternates between two numbers, and a change needs a new converter.
+            offered = self.submit_offer(line, sdp).await?;
+        }
+        let may_use_default = sdp.mode.has_events && uses_default_payload_type(sdp);
+        if may_use_default && offered != DEFAULT_PAYLOAD_TYPE && current == DEFAULT_PAYLOAD_TYPE {
+            // rtpengine 10.5 accepts the default even if it offered another number. Release 3bb3eee
+            // relies on that when it takes the call over. Later engines drop the UA's events.
+            let response = self.answer_from_inner(line, sdp.mode, current).await?;
+            let answer = response["sdp"].as_str().unwrap_or_default();
+            if answer.contains("telephone-event") {
+                return Ok(current);
+            }
+            offered = self.submit_offer(line, sdp).await?;
+        }
+        Ok(offered)
+    }
+
+    /// Updates the converter between the line and its partner. Returns true if their inner ends
+    /// must be connected again.
+    async fn update_converter(
+        &mut self,
+        line: LineId,
+        partner: LineId,
+    ) -> Result<bool, MediaError> {
+        let ends = [
+            (line, self.line_mut(line)?.inner),
+            (partner, self.line_mut(partner)?.inner),
+        ];
+        let (law, events) = (self.table.law(), &mut self.table.events);
+        events.update(&mut self.session, law, ends).await
     }
 
     pub(super) async fn answer(
@@ -219,32 +299,44 @@ impl Lines<'_> {
         if self.table.is_empty() {
             self.table.is_alaw = sdp.payload_types.contains(&8);
         }
-        // An answer may use only the offer's payload types: the UA's own, or those generated in
-        // their place.
-        let mask =
-            Vec::from_iter((!sdp.payload_types.contains(&EVENT_PAYLOAD_TYPE)).then_some("full"));
-        let law = if self.table.is_alaw { "PCMA" } else { "PCMU" };
-        let mut flags = vec![SAME_PORTS];
-        flags.extend((!sdp.params.has_ice).then_some(STRICT));
-        let offer = json!({
-            "from-tag": ua_tag(line), "to-tag": inner_tag(line), "sdp": sdp.text, "flags": flags,
-            "codec": {"mask": mask, "transcode": [law, "telephone-event"]},
-            "transport-protocol": "RTP/AVP", "rtcp-mux": ["demux"], "address-family": "IP4",
-            "ICE": "remove", "ICE-lite": "backward", "DTLS-reverse": "passive",
-        });
-        self.session.ask("offer", offer).await?;
-        self.record_line(line, sdp.params.layout).await?.manner = Some(sdp.mode);
+        let is_reoffer = self.line_mut(line).is_ok_and(|end| end.manner.is_some());
+        let events = self.negotiate_events(line, &sdp, is_reoffer).await?;
+        if self.line_mut(line).is_err() {
+            // The engine knows the inner end's tag only after an answer.
+            self.answer_from_inner(line, sdp.mode, events).await?;
+        }
+        let is_renumbered = !uses_default_payload_type(&sdp);
+        let end = self.record_line(line, sdp.params.layout).await?;
+        end.manner = Some(sdp.mode);
+        let (hides, partner) = (end.hides, end.partner);
+        if hides && !is_reoffer {
+            self.set_filter("block DTMF", ua_tag(line), false).await?;
+        }
+        self.table.events.set_payload_type(line, events);
         self.set_filters().await?;
+        if let Some(partner) = partner
+            && self.update_converter(line, partner).await?
+        {
+            self.connect_inner(partner).await?;
+        }
         let response = self.connect_inner(line).await?;
-        let (end, answer) = (
-            self.line_mut(line)?,
-            response["sdp"].as_str().unwrap_or_default(),
-        );
-        // The engine picks new SSRCs only when it renumbers payload types, and without them a key
-        // must not be reused (RFC 3711 9.1).
-        let key = answer.lines().find(|line| line.starts_with("a=crypto:"));
-        end.key = key.filter(|_| !mask.is_empty()).map(str::to_owned);
+        let answer = response["sdp"].as_str().unwrap_or_default();
+        // Another engine restarts the rollover counter, so it may reuse the key only with new SSRCs
+        // (RFC 3711 9.1). rtpengine 10.5 picks them when it renumbers payload types.
+        let mut key = answer.lines().find(|line| line.starts_with("a=crypto:"));
+        if key.is_some() && !(is_renumbered && self.replaces_ssrcs(line).await?) {
+            key = None;
+        }
+        let end = self.line_mut(line)?;
+        end.key = key.map(str::to_owned);
         Ok(end.frame.answer(answer))
+    }
+
+    /// Returns whether the engine gives transcoded streams their own SSRCs, as 10.5 does and 12.5
+    /// does not. Engines report no version, but the later ones have more statistics.
+    async fn replaces_ssrcs(&self, line: LineId) -> Result<bool, MediaError> {
+        let stream = self.session.query_stream(&ua_tag(line)).await?;
+        Ok(stream.get("stats").is_some() && stream.get("stats_out").is_none())
     }
 
     pub(super) async fn offer(
@@ -262,8 +354,8 @@ impl Lines<'_> {
             MediaProfile::Srtp => "RTP/SAVP",
             MediaProfile::Webrtc => "UDP/TLS/RTP/SAVPF",
         };
-        self.first_offer(line, OfferParams::default_for(profile, self.table.law()))
-            .await
+        let params = OfferParams::default_for(profile, self.table.law() as u8);
+        self.first_offer(line, params).await
     }
 
     pub(super) async fn first_offer(
@@ -272,14 +364,19 @@ impl Lines<'_> {
         params: OfferParams,
     ) -> Result<String, MediaError> {
         let mut offer = json!({
-            "from-tag": inner_tag(line), "to-tag": ua_tag(line),
+            "from-tag": inner_tag(line),
             "sdp": build_sdp(DISCARD_ADDR, "RTP/AVP", &params.formats),
-            "flags": [SAME_PORTS, "asymmetric"], "replace": OWN_ADDRESS,
+            "flags": INNER_FLAGS, "replace": OWN_ADDRESS,
             "transport-protocol": params.profile,
             "address-family": if params.is_v6 && !params.has_ice { "IP6" } else { "IP4" },
             "rtcp-mux": [if params.is_muxed { "require" } else { "demux" }],
             "ICE": if params.has_ice { "force" } else { "remove" }, "ICE-lite": "forward",
         });
+        // rtpengine 10.5 tags the UA at once. Later engines wait for its answer, and would start
+        // another branch if a repeated offer had the unknown tag.
+        if self.line_mut(line).is_err() {
+            offer["to-tag"] = ua_tag(line).into();
+        }
         if let Some(key) = &params.key {
             // The engine passes the key on.
             offer["sdp"] = build_sdp(
@@ -331,9 +428,12 @@ impl Lines<'_> {
         self.line_mut(b)?;
         self.line_mut(a)?.partner = joins.then_some(b);
         self.line_mut(b)?.partner = joins.then_some(a);
-        // Close the filters before an inner end sends to itself.
-        if !joins {
+        if joins {
+            self.update_converter(a, b).await?;
+        } else {
+            // Close the filters before an inner end sends to itself.
             self.set_filters().await?;
+            self.table.events.remove(&mut self.session, a).await?;
         }
         self.connect_inner(a).await?;
         self.connect_inner(b).await?;
@@ -341,12 +441,44 @@ impl Lines<'_> {
     }
 
     pub(super) async fn hide(&mut self, line: LineId, hides: bool) -> Result<(), MediaError> {
-        self.line_mut(line)?.hides = hides;
-        let tag = json!({"from-tag": ua_tag(line)});
-        self.session
-            .ask(&filter_command("block DTMF", !hides), tag)
-            .await?;
+        let end = self.line_mut(line)?;
+        end.hides = hides;
+        let is_answered = end.manner.is_some();
+        match self.set_filter("block DTMF", ua_tag(line), !hides).await {
+            // The engine may not know the tag yet. `answer` then blocks the digits.
+            Err(MediaError::Refused(_)) if !is_answered => {}
+            result => result?,
+        }
         self.set_filters().await
+    }
+
+    /// Sends a digit to an unbridged line's UA. Meanwhile its inner end exchanges RTP with this
+    /// node. `sequence` is the RTP sequence number of the line's digits.
+    pub(super) async fn send_digit(
+        &mut self,
+        line: LineId,
+        (digit, ms): (char, u16),
+        sequence: &mut u16,
+    ) -> Result<(), MediaError> {
+        let failed = |error| MediaError::Refused(format!("cannot send RTP to the engine: {error}"));
+        let inner = self.line_mut(line)?.inner;
+        let (sender, source) = DtmfSender::connect(inner).await.map_err(failed)?;
+        // A successor that repeats the step has another address.
+        self.session.vary_cookies(source);
+        self.table.digit_source = Some((line, source));
+        self.connect_inner(line).await?;
+        self.set_filters().await?;
+        let stream = DigitStream {
+            ssrc: hash(&[self.session.key.to_string().as_bytes(), &line.to_be_bytes()]) as u32,
+            sequence,
+            law: self.table.law(),
+            event_payload_type: self.table.events.payload_type(line),
+        };
+        let sent = sender.send(stream, digit, ms).await;
+        self.table.digit_source = None;
+        self.set_filters().await?;
+        self.connect_inner(line).await?;
+        sent.map_err(failed)
     }
 
     pub(super) async fn stop(&mut self, line: LineId) -> Result<(), MediaError> {
@@ -362,9 +494,12 @@ impl Lines<'_> {
 
     pub(super) async fn remove(&mut self, line: LineId) -> Result<(), MediaError> {
         if self.table.ends.remove(&line).is_some() {
-            let tags =
-                json!({"from-tag": ua_tag(line), "to-tag": inner_tag(line), "delete-delay": 0});
-            self.session.ask("delete", tags).await?;
+            self.table
+                .events
+                .set_payload_type(line, DEFAULT_PAYLOAD_TYPE);
+            // The engine may not know the tag of a UA that has not answered.
+            let tag = json!({"from-tag": inner_tag(line), "delete-delay": 0});
+            self.session.ask("delete", tag).await?;
         }
         Ok(())
     }

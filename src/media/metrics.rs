@@ -1,6 +1,6 @@
 //! Metrics of media servers, omitted if none is configured.
 
-use super::EngineReport;
+use super::{Capacity, EngineReport};
 use crate::util::metrics::MetricsWriter;
 
 pub(crate) fn render(engines: &[EngineReport]) -> String {
@@ -16,7 +16,13 @@ pub(crate) fn render(engines: &[EngineReport]) -> String {
     let help = "1 if DTMF events can arrive.";
     metric("media_connected", help, |one| one.connected.into());
     let help = "1 if the engine is draining.";
-    metric("media_draining", help, |one| one.drain.draining.into());
+    metric("media_draining", help, |one| {
+        (one.drain.draining || one.capacity == Capacity::Zero).into()
+    });
+    let help = "1 if the engine rejects new sessions.";
+    metric("media_full", help, |one| {
+        (one.capacity != Capacity::Available).into()
+    });
     let help = "This node's calls on the engine.";
     metric("media_calls", help, |one| one.calls);
     let help = "Engine failures detected.";

@@ -2,23 +2,28 @@
 //! the ng protocol. No RTP passes through it.
 
 pub(crate) mod admin;
-mod audio_file;
 mod bencode;
+mod capacity;
 pub(crate) mod config;
 mod dtmf;
+mod dtmf_sender;
 mod engines;
+mod event_converter;
 mod health;
 mod lines;
 pub(crate) mod metrics;
 mod ng;
 mod orphan_cleanup;
+mod pcap;
 pub mod pcm;
 pub(crate) mod preflight;
-mod prompt_cache;
+pub(crate) mod prompt;
 mod recording;
 mod relay;
+mod resolve;
 mod sdp;
 mod session;
+mod silence;
 mod task;
 
 use std::hash::Hasher as _;
@@ -28,6 +33,7 @@ use siphasher::sip::SipHasher24;
 
 use crate::util::locked;
 
+pub use self::capacity::Capacity;
 pub use self::engines::{Drain, Engine, EngineConfig, EngineId, EngineReport, Engines};
 pub use self::session::{EngineSession, MediaError};
 pub use self::task::with_media_tasks;

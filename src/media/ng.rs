@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -33,8 +33,8 @@ pub(super) async fn socket(to: SocketAddr) -> io::Result<UdpSocket> {
 /// The ng protocol client for one engine.
 #[derive(Debug)]
 pub(super) struct NgClient {
-    to: SocketAddr,
-    socket: UdpSocket,
+    /// The engine's address, and a socket of that address family.
+    peer: watch::Sender<(SocketAddr, Arc<UdpSocket>)>,
     waiting: Mutex<HashMap<String, watch::Sender<Option<Value>>>>,
     cookies: AtomicU64,
     /// The number of responses received, of any kind.
@@ -60,12 +60,21 @@ impl NgClient {
     pub(super) async fn open(to: SocketAddr) -> io::Result<Self> {
         let first = getrandom::u64().map_err(|reason| io::Error::other(reason.to_string()))?;
         Ok(Self {
-            to,
-            socket: socket(to).await?,
+            peer: watch::Sender::new((to, socket(to).await?.into())),
             waiting: Mutex::default(),
             cookies: first.into(),
             responses: AtomicU64::default(),
         })
+    }
+
+    pub(super) fn address(&self) -> SocketAddr {
+        self.peer.borrow().0
+    }
+
+    pub(super) async fn set_address(&self, to: SocketAddr) -> io::Result<()> {
+        let socket = socket(to).await?;
+        self.peer.send_replace((to, socket.into()));
+        Ok(())
     }
 
     /// Returns an unused cookie.
@@ -87,7 +96,8 @@ impl NgClient {
         let mut span = RETRANSMIT;
         loop {
             // A send error is treated as packet loss.
-            let _ = self.socket.send_to(&message, self.to).await;
+            let (to, socket) = self.peer.borrow().clone();
+            let _ = socket.send_to(&message, to).await;
             if let Ok(Ok(response)) = timeout(span, pending.2.wait_for(Option::is_some)).await {
                 return response.clone().unwrap_or_default();
             }
@@ -97,13 +107,18 @@ impl NgClient {
 
     /// Dispatches responses to pending requests, for as long as it is polled.
     pub(super) async fn listen(&self) {
-        let mut buffer = vec![0; DATAGRAM_MAX];
+        let (mut buffer, mut peer) = (vec![0; DATAGRAM_MAX], self.peer.subscribe());
         loop {
-            let Ok((length, from)) = self.socket.recv_from(&mut buffer).await else {
+            let (to, socket) = peer.borrow_and_update().clone();
+            let received = tokio::select! {
+                received = socket.recv_from(&mut buffer) => received,
+                _ = peer.changed() => continue,
+            };
+            let Ok((length, from)) = received else {
                 sleep(RETRANSMIT).await;
                 continue;
             };
-            if from == self.to
+            if from == to
                 && let Some((cookie, response, _)) = bencode::read(&buffer[..length])
             {
                 self.responses.fetch_add(1, Ordering::Relaxed);

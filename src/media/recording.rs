@@ -3,20 +3,25 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{self, BufReader, ErrorKind, Read};
-use std::net::{IpAddr, SocketAddr};
+use std::io::{self, BufReader, ErrorKind, Read, Write as _};
+use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use callring_apps::b2bua::template::percent_encode;
 use callring_apps::media_commands::RecordingDelivery;
 use callring_proto::app::{BoxError, TaskRun};
+use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
+use super::pcap::PcapReader;
 use super::pcm::{self, RATE};
 use super::{Engine, EngineId, Engines};
+use crate::http::describe_response;
 use crate::remote::RemoteApps;
 
 /// Four hours. Later audio is dropped.
@@ -35,7 +40,7 @@ pub(super) struct RecordingFile {
     /// Its path on the engine's host.
     file: String,
     /// The addresses of the inner ends, which send their UAs' audio.
-    voices: Vec<SocketAddr>,
+    pub(super) voices: Vec<SocketAddr>,
 }
 
 impl RecordingFile {
@@ -99,51 +104,84 @@ impl RecordingUploader {
     }
 
     pub(super) async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
-        let delivery: RecordingDelivery = postcard::from_bytes(&run.task.payload)?;
+        let delivery = RecordingDelivery::decode(&run.task.payload)?;
+        if delivery.place.is_empty() {
+            self.post(&run, &delivery, pcm::wav(&[]).into(), None)
+                .await?;
+            return Ok(postcard::to_stdvec(&0_u32)?);
+        }
         let recording: RecordingFile = serde_json::from_slice(delivery.place.as_bytes())?;
-        let app = self
-            .exchange
-            .app(&delivery.app)
-            .ok_or("no such application on this node")?;
-        let url = app
-            .config
-            .recordings
-            .as_ref()
-            .ok_or("the application has no `recordings` URL")?;
         let engine = self.engines.by_id(recording.engine);
         let pcap = engine.and_then(|engine| recording.path(engine));
         let pcap = pcap.ok_or("the recording's engine is not in this node's [[media]]")?;
-        let (path, sources) = (pcap.clone(), recording.voices);
-        let Some((file, mb)) = spawn_blocking(move || open(&path)).await?? else {
-            tracing::warn!(key = ?run.key, "recording not found in recording_dir");
+        let unreadable = |error: io::Error| format!("cannot read {}: {error}", pcap.display());
+        let path = pcap.clone();
+        let opened = spawn_blocking(move || open(&path)).await?;
+        let Some((file, mb)) = opened.map_err(unreadable)? else {
+            let file = pcap.display();
+            tracing::warn!(key = %run.key, %file, "the recording was already delivered or deleted");
             return Ok(postcard::to_stdvec(&0_u32)?);
         };
         let _permit = self.memory.acquire_many(mb.clamp(1, MEMORY_MB)).await;
-        let mixed = move || mix(BufReader::new(file), &sources).map(|all| pcm::wav(&all));
-        let wav = spawn_blocking(mixed).await??;
+        let mixed = move || mix(BufReader::new(file), &recording.voices).map(|all| pcm::wav(&all));
+        let wav = spawn_blocking(mixed).await?.map_err(unreadable)?;
         let ms = u32::try_from(wav.len() / 2 / (RATE as usize / 1_000))?;
-        let (call, id) = (
-            run.key.to_string(),
-            format!("{}-{}", run.key, delivery.number),
-        );
-        let name = percent_encode(&delivery.name.replace('%', "%25"), b"-_.");
-        let headers = [
-            ("content-type", "audio/wav"),
-            ("callring-call", &call),
-            ("callring-recording", &name),
-            ("idempotency-key", &id),
-        ];
-        let status = app
-            .outlet
-            .post(url, &headers, wav.into(), RESPONSE_MAX)
-            .await?
-            .status();
-        if !status.is_success() {
-            return Err(format!("the `recordings` URL returned {status}").into());
-        }
+        self.post(&run, &delivery, wav.into(), Some(&pcap)).await?;
         spawn_blocking(move || remove(&pcap)).await?;
         Ok(postcard::to_stdvec(&ms)?)
     }
+
+    /// Uploads one part. If the server rejects its size, the WAV file is saved next to `pcap`.
+    async fn post(
+        &self,
+        run: &TaskRun,
+        delivery: &RecordingDelivery,
+        wav: Bytes,
+        pcap: Option<&Path>,
+    ) -> Result<(), BoxError> {
+        let app = self.exchange.app(&delivery.app);
+        let app = app.ok_or("no such application on this node")?;
+        let url = app.config.recordings.as_ref();
+        let url = url.ok_or("the application has no `recordings` URL")?;
+        let id = format!("{}-{}", run.key, delivery.number);
+        let name = percent_encode(&delivery.name.replace('%', "%25"), b"-_.");
+        let headers = [
+            ("content-type", "audio/wav"),
+            ("callring-call", &run.key.to_string()),
+            ("callring-recording", &name),
+            ("callring-recording-last", &delivery.is_last.to_string()),
+            ("idempotency-key", &id),
+        ];
+        let response = app
+            .outlet
+            .post(url, &headers, wav.clone(), RESPONSE_MAX)
+            .await?;
+        if response.status().is_success() {
+            return Ok(());
+        }
+        let error = describe_response(url, &response);
+        let Some(pcap) = pcap.filter(|_| response.status() == StatusCode::PAYLOAD_TOO_LARGE) else {
+            return Err(error.into());
+        };
+        let (saved, size) = (pcap.with_file_name(format!("{id}.wav")), wav.len());
+        let file = saved.display().to_string();
+        let written = spawn_blocking(move || save(&saved, &wav)).await?;
+        written.map_err(|cause| format!("{error}; cannot save it as {file}: {cause}"))?;
+        let error = format!(
+            "the recording of {size} bytes is saved as {file} and is not sent again; raise the \
+             server's size limit: {error}"
+        );
+        app.recording_failed(run.key, &error);
+        Ok(())
+    }
+}
+
+fn save(path: &Path, wav: &[u8]) -> io::Result<()> {
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(0o640);
+    let mut file = options.open(path)?;
+    file.write_all(wav)?;
+    file.sync_all()
 }
 
 /// Opens the pcap and returns it with its size in MiB. `None` means that a previous owner delivered
@@ -160,65 +198,19 @@ fn open(pcap: &Path) -> io::Result<Option<(File, u32)>> {
     }
 }
 
-/// Fills `buffer`. Returns false at the end of the file, which can be anywhere if the engine was
-/// killed.
-fn fill(pcap: &mut impl Read, buffer: &mut [u8]) -> io::Result<bool> {
-    match pcap.read_exact(buffer) {
-        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),
-        read => read.map(|()| true),
-    }
-}
-
-fn at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
-    bytes.get(offset..)?.first_chunk().copied()
-}
-
-/// Extracts the source address, RTP timestamp and samples from an IP packet with G.711.
-fn decode_packet(ip: &[u8]) -> Option<(SocketAddr, u32, impl Iterator<Item = i16>)> {
-    let (host, udp): (IpAddr, _) = match ip.first()? >> 4 {
-        4 => (at::<4>(ip, 12)?.into(), ip.get(20..)?),
-        _ => (at::<16>(ip, 8)?.into(), ip.get(40..)?),
-    };
-    let (port, rtp) = (u16::from_be_bytes(at(udp, 0)?), udp.get(8..)?);
-    let [flags, kind] = at(rtp, 0)?;
-    let law = match kind & 0x7f {
-        0 => pcm::from_ulaw,
-        8 => pcm::from_alaw,
-        _ => return None,
-    };
-    let mut start = 12 + 4 * usize::from(flags & 15);
-    if flags & 0x10 != 0 {
-        start += 4 + 4 * usize::from(u16::from_be_bytes(at(rtp, start + 2)?));
-    }
-    let padding = if flags & 0x20 == 0 { 0 } else { *rtp.last()? };
-    let samples = rtp.get(start..rtp.len().checked_sub(padding.into())?)?;
-    let stamp = u32::from_be_bytes(at(rtp, 4)?);
-    Some(((host, port).into(), stamp, samples.iter().copied().map(law)))
-}
-
 /// Mixes the audio from these sources into one channel.
-fn mix(mut pcap: impl Read, sources: &[SocketAddr]) -> io::Result<Vec<i16>> {
-    let word = |bytes: &[u8], offset| at(bytes, offset).map_or(0, u32::from_le_bytes);
-    let (mut top, mut head, mut packet) = ([0; 24], [0; 16], Vec::new());
-    fill(&mut pcap, &mut top)?;
-    let link = if word(&top, 20) == 1 { 14 } else { 0 }; // --recording-format=eth
+fn mix(pcap: impl Read, sources: &[SocketAddr]) -> io::Result<Vec<i16>> {
+    let mut pcap = PcapReader::new(pcap)?;
     let (mut mixed, mut first, mut shifts) = (Vec::<i16>::new(), None, HashMap::new());
-    while fill(&mut pcap, &mut head)? && word(&head, 8) <= u16::MAX.into() {
-        packet.resize(word(&head, 8) as usize, 0);
-        let whole = fill(&mut pcap, &mut packet)?;
-        let found = packet.get(link..).and_then(decode_packet);
-        let Some((from, stamp, samples)) = found.filter(|one| whole && sources.contains(&one.0))
-        else {
-            continue;
-        };
-        let time = i64::from(word(&head, 0)) * i64::from(RATE) + i64::from(word(&head, 4) / 125);
-        let now = time - *first.get_or_insert(time) - i64::from(stamp);
-        let shift: &mut i64 = shifts.entry(from).or_insert(now);
+    while let Some(packet) = pcap.next_from(sources)? {
+        let timestamp = i64::from(packet.timestamp);
+        let now = packet.time - *first.get_or_insert(packet.time) - timestamp;
+        let shift: &mut i64 = shifts.entry(packet.source).or_insert(now);
         if shift.abs_diff(now) > DRIFT_MAX {
             *shift = now;
         }
-        let start = usize::try_from(i64::from(stamp) + *shift).unwrap_or(SAMPLES_MAX);
-        for (index, sample) in (start..SAMPLES_MAX).zip(samples) {
+        let start = usize::try_from(timestamp + *shift).unwrap_or(SAMPLES_MAX);
+        for (index, sample) in (start..SAMPLES_MAX).zip(packet.samples) {
             mixed.resize(mixed.len().max(index + 1), 0);
             mixed[index] = mixed[index].saturating_add(sample);
         }
@@ -228,14 +220,8 @@ fn mix(mut pcap: impl Read, sources: &[SocketAddr]) -> io::Result<Vec<i16>> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::pcap::test_record as packet;
     use super::*;
-
-    fn packet(micros: u32, port: u8, stamp: u32, kind: u8, byte: u8) -> Vec<u8> {
-        let mut ip = [0; 41];
-        (ip[0], ip[21], ip[29], ip[40]) = (0x45, port, kind, byte);
-        ip[32..36].copy_from_slice(&stamp.to_be_bytes());
-        [&[7, micros, 41, 41].map(u32::to_le_bytes).concat(), &ip[..]].concat()
-    }
 
     #[test]
     fn streams_are_mixed_by_timestamp_even_if_truncated() {

@@ -11,7 +11,7 @@ use callring_proto::app::TaskRun;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{EngineId, EngineSession, Engines, MediaError};
+use super::{EngineId, EngineSession, Engines, MediaError, locked};
 use crate::tasks::Tasks;
 
 /// The SRTP suites that an engine adds to an SDES offer unless they are disabled. They take a
@@ -91,22 +91,24 @@ pub(super) fn add(tasks: Tasks, engines: &Engines) -> Tasks {
 async fn run(engines: Engines, run: TaskRun) -> postcard::Result<Vec<u8>> {
     let (request, rest): (RelayRequest, _) = postcard::take_from_bytes(&run.task.payload)?;
     let context: RelayContext = postcard::from_bytes(rest).unwrap_or_default();
-    let fresh = || {
-        Some(Memo::new(
-            engines.choose(run.key)?.id(),
-            request.number,
-            &context.sibling,
-        ))
+    let (mut memo, result) = match Memo::decode(&request.memo) {
+        Some(memo) => {
+            let profile = context.profile.as_ref();
+            (memo, execute(&engines, &run, &request, profile, memo).await)
+        }
+        None => match create(&engines, &run, &request, &context).await {
+            Some(created) => created,
+            None => {
+                return postcard::to_stdvec(&MediaResponse {
+                    memo: Vec::new(),
+                    done: StepResult::Lost,
+                });
+            }
+        },
     };
-    let Some(mut memo) = Memo::decode(&request.memo).or_else(fresh) else {
-        return postcard::to_stdvec(&MediaResponse {
-            memo: Vec::new(),
-            done: StepResult::Lost,
-        });
-    };
-    let result = match execute(&engines, &run, &request, context.profile.as_ref(), memo).await {
+    let result = match result {
         Ok(result) => result,
-        Err(MediaError::Lost) => StepResult::Lost,
+        Err(MediaError::Lost | MediaError::Full(_)) => StepResult::Lost,
         Err(MediaError::Refused(reason)) => StepResult::Refused(reason),
     };
     if let (RelayOp::Offer(sdp) | RelayOp::Answer(sdp), StepResult::Described(_), Some(branch)) =
@@ -118,6 +120,29 @@ async fn run(engines: Engines, run: TaskRun) -> postcard::Result<Vec<u8>> {
         memo: postcard::to_stdvec(&memo)?,
         done: result,
     })
+}
+
+/// Executes the first request of a session on the first engine that is not full, if there is one.
+async fn create(
+    engines: &Engines,
+    run: &TaskRun,
+    request: &RelayRequest,
+    context: &RelayContext,
+) -> Option<(Memo, Result<StepResult, MediaError>)> {
+    let sibling = Memo::decode(&context.sibling).map(|one| one.engine);
+    let mut candidates = engines.candidates(run.key, &[]);
+    // The caller keeps its port only if both sessions are on one engine.
+    candidates.sort_by_cached_key(|one| !(Some(one.id()) == sibling && one.accepts_calls()));
+    for engine in candidates {
+        let memo = Memo::new(engine.id(), request.number, &context.sibling);
+        match execute(engines, run, request, context.profile.as_ref(), memo).await {
+            // The call stays tracked, so that it is signalled if the sibling was deleted too.
+            Err(MediaError::Full(_)) if Some(engine.id()) == sibling => {}
+            Err(MediaError::Full(_)) => drop(locked(&engine.own_calls).remove(&run.key)),
+            result => return Some((memo, result)),
+        }
+    }
+    None
 }
 
 async fn execute(

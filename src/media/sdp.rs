@@ -41,6 +41,29 @@ const DIRECTIONS: [&str; 4] = ["a=inactive", "a=recvonly", "a=sendonly", "a=send
 /// The size limit for an [`SdpLayout`], which is stored in the call's record.
 const LAYOUT_MAX: usize = 512;
 
+/// The ng flags for SDP whose address is on the engine itself. The engine keeps its ports, sends
+/// only to that address and accepts packets only from it. `asymmetric` cannot replace the last
+/// flag: with it, rtpengine 12.5 accepts only the first source that it ever saw. 10.5 ignores
+/// `endpoint-learning` unless it is given as a flag.
+pub(super) const INNER_FLAGS: [&str; 3] =
+    ["port latching", "strict source", "endpoint-learning-off"];
+
+/// The variant of G.711 that inner ends use. The discriminant is its payload type.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Law {
+    Pcmu = 0,
+    Pcma = 8,
+}
+
+impl Law {
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Pcmu => "PCMU",
+            Self::Pcma => "PCMA",
+        }
+    }
+}
+
 /// The parts of a UA's SDP around its audio stream that ours must mirror (RFC 3264 6).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SdpLayout {
@@ -126,6 +149,25 @@ pub(super) fn build_sdp(at: SocketAddr, profile: &str, rest: &str) -> String {
     let host = format!("IN IP{} {}", if at.is_ipv4() { 4 } else { 6 }, at.ip());
     let port = at.port();
     format!("v=0\r\no=- 1 1 {host}\r\ns=-\r\nc={host}\r\nt=0 0\r\nm=audio {port} {profile} {rest}")
+}
+
+/// Builds SDP for G.711 at this address, with telephone-event under each of `events`.
+pub(super) fn inner_sdp(at: SocketAddr, law: Law, events: &[u8], direction: &str) -> String {
+    let (mut formats, mut attributes) = ((law as u8).to_string(), String::new());
+    for number in events {
+        formats += &format!(" {number}");
+        attributes += &format!("a=rtpmap:{number} {DEFAULT_EVENTS}\r\n");
+    }
+    let rest = format!("{formats}\r\n{attributes}{direction}\r\n");
+    build_sdp(at, "RTP/AVP", &rest)
+}
+
+/// Returns the payload type of telephone-event at 8 kHz in the engine's SDP.
+pub(super) fn event_payload_type(sdp: &str) -> Option<u8> {
+    sdp.lines().find_map(|line| {
+        let (number, name) = line.strip_prefix("a=rtpmap:")?.split_once(' ')?;
+        number.parse().ok().filter(|_| name == DEFAULT_EVENTS)
+    })
 }
 
 fn value<'a>(lines: &[&'a str], name: &str) -> Option<&'a str> {
@@ -293,11 +335,17 @@ impl SdpLayout {
         let events = self.events_as.as_deref().unwrap_or(DEFAULT_EVENTS);
         let engine = engine.replace(events, DEFAULT_EVENTS);
         let (session, audio) = engine.split_at(engine.find("m=audio").unwrap_or_default());
+        // rtpengine 26.0 has no session-level address, but the rejected streams need one too.
+        let address = audio.lines().find(|line| line.starts_with("c="));
+        let session = match address.filter(|_| !session.contains("\nc=")) {
+            Some(address) => session.replacen("\nt=", &format!("\n{address}\r\nt="), 1),
+            None => session.to_owned(),
+        };
         let mid = self.mid.as_ref();
         let bundle = mid.filter(|_| self.is_bundled);
         let bundle = bundle.map_or_else(String::new, |mid| format!("a=group:BUNDLE {mid}\r\n"));
         let mid = mid.map_or_else(String::new, |mid| format!("a=mid:{mid}\r\n"));
-        [session, &bundle, &self.before, audio, &mid, &self.after].concat()
+        [&*session, &bundle, &self.before, audio, &mid, &self.after].concat()
     }
 
     /// Converts the engine's SDP to an offer for the UA.
@@ -342,6 +390,14 @@ mod tests {
         );
         let old_hold = EndpointSdp::parse(&BROWSER.replace("a=ice", "a=x"), &[]).unwrap();
         assert_eq!(old_hold.mode.answer(), "a=recvonly");
+    }
+
+    #[test]
+    fn rejected_streams_get_a_session_level_address() {
+        let layout = EndpointSdp::parse(BROWSER, &[]).unwrap().params.layout;
+        let answer = layout.answer("s=-\r\nt=0 0\r\nm=audio 2\r\nc=IN IP4 10.0.0.5\r\n");
+        let expected = "s=-\r\nc=IN IP4 10.0.0.5\r\nt=0 0\r\n";
+        assert!(answer.starts_with(expected), "{answer}");
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! The commands of one step of one call on its engine. Their cookies are deterministic, so a
 //! successor that repeats the step does not execute anything twice.
 
+use std::net::SocketAddr;
+
 use callring_proto::app::TaskRun;
 use callring_proto::base::ids::CallId;
 use serde_json::{Value, json};
@@ -16,6 +18,9 @@ pub enum MediaError {
     /// The command was rejected, for this human-readable reason.
     #[error("{0}")]
     Refused(String),
+    /// The engine has reached a load limit or has no free ports. It no longer has the call.
+    #[error("the media engine is full: {0}")]
+    Full(String),
 }
 
 /// Sends the engine commands of one step.
@@ -44,6 +49,45 @@ impl<'a> EngineSession<'a> {
         }
     }
 
+    /// Starts a session that belongs to no call, under a random key.
+    pub(super) fn for_test_call(engine: &'a Engine) -> Self {
+        let cookie = engine.ng.new_cookie();
+        let key = u128::from(hash(&[cookie.as_bytes()]));
+        Self {
+            engine,
+            key: CallId::from_bytes(key.to_be_bytes()),
+            cookie,
+            commands_sent: 0,
+        }
+    }
+
+    /// Queries the state of this tag's RTP stream. It is null if the engine does not know the tag.
+    pub(super) async fn query_stream(&self, tag: &str) -> Result<Value, MediaError> {
+        let query = json!({"command": "query", "from-tag": tag});
+        let response = self.engine.request_uncached(self.key, query).await?;
+        Ok(response["tags"][tag]["medias"][0]["streams"][0].clone())
+    }
+
+    /// Queries the address on which the engine receives from this tag. The engine's SDP has its
+    /// public NAT address, which it may be unable to reach itself.
+    pub(super) async fn local_address(&self, tag: &str) -> Result<SocketAddr, MediaError> {
+        let stream = self.query_stream(tag).await?;
+        let address = || {
+            let host = stream["local address"].as_str()?.parse().ok()?;
+            let port = stream["local port"].as_u64()?.try_into().ok()?;
+            Some(SocketAddr::new(host, port))
+        };
+        address().ok_or_else(|| {
+            MediaError::Refused("the media engine returned no address and port".into())
+        })
+    }
+
+    /// Makes the engine execute the following commands even if a previous owner has sent them with
+    /// another `variant`.
+    pub(super) fn vary_cookies(&mut self, variant: impl std::fmt::Display) {
+        self.cookie = format!("{}-{variant}", self.cookie);
+    }
+
     /// Executes a command with these fields and the call's `call-id`. It waits for as long as the
     /// engine is up.
     ///
@@ -56,6 +100,9 @@ impl<'a> EngineSession<'a> {
         // An offer or answer without `TOS` would reset the call to the engine's default.
         if let (Some(dscp), "offer" | "answer") = (self.engine.config.dscp, command) {
             fields["TOS"] = dscp.tos().into();
+        }
+        if command == "offer" {
+            fields["supports"] = json!(["load limit"]);
         }
         let cookie = format!(
             "{}-{}{}",

@@ -1,7 +1,9 @@
 //! The task that executes a call's [`MediaRequest`]: selects the engine, runs the step and updates
 //! the session state for the next one.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use callring_apps::media_commands::{
     DELIVER_RECORDING, LineId, MEDIA_STEP, MediaRequest, MediaResponse, MediaStep, StepResult,
@@ -11,12 +13,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
+use super::event_converter::EventConverters;
 use super::lines::{LineTable, Lines, ua_tag};
-use super::prompt_cache::PromptCache;
+use super::prompt::{PromptCache, display_name};
 use super::recording::{RecordingFile, RecordingUploader};
 use super::sdp::EndpointSdp;
+use super::silence::SilenceDetector;
 use super::{Engine, EngineId, EngineSession, Engines, MediaError};
-use crate::remote::RemoteApps;
+use crate::remote::{RemoteApp, RemoteApps};
 use crate::tasks::Tasks;
 
 /// How long a draining engine keeps a moved call, so that its UAs have time to follow.
@@ -28,12 +32,51 @@ struct Memo {
     engine: Option<EngineId>,
     standing: LineTable,
     tape: Option<RecordingFile>,
+    /// The engines that were full for the step that the call is trying to complete.
+    #[serde(skip)]
+    full: Vec<EngineId>,
+    /// The next RTP sequence number of each line to which digits were sent.
+    #[serde(skip)]
+    digit_sequences: BTreeMap<LineId, u16>,
+}
+
+/// The fields of a [`Memo`] that follow the others. Release 3bb3eee omits and ignores them.
+#[derive(Default, Serialize, Deserialize)]
+struct MemoExtension {
+    events: EventConverters,
+    full: Vec<EngineId>,
+    digit_sequences: BTreeMap<LineId, u16>,
+}
+
+impl Memo {
+    fn decode(bytes: &[u8]) -> postcard::Result<Self> {
+        if bytes.is_empty() {
+            return Ok(Self::default());
+        }
+        let (mut memo, rest) = postcard::take_from_bytes::<Self>(bytes)?;
+        if !rest.is_empty() {
+            let extension: MemoExtension = postcard::from_bytes(rest)?;
+            (memo.standing.events, memo.full) = (extension.events, extension.full);
+            memo.digit_sequences = extension.digit_sequences;
+        }
+        Ok(memo)
+    }
+
+    fn encode(mut self) -> postcard::Result<Vec<u8>> {
+        let extension = MemoExtension {
+            events: std::mem::take(&mut self.standing.events),
+            full: std::mem::take(&mut self.full),
+            digit_sequences: std::mem::take(&mut self.digit_sequences),
+        };
+        postcard::to_stdvec(&(self, extension))
+    }
 }
 
 struct MediaRunner {
     engines: Engines,
     exchange: Arc<RemoteApps>,
     prompts: PromptCache,
+    silence: SilenceDetector,
 }
 
 /// Adds the tasks of [`crate::apps::media_commands`] to `tasks`.
@@ -44,6 +87,7 @@ pub fn with_media_tasks(tasks: Tasks, engines: &Engines, exchange: &Arc<RemoteAp
         engines: engines.clone(),
         exchange: exchange.clone(),
         prompts: PromptCache::default(),
+        silence: SilenceDetector::default(),
     });
     let tasks = super::relay::add(tasks, engines);
     let tasks = tasks.with(MEDIA_STEP, move |run| runner.clone().run(run));
@@ -53,10 +97,7 @@ pub fn with_media_tasks(tasks: Tasks, engines: &Engines, exchange: &Arc<RemoteAp
 impl MediaRunner {
     async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
         let request: MediaRequest = postcard::from_bytes(&run.task.payload)?;
-        let before: Memo = match &request.memo[..] {
-            [] => Memo::default(),
-            bytes => postcard::from_bytes(bytes)?,
-        };
+        let before = Memo::decode(&request.memo)?;
         let mut job = StepRun {
             runner: &self,
             run: &run,
@@ -66,10 +107,21 @@ impl MediaRunner {
         let (result, memo) = match job.step().await {
             Ok(result) => (result, job.memo),
             Err(MediaError::Refused(reason)) => (StepResult::Refused(reason), job.memo),
-            Err(MediaError::Lost) => (StepResult::Lost, before),
+            Err(MediaError::Lost) => {
+                // The call now fails its pending offers, and then tries all engines again.
+                let is_move = matches!(request.step, MediaStep::Move(_));
+                let full = if is_move { Vec::new() } else { job.memo.full };
+                (StepResult::Lost, Memo { full, ..before })
+            }
+            // The call responds with a move, which skips this engine.
+            Err(MediaError::Full(_)) => {
+                let mut full = job.memo.full;
+                full.extend(job.memo.engine);
+                (StepResult::Lost, Memo { full, ..before })
+            }
         };
         self.engines.track_only(run.key, memo.engine);
-        let memo = postcard::to_stdvec(&memo)?;
+        let memo = memo.encode()?;
         Ok(postcard::to_stdvec(&MediaResponse { memo, done: result })?)
     }
 
@@ -95,6 +147,12 @@ impl<'a> StepRun<'a> {
         EngineSession::new(engine, self.run, self.request.number)
     }
 
+    fn candidates(&self) -> Vec<&'a Engine> {
+        self.runner
+            .engines
+            .candidates(self.run.key, &self.memo.full)
+    }
+
     fn lines(&mut self) -> Result<Lines<'_>, MediaError> {
         Ok(Lines {
             session: self.session(self.engine().ok_or(MediaError::Lost)?),
@@ -106,7 +164,7 @@ impl<'a> StepRun<'a> {
     /// recreate a call that it has lost.
     async fn checked_lines(&mut self) -> Result<Lines<'_>, MediaError> {
         if self.memo.engine.is_none() {
-            self.memo.engine = self.runner.engines.choose(self.run.key).map(Engine::id);
+            self.memo.engine = self.candidates().first().map(|engine| engine.id());
         } else if !self.memo.standing.is_empty()
             && !self
                 .engine()
@@ -146,7 +204,12 @@ impl<'a> StepRun<'a> {
             MediaStep::Hide(line, hides) => self.lines()?.hide(line, hides).await?,
             MediaStep::Record(_) => self.record().await?,
             MediaStep::Recorded(_) => result = self.stop_recording().await?,
-            MediaStep::Drop(line) => self.lines()?.remove(line).await?,
+            MediaStep::Silence(_) => result = self.measure_silence().await?,
+            MediaStep::SendDigit(line, digit, ms) => self.send_digit(line, (digit, ms)).await?,
+            MediaStep::Drop(line) => {
+                self.memo.digit_sequences.remove(&line);
+                self.lines()?.remove(line).await?;
+            }
             MediaStep::Free => {
                 if let Some(engine) = self.engine() {
                     self.session(engine).free(0).await;
@@ -165,7 +228,12 @@ impl<'a> StepRun<'a> {
             engine,
             standing: table,
             tape: recording,
+            full,
+            ..
         } = &mut self.memo;
+        if matches!(result, StepResult::Described(_)) {
+            full.clear();
+        }
         if let Some(recording) = recording
             .as_mut()
             .filter(|recording| Some(recording.engine) == *engine)
@@ -175,33 +243,75 @@ impl<'a> StepRun<'a> {
         Ok(result)
     }
 
+    /// Starts a prompt, and reports the outcome to the node's record of service errors.
     async fn play(&mut self, line: LineId, name: &str) -> Result<StepResult, MediaError> {
-        let (
-            MediaRunner {
-                exchange, prompts, ..
-            },
-            app,
-        ) = (self.runner, &self.request.app);
-        let app = exchange.app(app);
+        let app = self.runner.exchange.app(&self.request.app);
         let app =
             app.ok_or_else(|| MediaError::Refused("no such application on this node".into()))?;
+        let result = self.start_prompt(app, line, name).await;
+        let name = display_name(&app.config, name);
+        match &result {
+            Ok(_) => app.prompt_started(&name),
+            Err(MediaError::Refused(reason)) => app.prompt_failed(self.run.key, &name, reason),
+            Err(_) => {}
+        }
+        result.map(StepResult::Plays)
+    }
+
+    /// Returns the prompt's duration in ms.
+    async fn start_prompt(
+        &self,
+        app: &RemoteApp,
+        line: LineId,
+        name: &str,
+    ) -> Result<u32, MediaError> {
         let mut session = self.session(self.engine().ok_or(MediaError::Lost)?);
-        let prompt = prompts.publish(app, name, &session.engine.config).await;
-        let prompt = prompt
-            .map_err(|reason| MediaError::Refused(format!("cannot load the prompt: {reason}")))?;
+        let engine = session.engine.resolved_config();
+        let prompt = self.runner.prompts.publish(app, name, &engine).await;
+        let prompt = prompt.map_err(MediaError::Refused)?;
         let play = json!({"from-tag": ua_tag(line), "file": prompt.url});
         let response = match session.ask("play media", play.clone()).await {
             // The error may be a cached response to a previous owner that failed while serving the
             // prompt.
-            Err(MediaError::Refused(_)) => session.ask("play media", play).await?,
-            response => response?,
+            Err(MediaError::Refused(_)) => session.ask("play media", play).await,
+            response => response,
         };
-        let ms = response["duration"]
-            .as_u64()
-            .and_then(|ms| ms.try_into().ok());
-        let unknown =
-            || MediaError::Refused("the media engine did not report the prompt's duration".into());
-        prompt.ms.or(ms).map(StepResult::Plays).ok_or_else(unknown)
+        match response {
+            Ok(_) => Ok(prompt.duration_ms),
+            Err(MediaError::Refused(reason)) => Err(MediaError::Refused(format!(
+                "{reason}; check that the engine can connect to this node's `sounds_port`"
+            ))),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn send_digit(&mut self, line: LineId, digit: (char, u16)) -> Result<(), MediaError> {
+        let mut sequence = self.memo.digit_sequences.get(&line).copied().unwrap_or(1);
+        let mut lines = self.checked_lines().await?;
+        let result = lines.send_digit(line, digit, &mut sequence).await;
+        self.memo.digit_sequences.insert(line, sequence);
+        result
+    }
+
+    async fn measure_silence(&mut self) -> Result<StepResult, MediaError> {
+        // A failed engine must not look like a silent caller.
+        let engine = self.engine().ok_or(MediaError::Lost)?;
+        if !engine.has(self.run.key).await {
+            return Err(MediaError::Lost);
+        }
+        let recording = self.memo.tape.as_ref();
+        let found = recording.and_then(|one| Some((one.path(engine)?, one.voices.clone())));
+        let (pcap, sources) =
+            found.ok_or_else(|| MediaError::Refused("no recording is active".into()))?;
+        let detector = self.runner.silence.clone();
+        let measure = move || {
+            let silence = detector.measure(&pcap, &sources, Instant::now());
+            silence.map_err(|error| format!("cannot read {}: {error}", pcap.display()))
+        };
+        let silence = spawn_blocking(measure).await;
+        let silence = silence.map_err(|error| error.to_string()).flatten();
+        let ms = silence.map_err(MediaError::Refused)?.as_millis();
+        Ok(StepResult::Silent(ms.try_into().unwrap_or(u32::MAX)))
     }
 
     async fn record(&mut self) -> Result<(), MediaError> {
@@ -242,7 +352,29 @@ impl<'a> StepRun<'a> {
         {
             return Ok(StepResult::Nothing);
         }
-        let new = engines.choose(key).ok_or(MediaError::Lost)?;
+        for new in self.candidates() {
+            // A draining engine keeps the call if all others are full.
+            if self.memo.engine == Some(new.id())
+                && self.lines()?.exist().await
+                && new.has(key).await
+            {
+                return Ok(StepResult::Nothing);
+            }
+            match self.rebuild_on(new, sessions).await {
+                Err(MediaError::Full(_)) => {}
+                result => return result,
+            }
+        }
+        Err(MediaError::Lost)
+    }
+
+    /// Creates the lines of these UAs on `new`, and deletes those on the current engine.
+    async fn rebuild_on(
+        &mut self,
+        new: &'a Engine,
+        sessions: &[(LineId, String)],
+    ) -> Result<StepResult, MediaError> {
+        let old = self.engine();
         // Work on a copy, so that a move that fails halfway leaves no state.
         let mut table = self.memo.standing.clone();
         table.clear(self.memo.engine == Some(new.id()));
@@ -264,5 +396,31 @@ impl<'a> StepRun<'a> {
         self.memo.engine = (!table.is_empty()).then(|| new.id());
         self.memo.standing = table;
         Ok(StepResult::Moved(offers))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Engine 7 with line 1 at 10.0.0.5:2000, and no recording, as release 3bb3eee encodes it.
+    const RELEASED: &[u8] = &[
+        1, 7, 1, 1, 0, 10, 0, 0, 5, 0xd0, 0x0f, 0, 0, 0, 0, 0, 1, 1, 1, 1, 0, 0, 0, 1, 0, 0, 0, 0,
+        0,
+    ];
+
+    #[test]
+    fn extension_follows_the_memo_of_the_last_release() {
+        let mut memo = Memo::decode(RELEASED).unwrap();
+        let inner = Vec::from_iter(memo.standing.inner_ends());
+        assert_eq!(inner, [([10, 0, 0, 5], 2_000).into()]);
+        assert_eq!(memo.standing.events.payload_type(1), 96);
+        memo.standing.events.set_payload_type(1, 101);
+        memo.full.push(8);
+        let bytes = memo.encode().unwrap();
+        assert!(bytes.starts_with(RELEASED));
+        let memo = Memo::decode(&bytes).unwrap();
+        assert_eq!(memo.standing.events.payload_type(1), 101);
+        assert_eq!(memo.full, [8]);
     }
 }

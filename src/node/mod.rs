@@ -238,6 +238,12 @@ impl Node {
         self.runtime.counters.show()
     }
 
+    /// Returns the node's task functions, which hold its service errors and HTTP settings.
+    #[cfg(feature = "server")]
+    pub(crate) fn tasks(&self) -> &crate::tasks::Tasks {
+        &self.runtime.tasks
+    }
+
     /// Statistics on SIP connections.
     #[must_use]
     pub fn stream_stats(&self) -> StreamStats {

@@ -1,5 +1,5 @@
 //! `callring preflight`: checks for problems that would stop a node from starting or serving calls
-//! on this machine. The checks change nothing, and also work while the node runs.
+//! on this machine. The checks leave nothing changed, and also work while the node runs.
 
 mod advertised;
 mod certificates;

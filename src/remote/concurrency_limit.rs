@@ -2,7 +2,8 @@
 //! starve the others. An event that is not admitted waits in its call's record.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_apps::remote::task_payloads::DeliveryOutcome;
@@ -32,11 +33,27 @@ pub(super) struct ConcurrencyLimit {
 #[derive(Default)]
 struct LimitState {
     /// Dropping a run's sender cancels the run.
-    runs: HashMap<CallId, oneshot::Sender<()>>,
+    runs: HashMap<CallId, (oneshot::Sender<()>, NextTry)>,
     /// The retry histories of events between two runs, by event `id`. Losing one only costs a few
     /// extra attempts.
     histories: HashMap<String, RetryHistory>,
     last_retry: Option<Instant>,
+}
+
+/// The next unused `try` of a call's event. A run takes it over from the run that it replaces,
+/// whose count never reaches the call's record.
+#[derive(Clone, Default)]
+pub(super) struct NextTry(Arc<AtomicU64>);
+
+impl NextTry {
+    /// Raises the value for the event number `n` to at least `tries`, and returns it.
+    pub(super) fn raise(&self, n: u32, tries: u32) -> u32 {
+        let first = u64::from(n) << 32;
+        let before = self
+            .0
+            .fetch_max(first | u64::from(tries), Ordering::Relaxed);
+        u32::try_from(before.saturating_sub(first)).map_or(tries, |known| known.max(tries))
+    }
 }
 
 /// Admission for one delivery run. Dropping it releases the capacity.
@@ -45,6 +62,7 @@ pub(super) struct RunPermit<'a> {
     call: CallId,
     /// Resolves when the call starts another run. This run must then send nothing more.
     pub(super) replaced: oneshot::Receiver<()>,
+    pub(super) next_try: NextTry,
     _capacity: SemaphorePermit<'a>,
 }
 
@@ -65,17 +83,19 @@ impl ConcurrencyLimit {
         capacity: &'a Semaphore,
     ) -> Result<RunPermit<'a>, DeliveryOutcome> {
         let mut state = locked(&self.state);
-        state.runs.remove(&call);
+        let next_try = state.runs.remove(&call).map(|(_, next_try)| next_try);
         let (count, free) = (state.runs.len(), capacity.available_permits());
         let fits = count < free && !(is_new && count >= 2 * self.max_in_flight);
         match capacity.try_acquire() {
             Ok(_capacity) if fits => {
                 let (end, replaced) = oneshot::channel();
-                state.runs.insert(call, end);
+                let next_try = next_try.unwrap_or_default();
+                state.runs.insert(call, (end, next_try.clone()));
                 Ok(RunPermit {
                     limit: self,
                     call,
                     replaced,
+                    next_try,
                     _capacity,
                 })
             }
@@ -116,7 +136,7 @@ impl Drop for RunPermit<'_> {
     fn drop(&mut self) {
         self.replaced.close();
         let runs = &mut locked(&self.limit.state).runs;
-        if runs.get(&self.call).is_some_and(oneshot::Sender::is_closed) {
+        if runs.get(&self.call).is_some_and(|(end, _)| end.is_closed()) {
             runs.remove(&self.call);
         }
     }

@@ -2,12 +2,14 @@
 //! that they name.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use callring_apps::remote::{Settings, check_commands};
 use serde_json::{Value, json};
 
 use crate::http::Url;
+use crate::http_config::HttpConfig;
 use crate::settings::{Section, Sourced, Validator, allowed_url, pattern};
 
 /// The maximum number of remote applications. `URLS_MAX` limits the URLs of each.
@@ -42,10 +44,14 @@ pub struct RemoteConfig {
     pub cdr: Option<Url>,
     /// The URL that receives recordings.
     pub recordings: Option<Url>,
+    /// The URL that turns the text of a `say` command into audio.
+    pub tts_url: Option<Url>,
     /// The CA certificates to trust instead of the system's.
     pub ca: Option<PathBuf>,
     /// Whether plain HTTP to other machines is allowed.
     pub allow_plain: bool,
+    /// The node's settings for outgoing HTTP requests.
+    pub(crate) http: Arc<HttpConfig>,
 }
 
 /// The node's other settings that remote applications depend on.
@@ -64,8 +70,8 @@ pub(crate) struct RawRemote {
     numbers: [Option<Sourced<u64>>; 4],
     /// `secret_file`, `sounds`, `ca`.
     files: [Option<Sourced<String>>; 3],
-    /// `cdr`, `recordings`.
-    upload_urls: [Option<Sourced<String>>; 2],
+    /// `cdr`, `recordings`, `tts_url`.
+    other_urls: [Option<Sourced<String>>; 3],
     fallback: Option<Sourced<Value>>,
     hold: Option<Sourced<String>>,
     dial_to: Vec<Sourced<String>>,
@@ -80,7 +86,7 @@ impl RawRemote {
             urls: app.one_or_more("url"),
             numbers: NUMBERS.map(|(key, ..)| app.number(key)),
             files: ["secret_file", "sounds", "ca"].map(|key| app.string(key)),
-            upload_urls: ["cdr", "recordings"].map(|key| app.string(key)),
+            other_urls: ["cdr", "recordings", "tts_url"].map(|key| app.string(key)),
             fallback: app.json("fallback"),
             hold: app.string("hold"),
             dial_to: app.strings("dial_to"),
@@ -138,8 +144,8 @@ fn remote(check: &mut Validator, draft: &RawRemote, media: bool) -> RemoteConfig
     let allow_plain = draft.allow_plain.as_ref().is_some_and(|given| given.value);
     let mut url = |given| allowed_url(given, allow_plain, &mut check.problems);
     let urls = draft.urls.iter().filter_map(&mut url).collect();
-    let [cdr, recordings] = draft
-        .upload_urls
+    let [cdr, recordings, tts_url] = draft
+        .other_urls
         .each_ref()
         .map(|given| url(given.as_ref()?));
     let path = |given: &Option<Sourced<String>>| Some(PathBuf::from(&given.as_ref()?.value));
@@ -171,8 +177,10 @@ fn remote(check: &mut Validator, draft: &RawRemote, media: bool) -> RemoteConfig
         max_asked,
         cdr,
         recordings,
+        tts_url,
         ca,
         allow_plain,
+        http: Arc::default(),
     }
 }
 

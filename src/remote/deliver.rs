@@ -1,6 +1,7 @@
 //! The runtime tasks of webhook applications: delivering one event with retries, and sending a
 //! signal to another call. They keep no durable state, because the call's record holds the event.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,10 +13,15 @@ use callring_proto::base::ids::CallId;
 use callring_proto::base::time::millis;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::concurrency_limit::NextTry;
 use super::health::{AttemptOutcome, FailureKind, RetryHistory, STRIKES};
 use super::pool::{WorkerCriteria, WorkerJob};
 use super::{Destination, RemoteApp, RemoteApps, locked};
+use crate::service_errors::{Service, ServiceKind};
 use crate::util::wall;
+
+/// How much of a response is searched for credentials. An error quotes less than that.
+const QUOTED_BYTES: usize = 256;
 
 /// One run of the delivery task for one event.
 pub(super) struct DeliveryRun<'a> {
@@ -25,7 +31,8 @@ pub(super) struct DeliveryRun<'a> {
     pub(super) call: CallId,
     pub(super) delivery: &'a EventDelivery,
     pub(super) history: RetryHistory,
-    tries: u32,
+    pub(super) tries: u32,
+    next_try: NextTry,
     began: Instant,
 }
 
@@ -49,7 +56,8 @@ pub(super) async fn deliver_event(
                 call,
                 delivery: &delivery,
                 history: destination.lane.take_history(&delivery.id),
-                tries: delivery.tries,
+                tries: permit.next_try.raise(delivery.n, delivery.tries),
+                next_try: permit.next_try.clone(),
                 began: Instant::now(),
             };
             let outcome = tokio::select! {
@@ -83,8 +91,44 @@ pub(super) async fn deliver_event(
 impl DeliveryRun<'_> {
     /// Returns the request body for the next attempt.
     pub(super) fn body(&self) -> String {
+        self.next_try
+            .raise(self.delivery.n, self.tries.saturating_add(1));
         let fields = self.delivery.body.get(1..).unwrap_or_default();
         format!(r#"{{"try":{},{fields}"#, self.tries)
+    }
+
+    /// Masks the digits in text from the application, if it may repeat secret ones.
+    pub(super) fn masked(&self, text: &[u8]) -> Vec<u8> {
+        let is_secret = |byte: &u8| self.delivery.secret && byte.is_ascii_digit();
+        let mask = |byte: &u8| if is_secret(byte) { b'?' } else { *byte };
+        text.iter().map(mask).collect()
+    }
+
+    /// Reports an attempt at `target` that started at `began`. `error` describes a failure in more
+    /// detail than the outcome does.
+    pub(super) fn report(
+        &self,
+        target: &dyn Display,
+        (attempt, began): (&AttemptOutcome, Instant),
+        error: Option<&str>,
+    ) {
+        let (errors, service) = (
+            &self.app.errors,
+            Service::new(ServiceKind::Application, target),
+        );
+        match attempt {
+            AttemptOutcome::Answered(text) => {
+                errors.succeeded(&service, began);
+                let start = &text.as_bytes()[..text.len().min(QUOTED_BYTES)];
+                let start = self.masked(&self.app.outlet.client.settings().redact(start));
+                errors.keep_response(&service, self.call, &start);
+            }
+            // This is routine while the application is upgraded.
+            AttemptOutcome::Failed(FailureKind::Misdirected, _) => {}
+            AttemptOutcome::Failed(_, reason) | AttemptOutcome::Bug(reason) => {
+                errors.report(&service, Some(self.call), &error.unwrap_or(reason));
+            }
+        }
     }
 
     async fn deliver(&mut self) -> DeliveryOutcome {
@@ -138,6 +182,7 @@ impl DeliveryRun<'_> {
     async fn by_worker(&mut self, end: Instant) -> Option<(AttemptOutcome, Instant)> {
         let (pool, settings) = (&self.app.pool, &self.app.config.settings);
         let (app, version) = (settings.name, &self.delivery.state_version);
+        let workers = format!("the workers of {app}");
         let criteria = WorkerCriteria {
             version: version.clone(),
             avoid_worker: self.history.avoid_worker,
@@ -147,7 +192,12 @@ impl DeliveryRun<'_> {
         // Lease first, so that an event whose state version no worker supports does not hold a
         // permit.
         let Ok(lease) = timeout_at(end, pool.lease(criteria)).await else {
-            tracing::warn!(app, ?version, "no worker is free; the event stays queued");
+            let error = match version {
+                Some(version) => format!("none is free that supports state_version {version}"),
+                None => "none is connected and free".to_owned(),
+            };
+            let service = Service::new(ServiceKind::Application, &workers);
+            self.app.errors.report(&service, Some(self.call), &error);
             return None;
         };
         let (lease, permits) = (lease?, &self.destination.lane.permits);
@@ -165,19 +215,13 @@ impl DeliveryRun<'_> {
         let attempt = lease.send(job, &self.exchange.members).await?;
         self.history.avoid_worker = Some(worker);
         let (now, of) = (Instant::now(), (self.call, &mut self.history));
-        let is_first = locked(&self.app.workers_health).record(of, &attempt, [began, now]);
-        if let AttemptOutcome::Failed(fault, reason) = &attempt {
-            if is_first {
-                tracing::warn!(
-                    app,
-                    why = reason,
-                    "a worker failed to handle an event; retrying"
-                );
-            }
-            if !matches!(fault, FailureKind::Gone | FailureKind::Late) {
-                self.history.back_off(0, Duration::ZERO, now);
-            }
+        locked(&self.app.workers_health).record(of, &attempt, [began, now]);
+        if let AttemptOutcome::Failed(fault, _) = &attempt
+            && !matches!(fault, FailureKind::Gone | FailureKind::Late)
+        {
+            self.history.back_off(0, Duration::ZERO, now);
         }
+        self.report(&workers, (&attempt, began), None);
         Some((attempt, began))
     }
 }

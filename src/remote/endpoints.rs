@@ -1,18 +1,17 @@
 //! Delivers events by HTTP: selects the next webhook URL and classifies its response.
 
 use std::sync::Mutex;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Response;
-use hyper::header::RETRY_AFTER;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::deliver::DeliveryRun;
 use super::health::{AttemptOutcome, CircuitBreaker, FailureKind, RetryHistory};
 use super::{RESPONSE_BYTES_MAX, locked};
-use crate::http::{HttpError, Url};
+use crate::http::{HttpError, Url, describe_response, retry_after};
 use callring_proto::base::escape::Escaped;
 
 /// How often the first queued event checks for an available URL.
@@ -84,40 +83,51 @@ impl Endpoints {
     /// Makes one delivery attempt to this endpoint.
     pub(super) async fn send(&self, endpoint: usize, run: &mut DeliveryRun<'_>) -> AttemptOutcome {
         let (url, began) = (&self.urls[endpoint], Instant::now());
+        let (application, delivery) = (run.app, run.delivery);
         let headers = [
             ("content-type", "application/json"),
-            ("idempotency-key", &run.delivery.id),
+            ("idempotency-key", &delivery.id),
         ];
-        let settings = &run.app.config.settings;
-        let sent = run
-            .app
-            .outlet
-            .post(url, &headers, run.body().into(), RESPONSE_BYTES_MAX);
-        let (attempt, pause) = match timeout(settings.timeout, Box::pin(sent)).await {
-            Ok(Ok(response)) => (classify_response(&response), retry_after(&response)),
-            Ok(Err(failed)) => (classify_failure(&failed), None),
-            Err(_) => (
-                AttemptOutcome::Failed(FailureKind::Late, "no response within timeout_ms".into()),
-                None,
-            ),
+        let (settings, client) = (&application.config.settings, &application.outlet);
+        // The client sends the request again if a pooled connection turns out to be closed.
+        let mut is_resent = false;
+        let body = &mut || {
+            let resends = u32::from(std::mem::replace(&mut is_resent, true));
+            run.tries = run.tries.saturating_add(resends);
+            run.body().into()
         };
+        let sent = client.post_each(url, &headers, body, RESPONSE_BYTES_MAX);
+        let result = timeout(settings.timeout, Box::pin(sent)).await;
+        let (mut pause, mut error) = (None, None);
+        let attempt = match result {
+            Ok(Ok(response)) if response.status().is_success() => classify_response(&response),
+            Ok(Ok(response)) => {
+                let response = response.map(|body| run.masked(&body).into());
+                (pause, error) = (
+                    retry_after(&response),
+                    Some(describe_response(url, &response)),
+                );
+                classify_response(&response)
+            }
+            Ok(Err(failed)) => classify_failure(&failed),
+            Err(_) => {
+                AttemptOutcome::Failed(FailureKind::Late, "no response within timeout_ms".into())
+            }
+        };
+        run.report(url, (&attempt, began), error.as_deref());
         let (now, app) = (Instant::now(), settings.name);
         if matches!(attempt, AttemptOutcome::Failed(..)) {
-            run.history
-                .back_off(endpoint, pause.unwrap_or_default(), now);
+            let pause = pause.unwrap_or_default().min(RETRY_AFTER_MAX);
+            run.history.back_off(endpoint, pause, now);
         }
         let health = &mut locked(&self.health)[endpoint];
         let was_up = health.is_up();
-        let is_first = health.record((run.call, &mut run.history), &attempt, [began, now]);
+        health.record((run.call, &mut run.history), &attempt, [began, now]);
         match (&attempt, was_up, health.is_up()) {
             (_, false, true) => tracing::info!(app, %url, "the application's webhook is up again"),
             (AttemptOutcome::Failed(_, reason), true, false) => tracing::warn!(
                 app, %url, why = %Escaped(reason),
                 "the application's webhook is failing for all calls; probing it until it responds"
-            ),
-            (AttemptOutcome::Failed(_, reason), ..) if is_first => tracing::warn!(
-                app, %url, why = %Escaped(reason),
-                "request to the application's webhook failed; retrying"
             ),
             _ => {}
         }
@@ -133,7 +143,8 @@ fn classify_response(response: &Response<Bytes>) -> AttemptOutcome {
             Err(_) => AttemptOutcome::Bug("the response is not UTF-8".into()),
         },
         421 => AttemptOutcome::Failed(FailureKind::Misdirected, reason()),
-        429 | 503 => AttemptOutcome::Failed(FailureKind::Away, reason()),
+        // 408 means that the server did not receive the whole request (RFC 9110 15.5.9).
+        408 | 429 | 503 => AttemptOutcome::Failed(FailureKind::Away, reason()),
         500.. => AttemptOutcome::Failed(FailureKind::Erred, reason()),
         _ => AttemptOutcome::Bug(reason()),
     }
@@ -147,14 +158,4 @@ fn classify_failure(failed: &HttpError) -> AttemptOutcome {
         HttpError::Broken(_) => AttemptOutcome::Failed(FailureKind::Broke, reason),
         HttpError::TooLarge(_) => AttemptOutcome::Bug(reason),
     }
-}
-
-/// Parses Retry-After (RFC 9110 10.2.3).
-fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
-    let value = response.headers().get(RETRY_AFTER)?.to_str().ok()?;
-    let pause = value.parse().map(Duration::from_secs).ok().or_else(|| {
-        let date = httpdate::parse_http_date(value).ok()?;
-        date.duration_since(SystemTime::now()).ok()
-    });
-    pause.map(|pause| pause.min(RETRY_AFTER_MAX))
 }

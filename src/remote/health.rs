@@ -100,13 +100,13 @@ impl CircuitBreaker {
         self.probe = self.probe.map(|_| now + PROBE_INTERVAL);
     }
 
-    /// Records an attempt. Returns whether it is the first failure since a response.
+    /// Records an attempt.
     pub(super) fn record(
         &mut self,
         (call, history): (CallId, &mut RetryHistory),
         attempt: &AttemptOutcome,
         [began, now]: [Instant; 2],
-    ) -> bool {
+    ) {
         let fault = match attempt {
             AttemptOutcome::Failed(fault, _) if *fault != FailureKind::Misdirected => *fault,
             _ => {
@@ -115,7 +115,7 @@ impl CircuitBreaker {
                 if matches!(attempt, AttemptOutcome::Answered(_)) {
                     self.last_success = self.last_success.max(Some(began));
                 }
-                return false;
+                return;
             }
         };
         if matches!(
@@ -128,10 +128,9 @@ impl CircuitBreaker {
                 // Count its first failure too. A few such events must not open the breaker for all
                 // others.
                 history.strikes = history.strikes.max(1) + 1;
-                return false;
+                return;
             }
         }
-        let is_first = self.failed.is_empty();
         if self.failed.len() < FAILED_CALLS_MAX && !self.failed.contains(&call) {
             self.failed.push(call);
             if self.failed.len() == FAILED_CALLS_MAX {
@@ -148,7 +147,6 @@ impl CircuitBreaker {
             self.probe = self.probe.map(|probe| probe.min(now + FAST_PROBE_INTERVAL));
             self.last_down = Some(now);
         }
-        is_first
     }
 }
 

@@ -12,16 +12,21 @@ pub(crate) mod metrics;
 mod pool;
 pub(crate) mod preflight;
 pub(crate) mod service;
+mod signing;
 mod stats;
 mod watchers;
 mod webhook_client;
 mod worker;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
+use callring_apps::media_commands::DELIVER_RECORDING;
 use callring_apps::remote::task_payloads::{DELIVER_EVENT, SEND_SIGNAL};
+use callring_proto::base::ids::CallId;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use self::cluster_sync::{Advertisements, ClusterSync};
 use self::concurrency_limit::{ConcurrencyLimit, RUNS_MAX};
@@ -29,10 +34,11 @@ use self::config::RemoteConfig;
 use self::endpoints::Endpoints;
 use self::health::CircuitBreaker;
 use self::pool::WorkerPool;
+use self::signing::Secrets;
 use self::stats::DeliveryCounters;
 use self::watchers::Watchers;
-use self::webhook_client::Secrets;
 use crate::http::Url;
+use crate::service_errors::{Service, ServiceErrors, ServiceKind};
 use crate::tasks::Tasks;
 use crate::util::locked;
 
@@ -57,6 +63,7 @@ pub struct RemoteApp {
     pub config: RemoteConfig,
     /// The HTTP client for its URLs.
     pub outlet: WebhookClient,
+    errors: ServiceErrors,
     events: Destination,
     /// Separate, so that an outage of the billing system causes no calls to be rejected.
     cdr: Option<Destination>,
@@ -74,14 +81,15 @@ struct Destination {
 }
 
 impl RemoteApp {
-    fn new(config: &RemoteConfig) -> Result<Self, String> {
+    fn new(config: &RemoteConfig, tasks: &Tasks) -> Result<Self, String> {
         let destination = |urls: &[Url]| Destination {
             lane: ConcurrencyLimit::new(config.max_asked),
             endpoints: Endpoints::new(urls),
         };
         Ok(Self {
             config: config.clone(),
-            outlet: WebhookClient::new(config)?,
+            outlet: WebhookClient::with_settings(config, tasks.http_settings())?,
+            errors: tasks.errors().clone(),
             events: destination(&config.urls),
             cdr: config
                 .cdr
@@ -94,6 +102,31 @@ impl RemoteApp {
             advertisements: Mutex::default(),
             tally: Mutex::default(),
         })
+    }
+
+    /// Reports that a call's prompt cannot be loaded or played. `name` is its file or URL.
+    pub fn prompt_failed(&self, call: CallId, name: &str, error: &dyn Display) {
+        let service = Service::new(ServiceKind::Prompt, &name);
+        self.errors.report(&service, Some(call), error);
+    }
+
+    /// Reports that a prompt is playing, so that `callring status` no longer lists it as failing.
+    pub fn prompt_started(&self, name: &str) {
+        let service = Service::new(ServiceKind::Prompt, &name);
+        self.errors.succeeded(&service, Instant::now());
+    }
+
+    /// Reports a recording that will not be delivered, although its task returns no error.
+    pub fn recording_failed(&self, call: CallId, error: &dyn Display) {
+        self.errors
+            .report(&self.recording_service(), Some(call), error);
+    }
+
+    fn recording_service(&self) -> Service {
+        match &self.config.recordings {
+            Some(url) => Service::new(ServiceKind::Recording, url),
+            None => Service::new(ServiceKind::Recording, &self.config.settings.name),
+        }
     }
 
     pub(crate) fn stats(&self) -> AppStats {
@@ -120,9 +153,19 @@ impl RemoteApps {
     /// # Errors
     /// The first file that is unusable.
     pub fn new(configs: &[RemoteConfig]) -> Result<Arc<Self>, String> {
+        let tasks = Tasks::new();
+        if let Some(config) = configs.first() {
+            tasks.http_settings().replace(config.http.load()?);
+        }
+        Self::of_node(configs, &tasks)
+    }
+
+    /// Like [`RemoteApps::new`], with the service errors and HTTP settings of a node's `tasks`.
+    fn of_node(configs: &[RemoteConfig], tasks: &Tasks) -> Result<Arc<Self>, String> {
         let mut apps = BTreeMap::new();
         for config in configs {
-            apps.insert(config.settings.name, Arc::new(RemoteApp::new(config)?));
+            let app = RemoteApp::new(config, tasks)?;
+            apps.insert(config.settings.name, Arc::new(app));
         }
         Ok(Arc::new(Self {
             apps,
@@ -135,14 +178,28 @@ impl RemoteApps {
     /// Adds the tasks that the calls of webhook applications run to `tasks`.
     #[must_use]
     pub fn tasks(self: &Arc<Self>, tasks: Tasks) -> Tasks {
-        let (for_events, for_signals) = (self.clone(), self.clone());
+        let (for_events, for_signals, for_uploads) = (self.clone(), self.clone(), self.clone());
         tasks
+            .with_service(DELIVER_EVENT, |_| None)
+            .with_service(DELIVER_RECORDING, move |run| {
+                Some(for_uploads.recording_service(&run.task.payload))
+            })
             .with(DELIVER_EVENT, move |run| {
                 deliver::deliver_event(for_events.clone(), run)
             })
             .with(SEND_SIGNAL, move |run| {
                 deliver::send_signal(for_signals.clone(), run)
             })
+    }
+
+    /// Returns the service to which the upload task with this payload posts.
+    fn recording_service(&self, payload: &[u8]) -> Service {
+        // The application's name is the first field in every version of the payload.
+        let name = postcard::take_from_bytes::<&str>(payload).ok();
+        match name.and_then(|(name, _)| self.app(name)) {
+            Some(app) => app.recording_service(),
+            None => Service::new(ServiceKind::Task, &DELIVER_RECORDING),
+        }
     }
 
     /// Rereads all signing secrets. They take effect when the returned closure is called.

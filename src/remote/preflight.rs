@@ -1,9 +1,11 @@
-//! Checks the remote applications' files, and that their URLs accept connections. Sends no request.
+//! Checks the remote applications' files and prompts, and that their URLs accept connections. Sends
+//! no event.
 
 use tokio::time::timeout;
 
 use super::WebhookClient;
 use super::config::RemoteConfig;
+use crate::media::prompt;
 use crate::util::Finding;
 
 /// Checks each application. `is_open` is true if any host on the network can call them.
@@ -12,7 +14,10 @@ pub(crate) async fn check(apps: &[RemoteConfig], is_open: bool) -> Vec<Finding> 
     for app in apps {
         let what = format!("app {}", app.settings.name);
         match WebhookClient::new(app) {
-            Ok(webhook) => findings.extend(urls(&what, app, &webhook).await),
+            Ok(webhook) => {
+                findings.extend(urls(&what, app, &webhook).await);
+                findings.extend(prompt::preflight::check(&what, app, &webhook).await);
+            }
             Err(reason) => findings.push(Finding::fail(&what, reason)),
         }
         if let Some(sounds) = app.sounds.as_ref().filter(|sounds| !sounds.is_dir()) {
@@ -33,7 +38,8 @@ pub(crate) async fn check(apps: &[RemoteConfig], is_open: bool) -> Vec<Finding> 
 
 async fn urls(what: &str, app: &RemoteConfig, webhook: &WebhookClient) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for url in app.urls.iter().chain(&app.cdr).chain(&app.recordings) {
+    let others = [&app.cdr, &app.recordings, &app.tts_url];
+    for url in app.urls.iter().chain(others.into_iter().flatten()) {
         let reached = timeout(app.settings.timeout, webhook.client.reach(url)).await;
         findings.push(match reached {
             Ok(Ok(())) => Finding::ok(what, format!("{url} is reachable")),

@@ -11,6 +11,7 @@ use super::config::RemoteConfig;
 use super::{RemoteApps, api};
 use crate::http::server::access::Access;
 use crate::node::Node;
+use crate::tasks::Tasks;
 use crate::util::spawn;
 
 /// The event delivery and API listener of a node's remote applications.
@@ -24,6 +25,7 @@ impl Remotes {
     /// Does everything that can fail, so that errors are reported before the node starts.
     pub(crate) async fn prepare(
         configs: &[RemoteConfig],
+        tasks: &Tasks,
         api: Option<SocketAddr>,
         access: impl FnOnce() -> Result<Access, String>,
     ) -> Result<Self, String> {
@@ -33,7 +35,7 @@ impl Remotes {
             listener = Some(TcpListener::bind(listen).await.map_err(failed)?);
         }
         Ok(Self {
-            apps: RemoteApps::new(configs)?,
+            apps: RemoteApps::of_node(configs, tasks)?,
             access: watch::Sender::new(access()?),
             listener,
         })

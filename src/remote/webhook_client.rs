@@ -1,17 +1,14 @@
-//! The HTTP client of one application: its trusted CAs, connections and HMAC request signatures.
-//! Secrets are never printed.
+//! The HTTP client of one application: its trusted CAs, its connections and its signing secrets.
 
-use std::fmt::Write as _;
 use std::sync::Mutex;
 
 use bytes::Bytes;
 use hyper::{Method, Response};
-use ring::hmac::{Context, HMAC_SHA256, Key};
 
 use super::config::RemoteConfig;
 use super::locked;
-use crate::http::{Client, HttpError, Url};
-use crate::pki;
+use super::signing::Secrets;
+use crate::http::{Client, Content, HttpError, SharedHttpSettings, Url};
 use crate::util::text_file::{PEM_MAX, read_bytes};
 use crate::util::wall;
 
@@ -20,47 +17,8 @@ pub struct WebhookClient {
     /// The underlying client, for unsigned requests.
     pub client: Client,
     pub(super) secrets: Mutex<Secrets>,
-}
-
-/// The HMAC signing keys: none, one, or two during a rotation.
-#[derive(Clone, Default)]
-pub(super) struct Secrets(Vec<Key>);
-
-impl Secrets {
-    pub(super) fn read(config: &RemoteConfig) -> Result<Self, String> {
-        let Some(path) = &config.secret_file else {
-            return Ok(Self::default());
-        };
-        let text = pki::secret(path).map_err(|error| error.to_string())?;
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-        let keys: Vec<Key> = lines
-            .map(|line| Key::new(HMAC_SHA256, line.as_bytes()))
-            .collect();
-        if !(1..=2).contains(&keys.len()) {
-            return Err(format!(
-                "{}: expected one or two secrets, one per line",
-                path.display()
-            ));
-        }
-        Ok(Self(keys))
-    }
-
-    fn sign(&self, body: &[u8]) -> Option<String> {
-        self.0.first()?;
-        let time = wall().as_secs();
-        let mut signature = format!("t={time}");
-        for key in &self.0 {
-            let mut mac = Context::with_key(key);
-            mac.update(format!("{time}.").as_bytes());
-            mac.update(body);
-            signature.push_str(", v1=");
-            for byte in mac.sign().as_ref() {
-                // Writing to a String cannot fail.
-                let _ = write!(signature, "{byte:02x}");
-            }
-        }
-        Some(signature)
-    }
+    /// The URLs in the application's settings.
+    own_urls: Vec<Url>,
 }
 
 impl WebhookClient {
@@ -69,23 +27,40 @@ impl WebhookClient {
     /// # Errors
     /// The first file that is missing, accessible to other users, or malformed.
     pub fn new(config: &RemoteConfig) -> Result<Self, String> {
+        let settings = SharedHttpSettings::default();
+        settings.replace(config.http.load()?);
+        Self::with_settings(config, &settings)
+    }
+
+    /// Like [`WebhookClient::new`], with the HTTP settings of a running node.
+    pub(super) fn with_settings(
+        config: &RemoteConfig,
+        settings: &SharedHttpSettings,
+    ) -> Result<Self, String> {
         let client = match &config.ca {
             None => Client::new(config.allow_plain),
             Some(path) => Client::trusting(&read_bytes(path, PEM_MAX)?, config.allow_plain)
                 .map_err(|reason| format!("{}: {reason}", path.display()))?,
         };
-        let secrets = Mutex::new(Secrets::read(config)?);
-        Ok(Self { client, secrets })
+        let others = [&config.cdr, &config.recordings, &config.tts_url];
+        let own_urls = config.urls.iter().chain(others.into_iter().flatten());
+        Ok(Self {
+            client: client.with_settings(settings),
+            secrets: Mutex::new(Secrets::read(config)?),
+            own_urls: own_urls.cloned().collect(),
+        })
     }
 
-    /// Sends a GET and reads up to `max_bytes` of the response body.
+    /// Sends a GET and reads up to `max_bytes` of the response body. The application may have
+    /// chosen `url`, so the request gets an Authorization header only if that is also the header of
+    /// a URL in the application's settings.
     ///
     /// # Errors
     /// If no response was received. An HTTP error status is not an error here.
     pub async fn get(&self, url: &Url, max_bytes: usize) -> Result<Response<Bytes>, HttpError> {
-        self.client
-            .send((Method::GET, url), &[], Bytes::new(), max_bytes)
-            .await
+        let (target, own) = ((Method::GET, url), Some(&*self.own_urls));
+        let content = &mut Content::default;
+        self.client.exchange(target, own, content, max_bytes).await
     }
 
     /// Sends a signed POST with these header fields.
@@ -99,16 +74,28 @@ impl WebhookClient {
         body: Bytes,
         max_bytes: usize,
     ) -> Result<Response<Bytes>, HttpError> {
-        let secrets = locked(&self.secrets).clone();
-        let signature = secrets.sign(&body);
-        let mut headers = headers.to_vec();
-        headers.extend(
-            signature
-                .as_deref()
-                .map(|value| ("callring-signature", value)),
-        );
-        self.client
-            .send((Method::POST, url), &headers, body, max_bytes)
+        self.post_each(url, headers, &mut || body.clone(), max_bytes)
             .await
+    }
+
+    /// Like [`WebhookClient::post`], but calls `body` each time that the request is sent.
+    pub(super) async fn post_each(
+        &self,
+        url: &Url,
+        headers: &[(&str, &str)],
+        body: &mut (dyn FnMut() -> Bytes + Send),
+        max_bytes: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let secrets = locked(&self.secrets).clone();
+        let mut keys = headers.iter();
+        let id = keys.find_map(|(name, value)| (*name == "idempotency-key").then_some(*value));
+        let signed = &mut || {
+            let mut content = Content::new(headers, body());
+            let signatures = secrets.sign(id, wall().as_secs(), &content.body);
+            content.headers.extend(signatures);
+            content
+        };
+        let target = (Method::POST, url);
+        self.client.exchange(target, None, signed, max_bytes).await
     }
 }

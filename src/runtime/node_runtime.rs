@@ -38,6 +38,7 @@ use super::store_host::StorePorts;
 use super::task_runner::TaskRunner;
 use super::thread::ShardThread;
 use crate::store::{Health, Recovery};
+use crate::tasks::Tasks;
 use crate::util::memory_limit::MemoryMonitor;
 use crate::util::{Clock, locked, spawn};
 
@@ -55,6 +56,8 @@ pub(crate) struct NodeRuntime {
     pub(crate) views: watch::Receiver<Arc<View>>,
     pub(super) ports: Arc<[ShardPort]>,
     pub(crate) counters: Arc<NodeCounters>,
+    /// The task functions, which hold the node's service errors and HTTP settings.
+    pub(crate) tasks: Tasks,
     pub(crate) connection_counters: Arc<ConnectionCounters>,
     /// The TLS certificates for SIP connections.
     pub(crate) certificates: Arc<SipCertificates>,
@@ -101,8 +104,7 @@ impl NodeRuntime {
         let recovery = read_store(&config, &first_keys, &counters).await;
         let (settings, links) = ((&config, recovery.as_ref()), link_runtime(&threads));
         let (identity, has_members, cluster) = join_cluster(settings, &ports, clock, links).await?;
-        let me = identity.member();
-        let (failed, failed_end) = watch::channel(None);
+        let (me, (failed, failed_end)) = (identity.member(), watch::channel(None));
         let (commands, commands_end) = mpsc::channel(COMMAND_QUEUE);
         let (views, views_end) = watch::channel(Arc::new(View::new(0, me, Vec::new())));
         let node = Self {
@@ -112,6 +114,7 @@ impl NodeRuntime {
             views: views_end,
             ports: ports.clone(),
             counters,
+            tasks: config.tasks.clone(),
             store: recovery.as_ref().map(Recovery::health),
             hangs_up: AtomicBool::new(false),
             connection_counters: Arc::default(),
@@ -136,7 +139,7 @@ impl NodeRuntime {
         let reports = Arc::new(PeerReports::default());
         let joined_by = (has_members || recovery.is_some()).then(|| clock.now() + JOIN_TIMEOUT);
         let dialer = Dialer::new(&context, &listening.streams, node.bound());
-        let shards = node.shards(&config, listeners, (me, joined_by), &reports, dialer);
+        let shards = node.shards(listeners, (me, joined_by), &reports, dialer);
         let inputs = queues.into_iter().zip(listening.sockets);
         shards.start(threads.into_iter().zip(inputs), &config, &build, &failed)?;
         let parts = ControlParts {
@@ -187,7 +190,6 @@ impl NodeRuntime {
     /// Collects what is needed to start the shards.
     fn shards(
         &self,
-        config: &NodeConfig,
         named: &[Listener],
         (me, joined_by): (MemberId, Option<Instant>),
         reports: &Arc<PeerReports>,
@@ -196,7 +198,7 @@ impl NodeRuntime {
         let listeners = u16::try_from(named.len()).unwrap_or(u16::MAX);
         ShardLauncher {
             runtime: self,
-            tasks: TaskRunner::new(config.tasks.clone(), self.counters.clone()),
+            tasks: TaskRunner::new(self.tasks.clone(), self.counters.clone()),
             locals: Arc::new(LocalAddresses::new(listeners)),
             dialer,
             peer_reports: reports.clone(),

@@ -3,15 +3,17 @@
 
 use std::sync::Arc;
 
+use callring_proto::base::ids::CallId;
 use callring_proto::base::task::{TaskError, TaskOutcome, TaskRun};
 use callring_proto::io::Input;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::shard_loop::{LocalInput, ShardPort};
 use super::stats::NodeCounters;
 use super::thread::catch_panic;
+use crate::service_errors::{Service, ServiceErrors, ServiceKind, call_of};
 use crate::tasks::Tasks;
 use crate::util::HandleExt as _;
 
@@ -45,12 +47,14 @@ impl TaskRunner {
         let (runner, local) = (self.clone(), port.local.clone());
         self.runtime.spawn_boxed(async move {
             let (key, number, epoch) = (run.key, run.number, run.epoch);
-            let name = run.task.name.clone();
+            let (name, service) = (run.task.name.clone(), runner.tasks.service(&run));
+            let began = Instant::now();
             let outcome = runner.outcome(run, permit).await;
             if let Err(error) = &outcome {
                 runner.counters.tasks_failed.one();
                 tracing::debug!(?key, name, %error, "task failed");
             }
+            runner.report((key, &name), service, began, &outcome);
             let input = Input::TaskDone {
                 key,
                 number,
@@ -60,6 +64,42 @@ impl TaskRunner {
             // The node may be stopping.
             let _ = local.send(LocalInput::Input(input)).await;
         });
+    }
+
+    /// Returns the node's record of service errors.
+    pub(super) const fn errors(&self) -> &ServiceErrors {
+        self.tasks.errors()
+    }
+
+    /// Reports the outcome of a run of the function `name`, which started at `began`.
+    fn report(
+        &self,
+        (key, name): (CallId, &str),
+        service: Option<Service>,
+        began: Instant,
+        outcome: &TaskOutcome,
+    ) {
+        let errors = self.errors();
+        match (service, outcome) {
+            (Some(service), Ok(body)) => {
+                errors.succeeded(&service, began);
+                match service.kind {
+                    ServiceKind::Routing => {
+                        let settings = self.tasks.http_settings().current();
+                        errors.keep_response(&service, key, &settings.redact(body));
+                    }
+                    // The body has a password hash.
+                    ServiceKind::Users => errors.keep_response(&service, key, b""),
+                    _ => {}
+                }
+            }
+            (Some(service), Err(error)) => errors.report(&service, call_of(key), error),
+            (None, Ok(_) | Err(TaskError::Failed(_))) => {}
+            // The function did not run to its end, so it has reported nothing.
+            (None, Err(error)) => {
+                errors.report(&Service::new(ServiceKind::Task, &name), call_of(key), error);
+            }
+        }
     }
 
     async fn outcome(
@@ -84,7 +124,6 @@ mod tests {
 
     use bytes::Bytes;
     use callring_proto::app::Task;
-    use callring_proto::base::ids::CallId;
 
     use super::super::shard_loop::port;
     use super::*;
@@ -139,5 +178,7 @@ mod tests {
         drop(full);
         let stats = counters.show();
         assert_eq!((stats.tasks, stats.tasks_failed), (6, 5));
+        #[cfg(feature = "server")]
+        assert!(runner.errors().totals().contains(&("task", 5)));
     }
 }

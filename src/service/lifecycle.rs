@@ -21,6 +21,7 @@ use crate::node::{Node, NodeConfig};
 use crate::pki::Identity;
 use crate::pki::tokens::Token;
 use crate::remote::service::Remotes;
+use crate::tasks::Tasks;
 use crate::trace::Tracer;
 use crate::util::{fd_limit, log_queue, spawn};
 
@@ -75,6 +76,8 @@ fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -
         tracer: Tracer::new(config.trace.clone()),
         cdrs: CdrWriter::open(&config.cdr)?,
     };
+    let hep_password = config.trace.read_hep_password()?;
+    source.tracer.set_hep_password(hep_password);
     for warning in config
         .warnings
         .iter()
@@ -153,14 +156,13 @@ async fn run_node(
 ) -> Outcome {
     let mut stop = StopSignals::listen()?;
     let (admin, admin_url) = admin_listener(&config, &access).await?;
-    let api = config.api.as_ref().map(|api| api.listen);
-    let mut remotes = Remotes::prepare(&config.app.remotes, api, || config.api_access()).await?;
-    let apps = remotes.apps.clone();
     let cluster = identity
         .as_ref()
         .map(|identity| identity.secrets.cluster.clone());
     let engines = engines(&config, cluster.as_deref()).await?;
     let mut node_config = node_config(&config, &source.cdrs, identity, embedded)?;
+    let mut remotes = remotes(&config, &node_config.tasks).await?;
+    let apps = remotes.apps.clone();
     node_config.tasks = media::with_media_tasks(apps.tasks(node_config.tasks), &engines, &apps);
     let about = NodeInfo {
         cluster: cluster.unwrap_or_default(),
@@ -224,6 +226,11 @@ async fn run_node(
     }
 }
 
+async fn remotes(config: &Config, tasks: &Tasks) -> Result<Remotes, String> {
+    let api = config.api.as_ref().map(|api| api.listen);
+    Remotes::prepare(&config.app.remotes, tasks, api, || config.api_access()).await
+}
+
 async fn engines(config: &Config, cluster: Option<&str>) -> Result<Engines, String> {
     let opened = Engines::open(&config.app.media, cluster.unwrap_or(&config.name)).await;
     opened.map_err(|error| format!("cannot open a socket for the media engines: {error}"))
@@ -258,6 +265,9 @@ fn node_config(
         node.apps = config.app.tasks.iter().fold(apps, TaskConfig::add);
         node.tasks = embedded.tasks;
     }
+    node.tasks.http_settings().replace(config.http.load()?);
+    let kinds = config.app.webhook_kinds();
+    node.tasks.errors().set_webhook_kinds(kinds);
     if config.cdr.sinks().next().is_some() {
         node.apps = node.apps.cdrs(config.cdr.sinks());
     }

@@ -102,6 +102,8 @@ impl Reloader {
         let apply_cdrs = source.cdrs.prepare(&config.cdr)?;
         let reloaded = self.reload_files(config)?;
         apply_cdrs();
+        let kinds = config.app.webhook_kinds();
+        self.node.tasks().errors().set_webhook_kinds(kinds);
         if let Some(apps) = apps {
             let apps = apps.cdrs(config.cdr.sinks());
             let applying = self.node.renew_apps(apps, config.shared_hash());
@@ -151,9 +153,12 @@ impl Reloader {
             .api_access()
             .and_then(|access| self.remotes.read(access))
             .map_err(|why| format!("{why}; the previous tokens and secrets remain in effect"))?;
+        let (http, hep_password) = (config.http.load()?, config.trace.read_hep_password()?);
         let applied = self.node.renew_certificates(&certificates);
         applied.map_err(|error| error.to_string())?;
         apply_remotes();
+        self.node.tasks().http_settings().replace(http);
+        self.source.tracer.set_hep_password(hep_password);
         let files = remote_files(config).map(|file| file.display().to_string());
         let reloaded = ReloadOutcome {
             files: files.collect(),
@@ -228,12 +233,14 @@ fn modification_times(config: &Config) -> Vec<Option<SystemTime>> {
     times.collect()
 }
 
-/// Returns the paths of the secrets, the tokens and the API's certificate and key.
+/// Returns the paths of the secrets, the tokens, the CAs of URLs, and the API's certificate and key.
 fn remote_files(config: &Config) -> impl Iterator<Item = &PathBuf> {
     let secrets = config.app.remotes.iter().flat_map(|app| &app.secret_file);
     let tokens = config.api.iter().flat_map(|api| &api.token_file);
     let tls = config.api.iter().flat_map(|api| &api.tls);
     secrets
         .chain(tokens)
+        .chain(config.http.files())
+        .chain(&config.trace.hep_password_file)
         .chain(tls.flat_map(|tls| [&tls.cert, &tls.key]))
 }

@@ -70,6 +70,8 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
     if let Some(users) = &config.app.users {
         report.record(users.read());
     }
+    report.record(config.http.load());
+    report.record(config.trace.read_hep_password());
     for remote in &config.app.remotes {
         report.record(WebhookClient::new(remote));
     }

@@ -12,16 +12,26 @@ use std::sync::Arc;
 use bytes::Bytes;
 use callring_proto::app::{BoxError, TaskRun};
 
+use crate::http::{Client, SharedHttpSettings};
+use crate::service_errors::{Service, ServiceErrors, ServiceKind};
+
 /// The result of a run: bytes for [`callring_proto::app::Event::Task`], or an error message.
 #[doc(hidden)] // public in earlier releases
 pub type TaskResult = Result<Bytes, String>;
 
 type Function = dyn Fn(TaskRun) -> Pin<Box<dyn Future<Output = TaskResult> + Send>> + Send + Sync;
 
+/// Returns the service that a run uses, or `None` if the function reports its errors itself.
+type ServiceOf = dyn Fn(&TaskRun) -> Option<Service> + Send + Sync;
+
 /// The task functions, by name.
 #[derive(Clone, Default)]
 pub struct Tasks {
     functions: HashMap<String, Arc<Function>>,
+    /// The functions whose errors are not reported under their own name.
+    services: HashMap<&'static str, Arc<ServiceOf>>,
+    errors: ServiceErrors,
+    http: SharedHttpSettings,
 }
 
 impl Tasks {
@@ -34,8 +44,11 @@ impl Tasks {
     /// Creates a registry with the function that the built-in applications use: [`post`].
     #[must_use]
     pub fn builtin() -> Self {
-        let client = crate::http::Client::new(true);
-        Self::new().with(post::NAME, move |run| post::run(client.clone(), run))
+        let tasks = Self::new();
+        let (client, errors) = (tasks.http_client(), tasks.errors.clone());
+        tasks
+            .with(post::NAME, move |run| post::run(client.clone(), run))
+            .with_service(post::NAME, move |run| Some(post::service(run, &errors)))
     }
 
     /// Adds a function, replacing any with the same name.
@@ -74,6 +87,39 @@ impl Tasks {
         });
         self.functions.insert(name.to_owned(), function);
         self
+    }
+
+    /// Sets the service under which the errors of the function `name` are reported.
+    pub(crate) fn with_service(
+        mut self,
+        name: &'static str,
+        service: impl Fn(&TaskRun) -> Option<Service> + Send + Sync + 'static,
+    ) -> Self {
+        self.services.insert(name, Arc::new(service));
+        self
+    }
+
+    /// Returns the service that a run uses, or `None` if its function reports its errors itself.
+    pub(crate) fn service(&self, run: &TaskRun) -> Option<Service> {
+        match self.services.get(&*run.task.name) {
+            Some(service) => service(run),
+            None => Some(Service::new(ServiceKind::Task, &run.task.name)),
+        }
+    }
+
+    /// Returns the record of service errors of the node that runs these tasks.
+    pub(crate) const fn errors(&self) -> &ServiceErrors {
+        &self.errors
+    }
+
+    /// Returns the HTTP settings of the node that runs these tasks.
+    pub(crate) const fn http_settings(&self) -> &SharedHttpSettings {
+        &self.http
+    }
+
+    /// Creates a client with those settings, which allows plain HTTP.
+    pub(crate) fn http_client(&self) -> Client {
+        Client::new(true).with_settings(&self.http)
     }
 
     /// Returns the future of one run, or `None` if no function has the task's name.

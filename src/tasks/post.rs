@@ -3,12 +3,14 @@
 
 use bytes::Bytes;
 use callring_proto::app::TaskRun;
+use callring_proto::base::ids::TASK;
 use callring_proto::base::limits::TASK_BYTES_MAX;
 use callring_proto::base::task::Post;
 use hyper::Method;
 
 use super::TaskResult;
-use crate::http::{Client, Url};
+use crate::http::{Client, Url, describe_response};
+use crate::service_errors::{Service, ServiceErrors, ServiceKind, call_of};
 
 /// The task's name.
 pub const NAME: &str = Post::NAME;
@@ -18,6 +20,20 @@ pub const NAME: &str = Post::NAME;
 pub fn payload(url: &str, json: Vec<u8>) -> Bytes {
     let url = url.to_owned();
     Post { url, body: json }.payload()
+}
+
+/// Returns the webhook that a run posts to.
+pub(crate) fn service(run: &TaskRun, errors: &ServiceErrors) -> Service {
+    let Some(Post { url, .. }) = Post::read(&run.task.payload) else {
+        return Service::new(ServiceKind::Task, &NAME);
+    };
+    let kind = match run.key.kind() {
+        Some(TASK) => ServiceKind::PeriodicTask,
+        // The core's lookups in the users directory belong to no record.
+        None if call_of(run.key).is_none() => ServiceKind::Users,
+        _ => errors.webhook_kind(&url),
+    };
+    Service::new(kind, &url)
 }
 
 /// Posts the request. Returns the body of a 2xx response, or an error message.
@@ -31,5 +47,5 @@ pub(crate) async fn run(client: Client, run: TaskRun) -> TaskResult {
     if response.status().is_success() {
         return Ok(response.into_body());
     }
-    Err(format!("{url} returned {}", response.status()))
+    Err(describe_response(&url, &response))
 }

@@ -22,6 +22,7 @@ use super::{Entry, EntryKind, EntryQuery, TraceFilter, Tracer, latest, now_us};
 use crate::http::server::{HttpError, JsonResult, Params, bad_request};
 use crate::node::Node;
 use crate::node::replies::Replies;
+use crate::service_errors::CallError;
 use crate::util::JoinSetExt as _;
 
 /// The route that returns SIP messages. They contain digest credentials and SRTP keys, so read-only
@@ -53,6 +54,9 @@ pub struct TracedCall {
     pub key: String,
     /// The entries, in time order.
     pub entries: Vec<Entry>,
+    /// The errors of the services that the call used, in time order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub errors: Vec<CallError>,
 }
 
 /// A member's entries, whether it has more, and its wall-clock time in microseconds.
@@ -67,6 +71,8 @@ pub(crate) trait TraceCluster: Clone + Send + Sync + 'static {
     async fn active_calls(&self, filter: CallFilter) -> BTreeMap<CallId, u64>;
     async fn find(&self, filter: TraceFilter) -> Replies<Vec<(u64, u64)>>;
     async fn entries(&self, query: EntryQuery) -> Replies<MemberEntries>;
+    /// Returns the service errors of the calls at these ring positions, each with its position.
+    async fn call_errors(&self, positions: Vec<u64>) -> Replies<Vec<(u64, CallError)>>;
     async fn failures(&self, limit: usize) -> Replies<Vec<Failure>>;
     async fn lease(&self, filter: TraceFilter, rules: TraceRules) -> Replies<bool>;
     /// Sends entries to one other member.
@@ -207,10 +213,14 @@ async fn entries(
     keys: Vec<CallId>,
     last_us: Option<u64>,
 ) -> TraceResponse {
-    let positions = keys.iter().map(|key| key.position).collect();
+    let positions = Vec::from_iter(keys.iter().map(|key| key.position));
     let sent_us = now_us();
-    let replies = cluster.entries(EntryQuery { positions, last_us }).await;
-    let received_us = now_us().max(sent_us);
+    let errors = cluster.call_errors(positions.clone());
+    let replies = async {
+        let replies = cluster.entries(EntryQuery { positions, last_us }).await;
+        (replies, now_us().max(sent_us))
+    };
+    let ((replies, received_us), errors) = tokio::join!(replies, errors);
     let (mut all, mut clocks, mut truncated) = (BTreeMap::new(), HashMap::new(), false);
     let view = replies.view;
     for (node, (entries, more, their_us)) in replies.by_node {
@@ -226,19 +236,45 @@ async fn entries(
         entry.at_us = entry.at_us.wrapping_add(offset);
     }
     all.sort_by_key(|entry| entry.at_us);
+    let mut errors = merge_errors(errors, &clocks);
+    errors.retain(|(_, one)| last_us.is_none_or(|span| one.at_us >= sent_us.saturating_sub(span)));
     let call = |known: CallId| {
         let own = all.extract_if(.., |entry| entry.key.position == known.position);
         let entries: Vec<Entry> = own.collect();
         let mut keys = entries.iter().rev().map(|entry| entry.key);
         let key = keys.find(|key| key.nonce != 0);
         let key = key.unwrap_or(known).to_string();
-        TracedCall { key, entries }
+        let own = errors.extract_if(.., |(position, _)| *position == known.position);
+        let errors = own.map(|(_, error)| error).collect();
+        TracedCall {
+            key,
+            entries,
+            errors,
+        }
     };
     TraceResponse {
         calls: keys.into_iter().map(call).collect(),
         more: truncated,
         unreachable: with_down_members(replies.unreachable, &view),
     }
+}
+
+/// Returns all members' errors in time order, after adding each member's offset in `clocks`.
+fn merge_errors(
+    replies: Replies<Vec<(u64, CallError)>>,
+    clocks: &HashMap<Arc<str>, u64>,
+) -> Vec<(u64, CallError)> {
+    let mut all = Vec::new();
+    for (node, errors) in replies.by_node {
+        let member = replies.view.name(node);
+        let offset = clocks.get(&member).copied().unwrap_or_default();
+        for (position, mut error) in errors {
+            (error.member, error.at_us) = (member.to_string(), error.at_us.wrapping_add(offset));
+            all.push((position, error));
+        }
+    }
+    all.sort_by_key(|(_, error)| error.at_us);
+    all
 }
 
 /// Adds the members that are down, because their entries are missing too.

@@ -1,8 +1,12 @@
 //! The `[trace]` table: which calls are traced, the buffer sizes, and the HEP and OTLP exports.
 
+use std::path::PathBuf;
+
 use callring_proto::io::TraceRules;
 
+use super::hep::HepPassword;
 use crate::http::Url;
+use crate::pki;
 use crate::settings::address::host_port;
 use crate::settings::{Section, Sourced, Validator};
 
@@ -11,6 +15,8 @@ const BUDGETS_MB: [u64; 2] = [16, 2];
 const BUDGET_MB_MAX: u64 = 4_096;
 /// The maximum number of traced numbers. Each is compared with every message.
 const NUMBERS_MAX: usize = 64;
+/// The size limit of the HEP password, which every packet carries.
+const PASSWORD_BYTES_MAX: usize = 256;
 
 /// `[trace]`, validated.
 #[derive(Clone, Debug)]
@@ -22,8 +28,28 @@ pub struct TraceConfig {
     pub budgets: [usize; 2],
     /// The `host:port` of a HEP collector, and our capture agent id.
     pub hep: Option<(String, u32)>,
+    /// A file with the collector's password.
+    pub hep_password_file: Option<PathBuf>,
     /// Where OTLP spans are posted.
     pub otlp: Option<Url>,
+}
+
+impl TraceConfig {
+    /// Reads the HEP password, if there is one.
+    pub(crate) fn read_hep_password(&self) -> Result<Option<HepPassword>, String> {
+        let Some(path) = &self.hep_password_file else {
+            return Ok(None);
+        };
+        let text = pki::secret(path).map_err(|error| error.to_string())?;
+        let password = text.trim();
+        if password.contains('\n') || !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
+            return Err(format!(
+                "{}: expected one line with a password of 1 to {PASSWORD_BYTES_MAX} bytes",
+                path.display()
+            ));
+        }
+        Ok(Some(HepPassword(password.into())))
+    }
 }
 
 /// `[trace]` as written.
@@ -35,6 +61,7 @@ pub(crate) struct RawTrace {
     budgets_mb: [Option<Sourced<u64>>; 2],
     hep: Option<Sourced<String>>,
     hep_id: Option<Sourced<u64>>,
+    hep_password_file: Option<Sourced<String>>,
     otlp: Option<Sourced<String>>,
 }
 
@@ -48,6 +75,7 @@ impl RawTrace {
             budgets_mb: ["messages_mb", "ends_mb"].map(|key| trace.number(key)),
             hep: trace.string("hep").filter(is_set),
             hep_id: trace.number("hep_id"),
+            hep_password_file: trace.string("hep_password_file").filter(is_set),
             otlp: trace.string("otlp").filter(is_set),
         };
         trace.finish();
@@ -84,6 +112,10 @@ impl RawTrace {
                         `numbers` or `one_in` (1 traces all calls)";
             check.warn(given, text);
         }
+        let password_file = self.hep_password_file.as_ref();
+        if let Some(given) = password_file.filter(|_| hep.is_none()) {
+            check.warn(given, "has no effect without `hep`");
+        }
         let id = check.number(self.hep_id.as_ref(), 0, u32::MAX.into(), 2_001);
         let otlp = self.otlp.as_ref().and_then(|given| {
             let url = match cfg!(feature = "otlp") {
@@ -99,6 +131,7 @@ impl RawTrace {
                 check.number::<usize>(given, 0, BUDGET_MB_MAX, BUDGETS_MB[at]) << 20
             }),
             hep: hep.map(|hep| (hep.value.clone(), id)),
+            hep_password_file: password_file.map(|given| PathBuf::from(&given.value)),
             otlp,
         }
     }

@@ -82,6 +82,8 @@ fn describe_step(step: &Step) -> String {
         Step::ToldToHangUp => "received an external hangup command; see the audit log.".into(),
         Step::FlowLost => "detected the loss of an endpoint's connection.".into(),
         Step::Rejected(request) => format!("rejected a request: {}.", request.text),
+        Step::Dialled { call_ids: [_, new] } => format!("started a leg with Call-ID {new}."),
+        Step::InvalidResponse { error } => format!("received an invalid response: {error}."),
     }
 }
 

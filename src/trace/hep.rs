@@ -1,34 +1,67 @@
 //! Exports traced messages to a collector such as Homer, using HEP version 3 over UDP. Delivery is
 //! best effort.
 
+use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::net::lookup_host;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::correlation::Correlations;
 use super::entry::{Entry, EntryKind, Packet};
+use crate::service_errors::{Service, ServiceErrors, ServiceKind};
 use crate::util::octets;
 
 /// The interval at which the collector's name is resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_mins(1);
 /// The time limit for that lookup, during which entries queue up.
 const DNS_TIMEOUT: Duration = Duration::from_millis(500);
+/// UDP reports a closed port only to a later send, so the collector counts as working again when no
+/// send has failed for this long.
+const RECOVERY: Duration = Duration::from_secs(10);
+
+/// The password that authenticates HEP packets. It is never printed.
+#[derive(Clone)]
+pub(crate) struct HepPassword(pub(super) Arc<str>);
+
+impl fmt::Debug for HepPassword {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("(secret)")
+    }
+}
 
 /// A sender of HEP packets, which is idle without a collector.
 #[derive(Debug, Default)]
 pub(super) struct HepExporter {
     collector: Option<(String, u32)>,
+    password: Option<HepPassword>,
     resolved_at: Option<Instant>,
-    destination: Option<(UdpSocket, SocketAddr)>,
+    /// It is connected, so that ICMP errors are reported.
+    socket: Option<(UdpSocket, Service)>,
+    correlations: Correlations,
+    errors: ServiceErrors,
 }
 
 impl HepExporter {
+    pub(super) fn new(errors: ServiceErrors) -> Self {
+        Self {
+            errors,
+            ..Self::default()
+        }
+    }
+
     /// Sets the collector, and resolves its name if that is due.
-    pub(super) async fn set_collector(&mut self, collector: Option<(String, u32)>) {
+    pub(super) async fn set_collector(
+        &mut self,
+        collector: Option<(String, u32)>,
+        password: Option<HepPassword>,
+    ) {
+        self.password = password;
         if collector != self.collector {
-            (self.collector, self.resolved_at, self.destination) = (collector, None, None);
+            (self.collector, self.resolved_at, self.socket) = (collector, None, None);
         }
         let is_due = self
             .resolved_at
@@ -37,23 +70,43 @@ impl HepExporter {
             return;
         };
         self.resolved_at = Some(Instant::now());
+        let service = Service::new(ServiceKind::Hep, collector);
         match open(collector).await {
-            Ok(destination) => self.destination = Some(destination),
-            Err(error) => tracing::warn!(collector, %error, "cannot reach the HEP collector"),
+            Ok(socket) => self.socket = Some((socket, service)),
+            Err(error) => self.errors.report(&service, None, &error),
         }
     }
 
-    pub(super) fn send(&self, entry: &Entry) {
-        if let (EntryKind::Message(packet), Some((socket, to)), Some((_, id))) =
-            (&entry.what, &self.destination, &self.collector)
-            && let Some(bytes) = encode(entry, packet, *id)
-        {
-            let _ = socket.send_to(&bytes, to); // best effort
+    /// Records legs of the call at `position`, whose messages may pass through other members.
+    pub(super) fn add_legs(&mut self, position: u64, call_ids: &[String]) {
+        for call_id in call_ids.iter().filter(|_| self.collector.is_some()) {
+            self.correlations.add(position, call_id);
+        }
+    }
+
+    pub(super) fn send(&mut self, entry: &Entry) {
+        let (EntryKind::Message(packet), Some((socket, service)), Some((_, id))) =
+            (&entry.what, &self.socket, &self.collector)
+        else {
+            return;
+        };
+        let correlation = self.correlations.add(entry.key.position, &packet.call_id);
+        let agent = (*id, self.password.as_ref());
+        let Some(bytes) = encode(entry, packet, agent, correlation) else {
+            let error = "a message is too long for a HEP packet";
+            return self.errors.report(service, None, &error);
+        };
+        if let Err(error) = socket.send(&bytes) {
+            self.errors.report(service, None, &error);
+            // The error may belong to an earlier packet, and this one has not been sent.
+            let _ = socket.send(&bytes);
+        } else if let Some(since) = Instant::now().checked_sub(RECOVERY) {
+            self.errors.succeeded(service, since);
         }
     }
 }
 
-async fn open(collector: &str) -> io::Result<(UdpSocket, SocketAddr)> {
+async fn open(collector: &str) -> io::Result<UdpSocket> {
     let to = timeout(DNS_TIMEOUT, lookup_host(collector)).await??.next();
     let to = to.ok_or(io::ErrorKind::NotFound)?;
     let socket = match to {
@@ -61,19 +114,24 @@ async fn open(collector: &str) -> io::Result<(UdpSocket, SocketAddr)> {
         SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)),
     }?;
     socket.set_nonblocking(true)?;
-    Ok((socket, to))
+    socket.connect(to)?;
+    Ok(socket)
 }
 
 /// Encodes a HEP packet. Returns `None` if the message is too long.
-fn encode(entry: &Entry, packet: &Packet, id: u32) -> Option<Vec<u8>> {
+fn encode(
+    entry: &Entry,
+    packet: &Packet,
+    (id, password): (u32, Option<&HepPassword>),
+    correlation: &str,
+) -> Option<Vec<u8>> {
     let [from, to] = packet.ends();
     let (family, address) = if from.is_ipv4() { (2, 3) } else { (10, 5) };
     let protocol = if packet.transport == "udp" { 17 } else { 6 };
     let [seconds, micros] = [entry.at_us / 1_000_000, entry.at_us % 1_000_000].map(u32::try_from);
-    // All legs of a call share this id, so Homer shows them together.
-    let correlation = format!("{:016x}", entry.key.position);
-    // Some collectors require the first ten chunks in this order.
-    let chunks: [(u16, &[u8]); 13] = [
+    let password = password.map_or("", |password| &password.0);
+    // Some collectors require the first ten chunks in this order, and then the password.
+    let chunks: [(u16, &[u8]); 14] = [
         (1, &[family]),
         (2, &[protocol]),
         (7, &from.port().to_be_bytes()),
@@ -84,12 +142,13 @@ fn encode(entry: &Entry, packet: &Packet, id: u32) -> Option<Vec<u8>> {
         (12, &id.to_be_bytes()),
         (address, &octets(from.ip())),
         (address + 1, &octets(to.ip())),
+        (14, password.as_bytes()),
         (15, &packet.sip),
         (17, correlation.as_bytes()),
         (19, entry.member.as_bytes()),
     ];
     let mut body = Vec::new();
-    for (kind, value) in chunks {
+    for (kind, value) in chunks.into_iter().filter(|(_, value)| !value.is_empty()) {
         let length = u16::try_from(value.len() + 6).ok()?;
         body.extend([0, kind, length].map(u16::to_be_bytes).concat());
         body.extend_from_slice(value);

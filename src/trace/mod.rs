@@ -5,24 +5,28 @@
 pub(crate) mod admin;
 mod buffer;
 pub(crate) mod config;
+mod correlation;
 mod entry;
 pub mod explain;
 mod failures;
 mod hep;
 #[cfg(feature = "otlp")]
 mod otlp;
+#[cfg(feature = "otlp")]
+mod otlp_export;
 pub mod pcap;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use callring_proto::io::TraceRules;
+use callring_proto::io::{Step, TraceRules};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::buffer::TraceBuffer;
-use self::hep::HepExporter;
+use self::hep::{HepExporter, HepPassword};
 use crate::node::Node;
+use crate::runtime::TraceEventKind;
 use crate::util::locked;
 
 pub use self::buffer::{EntryQuery, TraceFilter, latest};
@@ -46,6 +50,7 @@ pub const LEASE: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 struct TracerState {
     config: TraceConfig,
+    hep_password: Option<HepPassword>,
     /// The followed traces, each with its filter, its extra rules and its expiry.
     leases: Vec<(TraceFilter, TraceRules, Instant)>,
     /// Separate buffers for traced calls, for other calls and for rejected requests, so that none
@@ -68,6 +73,7 @@ impl Tracer {
         let state = TracerState {
             buffers: [traced, others, REJECTIONS_BYTES].map(TraceBuffer::new),
             config,
+            hep_password: None,
             leases: Vec::new(),
         };
         Arc::new(Self {
@@ -84,6 +90,11 @@ impl Tracer {
         }
         state.config = config;
         self.changed.notify_one();
+    }
+
+    /// Replaces the password of HEP packets.
+    pub(crate) fn set_hep_password(&self, password: Option<HepPassword>) {
+        locked(&self.state).hep_password = password;
     }
 
     /// Also traces the calls that `rules` selects, for one [`LEASE`], and lets `filter` find them.
@@ -155,9 +166,10 @@ impl Tracer {
     pub async fn run(&self, node: &Node, copies: mpsc::Sender<Entry>) {
         let (to, mut events) = mpsc::channel(QUEUE_MAX);
         let (member, boot) = (Arc::<str>::from(node.name()), node.me().incarnation.boot);
-        let (mut serials, mut batch, mut hep) = (0.., Vec::new(), HepExporter::default());
+        let (mut serials, mut batch) = (0.., Vec::new());
+        let mut hep = HepExporter::new(node.tasks().errors().clone());
         #[cfg(feature = "otlp")]
-        let spans = otlp::Exporter::start();
+        let spans = otlp_export::Exporter::start(node.tasks());
         let (mut rules, mut next) = self.rules();
         node.trace(rules.clone(), to.clone()).await;
         loop {
@@ -173,9 +185,17 @@ impl Tracer {
             }
             if !rules.is_empty() {
                 let collector = locked(&self.state).config.hep.clone();
-                hep.set_collector(collector).await;
+                let password = locked(&self.state).hep_password.clone();
+                hep.set_collector(collector, password).await;
             }
             for (event, serial) in batch.drain(..).zip(&mut serials) {
+                if let TraceEventKind::Step(step) = &event.seen
+                    && let Step::Dialled { call_ids } = &**step
+                {
+                    // It is not stored, because members of earlier versions cannot read it.
+                    hep.add_legs(event.key.position, call_ids);
+                    continue;
+                }
                 let entry = Entry::from_event(event, (member.clone(), boot, serial));
                 let is_traced = matches!(entry.what, EntryKind::Message(_))
                     || entry.key.is_traced() && !rules.is_empty()

@@ -1,78 +1,33 @@
-//! Exports traced calls to OpenTelemetry, using OTLP over HTTP with JSON. Delivery is best effort.
+//! Encodes trace entries as OpenTelemetry spans, in the JSON form of OTLP.
 //!
 //! The call key is the trace id. The member that ends a call sends its root span, and the member
 //! that performs a step sends that step's child span.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::time::Duration;
 
+use bytes::Bytes;
 use callring_proto::io::Step;
-use hyper::Method;
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
 
 use super::entry::{Entry, EntryKind};
 use super::explain::sentence;
-use crate::http::{Client, Url};
-use crate::util::spawn;
 
-/// The maximum number of spans in the queue, and in one request.
-const QUEUE_MAX: usize = 4_096;
-const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
-const TIMEOUT: Duration = Duration::from_secs(10);
-const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// Span kinds.
 const INTERNAL: u8 = 1;
 const SERVER: u8 = 2;
 
-/// A handle to the export task, which runs until the handle is dropped.
-#[derive(Debug)]
-pub(super) struct Exporter(mpsc::Sender<(Url, Value)>);
-
-impl Exporter {
-    pub(super) fn start() -> Self {
-        let (spans, waiting) = mpsc::channel(QUEUE_MAX);
-        spawn(post(waiting));
-        Self(spans)
-    }
-
-    pub(super) fn export(&self, url: Option<&Url>, entry: &Entry) {
-        if let Some(both) = url.and_then(|url| Some((url.clone(), span(entry)?))) {
-            let _ = self.0.try_send(both); // best effort
-        }
-    }
-}
-
-async fn post(mut waiting: mpsc::Receiver<(Url, Value)>) {
-    let (mut client, mut batch, mut failed) = (None, Vec::new(), false);
-    while waiting.recv_many(&mut batch, QUEUE_MAX).await > 0 {
-        let client = client.get_or_insert_with(|| Client::new(true));
-        let (mut urls, spans): (Vec<Url>, Vec<Value>) = batch.drain(..).unzip();
-        let Some(url) = urls.pop() else { continue };
-        let resource = json!({ "attributes": [attribute("service.name", "callring")] });
-        let all = json!([{ "resource": resource, "scopeSpans": [{ "spans": spans }] }]);
-        let body = json!({ "resourceSpans": all }).to_string().into();
-        let kind = [("content-type", "application/json")];
-        let sent = client.send((Method::POST, &url), &kind, body, RESPONSE_BYTES_MAX);
-        let reason = match timeout(TIMEOUT, sent).await {
-            Ok(Ok(response)) if response.status().is_success() => None,
-            Ok(Ok(response)) => Some(response.status().to_string()),
-            Ok(Err(error)) => Some(error.to_string()),
-            Err(_) => Some("timed out".to_owned()),
-        };
-        if !std::mem::replace(&mut failed, reason.is_some()) && failed {
-            tracing::warn!(%url, why = reason, "OpenTelemetry export failed; spans are lost");
-        }
-        sleep(EXPORT_INTERVAL).await;
-    }
+/// Returns the body of a request that exports `spans`.
+pub(super) fn request_body(spans: &[Value]) -> Bytes {
+    let resource = json!({ "attributes": [attribute("service.name", "callring")] });
+    let all = json!([{ "resource": resource, "scopeSpans": [{ "spans": spans }] }]);
+    json!({ "resourceSpans": all }).to_string().into()
 }
 
 fn attribute(key: &str, value: &str) -> Value {
     json!({ "key": key, "value": { "stringValue": value } })
 }
 
-fn span(entry: &Entry) -> Option<Value> {
+pub(super) fn span(entry: &Entry) -> Option<Value> {
     let description = sentence(entry)?;
     let mut attributes = vec![attribute("callring.member", &entry.member)];
     attributes.push(attribute("callring.what", &description));

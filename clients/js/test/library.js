@@ -20,10 +20,11 @@ for (const [name, story] of Object.entries(require('../../stories.json'))) {
     const heard = [...story.filter(one => one.hear), { hear: { event: 'over' } }]
     const call = await FakeCall.incoming(event => {
       assert.deepEqual(event, { ...event, ...heard[event.n - 1].hear })
+      assert.equal(event.prompt_failed?.name, heard[event.n - 1].failed_prompt)
       return { do: heard[event.n - 1].do }
-    })
+    }, { missing: ['missing'] })
     for (const [[act, what]] of story.filter(one => !one.hear).map(Object.entries)) {
-      await call[act.replace('_up', 'Up')](what)
+      await call[act.replace(/_(.)/, (_, letter) => letter.toUpperCase())](what)
     }
     assert(call.over)
   })
@@ -55,4 +56,15 @@ test('forged, old and unreadable', async () => {
     assert.equal((await app.respond(body, `t=${at}, v1=00, v1=${mac}`))[0], status)
   }
   assert.equal((await app.respond('{}'))[0], 401)
+})
+
+test('a replaced prompt is not heard, and a join waits for the announcement', async () => {
+  const warning = new Promise(resolve => process.once('warning', resolve))
+  const app = new App().on('incoming', call => call.play('a').say('Hello').dial('sip:b@c', { join: 'caller' }))
+  const call = await FakeCall.incoming(app)
+  await call.pickUp()
+  assert.deepEqual([call.heard.caller, call.joined], [['say:Hello'], []])
+  await call.wait(1)
+  assert.deepEqual(call.joined, ['caller', 'callee'])
+  assert.match((await warning).message, /replaced in the same response/)
 })

@@ -12,6 +12,7 @@ from typing import Any, Callable, Iterable, Literal, Mapping, Sequence, get_args
 
 from . import worker
 from .call import Call
+from .filters import check_filter
 
 Event = Literal["incoming", "ringing", "answered", "failed", "digits", "played", "recorded",
                 "request", "done", "timer", "signal", "left", "over"]
@@ -43,9 +44,13 @@ class App:
         self._handlers: list[tuple[dict[str, Any], Handler]] = []
 
     def on(self, event: Event, **fields: Any) -> Callable[[Handler], Handler]:
-        """`@app.on("digits", digits="1")`. The first handler whose fields all fit is called."""
+        """`@app.on("digits", digits="1")`. The first handler whose fields all fit is called.
+
+        Raises ValueError if no such event can have these fields.
+        """
         if event not in get_args(Event):
             raise ValueError(f"no event {event!r}; there are {', '.join(get_args(Event))}")
+        check_filter(event, fields)
 
         def add(handler: Handler) -> Handler:
             self._handlers.append(({"event": event, **fields}, handler))

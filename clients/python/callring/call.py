@@ -21,7 +21,9 @@ class Call:
     state_version: str | None = None
     leg: str | None = None
     fallback: bool = False
+    prompt_failed: dict[str, str] | None = None
     from_: str
+    from_name: str | None = None
     to: str
     uri: str
     call_id: str
@@ -68,14 +70,23 @@ class Call:
     def dial(self, to: str | Sequence[str], *, as_: str | None = None, join: str | None = None,
              from_: str | None = None, ring_s: float | None = None,
              headers: Mapping[str, str] | None = None,
-             media: Literal["rtp", "srtp", "webrtc"] | None = None) -> None:
+             media: Literal["rtp", "srtp", "webrtc"] | None = None, from_name: str | None = None,
+             keep: str | Sequence[str] | None = None, early_media: bool | None = None) -> None:
         """Calls one target after the other. Leads to `answered` or `failed`."""
         self._do("dial", to=to, as_=as_, join=join, from_=from_, ring_s=ring_s, headers=headers,
-                 media=media)
+                 media=media, from_name=from_name, keep=keep, early_media=early_media)
 
     def play(self, sounds: str | Sequence[str], *, leg: str | None = None) -> None:
         """Plays files or URLs in the place of what plays. Leads to `played`."""
         self._add("play", sounds, leg)
+
+    def say(self, texts: str | Sequence[str], *, leg: str | None = None) -> None:
+        """Like `play`, with speech that the application's `tts_url` synthesises."""
+        self._add("say", texts, leg)
+
+    def dtmf(self, digits: str, *, leg: str | None = None) -> None:
+        """Like `play`, with DTMF digits. `w` is a pause of half a second."""
+        self._add("dtmf", digits, leg)
 
     def collect(self, max: int | None = None, *, end: str | None = None,
                 first_s: float | None = None, next_s: float | None = None,
@@ -84,9 +95,10 @@ class Call:
         self._do("collect", leg, max=max, end=end, first_s=first_s, next_s=next_s, secret=secret)
 
     def record(self, name: str | None = None, *, max_s: float | None = None,
-               end: str | None = None, leg: str | None = None) -> None:
+               end: str | None = None, silence_s: float | None = None,
+               leg: str | None = None) -> None:
         """Records the call. Leads to `recorded`."""
-        self._do("record", leg, name=name, max_s=max_s, end=end)
+        self._do("record", leg, name=name, max_s=max_s, end=end, silence_s=silence_s)
 
     def stop(self, what: Literal["play", "collect", "record"] | None = None, *,
              leg: str | None = None) -> None:
@@ -111,9 +123,9 @@ class Call:
         """Another call of this application hears `signal`."""
         self._do("tell", call=call, body=body)
 
-    def join(self, one: str, other: str) -> None:
-        """The two legs talk to each other, and end together."""
-        self._add("join", [one, other])
+    def join(self, one: str, other: str, *, keep: str | Sequence[str] | None = None) -> None:
+        """Bridges two legs. When one ends, the other is hung up unless `keep` names it."""
+        self.commands.append({"join": [one, other], **({} if keep is None else {"keep": keep})})
 
     def hold(self, leg: str | None = None) -> None:
         """The leg is joined to nobody, and hears the `hold` sound."""

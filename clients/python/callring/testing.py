@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import uuid
+import warnings
 from collections import defaultdict, deque
 from dataclasses import dataclass, field
-from typing import Any, Callable
+from typing import Any, Callable, Sequence
 
 from .app import App
 
@@ -23,10 +24,23 @@ class _Leg:
     playing: list[str] | None = None
     record: dict[str, Any] | None = None
     leaving: bool = False
+    announcing: bool = False
+    survives: set[str] = field(default_factory=set)
+    failure: dict[str, str] | None = None
 
 
 def _listed(texts: Any) -> list[str]:
     return [texts] if isinstance(texts, str) else list(texts)
+
+
+def _milliseconds(prompt: str) -> int:
+    if not prompt.startswith("dtmf:"):
+        return 1000
+    return sum(500 if digit == "w" else 300 for digit in prompt[len("dtmf:"):])
+
+
+def _event_name(prompt: str) -> str:
+    return "dtmf" if prompt.startswith("dtmf:") else prompt
 
 
 class FakeCall:
@@ -34,13 +48,15 @@ class FakeCall:
 
     The test is the phones and the clock. Each sound takes one second. With `order`, the body of
     `POST /v1/calls`, the call is begun from outside. Further arguments are fields of `incoming`.
+    The prompts in `missing` cannot be played.
 
     Look at `heard[leg]`, `dialled`, `legs`, `joined`, `state`, `events`, `commands` and `over`.
     """
 
     def __init__(self, app: App | Callable[[Any], Any], from_: str = "sip:alice@example.com",
                  to: str = "sip:app@example.com", *, order: dict[str, Any] | None = None,
-                 **incoming: Any) -> None:
+                 missing: Sequence[str] = (), **incoming: Any) -> None:
+        self._missing = _listed(missing)
         self.heard: dict[str, list[str]] = defaultdict(list)
         self.dialled: list[str] = []
         self.events: list[dict[str, Any]] = []
@@ -60,7 +76,7 @@ class FakeCall:
             self._add("caller", "ringing", from_, to)
             self._tell("incoming", "caller", **{
                 "from": from_, "to": to, "uri": to, "call_id": self._key, "peer": None,
-                "user": None, "headers": {}, **incoming})
+                "from_name": None, "user": None, "headers": {}, **incoming})
         self._run()
 
     @property
@@ -71,7 +87,8 @@ class FakeCall:
     @property
     def joined(self) -> set[str]:
         """The legs that talk to another."""
-        return {name for name, leg in self._legs.items() if leg.partner and leg.stage == "up"}
+        quiet = {name for name, leg in self._legs.items() if leg.stage == "up" and not leg.playing}
+        return {name for name in quiet if self._legs[name].partner in quiet}
 
     def press(self, keys: str, leg: str = "caller") -> None:
         """Presses keys, one after the other."""
@@ -98,8 +115,9 @@ class FakeCall:
         self._tell("answered", leg, status=200, to=own.charge["to"])
         if partner := own.partner:
             self._join(leg, partner)
-            self._legs[partner].playing = None
-            self._stop_clocks(partner, "play")
+            if not self._legs[partner].announcing:
+                self._legs[partner].playing = None
+                self._stop_clocks(partner, "play")
             for rival in set(self._bound_to(partner)) - {leg}:
                 self._leave(rival, "hangup")
         self._run()
@@ -114,6 +132,18 @@ class FakeCall:
         """The phone hangs up."""
         self._leave(leg, "bye" if self._legs[leg].stage == "up" else "cancelled")
         self._run()
+
+    def stay_silent(self, seconds: float) -> None:
+        """Like `wait`, but nobody speaks, so a recording with `silence_s` ends."""
+        for name, leg in self._legs.items():
+            if leg.record and leg.record.get("silence_s"):
+                prompt_ends = self._clocks.get(("play", name), (self._now,))[0]
+                starts_in = 0 if "began" in leg.record else (prompt_ends - self._now) / 1000
+                limit = starts_in + leg.record["silence_s"]
+                self._after(limit, "silence", name, self._recorded, "silence")
+        self.wait(seconds)
+        for name in self._legs:
+            self._stop_clocks(name, "silence")
 
     def signal(self, body: Any) -> None:
         """Something is said from outside."""
@@ -138,6 +168,9 @@ class FakeCall:
         return self._legs[name]
 
     def _tell(self, event: str, leg: str | None = None, /, **fields: Any) -> None:
+        own = self._legs.get(leg or "")
+        if own and own.failure and event in ("played", "digits", "recorded"):
+            fields["prompt_failed"], own.failure = own.failure, None
         self._waiting.append({"event": event, **({"leg": leg} if leg else {}), **fields})
 
     def _after(self, seconds: float, kind: str, name: str, act: Callable[..., None], *how: Any) -> None:
@@ -156,7 +189,8 @@ class FakeCall:
                 self.over = True
                 recordings = [one["name"] for one in self.events if one["event"] == "recorded"]
                 self._tell("over", cdr={
-                    "started_ms": 0, "ms": self._now, "events": len(self.events) + 1, "fallbacks": 0,
+                    "started_ms": 0, "ms": max(charge["ended_ms"] for charge in self._charges),
+                    "events": len(self.events) + 1, "fallbacks": 0,
                     "digits_dropped": 0, "legs": self._charges, "legs_omitted": 0,
                     "recordings": recordings})
             if not self._waiting:
@@ -168,7 +202,10 @@ class FakeCall:
         if not leg or leg.stage != "up":
             return
         if leg.playing:
-            return self._after(len(leg.playing), "play", name, self._played, "end")
+            why = "failed" if leg.playing[-1] in self._missing else "end"
+            if span := self._length(leg.playing):
+                return self._after(span / 1000, "play", name, self._played, why)
+            self._played(name, why)
         if leg.leaving:
             return self._leave(name, "hangup")
         if leg.collect is not None:
@@ -177,6 +214,9 @@ class FakeCall:
         if leg.record is not None:
             leg.record.setdefault("began", self._now)
             self._after(leg.record.get("max_s", 3600), "record", name, self._recorded, "time")
+
+    def _length(self, prompts: list[str]) -> int:
+        return sum(_milliseconds(one) for one in prompts if one not in self._missing)
 
     def _ask(self, event: dict[str, Any]) -> None:
         event = {"call": self._key, "n": len(self.events) + 1, "id": uuid.uuid4().hex, "try": 0,
@@ -191,10 +231,13 @@ class FakeCall:
         if answer.get("version"):
             self._version = {"state_version": answer["version"]}
         default = None if event["event"] in ("ringing", "failed", "left") else event.get("leg")
-        addressed = set()
+        addressed: dict[str, int] = {}  # the length of `heard` before each leg's prompt
+        joining = set()
         for command in answer.get("do") or []:
             self.commands.append(command)
-            (verb, value), = (item for item in command.items() if item[0] != "leg")
+            (verb, value), = (item for item in command.items() if item[0] not in ("leg", "keep"))
+            if verb in ("say", "dtmf"):
+                verb, value = "play", [f"{verb}:{one}" for one in _listed(value)]
             inner = value if isinstance(value, dict) and verb != "timer" else {}
             named = inner.get("leg") or command.get("leg")
             for one in value if verb == "join" else filter(None, [named, inner.get("join")]):
@@ -202,16 +245,32 @@ class FakeCall:
                 assert known, f"{verb}: the call has never had a leg {one!r}"
             name = named or default or next(iter(self._legs), "")
             if verb == "play":
-                addressed.add(name)
+                if name in addressed and name in self._legs and self._legs[name].playing:
+                    warnings.warn(f"a prompt for {name!r} is replaced in the same response and is "
+                                  "never played; to play both, list them in one `play`")
+                    del self.heard[name][addressed[name]:]
+                addressed[name] = len(self.heard.get(name, ()))
+            joining.update(value if verb == "join" else [inner.get("join")])
+            if verb == "join":
+                self._keep(*value, command.get("keep", ()))
             if verb == "hangup":
                 ending = [one for one in self._legs if named in (None, one)]
-                for one in addressed.intersection(ending):
+                for one in addressed.keys() & ending:
                     self._legs[one].leaving = True
                 for one in ending:
                     if one not in addressed:
                         self._leave(one, "hangup")
             else:
                 self._obey(verb, value, name)
+        for name in addressed.keys() & joining & self._legs.keys():
+            self._legs[name].announcing = True
+
+    def _keep(self, one: str, other: str, keep: Any) -> None:
+        assert {*_listed(keep)} <= {one, other}, f"keep: expected {one!r}, {other!r} or both"
+        for name, partner in (one, other), (other, one):
+            if name in self._legs and partner in self._legs:
+                survives = self._legs[name].survives
+                (survives.add if name in _listed(keep) else survives.discard)(partner)
 
     def _obey(self, verb: str, value: Any, name: str) -> None:
         rings = self.legs.get("caller") == "ringing"
@@ -240,8 +299,10 @@ class FakeCall:
         if leg.stage == "ringing" and verb != "stop":
             self._up(name)
         if verb == "play":
-            leg.playing = _listed(value)
-            self.heard[name] += leg.playing
+            prompts = _listed(value)
+            playable = next((at for at, one in enumerate(prompts) if one in self._missing), len(prompts))
+            leg.playing, leg.announcing = prompts[:playable + 1], False
+            self.heard[name] += prompts[:playable]
             self._stop_clocks(name, "play", "collect")
         elif verb == "collect":
             leg.collect, leg.digits = value, ""
@@ -263,8 +324,10 @@ class FakeCall:
     def _played(self, name: str, why: str) -> None:
         leg = self._legs[name]
         leads = leg.collect is not None or leg.record is not None and "began" not in leg.record
+        if leg.playing and why == "failed":
+            leg.failure = {"name": _event_name(leg.playing[-1]), "error": "the prompt is missing"}
         if leg.playing and not leads and not leg.leaving:
-            self._tell("played", name, name=leg.playing[-1], ms=1000 * len(leg.playing), why=why)
+            self._tell("played", name, name=_event_name(leg.playing[-1]), ms=self._length(leg.playing), why=why)
         leg.playing = None
         self._stop_clocks(name, "play")
 
@@ -275,7 +338,7 @@ class FakeCall:
 
     def _recorded(self, name: str, why: str) -> None:
         record, self._legs[name].record = self._legs[name].record, None
-        self._stop_clocks(name, "record")
+        self._stop_clocks(name, "record", "silence")
         if record is not None:
             ms = self._now - record.get("began", self._now)
             self._tell("recorded", name, name=record.get("name", "call"), ms=ms, why=why)
@@ -300,6 +363,9 @@ class FakeCall:
         assert all(":" in to for to in leg.targets), "dial: to: expected sip:USER@HOST"
         if leg.partner and leg.partner not in self._legs:
             return self._leave(name, "hangup")
+        assert leg.partner or not (dial.get("keep") or dial.get("early_media")), "dial: keep and early_media require join"
+        if leg.partner:
+            self._keep(name, leg.partner, dial.get("keep", ()))
         self._next_target(name, 480)
 
     def _next_target(self, name: str, status: int) -> None:
@@ -344,7 +410,13 @@ class FakeCall:
         if cause == "failed":
             self._tell("failed", name, status=status)
         else:
-            self._tell("left", name, cause=cause, **({"digits": leg.digits} if leg.digits else {}))
+            optional = {"digits": leg.digits, "prompt_failed": leg.failure}
+            self._tell("left", name, cause=cause, **{key: value for key, value in optional.items() if value})
         for other in self._bound_to(name):
-            if not self._legs[other].leaving:
+            bound = self._legs.get(other)
+            if bound and bound.stage != "dialing" and name in bound.survives:
+                bound.partner = None
+            elif bound and not bound.leaving:
                 self._leave(other, "hangup")
+        for other in self._legs.values():
+            other.survives.discard(name)

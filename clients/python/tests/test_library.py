@@ -8,6 +8,7 @@ import unittest
 from pathlib import Path
 
 from callring import App, Call
+from callring.filters import FIELDS
 from callring.testing import FakeCall
 
 HERE = Path(__file__).parents[1]
@@ -24,8 +25,9 @@ class Library(unittest.TestCase):
             def step(event):
                 expected = heard[event["n"] - 1]
                 self.assertEqual(event, {**event, **expected["hear"]}, name)
+                self.assertEqual(event.get("prompt_failed", {}).get("name"), expected.get("failed_prompt"))
                 return {"do": expected.get("do")}
-            call = FakeCall(step)
+            call = FakeCall(step, missing=["missing"])
             for (act, what), in (one.items() for one in story if "hear" not in one):
                 getattr(call, act)(what)
             self.assertTrue(call.over, name)
@@ -39,6 +41,46 @@ class Library(unittest.TestCase):
             verb, = command["required"]
             own = {name.rstrip("_") for name in getattr(Call, verb).__annotations__}
             self.assertLessEqual(set(command["properties"][verb].get("properties", ())), {*own, "leg"})
+
+    def test_filters_allow_exactly_the_fields_and_values_of_the_schema(self):
+        schema = json.loads((HERE / "../../docs/api/exchange.schema.json").read_text())["$defs"]
+        for event in schema["event"]["oneOf"]:
+            fields = {name + "_" * (name == "from"): kind for name, kind in event["properties"].items()}
+            name = fields.pop("event")["const"]
+            self.assertEqual(fields.keys(), FIELDS[name].keys())
+            for field, kind in fields.items():
+                for value in kind.get("enum", ()) if isinstance(kind, dict) else ():
+                    App().on(name, **{field: value})
+
+    def test_filter_that_never_matches_is_rejected(self):
+        for event, fields, reason in [
+            ("digits", {"digits": 1}, "expected a string of DTMF digits"),
+            ("digits", {"digits": re.compile("1")}, "never matches"),
+            ("digits", {"digit": "1"}, "no field 'digit'"),
+            ("digits", {"why": "timeout"}, "'time'"),
+            ("failed", {"status": "486"}, "expected a number"),
+            ("timer", {"leg": "caller"}, "no field 'leg'"),
+            ("timer", {"name": lambda name: True}, "expected a string"),
+            ("incoming", {"from": "sip:a@b"}, "from_"),
+        ]:
+            self.assertRaisesRegex(ValueError, reason, App().on, event, **fields)
+        App().on("left", digits=None, fallback=False, state={"step": 1})
+
+    def test_replaced_prompt_is_not_heard_and_join_waits_for_the_announcement(self):
+        app = App()
+
+        @app.on("incoming")
+        def announce(call):
+            call.play("a")
+            call.say("Hello")
+            call.dial("sip:b@c", join="caller")
+
+        with self.assertWarnsRegex(UserWarning, "replaced in the same response"):
+            call = FakeCall(app)
+        call.pick_up()
+        self.assertEqual((call.heard["caller"], call.joined), (["say:Hello"], set()))
+        call.wait(1)
+        self.assertEqual(call.joined, {"caller", "callee"})
 
     def test_forged_old_and_unreadable(self):
         app, now = App(secret="s", version="2", reads=["1"]), int(time.time())

@@ -197,7 +197,13 @@ impl TestCluster {
     /// Starts an rtpengine that logs into the cluster's directory.
     #[must_use]
     pub fn start_engine(&self) -> Engine {
-        Engine::start_in(&self.children, self.dir()).expect("rtpengine starts")
+        self.start_engine_with(&[])
+    }
+
+    /// Like [`TestCluster::start_engine`], with further options of rtpengine.
+    #[must_use]
+    pub fn start_engine_with(&self, options: &[&str]) -> Engine {
+        Engine::start_with(&self.children, self.dir(), options).expect("rtpengine starts")
     }
 
     fn seeds(&self) -> Vec<SocketAddr> {

@@ -31,5 +31,13 @@ long_runs! {
     simulated_registrations: "sim --registered --seeds 200",
     simulated_site_loss: "sim --sites --seeds 200",
     simulated_store_faults: "sim --stores --seeds 10000",
+    simulated_virtual_ip_answered_calls: "sim --virtual-ip --seeds 300",
+    simulated_virtual_ip_b2bua_calls: "sim --virtual-ip --joined --seeds 100",
+    simulated_virtual_ip_media_changes: "sim --virtual-ip --talks --seeds 200",
+    simulated_virtual_ip_webhook_application: "sim --virtual-ip --remote --seeds 100",
+    simulated_virtual_ip_registrations: "sim --virtual-ip --registered --seeds 200",
+    simulated_virtual_ip_site_loss: "sim --virtual-ip --sites --seeds 200",
+    simulated_virtual_ip_store_faults: "sim --virtual-ip --stores --seeds 300",
+    simulated_virtual_ip_trunk: "sim --virtual-ip --trunk --seeds 300",
     soak_with_attackers_and_kills: "fire soak --lenient",
 }

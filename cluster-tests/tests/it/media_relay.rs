@@ -1,7 +1,10 @@
 //! Tests that with `media = "relay"`, audio through rtpengine survives node and rtpengine failures.
 //! Each endpoint sends a tone and counts the packets that carry the other's.
 
+mod capacity;
 mod negotiation;
+mod preflight;
+mod versions;
 
 use std::net::Ipv4Addr;
 use std::path::Path;

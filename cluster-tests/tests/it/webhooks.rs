@@ -2,8 +2,12 @@
 //! as both the HTTP server and the endpoints.
 
 mod cdr;
+mod errors;
+mod exports;
+mod node;
+mod requests;
 
-use std::io::{Read as _, Write as _};
+use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
@@ -23,7 +27,7 @@ pub(super) struct WebhookServer {
 }
 
 /// Reads one HTTP request with its headers. Returns `None` if the client disconnects first.
-fn read_request(stream: &mut TcpStream) -> Option<String> {
+fn read_request(stream: &mut impl Read) -> Option<String> {
     let mut bytes = Vec::new();
     let mut buffer = [0; 4_096];
     loop {
@@ -72,10 +76,16 @@ impl WebhookServer {
     }
 }
 
-pub(super) fn respond(mut stream: TcpStream, status: &str, json: &str) {
-    let length = json.len();
-    let text = format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n{json}");
-    let _ = stream.write_all(text.as_bytes()); // the client may have been killed
+pub(super) fn respond(stream: TcpStream, status: &str, json: &str) {
+    respond_with(stream, status, json.as_bytes());
+}
+
+/// Responds and closes the connection. `status` may be followed by header lines.
+fn respond_with(mut stream: impl Write, status: &str, body: &[u8]) {
+    let length = body.len();
+    let head =
+        format!("HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
+    let _ = stream.write_all(&[head.as_bytes(), body].concat()); // the client may have been killed
 }
 
 fn start_cluster(webhook: &WebhookServer, to: &str) -> TestCluster {

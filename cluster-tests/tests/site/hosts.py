@@ -138,6 +138,8 @@ class Site:
         self.own, self.routed = {}, ""
         # Keys of a further listener for UDP, at fd00::N; None: there is none.
         self.six = None
+        # The keys of [api], if the nodes have that listener.
+        self.api = ""
         self.libraries = Path(binary).parent.parent
         Path("resolv.conf").write_text(f"nameserver {HERE}\n")
         run(f"""mount --bind resolv.conf /etc/resolv.conf; mount -t tmpfs none /run
@@ -229,6 +231,7 @@ def configuration(site, name, role, address, seeds, virtual):
         limits = {{ {site.limits} }}
         app = {{ {site.app} }}
         {registrar * site.registers}
+        {f"api = {{ {site.api} }}" * bool(site.api)}
         route = [{site.route_list or routes * site.routes}]
         {site.tables.replace("NODE", name)}
     """

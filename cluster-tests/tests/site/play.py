@@ -30,10 +30,12 @@ import dark
 import deaths
 import delays
 import deployment
+import documented_apps
 import example_site
 import joins
 import outages
 import places
+import prompts
 import recipes
 import reloads
 import screens
@@ -46,7 +48,9 @@ from hosts import Site
 SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
 SCENES.update(apps.SCENES)
 SCENES.update(asterisk_calls.SCENES)
+SCENES.update(prompts.SCENES)
 SCENES.update(sounds.SCENES)
+SCENES.update(documented_apps.SCENES)
 SCENES.update(screens.SCENES)
 SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)

@@ -109,7 +109,7 @@ async def phones(site):
 async def moves(site):
     """A recorded call whose engine drains, drops it, and dies; what nobody knows is swept."""
     app = Puppet()
-    studio = await Studio(site).open(app.table, LONG, sweep_s=1)
+    studio = await Studio(site).open(app.table, LONG, sweep_s=1, named=True)
     caller, callee = await joined(studio, app, "tape", {}, dict(law=8), [{"record": {"name": "talk"}}])
     first, origin = studio.busy(), lambda: re.search(r"o=(\S+ \S+) (\d+)", caller.told).groups()
     second, before = next(one for one in studio.engines if one is not first), origin()
@@ -123,18 +123,25 @@ async def moves(site):
         for _ in range(3):
             await talk(caller, callee)
 
-    assert "draining" in await site.nodes[1].command("media", "drain", f"{first.host}:2223")
+    assert "draining" in await site.nodes[1].command("media", "drain", f"{first.name}:2223")
     await moved(1, second)
     second.ask("delete", call_id=second.calls()[0], delete_delay=0)  # as its time-out does
     await moved(2, second)
     await until("the sweep", lambda: first.calls() == [foreign])
     first.ask("delete", call_id=foreign, delete_delay=0)
-    assert " up " in await site.nodes[2].command("media", "undrain", f"{first.host}:2223")
+    assert " up " in await site.nodes[2].command("media", "undrain", f"{first.name}:2223")
     assert site.nodes[0].metric("media_draining") == 0
     second.kill()
     await moved(3, first)
+    # The engine returns under its name at another address.
+    second.host = "10.9.0.200"
+    site.has(second.host)
+    second.start(), second.publish(second.name)
+    await studio.whole()
+    first.kill()
+    await moved(4, second)
     await caller.end()
-    await until("a part from each engine", lambda: len(app.recordings) == 4)
+    await until("a part from each engine", lambda: len(app.recordings) == 5)
     for name, file in app.recordings.values():
         data = memoryview(wave.open(io.BytesIO(file)).readframes(10**7)).cast("h")
         assert name == "talk" and min(share(data, hz) * len(data) / 160 for hz in (500, 600)) > 3

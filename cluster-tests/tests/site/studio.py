@@ -73,6 +73,7 @@ class Engine:
 
     def __init__(self, site, host):
         self.host, self.dir = host, Path(f"spool-{host}").absolute()
+        self.name = host
         site.has(host)
         self.dir.mkdir()
         self.start()
@@ -81,6 +82,11 @@ class Engine:
         line = re.search(r"(?ms)^rtpengine .*?(?=```)", (TOP / "docs/media.md").read_text())[0].replace("\\", "")
         line = line.replace("10.0.0.5", self.host).replace("/var/spool/rtpengine", str(self.dir))
         self.process = spawn(self.host, *line.split(), *more)
+
+    def publish(self, name):
+        """Gives its current address this name in the site's DNS."""
+        self.name = name
+        Path("names", name).write_text(f"{self.host} {name}\n")
 
     def kill(self):
         self.process.kill()
@@ -103,7 +109,7 @@ class Studio:
     def __init__(self, site):
         self.site, self.ports = site, iter(range(6000, 9000))
 
-    async def open(self, app, sounds, dead_ms=30_000, sweep_s=3600):
+    async def open(self, app, sounds, dead_ms=30_000, sweep_s=3600, named=False):
         """A closed port shows a death at once; by default silence is only a busy machine."""
         site = self.site
         os.mkdir("sounds")
@@ -113,8 +119,13 @@ class Studio:
         self.engines = [Engine(site, f"10.9.0.{number}") for number in (201, 202)]
         site.app, site.routes = f'kind = "menu", menu = {{ sounds = "sounds", secret_file = "secret", {app} }}', False
         site.tables = f'[[peer]]\nname = "phones"\nsources = ["{HERE}/32", "10.0.0.0/24"]\n'
+        if named:
+            os.mkdir("names")
+            site.records.append(f"hostsdir={Path('names').absolute()}")
+            for number, one in enumerate(self.engines):
+                one.publish(f"rtp{number}.example.com")
         for one in self.engines:
-            site.tables += f'[[media]]\nng = "{one.host}:2223"\nng_tcp = "{one.host}:2224"\n'
+            site.tables += f'[[media]]\nng = "{one.name}:2223"\nng_tcp = "{one.name}:2224"\n'
             site.tables += f"dead_ms = {dead_ms}\nsweep_s = {sweep_s}\n"
         os.symlink(one.dir, "mount")
         site.tables += 'recording_dir = "mount"\n'

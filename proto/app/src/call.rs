@@ -84,6 +84,8 @@ pub enum Command {
     Explain(Option<u16>, Outcome),
     /// Names the call's route in its CDR.
     NameRoute(String),
+    /// Reports that the response to the call's latest webhook request is invalid, and why.
+    InvalidResponse(String),
 }
 
 /// An application's handle on a call during one event.

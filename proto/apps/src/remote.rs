@@ -10,7 +10,10 @@ mod commands;
 mod context;
 mod delivery;
 mod dialing;
+mod display_name;
+mod early_media;
 mod events;
+mod extension;
 mod inbox;
 mod ivr;
 mod legs;
@@ -22,6 +25,7 @@ mod settings;
 mod setup;
 mod state;
 pub mod task_payloads;
+mod uploads;
 
 use std::fmt;
 use std::sync::Arc;
@@ -32,7 +36,7 @@ use callring_base::ids::CallId;
 pub use commands::check_commands;
 use context::EventContext;
 pub use settings::Settings;
-pub use state::State;
+pub use state::{CallSnapshot, State};
 use task_payloads::{RECORDING_TASK, SIGNAL_TASK};
 
 use crate::b2bua::Router;

@@ -95,6 +95,17 @@ pub enum Step {
     FlowLost,
     /// A request was rejected without starting a call. The key has only its position.
     Rejected(Box<RejectedRequest>),
+    /// The call started another leg. Reported for traced calls only.
+    Dialled {
+        /// The Call-IDs of the first leg and of the new one.
+        call_ids: [String; 2],
+    },
+    /// The call's latest webhook request got a 2xx response that cannot be used. The runtime
+    /// reports it as a service error, and does not add it to the trace.
+    InvalidResponse {
+        /// What is wrong with the response.
+        error: String,
+    },
 }
 
 /// A request that was rejected without starting a call.

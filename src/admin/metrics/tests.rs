@@ -74,6 +74,7 @@ fn snapshot() -> MetricsSnapshot {
         uptime_s: 90,
         store_failing: true,
         log_lines_dropped: 91,
+        service_errors: vec![("prompt", 97)],
         apps: Vec::new(),
         summary: Summary {
             outcomes: outcomes(),

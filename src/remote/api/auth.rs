@@ -88,6 +88,10 @@ impl ApiClient {
         self.token.as_ref().map_or(ANONYMOUS, |token| &token.name)
     }
 
+    pub(super) fn has(&self, right: Right) -> bool {
+        (self.token.as_ref()).is_none_or(|token| token.rights.contains(&right))
+    }
+
     /// Returns the applications that the request may address: the one that it names, or else its
     /// token's, or else all.
     pub(super) fn apps(

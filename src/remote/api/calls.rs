@@ -131,6 +131,6 @@ fn accepted(key: CallId) -> Response {
     (StatusCode::ACCEPTED, body).into_response()
 }
 
-fn retry_later(status: StatusCode, reason: impl ToString) -> Response {
+pub(super) fn retry_later(status: StatusCode, reason: impl ToString) -> Response {
     ([(RETRY_AFTER, "1")], HttpError(status, reason.to_string())).into_response()
 }

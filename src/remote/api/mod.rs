@@ -2,6 +2,7 @@
 //! the admin interface's connection handling, but none of its routes or tokens.
 
 mod auth;
+mod call_status;
 mod calls;
 mod streaming;
 
@@ -15,6 +16,7 @@ use axum::routing::{MethodRouter, get, post};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
+use crate::admin::AdminHandler;
 use crate::http::server::access::Access;
 use crate::http::server::listen::{accept, has_member_at};
 use crate::http::server::with_fallbacks;
@@ -28,13 +30,15 @@ const BODY_BYTES_MAX: usize = 32 * 1024;
 struct Api {
     node: Node,
     apps: Arc<RemoteApps>,
+    calls: AdminHandler,
     /// Whether the listener is reachable from other machines.
     is_exposed: bool,
 }
 
-fn routes() -> [(Method, &'static str, MethodRouter<Api>); 4] {
+fn routes() -> [(Method, &'static str, MethodRouter<Api>); 5] {
     [
         (Method::POST, "/v1/calls", post(calls::originate)),
+        (Method::GET, "/v1/calls/{key}", get(call_status::get)),
         (Method::POST, "/v1/calls/{key}/signal", post(calls::signal)),
         (Method::GET, "/v1/events", get(streaming::events)),
         (Method::GET, "/v1/workers/{app}", get(streaming::worker)),
@@ -57,6 +61,7 @@ pub(super) async fn serve(
         .with_state(Api {
             node: node.clone(),
             apps,
+            calls: call_status::call_finder(&node),
             is_exposed,
         });
     let tls = move || access.borrow().tls();

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use callring_proto::base::flow::{Connection, Flow};
 use callring_proto::base::ids::MemberId;
 use callring_proto::base::time::Instant;
-use callring_proto::io::{Input, Output};
+use callring_proto::io::{Input, Output, Step};
 use callring_proto::wire;
 
 use super::{EXISTING_CALL_RESERVE, LocalInput, ShardLoop, ShardMachine};
@@ -76,7 +76,9 @@ impl<M: ShardMachine> ShardLoop<M> {
                 }
             }
             Output::Step(key, step) => {
-                if let Some(tap) = &self.tap {
+                if let Step::InvalidResponse { error } = &*step {
+                    self.tasks.errors().report_invalid_response(key, error);
+                } else if let Some(tap) = &self.tap {
                     tap.send(key, TraceEventKind::Step(step));
                 }
             }

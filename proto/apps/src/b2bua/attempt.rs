@@ -94,6 +94,7 @@ pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcom
     let Some((id, invite)) = caller_invite(call) else {
         return; // The INVITE was cancelled.
     };
+    let has_response = outcome.is_ok();
     match route_webhook::parse_response(outcome) {
         Ok(response) => {
             if let Some(status) = response.refuse {
@@ -114,6 +115,9 @@ pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcom
                 why = reason,
                 "the routing webhook failed; using the route's own targets, if any"
             );
+            if has_response {
+                call.tell(Command::InvalidResponse(reason));
+            }
             if call.state.targets.is_empty() {
                 explain(call, 480, Reason::RouteWebhookFailed);
             }

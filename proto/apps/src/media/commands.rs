@@ -2,6 +2,8 @@
 //! Each leg has its own line to the engine, so legs are bridged and separated without any SIP
 //! signalling.
 
+mod legacy;
+
 use serde::{Deserialize, Serialize};
 
 /// The task that executes a [`MediaRequest`] and returns a [`MediaResponse`], both in postcard. A
@@ -13,6 +15,13 @@ pub const DELIVER_RECORDING: &str = "media-deliver";
 
 /// The built-in ringback tone, available on every member.
 pub const RINGING: &str = "tone:ringing";
+/// The prefix of a prompt that is synthesised speech. The rest of the prompt is the text.
+pub const SAY_PREFIX: &str = "say:";
+/// The maximum length of that text, in bytes of UTF-8.
+pub const SAY_TEXT_MAX: usize = 1_000;
+/// The prefix of a prompt that is a sequence of DTMF digits. It becomes [`MediaStep::SendDigit`]
+/// steps, and never reaches [`MediaStep::Play`].
+pub const DTMF_PREFIX: &str = "dtmf:";
 
 /// Identifies a line: one leg's media connection to the engine. It is never reused within a call.
 pub type LineId = u16;
@@ -59,8 +68,8 @@ pub enum MediaStep {
     Join(LineId, LineId),
     /// Ends the bridge between two lines.
     Part(LineId, LineId),
-    /// Plays a file or URL to an unbridged line, replacing any current prompt. Returns
-    /// [`StepResult::Plays`].
+    /// Plays a file, a URL or a text after [`SAY_PREFIX`] to an unbridged line, replacing any
+    /// current prompt. Returns [`StepResult::Plays`].
     Play(LineId, String),
     /// Stops the line's prompt.
     Stop(LineId),
@@ -81,6 +90,12 @@ pub enum MediaStep {
     /// Carries each UA's latest SDP. Returns [`StepResult::Moved`], or [`StepResult::Nothing`] if
     /// the call can stay.
     Move(Vec<(LineId, String)>),
+    /// Starts sending one DTMF digit of this many ms to the UA of an unbridged line on which no
+    /// prompt plays. The digit is one of `0123456789*#ABCD`.
+    SendDigit(LineId, char, u16),
+    /// Measures the silence at the end of the active recording, which has this number. Returns
+    /// [`StepResult::Silent`].
+    Silence(u32),
 }
 
 /// The response to a [`MediaRequest`].
@@ -110,6 +125,9 @@ pub enum StepResult {
     Refused(String),
     /// The call's engine has failed and [`MediaStep::Move`] is needed, or no engine is available.
     Lost,
+    /// The recording has been silent for this many ms, up to the present. Time without packets
+    /// counts as silence, and a recording without any sound has been silent since it started.
+    Silent(u32),
 }
 
 /// A recording to upload to its application.
@@ -121,8 +139,28 @@ pub struct RecordingDelivery {
     pub name: String,
     /// The number from [`MediaStep::Record`].
     pub number: u32,
-    /// The location from [`StepResult::Recorded`].
+    /// The location from [`StepResult::Recorded`]. If it is empty, the part has no audio and only
+    /// marks the end of a recording that could not continue after an engine failure.
     pub place: String,
+    /// Whether this is the recording's last part. Each move to another engine starts a new part.
+    pub is_last: bool,
+}
+
+impl RecordingDelivery {
+    /// Decodes a task's payload. One that an earlier release queued counts as a last part.
+    ///
+    /// # Errors
+    /// If the payload is in neither format.
+    pub fn decode(payload: &[u8]) -> postcard::Result<Self> {
+        let (part, rest) = postcard::take_from_bytes::<Delivery>(payload)?;
+        Ok(Self {
+            app: part.app,
+            name: part.name,
+            number: part.number,
+            place: part.place,
+            is_last: rest.is_empty() || postcard::from_bytes(rest)?,
+        })
+    }
 }
 
 /// Identifies one DTMF event within a call. Every member computes the same value.
@@ -144,6 +182,6 @@ pub enum MediaEvent {
 #[doc(hidden)]
 pub use self::{
     DELIVER_RECORDING as DELIVER, DigitMark as KeyMark, LineId as Line, MEDIA_STEP as WORK,
-    MediaEvent as News, MediaProfile as Style, MediaRequest as Work, MediaResponse as Worked,
-    MediaStep as Step, RecordingDelivery as Delivery, StepResult as Done,
+    MediaEvent as News, MediaProfile as Style,
+    legacy::{Delivery, Done, Step, Work, Worked},
 };

@@ -3,12 +3,21 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::commands::DTMF_PREFIX;
 use crate::common::{Ms, is_due};
 
 /// The minimum interval at which the `hold` prompt restarts.
 const HOLD_MIN: Ms = 300;
 /// The retry delay after the `hold` prompt could not be played.
 const HOLD_RETRY: Ms = 10_000;
+/// The length of a DTMF digit that is sent, and the time from its start to the next.
+pub(crate) const DIGIT_TONE_MS: u16 = 160;
+pub(crate) const DIGIT_PERIOD: Ms = 300;
+/// The character that stands for a pause in a sequence of digits, and the pause's length.
+pub(crate) const DIGIT_PAUSE: char = 'w';
+const DIGIT_PAUSE_LENGTH: Ms = 500;
+/// The minimum interval between two measurements of a recording's silence.
+const SILENCE_POLL_MIN: Ms = 500;
 
 /// A list of prompts that is played to one line.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -45,6 +54,27 @@ impl Playback {
         Some((self.number, prompt.clone()))
     }
 
+    /// Returns the digit or pause that is being sent or is due, if the current prompt is DTMF.
+    pub(crate) fn digit(&self) -> Option<char> {
+        let digits = self.prompts.first()?.strip_prefix(DTMF_PREFIX)?;
+        digits.chars().next()
+    }
+
+    /// Starts the pause in a sequence of digits, if one is due. It needs no engine.
+    pub(crate) fn start_pause(&mut self, now: Ms) {
+        if self.until.is_none() && self.digit() == Some(DIGIT_PAUSE) {
+            self.on_started(self.number, Some(DIGIT_PAUSE_LENGTH), now);
+        }
+    }
+
+    /// Returns the current prompt's name for events. It omits digits, which may be a password.
+    pub(crate) fn name(&self) -> &str {
+        match self.digit() {
+            Some(_) => "dtmf",
+            None => self.prompts.first().map_or("", |one| one),
+        }
+    }
+
     /// Handles the start of a prompt of the playback with this number. `ms` is its length, or
     /// `None` if it cannot be played. Returns whether the playback has failed.
     pub(crate) fn on_started(&mut self, number: u32, ms: Option<Ms>, now: Ms) -> bool {
@@ -57,20 +87,27 @@ impl Playback {
         false
     }
 
-    /// Advances to the next prompt if the current one has ended. Returns true if it was the last.
+    /// Advances to the next digit or prompt if the current one has ended. Returns true if it was
+    /// the last.
     pub(crate) fn on_timer(&mut self, now: Ms) -> bool {
-        let (has_ended, is_last) = (is_due(&mut self.until, now), self.prompts.len() <= 1);
-        if has_ended && !is_last {
-            self.prompts.remove(0);
+        if !is_due(&mut self.until, now) {
+            return false;
         }
-        has_ended && is_last
+        match self.digit() {
+            Some(digit) if self.prompts[0].len() > DTMF_PREFIX.len() + digit.len_utf8() => {
+                self.prompts[0].remove(DTMF_PREFIX.len());
+            }
+            _ if self.prompts.len() > 1 => drop(self.prompts.remove(0)),
+            _ => return true,
+        }
+        false
     }
 
     /// Interrupts the current prompt. Returns its name and the total time played.
     pub(crate) fn interrupt(&mut self, now: Ms) -> (&str, Ms) {
         let left = self.until.take().map_or(0, |end| end.saturating_sub(now));
         self.ms = self.ms.saturating_sub(left);
-        (self.prompts.first().map_or("", |one| one), self.ms)
+        (self.name(), self.ms)
     }
 }
 
@@ -130,10 +167,72 @@ pub(crate) struct Recording {
     pub(crate) end: String,
     pub(crate) max: Ms,
     pub(crate) began: Option<Ms>,
+    #[serde(skip)]
+    pub(crate) ext: RecordingExtension,
+}
+
+/// The fields of a [`Recording`] that are stored after the original layout of the call's state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RecordingExtension {
+    /// Whether an engine has been asked to record a part of it.
+    pub(crate) is_started: bool,
+    pub(crate) silence: Option<SilenceLimit>,
+}
+
+/// Ends a recording that has been silent for too long. The silence is measured only when it could
+/// have reached the limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SilenceLimit {
+    limit: Ms,
+    pub(crate) poll: SilencePoll,
+}
+
+/// The progress of the next measurement of silence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SilencePoll {
+    /// Nothing is being recorded yet.
+    Idle,
+    At(Ms),
+    Due,
+    Running,
+}
+
+impl SilenceLimit {
+    pub(crate) const fn new(limit: Ms) -> Self {
+        let poll = SilencePoll::Idle;
+        Self { limit, poll }
+    }
+
+    /// Notes that the recording ends in `ms` of silence, and schedules the next measurement.
+    /// Returns whether the limit is reached.
+    pub(crate) fn on_measured(&mut self, ms: Ms, now: Ms) -> bool {
+        let left = self.limit.saturating_sub(ms);
+        self.poll = SilencePoll::At(now + left.max(SILENCE_POLL_MIN));
+        left == 0
+    }
+
+    pub(crate) const fn deadline(&self) -> Option<Ms> {
+        match self.poll {
+            SilencePoll::At(at) => Some(at),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn on_timer(&mut self, now: Ms) {
+        if is_due(&mut self.deadline(), now) {
+            self.poll = SilencePoll::Due;
+        }
+    }
 }
 
 impl Recording {
     pub(crate) fn deadline(&self) -> Option<Ms> {
         self.began.map(|began| began + self.max)
+    }
+
+    /// Returns the silence limit, if its measurement is at this stage.
+    pub(crate) fn silence_in(&mut self, poll: SilencePoll) -> Option<&mut SilenceLimit> {
+        self.ext.silence.as_mut().filter(|one| one.poll == poll)
     }
 }

@@ -3,18 +3,21 @@
 //! consistent.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use callring_app::Callee;
 use callring_base::ids::CallId;
-use callring_sip::Uri;
+use callring_sip::{NameAddr, Uri};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
+use super::display_name::display_name;
 use crate::b2bua::is_reserved;
 use crate::common::Ms;
-use crate::media::commands::MediaProfile;
+use crate::media::commands::{DTMF_PREFIX, MediaProfile, SAY_PREFIX, SAY_TEXT_MAX};
+use crate::media::ivr::DIGIT_PAUSE;
 
 /// The size limit for an application's state, and for the commands of one response.
 const BYTES_MAX: usize = 16 * 1024;
@@ -23,11 +26,15 @@ pub(super) const BODY_MAX: usize = 4 * 1024;
 /// The maximum number of commands in a response, and the most targets or prompts in a command.
 const LIST_MAX: usize = 32;
 const NAME_MAX: usize = 64;
-/// The maximum number of DTMF digits in one `digits` event.
+const DISPLAY_NAME_MAX: usize = 256;
+/// The range of a recording's silence limit.
+const SILENCE_RANGE: RangeInclusive<Ms> = 1_000..=60_000;
+/// The maximum number of DTMF digits in one `digits` event or `dtmf` command.
 pub(super) const DIGITS_MAX: u8 = 64;
 /// 30 days, because records count milliseconds in 32 bits.
 const SECONDS_MAX: f64 = 2_592_000.0;
 const DTMF_DIGITS: &str = "0123456789*#ABCD";
+const EXPECTED_FROM: &str = r#"from: expected sip:USER@HOST or "NAME" <sip:USER@HOST>"#;
 
 /// The name of a leg, a timer, a recording or a version.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -110,8 +117,14 @@ pub(super) struct Dial {
     #[serde(rename = "as")]
     pub(super) name: Option<Name>,
     pub(super) from: Option<String>,
+    pub(super) from_name: Option<String>,
     pub(super) ring_s: Option<Seconds>,
     pub(super) join: Option<Name>,
+    /// The legs of the join that stay when the other ends.
+    #[serde(default)]
+    pub(super) keep: StringList,
+    #[serde(default)]
+    pub(super) early_media: bool,
     #[serde(default)]
     pub(super) headers: Headers,
     pub(super) media: Option<MediaProfile>,
@@ -133,6 +146,7 @@ pub(super) struct Collect {
 pub(super) struct Record {
     pub(super) name: Option<Name>,
     pub(super) max_s: Option<Seconds>,
+    pub(super) silence_s: Option<Seconds>,
     pub(super) end: Option<String>,
 }
 
@@ -145,6 +159,16 @@ pub(super) struct Request {
     pub(super) body: Option<String>,
     #[serde(default)]
     pub(super) headers: Headers,
+}
+
+/// The arguments of `join`. In JSON, `keep` is beside the verb.
+#[derive(Debug, Deserialize)]
+#[serde(transparent)]
+pub(super) struct Join {
+    pub(super) legs: [Name; 2],
+    /// The legs that stay when the other ends.
+    #[serde(skip)]
+    pub(super) keep: StringList,
 }
 
 /// An activity that `stop` can end selectively.
@@ -169,6 +193,9 @@ pub(super) enum Verb {
     Dial(Dial),
     Collect(Collect),
     Play(StringList),
+    /// [`Verb::normalize`] turns these two into `Play`.
+    Say(StringList),
+    Dtmf(String),
     Record(Record),
     Stop {
         what: Option<Activity>,
@@ -184,7 +211,7 @@ pub(super) enum Verb {
         #[serde(default)]
         body: Value,
     },
-    Join([Name; 2]),
+    Join(Join),
     Hold {},
     Hangup {},
 }
@@ -205,17 +232,90 @@ pub(super) fn is_uri(text: &str) -> bool {
     text.chars().all(is_plain) && Uri::parse(text).is_ok()
 }
 
+fn check_prompt(prompt: &str) -> Result<(), String> {
+    if let Some(text) = prompt.strip_prefix(SAY_PREFIX) {
+        let fits = !text.trim().is_empty() && text.len() <= SAY_TEXT_MAX;
+        let message = format!("expected a text of 1 to {SAY_TEXT_MAX} bytes; split a longer one");
+        ensure(fits, &message)?;
+        let is_plain = !text.contains(|one: char| one.is_control() && one != '\n');
+        ensure(
+            is_plain,
+            "the text has a control character other than newline",
+        )
+    } else if let Some(digits) = prompt.strip_prefix(DTMF_PREFIX) {
+        let is_known = |one| one == DIGIT_PAUSE || DTMF_DIGITS.contains(one);
+        let fits = (1..=DIGITS_MAX.into()).contains(&digits.len());
+        let message = "expected 1 to 64 DTMF digits (0 to 9, *, #, A to D) or pauses (w)";
+        ensure(fits && digits.chars().all(is_known), message)
+    } else {
+        Ok(())
+    }
+}
+
 impl Dial {
+    /// Moves a display name from `from` to `from_name`.
+    fn normalize(&mut self) -> Result<(), String> {
+        let Some(from) = self.from.take_if(|from| from.ends_with('>')) else {
+            return Ok(());
+        };
+        let address = NameAddr::parse(&from).ok();
+        let address = address.filter(|one| from.ends_with(&format!("<{}>", one.uri.as_str())));
+        let address = address.filter(|_| !from.contains(char::is_control));
+        self.from = Some(address.ok_or(EXPECTED_FROM)?.uri.as_str().to_owned());
+        if let Some(name) = display_name(&from) {
+            let is_single = self.from_name.replace(name).is_none();
+            ensure(is_single, "from_name: from has a display name already")?;
+        }
+        Ok(())
+    }
+
     fn check(&self) -> Result<(), String> {
         let is_target = |to: &String| Callee::of(to).is_some() || is_uri(to);
         let message = "to: expected sip:USER@HOST or registered:USER@DOMAIN";
         ensure(self.to.0.iter().all(is_target), message)?;
-        let from = self.from.as_deref();
-        ensure(from.is_none_or(is_uri), "from: expected sip:USER@HOST")
+        ensure(self.from.as_deref().is_none_or(is_uri), EXPECTED_FROM)?;
+        let name = self.from_name.as_deref().unwrap_or_default();
+        let is_name = name.len() <= DISPLAY_NAME_MAX && !name.contains(char::is_control);
+        let message = "from_name: expected at most 256 bytes without control characters";
+        ensure(is_name, message)?;
+        let needs_join = self.early_media || !self.keep.0.is_empty();
+        let message = "keep and early_media require join";
+        ensure(self.join.is_some() || !needs_join, message)
     }
 }
 
+/// Checks that `keep` names only the two legs of a join.
+pub(super) fn check_keep(keep: &StringList, legs: [&str; 2]) -> Result<(), String> {
+    let [one, other] = legs;
+    let message = format!("keep: expected {one:?}, {other:?} or both");
+    ensure(keep.0.iter().all(|name| legs.contains(&&**name)), &message)
+}
+
 impl Verb {
+    /// Returns the existing legs that it joins.
+    pub(super) fn joined(&self) -> &[Name] {
+        match self {
+            Self::Dial(dial) => dial.join.as_slice(),
+            Self::Join(join) => &join.legs,
+            _ => &[],
+        }
+    }
+
+    /// Replaces shorthands by what they stand for.
+    fn normalize(mut self) -> Result<Self, String> {
+        let prompts = match &mut self {
+            Self::Say(texts) => texts
+                .0
+                .iter()
+                .map(|one| [SAY_PREFIX, one].concat())
+                .collect(),
+            Self::Dtmf(digits) => vec![[DTMF_PREFIX, digits].concat()],
+            Self::Dial(dial) => return dial.normalize().map(|()| self),
+            _ => return Ok(self),
+        };
+        Ok(Self::Play(StringList(prompts)))
+    }
+
     /// Checks the constraints that the types do not express.
     fn check(&self) -> Result<(), String> {
         let keys = |end: &Option<String>| {
@@ -234,7 +334,11 @@ impl Verb {
                 let fits = max.is_none_or(|max| (1..=DIGITS_MAX).contains(&max));
                 ensure(fits, "max: expected 1 to 64").and(keys(end))
             }
-            Self::Record(record) => keys(&record.end),
+            Self::Play(prompts) => prompts.0.iter().try_for_each(|one| check_prompt(one)),
+            Self::Record(Record { silence_s, end, .. }) => {
+                let fits = silence_s.is_none_or(|limit| SILENCE_RANGE.contains(&limit.0));
+                ensure(fits, "silence_s: expected 1 to 60").and(keys(end))
+            }
             Self::Request(request) => {
                 let method = request.method.as_deref();
                 let known = matches!(method, None | Some("INFO" | "MESSAGE" | "OPTIONS"));
@@ -246,7 +350,10 @@ impl Verb {
             }
             Self::Transfer { to } => ensure(is_uri(to), "to: expected sip:USER@HOST"),
             Self::Tell { body, .. } => small(body.to_string().len()),
-            Self::Join([one, other]) => ensure(one != other, "expected two different legs"),
+            Self::Join(Join { legs, keep }) => {
+                ensure(legs[0] != legs[1], "expected two different legs")?;
+                check_keep(keep, [&legs[0].0, &legs[1].0])
+            }
             _ => Ok(()),
         }
     }
@@ -267,6 +374,8 @@ impl Command {
             return Err(shape());
         };
         let mut leg = command.remove("leg");
+        let has_join = command.contains_key("join");
+        let keep = has_join.then(|| command.remove("keep")).flatten();
         let alone = command.len() == 1;
         let first = command.iter_mut().next();
         let (verb, arguments) = first.filter(|_| alone).ok_or_else(shape)?;
@@ -283,8 +392,13 @@ impl Command {
             format!("{name}: {reason}")
         };
         let leg = serde_json::from_value(leg.unwrap_or_default()).map_err(describe)?;
-        let verb: Verb = serde_json::from_value(command.into()).map_err(describe)?;
-        verb.check().map_err(|reason| format!("{name}: {reason}"))?;
+        let mut verb: Verb = serde_json::from_value(command.into()).map_err(describe)?;
+        if let (Verb::Join(join), Some(keep)) = (&mut verb, keep) {
+            let keep = serde_json::from_value(keep);
+            join.keep = keep.map_err(|error| format!("join: keep: {error}"))?;
+        }
+        let verb = verb.normalize().and_then(|one| one.check().map(|()| one));
+        let verb = verb.map_err(|reason| format!("{name}: {reason}"))?;
         Ok(Self { verb, leg })
     }
 }
@@ -395,7 +509,8 @@ impl OriginateRequest {
         for (name, value) in fields {
             rest.insert(name, serde_json::from_str(value.get()).map_err(describe)?);
         }
-        let dial: Dial = serde_json::from_value(rest.into()).map_err(describe)?;
+        let mut dial: Dial = serde_json::from_value(rest.into()).map_err(describe)?;
+        dial.normalize()?;
         ensure(dial.join.is_none(), "join: the call has no other leg")?;
         dial.check().map(|()| Self { update, dial })
     }

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use callring_app::{
-    Call, EndedBy, Event, Message, Method, Outcome, Reason, Reply, RequestId, Signal,
-    SignalRejection, Task, TaskOutcome, TimerId,
+    Call, Command as CoreCommand, EndedBy, Event, Message, Method, Outcome, Reason, Reply,
+    RequestId, Signal, SignalRejection, Task, TaskOutcome, TimerId,
 };
 use callring_base::ids::CallId;
 use callring_sip::leg::ALLOW;
@@ -22,7 +22,7 @@ use super::delivery::{InFlightEvent, start_delivery};
 use super::events::{AppEvent, StoredEvent, truncate};
 use super::inbox::InboxEntry;
 use super::legs::Legs;
-use super::media_control::{MediaControl, MediaOutput};
+use super::media_control::MediaControl;
 use super::party::{Party, Referrer};
 use super::settings::Settings;
 use super::setup::LegSetup;
@@ -31,6 +31,7 @@ use super::task_payloads::{
     CallToCallSignal, DeliveryOutcome, EVENT_TASK, MEDIA_TASK, RECORDING_TASK, RemoteSignal,
     SEND_SIGNAL, SIGNAL_TASK,
 };
+use super::uploads::Uploads;
 use crate::b2bua::Router;
 use crate::common::{Ms, header_uri, is_due, ms, retry_later, unavailable};
 use crate::media::commands::{DELIVER_RECORDING, MediaEvent};
@@ -45,6 +46,8 @@ const DEADLINE_TIMER: TimerId = 1;
 const UPLOAD_TIMEOUT: Duration = Duration::from_mins(2);
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
 const SIGNAL_ID_MAX: usize = 128;
+/// The size limit for the reason why a response is invalid.
+const REASON_MAX: usize = 400;
 
 /// Everything needed to handle one event of one call.
 pub(super) struct EventContext<'a> {
@@ -57,7 +60,7 @@ pub(super) struct EventContext<'a> {
 }
 
 impl EventContext<'_> {
-    fn setup(&mut self) -> LegSetup<'_> {
+    fn parts(&mut self) -> (LegSetup<'_>, Uploads<'_>) {
         let state = &mut self.state;
         let legs = Legs {
             call: self.call.at(self.call.leg()),
@@ -69,12 +72,21 @@ impl EventContext<'_> {
             settings: self.settings,
             now: self.now,
         };
-        LegSetup {
+        let setup = LegSetup {
             legs,
             origin: &mut state.origin,
             engine: &mut state.engine,
             router: self.router,
-        }
+        };
+        let uploads = Uploads {
+            outbox: &mut state.uploads,
+            open: &mut state.open_recording,
+        };
+        (setup, uploads)
+    }
+
+    fn setup(&mut self) -> LegSetup<'_> {
+        self.parts().0
     }
 
     fn legs(&mut self) -> Legs<'_> {
@@ -82,8 +94,12 @@ impl EventContext<'_> {
     }
 
     fn media(&mut self) -> MediaControl<'_> {
-        let LegSetup { legs, engine, .. } = self.setup();
-        MediaControl { legs, engine }
+        let (LegSetup { legs, engine, .. }, uploads) = self.parts();
+        MediaControl {
+            legs,
+            engine,
+            uploads,
+        }
     }
 
     fn warn_if_unencrypted(&mut self, event: &Event) {
@@ -141,11 +157,11 @@ impl EventContext<'_> {
             } => self.setup().on_bindings((&user, is_user), &phones),
             Event::Task { id, outcome } => match id {
                 EVENT_TASK => self.on_delivery_result(outcome),
-                MEDIA_TASK => match self.media().on_response(outcome) {
-                    Some(MediaOutput::Offer(line, sdp)) => self.setup().invite(line, sdp.into()),
-                    Some(MediaOutput::Recording(upload)) => self.state.uploads.push(&upload),
-                    None => {}
-                },
+                MEDIA_TASK => {
+                    if let Some((line, offer)) = self.media().on_response(outcome) {
+                        self.setup().invite(line, offer.into());
+                    }
+                }
                 SIGNAL_TASK => self.state.signals.on_outcome(&outcome, self.now),
                 RECORDING_TASK => self.state.uploads.on_outcome(&outcome, self.now),
                 _ => {}
@@ -162,6 +178,9 @@ impl EventContext<'_> {
             // The application gets no event, and the core restarts the tasks.
             Event::Adopted => {
                 self.legs().on_adopted();
+                if let Some(in_flight) = &mut self.state.events.in_flight {
+                    in_flight.on_adopted();
+                }
                 self.state.engine.is_unattended = !self.state.engine.is_idle();
             }
             _ => {}
@@ -214,9 +233,13 @@ impl EventContext<'_> {
             self.legs().warn(reason, "REFER declined");
             return Reply::new(603);
         };
+        let (referrer, partner) = (self.state.parties[at].number, &self.state.parties[partner]);
+        // A partner that would survive the referrer also survives the target.
+        let is_kept = partner.ext.survives.contains(&referrer);
         let verb = Verb::Dial(Dial {
             to: StringList(vec![to.to_owned()]),
-            join: Some(Name(self.state.parties[partner].name().to_owned())),
+            join: Some(Name(partner.name().to_owned())),
+            keep: StringList(Vec::from_iter(is_kept.then(|| partner.name().to_owned()))),
             ..Dial::default()
         });
         let mut commands = vec![Command { verb, leg: None }];
@@ -323,7 +346,7 @@ impl EventContext<'_> {
             app = self.settings.name,
             events = state.events.inbox.len() + state.events.in_flight.iter().len(),
             recordings = state.uploads.len(),
-            cdr = %serde_json::to_string(&state.final_cdr(self.now)).unwrap_or_default(),
+            cdr = %serde_json::to_string(&state.final_cdr()).unwrap_or_default(),
             "the application did not accept all events and recordings of an ended call within \
              legless_s; logging its CDR here"
         );
@@ -345,7 +368,7 @@ impl EventContext<'_> {
         if !is_busy && is_empty && !state.life.is_over {
             // The application has never seen a call that was rejected on arrival.
             if state.cdr.events > 0 {
-                let cdr = &state.final_cdr(self.now);
+                let cdr = &state.final_cdr();
                 self.deliver(AppEvent::Over { cdr }.to_stored(None));
             }
             self.state.life.is_over = true;
@@ -415,8 +438,12 @@ impl EventContext<'_> {
     fn on_app_response(&mut self, text: &str) {
         let mut response = match AppResponse::parse(text) {
             Some(Ok(response)) => response,
-            Some(Err(reason)) => return self.reject_response(&reason),
-            None => return self.on_app_error("the response is not a JSON object"),
+            Some(Err(reason)) => return self.on_invalid_response(&reason),
+            None => {
+                let reason = "the response is not a JSON object";
+                self.report_invalid(reason);
+                return self.on_app_error(reason);
+            }
         };
         let Some(in_flight) = &self.state.events.in_flight else {
             return;
@@ -429,11 +456,23 @@ impl EventContext<'_> {
         }
         let party = in_flight.event.party;
         if let Err(reason) = self.state.check(&mut response.commands) {
-            return self.reject_response(&reason);
+            return self.on_invalid_response(&reason);
         }
         self.state.app.apply(response.update);
         self.execute(response.commands, party);
         (self.state.events.in_flight, self.state.events.in_fallback) = (None, false);
+    }
+
+    /// Reports an invalid response to the node, which adds the URL and the start of the body.
+    fn report_invalid(&mut self, reason: &str) {
+        let reason = self.state.events.mask(reason);
+        self.call.tell(CoreCommand::InvalidResponse(reason));
+    }
+
+    fn on_invalid_response(&mut self, reason: &str) {
+        let reason = &reason[..reason.floor_char_boundary(REASON_MAX)];
+        self.report_invalid(reason);
+        self.reject_response(reason);
     }
 
     /// Discards an invalid response and schedules a retry of the event.
@@ -441,7 +480,7 @@ impl EventContext<'_> {
         let Some(in_flight) = &mut self.state.events.in_flight else {
             return;
         };
-        let reason = &reason[..reason.floor_char_boundary(400)];
+        let reason = &reason[..reason.floor_char_boundary(REASON_MAX)];
         let message = "the application's response is invalid; sending the event again";
         match in_flight.on_invalid(reason, !self.state.life.is_over, self.now) {
             None => self.on_app_error(reason),
@@ -514,22 +553,28 @@ impl EventContext<'_> {
 
     /// Executes commands. Those that name no leg apply to `party`, or else to the oldest party.
     fn execute(&mut self, commands: Vec<Command>, party: Option<u32>) {
-        // A leg that gets `play` and `hangup` in one response is hung up after the prompt.
-        let mut prompted = Vec::new();
-        for Command { verb, leg } in commands {
+        // A leg that gets `play` in this list is hung up or joined only after the prompt.
+        let (mut prompted, mut joining) = (Vec::new(), Vec::new());
+        for (index, Command { verb, leg }) in commands.into_iter().enumerate() {
             let parties = &self.state.parties;
             let target = match (&leg, party) {
                 (Some(name), _) => parties.named(&name.0),
                 (None, Some(party)) => parties.numbered(party),
                 (None, None) => parties.iter().position(Party::is_present),
             };
-            prompted.extend(target.filter(|_| matches!(verb, Verb::Play(_))));
+            joining.extend(verb.joined().iter().filter_map(|one| parties.named(&one.0)));
+            if let (Verb::Play(_), Some(at)) = (&verb, target) {
+                if prompted.contains(&at) && parties[at].is_prompted() {
+                    self.warn_replaced(index, at);
+                }
+                prompted.push(at);
+            }
             if !matches!(verb, Verb::Hangup {}) {
                 self.execute_verb(verb, target);
                 continue;
             }
             let ends = |at: &usize| leg.is_none() || target == Some(*at);
-            let ending = parties.indexes().filter(ends);
+            let ending = self.state.parties.indexes().filter(ends);
             let (later, now): (Vec<_>, Vec<_>) = ending.partition(|at| prompted.contains(at));
             for at in later {
                 self.state.parties[at].is_leaving = true;
@@ -538,6 +583,19 @@ impl EventContext<'_> {
                 self.legs().hang_up(at);
             }
         }
+        for at in prompted.into_iter().filter(|at| joining.contains(at)) {
+            self.state.parties[at].ext.is_announcing = true;
+        }
+    }
+
+    fn warn_replaced(&mut self, index: usize, at: usize) {
+        let leg = self.state.parties[at].name();
+        let reason = format!(
+            "do[{index}] replaces an earlier prompt for the leg {leg:?}; to play both, list them \
+             in one `play`"
+        );
+        let message = "a prompt is replaced in the same response and is never played";
+        self.legs().warn(&reason, message);
     }
 
     fn execute_verb(&mut self, verb: Verb, target: Option<usize>) {
@@ -563,8 +621,10 @@ impl EventContext<'_> {
                 }
             }
             (Verb::Tell { call, body }, _) => self.signal_call(call, body),
-            (Verb::Join(both), _) => {
-                if let [Some(one), Some(other)] = both.map(|name| legs.parties.named(&name.0)) {
+            (Verb::Join(join), _) => {
+                let both = join.legs.map(|name| legs.parties.named(&name.0));
+                if let [Some(one), Some(other)] = both {
+                    legs.parties.set_kept([one, other], &join.keep.0);
                     legs.join(one, other);
                 }
             }
@@ -589,7 +649,7 @@ impl EventContext<'_> {
                 legs.parties.unjoin(at);
                 legs.parties[at].is_held = true;
             }
-            (Verb::Hangup {}, _) | (_, None) => {}
+            (Verb::Hangup {} | Verb::Say(_) | Verb::Dtmf(_), _) | (_, None) => {}
         }
     }
 

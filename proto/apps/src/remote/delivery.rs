@@ -1,11 +1,10 @@
 //! Delivers events to the application one at a time, and retries each until it gets a valid
 //! response.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_app::{Call, Task, TaskOutcome};
+use callring_app::{Call, Task, TaskError, TaskOutcome};
 use callring_base::escape::Escaped;
 use callring_base::ids::CallId;
 use serde::{Deserialize, Serialize};
@@ -33,7 +32,7 @@ const INVALID_RESPONSES_MAX: u32 = 5;
 pub(super) struct InFlightEvent {
     pub(super) event: StoredEvent,
     id: [u64; 2],
-    tries: u32,
+    pub(super) tries: u32,
     refusals: u32,
     /// Why the last response was invalid.
     refused: Option<String>,
@@ -42,12 +41,6 @@ pub(super) struct InFlightEvent {
     slow: Option<Ms>,
     patience: Option<Ms>,
     pause: Option<Ms>,
-}
-
-impl fmt::Debug for InFlightEvent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} after {} tries", self.event.kind(), self.tries)
-    }
 }
 
 /// The deadlines of the event in flight that have expired.
@@ -82,6 +75,11 @@ impl InFlightEvent {
             slow,
             patience,
         }
+    }
+
+    /// Counts the attempt that the previous owner may have made, if its task was running.
+    pub(super) fn on_adopted(&mut self) {
+        self.tries = self.tries.saturating_add(self.pause.is_none().into());
     }
 
     /// Records that the fallback has acted. Returns whether a request is running, which must be
@@ -195,8 +193,11 @@ impl EventQueue {
         now: Ms,
     ) -> Option<DeliveryOutcome> {
         let in_flight = self.in_flight.as_mut()?;
+        let has_run = !matches!(outcome, Err(TaskError::Busy));
         let result = outcome.map(|bytes| postcard::from_bytes::<DeliveryResult>(&bytes));
         let Ok(Ok(result)) = result else {
+            // The task may have made an attempt before it failed, unless it never started.
+            in_flight.tries = in_flight.tries.saturating_add(has_run.into());
             in_flight.pause = Some(now + backoff(1));
             return None;
         };
@@ -213,10 +214,15 @@ impl EventQueue {
         None
     }
 
-    /// Logs a problem with the event in flight. Digits are masked once the call has a secret.
+    /// Masks the digits in `text` if the call has a secret.
+    pub(super) fn mask(&self, text: &str) -> String {
+        text.replace(|c: char| self.has_secret && c.is_ascii_digit(), "?")
+    }
+
+    /// Logs a problem with the event in flight.
     pub(super) fn warn(&self, key: CallId, app: &str, reason: &str, message: &str) {
         let event = self.in_flight.as_ref().map(|one| one.event.kind());
-        let reason = &reason.replace(|c: char| self.has_secret && c.is_ascii_digit(), "?");
+        let reason = &self.mask(reason);
         tracing::warn!(?key, app, event, why = %Escaped(reason), "{message}");
     }
 }

@@ -14,6 +14,7 @@ use crate::common::Ms;
 pub(super) enum AppEvent<'a> {
     Incoming {
         from: &'a str,
+        from_name: Option<&'a str>,
         to: &'a str,
         uri: &'a str,
         call_id: &'a str,
@@ -102,7 +103,23 @@ impl AppEvent<'_> {
     }
 }
 
+/// A prompt that could not be played, as the field `prompt_failed` reports it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PromptFailure {
+    pub(super) name: String,
+    pub(super) error: String,
+}
+
 impl StoredEvent {
+    pub(super) fn with_prompt_failure(mut self, failure: Option<PromptFailure>) -> Self {
+        if let Some(failure) = failure {
+            // Cannot fail: all keys are strings.
+            let json = serde_json::to_string(&failure).unwrap_or_default();
+            self.fields.extend([r#","prompt_failed":"#, &json]);
+        }
+        self
+    }
+
     /// The value of `event`, which serde writes first.
     pub(super) fn kind(&self) -> &str {
         self.fields.split('"').nth(3).unwrap_or_default()
@@ -114,6 +131,7 @@ impl StoredEvent {
 pub(super) struct Cdr {
     /// Milliseconds since the Unix epoch.
     pub(super) started_ms: Option<u64>,
+    /// When the last leg ended.
     pub(super) ms: Ms,
     pub(super) events: u32,
     pub(super) digits_dropped: u32,
@@ -130,6 +148,7 @@ const LISTED_MAX: usize = 32;
 impl Cdr {
     /// Adds a leg. If the list is full, unanswered legs are dropped first, as they are not billed.
     pub(super) fn add_leg(&mut self, leg: LegCdr) {
+        self.ms = self.ms.max(leg.ended_ms);
         let is_earlier = |one: &LegCdr| one.began_ms <= leg.began_ms;
         let at = self.legs.partition_point(is_earlier);
         self.legs.insert(at, leg);
@@ -138,6 +157,12 @@ impl Cdr {
             self.legs.remove(unanswered.unwrap_or(1));
             self.legs_omitted += 1;
         }
+    }
+
+    /// Returns when the last leg ended. An earlier release did not keep `ms` up to date.
+    pub(super) fn ended_ms(&self) -> Ms {
+        let ends = self.legs.iter().map(|leg| leg.ended_ms);
+        ends.fold(self.ms, Ms::max)
     }
 
     pub(super) fn add_recording(&mut self, name: &str) {

@@ -2,17 +2,19 @@
 //! Whether a queued digit is collected is decided here, when it reaches the front of the inbox.
 
 use super::commands::{Activity, Collect, DIGITS_MAX, Record};
-use super::events::{AppEvent, StoredEvent};
+use super::events::{AppEvent, PromptFailure, StoredEvent};
 use super::inbox::{Inbox, InboxEntry};
 use super::party::{Counter, Parties};
 use crate::common::{Ms, is_due};
-use crate::media::ivr::{DigitCollector, Playback, Recording};
+use crate::media::ivr::{DigitCollector, Playback, Recording, RecordingExtension, SilenceLimit};
 
 const FIRST_DIGIT_TIMEOUT: Ms = 10_000;
 const INTER_DIGIT_TIMEOUT: Ms = 5_000;
 /// A UA retransmits the end of a digit (RFC 4733 2.5.1.4), and another secret may follow at once.
 const HIDDEN_AFTER: Ms = 1_000;
 const RECORDING_MAX: Ms = 3_600_000;
+/// The size limit for the cause of a prompt's failure.
+const ERROR_MAX: usize = 300;
 
 /// Changes the desired prompts, digit collectors and recording. It sends nothing.
 pub(super) struct Ivr<'a> {
@@ -27,6 +29,7 @@ impl Ivr<'_> {
     pub(super) fn play(&mut self, at: usize, prompts: Vec<String>) {
         let party = &mut self.parties[at];
         party.playing = Some(Playback::new(self.numbers.next(), prompts, false));
+        party.ext.is_announcing = false;
         if let Some(collector) = &mut party.collecting {
             collector.stop_timer();
         }
@@ -41,8 +44,20 @@ impl Ivr<'_> {
         let playing = party.playing.take().filter(Playback::is_prompt);
         if let Some(mut playing) = playing.filter(|_| !leads && !party.is_leaving) {
             let (name, ms) = playing.interrupt(self.now);
-            party.report(self.inbox, &AppEvent::Played { name, ms, why });
+            let event = party.closing_event(&AppEvent::Played { name, ms, why });
+            self.inbox.push(InboxEntry::Event(event));
         }
+    }
+
+    /// Ends a playback whose current prompt cannot be played. The cause is reported in `played`, or
+    /// in the event that ends what the prompt led into.
+    pub(super) fn fail_playing(&mut self, at: usize, error: &str) {
+        let party = &mut self.parties[at];
+        party.ext.prompt_failure = party.playing.as_ref().map(|playing| PromptFailure {
+            name: playing.name().to_owned(),
+            error: error[..error.floor_char_boundary(ERROR_MAX)].to_owned(),
+        });
+        self.end_playing(at, "failed");
     }
 
     pub(super) fn collect(&mut self, at: usize, collect: Collect) {
@@ -104,7 +119,7 @@ impl Ivr<'_> {
         let collector = party.collecting.take()?;
         party.hidden_until = collector.is_secret.then_some(self.now + HIDDEN_AFTER);
         let digits = &collector.digits;
-        Some(party.event(&AppEvent::Digits { digits, why }))
+        Some(party.closing_event(&AppEvent::Digits { digits, why }))
     }
 
     pub(super) fn record(&mut self, at: usize, record: Record) {
@@ -116,6 +131,10 @@ impl Ivr<'_> {
             end: record.end.unwrap_or_default(),
             max: record.max_s.map_or(RECORDING_MAX, |span| span.0),
             began: None,
+            ext: RecordingExtension {
+                is_started: false,
+                silence: record.silence_s.map(|limit| SilenceLimit::new(limit.0)),
+            },
         });
     }
 
@@ -127,11 +146,12 @@ impl Ivr<'_> {
 
     /// Ends the recording if it belongs to this party.
     pub(super) fn end_recording(&mut self, at: usize, why: &str) {
-        let party = &self.parties[at];
+        let party = &mut self.parties[at];
         if let Some(ended) = self.recording.take_if(|one| one.party == party.number) {
             let ms = ended.began.map_or(0, |at| self.now.saturating_sub(at));
             let name = &ended.name;
-            party.report(self.inbox, &AppEvent::Recorded { name, ms, why });
+            let event = party.closing_event(&AppEvent::Recorded { name, ms, why });
+            self.inbox.push(InboxEntry::Event(event));
         }
     }
 
@@ -173,6 +193,9 @@ impl Ivr<'_> {
         if party.playing.iter_mut().any(|one| one.on_timer(now)) {
             self.end_playing(at, "end");
         }
+        if let Some(silence) = (self.recording.as_mut()).and_then(|one| one.ext.silence.as_mut()) {
+            silence.on_timer(now);
+        }
         let end = self.recording.as_ref().and_then(Recording::deadline);
         if end.is_some_and(|end| end <= now) {
             self.end_recording(at, "time");
@@ -196,6 +219,9 @@ impl Ivr<'_> {
         if let Some(recording) = self.recording.as_mut().filter(is_due) {
             recording.take = Some(self.numbers.next());
             recording.began.get_or_insert(self.now);
+            if let Some(silence) = &mut recording.ext.silence {
+                silence.on_measured(0, self.now);
+            }
         }
     }
 }

@@ -30,8 +30,8 @@ use crate::media::sdp::{SDP, answer_for};
 const PENDING_MAX: usize = 8;
 /// The timeout for their outcome. It allows a transfer target to ring.
 const OUTCOME_TIMEOUT: Ms = 120_000;
-/// The size limit for an SDP answer that is stored for the engine.
-const ANSWER_MAX: usize = 8 * 1024;
+/// The size limit for an SDP answer that is stored in the state.
+pub(super) const ANSWER_MAX: usize = 8 * 1024;
 
 /// Returns media at the discard port. It is not marked inactive, because the UA's answer is later
 /// offered to its partner.
@@ -239,7 +239,8 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// Ends a party, and hangs up the parties that were joined to it or dialled for it.
+    /// Ends a party, and hangs up the parties that were joined to it or dialled for it, unless they
+    /// are to be kept.
     pub(super) fn end_party(&mut self, at: usize, cause: &str) {
         if !self.parties[at].is_present() {
             return;
@@ -253,14 +254,19 @@ impl<'a> Legs<'a> {
         let party = &mut self.parties[at];
         (party.stage, party.leg, party.playing) = (PartyStage::Gone, None, None);
         (party.sdp, party.dialing) = (Negotiation::default(), None);
+        party.ext.early_answer = None;
         (party.cdr.ended_ms, party.cdr.cause) = (self.now, cause.to_owned());
         if party.cdr.status == 0 {
             party.cdr.status = 487;
         }
         self.cdr.add_leg(party.cdr.clone());
         self.events.inbox.push(InboxEntry::Gone(party.number));
+        let number = party.number;
         for other in bound {
-            if !self.parties[other].is_leaving {
+            let party = &self.parties[other];
+            let is_kept =
+                party.stage != PartyStage::Dialing && party.ext.survives.contains(&number);
+            if !party.is_leaving && !is_kept {
                 self.hang_up(other);
             }
         }
@@ -478,6 +484,9 @@ impl<'a> Legs<'a> {
     }
 
     pub(super) fn reconcile_sdp(&mut self) {
+        for at in self.parties.indexes() {
+            self.confirm_early_media(at);
+        }
         for at in self.parties.indexes().filter(|_| !self.settings.media) {
             if let Some(request) = self.open_offer(at) {
                 self.answer_directly(at, &request);

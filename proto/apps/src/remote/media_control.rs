@@ -3,15 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use callring_app::{EndedBy, Reason, Reply, TaskOutcome};
+use callring_app::{EndedBy, Reason, Reply, RequestId, TaskOutcome};
 
 use super::legs::Legs;
 use super::party::{Party, PartyStage};
 use super::task_payloads::MEDIA_TASK;
+use super::uploads::Uploads;
 use crate::common::unavailable;
-use crate::media::commands::{
-    LineId, MediaProfile, MediaStep, RINGING, RecordingDelivery, StepResult,
-};
+use crate::media::commands::{LineId, MediaProfile, MediaStep, RINGING, StepResult};
+use crate::media::ivr::{DIGIT_PAUSE, DIGIT_PERIOD, DIGIT_TONE_MS, Playback, SilencePoll};
 use crate::media::line_session::{Joins, LineSession, NextStep, StepPurpose, upkeep};
 use crate::media::profile::profile_of;
 
@@ -19,13 +19,17 @@ use crate::media::profile::profile_of;
 pub(super) struct MediaControl<'a> {
     pub(super) legs: Legs<'a>,
     pub(super) engine: &'a mut LineSession,
+    pub(super) uploads: Uploads<'a>,
 }
 
-/// A step's result that another part of the call handles.
-pub(super) enum MediaOutput {
-    /// The SDP offer for the fork on this line.
-    Offer(LineId, String),
-    Recording(RecordingDelivery),
+/// The line of a fork, and the SDP offer for its INVITE.
+type ForkOffer = (LineId, String);
+
+/// Returns the step that sends a playback's current digit, if that is due and is not a pause.
+fn send_digit(line: LineId, digit: char, playback: &Playback) -> NextStep {
+    let (number, _) = playback.due().filter(|_| digit != DIGIT_PAUSE)?;
+    let step = MediaStep::SendDigit(line, digit, DIGIT_TONE_MS);
+    Some((step, StepPurpose::Play(line, number)))
 }
 
 impl MediaControl<'_> {
@@ -39,10 +43,20 @@ impl MediaControl<'_> {
             return;
         }
         let before = self.engine.actual.clone();
-        let next = (self.next_recovery())
-            .or_else(|| self.next_removal(&joins))
+        let next = self.next_recovery().or_else(|| {
+            let removal = self.next_removal(&joins);
+            if !matches!(removal, Some((MediaStep::Recorded(_), _))) {
+                self.uploads.close_if_ended(&mut self.legs);
+            }
+            removal
+        });
+        let next = next
             .or_else(|| (self.legs.parties.indexes()).find_map(|at| self.next_sdp_step(at)))
-            .or_else(|| self.next_addition(&joins));
+            .or_else(|| self.next_addition(&joins))
+            .or_else(|| self.next_measurement());
+        if matches!(next, Some((MediaStep::Record(_), _))) {
+            self.uploads.on_part_starting(&mut self.legs);
+        }
         if let Some(task) = self.engine.start(self.legs.settings.name, next, before) {
             self.legs.call.run_task(MEDIA_TASK, task);
         }
@@ -60,7 +74,7 @@ impl MediaControl<'_> {
         let (mut joins, mut taken) = (Joins::new(), BTreeSet::new());
         let (parties, lines) = (&*self.legs.parties, &self.engine.actual.lines);
         let is_free = |one: &Party| {
-            let has_audio = one.is_up() || one.has_early_media();
+            let has_audio = one.is_up() || one.has_early_media() || one.ext.early_answer.is_some();
             has_audio && one.playing.is_none() && lines.contains(&one.line)
         };
         for (at, one) in parties.iter().enumerate() {
@@ -97,7 +111,9 @@ impl MediaControl<'_> {
     /// Returns the next step that removes something that is not needed.
     fn next_removal(&mut self, joins: &Joins) -> NextStep {
         let (lines, actual) = (self.wanted_lines(), &mut self.engine.actual);
-        let quiet = self.legs.parties.iter().filter(|one| one.playing.is_none());
+        // Digits do not replace a prompt on the engine, so it has to be stopped for them.
+        let is_quiet = |one: &&Party| one.playing.as_ref().is_none_or(|one| one.digit().is_some());
+        let quiet = self.legs.parties.iter().filter(is_quiet);
         let recording = self.legs.recording.as_ref();
         actual.remove_unwanted(recording, joins, &lines, quiet.map(|one| one.line))
     }
@@ -106,6 +122,7 @@ impl MediaControl<'_> {
     /// answer.
     fn next_sdp_step(&mut self, at: usize) -> NextStep {
         let (request, leg) = (self.legs.open_offer(at), self.legs.leg(at));
+        let early = self.legs.awaits_early_media(at);
         let party = &mut self.legs.parties[at];
         let (line, lines) = (party.line, &mut self.engine.actual.lines);
         if let Some(answer) = party.sdp.answer.take().filter(|_| lines.contains(&line)) {
@@ -126,6 +143,15 @@ impl MediaControl<'_> {
             };
             return Some((step, StepPurpose::Request(line, id)));
         }
+        if let Some((id, invite)) = early
+            && lines.insert(line)
+        {
+            let offer = String::from_utf8_lossy(invite.sdp()).into_owned();
+            return Some((
+                MediaStep::Answer(line, offer),
+                StepPurpose::Request(line, id),
+            ));
+        }
         // The party was ringing while the call moved to another engine.
         if party.is_up() && lines.insert(line) {
             return Some((offer(), StepPurpose::Reoffer(line)));
@@ -139,29 +165,71 @@ impl MediaControl<'_> {
     /// Returns the next step that adds something needed on the existing lines.
     fn next_addition(&mut self, joins: &Joins) -> NextStep {
         let actual = &mut self.engine.actual;
-        let mut up = self.legs.parties.iter().filter(|one| one.is_up());
-        let step = up.find_map(|party| {
-            let hides = party.is_secret() || party.hidden_until.is_some();
-            let is_audible = party.is_media_ready() && !party.sdp.holds;
+        let step = self.legs.parties.iter().find_map(|party| {
+            let (line, hides) = (
+                party.line,
+                party.is_secret() || party.hidden_until.is_some(),
+            );
+            let is_early = party.ext.early_answer.is_some() && actual.lines.contains(&line);
+            if !party.is_up() && !is_early {
+                return None;
+            }
+            let is_audible = is_early || party.is_media_ready() && !party.sdp.holds;
             let playing = party.playing.as_ref().filter(|_| is_audible);
-            let step = actual.hide_digits(party.line, hides);
-            step.or_else(|| actual.play(party.line, playing?))
+            let step = actual.hide_digits(line, hides);
+            step.or_else(|| match playing?.digit() {
+                Some(digit) => send_digit(line, digit, playing?),
+                None => actual.play(line, playing?),
+            })
         });
         step.or_else(|| actual.record(self.legs.recording.as_ref()?))
             .or_else(|| actual.join(joins))
     }
 
-    pub(super) fn on_response(&mut self, outcome: TaskOutcome) -> Option<MediaOutput> {
+    /// Returns the step that measures the recording's silence, if that is due.
+    fn next_measurement(&mut self) -> NextStep {
+        let recording = self.legs.recording.as_mut()?;
+        let take = recording.take?;
+        recording.silence_in(SilencePoll::Due)?.poll = SilencePoll::Running;
+        upkeep(MediaStep::Silence(take))
+    }
+
+    /// Applies the result of a step to the recording, if the step measured its silence.
+    fn on_measured(&mut self, result: &StepResult) {
+        let Some(recording) = self.legs.recording else {
+            return;
+        };
+        let Some(silence) = recording.silence_in(SilencePoll::Running) else {
+            return;
+        };
+        match *result {
+            StepResult::Silent(ms) => {
+                if silence.on_measured(ms.into(), self.legs.now) {
+                    self.legs.ivr().end_any_recording("silence");
+                }
+            }
+            StepResult::Lost => silence.poll = SilencePoll::Due,
+            _ => recording.ext.silence = None,
+        }
+    }
+
+    /// Handles the end of a step. Returns the offer for a fork, if the step created one.
+    pub(super) fn on_response(&mut self, outcome: TaskOutcome) -> Option<ForkOffer> {
         let (purpose, result, before) = self.engine.finish(outcome)?;
         if let StepResult::Refused(reason) = &result {
             self.legs.warn(reason, "a media operation failed");
         }
+        self.on_measured(&result);
         match (purpose, result) {
             (StepPurpose::Move, StepResult::Moved(offers)) => self.on_moved(offers),
             (StepPurpose::Move, StepResult::Nothing) => self.engine.on_stayed(self.legs.now),
             (StepPurpose::Move, _) => self.on_no_engine(),
             (purpose, StepResult::Lost) => {
-                self.engine.undo(before, !self.wanted_lines().is_empty());
+                // What a failed engine has recorded is still uploaded.
+                let is_stopping = matches!(purpose, StepPurpose::Deliver(..));
+                let has_part = self.uploads.open.is_some() && !is_stopping;
+                let is_needed = has_part || !self.wanted_lines().is_empty();
+                self.engine.undo(before, is_needed);
                 // The engine may turn out to be alive, so keep the answer.
                 if let StepPurpose::Accept(line) = purpose {
                     let at = self.legs.parties.on_line(line)?;
@@ -173,24 +241,31 @@ impl MediaControl<'_> {
         None
     }
 
-    fn on_step_done(&mut self, purpose: StepPurpose, result: StepResult) -> Option<MediaOutput> {
+    /// Handles the engine's answer or offer for a party's request.
+    fn on_described(&mut self, at: usize, id: RequestId, result: StepResult) {
+        let legs = &mut self.legs;
+        let (party, is_early) = (&legs.parties[at], legs.parties[at].is_ringing());
+        match (party.sdp.request == Some(id), result) {
+            (true, StepResult::Described(sdp)) => legs.respond_with_sdp(at, sdp),
+            (true, _) => {
+                let outcome = Reason::MediaFailed.by(EndedBy::Callring);
+                legs.call.explain_failure(488, outcome);
+                legs.reply_to_offer(at, Reply::new(488));
+            }
+            (false, StepResult::Described(sdp)) if is_early => legs.start_early_media(at, id, sdp),
+            (false, _) if is_early => legs.ring(),
+            (false, _) => {}
+        }
+    }
+
+    fn on_step_done(&mut self, purpose: StepPurpose, result: StepResult) -> Option<ForkOffer> {
         let legs = &mut self.legs;
         match (purpose, result) {
             (StepPurpose::Request(line, id), result) => {
-                let waits = |at: &usize| legs.parties[*at].sdp.request == Some(id);
-                let at = legs.parties.on_line(line).filter(waits)?;
-                match result {
-                    StepResult::Described(sdp) => legs.respond_with_sdp(at, sdp),
-                    _ => {
-                        let outcome = Reason::MediaFailed.by(EndedBy::Callring);
-                        legs.call.explain_failure(488, outcome);
-                        legs.reply_to_offer(at, Reply::new(488));
-                    }
-                }
+                let at = legs.parties.on_line(line)?;
+                self.on_described(at, id, result);
             }
-            (StepPurpose::Ring(line), StepResult::Described(sdp)) => {
-                return Some(MediaOutput::Offer(line, sdp));
-            }
+            (StepPurpose::Ring(line), StepResult::Described(sdp)) => return Some((line, sdp)),
             (StepPurpose::Ring(line), _) => legs.parties.on_fork_failed(line, 503),
             (StepPurpose::Reoffer(line), StepResult::Described(sdp)) => {
                 let at = legs.parties.on_line(line)?;
@@ -201,25 +276,26 @@ impl MediaControl<'_> {
                 legs.hang_up(legs.parties.on_line(line).filter(is_up)?);
             }
             (StepPurpose::Play(line, number), result) => {
-                let (at, mut length) = (legs.parties.on_line(line)?, None);
-                if let StepResult::Plays(ms) = result {
-                    (self.engine.prompted_at, length) = (legs.now, Some(ms.into()));
-                }
+                let at = legs.parties.on_line(line)?;
+                let length = match result {
+                    StepResult::Plays(ms) => {
+                        self.engine.prompted_at = legs.now;
+                        Ok(ms.into())
+                    }
+                    StepResult::Refused(reason) => Err(reason),
+                    _ => Ok(DIGIT_PERIOD),
+                };
                 let playing = legs.parties[at].playing.as_mut()?;
-                if playing.on_started(number, length, legs.now) {
-                    legs.ivr().end_playing(at, "failed");
+                if playing.on_started(number, length.as_ref().ok().copied(), legs.now) {
+                    legs.ivr().fail_playing(at, &length.err()?);
                 }
             }
-            (StepPurpose::Record, StepResult::Refused(_)) => legs.ivr().end_any_recording("failed"),
+            (StepPurpose::Record, StepResult::Refused(_)) => {
+                self.uploads.on_part_refused();
+                legs.ivr().end_any_recording("failed");
+            }
             (StepPurpose::Deliver(number, name), StepResult::Recorded(place)) => {
-                legs.cdr.add_recording(&name);
-                let app = legs.settings.name.to_owned();
-                return Some(MediaOutput::Recording(RecordingDelivery {
-                    app,
-                    name,
-                    number,
-                    place,
-                }));
+                self.uploads.add_part(legs, (number, name), place);
             }
             _ => {}
         }
@@ -262,7 +338,8 @@ impl MediaControl<'_> {
         let bound = legs.parties.bound_to(at);
         let bound = || bound.iter().map(|at| &legs.parties[*at]);
         let is_audible = |one: &Party| one.is_up() && !one.sdp.holds || one.has_early_media();
-        if !legs.settings.media || !party.is_up() || bound().any(is_audible) {
+        let has_audio = party.is_up() || party.ext.early_answer.is_some();
+        if !legs.settings.media || !has_audio || bound().any(is_audible) {
             return None;
         }
         let hold = legs.settings.hold.clone();
@@ -281,7 +358,12 @@ impl MediaControl<'_> {
             let party = &legs.parties[at];
             if !legs.settings.media && party.is_media_ready() && party.is_prompted() {
                 legs.warn(reason, "cannot play a prompt");
-                legs.ivr().end_playing(at, "failed");
+                legs.ivr().fail_playing(at, reason);
+            }
+            let party = &mut legs.parties[at];
+            let is_audible = party.is_media_ready() && !party.sdp.holds;
+            if let Some(playing) = party.playing.as_mut().filter(|_| is_audible) {
+                playing.start_pause(legs.now);
             }
             let party = &legs.parties[at];
             if party.is_prompted() && !(party.is_leaving && party.sdp.holds) {

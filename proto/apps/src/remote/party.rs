@@ -1,14 +1,15 @@
 //! A party is a leg as the application sees it. It keeps one name through all targets and forks
 //! that are tried for it, until its end has been delivered.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut, Range};
 
 use callring_app::{LegId, Method};
 use serde::{Deserialize, Serialize};
 
 use super::dialing::{Dialing, Fork};
-use super::events::{AppEvent, LegCdr, StoredEvent};
+use super::events::{AppEvent, LegCdr, PromptFailure, StoredEvent};
+use super::extension::is_default;
 use super::inbox::{Inbox, InboxEntry};
 use super::negotiation::Negotiation;
 use crate::common::{Body, Fields, Ms};
@@ -92,6 +93,32 @@ pub(super) struct Party {
     pub(super) referrer: Option<Referrer>,
     pub(super) pending: Vec<PendingRequest>,
     pub(super) cdr: LegCdr,
+    #[serde(skip)]
+    pub(super) ext: PartyExtension,
+}
+
+/// The fields of a [`Party`] that are stored after the original layout of the call's state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct PartyExtension {
+    /// The parties whose end does not hang this one up, although they are joined.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) survives: BTreeSet<u32>,
+    /// Whether its prompt plays to the end, even if a party that is dialled for it answers.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) is_announcing: bool,
+    /// A failure that the application has not been sent yet.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) prompt_failure: Option<PromptFailure>,
+    /// The display name in the From header field of its INVITEs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) from_name: Option<String>,
+    /// Whether its early media is passed to the unanswered caller.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) early_media: bool,
+    /// The SDP that the unanswered caller has received in a 183.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) early_answer: Option<String>,
 }
 
 impl Party {
@@ -136,6 +163,13 @@ impl Party {
 
     pub(super) fn event(&self, event: &AppEvent<'_>) -> StoredEvent {
         event.to_stored(Some((self.number, self.name())))
+    }
+
+    /// Like [`Party::event`], for the events that end a prompt or what a prompt led into. They
+    /// report a prompt that has failed.
+    pub(super) fn closing_event(&mut self, event: &AppEvent<'_>) -> StoredEvent {
+        let failure = self.ext.prompt_failure.take();
+        self.event(event).with_prompt_failure(failure)
     }
 
     /// Queues an event about this party for the application.
@@ -208,10 +242,14 @@ impl Parties {
         let party = self.all.remove(self.numbered(number)?);
         let (status, cause) = (party.cdr.status, party.cdr.cause.as_str());
         let digits = party.collecting.as_ref().map_or("", |one| &one.digits);
-        Some(party.event(&match cause {
+        let event = party.event(&match cause {
             FAILED => AppEvent::Failed { status },
             _ => AppEvent::Left { cause, digits },
-        }))
+        });
+        for other in &mut self.all {
+            other.ext.survives.remove(&number);
+        }
+        Some(event.with_prompt_failure(party.ext.prompt_failure))
     }
 
     /// Returns the stage of each party that has not ended, by name.
@@ -248,6 +286,17 @@ impl Parties {
     pub(super) fn bound_to(&self, at: usize) -> Vec<usize> {
         let is_bound = |one: &usize| self[*one].partner == Some(self[at].number);
         self.indexes().filter(is_bound).collect()
+    }
+
+    /// Sets which of two parties stay when the other ends: those that `keep` names.
+    pub(super) fn set_kept(&mut self, [one, other]: [usize; 2], keep: &[String]) {
+        for (at, partner) in [(one, self[other].number), (other, self[one].number)] {
+            let party = &mut self[at];
+            match keep.iter().any(|name| name == party.name()) {
+                true => party.ext.survives.insert(partner),
+                false => party.ext.survives.remove(&partner),
+            };
+        }
     }
 
     /// Separates a party from its partner.

@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use super::commands::{self, is_uri};
 use super::dialing::Dialing;
+use super::display_name::{display_name, with_display_name};
 use super::events::{AppEvent, LegCdr, truncate};
 use super::legs::Legs;
-use super::party::{FAILED, Party, PartyStage};
+use super::party::{FAILED, Party, PartyExtension, PartyStage};
 use crate::b2bua::identity::{self, IdentityFilter, Trust};
 use crate::b2bua::{HeaderPolicy, Router, peers};
 use crate::common::{check_limits, header_uri, start_leg, uri_of};
@@ -100,8 +101,10 @@ impl LegSetup<'_> {
         });
         // RFC 3325: the application does not receive untrusted identity assertions.
         let filter = origin.filter_towards(Trust::Trusted);
+        let from_name = invite.header_named("From").and_then(display_name);
         let event = AppEvent::Incoming {
             from,
+            from_name: from_name.as_deref().map(truncate),
             to,
             uri: truncate(invite.request_uri()),
             call_id,
@@ -118,10 +121,15 @@ impl LegSetup<'_> {
             let partner = &self.legs.parties[self.legs.parties.named(&name.0)?];
             partner.is_present().then_some(partner.number)
         });
-        let name = dial.name.take();
+        let (name, keep) = (dial.name.take(), std::mem::take(&mut dial.keep));
         let at = self.add(Party {
             stage: PartyStage::Dialing,
             partner: partner.flatten(),
+            ext: PartyExtension {
+                from_name: dial.from_name.take(),
+                early_media: dial.early_media,
+                ..PartyExtension::default()
+            },
             dialing: Some(Dialing::new(dial)),
             cdr: LegCdr {
                 leg: name.map_or_else(|| "callee".to_owned(), |name| name.0),
@@ -130,7 +138,9 @@ impl LegSetup<'_> {
             },
             ..Party::default()
         });
-        if partner == Some(None) {
+        if let Some(partner) = self.legs.parties.partner_of(at) {
+            self.legs.parties.set_kept([at, partner], &keep.0);
+        } else if partner == Some(None) {
             self.legs.hang_up(at); // The party to join has left.
         }
     }
@@ -221,6 +231,10 @@ impl LegSetup<'_> {
         let [from, to] = self.addresses(at, &dialing, &dial.target);
         let peer = self.router.peer_of(&dialing.target);
         let party = &mut self.legs.parties[at];
+        let from = match &party.ext.from_name {
+            Some(name) => with_display_name(&from, name),
+            None => from,
+        };
         party.cdr.from = truncate(uri_of(&from)).to_owned();
         party.cdr.peer = peer.map(str::to_owned);
         let dial = dialing.complete(Dial {
@@ -252,9 +266,7 @@ impl LegSetup<'_> {
             let status = response.status().unwrap_or(180);
             self.legs.report(at, &AppEvent::Ringing { status });
         }
-        if self.legs.parties[at].partner.is_some() {
-            self.legs.ring();
-        }
+        self.legs.pass_progress(at, response.sdp());
     }
 
     /// Handles the final response to an outgoing initial INVITE. `None` means a timeout.
@@ -275,6 +287,7 @@ impl LegSetup<'_> {
         (party.stage, party.leg) = (PartyStage::Up, Some(legs.call.leg()));
         (party.line, party.profile) = (fork.line, fork.profile);
         (party.dialing, party.partner) = (None, None);
+        (party.ext.from_name, party.ext.early_media) = (None, false);
         (party.cdr.status, party.cdr.answered_ms) = (status, Some(legs.now));
         party.cdr.call_id = Some(dialog.call_id.clone());
         let to = &party.cdr.to.clone();
@@ -290,8 +303,9 @@ impl LegSetup<'_> {
                     legs.hang_up(rival);
                 }
             }
-            let playing = &mut legs.parties[partner].playing;
-            playing.take_if(|one| one.is_prompt()); // The prompt only covered the wait.
+            // A prompt from another response than the join only covered the wait.
+            let Party { playing, ext, .. } = &mut legs.parties[partner];
+            playing.take_if(|one| one.is_prompt() && !ext.is_announcing);
         }
     }
 

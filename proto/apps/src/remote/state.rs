@@ -1,18 +1,21 @@
 //! The replicated state of a webhook application's call, and the validation of commands against it.
 //!
 //! Records hold the state in postcard, so the order of the fields in it and in its parts is fixed.
+//! New fields go into the extension, which `extension.rs` encodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
-use super::commands::{AppState, Command, Name, Verb};
+use super::commands::{AppState, Command, Name, Verb, check_keep};
 use super::delivery::{EventQueue, InFlightEvent};
 use super::events::Cdr;
 use super::outbox::Outbox;
-use super::party::{Counter, Parties, Party};
+use super::party::{Counter, Parties, Party, PartyStage};
 use super::setup::CallOrigin;
+use super::uploads::OpenRecording;
 use crate::common::Ms;
 use crate::media::ivr::Recording;
 use crate::media::line_session::LineSession;
@@ -41,7 +44,7 @@ pub(super) struct Lifecycle {
 }
 
 /// The per-call state of a webhook application.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default)]
 pub struct State {
     pub(super) app: AppState,
     pub(super) life: Lifecycle,
@@ -57,24 +60,51 @@ pub struct State {
     pub(super) uploads: Outbox,
     pub(super) cdr: Cdr,
     pub(super) numbers: Counter,
+    pub(super) open_recording: Option<OpenRecording>,
 }
 
-/// The output for `callring call`. It omits queued digits.
+/// A call's state as `callring call` and `GET /v1/calls/KEY` show it. Its JSON is the `Debug`
+/// output of [`State`]. It omits queued digits.
+#[derive(Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CallSnapshot {
+    legs: BTreeMap<String, PartyStage>,
+    timers: Vec<String>,
+    /// The number of events so far.
+    events: u32,
+    /// The event that the application has not responded to.
+    pending: Option<PendingEvent>,
+    /// The number of entries behind it.
+    queued: usize,
+    state_version: Option<String>,
+    /// The application's own state. `None` once the call has collected secret digits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<Box<RawValue>>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct PendingEvent {
+    event: String,
+    tries: u32,
+}
+
 impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (in_flight, legs) = (&self.events.in_flight, self.parties.stages());
-        if self.events.has_secret {
-            return write!(f, "secret; asking {in_flight:?}, legs {legs:?}");
-        }
-        f.debug_struct("State")
-            .field("events", &self.cdr.events)
-            .field("asking", in_flight)
-            .field("waiting", &self.events.inbox.len())
-            .field("legs", &legs)
-            .field("timers", &self.timers.keys())
-            .field("version", &self.app.version)
-            .field("state", &format_args!("{}", self.app.json()))
-            .finish()
+        let legs = self.parties.stages().into_iter();
+        let state = (!self.events.has_secret).then(|| self.app.json().to_owned());
+        let snapshot = CallSnapshot {
+            legs: legs.map(|(name, stage)| (name.to_owned(), stage)).collect(),
+            timers: self.timers.keys().cloned().collect(),
+            events: self.cdr.events,
+            pending: self.events.in_flight.as_ref().map(|one| PendingEvent {
+                event: one.event.kind().to_owned(),
+                tries: one.tries,
+            }),
+            queued: self.events.inbox.len(),
+            state_version: self.app.version.clone(),
+            state: state.and_then(|json| RawValue::from_string(json).ok()),
+        };
+        f.write_str(&serde_json::to_string(&snapshot).map_err(|_| fmt::Error)?)
     }
 }
 
@@ -87,13 +117,9 @@ impl State {
         let mut timers: BTreeSet<String> = self.timers.keys().cloned().collect();
         for (at, Command { verb, leg }) in commands.iter_mut().enumerate() {
             let invalid = |reason: &str| Err(format!("do[{at}]: {reason}"));
-            let named: &[Name] = match &*verb {
-                Verb::Dial(dial) => dial.join.as_slice(),
-                Verb::Join(both) => both,
-                _ => leg.as_slice(),
-            };
+            let mut named = verb.joined().iter().chain(leg.as_ref());
             let is_known = |name: &str| present.contains(name) || self.parties.has_had(name);
-            if let Some(Name(name)) = named.iter().find(|name| !is_known(&name.0)) {
+            if let Some(Name(name)) = named.find(|name| !is_known(&name.0)) {
                 return invalid(&format!("the call has never had a leg {name:?}"));
             }
             match verb {
@@ -107,6 +133,11 @@ impl State {
                     let Name(name) = dial.name.get_or_insert_with(|| free_name(&present));
                     if !present.insert(name.clone()) {
                         return invalid(&format!("dial: the call has a leg {name:?} already"));
+                    }
+                    if let Some(Name(partner)) = &dial.join
+                        && let Err(reason) = check_keep(&dial.keep, [partner, name])
+                    {
+                        return invalid(&format!("dial: {reason}"));
                     }
                 }
                 Verb::Timer(changes) => {
@@ -138,20 +169,21 @@ impl State {
     }
 
     /// Returns the CDR as the `over` event reports it.
-    pub(super) fn final_cdr(&self, now: Ms) -> Cdr {
+    pub(super) fn final_cdr(&self) -> Cdr {
         let mut cdr = self.cdr.clone();
         cdr.events += u32::from(!self.life.is_over);
-        cdr.ms = now;
+        cdr.ms = cdr.ended_ms();
         cdr
     }
 
     pub(super) fn deadline(&self) -> Option<Ms> {
-        let in_flight = self.events.in_flight.as_ref();
+        let (in_flight, recording) = (self.events.in_flight.as_ref(), self.recording.as_ref());
         let own = [
             self.life.until,
             in_flight.and_then(InFlightEvent::deadline),
             self.engine.pause,
-            self.recording.as_ref().and_then(Recording::deadline),
+            recording.and_then(Recording::deadline),
+            recording.and_then(|one| one.ext.silence.as_ref()?.deadline()),
             self.signals.pause,
             self.uploads.pause,
         ];

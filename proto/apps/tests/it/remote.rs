@@ -3,10 +3,13 @@
 
 mod cdr;
 mod clients;
+mod dial_options;
 mod fixture;
 mod legs;
 mod media;
+mod prompts;
 mod randomized;
+mod recordings;
 mod schema;
 
 use callring_apps::remote::Settings;

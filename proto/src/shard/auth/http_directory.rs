@@ -204,14 +204,17 @@ impl Directory {
         LookupStatus::Pending
     }
 
-    /// Stores a lookup's result. Returns the request that waited for it.
+    /// Stores a lookup's result. Returns the request that waited for it, and the reason if the
+    /// response was invalid.
     pub(crate) fn on_response(
         &mut self,
         number: u32,
         outcome: TaskOutcome,
-    ) -> Option<(Flow, Bytes)> {
+    ) -> Option<((Flow, Bytes), Option<String>)> {
         let open = self.open.remove(&number)?;
+        let has_response = outcome.is_ok();
         let account = Account::read(outcome);
+        let invalid = account.as_ref().err().filter(|_| has_response).cloned();
         match (&account, self.failing) {
             (Err(why), false) => tracing::warn!(
                 why,
@@ -226,7 +229,7 @@ impl Directory {
             self.rotate_cache();
         }
         self.cache[0].insert(open.hash, account.ok());
-        Some((open.flow, open.bytes))
+        Some(((open.flow, open.bytes), invalid))
     }
 }
 

@@ -188,6 +188,10 @@ impl CallRunner<'_> {
                     cdr.route = Some(bounded(&name));
                 }
             }
+            Command::InvalidResponse(error) => {
+                let step = crate::io::Step::InvalidResponse { error };
+                self.cx.trace_step(self.key, step);
+            }
             Command::SetTimer(id, after) => call.set_timer(id, now + after),
             Command::CancelTimer(id) => call.timers.retain(|(other, _)| *other != id),
             Command::RunTask(id, task) => call.tasks.add(id, task),

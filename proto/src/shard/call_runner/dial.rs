@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 
+use crate::io::Step;
 use crate::shard::context::ShardContext;
 use crate::shard::transport::{DnsRequester, DnsResult, usable_first};
 use callring_app::Event;
@@ -90,6 +91,10 @@ impl Dialer<'_> {
     fn new_leg_ids(&mut self) -> (String, Box<str>) {
         let call_id = self.cx.ids.random_call_id();
         let tag = self.cx.ids.seal_tag(self.key, &call_id);
+        if self.cx.tracer.is_fully_traced(self.key) {
+            let call_ids = [self.sip.first().dialog().call_id.clone(), call_id.clone()];
+            self.cx.trace_step(self.key, Step::Dialled { call_ids });
+        }
         (call_id, tag)
     }
 

@@ -145,7 +145,11 @@ impl Shard {
             self.cdrs.on_task_done(&mut self.cx, run, outcome, now);
         } else if key == DIRECTORY {
             let directory = self.cx.auth.directory.as_mut();
-            let request = directory.and_then(|one| one.on_response(number, outcome));
+            let result = directory.and_then(|one| one.on_response(number, outcome));
+            let (request, invalid) = result.unzip();
+            if let Some(error) = invalid.flatten() {
+                self.cx.trace_step(key, Step::InvalidResponse { error });
+            }
             self.redeliver(Vec::from_iter(request), now);
         } else if is_user(key) {
             self.registrar

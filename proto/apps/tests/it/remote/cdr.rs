@@ -31,6 +31,8 @@ fn billable_time_excludes_the_downtime_of_the_application() {
     app.bye();
     app.complete_delivery(DeliveryOutcome::Later(20_000));
     app.pass(21);
+    app.expect_event("left");
+    assert_eq!(app.event()["cdr"]["ms"].as_u64().unwrap() / 1_000, 3);
     finish(&mut app);
     let cdr = app.shard.cdr();
     assert_eq!(cdr.outcome, Reason::Hangup.by(EndedBy::Caller));

@@ -23,10 +23,15 @@ fn the_libraries_pass_their_own_tests() {
 }
 
 fn act(app: &mut AppFixture, step: &Map<String, Value>) -> String {
-    let (what, value) = step.iter().find(|(what, _)| *what != "do").unwrap();
+    let is_action = |what: &str| !["do", "failed_prompt"].contains(&what);
+    let (what, value) = step.iter().find(|(what, _)| is_action(what)).unwrap();
     match what.as_str() {
         "press" => app.press(value.as_str().unwrap()),
         "wait" => app.pass(value.as_u64().unwrap().try_into().unwrap()),
+        "stay_silent" => {
+            app.silent_ms = Some(0);
+            app.pass(value.as_u64().unwrap().try_into().unwrap())
+        }
         "hang_up" => app.bye(),
         "refuse" => app.ua_responds(CALLEE, &Invite, 486, ""),
         "pick_up" => app.ua_responds(CALLEE, &Invite, 200, ANSWER),
@@ -35,6 +40,10 @@ fn act(app: &mut AppFixture, step: &Map<String, Value>) -> String {
             for (field, expected) in value.as_object().unwrap() {
                 assert_eq!(event[field], *expected, "{value}: {event}");
             }
+            assert_eq!(
+                event["prompt_failed"].get("name"),
+                step.get("failed_prompt")
+            );
             app.app_responds(&json!({"do": step.get("do")}).to_string())
         }
     }

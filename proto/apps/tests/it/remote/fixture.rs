@@ -39,6 +39,8 @@ pub(super) struct AppFixture {
     pub(super) engine: u8,
     /// If true, the mock engine leaves its steps pending.
     pub(super) is_slow: bool,
+    /// For how long the recorded audio has been silent. `None` while somebody speaks.
+    pub(super) silent_ms: Option<u32>,
     steps: Vec<String>,
     /// Every delivered event, for validation against the schema.
     pub(super) events: Vec<Value>,
@@ -70,6 +72,7 @@ impl AppFixture {
             shard: with_registrar(apps),
             engine: 1,
             is_slow: false,
+            silent_ms: None,
             steps: Vec::new(),
             events: Vec::new(),
             cseq: 1,
@@ -158,6 +161,8 @@ impl AppFixture {
                 postcard::from_bytes(&run.task.payload).unwrap();
             let sdp = ANSWER.replace("audio 6", &format!("audio {}000", self.engine));
             let done = match &step {
+                // The file of a failed engine is still there.
+                MediaStep::Recorded(_) => StepResult::Recorded("there".into()),
                 _ if self.engine == 0 => StepResult::Lost,
                 MediaStep::Move(lines) => {
                     StepResult::Moved(lines.iter().map(|it| (it.0, sdp.clone())).collect())
@@ -168,11 +173,13 @@ impl AppFixture {
                     StepResult::Refused("no such file".into())
                 }
                 MediaStep::Play(..) => StepResult::Plays(2_000),
-                MediaStep::Recorded(_) => StepResult::Recorded("there".into()),
+                MediaStep::Silence(_) => StepResult::Silent(self.silent_ms.unwrap_or(0)),
                 _ => StepResult::Nothing,
             };
             if done != StepResult::Lost {
-                memo = vec![self.engine];
+                if !matches!(step, MediaStep::Recorded(_)) {
+                    memo = vec![self.engine];
+                }
                 self.steps.push(match step {
                     MediaStep::Answer(line, _) => format!("Answer({line})"),
                     MediaStep::Accept(line, _) => format!("Accept({line})"),
@@ -196,7 +203,10 @@ impl AppFixture {
     }
 
     pub(super) fn pass(&mut self, seconds: u32) -> String {
-        let tenth = |_| self.shard.advance(Duration::from_millis(100)) + &self.run_engine();
+        let tenth = |_| {
+            self.silent_ms = self.silent_ms.map(|ms| ms + 100);
+            self.shard.advance(Duration::from_millis(100)) + &self.run_engine()
+        };
         (0..=seconds * 10).map(tenth).collect()
     }
 

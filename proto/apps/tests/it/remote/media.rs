@@ -88,8 +88,9 @@ fn bridged_legs_separate_for_a_prompt_and_move_together() {
 
 #[test]
 fn leg_ringing_during_engine_failure_is_moved_after_answer() {
-    let commands = json!([{"play": "wait"}, dial_for_caller(&[CALLEE])]);
-    let mut app = AppFixture::up(settings(true), commands);
+    let mut app = AppFixture::up(settings(true), json!([{"play": "wait"}]));
+    app.shard.signal("1");
+    app.on("signal", json!([dial_for_caller(&[CALLEE])]));
     app.steps();
     app.engine = 2;
     app.media_event(&MediaEvent::Lost {});

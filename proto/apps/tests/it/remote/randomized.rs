@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use callring_apps::media_commands::{DELIVER_RECORDING, MediaEvent};
+use callring_apps::media_commands::{DELIVER_RECORDING, MediaEvent, RecordingDelivery};
 use callring_proto::app::{Message, Method};
 use callring_testkit::{ANSWER, CALLEE, CALLER};
 use rand::rngs::Xoshiro256PlusPlus as Chance;
@@ -23,6 +23,8 @@ fn command(rng: &mut Chance) -> Value {
         {"dial": {"to": [&to, &to], "as": one, "join": other}}, {"dial": {"to": to, "as": one}},
         {"join": [one, other]}, {"join": [other, one]}, {"hold": {"leg": one}}, {"stop": {}},
         {"hangup": {"leg": one}}, {"request": {}}, {"timer": {"t": 1}},
+        {"dtmf": "1w2", "leg": one}, {"record": {"silence_s": 1}},
+        {"join": [one, other], "keep": one},
     ]);
     all.as_array().unwrap().choose(rng).unwrap().clone()
 }
@@ -64,6 +66,7 @@ fn first_invalid_step(steps: &str) -> Option<&str> {
             }
             ["Part", a, b, _] => return !joined.remove(a) || !joined.remove(b),
             ["Play" | "Drop", line, ..] if joined.contains(line) => return true,
+            ["SendDigit", line, ..] => return joined.contains(line) || playing.contains(line),
             ["Play", line, ..] => drop(playing.insert(line)),
             ["Stop", line, _] => drop(playing.remove(line)),
             ["Move" | "Free"] => (joined, playing) = Default::default(),
@@ -106,9 +109,14 @@ fn random_commands_keep_the_invariants() {
         let steps = app.steps().replace(", ", ",");
         assert_eq!(first_invalid_step(&steps), None, "seed {seed}: {steps}");
         joins += steps.matches("Join").count();
+        let mut is_complete = true;
         while let Some(run) = app.take(DELIVER_RECORDING) {
+            is_complete = RecordingDelivery::decode(&run.task.payload)
+                .unwrap()
+                .is_last;
             app.finish(&run, &0);
         }
+        assert!(is_complete, "seed {seed}");
         app.shard.is_empty();
     }
     assert!(joins > 20, "{joins}");

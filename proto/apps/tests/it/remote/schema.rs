@@ -60,13 +60,19 @@ fn schema_and_parser_accept_the_same_input() {
         {"hangup": {"leg": "a"}}, {"hangup": {}, "leg": "a"}, {"timer": {"leg": 0.5, "b": null}},
         {"dial": {"to": "sip:a@b", "as": "x", "media": "webrtc", "headers": {"X-A": "1"}}},
         {"collect": {"max": 64, "end": "*#", "secret": true}}, {"join": ["a", "b"]},
+        {"say": "a\nb"}, {"say": ["a"], "leg": "b"}, {"dtmf": "1w#A"}, {"record": {"silence_s": 5}},
+        {"join": ["a", "b"], "keep": "a"}, {"dial": {"to": "sip:a@b", "from_name": null}},
+        {"dial": {"to": "sip:a@b", "join": "a", "keep": ["a"], "early_media": true}},
     ]);
     let bad = json!([
         "answer", {}, {"answer": {}, "ring": {}}, {"answer": true}, {"reject": {"status": 200}},
         {"play": []}, {"play": ""}, {"play": 7}, {"timer": {"a": -1}}, {"timer": {"a": 1e9}},
         {"dial": {}}, {"dial": {"to": "sip:a@b"}, "leg": "a"}, {"collect": {"max": 0}},
         {"collect": {"end": "x"}}, {"join": ["a"]}, {"join": ["a", "a"]}, {"hold": {}, "leg": ""},
-        {"request": {"method": "BYE"}}, {"stop": {"what": "it"}},
+        {"request": {"method": "BYE"}}, {"stop": {"what": "it"}}, {"say": ""},
+        {"say": "a".repeat(1_001)}, {"dtmf": ""}, {"dtmf": "x"}, {"dtmf": "1".repeat(65)},
+        {"record": {"silence_s": 0}}, {"record": {"silence_s": 61}}, {"hold": {}, "keep": "a"},
+        {"join": ["a", "b"], "keep": true}, {"dial": {"to": "sip:a@b", "keep": "a"}},
     ]);
     for (commands, is_good) in [(good, true), (bad, false)] {
         let commands = commands.as_array().unwrap();
@@ -82,6 +88,9 @@ fn header_injection_is_rejected() {
     for dial in [
         json!({"to": "sip:a@b\r\nX: y"}),
         json!({"to": "sip:a@b", "from": "sip:a@b>;tag=1"}),
+        json!({"to": "sip:a@b", "from": "A <sip:a@b>;tag=<1>"}),
+        json!({"to": "sip:a@b", "from": "\"A\r\nX: y\" <sip:a@b>"}),
+        json!({"to": "sip:a@b", "from_name": "A\r\nX: y"}),
         json!({"to": "sip:a@b", "headers": {"X": "a\r\nRoute: <sip:c>"}}),
         json!({"to": "sip:a@b", "headers": {"route": "<sip:c;lr>"}}),
     ] {

@@ -1,0 +1,117 @@
+"""Rejects handler filters that no event can match."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Callable
+
+
+@dataclass(frozen=True)
+class _Values:
+    """The values that a field can have."""
+
+    description: str
+    includes: Callable[[Any], bool]
+
+
+def _one_of(*values: object) -> _Values:
+    return _Values("one of " + ", ".join(map(repr, values)), lambda value: value in values)
+
+
+def _either(one: _Values, other: _Values) -> _Values:
+    return _Values(
+        f"{one.description} or {other.description}",
+        lambda value: one.includes(value) or other.includes(value),
+    )
+
+
+def _optional(values: _Values) -> _Values:
+    return _either(values, _Values("None", lambda value: value is None))
+
+
+_ANY = _Values("any value", lambda value: True)
+_TEXT = _Values("a string", lambda value: isinstance(value, str))
+_NUMBER = _Values("a number", lambda value: isinstance(value, (int, float)))
+_OBJECT = _Values("a dict", lambda value: isinstance(value, Mapping))
+_DIGITS = _Values(
+    "a string of DTMF digits",
+    lambda value: isinstance(value, str) and bool(re.fullmatch("[0-9*#A-D]*", value)),
+)
+
+_COMMON_FIELDS = {
+    "call": _TEXT,
+    "n": _NUMBER,
+    "id": _TEXT,
+    "try_": _NUMBER,
+    "legs": _OBJECT,
+    "state": _ANY,
+    "state_version": _optional(_TEXT),
+    "refused": _optional(_TEXT),
+    "fallback": _one_of(True, False),
+}
+_AFTER_PROMPT = {"leg": _TEXT, "prompt_failed": _optional(_OBJECT)}
+
+# The fields of each event, by their attribute names in `Call`.
+FIELDS: dict[str, dict[str, _Values]] = {
+    "incoming": {
+        "leg": _one_of("caller"),
+        "from_": _TEXT,
+        "from_name": _optional(_TEXT),
+        "to": _TEXT,
+        "uri": _TEXT,
+        "call_id": _TEXT,
+        "peer": _optional(_TEXT),
+        "user": _optional(_TEXT),
+        "headers": _OBJECT,
+    },
+    "ringing": {"leg": _TEXT, "status": _NUMBER},
+    "answered": {"leg": _TEXT, "status": _NUMBER, "to": _TEXT},
+    "failed": {"leg": _TEXT, "status": _NUMBER},
+    "digits": {**_AFTER_PROMPT, "digits": _DIGITS, "why": _one_of("full", "end", "time")},
+    "played": {
+        **_AFTER_PROMPT,
+        "name": _TEXT,
+        "ms": _NUMBER,
+        "why": _one_of("end", "stopped", "failed"),
+    },
+    "recorded": {
+        **_AFTER_PROMPT,
+        "name": _TEXT,
+        "ms": _NUMBER,
+        "why": _one_of("key", "time", "silence", "stopped", "left", "failed"),
+    },
+    "request": {"leg": _TEXT, "method": _TEXT, "type": _optional(_TEXT), "body": _TEXT},
+    "done": {
+        "leg": _TEXT,
+        "command": _one_of("request", "transfer"),
+        "status": _either(_NUMBER, _one_of("unknown")),
+    },
+    "timer": {"name": _TEXT},
+    "signal": {"signal_id": _optional(_TEXT), "body": _ANY},
+    "left": {
+        **_AFTER_PROMPT,
+        "cause": _one_of("bye", "hangup", "cancelled", "rejected", "lost"),
+        "digits": _optional(_DIGITS),
+    },
+    "over": {"cdr": _OBJECT},
+}
+
+_PLAIN_TYPES = (str, int, float, dict, list, tuple, set, frozenset, bytes, re.Pattern, type(None))
+
+
+def check_filter(event: str, fields: Mapping[str, Any]) -> None:
+    """Raises ValueError if no `event` can have these values in these fields."""
+    known = {**FIELDS[event], **_COMMON_FIELDS}
+    for name, value in fields.items():
+        # Another type may define its own equality, as `unittest.mock.ANY` does.
+        equality: object = type(value).__eq__
+        is_comparable = type(value) in _PLAIN_TYPES or equality is object.__eq__
+        if name not in known:
+            # A missing field compares as None.
+            if value is not None:
+                raise ValueError(f"{event} has no field {name!r}; it has {', '.join(known)}")
+        elif is_comparable and not known[name].includes(value):
+            expected = known[name].description
+            raise ValueError(f"{name}={value!r} never matches {event}; expected {expected}")

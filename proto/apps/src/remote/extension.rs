@@ -1,0 +1,156 @@
+//! The encoding of [`State`], including the fields that were added after its layout was published.
+//!
+//! Those fields follow the original ones as one JSON object, which is omitted if all have their
+//! default. An earlier release ignores the trailing bytes, so it can still continue the call, and a
+//! later release can add fields without a new state version.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use serde_bytes::ByteBuf;
+
+use super::party::PartyExtension;
+use super::state::State;
+use super::uploads::OpenRecording;
+use crate::media::ivr::RecordingExtension;
+
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct StateExtension {
+    /// By party number.
+    #[serde(skip_serializing_if = "is_default")]
+    parties: BTreeMap<u32, PartyExtension>,
+    #[serde(skip_serializing_if = "is_default")]
+    recording: Option<RecordingExtension>,
+    #[serde(skip_serializing_if = "is_default")]
+    open_recording: Option<OpenRecording>,
+}
+
+impl StateExtension {
+    fn of(state: &State) -> Self {
+        let parties = state.parties.iter().filter(|one| !is_default(&one.ext));
+        Self {
+            parties: parties.map(|one| (one.number, one.ext.clone())).collect(),
+            recording: state.recording.as_ref().map(|one| one.ext.clone()),
+            open_recording: state.open_recording.clone(),
+        }
+    }
+
+    /// Derives the extension of a state that an earlier release wrote.
+    fn for_earlier_release(state: &State) -> Self {
+        let recording = state.recording.as_ref().filter(|one| one.began.is_some());
+        Self {
+            parties: BTreeMap::new(),
+            recording: recording.map(|_| RecordingExtension {
+                is_started: true,
+                silence: None,
+            }),
+            open_recording: recording.map(|one| OpenRecording::new(&one.name)),
+        }
+    }
+
+    fn apply(mut self, state: &mut State) {
+        for party in state.parties.iter_mut() {
+            party.ext = self.parties.remove(&party.number).unwrap_or_default();
+        }
+        if let Some(recording) = &mut state.recording {
+            recording.ext = self.recording.unwrap_or_default();
+        }
+        state.open_recording = self.open_recording;
+    }
+}
+
+/// The extension's JSON. `None` if the state ends before it.
+struct Trailer(Option<ByteBuf>);
+
+impl<'de> Deserialize<'de> for Trailer {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Ok(Self(ByteBuf::deserialize(from).ok()))
+    }
+}
+
+impl Serialize for State {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let extension = StateExtension::of(self);
+        let trailer = match is_default(&extension) {
+            true => Vec::new(),
+            false => serde_json::to_vec(&extension).map_err(ser::Error::custom)?,
+        };
+        let fields = (
+            &self.app,
+            &self.life,
+            &self.events,
+            &self.parties,
+            &self.origin,
+            &self.timers,
+            &self.engine,
+            &self.recording,
+            &self.signals,
+            &self.uploads,
+            &self.cdr,
+            &self.numbers,
+            ByteBuf::from(trailer),
+        );
+        fields.serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for State {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let (mut state, trailer): (_, Trailer);
+        state = Self::default();
+        (
+            state.app,
+            state.life,
+            state.events,
+            state.parties,
+            state.origin,
+            state.timers,
+            state.engine,
+            state.recording,
+            state.signals,
+            state.uploads,
+            state.cdr,
+            state.numbers,
+            trailer,
+        ) = Deserialize::deserialize(from)?;
+        let extension = match trailer.0 {
+            None => StateExtension::for_earlier_release(&state),
+            Some(json) if json.is_empty() => StateExtension::default(),
+            Some(json) => serde_json::from_slice(&json).map_err(de::Error::custom)?,
+        };
+        extension.apply(&mut state);
+        Ok(state)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use postcard::{from_bytes, to_stdvec};
+
+    use super::super::party::Party;
+    use super::*;
+
+    #[test]
+    fn extension_follows_the_original_layout_and_is_optional() {
+        let mut state = State::default();
+        state.parties.add(Party::default());
+        let plain = to_stdvec(&state).unwrap();
+        let (empty_trailer, original) = plain.split_last().unwrap();
+        assert_eq!(*empty_trailer, 0);
+        let loaded: State = from_bytes(original).unwrap();
+        assert_eq!(to_stdvec(&loaded).unwrap(), plain);
+
+        state.parties[0].ext.survives.insert(7);
+        state.open_recording = Some(OpenRecording::new("message"));
+        let extended = to_stdvec(&state).unwrap();
+        assert!(extended.starts_with(original));
+        let loaded: State = from_bytes(&extended).unwrap();
+        assert_eq!(loaded.parties[0].ext, state.parties[0].ext);
+        assert_eq!(loaded.open_recording, state.open_recording);
+    }
+}

@@ -1,0 +1,101 @@
+//! A recording stops on silence, and exactly one of its parts is marked as the last.
+
+use callring_apps::media_commands::{DELIVER_RECORDING, MediaEvent, RecordingDelivery};
+use callring_proto::app::Method::Invite;
+use callring_testkit::{CALLER, OFFER};
+use serde_json::{Value, json};
+
+use super::fixture::{AppFixture, settings};
+
+fn recording() -> AppFixture {
+    let commands = json!([{"record": {"name": "message", "silence_s": 3}}]);
+    let mut app = AppFixture::up(settings(true), commands);
+    assert_eq!(app.steps(), "Answer(1) Record(2)");
+    app
+}
+
+/// Accepts the uploads. Returns each one's name, whether it has audio and whether it is the last.
+fn uploads(app: &mut AppFixture) -> Vec<(String, bool, bool)> {
+    let (mut parts, mut last_number) = (Vec::new(), 0);
+    while let Some(run) = app.take(DELIVER_RECORDING) {
+        let part = RecordingDelivery::decode(&run.task.payload).unwrap();
+        assert!(part.number > last_number);
+        last_number = part.number;
+        parts.push((part.name, !part.place.is_empty(), part.is_last));
+        app.finish(&run, &0);
+    }
+    parts
+}
+
+fn part(has_audio: bool, is_last: bool) -> (String, bool, bool) {
+    ("message".to_owned(), has_audio, is_last)
+}
+
+/// Moves the call to another engine. The caller has yet to answer the re-INVITE.
+fn fail_over(app: &mut AppFixture) {
+    app.engine += 1;
+    app.media_event(&MediaEvent::Lost {});
+}
+
+#[test]
+fn only_uninterrupted_silence_ends_the_recording() {
+    let mut app = recording();
+    for _ in 0..5 {
+        app.silent_ms = Some(0);
+        app.pass(2);
+        assert_eq!(app.event(), Value::Null);
+    }
+    assert!(app.steps().matches("Silence(2)").count() <= 10);
+    app.pass(1);
+    app.pass(0);
+    app.expect_event("recorded why=silence");
+    assert_eq!(uploads(&mut app), [part(true, true)]);
+    app.steps();
+    app.pass(5);
+    assert_eq!(app.steps(), "");
+}
+
+#[test]
+fn recording_continues_on_another_engine_with_its_silence_limit() {
+    let mut app = recording();
+    fail_over(&mut app);
+    app.ua_responds(CALLER, &Invite, 200, OFFER);
+    app.silent_ms = Some(0);
+    app.pass(4);
+    app.expect_event("recorded why=silence");
+    assert_eq!(uploads(&mut app), [part(true, false), part(true, true)]);
+}
+
+#[test]
+fn empty_part_ends_a_recording_that_did_not_continue() {
+    let mut app = recording();
+    fail_over(&mut app);
+    app.bye();
+    assert_eq!(uploads(&mut app), [part(true, false), part(false, true)]);
+    app.expect_event("recorded why=left");
+    app.expect_event("left");
+    app.over();
+}
+
+#[test]
+fn audio_of_a_failed_engine_is_uploaded_if_the_call_ends_during_a_step() {
+    let mut app = recording();
+    app.is_slow = true;
+    app.pass(3);
+    app.bye();
+    (app.engine, app.is_slow) = (0, false);
+    app.run_engine();
+    assert_eq!(uploads(&mut app), [part(true, true)]);
+    app.expect_event("recorded why=left");
+    app.expect_event("left");
+    app.over();
+}
+
+#[test]
+fn replaced_recording_has_its_own_last_part() {
+    let mut app = recording();
+    app.shard.signal("1");
+    app.on("signal", json!([{"record": {"name": "message"}}]));
+    app.bye();
+    assert_eq!(uploads(&mut app), [part(true, true), part(true, true)]);
+}

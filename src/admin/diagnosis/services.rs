@@ -1,0 +1,81 @@
+//! Reports the webhooks, prompts, uploads, exports and tasks whose last attempt failed.
+
+use super::{Observations, Report, Verdict, pluralize};
+use crate::service_errors::{FailingService, ServiceKind};
+
+/// The number of services that are listed for each member.
+const LISTED_MAX: usize = 5;
+/// A service degrades the verdict if it has failed this often in a row, and this recently.
+const DEGRADED_ERRORS: u64 = 3;
+const DEGRADED_FOR_S: u64 = 60;
+
+fn verdict(service: &FailingService) -> Verdict {
+    match service.errors >= DEGRADED_ERRORS && service.ago_s < DEGRADED_FOR_S {
+        true => Verdict::Degraded,
+        false => Verdict::Ok,
+    }
+}
+
+pub(super) fn check_services(observed: &Observations<'_>, report: &mut Report) {
+    // A CDR sink has its own finding, with the length of its queue.
+    let is_listed = |one: &&FailingService| one.service != ServiceKind::Cdr.name();
+    for (member, services) in observed.services {
+        let mut services = Vec::from_iter(services.iter().filter(is_listed));
+        services.sort_by_key(|one| std::cmp::Reverse(verdict(one)));
+        for service in services.iter().take(LISTED_MAX) {
+            let errors = pluralize(service.errors, "error", "errors");
+            let (text, ago_s) = (&service.text, service.ago_s);
+            let text = format!("{member}: {text} ({errors}, the last {ago_s} s ago)");
+            report.add(verdict(service), text);
+        }
+        if let Some(more @ 1..) = services.len().checked_sub(LISTED_MAX) {
+            let more = pluralize(more, "more service has", "more services have");
+            report.ok(format!("{member}: {more} failed; see its log"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(failing: &[(&str, u64, u64)]) -> Vec<(Verdict, String)> {
+        let service = |&(service, errors, ago_s): &(&str, u64, u64)| FailingService {
+            service: service.to_owned(),
+            text: "it failed".to_owned(),
+            errors,
+            ago_s,
+        };
+        let observed = Observations {
+            services: &[("n1".to_owned(), failing.iter().map(service).collect())],
+            ..Observations::default()
+        };
+        let mut report = Report::default();
+        check_services(&observed, &mut report);
+        report.0
+    }
+
+    #[test]
+    fn only_repeated_and_recent_errors_degrade_the_verdict() {
+        let found = check(&[
+            ("push", 9, 60),
+            ("push", 1, 0),
+            ("push", 3, 59),
+            ("cdr", 9, 0),
+        ]);
+        let finding = |verdict, errors| (verdict, format!("n1: it failed ({errors} s ago)"));
+        let expected = [
+            finding(Verdict::Degraded, "3 errors, the last 59"),
+            finding(Verdict::Ok, "9 errors, the last 60"),
+            finding(Verdict::Ok, "1 error, the last 0"),
+        ];
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn long_list_is_truncated() {
+        let found = check(&[("prompt", 1, 0); LISTED_MAX + 2]);
+        let rest = "n1: 2 more services have failed; see its log";
+        assert_eq!(found[LISTED_MAX..], [(Verdict::Ok, rest.to_owned())]);
+    }
+}

@@ -1,0 +1,109 @@
+//! Sends one DTMF digit to a line's inner end as RFC 4733 packets. The engine passes it on to the
+//! UA, as events or as tones.
+//!
+//! rtpengine's `play DTMF` is not used. It needs audio from the other side, which an unbridged line
+//! does not have, and it makes the engine transcode the whole call.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::net::UdpSocket;
+use tokio::time::{Instant, sleep_until};
+
+use super::ng;
+use super::pcm::RATE;
+use super::sdp::Law;
+use crate::util::wall;
+
+/// The digits in the order of their event codes (RFC 4733 3.2).
+const DIGITS: &str = "0123456789*#ABCD";
+const PACKET_MS: u16 = 20;
+const PACKET_SAMPLES: u16 = PACKET_MS * (RATE / 1_000) as u16;
+const TONE_MS_MAX: u16 = 2_000;
+/// The end of an event is sent three times (RFC 4733 2.5.1.4).
+const END_PACKETS: usize = 3;
+/// The level in -dBm0.
+const VOLUME: u8 = 10;
+/// The marker bit of an RTP header, and the end bit of an event.
+const FLAG: u8 = 0x80;
+
+/// The RTP stream in which a line's digits are sent.
+pub(super) struct DigitStream<'a> {
+    pub(super) ssrc: u32,
+    /// The number of the next packet. The engine would wait for a missing one.
+    pub(super) sequence: &'a mut u16,
+    pub(super) law: Law,
+    pub(super) event_payload_type: u8,
+}
+
+pub(super) struct DtmfSender(UdpSocket);
+
+impl DtmfSender {
+    /// Returns a sender for this inner end, and the address from which it sends.
+    pub(super) async fn connect(inner: SocketAddr) -> io::Result<(Self, SocketAddr)> {
+        let socket = ng::socket(inner).await?;
+        socket.connect(inner).await?;
+        let address = socket.local_addr()?;
+        Ok((Self(socket), address))
+    }
+
+    /// Sends the digit in real time, between two packets of silence.
+    pub(super) async fn send(
+        &self,
+        mut stream: DigitStream<'_>,
+        digit: char,
+        ms: u16,
+    ) -> io::Result<()> {
+        let code = DIGITS.find(digit).ok_or(io::ErrorKind::InvalidInput)? as u8;
+        let count = ms.min(TONE_MS_MAX).div_ceil(PACKET_MS);
+        let (start, first) = (Instant::now(), wall().as_millis() as u32);
+        let first = first.wrapping_mul(RATE / 1_000);
+        let timestamp = |packets: u16| first.wrapping_add(u32::from(packets * PACKET_SAMPLES));
+        let due = |packets: u16| start + Duration::from_millis((packets * PACKET_MS).into());
+        self.0.send(&stream.silence(first)).await?;
+        for packet in 1..=count {
+            sleep_until(due(packet)).await;
+            let is_last = packet == count;
+            let marker = if packet == 1 { FLAG } else { 0 };
+            let [high, low] = (packet * PACKET_SAMPLES).to_be_bytes();
+            let event = [code, if is_last { FLAG } else { 0 } | VOLUME, high, low];
+            for _ in 0..if is_last { END_PACKETS } else { 1 } {
+                let kind = marker | stream.event_payload_type;
+                self.0
+                    .send(&stream.packet(kind, timestamp(1), &event))
+                    .await?;
+            }
+        }
+        sleep_until(due(count + 1)).await;
+        self.0.send(&stream.silence(timestamp(count + 1))).await?;
+        // The engine must read the last packets before it stops accepting them.
+        sleep_until(due(count + 2)).await;
+        Ok(())
+    }
+}
+
+impl DigitStream<'_> {
+    fn packet(&mut self, kind: u8, timestamp: u32, payload: &[u8]) -> Vec<u8> {
+        let [high, low] = self.sequence.to_be_bytes();
+        *self.sequence = self.sequence.wrapping_add(1);
+        let header = [
+            [0x80, kind, high, low],
+            timestamp.to_be_bytes(),
+            self.ssrc.to_be_bytes(),
+        ];
+        [header.as_flattened(), payload].concat()
+    }
+
+    fn silence(&mut self, timestamp: u32) -> Vec<u8> {
+        let sample = match self.law {
+            Law::Pcmu => 0xff,
+            Law::Pcma => 0xd5,
+        };
+        self.packet(
+            self.law as u8,
+            timestamp,
+            &[sample; PACKET_SAMPLES as usize],
+        )
+    }
+}

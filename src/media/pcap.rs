@@ -1,0 +1,114 @@
+//! Reads the G.711 packets of an engine's pcap file, which may still be growing or be cut short.
+
+use std::io::{self, ErrorKind, Read};
+use std::net::{IpAddr, SocketAddr};
+
+use super::pcm::{self, RATE};
+
+const FILE_HEADER: usize = 24;
+const RECORD_HEADER: usize = 16;
+
+/// One RTP packet with G.711.
+pub(super) struct AudioPacket {
+    pub(super) source: SocketAddr,
+    /// When the engine received it, in samples since 1970.
+    pub(super) time: i64,
+    pub(super) timestamp: u32,
+    pub(super) samples: Vec<i16>,
+}
+
+pub(super) struct PcapReader<R> {
+    pub(super) file: R,
+    /// The length of the link layer's header.
+    link: usize,
+    /// The offset of the first record that has not been read completely.
+    pub(super) offset: u64,
+    record: Vec<u8>,
+}
+
+impl<R: Read> PcapReader<R> {
+    pub(super) fn new(mut file: R) -> io::Result<Self> {
+        let mut header = [0; FILE_HEADER];
+        fill(&mut file, &mut header)?;
+        Ok(Self {
+            file,
+            link: if word(&header, 20) == 1 { 14 } else { 0 }, // --recording-format=eth
+            offset: FILE_HEADER as u64,
+            record: Vec::new(),
+        })
+    }
+
+    /// Returns the next packet from one of these sources, or `None` at the end.
+    pub(super) fn next_from(&mut self, sources: &[SocketAddr]) -> io::Result<Option<AudioPacket>> {
+        let mut head = [0; RECORD_HEADER];
+        while fill(&mut self.file, &mut head)? && word(&head, 8) <= u16::MAX.into() {
+            self.record.resize(word(&head, 8) as usize, 0);
+            if !fill(&mut self.file, &mut self.record)? {
+                break;
+            }
+            self.offset += (RECORD_HEADER + self.record.len()) as u64;
+            let packet = self.record.get(self.link..).and_then(decode_packet);
+            if let Some((source, timestamp, samples)) = packet
+                && sources.contains(&source)
+            {
+                let (seconds, micros) = (word(&head, 0), word(&head, 4));
+                return Ok(Some(AudioPacket {
+                    source,
+                    time: i64::from(seconds) * i64::from(RATE) + i64::from(micros / 125),
+                    timestamp,
+                    samples: samples.collect(),
+                }));
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn word(bytes: &[u8], offset: usize) -> u32 {
+    at(bytes, offset).map_or(0, u32::from_le_bytes)
+}
+
+/// Fills `buffer`. Returns false at the end of the file, which can be anywhere if the engine was
+/// killed.
+fn fill(pcap: &mut impl Read, buffer: &mut [u8]) -> io::Result<bool> {
+    match pcap.read_exact(buffer) {
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),
+        read => read.map(|()| true),
+    }
+}
+
+fn at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..)?.first_chunk().copied()
+}
+
+/// Extracts the source address, RTP timestamp and samples from an IP packet with G.711.
+fn decode_packet(ip: &[u8]) -> Option<(SocketAddr, u32, impl Iterator<Item = i16>)> {
+    let (host, udp): (IpAddr, _) = match ip.first()? >> 4 {
+        4 => (at::<4>(ip, 12)?.into(), ip.get(20..)?),
+        _ => (at::<16>(ip, 8)?.into(), ip.get(40..)?),
+    };
+    let (port, rtp) = (u16::from_be_bytes(at(udp, 0)?), udp.get(8..)?);
+    let [flags, kind] = at(rtp, 0)?;
+    let law = match kind & 0x7f {
+        0 => pcm::from_ulaw,
+        8 => pcm::from_alaw,
+        _ => return None,
+    };
+    let mut start = 12 + 4 * usize::from(flags & 15);
+    if flags & 0x10 != 0 {
+        start += 4 + 4 * usize::from(u16::from_be_bytes(at(rtp, start + 2)?));
+    }
+    let padding = if flags & 0x20 == 0 { 0 } else { *rtp.last()? };
+    let samples = rtp.get(start..rtp.len().checked_sub(padding.into())?)?;
+    let stamp = u32::from_be_bytes(at(rtp, 4)?);
+    Some(((host, port).into(), stamp, samples.iter().copied().map(law)))
+}
+
+/// Returns a record with one sample, from this port of 0.0.0.0.
+#[cfg(test)]
+pub(super) fn test_record(micros: u32, port: u8, timestamp: u32, kind: u8, sample: u8) -> Vec<u8> {
+    let mut ip = [0; 41];
+    (ip[0], ip[21], ip[29], ip[40]) = (0x45, port, kind, sample);
+    ip[32..36].copy_from_slice(&timestamp.to_be_bytes());
+    [&[7, micros, 41, 41].map(u32::to_le_bytes).concat(), &ip[..]].concat()
+}

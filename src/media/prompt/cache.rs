@@ -1,0 +1,172 @@
+//! Caches converted prompts, and publishes them to the engines.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use callring_apps::media_commands::SAY_PREFIX;
+use data_encoding::HEXLOWER;
+use ring::digest::{SHA256, digest};
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use super::audio_file::AudioFile;
+use super::server::{PromptServer, ServedPrompt};
+use super::source::{display_name, load};
+use crate::media::{EngineConfig, locked};
+use crate::remote::RemoteApp;
+
+/// The limits of the cache. The least recently used entries are evicted first.
+const BYTES_MAX: usize = 128 << 20;
+const ENTRIES_MAX: usize = 1_024;
+/// How long a file or URL is used before it is loaded again.
+const FILE_TTL: Duration = Duration::from_secs(10);
+/// The same for synthesised speech.
+const SPEECH_TTL: Duration = Duration::from_hours(1);
+/// Limits the concurrent conversions, each of which occupies a core.
+static CONVERSIONS: Semaphore = Semaphore::const_new(4);
+
+/// A converted prompt.
+#[derive(Clone, Debug)]
+struct Prompt {
+    /// Identifies the file from which it was converted.
+    digest: String,
+    audio: AudioFile,
+}
+
+impl Prompt {
+    /// Converts a file, unless it is the one from which `previous` was converted.
+    fn convert(file: &Bytes, previous: Option<Self>) -> Result<Self, String> {
+        let digest = HEXLOWER.encode(&digest(&SHA256, file).as_ref()[..16]);
+        match previous {
+            Some(previous) if previous.digest == digest => Ok(previous),
+            _ => AudioFile::convert(file).map(|audio| Self { digest, audio }),
+        }
+    }
+}
+
+/// The result of one load, which concurrent requests share.
+type Load = Arc<OnceCell<Result<Prompt, String>>>;
+
+struct Entry {
+    load: Load,
+    expires_at: Instant,
+    used_at: Instant,
+}
+
+impl Entry {
+    fn prompt(&self) -> Option<&Prompt> {
+        self.load.get()?.as_ref().ok()
+    }
+}
+
+#[derive(Default)]
+pub(in crate::media) struct PromptCache {
+    /// By application, and its name for the prompt.
+    entries: Mutex<HashMap<(&'static str, String), Entry>>,
+    server: PromptServer,
+}
+
+impl PromptCache {
+    /// Loads a prompt and serves it to `engine`. The error is a human-readable message.
+    pub(in crate::media) async fn publish(
+        &self,
+        app: &RemoteApp,
+        name: &str,
+        engine: &EngineConfig,
+    ) -> Result<ServedPrompt, String> {
+        let (current, previous) = self.entry(app.config.settings.name, name, Instant::now());
+        let init = async || {
+            let file = load(&app.config, &app.outlet, name).await?;
+            let _permit = CONVERSIONS.acquire().await;
+            let converted = spawn_blocking(move || Prompt::convert(&file, previous)).await;
+            let converted = converted.map_err(|error| error.to_string()).flatten();
+            converted.map_err(|error| format!("{}: {error}", display_name(&app.config, name)))
+        };
+        let prompt = current.get_or_init(init).await.clone();
+        self.evict();
+        let Prompt { digest, audio } = prompt?;
+        let served = self.server.publish(&digest, &audio, engine).await;
+        served.map_err(|error| format!("cannot listen on `sounds_port`: {error}"))
+    }
+
+    /// Returns the prompt's current load, and the expired version if that load is new.
+    fn entry(&self, app: &'static str, name: &str, now: Instant) -> (Load, Option<Prompt>) {
+        let is_speech = name.starts_with(SAY_PREFIX);
+        let new = || Entry {
+            load: Load::default(),
+            expires_at: now + if is_speech { SPEECH_TTL } else { FILE_TTL },
+            used_at: now,
+        };
+        let mut entries = locked(&self.entries);
+        let entry = entries.entry((app, name.to_owned())).or_insert_with(new);
+        let mut previous = None;
+        if entry
+            .load
+            .get()
+            .is_some_and(|result| result.is_err() || entry.expires_at <= now)
+        {
+            previous = std::mem::replace(entry, new()).prompt().cloned();
+        }
+        entry.used_at = now;
+        (entry.load.clone(), previous)
+    }
+
+    fn evict(&self) {
+        let mut entries = locked(&self.entries);
+        let size = |entry: &Entry| Some(entry.prompt()?.audio.bytes.len());
+        while entries.len() > ENTRIES_MAX
+            || entries.values().filter_map(size).sum::<usize>() > BYTES_MAX
+        {
+            let oldest = entries.values().map(|entry| entry.used_at).min();
+            entries.retain(|_, entry| Some(entry.used_at) != oldest);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::source::PROMPT_MAX;
+    use super::*;
+    use crate::media::pcm::wav;
+
+    #[test]
+    fn least_recently_used_prompts_are_evicted() {
+        let (cache, start) = (PromptCache::default(), Instant::now());
+        let bytes = Bytes::from(vec![0; PROMPT_MAX]);
+        let (digest, audio) = (String::new(), AudioFile { bytes });
+        let prompt = Prompt { digest, audio };
+        for number in 0..20 {
+            let now = start + Duration::from_millis(number);
+            let (load, _) = cache.entry("a", &number.to_string(), now);
+            load.set(Ok(prompt.clone())).unwrap();
+            assert!(cache.entry("a", "0", now).0.initialized());
+            cache.evict();
+        }
+        assert_eq!(locked(&cache.entries).len(), BYTES_MAX / PROMPT_MAX);
+    }
+
+    #[test]
+    fn expired_file_is_loaded_again_but_converted_only_if_it_changed() {
+        let (cache, start) = (PromptCache::default(), Instant::now());
+        let file = Bytes::from(wav(&[1; 80]));
+        let first = Prompt::convert(&file, None).unwrap();
+        for name in ["a.wav", "say:a"] {
+            cache
+                .entry("a", name, start)
+                .0
+                .set(Ok(first.clone()))
+                .unwrap();
+        }
+        assert!(cache.entry("a", "say:a", start + FILE_TTL).0.initialized());
+        let (load, previous) = cache.entry("a", "a.wav", start + FILE_TTL);
+        assert!(!load.initialized());
+        let same = Prompt::convert(&file, previous.clone()).unwrap();
+        assert_eq!(same.audio.bytes.as_ptr(), first.audio.bytes.as_ptr());
+        let changed = Prompt::convert(&wav(&[1; 160]).into(), previous).unwrap();
+        assert_ne!(changed.digest, first.digest);
+        assert_eq!(changed.audio.duration_ms(), 20);
+    }
+}

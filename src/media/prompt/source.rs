@@ -1,0 +1,146 @@
+//! Loads the unconverted audio of a prompt: a built-in tone, a file in `sounds`, a URL, or speech
+//! from `tts_url`.
+
+use std::io::Read as _;
+use std::path::{Component, Path};
+use std::time::Duration;
+
+use bytes::Bytes;
+use callring_apps::media_commands::{RINGING, SAY_PREFIX};
+use callring_proto::app::BoxError;
+use serde_json::json;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::http::{Url, describe_response};
+use crate::media::pcm::{RATE, tone, wav};
+use crate::remote::WebhookClient;
+use crate::remote::config::RemoteConfig;
+
+pub(super) const PROMPT_MAX: usize = 16 << 20;
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limits the concurrent HTTP requests of all applications.
+static REQUESTS: Semaphore = Semaphore::const_new(32);
+
+/// Returns the name of a prompt for messages. It has neither the text of `say` nor a URL's query,
+/// because both may be private.
+pub(in crate::media) fn display_name(app: &RemoteConfig, name: &str) -> String {
+    if name.starts_with(SAY_PREFIX) {
+        return (app.tts_url.as_ref()).map_or_else(|| "say".to_owned(), Url::to_string);
+    }
+    match name.parse::<Url>() {
+        Ok(url) => url.to_string(),
+        Err(_) if name.contains("://") => "an invalid URL".to_owned(),
+        Err(_) => name.to_owned(),
+    }
+}
+
+/// Loads a prompt. The error begins with its [`display_name`].
+pub(super) async fn load(
+    app: &RemoteConfig,
+    client: &WebhookClient,
+    name: &str,
+) -> Result<Bytes, String> {
+    let error = match timeout(LOAD_TIMEOUT, fetch(app, client, name)).await {
+        Ok(Ok(file)) => return Ok(file),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("not loaded within {} s", LOAD_TIMEOUT.as_secs()),
+    };
+    let name = display_name(app, name);
+    Err(match error.starts_with(&format!("{name} ")) {
+        true => error,
+        false => format!("{name}: {error}"),
+    })
+}
+
+async fn fetch(app: &RemoteConfig, client: &WebhookClient, name: &str) -> Result<Bytes, BoxError> {
+    if name == RINGING {
+        return Ok(ringing());
+    }
+    let text = name.strip_prefix(SAY_PREFIX);
+    if text.is_none() && !name.contains("://") {
+        let dir = app.sounds.clone();
+        let dir = dir.ok_or("the application has no `sounds` directory")?;
+        let name = name.to_owned();
+        return spawn_blocking(move || read(&dir, &name)).await?;
+    }
+    let _permit = REQUESTS.acquire().await;
+    let (url, response) = if let Some(text) = text {
+        let url = app.tts_url.clone();
+        let url = url.ok_or("the application has no `tts_url`")?;
+        let headers = [
+            ("content-type", "application/json"),
+            ("accept", "audio/wav, audio/mpeg"),
+        ];
+        let body = json!({"text": text}).to_string().into();
+        let response = client.post(&url, &headers, body, PROMPT_MAX).await?;
+        (url, response)
+    } else {
+        let url: Url = name.parse()?;
+        let response = client.get(&url, PROMPT_MAX).await?;
+        (url, response)
+    };
+    match response.status().as_u16() {
+        200 => Ok(response.into_body()),
+        _ => Err(describe_response(&url, &response).into()),
+    }
+}
+
+/// Generates the European ringback tone: 425 Hz for one second in five, long enough to outlast a
+/// takeover.
+fn ringing() -> Bytes {
+    let mut samples = tone(425, RATE);
+    samples.resize(samples.len() * 5, 0);
+    wav(&samples.repeat(4)).into()
+}
+
+fn read(dir: &Path, name: &str) -> Result<Bytes, BoxError> {
+    const OUTSIDE: &str = "not a file inside the `sounds` directory";
+    if !Path::new(name)
+        .components()
+        .all(|part| matches!(part, Component::Normal(_)))
+    {
+        return Err(OUTSIDE.into());
+    }
+    let unreadable = |error| format!("cannot read it in {}: {error}", dir.display());
+    let path = dir.join(name).canonicalize().map_err(unreadable)?;
+    if !path.starts_with(dir.canonicalize()?) || !path.is_file() {
+        return Err(OUTSIDE.into());
+    }
+    let mut audio = Vec::new();
+    std::fs::File::open(path)?
+        .take(PROMPT_MAX as u64 + 1)
+        .read_to_end(&mut audio)?;
+    if audio.len() > PROMPT_MAX {
+        return Err("the file is larger than 16 MiB".into());
+    }
+    Ok(audio.into_boxed_slice().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prompt_names_cannot_escape_the_directory() {
+        let top = std::env::temp_dir().join(format!("callring-sounds-{}", std::process::id()));
+        let (dir, secret) = (top.join("sounds"), top.join("secret"));
+        std::fs::create_dir_all(dir.join("en")).unwrap();
+        std::fs::write(dir.join("en/a"), "a").unwrap();
+        std::fs::write(&secret, "b").unwrap();
+        std::os::unix::fs::symlink(&secret, dir.join("link")).unwrap();
+        assert_eq!(read(&dir, "en/a").unwrap(), "a");
+        for name in [
+            "../secret",
+            "link",
+            secret.to_str().unwrap(),
+            "en",
+            "",
+            "a\0",
+        ] {
+            assert!(read(&dir, name).is_err(), "{name}");
+        }
+        std::fs::remove_dir_all(top).unwrap();
+    }
+}

@@ -1,0 +1,80 @@
+//! The API route that returns the current state of one call, from whichever member has it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use axum::{Extension, Json};
+use callring_apps::remote::CallSnapshot;
+use callring_proto::io::CallState;
+use serde::Serialize;
+
+use super::Api;
+use super::auth::ApiClient;
+use super::calls::retry_later;
+use crate::admin::{AdminHandler, NodeInfo};
+use crate::http::server::tokens::Right;
+use crate::http::server::{HttpError, PathParam, not_found, parse_path_key};
+use crate::node::Node;
+
+#[derive(Serialize)]
+struct CallStatus {
+    call: String,
+    app: String,
+    status: CallState,
+    from: String,
+    to: String,
+    age_s: u64,
+    /// `None` if the member that reported the call runs an earlier release.
+    #[serde(flatten)]
+    snapshot: Option<CallSnapshot>,
+}
+
+/// Returns a handler that only looks up calls, for which it needs no information about this node.
+pub(super) fn call_finder(node: &Node) -> AdminHandler {
+    let unused = NodeInfo {
+        cluster: String::new(),
+        copies: 0,
+        shards: 0,
+        version: String::new(),
+        stop_timeout: Duration::ZERO,
+        settings: Vec::new(),
+    };
+    AdminHandler::with_node_api(Arc::new(node.clone()), unused)
+}
+
+pub(super) async fn get(
+    State(api): State<Api>,
+    Extension(client): Extension<ApiClient>,
+    key: PathParam,
+) -> Result<Response, HttpError> {
+    let apps = client.apps(&api.apps, None, Right::Read)?;
+    let key = parse_path_key(key)?;
+    let is_allowed = |name: &str| apps.iter().any(|app| app.config.settings.name == name);
+    let found = match api.calls.call(key).await {
+        Ok(found) if is_allowed(&found.call.app) => found,
+        // A member that did not respond may have the call.
+        Err(reason) if reason.contains("no response from") => {
+            return Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, reason));
+        }
+        _ => return Err(not_found("the application has no call with this key")),
+    };
+    let mut snapshot = serde_json::from_str::<CallSnapshot>(&found.app_state).ok();
+    // A dashboard's token does not see the state in the event stream either.
+    if let Some(snapshot) = snapshot.as_mut().filter(|_| !client.has(Right::Work)) {
+        snapshot.state = None;
+    }
+    let call = found.call;
+    let status = CallStatus {
+        call: key.to_string(),
+        app: call.app,
+        status: call.state,
+        from: call.from,
+        to: call.to,
+        age_s: call.age_s,
+        snapshot,
+    };
+    Ok(Json(status).into_response())
+}
