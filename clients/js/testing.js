@@ -3,6 +3,7 @@
 'use strict'
 const assert = require('node:assert')
 const { randomUUID } = require('node:crypto')
+const { checkOptions } = require('./options.js')
 
 // What would not survive JSON is lost here too.
 const carried = value => JSON.parse(JSON.stringify(value))
@@ -200,6 +201,7 @@ class FakeCall {
     const addressed = new Map() // the length of `heard` before each leg's prompt
     const joining = new Set()
     for (const command of answer.do ?? []) {
+      checkOptions(command)
       this.commands.push(command)
       let [verb, value] = Object.entries(command).find(([word]) => word !== 'leg' && word !== 'keep')
       if (verb === 'say' || verb === 'dtmf') [verb, value] = ['play', [value].flat().map(one => `${verb}:${one}`)]

@@ -38,6 +38,10 @@ pub(crate) struct Observations<'a> {
     pub(crate) keys: &'a [(String, String)],
     /// Members that cannot deliver CDRs, and why.
     pub(crate) cdrs: &'a [(String, String)],
+    /// Members whose last reload failed, and what they rejected.
+    pub(crate) failed_reloads: &'a [(String, String)],
+    /// The addresses of SIP listeners that no member's host has.
+    pub(crate) unassigned: &'a [std::net::IpAddr],
     /// The failing services of each member.
     pub(crate) services: &'a [(String, Vec<FailingService>)],
     /// The issuer and what it waits for, if a key rotation is in progress.
@@ -102,6 +106,18 @@ pub(crate) fn diagnose(observed: &Observations<'_>) -> (Verdict, Vec<String>) {
         let text = "rejects new calls because it has reached its memory limit; `callring sources` \
                     shows the busiest sources. Raise [limits] `memory_mb`, or add a node";
         report.critical(format!("{} {text}", observed.me));
+    }
+    for address in observed.unassigned {
+        report.degraded(format!(
+            "no member's host has the SIP address {address}, so nothing arrives there; check \
+             keepalived, or whatever assigns it"
+        ));
+    }
+    for (member, what) in observed.failed_reloads {
+        report.degraded(format!(
+            "{member} could not reload {what}, and may fail to restart; run `callring reload` \
+             there to see the error"
+        ));
     }
     trunks::check_trunks(observed, &mut report);
     check_external_services(observed, &mut report);

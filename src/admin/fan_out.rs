@@ -5,6 +5,7 @@
 //! query gets an error reply and does not break the link.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ use crate::node::Node;
 use crate::node::replies::Replies;
 use crate::pki::CredentialBundle;
 use crate::pki::issuer::{Keyring, SecretFile};
+use crate::runtime::is_unassigned;
 use crate::service_errors::{CallError, FailingService, ServiceErrors};
 use crate::settings::Setting;
 use crate::store::Health;
@@ -117,6 +119,12 @@ pub(super) struct NodeSummary {
     /// The services whose last attempt failed.
     #[serde(default)]
     pub(super) failing_services: Vec<FailingService>,
+    /// What it has failed to reload.
+    #[serde(default)]
+    pub(super) failed_reload: Option<String>,
+    /// The address of each SIP listener, and whether its host has it. Earlier releases omit this.
+    #[serde(default)]
+    pub(super) sip_addresses: Option<Vec<(IpAddr, bool)>>,
 }
 
 /// Every member's summary.
@@ -144,6 +152,20 @@ impl Summaries {
             problems.extend(texts.map(|text| (self.view.name(*node).to_string(), text)));
         }
         problems
+    }
+
+    /// The addresses that members listen on and that no member's host has, if all have reported.
+    pub(super) fn unassigned_addresses(&self) -> Option<Vec<IpAddr>> {
+        let mut all = BTreeMap::<_, bool>::new();
+        for summary in self.by_node.values() {
+            for (address, is_assigned) in summary.sip_addresses.as_ref()? {
+                *all.entry(*address).or_default() |= is_assigned;
+            }
+        }
+        all.retain(|_, is_assigned| !*is_assigned);
+        self.unreachable
+            .is_empty()
+            .then(|| all.into_keys().collect())
     }
 
     /// The failing services of each member, by name.
@@ -195,6 +217,8 @@ pub(super) struct FanOut {
     pub(super) capture: Arc<CaptureSlot>,
     shards: usize,
     pub(super) settings: Arc<Mutex<Vec<Setting>>>,
+    /// What the last reload has rejected.
+    pub(super) failed_reload: Arc<Mutex<Option<&'static str>>>,
 }
 
 impl FanOut {
@@ -202,6 +226,7 @@ impl FanOut {
     pub(super) fn new(node_api: Arc<dyn NodeApi>, shards: usize, settings: &[Setting]) -> Self {
         Self {
             node_api,
+            failed_reload: Arc::default(),
             media: Arc::default(),
             tracer: Arc::default(),
             keyring: Arc::default(),
@@ -260,6 +285,13 @@ impl FanOut {
             keys_problem: self.keyring.get().and_then(|keyring| keyring.problem()),
             rotation_waits_for: self.keyring.get().and_then(|one| one.rotation_waits_for()),
             failing_services: self.service_errors().failing(),
+            failed_reload: locked(&self.failed_reload).map(str::to_owned),
+            sip_addresses: self.node_api.node().map(|node| {
+                let bound = node.sip_addrs().iter().map(|(address, _)| address.ip());
+                bound
+                    .map(|ip| (ip, ip.is_unspecified() || !is_unassigned(ip)))
+                    .collect()
+            }),
         }
     }
 

@@ -167,7 +167,9 @@ impl AdminHandler {
     /// If a file is invalid. Nothing changes in that case.
     pub fn reload(&self) -> Result<Reloaded, String> {
         let reload = self.reload.as_ref();
-        let outcome = reload.ok_or_else(|| "this node does not support reloading".to_owned())?()?;
+        let outcome = reload.ok_or_else(|| "this node does not support reloading".to_owned())?();
+        *locked(&self.fan_out.failed_reload) = outcome.is_err().then_some("its configuration");
+        let outcome = outcome?;
         if let Some(settings) = outcome.settings {
             *locked(&self.fan_out.settings) = settings;
         }
@@ -184,6 +186,15 @@ impl AdminHandler {
             changed: outcome.changed,
             restart: outcome.restart,
         })
+    }
+
+    /// Records the result of an automatic reload, which does not read the configuration file.
+    pub(crate) fn on_files_reloaded(&self, has_failed: bool) {
+        const FILES: &str = "its certificates, secrets or users";
+        let mut failed = locked(&self.fan_out.failed_reload);
+        if failed.is_none_or(|what| what == FILES) {
+            *failed = has_failed.then_some(FILES);
+        }
     }
 
     /// Monitors and reports on the media servers until the returned set is dropped.
@@ -233,6 +244,8 @@ impl AdminHandler {
             stores: &replies.problems(|node| node.store_problem.as_ref()),
             store_pending: replies.by_node.values().map(|one| one.store_pending).sum(),
             keys: &replies.problems(|node| node.keys_problem.as_ref()),
+            failed_reloads: &replies.problems(|node| node.failed_reload.as_ref()),
+            unassigned: &replies.unassigned_addresses().unwrap_or_default(),
             cdrs: &replies.cdr_problems(),
             services: &replies.failing_services(),
             rotations: &replies.problems(|node| node.rotation_waits_for.as_ref()),

@@ -128,7 +128,7 @@ pub(crate) fn problem(state: &CdrSinkSummary) -> Option<String> {
         count => format!(", and {count} were written to the log instead"),
     };
     Some(format!(
-        "cannot deliver CDRs to [cdr] `{sink}` ({error}); {pending} are kept and retried{dropped}"
+        "cannot deliver CDRs to [cdr] `{sink}` ({error}); queued for a retry: {pending}{dropped}"
     ))
 }
 

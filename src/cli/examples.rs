@@ -135,7 +135,8 @@ Examples:
   callring route test sip:+49305550@192.0.2.1 --peer carrier --from +49401234
   callring route test 0301234 --user alice --header 'Privacy: id' --config callring.toml
 
-The exit code is 1 if the call would be rejected. No call is made and no webhook is queried.";
+The exit code is 1 if the dial plan rejects the call. No call is made, no webhook is queried, and
+users, registrations and the state of peers are not looked up.";
 
 pub(super) const USERS_ADD: &str = "\
 Examples:

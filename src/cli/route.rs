@@ -60,6 +60,7 @@ pub(super) fn run(RouteCommand::Test(args): &RouteCommand, env: &Env) -> Outcome
         return Ok(());
     };
     let remedy = match rejection.status {
+        403 if args.peer.is_some() && args.source.is_some() => "; check the peer's `sources`",
         401 | 403 => "; name the caller with --peer, --user or --source",
         _ => "",
     };

@@ -281,7 +281,7 @@ pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListe
     peer_credentials::validate_tls_names(&draft.peers, requests_certs, &mut check.problems);
     check
         .warnings
-        .extend(routing::warnings(&draft.routes, &app));
+        .extend(routing::warnings(&draft.routes, &app, sip));
     app.routes.asks = app.users.is_some();
     check
         .problems

@@ -455,7 +455,12 @@ pub(super) fn invalid_registered_targets(drafts: &[RawRoute], app: &AppConfig) -
 }
 
 /// Returns a warning for each setting of a route that is valid but cannot have its intended effect.
-pub(super) fn warnings(drafts: &[RawRoute], app: &AppConfig) -> Vec<String> {
+pub(super) fn warnings(
+    drafts: &[RawRoute],
+    app: &AppConfig,
+    sip: &[crate::runtime::SipListener],
+) -> Vec<String> {
+    let listens = |name: &str| sip.iter().any(|one| one.transport.uri_name() == name);
     let mut warnings = Vec::new();
     for (draft, route) in drafts.iter().zip(&app.routes.routes) {
         let [from, to_header] = draft.addresses.each_ref().map(Option::as_ref);
@@ -472,6 +477,13 @@ pub(super) fn warnings(drafts: &[RawRoute], app: &AppConfig) -> Vec<String> {
                  \"b2bua\""
             )))
         }));
+        for name in ["tcp", "tls"].into_iter().filter(|name| !listens(name)) {
+            let parameter = format!(";transport={name}");
+            let mut targets = draft.to.iter();
+            let given = targets.find(|one| one.value.to_ascii_lowercase().contains(&parameter));
+            let text = || format!("calls to this target need a {name}:// listener");
+            warnings.extend(given.map(|given| given.problem(text())));
+        }
         for given in draft.patterns.iter().flatten() {
             warnings.extend(pattern_lint::check(&given.value).map(|text| given.problem(text)));
         }

@@ -278,7 +278,7 @@ impl Client {
             let tls = own_tls.map_or_else(|| default().as_ref(), Ok);
             let tls = TlsConnector::from(tls.map_err(connect_error)?.clone());
             let name = ServerName::try_from(origin.host.clone()).map_err(connect_error)?;
-            stream = Box::new(tls.connect(name, stream).await.map_err(connect_error)?);
+            stream = Box::new(tls.connect(name, stream).await.map_err(tls_error)?);
         }
         let (sender, now) = (self.handshake(stream).await?, Instant::now());
         Ok(PooledConnection {
@@ -315,6 +315,17 @@ impl Client {
 
 fn connect_error(error: impl ToString) -> HttpError {
     HttpError::Unreached(error.to_string())
+}
+
+fn tls_error(error: std::io::Error) -> HttpError {
+    // rustls has no variant and no message for this fault.
+    if !error.to_string().contains("CaUsedAsEndEntity") {
+        return connect_error(error);
+    }
+    connect_error(
+        "the server's certificate is marked as a CA; create a self-signed one with \
+         `-addext basicConstraints=CA:FALSE`",
+    )
 }
 
 pub(super) fn broken(error: &dyn Error) -> HttpError {

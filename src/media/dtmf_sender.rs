@@ -23,6 +23,8 @@ const PACKET_SAMPLES: u16 = PACKET_MS * (RATE / 1_000) as u16;
 const TONE_MS_MAX: u16 = 2_000;
 /// The end of an event is sent three times (RFC 4733 2.5.1.4).
 const END_PACKETS: usize = 3;
+/// The packets of silence after a digit. They push its end through the receiver's jitter buffer.
+const PAUSE_PACKETS: u16 = 6;
 /// The level in -dBm0.
 const VOLUME: u8 = 10;
 /// The marker bit of an RTP header, and the end bit of an event.
@@ -48,7 +50,7 @@ impl DtmfSender {
         Ok((Self(socket), address))
     }
 
-    /// Sends the digit in real time, between two packets of silence.
+    /// Sends the digit in real time, with silence before and after it.
     pub(super) async fn send(
         &self,
         mut stream: DigitStream<'_>,
@@ -75,10 +77,12 @@ impl DtmfSender {
                     .await?;
             }
         }
-        sleep_until(due(count + 1)).await;
-        self.0.send(&stream.silence(timestamp(count + 1))).await?;
+        for packet in count + 1..=count + PAUSE_PACKETS {
+            sleep_until(due(packet)).await;
+            self.0.send(&stream.silence(timestamp(packet))).await?;
+        }
         // The engine must read the last packets before it stops accepting them.
-        sleep_until(due(count + 2)).await;
+        sleep_until(due(count + PAUSE_PACKETS + 1)).await;
         Ok(())
     }
 }

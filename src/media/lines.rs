@@ -17,7 +17,7 @@ use super::dtmf_sender::{DigitStream, DtmfSender};
 use super::event_converter::{DEFAULT_PAYLOAD_TYPE, EventConverters};
 use super::sdp::{
     EndpointSdp, INNER_FLAGS, Law, OfferParams, SdpLayout, StreamMode, build_sdp,
-    event_payload_type, inner_sdp,
+    event_payload_type, inner_sdp, with_new_key,
 };
 use super::{DISCARD_ADDR, EngineSession, MediaError, hash};
 
@@ -35,7 +35,8 @@ struct LineState {
     frame: SdpLayout,
     /// `None` until the UA has answered our first offer.
     manner: Option<StreamMode>,
-    /// Our `a=crypto` line. It moves with the call, because some UAs never accept a second key.
+    /// Our `a=crypto` line for the next engine. It has the current tag and suite and, where that is
+    /// safe, the current key, because some UAs never accept a second one.
     key: Option<String>,
     partner: Option<LineId>,
     hides: bool,
@@ -323,12 +324,12 @@ impl Lines<'_> {
         let answer = response["sdp"].as_str().unwrap_or_default();
         // Another engine restarts the rollover counter, so it may reuse the key only with new SSRCs
         // (RFC 3711 9.1). rtpengine 10.5 picks them when it renumbers payload types.
-        let mut key = answer.lines().find(|line| line.starts_with("a=crypto:"));
-        if key.is_some() && !(is_renumbered && self.replaces_ssrcs(line).await?) {
-            key = None;
-        }
+        let key = match answer.lines().find(|line| line.starts_with("a=crypto:")) {
+            Some(key) if is_renumbered && self.replaces_ssrcs(line).await? => Some(key.to_owned()),
+            key => key.and_then(with_new_key),
+        };
         let end = self.line_mut(line)?;
-        end.key = key.map(str::to_owned);
+        end.key = key;
         Ok(end.frame.answer(answer))
     }
 

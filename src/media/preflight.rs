@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::health::ping_once;
 use super::lines::{LineTable, Lines, ua_tag};
+use super::recording::{self, RecordingFile};
 use super::resolve::resolve;
 use super::sdp::{EndpointSdp, Law, event_payload_type, inner_sdp};
 use super::{DISCARD_ADDR, Engine, EngineConfig, EngineSession, MediaError, bencode, ng};
@@ -83,26 +84,22 @@ async fn check_engine(config: &EngineConfig, records: bool) -> Result<(), Proble
     let engine = engine.map_err(|error| warning(&error))?;
     tokio::select! {
         () = engine.ng.listen() => {}
-        result = test_call(&engine, &mut reports) => result?,
-    }
-    let pcaps = config.recording_dir.as_ref().map(|dir| dir.join("pcaps"));
-    if records && pcaps.is_some_and(|pcaps| !pcaps.is_dir()) {
-        return Err(warning(
-            "recordings are not accessible; recording_dir must be rtpengine's --recording-dir, \
-             which contains `pcaps`",
-        ));
+        result = test_call(&engine, &mut reports, records) => result?,
     }
     Ok(())
 }
 
 /// Sets up a call with the commands that applications use, and deletes it whatever the result.
-async fn test_call(engine: &Engine, reports: &mut TcpStream) -> Result<(), Problem> {
+async fn test_call(engine: &Engine, reports: &mut TcpStream, records: bool) -> Result<(), Problem> {
     let mut lines = Lines {
         session: EngineSession::for_test_call(engine),
         table: &mut LineTable::default(),
     };
     let call = async {
         set_up(&mut lines).await?;
+        if records {
+            check_recording(&mut lines).await?;
+        }
         check_dtmf(&lines.session, reports).await
     };
     let result = timeout(CALL_TIMEOUT, call).await;
@@ -129,19 +126,36 @@ async fn set_up(lines: &mut Lines<'_>) -> Result<(), MediaError> {
     lines.hide(1, true).await
 }
 
-/// Sends a digit as the caller, and waits for the engine's report. Passes if the packets do not
-/// reach the engine, because a node needs no access to its RTP ports.
+/// Makes an empty recording, and deletes it.
+async fn check_recording(lines: &mut Lines<'_>) -> Result<(), Problem> {
+    let started = RecordingFile::start(lines).await;
+    let file = started.map_err(|error| warning(&format!("calls cannot be recorded: {error}")))?;
+    lines.session.ask("stop recording", json!({})).await?;
+    let pcap = file.path(lines.session.engine).unwrap_or_default();
+    recording::remove(&pcap).map_err(|error| {
+        let pcap = pcap.display();
+        warning(&format!(
+            "cannot delete {pcap}, so delivered recordings stay: {error}"
+        ))
+    })
+}
+
+/// Sends a digit as the caller, and waits for the engine's report.
 async fn check_dtmf(session: &EngineSession<'_>, reports: &mut TcpStream) -> Result<(), Problem> {
     let to = session.local_address(&ua_tag(1)).await?;
-    // The engine's own address for RTP may be one that means something else on this machine.
-    let to = SocketAddr::new(session.engine.ng.address().ip(), to.port());
     let socket = ng::socket(to).await.map_err(|error| warning(&error))?;
     let is_reported = tokio::select! {
         () = send_digits(&socket, to) => false,
         is_reported = read_report(session, reports) => is_reported,
     };
     let stream = session.query_stream(&ua_tag(1)).await?;
-    if !is_reported && stream["stats"]["packets"].as_u64() > Some(0) {
+    if !is_reported && stream["stats"]["packets"].as_u64() <= Some(0) {
+        return Err(warning(&format!(
+            "RTP from this node does not reach {to}, so DTMF reports are not checked and the \
+             `dtmf` command has no effect"
+        )));
+    }
+    if !is_reported {
         return Err(warning(
             "it does not report DTMF, so applications get no digits; start rtpengine with \
              --dtmf-log-ng-tcp",

@@ -15,12 +15,14 @@ use callring_apps::media_commands::RecordingDelivery;
 use callring_proto::app::{BoxError, TaskRun};
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
+use super::lines::Lines;
 use super::pcap::PcapReader;
 use super::pcm::{self, RATE};
-use super::{Engine, EngineId, Engines};
+use super::{Engine, EngineId, Engines, MediaError};
 use crate::http::describe_response;
 use crate::remote::RemoteApps;
 
@@ -44,12 +46,26 @@ pub(super) struct RecordingFile {
 }
 
 impl RecordingFile {
-    pub(super) const fn new(engine: EngineId, file: String) -> Self {
-        Self {
-            engine,
-            file,
+    /// Starts a recording, and checks that this node can read its file.
+    pub(super) async fn start(lines: &mut Lines<'_>) -> Result<Self, MediaError> {
+        let engine = lines.session.engine;
+        let recording = Self {
+            engine: engine.id(),
+            file: lines.record().await?,
             voices: Vec::new(),
-        }
+        };
+        let pcap = recording.path(engine);
+        let shown = pcap.clone().unwrap_or_else(|| (&recording.file).into());
+        let opened = spawn_blocking(move || File::open(pcap.ok_or(ErrorKind::InvalidFilename)?));
+        let Err(error) = opened.await.map_err(io::Error::other).flatten() else {
+            return Ok(recording);
+        };
+        lines.session.ask("stop recording", json!({})).await?;
+        Err(MediaError::Refused(format!(
+            "cannot read {}: {error}; recording_dir in [[media]] must be the engine's \
+             --recording-dir",
+            shown.display()
+        )))
     }
 
     pub(super) fn add_sources(&mut self, sources: impl Iterator<Item = SocketAddr>) {
@@ -74,17 +90,15 @@ impl RecordingFile {
     }
 }
 
-fn remove(pcap: &Path) {
-    if let Err(error) = fs::remove_file(pcap) {
-        tracing::warn!(%error, "cannot delete a delivered recording");
-    }
-    // Also delete its metadata, which contains the SDP. It stays in `tmp` if the engine has
-    // crashed.
+/// Deletes a pcap and its metadata, which contains the SDP.
+pub(super) fn remove(pcap: &Path) -> io::Result<()> {
+    // The metadata stays in `tmp` if the engine has crashed.
     let stem = pcap.file_stem().unwrap_or_default().display();
     for (dir, end) in [("metadata", "txt"), ("tmp", "tmp")] {
         let metadata = format!("../{dir}/rtpengine-meta-{stem}.{end}");
         let _ = fs::remove_file(pcap.with_file_name(metadata));
     }
+    fs::remove_file(pcap)
 }
 
 /// Runs the task [`DELIVER`](callring_apps::media_commands::DELIVER).
@@ -127,7 +141,9 @@ impl RecordingUploader {
         let wav = spawn_blocking(mixed).await?.map_err(unreadable)?;
         let ms = u32::try_from(wav.len() / 2 / (RATE as usize / 1_000))?;
         self.post(&run, &delivery, wav.into(), Some(&pcap)).await?;
-        spawn_blocking(move || remove(&pcap)).await?;
+        if let Err(error) = spawn_blocking(move || remove(&pcap)).await? {
+            tracing::warn!(%error, "cannot delete a delivered recording");
+        }
         Ok(postcard::to_stdvec(&ms)?)
     }
 

@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use data_encoding::BASE64_NOPAD;
 use serde::{Deserialize, Serialize};
 
 use super::MediaError;
@@ -168,6 +169,18 @@ pub(super) fn event_payload_type(sdp: &str) -> Option<u8> {
         let (number, name) = line.strip_prefix("a=rtpmap:")?.split_once(' ')?;
         number.parse().ok().filter(|_| name == DEFAULT_EVENTS)
     })
+}
+
+/// Returns this `a=crypto` line with a random key and salt of the same length.
+pub(super) fn with_new_key(line: &str) -> Option<String> {
+    let (start, rest) = line.split_once("inline:")?;
+    let (key, end) = rest.split_at(rest.find(['=', '|', ' ']).unwrap_or(rest.len()));
+    let mut bytes = vec![0; BASE64_NOPAD.decode_len(key.len()).ok()?];
+    getrandom::fill(&mut bytes).ok()?;
+    Some(format!(
+        "{start}inline:{}{end}",
+        BASE64_NOPAD.encode(&bytes)
+    ))
 }
 
 fn value<'a>(lines: &[&'a str], name: &str) -> Option<&'a str> {
@@ -390,6 +403,17 @@ mod tests {
         );
         let old_hold = EndpointSdp::parse(&BROWSER.replace("a=ice", "a=x"), &[]).unwrap();
         assert_eq!(old_hold.mode.answer(), "a=recvonly");
+    }
+
+    #[test]
+    fn new_key_keeps_the_tag_the_suite_and_the_length() {
+        for (length, end) in [(40, ""), (59, "=|2^31"), (62, " UNENCRYPTED_SRTCP")] {
+            let start = "a=crypto:4 SUITE inline:";
+            let old = format!("{start}{}{end}", "A".repeat(length));
+            let new = with_new_key(&old).unwrap();
+            assert!(new != old && new.len() == old.len(), "{new}");
+            assert!(new.starts_with(start) && new.ends_with(end), "{new}");
+        }
     }
 
     #[test]

@@ -205,7 +205,10 @@ impl<'a> StepRun<'a> {
             MediaStep::Record(_) => self.record().await?,
             MediaStep::Recorded(_) => result = self.stop_recording().await?,
             MediaStep::Silence(_) => result = self.measure_silence().await?,
-            MediaStep::SendDigit(line, digit, ms) => self.send_digit(line, (digit, ms)).await?,
+            MediaStep::SendDigit(line, digit, ms) => {
+                self.send_digit(line, (digit, ms)).await?;
+                result = StepResult::Plays(0);
+            }
             MediaStep::Drop(line) => {
                 self.memo.digit_sequences.remove(&line);
                 self.lines()?.remove(line).await?;
@@ -315,19 +318,16 @@ impl<'a> StepRun<'a> {
     }
 
     async fn record(&mut self) -> Result<(), MediaError> {
-        let engine = self.engine().ok_or(MediaError::Lost)?;
-        let mut lines = self.lines()?;
-        let recording = RecordingFile::new(engine.id(), lines.record().await?);
-        let pcap = recording.path(engine);
-        let is_mounted = spawn_blocking(move || Some(pcap?.parent()?.is_dir())).await;
-        if !matches!(is_mounted, Ok(Some(true))) {
-            lines.session.ask("stop recording", json!({})).await?;
-            let reason =
-                "this node cannot access the engine's recordings; check recording_dir in [[media]]";
-            return Err(MediaError::Refused(reason.into()));
-        }
-        self.memo.tape = Some(recording);
+        let started = RecordingFile::start(&mut self.lines()?).await;
+        self.memo.tape = Some(started.inspect_err(|error| self.report_recording(error))?);
         Ok(())
+    }
+
+    fn report_recording(&self, error: &MediaError) {
+        let app = self.runner.exchange.app(&self.request.app);
+        if let (Some(app), MediaError::Refused(reason)) = (app, error) {
+            app.recording_failed(self.run.key, &format!("cannot record: {reason}"));
+        }
     }
 
     /// Stops the recording. What an engine wrote before it failed is delivered too.

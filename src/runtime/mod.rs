@@ -39,9 +39,9 @@ pub use config::{
     ClusterConfig, MembershipPreset, NodeConfig, Placement, SipCertificate, SipLimits, SipListener,
     StartError, Transport,
 };
-#[cfg(feature = "server")]
-pub(crate) use connections::can_tickle;
 pub use connections::{ConnectionCounts, ConnectionInfo, StreamStats};
+#[cfg(feature = "server")]
+pub(crate) use connections::{can_tickle, is_unassigned};
 pub use drain::DrainTimeout;
 pub use duplicate_name::DuplicateNodeName;
 #[cfg(feature = "server")]

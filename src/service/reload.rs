@@ -172,13 +172,15 @@ impl Reloader {
     }
 
     /// Reloads the files if their modification times differ from `known`.
-    fn reload_if_changed(&self, known: &mut Option<Vec<Option<SystemTime>>>) {
+    fn reload_if_changed(&self, admin: &AdminHandler, known: &mut Option<Vec<Option<SystemTime>>>) {
         let running = locked(&self.running);
         let now = modification_times(&running.0);
         if known.replace(now.clone()).is_none_or(|known| known == now) {
             return;
         }
-        match self.reload_files(&running.0) {
+        let result = self.reload_files(&running.0);
+        admin.on_files_reloaded(result.is_err());
+        match result {
             Ok(_) => info!("certificates, secrets and users reloaded"),
             Err(why) => warn!(
                 why,
@@ -195,7 +197,7 @@ async fn watch(reloader: Arc<Reloader>, admin_handler: AdminHandler, mut hangup:
         let (reloader, admin_handler) = (reloader.clone(), admin_handler.clone());
         let checked = spawn_blocking(move || {
             if !is_requested {
-                reloader.reload_if_changed(&mut known);
+                reloader.reload_if_changed(&admin_handler, &mut known);
             } else if let Err(why) = admin_handler.reload() {
                 warn!(why, "reload failed; keeping the previous configuration");
             }
@@ -233,7 +235,7 @@ fn modification_times(config: &Config) -> Vec<Option<SystemTime>> {
     times.collect()
 }
 
-/// Returns the paths of the secrets, the tokens, the CAs of URLs, and the API's certificate and key.
+/// Returns the paths of the secrets, tokens and CAs of URLs, and of the API's certificate and key.
 fn remote_files(config: &Config) -> impl Iterator<Item = &PathBuf> {
     let secrets = config.app.remotes.iter().flat_map(|app| &app.secret_file);
     let tokens = config.api.iter().flat_map(|api| &api.token_file);

@@ -139,8 +139,7 @@ impl State {
         })
     }
 
-    fn add_to_call(&mut self, call: CallId, service: &Service, error: &str) {
-        let text = service.describe(error);
+    fn add_to_call(&mut self, call: CallId, service: &Service, text: String) {
         let mut known = self.of_calls.iter_mut().rev();
         if let Some((_, same)) = known.find(|(key, one)| *key == call && one.text == text) {
             same.count = same.count.saturating_add(1);
@@ -169,7 +168,7 @@ impl ServiceErrors {
         let (mut state, now) = (locked(&self.0.state), Instant::now());
         *state.totals.entry(service.kind).or_default() += 1;
         if let Some(call) = call {
-            state.add_to_call(call, service, &error);
+            state.add_to_call(call, service, service.describe(&error));
         }
         let outage = state.outage(service, now);
         outage.errors += 1;
@@ -234,6 +233,12 @@ impl ServiceErrors {
         };
         drop(state);
         self.report(&service.invalid_responses(), call_of(key), &error);
+    }
+
+    /// Adds a problem that a call has already logged. Only `callring why` shows it.
+    pub(crate) fn add_warning(&self, call: CallId, text: &str) {
+        let service = Service::new(ServiceKind::Application, &"");
+        locked(&self.0.state).add_to_call(call, &service, printable(text, ERROR_CHARS_MAX));
     }
 
     /// Returns the purpose of a URL that a call posts to.

@@ -83,6 +83,7 @@ fn describe_step(step: &Step) -> String {
         Step::FlowLost => "detected the loss of an endpoint's connection.".into(),
         Step::Rejected(request) => format!("rejected a request: {}.", request.text),
         Step::Dialled { call_ids: [_, new] } => format!("started a leg with Call-ID {new}."),
+        Step::Warning { text } => format!("logged a warning: {text}."),
         Step::InvalidResponse { error } => format!("received an invalid response: {error}."),
     }
 }
@@ -92,7 +93,15 @@ fn describe_end(end: &End) -> String {
         1 => &["the endpoint"],
         _ => &["the caller", "the callee"],
     };
-    let legs = end.legs.iter().zip(roles);
+    // The status of a callee that rejects our credentials is replaced with 500.
+    let is_replaced = |leg: &LegEnd| {
+        end.reason == Some(Reason::PeerAuthFailed) && leg.why == "rejected" && leg.status == 500
+    };
+    let legs = end
+        .legs
+        .iter()
+        .zip(roles)
+        .filter(|(leg, _)| !is_replaced(leg));
     let mut legs: Vec<_> = legs.map(|(leg, role)| describe_leg(leg, role)).collect();
     legs.sort_by_key(|(is_ours, _)| *is_ours); // the cause before its consequence
     let legs: Vec<String> = legs.into_iter().map(|(_, text)| text).collect();

@@ -7,6 +7,7 @@ const { readFileSync } = require('node:fs')
 const test = require('node:test')
 const { App } = require('callring')
 const { FakeCall } = require('callring/testing')
+const { checkOptions } = require('../options.js')
 
 const read = name => readFileSync(`${__dirname}/../${name}`, 'utf8')
 
@@ -44,6 +45,7 @@ test('vocabulary', async () => {
     const answer = await new App().on('timer', call => call[verb]()).step({ event: 'timer' })
     assert.deepEqual(Object.keys(answer.do[0]), [verb])
     isTyped(`${verb}(`, properties[verb].properties)
+    checkOptions({ ...properties, [verb]: properties[verb].properties })
   }
 })
 
@@ -67,4 +69,9 @@ test('a replaced prompt is not heard, and a join waits for the announcement', as
   await call.wait(1)
   assert.deepEqual(call.joined, ['caller', 'callee'])
   assert.match((await warning).message, /replaced in the same response/)
+})
+
+test('an unknown option fails, as it does on a node', async () => {
+  const app = new App().on('incoming', call => call.dial('sip:b@c', { earlyMedia: true }))
+  await assert.rejects(FakeCall.incoming(app), /dial has no option 'earlyMedia'/)
 })

@@ -30,6 +30,7 @@ import dark
 import deaths
 import delays
 import deployment
+import diagnoses
 import documented_apps
 import example_site
 import joins
@@ -40,6 +41,7 @@ import recipes
 import reloads
 import screens
 import sounds
+import srtp
 import targets
 import torture
 import traces
@@ -49,8 +51,9 @@ SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, 
 SCENES.update(apps.SCENES)
 SCENES.update(asterisk_calls.SCENES)
 SCENES.update(prompts.SCENES)
-SCENES.update(sounds.SCENES)
+SCENES.update({**sounds.SCENES, **srtp.SCENES})
 SCENES.update(documented_apps.SCENES)
+SCENES.update(diagnoses.SCENES)
 SCENES.update(screens.SCENES)
 SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)

@@ -93,6 +93,10 @@ async def prompts(site):
     await studio.whole()
     await formats(studio, app)
     await speech(site, studio, app)
+    app.orders["soft"] = [[{"dtmf": "12#"}]]
+    softphone = await Softphone(1).start("soft", 0, port=5100)
+    softphone.call("soft")
+    await until("baresip sees the last digit end", lambda: "'#' (end=1)" in written(softphone.log))
     await digits(studio, app, "events", hz=500)
     await digits(studio, app, "alaw", law=8, events=96)
     await digits(studio, app, "tones", events=None)
@@ -151,6 +155,19 @@ async def errors(site):
     await studio.empty()
     assert len(app.uploads) == 1
     assert "callring-recording-last: true" in app.uploads[0].lower()
+    await mistakes(studio, app, node)
+
+
+async def mistakes(studio, app, node):
+    """`why` names a replaced prompt, and a recording directory that is not the engine's."""
+    run("rm mount; mkdir -p mount/pcaps")
+    await node.command("media", "drain", f"{studio.engines[0].host}:2223")
+    await call_with(studio, app, "lost", {"play": "a.wav"}, {"dtmf": "1"}, {"record": {}})
+    await until("the recording fails", lambda: app.events["lost"][-1].get("why") == "failed")
+    text = " ".join((await node.command("why", app.events["lost"][0]["call"])).split())
+    for part in ("a prompt is replaced", "cannot record: cannot read"):
+        assert part in text, (part, text)
+    assert node.metric('service_errors_total{service="recording"}') == 2
 
 
 class Loudspeaker(Softphone):

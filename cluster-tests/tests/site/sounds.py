@@ -100,8 +100,11 @@ async def phones(site):
         engine.kill()
     studio.engines[0].start()
     await studio.shows("both calls are back", lambda rows: [row["calls"] for row in rows] == [2, 0] and rows[0]["state"] == "up")
-    for caller, callee in talks:
-        await talk(caller, callee)
+    # Later engines need a new SDES key, which baresip 1.0 ignores. `sound-srtp` covers them.
+    keeps_key = "Version: 10." in run("rtpengine --version 2>&1")
+    for (caller, callee), has_audio in zip(talks, (keeps_key, True)):
+        if has_audio:
+            await talk(caller, callee)
         caller.order("hangup")
     await studio.empty()
 

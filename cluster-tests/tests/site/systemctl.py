@@ -96,6 +96,9 @@ def start(service):
     if service == "callring":
         process = start_callring()
     else:
+        # A reboot would clear these. They may name killed processes that nothing has reaped.
+        for name in ("keepalived.main", "keepalived.vrrp"):
+            (FILES / name).unlink(missing_ok=True)
         options = [f"--pid={FILES}/keepalived.main", f"--vrrp_pid={FILES}/keepalived.vrrp"]
         process = spawn(service, ["keepalived", "--dont-fork", "--log-console", *options])
     (FILES / f"{service}.pid").write_text(str(process.pid))

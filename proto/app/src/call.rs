@@ -86,6 +86,8 @@ pub enum Command {
     NameRoute(String),
     /// Reports that the response to the call's latest webhook request is invalid, and why.
     InvalidResponse(String),
+    /// Adds a problem that the application has logged to `callring why`.
+    Warning(String),
 }
 
 /// An application's handle on a call during one event.

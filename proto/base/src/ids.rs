@@ -183,12 +183,7 @@ impl fmt::Display for CallId {
 
 impl fmt::Debug for CallId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{:04x}..{:04x}",
-            self.position >> 48,
-            self.nonce & 0xffff
-        )
+        fmt::Display::fmt(self, f)
     }
 }
 

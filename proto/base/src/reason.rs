@@ -43,10 +43,11 @@ reasons! {
     NoAnswer = "no_answer", "the callee rang until the ring timeout";
     NoResponse = "no_response", "the callee did not respond to the INVITE in time";
     Unreachable = "unreachable",
-        "the target's name did not resolve, or the INVITE could not be sent to it";
+        "the target's name did not resolve, it is in a Retry-After period, or the INVITE could \
+         not be sent to it";
     NoRoute = "no_route", "no route matches";
     IncompleteAddress = "incomplete_address",
-        "the matching route gives no valid target for this number";
+        "the matching route gives no valid target, From or To for this call";
     RouteWebhookFailed = "route_webhook_failed",
         "the route's `url` failed, and the route has no target of its own";
     UnknownUser = "unknown_user", "the called user does not exist";

@@ -106,6 +106,12 @@ pub enum Step {
         /// What is wrong with the response.
         error: String,
     },
+    /// The call has logged a problem. The runtime lists it with the call's service errors,
+    /// and does not add it to the trace.
+    Warning {
+        /// What has happened, and why.
+        text: String,
+    },
 }
 
 /// A request that was rejected without starting a call.

@@ -179,6 +179,11 @@ impl ShardContext {
         }
     }
 
+    /// Adds a problem that has been logged to `callring why`.
+    pub(crate) fn explain(&mut self, key: CallId, text: String) {
+        self.trace_step(key, Step::Warning { text });
+    }
+
     /// Sends a message for a remote owner, which has already counted it.
     pub(crate) fn send_for_owner(&mut self, egress: wire::Egress) {
         let wire::Egress { flow, bytes } = egress;

@@ -82,9 +82,9 @@ impl Tracer {
     }
 }
 
-/// Builds the trace event for a request's Reason header field, if it has one.
-pub(crate) fn reason_step(request: &Message, flow: &Flow) -> Option<Step> {
-    let reason = request.header_named("Reason")?;
+/// Builds the trace event for a message's Reason header field, if it has one.
+pub(crate) fn reason_step(message: &Message, flow: &Flow) -> Option<Step> {
+    let reason = message.header_named("Reason")?;
     let (remote, text) = (flow.remote, reason.chars().take(REASON_CHARS).collect());
     Some(Step::Reason { remote, text })
 }

@@ -24,9 +24,16 @@ pub(super) fn check_trunks(observed: &Observations<'_>, report: &mut Report) {
     let registrations = registrations.filter(|duty| duty.kind == DutyKind::Register);
     let failures = registrations.filter_map(|duty| Some((&duty.name, registration_failure(duty)?)));
     for (name, reason) in BTreeMap::from_iter(failures) {
+        let is_denied = ["401", "403", "404", "407"]
+            .iter()
+            .any(|one| reason.starts_with(one));
+        let suspects = match is_denied {
+            true => "its `register`, `login` and `password_file`",
+            false => "its `register` and the network",
+        };
         report.degraded(format!(
-            "trunk {name} is not registered, so it may deliver no calls: {reason}. Check its \
-             `register`, `login` and `password_file`; `callring duties` shows the next attempt"
+            "trunk {name} is not registered, so it may deliver no calls: {reason}. Check \
+             {suspects}; `callring duties` shows the next attempt"
         ));
     }
 }
@@ -37,12 +44,12 @@ fn reachability(peer: &Peer, duties: &[DutySummary]) -> Option<String> {
     match peer.state {
         PeerState::Up => None,
         PeerState::Down => Some(format!(
-            "is down: OPTIONS to {down} gets no response or 503. Its calls go to the next target \
-             or fail with 503; check the network and the trunk's operator"
+            "is down: OPTIONS to {down} gets no response or 503, or a call got 503 with \
+             Retry-After. Its calls go to the next target or fail with 503; the log has the cause"
         )),
         PeerState::Partly => Some(format!(
-            "is partly down: OPTIONS to {down} gets no response or 503. Its calls use the other \
-             addresses"
+            "is partly down: OPTIONS to {down} gets no response or 503, or a call got 503 with \
+             Retry-After. Its calls use the other addresses"
         )),
         // A peer whose host name does not resolve has no address to ping.
         PeerState::Unasked => {

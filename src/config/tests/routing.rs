@@ -275,6 +275,10 @@ fn settings_without_effect_cause_a_warning() {
             "match.uri: the pattern is applied to the whole URI",
         ),
         (
+            "to = 'sip:a@h;transport=TCP'",
+            "to: calls to this target need a tcp:// listener",
+        ),
+        (
             "match = { from = '_0X.' }",
             "match.from: this is an Asterisk pattern",
         ),

@@ -122,7 +122,7 @@ impl AudioFile {
     }
 }
 
-/// Returns the length of the `ID3v2` tag at the start of a file. It may contain false frame headers.
+/// Returns the length of the `ID3v2` tag that starts a file. It may contain false frame headers.
 fn id3_length(file: &[u8]) -> usize {
     let [b'I', b'D', b'3', _, _, _, a, b, c, d, ..] = *file else {
         return 0;

@@ -17,6 +17,8 @@ use crate::util::{Finding, Level};
 /// The limits of the search in `sounds`.
 const FILES_MAX: usize = 1_000;
 const DEPTH_MAX: usize = 8;
+/// Formats that cannot be played are included, so that they get a warning.
+const AUDIO_EXTENSIONS: &str = "wav mp3 aac aif aiff alaw au flac gsm m4a ogg opus sln ulaw wma";
 
 /// Loads and converts each prompt as a call would. `what` is the subject of the findings.
 pub(crate) async fn check(what: &str, app: &RemoteConfig, client: &WebhookClient) -> Vec<Finding> {
@@ -77,7 +79,7 @@ fn configured(app: &RemoteConfig) -> Vec<(&'static str, String)> {
     prompts
 }
 
-/// Adds the names of the WAV and MP3 files below `sounds/within`.
+/// Adds the names of the audio files below `sounds/within`.
 fn find_files(sounds: &Path, within: &Path, names: &mut Vec<String>) {
     let entries = fs::read_dir(sounds.join(within)).into_iter().flatten();
     let entries = entries.flatten().map(|entry| entry.file_name());
@@ -88,7 +90,7 @@ fn find_files(sounds: &Path, within: &Path, names: &mut Vec<String>) {
         let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
         if names.len() >= FILES_MAX {
             return;
-        } else if extension == "wav" || extension == "mp3" {
+        } else if AUDIO_EXTENSIONS.split(' ').any(|one| extension == one) {
             names.push(path.to_string_lossy().into_owned());
         } else if path.iter().count() < DEPTH_MAX {
             find_files(sounds, &path, names);

@@ -15,7 +15,7 @@ const ROUTE_DELAY: Duration = Duration::from_millis(2);
 
 /// Returns true if `address` is not assigned to this host. With `ip_nonlocal_bind` it can still be
 /// bound, so this also looks up a route from it. Nothing is sent.
-pub(super) fn is_unassigned(address: IpAddr) -> bool {
+pub(crate) fn is_unassigned(address: IpAddr) -> bool {
     let routed = UdpSocket::bind((address, 0)).and_then(|socket| socket.connect((address, 9)));
     let kind = routed.err().map(|error| error.kind());
     matches!(

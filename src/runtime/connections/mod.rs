@@ -36,6 +36,8 @@ use self::accept::StreamListener;
 use self::admission::Admission;
 use self::handshakes::HandshakePool;
 use self::host_addresses::AddressWatcher;
+#[cfg(feature = "server")]
+pub(crate) use self::host_addresses::is_unassigned;
 use self::stall_detector::StallDetector;
 use super::config::{NodeConfig, SipLimits, SipListener, StartError};
 use super::shard_loop::ShardPort;

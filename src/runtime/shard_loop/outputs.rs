@@ -78,6 +78,8 @@ impl<M: ShardMachine> ShardLoop<M> {
             Output::Step(key, step) => {
                 if let Step::InvalidResponse { error } = &*step {
                     self.tasks.errors().report_invalid_response(key, error);
+                } else if let Step::Warning { text } = &*step {
+                    self.tasks.errors().add_warning(key, text);
                 } else if let Some(tap) = &self.tap {
                     tap.send(key, TraceEventKind::Step(step));
                 }

@@ -239,7 +239,8 @@ fn audio_flows_when_the_answer_omits_the_first_stream() {
     assert_eq!(caller.field("m=audio "), "0 RTP/SAVP 0");
     for endpoint in [&mut caller, &mut callee] {
         // Use the second stream.
-        endpoint.remote = endpoint.remote.replacen("m=audio", "m=unused", 1);
+        let [first, second] = [str::find, str::rfind].map(|at| at(&endpoint.remote, "m=audio"));
+        endpoint.remote.drain(first.unwrap()..second.unwrap());
     }
     callee.expect_from(&mut caller, 0, RTP_SIZE);
     caller.expect_from(&mut callee, 0, RTP_SIZE);

@@ -5,11 +5,12 @@ use std::env;
 use std::path::Path;
 use std::process::Command;
 
-use cluster_tests::util::lock_machine;
+use cluster_tests::util::{lock_machine, print_note};
 
 /// A bridge after a prompt, a recording, moves, a relayed call and the preflight check.
 const COMPACT: &[&str] = &[
     "site::sound_phones",
+    "site::sound_srtp",
     "site::sound_moves",
     "relay_keeps_payload_types_that_the_answer_renumbers",
     "preflight::test_call_succeeds",
@@ -20,7 +21,7 @@ fn run_with_engine(release: &str, filters: &[&str]) {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
     let dir = target.join(format!("rtpengine-{release}"));
     if let Ok(reason) = std::fs::read_to_string(dir.join("missing")) {
-        eprintln!("skipped: {reason}");
+        print_note(&format!("NOT RUN: {reason}"));
         return;
     }
     let (bin, shown) = (dir.join("bin"), dir.display());

@@ -90,8 +90,8 @@ pub enum MediaStep {
     /// Carries each UA's latest SDP. Returns [`StepResult::Moved`], or [`StepResult::Nothing`] if
     /// the call can stay.
     Move(Vec<(LineId, String)>),
-    /// Starts sending one DTMF digit of this many ms to the UA of an unbridged line on which no
-    /// prompt plays. The digit is one of `0123456789*#ABCD`.
+    /// Sends one of the digits `0123456789*#ABCD` for this many ms to the UA of an unbridged line
+    /// on which no prompt plays. Returns [`StepResult::Plays`] with the time until the next is due.
     SendDigit(LineId, char, u16),
     /// Measures the silence at the end of the active recording, which has this number. Returns
     /// [`StepResult::Silent`].

@@ -81,6 +81,10 @@ impl Playback {
         match ms {
             _ if number != self.number => {}
             _ if self.is_hold => self.until = Some(now + ms.unwrap_or(HOLD_RETRY).max(HOLD_MIN)),
+            // A digit is sent during its step, and `ms` is what remains of its period.
+            Some(ms) if self.digit().is_some_and(|one| one != DIGIT_PAUSE) => {
+                (self.ms, self.until) = (self.ms + DIGIT_PERIOD, Some(now + ms));
+            }
             Some(ms) => (self.ms, self.until) = (self.ms + ms, Some(now + ms)),
             None => return true,
         }

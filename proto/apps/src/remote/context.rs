@@ -175,16 +175,18 @@ impl EventContext<'_> {
                     self.setup().dial(request.dial);
                 }
             }
-            // The application gets no event, and the core restarts the tasks.
-            Event::Adopted => {
-                self.legs().on_adopted();
-                if let Some(in_flight) = &mut self.state.events.in_flight {
-                    in_flight.on_adopted();
-                }
-                self.state.engine.is_unattended = !self.state.engine.is_idle();
-            }
+            Event::Adopted => self.on_adopted(),
             _ => {}
         }
+    }
+
+    /// The application gets no event for a takeover, and the core restarts the tasks.
+    fn on_adopted(&mut self) {
+        self.legs().on_adopted();
+        if let Some(in_flight) = &mut self.state.events.in_flight {
+            in_flight.on_adopted();
+        }
+        self.state.engine.is_unattended = !self.state.engine.is_idle();
     }
 
     /// Takes the next steps towards the desired state.
@@ -484,7 +486,7 @@ impl EventContext<'_> {
         let message = "the application's response is invalid; sending the event again";
         match in_flight.on_invalid(reason, !self.state.life.is_over, self.now) {
             None => self.on_app_error(reason),
-            Some(true) => self.legs().warn(reason, message),
+            Some(true) => self.legs().log_warning(reason, message),
             Some(false) => {}
         }
     }

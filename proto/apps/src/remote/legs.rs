@@ -68,7 +68,15 @@ impl<'a> Legs<'a> {
         self.parties[at].report(&mut self.events.inbox, event);
     }
 
-    pub(super) fn warn(&self, reason: &str, message: &str) {
+    /// Logs a problem, and adds it to `callring why`.
+    pub(super) fn warn(&mut self, reason: &str, message: &str) {
+        self.log_warning(reason, message);
+        let text = format!("{message}: {}", self.events.mask(reason));
+        self.call.tell(callring_app::Command::Warning(text));
+    }
+
+    /// Logs a problem that `callring why` already shows as a service error.
+    pub(super) fn log_warning(&self, reason: &str, message: &str) {
         let (key, app) = (self.call.id(), self.settings.name);
         self.events.warn(key, app, reason, message);
     }

@@ -217,7 +217,13 @@ impl MediaControl<'_> {
     pub(super) fn on_response(&mut self, outcome: TaskOutcome) -> Option<ForkOffer> {
         let (purpose, result, before) = self.engine.finish(outcome)?;
         if let StepResult::Refused(reason) = &result {
-            self.legs.warn(reason, "a media operation failed");
+            let message = "a media operation failed";
+            match purpose {
+                StepPurpose::Play(..) | StepPurpose::Record => {
+                    self.legs.log_warning(reason, message);
+                }
+                _ => self.legs.warn(reason, message),
+            }
         }
         self.on_measured(&result);
         match (purpose, result) {

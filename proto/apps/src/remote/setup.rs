@@ -181,7 +181,8 @@ impl LegSetup<'_> {
             dialing.start(&mut legs.call, self.engine, legs.now);
         } else {
             dialing.status = 403;
-            legs.warn("it matches no pattern of dial_to", "target skipped");
+            let reason = format!("{} matches no pattern of dial_to", party.cdr.to);
+            legs.warn(&reason, "target skipped");
         }
     }
 

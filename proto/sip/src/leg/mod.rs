@@ -1105,6 +1105,14 @@ impl Leg {
         self.ended().is_none().then(|| dialing.next_hop())
     }
 
+    /// The address of the peer. It is `None` until the initial INVITE has been sent to a target.
+    #[must_use]
+    pub fn remote_address(&self) -> Option<std::net::SocketAddr> {
+        let dialing = self.origin.dialing();
+        let is_unsent = dialing.is_some_and(|one| one.is_unsent() && !one.needs_new_cseq());
+        Some(self.dialog.flow.remote).filter(|one| !is_unsent && !one.ip().is_unspecified())
+    }
+
     /// The host of the initial INVITE's next hop, for an outgoing leg.
     #[must_use]
     pub fn host_sought(&self) -> Option<String> {

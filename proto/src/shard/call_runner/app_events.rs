@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::CallRunner;
 use super::requests::DEFER_TIMEOUT;
+use crate::io::Step;
 use crate::shard::call_state::bounded;
 use crate::shard::registrar::{keep_best_flows, request_bindings};
 use crate::shard::transport::DnsResult;
@@ -189,9 +190,10 @@ impl CallRunner<'_> {
                 }
             }
             Command::InvalidResponse(error) => {
-                let step = crate::io::Step::InvalidResponse { error };
-                self.cx.trace_step(self.key, step);
+                self.cx
+                    .trace_step(self.key, Step::InvalidResponse { error });
             }
+            Command::Warning(text) => self.cx.explain(self.key, text),
             Command::SetTimer(id, after) => call.set_timer(id, now + after),
             Command::CancelTimer(id) => call.timers.retain(|(other, _)| *other != id),
             Command::RunTask(id, task) => call.tasks.add(id, task),

@@ -116,7 +116,7 @@ impl CallRunner<'_> {
             from: uri_of(from),
             to: uri_of(to),
             source: dialog.flow.remote,
-            destination: callee.map(|(_, leg)| leg.dialog().flow.remote),
+            destination: callee.and_then(|(_, leg)| leg.remote_address()),
             user: self.call.user.as_deref().map(|(_, user)| user.clone()),
             app: self.call.app.name().to_owned(),
             status: first.status().unwrap_or(0),

@@ -44,6 +44,8 @@ impl Dialer<'_> {
         let error = begun.err()?;
         let key = self.key;
         tracing::info!(?key, target = %dial.target, %error, "cannot start an outgoing leg");
+        self.cx
+            .explain(key, format!("cannot call {}: {error}", dial.target));
         let (cause, message) = (EndCause::Rejected, None);
         Some(Event::Ended { cause, message })
     }
@@ -152,6 +154,8 @@ impl Dialer<'_> {
                     %why,
                     "cannot resolve the target of an outgoing leg; the leg ends"
                 );
+                let hop = leg.sought().unwrap_or_default();
+                self.cx.explain(key, format!("cannot resolve {hop}: {why}"));
                 leg.leave(EndCause::Rejected);
                 true
             }

@@ -173,6 +173,10 @@ impl RequestSender<'_> {
             && self.cx.peers.is_overloaded(target.address)
         {
             tracing::info!(key = ?self.key, %target, "skipping a target during its Retry-After");
+            self.cx.explain(
+                self.key,
+                format!("skipped {target} during the Retry-After of its 503"),
+            );
             leg.skip_target();
             return true;
         }
@@ -189,6 +193,8 @@ impl RequestSender<'_> {
         };
         if let Err(error) = sent {
             tracing::warn!(?key, %error, "cannot send an INVITE; the leg ends");
+            self.cx
+                .explain(key, format!("cannot send an INVITE: {error}"));
         }
         true
     }

@@ -97,7 +97,7 @@ fn read_dialog(parties: &mut CdrLeg, leg: &Leg) {
     let (from, to) = from_and_to(dialog);
     parties.call_id = bounded(&dialog.call_id);
     (parties.from, parties.to) = (bounded(&uri_of(from)), bounded(&uri_of(to)));
-    let address = Some(dialog.flow.remote).filter(|one| !one.ip().is_unspecified());
+    let address = leg.remote_address();
     parties.address = parties.address.filter(|_| !leg.is_ours()).or(address);
 }
 
@@ -121,8 +121,11 @@ fn dial_failure(leg: Option<&Leg>, response: Option<&Message>) -> (u16, Outcome)
         let reason = [Reason::NoResponse, Reason::NoAnswer][usize::from(rang)];
         return (408, reason.by(EndedBy::Callring));
     };
+    // The leg turns a rejection of our credentials into a 500 with this header.
+    let cause = response.and_then(|one| one.header_named("Reason"));
     let reason = match status {
         401 | 407 => Reason::PeerAuthFailed,
+        500 if matches!(cause, Some("SIP;cause=401" | "SIP;cause=407")) => Reason::PeerAuthFailed,
         482 | 483 => Reason::Loop,
         486 | 600 => Reason::Busy,
         603 => Reason::Declined,

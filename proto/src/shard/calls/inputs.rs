@@ -131,6 +131,15 @@ impl CallsHandler<'_> {
                 ),
             }
         }
+        if response.status() >= Some(300)
+            && let Some(step) = reason_step(response, flow)
+            && call
+                .sip
+                .find(|leg| leg.dial_flow_of(response).is_some())
+                .is_some()
+        {
+            self.cx.trace_step(key, step);
+        }
         call.sip.on_response(response, now)
     }
 

@@ -1,0 +1,35 @@
+// Lets the test double reject the options that a node would reject.
+'use strict'
+
+/** @type {Record<string, string>} */
+const OPTIONS = {
+  ring: 'leg',
+  answer: 'leg',
+  reject: 'status headers leg',
+  dial: 'to as from from_name ring_s join keep early_media headers media',
+  collect: 'max end first_s next_s secret leg',
+  play: 'leg',
+  say: 'leg',
+  dtmf: 'leg',
+  record: 'name max_s silence_s end leg',
+  stop: 'what leg',
+  request: 'method type body headers leg',
+  transfer: 'to leg',
+  tell: 'call body',
+  join: 'keep',
+  hold: 'leg',
+  hangup: 'leg',
+}
+
+/** @param {Record<string, unknown>} command */
+function checkOptions(command) {
+  const verb = Object.keys(command).find(name => Object.hasOwn(OPTIONS, name))
+  if (!verb) return
+  const { [verb]: value, ...outer } = command
+  const inner = typeof value === 'object' && !Array.isArray(value) ? value : {}
+  const known = OPTIONS[verb].split(' ')
+  const unknown = Object.keys({ ...inner, ...outer }).find(name => !known.includes(name))
+  if (unknown) throw new TypeError(`${verb} has no option '${unknown}'; it has ${known.join(', ')}`)
+}
+
+module.exports = { checkOptions }
