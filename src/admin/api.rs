@@ -66,7 +66,7 @@ pub struct Status {
     pub takeovers: u64,
     /// Attempts to take ownership.
     pub claimed: u64,
-    /// Calls taken over because their owner was declared down.
+    /// Calls taken over because their owner had failed, without a message.
     pub adopted: u64,
     /// Calls offered to a successor for handover.
     pub invited: u64,

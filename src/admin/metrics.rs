@@ -100,7 +100,7 @@ fn render_calls(text: &mut MetricsWriter, summary: &Summary) {
     text.single("claimed_total", help, summary.claimed_total);
     let help = "Attempts to take ownership that another member rejected.";
     text.single("claims_refused_total", help, summary.claims_refused_total);
-    let help = "Takeovers triggered by the owner being declared down, not by a message.";
+    let help = "Takeovers triggered by the failure of the owner, not by a message.";
     text.single("adopted_total", help, summary.adopted_total);
     let help = "Handovers offered to a successor.";
     text.single("invited_total", help, summary.invited_total);

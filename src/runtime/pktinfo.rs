@@ -88,7 +88,7 @@ pub(super) fn send(
     Ok(())
 }
 
-fn socket_addr(address: &SockaddrStorage) -> Option<SocketAddr> {
+pub(super) fn socket_addr(address: &SockaddrStorage) -> Option<SocketAddr> {
     let v4 = address
         .as_sockaddr_in()
         .map(|address| SocketAddr::V4((*address).into()));

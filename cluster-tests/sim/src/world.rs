@@ -5,6 +5,7 @@ use std::hash::Hasher as _;
 
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::Sabotage;
+use callring_proto::io::Input;
 use callring_proto::shard::Residue;
 
 use crate::bindings::Registrations;
@@ -16,7 +17,7 @@ use crate::invariants::audit::{Audit, ShardAudit};
 use crate::invariants::{Invariant, Violation};
 use crate::log;
 use crate::net::IDLE;
-use crate::node::name;
+use crate::node::{Inbound, name};
 use crate::offer_answer::Negotiations;
 use crate::plan::{CALLS_START, Fault, FaultBudget, Kind, Plan};
 use crate::remote::Customers;
@@ -215,6 +216,14 @@ impl World {
             .on_crash(instance.me, env.plan.nodes, now, &mut env.rng);
         for (member, session) in &instance.links {
             env.push(now + IDLE, Event::LinkDown(*member, instance.me, *session));
+            // The host of every other node stays up, and reports the closed port.
+            if let Some(at) = env.nodes.node_of(*member).filter(|_| node % 2 == 1) {
+                let report = Box::new(Inbound::Shard(0, Input::Refused(instance.me)));
+                env.push(
+                    now + Duration::from_millis(40),
+                    Event::Node(at, *member, report),
+                );
+            }
         }
         env.nodes.crashed.push((now, instance));
         if let Some(after) = restart_after {

@@ -259,6 +259,10 @@ mod long {
         full_dark_price_redis: "full-dark-price-redis",
         full_dark_price_asked: "full-dark-price-asked",
         full_join_rotation: "full-join-rotation",
+        full_recovery_killed: "full-recovery-killed",
+        full_recovery_vanished: "full-recovery-vanished",
+        full_recovery_stopped: "full-recovery-stopped",
+        full_recovery_paused: "full-recovery-paused",
         full_billing: "full-billing",
         full_join_upgrade: "full-join-upgrade",
     }

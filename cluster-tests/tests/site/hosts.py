@@ -140,6 +140,7 @@ class Site:
         self.six = None
         # The keys of [api], if the nodes have that listener.
         self.api = ""
+        self.shards = 2
         self.libraries = Path(binary).parent.parent
         Path("resolv.conf").write_text(f"nameserver {HERE}\n")
         run(f"""mount --bind resolv.conf /etc/resolv.conf; mount -t tmpfs none /run
@@ -225,7 +226,7 @@ def configuration(site, name, role, address, seeds, virtual):
     routes = f'{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{site.far}"]{site.routed} }}, {{ to = ["registered"] }}'
     registrar = 'registrar = { domains = ["example.com"], users = "users" }'
     return f"""
-        node = {{ name = "{name}", role = "{role}", shards = 2, stop_timeout_s = 60{site.own.get(name, "")} }}
+        node = {{ name = "{name}", role = "{role}", shards = {site.shards}, stop_timeout_s = 60{site.own.get(name, "")} }}
         cluster = {{ listen = "{address}:7060", seeds = {[f"{seed}:7060" for seed in seeds]}, pki = "pki" }}
         sip = {{ certificates = ["sip"], listener = [{", ".join(listeners)}]{site.further} }}
         limits = {{ {site.limits} }}

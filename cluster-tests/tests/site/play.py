@@ -38,6 +38,7 @@ import outages
 import places
 import prompts
 import recipes
+import recovery
 import reloads
 import screens
 import sounds
@@ -58,6 +59,7 @@ SCENES.update(screens.SCENES)
 SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)
 SCENES.update(reloads.SCENES)
+SCENES.update(recovery.SCENES)
 SCENES.update(dark.SCENES)
 SCENES.update(outages.SCENES)
 SCENES.update({**traces.SCENES, **joins.SCENES, **places.SCENES, **captures.SCENES})

@@ -129,8 +129,7 @@ pub const STREAM_TRANSACTIONS_MAX: usize = 131_072;
 /// The maximum number of a dialog's requests queued for ordering on a connection. Further ones
 /// bypass the queue.
 pub const ORDERED_REQUESTS_MAX: usize = 16;
-/// The pacing interval of the target refreshes and dialog probes that a shard sends after
-/// takeovers.
+/// The pacing interval of the dialog probes that a shard sends for records from a store.
 pub const REFRESH_PACE: Duration = Duration::from_millis(10);
 /// The number of unacknowledged records per replication stream at which the next batch waits.
 pub const REPLICATION_WINDOW_RECORDS: usize = 4_096;

@@ -228,6 +228,7 @@ impl<H> Cluster<H> {
         for shard in self.cx.on_port_closed(member, now) {
             self.on_silent(shard, now);
         }
+        self.maintenance().on_abandoned(member, None, now);
         self.run_pending(now);
     }
 
@@ -302,12 +303,20 @@ impl<H> Cluster<H> {
             }
             Frame::Egress(egress) => self.cx.effects.push(Effect::Egress(egress)),
             Frame::SignalAnswer(answer) => self.cx.effects.push(Effect::SignalAnswer(answer)),
-            other => self.setup().on_frame(shard, other, now),
+            other => self.on_setup_frame(shard, other, now),
         }
         if was_silent {
             self.on_responding_again(shard, now);
         }
         self.run_pending(now);
+    }
+
+    fn on_setup_frame(&mut self, from: MemberShard, frame: Frame, now: Instant) {
+        // Adoption uses the same queries about silence as call setup.
+        if let Frame::Vouched(reply) = frame {
+            self.maintenance().on_witness_reply(from.member, reply, now);
+        }
+        self.setup().on_frame(from, frame, now);
     }
 
     fn on_responding_again(&mut self, shard: MemberShard, now: Instant) {
@@ -414,6 +423,7 @@ impl<H> Cluster<H> {
                 ClusterTimer::Expire => self.maintenance().expire_some(now),
                 ClusterTimer::Recovery => self.recovery().recover_some(now),
                 ClusterTimer::PartitionEnds => self.partition_ends.report(&mut self.cx, now),
+                ClusterTimer::Suspicions => self.maintenance().query_witnesses(now),
                 ClusterTimer::Waiters => {
                     let woken = self.cx.waiters.next_batch();
                     self.cx.waiters.schedule(&mut self.cx.timers, now);
@@ -486,6 +496,7 @@ impl<H> Cluster<H> {
     fn on_silent(&mut self, shard: MemberShard, now: Instant) {
         tracing::debug!(?shard, "member is not responding");
         self.cx.streams.send_missed(shard);
+        self.maintenance().suspect(shard, now);
         self.maintenance().check_abandoned(shard.member, now);
         self.wake_waiters(shard, now);
         self.maintenance().start_sweep(now);

@@ -36,7 +36,7 @@ struct Probe {
     give_up_at: Instant,
 }
 
-/// The probes of one shard. They start at the pace of target refreshes.
+/// The probes of one shard. They start at a fixed pace.
 #[derive(Default)]
 pub(crate) struct DialogProbes {
     queue: VecDeque<(CallId, Vec<Dialog>)>,

@@ -1,6 +1,7 @@
 //! After a takeover, a UA gets a target refresh if its remote target died with the node (SIP.md
 //! S1.2, S4). The test plays a strict UA.
 
+mod early_adoption;
 mod second;
 
 use std::time::Duration;

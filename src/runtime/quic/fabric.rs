@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use super::link::{self, CloseCode, Link, RemoteMember};
 use super::link_table::{LinkEntry, LinkTable};
 use super::rpc::{self, AdminService, FabricError};
+use super::socket::FabricSocket;
 use super::tls::FabricTls;
 use super::{accept, dial, port_check};
 use crate::pki::{Pki, Revocations};
@@ -112,7 +113,8 @@ impl Fabric {
         let socket = udp::open(config.listen, udp::BindOptions::default()).map_err(failed)?;
         let background = Handle::current();
         let entered = config.link_runtime.enter();
-        let endpoint = quinn::Endpoint::new(
+        let (socket, closed_ports) = FabricSocket::new(socket).map_err(failed)?;
+        let endpoint = quinn::Endpoint::new_with_abstract_socket(
             quinn::EndpointConfig::default(),
             Some(tls.server.clone()),
             socket,
@@ -155,6 +157,8 @@ impl Fabric {
             table: Mutex::default(),
         });
         fabric.link_runtime.spawn_boxed(accept::run(fabric.clone()));
+        let reports = port_check::watch_links(Arc::downgrade(&fabric), closed_ports);
+        fabric.link_runtime.spawn_boxed(reports);
         Ok(fabric)
     }
 

@@ -17,6 +17,7 @@ mod probe;
 mod reload;
 mod revoke;
 mod rpc;
+mod socket;
 mod store_report;
 #[cfg(test)]
 mod tests;

@@ -1,33 +1,64 @@
 //! Detects a dead member by the ICMP port unreachable from its cluster port.
 //!
 //! A host whose process has died sends that error; a partition or a powered-off host sends nothing.
-//! The last surviving member can thus skip the wait of PROTOCOL.md rule 26.
+//! Its calls are thus adopted at once, and the last surviving member need not wait (PROTOCOL.md
+//! rules 26 and 34).
 //!
-//! The check uses its own socket, because the QUIC endpoint's socket does not receive ICMP errors.
-//! It sends one byte, which QUIC discards.
+//! The packets of a link cause the error. A member without a link is probed with one byte, which
+//! QUIC discards.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use callring_proto::base::ids::MemberId;
 use tokio::net::UdpSocket;
-use tokio::time::timeout;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
 
 use super::fabric::Fabric;
-use crate::runtime::shard_loop::FabricInput;
+use super::socket::ERRORS_MAX;
+use crate::runtime::shard_loop::{FabricInput, ShardPort};
 
 /// How long to wait for the ICMP error.
 const ICMP_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time for a member's last frames to reach the shards. A later frame would revoke the report.
+const REPORT_DELAY: Duration = Duration::from_millis(20);
+
+/// Notifies the shards of each linked member whose address the endpoint's socket reports.
+pub(super) async fn watch_links(fabric: Weak<Fabric>, mut closed: mpsc::Receiver<SocketAddr>) {
+    let mut addresses = Vec::new();
+    while closed.recv_many(&mut addresses, ERRORS_MAX).await > 0
+        && let Some(fabric) = fabric.upgrade()
+    {
+        let mut members = Vec::new();
+        for link in fabric.table().links.values() {
+            if addresses.contains(&link.connection.remote_address()) {
+                members.push(link.remote.member);
+            }
+        }
+        addresses.clear();
+        // The task must not keep a stopped node's socket open.
+        let ports = fabric.ports.clone();
+        drop(fabric);
+        sleep(REPORT_DELAY).await;
+        for member in members {
+            report(&ports, member).await;
+        }
+    }
+}
 
 /// Notifies the shards if the member's port is closed.
 pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr, member: MemberId) {
-    if !is_port_closed(address).await {
-        return;
+    if is_port_closed(address).await {
+        report(&fabric.ports, member).await;
     }
+}
+
+async fn report(ports: &[ShardPort], member: MemberId) {
     tracing::debug!(?member, "the member's cluster port is closed");
-    for port in fabric.ports.iter() {
+    for port in ports {
         // A shard never waits for the fabric, so this cannot deadlock.
         let _ = port.fabric.send(FabricInput::PortClosed(member)).await;
     }

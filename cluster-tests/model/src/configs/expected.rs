@@ -20,7 +20,7 @@ pub(crate) fn expected(name: &str) -> Expected {
         return Expected::Violated(*what, *within);
     }
     let holds = [
-        "B ", "S kept", "F kept", "W ", "H fixed", "N kept", "N duty", "NW ", "R kept",
+        "B ", "S kept", "F kept", "W ", "H fixed", "N kept", "N duty", "NW ", "R kept", "E kept",
     ];
     if holds.iter().any(|letter| name.starts_with(letter)) {
         Expected::Holds
@@ -37,7 +37,7 @@ pub(crate) fn names() -> impl Iterator<Item = &'static str> {
 
 /// The known violations: configuration, invariant, and the states or walk steps needed to find it.
 #[rustfmt::skip]
-const VIOLATIONS: [(&str, Invariants, usize); 159] = [
+const VIOLATIONS: [(&str, Invariants, usize); 163] = [
     ("A draft copies=2 ack=all f=1 G1", Invariants::LOST_OR_FORKED, 8176),
     ("A draft copies=2 ack=all f=1 G2", Invariants::TWO_IN_EPOCH, 14_930),
     ("A draft copies=2 ack=all f=1 cseq", Invariants::CSEQ, 14_972),
@@ -101,6 +101,10 @@ const VIOLATIONS: [(&str, Invariants, usize); 159] = [
     ("D copies=3 ack=one two crashes, one restart", Invariants::UNKNOWN, 803),
     ("H change missed, ring unmoved", Invariants::UNKNOWN, 197),
     ("H change missed, BYE+purge", Invariants::RESURRECTION, 17_125),
+    ("E -wait", Invariants::NEEDLESS_ADOPTION, 1000),
+    ("E -majority", Invariants::NEEDLESS_ADOPTION, 1000),
+    ("E -own_silence", Invariants::NEEDLESS_ADOPTION, 1000),
+    ("E -closed_port", Invariants::LATE_ADOPTION, 1000),
     ("S -vouch nodes=3 copies=3 f=1", Invariants::ENDED_TOO, 151),
     ("S -young_is_mute nodes=3 copies=3 f=1, one has just started", Invariants::ENDED_TOO, 287),
     ("S -majority nodes=4 copies=3 partition", Invariants::ENDED_TOO, 254),

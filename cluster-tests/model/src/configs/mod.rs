@@ -4,6 +4,7 @@
 //! - B: the protocol as specified ("kept").
 //! - C: the protocol with one rule disabled.
 //! - D: more faults than the protocol tolerates.
+//! - E: early adoption.
 //! - F: one INVITE that reaches two members.
 //! - H: known gaps in the rules, and their remedies.
 //! - N, NW and NX: named records.
@@ -47,6 +48,7 @@ pub(crate) fn all() -> Vec<Configuration> {
         stall::without_one,
         stall::walks,
         submodels::recoveries,
+        submodels::early_adoptions,
     ] {
         add(&mut table);
     }

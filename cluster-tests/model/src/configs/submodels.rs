@@ -3,7 +3,7 @@
 use super::table::{ALL, Method, Table, with};
 use crate::invariant::Invariants;
 use crate::rules::Rules;
-use crate::{duplicate_invite, setup, stores};
+use crate::{duplicate_invite, early_adoption, setup, stores};
 
 pub(super) fn setups(table: &mut Table) {
     let mut add = |what, rules| {
@@ -89,4 +89,24 @@ pub(super) fn recoveries(table: &mut Table) {
     ] {
         table.add(name, Method::Stores(rules), Rules::kept(), ALL);
     }
+}
+
+pub(super) fn early_adoptions(table: &mut Table) {
+    let mut add = |what: &str, rules| {
+        let wanted = Invariants::NEEDLESS_ADOPTION.and(Invariants::LATE_ADOPTION);
+        table.add(
+            &format!("E {what}"),
+            Method::Adoption(rules),
+            Rules::kept(),
+            wanted,
+        );
+    };
+    let of = early_adoption::Rules::kept;
+    for nodes in 2..=5 {
+        add(&format!("kept nodes={nodes}"), of(nodes));
+    }
+    add("-wait", with!(of(3), wait: false));
+    add("-majority", with!(of(3), majority: false));
+    add("-closed_port", with!(of(3), closed_port: false));
+    add("-own_silence", with!(of(3), own_silence: false));
 }

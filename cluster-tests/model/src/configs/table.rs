@@ -2,7 +2,7 @@
 
 use crate::invariant::Invariants;
 use crate::rules::Rules;
-use crate::{duplicate_invite, setup, stores};
+use crate::{duplicate_invite, early_adoption, setup, stores};
 
 /// Copies a set of rules and changes some of its fields.
 macro_rules! with {
@@ -25,6 +25,8 @@ pub(crate) enum Method {
     Fork(duplicate_invite::Rules),
     /// A search of recovery from stores.
     Stores(stores::Rules),
+    /// A search of the start of early adoption.
+    Adoption(early_adoption::Rules),
 }
 
 /// A named set of rules, with the invariants to check under it.

@@ -274,13 +274,22 @@ impl FailureDetector {
     }
 
     /// Handles a refused connection to `member`. Returns the shards that became silent.
+    ///
+    /// An ICMP error is not authenticated. A shard must therefore also have sent nothing for the
+    /// time on which rule 6 relies.
     pub(crate) fn on_port_closed(&mut self, member: MemberId, now: Instant) -> Vec<MemberShard> {
         let mut silent = Vec::new();
         for (shard, contact) in self.contacts.range_mut(MemberShard::first(member)..) {
             if shard.member != member {
                 break;
             }
-            if contact.due_since.is_some() && !contact.silent {
+            let base = self.floor.max(contact.rtt.unwrap_or_default() * 8);
+            let is_overdue = |due: Instant| match contact.received {
+                Some(at) if contact.unconfirmed => now.since(at) >= base,
+                Some(at) => now.since(at.max(due)) >= base,
+                None => true,
+            };
+            if contact.due_since.is_some_and(is_overdue) && !contact.silent {
                 (contact.silent, contact.unconfirmed) = (true, false);
                 silent.push(*shard);
             }

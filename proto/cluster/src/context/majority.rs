@@ -44,7 +44,7 @@ impl Majority {
 
     /// Returns whether more than half of the settled view responds, counting this member. One of
     /// two is enough.
-    pub(super) fn is_held(&self, topology: &Topology, responds: impl Fn(MemberId) -> bool) -> bool {
+    pub(crate) fn is_held(&self, topology: &Topology, responds: impl Fn(MemberId) -> bool) -> bool {
         let total = self.settled.len();
         let present = self.settled.iter().filter(|node| {
             let info = topology.view.node(**node);

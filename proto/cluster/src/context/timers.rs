@@ -45,6 +45,8 @@ pub(crate) enum ClusterTimer {
     Recovery,
     /// Report ended calls to members that have returned from a partition.
     PartitionEnds,
+    /// Query the other members about silent ones.
+    Suspicions,
 }
 
 /// The timers that are set.

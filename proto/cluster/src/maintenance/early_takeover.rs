@@ -1,5 +1,6 @@
-//! Starts takeovers early if a silent member's clients or address have moved elsewhere, seconds
-//! before membership reports it Down (FLOWS.md F4.6).
+//! Starts takeovers seconds before membership reports a silent member Down, given a hint that it
+//! has failed: its port is closed, it is silent to a majority, or its clients or address have moved
+//! elsewhere (PROTOCOL.md rule 34, FLOWS.md F4.6).
 //!
 //! This decides only when successors claim. As for any claim, each replica promises on its own
 //! evidence.
@@ -18,18 +19,21 @@ const HINT_LIFETIME: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Abandonment {
-    /// A client left the member at this time, according to the given member or, if `None`, this
-    /// one.
+    /// A hint arrived at this time, from the given member or, if `None`, from this one.
     Hinted(Instant, Option<MemberId>),
     /// The member has also become silent.
     Confirmed,
 }
 
-/// The live members that clients appear to have abandoned.
+/// The live members that appear to have failed.
 #[derive(Debug, Default)]
 pub(super) struct Abandonments(BTreeMap<MemberId, Abandonment>);
 
 impl Abandonments {
+    pub(super) fn is_confirmed(&self, member: MemberId) -> bool {
+        self.0.get(&member) == Some(&Abandonment::Confirmed)
+    }
+
     /// Returns whether successors claim this call of `owner` without waiting for a message.
     pub(super) fn is_orphaned<H>(
         &self,
@@ -37,7 +41,7 @@ impl Abandonments {
         owner: MemberId,
         key: CallId,
     ) -> bool {
-        let abandoned = !key.is_name() && self.0.get(&owner) == Some(&Abandonment::Confirmed);
+        let abandoned = !key.is_name() && self.is_confirmed(owner);
         cx.view().is_gone(owner) || abandoned && cx.is_absent(owner, key)
     }
 }

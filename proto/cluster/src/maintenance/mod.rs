@@ -5,6 +5,7 @@ mod anti_entropy;
 mod early_takeover;
 mod expire;
 mod handover;
+mod majority_silence;
 mod orphans;
 mod rebalance_owners;
 mod rebalance_replicas;
@@ -13,7 +14,7 @@ mod ring_cursor;
 
 use std::collections::BTreeMap;
 
-use crate::context::ClusterContext;
+use crate::context::{ClusterContext, MemberShard};
 use crate::ownership::OwnerHandler;
 use crate::records::RecordTable;
 use callring_base::ids::MemberId;
@@ -27,6 +28,7 @@ pub(super) struct Maintenance {
     resends: BTreeMap<MemberId, ring_cursor::RingCursor>,
     adoption: orphans::Adoption,
     abandonments: early_takeover::Abandonments,
+    suspicions: BTreeMap<MemberShard, majority_silence::Suspicion>,
     rebalancing: rebalance_replicas::ReplicaRebalance,
     balancing: rebalance_owners::OwnerRebalance,
     draining: handover::DrainProgress,

@@ -2,7 +2,7 @@
 //! majority (PROTOCOL.md rules 9 and 19, section 4).
 //!
 //! This covers calls that receive no message. A SIP message or signal triggers the takeover of a
-//! silent member's call at once; silence alone does not.
+//! silent member's call at once; silence alone does so only under rule 34.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -5,6 +5,7 @@ mod counts;
 mod ended;
 mod hibernate;
 mod inputs;
+mod refresh_window;
 mod second_refresh;
 mod setup;
 mod table;

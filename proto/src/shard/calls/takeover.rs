@@ -87,7 +87,7 @@ impl CallsHandler<'_> {
         self.cx.trace_step(record.key, step);
     }
 
-    /// Continues the scan for lost addresses, and schedules the second refreshes that are due.
+    /// Continues the scan for lost addresses, and schedules and sends the refreshes that are due.
     pub(crate) fn on_refresh_timeout(&mut self, now: Instant) {
         for key in self.refreshes.take_due(self.calls, now) {
             self.check_addresses(key, now);
@@ -99,7 +99,19 @@ impl CallsHandler<'_> {
             self.resume(key, now);
             let call = self.calls.get_mut(key);
             if let Some(leg) = call.and_then(|call| call.sip.leg_mut(id)) {
-                self.refreshes.schedule_second(leg, now);
+                self.refreshes.schedule_second((key, id), leg, now);
+            }
+            self.drive(key, true, now);
+        }
+        for _ in 0..BATCH {
+            let Some((key, id)) = self.refreshes.window.pop_due(now) else {
+                break;
+            };
+            self.resume(key, now);
+            let call = self.calls.get_mut(key);
+            match call.and_then(|call| call.sip.leg_mut(id)) {
+                Some(leg) if leg.has_refresh() => leg.plan_refresh(now),
+                _ => self.refreshes.window.release((key, id), now),
             }
             self.drive(key, true, now);
         }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use super::refresh_window::RefreshWindow;
 use super::second_refresh::{SecondRefreshes, has_pending_refresh};
 use super::table::CallTable;
 use crate::shard::call_state::ActiveCall;
@@ -10,7 +11,6 @@ use crate::shard::common::earliest;
 use crate::shard::context::ShardContext;
 use crate::shard::transport::AddressStatus;
 use callring_base::ids::CallId;
-use callring_base::limits::REFRESH_PACE;
 use callring_base::map::RING_SEGMENTS;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::view::{MemberInfo, View};
@@ -24,6 +24,9 @@ const DELAY: Duration = Duration::from_millis(200);
 /// The delay if an INVITE is unfinished. The previous owner's INVITE, or the 2xx to the UA's, is
 /// retransmitted meanwhile, which avoids two concurrent offers.
 const DELAY_UNSETTLED: Duration = Duration::from_secs(2);
+
+/// The delay with which a leg waits for the window, which then sets the real time.
+const QUEUED: Duration = Duration::from_hours(24);
 
 /// The calls checked per batch after an address has gone, and the pause between batches.
 pub(super) const BATCH: usize = 512;
@@ -52,20 +55,21 @@ pub(crate) struct TargetRefreshes {
     next_batch: Instant,
     /// The calls whose refresh a draining member is waiting for.
     awaited: BTreeSet<CallId>,
-    /// The earliest time for the next refresh.
-    next_refresh: Instant,
+    pub(super) window: RefreshWindow,
     pub(super) second: SecondRefreshes,
 }
 
 impl TargetRefreshes {
-    pub(crate) const NONE: Self = Self {
-        candidates: Vec::new(),
-        segment: RING_SEGMENTS,
-        next_batch: Instant::START,
-        awaited: BTreeSet::new(),
-        next_refresh: Instant::START,
-        second: SecondRefreshes::NONE,
-    };
+    pub(crate) fn new() -> Self {
+        Self {
+            candidates: Vec::new(),
+            segment: RING_SEGMENTS,
+            next_batch: Instant::START,
+            awaited: BTreeSet::new(),
+            window: RefreshWindow::default(),
+            second: SecondRefreshes::NONE,
+        }
+    }
 
     /// Returns whether a draining member is waiting for refreshes.
     pub(crate) fn has_awaited(&self) -> bool {
@@ -73,7 +77,11 @@ impl TargetRefreshes {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        earliest([self.batch_deadline(), self.second.next_deadline()])
+        earliest([
+            self.batch_deadline(),
+            self.window.next_deadline(),
+            self.second.next_deadline(),
+        ])
     }
 
     fn batch_deadline(&self) -> Option<Instant> {
@@ -147,22 +155,21 @@ impl TargetRefreshes {
         } else if moved && !leg.is_subscription() {
             self.second.add(key, id);
         }
-        self.plan_paced(leg, first);
+        self.enqueue((key, id), leg, first);
     }
 
     /// Schedules the second refresh, unless a pending one serves the same purpose. A disconnected
     /// UA is refreshed when it returns.
-    pub(super) fn schedule_second(&mut self, leg: &mut Leg, now: Instant) {
+    pub(super) fn schedule_second(&mut self, id: (CallId, LegId), leg: &mut Leg, now: Instant) {
         let confirmed = leg.dialog().stage == DialogState::Confirmed;
         if confirmed && !has_pending_refresh(leg) && !leg.is_stranded() {
-            self.plan_paced(leg, now + DELAY);
+            self.enqueue(id, leg, now + DELAY);
         }
     }
 
-    fn plan_paced(&mut self, leg: &mut Leg, not_before: Instant) {
-        let at = not_before.max(self.next_refresh);
-        self.next_refresh = at + REFRESH_PACE;
-        leg.plan_refresh(at);
+    fn enqueue(&mut self, id: (CallId, LegId), leg: &mut Leg, not_before: Instant) {
+        self.window.push(id, leg.dialog().flow.remote, not_before);
+        leg.plan_refresh(not_before + QUEUED);
     }
 
     /// Stops waiting for a call whose refreshes have finished.
@@ -174,6 +181,10 @@ impl TargetRefreshes {
         now: Instant,
     ) {
         self.second.update(key, &call.sip, now);
+        // The response to a NOTIFY is not tracked, so its slots expire.
+        let is_running = |leg: &Leg| has_pending_refresh(leg) || leg.is_subscription();
+        let is_finished = |id| !call.sip.leg(id).is_some_and(is_running);
+        self.window.release_finished(key, is_finished, now);
         if !self.awaited.contains(&key) {
             return;
         }

@@ -105,7 +105,7 @@ impl Shard {
             calls,
             cdrs: CdrQueue::default(),
             pins: PinProbes::default(),
-            refreshes: TargetRefreshes::NONE,
+            refreshes: TargetRefreshes::new(),
             connections,
             requests: PendingRequests::default(),
             registrar: Registrar::default(),

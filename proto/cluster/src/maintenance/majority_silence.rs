@@ -1,0 +1,93 @@
+//! Detects that a member is silent to a majority, which starts the adoption of its calls before
+//! membership reports it Down (PROTOCOL.md rule 34).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use super::MaintenanceHandler;
+use crate::context::{ClusterTimer, MemberShard};
+use crate::wire::{Frame, SilenceQuery, SilenceReply};
+use callring_base::ids::MemberId;
+use callring_base::time::{Duration, Instant};
+
+/// The other members are queried while a shard has been silent for this many times `silence`. A
+/// shorter pause moves no idle call. A longer silence that no majority confirms is a link failure.
+const QUERY_PERIOD: Range<u32> = 16..160;
+/// The duration of one round of queries, in multiples of `silence`.
+const ROUND: u32 = 2;
+
+/// A shard that is silent to this one.
+#[derive(Debug)]
+pub(super) struct Suspicion {
+    since: Instant,
+    /// The members that have confirmed the silence in this round.
+    witnesses: BTreeSet<MemberId>,
+}
+
+impl Suspicion {
+    fn is_due(&self, silence: Duration, now: Instant) -> bool {
+        now.since(self.since) >= silence * QUERY_PERIOD.start
+    }
+}
+
+impl<H> MaintenanceHandler<'_, H> {
+    /// Starts to time the silence of `shard`.
+    pub(crate) fn suspect(&mut self, shard: MemberShard, now: Instant) {
+        let suspicion = Suspicion {
+            since: now,
+            witnesses: BTreeSet::new(),
+        };
+        self.jobs.suspicions.insert(shard, suspicion);
+        self.schedule_round(now);
+    }
+
+    fn schedule_round(&mut self, now: Instant) {
+        let at = now + self.cx.policy.silence * ROUND;
+        self.cx.timers.arm(at, ClusterTimer::Suspicions);
+    }
+
+    /// Queries the other members about one shard of each member that has been silent long enough.
+    pub(crate) fn query_witnesses(&mut self, now: Instant) {
+        let (silence, mut subjects) = (self.cx.policy.silence, BTreeMap::new());
+        self.jobs.suspicions.retain(|shard, one| {
+            self.cx.detector.is_silent(*shard) && now.since(one.since) < silence * QUERY_PERIOD.end
+        });
+        for (shard, suspicion) in &mut self.jobs.suspicions {
+            suspicion.witnesses.clear();
+            if suspicion.is_due(silence, now) && !self.jobs.abandonments.is_confirmed(shard.member)
+            {
+                subjects.insert(shard.member, shard.shard);
+            }
+        }
+        for (member, shard) in subjects {
+            let linked = self.cx.streams.linked().map(|(to, _)| to);
+            let responsive = linked.filter(|to| self.cx.detector.is_responsive(*to));
+            let witnesses = responsive.filter(|to| to.shard == 0 && to.member != member);
+            for to in Vec::from_iter(witnesses) {
+                let query = SilenceQuery { member, shard };
+                self.cx.send_shard(to, Frame::Vouch(query));
+            }
+        }
+        if !self.jobs.suspicions.is_empty() {
+            self.schedule_round(now);
+        }
+    }
+
+    /// Counts a witness. Only a reply can complete the majority, so one of two members never
+    /// decides alone.
+    pub(crate) fn on_witness_reply(&mut self, from: MemberId, reply: SilenceReply, now: Instant) {
+        let SilenceReply { member, shard, .. } = reply;
+        let subject = MemberShard { member, shard };
+        let Some(suspicion) = self.jobs.suspicions.get_mut(&subject) else {
+            return;
+        };
+        let is_silent = !reply.heard && self.cx.detector.is_silent(subject);
+        if is_silent && suspicion.is_due(self.cx.policy.silence, now) {
+            suspicion.witnesses.insert(from);
+            let confirms = |one| suspicion.witnesses.contains(&one);
+            if self.cx.majority.is_held(&self.cx.topology, confirms) {
+                self.on_abandoned(member, None, now);
+            }
+        }
+    }
+}
