@@ -85,6 +85,8 @@ async def recordings(site):
     preflight += " callring preflight --config /etc/callring/callring.toml"
     if HAS_USERS:
         assert "will not be deleted" in " ".join((await machine.run(preflight)).split())
+        # Its test recording stays for the same reason.
+        await machine.run("rm /var/spool/rtpengine/pcaps/preflight-*.pcap")
     await machine.apply_tmpfiles()
     assert "pcaps is writable" in await machine.run(preflight)
     await machine.run("systemctl start callring")

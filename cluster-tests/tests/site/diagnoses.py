@@ -9,7 +9,7 @@ from hosts import FAR, HERE, VIRTUAL, run, secret, until, written
 
 
 async def status(site):
-    n1, n2 = await site.cluster(["alice"], ["member"] * 2)
+    n1, n2, _ = await site.cluster(["alice"])
 
     async def expect(verdict, advice=""):
         async def is_reported():
@@ -38,7 +38,8 @@ async def calls(site):
     site.tables = f"""cdr.file = "cdr.jsonl"\n[[peer]]\nname = "carrier"\nsources = "{HERE}"
         address = "{address}"\nlogin = "account"\npassword_file = "password"\n"""
     site.route_list = f"""{{ match.uri = "typo", to = "sip:a@typo.example.net" }},
-        {{ to = "sip:far@{address}" }}"""
+        {{ to = "sip:far@carrier.example.net:{FAR[1]}" }}"""
+    site.records.append(f"host-record=carrier.example.net,{HERE}")
     [node] = await site.cluster(["alice"], ["member"])
     phone = await Agent("alice", doors=lambda: [VIRTUAL]).listen((HERE, 5100))
     carrier = await Agent("far", doors=phone.doors).listen(FAR)

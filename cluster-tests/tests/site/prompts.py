@@ -28,7 +28,9 @@ def samples_of(call, payload):
 def in_band_digits(call):
     def digit(payload):
         samples = samples_of(call, payload)
-        found = (key for tones, key in KEYS.items() if all(share(samples, hz) > 0.2 for hz in tones))
+        found = (
+            key for tones, key in KEYS.items() if all(share(samples, hz) > 0.2 for hz in tones)
+        )
         return next(found, "")
 
     return "".join(key for key, _ in groupby(digit(one[2]) for one in call.packets))
@@ -42,7 +44,11 @@ async def call_with(studio, app, user, *commands, **manner):
 async def formats(studio, app):
     """WAV and MP3 are played at their pitch, evenly, and each from one URL."""
     Path("sounds/music.mp3").write_bytes(MP3.read_bytes() * 8)
-    for user, name, hz in (("wav", "a.wav", 400), ("again", "a.wav", 400), ("mp3", "music.mp3", 600)):
+    for user, name, hz in (
+        ("wav", "a.wav", 400),
+        ("again", "a.wav", 400),
+        ("mp3", "music.mp3", 600),
+    ):
         call = await call_with(studio, app, user, {"play": name})
         await call.gets(hz)
         await until("two seconds of audio", lambda call=call: len(call.packets) > 100)
@@ -119,7 +125,7 @@ class SmallUploads(Puppet):
 
 
 async def errors(site):
-    """Preflight, the log, `why`, the status and a metric name a bad prompt and a rejected upload."""
+    """Preflight, the log, `why`, `status` and a metric name a bad prompt and a rejected upload."""
     app = SmallUploads()
     await asyncio.start_server(app.reject, HERE, 9001)
     more = ', hold = "missing.wav", fallback = [{ play = ["a.wav", "sorry.wav"] }]'

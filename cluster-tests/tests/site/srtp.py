@@ -1,4 +1,4 @@
-"""An SDES endpoint that follows a change of key can decrypt its audio after an engine has failed."""
+"""An SDES endpoint that follows a change of key can decrypt its audio after an engine fails."""
 
 import base64
 import re
@@ -31,7 +31,9 @@ class SrtpListener(Voice):
         if not self.latest or self.latest[1] != self.engine():
             return False
         packet = self.latest[0]
-        master = base64.b64decode(re.search(r"AES_CM_128_HMAC_SHA1_80 inline:(.{40})", self.told)[1])
+        master = base64.b64decode(
+            re.search(r"AES_CM_128_HMAC_SHA1_80 inline:(.{40})", self.told)[1]
+        )
         key = aes_ctr(master[:16], master[16:], 0, bytes(16))
         salt = aes_ctr(master[:16], master[16:], 2 << 48, bytes(14))
         # The sequence number starts at random, so it may have rolled over.

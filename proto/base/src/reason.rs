@@ -52,7 +52,8 @@ reasons! {
         "the route's `url` failed, and the route has no target of its own";
     UnknownUser = "unknown_user", "the called user does not exist";
     NotRegistered = "not_registered", "the called user has no reachable registration";
-    PeerDown = "peer_down", "the target does not respond to OPTIONS pings";
+    PeerDown = "peer_down",
+        "the target does not respond to OPTIONS pings, or is in a Retry-After period";
     PeerLimit = "peer_limit", "a peer has reached its `max_calls` or `max_cps`";
     PeerAuthFailed = "peer_auth_failed",
         "the callee requires credentials; check `login` and `password_file` of its peer";

@@ -205,16 +205,13 @@ fn unresolvable_uri_reports_reason() {
         ("sip:a..b", "`a..b` is not a valid host name"),
         (
             "sip:192.0.2.1;transport=tls",
-            "transport `tls` is not supported by any listener",
+            "transport `tls` is not supported",
         ),
         (
             "sip:192.0.2.1;transport=sctp",
-            "transport `sctp` is not supported by any listener",
+            "transport `sctp` is not supported",
         ),
-        (
-            "sips:192.0.2.1",
-            "transport `tls` is not supported by any listener",
-        ),
+        ("sips:192.0.2.1", "transport `tls` is not supported"),
         (
             "sips:192.0.2.1;transport=udp",
             "a sips: URI requires TLS, which transport `udp` does not provide",

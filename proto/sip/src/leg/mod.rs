@@ -1108,8 +1108,7 @@ impl Leg {
     /// The address of the peer. It is `None` until the initial INVITE has been sent to a target.
     #[must_use]
     pub fn remote_address(&self) -> Option<std::net::SocketAddr> {
-        let dialing = self.origin.dialing();
-        let is_unsent = dialing.is_some_and(|one| one.is_unsent() && !one.needs_new_cseq());
+        let is_unsent = self.is_ours() && self.dialog.local_seq == 0;
         Some(self.dialog.flow.remote).filter(|one| !is_unsent && !one.ip().is_unspecified())
     }
 

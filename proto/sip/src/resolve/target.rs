@@ -209,7 +209,7 @@ pub enum ResolveError {
     #[error("`{0}` is not a valid host name")]
     Host(String),
     /// This node does not support the URI's transport.
-    #[error("transport `{0}` is not supported by any listener")]
+    #[error("transport `{0}` is not supported")]
     Transport(String),
     /// A `sips` URI specifies a transport without TLS.
     #[error("a sips: URI requires TLS, which transport `{0}` does not provide")]
