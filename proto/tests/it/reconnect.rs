@@ -124,7 +124,8 @@ fn idle_flow_is_reset_when_address_moves() {
     world.advance(40 * SECOND);
     assert_eq!(world.owners(), [0], "a live owner keeps its calls");
     world.kill(0);
-    world.advance(SECOND);
+    // All of this happens before the silence alone would start the takeover.
+    world.advance(250 * MS);
     assert!(world.resets.is_empty());
     world.input(1, Input::Arrived(1));
     world.advance(500 * MS);

@@ -19,6 +19,9 @@ use crate::media::sdp::SDP;
 
 /// Fires when the next attempt is due.
 pub(super) const RETRY_TIMER: TimerId = 1;
+/// Repeats `sync_sdp` while a refresh blocks an offer, because a refresh ends without an event.
+const REFRESH_POLL_TIMER: TimerId = 8;
+const REFRESH_POLL: Duration = Duration::from_millis(200);
 /// A placeholder mark for an offer that waits for the retry timer. No request has it.
 const DEFERRED_MARK: u32 = u32::MAX;
 /// The maximum number of attempts. After that the UAs keep their current SDP.
@@ -67,6 +70,14 @@ pub(super) fn sync_sdp(call: &mut Call<'_>, is_current: Option<IsCurrent<'_>>) {
         }
     });
     let (leg, sdp, method) = match call.state.conversation.step(sides[0], sides[1]) {
+        SyncStep::Idle if one.is_refreshing() || other.is_refreshing() => {
+            let method = Some(&Method::Invite);
+            let [caller, callee] = sides.map(|side| LegSdp { method, ..side });
+            if call.state.conversation.step(caller, callee) != SyncStep::Idle {
+                call.set_timer(REFRESH_POLL_TIMER, REFRESH_POLL);
+            }
+            return;
+        }
         SyncStep::Idle => return,
         SyncStep::Renegotiate => {
             call.state.conversation.on_renegotiation();

@@ -31,7 +31,7 @@ impl<H> MaintenanceHandler<'_, H> {
     pub(crate) fn sweep_some(&mut self, now: Instant) {
         let sweep = &mut self.jobs.sweep;
         sweep.scan_owned(self.records, SWEEP_KEYS, |owned| {
-            owned.is_under_replicated(self.cx)
+            owned.is_under_replicated(self.cx) || owned.is_over_replicated(self.cx)
         });
         let found = sweep.found() > 0;
         for _ in 0..self.cx.work_budget(SWEEP_KEYS) {
@@ -42,6 +42,9 @@ impl<H> MaintenanceHandler<'_, H> {
                     continue;
                 }
                 owned.repair(self.cx, now);
+                if owned.is_over_replicated(self.cx) {
+                    owned.move_replicas(self.cx, now);
+                }
             }
             self.cx.work.add(Work::Advance(key));
         }

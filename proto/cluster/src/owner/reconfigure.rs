@@ -36,6 +36,11 @@ impl<H> OwnedCall<H> {
                 || self.lacks_off_site(cx))
     }
 
+    /// Returns whether a call has kept its old replicas beside new ones that were silent.
+    pub(crate) fn is_over_replicated(&self, cx: &ClusterContext<H>) -> bool {
+        self.record.members.len() >= cx.policy.copies && !self.record.key.is_name()
+    }
+
     /// Replaces missing replicas if there are candidates. Only one reconfiguration runs at a time.
     pub(crate) fn repair(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
         if self.stage != Stage::Active || !self.record.old.is_empty() {
