@@ -164,6 +164,9 @@ impl CallsHandler<'_> {
             runner.cx.cluster.set_busy(key, busy);
         }
         self.refreshes.update(runner.cx, key, runner.call, now);
+        let reported = &runner.call.index.reported;
+        let outcome = outcome(runner.call).filter(|one| *reported != Some(*one));
+        runner.call.index.reported = outcome.or(*reported);
         if self.calls.recount(key)
             && let Some(mut runner) = self.runner(key)
             && runner.call.pending_setup.is_none()
@@ -173,20 +176,14 @@ impl CallsHandler<'_> {
                 self.retain_tombstone(key, now, now);
             }
         }
-        self.report_outcome(key, now);
+        if let Some(outcome) = outcome {
+            self.report_outcome(key, outcome, now);
+        }
         self.hibernate_or_schedule(key, now)
     }
 
     /// Reports the INVITE transaction's progress to the holders of its reservation.
-    fn report_outcome(&mut self, key: CallId, now: Instant) {
-        let Some(call) = self.calls.get_mut(key) else {
-            return;
-        };
-        let Some(outcome) = outcome(call).filter(|outcome| call.index.reported != Some(*outcome))
-        else {
-            return;
-        };
-        call.index.reported = Some(outcome);
+    fn report_outcome(&mut self, key: CallId, outcome: InviteOutcome, now: Instant) {
         self.cx.cluster.settle_birth(key, outcome, now);
         if outcome == InviteOutcome::Over {
             self.calls.close_invite(key);
