@@ -40,6 +40,7 @@ use crate::util::memory_limit::MemoryMonitor;
 
 mod inputs;
 mod outputs;
+mod overload;
 
 /// The capacity for frames and link events. When it is full, link readers wait (back-pressure).
 const FABRIC_QUEUE: usize = 4_096;
@@ -50,11 +51,6 @@ const LOCAL_QUEUE: usize = 4_096;
 const STREAM_QUEUE: usize = 1_024;
 /// The part of the local queue that is reserved for messages of existing calls.
 const EXISTING_CALL_RESERVE: usize = LOCAL_QUEUE / 4;
-/// A shard is overloaded once it has been continuously behind for this long. It is a fifth of T1,
-/// so that rejections are sent before the first retransmission (RFC 3261 17.1.1.2).
-const OVERLOADED_AFTER: Duration = Duration::from_millis(100);
-/// The threshold while a source is being shed, because a flood fills the socket buffer sooner.
-const STILL_OVERLOADED_AFTER: Duration = Duration::from_millis(10);
 /// Limits per turn of the loop, so that no kind of input starves the others.
 const FRAMES_PER_TURN: usize = 512;
 const LOCALS_PER_TURN: usize = 256;
@@ -307,10 +303,7 @@ pub(super) struct ShardLoop<M> {
     outcomes: (u64, u64),
     refreshing_targets: bool,
     stopping: bool,
-    /// Since when every turn has left input unread.
-    behind_since: Option<Instant>,
-    /// The overload state last reported to the shard.
-    overloaded: bool,
+    overload: overload::OverloadDetector,
 }
 
 impl<M: ShardMachine> ShardLoop<M> {
@@ -359,8 +352,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             outcomes: (0, 0),
             refreshing_targets: false,
             stopping: false,
-            behind_since: None,
-            overloaded: false,
+            overload: overload::OverloadDetector::default(),
         })
     }
 

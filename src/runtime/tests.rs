@@ -63,7 +63,7 @@ impl ShardMachine for Echo {
                 panic!("requested by the test");
             }
             Input::Sip { bytes, .. } if &bytes[..] == b"slow" => {
-                std::thread::sleep(Duration::from_millis(3));
+                std::thread::sleep(Duration::from_millis(9));
             }
             Input::Sip { bytes, .. } if &bytes[..] == b"resolve" => {
                 self.outputs.push(Output::Resolve(localhost()));

@@ -620,6 +620,10 @@ impl World {
         &self.nodes[node].shards
     }
 
+    pub fn shards_mut(&mut self, node: usize) -> &mut [Shard] {
+        &mut self.nodes[node].shards
+    }
+
     /// The nodes that have not been killed.
     pub fn live(&self) -> Vec<usize> {
         let all = 0..self.nodes.len();

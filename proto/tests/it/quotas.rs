@@ -92,6 +92,26 @@ fn stale_tag_lookups_are_batched() {
     );
 }
 
+#[test]
+fn backlog_costs_only_the_new_calls_of_the_busiest_source() {
+    let (mut world, busiest) = (world(1, |_| {}), (ATTACKER, 0));
+    assert!(try_call(&mut world, busiest, "before"));
+    world.shards_mut(0)[0].set_behind(true);
+    for name in (0..50).map(|at| format!("b{at}")) {
+        send(&mut world, busiest, request("INVITE", &name, 1, &name, ""));
+    }
+    world.advance(5 * MS);
+    let [answered, rejected] = [200, 503].map(|one| count_responses(&world, ATTACKER, one));
+    assert!(
+        rejected >= 48 && answered + rejected == 51,
+        "{answered} {rejected}"
+    );
+    hang_up(&mut world, busiest, "before");
+    assert!(try_call(&mut world, (CALLER, 0), "light"));
+    world.shards_mut(0)[0].set_behind(false);
+    assert!(try_call(&mut world, busiest, "after"));
+}
+
 /// The shard counts as overloaded whenever it sends more than 8 messages in 10 ms.
 #[test]
 fn heaviest_source_is_shed_first() {

@@ -9,10 +9,10 @@ use callring_proto::io::{Input, has_stalled};
 use callring_proto::wire;
 
 use super::outputs::trace;
+use super::overload::OverloadLevel;
 use super::{
     DATAGRAMS_PER_TURN, DATAGRAMS_TO_BACKLOG, DROPPED_PER_TURN, FabricInput, LocalInput,
-    OVERLOADED_AFTER, REQUESTS_MAX, STILL_OVERLOADED_AFTER, STREAMS_PER_TURN, ShardLoop,
-    ShardMachine, SipSocket, StreamInput,
+    REQUESTS_MAX, STREAMS_PER_TURN, ShardLoop, ShardMachine, SipSocket, StreamInput,
 };
 use crate::util::memory_limit::MemoryMonitor;
 
@@ -233,17 +233,15 @@ impl<M: ShardMachine> ShardLoop<M> {
 
     /// Notifies the shard when an overload begins or ends.
     fn update_overload(&mut self, behind: bool, now: Instant) {
-        self.behind_since = behind.then(|| self.behind_since.unwrap_or(now));
-        let since = self.behind_since.map(|since| now.since(since));
-        let after = if self.machine.is_shedding() {
-            STILL_OVERLOADED_AFTER
-        } else {
-            OVERLOADED_AFTER
+        let (is_throttling, before) = (self.machine.is_shedding(), self.overload.level);
+        let Some(level) = self.overload.update(behind, is_throttling, now) else {
+            return;
         };
-        let overloaded = since.is_some_and(|span| span >= after);
-        if overloaded != self.overloaded {
-            self.overloaded = overloaded;
-            self.machine.handle(now, Input::Overloaded(overloaded));
+        if let Some(shard) = self.machine.shard() {
+            shard.set_behind(level >= OverloadLevel::RejectCalls);
+        }
+        if level.max(before) == OverloadLevel::ThrottleSources {
+            self.machine.handle(now, Input::Overloaded(level > before));
         }
     }
 }

@@ -67,6 +67,8 @@ pub(crate) struct Admission {
     reports: ReportBudget,
     /// See [`crate::io::Input::Room`].
     pub(crate) free_bytes: u64,
+    /// See [`crate::shard::Shard::set_behind`].
+    pub(crate) is_behind: bool,
 }
 
 impl Admission {
@@ -77,6 +79,7 @@ impl Admission {
             bans: BanList::default(),
             reports: ReportBudget::default(),
             free_bytes: u64::MAX,
+            is_behind: false,
         }
     }
 
@@ -322,13 +325,19 @@ impl AdmissionControl<'_> {
             return overloaded.then_some("overloaded");
         }
         let (net, tick) = (Net::source(flow.remote.ip()), self.sources.tick(now));
-        let Admission { table, shedder, .. } = &mut *self.sources;
+        let Admission {
+            table,
+            shedder,
+            is_behind,
+            ..
+        } = &mut *self.sources;
         let sender = table.enter(net, tick, || classify(self.apps, self.peers, flow));
         sender.load.add(WORK_CALL);
         let load = sender.load.per_tick() / sender.class.weight();
         shedder.observe(load);
         let credit = &mut sender.credit[TrafficClass::Calls as usize];
-        let reason = if shedder.admit(credit, load, shedder.threshold()) {
+        let must_yield = *is_behind && shedder.is_among_heaviest(load);
+        let reason = if shedder.admit(credit, load, shedder.threshold()) && !must_yield {
             let is_peer = sender.class.is_peer();
             shedder.rejects_all(is_peer).then_some("overloaded")
         } else {

@@ -73,6 +73,11 @@ impl LoadShedder {
         self.overloaded && self.floored > factor * FLOOR_TICKS_MAX
     }
 
+    /// Returns whether `load` is above the floor, and at least half of the heaviest.
+    pub(super) fn is_among_heaviest(&self, load: u32) -> bool {
+        load > FLOOR && load >= self.heaviest() / 2
+    }
+
     fn heaviest(&self) -> u32 {
         self.current.heaviest.max(self.last.heaviest)
     }

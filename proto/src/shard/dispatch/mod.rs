@@ -303,6 +303,12 @@ impl Shard {
         self.cx.sources.is_shedding()
     }
 
+    /// Sets whether inputs are queued for too long. While they are, the new calls of the busiest
+    /// sources get 503. Unlike [`Input::Overloaded`], this drops nothing and has no lasting effect.
+    pub fn set_behind(&mut self, is_behind: bool) {
+        self.cx.sources.is_behind = is_behind;
+    }
+
     /// Handles one input. Several inputs may be handled before outputs are polled.
     pub fn handle(&mut self, now: Instant, input: Input) {
         match input {

@@ -1,0 +1,87 @@
+//! Detects overload from the time since a shard's input queues were last empty, which is an upper
+//! bound of their queueing delay.
+
+use callring_proto::base::time::{Duration, Instant};
+
+/// The delay at which an overload begins. It is a fifth of T1, so that rejections are sent before
+/// the first retransmission (RFC 3261 17.1.1.2).
+const FIRST_DELAY: Duration = Duration::from_millis(100);
+/// The delay that is tolerated during an overload.
+const TARGET_DELAY: Duration = Duration::from_millis(10);
+/// An overload is over when the delay has stayed below its target for this long.
+const RECOVERY_TIME: Duration = Duration::from_millis(500);
+/// The delay at which rejecting calls has proved insufficient.
+const THROTTLE_DELAY: Duration = Duration::from_millis(300);
+
+/// What a shard does to catch up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum OverloadLevel {
+    #[default]
+    None,
+    /// It rejects the new calls of its busiest sources until its queues are empty.
+    RejectCalls,
+    /// It also lowers the rate that each source may send.
+    ThrottleSources,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct OverloadDetector {
+    /// Since when every turn has left input unread.
+    behind_since: Option<Instant>,
+    last_overload: Option<Instant>,
+    pub(super) level: OverloadLevel,
+}
+
+impl OverloadDetector {
+    /// Notes whether a turn has left input unread. Returns the level if it has changed.
+    pub(super) fn update(
+        &mut self,
+        is_behind: bool,
+        is_throttling: bool,
+        now: Instant,
+    ) -> Option<OverloadLevel> {
+        self.behind_since = is_behind.then(|| self.behind_since.unwrap_or(now));
+        let delay = now.since(self.behind_since.unwrap_or(now));
+        let is_recent = |at| now.since(at) < RECOVERY_TIME;
+        let level = if delay < TARGET_DELAY {
+            OverloadLevel::None
+        } else if delay >= THROTTLE_DELAY || is_throttling && delay >= FIRST_DELAY / 2 {
+            OverloadLevel::ThrottleSources
+        } else if delay >= FIRST_DELAY || self.last_overload.is_some_and(is_recent) {
+            OverloadLevel::RejectCalls
+        } else {
+            OverloadLevel::None
+        };
+        if level != OverloadLevel::None {
+            self.last_overload = Some(now);
+        }
+        (std::mem::replace(&mut self.level, level) != level).then_some(level)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::OverloadLevel::{None, RejectCalls, ThrottleSources};
+    use super::*;
+
+    #[test]
+    fn burst_is_tolerated_and_lasting_overload_keeps_the_delay_short() {
+        let backlogs = [0..90, 100..250, 260..280, 1_000..1_400];
+        let mut detector = OverloadDetector::default();
+        let changes = (0..2_000).filter_map(|ms| {
+            let is_behind = backlogs.iter().any(|span| span.contains(&ms));
+            let now = Instant::START + Duration::from_millis(ms);
+            Some((ms, detector.update(is_behind, false, now)?))
+        });
+        let expected = [
+            (200, RejectCalls),
+            (250, None),
+            (270, RejectCalls),
+            (280, None),
+            (1_100, RejectCalls),
+            (1_300, ThrottleSources),
+            (1_400, None),
+        ];
+        assert_eq!(Vec::from_iter(changes), expected);
+    }
+}
