@@ -187,6 +187,7 @@ async fn run_node(
     let _rotations =
         credentials::accept_rotations((&node, &admin_handler), (&config, &source.env), &access);
     let _tracing = admin_handler.spawn_tracer(&node, source.tracer.clone());
+    source.tracer.started.notified().await;
     let (running, hangup) = ((source, (config, settings)), stop.hangup.take());
     let (admin_handler, reloader) = reload::start((&node, admin_handler), running, remotes, hangup);
     let _watching = admin_handler.watch_media(engines, &node);

@@ -63,6 +63,8 @@ struct TracerState {
 pub struct Tracer {
     state: Mutex<TracerState>,
     changed: Notify,
+    /// Notified once the shards have been sent their first rules.
+    pub(crate) started: Notify,
 }
 
 impl Tracer {
@@ -79,6 +81,7 @@ impl Tracer {
         Arc::new(Self {
             state: Mutex::new(state),
             changed: Notify::new(),
+            started: Notify::new(),
         })
     }
 
@@ -172,6 +175,7 @@ impl Tracer {
         let spans = otlp_export::Exporter::start(node.tasks());
         let (mut rules, mut next) = self.rules();
         node.trace(rules.clone(), to.clone()).await;
+        self.started.notify_one();
         loop {
             let rules_changed = tokio::select! {
                 _ = events.recv_many(&mut batch, QUEUE_MAX) => false,
