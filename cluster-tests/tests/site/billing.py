@@ -11,9 +11,13 @@ one second of one of them. A call whose INVITE is pending at a kill may get 500
 """
 
 import asyncio
+import contextlib
+import fcntl
 import math
 import os
 import random
+import socket
+import struct
 import time
 
 from carrier import TimedCall
@@ -23,6 +27,23 @@ from office import Extension, Office
 CALLS = int(os.environ.get("BILLING_CALLS", "10000"))
 RATE = float(os.environ.get("BILLING_RATE", "40"))
 KILLS = int(os.environ.get("BILLING_KILLS", "5"))
+SIOCGSTAMP = 0x8906
+
+
+class StampedCall(TimedCall):
+    """Takes the time of a received BYE from the kernel. After a failover, this program can fall
+    behind with reading its sockets."""
+
+    largest_lag = 0
+
+    def accept(self, request):
+        own = self.agent.socket.get_extra_info("socket")
+        if request.method == "BYE" and not self.ended_at:
+            seconds, micros = struct.unpack("ll", fcntl.ioctl(own, SIOCGSTAMP, bytes(16)))
+            lag = time.time() - seconds - micros / 1e6
+            StampedCall.largest_lag = max(StampedCall.largest_lag, lag)
+            self.ended_at = time.monotonic() - lag
+        super().accept(request)
 
 
 async def make_call(pstn, phone, index, kills):
@@ -48,8 +69,14 @@ async def make_call(pstn, phone, index, kills):
 
 
 async def billing(site):
-    office = await Office().start(site, TimedCall, edit="/^max_calls/d")
+    office = await Office().start(site, StampedCall, edit="/^max_calls/d")
     phones = [await Extension(user).start() for user in range(200, 204)]
+    for agent in (*phones, office.carrier.pstn):
+        agent.new_call, own = StampedCall, agent.socket.get_extra_info("socket")
+        own.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 22)
+        # The first request turns the timestamps on, and finds none.
+        with contextlib.suppress(FileNotFoundError):
+            fcntl.ioctl(own, SIOCGSTAMP, bytes(16))
     calls, kills = [], []
 
     async def kill_holders():
@@ -80,6 +107,7 @@ async def billing(site):
     answered = [sides for sides in results if sides[1]]
     rejected = {caller.name for caller, callee in results if not callee}
     print(f"{len(rejected)} calls got 500 because their node was killed during setup")
+    print(f"this program read a BYE up to {StampedCall.largest_lag:.2f} s after its arrival")
     compare(answered, await office.wait_cdrs(len(answered), rejected))
     office.assert_no_faults()
 
