@@ -96,6 +96,8 @@ impl NodeRuntime {
 
     pub(crate) async fn drain(&self, limit: Duration) -> Result<(), DrainTimeout> {
         let until = Instant::now() + limit;
+        // A handover can finish before the first poll.
+        let owned = u64::from(self.counters.load());
         self.set_draining(true).await;
         let first = self.remaining_calls().await;
         let mut remaining = first;
@@ -110,8 +112,8 @@ impl NodeRuntime {
             sleep(POLL_INTERVAL.min(until - Instant::now())).await;
             remaining = self.remaining_calls().await;
         }
-        if first != remaining {
-            tracing::info!(calls = first.calls, "drained");
+        if first != remaining || owned > 0 {
+            tracing::info!(calls = first.calls.max(owned), "drained");
             // Messages that have just arrived for those calls may still be in transit to their new
             // owners.
             sleep(POLL_INTERVAL.min(until - Instant::now())).await;
