@@ -58,17 +58,6 @@ groups:
         annotations:
           summary: "Peer {{ $labels.peer }} does not respond to OPTIONS pings"
           description: "`callring peers` shows the state of its addresses."
-      - alert: CallringTrunkRegistrationFails
-        # The series appears with the first failure, which increase() does not count.
-        expr: >
-          increase(callring_duty_runs_total{kind="register",outcome="failed"}[15m]) > 0
-          or callring_duty_runs_total{kind="register",outcome="failed"}
-          unless callring_duty_runs_total offset 15m
-        for: 1m
-        labels: { severity: warning }
-        annotations:
-          summary: "A trunk registration has failed"
-          description: "`callring status` names the trunk if it is still not registered."
       - alert: CallringEngineDown
         expr: min by (job, engine) (callring_media_up) == 0
         for: 1m
