@@ -2,20 +2,15 @@
 //!
 //! A separate task writes the call lines, so shards never wait for logging.
 
-use std::time::Duration;
-
 use callring_proto::base::escape::Escaped;
 use callring_proto::cluster::view::{MemberState, View};
 use callring_proto::io::CallEnd;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::util::spawn;
+use crate::util::{batch_pause, spawn};
 
 /// The capacity of the queue of ended calls. Entries that do not fit are dropped and counted.
 const QUEUE_MAX: usize = 4_096;
-/// Entries are written in batches at this interval, because waking the writer costs a shard more
-/// than building an entry.
-const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A shard's handle to its call log writer.
 #[derive(Debug)]
@@ -37,6 +32,7 @@ impl CallLog {
         spawn(async move {
             let (mut batch, mut is_open) = (Vec::new(), true);
             while waiting.recv_many(&mut batch, QUEUE_MAX).await > 0 {
+                let pause = batch_pause(batch.len());
                 for (end, left_out) in batch.drain(..) {
                     if left_out > 0 {
                         tracing::warn!(
@@ -48,9 +44,7 @@ impl CallLog {
                     log_call_end(&end);
                 }
                 if is_open {
-                    is_open = tokio::time::timeout(BATCH_INTERVAL, &mut closed)
-                        .await
-                        .is_err();
+                    is_open = tokio::time::timeout(pause, &mut closed).await.is_err();
                 }
             }
         });

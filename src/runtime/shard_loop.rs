@@ -38,6 +38,7 @@ use crate::store::{StoreInput, StoreLink};
 use crate::util::Clock;
 use crate::util::memory_limit::MemoryMonitor;
 
+pub(super) mod coalescing;
 mod inputs;
 mod outputs;
 mod overload;
@@ -67,7 +68,7 @@ const TURNS_PER_YIELD: u32 = 2;
 const REQUESTS_MAX: usize = 4_096;
 
 /// The sans-IO state machine that the loop drives: a [`Shard`], or a stub in tests.
-pub(crate) trait ShardMachine {
+pub(crate) trait ShardMachine: Send {
     /// Processes one input.
     fn handle(&mut self, now: Instant, input: Input);
     /// Processes expired timers.
@@ -381,7 +382,7 @@ impl<M: ShardMachine> ShardLoop<M> {
     async fn wait(&mut self, mut sleep: Pin<&mut tokio::time::Sleep>) -> bool {
         let deadlines = [self.machine.next_deadline(), self.store_due()];
         let deadline = deadlines.into_iter().flatten().min();
-        let deadline = deadline.unwrap_or(self.clock.now() + Duration::from_hours(1));
+        let deadline = deadline.unwrap_or_else(|| self.clock.now() + Duration::from_hours(1));
         let wake = self.clock.wake_at(deadline);
         if sleep.deadline() != wake || sleep.is_elapsed() {
             sleep.as_mut().reset(wake);

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::call_log::CallLog;
 use super::quic::Fabric;
-use super::shard_loop::{ShardLoop, ShardMachine, ShardParts};
+use super::shard_loop::{ShardLoop, ShardMachine, ShardParts, coalescing};
 
 /// Constructs the shard on its own thread.
 type Build<M> = Box<dyn FnOnce() -> M + Send>;
@@ -43,6 +43,7 @@ impl<M: ShardMachine + 'static> ShardThread<M> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .enable_time()
+            .on_thread_park(coalescing::before_park)
             .build()?;
         let handle = runtime.handle().clone();
         let (work, waiting) = oneshot::channel::<ShardJob<M>>();
@@ -51,7 +52,9 @@ impl<M: ShardMachine + 'static> ShardThread<M> {
             runtime.block_on(async {
                 // An error means that the node failed to start.
                 if let Ok(work) = waiting.await {
-                    work.run(shard).await;
+                    // Waking the future of `block_on` costs two system calls, and waking a task
+                    // costs none. The task catches the shard's panics itself.
+                    let _ = crate::util::spawn(work.run(shard)).await;
                 }
             });
         })?;

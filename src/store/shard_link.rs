@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(2);
 const BACKLOG_MAX: Duration = Duration::from_secs(10);
 
 /// Sends a frame to a member, if there is a link to it.
-type SendFrame<'a> = &'a dyn Fn(&MemberId, &Bytes);
+type SendFrame<'a> = &'a (dyn Fn(&MemberId, &Bytes) + Sync);
 
 /// A message to a shard about its store.
 #[derive(Debug)]

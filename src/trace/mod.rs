@@ -27,7 +27,7 @@ use self::buffer::TraceBuffer;
 use self::hep::{HepExporter, HepPassword};
 use crate::node::Node;
 use crate::runtime::TraceEventKind;
-use crate::util::locked;
+use crate::util::{batch_pause, locked};
 
 pub use self::buffer::{EntryQuery, TraceFilter, latest};
 pub use self::config::TraceConfig;
@@ -37,9 +37,6 @@ pub use self::failures::{Failure, FailuresResponse};
 /// The maximum number of events queued by the shards. Further events are dropped, and counted in
 /// `callring_traces_dropped_total`.
 const QUEUE_MAX: usize = 4_096;
-/// The interval at which the queue is drained. Waking a task would cost a shard more than all its
-/// other tracing work.
-const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 /// The buffer size for rejected requests, in bytes.
 const REJECTIONS_BYTES: usize = 1 << 20;
 /// The maximum number of traces that can be followed at once.
@@ -192,6 +189,7 @@ impl Tracer {
                 let password = locked(&self.state).hep_password.clone();
                 hep.set_collector(collector, password).await;
             }
+            let pause = batch_pause(batch.len());
             for (event, serial) in batch.drain(..).zip(&mut serials) {
                 if let TraceEventKind::Step(step) = &event.seen
                     && let Step::Dialled { call_ids } = &**step
@@ -218,7 +216,7 @@ impl Tracer {
                 };
                 state.buffers[buffer].push(entry);
             }
-            sleep(DRAIN_INTERVAL).await;
+            sleep(pause).await;
         }
     }
 }

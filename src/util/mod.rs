@@ -33,3 +33,9 @@ pub(crate) use self::lock::{locked, read_locked, write_locked};
 pub(crate) use self::spawn::blocking;
 pub(crate) use self::spawn::{HandleExt, JoinSetExt, spawn};
 pub(crate) use self::stream::Stream;
+
+/// Returns how long a task pauses after it has taken `count` entries from the shards. Waking it
+/// costs more than an entry, so it waits longer under load, unless its queue might then fill up.
+pub(crate) fn batch_pause(count: usize) -> std::time::Duration {
+    std::time::Duration::from_millis(if (8..512).contains(&count) { 40 } else { 10 })
+}

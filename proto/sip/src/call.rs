@@ -183,6 +183,7 @@ impl SipCall {
         }
         let leg = leg()?;
         self.next = self.next.max(id.0.saturating_add(1));
+        self.others.reserve_exact(1);
         self.others.push(LegEntry { id, root: id, leg });
         Ok(())
     }
@@ -394,6 +395,14 @@ impl SipCall {
     #[must_use]
     pub fn is_forgettable(&self) -> bool {
         !self.open && self.all().all(|one| one.leg.is_forgettable())
+    }
+
+    /// Drops the SDP and the client transactions once each leg has completed a BYE. A
+    /// retransmitted 2xx is then acknowledged statelessly.
+    pub fn compact(&mut self) {
+        if !self.open && self.all().all(|one| one.leg.has_completed_bye()) {
+            self.legs_mut().for_each(Leg::compact);
+        }
     }
 
     /// The latest [`Leg::refer_expiry`] of its legs.

@@ -55,7 +55,7 @@ carrier.example A 192.0.2.30
 office.example A 192.0.2.9";
 
 pub struct B2buaFixture {
-    world: World,
+    pub world: World,
     /// The tasks that the shard has started.
     pub tasks: Vec<TaskRun>,
     /// The latest peer reports that the shard sent to other members.

@@ -52,6 +52,7 @@ mod state_compat;
 mod subscribe;
 mod target_refresh;
 mod tasks;
+mod tombstones;
 mod trying;
 mod uac;
 mod uas;

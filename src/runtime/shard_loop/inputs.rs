@@ -8,6 +8,7 @@ use callring_proto::base::time::Instant;
 use callring_proto::io::{Input, has_stalled};
 use callring_proto::wire;
 
+use super::coalescing::count_messages;
 use super::outputs::trace;
 use super::overload::OverloadLevel;
 use super::{
@@ -142,6 +143,7 @@ impl<M: ShardMachine> ShardLoop<M> {
     /// more may be waiting.
     pub(super) fn take_streams(&mut self, now: Instant) -> bool {
         let more = self.stream_inputs.len() == STREAMS_PER_TURN;
+        count_messages(self.stream_inputs.len());
         for stream in self.stream_inputs.drain(..) {
             let input = match stream {
                 StreamInput::Opened { flow, writer } => {
@@ -223,6 +225,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                 self.recorder.record_input(&input);
                 self.machine.handle(now, input);
             }
+            count_messages(taken);
             behind |= taken == max || dropped == DROPPED_PER_TURN;
         }
         if let Some(late) = stalled_for {

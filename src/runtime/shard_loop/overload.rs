@@ -7,11 +7,11 @@ use callring_proto::base::time::{Duration, Instant};
 /// the first retransmission (RFC 3261 17.1.1.2).
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 /// The delay that is tolerated during an overload.
-const TARGET_DELAY: Duration = Duration::from_millis(10);
+const TARGET_DELAY: Duration = Duration::from_millis(5);
 /// An overload is over when the delay has stayed below its target for this long.
 const RECOVERY_TIME: Duration = Duration::from_millis(500);
 /// The delay at which rejecting calls has proved insufficient.
-const THROTTLE_DELAY: Duration = Duration::from_millis(300);
+const THROTTLE_DELAY: Duration = Duration::from_millis(600);
 
 /// What a shard does to catch up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn burst_is_tolerated_and_lasting_overload_keeps_the_delay_short() {
-        let backlogs = [0..90, 100..250, 260..280, 1_000..1_400];
+        let backlogs = [0..90, 100..250, 260..280, 1_000..1_700];
         let mut detector = OverloadDetector::default();
         let changes = (0..2_000).filter_map(|ms| {
             let is_behind = backlogs.iter().any(|span| span.contains(&ms));
@@ -76,11 +76,11 @@ mod tests {
         let expected = [
             (200, RejectCalls),
             (250, None),
-            (270, RejectCalls),
+            (265, RejectCalls),
             (280, None),
             (1_100, RejectCalls),
-            (1_300, ThrottleSources),
-            (1_400, None),
+            (1_600, ThrottleSources),
+            (1_700, None),
         ];
         assert_eq!(Vec::from_iter(changes), expected);
     }

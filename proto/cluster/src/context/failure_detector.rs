@@ -68,6 +68,8 @@ pub(crate) struct Timeouts {
 pub(crate) struct FailureDetector {
     floor: Duration,
     contacts: BTreeMap<MemberShard, ContactState>,
+    /// The shards from which a reply is due, in order. Only they can have a deadline.
+    awaited: Vec<MemberShard>,
     grace: Option<GracePeriod>,
     /// When the last grace period ended. No timeout is due earlier.
     grace_ended_at: Instant,
@@ -86,6 +88,7 @@ impl FailureDetector {
         Self {
             floor,
             contacts: BTreeMap::new(),
+            awaited: Vec::new(),
             grace: None,
             grace_ended_at: Instant::from_nanos(0),
             alone: false,
@@ -134,8 +137,7 @@ impl FailureDetector {
         {
             return (pinged, false);
         }
-        contact.pinged = Some(now);
-        contact.due_since.get_or_insert(now);
+        self.on_stamp_sent(shard, now);
         (now, true)
     }
 
@@ -191,6 +193,9 @@ impl FailureDetector {
             None => sample.min(floor),
             Some(rtt) => (rtt * 7 + sample.min(rtt * 2)) / 8,
         });
+        if contact.due_since.is_none() {
+            self.awaited.retain(|other| *other != shard);
+        }
     }
 
     /// Notes that a frame was sent with the timestamp `now`, which the reply will echo.
@@ -198,6 +203,9 @@ impl FailureDetector {
         let contact = self.contact(shard);
         contact.pinged = Some(now);
         contact.due_since.get_or_insert(now);
+        if let Err(at) = self.awaited.binary_search(&shard) {
+            self.awaited.insert(at, shard);
+        }
     }
 
     /// Returns whether `shard` is silent.
@@ -263,6 +271,7 @@ impl FailureDetector {
             (contact.silent, contact.unconfirmed, contact.late) = (false, true, 0);
             (contact.due_since, contact.pinged) = (Some(now), Some(now));
         }
+        self.awaited = self.contacts.keys().copied().collect();
         // Keep the earlier span, because links that were lost need just as long to reconnect.
         let before = self.grace.take();
         self.grace = Some(before.map_or(grace, |before| grace.after(&before)));
@@ -402,10 +411,8 @@ impl FailureDetector {
     /// Returns when a shard may next become silent, or the grace period ends.
     #[must_use]
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let due = self
-            .contacts
-            .values()
-            .filter_map(|contact| self.due(contact));
+        let awaited = self.awaited.iter();
+        let due = awaited.filter_map(|shard| self.due(self.contacts.get(shard)?));
         due.chain(self.grace_deadline()).min()
     }
 
@@ -422,9 +429,10 @@ impl FailureDetector {
         self.end_grace_period(now);
         let mut expired = Timeouts::default();
         let due: Vec<(MemberShard, Instant, Duration)> = self
-            .contacts
+            .awaited
             .iter()
-            .filter_map(|(shard, contact)| {
+            .filter_map(|shard| {
+                let contact = self.contacts.get(shard)?;
                 Some((*shard, self.due(contact)?, self.silence(contact)))
             })
             .filter(|(_, due, _)| *due <= now)
@@ -470,6 +478,7 @@ impl FailureDetector {
     /// Drops the state of a member that is gone.
     pub(crate) fn forget(&mut self, member: MemberId) {
         self.contacts.retain(|shard, _| shard.member != member);
+        self.awaited.retain(|shard| shard.member != member);
     }
 }
 

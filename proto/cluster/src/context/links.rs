@@ -133,11 +133,15 @@ impl<H> LinkHandler<'_, H> {
         record: impl Fn(CallId, MemberId) -> Option<Record>,
         now: Instant,
     ) {
-        let streams = self.streams.senders.values();
-        self.streams.lingering = streams.filter_map(|one| one.lingers_until(now)).min();
-        for (&to, stream) in &mut self.streams.senders {
-            if !stream.is_due(now) {
-                continue;
+        let streams = &mut *self.streams;
+        streams.lingering = None;
+        streams.pending.retain(|&to| {
+            let Some(stream) = streams.senders.get_mut(&to) else {
+                return false;
+            };
+            if let Some(until) = stream.lingers_until(now) {
+                streams.lingering = Some(streams.lingering.map_or(until, |at| at.min(until)));
+                return true;
             }
             while let Some(frame) = stream.poll_control() {
                 self.effects.send(to, frame);
@@ -147,6 +151,7 @@ impl<H> LinkHandler<'_, H> {
                 self.stats.batch_records.record(batch.records.len() as u64);
                 self.effects.send(to, Frame::Batch(batch));
             }
-        }
+            false
+        });
     }
 }

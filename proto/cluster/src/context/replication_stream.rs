@@ -130,13 +130,6 @@ impl ReplicationStream {
         self.due.filter(|due| *due > now && self.control.is_empty())
     }
 
-    /// Returns whether anything must be sent now.
-    #[must_use]
-    pub(crate) fn is_due(&self, now: Instant) -> bool {
-        let lingers = self.due.is_some_and(|due| due > now);
-        !self.control.is_empty() || (self.is_ready() && !lingers)
-    }
-
     /// Queues a control frame, or drops it if there is no link.
     pub(crate) fn push_control(&mut self, frame: Frame) {
         if self.session.is_some() {

@@ -16,6 +16,9 @@ use callring_base::time::Instant;
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
     pub(super) senders: BTreeMap<MemberShard, ReplicationStream>,
+    /// The streams that may have something to send, in order. Only they are flushed, so that the
+    /// cost of a call does not grow with the number of members.
+    pub(super) pending: Vec<MemberShard>,
     /// The next position expected from each sender.
     expected: BTreeMap<MemberShard, u64>,
     /// The earliest deadline of a stream that holds only lazily queued records.
@@ -27,7 +30,14 @@ pub(crate) struct Streams {
 impl Streams {
     /// Returns the stream to a shard. It has no session until the link comes up.
     pub(crate) fn to(&mut self, shard: MemberShard) -> &mut ReplicationStream {
+        self.mark_pending(shard);
         self.senders.entry(shard).or_default()
+    }
+
+    fn mark_pending(&mut self, shard: MemberShard) {
+        if let Err(at) = self.pending.binary_search(&shard) {
+            self.pending.insert(at, shard);
+        }
     }
 
     /// Returns the shards that have a stream, with or without a session.
@@ -76,6 +86,7 @@ impl Streams {
 
     /// Returns the records that an ack covers, or none if it is from another session.
     pub(crate) fn acked(&mut self, shard: MemberShard, ack: &ReplicationAck) -> Vec<InFlight> {
+        self.mark_pending(shard); // The window may open.
         let stream = self.senders.get_mut(&shard);
         let stream = stream.filter(|stream| stream.session() == Some(ack.session));
         stream.map_or_else(Vec::new, |stream| stream.acked(ack.upto))
@@ -100,6 +111,7 @@ impl Streams {
     pub(super) fn send_releases(&mut self, to: MemberShard, now: Instant) {
         if let Some(stream) = self.senders.get_mut(&to) {
             self.releases.send(to, stream, now);
+            self.mark_pending(to);
         }
     }
 

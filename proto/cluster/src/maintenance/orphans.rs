@@ -16,9 +16,10 @@ use crate::wire::Record;
 use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
 
-/// The calls claimed per round. With `ROUND_INTERVAL` that is 6,400 a second.
+/// The calls claimed per round. With `ROUND_INTERVAL` that is at most 32,000 a second.
+/// Below that, the replies set the pace.
 const CLAIMS_PER_ROUND: usize = 64;
-const ROUND_INTERVAL: Duration = Duration::from_millis(10);
+const ROUND_INTERVAL: Duration = Duration::from_millis(2);
 /// The maximum number of undecided claims. Each is retransmitted until it gets replies, so with too
 /// many, members would handle only retransmissions.
 const UNDECIDED_MAX: usize = 512;

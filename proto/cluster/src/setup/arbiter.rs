@@ -201,7 +201,7 @@ impl<H> SetupHandler<'_, H> {
         let known = table.get(reservation.transaction);
         if known.is_some_and(|known| {
             let settled =
-                known.fallback_sent.is_some() || known.outcome == Some(InviteOutcome::Refused);
+                known.fallback_sent().is_some() || known.outcome == Some(InviteOutcome::Refused);
             known.key == reservation.key && settled && !reservation.end.is_empty()
         }) {
             // The owner is asking again, but the caller has received a failure response. An
@@ -212,7 +212,7 @@ impl<H> SetupHandler<'_, H> {
         if let Some(known) = known
             && known.key != reservation.key
         {
-            if known.fallback_sent.is_some() {
+            if known.fallback_sent().is_some() {
                 let key = known.key;
                 self.send_fallback(key);
                 return Some(ReservationResult::Ended);
@@ -235,7 +235,7 @@ impl<H> SetupHandler<'_, H> {
             reservation.target == AUTHENTICATED || self.cx.policy.merged == MergedPolicy::Reject;
         let rival = table.rival(reservation).filter(|_| rejects)?;
         let merged = rival.outcome != Some(InviteOutcome::Refused)
-            && rival.fallback_sent.is_none()
+            && rival.fallback_sent().is_none()
             && !self.cx.is_absent(rival.owner.member, rival.key);
         merged.then_some(ReservationResult::Merged)
     }

@@ -6,6 +6,7 @@
 use super::SetupHandler;
 use super::confirm_silence::{Absence, MIN_ABSENCE};
 use super::pending::Arbiters;
+use super::reservations::Fallback;
 use crate::context::MemberShard;
 use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
@@ -88,7 +89,7 @@ impl<H> SetupHandler<'_, H> {
                 self.setup.table.remove(transaction);
                 continue;
             }
-            if let Some((since, sent)) = entry.fallback_sent {
+            if let Some((since, sent)) = entry.fallback_sent() {
                 let next = SEND_SCHEDULE.get(usize::from(sent));
                 if next.is_some_and(|after| now.since(since) >= *after) {
                     self.send_fallback(key);
@@ -96,7 +97,9 @@ impl<H> SetupHandler<'_, H> {
                 continue;
             }
             let looked_up = entry
-                .looked_up_at
+                .fallback
+                .as_ref()
+                .and_then(|one| one.looked_up_at)
                 .is_some_and(|at| now.since(at) < LOOKUP_INTERVAL);
             let needed = entry.outcome.is_none() && !looked_up && begun < LOOKUPS_PER_TICK;
             if !needed || self.rank(key).is_none_or(|rank| late < RANK_DELAY * rank) {
@@ -104,7 +107,7 @@ impl<H> SetupHandler<'_, H> {
             }
             begun += 1;
             if let Some(entry) = self.setup.table.by_key_mut(key) {
-                entry.looked_up_at = Some(now);
+                entry.fallback.get_or_insert_default().looked_up_at = Some(now);
             }
             self.look_up_record(key, owner.member, now);
         }
@@ -168,14 +171,14 @@ impl<H> SetupHandler<'_, H> {
         };
         // During the lookup the transaction may have completed, or the owner may have responded.
         let owner = entry.owner;
-        if entry.outcome.is_some() || entry.fallback_sent.is_some() {
+        if entry.outcome.is_some() || entry.fallback_sent().is_some() {
             return;
         }
         if !self.confirm_absence(owner, key, now) {
             return;
         }
         if let Some(entry) = self.setup.table.by_key_mut(key) {
-            entry.fallback_sent = Some((now, 0));
+            entry.fallback.get_or_insert_default().sent = Some((now, 0));
         }
         self.cx.stats.births_ended += 1;
         self.send_fallback(key);
@@ -192,11 +195,16 @@ impl<H> SetupHandler<'_, H> {
         let Some(entry) = self.setup.table.by_key_mut(key) else {
             return;
         };
-        let Some((_, sent)) = &mut entry.fallback_sent else {
+        let Some(Fallback {
+            sent: Some((_, sent)),
+            response,
+            ..
+        }) = entry.fallback.as_deref_mut()
+        else {
             return;
         };
         *sent = sent.saturating_add(1);
-        let fallback = entry.fallback.clone();
+        let fallback = response.clone();
         self.cx.effects.push(Effect::End { key, end: fallback });
     }
 }

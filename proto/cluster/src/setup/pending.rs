@@ -20,22 +20,22 @@ pub(super) struct OwnReservation {
     /// The reservation was granted once and then reopened, so the caller may have seen its To tag.
     pub(super) was_granted: bool,
     /// Arbiters that abstained (rule 27).
-    pub(super) abstained: Arbiters,
+    pub(super) abstained: Vec<MemberId>,
     /// The arbiter whose verdict is awaited, and when it was asked.
     pub(super) asked: Option<(MemberId, Instant)>,
     /// This member is the first arbiter and has granted the reservation. The member in `asked` is
     /// only a witness.
     pub(super) granted_locally: bool,
     /// Competing calls that this member rejected in favour of this one.
-    pub(super) rejected: SmallVec<[CallId; 1]>,
+    pub(super) rejected: Vec<CallId>,
     pub(super) not_before: Instant,
     /// The decision has been postponed once, to let objections arrive.
     pub(super) postponed: bool,
     /// Overruled arbiters, each with the competing call that it holds.
-    pub(super) disputes: SmallVec<[(MemberId, CallId); 1]>,
+    pub(super) disputes: Vec<(MemberId, CallId)>,
     /// Disputes that have been sent. Each is sent only once, because the other owner may insist
     /// too.
-    pub(super) disputed: SmallVec<[(MemberId, CallId); 1]>,
+    pub(super) disputed: Vec<(MemberId, CallId)>,
 }
 
 impl OwnReservation {
@@ -45,14 +45,14 @@ impl OwnReservation {
             arbiters,
             decided: false,
             was_granted: false,
-            abstained: Arbiters::new(),
+            abstained: Vec::new(),
             asked: None,
             granted_locally: false,
-            rejected: SmallVec::new(),
+            rejected: Vec::new(),
             not_before: now,
             postponed: false,
-            disputes: SmallVec::new(),
-            disputed: SmallVec::new(),
+            disputes: Vec::new(),
+            disputed: Vec::new(),
         }
     }
 

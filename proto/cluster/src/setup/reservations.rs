@@ -13,7 +13,7 @@ use crate::context::MemberShard;
 use crate::wire::{InviteOutcome, Reservation};
 use callring_base::ids::{CallId, MemberId};
 use callring_base::limits::{RESERVATIONS_MAX, T1_X64};
-use callring_base::map::{KeyedState, Map};
+use callring_base::map::{BoxMap, KeyedState, Map};
 use callring_base::time::Instant;
 
 /// A stored reservation and the state of its transaction.
@@ -22,25 +22,48 @@ pub(crate) struct ReservationEntry {
     pub(super) key: CallId,
     pub(crate) owner: MemberShard,
     attempt: (u64, u64),
-    /// The response to send if the owner dies. Empty once it is not needed.
-    pub(super) fallback: Bytes,
+    /// Boxed, because most entries outlive it by 32 s.
+    pub(super) fallback: Option<Box<Fallback>>,
     pub(crate) outcome: Option<InviteOutcome>,
-    /// When the call's record was last looked up because the owner was absent.
-    pub(super) looked_up_at: Option<Instant>,
     /// When the reservation arrived.
     since: Instant,
-    /// When the fallback response was first sent, and how many times.
-    pub(super) fallback_sent: Option<(Instant, u8)>,
     /// The transaction has ended. The entry stops a duplicate of the request, in flight or queued
     /// at another member, from starting a new call.
     pub(super) terminated: bool,
     number: u64,
 }
 
+/// What an arbiter needs if the owner of a reservation dies.
+#[derive(Debug, Default)]
+pub(super) struct Fallback {
+    /// The response to send. Empty once it is not needed.
+    pub(super) response: Bytes,
+    /// When the call's record was last looked up because the owner was absent.
+    pub(super) looked_up_at: Option<Instant>,
+    /// When the response was first sent, and how many times.
+    pub(super) sent: Option<(Instant, u8)>,
+}
+
+impl ReservationEntry {
+    /// See [`Fallback::sent`].
+    pub(super) fn fallback_sent(&self) -> Option<(Instant, u8)> {
+        self.fallback.as_ref()?.sent
+    }
+
+    fn set_fallback(&mut self, response: Bytes) {
+        let is_used = |one: &Fallback| one.sent.is_some() || one.looked_up_at.is_some();
+        if !response.is_empty() || self.fallback.as_deref().is_some_and(is_used) {
+            self.fallback.get_or_insert_default().response = response;
+        } else {
+            self.fallback = None;
+        }
+    }
+}
+
 /// The reservations held by one shard.
 #[derive(Debug)]
 pub(crate) struct ReservationTable {
-    entries: Map<u128, ReservationEntry>,
+    entries: BoxMap<u128, ReservationEntry>,
     keys: Map<CallId, u128>,
     /// The newest transaction for each attempt and target.
     attempts: Map<(u64, u64), u128>,
@@ -133,7 +156,7 @@ impl ReservationTable {
             && known.key == reservation.key
         {
             if known.outcome.is_none() {
-                known.fallback = end;
+                known.set_fallback(end);
             }
             return;
         }
@@ -149,18 +172,17 @@ impl ReservationTable {
         self.attempts.insert(attempt, transaction);
         self.owners.entry(owner).or_default().insert(transaction);
         self.order.insert(number, transaction);
-        let entry = ReservationEntry {
+        let mut entry = ReservationEntry {
             key: reservation.key,
             owner,
             attempt,
-            fallback: end,
+            fallback: None,
             outcome: None,
-            looked_up_at: None,
             since: now,
-            fallback_sent: None,
             terminated: false,
             number,
         };
+        entry.set_fallback(end);
         self.entries.insert(transaction, entry);
     }
 
@@ -200,7 +222,7 @@ impl ReservationTable {
         }
         if outcome != InviteOutcome::Over {
             entry.outcome = Some(outcome);
-            entry.fallback = Bytes::new();
+            entry.set_fallback(Bytes::new());
         } else if entry.outcome.is_none() {
             self.remove(transaction);
         } else if !entry.terminated {

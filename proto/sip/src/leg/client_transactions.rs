@@ -115,6 +115,7 @@ impl ClientTransactions {
     fn push(&mut self, request: ClientTx) -> ClientRequestId {
         self.last_id = self.last_id.wrapping_add(1);
         let id = ClientRequestId(self.last_id);
+        self.list.reserve_exact(1);
         self.list.push(ClientTx { id, ..request });
         id
     }

@@ -640,6 +640,24 @@ impl Leg {
         self.ended().is_some() && self.is_at_rest() && known && self.subscriptions.is_idle()
     }
 
+    /// Whether the peer has sent a BYE or responded to ours, and nothing else remains to be sent.
+    pub(crate) fn has_completed_bye(&self) -> bool {
+        matches!(self.ended(), Some(EndCause::PeerBye | EndCause::OwnBye))
+            && self.is_end_shared()
+            && self.subscriptions.is_idle()
+            && self.auth_retries.is_empty()
+            && !self.clients.has_unsent_ack()
+            && self.clients.iter().all(ClientTx::is_complete)
+    }
+
+    /// See [`crate::call::SipCall::compact`]. A re-INVITE stays, because the ACK for its rejection
+    /// cannot be built from the response alone.
+    pub(crate) fn compact(&mut self) {
+        self.dialog.session = crate::dialog::Session::default();
+        self.clients
+            .remove_if(|one| one.is_dial() || one.method != Method::Invite);
+    }
+
     /// Whether the peer's last Allow header lists this method. Without one, all methods but UPDATE
     /// are assumed to be supported (RFC 3311 4).
     #[must_use]

@@ -123,6 +123,9 @@ impl CallRunner<'_> {
         }
         touched |= self.call.lingering.is_some() && self.linger();
         touched |= self.update_accounting(now);
+        if self.call.lingering.is_none() {
+            self.call.sip.compact();
+        }
         let faulty = self.write_record(touched, now);
         if let Some(expiry) = self.call.sip.refer_expiry() {
             // The record of an ended call is kept for as long as a NOTIFY may arrive.

@@ -280,10 +280,11 @@ impl ActiveCall {
         let bare = self.tasks.is_empty() && peers.is_empty() && self.lingering.is_none();
         let fits_v1 = plain && bare && app_version == 1;
         let least = if fits_v1 { 1 } else { PLAIN };
-        // Compress only established calls: other states are soon replaced.
+        // Compress only established calls and final tombstones: other states are soon replaced.
         let is_up = |leg: &Leg| leg.dialog().stage == DialogState::Confirmed && !leg.is_unacked();
         let established = self.sip.legs().all(|(_, leg)| is_up(leg));
-        let max = if established { STATE_VERSION } else { PLAIN };
+        let is_lasting = established || self.sip.is_forgettable();
+        let max = if is_lasting { STATE_VERSION } else { PLAIN };
         let version = wire.clamp(least, max);
         if version < STATE_VERSION {
             out.push(version);

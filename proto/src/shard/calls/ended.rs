@@ -6,12 +6,31 @@ use callring_base::ids::CallId;
 use callring_base::limits::T1_X64;
 use callring_base::map::{KeyedState, Map};
 use callring_base::time::{Duration, Instant};
+use callring_sip::call::SipCall;
+use callring_sip::leg::branch_hash;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+
+/// The hashes of the remote tags of an ended call's first and last dialogs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RemoteTags([u32; 2]);
+
+impl RemoteTags {
+    pub(super) fn of(call: &SipCall) -> Self {
+        let last = call.legs().last().map_or(call.first(), |(_, leg)| leg);
+        Self([call.first(), last].map(|leg| tag_hash(&leg.dialog().remote_tag)))
+    }
+}
+
+fn tag_hash(tag: &str) -> u32 {
+    u32::try_from(branch_hash(tag) >> 32).unwrap_or(0)
+}
 
 /// The keys of ended calls, in time buckets that expire as a whole.
 pub(crate) struct EndedCalls {
     hasher: KeyedState,
     /// Each bucket with its start time, oldest first.
-    buckets: VecDeque<(Instant, Map<CallId, ()>)>,
+    buckets: VecDeque<(Instant, Map<CallId, RemoteTags>)>,
 }
 
 /// The time that one bucket covers.
@@ -28,6 +47,16 @@ impl EndedCalls {
         self.buckets.iter().any(|(_, keys)| keys.contains_key(&key))
     }
 
+    /// Returns whether `message` is a 2xx that creates another dialog of an ended call, as that of
+    /// a second fork does (RFC 3261 13.2.2.4).
+    pub(crate) fn is_new_dialog(&self, key: CallId, message: &Message) -> bool {
+        let mut known = self.buckets.iter().filter_map(|(_, keys)| keys.get(&key));
+        let tag = message.to_tag().unwrap_or_default();
+        matches!(message.status(), Some(200..300))
+            && *message.method() == Method::Invite
+            && !known.any(|tags| tags.0.contains(&tag_hash(tag)))
+    }
+
     /// Returns when [`EndedCalls::expire`] should next be called.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let (since, _) = self.buckets.front()?;
@@ -35,14 +64,14 @@ impl EndedCalls {
     }
 
     /// Remembers the key of an ended call for 64*T1.
-    pub(super) fn add(&mut self, key: CallId, now: Instant) {
+    pub(super) fn add(&mut self, key: CallId, tags: RemoteTags, now: Instant) {
         self.expire(now);
         let present = |(since, _): &&mut (Instant, _)| now.since(*since) < BUCKET_WIDTH;
         if let Some((_, keys)) = self.buckets.back_mut().filter(present) {
-            keys.insert(key, ());
+            keys.insert(key, tags);
         } else {
             let mut keys = Map::with_hasher(self.hasher);
-            keys.insert(key, ());
+            keys.insert(key, tags);
             self.buckets.push_back((now, keys));
         }
     }
@@ -67,7 +96,7 @@ mod tests {
         let at = |second: u64| Instant::START + Duration::from_secs(second);
         let key = |nonce: u64| CallId { position: 7, nonce };
         for second in 0..200 {
-            calls.add(key(second), at(second));
+            calls.add(key(second), RemoteTags::default(), at(second));
             for age in 0..=second {
                 let known = calls.contains(key(second - age));
                 assert!(known || age >= 32, "{second} {age}");

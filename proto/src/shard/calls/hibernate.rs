@@ -4,6 +4,7 @@
 //! decoder that a takeover uses, so every long call exercises that path.
 
 use super::CallsHandler;
+use super::ended::RemoteTags;
 use super::table::HibernatedCall;
 use crate::shard::call_runner::next_wakeup;
 use crate::shard::call_state::ActiveCall;
@@ -14,7 +15,7 @@ use callring_cluster::wire::InviteOutcome;
 use callring_sip::leg::Leg;
 
 /// How long a call must be idle before it hibernates. Short calls are thus never compressed.
-const IDLE_MIN: Duration = Duration::from_secs(2);
+const IDLE_MIN: Duration = Duration::from_millis(250);
 
 /// A call does not hibernate if its next deadline is closer than this.
 const HIBERNATE_MIN: Duration = Duration::from_secs(8);
@@ -79,6 +80,7 @@ impl CallsHandler<'_> {
     /// Replaces an ended call by its key. Later messages for it are handled statelessly.
     fn retire(&mut self, key: CallId, now: Instant) {
         let call = self.calls.get(key);
+        let tags = call.map(|call| RemoteTags::of(&call.sip));
         if call.is_some_and(|call| call.index.invite.is_some()) {
             // The INVITE may still be retransmitted, so the reservation's holders must know that it
             // is over.
@@ -88,7 +90,7 @@ impl CallsHandler<'_> {
             self.cx.cluster.forget(key);
         }
         self.drop_call(key, now);
-        self.calls.ended.add(key, now);
+        self.calls.ended.add(key, tags.unwrap_or_default(), now);
     }
 
     fn hibernate(&mut self, key: CallId, now: Instant) -> Hibernation {

@@ -20,6 +20,8 @@ pub(crate) struct LocalNode {
     pub(crate) wire_max: u8,
     /// The wire version to use with each linked member.
     wires: BTreeMap<MemberId, u8>,
+    /// The lowest of those versions.
+    common_wire: u8,
 }
 
 impl LocalNode {
@@ -30,6 +32,7 @@ impl LocalNode {
             view: Arc::clone(&config.view),
             wire_max: config.wire_max,
             wires: BTreeMap::new(),
+            common_wire: config.wire_max,
         }
     }
 
@@ -79,12 +82,14 @@ impl LocalNode {
     /// Installs a new membership view. Returns the previous one.
     pub(crate) fn set_view(&mut self, view: Arc<View>) -> Arc<View> {
         self.wires.retain(|member, _| !view.is_gone(*member));
+        self.update_common_wire();
         std::mem::replace(&mut self.view, view)
     }
 
     /// Records a new link to `member`, which supports wire versions up to `wire`.
     pub(crate) fn link_up(&mut self, member: MemberId, wire: u8) {
         self.wires.insert(member, wire.min(self.wire_max));
+        self.update_common_wire();
     }
 
     /// Returns whether there has ever been a link to this incarnation of a member.
@@ -100,8 +105,11 @@ impl LocalNode {
 
     /// Returns the highest wire version that all linked members support. Records are written in it.
     pub(crate) fn common_wire(&self) -> u8 {
-        let linked = self.wires.values().copied().min();
-        linked.unwrap_or(self.wire_max).min(self.wire_max)
+        self.common_wire
+    }
+
+    fn update_common_wire(&mut self) {
+        self.common_wire = self.wires.values().copied().fold(self.wire_max, u8::min);
     }
 
     /// Returns whether this member is draining and UAs can reach another that is not.

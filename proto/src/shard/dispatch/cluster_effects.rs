@@ -207,7 +207,7 @@ impl Shard {
                 } else if self.calls.contains(key) {
                     self.deliver(key, message, &flow, now);
                 } else if self.calls.ended.contains(key) {
-                    self.cx.sender().respond_for_ended_call(&message, &flow);
+                    self.ingress().on_ended_call(key, &message, &flow, now);
                 } else if message.method().may_begin() && message.to_tag().is_none() {
                     // A retransmission for a call whose reservation was denied. The original
                     // request was forwarded to the winning call, and a 481 would end that one.
@@ -317,7 +317,7 @@ impl Shard {
         now: Instant,
     ) {
         if self.calls.ended.contains(key) {
-            return self.cx.sender().respond_for_ended_call(&message, &flow);
+            return self.ingress().on_ended_call(key, &message, &flow, now);
         }
         let begins = message.is_request() && message.method().may_begin();
         if begins && message.to_tag().is_none() {

@@ -251,6 +251,21 @@ impl IngressHandler<'_> {
         None
     }
 
+    /// Handles a message for a recently ended call of which only the key remains.
+    pub(crate) fn on_ended_call(
+        &mut self,
+        key: CallId,
+        message: &Message,
+        flow: &Flow,
+        now: Instant,
+    ) {
+        if self.calls.ended.is_new_dialog(key, message) {
+            self.orphans.ack_and_bye(self.cx, key, flow, message, now);
+        } else {
+            self.cx.sender().respond_for_ended_call(message, flow);
+        }
+    }
+
     /// Routes a message whose call key is known: to this shard, another shard or another member.
     fn on_located(
         &mut self,
@@ -273,7 +288,7 @@ impl IngressHandler<'_> {
         } else if self.calls.contains(key) && self.cx.cluster.is_active(key) {
             return Some(IngressRoute::Call(key, message, flow));
         } else if self.calls.ended.contains(key) {
-            self.cx.sender().respond_for_ended_call(&message, &flow);
+            self.on_ended_call(key, &message, &flow, now);
         } else {
             let message = wire::RelayPayload::Sip { flow, bytes };
             let cluster = &mut self.cx.cluster;
