@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from machine import Broken, cpu, memory, wait_for
-from servers import BUILT, HERE
+from servers import HERE, TOOLS
 
 
 @dataclass
@@ -84,7 +84,7 @@ class Crowd:
 
     def __init__(self, machine):
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        self.program = machine.start("crowd", BUILT / "tools", "crowd", f"{machine.host(202)}:5060", **pipes)
+        self.program = machine.start("crowd", TOOLS, "crowd", f"{machine.host(202)}:5060", **pipes)
 
     def order(self, *words):
         """Has it do something; what it says of that, by name."""

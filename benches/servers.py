@@ -9,6 +9,7 @@ from machine import Broken, bound, wait_for
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
 BUILT = ROOT / "target" / "dist"
+TOOLS = ROOT / "target" / "suite" / "tools"
 
 
 class Server:
@@ -38,7 +39,7 @@ def sipp(machine):
 
 def floor(machine):
     host = machine.host(1)
-    program = machine.start("floor", BUILT / "tools", "floor", f"{host}:5060")
+    program = machine.start("floor", TOOLS, "floor", f"{host}:5060")
     wait_for("the floor answers", lambda: bound(host, 5060), program=program)
     return Server(machine, host, [program])
 

@@ -2,8 +2,9 @@
 //! `weights.txt`. The figures are deterministic. The `turns` tool measures time instead, since
 //! counting allocations would distort it.
 //!
-//! Usage: `weigh [--lower]`. `--lower` records improved figures in the file. `weigh play NODES
-//! CALLS` is the workload that runs under Valgrind.
+//! Usage: `weigh [--lower | --scaling]`. `--lower` records improved figures in the file, and
+//! `--scaling` prints the cost of a call by cluster size. `weigh play NODES CALLS` and `weigh rate
+//! NODES RATE` are the workloads that run under Valgrind.
 
 #![expect(
     clippy::print_stdout,
@@ -15,7 +16,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
-use callring_sim::weigh::{Figures, Usage, play, weigh, weigh_replicas};
+use callring_sim::weigh::{Figures, Usage, play, play_at_rate, weigh, weigh_replicas};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
 #[global_allocator]
@@ -40,15 +41,15 @@ fn usage() -> Usage {
     }
 }
 
-/// Returns the shards' instructions per call as counted by Callgrind, which needs no hardware
-/// counters and is independent of other load.
-fn instructions(nodes: &str) -> Result<f64, String> {
+/// Returns the shards' instructions in a workload as counted by Callgrind, which needs no
+/// hardware counters and is independent of other load.
+fn instructions(workload: &str, nodes: usize, calls: u32) -> Result<f64, String> {
     let me = std::env::current_exe().map_err(|error| error.to_string())?;
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
         .arg("--toggle-collect=callring_sim::weigh::Node::turn")
         .arg(me)
-        .args(["play", nodes, &VALGRIND_CALLS.to_string()])
+        .args([workload, &nodes.to_string(), &calls.to_string()])
         .output()
         .map_err(|error| format!("valgrind: {error}; apt-get install valgrind"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -57,9 +58,7 @@ fn instructions(nodes: &str) -> Result<f64, String> {
         .find_map(|line| line.split_once("Collected :"));
     let count = collected.and_then(|(_, count)| count.trim().parse::<f64>().ok());
     let count = count.filter(|count| output.status.success() && *count > 0.0);
-    count
-        .map(|count| count / f64::from(VALGRIND_CALLS))
-        .ok_or_else(|| format!("valgrind has counted nothing:\n{stderr}"))
+    count.ok_or_else(|| format!("valgrind has counted nothing:\n{stderr}"))
 }
 
 fn measure() -> Figures {
@@ -67,12 +66,12 @@ fn measure() -> Figures {
     found.retain(|(_, what)| !what.starts_with("us ") && !what.starts_with("ms "));
     found.extend(weigh_replicas(REPLICATED_CALLS, usage));
     let counted = [
-        ("1", "instructions a call"),
-        ("2", "instructions a call that has a copy"),
+        (1, "instructions a call"),
+        (2, "instructions a call that has a copy"),
     ];
     for (nodes, what) in counted {
-        match instructions(nodes) {
-            Ok(number) => found.push((number, what)),
+        match instructions("play", nodes, VALGRIND_CALLS) {
+            Ok(number) => found.push((number / f64::from(VALGRIND_CALLS), what)),
             Err(error) => eprintln!("weigh: {what}: not counted: {error}"),
         }
     }
@@ -136,20 +135,36 @@ fn compare(text: &str, found: &Figures) -> (String, bool) {
     (lower, passes)
 }
 
-fn run(args: &[&str]) -> Result<bool, String> {
-    if let ["play", nodes, calls] = args {
-        let number = |arg: &str| arg.parse::<u32>().map_err(|_| format!("{arg}: no number"));
-        play(number(nodes)? as usize, number(calls)?);
-        return Ok(true);
+/// Prints what a call adds to the frames and instructions of all members together.
+fn print_scaling() -> Result<(), String> {
+    const RATE: u32 = 500;
+    let calls = f64::from(2 * RATE);
+    for nodes in [3, 10, 30, 100] {
+        let frames = f64::from(play_at_rate(nodes, RATE) - play_at_rate(nodes, 0)) / calls;
+        let count = (instructions("rate", nodes, RATE)? - instructions("rate", nodes, 0)?) / calls;
+        println!("{nodes:>3} nodes: {frames:.1} frames and {count:.0} instructions per call");
     }
+    Ok(())
+}
+
+fn run(args: &[&str]) -> Result<bool, String> {
+    let number = |arg: &str| arg.parse::<u32>().map_err(|_| format!("{arg}: no number"));
     let lowers = match args {
+        ["play", nodes, calls] => {
+            play(number(nodes)? as usize, number(calls)?);
+            return Ok(true);
+        }
+        ["rate", nodes, rate] => {
+            return Ok(play_at_rate(number(nodes)? as usize, number(rate)?) > 0);
+        }
+        ["--scaling"] => return print_scaling().map(|()| true),
         // `cargo bench` passes this flag.
         [] | ["--bench"] => false,
         ["--lower"] if has_fixed_profile() => true,
         ["--lower"] => {
             return Err("--lower needs the profile `suite`: run `cargo weigh --lower`".into());
         }
-        _ => return Err("usage: weigh [--lower]".into()),
+        _ => return Err("usage: weigh [--lower | --scaling]".into()),
     };
     let describe = |error| format!("{}: {error}", file().display());
     let text = fs::read_to_string(file()).map_err(describe)?;

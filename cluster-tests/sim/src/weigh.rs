@@ -1,6 +1,6 @@
 //! Measures the cost of calls to a shard: memory, allocations, CPU time and the longest single step
-//! while its tables grow and shrink. It drives one shard without sockets, or two of which the
-//! second holds the replicas.
+//! while its tables grow and shrink. It drives one shard without sockets, or a cluster in
+//! which the first receives all calls. Limits and tracing are those of a default node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use callring_apps::answer::Answer;
 use callring_proto::app::Apps;
 use callring_proto::base::flow::{Flow, Transport};
 use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
+use callring_proto::base::quota::Quotas;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::policy::Replication;
 use callring_proto::cluster::view::{MemberInfo, MemberState, Metadata, View};
@@ -53,6 +54,7 @@ pub fn thread_cpu_time() -> Duration {
 /// A shard and its resource usage, excluding the UAs and the network.
 struct Node {
     shard: Shard,
+    deadline: Option<Instant>,
     me: MemberId,
     outputs: Vec<Output>,
     /// The bytes that it holds. Negative if it frees earlier allocations.
@@ -70,6 +72,9 @@ impl Node {
     /// gives this function's path to Callgrind, so it must not be renamed.
     #[inline(never)]
     fn turn(&mut self, now: Instant, input: Option<Input>) {
+        if let Some(Input::Sip { flow, bytes }) = &input {
+            assert!(self.shard.admits(now, flow, bytes));
+        }
         match input {
             Some(input) => self.shard.handle(now, input),
             None => self.shard.handle_timeout(now),
@@ -77,6 +82,7 @@ impl Node {
         while let Some(output) = self.shard.poll_output(now) {
             self.outputs.push(output);
         }
+        self.deadline = self.shard.next_deadline();
     }
 
     fn count(&mut self, before: Usage, after: Usage) {
@@ -93,12 +99,13 @@ impl Node {
 }
 
 struct Bench {
-    /// The first node receives the calls. The second, if there is one, holds the replicas.
+    /// The first node receives the calls. The others, if there are any, hold the replicas.
     nodes: Vec<Node>,
     now: Instant,
     count: UsageSampler,
-    /// The frames in flight, with their arrival time and destination.
-    wire: VecDeque<(Instant, usize, Bytes)>,
+    /// The frames in flight, with their arrival time, source and destination.
+    wire: VecDeque<(Instant, MemberId, usize, Bytes)>,
+    frames: u32,
     responses: Vec<Message>,
 }
 
@@ -118,7 +125,9 @@ fn member(index: usize) -> MemberInfo {
 }
 
 fn node(me: MemberId, view: &Arc<View>) -> Node {
-    let shard = Shard::new(ShardConfig {
+    let mut quotas = Quotas::default();
+    quotas.calls_per_source = Some(u32::MAX); // All calls come from one address.
+    let mut shard = Shard::new(ShardConfig {
         shard: 0,
         shards: 1,
         listeners: vec![Listener {
@@ -126,16 +135,22 @@ fn node(me: MemberId, view: &Arc<View>) -> Node {
             advertise: "192.0.2.1:5060".into(),
             scope: Scope::Node,
         }],
-        replication: Replication::default(),
+        replication: Replication {
+            copies: 2,
+            ..Replication::default()
+        },
         sealer: sealer(),
-        apps: Apps::from(Answer::default()),
+        apps: Apps::from(Answer::default()).shares(quotas),
         view: Arc::clone(view),
         seed: [9; 32],
         wire_max: callring_proto::wire::VERSION,
         joined_by: None,
         move_rate: 200,
     });
+    shard.tell_ends();
+    shard.handle(Instant::START, Input::Trace(Arc::default()));
     Node {
+        deadline: shard.next_deadline(),
         shard,
         me,
         // Preallocated, so that its growth is not measured.
@@ -159,6 +174,7 @@ impl Bench {
             now: Instant::START,
             count,
             wire: VecDeque::with_capacity(1 << 16),
+            frames: 0,
             responses: Vec::new(),
         };
         for (at, me) in ids.iter().enumerate() {
@@ -204,7 +220,7 @@ impl Bench {
                     let bytes = Bytes::copy_from_slice(bytes);
                     #[expect(clippy::arithmetic_side_effects, reason = "Instant saturates")]
                     let arrives = self.now + LINK_DELAY;
-                    self.wire.extend(to.map(|to| (arrives, to, bytes)));
+                    self.wire.extend(to.map(|to| (arrives, from, to, bytes)));
                 }
                 _ => {}
             }
@@ -236,7 +252,7 @@ impl Bench {
         let until = self.now + span;
         loop {
             let shards = self.nodes.iter().enumerate();
-            let due = shards.filter_map(|(at, node)| Some((node.shard.next_deadline()?, at)));
+            let due = shards.filter_map(|(at, node)| Some((node.deadline?, at)));
             let due = due.min().filter(|(when, _)| *when <= until);
             let frame = self.wire.front().map(|(when, ..)| *when);
             let frame = frame.filter(|when| *when <= until);
@@ -255,10 +271,10 @@ impl Bench {
 
     /// Delivers the next frame in flight.
     fn deliver_frame(&mut self) {
-        let Some((_, to, bytes)) = self.wire.pop_front() else {
+        let Some((_, from, to, bytes)) = self.wire.pop_front() else {
             return;
         };
-        let from = self.nodes[1 - to].me;
+        self.frames += 1;
         self.turn(to, || {
             Some(Input::Frame {
                 from,
@@ -409,4 +425,26 @@ pub fn play(nodes: usize, calls: u32) {
         bench.hang_up(number, &tag);
     }
     bench.advance(Duration::from_secs(100));
+}
+
+/// Runs a cluster for two seconds with `rate` calls per second, and returns the number of frames
+/// since its start. All members hold replicas, so the heartbeats are the same for a rate of 0.
+///
+/// # Panics
+/// If a call fails to be established or to end.
+#[must_use]
+pub fn play_at_rate(nodes: usize, rate: u32) -> u32 {
+    const HELD: u32 = 500;
+    let mut bench = Bench::new(nodes, Usage::default);
+    for number in 0..HELD {
+        bench.set_up(number);
+    }
+    let (start, second) = (bench.now, Duration::from_secs(1));
+    for number in 0..2 * rate {
+        bench.advance((second * number / rate).saturating_sub(bench.now.since(start)));
+        let tag = bench.set_up(HELD + number);
+        bench.hang_up(HELD + number, &tag);
+    }
+    bench.advance((second * 2).saturating_sub(bench.now.since(start)));
+    bench.frames
 }

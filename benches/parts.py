@@ -1,0 +1,174 @@
+"""The parts of `report`. Each runs one round, and yields its figures by label."""
+
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import partial
+
+import asterisk
+import servers
+from load import Callers, Crowd, measure
+from machine import Broken, Machine, cpu, memory, wait_for
+from servers import ROOT, Nodes, Server
+
+Figures = Iterator[tuple[str, float]]
+Starter = Callable[[Machine], Server]
+
+STANDALONE: Starter = partial(Nodes, count=1)
+B2BUA: Starter = partial(Nodes, count=3, joins=True)
+# A comparison is void if more than this share of the calls fails.
+FAILURES_MAX = 0.01
+
+
+def cost(start: Starter, rate: int, quick: bool) -> float:
+    """Returns the CPU time per call of a new server, in microseconds."""
+    with closing(Machine()) as machine:
+        outcome = measure(start(machine), rate, 3 if quick else 6)
+    return outcome.us if outcome.failed <= outcome.placed * FAILURES_MAX else float("nan")
+
+
+def rates(quick: bool) -> Figures:
+    comparisons: list[tuple[str, Starter, int, str, Starter]] = [
+        ("Standalone `answer`", STANDALONE, 4000, "SIPp's UAS", servers.sipp),
+        ("Replicated `b2bua`", B2BUA, 1000, "Kamailio", servers.kamailio_dialogs),
+        ("Replicated `b2bua`", B2BUA, 500, "Kamailio", servers.kamailio_dialogs),
+        ("Replicated `b2bua`", B2BUA, 50, "Asterisk", asterisk.start),
+    ]
+    is_installed = {"Kamailio": bool(shutil.which("kamailio")), "Asterisk": asterisk.fetch()}
+    for name, ours, rate, peer, theirs in comparisons:
+        own = cost(ours, rate, quick)
+        other = cost(theirs, rate, quick) if is_installed.get(peer, True) else float("nan")
+        yield f"{name} at {rate:,} calls/s, µs", own
+        yield f"{name} at {rate:,} calls/s, ratio to {peer}", own / other
+
+
+def baselines(quick: bool) -> Figures:
+    yield "A minimal stateless UAS at 4,000 calls/s, µs", cost(servers.floor, 4000, quick)
+    if shutil.which("kamailio"):
+        stateless = cost(servers.kamailio_stateless, 4000, quick)
+        yield "Kamailio as a stateless UAS at 4,000 calls/s, µs", stateless
+        yield "Two Kamailios with DMQ at 500 calls/s, µs", cost(servers.kamailio_dmq, 500, quick)
+
+
+def offer(start: Starter, rate: int, quick: bool) -> tuple[float, float]:
+    """Returns the calls that a new server completes per second, and the p99 of their setup time."""
+    seconds = 3 if quick else 6
+    with closing(Machine()) as machine:
+        callers = Callers(machine, start(machine).host, rate, seconds * 2)
+        time.sleep(seconds)
+        callers.seconds = 0  # Only the calls under way are awaited.
+        outcome = callers.end()
+    if outcome.placed < 0.9 * rate * seconds:
+        return float("nan"), float("nan")  # SIPp has not kept up.
+    return (outcome.placed - outcome.failed) / seconds, outcome.p99_ms
+
+
+def overload(quick: bool) -> Figures:
+    for name, start, rate in (
+        ("Standalone `answer`", STANDALONE, 8000),
+        ("Replicated `b2bua`", B2BUA, 2000),
+    ):
+        peak, p99 = offer(start, rate, quick)
+        yield f"{name}, {rate:,} calls/s offered: completed per second", peak
+        yield f"{name}, {rate:,} calls/s offered: p99, ms", p99
+        while peak >= 0.99 * rate:
+            rate = rate * 4 // 3
+            peak = max(peak, offer(start, rate, quick)[0])
+        yield f"{name}: capacity, calls/s", peak
+        if peak > 0:
+            completed, p99 = offer(start, int(2 * peak), quick)
+            yield f"{name}, twice that offered: completed, % of capacity", 100 * completed / peak
+            yield f"{name}, twice that offered: p99, ms", p99
+
+
+def held(quick: bool) -> Figures:
+    count = 5000 if quick else 20000
+    with closing(Machine()) as machine:
+        nodes, crowd = Nodes(machine, 3), Crowd(machine)
+        before = [memory([node]) for node in nodes.programs]
+        crowd.call(count, 3000, [nodes.host])
+        time.sleep(5 if quick else 36)  # The INVITE transactions last 32 s.
+        grown = [memory([node]) - old for node, old in zip(nodes.programs, before, strict=True)]
+    yield f"Each of {count:,} established `answer` calls on the owner, kB", grown[0] / count / 1e3
+    yield "Its replica, kB", sum(grown[1:]) / count / 1e3
+    with closing(Machine()) as machine:
+        server = B2BUA(machine)
+        empty = memory(server.programs)
+        size = measure(server, 1000, count // 1000).memory - empty
+    yield f"Each of {count:,} ended `b2bua` calls on all nodes together, kB", size / count / 1e3
+
+
+def recovery(quick: bool) -> Figures:
+    faults = {"killed": "The process is killed", "vanished": "The host vanishes"}
+    for fault, label in (faults if quick else faults | {"stopped": "SIGTERM"}).items():
+        play = [sys.executable, f"{ROOT}/cluster-tests/tests/site/play.py"]
+        command = [*play, f"{servers.BUILT}/callring", f"full-recovery-{fault}"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        times = re.search(r"first after ([\d.]+) s, the last after ([\d.]+) s", done.stdout)
+        if done.returncode or not times:
+            raise Broken(done.stdout + done.stderr)
+        yield f"{label}: first endpoint, s", float(times[1])
+        yield f"{label}: last endpoint, s", float(times[2])
+
+
+def deaths(quick: bool) -> Figures:
+    with closing(Machine()) as machine:
+        nodes, crowd = Nodes(machine, 3), Crowd(machine)
+        crowd.call(20000 if quick else 200000, 6000, [nodes.host])
+        count = crowd.order("told")["standing"]
+        wait_for("all calls are replicated", lambda: nodes.status()["under_replicated"] == 0)
+        callers = Callers(machine, machine.host(2), 200, 300)
+        time.sleep(1)
+        start = time.monotonic()
+        nodes.kill(1)
+
+        def has_recovered() -> bool:
+            status = nodes.status(2)
+            return bool(status["calls_owned"] >= count and status["under_replicated"] == 0)
+
+        wait_for("all calls are taken over and replicated", has_recovered, 300)
+        elapsed = time.monotonic() - start
+        moved, new = crowd.order("told")["moved"], callers.end()
+        sample = crowd.check(10000, 3000, [machine.host(2), machine.host(3)])
+    yield "Calls on the killed node", count
+    yield "Time until all are taken over and replicated again, s", elapsed
+    yield "Endpoints that have the new address by then", moved
+    yield "Calls that do not respond afterwards, of 10,000", 10000 - sample["answered"]
+    yield "New calls that fail meanwhile", new.failed
+    yield "p99 of their setup time, ms", new.p99_ms
+
+
+def scaling(quick: bool) -> Figures:
+    rate, seconds, costs = 500, 3 if quick else 6, []
+    for count in (3, 10, 30):
+        with closing(Machine()) as machine:
+            nodes = Nodes(machine, count)
+            # A node sends heartbeats only while it has a record.
+            Crowd(machine).call(300, 1000, [nodes.host])
+            time.sleep(2)
+            before = cpu(nodes.programs)
+            time.sleep(2)
+            idle = (cpu(nodes.programs) - before) / 2
+            start = time.monotonic()
+            total = measure(nodes, rate, seconds).us
+            costs.append(total - idle * 1e6 * (time.monotonic() - start) / (rate * seconds))
+        yield f"{count} nodes: idle CPU time of each, ms/s", idle * 1e3 / count
+        yield f"{count} nodes: additional CPU time per call, µs", costs[-1]
+    yield "Ratio of 30 nodes to 3", costs[-1] / costs[0]
+
+
+def turns(_quick: bool) -> Figures:
+    for line in subprocess.check_output([servers.TOOLS, "turns"], text=True).splitlines():
+        value, label = line.split(maxsplit=1)
+        yield label, float(value)
+
+
+# The parts that have a table in docs/performance.md.
+DOCUMENTED = (rates, overload, held, recovery, deaths, scaling)
+PARTS: dict[str, Callable[[bool], Figures]] = {
+    part.__name__: part for part in (*DOCUMENTED, baselines, turns)
+}
