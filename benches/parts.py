@@ -102,17 +102,26 @@ def held(quick: bool) -> Figures:
     yield f"Each of {count:,} ended `b2bua` calls on all nodes together, kB", size / count / 1e3
 
 
+def scenario(name: str, label: str) -> Figures:
+    play = [sys.executable, f"{ROOT}/cluster-tests/tests/site/play.py"]
+    command = [*play, f"{servers.BUILT}/callring", name]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    times = re.search(r"first after ([0-9.]+) s, the last after ([0-9.]+) s", done.stdout)
+    if done.returncode or not times:
+        raise Broken(done.stdout + done.stderr)
+    yield f"{label}: first endpoint, s", float(times[1])
+    yield f"{label}: last endpoint, s", float(times[2])
+
+
 def recovery(quick: bool) -> Figures:
-    faults = {"killed": "The process is killed", "vanished": "The host vanishes"}
-    for fault, label in (faults if quick else faults | {"stopped": "SIGTERM"}).items():
-        play = [sys.executable, f"{ROOT}/cluster-tests/tests/site/play.py"]
-        command = [*play, f"{servers.BUILT}/callring", f"full-recovery-{fault}"]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        times = re.search(r"first after ([\d.]+) s, the last after ([\d.]+) s", done.stdout)
-        if done.returncode or not times:
-            raise Broken(done.stdout + done.stderr)
-        yield f"{label}: first endpoint, s", float(times[1])
-        yield f"{label}: last endpoint, s", float(times[2])
+    yield from scenario("full-recovery-killed", "The process is killed")
+    yield from scenario("full-recovery-vanished", "The host vanishes")
+    if not quick:
+        yield from scenario("full-recovery-stopped", "SIGTERM")
+
+
+def redials(_quick: bool) -> Figures:
+    yield from scenario("full-redial", "Connected to the other server")
 
 
 def deaths(quick: bool) -> Figures:
@@ -168,7 +177,7 @@ def turns(_quick: bool) -> Figures:
 
 
 # The parts that have a table in docs/performance.md.
-DOCUMENTED = (rates, overload, held, recovery, deaths, scaling)
+DOCUMENTED = (rates, overload, held, recovery, redials, deaths, scaling)
 PARTS: dict[str, Callable[[bool], Figures]] = {
     part.__name__: part for part in (*DOCUMENTED, baselines, turns)
 }

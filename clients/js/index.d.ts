@@ -24,6 +24,7 @@ export interface Events {
   incoming: { leg: string, from: string, from_name: string | null, to: string, uri: string, call_id: string, peer: string | null, user: string | null, headers: Headers }
   ringing: { leg: string, status: number }
   answered: { leg: string, status: number, to: string }
+  redialled: { leg: string, number: number, to: string }
   failed: { leg: string, status: number }
   digits: { leg: string, digits: string, why: 'full' | 'end' | 'time', prompt_failed?: PromptFailure }
   played: { leg: string, name: string, ms: number, why: 'end' | 'stopped' | 'failed', prompt_failed?: PromptFailure }
@@ -52,7 +53,7 @@ export interface Commands {
   /** Refuses the caller: 486 is busy, 404 no such number. */
   reject(status?: number, options?: { headers?: Headers }): this
   /** Calls one target after the other. Leads to `answered` or `failed`. */
-  dial(to: string | string[], options?: { as?: string, join?: string, keep?: Keep, early_media?: boolean, from?: string, from_name?: string | null, ring_s?: number, headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): this
+  dial(to: string | string[], options?: { as?: string, join?: string, keep?: Keep, early_media?: boolean, from?: string, from_name?: string | null, ring_s?: number, on_lost?: 'hangup' | 'redial', headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): this
   /** Plays files or URLs in the place of what plays. Leads to `played`. */
   play(sounds: string | string[], options?: OfLeg): this
   /** Like `play`, with speech that the application's `tts_url` synthesises. */
@@ -128,7 +129,7 @@ type Idempotent = { idempotencyKey?: string }
 export class Api {
   constructor(url: string, token?: string, options?: { ca?: string | Uint8Array, timeoutMs?: number })
   /** Starts an outbound call and returns its key. */
-  startCall(to: string | string[], options?: Idempotent & { app?: string, state?: unknown, version?: string, as?: string, from?: string, from_name?: string | null, ring_s?: number, headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): Promise<string>
+  startCall(to: string | string[], options?: Idempotent & { app?: string, state?: unknown, version?: string, as?: string, from?: string, from_name?: string | null, ring_s?: number, on_lost?: 'hangup' | 'redial', headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): Promise<string>
   /** Sends a `signal` event to a call. */
   signal(call: string, body: unknown, options?: Idempotent): Promise<void>
   /** Returns the current state of a call, or null if it does not exist any more. */

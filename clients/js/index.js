@@ -6,7 +6,7 @@ const http = require('node:http')
 const { Api, ApiError } = require('./api.js')
 const { work } = require('./worker.js')
 
-const EVENTS = ['incoming', 'ringing', 'answered', 'failed', 'digits', 'played', 'recorded',
+const EVENTS = ['incoming', 'ringing', 'answered', 'redialled', 'failed', 'digits', 'played', 'recorded',
   'request', 'done', 'timer', 'signal', 'left', 'over']
 const QUESTION_MAX = 1 << 17
 const SIGNATURE_AGE_S = 300

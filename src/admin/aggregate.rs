@@ -30,6 +30,7 @@ fn add_flows(sum: &mut FlowSummary, part: &FlowSummary) {
 }
 
 fn add_outcomes(sum: &mut OutcomeSummary, part: &OutcomeSummary) {
+    add_labelled(&mut sum.redials, &part.redials);
     add_labelled(&mut sum.calls_ended, &part.calls_ended);
     add_labelled(&mut sum.requests_rejected, &part.requests_rejected);
     let sum = &mut sum.cdr_sinks;
@@ -85,6 +86,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         sip_out,
         sip_rejected,
         outcomes,
+        servers,
         auth,
         flows,
         frames_bad_total,
@@ -112,14 +114,14 @@ fn add(sum: &mut Summary, part: &Summary) {
     sum.users_hash = sum.users_hash.or(*users_hash);
     by! { add_outcomes, sum; outcomes }
     by! { add_histogram, sum; gate_hold takeover batch_records }
-    add_members(&mut sum.silent, silent);
+    by! { add_to_set, sum; silent servers }
     peers.iter().for_each(|peer| add_peer(&mut sum.peers, peer));
     sum.duties.extend_from_slice(duties);
     add_round_trips(&mut sum.rtt_us, rtt_us);
 }
 
-fn add_members(sum: &mut Vec<MemberId>, part: &[MemberId]) {
-    sum.extend(part);
+fn add_to_set<T: Clone + Ord>(sum: &mut Vec<T>, part: &[T]) {
+    sum.extend_from_slice(part);
     sum.sort_unstable();
     sum.dedup();
 }

@@ -246,6 +246,32 @@ pub struct PeersResponse {
     pub unreachable: Vec<String>,
 }
 
+/// The response to `GET /v1/peers/servers`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerServersResponse {
+    /// The addresses of all peers.
+    pub servers: Vec<PeerServer>,
+    /// Members that did not respond.
+    pub unreachable: Vec<String>,
+}
+
+/// One address of a peer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerServer {
+    /// The peer's name.
+    pub peer: String,
+    /// The address.
+    pub address: std::net::SocketAddr,
+    /// `up`, `down` or `unmonitored`.
+    pub state: String,
+    /// The cluster's outgoing legs to it.
+    pub calls: u32,
+    /// Whether the operator keeps new calls from it.
+    pub draining: bool,
+    /// Whether its calls are also redialled elsewhere.
+    pub moving: bool,
+}
+
 /// One row of `callring calls`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Call {

@@ -19,6 +19,7 @@ mod metrics;
 mod node_api;
 mod safe_to_stop;
 mod server;
+mod servers;
 mod service;
 mod sources;
 mod starting;

@@ -27,7 +27,7 @@ use super::auth::guard;
 use super::fan_out::{MemberQuery, MemberReply, content_of};
 use super::flows::{FLOWS_MAX, FlowFilter};
 use super::service::{AdminHandler, CALLS_MAX};
-use super::{duties, metrics, sources, watch};
+use super::{duties, metrics, servers, sources, watch};
 use crate::http::server::access::Access;
 use crate::http::server::listen::{accept, has_member_at};
 use crate::http::server::{
@@ -91,6 +91,9 @@ pub(super) fn router(handler: AdminHandler, access: Arc<Access>) -> Router {
         .route("/v1/members", get(members))
         .route("/v1/members/forget", post(forget))
         .route("/v1/peers", get(peers))
+        .route("/v1/peers/servers", get(servers::list))
+        .route("/v1/peers/drain", post(servers::drain::<true>))
+        .route("/v1/peers/undrain", post(servers::drain::<false>))
         .route("/v1/config", get(settings))
         .route("/v1/drain", get(drain_state).post(set_draining::<true>))
         .route("/v1/undrain", post(set_draining::<false>))

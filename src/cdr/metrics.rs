@@ -14,6 +14,8 @@ pub(crate) fn render(text: &mut MetricsWriter, summary: &OutcomeSummary) {
     let help = "Requests rejected without starting a call, by reason code.";
     let rejected = &summary.requests_rejected;
     text.labelled("requests_rejected_total", help, "reason", rejected);
+    let help = "Redials of calls whose server was lost, by the stage that they have reached.";
+    text.labelled("redials_total", help, "stage", &summary.redials);
     let mut by_sink = |name, help, value: fn(&CdrSinkSummary) -> u64| {
         text.metric(name, help);
         for one in &summary.cdr_sinks {

@@ -37,7 +37,16 @@ pub(super) struct CdrRecord<'a> {
     app: &'a str,
     node: &'a str,
     takeovers: u32,
+    lost_legs: Vec<LostLeg<'a>>,
     partial: bool,
+}
+
+/// An outgoing leg whose server was lost, and that was redialled.
+#[derive(Debug, Serialize)]
+struct LostLeg<'a> {
+    out_uri: Option<&'a str>,
+    out_call_id: &'a str,
+    destination: Option<SocketAddr>,
 }
 
 /// Formats a time as RFC 3339, in UTC with milliseconds.
@@ -63,6 +72,11 @@ impl<'a> CdrRecord<'a> {
         let (incoming, outgoing) = (cdr.incoming.as_ref(), cdr.outgoing.as_ref());
         let answered_ms = cdr.answered_ms.unwrap_or(cdr.ended_ms);
         let billable_ms = cdr.ended_ms.saturating_sub(answered_ms);
+        let lost_legs = cdr.lost_legs.iter().map(|leg| LostLeg {
+            out_uri: leg.uri.as_deref(),
+            out_call_id: &leg.call_id,
+            destination: leg.address,
+        });
         Self {
             id: &cdr.id,
             start_time: after(0),
@@ -90,6 +104,7 @@ impl<'a> CdrRecord<'a> {
             app: &cdr.app,
             node: &cdr.node,
             takeovers: cdr.takeovers,
+            lost_legs: lost_legs.collect(),
             partial: cdr.partial,
         }
     }

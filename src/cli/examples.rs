@@ -120,6 +120,8 @@ Examples:
 pub(super) const PEERS: &str = "\
 Examples:
   callring peers
+  callring peers servers
+  callring peers drain 10.0.0.10 --move
   callring peers --json | jq -r '.[] | select(.state == \"down\").name'
 
 STATE comes from OPTIONS pings. For the state of a trunk registration, see `callring duties`.";

@@ -106,9 +106,9 @@ enum Command {
     /// Show a live view of members, message rates and calls
     #[command(after_help = examples::TOP)]
     Top(top::TopArgs),
-    /// List trunks and other peers with their reachability, calls and limits
+    /// List trunks and other peers, or drain one of their servers
     #[command(visible_alias = "trunks", after_help = examples::PEERS)]
-    Peers(WatchArgs),
+    Peers(peers::PeersArgs),
     /// Show outbound trunk registrations, OPTIONS pings and periodic tasks
     #[command(visible_alias = "tasks", after_help = examples::DUTIES)]
     Duties(WatchArgs),

@@ -1,17 +1,89 @@
-//! `callring peers`: lists trunks and other configured peers with their cluster-wide state.
+//! `callring peers`: lists trunks and other configured peers with their cluster-wide state, and
+//! drains their servers.
 
-use callring::admin::api::{Peer, PeerState, PeersResponse};
+use callring::admin::Client;
+use callring::admin::api::{Peer, PeerServer, PeerServersResponse, PeerState, PeersResponse};
 use callring::config::Env;
 
 use super::Outcome;
 use super::table::{Table, age};
 use super::watch::{Page, WatchArgs};
 
-pub(super) fn run(args: &WatchArgs, env: &Env) -> Outcome {
-    args.show(env, |query| {
+/// `callring peers`
+#[derive(Debug, clap::Args)]
+pub(super) struct PeersArgs {
+    /// Without an action, the peers are listed
+    action: Option<Action>,
+    /// The server's IP address, with or without its port
+    #[arg(required_if_eq_any = [("action", "drain"), ("action", "undrain")])]
+    address: Option<String>,
+    /// With drain: also redial the server's calls elsewhere, if they have `on_lost = "redial"`
+    #[arg(long = "move", requires = "address")]
+    moves: bool,
+    #[command(flatten)]
+    watched: WatchArgs,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Action {
+    /// List each address of each peer
+    Servers,
+    /// Give a server no new calls
+    Drain,
+    /// Give a server new calls again
+    Undrain,
+}
+
+pub(super) fn run(args: &PeersArgs, env: &Env) -> Outcome {
+    let path = match args.action {
+        Some(Action::Drain) => Some("/v1/peers/drain"),
+        Some(Action::Undrain) => Some("/v1/peers/undrain"),
+        Some(Action::Servers) if args.address.is_some() => {
+            return Err("`peers servers` takes no address".to_owned().into());
+        }
+        Some(Action::Servers) | None => None,
+    };
+    if let Some(path) = path {
+        let params = [
+            ("address", args.address.as_deref()),
+            ("move", args.moves.then_some("true")),
+        ];
+        let client = args.watched.query.client(env)?;
+        let _: PeerServersResponse = client.post(&Client::path(path, &params), "{}".into())?;
+    }
+    args.watched.show(env, |query| {
+        if args.action.is_some() {
+            let response: PeerServersResponse = query.get(env, "/v1/peers/servers")?;
+            return Page::of(
+                query,
+                &response.servers[..],
+                render_servers,
+                &response.unreachable,
+            );
+        }
         let response: PeersResponse = query.get(env, "/v1/peers")?;
         Page::of(query, &response.peers[..], render, &response.unreachable)
     })
+}
+
+fn render_servers(servers: &[PeerServer]) -> String {
+    let mut table = Table::new(["PEER", "ADDRESS", "STATE", "CALLS", "DRAIN"], &[3]);
+    for one in servers {
+        let drain = match (one.draining, one.calls, one.moving) {
+            (false, ..) => "",
+            (true, 0, _) => "drained",
+            (true, _, true) => "moving",
+            (true, _, false) => "draining",
+        };
+        table.row([
+            one.peer.clone(),
+            one.address.to_string(),
+            one.state.clone(),
+            one.calls.to_string(),
+            drain.to_owned(),
+        ]);
+    }
+    table.render()
 }
 
 fn render(peers: &[Peer]) -> String {

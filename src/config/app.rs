@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use callring_apps::b2bua::FarmOptions;
 use callring_apps::b2bua::Router as _;
 use callring_apps::b2bua::media_relay::Relay;
 use callring_apps::b2bua::routes::Routes;
@@ -66,6 +67,8 @@ pub struct AppConfig {
     pub routes: Routes,
     /// The `name` of each route.
     pub(super) route_names: Vec<Option<String>>,
+    /// The routes that set `balance` or `on_lost`.
+    pub(super) farms: Vec<FarmOptions>,
     /// The cluster-wide periodic tasks.
     pub tasks: Vec<TaskConfig>,
     /// The media servers.
@@ -128,6 +131,9 @@ impl AppConfig {
         }
         if self.route_names.iter().any(Option::is_some) {
             text += &format!(" {:?}", self.route_names);
+        }
+        if !self.farms.is_empty() {
+            text += &format!(" {:?}", self.farms);
         }
         if let Some(users) = &self.users {
             text += &format!(" {:?} {:?}", users.domains, users.rules);
@@ -261,6 +267,7 @@ pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListe
         kind,
         remotes,
         answer: answer(check, draft),
+        farms: super::farm::validate(check, &draft.routes, (&routes, kind)),
         routes,
         route_names: draft.routes.iter().map(RawRoute::name).collect(),
         tasks: periodic::validate(&draft.tasks, &mut check.problems),

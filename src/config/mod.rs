@@ -6,6 +6,7 @@ mod app;
 mod certificates;
 mod diff;
 mod env;
+mod farm;
 mod keywords;
 mod legacy;
 mod limits;

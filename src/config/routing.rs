@@ -44,7 +44,9 @@ pub(super) struct RawRoute {
     header: Option<Sourced<String>>,
     method: Option<Sourced<String>>,
     peer: Option<Sourced<String>>,
-    to: Vec<Sourced<String>>,
+    pub(super) to: Vec<Sourced<String>>,
+    /// `balance`, `on_lost`, `hold`.
+    pub(super) farm: [Option<Sourced<String>>; 3],
     /// `from`, `to_header`.
     addresses: [Option<Sourced<String>>; 2],
     weights: Vec<Sourced<u64>>,
@@ -81,6 +83,7 @@ pub(super) fn read_route(mut route: Section<'_, '_>) -> RawRoute {
         peer,
         to: route.strings("to"),
         addresses: ["from", "to_header"].map(|key| route.string(key)),
+        farm: ["balance", "on_lost", "hold"].map(|key| route.string(key)),
         weights: route.numbers("weights"),
         headers: route.nested("headers", HEADERS, Section::strings),
         ring_timeout_s: route.number("ring_timeout_s"),
@@ -417,7 +420,7 @@ fn check_target(target: &str) -> Result<(), String> {
 }
 
 /// Whether `b2bua` handles this route.
-fn is_bridged(route: &Route, kind: AppKind) -> bool {
+pub(super) fn is_bridged(route: &Route, kind: AppKind) -> bool {
     AppKind::B2bua.is_named(route.app.unwrap_or(kind.name()))
 }
 
@@ -520,7 +523,9 @@ pub(super) fn check_b2bua(app: &AppConfig, exposed: Option<&str>) -> Option<Stri
 impl AppConfig {
     /// Indexes the routes for calls.
     pub(super) fn dial_plan(&self) -> DialPlan {
-        DialPlan::new(self.routes.clone()).with_names(&self.route_names)
+        DialPlan::new(self.routes.clone())
+            .with_names(&self.route_names)
+            .with_farms(self.farms.clone())
     }
 }
 

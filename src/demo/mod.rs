@@ -19,6 +19,7 @@ mod registration;
 mod rehearsal;
 pub mod rtp_ua;
 pub mod rtpengine;
+mod server;
 mod steps;
 mod timeline;
 pub mod tones;
@@ -65,6 +66,9 @@ pub struct DemoArgs {
     /// Call an IVR menu and kill its application, node and media engine; needs rtpengine
     #[arg(long, conflicts_with_all = ["nodes", "calls", "pause", "phones", "balancer"])]
     pub app: bool,
+    /// Kill the SIP server behind the cluster; its callers continue at another server
+    #[arg(long, conflicts_with_all = ["nodes", "calls", "pause", "phones", "balancer", "app"])]
+    pub server: bool,
     /// With --app: save the audio that the caller received to this file
     #[arg(
         long,
@@ -162,6 +166,9 @@ fn run_scenario(args: &DemoArgs) -> Result<bool, DemoError> {
     }
     let cluster = Cluster::new(plan)?;
     watch_signals(cluster.emergency())?;
+    if args.server {
+        return server::run(cluster, &Printer::new());
+    }
     if args.balancer {
         return balancer::run(cluster, &Printer::new());
     }

@@ -124,6 +124,8 @@ pub struct Engine {
     drain: Mutex<Drain>,
     /// The calls for which this member has sent commands to the engine.
     pub(super) own_calls: Mutex<BTreeSet<CallId>>,
+    /// Those among them that are signalled when their callee stops sending media.
+    pub(super) monitored: Mutex<BTreeSet<CallId>>,
     /// The calls of all members, from the engine's last listing.
     pub(super) listed: Mutex<HashSet<CallId>>,
     pub(super) dtmf: DtmfBuffer,
@@ -150,6 +152,7 @@ impl Engine {
             alarm: Notify::new(),
             drain: Mutex::default(),
             own_calls: Mutex::default(),
+            monitored: Mutex::default(),
             listed: Mutex::default(),
             dtmf: DtmfBuffer::default(),
             deaths: AtomicU64::default(),
@@ -307,6 +310,7 @@ impl Engines {
             if engine.config.ng_host.is_some() || engine.config.ng_tcp_host.is_some() {
                 tasks.spawn_boxed(resolve::refresh_loop(engine.clone()));
             }
+            tasks.spawn_boxed(super::inactivity::monitor(engine.clone(), node.clone()));
             tasks.spawn_boxed(health::monitor_calls(
                 self.clone(),
                 engine.clone(),

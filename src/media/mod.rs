@@ -10,6 +10,7 @@ mod dtmf_sender;
 mod engines;
 mod event_converter;
 mod health;
+mod inactivity;
 mod lines;
 pub(crate) mod metrics;
 mod ng;

@@ -2,6 +2,7 @@
 //! other. Codecs are not changed.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use callring_apps::b2bua::media_relay::{
     CallSide, KeyExchange, LegProfile, RelayContext, RelayOp, RelayRequest, RelayedSdp, TASK,
@@ -11,7 +12,9 @@ use callring_proto::app::TaskRun;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::prompt::PromptCache;
 use super::{EngineId, EngineSession, Engines, MediaError, locked};
+use crate::service_errors::{Service, ServiceErrors, ServiceKind};
 use crate::tasks::Tasks;
 
 /// The SRTP suites that an engine adds to an SDES offer unless they are disabled. They take a
@@ -83,12 +86,50 @@ impl Memo {
 }
 
 /// Adds the task that executes a [`RelayRequest`].
-pub(super) fn add(tasks: Tasks, engines: &Engines) -> Tasks {
-    let engines = engines.clone();
-    tasks.with(TASK, move |one| run(engines.clone(), one))
+pub(super) fn add(tasks: Tasks, engines: &Engines, prompts: Arc<PromptCache>) -> Tasks {
+    let (engines, errors) = (engines.clone(), tasks.errors().clone());
+    let hold = Arc::new(HoldPlayer { prompts, errors });
+    tasks.with(TASK, move |one| run(engines.clone(), hold.clone(), one))
 }
 
-async fn run(engines: Engines, run: TaskRun) -> postcard::Result<Vec<u8>> {
+/// Plays a route's `hold` file during a redial.
+struct HoldPlayer {
+    prompts: Arc<PromptCache>,
+    errors: ServiceErrors,
+}
+
+impl HoldPlayer {
+    /// The time that a prompt must fill, which is the limit of a redial.
+    const DURATION_MS: u32 = 30_000;
+
+    /// Plays the file at `path` to `tag`, or stops it if `path` is empty. The call continues after
+    /// a failure.
+    async fn play(&self, mut session: EngineSession<'_>, tag: &str, path: &str) {
+        let (began, key) = (tokio::time::Instant::now(), session.key);
+        if path.is_empty() {
+            // This fails if nothing is playing.
+            let _ = session.ask("stop media", json!({"from-tag": tag})).await;
+            return;
+        }
+        let play = async {
+            let engine = session.engine.resolved_config();
+            let prompt = self.prompts.publish_file(path, &engine).await?;
+            let repeats = Self::DURATION_MS.div_ceil(prompt.duration_ms.max(100));
+            let fields = json!({"from-tag": tag, "file": prompt.url, "repeat-times": repeats});
+            session
+                .ask("play media", fields)
+                .await
+                .map_err(|error| error.to_string())
+        };
+        let service = Service::new(ServiceKind::Prompt, &path);
+        match play.await {
+            Ok(_) => self.errors.succeeded(&service, began),
+            Err(error) => self.errors.report(&service, Some(key), &error),
+        }
+    }
+}
+
+async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard::Result<Vec<u8>> {
     let (request, rest): (RelayRequest, _) = postcard::take_from_bytes(&run.task.payload)?;
     let context: RelayContext = postcard::from_bytes(rest).unwrap_or_default();
     let (mut memo, result) = match Memo::decode(&request.memo) {
@@ -106,6 +147,13 @@ async fn run(engines: Engines, run: TaskRun) -> postcard::Result<Vec<u8>> {
             }
         },
     };
+    if let Some(engine) = engines.by_id(memo.engine).filter(|_| result.is_ok()) {
+        locked(&engine.monitored).extend(context.is_monitored.then_some(run.key));
+        if let Some(path) = context.hold.filter(|_| !request.memo.is_empty()) {
+            let session = EngineSession::new(engine, &run, request.number);
+            hold.play(session, &memo.caller_tag(), &path).await;
+        }
+    }
     let result = match result {
         Ok(result) => result,
         Err(MediaError::Lost | MediaError::Full(_)) => StepResult::Lost,

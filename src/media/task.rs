@@ -75,7 +75,7 @@ impl Memo {
 struct MediaRunner {
     engines: Engines,
     exchange: Arc<RemoteApps>,
-    prompts: PromptCache,
+    prompts: Arc<PromptCache>,
     silence: SilenceDetector,
 }
 
@@ -83,13 +83,14 @@ struct MediaRunner {
 #[must_use]
 pub fn with_media_tasks(tasks: Tasks, engines: &Engines, exchange: &Arc<RemoteApps>) -> Tasks {
     let uploader = Arc::new(RecordingUploader::new(engines.clone(), exchange.clone()));
+    let prompts = Arc::<PromptCache>::default();
     let runner = Arc::new(MediaRunner {
         engines: engines.clone(),
         exchange: exchange.clone(),
-        prompts: PromptCache::default(),
+        prompts: prompts.clone(),
         silence: SilenceDetector::default(),
     });
-    let tasks = super::relay::add(tasks, engines);
+    let tasks = super::relay::add(tasks, engines, prompts);
     let tasks = tasks.with(MEDIA_STEP, move |run| runner.clone().run(run));
     tasks.with(DELIVER_RECORDING, move |run| uploader.clone().run(run))
 }

@@ -65,6 +65,7 @@ pub(crate) struct NodeRuntime {
     pub(crate) connection_context: OnceLock<Arc<ConnectionContext>>,
     /// The connection listeners. They are started last.
     pub(super) streams: OnceLock<ListenerTasks>,
+    pub(crate) peer_reports: Arc<PeerReports>,
     pub(crate) duplicates: Arc<DuplicateDetector>,
     /// The sink of the most recent capture.
     pub(super) capture: Mutex<Option<CaptureSink>>,
@@ -121,6 +122,7 @@ impl NodeRuntime {
             certificates: listening.streams.certificates(),
             connection_context: OnceLock::new(),
             streams: OnceLock::new(),
+            peer_reports: Arc::default(),
             duplicates: Arc::default(),
             capture: Mutex::default(),
             clock,
@@ -136,10 +138,9 @@ impl NodeRuntime {
             stopping: tokio::sync::Mutex::new(false),
         };
         let context = node.init_connection_context(me, config.limits);
-        let reports = Arc::new(PeerReports::default());
         let joined_by = (has_members || recovery.is_some()).then(|| clock.now() + JOIN_TIMEOUT);
         let dialer = Dialer::new(&context, &listening.streams, node.bound());
-        let shards = node.shards(listeners, (me, joined_by), &reports, dialer);
+        let shards = node.shards(listeners, (me, joined_by), dialer);
         let inputs = queues.into_iter().zip(listening.sockets);
         shards.start(threads.into_iter().zip(inputs), &config, &build, &failed)?;
         let parts = ControlParts {
@@ -153,7 +154,7 @@ impl NodeRuntime {
             commands: commands_end,
             counters: node.counters.clone(),
             twins: node.duplicates.clone(),
-            board: reports,
+            board: node.peer_reports.clone(),
             uses_auth: config.apps.has_users(),
             cluster,
         };
@@ -192,7 +193,6 @@ impl NodeRuntime {
         &self,
         named: &[Listener],
         (me, joined_by): (MemberId, Option<Instant>),
-        reports: &Arc<PeerReports>,
         dialer: Dialer,
     ) -> ShardLauncher<'_> {
         let listeners = u16::try_from(named.len()).unwrap_or(u16::MAX);
@@ -201,7 +201,7 @@ impl NodeRuntime {
             tasks: TaskRunner::new(self.tasks.clone(), self.counters.clone()),
             locals: Arc::new(LocalAddresses::new(listeners)),
             dialer,
-            peer_reports: reports.clone(),
+            peer_reports: self.peer_reports.clone(),
             me,
             listeners: named.to_vec(),
             joined_by,

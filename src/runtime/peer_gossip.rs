@@ -5,7 +5,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use callring_proto::base::ids::MemberId;
-use callring_proto::base::peer::{OVERLOAD_REPORT, PeerReport, PeerReportMap, merge_reports};
+#[cfg(feature = "server")]
+use callring_proto::base::peer::DrainMode;
+use callring_proto::base::peer::{
+    DrainSetting, OVERLOAD_REPORT, PeerReport, PeerReportMap, merge_reports,
+};
 use tokio::sync::Notify;
 
 use crate::util::locked;
@@ -17,11 +21,46 @@ const ITEMS_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(crate) struct PeerReports {
     reports: Mutex<Vec<PeerReportMap>>,
+    /// The aggregate of the other live members.
+    members: Mutex<PeerReportMap>,
+    /// The latest known drain settings. Every member publishes them, so they outlive their source.
+    drains: Mutex<PeerReportMap>,
     /// Notified when the overloaded servers change, which must not wait for the next tick.
     pub(crate) urgent: Notify,
 }
 
 impl PeerReports {
+    fn of_node(&self) -> PeerReportMap {
+        merge_reports(locked(&self.reports).iter().chain([&*locked(&self.drains)]))
+    }
+
+    /// Returns the aggregate of all live members.
+    #[cfg(feature = "server")]
+    pub(crate) fn of_cluster(&self) -> PeerReportMap {
+        merge_reports([&self.of_node(), &*locked(&self.members)])
+    }
+
+    /// Changes a server's drain mode on all members.
+    #[cfg(feature = "server")]
+    pub(crate) fn set_drain(&self, server: SocketAddr, mode: DrainMode) {
+        let mut drains = locked(&self.drains);
+        let known = DrainSetting::all(&drains).find(|(one, _)| *one == server);
+        let version = known.map_or(0, |(_, one)| one.version) + 1;
+        drains.extend([DrainSetting { version, mode }.report(server)]);
+        self.urgent.notify_one();
+    }
+
+    /// Stores the aggregate of the other members, and returns it with the latest drain settings.
+    fn update_members(&self, members: &PeerReportMap) -> PeerReportMap {
+        locked(&self.members).clone_from(members);
+        let mut drains = locked(&self.drains);
+        let merged = merge_reports([members, &*drains]);
+        *drains = DrainSetting::all(&merged)
+            .map(|(server, one)| one.report(server))
+            .collect();
+        merged
+    }
+
     /// Replaces a shard's report.
     pub(crate) fn put(&self, shard: u16, report: PeerReportMap) {
         let shard = usize::from(shard);
@@ -48,7 +87,7 @@ pub(crate) struct ReportTracker {
 impl ReportTracker {
     /// Returns this node's aggregate if it has changed since it was last published.
     pub(crate) fn own(&mut self, board: &PeerReports) -> Option<&PeerReportMap> {
-        let own = merge_reports(locked(&board.reports).iter());
+        let own = board.of_node();
         let new = own != self.published;
         self.published = own;
         new.then_some(&self.published)
@@ -70,7 +109,7 @@ impl ReportTracker {
     ) -> Vec<(usize, Arc<PeerReportMap>)> {
         let reports = locked(&board.reports).clone();
         let live = members.iter().filter(|(member, _)| is_live(*member));
-        let live = merge_reports(live.map(|(_, report)| report));
+        let live = board.update_members(&merge_reports(live.map(|(_, report)| report)));
         self.sent.resize_with(shards, Arc::default);
         let mut new = Vec::new();
         for (shard, sent) in self.sent.iter_mut().enumerate() {

@@ -4,12 +4,14 @@
 use std::sync::Arc;
 
 use callring_proto::base::ids::CallId;
+use callring_proto::base::peer::PORT_CHECK_TASK;
 use callring_proto::base::task::{TaskError, TaskOutcome, TaskRun};
 use callring_proto::io::Input;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::time::{Instant, timeout};
 
+use super::quic::port_check::is_port_closed;
 use super::shard_loop::{LocalInput, ShardPort};
 use super::stats::NodeCounters;
 use super::thread::catch_panic;
@@ -19,6 +21,23 @@ use crate::util::HandleExt as _;
 
 /// The maximum number of concurrent runs per node. Further runs fail with [`TaskError::Busy`].
 const RUNS_MAX: usize = 4_096;
+
+/// Runs the built-in [`PORT_CHECK_TASK`]. A SIP server ignores the keep-alive that it sends.
+async fn check_port(run: TaskRun, port: ShardPort) {
+    let mut payload = run.task.payload;
+    let address = String::from_utf8_lossy(&payload).parse();
+    match address {
+        Ok(address) if is_port_closed(address, b"\r\n\r\n").await => {}
+        _ => payload.clear(),
+    }
+    let input = Input::TaskDone {
+        key: run.key,
+        number: run.number,
+        epoch: run.epoch,
+        outcome: Ok(payload),
+    };
+    let _ = port.local.send(LocalInput::Input(input)).await; // The node may be stopping.
+}
 
 /// Executes a node's durable tasks.
 #[derive(Clone, Debug)]
@@ -42,6 +61,10 @@ impl TaskRunner {
 
     /// Starts a run. Its outcome is sent to `port`.
     pub(crate) fn begin(&self, run: TaskRun, port: &ShardPort) {
+        if run.task.name == PORT_CHECK_TASK && run.key.nonce == 0 {
+            self.runtime.spawn_boxed(check_port(run, port.clone()));
+            return;
+        }
         self.counters.tasks.one();
         let permit = Arc::clone(&self.permits).try_acquire_owned();
         let (runner, local) = (self.clone(), port.local.clone());

@@ -1,6 +1,6 @@
 //! Explains trace entries in English sentences, for `callring why` and OTLP spans.
 
-use callring_proto::app::Reason;
+use callring_proto::app::{Reason, RedialStage};
 use callring_proto::io::Step;
 
 use super::entry::{End, Entry, EntryKind, LegEnd};
@@ -81,10 +81,25 @@ fn describe_step(step: &Step) -> String {
         Step::Yielded => "passed the call to its new owner.".into(),
         Step::ToldToHangUp => "received an external hangup command; see the audit log.".into(),
         Step::FlowLost => "detected the loss of an endpoint's connection.".into(),
+        Step::Redial {
+            number,
+            stage,
+            server,
+        } => describe_redial(*number, *stage, *server),
         Step::Rejected(request) => format!("rejected a request: {}.", request.text),
         Step::Dialled { call_ids: [_, new] } => format!("started a leg with Call-ID {new}."),
         Step::Warning { text } => format!("logged a warning: {text}."),
         Step::InvalidResponse { error } => format!("received an invalid response: {error}."),
+    }
+}
+
+fn describe_redial(number: u8, stage: RedialStage, server: Option<std::net::SocketAddr>) -> String {
+    let server = server.map_or_else(|| "the server".to_owned(), |one| one.to_string());
+    match stage {
+        RedialStage::Started => format!("lost the leg to {server}, and started redial {number}."),
+        RedialStage::Connected => format!("connected redial {number} to {server}."),
+        RedialStage::Failed => format!("gave up redial {number}, which had reached a limit."),
+        RedialStage::Cancelled => format!("cancelled redial {number} because of a hang-up."),
     }
 }
 

@@ -68,6 +68,7 @@ FIELDS: dict[str, dict[str, _Values]] = {
     },
     "ringing": {"leg": _TEXT, "status": _NUMBER},
     "answered": {"leg": _TEXT, "status": _NUMBER, "to": _TEXT},
+    "redialled": {"leg": _TEXT, "number": _NUMBER, "to": _TEXT},
     "failed": {"leg": _TEXT, "status": _NUMBER},
     "digits": {**_AFTER_PROMPT, "digits": _DIGITS, "why": _one_of("full", "end", "time")},
     "played": {

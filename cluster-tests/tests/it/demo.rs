@@ -24,6 +24,14 @@ fn the_demo_reaches_every_registered_phone_and_leaves_nothing() {
     assert!(text.contains("; 12 waiting calls ring"), "{text}");
 }
 
+#[test]
+fn server_demo_redials_every_call() {
+    run_demo(
+        &["demo", "--server"],
+        "every call survived the failure of its server",
+    );
+}
+
 const SURVIVED: &str =
     "passed: every call survived the failure of its application, its node, its media engine";
 

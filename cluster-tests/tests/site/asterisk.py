@@ -14,6 +14,7 @@ MODULES = """
     res_pjsip_endpoint_identifier_ip res_pjsip_authenticator_digest res_pjsip_registrar
     res_pjsip_caller_id res_pjsip_dlg_options res_rtp_asterisk chan_pjsip codec_ulaw codec_alaw
     bridge_simple bridge_native_rtp pbx_config app_dial app_playtones func_channel
+    func_env func_sha1 res_pjsip_header_funcs
 """.split()
 DIALPLAN = f"""
 [from-callring]
@@ -27,17 +28,20 @@ exten => bridge,1,Dial(PJSIP/far@callring)
 class Asterisk:
     """Its extension `tone` plays TONE, and `bridge` calls the user `far` through the cluster."""
 
+    def __init__(self, name="asterisk", dialplan=DIALPLAN):
+        self.name, self.dialplan = name, dialplan
+
     async def start(self, site, address, pjsip):
         home = site.libraries / "asterisk"
         assert (home / "bin/asterisk").exists(), f"run cluster-tests/fetch-asterisk.sh {home}"
-        host("asterisk", address)
-        config = write_configuration(home / "root", address, pjsip)
-        command = ["ip", "netns", "exec", "asterisk", home / "bin/asterisk", "-f", "-C", config]
-        process = spawn("asterisk", *command, HOME=config.parent)
+        host(self.name, address)
+        config = write_configuration(self, home / "root", address, pjsip)
+        command = ["ip", "netns", "exec", self.name, home / "bin/asterisk", "-f", "-C", config]
+        self.process = spawn(self.name, *command, HOME=config.parent)
 
         def is_ready():
-            assert process.poll() is None, "Asterisk has exited: see asterisk.log"
-            return "Asterisk Ready" in written("asterisk")
+            assert self.process.poll() is None, f"Asterisk has exited: see {self.name}.log"
+            return "Asterisk Ready" in written(self.name)
 
         await until("Asterisk is ready", is_ready)
         self.reader, self.writer = await asyncio.open_connection(address, 5038)
@@ -88,23 +92,23 @@ class Asterisk:
         await self.action("Setvar", Channel=channel, Variable=variable, Value="invite")
 
     def sent(self, method, status=None):
-        return logged_messages("Transmitting", method, status)
+        return logged_messages(self.name, "Transmitting", method, status)
 
     def received(self, method, status=None):
-        return logged_messages("Received", method, status)
+        return logged_messages(self.name, "Received", method, status)
 
 
-def logged_messages(direction, method, status):
+def logged_messages(name, direction, method, status):
     """The headers of matching messages, with retransmissions. `source` is the remote address."""
     pattern = rf"<--- {direction} SIP .* UDP:([\d.]+):\d+ --->\n((?:.+\n)+)\n"
-    found = re.findall(pattern, written("asterisk"))
+    found = re.findall(pattern, written(name))
     messages = (Message(head.encode(), address) for address, head in found)
     return [one for one in messages if (one.method, one.status) == (method, status)]
 
 
-def write_configuration(root, address, pjsip):
+def write_configuration(server, root, address, pjsip):
     """Keeps all of Asterisk's files in one directory, and returns the path of asterisk.conf."""
-    directory = Path("asterisk").absolute()
+    directory = Path(server.name).absolute()
     directory.mkdir()
     modules = [*root.glob("usr/lib/*/asterisk/modules"), *root.glob("usr/lib*/asterisk/modules")]
     data = [*root.glob("usr/share/asterisk/documentation"), root / "var/lib/asterisk/documentation"]
@@ -120,7 +124,7 @@ def write_configuration(root, address, pjsip):
         "rtp": "[general]\nrtpstart = 20000\nrtpend = 20999",
         "indications": "[general]\ncountry = xx\n[xx]\ndescription = test\nring = 400",
         "stasis": "",
-        "extensions": DIALPLAN,
+        "extensions": server.dialplan,
         "pjsip": "[global]\ntype = global\ndebug = yes\n"
         f"[udp]\ntype = transport\nbind = {address}\n{pjsip}",
     }

@@ -39,6 +39,7 @@ import places
 import prompts
 import recipes
 import recovery
+import redials
 import reloads
 import screens
 import sounds
@@ -59,7 +60,7 @@ SCENES.update(screens.SCENES)
 SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)
 SCENES.update(reloads.SCENES)
-SCENES.update(recovery.SCENES)
+SCENES.update({**recovery.SCENES, **redials.SCENES})
 SCENES.update(dark.SCENES)
 SCENES.update(outages.SCENES)
 SCENES.update({**traces.SCENES, **joins.SCENES, **places.SCENES, **captures.SCENES})

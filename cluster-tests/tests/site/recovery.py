@@ -35,7 +35,7 @@ class Endpoints(asyncio.DatagramProtocol):
         return self
 
     def send(self, head, to, has_sdp):
-        sdp = f"v=0\r\no=- 1 1 IN IP4 {HERE}\r\ns=-\r\nc=IN IP4 {HERE}\r\nt=0 0\r\n"
+        sdp = f"v=0\r\no=- 1 1 IN IP4 {HERE}\r\ns=-\r\nc=IN IP4 {self.address[0]}\r\nt=0 0\r\n"
         sdp = (sdp + "m=audio 4000 RTP/AVP 0\r\n") * has_sdp
         head += self.fields + "Content-Type: application/sdp\r\n" * has_sdp
         self.transport.sendto(f"{head}Content-Length: {len(sdp)}\r\n\r\n{sdp}".encode(), to)

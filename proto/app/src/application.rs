@@ -99,6 +99,17 @@ pub trait App: Send + Sync + 'static {
         None
     }
 
+    /// Returns the targets that the application would dial if the outgoing leg `leg` were lost.
+    /// Unless it is `None`, callring probes the leg's server, and ends the leg if that fails.
+    fn redial_targets<'s>(
+        &self,
+        state: &'s Self::State,
+        leg: crate::LegId,
+    ) -> Option<&'s [String]> {
+        let _ = (state, leg);
+        None
+    }
+
     /// Handles one event of a call. Commands issued through `call` are executed after it returns.
     fn on_event(&self, call: &mut Call<'_, Self::State>, event: Event);
 }

@@ -88,6 +88,26 @@ pub enum Command {
     InvalidResponse(String),
     /// Adds a problem that the application has logged to `callring why`.
     Warning(String),
+    /// Reports the stage that the redial with this number has reached.
+    Redial(u8, RedialStage),
+    /// Keeps new calls from this peer, because a redial waits for its limits.
+    AwaitPeer(String),
+    /// Counts a call of this round-robin route.
+    TakeTurn(usize),
+}
+
+/// The progress of replacing a leg whose server was lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RedialStage {
+    /// The current leg was lost.
+    Started,
+    /// The current leg replaces it.
+    Connected,
+    /// No server has answered within the limits.
+    Failed,
+    /// The call was hung up meanwhile.
+    Cancelled,
 }
 
 /// An application's handle on a call during one event.
@@ -226,7 +246,10 @@ impl<'a, S> Call<'a, S> {
         let same = |one: &&(LegId, Command)| matches!(&one.1, Command::Enter(name) if name == peer);
         let pending = self.commands.iter().filter(same).count();
         let pending = u32::try_from(pending).unwrap_or(u32::MAX);
-        let result = self.context.books.room(peer, pending, self.context.now);
+        let mut result = self.context.books.room(peer, pending, self.context.now);
+        if self.context.books.has_waiting_redials(peer) {
+            result = result.and(Err(PeerLimitExceeded::Rate));
+        }
         if let Err(exceeded) = result {
             self.tell(Command::TurnedAway(peer.to_owned(), exceeded));
         }

@@ -48,6 +48,10 @@ pub trait AnyApp: Send + Sync {
     fn payload(&self, key: CallId, state: &(dyn Any + Send), id: TaskId) -> Bytes;
     /// See [`App::version`].
     fn version(&self, state: &(dyn Any + Send)) -> Option<String>;
+    /// See [`App::redial_targets`].
+    fn redial_targets<'s>(&self, _: &'s (dyn Any + Send), _: LegId) -> Option<&'s [String]> {
+        None
+    }
     /// See [`App::peers`].
     fn peers(&self) -> Vec<PeerRules>;
     /// See [`App::STATE_VERSION`].
@@ -110,6 +114,10 @@ impl<A: App> AnyApp for A {
 
     fn version(&self, state: &(dyn Any + Send)) -> Option<String> {
         App::version(self, state.downcast_ref()?)
+    }
+
+    fn redial_targets<'s>(&self, state: &'s (dyn Any + Send), leg: LegId) -> Option<&'s [String]> {
+        App::redial_targets(self, state.downcast_ref()?, leg)
     }
 
     fn peers(&self) -> Vec<PeerRules> {

@@ -16,7 +16,7 @@ mod signal;
 mod source;
 
 pub use application::App;
-pub use call::{Call, CallContext, Command, InDialogRequest, TimerId};
+pub use call::{Call, CallContext, Command, InDialogRequest, RedialStage, TimerId};
 pub use erased::{AnyApp, AppStateError};
 pub use event::Event;
 pub use peer_table::{PeerLimitExceeded, PeerTable, PeerTarget};

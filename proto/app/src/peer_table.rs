@@ -5,7 +5,8 @@
 //! their peers. The remote count is the sum of the live members' latest reports.
 
 mod local_domains;
-mod overload;
+mod servers;
+mod timed_addresses;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -17,13 +18,16 @@ use callring_sip::dialog::next_hop_of;
 use callring_sip::resolve::Target;
 use callring_sip::uri::Uri;
 
-use self::overload::OverloadedServers;
+use self::servers::Servers;
+use self::timed_addresses::TimedAddresses;
 use crate::source::Source;
 
 /// The minimum interval between reports to other shards and members.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval at which a non-zero call rate is re-evaluated until it has decayed to zero.
 const DECAY_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest Retry-After that is honoured, which bounds the outage that one response can cause.
+const RETRY_AFTER_MAX: Duration = Duration::from_mins(5);
 const SECOND: Duration = Duration::from_secs(1);
 /// How long an address still identifies a peer after DNS last returned it.
 const ADDRESS_RETENTION: Duration = Duration::from_secs(3_600);
@@ -47,7 +51,9 @@ pub struct PeerTable {
     peers: Vec<PeerEntry>,
     /// Call counts of peers that are not currently configured. A reload may add them.
     unlisted: BTreeMap<String, u32>,
-    overloaded: OverloadedServers,
+    /// The servers that have responded with 503 and Retry-After (RFC 3261 21.5.4).
+    overloaded: TimedAddresses,
+    servers: Servers,
     /// The registrar's domains, in lower case.
     local_domains: Vec<String>,
     /// See [`PeerTable::has_egress_rules`].
@@ -282,7 +288,8 @@ impl PeerTable {
     pub fn new(rules: Vec<PeerRules>) -> Self {
         Self {
             has_egress_rules: rules.iter().any(has_egress_rules),
-            overloaded: OverloadedServers::default(),
+            overloaded: TimedAddresses::default(),
+            servers: Servers::default(),
             local_domains: Vec::new(),
             peers: rules.into_iter().map(PeerEntry::new).collect(),
             unlisted: BTreeMap::new(),
@@ -313,11 +320,11 @@ impl PeerTable {
         found.map_or(Ok(()), |entry| entry.check_limits(pending, now))
     }
 
-    /// Returns whether `address` is a peer's address that does not respond to OPTIONS or is
-    /// overloaded.
+    /// Returns whether `address` is a peer's address that does not respond to OPTIONS, is
+    /// overloaded or is drained.
     #[must_use]
     pub fn is_down(&self, address: SocketAddr) -> bool {
-        self.peers.iter().any(|entry| entry.down.contains(&address)) || self.is_overloaded(address)
+        self.fails_pings(address) || self.is_overloaded(address) || self.is_drained(address)
     }
 
     /// Returns whether `address` is within the Retry-After period of a 503 to any member.
@@ -330,9 +337,16 @@ impl PeerTable {
     pub fn set_overloaded(&mut self, address: SocketAddr, wait: Duration, now: Instant) {
         if !wait.is_zero() {
             let is_new = !self.is_overloaded(address);
-            self.overloaded.insert(address, wait, now);
+            let wait = wait.min(RETRY_AFTER_MAX);
+            self.overloaded.insert(address, now + wait);
             self.changed(now);
             if is_new {
+                tracing::warn!(
+                    %address,
+                    seconds = wait.as_secs(),
+                    "peer address responded with 503 and Retry-After; it gets no calls for that \
+                     time"
+                );
                 // Other shards keep sending calls to it until they have the report.
                 self.next_report = Some(now);
             }
@@ -384,7 +398,9 @@ impl PeerTable {
         self.peers.iter().any(|entry| {
             let mut named = entry.rules.names.iter().zip(&entry.resolved);
             named.any(|(name, found)| {
-                let down = |target: &Target| entry.down.contains(&target.address);
+                let down = |target: &Target| {
+                    entry.down.contains(&target.address) || self.is_drained(target.address)
+                };
                 let is_meant = |one: &Target| port.is_none_or(|port| port == one.address.port());
                 name.is_of(host)
                     && found.targets.iter().any(is_meant)
@@ -549,6 +565,7 @@ impl PeerTable {
 
     /// Replaces the counts and address health reported by other shards and members.
     pub fn on_news(&mut self, news: &PeerReportMap) {
+        self.servers.on_reports(news);
         self.overloaded.on_report(news.get(OVERLOAD_REPORT));
         for entry in &mut self.peers {
             entry.remote = news.get(&entry.rules.name).cloned().unwrap_or_default();
@@ -608,6 +625,7 @@ impl PeerTable {
         self.next_report = decay
             .into_iter()
             .chain(self.overloaded.next_deadline())
+            .chain(self.servers.report(&mut news, now))
             .min();
         if news == self.last_report {
             return None;

@@ -30,6 +30,9 @@ impl Signal {
     /// The body that reports that the UA ended the call at another member.
     pub const ENDED_ELSEWHERE: &'static [u8] = br#"{"ended_elsewhere":{}}"#;
 
+    /// The body that makes the call probe its servers, because their media has stopped.
+    pub const MEDIA_STOPPED: &'static [u8] = br#"{"callring_media_stopped":{}}"#;
+
     /// Parses a signal's body.
     #[must_use]
     pub fn read(body: Bytes) -> Self {

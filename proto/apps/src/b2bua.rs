@@ -5,6 +5,7 @@
 //! stored in one record.
 
 mod attempt;
+mod balance;
 mod bridge;
 mod dialog_id;
 mod forking;
@@ -17,6 +18,7 @@ mod offer_answer;
 #[doc(hidden)]
 pub mod peers;
 pub mod placement;
+mod redial;
 mod redirect;
 mod refer;
 mod reinvite;
@@ -33,10 +35,10 @@ pub mod template;
 use std::fmt;
 use std::sync::Arc;
 
-use callring_app::{App, Call, Event, Method, PeerRules, TimerId};
+use callring_app::{App, Call, Event, LegId, Method, PeerRules, TimerId};
 pub use header_policy::{AddressField, HeaderPolicy};
 use replaces::LookupResult;
-pub use router::{Plan, Redirects, Router};
+pub use router::{Balance, FarmOptions, Plan, Redirects, Router};
 pub use state::State;
 #[doc(hidden)]
 pub use {header_policy::is_reserved, legacy::IntoRouter};
@@ -68,6 +70,9 @@ impl B2bua {
 
     fn handle_event(&self, call: &mut Call<'_, State>, event: Event) {
         let router = &*self.router;
+        if redial::on_event(router, call, &event) {
+            return;
+        }
         match event {
             Event::Request {
                 id,
@@ -140,7 +145,7 @@ fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
                 on_dialog_found(router, call, (lookup.leg, lookup.id, None));
             }
         }
-        replaces::REFERRAL_TIMER => call.state.expects = false,
+        replaces::REFERRAL_TIMER => call.state.tail.expects = false,
         forking::PROBE_TIMER => forking::on_probe_timer(call),
         forking::POLL_TIMER => forking::on_poll(call),
         forking::RING_TIMER if call.state.ringing.is_some() => {
@@ -185,6 +190,11 @@ impl App for B2bua {
 
     fn peers(&self) -> Vec<PeerRules> {
         self.router.peers()
+    }
+
+    fn redial_targets<'s>(&self, state: &'s State, _: LegId) -> Option<&'s [String]> {
+        let redial = state.tail.redial.as_ref();
+        redial.map(|one| one.schedule.remaining_targets())
     }
 
     fn name(&self) -> &'static str {

@@ -5,6 +5,7 @@ pub mod answer;
 pub mod b2bua;
 mod common;
 mod media;
+mod redial;
 pub mod remote;
 
 pub use answer::{Answer, AnswerOptions};

@@ -21,6 +21,7 @@ mod media_control;
 mod negotiation;
 mod outbox;
 mod party;
+mod redial;
 mod settings;
 mod setup;
 mod state;
@@ -31,7 +32,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use callring_app::{App, BoxError, Call, Event, PeerRules, TaskId};
+use callring_app::{App, BoxError, Call, Event, LegId, PeerRules, TaskId};
 use callring_base::ids::CallId;
 pub use commands::check_commands;
 use context::EventContext;
@@ -78,6 +79,12 @@ impl App for Remote {
 
     fn version(&self, state: &State) -> Option<String> {
         state.app.version.clone()
+    }
+
+    fn redial_targets<'s>(&self, state: &'s State, leg: LegId) -> Option<&'s [String]> {
+        let party = state.parties.on_leg(leg).map(|at| &state.parties[at]);
+        let redial = party.and_then(|one| one.ext.redial.as_ref());
+        redial.map(|one| one.schedule.remaining_targets())
     }
 
     fn check_order(&self, order: &[u8]) -> Result<(), BoxError> {

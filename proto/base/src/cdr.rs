@@ -67,6 +67,9 @@ pub struct Cdr {
     pub incoming: Option<CdrLeg>,
     /// The outgoing leg that answered, or else the last one that was tried.
     pub outgoing: Option<CdrLeg>,
+    /// The outgoing legs that were lost and redialled, oldest first.
+    #[serde(default)]
+    pub lost_legs: Vec<CdrLeg>,
     /// The authenticated caller, as `name@domain`.
     pub user: Option<String>,
     /// The name or number of the route.

@@ -135,10 +135,83 @@ pub struct PeerReport {
 /// this name, so older members ignore the report.
 pub const OVERLOAD_REPORT: &str = "\toverloaded";
 
-/// The reports for all peers by name, and the [`OVERLOAD_REPORT`].
+/// The same for the addresses that have just missed a ping.
+pub const MISSED_REPORT: &str = "\tmissed";
+/// The same for one address of each peer whose limits delay redials.
+pub const REDIALS_REPORT: &str = "\tredials";
+/// The prefix of the keys whose `calls` is a [`DrainSetting`].
+const DRAIN_PREFIX: &str = "\tdrain ";
+
+/// The task that checks a UDP port. Its payload is the address, which it returns if the port is
+/// closed.
+pub const PORT_CHECK_TASK: &str = "callring-port-check";
+
+/// Returns the key of the report whose `calls` counts the outgoing legs to a server.
+#[must_use]
+pub fn calls_report(server: SocketAddr) -> String {
+    format!("\tcalls {server}")
+}
+
+/// Whether the operator has taken a server out of service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DrainMode {
+    /// It gets new calls.
+    #[default]
+    Off,
+    /// It gets no new calls.
+    Drain,
+    /// It gets no new calls, and its calls are redialled elsewhere.
+    Move,
+}
+
+/// A server's drain mode. Every member reports the highest version that it knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DrainSetting {
+    /// Increases with each change.
+    pub version: u32,
+    /// The mode.
+    pub mode: DrainMode,
+}
+
+impl DrainSetting {
+    /// Returns the settings among these reports.
+    pub fn all(reports: &PeerReportMap) -> impl Iterator<Item = (SocketAddr, Self)> {
+        reports.iter().filter_map(|(name, report)| {
+            let server = name.strip_prefix(DRAIN_PREFIX)?.parse().ok()?;
+            let mode = match report.calls % 4 {
+                0 => DrainMode::Off,
+                1 => DrainMode::Drain,
+                _ => DrainMode::Move,
+            };
+            let version = report.calls / 4;
+            Some((server, Self { version, mode }))
+        })
+    }
+
+    /// Returns the report for `server`, with its key.
+    #[must_use]
+    pub fn report(self, server: SocketAddr) -> (String, PeerReport) {
+        let value = (self.version << 2) | self.mode as u32;
+        (
+            format!("{DRAIN_PREFIX}{server}"),
+            PeerReport::counter(value),
+        )
+    }
+}
+
+/// The reports for all peers by name, and those whose keys begin with a tab.
 pub type PeerReportMap = BTreeMap<String, PeerReport>;
 
 impl PeerReport {
+    /// Creates a report that has only a count.
+    #[must_use]
+    pub fn counter(calls: u32) -> Self {
+        Self {
+            calls,
+            ..Self::default()
+        }
+    }
+
     /// Merges another report into this one. Two members may both report while pinging moves between
     /// them; an address is then down only if both list it.
     pub fn add(&mut self, other: &Self) {
@@ -158,8 +231,11 @@ pub fn merge_reports<'n>(parts: impl IntoIterator<Item = &'n PeerReportMap>) -> 
     let mut sum = PeerReportMap::new();
     for (name, report) in parts.into_iter().flatten() {
         match sum.get_mut(name) {
-            // One 503 is enough, whichever member received it.
-            Some(known) if name == OVERLOAD_REPORT => {
+            Some(known) if name.starts_with(DRAIN_PREFIX) => {
+                known.calls = known.calls.max(report.calls);
+            }
+            // One member's observation is enough.
+            Some(known) if [OVERLOAD_REPORT, MISSED_REPORT, REDIALS_REPORT].contains(&&**name) => {
                 let all = known.down.get_or_insert_default();
                 all.extend(report.down.iter().flatten());
                 all.sort_unstable();

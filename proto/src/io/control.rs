@@ -315,6 +315,9 @@ pub struct Summary {
     /// Reason codes and CDR delivery.
     #[serde(default)]
     pub outcomes: OutcomeSummary,
+    /// Every address of every peer, with the peer's name.
+    #[serde(default)]
+    pub servers: Vec<(String, std::net::SocketAddr)>,
     /// Digest challenges and authentication results, by outcome.
     #[serde(default)]
     pub auth: Vec<(String, u64)>,
@@ -352,6 +355,8 @@ pub struct Summary {
 pub struct OutcomeSummary {
     /// Ended calls, keyed by reason code and ending party separated by a space.
     pub calls_ended: Vec<(String, u64)>,
+    /// The redials that have reached each stage.
+    pub redials: Vec<(String, u64)>,
     /// Requests that were rejected without starting a call, by reason code.
     pub requests_rejected: Vec<(String, u64)>,
     /// The configured CDR sinks.

@@ -93,6 +93,15 @@ pub enum Step {
     ToldToHangUp,
     /// The connection of one of the call's UAs was lost.
     FlowLost,
+    /// A redial has reached this stage.
+    Redial {
+        /// The redial's number within the call, from 1.
+        number: u8,
+        /// The stage.
+        stage: callring_app::RedialStage,
+        /// The server that was lost, or that has answered.
+        server: Option<SocketAddr>,
+    },
     /// A request was rejected without starting a call. The key has only its position.
     Rejected(Box<RejectedRequest>),
     /// The call started another leg. Reported for traced calls only.

@@ -98,7 +98,7 @@ impl B2buaFixture {
     fn collect(&mut self) {
         let tasks = self.world.tasks.drain(..);
         self.tasks.extend(tasks.map(|(_, run)| run));
-        if let Some(reports) = self.world.peer_reports.take() {
+        if let Some(reports) = self.world.peer_reports.remove(&0) {
             self.peer_reports = reports;
         }
     }

@@ -114,8 +114,8 @@ pub struct World {
     pub ended: Vec<CallEnd>,
     /// The started tasks, with their nodes.
     pub tasks: Vec<(usize, TaskRun)>,
-    /// The latest peer reports that a node has published.
-    pub peer_reports: Option<PeerReportMap>,
+    /// The latest peer reports that each node has published.
+    pub peer_reports: BTreeMap<usize, PeerReportMap>,
 }
 
 /// Construction. Unless stated otherwise, a cluster runs the scripted applications, has
@@ -222,7 +222,7 @@ impl World {
             most_frames: 0,
             ended: Vec::new(),
             tasks: Vec::new(),
-            peer_reports: None,
+            peer_reports: BTreeMap::new(),
         }
     }
 
@@ -301,7 +301,7 @@ impl World {
             Output::Step(..) => {}
             Output::Ended(end) => self.ended.push(*end),
             Output::Task(run) => self.tasks.push((node, run)),
-            Output::Peers(reports) => self.peer_reports = Some(reports),
+            Output::Peers(reports) => drop(self.peer_reports.insert(node, reports)),
             Output::Wake(flow) => self.resets.push((node, flow)),
             Output::Known(flow) => self.authenticated.push(flow),
             Output::Close { flow, .. } => {

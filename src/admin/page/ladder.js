@@ -35,6 +35,9 @@ function describeStep(step) {
       if (step.stored) return 'restored the call from a store'
       return step.silent ? `took the call over from ${step.silent}, which had stopped responding` : 'received the call in a handover'
     case 'missed': return `timed out waiting for the ${step.what === 'ACK' ? 'ACK' : 'session refresh'} from ${step.remote}`
+    case 'redial':
+      if (step.stage === 'started') return `lost the leg to ${step.server}, and started redial ${step.number}`
+      return step.server ? `connected redial ${step.number} to ${step.server}` : `redial ${step.number} ${step.stage}`
     case 'reason': return `received a Reason header from ${step.remote}: ${step.text}`
     case 'yielded': return 'passed the call to its new owner'
     case 'told_to_hang_up': return 'received a hangup command'

@@ -5,6 +5,7 @@ import { badge, faint, h, link, missingMembers, number, span, table } from './do
 
 /** @typedef {{ name: string, state: string, calls: number, max_calls: number | null, up: string[], down: string[] }} Peer */
 /** @typedef {{ name: string, owner: string | null, state: string, left_s: number | null, next_s: number | null, error: string | null }} Duty */
+/** @typedef {{ peer: string, address: string, calls: number, draining: boolean }} Server */
 
 /** @param {Peer} peer */
 function optionsState({ state, up, down }) {
@@ -24,8 +25,8 @@ function registrationState({ owner, state, left_s, next_s, error }) {
 }
 
 export async function trunkList() {
-  /** @type {[{ peers: Peer[], unreachable: string[] }, { duties: Duty[] }]} */
-  const [{ peers, unreachable }, { duties }] = await Promise.all([get('peers'), get('duties')])
+  /** @type {[{ peers: Peer[], unreachable: string[] }, { duties: Duty[] }, { servers: Server[] }]} */
+  const [{ peers, unreachable }, { duties }, { servers }] = await Promise.all([get('peers'), get('duties'), get('peers/servers')])
   /** @param {Peer} peer */
   const registrations = peer => duties.filter(one => one.name === `register:${peer.name}`)
   /** @param {Peer} peer */
@@ -33,7 +34,8 @@ export async function trunkList() {
   peers.sort((a, b) => Number(isFailing(b)) - Number(isFailing(a)))
   return [table(peers, 'No [[peer]] is configured.', {
     Peer: one => link(one.name, { peer: one.name }),
-    OPTIONS: optionsState,
+    OPTIONS: one => [optionsState(one), servers.filter(server => server.peer === one.name && server.draining)
+      .map(server => faint(`draining: ${server.address}, with ${number(server.calls)} calls`))].flat(),
     Registration: one => registrations(one).length ? registrations(one).flatMap(registrationState) : '–',
     Calls: one => one.max_calls === null ? number(one.calls) : `${number(one.calls)} of ${number(one.max_calls)}`
   }), missingMembers(unreachable)]

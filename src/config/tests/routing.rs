@@ -18,6 +18,22 @@ fn check(cases: &[(&str, &str)]) {
 }
 
 #[test]
+fn farm_options_are_validated() {
+    for (keys, expected) in [
+        ("on_lost = 'retry'", "redial"),
+        (
+            "balance = 'least_calls'",
+            "cannot count this target's calls",
+        ),
+        ("on_lost = 'redial'\napp = 'answer'", "b2bua"),
+    ] {
+        let route = format!("[[route]]\nto = 'sip:a@192.0.2.9'\n{keys}");
+        let error = first_error(&format!("[app]\nkind = 'b2bua'\n{route}"));
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn weights_targets_and_headers_are_validated() {
     let cases = [
         (

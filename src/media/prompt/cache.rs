@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::audio_file::AudioFile;
 use super::server::{PromptServer, ServedPrompt};
-use super::source::{display_name, load};
+use super::source::{display_name, load, load_file};
 use crate::media::{EngineConfig, locked};
 use crate::remote::RemoteApp;
 
@@ -77,13 +77,37 @@ impl PromptCache {
         name: &str,
         engine: &EngineConfig,
     ) -> Result<ServedPrompt, String> {
-        let (current, previous) = self.entry(app.config.settings.name, name, Instant::now());
-        let init = async || {
-            let file = load(&app.config, &app.outlet, name).await?;
+        let (key, file) = (
+            (app.config.settings.name, name),
+            load(&app.config, &app.outlet, name),
+        );
+        self.serve(key, &display_name(&app.config, name), file, engine)
+            .await
+    }
+
+    /// Like [`PromptCache::publish`], for a file that the configuration names.
+    pub(in crate::media) async fn publish_file(
+        &self,
+        path: &str,
+        engine: &EngineConfig,
+    ) -> Result<ServedPrompt, String> {
+        self.serve(("", path), path, load_file(path), engine).await
+    }
+
+    async fn serve(
+        &self,
+        (app, name): (&'static str, &str),
+        shown: &str,
+        file: impl Future<Output = Result<Bytes, String>>,
+        engine: &EngineConfig,
+    ) -> Result<ServedPrompt, String> {
+        let (current, previous) = self.entry(app, name, Instant::now());
+        let init = || async move {
+            let file = file.await?;
             let _permit = CONVERSIONS.acquire().await;
             let converted = spawn_blocking(move || Prompt::convert(&file, previous)).await;
             let converted = converted.map_err(|error| error.to_string()).flatten();
-            converted.map_err(|error| format!("{}: {error}", display_name(&app.config, name)))
+            converted.map_err(|error| format!("{shown}: {error}"))
         };
         let prompt = current.get_or_init(init).await.clone();
         self.evict();

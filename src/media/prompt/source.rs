@@ -54,6 +54,13 @@ pub(super) async fn load(
     })
 }
 
+/// Loads a file that the configuration names. The error begins with its path.
+pub(super) async fn load_file(path: &str) -> Result<Bytes, String> {
+    let owned = Path::new(path).to_owned();
+    let read = async { timeout(LOAD_TIMEOUT, spawn_blocking(move || read_file(&owned))).await?? };
+    read.await.map_err(|error| format!("{path}: {error}"))
+}
+
 async fn fetch(app: &RemoteConfig, client: &WebhookClient, name: &str) -> Result<Bytes, BoxError> {
     if name == RINGING {
         return Ok(ringing());
@@ -108,6 +115,10 @@ fn read(dir: &Path, name: &str) -> Result<Bytes, BoxError> {
     if !path.starts_with(dir.canonicalize()?) || !path.is_file() {
         return Err(OUTSIDE.into());
     }
+    read_file(&path)
+}
+
+fn read_file(path: &Path) -> Result<Bytes, BoxError> {
     let mut audio = Vec::new();
     std::fs::File::open(path)?
         .take(PROMPT_MAX as u64 + 1)

@@ -11,7 +11,7 @@ mod handshake_slots;
 mod hello;
 mod link;
 mod link_table;
-mod port_check;
+pub(super) mod port_check;
 #[cfg(feature = "server")]
 mod probe;
 mod reload;

@@ -51,7 +51,7 @@ pub(super) async fn watch_links(fabric: Weak<Fabric>, mut closed: mpsc::Receiver
 
 /// Notifies the shards if the member's port is closed.
 pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr, member: MemberId) {
-    if is_port_closed(address).await {
+    if is_port_closed(address, &[0]).await {
         report(&fabric.ports, member).await;
     }
 }
@@ -64,7 +64,8 @@ async fn report(ports: &[ShardPort], member: MemberId) {
     }
 }
 
-async fn is_port_closed(address: SocketAddr) -> bool {
+/// Sends `datagram`, and returns whether the host reports the port as unreachable.
+pub(crate) async fn is_port_closed(address: SocketAddr, datagram: &[u8]) -> bool {
     let any: SocketAddr = if address.is_ipv4() {
         (Ipv4Addr::UNSPECIFIED, 0).into()
     } else {
@@ -73,7 +74,7 @@ async fn is_port_closed(address: SocketAddr) -> bool {
     let probe = async {
         let socket = UdpSocket::bind(any).await?;
         socket.connect(address).await?;
-        socket.send(&[0]).await?;
+        socket.send(datagram).await?;
         socket.recv(&mut [0]).await
     };
     let result = timeout(ICMP_TIMEOUT, probe).await;
@@ -88,8 +89,8 @@ mod tests {
     async fn only_a_closed_port_is_reported_closed() {
         let open = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = open.local_addr().unwrap();
-        assert!(!is_port_closed(address).await);
+        assert!(!is_port_closed(address, &[0]).await);
         drop(open);
-        assert!(is_port_closed(address).await);
+        assert!(is_port_closed(address, &[0]).await);
     }
 }

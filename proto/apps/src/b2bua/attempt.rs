@@ -15,7 +15,7 @@ use super::dialog_id::DialogLocation;
 use super::identity::{Party, Trust};
 use super::router::Router;
 use super::state::{Call, explain};
-use super::{forking, peers, replaces, route_webhook};
+use super::{balance, forking, peers, redial, replaces, route_webhook};
 use crate::common::{best_target, check_limits, ms, resolve_local, start_leg, uri_of};
 
 /// How often a target is redialled because the call's owner failed while it was ringing.
@@ -37,7 +37,7 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
     {
         call.tell(Command::NameRoute(name));
     }
-    let plan = match router.route(invite, source) {
+    let mut plan = match router.route(invite, source) {
         Ok(plan) => plan,
         Err(rejection) => {
             // An INVITE with Replaces or Join needs no route: it follows the call that it names.
@@ -60,7 +60,9 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
     if let Some(rejection) = check_limits(call, router.caller(invite, source)) {
         return call.respond(id, rejection);
     }
-    call.state.targets = plan.ordered_targets(call.id().nonce);
+    let farm = router.farm_options(invite, source);
+    call.state.targets = balance::ordered_targets(&farm, call, &mut plan);
+    redial::prepare(call, farm, invite);
     call.state.rules = plan.rules;
     call.state.trail.redirects = plan.redirects;
     call.state.came_back = call.came_back();
@@ -85,6 +87,7 @@ pub(super) fn dial_dialog(
     };
     call.state.targets = vec![dialog.target.clone()];
     call.state.replaces = Some(dialog);
+    call.state.tail.redial = None; // No other server has the dialog that is replaced.
     call.state.ring_ms = call.state.ring_ms.max(1_000);
     dial_next(router, call, invite);
 }
@@ -107,6 +110,7 @@ pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcom
             }
             if !response.to.is_empty() {
                 call.state.targets = response.to;
+                redial::keep_targets(call);
             }
         }
         Err(reason) => {
@@ -175,7 +179,10 @@ fn try_target(router: &dyn Router, call: &mut Call<'_>, invite: &Message, target
     }
     let dial = Dial::new(uri, &call.at(call.state.caller).dialog().remote_uri);
     let dial = complete_invite(call, dial, invite);
-    let dial = replaces::direct_to_dialog(call, dial, invite);
+    let mut dial = replaces::direct_to_dialog(call, dial, invite);
+    if let Some(redial) = &call.state.tail.redial {
+        redial.schedule.complete(call, &mut dial);
+    }
     let leg = start_leg(call, router.peer_of(target), dial);
     call.state.callee = leg.or(call.state.callee);
     leg.is_some()
@@ -301,7 +308,10 @@ pub(super) fn on_ended(
     } else if call.state.is_fork(leg) {
         forking::on_ended(call, cause);
     } else if call.state.callee == Some(leg) {
-        if call.state.answered {
+        if call.state.answered && cause == EndCause::Lost {
+            call.at(call.state.caller)
+                .hang_up_with(redial::server_lost());
+        } else if call.state.answered {
             call.at(call.state.caller).hang_up_with(options);
         } else if cause == EndCause::Lost && call.state.again < REDIALS_MAX {
             // The owner failed. Redial the same target, unnoticed by the caller.

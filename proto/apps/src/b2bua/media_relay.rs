@@ -8,7 +8,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_app::{App, Call, Command, Event, Method, Reply, Task, TaskId, TaskOutcome, TimerId};
+use callring_app::{
+    App, Call, Command, Event, LegId, Method, Reply, Task, TaskId, TaskOutcome, TimerId,
+};
 use callring_base::ids::CallId;
 use callring_sip::dialog::{Session, has_sdp, sdp_of};
 
@@ -60,8 +62,18 @@ impl Relay {
 
     fn handle_event(&self, call: &mut Call<'_, Relayed>, event: Event) {
         let (leg, looped) = (call.leg(), call.came_back());
+        let session = &call.dialog().session;
         let state = &mut *call.state;
         match &event {
+            // A redial offers the engine's ports that the lost callee had.
+            Event::Ended { .. }
+                if state.joined.callee == Some(leg)
+                    && state.joined.answered
+                    && state.joined.tail.redial.is_some() =>
+            {
+                state.offers[0] = Some(String::from_utf8_lossy(&session.local).into_owned());
+                state.callee_offered = false;
+            }
             Event::Request {
                 message,
                 initial: true,
@@ -218,6 +230,20 @@ fn resync(call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
     call.state.free_retired()
 }
 
+/// Returns the [`RelayContext::hold`] to send if a redial has just started or ended.
+fn next_hold_change(state: &mut Relayed) -> Option<String> {
+    let redial = state.joined.tail.redial.as_mut()?;
+    let (file, is_wanted) = (redial.hold.as_ref()?, redial.schedule.is_running());
+    let has_changed = std::mem::replace(&mut redial.is_holding, is_wanted) != is_wanted;
+    has_changed.then(|| {
+        if is_wanted {
+            file.clone()
+        } else {
+            String::new()
+        }
+    })
+}
+
 fn on_engine_response(call: &mut Call<'_, Relayed>, outcome: &TaskOutcome) {
     let state = &mut *call.state;
     state.context = None;
@@ -287,6 +313,10 @@ impl App for Relay {
         Self::NAME
     }
 
+    fn redial_targets<'s>(&self, state: &'s Relayed, leg: LegId) -> Option<&'s [String]> {
+        self.0.redial_targets(&state.joined, leg)
+    }
+
     fn payload(&self, _: CallId, state: &Relayed, _: TaskId) -> Bytes {
         let (order, context) = (
             state.order.as_ref(),
@@ -305,7 +335,12 @@ impl App for Relay {
         if call.state.order.is_some() {
             return;
         }
-        let Err((index, RelayStep(op, profile))) = self.advance(call) else {
+        let hold = next_hold_change(call.state);
+        let needed = match hold {
+            Some(_) => Err((0, RelayOp::Attend.into())),
+            None => self.advance(call),
+        };
+        let Err((index, RelayStep(op, profile))) = needed else {
             return;
         };
         let state = &mut *call.state;
@@ -322,7 +357,12 @@ impl App for Relay {
             deed: op,
         };
         let sibling = state.sessions[1 - index].memo.clone();
-        state.context = Some(RelayContext { profile, sibling });
+        state.context = Some(RelayContext {
+            profile,
+            sibling,
+            is_monitored: state.joined.tail.redial.is_some(),
+            hold,
+        });
         state.order = Some((index, request));
         call.run_task(ENGINE_TASK, Task::of_state(TASK));
     }

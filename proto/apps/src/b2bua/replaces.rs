@@ -144,9 +144,9 @@ fn admits(call: &mut Call<'_>, by: Option<Requester>) -> bool {
         ends.any(|end| end.to_canonical() == address.to_canonical())
     };
     match by {
-        Some(Requester::Stranger(address)) => call.state.expects || is_participant(address),
+        Some(Requester::Stranger(address)) => call.state.tail.expects || is_participant(address),
         Some(Requester::Referrer(address)) if is_participant(address) => {
-            call.state.expects = true;
+            call.state.tail.expects = true;
             call.set_timer(REFERRAL_TIMER, REFERRAL_WINDOW);
             true
         }

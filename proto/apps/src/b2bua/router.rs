@@ -20,6 +20,32 @@ pub enum Redirects {
     Follow,
 }
 
+/// How a route spreads calls over its targets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Balance {
+    /// In the listed order, or at random if there are weights.
+    #[default]
+    Order,
+    /// In turn, in proportion to the weights.
+    RoundRobin,
+    /// To the target with the fewest calls per weight.
+    LeastCalls,
+}
+
+/// The options of a route whose targets are interchangeable servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FarmOptions {
+    /// Identifies the route's round-robin counter. It must be the same on all members.
+    pub route: usize,
+    /// How calls are spread.
+    pub balance: Balance,
+    /// Whether an answered call is dialled again if its server is lost.
+    pub redial: bool,
+    /// The audio file that a relayed caller hears during a redial.
+    pub hold: Option<String>,
+}
+
 /// The routing decision for a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
@@ -105,6 +131,12 @@ pub trait Router: Send + Sync + 'static {
     fn route_name(&self, invite: &Message, source: Source<'_>) -> Option<String> {
         let _ = (invite, source);
         None
+    }
+
+    /// Returns how the route that matches `invite` balances and redials its calls.
+    fn farm_options(&self, invite: &Message, source: Source<'_>) -> FarmOptions {
+        let _ = (invite, source);
+        FarmOptions::default()
     }
 
     /// Returns the peers whose calls are counted. See [`callring_app::App::peers`].

@@ -1,7 +1,7 @@
 //! The replicated state of a B2BUA call. Records hold it in postcard, so a change to the fields
 //! needs a new `STATE_VERSION` and a conversion in `state_migration`.
 
-use callring_app::{EndedBy, LegId, Reason, Reply, RequestId};
+use callring_app::{EndedBy, LegId, Message, Reason, Reply, RequestId};
 use serde::{Deserialize, Serialize};
 
 use super::dialog_id::DialogLocation;
@@ -9,6 +9,7 @@ use super::header_policy::HeaderPolicy;
 use super::identity::Parties;
 use super::offer_answer::SdpSync;
 use super::redirect::RedirectHistory;
+use crate::redial::Redial;
 
 /// The handle on a B2BUA call.
 pub(super) type Call<'a> = callring_app::Call<'a, State>;
@@ -64,8 +65,60 @@ pub struct State {
     pub(super) ringing: Option<ForkState>,
     /// The trust level and privacy requests of each side.
     pub(super) parties: Parties,
+    pub(super) tail: StateTail,
+}
+
+/// The last fields of [`State`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "EncodedTail", into = "EncodedTail")]
+pub(super) struct StateTail {
     /// Whether a UA of this call has just referred a third party to it.
     pub(super) expects: bool,
+    /// Set if the route redials a lost server.
+    pub(super) redial: Option<Box<RedialState>>,
+}
+
+/// The first two variants have the encoding of a `bool`, which release 3bb3eee reads here.
+#[derive(Serialize, Deserialize)]
+enum EncodedTail {
+    False,
+    True,
+    WithRedial(bool, Box<RedialState>),
+}
+
+impl From<EncodedTail> for StateTail {
+    fn from(encoded: EncodedTail) -> Self {
+        let (expects, redial) = match encoded {
+            EncodedTail::False => (false, None),
+            EncodedTail::True => (true, None),
+            EncodedTail::WithRedial(expects, redial) => (expects, Some(redial)),
+        };
+        Self { expects, redial }
+    }
+}
+
+impl From<StateTail> for EncodedTail {
+    fn from(tail: StateTail) -> Self {
+        match tail.redial {
+            Some(redial) => Self::WithRedial(tail.expects, redial),
+            None if tail.expects => Self::True,
+            None => Self::False,
+        }
+    }
+}
+
+/// What a call needs to replace its callee.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RedialState {
+    /// The caller's INVITE, whose header fields each attempt repeats.
+    pub(super) invite: Message,
+    /// See [`super::FarmOptions::hold`].
+    pub(super) hold: Option<String>,
+    /// Whether the media engine has been asked to play `hold`.
+    pub(super) is_holding: bool,
+    pub(super) schedule: Redial,
+    /// The attempt that has no final response yet.
+    pub(super) leg: Option<LegId>,
 }
 
 impl State {

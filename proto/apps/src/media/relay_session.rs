@@ -50,6 +50,10 @@ pub struct RelayContext {
     pub profile: Option<LegProfile>,
     /// The memo of the call's other session. A new session shares its ports towards the caller.
     pub sibling: Vec<u8>,
+    /// Whether the call is signalled when its callee stops sending media.
+    pub is_monitored: bool,
+    /// With [`RelayOp::Attend`], the file to play to the caller. An empty path stops it.
+    pub hold: Option<String>,
 }
 
 /// SDP for the engine, and the profile that its recipient must keep.

@@ -128,6 +128,15 @@ pub(super) struct Dial {
     #[serde(default)]
     pub(super) headers: Headers,
     pub(super) media: Option<MediaProfile>,
+    pub(super) on_lost: Option<OnLost>,
+}
+
+/// What happens when the server of an answered leg is lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum OnLost {
+    Hangup,
+    Redial,
 }
 
 #[derive(Debug, Deserialize)]
@@ -273,6 +282,9 @@ impl Dial {
         let is_target = |to: &String| Callee::of(to).is_some() || is_uri(to);
         let message = "to: expected sip:USER@HOST or registered:USER@DOMAIN";
         ensure(self.to.0.iter().all(is_target), message)?;
+        let has_user = self.to.0.iter().any(|to| Callee::of(to).is_some());
+        let message = "on_lost: redial is for servers, not for registered users";
+        ensure(!has_user || self.on_lost != Some(OnLost::Redial), message)?;
         ensure(self.from.as_deref().is_none_or(is_uri), EXPECTED_FROM)?;
         let name = self.from_name.as_deref().unwrap_or_default();
         let is_name = name.len() <= DISPLAY_NAME_MAX && !name.contains(char::is_control);

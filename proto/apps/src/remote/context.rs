@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use callring_app::{
-    Call, Command as CoreCommand, EndedBy, Event, Message, Method, Outcome, Reason, Reply,
-    RequestId, Signal, SignalRejection, Task, TaskOutcome, TimerId,
+    Call, Command as CoreCommand, EndCause, EndedBy, Event, Message, Method, Outcome, Reason,
+    Reply, RequestId, Signal, SignalRejection, Task, TaskOutcome, TimerId,
 };
 use callring_base::ids::CallId;
 use callring_sip::leg::ALLOW;
@@ -24,6 +24,7 @@ use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::media_control::MediaControl;
 use super::party::{Party, Referrer};
+use super::redial;
 use super::settings::Settings;
 use super::setup::LegSetup;
 use super::state::State;
@@ -147,6 +148,7 @@ impl EventContext<'_> {
                 None => {}
             },
             Event::Ended { cause, .. } => match party {
+                Some(at) if cause == EndCause::Lost && redial::start(&mut self.legs(), at) => {}
                 Some(at) => self.legs().on_ended(at, cause),
                 None => self.setup().on_fork_ended(cause),
             },

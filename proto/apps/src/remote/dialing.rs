@@ -13,6 +13,7 @@ use crate::common::{Ms, best_target, resolve_local};
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::line_session::LineSession;
 use crate::media::profile::is_websocket;
+use crate::redial::Redial;
 
 const RING_DEFAULT: Ms = 60_000;
 /// The interval at which a user's bindings are polled. The member that held a query may have
@@ -61,7 +62,47 @@ pub(super) struct Dialing {
     redials: u8,
 }
 
+/// What is kept of a `dial` command whose party is redialled if its server is lost.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PartyRedial {
+    pub(super) schedule: Redial,
+    /// When the next attempt is due.
+    pub(super) wait: Option<Ms>,
+    pub(super) from_name: Option<String>,
+    from: Option<String>,
+    headers: Vec<(String, String)>,
+    profile: Option<MediaProfile>,
+}
+
+impl PartyRedial {
+    pub(super) fn of(dial: &commands::Dial) -> Option<Self> {
+        (dial.on_lost == Some(commands::OnLost::Redial)).then(|| Self {
+            schedule: Redial::new(dial.to.0.clone()),
+            wait: None,
+            from_name: dial.from_name.clone(),
+            from: dial.from.clone(),
+            headers: dial.headers.0.clone(),
+            profile: dial.media,
+        })
+    }
+}
+
 impl Dialing {
+    /// Creates the state of a redial, which adds its targets one at a time.
+    pub(super) fn for_redial(redial: &PartyRedial) -> Self {
+        Self {
+            from: redial.from.clone(),
+            headers: redial.headers.clone(),
+            profile: redial.profile,
+            status: 503,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn add_target(&mut self, target: String) {
+        self.untried.push(target);
+    }
+
     pub(super) fn new(dial: commands::Dial) -> Self {
         Self {
             untried: dial.to.0,

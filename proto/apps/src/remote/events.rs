@@ -29,6 +29,10 @@ pub(super) enum AppEvent<'a> {
         status: u16,
         to: &'a str,
     },
+    Redialled {
+        to: &'a str,
+        number: u8,
+    },
     Failed {
         status: u16,
     },

@@ -7,7 +7,9 @@
 use std::net::Ipv4Addr;
 
 use bytes::Bytes;
-use callring_app::{Call, EndCause, HangupOptions, Leg, Message, Method, Reply, RequestId};
+use callring_app::{
+    Call, EndCause, HangupOptions, Leg, Message, Method, RedialStage, Reply, RequestId,
+};
 use callring_sip::dialog::Session;
 use callring_sip::dialog::origin::same_except_origin;
 use callring_sip::sdp::Media;
@@ -263,6 +265,11 @@ impl<'a> Legs<'a> {
         (party.stage, party.leg, party.playing) = (PartyStage::Gone, None, None);
         (party.sdp, party.dialing) = (Negotiation::default(), None);
         party.ext.early_answer = None;
+        if let Some(mut redial) = party.ext.redial.take() {
+            redial
+                .schedule
+                .finish(&mut self.call, RedialStage::Cancelled);
+        }
         (party.cdr.ended_ms, party.cdr.cause) = (self.now, cause.to_owned());
         if party.cdr.status == 0 {
             party.cdr.status = 487;

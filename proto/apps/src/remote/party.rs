@@ -7,7 +7,7 @@ use std::ops::{Index, IndexMut, Range};
 use callring_app::{LegId, Method};
 use serde::{Deserialize, Serialize};
 
-use super::dialing::{Dialing, Fork};
+use super::dialing::{Dialing, Fork, PartyRedial};
 use super::events::{AppEvent, LegCdr, PromptFailure, StoredEvent};
 use super::extension::is_default;
 use super::inbox::{Inbox, InboxEntry};
@@ -119,6 +119,9 @@ pub(super) struct PartyExtension {
     /// The SDP that the unanswered caller has received in a 183.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) early_answer: Option<String>,
+    /// Set if it is redialled when its server is lost.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) redial: Option<PartyRedial>,
 }
 
 impl Party {
@@ -180,6 +183,7 @@ impl Party {
     pub(super) fn deadlines(&self) -> impl Iterator<Item = Ms> {
         let own = [
             self.dialing.as_ref().and_then(Dialing::deadline),
+            self.ext.redial.as_ref().and_then(|one| one.wait),
             self.sdp.pause,
             self.hidden_until,
             self.playing.as_ref().and_then(|one| one.until),

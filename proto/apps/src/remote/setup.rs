@@ -4,20 +4,24 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use callring_app::{Binding, Callee, Dial, EndCause, HangupOptions, Message, Reply, RequestId};
+use callring_app::{
+    Binding, Callee, Dial, EndCause, HangupOptions, Message, RedialStage, Reply, RequestId,
+};
 use serde::{Deserialize, Serialize};
 
 use super::commands::{self, is_uri};
-use super::dialing::Dialing;
+use super::dialing::{Dialing, PartyRedial};
 use super::display_name::{display_name, with_display_name};
 use super::events::{AppEvent, LegCdr, truncate};
 use super::legs::Legs;
 use super::party::{FAILED, Party, PartyExtension, PartyStage};
+use super::redial;
 use crate::b2bua::identity::{self, IdentityFilter, Trust};
 use crate::b2bua::{HeaderPolicy, Router, peers};
 use crate::common::{check_limits, header_uri, start_leg, uri_of};
 use crate::media::commands::LineId;
 use crate::media::line_session::LineSession;
+use crate::redial::start_redial_leg;
 
 /// The maximum number of bytes of the caller's header fields that the `incoming` event includes.
 const HEADERS_MAX: usize = 4 * 1024;
@@ -126,6 +130,7 @@ impl LegSetup<'_> {
             stage: PartyStage::Dialing,
             partner: partner.flatten(),
             ext: PartyExtension {
+                redial: PartyRedial::of(&dial),
                 from_name: dial.from_name.take(),
                 early_media: dial.early_media,
                 ..PartyExtension::default()
@@ -152,7 +157,9 @@ impl LegSetup<'_> {
                 let unsent = dialing.forks.iter().find(|fork| fork.leg.is_none());
                 if let Some(fork) = unsent.filter(|_| !self.legs.settings.media) {
                     self.invite(fork.line, self.legs.direct_offer(at));
-                } else if dialing.needs_target() {
+                } else if dialing.needs_target()
+                    && redial::select_target(&mut self.legs, self.router, at)
+                {
                     self.next_target(at);
                 } else {
                     break;
@@ -238,13 +245,20 @@ impl LegSetup<'_> {
         };
         party.cdr.from = truncate(uri_of(&from)).to_owned();
         party.cdr.peer = peer.map(str::to_owned);
-        let dial = dialing.complete(Dial {
+        let mut dial = dialing.complete(Dial {
             from,
             to,
             max_forwards: self.origin.as_ref().map_or(70, |origin| origin.hops),
             ..dial.offer(offer)
         });
-        let leg = start_leg(&mut self.legs.call, peer, dial);
+        let (call, redial) = (&mut self.legs.call, party.ext.redial.as_ref());
+        if let Some(redial) = redial {
+            redial.schedule.complete(call, &mut dial);
+        }
+        let leg = match redial.is_some_and(|one| one.schedule.is_running()) {
+            true => start_redial_leg(call, peer, dial),
+            false => start_leg(call, peer, dial),
+        };
         if let Some(fork) = dialing.forks.iter_mut().find(|fork| fork.line == line) {
             fork.leg = leg;
         }
@@ -292,8 +306,18 @@ impl LegSetup<'_> {
         (party.cdr.status, party.cdr.answered_ms) = (status, Some(legs.now));
         party.cdr.call_id = Some(dialog.call_id.clone());
         let to = &party.cdr.to.clone();
+        let event = match &mut party.ext.redial {
+            Some(redial) if redial.schedule.is_running() => {
+                redial
+                    .schedule
+                    .finish(&mut legs.call, RedialStage::Connected);
+                let number = redial.schedule.number;
+                AppEvent::Redialled { to, number }
+            }
+            _ => AppEvent::Answered { status, to },
+        };
         legs.on_sdp_answer(at, &dialog.session.remote);
-        legs.report(at, &AppEvent::Answered { status, to });
+        legs.report(at, &event);
         legs.end_referral(at);
         if let Some(partner) = partner {
             legs.join(at, partner);

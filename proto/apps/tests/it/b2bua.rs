@@ -8,6 +8,7 @@ mod identity;
 mod interop;
 mod peers;
 mod reasons;
+mod redial;
 mod redirects;
 pub(crate) mod registered;
 mod reinvite;

@@ -1905,6 +1905,22 @@ impl Leg {
         self.out.clear();
     }
 
+    /// Whether the leg has ended, or its BYE has been requested.
+    #[must_use]
+    pub fn is_ending(&self) -> bool {
+        self.lifecycle.up().is_none_or(|up| up.teardown.is_wanted())
+    }
+
+    /// Hangs up a leg whose peer has failed. It ends with [`EndCause::Lost`]. Returns false if it
+    /// was already ending.
+    pub fn declare_lost(&mut self) -> bool {
+        let is_up = !self.is_ending();
+        if is_up {
+            self.on_dialog_lost();
+        }
+        is_up
+    }
+
     /// Ends the dialog after a 481 or 408 (RFC 3261 12.2.1.2). A confirmed call still sends a BYE.
     fn on_dialog_lost(&mut self) {
         if self.dialog.stage != DialogState::Confirmed || self.is_subscription() {

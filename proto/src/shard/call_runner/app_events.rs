@@ -34,6 +34,9 @@ impl CallRunner<'_> {
     /// Delivers an event and executes the resulting commands. Each leg that fails to start then
     /// gets its `Ended` event.
     pub(super) fn deliver_event(&mut self, leg: LegId, event: Event, now: Instant) {
+        if self.on_probe_response(leg, &event) {
+            return;
+        }
         let mut failed_legs = VecDeque::new();
         let mut next = Some((leg, event));
         for _ in 0..EVENT_CHAIN_MAX {
@@ -194,6 +197,9 @@ impl CallRunner<'_> {
                     .trace_step(self.key, Step::InvalidResponse { error });
             }
             Command::Warning(text) => self.cx.explain(self.key, text),
+            Command::Redial(number, stage) => self.on_redial(id, number, stage),
+            Command::AwaitPeer(peer) => self.cx.peers.reserve_for_redials(&peer, now),
+            Command::TakeTurn(route) => self.cx.peers.take_turn(route, now),
             Command::SetTimer(id, after) => call.set_timer(id, now + after),
             Command::CancelTimer(id) => call.timers.retain(|(other, _)| *other != id),
             Command::RunTask(id, task) => call.tasks.add(id, task),

@@ -72,6 +72,7 @@ impl CallRunner<'_> {
             id: self.key.to_string(),
             incoming: state.incoming.clone(),
             outgoing: state.outgoing().cloned(),
+            lost_legs: call.accounting.lost_legs.clone(),
             user: call.user.as_deref().map(|(_, user)| user.clone()),
             route: state.route.clone(),
             app: call.app.name().to_owned(),

@@ -9,6 +9,7 @@ mod in_dialog_auth;
 mod reconnect;
 mod record;
 mod requests;
+mod server_probe;
 
 use bytes::Bytes;
 

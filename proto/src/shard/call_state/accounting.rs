@@ -40,6 +40,14 @@ pub(crate) struct Accounting {
     pub(crate) end: Option<MainLegEnd>,
     /// Set if CDRs are enabled.
     pub(crate) cdr: Option<Box<CdrState>>,
+    /// The legs that were lost and redialled, if CDRs are enabled.
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "trailing")]
+    pub(crate) lost_legs: Vec<CdrLeg>,
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
+fn trailing<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Vec<CdrLeg>, D::Error> {
+    Ok(Vec::deserialize(input).unwrap_or_default())
 }
 
 /// How and when the main leg ended.
@@ -263,6 +271,16 @@ impl Accounting {
                 ..CdrLeg::default()
             };
             cdr.add_outgoing(id, parties);
+        }
+    }
+
+    /// Notes that the call continues after the loss of the leg `id`.
+    pub(crate) fn on_redial(&mut self, id: LegId) {
+        self.causes.clear();
+        let mut outgoing = self.cdr.iter().flat_map(|cdr| &cdr.outgoing);
+        if self.lost_legs.len() < LEGS_PER_CALL_MAX {
+            let lost = outgoing.find(|leg| leg.id == id);
+            self.lost_legs.extend(lost.map(|leg| leg.parties.clone()));
         }
     }
 

@@ -84,6 +84,8 @@ pub(crate) struct ActiveCall {
     pub(crate) inherited_targets: Vec<(String, TargetSet)>,
     /// When a leg last failed to resolve, and how many failed at that instant.
     pub(crate) dns_failures: (Instant, u16),
+    /// The legs whose probe has just finished, and whether each server still has the dialog.
+    pub(crate) probe_results: Vec<(LegId, bool)>,
 }
 
 /// An application request that waits for its CSeq lease or for an outstanding offer.
@@ -252,6 +254,7 @@ impl ActiveCall {
             takeover_started: None,
             inherited_targets: Vec::new(),
             dns_failures: (now, 0),
+            probe_results: Vec::new(),
         }
     }
 

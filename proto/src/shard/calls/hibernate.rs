@@ -152,6 +152,7 @@ impl CallsHandler<'_> {
         } else if hibernated.invite.is_some() {
             self.cx.cluster.settle_birth(key, InviteOutcome::Over, now);
         }
+        self.calls.servers.forget(&mut self.cx.peers, key, now);
         self.calls.drop_hibernated(key, hibernated);
     }
 

@@ -254,6 +254,9 @@ impl CallsHandler<'_> {
                     self.migrate_leg(key, leg, RefreshReason::Returned, now);
                 }
             }
+            Signal::App(body) if body == Signal::MEDIA_STOPPED => {
+                self.calls.servers.suspect(key, now);
+            }
             Signal::App(body) => {
                 runner.call.signal_rejection = None;
                 runner.deliver_call_event(Event::Signal(body), now);

@@ -7,6 +7,8 @@ mod hibernate;
 mod inputs;
 mod refresh_window;
 mod second_refresh;
+mod server_loss;
+mod server_monitor;
 mod setup;
 mod table;
 mod takeover;
@@ -15,6 +17,7 @@ mod target_refresh;
 use bytes::Bytes;
 
 pub(crate) use self::counts::NodeCounts;
+pub(crate) use self::server_loss::PORT_CHECKS;
 pub(crate) use self::table::CallTable;
 pub(crate) use self::target_refresh::TargetRefreshes;
 use super::auth::PinProbes;
@@ -66,6 +69,7 @@ impl CallsHandler<'_> {
             return;
         };
         self.refreshes.forget(key);
+        self.calls.servers.forget(&mut self.cx.peers, key, now);
         if call.index.counted {
             for (_, peer) in &call.peers {
                 self.cx.peers.end(peer, now);
@@ -167,7 +171,7 @@ impl CallsHandler<'_> {
         let reported = &runner.call.index.reported;
         let outcome = outcome(runner.call).filter(|one| *reported != Some(*one));
         runner.call.index.reported = outcome.or(*reported);
-        if self.calls.recount(key)
+        if self.calls.recount(&mut self.cx.peers, key, now)
             && let Some(mut runner) = self.runner(key)
             && runner.call.pending_setup.is_none()
         {

@@ -6,9 +6,12 @@ use std::net::IpAddr;
 
 use super::counts::{Counts, NodeCounts};
 use super::ended::EndedCalls;
+use super::server_loss::AbandonedDialogs;
+use super::server_monitor::ServerMonitor;
 use crate::io::{CallCounts, Output};
 use crate::shard::call_state::{ActiveCall, SourceHash};
 use crate::shard::common::earliest;
+use callring_app::PeerTable;
 use callring_base::ids::CallId;
 use callring_base::limits::{SETUPS_MAX, SETUPS_PER_SOURCE_MAX};
 use callring_base::map::{KeyedState, Map, RING_SEGMENTS, hash_untrusted};
@@ -51,6 +54,8 @@ pub(crate) struct CallTable {
     /// The idle calls, whose state only the cluster layer has.
     hibernated: Map<CallId, HibernatedCall>,
     pub(crate) ended: EndedCalls,
+    pub(crate) servers: ServerMonitor,
+    pub(crate) abandoned: AbandonedDialogs,
     /// Finds the call of a retransmitted INVITE or a CANCEL, which have no To tag.
     invites: Map<TransactionKey, CallId>,
     /// The number of live calls at each ring position.
@@ -91,6 +96,8 @@ impl CallTable {
             active: Map::with_hasher(hasher),
             hibernated: Map::with_hasher(hasher),
             ended: EndedCalls::new(hasher),
+            servers: ServerMonitor::default(),
+            abandoned: AbandonedDialogs::default(),
             invites: Map::with_hasher(hasher),
             positions: Counts::new(hasher),
             legless: 0,
@@ -266,10 +273,11 @@ impl CallTable {
     }
 
     /// Updates the counters to the call's current state. Returns whether it has just ended.
-    pub(super) fn recount(&mut self, key: CallId) -> bool {
+    pub(super) fn recount(&mut self, peers: &mut PeerTable, key: CallId, now: Instant) -> bool {
         let Some(call) = self.active.get_mut(&key) else {
             return false;
         };
+        self.servers.update(peers, (key, call), now);
         let first = call.sip.first();
         let established = first.dialog().stage != DialogState::Early && !first.is_unacked();
         if established && let Some(SourceHash(source)) = call.index.source.take() {
@@ -428,7 +436,8 @@ impl CallTable {
         let call = call.map(|(at, _)| self.last_poll.max(*at));
         let node_counts = self.node_counts.as_deref();
         let report = node_counts.and_then(NodeCounts::next_deadline);
-        earliest([call, self.ended.next_deadline(), report])
+        let (servers, abandoned) = (self.servers.next_deadline(), self.abandoned.next_deadline());
+        earliest([call, self.ended.next_deadline(), report, servers, abandoned])
     }
 }
 

@@ -60,6 +60,8 @@ pub(crate) struct ShardStats {
     pub(crate) rejected: LabelledCounter,
     /// Requests that were rejected without starting a call, by reason code.
     pub(crate) rejected_requests: LabelledCounter,
+    /// Redials, by the stage that they have reached.
+    pub(crate) redials: LabelledCounter,
     /// Ended calls, by outcome.
     ended: BTreeMap<Outcome, u64>,
     /// REGISTER responses, by status.
@@ -126,6 +128,7 @@ impl Default for ShardStats {
             sip_out: LabelledCounter::default(),
             rejected: LabelledCounter::default(),
             rejected_requests: LabelledCounter::default(),
+            redials: LabelledCounter::default(),
             ended: BTreeMap::new(),
             registers: LabelledCounter::default(),
             auth: LabelledCounter::default(),

@@ -6,6 +6,7 @@ use super::Shard;
 use crate::io::{ControlResponse, Output, Step};
 use crate::shard::auth::DIRECTORY;
 use crate::shard::calls::CallsHandler;
+use crate::shard::calls::PORT_CHECKS;
 use crate::shard::cdr_queue::CDR_TASKS;
 use crate::shard::common::{GatedOutput, Requester, is_user};
 use crate::shard::context::NO_REPLY;
@@ -143,6 +144,10 @@ impl Shard {
         let (number, _) = run;
         if key == CDR_TASKS {
             self.cdrs.on_task_done(&mut self.cx, run, outcome, now);
+        } else if key == PORT_CHECKS {
+            if let Ok(address) = String::from_utf8_lossy(&outcome.unwrap_or_default()).parse() {
+                self.calls.servers.on_port_closed(address, now);
+            }
         } else if key == DIRECTORY {
             let directory = self.cx.auth.directory.as_mut();
             let result = directory.and_then(|one| one.on_response(number, outcome));

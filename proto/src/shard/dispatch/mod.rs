@@ -343,7 +343,10 @@ impl Shard {
                 self.cx.cluster.on_link_down(member, session, now);
             }
             Input::Refused(member) => self.cx.cluster.on_refused(member, now),
-            Input::Peers(news) => self.cx.peers.on_news(&news),
+            Input::Peers(news) => {
+                self.cx.peers.on_news(&news);
+                self.calls.servers.wake(now);
+            }
             Input::Users(users) => self.cx.set_users(users),
             Input::Era(era) => self.cx.auth.set_nonce_epoch(era),
             Input::Overloaded(overloaded) => self.cx.sources.set_overloaded(overloaded, now),
@@ -386,6 +389,10 @@ impl Shard {
         self.calls.ended.expire(now);
         self.register_queue.serve(&mut self.cx, now);
         self.calls().on_refresh_timeout(now);
+        self.calls().monitor_servers(now);
+        self.calls
+            .abandoned
+            .on_timeout(&mut self.cx, &mut self.orphans, now);
         let mut messages = self.connections.take_due(now);
         messages.extend(self.pins.on_timeout(&mut self.cx.sender(), now));
         self.redeliver(messages, now);
@@ -432,12 +439,18 @@ impl Shard {
                 None => {
                     let Some(event) = self.cx.cluster.poll_probe() else {
                         let counts = self.calls.poll_counts(now);
-                        return counts.or_else(|| self.cx.peers.tell(now).map(Output::Peers));
+                        return counts.or_else(|| self.poll_peer_reports(now));
                     };
                     self.probes.on_event(&mut self.cx, event, now);
                 }
             }
         }
+    }
+
+    fn poll_peer_reports(&mut self, now: Instant) -> Option<Output> {
+        let reports = self.cx.peers.tell(now)?;
+        self.calls.servers.wake(now); // This shard's own pings may have failed.
+        Some(Output::Peers(reports))
     }
 
     /// Returns when [`Shard::handle_timeout`] should next be called.

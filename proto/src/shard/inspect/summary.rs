@@ -58,9 +58,11 @@ pub(crate) fn summary(
         sip_in: cx.stats.sip_in.list(),
         sip_out: cx.stats.sip_out.list(),
         sip_rejected: cx.stats.rejected.list(),
+        servers: cx.peers.all_servers(),
         outcomes: OutcomeSummary {
             calls_ended: cx.stats.ended(),
             requests_rejected: cx.stats.rejected_requests.list(),
+            redials: cx.stats.redials.list(),
             cdr_sinks: cdrs.summaries(cx),
         },
         auth: cx.stats.auth.list(),

@@ -16,6 +16,7 @@ use crate::shard::context::ShardContext;
 use callring_app::{PeerRules, PeerTarget};
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
+use callring_base::limits::T1;
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::contact_value;
 use callring_sip::message::Message;
@@ -166,7 +167,12 @@ impl OptionsPings {
         ping.pending = None;
         let down = status == 503;
         let address = ping.destination.target.address;
-        let recovered = !down && (ping.missed > 0 || cx.peers.is_down(address));
+        let was_down = cx.peers.fails_pings(address) || cx.peers.is_overloaded(address);
+        let recovered = !down && (ping.missed > 0 || was_down);
+        // Only a retransmission was answered, so the server may have restarted in between.
+        if ping.last_sent.is_some_and(|at| now.since(at) >= T1) {
+            cx.peers.set_missed(address, now);
+        }
         cx.stats.duty(DutyKind::Options, !down);
         ping.missed = if down { MISSED_MAX } else { 0 };
         ping.last_response = Some(now);
@@ -188,6 +194,7 @@ impl PingTarget {
             cx.stats.duty(DutyKind::Options, false);
             self.missed = self.missed.saturating_add(1);
             if self.missed < MISSED_MAX {
+                cx.peers.set_missed(self.destination.target.address, now);
                 self.due = Some(now);
             } else {
                 let address = self.destination.target.address;

@@ -68,12 +68,12 @@ fn all_members_skip_the_server() {
             reply(&mut world, "INVITE", 503, extra);
         }
         world.advance(SECOND);
-        reports.push(world.peer_reports.take().unwrap());
+        reports.push(world.peer_reports.remove(&node).unwrap());
     }
     world.input(2, Input::Peers(Arc::new(merge_reports(&reports))));
     assert_eq!(dial(&mut world, 2, "b"), [REJECTED]);
     world.advance(60 * SECOND);
-    let ended = world.peer_reports.take().unwrap();
+    let ended = world.peer_reports.remove(&1).unwrap();
     assert!(ended.keys().eq(reports[0].keys()), "gossip removes no keys");
     world.input(2, Input::Peers(Arc::new(ended)));
     assert_eq!(dial(&mut world, 2, "c"), [TO_FIRST]);

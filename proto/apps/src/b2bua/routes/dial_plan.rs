@@ -11,7 +11,7 @@ use super::dry_run::{self, DryRun};
 use super::index::RouteIndex;
 use super::lookup::Lookup;
 use super::{Routes, TestCall};
-use crate::b2bua::router::{Plan, Router};
+use crate::b2bua::router::{FarmOptions, Plan, Router};
 
 /// An immutable [`Routes`] with an index, so that the cost of a call does not grow with the number
 /// of routes. It makes the same decisions as the table itself. Clones share the table.
@@ -23,6 +23,8 @@ pub struct DialPlan {
     table: Arc<Routes>,
     index: Arc<RouteIndex>,
     names: Arc<[Option<String>]>,
+    /// Ordered by route.
+    farms: Arc<[FarmOptions]>,
 }
 
 impl DialPlan {
@@ -33,6 +35,7 @@ impl DialPlan {
             index: Arc::new(RouteIndex::new(&table)),
             table: Arc::new(table),
             names: Arc::default(),
+            farms: Arc::default(),
         }
     }
 
@@ -40,6 +43,15 @@ impl DialPlan {
     #[must_use]
     pub fn with_names(mut self, names: &[Option<String>]) -> Self {
         self.names = names.into();
+        self
+    }
+
+    /// Sets the options of the routes that have any. [`FarmOptions::route`] is a position in the
+    /// table.
+    #[must_use]
+    pub fn with_farms(mut self, mut farms: Vec<FarmOptions>) -> Self {
+        farms.sort_by_key(|one| one.route);
+        self.farms = farms.into();
         self
     }
 
@@ -110,6 +122,15 @@ impl Router for DialPlan {
         let position = self.lookup().position(invite, source)?;
         self.name(position)
             .or_else(|| Some((position + 1).to_string()))
+    }
+
+    fn farm_options(&self, invite: &Message, source: Source<'_>) -> FarmOptions {
+        let find = |_| {
+            let route = self.lookup().position(invite, source)?;
+            let at = self.farms.binary_search_by_key(&route, |one| one.route);
+            self.farms.get(at.ok()?).cloned()
+        };
+        self.farms.first().and_then(find).unwrap_or_default()
     }
 
     fn may_call(&self, _: &str, address: SocketAddr) -> bool {

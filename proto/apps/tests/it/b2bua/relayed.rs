@@ -9,22 +9,22 @@ use std::collections::BTreeMap;
 use callring_apps::B2bua;
 use callring_apps::b2bua::media_relay::{CallSide, Relay, RelayOp, RelayRequest};
 use callring_apps::media_commands::{MediaResponse, StepResult};
-use callring_proto::app::{Message, Method};
+use callring_proto::app::{Message, Method, TaskOutcome, TaskRun};
 use callring_proto::base::flow::Transport;
 use callring_testkit::{B2buaFixture, CALLEE, CALLER, OTHER, SECOND, route};
 
 use super::registered;
 
-const LOST: &str = r#"{"media_lost":{}}"#;
+pub(super) const LOST: &str = r#"{"media_lost":{}}"#;
 
-fn sdp(host: &str, rest: &str) -> String {
+pub(super) fn sdp(host: &str, rest: &str) -> String {
     format!(
         "v=0\r\no=- 1 1 IN IP4 h\r\ns=-\r\nc=IN IP4 {host}\r\nt=0 0\r\n\
          m=audio 4 RTP/AVP 0\r\n{rest}"
     )
 }
 
-fn host(description: &[u8]) -> String {
+pub(super) fn host(description: &[u8]) -> String {
     let text = String::from_utf8_lossy(description);
     text.lines()
         .find_map(|line| line.strip_prefix("c=IN IP4 "))
@@ -32,12 +32,54 @@ fn host(description: &[u8]) -> String {
         .to_owned()
 }
 
+/// The caller's and the callee's address, by session memo.
+pub(super) type Sessions = BTreeMap<Vec<u8>, [String; 2]>;
+
+/// Executes a request while only the engine with this number is alive.
+#[expect(clippy::unnecessary_wraps, reason = "this is a task's outcome")]
+pub(super) fn execute(engine: u8, sessions: &mut Sessions, run: &TaskRun) -> TaskOutcome {
+    let RelayRequest {
+        number,
+        mut memo,
+        deed: op,
+    } = postcard::from_bytes(&run.task.payload).unwrap();
+    if memo.is_empty() && engine != 0 {
+        memo = vec![engine, number as u8];
+    }
+    let done = match op {
+        RelayOp::Free { .. } => sessions
+            .remove(&memo)
+            .map_or(StepResult::Lost, |_| StepResult::Nothing),
+        _ if memo.first() != Some(&engine) => StepResult::Lost,
+        RelayOp::Attend => StepResult::Nothing,
+        RelayOp::Offer(relayed) | RelayOp::Answer(relayed) => {
+            match host(relayed.description.as_bytes()) {
+                bad if bad == "bad" => StepResult::Refused(bad),
+                own => {
+                    let web = if relayed.to_browser { "-web" } else { "" };
+                    let rewritten = relayed.description.replace(
+                        &format!("c=IN IP4 {own}"),
+                        &format!("c=IN IP4 e{engine}{web}"),
+                    );
+                    let side = usize::from(relayed.by == CallSide::Callee);
+                    sessions.entry(memo.clone()).or_default()[side] = own;
+                    StepResult::Described(
+                        rewritten.replace("audio 4", &format!("audio {}{side}", memo[1])),
+                    )
+                }
+            }
+        }
+    };
+    Ok(postcard::to_stdvec(&MediaResponse { memo, done })
+        .unwrap()
+        .into())
+}
+
 struct RelayFixture {
     shard: B2buaFixture,
     /// The number of the live engine, or 0 if there is none.
     engine: u8,
-    /// The caller's and the callee's address, by session memo.
-    sessions: BTreeMap<Vec<u8>, [String; 2]>,
+    sessions: Sessions,
     done: usize,
 }
 
@@ -74,41 +116,8 @@ impl RelayFixture {
         while let Some(run) = self.shard.tasks.get(self.done) {
             self.done += 1;
             assert!(self.done < 100, "it never ends");
-            let RelayRequest {
-                number,
-                mut memo,
-                deed: op,
-            } = postcard::from_bytes(&run.task.payload).unwrap();
-            if memo.is_empty() && self.engine != 0 {
-                memo = vec![self.engine, number as u8];
-            }
-            let done = match op {
-                RelayOp::Free { .. } => self
-                    .sessions
-                    .remove(&memo)
-                    .map_or(StepResult::Lost, |_| StepResult::Nothing),
-                _ if memo.first() != Some(&self.engine) => StepResult::Lost,
-                RelayOp::Attend => StepResult::Nothing,
-                RelayOp::Offer(relayed) | RelayOp::Answer(relayed) => {
-                    match host(relayed.description.as_bytes()) {
-                        bad if bad == "bad" => StepResult::Refused(bad),
-                        own => {
-                            let web = if relayed.to_browser { "-web" } else { "" };
-                            let rewritten = relayed.description.replace(
-                                &format!("c=IN IP4 {own}"),
-                                &format!("c=IN IP4 e{}{web}", self.engine),
-                            );
-                            let side = usize::from(relayed.by == CallSide::Callee);
-                            self.sessions.entry(memo.clone()).or_default()[side] = own;
-                            StepResult::Described(
-                                rewritten.replace("audio 4", &format!("audio {}{side}", memo[1])),
-                            )
-                        }
-                    }
-                }
-            };
-            let result = postcard::to_stdvec(&MediaResponse { memo, done }).unwrap();
-            sent.push(self.shard.complete_task(Ok(result.into())));
+            let result = execute(self.engine, &mut self.sessions, run);
+            sent.push(self.shard.complete_task(result));
         }
         sent.retain(|one| !one.is_empty());
         sent.join(", ")

@@ -3,7 +3,7 @@
 use callring_apps::media_commands::MediaEvent;
 use callring_apps::remote::Settings;
 use callring_proto::app::Message;
-use callring_proto::app::Method::{Invite, Notify};
+use callring_proto::app::Method::{Bye, Info, Invite, Notify};
 use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER, OTHER};
 use serde_json::{Value, json};
 
@@ -150,4 +150,31 @@ fn keep_names_a_leg_of_the_join_and_does_not_keep_a_ringing_one() {
     let mut app = AppFixture::up(settings(true), json!([{"answer": {}}, { "dial": dial }]));
     app.ua_responds(CALLEE, &Invite, 180, "");
     assert!(app.bye().contains("CANCEL to callee"));
+}
+
+#[test]
+fn lost_server_is_redialled() {
+    for media in [false, true] {
+        let options = json!({"as": "bot", "on_lost": "redial", "headers": {"X-A": "1"}});
+        let mut app = dialling(settings(media), &[CALLEE, OTHER], options);
+        app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+        app.shard.caller("ACK", 1, "", "");
+        app.on("answered", json!([{"request": {"method": "INFO"}}]));
+        app.ua_responds(CALLEE, &Info, 481, "");
+        app.expect_event("done");
+        let invite = app.shard.last_request(OTHER, &Invite);
+        assert_eq!(invite.header_named("X-Callring-Resumed"), Some("1"));
+        assert_eq!(invite.header_named("X-A"), Some("1"));
+        let sent = app.ua_responds(OTHER, &Invite, 200, &ANSWER.replace("audio 6", "audio 8"));
+        assert_eq!(sent.contains("to caller"), !media, "{sent}");
+        app.expect_event(&format!("redialled leg=bot number=1 to=sip:b@{OTHER}"));
+        assert!(app.bye().contains("BYE to other"));
+        app.ua_responds(CALLEE, &Bye, 481, "");
+        app.ua_responds(OTHER, &Bye, 200, "");
+        while app.event()["event"] == "left" {
+            app.expect_event("left");
+        }
+        app.pass(1);
+        assert_eq!(app.over()["legs"].as_array().unwrap().len(), 3);
+    }
 }

@@ -1,22 +1,19 @@
-//! The servers that have responded with 503 and Retry-After (RFC 3261 21.5.4).
+//! A cluster-wide set of addresses, each of which stays in it for a period.
 //!
-//! The shard that received the response reports the address until the period ends, so clocks need
-//! not agree. If its member fails, the period ends early, and the next 503 starts another.
+//! The shard that has added an address reports it until the period ends, so clocks need not agree.
+//! If its member fails, the period ends early.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use callring_base::peer::PeerReport;
-use callring_base::time::{Duration, Instant};
+use callring_base::time::Instant;
 
-/// The longest Retry-After that is honoured, which bounds the outage that one response can cause.
-const RETRY_AFTER_MAX: Duration = Duration::from_mins(5);
 /// The maximum number of addresses that one shard reports.
 const ADDRESSES_MAX: usize = 64;
 
-/// The addresses that receive no new calls.
 #[derive(Clone, Debug, Default)]
-pub(super) struct OverloadedServers {
+pub(super) struct TimedAddresses {
     /// The end of each period that this shard has started.
     local: BTreeMap<SocketAddr, Instant>,
     /// The addresses that other shards and members report.
@@ -25,26 +22,20 @@ pub(super) struct OverloadedServers {
     reported: bool,
 }
 
-impl OverloadedServers {
+impl TimedAddresses {
     pub(super) fn contains(&self, address: SocketAddr) -> bool {
         self.local.contains_key(&address) || self.remote.contains(&address)
     }
 
     /// Starts or extends the period of an address.
-    pub(super) fn insert(&mut self, address: SocketAddr, wait: Duration, now: Instant) {
-        let wait = wait.min(RETRY_AFTER_MAX);
+    pub(super) fn insert(&mut self, address: SocketAddr, end: Instant) {
         if let Some(until) = self.local.get_mut(&address) {
-            *until = (now + wait).max(*until);
+            *until = end.max(*until);
         } else if self.local.len() < ADDRESSES_MAX {
-            tracing::warn!(
-                %address,
-                seconds = wait.as_secs(),
-                "peer address responded with 503 and Retry-After; it gets no calls for that time"
-            );
-            self.local.insert(address, now + wait);
+            self.local.insert(address, end);
             self.reported = true;
         } else {
-            tracing::warn!(%address, "too many addresses are overloaded; ignoring Retry-After");
+            tracing::warn!(%address, "too many peer addresses have problems; ignoring this one");
         }
     }
 

@@ -1,0 +1,182 @@
+//! The cluster-wide state of the individual servers of peers: call counts, drains, missed pings and
+//! waiting redials. It travels in peer reports whose names no peer can have.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use callring_base::peer::{
+    DrainMode, DrainSetting, MISSED_REPORT, PeerReport, PeerReportMap, REDIALS_REPORT, calls_report,
+};
+use callring_base::time::{Duration, Instant};
+use callring_sip::dialog::next_hop_of;
+use callring_sip::uri::Uri;
+
+use super::PeerTable;
+use super::timed_addresses::TimedAddresses;
+
+/// How long an address is reported after a missed ping. The report must reach every member.
+const MISSED_PERIOD: Duration = Duration::from_secs(3);
+/// How long a peer takes no new calls after its limit has delayed a redial.
+const REDIAL_PRIORITY: Duration = Duration::from_millis(750);
+/// Round-robin counters wrap here, so that the sum of 4,096 shards fits in a report.
+const TURNS_MAX: u32 = 1 << 20;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Servers {
+    /// This shard's counters, by the name of their report.
+    counters: BTreeMap<String, u32>,
+    remote: BTreeMap<String, u32>,
+    drains: BTreeMap<SocketAddr, DrainMode>,
+    missed: TimedAddresses,
+    /// One address of each peer whose limits delay redials.
+    redials: TimedAddresses,
+}
+
+impl Servers {
+    fn count(&self, name: &str) -> u32 {
+        let counts = [&self.counters, &self.remote].map(|all| all.get(name).copied());
+        counts.into_iter().flatten().fold(0, u32::saturating_add)
+    }
+
+    pub(super) fn on_reports(&mut self, reports: &PeerReportMap) {
+        let counts = reports.iter().map(|(name, one)| (name.clone(), one.calls));
+        self.remote = counts.collect();
+        let drains = DrainSetting::all(reports).map(|(address, one)| (address, one.mode));
+        self.drains = drains.collect();
+        self.missed.on_report(reports.get(MISSED_REPORT));
+        self.redials.on_report(reports.get(REDIALS_REPORT));
+    }
+
+    /// Adds this shard's reports, and returns when they next change by themselves.
+    pub(super) fn report(&mut self, reports: &mut PeerReportMap, now: Instant) -> Option<Instant> {
+        for (name, count) in &self.counters {
+            reports.insert(name.clone(), PeerReport::counter(*count));
+        }
+        let sets = [
+            (MISSED_REPORT, &mut self.missed),
+            (REDIALS_REPORT, &mut self.redials),
+        ];
+        let deadlines = sets.into_iter().filter_map(|(name, set)| {
+            reports.insert(name.to_owned(), set.report(now)?);
+            set.next_deadline()
+        });
+        deadlines.min()
+    }
+}
+
+fn turn_report(route: usize) -> String {
+    format!("\tturn {route}")
+}
+
+impl PeerTable {
+    fn addresses_of(&self, peer: &str) -> impl Iterator<Item = SocketAddr> + Clone {
+        let named = self.peers.iter().filter(move |one| one.rules.name == peer);
+        named.flat_map(|entry| {
+            let resolved = entry.resolved.iter().flat_map(|found| &found.targets);
+            let configured = entry.rules.addresses.iter().copied();
+            configured.chain(resolved.map(|one| one.address))
+        })
+    }
+
+    /// Returns every address of every peer, with the peer's name.
+    #[must_use]
+    pub fn all_servers(&self) -> Vec<(String, SocketAddr)> {
+        let mut all = Vec::new();
+        for peer in self.all() {
+            let addresses = peer.addresses.iter().map(|one| one.target.address);
+            all.extend(addresses.map(|one| (peer.rules.name.clone(), one)));
+        }
+        all
+    }
+
+    /// Returns the address of `peer` that `remote` belongs to. A server may send from another port.
+    #[must_use]
+    pub fn server_at(&self, peer: &str, remote: SocketAddr) -> Option<SocketAddr> {
+        let same_host = self
+            .addresses_of(peer)
+            .filter(|one| one.ip() == remote.ip());
+        same_host.min_by_key(|one| *one != remote)
+    }
+
+    /// Sets the number of this shard's outgoing legs to a server.
+    pub fn set_server_calls(&mut self, server: SocketAddr, calls: u32, now: Instant) {
+        self.servers.counters.insert(calls_report(server), calls);
+        self.changed(now);
+    }
+
+    /// Returns the cluster's outgoing legs to the servers of the SIP URI `target`.
+    #[must_use]
+    pub fn calls_to(&self, target: &str) -> u32 {
+        let count = |address| self.servers.count(&calls_report(address));
+        if let Some(address) = next_hop_of(target, &[]).address() {
+            return count(address);
+        }
+        let host = Uri::parse(target).map_or("", |uri| uri.host.as_str());
+        let peers = self.peers.iter();
+        let mut names = peers.flat_map(|entry| entry.rules.names.iter().zip(&entry.resolved));
+        let found = names.find(|(name, _)| name.is_of(host));
+        let targets = found.into_iter().flat_map(|(_, found)| &found.targets);
+        targets.fold(0, |sum, one| sum.saturating_add(count(one.address)))
+    }
+
+    /// Returns the number of calls that the cluster has sent over a round-robin route.
+    #[must_use]
+    pub fn turn(&self, route: usize) -> u32 {
+        self.servers.count(&turn_report(route))
+    }
+
+    /// Counts a call of a round-robin route.
+    pub fn take_turn(&mut self, route: usize, now: Instant) {
+        let turn = self.servers.counters.entry(turn_report(route)).or_default();
+        *turn = (*turn + 1) % TURNS_MAX;
+        self.changed(now);
+    }
+
+    /// Returns the operator's drain setting for a server.
+    #[must_use]
+    pub fn drain_mode(&self, server: SocketAddr) -> DrainMode {
+        self.servers
+            .drains
+            .get(&server)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    pub(super) fn is_drained(&self, server: SocketAddr) -> bool {
+        self.drain_mode(server) != DrainMode::Off
+    }
+
+    /// Records that a server has missed a ping, so that it may have restarted.
+    pub fn set_missed(&mut self, server: SocketAddr, now: Instant) {
+        self.servers.missed.insert(server, now + MISSED_PERIOD);
+        self.changed(now);
+    }
+
+    /// Returns whether a server has just missed a ping of any member.
+    #[must_use]
+    pub fn has_missed(&self, server: SocketAddr) -> bool {
+        self.servers.missed.contains(server)
+    }
+
+    /// Returns whether the OPTIONS pings have found a server down.
+    #[must_use]
+    pub fn fails_pings(&self, server: SocketAddr) -> bool {
+        self.peers.iter().any(|entry| entry.down.contains(&server))
+    }
+
+    /// Keeps new calls from `peer` for a moment, because a redial waits for its limits.
+    pub fn reserve_for_redials(&mut self, peer: &str, now: Instant) {
+        self.wanted(peer, false, now);
+        if let Some(address) = self.addresses_of(peer).min() {
+            self.servers.redials.insert(address, now + REDIAL_PRIORITY);
+            self.changed(now);
+        }
+    }
+
+    /// Returns whether redials wait for the limits of `peer`.
+    #[must_use]
+    pub fn has_waiting_redials(&self, peer: &str) -> bool {
+        let redials = &self.servers.redials;
+        self.addresses_of(peer).any(|one| redials.contains(one))
+    }
+}

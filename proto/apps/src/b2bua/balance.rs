@@ -1,0 +1,68 @@
+//! Orders the targets of a call as its route's `balance` requires.
+
+use callring_app::{Call, Command};
+
+use super::router::{Balance, FarmOptions, Plan};
+
+/// Returns the targets of a new call in the order in which to try them. Those after the first
+/// are drawn by weight, so that the calls of a lost server spread over the others.
+pub(super) fn ordered_targets<S>(
+    farm: &FarmOptions,
+    call: &mut Call<'_, S>,
+    plan: &mut Plan,
+) -> Vec<String> {
+    if farm.balance == Balance::Order {
+        return plan.ordered_targets(call.id().nonce);
+    }
+    plan.weights.resize(plan.targets.len(), 1);
+    let mut order = plan.ordered_targets(call.id().nonce);
+    let all = plan
+        .targets
+        .iter()
+        .zip(plan.weights.iter().map(|one| u64::from(*one)));
+    let up: Vec<_> = all
+        .filter(|(to, weight)| *weight > 0 && !call.is_target_down(to))
+        .collect();
+    let peers = call.scene().books;
+    let first = if farm.balance == Balance::RoundRobin {
+        call.tell(Command::TakeTurn(farm.route));
+        in_turn(&up, peers.turn(farm.route).into())
+    } else {
+        // Ties are broken at random, or all shards would choose the same target.
+        let load = |(to, weight): &&(&String, u64)| {
+            let calls = u64::from(peers.calls_to(to)) << 20;
+            (calls / weight, order.iter().position(|one| one == *to))
+        };
+        up.iter().min_by_key(load).map(|(to, _)| *to)
+    };
+    order.sort_by_key(|one| Some(one) != first);
+    order
+}
+
+/// Returns the target whose turn it is. In each cycle, a target has as many turns as its weight,
+/// and they are spaced evenly.
+fn in_turn<T: Copy>(targets: &[(T, u64)], turn: u64) -> Option<T> {
+    let mut sum: u64 = targets.iter().map(|(_, weight)| weight).sum();
+    let mut turn = turn.checked_rem(sum)?;
+    for &(target, weight) in targets {
+        let taken = |turns: u64| (turns * weight).div_ceil(sum);
+        if taken(turn + 1) > taken(turn) {
+            return Some(target);
+        }
+        (turn, sum) = (turn - taken(turn), sum - weight);
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::in_turn;
+
+    #[test]
+    fn turns_follow_the_weights_without_bursts() {
+        let turns = |targets: &[_]| String::from_iter((0..8).filter_map(|at| in_turn(targets, at)));
+        assert_eq!(turns(&[('a', 1), ('b', 1), ('c', 1)]), "abcabcab");
+        assert_eq!(turns(&[('a', 500), ('b', 250), ('c', 250)]), "abacabac");
+        assert_eq!(turns(&[]), "");
+    }
+}

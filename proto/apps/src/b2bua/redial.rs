@@ -1,0 +1,194 @@
+//! Replaces the lost callee of an answered call (SIP.md S11).
+//!
+//! During a redial the call has no callee. Once the new leg is answered, `sync_sdp` sends the
+//! caller its SDP, as after any other change.
+
+use std::time::Duration;
+
+use callring_app::{
+    Callee, Command, Dial, EndCause, EndedBy, Event, HangupOptions, Message, Method, Reason,
+    RedialStage, TimerId,
+};
+
+use super::bridge::complete_invite;
+use super::identity::{Party, Trust};
+use super::offer_answer::SdpSync;
+use super::peers;
+use super::router::{FarmOptions, Router};
+use super::state::{Call, RedialState};
+use crate::common::{ms, retry_later};
+use crate::redial::{Redial, RedialStep, start_redial_leg};
+
+/// Fires when the next attempt is due.
+const REDIAL_TIMER: TimerId = 7;
+/// The largest INVITE that is kept in the call's state.
+const INVITE_BYTES_MAX: usize = 16 * 1024;
+
+/// Keeps what a redial needs of a new call whose targets are set.
+pub(super) fn prepare(call: &mut Call<'_>, options: FarmOptions, invite: &Message) {
+    if options.redial && invite.bytes().len() > INVITE_BYTES_MAX {
+        let text = "the INVITE is larger than 16 KiB, so the call cannot be redialled";
+        tracing::warn!(key = ?call.id(), "{text}");
+        call.tell(Command::Warning(text.to_owned()));
+    } else if options.redial {
+        call.state.tail.redial = Some(Box::new(RedialState {
+            invite: invite.clone(),
+            hold: options.hold,
+            schedule: Redial::default(),
+            is_holding: false,
+            leg: None,
+        }));
+        keep_targets(call);
+    }
+}
+
+/// Makes the call's untried targets those of its redials.
+pub(super) fn keep_targets(call: &mut Call<'_>) {
+    if let Some(redial) = &mut call.state.tail.redial {
+        let servers = call
+            .state
+            .targets
+            .iter()
+            .filter(|one| Callee::of(one).is_none());
+        redial.schedule.targets = servers.cloned().collect();
+    }
+}
+
+/// Handles an event if it belongs to a redial, and returns whether it does.
+pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) -> bool {
+    let Some(redial) = call
+        .state
+        .tail
+        .redial
+        .as_ref()
+        .filter(|_| call.state.answered)
+    else {
+        return false;
+    };
+    let is_callee = call.state.callee == Some(call.leg());
+    let is_attempt = redial.leg == Some(call.dialled());
+    match event {
+        Event::Ended { .. } if call.leg() == call.state.caller => {
+            with_redial(call, |call, one| {
+                one.schedule.finish(call, RedialStage::Cancelled);
+            });
+            call.state.tail.redial = None;
+            call.cancel_timer(REDIAL_TIMER);
+            return false;
+        }
+        Event::Ended { cause, .. } if is_callee && is_loss(call, *cause) => {
+            if !start(call) {
+                return false;
+            }
+        }
+        // The caller would end its dialog on such a response (RFC 3261 12.2.1.2).
+        Event::Response {
+            mark,
+            method,
+            message: Some(response),
+        } if is_callee
+            && matches!(response.status(), Some(408 | 481))
+            && !matches!(method, Method::Notify | Method::Subscribe) =>
+        {
+            if let Some(request) = call.state.take_pending(|one| one.mark == *mark) {
+                call.at(request.from).respond(request.id, retry_later());
+            }
+            return true;
+        }
+        Event::Response {
+            mark: 0,
+            method: Method::Invite,
+            message,
+        } if is_attempt => {
+            let is_answered = message.as_ref().is_some_and(|one| one.status() < Some(300));
+            with_redial(call, |call, redial| {
+                redial.leg = None;
+                if is_answered {
+                    call.state.callee = Some(call.leg());
+                    redial.schedule.finish(call, RedialStage::Connected);
+                }
+            });
+        }
+        Event::Ended { cause, .. }
+            if redial.leg == Some(call.leg()) && *cause != EndCause::Elsewhere =>
+        {
+            with_redial(call, |_, redial| redial.leg = None);
+        }
+        Event::Timer(REDIAL_TIMER) => {}
+        _ => return false,
+    }
+    with_redial(call, |call, redial| advance(router, call, redial));
+    true
+}
+
+/// Returns whether the callee's leg has ended although no party has hung up. callring sends its own
+/// BYE when the session expires or an ACK is missing.
+fn is_loss(call: &Call<'_>, cause: EndCause) -> bool {
+    let caller = call.scene().legs.leg(call.state.caller);
+    matches!(cause, EndCause::Lost | EndCause::OwnBye) && caller.is_some_and(|leg| !leg.is_ending())
+}
+
+fn with_redial<T>(
+    call: &mut Call<'_>,
+    action: impl FnOnce(&mut Call<'_>, &mut RedialState) -> T,
+) -> Option<T> {
+    let mut redial = call.state.tail.redial.take()?;
+    let result = action(call, &mut redial);
+    call.state.tail.redial = Some(redial);
+    Some(result)
+}
+
+/// Detaches the caller from its lost callee. Returns false if the call cannot be redialled.
+fn start(call: &mut Call<'_>) -> bool {
+    let lost = call.state.trying.clone();
+    if with_redial(call, |call, one| one.schedule.start(call, &lost)) != Some(true) {
+        return false;
+    }
+    let mut call = call.at(call.state.caller);
+    for request in std::mem::take(&mut call.state.pending) {
+        if request.from == call.leg() {
+            call.respond(request.id, retry_later());
+        }
+    }
+    let caller = call.scene().legs.leg(call.leg());
+    if caller.is_some_and(callring_app::Leg::awaits_answer) {
+        call.answer(call.dialog().session.local.clone());
+    }
+    let state = &mut *call.state;
+    (state.callee, state.renewal, state.conversation) = (None, None, SdpSync::default());
+    true
+}
+
+fn advance(router: &dyn Router, call: &mut Call<'_>, redial: &mut RedialState) {
+    if redial.leg.is_some() || !redial.schedule.is_running() {
+        return;
+    }
+    match redial.schedule.step(call, |target| router.peer_of(target)) {
+        RedialStep::Dial(target) => {
+            call.state.parties.callee = Party::new(Trust::of_target(router, &target));
+            call.state.trying.clone_from(&target);
+            let dialog = call.at(call.state.caller).dialog().clone();
+            let dial = Dial::new(peers::split(&target).0, &dialog.remote_uri);
+            let mut dial = complete_invite(call, dial, &redial.invite).offer(dialog.session.remote);
+            redial.schedule.complete(call, &mut dial);
+            redial.leg = start_redial_leg(call, router.peer_of(&target), dial);
+        }
+        RedialStep::WaitUntil(at) => {
+            let wait = at.saturating_sub(ms(call.age()));
+            call.set_timer(REDIAL_TIMER, Duration::from_millis(wait));
+        }
+        RedialStep::GiveUp => {
+            call.explain_end(Reason::DialogLost.by(EndedBy::Callee));
+            call.at(call.state.caller).hang_up_with(server_lost());
+        }
+    }
+}
+
+/// The options of the caller's BYE. Q.850 cause 41 is "temporary failure" (RFC 3326).
+pub(super) fn server_lost() -> HangupOptions {
+    let reason = "Q.850;cause=41;text=\"Callee lost\"";
+    HangupOptions {
+        headers: vec![("Reason".to_owned(), reason.to_owned())],
+        body: None,
+    }
+}

@@ -1,0 +1,167 @@
+//! What the B2BUA and webhook applications share for redialling a lost server: the limits, the
+//! order of the targets and the header fields.
+
+use std::time::Duration;
+
+use callring_app::{Call, Command, Dial, LegId, RedialStage};
+use serde::{Deserialize, Serialize};
+
+use crate::common::{Ms, is_among, ms};
+
+/// The most redials of one call. A call that crashes its server must not crash them for ever.
+const REDIALS_MAX: u8 = 5;
+/// The most INVITEs of one redial, and its time limit.
+const ATTEMPTS_MAX: u8 = 16;
+const TIME_LIMIT: Ms = 30_000;
+/// How long one target may ring.
+const RING_LIMIT: Ms = 10_000;
+/// The pause while no target is available, and after every target has been tried.
+const WAIT: Ms = 250;
+const ROUND_PAUSE: Ms = 2_000;
+
+const HEADERS: [&str; 3] = [
+    "X-Callring-Call",
+    "X-Callring-Resumed",
+    "X-Callring-Elapsed",
+];
+
+/// The replicated redial state of one outgoing leg.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Redial {
+    /// All targets, with the most recently tried one last.
+    pub(crate) targets: Vec<String>,
+    /// The number of redials that have started.
+    pub(crate) number: u8,
+    progress: Option<Progress>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Progress {
+    until: Ms,
+    not_before: Ms,
+    attempts: u8,
+}
+
+/// The next step of a redial that has no INVITE outstanding.
+pub(crate) enum RedialStep {
+    Dial(String),
+    WaitUntil(Ms),
+    GiveUp,
+}
+
+impl Redial {
+    pub(crate) fn new(targets: Vec<String>) -> Self {
+        Self {
+            targets,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) const fn is_running(&self) -> bool {
+        self.progress.is_some()
+    }
+
+    /// See [`callring_app::App::redial_targets`].
+    pub(crate) fn remaining_targets(&self) -> &[String] {
+        match self.number < REDIALS_MAX {
+            true => &self.targets,
+            false => &[],
+        }
+    }
+
+    /// Starts a redial after the loss of the current leg, which went to `lost`. Returns false if
+    /// the call has had too many.
+    pub(crate) fn start<S>(&mut self, call: &mut Call<'_, S>, lost: &str) -> bool {
+        if self.number >= REDIALS_MAX {
+            call.tell(Command::Redial(self.number + 1, RedialStage::Failed));
+            return false;
+        }
+        let now = ms(call.age());
+        self.number += 1;
+        self.progress = Some(Progress {
+            until: now + TIME_LIMIT,
+            not_before: now,
+            attempts: 0,
+        });
+        self.targets.sort_by_key(|one| one == lost);
+        call.tell(Command::Redial(self.number, RedialStage::Started));
+        true
+    }
+
+    /// Selects the first target that is up and within the limits of its peer.
+    pub(crate) fn step<'r, S>(
+        &mut self,
+        call: &mut Call<'_, S>,
+        peer_of: impl Fn(&str) -> Option<&'r str>,
+    ) -> RedialStep {
+        let (context, now) = (call.scene(), ms(call.age()));
+        let has_budget = |one: &&mut Progress| now < one.until && one.attempts < ATTEMPTS_MAX;
+        let Some(progress) = self.progress.as_mut().filter(has_budget) else {
+            self.finish(call, RedialStage::Failed);
+            return RedialStep::GiveUp;
+        };
+        if now < progress.not_before {
+            return RedialStep::WaitUntil(progress.not_before);
+        }
+        let is_full = |peer: &&str| context.books.room(peer, 0, context.now).is_err();
+        let mut limited = None;
+        let found = self.targets.iter().position(|target| {
+            let is_up = !call.is_target_down(target);
+            let full = peer_of(target).filter(|peer| is_up && is_full(peer));
+            limited = limited.or(full);
+            is_up && full.is_none()
+        });
+        let Some(at) = found else {
+            if let Some(peer) = limited {
+                call.tell(Command::AwaitPeer(peer.to_owned()));
+            }
+            return RedialStep::WaitUntil(now + WAIT);
+        };
+        progress.attempts += 1;
+        if usize::from(progress.attempts).is_multiple_of(self.targets.len()) {
+            progress.not_before = now + ROUND_PAUSE;
+        }
+        let target = self.targets.remove(at);
+        self.targets.push(target.clone());
+        RedialStep::Dial(target)
+    }
+
+    pub(crate) fn finish<S>(&mut self, call: &mut Call<'_, S>, stage: RedialStage) {
+        if self.progress.take().is_some() {
+            call.tell(Command::Redial(self.number, stage));
+        }
+    }
+
+    /// Adds the header fields by which a server resumes the call, and the time limit of a redial.
+    pub(crate) fn complete<S>(&self, call: &Call<'_, S>, dial: &mut Dial) {
+        // A caller must not be able to resume another's session.
+        dial.headers.retain(|(name, _)| !is_among(name, &HEADERS));
+        let [key, resumed, elapsed] = HEADERS.map(str::to_owned);
+        dial.headers.push((key, call.id().to_string()));
+        if let Some(progress) = self.progress {
+            dial.headers.push((resumed, self.number.to_string()));
+            dial.headers
+                .push((elapsed, call.age().as_secs().to_string()));
+            let left = progress.until.saturating_sub(ms(call.age()));
+            dial.ring_timeout = Duration::from_millis(left.clamp(1, RING_LIMIT));
+            dial.others = true;
+        }
+    }
+}
+
+/// Starts the leg of a redial, unless `peer` has reached a limit since [`Redial::step`].
+pub(crate) fn start_redial_leg<S>(
+    call: &mut Call<'_, S>,
+    peer: Option<&str>,
+    dial: Dial,
+) -> Option<LegId> {
+    let context = call.scene();
+    if peer.is_some_and(|peer| context.books.room(peer, 0, context.now).is_err()) {
+        return None;
+    }
+    let leg = call.dial(dial);
+    if let Some(peer) = peer {
+        call.at(leg).tell(Command::Enter(peer.to_owned()));
+    }
+    Some(leg)
+}

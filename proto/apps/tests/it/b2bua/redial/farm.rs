@@ -1,0 +1,252 @@
+//! Three nodes between a caller and three servers, with the runtime's gossip and port checks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use callring_apps::b2bua::media_relay::Relay;
+use callring_apps::b2bua::routes::{DialPlan, Peer, Routes};
+use callring_apps::b2bua::{B2bua, Balance, FarmOptions};
+use callring_proto::app::{Apps, Method, PeerRules};
+use callring_proto::base::peer::{
+    DrainMode, DrainSetting, PORT_CHECK_TASK, PeerReportMap, merge_reports,
+};
+use callring_proto::cluster::policy::Replication;
+use callring_proto::io::Input;
+use callring_testkit::{CALLEE, CALLER, MS, OTHER, SECOND, Sent, World, request};
+
+use super::endpoint::{Endpoint, Health};
+use crate::b2bua::peers::route_to;
+use crate::b2bua::relayed::{Sessions, execute, host, sdp};
+
+const SERVERS: [&str; 3] = [CALLEE, OTHER, "192.0.2.40:5060"];
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Setup {
+    pub(super) hangs_up: bool,
+    pub(super) relays: bool,
+    /// Whether a dead node's address moves to another node.
+    pub(super) virtual_ip: bool,
+    pub(super) balance: Balance,
+    pub(super) weights: Vec<u16>,
+    pub(super) max_cps: Option<u32>,
+}
+
+impl Setup {
+    fn apps(&self) -> Apps {
+        let rules = PeerRules {
+            name: "farm".to_owned(),
+            addresses: SERVERS.map(|one| one.parse().unwrap()).into(),
+            options_interval: Some(SECOND),
+            max_cps: self.max_cps,
+            ..PeerRules::default()
+        };
+        let sources = SERVERS
+            .map(|one| format!("{}/32", Endpoint::new(one).host()).parse().unwrap())
+            .into();
+        let mut route = route_to(SERVERS.map(|one| format!("sip:ivr@{one}")).into());
+        route.weights.clone_from(&self.weights);
+        let mut farm = FarmOptions::default();
+        (farm.balance, farm.redial) = (self.balance, !self.hangs_up);
+        farm.hold = self.relays.then(|| "/hold.wav".to_owned());
+        let mut phones = Peer::default();
+        phones.sources.push("192.0.2.9/32".parse().unwrap());
+        let routes = Routes {
+            routes: vec![route],
+            peers: vec![
+                phones,
+                Peer {
+                    rules,
+                    sources,
+                    ..Peer::default()
+                },
+            ],
+            ..Routes::default()
+        };
+        let app = B2bua::new(DialPlan::new(routes).with_farms(vec![farm]));
+        if self.relays {
+            Apps::from(Relay(app.clone())).with(app)
+        } else {
+            app.into()
+        }
+    }
+}
+
+pub(super) struct Farm {
+    pub(super) world: World,
+    pub(super) caller: Endpoint,
+    pub(super) servers: [Endpoint; 3],
+    /// The number of the live media engine.
+    pub(super) engine: u8,
+    sessions: Sessions,
+    setup: Setup,
+    drains: PeerReportMap,
+    gossip: [PeerReportMap; 3],
+    delivered: usize,
+}
+
+impl Farm {
+    pub(super) fn new(setup: Setup) -> Self {
+        let mut world = World::with_apps(3, |_| setup.apps());
+        if setup.virtual_ip {
+            world.change(0, |_| {});
+        } else {
+            world.start_with(&setup.apps(), &Replication::default());
+        }
+        let mut farm = Self {
+            delivered: world.sent.len(),
+            world,
+            caller: Endpoint::new(CALLER),
+            servers: SERVERS.map(Endpoint::new),
+            engine: 1,
+            sessions: Sessions::new(),
+            setup,
+            drains: PeerReportMap::new(),
+            gossip: Default::default(),
+        };
+        farm.run(SECOND * 5);
+        farm
+    }
+
+    /// A farm whose first server has the call `c`.
+    pub(super) fn with_call(setup: Setup) -> Self {
+        let mut farm = Self::new(setup);
+        farm.call("c", 0);
+        farm.run(SECOND * 2);
+        assert_eq!(farm.connected(), Some(0));
+        farm
+    }
+
+    pub(super) fn call(&mut self, name: &str, node: usize) {
+        let extra = "X-Account: 7\nX-Callring-Resumed: 9\n";
+        let invite = request("INVITE", name, 1, name, extra).sdp(&sdp(self.caller.host(), ""));
+        self.world.packet_from(CALLER, node, invite.bytes());
+        self.run(MS * 250);
+    }
+
+    /// Sends a request of the caller in the call `c`.
+    pub(super) fn send(&mut self, method: &str, cseq: u32, body: &str) {
+        let request = request(method, "c", cseq, &format!("r{cseq}"), "").sdp(body);
+        let bytes = request.to_tag(self.world.tag_of("c")).bytes();
+        self.world.packet_from(CALLER, self.world.live()[0], bytes);
+    }
+
+    pub(super) fn drain(&mut self, server: usize, mode: DrainMode) {
+        let setting = DrainSetting { version: 1, mode };
+        self.drains
+            .extend([setting.report(SERVERS[server].parse().unwrap())]);
+        self.run(SECOND);
+    }
+
+    pub(super) fn calls(&self) -> [usize; 3] {
+        self.servers.each_ref().map(|one| one.dialogs.len())
+    }
+
+    /// Returns the server that exchanges media with the only caller, or `None` after its BYE.
+    /// Asserts that no other server has a call.
+    #[track_caller]
+    pub(super) fn connected(&self) -> Option<usize> {
+        let calls = self.calls();
+        assert_eq!(
+            calls.iter().sum::<usize>(),
+            self.caller.dialogs.len(),
+            "{calls:?} after {:?}",
+            self.history()
+        );
+        let at = calls.iter().position(|count| *count == 1)?;
+        let ends = [&self.caller, &self.servers[at]];
+        let remotes = ends.map(|one| one.dialogs.values().next().unwrap().as_str());
+        let [caller, server] = ends.map(Endpoint::host);
+        if self.setup.relays {
+            assert_eq!(remotes, [&format!("e{}", self.engine); 2]);
+            let mut live = self
+                .sessions
+                .iter()
+                .filter(|(memo, _)| memo[0] == self.engine);
+            assert_eq!(live.next_back().unwrap().1, &[caller, server]);
+        } else {
+            assert_eq!(remotes, [server, caller]);
+        }
+        Some(at)
+    }
+
+    /// The messages that the nodes have sent, without pings and repetitions.
+    fn history(&self) -> Vec<String> {
+        let sent = self
+            .world
+            .sent
+            .iter()
+            .filter(|one| one.label() != "OPTIONS" || one.message.to_tag().is_some());
+        let mut lines: Vec<_> = sent
+            .map(|one| format!("n{} {} to {}", one.node, one.label(), one.to.ip()))
+            .collect();
+        lines.dedup();
+        lines
+    }
+
+    pub(super) fn run(&mut self, span: Duration) {
+        let until = self.world.now + span;
+        while self.world.now < until {
+            self.step();
+        }
+    }
+
+    /// Delivers what the nodes have sent, and advances to their next event.
+    pub(super) fn step(&mut self) {
+        let sent = self.world.sent[self.delivered..].to_vec();
+        self.delivered += sent.len();
+        sent.iter().for_each(|one| self.deliver(one));
+        let live = self.world.live();
+        for one in self.servers.iter_mut().chain([&mut self.caller]) {
+            one.on_time(self.world.now);
+            for (node, bytes) in one.outbox.drain(..).filter(|_| one.health == Health::Up) {
+                let has_moved = self.setup.virtual_ip && !live.contains(&node);
+                self.world
+                    .packet_from(one.address, if has_moved { live[0] } else { node }, bytes);
+            }
+        }
+        for task in std::mem::take(&mut self.world.tasks) {
+            let payload = &task.1.task.payload;
+            let is_closed = |one: &Endpoint| one.health == Health::Killed && payload == one.address;
+            let outcome = match task.1.task.name == PORT_CHECK_TASK {
+                true if self.servers.iter().any(is_closed) => Ok(payload.clone()),
+                true => Ok(Bytes::new()),
+                false => execute(self.engine, &mut self.sessions, &task.1),
+            };
+            self.world.task_done(&task, outcome);
+        }
+        for &node in &live {
+            let others = live.iter().filter(|one| **one != node);
+            let reports = others.filter_map(|one| self.world.peer_reports.get(one));
+            let reports = merge_reports(reports.chain([&self.drains]));
+            if self.gossip[node] != reports {
+                self.gossip[node].clone_from(&reports);
+                self.world.input(node, Input::Peers(Arc::new(reports)));
+            }
+        }
+        let is_idle = self.delivered == self.world.sent.len() && self.world.tasks.is_empty();
+        let next = self.world.next_event().filter(|_| is_idle);
+        self.world
+            .advance(next.map_or(MS, |at| at.since(self.world.now).clamp(MS, MS * 100)));
+    }
+
+    fn deliver(&mut self, sent: &Sent) {
+        let (message, call) = (&sent.message, sent.message.call_id());
+        if message.is_request() {
+            let mut all = self.servers.iter_mut().chain([&mut self.caller]);
+            if let Some(to) =
+                all.find(|one| one.address.parse() == Ok(sent.to) && one.health == Health::Up)
+            {
+                to.on_request(sent, self.world.now);
+            }
+        } else if (message.method(), message.status()) == (&Method::Invite, Some(200)) {
+            self.caller
+                .dialogs
+                .insert(call.to_owned(), host(message.body()));
+            let ack = request("ACK", call, message.cseq_number(), "ack", "");
+            self.caller
+                .outbox
+                .push((sent.node, ack.to_tag(message.to_tag().unwrap()).bytes()));
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Sends the in-dialog probes of the server monitor, and reports the redials that follow.
+
+use super::CallRunner;
+use super::requests::DEFER_TIMEOUT;
+use crate::io::Step;
+use callring_app::{Event, InDialogRequest, Leg, LegId, Message, Method, RedialStage};
+use callring_base::time::Instant;
+
+/// The mark of a probe, whose response the application does not receive.
+const PROBE_MARK: u32 = u32::MAX - 1;
+
+impl CallRunner<'_> {
+    /// Sends an OPTIONS on a leg. Returns false if it cannot.
+    pub(crate) fn probe(&mut self, leg: LegId, now: Instant) -> bool {
+        let request = InDialogRequest {
+            method: Method::Options,
+            headers: Vec::new(),
+            body: None,
+        };
+        let (marked, until) = ((PROBE_MARK, request), now + DEFER_TIMEOUT);
+        self.cx.cluster.holds_majority(self.key)
+            && self.requests().send_app_request(leg, marked, until).is_ok()
+    }
+
+    /// Records the result if `event` is that of a probe, and returns whether it is.
+    pub(super) fn on_probe_response(&mut self, leg: LegId, event: &Event) -> bool {
+        let Event::Response {
+            mark: PROBE_MARK,
+            method: Method::Options,
+            message,
+        } = event
+        else {
+            return false;
+        };
+        let status = message.as_ref().and_then(Message::status);
+        let has_dialog = !matches!(status, None | Some(408 | 481));
+        self.call.probe_results.push((leg, has_dialog));
+        true
+    }
+
+    /// Reports a redial's progress to the log, the trace, the metrics and the CDR.
+    pub(super) fn on_redial(&mut self, leg: LegId, number: u8, stage: RedialStage) {
+        let (label, has_server) = match stage {
+            RedialStage::Started => ("started", true),
+            RedialStage::Connected => ("connected", true),
+            RedialStage::Failed => ("failed", false),
+            RedialStage::Cancelled => ("cancelled", false),
+        };
+        let current = self.call.sip.leg(leg).filter(|_| has_server);
+        let server = current.and_then(Leg::remote_address);
+        if stage == RedialStage::Started {
+            self.call.accounting.on_redial(leg);
+        }
+        self.cx.stats.redials.count(label);
+        tracing::info!(
+            target: "callring::calls",
+            key = %self.key,
+            number,
+            server = server.map(tracing::field::display),
+            "redial {label}"
+        );
+        self.cx.trace_step(
+            self.key,
+            Step::Redial {
+                number,
+                stage,
+                server,
+            },
+        );
+    }
+}

@@ -1,0 +1,166 @@
+//! Executes the server monitor's actions, and repeats the BYEs that a server has missed while it
+//! was unreachable (SIP.md S11).
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+
+use super::CallsHandler;
+use super::server_monitor::{CallLeg, LossCause, MonitorAction};
+use crate::io::Output;
+use crate::shard::context::ShardContext;
+use crate::shard::orphan_dialogs::OrphanDialogs;
+use callring_base::ids::CallId;
+use callring_base::peer::PORT_CHECK_TASK;
+use callring_base::task::{Task, TaskRun};
+use callring_base::time::{Duration, Instant};
+use callring_sip::dialog::Dialog;
+
+/// The key of the tasks that check a port. No call has the nonce 0.
+pub(crate) const PORT_CHECKS: CallId = CallId {
+    position: 0x706f_7274,
+    nonce: 0,
+};
+
+/// The dialogs that one shard keeps for unreachable servers, and for how long.
+const DIALOGS_MAX: usize = 10_000;
+const RETENTION: Duration = Duration::from_hours(1);
+/// A server that has returned by this time still receives a retransmission of the first BYE.
+const FIRST_BYE: Duration = Duration::from_secs(30);
+/// The interval between checks, and the BYEs that each may send.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const BYES_PER_CHECK: usize = 100;
+
+#[derive(Debug)]
+struct AbandonedDialog {
+    key: CallId,
+    server: SocketAddr,
+    dialog: Dialog,
+    since: Instant,
+    has_missed_bye: bool,
+}
+
+/// The dialogs that were given up without a response from their server, oldest first.
+#[derive(Debug, Default)]
+pub(crate) struct AbandonedDialogs {
+    dialogs: VecDeque<AbandonedDialog>,
+    next_check: Option<Instant>,
+}
+
+impl AbandonedDialogs {
+    pub(super) const fn next_deadline(&self) -> Option<Instant> {
+        self.next_check
+    }
+
+    fn push(&mut self, dialog: AbandonedDialog) {
+        if self.dialogs.len() >= DIALOGS_MAX {
+            let server = dialog.server;
+            tracing::warn!(%server, "too many calls were lost; some BYEs will not be repeated");
+            self.dialogs.pop_front();
+        }
+        self.next_check.get_or_insert(dialog.since + FIRST_BYE);
+        self.dialogs.push_back(dialog);
+    }
+
+    /// Ends the dialogs whose servers have returned.
+    pub(crate) fn on_timeout(
+        &mut self,
+        cx: &mut ShardContext,
+        orphans: &mut OrphanDialogs,
+        now: Instant,
+    ) {
+        if self.next_check.is_none_or(|at| at > now) {
+            return;
+        }
+        let mut budget = BYES_PER_CHECK;
+        self.dialogs.retain_mut(|one| {
+            let age = now.since(one.since);
+            if age < FIRST_BYE || budget == 0 {
+                return true;
+            }
+            if cx.peers.fails_pings(one.server) {
+                one.has_missed_bye = true;
+                return age < RETENTION;
+            }
+            if one.has_missed_bye {
+                budget -= 1;
+                orphans.end(cx, one.key, &one.dialog, now);
+            }
+            false
+        });
+        self.next_check = (!self.dialogs.is_empty()).then(|| now + CHECK_INTERVAL);
+    }
+}
+
+impl CallsHandler<'_> {
+    /// Probes and gives up legs, as far as that is due.
+    pub(crate) fn monitor_servers(&mut self, now: Instant) {
+        for action in self.calls.servers.poll(&self.cx.peers, now) {
+            match action {
+                MonitorAction::Probe((key, id)) => {
+                    self.resume(key, now);
+                    let runner = self.runner(key);
+                    if !runner.is_some_and(|mut runner| runner.probe(id, now)) {
+                        self.calls.servers.on_probe_result((key, id), true, now);
+                    }
+                    self.drive(key, true, now);
+                }
+                MonitorAction::CheckPort(address) => self.cx.outbox.push(Output::Task(TaskRun {
+                    key: PORT_CHECKS,
+                    number: 0,
+                    epoch: 0,
+                    task: Task::new(PORT_CHECK_TASK, address.to_string()),
+                })),
+                MonitorAction::Abandon(leg, server, cause) => {
+                    self.abandon_leg(leg, server, cause, now);
+                }
+            }
+        }
+    }
+
+    fn abandon_leg(
+        &mut self,
+        (key, id): CallLeg,
+        server: SocketAddr,
+        cause: LossCause,
+        now: Instant,
+    ) {
+        if !self.cx.cluster.holds_majority(key) {
+            // This member may be the one that is cut off, so its probe proves nothing.
+            return self.calls.servers.on_probe_result((key, id), true, now);
+        }
+        self.resume(key, now);
+        let Some(call) = self.calls.get_mut(key) else {
+            return;
+        };
+        let mut targets = call
+            .app
+            .redial_targets(&*call.state, id)
+            .into_iter()
+            .flatten();
+        let has_target = targets.any(|one| !self.cx.peers.is_target_down(one));
+        let leg = call.sip.leg_mut(id);
+        if let Some(leg) = leg.filter(|_| has_target || cause != LossCause::Drained)
+            && leg.declare_lost()
+        {
+            let why = match cause {
+                LossCause::PortClosed => "its port is closed",
+                LossCause::NoResponse => "it does not respond",
+                LossCause::Drained => "it is drained",
+            };
+            tracing::info!(?key, %server, why, "giving up a call's leg to a server");
+            let text = format!("gave up the leg to {server}, because {why}");
+            self.cx.explain(key, text);
+            if cause == LossCause::NoResponse {
+                let dialog = leg.dialog().clone();
+                self.calls.abandoned.push(AbandonedDialog {
+                    key,
+                    server,
+                    dialog,
+                    since: now,
+                    has_missed_bye: false,
+                });
+            }
+        }
+        self.drive(key, false, now);
+    }
+}

@@ -1,0 +1,92 @@
+//! Validates `balance`, `on_lost` and `hold` of the `[[route]]` tables.
+
+use std::path::Path;
+
+use callring_apps::b2bua::routes::Routes;
+use callring_apps::b2bua::{Balance, FarmOptions, accounts};
+use callring_proto::sip::dialog::next_hop_of;
+
+use super::app::AppKind;
+use super::routing::{RawRoute, is_bridged, is_registered, without_groups};
+use crate::settings::{Sourced, Validator};
+
+const BALANCE: [(&str, Balance); 3] = [
+    ("order", Balance::Order),
+    ("round_robin", Balance::RoundRobin),
+    ("least_calls", Balance::LeastCalls),
+];
+const ON_LOST: [(&str, bool); 2] = [("hangup", false), ("redial", true)];
+
+/// Returns the options of the routes that have any. `kind` is the node's default application.
+pub(super) fn validate(
+    check: &mut Validator,
+    drafts: &[RawRoute],
+    (routes, kind): (&Routes, AppKind),
+) -> Vec<FarmOptions> {
+    let mut farms = Vec::new();
+    for (at, (draft, route)) in drafts.iter().zip(&routes.routes).enumerate() {
+        let [balance, on_lost, hold] = draft.farm.each_ref().map(Option::as_ref);
+        let Some(first) = balance.or(on_lost).or(hold) else {
+            continue;
+        };
+        if !is_bridged(route, kind) {
+            let text = "only b2bua routes have this key; a webhook application sets `on_lost` in \
+                        its `dial` command";
+            check.error(first, text);
+        }
+        let mut farm = FarmOptions::default();
+        farm.route = at;
+        farm.balance = check.choice(balance, &BALANCE, Balance::Order);
+        farm.redial = check.choice(on_lost, &ON_LOST, false);
+        farm.hold = hold.map(|one| one.value.clone());
+        let relays = draft.media.iter().any(|one| one.value == "relay");
+        match hold {
+            Some(hold) if !(relays && farm.redial) => {
+                check.warn(
+                    hold,
+                    "`hold` is played only with on_lost = \"redial\" and media = \"relay\"",
+                );
+            }
+            Some(hold) if !Path::new(&hold.value).is_absolute() => {
+                check.error(hold, "expected the absolute path of a WAV or MP3 file");
+            }
+            Some(hold) if !Path::new(&hold.value).is_file() => {
+                check.warn(hold, "there is no such file, so callers will hear silence");
+            }
+            _ => {}
+        }
+        for target in &draft.to {
+            check_target(check, target, &farm, routes);
+        }
+        farms.push(farm);
+    }
+    farms
+}
+
+fn check_target(
+    check: &mut Validator,
+    target: &Sourced<String>,
+    farm: &FarmOptions,
+    routes: &Routes,
+) {
+    let plain = without_groups(&target.value);
+    let address = next_hop_of(&plain, &[]).address();
+    let peer = accounts::peer_for_target(&routes.peers, &plain).map(|one| &one.rules);
+    let peer = peer.filter(|one| {
+        !one.names.is_empty() || address.is_some_and(|at| one.addresses.contains(&at))
+    });
+    if farm.redial && is_registered(&target.value) {
+        check.error(
+            target,
+            "on_lost = \"redial\" is for servers, not for registered users",
+        );
+    } else if farm.balance == Balance::LeastCalls && peer.is_none() {
+        let text = "\"least_calls\" cannot count this target's calls; add it to `address` of a \
+                    [[peer]]";
+        check.error(target, text);
+    } else if farm.redial && peer.is_none_or(|one| one.options_interval.is_none()) {
+        let text = "the loss of this server is noticed only when a request to it fails; add it to \
+                    `address` of a [[peer]] with options_interval_s = 1";
+        check.warn(target, text);
+    }
+}

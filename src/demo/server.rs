@@ -1,0 +1,112 @@
+//! `demo --server`: kills the SIP server behind a cluster, and checks that its callers continue at
+//! the other server. The two servers are standalone nodes that answer calls.
+
+use std::net::SocketAddr;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use super::DemoError;
+use super::cluster::Cluster;
+use super::output::Printer;
+use super::percentiles::ms;
+use super::phone::{AckRule, CallNo, Phone, TransactionNo};
+use super::process::Server;
+use super::rtpengine::free_address;
+use crate::admin::Client;
+use crate::admin::api::StatusResponse;
+use crate::proto::sip::Method;
+
+const CALLS: usize = 20;
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Starts a server. Its address serves SIP over UDP, and the admin API over TCP.
+fn start_server(cluster: &Cluster, name: &str) -> Result<(Server, SocketAddr), DemoError> {
+    let (at, config) = (
+        free_address(5_090)?,
+        cluster.dir().join(format!("{name}.toml")),
+    );
+    let text = format!(
+        "[node]\nname = \"{name}\"\nshards = 1\n[admin]\nlisten = \"{at}\"\n\
+         [[sip.listener]]\nlisten = \"udp://{at}\"\n"
+    );
+    std::fs::write(&config, text)?;
+    let mut command = Command::new(cluster.program());
+    command.env_clear().args(["node", "--config"]).arg(config);
+    Ok((cluster.beside(command, at)?, at))
+}
+
+/// Waits until a server has `count` calls, and returns whether it has.
+fn wait_for_calls(server: SocketAddr, count: usize) -> Result<bool, DemoError> {
+    let (client, start) = (Client::new(&format!("http://{server}"))?, Instant::now());
+    while start.elapsed() < TIMEOUT {
+        let status = client.get::<StatusResponse>("/v1/status");
+        if status.is_ok_and(|one| one.status.calls_owned == count as u64) {
+            return Ok(true);
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(false)
+}
+
+/// Runs the scenario. Returns true if every call survived.
+pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoError> {
+    let (first, a) = start_server(&cluster, "a")?;
+    let (_second, b) = start_server(&cluster, "b")?;
+    cluster.serve(format!(
+        "[app]\nkind = \"b2bua\"\n\
+         [[peer]]\nname = \"phones\"\nsources = [\"127.0.0.1\"]\n\
+         [[peer]]\nname = \"farm\"\nsources = [\"{}\", \"{}\"]\naddress = [\"{a}\", \"{b}\"]\n\
+         options_interval_s = 1\n\
+         [[route]]\nto = [\"sip:ivr@{a}\", \"sip:ivr@{b}\"]\non_lost = \"redial\"\n",
+        a.ip(),
+        b.ip()
+    ));
+    for _ in 0..3 {
+        cluster.add()?;
+    }
+    cluster.meet()?;
+    printer.print(
+        "cluster",
+        &format!("3 nodes in front of server A at {a} and B at {b}"),
+    );
+
+    let (phone, node) = (
+        Phone::bind(([127, 0, 0, 1], 0).into())?,
+        cluster.node(0).sip(),
+    );
+    let succeeds = |request: TransactionNo| {
+        let response = phone.wait_final(request, TIMEOUT);
+        response.is_some_and(|one| one.status == 200)
+    };
+    let invites = (0..CALLS).map(|_| phone.invite(node, AckRule::Same));
+    let calls: Vec<CallNo> = invites
+        .filter_map(|(call, invite)| succeeds(invite).then_some(call))
+        .collect();
+    if !wait_for_calls(a, CALLS)? {
+        return Err(DemoError("not all calls have reached server A".into()));
+    }
+    printer.print("calls", &format!("{CALLS} callers are connected to A"));
+
+    let killed = first.kill();
+    printer.print("kill", &format!("SIGKILL to A, pid {}", first.pid()));
+    let have_moved = wait_for_calls(b, CALLS)?;
+    if have_moved {
+        let took = ms(killed.elapsed());
+        printer.print(
+            "redial",
+            &format!("all are connected to B, {took} after the kill"),
+        );
+    }
+    let ended = calls
+        .iter()
+        .filter(|call| succeeds(phone.request(**call, Method::Bye, node)))
+        .count();
+    printer.print("hang up", &format!("{ended} of {CALLS} BYEs get 200"));
+    let survived = have_moved && ended == CALLS && wait_for_calls(b, 0)?;
+    let result = [
+        "calls were lost",
+        "every call survived the failure of its server",
+    ];
+    printer.print("result", result[usize::from(survived)]);
+    Ok(survived)
+}

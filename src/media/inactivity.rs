@@ -1,0 +1,65 @@
+//! Signals a relayed call whose callee has stopped sending RTP, so that it probes its server.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+use std::time::Duration;
+
+use callring_proto::app::Signal;
+use callring_proto::base::ids::CallId;
+use serde_json::{Value, json};
+
+use super::{Engine, locked};
+use crate::node::Node;
+
+/// The interval between rounds, and the calls that each queries.
+const INTERVAL: Duration = Duration::from_secs(1);
+const CALLS_PER_ROUND: usize = 100;
+/// The seconds by which the callee's last packet must precede the caller's. The engine reports
+/// whole seconds.
+const SILENCE_S: u64 = 2;
+
+/// Returns the time of the callee's last packet if the caller has continued without it.
+fn stopped_at(response: &Value) -> Option<u64> {
+    let last = |side: &str| {
+        let tags = response["tags"].as_object()?.iter();
+        let tags = tags.filter(|(tag, _)| tag.starts_with(side));
+        tags.filter_map(|(_, one)| one["medias"][0]["streams"][0]["last packet"].as_u64())
+            .max()
+    };
+    let callee = last("callee-")?;
+    (last("caller-")?.saturating_sub(callee) >= SILENCE_S).then_some(callee)
+}
+
+/// Queries the engine's monitored calls in turn. Each silence is signalled once, so a call on hold
+/// causes one probe.
+pub(super) async fn monitor(engine: Arc<Engine>, node: Node) {
+    let (mut after, mut signalled) = (Unbounded, BTreeMap::new());
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let calls: Vec<CallId> = {
+            let (mut monitored, own) = (locked(&engine.monitored), locked(&engine.own_calls));
+            monitored.retain(|key| own.contains(key));
+            signalled.retain(|key, _| monitored.contains(key));
+            monitored
+                .range((after, Unbounded))
+                .take(CALLS_PER_ROUND)
+                .copied()
+                .collect()
+        };
+        after = calls
+            .get(CALLS_PER_ROUND - 1)
+            .map_or(Unbounded, |key| Excluded(*key));
+        for key in calls {
+            let response = engine
+                .request_uncached(key, json!({"command": "query"}))
+                .await;
+            if let Some(at) = response.ok().as_ref().and_then(stopped_at)
+                && signalled.get(&key) != Some(&at)
+                && node.signal(key, Signal::MEDIA_STOPPED).await.is_ok()
+            {
+                signalled.insert(key, at);
+            }
+        }
+    }
+}
