@@ -54,16 +54,30 @@ pub(super) fn run(args: &PeersArgs, env: &Env) -> Outcome {
     args.watched.show(env, |query| {
         if args.action.is_some() {
             let response: PeerServersResponse = query.get(env, "/v1/peers/servers")?;
-            return Page::of(
-                query,
-                &response.servers[..],
-                render_servers,
-                &response.unreachable,
-            );
+            let servers = &response.servers[..];
+            let mut page = Page::of(query, servers, render_servers, &response.unreachable)?;
+            page.remarks.extend(drain_remarks(servers));
+            return Ok(page);
         }
         let response: PeersResponse = query.get(env, "/v1/peers")?;
         Page::of(query, &response.peers[..], render, &response.unreachable)
     })
+}
+
+fn drain_remarks(servers: &[PeerServer]) -> Vec<String> {
+    let mut remarks = Vec::new();
+    for peer in servers.chunk_by(|one, next| one.peer == next.peer) {
+        if peer.iter().all(|one| one.draining || one.state == "down") {
+            remarks.push(format!(
+                "all servers of {} are drained or down, so it gets no calls",
+                peer[0].peer
+            ));
+        }
+    }
+    if servers.iter().any(|one| one.moving && one.calls > 0) {
+        remarks.push("only calls with on_lost = \"redial\" are moved".to_owned());
+    }
+    remarks
 }
 
 fn render_servers(servers: &[PeerServer]) -> String {

@@ -34,7 +34,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("pki revoke", "admin ca dir json token-file"),
     ("status", "admin ca json token-file watch"),
     ("members", "admin ca json token-file watch"),
-    ("peers", "admin ca json token-file watch"),
+    ("peers", "admin ca json move token-file watch"),
     ("ring", "admin ca json key token-file"),
     ("resolve", "dns json transports"),
     (
@@ -55,7 +55,10 @@ const COMMANDS: &[(&str, &str)] = &[
     ("top", "admin ca count every json token-file"),
     ("completions", ""),
     ("man", ""),
-    ("demo", "app balancer calls menu nodes pause phones wav"),
+    (
+        "demo",
+        "app balancer calls menu nodes pause phones server wav",
+    ),
     ("rehearse", REHEARSE),
     ("preflight", PREFLIGHT),
     ("config check", "syntax-only"),

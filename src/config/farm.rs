@@ -83,10 +83,10 @@ fn check_target(
     } else if farm.balance == Balance::LeastCalls && peer.is_none() {
         let text = "\"least_calls\" cannot count this target's calls; add it to `address` of a \
                     [[peer]]";
-        check.error(target, text);
+        check.error(target, format!("{}: {text}", target.value));
     } else if farm.redial && peer.is_none_or(|one| one.options_interval.is_none()) {
         let text = "the loss of this server is noticed only when a request to it fails; add it to \
                     `address` of a [[peer]] with options_interval_s = 1";
-        check.warn(target, text);
+        check.warn(target, format!("{}: {text}", target.value));
     }
 }

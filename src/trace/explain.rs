@@ -98,7 +98,10 @@ fn describe_redial(number: u8, stage: RedialStage, server: Option<std::net::Sock
     match stage {
         RedialStage::Started => format!("lost the leg to {server}, and started redial {number}."),
         RedialStage::Connected => format!("connected redial {number} to {server}."),
-        RedialStage::Failed => format!("gave up redial {number}, which had reached a limit."),
+        RedialStage::Failed => format!(
+            "gave up redial {number}: every target was down, drained, full or did not answer, or \
+             the call had too many redials."
+        ),
         RedialStage::Cancelled => format!("cancelled redial {number} because of a hang-up."),
     }
 }

@@ -35,6 +35,7 @@ class Call:
     why: str
     name: str
     ms: int
+    number: int
     method: str
     type: str | None
     body: Any

@@ -58,7 +58,7 @@ async def ivr(site, relay):
     owner, *_ = await start_cluster(site, relay)
     call = await (await agent((HERE, 5070), HOLD)).call(f"sip:100@{owner.address}")
     await call.gets(WELCOME)
-    await call.press("1")
+    await call.press(1)
     await call.gets(ACCOUNT)
     first.process.kill()
     owner.kill()
@@ -73,7 +73,10 @@ async def ivr(site, relay):
 async def maintenance(site):
     """A relayed call is moved by a drain, and returns when its new server's port closes."""
     site.has(*SERVERS)
-    first, second = await agent((SERVERS[0], 5060), WELCOME), await agent((SERVERS[1], 5060), ACCOUNT)
+    first, second = (
+        await agent((SERVERS[0], 5060), WELCOME),
+        await agent((SERVERS[1], 5060), ACCOUNT),
+    )
     owner, other, third = await start_cluster(site, relay=True)
     call = await (await agent((HERE, 5070))).call(f"sip:100@{owner.address}")
     old = await first.call_for("100")

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use callring_app::{Call, Command, Dial, LegId, RedialStage};
+use callring_app::{Call, Command, Dial, HangupOptions, LegId, RedialStage};
 use serde::{Deserialize, Serialize};
 
 use crate::common::{Ms, is_among, ms};
@@ -164,4 +164,13 @@ pub(crate) fn start_redial_leg<S>(
         call.at(leg).tell(Command::Enter(peer.to_owned()));
     }
     Some(leg)
+}
+
+/// The options of the caller's BYE. Q.850 cause 41 is "temporary failure" (RFC 3326).
+pub(crate) fn server_lost() -> HangupOptions {
+    let reason = "Q.850;cause=41;text=\"Callee lost\"";
+    HangupOptions {
+        headers: vec![("Reason".to_owned(), reason.to_owned())],
+        body: None,
+    }
 }

@@ -53,7 +53,7 @@ reasons! {
     UnknownUser = "unknown_user", "the called user does not exist";
     NotRegistered = "not_registered", "the called user has no reachable registration";
     PeerDown = "peer_down",
-        "the target does not respond to OPTIONS pings, or is in a Retry-After period";
+        "the target does not respond to OPTIONS pings, is drained, or is in a Retry-After period";
     PeerLimit = "peer_limit", "a peer has reached its `max_calls` or `max_cps`";
     PeerAuthFailed = "peer_auth_failed",
         "the callee requires credentials; check `login` and `password_file` of its peer";

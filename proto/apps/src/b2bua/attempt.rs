@@ -310,7 +310,7 @@ pub(super) fn on_ended(
     } else if call.state.callee == Some(leg) {
         if call.state.answered && cause == EndCause::Lost {
             call.at(call.state.caller)
-                .hang_up_with(redial::server_lost());
+                .hang_up_with(crate::redial::server_lost());
         } else if call.state.answered {
             call.at(call.state.caller).hang_up_with(options);
         } else if cause == EndCause::Lost && call.state.again < REDIALS_MAX {

@@ -231,9 +231,13 @@ fn resync(call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
 }
 
 /// Returns the [`RelayContext::hold`] to send if a redial has just started or ended.
-fn next_hold_change(state: &mut Relayed) -> Option<String> {
-    let redial = state.joined.tail.redial.as_mut()?;
-    let (file, is_wanted) = (redial.hold.as_ref()?, redial.schedule.is_running());
+fn next_hold_change(call: &mut Call<'_, Relayed>) -> Option<String> {
+    let caller = call.scene().legs.leg(call.state.joined.caller)?;
+    let redial = call.state.joined.tail.redial.as_mut()?;
+    let file = redial.hold.as_ref()?;
+    // The engine cannot play to a caller that receives no audio.
+    let is_wanted = redial.schedule.is_running()
+        && !crate::media::sdp::is_hold(&caller.dialog().session.remote);
     let has_changed = std::mem::replace(&mut redial.is_holding, is_wanted) != is_wanted;
     has_changed.then(|| {
         if is_wanted {
@@ -335,7 +339,7 @@ impl App for Relay {
         if call.state.order.is_some() {
             return;
         }
-        let hold = next_hold_change(call.state);
+        let hold = next_hold_change(call);
         let needed = match hold {
             Some(_) => Err((0, RelayOp::Attend.into())),
             None => self.advance(call),

@@ -6,8 +6,7 @@
 use std::time::Duration;
 
 use callring_app::{
-    Callee, Command, Dial, EndCause, EndedBy, Event, HangupOptions, Message, Method, Reason,
-    RedialStage, TimerId,
+    Callee, Command, Dial, EndCause, EndedBy, Event, Message, Method, Reason, RedialStage, TimerId,
 };
 
 use super::bridge::complete_invite;
@@ -17,7 +16,7 @@ use super::peers;
 use super::router::{FarmOptions, Router};
 use super::state::{Call, RedialState};
 use crate::common::{ms, retry_later};
-use crate::redial::{Redial, RedialStep, start_redial_leg};
+use crate::redial::{Redial, RedialStep, server_lost, start_redial_leg};
 
 /// Fires when the next attempt is due.
 const REDIAL_TIMER: TimerId = 7;
@@ -181,14 +180,5 @@ fn advance(router: &dyn Router, call: &mut Call<'_>, redial: &mut RedialState) {
             call.explain_end(Reason::DialogLost.by(EndedBy::Callee));
             call.at(call.state.caller).hang_up_with(server_lost());
         }
-    }
-}
-
-/// The options of the caller's BYE. Q.850 cause 41 is "temporary failure" (RFC 3326).
-pub(super) fn server_lost() -> HangupOptions {
-    let reason = "Q.850;cause=41;text=\"Callee lost\"";
-    HangupOptions {
-        headers: vec![("Reason".to_owned(), reason.to_owned())],
-        body: None,
     }
 }

@@ -234,11 +234,15 @@ impl<'a> Legs<'a> {
     }
 
     pub(super) fn hang_up(&mut self, at: usize) {
+        self.hang_up_with(at, HangupOptions::default());
+    }
+
+    fn hang_up_with(&mut self, at: usize, options: HangupOptions) {
         if self.parties[at].is_ringing() {
             self.reject(Reply::new(480));
         }
         if let Some(leg) = self.parties[at].leg {
-            self.call.at(leg).hang_up();
+            self.call.at(leg).hang_up_with(options);
         }
         self.end_party(at, "hangup");
     }
@@ -277,12 +281,13 @@ impl<'a> Legs<'a> {
         self.cdr.add_leg(party.cdr.clone());
         self.events.inbox.push(InboxEntry::Gone(party.number));
         let number = party.number;
+        let options = (cause == "lost" && !party.cdr.incoming).then(crate::redial::server_lost);
         for other in bound {
             let party = &self.parties[other];
             let is_kept =
                 party.stage != PartyStage::Dialing && party.ext.survives.contains(&number);
             if !party.is_leaving && !is_kept {
-                self.hang_up(other);
+                self.hang_up_with(other, options.clone().unwrap_or_default());
             }
         }
     }

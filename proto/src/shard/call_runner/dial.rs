@@ -45,7 +45,7 @@ impl Dialer<'_> {
         let key = self.key;
         tracing::info!(?key, target = %dial.target, %error, "cannot start an outgoing leg");
         self.cx
-            .explain(key, format!("cannot call {}: {error}", dial.target));
+            .explain(key, format!("it cannot call {}: {error}", dial.target));
         let (cause, message) = (EndCause::Rejected, None);
         Some(Event::Ended { cause, message })
     }
@@ -155,7 +155,8 @@ impl Dialer<'_> {
                     "cannot resolve the target of an outgoing leg; the leg ends"
                 );
                 let hop = leg.sought().unwrap_or_default();
-                self.cx.explain(key, format!("cannot resolve {hop}: {why}"));
+                self.cx
+                    .explain(key, format!("it cannot resolve {hop}: {why}"));
                 leg.leave(EndCause::Rejected);
                 true
             }

@@ -175,7 +175,7 @@ impl RequestSender<'_> {
             tracing::info!(key = ?self.key, %target, "skipping a target during its Retry-After");
             self.cx.explain(
                 self.key,
-                format!("skipped {target} during the Retry-After of its 503"),
+                format!("it skipped {target} during the Retry-After of its 503"),
             );
             leg.skip_target();
             return true;
@@ -194,7 +194,7 @@ impl RequestSender<'_> {
         if let Err(error) = sent {
             tracing::warn!(?key, %error, "cannot send an INVITE; the leg ends");
             self.cx
-                .explain(key, format!("cannot send an INVITE: {error}"));
+                .explain(key, format!("it cannot send an INVITE: {error}"));
         }
         true
     }

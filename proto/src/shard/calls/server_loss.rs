@@ -148,7 +148,7 @@ impl CallsHandler<'_> {
                 LossCause::Drained => "it is drained",
             };
             tracing::info!(?key, %server, why, "giving up a call's leg to a server");
-            let text = format!("gave up the leg to {server}, because {why}");
+            let text = format!("the server {server} cannot keep the call, because {why}");
             self.cx.explain(key, text);
             if cause == LossCause::NoResponse {
                 let dialog = leg.dialog().clone();

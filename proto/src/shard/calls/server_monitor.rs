@@ -64,8 +64,7 @@ struct Rank {
 #[derive(Debug, Default)]
 struct Server {
     calls: u32,
-    /// The peer's `options_interval`.
-    interval: Option<Duration>,
+    peer: String,
     is_udp: bool,
     confirmed: BTreeSet<Rank>,
     /// The unanswered probes, with the times at which they were sent.
@@ -101,7 +100,10 @@ impl Server {
 
     /// Returns when the next sample is due.
     fn next_sample(&self, address: SocketAddr, peers: &PeerTable) -> Option<Instant> {
-        let (first, interval) = (self.confirmed.first()?, self.interval?);
+        let (first, interval) = (
+            self.confirmed.first()?,
+            peers.named(&self.peer)?.options_interval?,
+        );
         let interval = match peers.has_missed(address) {
             true => RETRY_INTERVAL,
             false if !first.lacks_redial || peers.fails_pings(address) => interval,
@@ -238,7 +240,7 @@ impl ServerMonitor {
             });
             let server = self.servers.entry(address).or_default();
             server.calls += 1;
-            server.interval = peers.named(peer).and_then(|one| one.options_interval);
+            server.peer.clone_from(peer);
             server.is_udp = !leg.dialog().flow.is_stream();
             server.confirmed.extend(rank);
             peers.set_server_calls(address, server.calls, now);

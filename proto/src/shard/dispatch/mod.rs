@@ -194,6 +194,7 @@ impl Shard {
         let node_counts = NodeCounts::new(&apps, self.cx.node.shard, self.cx.node.shards);
         self.calls.set_node_counts(node_counts);
         self.cx.peers.renew(apps.peers(), now);
+        self.calls.servers.wake(now);
         self.cx.apps = apps;
         self.cdrs.reload(&mut self.cx, now);
         self.cx.transport.update_single_peers(&self.cx.peers);

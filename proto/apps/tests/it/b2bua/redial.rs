@@ -221,3 +221,16 @@ fn calls_move_only_if_another_server_can_take_them() {
         &Method::Bye
     );
 }
+
+#[test]
+fn reloaded_ping_interval_applies_to_existing_calls() {
+    let mut farm = Farm::with_call(Setup {
+        ping_interval: Some(SECOND * 300),
+        ..Setup::default()
+    });
+    let now = farm.world.now;
+    farm.world.shards_mut(0)[0].renew(Setup::default().apps(), now);
+    farm.servers[0].crash(Health::Up);
+    farm.run(SECOND * 2);
+    assert_eq!(farm.connected(), Some(1));
+}

@@ -178,3 +178,14 @@ fn lost_server_is_redialled() {
         assert_eq!(app.over()["legs"].as_array().unwrap().len(), 3);
     }
 }
+
+#[test]
+fn caller_of_a_lost_server_gets_a_reason() {
+    let mut app = dialling(settings(false), &[CALLEE], json!({}));
+    app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+    app.shard.caller("ACK", 1, "", "");
+    app.on("answered", json!([{"request": {"method": "INFO"}}]));
+    app.ua_responds(CALLEE, &Info, 481, "");
+    let bye = app.shard.last_request(CALLER, &Bye);
+    assert!(bye.header_named("Reason").unwrap().contains("cause=41"));
+}

@@ -25,6 +25,7 @@ const SERVERS: [&str; 3] = [CALLEE, OTHER, "192.0.2.40:5060"];
 pub(super) struct Setup {
     pub(super) hangs_up: bool,
     pub(super) relays: bool,
+    pub(super) ping_interval: Option<Duration>,
     /// Whether a dead node's address moves to another node.
     pub(super) virtual_ip: bool,
     pub(super) balance: Balance,
@@ -33,11 +34,11 @@ pub(super) struct Setup {
 }
 
 impl Setup {
-    fn apps(&self) -> Apps {
+    pub(super) fn apps(&self) -> Apps {
         let rules = PeerRules {
             name: "farm".to_owned(),
             addresses: SERVERS.map(|one| one.parse().unwrap()).into(),
-            options_interval: Some(SECOND),
+            options_interval: self.ping_interval.or(Some(SECOND)),
             max_cps: self.max_cps,
             ..PeerRules::default()
         };
