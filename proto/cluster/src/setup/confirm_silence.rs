@@ -27,6 +27,8 @@ const WITNESSES: usize = 5;
 #[derive(Debug)]
 pub(super) struct Absence {
     pub(super) since: Instant,
+    /// The reservations that needed attention at the last complete scan, and its time.
+    pub(super) unsettled: Option<(Vec<u128>, Instant)>,
     asked_at: Option<Instant>,
     /// Each witness, whether the owner responds to it, and when it replied.
     replies: SmallVec<[(MemberId, bool, Instant); WITNESSES]>,
@@ -36,6 +38,7 @@ impl Absence {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             since: now,
+            unsettled: None,
             asked_at: None,
             replies: SmallVec::new(),
         }

@@ -71,6 +71,29 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
+    /// Returns the reservations of an absent owner that may need a fallback response. A busy owner
+    /// leaves very many settled ones, so they are scanned only once per `LOOKUP_INTERVAL`.
+    fn unsettled_transactions(&mut self, owner: MemberShard, now: Instant) -> Vec<u128> {
+        let Some(absence) = self.setup.absent.get_mut(&owner) else {
+            return Vec::new();
+        };
+        let table = &self.setup.table;
+        let is_unsettled = |transaction: &u128| {
+            let entry = table.get(*transaction);
+            entry.is_some_and(|one| one.outcome.is_none() || one.fallback_sent().is_some())
+        };
+        let scan = || {
+            (
+                table.transactions_of(owner).filter(is_unsettled).collect(),
+                now,
+            )
+        };
+        absence
+            .unsettled
+            .take_if(|(_, at)| now.since(*at) >= LOOKUP_INTERVAL);
+        absence.unsettled.get_or_insert_with(scan).0.clone()
+    }
+
     fn handle_failed_owner(
         &mut self,
         owner: MemberShard,
@@ -78,7 +101,10 @@ impl<H> SetupHandler<'_, H> {
         forget: bool,
         now: Instant,
     ) {
-        let transactions: Vec<u128> = self.setup.table.transactions_of(owner).collect();
+        let transactions = match forget {
+            true => self.setup.table.transactions_of(owner).collect(),
+            false => self.unsettled_transactions(owner, now),
+        };
         let mut begun = 0;
         for transaction in transactions {
             let Some(entry) = self.setup.table.get(transaction) else {
