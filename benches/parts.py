@@ -46,6 +46,14 @@ def rates(quick: bool) -> Figures:
         yield f"{name} at {rate:,} calls/s, ratio to {peer}", own / other
 
 
+def routes(quick: bool) -> Figures:
+    route = "[[route]]\nmatch = {{ uri = '^sip:49{:05}@' }}\nto = ['sip:a@127.0.0.1:9']\n"
+    tables = ["".join(map(route.format, range(count))) for count in (10, 10000)]
+    starters = [partial(Nodes, count=1, joins=True, routes=one) for one in tables]
+    few, many = (cost(one, 1000, quick) for one in starters)
+    yield "CPU time of a call behind 10,000 number routes, ratio to 10 routes", many / few
+
+
 def baselines(quick: bool) -> Figures:
     yield "A minimal stateless UAS at 4,000 calls/s, µs", cost(servers.floor, 4000, quick)
     if shutil.which("kamailio"):
@@ -136,6 +144,7 @@ def deaths(quick: bool) -> Figures:
         nodes.kill(1)
 
         def has_recovered() -> bool:
+            time.sleep(0.2)  # Each request scans all calls.
             status = nodes.status(2)
             return bool(status["calls_owned"] >= count and status["under_replicated"] == 0)
 
@@ -179,5 +188,5 @@ def turns(_quick: bool) -> Figures:
 # The parts that have a table in docs/performance.md.
 DOCUMENTED = (rates, overload, held, recovery, redials, deaths, scaling)
 PARTS: dict[str, Callable[[bool], Figures]] = {
-    part.__name__: part for part in (*DOCUMENTED, baselines, turns)
+    part.__name__: part for part in (*DOCUMENTED, baselines, routes, turns)
 }

@@ -75,7 +75,8 @@ def kamailio_dmq(machine):
 class Nodes(Server):
     """callring, of one shard each; several are a cluster with two copies of each call. With `keys` it has TCP and TLS too."""
 
-    def __init__(self, machine, count, joins=False, keys=None):
+    def __init__(self, machine, count, joins=False, keys=None, routes=""):
+        self.routes = routes
         others = [called(machine)] if joins else []
         super().__init__(machine, machine.host(1), [], others)
         self.joins, self.keys = joins, keys
@@ -109,7 +110,7 @@ class Nodes(Server):
                     f'pki = "{self.machine.folder}/pki"\nseeds = ["{self.host}:7060"]\n'
         if self.joins:
             to = f"sip:called@{self.machine.host(200)}:5060"
-            text += f'[app]\nkind = "b2bua"\n[[route]]\nto = ["{to}"]\n'
+            text += f'[app]\nkind = "b2bua"\n{self.routes}[[route]]\nto = ["{to}"]\n'
         config = self.machine.folder / f"n{number}.toml"
         config.write_text(text)
         program = self.machine.start(f"n{number}", BUILT / "callring", "node", "--config", config)
