@@ -68,6 +68,22 @@ fn a_call_is_carried_on_through_either_edge() {
 }
 
 #[test]
+fn request_does_not_use_an_address_that_the_edge_no_longer_has() {
+    let mut world = World::with_metadata(5, edges);
+    world.send(0, "INVITE", "c1", 1, "c1", "");
+    assert_eq!(world.advance(100 * MS), "200 INVITE");
+    world.ack(0, "c1", "a");
+    world.advance(100 * MS);
+    world.change(0, |info| {
+        info.meta.sip = vec!["udp://192.0.2.100:5070".into()];
+    });
+    let (owner, key) = (world.owners()[0], world.key_of("c1"));
+    world.signal_call(owner, key, r#"{"hangup":{}}"#);
+    world.advance(100 * MS);
+    assert_eq!(world.latest("BYE").node, owner);
+}
+
+#[test]
 fn unanswered_invite_is_resubmitted() {
     for lived in [0, 10, 1_000] {
         let mut world = World::with_metadata(5, edges);

@@ -106,10 +106,20 @@ impl<'a> FlowSelector<'a> {
         if like.ingress == self.node.view.me.node || !ingress.is_some_and(edge) {
             return self.own_flow(like);
         }
-        if self.cluster.reachable(like.ingress, self.key).is_some() {
-            return Some(like.clone());
+        self.at_ingress(like).or_else(|| self.same_address(like))
+    }
+
+    /// Returns a UDP flow if its member is reachable and still has its address. The member may have
+    /// restarted with other listeners.
+    fn at_ingress(&self, like: &Flow) -> Option<Flow> {
+        let info = self.node.view.node(like.ingress);
+        let urls = &info.filter(|_| self.is_reachable(like.ingress))?.meta.sip;
+        let is_same = |url: &Arc<str>| url.strip_prefix("udp://") == Some(&like.advertise);
+        let mut flow = like.clone();
+        if !urls.get(usize::from(like.listener)).is_some_and(is_same) {
+            flow.listener = urls.iter().position(is_same)?.try_into().ok()?;
         }
-        self.same_address(like)
+        Some(flow)
     }
 
     /// Returns a flow to `remote` for a call that arrived on `like`. It uses the same socket if the
