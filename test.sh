@@ -52,6 +52,7 @@ build_release() {
     export BEFORE="$TEST_RELEASED_BINARY"
 }
 [ -z "$long" ] || ./cluster-tests/fetch-asterisk.sh "$target/asterisk"
+[ -z "$long" ] || ./cluster-tests/fetch-pipecat.sh "$target/pipecat"
 [ -z "$long" ] || build_release
 
 # The engines are downloaded during the build.

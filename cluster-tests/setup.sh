@@ -37,6 +37,7 @@ need ip iproute2
 need unshare util-linux
 /usr/bin/python3 -c 'import jsonschema' 2>/dev/null || missing="$missing python3-jsonschema"
 /usr/bin/python3 -c 'import yaml' 2>/dev/null || missing="$missing python3-yaml"
+/usr/bin/python3 -c 'import websockets' 2>/dev/null || missing="$missing python3-websockets"
 need node nodejs
 
 # PJSIP is on PyPI as a library for Python, and goes where the build goes.

@@ -70,7 +70,7 @@ impl RawHttp {
             });
             return None;
         };
-        let url = given.value.parse::<Url>();
+        let url = Url::of_websocket(&given.value).unwrap_or_else(|| given.value.parse());
         let url = url.map_err(|reason| check.error(given, reason)).ok()?;
         let is_same =
             |other: &UrlConfig| url.starts_with(&other.url) && other.url.starts_with(&url);

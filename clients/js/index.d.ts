@@ -29,6 +29,7 @@ export interface Events {
   digits: { leg: string, digits: string, why: 'full' | 'end' | 'time', prompt_failed?: PromptFailure }
   played: { leg: string, name: string, ms: number, why: 'end' | 'stopped' | 'failed', prompt_failed?: PromptFailure }
   recorded: { leg: string, name: string, ms: number, why: 'key' | 'time' | 'silence' | 'stopped' | 'left' | 'failed', prompt_failed?: PromptFailure }
+  streamed: { leg: string, ms: number, why: 'closed' | 'failed' | 'stopped' | 'joined' | 'left', error?: string }
   request: { leg: string, method: string, type: string | null, body: string }
   done: { leg: string, command: 'request' | 'transfer', status: number | 'unknown' }
   timer: { name: string }
@@ -64,8 +65,10 @@ export interface Commands {
   collect(max?: number, options?: OfLeg & { end?: string, first_s?: number, next_s?: number, secret?: boolean }): this
   /** Records the call. Leads to `recorded`. */
   record(name?: string, options?: OfLeg & { max_s?: number, silence_s?: number, end?: string }): this
-  /** Stops one of the three, or all. */
-  stop(what?: 'play' | 'collect' | 'record', options?: OfLeg): this
+  /** Connects the leg's audio to a bot, two-way unless `listen` is set. Leads to `streamed`. */
+  stream(url?: string | string[] | null, options?: OfLeg & { listen?: 'inbound' | 'outbound' | 'both', parameters?: Record<string, string> }): this
+  /** Stops one of these, or all. */
+  stop(what?: 'play' | 'collect' | 'record' | 'stream', options?: OfLeg): this
   /** Sends a SIP request to the phone. Leads to `done`. */
   request(body?: string, options?: OfLeg & { type?: string, method?: 'INFO' | 'MESSAGE' | 'OPTIONS', headers?: Headers }): this
   /** Asks the phone to call somebody else. Leads to `done`. */

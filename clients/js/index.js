@@ -7,7 +7,7 @@ const { Api, ApiError } = require('./api.js')
 const { work } = require('./worker.js')
 
 const EVENTS = ['incoming', 'ringing', 'answered', 'redialled', 'failed', 'digits', 'played', 'recorded',
-  'request', 'done', 'timer', 'signal', 'left', 'over']
+  'streamed', 'request', 'done', 'timer', 'signal', 'left', 'over']
 const QUESTION_MAX = 1 << 17
 const SIGNATURE_AGE_S = 300
 
@@ -32,6 +32,7 @@ class Call {
   dtmf(digits, options) { return this.#do({ dtmf: digits, ...options }) }
   collect(max, options) { return this.#do({ collect: { max, ...options } }) }
   record(name, options) { return this.#do({ record: { name, ...options } }) }
+  stream(url, options) { return this.#do({ stream: { url: url ?? undefined, ...options } }) }
   stop(what, options) { return this.#do({ stop: { what, ...options } }) }
   request(body, options) { return this.#do({ request: { body, ...options } }) }
   transfer(to, options) { return this.#do({ transfer: { to, ...options } }) }

@@ -12,6 +12,7 @@ const OPTIONS = {
   say: 'leg',
   dtmf: 'leg',
   record: 'name max_s silence_s end leg',
+  stream: 'url listen parameters leg',
   stop: 'what leg',
   request: 'method type body headers leg',
   transfer: 'to leg',

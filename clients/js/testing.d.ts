@@ -19,6 +19,12 @@ export class FakeCall<S = any> {
   readonly events: Event<S>[]
   readonly commands: object[]
   readonly over: boolean
+  /** The arguments of each leg's current `stream` command. */
+  readonly streams: Record<string, { url?: string | string[], listen?: string, parameters?: Record<string, string> }>
+  /** The bot closes the leg's stream normally. */
+  closeStream(leg?: string): Promise<void>
+  /** The leg's stream is given up. */
+  failStream(leg?: string, error?: string): Promise<void>
   press(keys: string, leg?: string): Promise<void>
   /** The phone that is dialled answers. */
   pickUp(leg?: string): Promise<void>

@@ -55,6 +55,17 @@ class FakeCall {
     return quiet.filter(leg => quiet.includes(leg.partner)).map(leg => leg.name)
   }
 
+  get streams() { return Object.fromEntries(this.#legs.filter(leg => leg.stream).map(leg => [leg.name, leg.stream.options])) }
+
+  closeStream(name = 'caller') { return this.#endStream(name, 'closed') }
+  failStream(name = 'caller', error = 'no bot is reachable') { return this.#endStream(name, 'failed', error) }
+
+  async #endStream(name, why, error) {
+    assert(this.streams[name], `${name} has no stream`)
+    this.#streamed(this.#named(name), why, error)
+    await this.#run()
+  }
+
   async press(keys, name = 'caller') {
     const leg = this.#in('up', name)
     for (const key of keys) {
@@ -178,6 +189,7 @@ class FakeCall {
       this.#played(leg, why)
     }
     if (leg.leaving) return this.#leave(leg, 'hangup')
+    if (leg.stream) leg.stream.began ??= this.#now
     if (collect) {
       const span = collect.digits ? collect.next_s ?? 5 : collect.first_s ?? 10
       this.#after(span, `collect ${name}`, () => this.#collected(leg, 'time'))
@@ -245,6 +257,7 @@ class FakeCall {
         if (seconds !== null) this.#after(seconds, `timer ${name}`, () => this.#tell('timer', undefined, { name }))
       })
       case 'play': case 'collect': case 'record': case 'hold': return leg && this.#prompt(verb, value, leg)
+      case 'stream': return leg && this.#stream(leg, value)
       case 'stop': return leg && this.#stop(leg, kind => (value.what ?? kind) === kind)
       default: assert(['ring', 'request', 'transfer', 'tell'].includes(verb), `there is no command '${verb}'`)
     }
@@ -267,6 +280,21 @@ class FakeCall {
     if (means('play')) this.#played(leg, 'stopped')
     if (means('collect')) this.#drop(leg, 'collect')
     if (means('record')) this.#recorded(leg, 'stopped')
+    if (means('stream')) this.#streamed(leg, 'stopped')
+  }
+
+  #stream(leg, options) {
+    this.#streamed(leg, 'stopped')
+    leg.stream = { options }
+    if (options.listen) return
+    if (leg.stage === 'ringing') this.#up(leg)
+    this.#part(leg)
+  }
+
+  #streamed(leg, why, error) {
+    if (!leg.stream) return
+    const { began = this.#now } = this.#drop(leg, 'stream')
+    this.#tell('streamed', leg, { ms: this.#now - began, why, error })
   }
 
   #played(leg, why) {
@@ -331,6 +359,7 @@ class FakeCall {
     for (const [leg] of pairs) this.#part(leg)
     for (const [leg, partner] of pairs) {
       leg.partner = partner
+      if (!dialled && !leg.stream?.options.listen) this.#streamed(leg, 'joined')
       if (leg.stage === 'ringing') this.#up(leg)
     }
   }
@@ -339,6 +368,7 @@ class FakeCall {
     if (!this.#legs.includes(leg)) return
     if (leg.stage === 'ringing' && cause === 'hangup') return this.#leave(leg, 'rejected', 480)
     this.#recorded(leg, 'left')
+    this.#streamed(leg, 'left')
     const [collect] = ['collect', 'play', 'ring'].map(kind => this.#drop(leg, kind))
     this.#legs = this.#legs.filter(one => one !== leg)
     Object.assign(leg.charge, { ended_ms: this.#now, cause, status: leg.charge.status ?? status })

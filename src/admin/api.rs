@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::http::server::ErrorResponse;
 pub use crate::media::admin::{MediaEngine, MediaEnginesResponse};
 pub use crate::registrar::admin::{Contact, Registration, RegistrationsResponse};
+pub use crate::remote::stream::StreamRow;
 pub use crate::service_errors::CallError;
 use crate::settings::Setting;
 pub use crate::trace::admin::{TraceResponse, TracedCall};
@@ -312,6 +313,9 @@ pub struct Call {
     pub flow_lost: bool,
     /// The version that the application declares for its state.
     pub app_version: Option<String>,
+    /// Its audio streams.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub streams: Vec<StreamRow>,
 }
 
 /// The response to `GET /v1/calls`.
@@ -450,6 +454,9 @@ pub struct Draining {
     /// Users whose registrations it still has to hand over.
     #[serde(default)]
     pub registrations_left: u64,
+    /// The audio streams that it hosts. They are not handed over.
+    #[serde(default)]
+    pub streams_left: usize,
     /// Unresponsive shards, whose calls are not counted.
     pub shards_mute: usize,
     /// The longest time that the node spends on handover when it leaves, in seconds.

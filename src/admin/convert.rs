@@ -3,7 +3,7 @@
 use callring_proto::cluster::view::{MemberState, View};
 use callring_proto::io::{CallSummary, PeerSummary};
 
-use super::api::{Call, Peer, PeerState, State};
+use super::api::{Call, Peer, PeerState, State, StreamRow};
 
 pub(super) fn peer_row(peer: PeerSummary) -> Peer {
     let (up, down): (Vec<_>, Vec<_>) = peer.addresses.into_iter().partition(|(_, up)| *up);
@@ -25,7 +25,7 @@ pub(super) fn peer_row(peer: PeerSummary) -> Peer {
     }
 }
 
-pub(super) fn call_row(view: &View, call: &CallSummary) -> Call {
+pub(super) fn call_row(view: &View, call: &CallSummary, streams: Option<Vec<StreamRow>>) -> Call {
     Call {
         key: call.key.to_string(),
         call_id: call.call_id.clone(),
@@ -47,6 +47,7 @@ pub(super) fn call_row(view: &View, call: &CallSummary) -> Call {
         transport: call.transport.clone(),
         flow_lost: call.flow_lost,
         app_version: call.app_version.clone(),
+        streams: streams.unwrap_or_default(),
     }
 }
 

@@ -30,6 +30,8 @@ use crate::node::Node;
 use crate::node::replies::Replies;
 use crate::pki::CredentialBundle;
 use crate::pki::issuer::{Keyring, SecretFile};
+use crate::remote::RemoteApps;
+use crate::remote::stream::StreamRow;
 use crate::runtime::is_unassigned;
 use crate::service_errors::{CallError, FailingService, ServiceErrors};
 use crate::settings::Setting;
@@ -68,6 +70,7 @@ pub(super) enum MemberQuery {
     ClusterKey,
     /// The service errors of the calls at these ring positions.
     CallErrors(Vec<u64>),
+    Streams,
 }
 
 /// The reply to a [`MemberQuery`].
@@ -87,6 +90,7 @@ pub(super) enum MemberReply {
     Entries(Vec<Entry>, bool, u64),
     Failures(Vec<Failure>),
     CallErrors(Vec<(u64, CallError)>),
+    Streams(Vec<(CallId, StreamRow)>),
     Batch(Batch),
     ClusterKey(SecretFile),
     Done,
@@ -212,6 +216,7 @@ pub(super) use content_of;
 pub(super) struct FanOut {
     pub(super) node_api: Arc<dyn NodeApi>,
     pub(super) media: Arc<OnceLock<Engines>>,
+    pub(super) remote_apps: Option<Arc<RemoteApps>>,
     pub(super) tracer: Arc<OnceLock<Arc<Tracer>>>,
     pub(super) keyring: Arc<OnceLock<Arc<Keyring>>>,
     pub(super) capture: Arc<CaptureSlot>,
@@ -228,6 +233,7 @@ impl FanOut {
             node_api,
             failed_reload: Arc::default(),
             media: Arc::default(),
+            remote_apps: None,
             tracer: Arc::default(),
             keyring: Arc::default(),
             capture: Arc::new(CaptureSlot::new()),
@@ -363,6 +369,7 @@ impl FanOut {
             MemberQuery::CallErrors(calls) => {
                 MemberReply::CallErrors(self.service_errors().of_calls(&calls))
             }
+            MemberQuery::Streams => MemberReply::Streams(self.local_streams()),
             MemberQuery::Forget(name) => self.forget(&name).await,
             MemberQuery::Capture(poll) => self.capture_batch(&poll).await,
             MemberQuery::Settings => MemberReply::Settings(locked(&self.settings).clone()),
@@ -371,6 +378,27 @@ impl FanOut {
                 MemberReply::Flows(filter.select(all.unwrap_or_default()))
             }
         }
+    }
+
+    pub(super) fn local_streams(&self) -> Vec<(CallId, StreamRow)> {
+        self.remote_apps
+            .iter()
+            .flat_map(|apps| apps.streams.rows())
+            .collect()
+    }
+
+    /// Returns the audio streams of all members, by call.
+    pub(super) async fn streams(&self) -> BTreeMap<CallId, Vec<StreamRow>> {
+        let mut by_call = BTreeMap::<_, Vec<_>>::new();
+        let has_media = |all: &RemoteApps| all.apps().any(|app| app.config.settings.media);
+        if self.remote_apps.as_deref().is_some_and(has_media) {
+            let replies = self.query_all(MemberQuery::Streams).await;
+            let replies = replies.select(content_of!(MemberReply::Streams));
+            for (call, row) in replies.by_node.into_values().flatten() {
+                by_call.entry(call).or_default().push(row);
+            }
+        }
+        by_call
     }
 
     /// Merges the drain flags of `remote`, and returns this node's report on each media server.

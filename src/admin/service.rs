@@ -95,7 +95,6 @@ pub struct AdminHandler {
     pub(super) watchers: Arc<Watchers>,
     reload: Option<Reload>,
     pub(super) route_tester: Option<RouteTester>,
-    remote_apps: Option<Arc<RemoteApps>>,
 }
 
 impl AdminHandler {
@@ -118,24 +117,25 @@ impl AdminHandler {
             watchers: Arc::default(),
             reload: None,
             route_tester: None,
-            remote_apps: None,
         }
     }
 
     pub(crate) fn with_remote_apps(mut self, node: &Node, remote_apps: Arc<RemoteApps>) -> Self {
-        self.remote_apps = Some(remote_apps);
+        self.fan_out.remote_apps = Some(remote_apps);
         self.serve_members(node);
         self
     }
 
     fn serve_members(&self, node: &Node) {
-        let (fan_out, remote_apps) = (self.fan_out.clone(), self.remote_apps.clone());
+        let fan_out = self.fan_out.clone();
         node.set_admin_service(Arc::new(move |sender, request| {
             // Requests for the remote applications are passed on unparsed.
-            if let Some(apps) = &remote_apps
-                && apps.on_batch(sender, &request)
-            {
-                return Box::pin(async { Bytes::new() });
+            if let Some(apps) = &fan_out.remote_apps {
+                if apps.on_batch(sender, &request) {
+                    return Box::pin(async { Bytes::new() });
+                } else if let Some(reply) = apps.streams.on_request(apps, &request) {
+                    return Box::pin(async { reply.into() });
+                }
             }
             let fan_out = fan_out.clone();
             Box::pin(async move { fan_out.reply(&request).await })
@@ -143,7 +143,7 @@ impl AdminHandler {
     }
 
     fn app_stats(&self) -> Vec<AppStats> {
-        let apps = self.remote_apps.iter().flat_map(|all| all.apps());
+        let apps = self.fan_out.remote_apps.iter().flat_map(|all| all.apps());
         apps.map(|app| app.stats()).collect()
     }
 
@@ -328,7 +328,8 @@ impl AdminHandler {
         let limit = filter.limit.min(CALLS_MAX);
         let filter = CallFilter { limit, ..filter };
         let query = MemberQuery::Calls(filter.clone());
-        let replies = self.fan_out.query_all(query).await;
+        let (replies, mut streams) =
+            tokio::join!(self.fan_out.query_all(query), self.fan_out.streams());
         let replies = replies.select(content_of!(MemberReply::Calls));
         let (view, lists) = (replies.view, replies.by_node);
         let more = lists.values().any(|calls| calls.len() >= limit);
@@ -339,7 +340,10 @@ impl AdminHandler {
         let more = more && calls.len() >= limit || calls.len() > limit;
         calls.truncate(limit);
         CallsResponse {
-            calls: calls.iter().map(|call| call_row(&view, call)).collect(),
+            calls: calls
+                .iter()
+                .map(|call| call_row(&view, call, streams.remove(&call.key)))
+                .collect(),
             more,
             unreachable: replies.unreachable,
         }
@@ -347,7 +351,8 @@ impl AdminHandler {
 
     /// Returns a call's details from its owner or, failing that, from the newest replica.
     pub async fn call(&self, key: CallId) -> Result<CallResponse, String> {
-        let replies = self.fan_out.query_all(MemberQuery::Call(key)).await;
+        let replies = self.fan_out.query_all(MemberQuery::Call(key));
+        let (replies, mut streams) = tokio::join!(replies, self.fan_out.streams());
         let details = replies.select(content_of!(MemberReply::Call));
         let details = details.select(|detail| detail);
         let (view, unreachable) = (details.view, details.unreachable);
@@ -380,7 +385,7 @@ impl AdminHandler {
         Ok(CallResponse {
             timers: timers.map(|(id, left_ms)| Timer { id, left_ms }).collect(),
             tasks: tasks.map(|(number, name)| Task { number, name }).collect(),
-            call: call_row(&view, &best.summary),
+            call: call_row(&view, &best.summary, streams.remove(&key)),
             degraded: best.summary.degraded,
             user: best.user,
             dialogs: best.legs,
@@ -466,6 +471,7 @@ impl AdminHandler {
                 0
             },
             registrations_left: own.summary.registrations_left(),
+            streams_left: self.fan_out.local_streams().len(),
             shards_mute: own.shards_mute,
             stop_timeout_s: self.info.stop_timeout.as_secs(),
         }
@@ -482,7 +488,7 @@ impl AdminHandler {
     pub async fn safe_to_stop(&self) -> SafeToStop {
         let view = self.fan_out.node_api.view();
         let own = self.fan_out.local_summary().await;
-        let (safe, reason, notes) = safe_to_stop::assess(&StateAtRisk {
+        let (safe, reason, mut notes) = safe_to_stop::assess(&StateAtRisk {
             clustered: !self.info.cluster.is_empty(),
             others: view.live().filter(|one| one.id != view.me).count(),
             unresponsive_shards: own.shards_mute,
@@ -495,6 +501,11 @@ impl AdminHandler {
             has_store: own.has_store,
             store_failing: own.store_problem.is_some(),
         });
+        if let streams @ 1.. = self.fan_out.local_streams().len() {
+            notes.push(format!(
+                "audio streams that would lose their connection to a bot: {streams}"
+            ));
+        }
         SafeToStop {
             name: view.name(view.me.node).to_string(),
             safe,

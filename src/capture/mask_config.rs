@@ -14,10 +14,11 @@ pub const USERS_FILE: &str = "{users}";
 pub const PASSWORD_FILE: &str = "{password}";
 
 /// Tables that do not affect calls.
-const DROPPED: &str = "admin api task trace";
+const DROPPED: &str = "admin api http task trace";
 /// Keys that do not affect calls, or that a replay does not need.
 const DROPPED_KEYS: &str = "ca disk events_url origins recording_dir redis redis_ca \
-                            redis_password_file redis_sentinels seeds store_wait_s";
+                            redis_password_file redis_sentinels seeds store_wait_s stream \
+                            stream_parameters tts_url";
 const URLS: &str = "cdr hangup_url push_url recordings url";
 const PATHS: &str = "certificates clients pki secret_file sounds";
 /// The arrays of tables.
@@ -54,6 +55,10 @@ pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
     let (mut text, mut table) = (String::new(), None);
     let has_users = |one: &Setting| one.table == "registrar" && one.key == "users";
     let has_users = settings.iter().any(has_users);
+    let own = settings
+        .iter()
+        .filter(|one| is_among("fallback url", one.key.as_bytes()));
+    let has_own_fallback = Vec::from_iter(own.map(|one| one.table.clone()));
     for mut one in settings {
         if one.table == "registrar" && one.key == "url" {
             // A replay lists all authenticated users in its own file, even those that came from the
@@ -62,6 +67,10 @@ pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
                 continue;
             }
             one.key = "users".to_owned();
+        }
+        if one.key == "stream" && !has_own_fallback.contains(&one.table) {
+            // A replay runs an agent as a webhook application, which has no default fallback.
+            (one.key, one.value) = ("fallback".to_owned(), json!([{"hangup": {}}]));
         }
         let is_own = one.table == "node" && is_among("name shards", one.key.as_bytes());
         let is_given = !one.value.is_null() && (one.from != "default" || is_own);

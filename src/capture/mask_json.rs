@@ -3,7 +3,7 @@
 //! contacts no application.
 
 use callring_apps::b2bua::media_relay;
-use callring_apps::media_commands::{self, MediaResponse, StepResult};
+use callring_apps::media_commands::{self, MediaResponse, StepResult, StreamPhase};
 use callring_apps::remote::task_payloads::{self, DeliveryOutcome, DeliveryResult};
 use callring_proto::app::TaskError;
 use callring_proto::base::ids::CallId;
@@ -16,14 +16,15 @@ use super::mask::{Mask, blank, is_among, span};
 use super::sip::sdp_line;
 
 /// The JSON keys that the core knows. All other keys are masked.
-const KEYS: &str = "answer app as body call collect dial do end first_s from hangup hangup_after_s \
-    headers hold id join leg max max_s media media_key media_lost method n name next_s play reason \
-    record refuse reinvite reject request ring ring_s ring_timeout_s secret signal_id state status \
-    stop tell timer to transfer type version what";
+const KEYS: &str = "answer app as body call collect dial do dtmf early_media end first_s from \
+    from_name hangup hangup_after_s has_changed headers hold id join keep leg listen max max_s \
+    media media_key media_lost media_stream method n name next_s on_lost parameters play reason \
+    record refuse reinvite reject request ring ring_s ring_timeout_s say secret signal_id \
+    silence_s state status stop stream tell timer to transfer type url version what";
 /// Keys whose string values are protocol keywords or come from the configuration.
-const KEYWORD_KEYS: &str = "app end media method type what";
+const KEYWORD_KEYS: &str = "app end listen media method on_lost type what";
 /// Keys whose numbers are not personal data, in addition to the `_s` durations.
-const NUMBER_KEYS: &str = "max media_key n refuse status timer";
+const NUMBER_KEYS: &str = "max media_key media_stream n refuse status timer";
 
 /// Masks the result of a task that ran `function`.
 pub(super) fn outcome(mask: &mut Mask, function: &str, outcome: &mut Result<Text, TaskError>) {
@@ -70,6 +71,12 @@ fn media_response(MediaResponse { memo, done }: &mut MediaResponse) {
         StepResult::Described(text) => mask_sdp(text),
         StepResult::Moved(all) => all.iter_mut().for_each(|(_, text)| mask_sdp(text)),
         StepResult::Recorded(text) | StepResult::Refused(text) => edit(text, blank),
+        StepResult::Stream(status) => {
+            edit(&mut status.url, blank);
+            if let StreamPhase::Failed(text) = &mut status.phase {
+                edit(text, blank);
+            }
+        }
         StepResult::Nothing | StepResult::Plays(_) | StepResult::Silent(_) | StepResult::Lost => {}
     }
     // Only the media server's driver reads the memo.
@@ -111,13 +118,16 @@ pub(super) fn value(mask: &mut Mask, key: &str, json: &mut Value) {
     let is = |list: &str| is_among(list, key.as_bytes());
     match json {
         Value::Null | Value::Bool(_) => {}
-        Value::String(text) if is("body") => edit(text, blank),
+        Value::String(text) if is("body from_name say") => edit(text, blank),
+        _ if is("parameters") => *json = serde_json::json!({}),
+        Value::String(text) if is("url") => "wss://masked.invalid/".clone_into(text),
+        Value::String(text) if is("dtmf") => *text = text.replace(|key| key != 'w', "0"),
         _ if is("state body") => *json = 0.into(),
         Value::Number(_) if is(NUMBER_KEYS) || (is(KEYS) && key.ends_with("_s")) => {}
         Value::Number(_) => *json = 0.into(),
         Value::String(text) if is("call") && text.parse::<CallId>().is_ok() => {}
         Value::String(_) if is(KEYWORD_KEYS) => {}
-        Value::String(text) if is("as join leg name version") => {
+        Value::String(text) if is("as join keep leg name version") => {
             edit(text, |text| name(mask, text));
         }
         // A list of prompts may spell out a number.

@@ -55,6 +55,14 @@ fn render(response: &CallResponse) -> String {
     if let Some(user) = &response.user {
         text.push_str(&entry("user", user));
     }
+    for stream in &call.streams {
+        let kind = stream.listen.map_or("two-way", |_| "listen-only");
+        let (leg, state, member, url) = (&stream.leg, &stream.state, &stream.member, &stream.url);
+        text.push_str(&entry(
+            "stream",
+            &format!("{leg}: {kind}, {state} at {member} {url}"),
+        ));
+    }
     for dialog in &response.dialogs {
         text.push_str(&entry("leg", dialog));
     }

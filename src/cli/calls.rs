@@ -71,7 +71,12 @@ pub(super) fn render(calls: &[Call]) -> String {
     ];
     let unversioned = calls.iter().all(|call| call.app_version.is_none());
     let columns = headings.len() - usize::from(unversioned);
-    let mut table = Table::new(headings.into_iter().take(columns), &[4, 5]).truncatable(&[2, 3]);
+    let has_streams = calls.iter().any(|call| !call.streams.is_empty());
+    let headings = headings
+        .into_iter()
+        .take(columns)
+        .chain(has_streams.then_some("STREAM"));
+    let mut table = Table::new(headings, &[4, 5]).truncatable(&[2, 3]);
     for call in calls {
         let cells = [
             call.key.clone(),
@@ -85,7 +90,12 @@ pub(super) fn render(calls: &[Call]) -> String {
             cut(party(&call.to), PARTY_WIDTH),
             call.app_version.clone().unwrap_or_default(),
         ];
-        table.row(cells.into_iter().take(columns));
+        let streams = call
+            .streams
+            .iter()
+            .map(|one| format!("{} at {}", one.state, one.member));
+        let streams = has_streams.then(|| Vec::from_iter(streams).join(", "));
+        table.row(cells.into_iter().take(columns).chain(streams));
     }
     table.render()
 }

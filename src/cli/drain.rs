@@ -122,7 +122,7 @@ fn poll(client: &Client) -> Result<Option<Draining>, ClientError> {
 
 fn is_done(state: &Draining) -> bool {
     let owned = state.calls_owned + state.registrations_left;
-    owned == 0 && state.connections_left == 0 && state.shards_mute == 0
+    owned == 0 && state.streams_left == 0 && state.connections_left == 0 && state.shards_mute == 0
 }
 
 fn left(state: &Draining) -> String {
@@ -141,6 +141,9 @@ fn left(state: &Draining) -> String {
     }
     if state.connections_left > 0 {
         text.push_str(&format!(", {} connections", state.connections_left));
+    }
+    if state.streams_left > 0 {
+        text.push_str(&format!(", {} audio streams", state.streams_left));
     }
     if state.shards_mute > 0 {
         text.push_str(&format!(", {} unresponsive shards", state.shards_mute));

@@ -69,6 +69,18 @@ impl LocalCluster {
     }
 }
 
+/// Returns the process of the engine that the first caller sends to.
+pub(super) fn engine_of<'a>(
+    engines: &'a [Engine],
+    rehearsal: &Rehearsal<'_>,
+) -> Result<&'a Server, DemoError> {
+    let host = rehearsal.callers[0].engine().map(|at| at.ip());
+    let engine = engines.iter().find(|one| Some(one.address.ip()) == host);
+    engine
+        .map(|one| &one.process)
+        .ok_or_else(|| DemoError("the call has no media engine".into()))
+}
+
 fn start_menu(cluster: &Cluster, at: SocketAddr) -> std::io::Result<Server> {
     let mut command = Command::new(cluster.program());
     command.args(["demo", "--menu", &at.to_string()]);
@@ -97,14 +109,7 @@ impl RehearsalTarget for LocalCluster {
                 )
             }
             Victim::Engine => {
-                let host = rehearsal.callers[0].engine().map(|at| at.ip());
-                let engine = self
-                    .engines
-                    .iter()
-                    .find(|one| Some(one.address.ip()) == host);
-                let engine = &engine
-                    .ok_or_else(|| DemoError("the call has no media engine".into()))?
-                    .process;
+                let engine = engine_of(&self.engines, rehearsal)?;
                 (
                     "the media engine of call 1".to_owned(),
                     engine.pid(),

@@ -3,9 +3,11 @@
 //!
 //! The process tests reuse the cluster and the user agents of this module.
 
+mod agent;
 mod balancer;
 pub mod capture;
 pub mod cluster;
+mod echo_bot;
 mod failover;
 mod live_cluster;
 mod local_cluster;
@@ -69,6 +71,15 @@ pub struct DemoArgs {
     /// Kill the SIP server behind the cluster; its callers continue at another server
     #[arg(long, conflicts_with_all = ["nodes", "calls", "pause", "phones", "balancer", "app"])]
     pub server: bool,
+    /// Call a voice agent that echoes, and kill its bot, node and media engine; needs rtpengine
+    #[arg(
+        long,
+        conflicts_with_all = ["nodes", "calls", "pause", "phones", "balancer", "app", "server"]
+    )]
+    pub agent: bool,
+    /// Only run the echo bot of --agent, at ws://IP:PORT/
+    #[arg(long, value_name = "IP:PORT", exclusive = true)]
+    pub echo_bot: Option<SocketAddr>,
     /// With --app: save the audio that the caller received to this file
     #[arg(
         long,
@@ -148,6 +159,11 @@ fn run_scenario(args: &DemoArgs) -> Result<bool, DemoError> {
         menu::serve(at)?;
         return Ok(true);
     }
+    if let Some(at) = args.echo_bot {
+        echo_bot::serve(at)
+            .map_err(|error| DemoError(format!("cannot listen on {at}: {error}")))?;
+        return Ok(true);
+    }
     if args.app {
         return rehearse_locally(|uri, via| rehearsal::Script {
             uri,
@@ -159,13 +175,16 @@ fn run_scenario(args: &DemoArgs) -> Result<bool, DemoError> {
         });
     }
     let mut plan = Plan::new(std::env::current_exe()?);
-    if args.phones {
+    if args.phones || args.agent {
         // The kill comes at once, and on a busy machine one replica may have been skipped until
         // then.
         plan.copies = 3;
     }
     let cluster = Cluster::new(plan)?;
     watch_signals(cluster.emergency())?;
+    if args.agent {
+        return agent::run(cluster, &Printer::new());
+    }
     if args.server {
         return server::run(cluster, &Printer::new());
     }

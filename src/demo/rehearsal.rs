@@ -41,6 +41,11 @@ pub(super) trait RehearsalTarget {
 
     /// Returns the frequency that callers should be receiving, or `None` for any audio.
     fn note(&self) -> Option<u32>;
+
+    /// Returns the frequency that callers send, or 0 for silence.
+    fn voice(&self) -> u32 {
+        0
+    }
 }
 
 /// The parameters of a rehearsal.
@@ -71,7 +76,7 @@ pub(super) fn run(
 ) -> Result<bool, DemoError> {
     let host = host_towards(script.via[0])?;
     let callers = (0..script.calls)
-        .map(|_| Caller::new(host, 0))
+        .map(|_| Caller::new(host, target.voice()))
         .collect::<Result<_, _>>()?;
     let rehearsal = Rehearsal {
         callers,

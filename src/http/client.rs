@@ -259,27 +259,67 @@ impl Client {
         }
     }
 
+    /// Opens a connection for a WebSocket, with TLS if the URL needs it.
+    #[cfg(feature = "server")]
+    pub(crate) async fn open_stream(&self, url: &Url) -> Result<Box<dyn Stream>, HttpError> {
+        let settings = self.settings();
+        let stream: Box<dyn Stream> = match self.proxy(url, &settings).await? {
+            // A WebSocket always needs a tunnel (RFC 6455 4.1).
+            Some(proxy) => {
+                proxy
+                    .connect(&Origin {
+                        secure: true,
+                        ..url.origin.clone()
+                    })
+                    .await?
+            }
+            None => Box::new(connect(&url.origin, self.0.allow_plain).await?.stream),
+        };
+        self.secure(stream, url, &settings).await
+    }
+
+    async fn proxy<'a>(
+        &self,
+        url: &Url,
+        settings: &'a HttpSettings,
+    ) -> Result<Option<&'a Proxy>, HttpError> {
+        match settings.proxy_rule(url) {
+            Some(rule) => rule.select(url, self.0.allow_plain).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Makes the TLS handshake, if the URL needs one.
+    async fn secure(
+        &self,
+        stream: Box<dyn Stream>,
+        url: &Url,
+        settings: &HttpSettings,
+    ) -> Result<Box<dyn Stream>, HttpError> {
+        if !url.origin.secure {
+            return Ok(stream);
+        }
+        let default = || self.0.tls.get_or_init(|| tls_config(system_roots()?));
+        let tls = settings.tls(url).map_or_else(|| default().as_ref(), Ok);
+        let tls = TlsConnector::from(tls.map_err(connect_error)?.clone());
+        let name = ServerName::try_from(url.origin.host.clone()).map_err(connect_error)?;
+        Ok(Box::new(
+            tls.connect(name, stream).await.map_err(tls_error)?,
+        ))
+    }
+
     async fn open(
         &self,
         url: &Url,
         settings: &HttpSettings,
     ) -> Result<PooledConnection, HttpError> {
         let (origin, own_tls) = (&url.origin, settings.tls(url));
-        let proxy = match settings.proxy_rule(url) {
-            Some(rule) => rule.select(url, self.0.allow_plain).await?,
-            None => None,
-        };
-        let mut stream: Box<dyn Stream> = match proxy {
+        let proxy = self.proxy(url, settings).await?;
+        let stream: Box<dyn Stream> = match proxy {
             Some(proxy) => proxy.connect(origin).await?,
             None => Box::new(connect(origin, self.0.allow_plain).await?),
         };
-        if origin.secure {
-            let default = || self.0.tls.get_or_init(|| tls_config(system_roots()?));
-            let tls = own_tls.map_or_else(|| default().as_ref(), Ok);
-            let tls = TlsConnector::from(tls.map_err(connect_error)?.clone());
-            let name = ServerName::try_from(origin.host.clone()).map_err(connect_error)?;
-            stream = Box::new(tls.connect(name, stream).await.map_err(tls_error)?);
-        }
+        let stream = self.secure(stream, url, settings).await?;
         let (sender, now) = (self.handshake(stream).await?, Instant::now());
         Ok(PooledConnection {
             origin: origin.clone(),

@@ -67,7 +67,7 @@ pub(super) async fn connect(
 /// write the head and body separately, and Nagle's algorithm holds the body until that ACK: 40 ms
 /// on a reused connection.
 pub(super) struct QuickAckStream {
-    stream: TcpStream,
+    pub(super) stream: TcpStream,
     ack_pending: bool,
 }
 

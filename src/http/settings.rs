@@ -65,7 +65,7 @@ impl HttpSettings {
 
     /// Returns the Authorization header for `url`. With `shared_with`, it must also be the header
     /// of one of those URLs.
-    pub(super) fn authorization(&self, url: &Url, shared_with: Option<&[Url]>) -> Option<&str> {
+    pub(crate) fn authorization(&self, url: &Url, shared_with: Option<&[Url]>) -> Option<&str> {
         let entry_of = |url| self.longest(url, |one| one.authorization.is_some());
         let entry = entry_of(url)?;
         let is_same = |other| entry_of(other).is_some_and(|one| std::ptr::eq(one, entry));

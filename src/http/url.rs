@@ -67,6 +67,15 @@ impl Origin {
 }
 
 impl Url {
+    /// Parses a `ws` or `wss` URL into that of its upgrade request. Returns `None` for others.
+    #[cfg(feature = "server")]
+    pub(crate) fn of_websocket(text: &str) -> Option<Result<Self, &'static str>> {
+        let rest = text
+            .strip_prefix("ws")
+            .filter(|rest| rest.starts_with("://") || rest.starts_with("s://"));
+        Some(format!("http{}", rest?).parse())
+    }
+
     /// Returns whether the scheme is `https`.
     #[must_use]
     pub const fn is_secure(&self) -> bool {

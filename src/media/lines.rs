@@ -2,22 +2,21 @@
 //!
 //! Each line is a pair of tags: the UA, and an inner end that uses plain G.711 with
 //! telephone-event, whatever the UA's codec. An inner end sends to the inner end of the line that
-//! it is bridged to, or else to itself, where the media is blocked. A recording therefore contains
-//! every UA in G.711.
+//! it is bridged to, to its audio stream, or else to itself, where the media is blocked. A
+//! recording therefore contains every UA in G.711.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use callring_apps::media_commands::{LineId, MediaProfile};
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::dtmf::UA_TAG;
 use super::dtmf_sender::{DigitStream, DtmfSender};
-use super::event_converter::{DEFAULT_PAYLOAD_TYPE, EventConverters};
+use super::hop::DEFAULT_PAYLOAD_TYPE;
+use super::line_table::{LineState, LineTable, StreamEnd};
 use super::sdp::{
-    EndpointSdp, INNER_FLAGS, Law, OfferParams, SdpLayout, StreamMode, build_sdp,
-    event_payload_type, inner_sdp, with_new_key,
+    EndpointSdp, INNER_FLAGS, OfferParams, SdpLayout, StreamMode, build_sdp, event_payload_type,
+    inner_sdp, with_new_key,
 };
 use super::{DISCARD_ADDR, EngineSession, MediaError, hash};
 
@@ -28,81 +27,6 @@ const STRICT: &str = "strict source";
 /// The filters that can be set between an inner end and its UA.
 const FILTERS: [&str; 3] = ["silence media", "block DTMF", "block media"];
 const OWN_ADDRESS: [&str; 2] = ["origin", "session-connection"];
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct LineState {
-    inner: SocketAddr,
-    frame: SdpLayout,
-    /// `None` until the UA has answered our first offer.
-    manner: Option<StreamMode>,
-    /// Our `a=crypto` line for the next engine. It has the current tag and suite and, where that is
-    /// safe, the current key, because some UAs never accept a second one.
-    key: Option<String>,
-    partner: Option<LineId>,
-    hides: bool,
-    /// For each of [`FILTERS`], whether it lets traffic through.
-    open: [bool; 3],
-}
-
-/// The lines that exist on the engine.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct LineTable {
-    ends: BTreeMap<LineId, LineState>,
-    /// Whether the inner ends use PCMA, following the first UA.
-    is_alaw: bool,
-    /// Whether to use the alternative fingerprint hash. A browser repeats the DTLS handshake only
-    /// for a new fingerprint, and an engine that has lost a call still has the same certificate.
-    has_other_digest: bool,
-    /// Release 3bb3eee has no such field, so it is stored in the memo's extension.
-    #[serde(skip)]
-    pub(super) events: EventConverters,
-    /// The line to which this node is sending a digit, and the address from which it sends.
-    #[serde(skip)]
-    digit_source: Option<(LineId, SocketAddr)>,
-}
-
-impl LineTable {
-    pub(super) fn is_empty(&self) -> bool {
-        self.ends.is_empty()
-    }
-
-    pub(super) fn inner_ends(&self) -> impl Iterator<Item = SocketAddr> {
-        self.ends.values().map(|end| end.inner)
-    }
-
-    /// Removes all lines, before they are rebuilt on the same engine or another.
-    pub(super) fn clear(&mut self, is_same_engine: bool) {
-        self.ends.clear();
-        self.events = EventConverters::default();
-        self.has_other_digest = is_same_engine && !self.has_other_digest;
-    }
-
-    pub(super) fn key(&self, line: LineId) -> Option<String> {
-        self.ends.get(&line)?.key.clone()
-    }
-
-    const fn law(&self) -> Law {
-        if self.is_alaw { Law::Pcma } else { Law::Pcmu }
-    }
-
-    /// Parses a UA's offer, preferring the codec that needs the least transcoding.
-    pub(super) fn parse_offer(&self, offer: &str) -> Result<EndpointSdp, MediaError> {
-        let law = self.law() as u8;
-        EndpointSdp::parse(offer, &[law, law ^ 8])
-    }
-
-    /// Returns the address to which the line's inner end sends.
-    fn destination(&self, line: LineId) -> SocketAddr {
-        if let Some((_, source)) = self.digit_source.filter(|(to, _)| *to == line) {
-            return source;
-        }
-        let end = self.ends.get(&line).filter(|end| end.manner.is_some());
-        let other = end.and_then(|end| self.ends.get(&end.partner.unwrap_or(line)));
-        other.map_or(DISCARD_ADDR, |other| {
-            self.events.address(line).unwrap_or(other.inner)
-        })
-    }
-}
 
 pub(super) fn ua_tag(line: LineId) -> String {
     format!("{UA_TAG}{line}")
@@ -188,7 +112,13 @@ impl Lines<'_> {
             let receives = end.manner.is_some_and(|mode| mode.listens);
             let other = end.partner.and_then(|other| ends.get(&other));
             let gets_digit = self.table.digit_source.is_some_and(|(to, _)| to == *line);
-            let open = other.map_or([true, gets_digit, gets_digit], |other| {
+            let has_bot = self
+                .table
+                .streams
+                .get(line)
+                .is_some_and(|one| one.listen.is_none());
+            let alone = [true, gets_digit, gets_digit || has_bot && receives];
+            let open = other.map_or(alone, |other| {
                 // In-band tones cannot be removed in time, so the audio is silenced. It is never
                 // blocked: the digits would wait for the missing packets and be sent later.
                 let is_mute = other.hides && !other.manner.is_some_and(|one| one.has_events);
@@ -226,7 +156,7 @@ impl Lines<'_> {
         let Some(mode) = self.line_mut(line)?.manner else {
             return Ok(Value::Null);
         };
-        let events = self.table.events.payload_type(line);
+        let events = self.table.hops.payload_type(line);
         self.answer_from_inner(line, mode, events).await
     }
 
@@ -257,10 +187,10 @@ impl Lines<'_> {
         sdp: &EndpointSdp,
         is_reoffer: bool,
     ) -> Result<u8, MediaError> {
-        let current = self.table.events.payload_type(line);
+        let current = self.table.hops.payload_type(line);
         let mut offered = self.submit_offer(line, sdp).await?;
         if is_reoffer && offered != current {
-            // rtpengine 12.5 alternates between two numbers, and a change needs a new converter.
+            // rtpengine 12.5 alternates between two numbers, and a change needs a new hop.
             offered = self.submit_offer(line, sdp).await?;
         }
         let may_use_default = sdp.mode.has_events && uses_default_payload_type(sdp);
@@ -277,19 +207,45 @@ impl Lines<'_> {
         Ok(offered)
     }
 
-    /// Updates the converter between the line and its partner. Returns true if their inner ends
-    /// must be connected again.
-    async fn update_converter(
+    /// Updates the line's hop. Returns true if its inner end and its partner's must be connected
+    /// again.
+    async fn update_hop(&mut self, line: LineId) -> Result<bool, MediaError> {
+        let lines = [line, self.line_mut(line)?.partner.unwrap_or(line)];
+        let (law, wanted) = (self.table.law(), self.table.wanted_hop(line));
+        self.table
+            .hops
+            .update(&mut self.session, law, lines, wanted)
+            .await
+    }
+
+    pub(super) fn inner_address(&mut self, line: LineId) -> Result<SocketAddr, MediaError> {
+        Ok(self.line_mut(line)?.inner)
+    }
+
+    /// Attaches an audio stream to the line, or detaches it.
+    pub(super) async fn set_stream(
         &mut self,
         line: LineId,
-        partner: LineId,
-    ) -> Result<bool, MediaError> {
-        let ends = [
-            (line, self.line_mut(line)?.inner),
-            (partner, self.line_mut(partner)?.inner),
-        ];
-        let (law, events) = (self.table.law(), &mut self.table.events);
-        events.update(&mut self.session, law, ends).await
+        stream: Option<StreamEnd>,
+    ) -> Result<(), MediaError> {
+        let previous = match stream {
+            Some(stream) => self.table.streams.insert(line, stream),
+            None => self.table.streams.remove(&line),
+        };
+        if previous == stream {
+            return Ok(());
+        }
+        // The filters must be closed whenever the inner end sends to itself.
+        if stream.is_none() {
+            self.set_filters().await?;
+        }
+        if self.update_hop(line).await?
+            && let Some(partner) = self.line_mut(line)?.partner
+        {
+            self.connect_inner(partner).await?;
+        }
+        self.connect_inner(line).await?;
+        self.set_filters().await
     }
 
     pub(super) async fn answer(
@@ -313,10 +269,10 @@ impl Lines<'_> {
         if hides && !is_reoffer {
             self.set_filter("block DTMF", ua_tag(line), false).await?;
         }
-        self.table.events.set_payload_type(line, events);
+        self.table.hops.set_payload_type(line, events);
         self.set_filters().await?;
-        if let Some(partner) = partner
-            && self.update_converter(line, partner).await?
+        if self.update_hop(line).await?
+            && let Some(partner) = partner
         {
             self.connect_inner(partner).await?;
         }
@@ -429,13 +385,12 @@ impl Lines<'_> {
         self.line_mut(b)?;
         self.line_mut(a)?.partner = joins.then_some(b);
         self.line_mut(b)?.partner = joins.then_some(a);
-        if joins {
-            self.update_converter(a, b).await?;
-        } else {
+        if !joins {
             // Close the filters before an inner end sends to itself.
             self.set_filters().await?;
-            self.table.events.remove(&mut self.session, a).await?;
         }
+        self.update_hop(a).await?;
+        self.update_hop(b).await?;
         self.connect_inner(a).await?;
         self.connect_inner(b).await?;
         self.set_filters().await
@@ -473,7 +428,7 @@ impl Lines<'_> {
             ssrc: hash(&[self.session.key.to_string().as_bytes(), &line.to_be_bytes()]) as u32,
             sequence,
             law: self.table.law(),
-            event_payload_type: self.table.events.payload_type(line),
+            event_payload_type: self.table.hops.payload_type(line),
         };
         let sent = sender.send(stream, digit, ms).await;
         self.table.digit_source = None;
@@ -495,9 +450,7 @@ impl Lines<'_> {
 
     pub(super) async fn remove(&mut self, line: LineId) -> Result<(), MediaError> {
         if self.table.ends.remove(&line).is_some() {
-            self.table
-                .events
-                .set_payload_type(line, DEFAULT_PAYLOAD_TYPE);
+            self.table.hops.set_payload_type(line, DEFAULT_PAYLOAD_TYPE);
             // The engine may not know the tag of a UA that has not answered.
             let tag = json!({"from-tag": inner_tag(line), "delete-delay": 0});
             self.session.ask("delete", tag).await?;
@@ -508,6 +461,12 @@ impl Lines<'_> {
     /// Starts a recording and returns the path of its file.
     pub(super) async fn record(&mut self) -> Result<String, MediaError> {
         self.session.ask("start recording", json!({})).await?;
+        self.table.is_recording = true;
+        for line in self.table.streams.clone().into_keys() {
+            if self.update_hop(line).await? {
+                self.connect_inner(line).await?;
+            }
+        }
         // Only the response to an SDP command includes the file name.
         for line in self.table.ends.clone().into_keys() {
             if let Some(path) = self.connect_inner(line).await?["recordings"][0].as_str() {

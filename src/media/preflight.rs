@@ -11,7 +11,8 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
 
 use super::health::ping_once;
-use super::lines::{LineTable, Lines, ua_tag};
+use super::line_table::LineTable;
+use super::lines::{Lines, ua_tag};
 use super::recording::{self, RecordingFile};
 use super::resolve::resolve;
 use super::sdp::{EndpointSdp, Law, event_payload_type, inner_sdp};

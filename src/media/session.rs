@@ -88,6 +88,11 @@ impl<'a> EngineSession<'a> {
         self.cookie = format!("{}-{variant}", self.cookie);
     }
 
+    /// Returns a number that differs between commands, but not when a step is repeated.
+    pub(super) fn unique_number(&self) -> u32 {
+        hash(&[self.cookie.as_bytes(), &self.commands_sent.to_be_bytes()]) as u32
+    }
+
     /// Executes a command with these fields and the call's `call-id`. It waits for as long as the
     /// engine is up.
     ///

@@ -13,12 +13,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use super::event_converter::EventConverters;
-use super::lines::{LineTable, Lines, ua_tag};
+use super::hop::Hops;
+use super::line_table::{LineTable, StreamEnd};
+use super::lines::{Lines, ua_tag};
 use super::prompt::{PromptCache, display_name};
 use super::recording::{RecordingFile, RecordingUploader};
 use super::sdp::EndpointSdp;
 use super::silence::SilenceDetector;
+use super::stream_steps::{StoredStreams, StreamSteps};
 use super::{Engine, EngineId, EngineSession, Engines, MediaError};
 use crate::remote::{RemoteApp, RemoteApps};
 use crate::tasks::Tasks;
@@ -38,14 +40,18 @@ struct Memo {
     /// The next RTP sequence number of each line to which digits were sent.
     #[serde(skip)]
     digit_sequences: BTreeMap<LineId, u16>,
+    #[serde(skip)]
+    streams: StoredStreams,
 }
 
 /// The fields of a [`Memo`] that follow the others. Release 3bb3eee omits and ignores them.
 #[derive(Default, Serialize, Deserialize)]
 struct MemoExtension {
-    events: EventConverters,
+    hops: Hops,
     full: Vec<EngineId>,
     digit_sequences: BTreeMap<LineId, u16>,
+    streams: StoredStreams,
+    stream_ends: BTreeMap<LineId, StreamEnd>,
 }
 
 impl Memo {
@@ -56,17 +62,21 @@ impl Memo {
         let (mut memo, rest) = postcard::take_from_bytes::<Self>(bytes)?;
         if !rest.is_empty() {
             let extension: MemoExtension = postcard::from_bytes(rest)?;
-            (memo.standing.events, memo.full) = (extension.events, extension.full);
+            (memo.standing.hops, memo.full) = (extension.hops, extension.full);
             memo.digit_sequences = extension.digit_sequences;
+            (memo.streams, memo.standing.streams) = (extension.streams, extension.stream_ends);
         }
+        memo.standing.is_recording = memo.tape.is_some();
         Ok(memo)
     }
 
     fn encode(mut self) -> postcard::Result<Vec<u8>> {
         let extension = MemoExtension {
-            events: std::mem::take(&mut self.standing.events),
+            hops: std::mem::take(&mut self.standing.hops),
             full: std::mem::take(&mut self.full),
             digit_sequences: std::mem::take(&mut self.digit_sequences),
+            streams: std::mem::take(&mut self.streams),
+            stream_ends: std::mem::take(&mut self.standing.streams),
         };
         postcard::to_stdvec(&(self, extension))
     }
@@ -98,14 +108,22 @@ pub fn with_media_tasks(tasks: Tasks, engines: &Engines, exchange: &Arc<RemoteAp
 impl MediaRunner {
     async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
         let request: MediaRequest = postcard::from_bytes(&run.task.payload)?;
-        let before = Memo::decode(&request.memo)?;
+        let mut before = Memo::decode(&request.memo)?;
+        // A step that loses its engine is undone, but its streams remain at their hosts.
+        let mut stored = std::mem::take(&mut before.streams);
+        let mut streams = StreamSteps {
+            apps: &self.exchange,
+            run: &run,
+            request: &request,
+            streams: &mut stored,
+        };
         let mut job = StepRun {
             runner: &self,
             run: &run,
             request: &request,
             memo: before.clone(),
         };
-        let (result, memo) = match job.step().await {
+        let (result, mut memo) = match job.step(&mut streams).await {
             Ok(result) => (result, job.memo),
             Err(MediaError::Refused(reason)) => (StepResult::Refused(reason), job.memo),
             Err(MediaError::Lost) => {
@@ -122,6 +140,8 @@ impl MediaRunner {
             }
         };
         self.engines.track_only(run.key, memo.engine);
+        streams.update_routes(&memo.standing).await;
+        memo.streams = stored;
         let memo = memo.encode()?;
         Ok(postcard::to_stdvec(&MediaResponse { memo, done: result })?)
     }
@@ -178,7 +198,7 @@ impl<'a> StepRun<'a> {
         self.lines()
     }
 
-    async fn step(&mut self) -> Result<StepResult, MediaError> {
+    async fn step(&mut self, streams: &mut StreamSteps<'_>) -> Result<StepResult, MediaError> {
         let mut result = StepResult::Nothing;
         match self.request.step {
             MediaStep::Answer(line, ref offer) => {
@@ -227,7 +247,22 @@ impl<'a> StepRun<'a> {
                 self.checked_lines().await?;
             }
             MediaStep::Move(ref sdp) => result = self.move_engine(sdp).await?,
+            MediaStep::Stream(line, ref wanted) => {
+                let lines = self.checked_lines().await?;
+                result = StepResult::Stream(streams.ensure(lines, line, wanted).await?);
+            }
+            MediaStep::CloseStream(line) => {
+                streams.close(line);
+                if self.memo.standing.streams.contains_key(&line) {
+                    self.checked_lines().await?.set_stream(line, None).await?;
+                }
+            }
         }
+        self.on_success(&result);
+        Ok(result)
+    }
+
+    fn on_success(&mut self, result: &StepResult) {
         let Memo {
             engine,
             standing: table,
@@ -242,9 +277,8 @@ impl<'a> StepRun<'a> {
             .as_mut()
             .filter(|recording| Some(recording.engine) == *engine)
         {
-            recording.add_sources(table.inner_ends());
+            recording.add_sources(table.audio_sources());
         }
-        Ok(result)
     }
 
     /// Starts a prompt, and reports the outcome to the node's record of service errors.
@@ -413,15 +447,15 @@ mod tests {
     #[test]
     fn extension_follows_the_memo_of_the_last_release() {
         let mut memo = Memo::decode(RELEASED).unwrap();
-        let inner = Vec::from_iter(memo.standing.inner_ends());
+        let inner = Vec::from_iter(memo.standing.audio_sources());
         assert_eq!(inner, [([10, 0, 0, 5], 2_000).into()]);
-        assert_eq!(memo.standing.events.payload_type(1), 96);
-        memo.standing.events.set_payload_type(1, 101);
+        assert_eq!(memo.standing.hops.payload_type(1), 96);
+        memo.standing.hops.set_payload_type(1, 101);
         memo.full.push(8);
         let bytes = memo.encode().unwrap();
         assert!(bytes.starts_with(RELEASED));
         let memo = Memo::decode(&bytes).unwrap();
-        assert_eq!(memo.standing.events.payload_type(1), 101);
+        assert_eq!(memo.standing.hops.payload_type(1), 101);
         assert_eq!(memo.full, [8]);
     }
 }

@@ -219,7 +219,17 @@ impl Node {
     /// [`DrainTimeout`] if calls remained. The node has still stopped, and other members take over
     /// the calls that have replicas.
     pub async fn stop(&self) -> Result<(), DrainTimeout> {
+        self.stop_after_streams(&|| 0).await
+    }
+
+    /// Like [`Node::stop`], but also waits until `streams` returns zero, within the same timeout.
+    pub(crate) async fn stop_after_streams(
+        &self,
+        streams: &(dyn Fn() -> usize + Sync),
+    ) -> Result<(), DrainTimeout> {
+        let until = tokio::time::Instant::now() + self.runtime.stop_timeout;
         let drained = self.runtime.drain_to_stop().await;
+        self.runtime.wait_for_streams(streams, until).await;
         self.runtime.wait_for_cdrs().await;
         self.shutdown().await;
         drained

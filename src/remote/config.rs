@@ -8,6 +8,9 @@ use std::time::Duration;
 use callring_apps::remote::{Settings, check_commands};
 use serde_json::{Value, json};
 
+use super::agent;
+use super::stream::BotUrl;
+use super::stream_config::{RawStreams, StreamConfig};
 use crate::http::Url;
 use crate::http_config::HttpConfig;
 use crate::settings::{Section, Sourced, Validator, allowed_url, pattern};
@@ -52,6 +55,26 @@ pub struct RemoteConfig {
     pub allow_plain: bool,
     /// The node's settings for outgoing HTTP requests.
     pub(crate) http: Arc<HttpConfig>,
+    pub(super) streams: StreamConfig,
+}
+
+impl RemoteConfig {
+    /// Returns whether the node responds to the application's events itself.
+    pub(super) fn is_agent(&self) -> bool {
+        self.urls.is_empty() && !self.streams.urls.is_empty()
+    }
+
+    /// Returns the bots of a `stream` command with these URLs.
+    pub(super) fn stream_urls(&self, given: &[String]) -> Result<Vec<BotUrl>, String> {
+        let parse = |(at, url): (_, &String)| {
+            BotUrl::parse(url, self.allow_plain).map_err(|reason| format!("url[{at}]: {reason}"))
+        };
+        match (given, &*self.streams.urls) {
+            ([], []) => Err("the command has no `url`, and the application has no `stream`".into()),
+            ([], configured) => Ok(configured.to_vec()),
+            _ => given.iter().enumerate().map(parse).collect(),
+        }
+    }
 }
 
 /// The node's other settings that remote applications depend on.
@@ -76,6 +99,7 @@ pub(crate) struct RawRemote {
     hold: Option<Sourced<String>>,
     dial_to: Vec<Sourced<String>>,
     allow_plain: Option<Sourced<bool>>,
+    streams: RawStreams,
 }
 
 impl RawRemote {
@@ -91,6 +115,7 @@ impl RawRemote {
             hold: app.string("hold"),
             dial_to: app.strings("dial_to"),
             allow_plain: app.boolean("allow_plain"),
+            streams: RawStreams::read(&mut app),
         };
         app.finish();
         draft
@@ -107,6 +132,7 @@ impl RawRemote {
         unset
             .map(|((key, _, default), _)| (key, json!(default)))
             .chain(plain)
+            .chain(self.streams.default_max())
     }
 }
 
@@ -121,7 +147,7 @@ pub(crate) fn validate(
     }
     for draft in drafts
         .iter()
-        .filter(|draft| draft.urls.is_empty() && !node.has_api)
+        .filter(|draft| draft.urls.is_empty() && draft.streams.urls.is_empty() && !node.has_api)
     {
         let text = "the application has no `url`, and workers cannot connect to this node; \
                     set `listen` in [api] on at least one member";
@@ -169,7 +195,7 @@ fn remote(check: &mut Validator, draft: &RawRemote, media: bool) -> RemoteConfig
         recordings: recordings.is_some(),
     };
     let max_asked = usize::try_from(max_asked).unwrap_or(usize::MAX);
-    RemoteConfig {
+    let mut config = RemoteConfig {
         settings,
         urls,
         secret_file,
@@ -181,7 +207,15 @@ fn remote(check: &mut Validator, draft: &RawRemote, media: bool) -> RemoteConfig
         ca,
         allow_plain,
         http: Arc::default(),
+        streams: draft.streams.validate(check, allow_plain, media),
+    };
+    if config.is_agent() {
+        config
+            .settings
+            .fallback
+            .get_or_insert_with(|| agent::FALLBACK.into());
     }
+    config
 }
 
 fn app_name(check: &mut Validator, given: &Sourced<String>) -> &'static str {
@@ -217,6 +251,17 @@ mod tests {
             ("[app.a]\ncdr = 'https://169.254.169.254/'", "link-local"),
             ("[app.a]\nfallback = [{ hangop = {} }]", "hangop"),
             ("[app.a]\ndial_to = ['(']", "invalid regular expression"),
+            ("[app.a]\nstream = 'wss://a/'", "add a [[media]]"),
+            ("[app.a]\nstream = 'https://a/'", "ws:// or wss://"),
+            (
+                "[app.a]\nstream = 'ws://a/'",
+                "use wss://, or set allow_plain",
+            ),
+            (
+                "[app.a]\nstream_parameters = { a = [] }",
+                "expected a string",
+            ),
+            ("[app.a]\nstream_parameters.callring_a = 1", "reserved"),
             ("[app.a]\nmax_asked = 0", "out of range"),
             ("[app.menu]\n[[route]]\napp = 'meno'", "mean \"menu\""),
             ("[api]\nlisten = '10.0.0.1:8443'", "[api] needs tls"),

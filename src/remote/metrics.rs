@@ -17,6 +17,26 @@ pub(crate) fn render(text: &mut MetricsWriter, apps: &[AppStats]) {
     gauge("app_urls_down", "URLs marked as down.", |app| app.urls_down);
     let help = "Workers connected to this node.";
     gauge("app_workers", help, |app| app.workers);
+    let help = "Audio streams that this node hosts.";
+    gauge("app_streams", help, |app| app.streams.open);
+    let help = "Audio streams that could not be opened, or were given up.";
+    gauge("app_streams_failed_total", help, |app| app.streams.failed);
+    let help = "Messages from bots that were invalid or exceeded the queue.";
+    gauge("app_stream_messages_ignored_total", help, |app| {
+        app.streams.ignored
+    });
+    text.metric(
+        "app_stream_connections_total",
+        "Connections to bots, by cause.",
+    );
+    for AppStats { app, streams, .. } in apps {
+        for (cause, count) in ["new", "bot_lost", "node_lost"]
+            .iter()
+            .zip(streams.connections)
+        {
+            text.sample(&[("app", app), ("cause", cause)], count);
+        }
+    }
     for (name, help, of_tries) in [
         ("app_tries_total", "Delivery attempts, by outcome.", true),
         ("app_events_total", "Events, by outcome.", false),

@@ -1,6 +1,7 @@
 //! Delivers call events to webhook applications, by HTTP or to WebSocket workers on any member.
-//! This module does not interpret events or commands.
+//! Only the built-in `agent` interprets events. `stream` connects the audio of calls to bots.
 
+mod agent;
 mod api;
 mod cluster_sync;
 mod concurrency_limit;
@@ -14,6 +15,8 @@ pub(crate) mod preflight;
 pub(crate) mod service;
 mod signing;
 mod stats;
+pub(crate) mod stream;
+mod stream_config;
 mod watchers;
 mod webhook_client;
 mod worker;
@@ -36,6 +39,7 @@ use self::health::CircuitBreaker;
 use self::pool::WorkerPool;
 use self::signing::Secrets;
 use self::stats::DeliveryCounters;
+use self::stream::{AppStreams, Host, HostMonitor};
 use self::watchers::Watchers;
 use crate::http::Url;
 use crate::service_errors::{Service, ServiceErrors, ServiceKind};
@@ -55,6 +59,8 @@ pub struct RemoteApps {
     /// The node-wide capacity for delivery runs.
     capacity: Semaphore,
     signals: ConcurrencyLimit,
+    pub(crate) streams: Host,
+    stream_hosts: HostMonitor,
 }
 
 /// One webhook application, with its endpoints, workers and watchers.
@@ -72,6 +78,7 @@ pub struct RemoteApp {
     watchers: Watchers,
     advertisements: Mutex<Advertisements>,
     tally: Mutex<DeliveryCounters>,
+    streams: AppStreams,
 }
 
 /// A destination for events: webhook URLs, or workers if there are none.
@@ -101,6 +108,7 @@ impl RemoteApp {
             watchers: Watchers::default(),
             advertisements: Mutex::default(),
             tally: Mutex::default(),
+            streams: AppStreams::default(),
         })
     }
 
@@ -134,6 +142,7 @@ impl RemoteApp {
         let mut stats = AppStats {
             app: self.config.settings.name,
             counters,
+            streams: locked(&self.streams.counters).clone(),
             workers: self.pool.local_capacities().len(),
             ..AppStats::default()
         };
@@ -172,6 +181,8 @@ impl RemoteApps {
             members: ClusterSync::default(),
             capacity: Semaphore::new(RUNS_MAX),
             signals: ConcurrencyLimit::new(RUNS_MAX),
+            streams: Host::default(),
+            stream_hosts: HostMonitor::default(),
         }))
     }
 

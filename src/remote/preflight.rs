@@ -27,7 +27,7 @@ pub(crate) async fn check(apps: &[RemoteConfig], is_open: bool) -> Vec<Finding> 
             );
             findings.push(Finding::warn(&what, text));
         }
-        if is_open && app.settings.dial_to.is_empty() {
+        if is_open && !app.is_agent() && app.settings.dial_to.is_empty() {
             let text = "any source can call this application, and it may dial any number: set \
                         `dial_to`";
             findings.push(Finding::warn(&what, text));
@@ -46,6 +46,14 @@ async fn urls(what: &str, app: &RemoteConfig, webhook: &WebhookClient) -> Vec<Fi
             Ok(Err(reason)) => Finding::warn(what, format!("{url}: {reason}")),
             Err(_) => Finding::warn(what, format!("{url}: no connection within timeout_ms")),
         });
+    }
+    for url in &app.streams.urls {
+        findings.push(
+            match super::stream::check(webhook, url, app.settings.timeout).await {
+                Ok(()) => Finding::ok(what, format!("{url} accepts a WebSocket")),
+                Err(reason) => Finding::warn(what, format!("{url}: {reason}")),
+            },
+        );
     }
     findings
 }

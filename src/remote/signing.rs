@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use data_encoding::{BASE64, BASE64_NOPAD, HEXLOWER};
-use ring::hmac::{Context, HMAC_SHA256, Key, Tag};
+use ring::hmac::{Context, HMAC_SHA1_FOR_LEGACY_USE_ONLY, HMAC_SHA256, Key, Tag};
 
 use super::config::RemoteConfig;
 use crate::pki;
@@ -21,6 +21,8 @@ struct Secret {
     text: Key,
     /// The key for `webhook-signature`.
     standard: Key,
+    /// The key for `X-Twilio-Signature`.
+    twilio: Key,
 }
 
 impl Secret {
@@ -39,6 +41,7 @@ impl Secret {
             );
         }
         Self {
+            twilio: Key::new(HMAC_SHA1_FOR_LEGACY_USE_ONLY, line.as_bytes()),
             text: Key::new(HMAC_SHA256, line.as_bytes()),
             standard: Key::new(HMAC_SHA256, decoded.as_deref().unwrap_or(line.as_bytes())),
         }
@@ -67,6 +70,12 @@ impl Secrets {
             ));
         }
         Ok(Self(lines.into_iter().map(Secret::new).collect()))
+    }
+
+    /// Returns the header that Twilio's libraries verify. It uses only the first secret.
+    pub(super) fn sign_as_twilio(&self, url: &str) -> Option<(String, String)> {
+        let tag = mac(&self.0.first()?.twilio, url, b"");
+        Some(("x-twilio-signature".into(), BASE64.encode(tag.as_ref())))
     }
 
     /// Returns the signature headers of a request at this Unix time; none if there is no secret.

@@ -24,6 +24,7 @@ pub(crate) struct AppStats {
     pub(crate) in_flight: usize,
     pub(crate) waiting: usize,
     pub(crate) urls_down: usize,
+    pub(crate) streams: super::stream::StreamCounters,
     pub(crate) workers: usize,
 }
 

@@ -44,11 +44,27 @@ impl WebhookClient {
         };
         let others = [&config.cdr, &config.recordings, &config.tts_url];
         let own_urls = config.urls.iter().chain(others.into_iter().flatten());
+        let own_urls = own_urls.chain(config.streams.urls.iter().map(|one| &one.http));
         Ok(Self {
             client: client.with_settings(settings),
             secrets: Mutex::new(Secrets::read(config)?),
             own_urls: own_urls.cloned().collect(),
         })
+    }
+
+    /// Returns the header fields of a WebSocket upgrade request to `url`, which is written `text`.
+    /// The rule of [`WebhookClient::get`] applies to Authorization.
+    pub(super) fn upgrade_headers(&self, url: &Url, text: &str) -> Vec<(String, String)> {
+        let (secrets, settings) = (locked(&self.secrets).clone(), self.client.settings());
+        let mut headers = secrets.sign(None, wall().as_secs(), text.as_bytes());
+        headers.extend(secrets.sign_as_twilio(text));
+        let authorization = settings.authorization(url, Some(&self.own_urls));
+        headers.extend(authorization.map(|value| ("authorization".into(), value.into())));
+        headers.push((
+            "user-agent".into(),
+            concat!("callring/", env!("CARGO_PKG_VERSION")).into(),
+        ));
+        headers
     }
 
     /// Sends a GET and reads up to `max_bytes` of the response body. The application may have

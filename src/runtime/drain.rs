@@ -163,6 +163,25 @@ impl NodeRuntime {
         sleep(POLL_INTERVAL.min(until - Instant::now())).await;
     }
 
+    /// Waits until this node hosts no audio streams, because moving one resets its bot.
+    pub(crate) async fn wait_for_streams(
+        &self,
+        streams: &(dyn Fn() -> usize + Sync),
+        until: Instant,
+    ) {
+        let must_wait = || streams() > 0 && self.has_successor();
+        if must_wait() {
+            tracing::info!(streams = streams(), "waiting for the audio streams to end");
+        }
+        while must_wait() {
+            if Instant::now() >= until {
+                let text = "stopping with open audio streams; other members resume them";
+                return tracing::warn!(streams = streams(), "{text}");
+            }
+            sleep(POLL_INTERVAL.min(until - Instant::now())).await;
+        }
+    }
+
     /// Waits briefly for the sinks that work to confirm their CDRs.
     pub(crate) async fn wait_for_cdrs(&self) {
         let pending = |summary: &Summary| {

@@ -78,7 +78,7 @@ pub(crate) struct NodeRuntime {
     pub(super) commands: mpsc::Sender<Command>,
     pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
     failed: watch::Receiver<Option<String>>,
-    pub(super) stop_timeout: Duration,
+    pub(crate) stop_timeout: Duration,
     pub(crate) stop_asked: watch::Sender<bool>,
     pub(super) stopping: tokio::sync::Mutex<bool>,
     pub(crate) sealer: watch::Sender<Arc<Sealer>>,

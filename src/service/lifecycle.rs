@@ -183,7 +183,7 @@ async fn run_node(
     };
     let limit_s = config.stop_timeout.as_secs();
     let api_url = remotes.serve(&node);
-    let admin_handler = AdminHandler::open(&node, about).with_remote_apps(&node, apps);
+    let admin_handler = AdminHandler::open(&node, about).with_remote_apps(&node, apps.clone());
     let _rotations =
         credentials::accept_rotations((&node, &admin_handler), (&config, &source.env), &access);
     let _tracing = admin_handler.spawn_tracer(&node, source.tracer.clone());
@@ -214,7 +214,7 @@ async fn run_node(
     );
     // The admin interface stays up to the end, so that the drain can be monitored.
     let end = async {
-        if let Err(left) = node.stop().await {
+        if let Err(left) = node.stop_after_streams(&|| apps.streams.count()).await {
             warn!("{left}; other members take over the calls that they have replicas of");
         }
         drop(stopping);

@@ -17,6 +17,7 @@ pub(crate) enum ServiceKind {
     Push,
     Prompt,
     Recording,
+    Stream,
     Cdr,
     PeriodicTask,
     Task,
@@ -26,7 +27,7 @@ pub(crate) enum ServiceKind {
 
 impl ServiceKind {
     #[cfg(feature = "server")]
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::Application,
         Self::Routing,
         Self::Users,
@@ -34,6 +35,7 @@ impl ServiceKind {
         Self::Push,
         Self::Prompt,
         Self::Recording,
+        Self::Stream,
         Self::Cdr,
         Self::PeriodicTask,
         Self::Task,
@@ -55,6 +57,7 @@ impl ServiceKind {
             Self::Push => ("push", "the push request"),
             Self::Prompt => ("prompt", "the prompt"),
             Self::Recording => ("recording", "the recording upload"),
+            Self::Stream => ("stream", "the audio stream"),
             Self::Cdr => ("cdr", "CDR delivery"),
             Self::PeriodicTask => ("periodic_task", "the periodic task"),
             Self::Task => ("task", "the task"),

@@ -86,6 +86,7 @@ fn describe_step(step: &Step) -> String {
             stage,
             server,
         } => describe_redial(*number, *stage, *server),
+        Step::Stream { text } => format!("{text}."),
         Step::Rejected(request) => format!("rejected a request: {}.", request.text),
         Step::Dialled { call_ids: [_, new] } => format!("started a leg with Call-ID {new}."),
         Step::Warning { text } => format!("logged a warning: {text}."),

@@ -42,6 +42,7 @@ class Call:
     command: str
     signal_id: str | None
     cause: str
+    error: str | None = None
     cdr: dict[str, Any]
 
     def __init__(self, event: Mapping[str, Any]) -> None:
@@ -102,9 +103,15 @@ class Call:
         """Records the call. Leads to `recorded`."""
         self._do("record", leg, name=name, max_s=max_s, end=end, silence_s=silence_s)
 
-    def stop(self, what: Literal["play", "collect", "record"] | None = None, *,
+    def stream(self, url: str | Sequence[str] | None = None, *,
+               listen: Literal["inbound", "outbound", "both"] | None = None,
+               parameters: Mapping[str, str] | None = None, leg: str | None = None) -> None:
+        """Connects the leg's audio to a bot, two-way unless `listen` is set. Leads to `streamed`."""
+        self._do("stream", leg, url=url, listen=listen, parameters=parameters)
+
+    def stop(self, what: Literal["play", "collect", "record", "stream"] | None = None, *,
              leg: str | None = None) -> None:
-        """Stops one of the three, or all."""
+        """Stops one of these, or all."""
         self._do("stop", leg, what=what)
 
     def request(self, body: str | None = None, *, type: str | None = None,

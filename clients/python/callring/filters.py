@@ -77,6 +77,12 @@ FIELDS: dict[str, dict[str, _Values]] = {
         "ms": _NUMBER,
         "why": _one_of("end", "stopped", "failed"),
     },
+    "streamed": {
+        "leg": _TEXT,
+        "ms": _NUMBER,
+        "why": _one_of("closed", "failed", "stopped", "joined", "left"),
+        "error": _optional(_TEXT),
+    },
     "recorded": {
         **_AFTER_PROMPT,
         "name": _TEXT,

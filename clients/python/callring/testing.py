@@ -23,6 +23,8 @@ class _Leg:
     digits: str = ""
     playing: list[str] | None = None
     record: dict[str, Any] | None = None
+    stream: dict[str, Any] | None = None
+    stream_began: int | None = None
     leaving: bool = False
     announcing: bool = False
     survives: set[str] = field(default_factory=set)
@@ -89,6 +91,23 @@ class FakeCall:
         """The legs that talk to another."""
         quiet = {name for name, leg in self._legs.items() if leg.stage == "up" and not leg.playing}
         return {name for name in quiet if self._legs[name].partner in quiet}
+
+    @property
+    def streams(self) -> dict[str, dict[str, Any]]:
+        """The arguments of each leg's current `stream` command."""
+        return {name: leg.stream for name, leg in self._legs.items() if leg.stream is not None}
+
+    def close_stream(self, leg: str = "caller") -> None:
+        """The bot closes the leg's stream normally."""
+        assert leg in self.streams, f"{leg} has no stream"
+        self._streamed(leg, "closed")
+        self._run()
+
+    def fail_stream(self, leg: str = "caller", error: str = "no bot is reachable") -> None:
+        """The leg's stream is given up."""
+        assert leg in self.streams, f"{leg} has no stream"
+        self._streamed(leg, "failed", error=error)
+        self._run()
 
     def press(self, keys: str, leg: str = "caller") -> None:
         """Presses keys, one after the other."""
@@ -208,6 +227,8 @@ class FakeCall:
             self._played(name, why)
         if leg.leaving:
             return self._leave(name, "hangup")
+        if leg.stream is not None and leg.stream_began is None:
+            leg.stream_began = self._now
         if leg.collect is not None:
             span = leg.collect.get("next_s", 5) if leg.digits else leg.collect.get("first_s", 10)
             self._after(span, "collect", name, self._collected, "time")
@@ -287,7 +308,7 @@ class FakeCall:
                 self._stop_clocks(timer, "timer")
                 if seconds is not None:
                     self._after(seconds, "timer", timer, lambda it: self._tell("timer", name=it))
-        elif verb in ("play", "collect", "record", "hold", "stop"):
+        elif verb in ("play", "collect", "record", "stream", "hold", "stop"):
             if name in self._legs:
                 self._prompt(verb, value, name)
         else:
@@ -296,7 +317,8 @@ class FakeCall:
 
     def _prompt(self, verb: str, value: Any, name: str) -> None:
         leg = self._legs[name]
-        if leg.stage == "ringing" and verb != "stop":
+        listens = verb == "stream" and value.get("listen")
+        if leg.stage == "ringing" and verb != "stop" and not listens:
             self._up(name)
         if verb == "play":
             prompts = _listed(value)
@@ -310,6 +332,11 @@ class FakeCall:
         elif verb == "record":
             self._recorded(name, "stopped")
             leg.record = dict(value)
+        elif verb == "stream":
+            self._streamed(name, "stopped")
+            leg.stream = dict(value)
+            if not listens:
+                self._part(name)
         elif verb == "hold":
             self._part(name)
         else:
@@ -320,6 +347,15 @@ class FakeCall:
                 self._stop_clocks(name, "collect")
             if value.get("what", "record") == "record":
                 self._recorded(name, "stopped")
+            if value.get("what", "stream") == "stream":
+                self._streamed(name, "stopped")
+
+    def _streamed(self, name: str, why: str, **more: str) -> None:
+        leg = self._legs[name]
+        if leg.stream is not None:
+            ms = 0 if leg.stream_began is None else self._now - leg.stream_began
+            self._tell("streamed", name, ms=ms, why=why, **more)
+        leg.stream = leg.stream_began = None
 
     def _played(self, name: str, why: str) -> None:
         leg = self._legs[name]
@@ -394,6 +430,8 @@ class FakeCall:
             self._part(name)
         for name, partner in dialled or pairs:
             self._legs[name].partner = partner
+            if not dialled and not self.streams.get(name, {}).get("listen"):
+                self._streamed(name, "joined")
             if self._legs[name].stage == "ringing":
                 self._up(name)
 
@@ -401,6 +439,7 @@ class FakeCall:
         if name not in self._legs:
             return
         self._recorded(name, "left")
+        self._streamed(name, "left")
         self._stop_clocks(name, "play", "collect", "ring")
         leg = self._legs.pop(name)
         if leg.stage == "ringing" and cause == "hangup":

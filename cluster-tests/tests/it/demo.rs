@@ -25,6 +25,11 @@ fn the_demo_reaches_every_registered_phone_and_leaves_nothing() {
 }
 
 #[test]
+fn agent_demo_gets_its_echo_after_each_kill() {
+    run_demo(&["demo", "--agent"], "its node, its media engine");
+}
+
+#[test]
 fn server_demo_redials_every_call() {
     run_demo(
         &["demo", "--server"],

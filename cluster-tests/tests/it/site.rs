@@ -25,7 +25,9 @@ fn play(scenario: &str) {
         return;
     }
     let files = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    if scenario == "sound-examples" && jssip_library(files).is_none() {
+    if matches!(scenario, "sound-examples" | "stream-pipecat-chromium")
+        && jssip_library(files).is_none()
+    {
         return;
     }
     let binary = binary::callring();
@@ -105,6 +107,10 @@ scenarios! {
     docs_voicemail: "docs-voicemail",
     screen_page: "screen-page",
     redial_maintenance: "redial-maintenance",
+    stream_protocol: "stream-protocol",
+    stream_failover: "stream-failover",
+    stream_limits: "stream-limits",
+    stream_commands: "stream-commands",
     screen_prometheus: "screen-prometheus",
     torture_tcp: "torture-tcp",
     torture_tls: "torture-tls",
@@ -169,6 +175,8 @@ mod long {
         asterisk_reinvite_edge: "asterisk-reinvite-edge",
         redial_asterisk_direct: "redial-asterisk-direct",
         redial_asterisk_relay: "redial-asterisk-relay",
+        stream_pipecat_baresip: "stream-pipecat-baresip",
+        stream_pipecat_chromium: "stream-pipecat-chromium",
         c16_script: "c16-script",
         c1_pjsip: "c1-pjsip",
         c1_linphone: "c1-linphone",

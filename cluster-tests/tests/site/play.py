@@ -44,6 +44,7 @@ import reloads
 import screens
 import sounds
 import srtp
+import streams
 import targets
 import torture
 import traces
@@ -53,7 +54,7 @@ SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, 
 SCENES.update(apps.SCENES)
 SCENES.update(asterisk_calls.SCENES)
 SCENES.update(prompts.SCENES)
-SCENES.update({**sounds.SCENES, **srtp.SCENES})
+SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)
 SCENES.update(diagnoses.SCENES)
 SCENES.update(screens.SCENES)

@@ -118,7 +118,7 @@ class Studio:
         secret("secret", PASSWORD)
         self.engines = [Engine(site, f"10.9.0.{number}") for number in (201, 202)]
         site.app, site.routes = f'kind = "menu", menu = {{ sounds = "sounds", secret_file = "secret", {app} }}', False
-        site.tables = f'[[peer]]\nname = "phones"\nsources = ["{HERE}/32", "10.0.0.0/24"]\n'
+        site.tables += f'[[peer]]\nname = "phones"\nsources = ["{HERE}/32", "10.0.0.0/24"]\n'
         if named:
             os.mkdir("names")
             site.records.append(f"hostsdir={Path('names').absolute()}")

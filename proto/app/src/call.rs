@@ -90,6 +90,8 @@ pub enum Command {
     Warning(String),
     /// Reports the stage that the redial with this number has reached.
     Redial(u8, RedialStage),
+    /// Reports a change of an audio stream to the log and the trace.
+    StreamChanged(String),
     /// Keeps new calls from this peer, because a redial waits for its limits.
     AwaitPeer(String),
     /// Counts a call of this round-robin route.

@@ -25,6 +25,7 @@ mod redial;
 mod settings;
 mod setup;
 mod state;
+mod streams;
 pub mod task_payloads;
 mod uploads;
 

@@ -7,12 +7,15 @@
 
 #[path = "../../tests/it/bodies/mod.rs"]
 mod bodies;
+#[path = "../../stream/tests/it/fuzz_target.rs"]
+mod bot;
 
 use std::sync::LazyLock;
 
 type Target = fn(&[u8]);
 
-const TARGETS: [(&str, Target); 10] = [
+const TARGETS: [(&str, Target); 11] = [
+    ("bot", bot::run),
     ("call", bodies::call),
     ("dialled", bodies::dialled),
     ("frame", bodies::frame),

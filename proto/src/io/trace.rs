@@ -93,6 +93,11 @@ pub enum Step {
     ToldToHangUp,
     /// The connection of one of the call's UAs was lost.
     FlowLost,
+    /// An audio stream was connected, resumed or ended.
+    Stream {
+        /// What the call has done, and why.
+        text: String,
+    },
     /// A redial has reached this stage.
     Redial {
         /// The redial's number within the call, from 1.

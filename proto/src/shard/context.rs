@@ -184,6 +184,13 @@ impl ShardContext {
         self.trace_step(key, Step::Warning { text });
     }
 
+    /// Adds a change of an audio stream to the log and the trace.
+    pub(crate) fn report_stream(&mut self, key: CallId, text: String) {
+        let what = callring_base::escape::Escaped(&text);
+        tracing::info!(target: "callring::calls", %key, %what, "stream changed");
+        self.trace_step(key, Step::Stream { text });
+    }
+
     /// Sends a message for a remote owner, which has already counted it.
     pub(crate) fn send_for_owner(&mut self, egress: wire::Egress) {
         let wire::Egress { flow, bytes } = egress;

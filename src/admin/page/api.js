@@ -46,6 +46,7 @@
  *   | { step: 'took_over', silent: string | null, stored: boolean }
  *   | { step: 'missed', remote: string, what: string }
  *   | { step: 'reason', remote: string, text: string }
+ *   | { step: 'stream', text: string }
  *   | { step: 'redial', number: number, stage: string, server: string | null }
  *   | { step: 'yielded' | 'told_to_hang_up' | 'flow_lost' }} Step
  */

@@ -20,6 +20,7 @@ import { finalEntry, outcome } from './outcomes.js'
  * @property {number} epoch
  * @property {string[]} dialogs
  * @property {{ member: string, version: number }[]} copies
+ * @property {{ leg: string, state: string, member: string, url: string }[]} [streams]
  * @property {string} app_state
  * @property {{ left_ms: number }[]} timers
  * @property {{ name: string }[]} tasks
@@ -50,6 +51,7 @@ async function getTrace(key) {
  */
 const activeFacts = call => ({
   From: call.from, To: call.to, State: badge(call.state), Age: span(call.age_s), 'Call-ID': call.call_id,
+  Streams: call.streams?.map(one => `${one.leg}: ${one.state} at ${one.member} ${one.url}`).join('\n'),
   Owner: `${call.owner}, epoch ${call.epoch}`, Copies: call.copies.map(one => `${one.member} has version ${one.version}`).join('\n')
 })
 

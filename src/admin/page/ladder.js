@@ -35,6 +35,7 @@ function describeStep(step) {
       if (step.stored) return 'restored the call from a store'
       return step.silent ? `took the call over from ${step.silent}, which had stopped responding` : 'received the call in a handover'
     case 'missed': return `timed out waiting for the ${step.what === 'ACK' ? 'ACK' : 'session refresh'} from ${step.remote}`
+    case 'stream': return step.text
     case 'redial':
       if (step.stage === 'started') return `lost the leg to ${step.server}, and started redial ${step.number}`
       return step.server ? `connected redial ${step.number} to ${step.server}` : `redial ${step.number} ${step.stage}`

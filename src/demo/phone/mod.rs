@@ -117,7 +117,7 @@ impl Phone {
     }
 
     /// Sets the RTP port for its SDP, which then also offers DTMF.
-    pub(super) fn set_rtp_port(&self, port: u16) {
+    pub fn set_rtp_port(&self, port: u16) {
         self.act(|agent, _| agent.set_rtp_port(port));
     }
 

@@ -7,15 +7,16 @@ use std::process::Command;
 
 use cluster_tests::util::{lock_machine, print_note};
 
-/// A bridge after a prompt, a recording, moves, a relayed call and the preflight check.
+/// A bridge after a prompt, a recording, moves, streams, a relayed call and the preflight check.
 const COMPACT: &[&str] = &[
     "site::sound_phones",
     "site::sound_srtp",
     "site::sound_moves",
+    "site::stream_commands",
     "relay_keeps_payload_types_that_the_answer_renumbers",
     "preflight::test_call_succeeds",
 ];
-const ALL: &[&str] = &["media_relay::", "site::sound_"];
+const ALL: &[&str] = &["media_relay::", "site::sound_", "site::stream_"];
 
 fn run_with_engine(release: &str, filters: &[&str]) {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();

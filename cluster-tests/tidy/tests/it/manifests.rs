@@ -13,6 +13,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("app", &["base", "sip"]),
     ("apps", &["base", "sip", "app"]),
     ("proto", &["base", "sip", "cluster", "app"]),
+    ("stream", &[]),
     ("test-ua", &["base", "sip"]),
     (
         "testkit",

@@ -3,8 +3,13 @@
 //! signalling.
 
 mod legacy;
+mod stream;
 
 use serde::{Deserialize, Serialize};
+
+pub use self::stream::{
+    StreamPhase, StreamRequest, StreamSignal, StreamSpec, StreamStatus, Tracks,
+};
 
 /// The task that executes a [`MediaRequest`] and returns a [`MediaResponse`], both in postcard. A
 /// call has at most one outstanding.
@@ -96,6 +101,11 @@ pub enum MediaStep {
     /// Measures the silence at the end of the active recording, which has this number. Returns
     /// [`StepResult::Silent`].
     Silence(u32),
+    /// Opens the line's stream, or resumes it if its host has failed, and connects it to the line.
+    /// A line with a two-way stream must not be bridged. Returns [`StepResult::Stream`].
+    Stream(LineId, StreamRequest),
+    /// Closes the line's stream.
+    CloseStream(LineId),
 }
 
 /// The response to a [`MediaRequest`].
@@ -119,7 +129,7 @@ pub enum StepResult {
     /// The location of the recording, for a [`RecordingDelivery`].
     Recorded(String),
     /// An offer for each UA, whose answer goes to [`MediaStep::Accept`]. The new engine has no
-    /// bridges, hidden digits, prompts or recording. Lines that were not listed are removed.
+    /// bridges, hidden digits, prompts, streams or recording. Unlisted lines are removed.
     Moved(Vec<(LineId, String)>),
     /// The step failed, for this human-readable reason.
     Refused(String),
@@ -128,6 +138,8 @@ pub enum StepResult {
     /// The recording has been silent for this many ms, up to the present. Time without packets
     /// counts as silence, and a recording without any sound has been silent since it started.
     Silent(u32),
+    /// The state of a stream.
+    Stream(StreamStatus),
 }
 
 /// A recording to upload to its application.

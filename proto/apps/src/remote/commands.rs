@@ -16,7 +16,7 @@ use serde_json::{Map, Value};
 use super::display_name::display_name;
 use crate::b2bua::is_reserved;
 use crate::common::Ms;
-use crate::media::commands::{DTMF_PREFIX, MediaProfile, SAY_PREFIX, SAY_TEXT_MAX};
+use crate::media::commands::{DTMF_PREFIX, MediaProfile, SAY_PREFIX, SAY_TEXT_MAX, Tracks};
 use crate::media::ivr::DIGIT_PAUSE;
 
 /// The size limit for an application's state, and for the commands of one response.
@@ -170,6 +170,42 @@ pub(super) struct Request {
     pub(super) headers: Headers,
 }
 
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Stream {
+    #[serde(default)]
+    pub(super) url: StringList,
+    pub(super) listen: Option<Tracks>,
+    #[serde(default)]
+    pub(super) parameters: BTreeMap<String, String>,
+}
+
+impl Stream {
+    fn check(&self) -> Result<(), String> {
+        let is_url = |url: &String| {
+            let rest = url.strip_prefix("wss://").or(url.strip_prefix("ws://"));
+            rest.is_some_and(|rest| !rest.is_empty())
+        };
+        ensure(
+            self.url.0.iter().all(is_url),
+            "url: expected wss://HOST/PATH",
+        )?;
+        let is_reserved = self
+            .parameters
+            .keys()
+            .any(|name| name.starts_with("callring_"));
+        ensure(
+            !is_reserved,
+            "parameters: names that begin with callring_ are reserved",
+        )?;
+        let json = serde_json::to_vec(&(&self.url.0, &self.parameters)).unwrap_or_default();
+        ensure(
+            json.len() <= BODY_MAX,
+            "url and parameters: more than 4 KiB",
+        )
+    }
+}
+
 /// The arguments of `join`. In JSON, `keep` is beside the verb.
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]
@@ -187,6 +223,7 @@ pub(super) enum Activity {
     Play,
     Collect,
     Record,
+    Stream,
 }
 
 #[derive(Debug, Deserialize)]
@@ -206,6 +243,7 @@ pub(super) enum Verb {
     Say(StringList),
     Dtmf(String),
     Record(Record),
+    Stream(Stream),
     Stop {
         what: Option<Activity>,
     },
@@ -342,6 +380,7 @@ impl Verb {
                 ensure(is_failure, "status: expected 400 to 699")
             }
             Self::Dial(dial) => dial.check(),
+            Self::Stream(stream) => stream.check(),
             Self::Collect(Collect { max, end, .. }) => {
                 let fits = max.is_none_or(|max| (1..=DIGITS_MAX).contains(&max));
                 ensure(fits, "max: expected 1 to 64").and(keys(end))

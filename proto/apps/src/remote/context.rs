@@ -15,8 +15,8 @@ use callring_sip::leg::ALLOW;
 use serde_json::Value;
 
 use super::commands::{
-    AppResponse, BODY_MAX, Command, Dial, Name, OriginateRequest, Record, StringList, Verb, is_uri,
-    parse_commands,
+    Activity, AppResponse, BODY_MAX, Command, Dial, Name, OriginateRequest, Record, StringList,
+    Verb, is_uri, parse_commands,
 };
 use super::delivery::{InFlightEvent, start_delivery};
 use super::events::{AppEvent, StoredEvent, truncate};
@@ -28,6 +28,7 @@ use super::redial;
 use super::settings::Settings;
 use super::setup::LegSetup;
 use super::state::State;
+use super::streams::{self, OpenStreams};
 use super::task_payloads::{
     CallToCallSignal, DeliveryOutcome, EVENT_TASK, MEDIA_TASK, RECORDING_TASK, RemoteSignal,
     SEND_SIGNAL, SIGNAL_TASK,
@@ -61,7 +62,7 @@ pub(super) struct EventContext<'a> {
 }
 
 impl EventContext<'_> {
-    fn parts(&mut self) -> (LegSetup<'_>, Uploads<'_>) {
+    fn parts(&mut self) -> (LegSetup<'_>, Uploads<'_>, &mut OpenStreams) {
         let state = &mut self.state;
         let legs = Legs {
             call: self.call.at(self.call.leg()),
@@ -83,7 +84,7 @@ impl EventContext<'_> {
             outbox: &mut state.uploads,
             open: &mut state.open_recording,
         };
-        (setup, uploads)
+        (setup, uploads, &mut state.streams)
     }
 
     fn setup(&mut self) -> LegSetup<'_> {
@@ -95,11 +96,12 @@ impl EventContext<'_> {
     }
 
     fn media(&mut self) -> MediaControl<'_> {
-        let (LegSetup { legs, engine, .. }, uploads) = self.parts();
+        let (LegSetup { legs, engine, .. }, uploads, streams) = self.parts();
         MediaControl {
             legs,
             engine,
             uploads,
+            streams,
         }
     }
 
@@ -188,6 +190,7 @@ impl EventContext<'_> {
         if let Some(in_flight) = &mut self.state.events.in_flight {
             in_flight.on_adopted();
         }
+        self.state.streams.invalidate();
         self.state.engine.is_unattended = !self.state.engine.is_idle();
     }
 
@@ -271,6 +274,10 @@ impl EventContext<'_> {
             self.state.life.is_closed = true;
         } else if let Ok(event) = serde_json::from_slice(body) {
             self.on_media_event(&event);
+        } else if let Ok(signal) = serde_json::from_slice(body) {
+            if !self.state.streams.on_signal(signal) {
+                self.call.refuse_signal(SignalRejection::Forbidden);
+            }
         } else if let Ok(signal) = serde_json::from_slice::<RemoteSignal>(body) {
             if signal.app != self.settings.name || signal.signal_id.len() > SIGNAL_ID_MAX {
                 return self.call.refuse_signal(SignalRejection::Forbidden);
@@ -645,7 +652,13 @@ impl EventContext<'_> {
                 legs.ivr().play(at, prompts.0);
             }
             (Verb::Record(record), Some(at)) => self.record(at, record),
-            (Verb::Stop { what }, Some(at)) => legs.ivr().stop(at, what),
+            (Verb::Stop { what }, Some(at)) => {
+                legs.ivr().stop(at, what);
+                if what.is_none_or(|what| what == Activity::Stream) {
+                    streams::end(&mut legs, at, "stopped", None);
+                }
+            }
+            (Verb::Stream(stream), Some(at)) => streams::start(&mut legs, at, stream),
             (Verb::Request(request), Some(at)) => legs.request(at, request),
             (Verb::Transfer { to }, Some(at)) => legs.transfer(at, &to),
             (Verb::Hold {}, Some(at)) => {

@@ -50,6 +50,12 @@ pub(super) enum AppEvent<'a> {
         ms: Ms,
         why: &'a str,
     },
+    Streamed {
+        ms: Ms,
+        why: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        error: Option<&'a str>,
+    },
     Request {
         method: &'a str,
         #[serde(rename = "type")]

@@ -11,6 +11,7 @@ use serde_bytes::ByteBuf;
 
 use super::party::PartyExtension;
 use super::state::State;
+use super::streams::OpenStreams;
 use super::uploads::OpenRecording;
 use crate::media::ivr::RecordingExtension;
 
@@ -28,6 +29,8 @@ struct StateExtension {
     recording: Option<RecordingExtension>,
     #[serde(skip_serializing_if = "is_default")]
     open_recording: Option<OpenRecording>,
+    #[serde(skip_serializing_if = "is_default")]
+    streams: OpenStreams,
 }
 
 impl StateExtension {
@@ -37,6 +40,7 @@ impl StateExtension {
             parties: parties.map(|one| (one.number, one.ext.clone())).collect(),
             recording: state.recording.as_ref().map(|one| one.ext.clone()),
             open_recording: state.open_recording.clone(),
+            streams: state.streams.clone(),
         }
     }
 
@@ -44,12 +48,12 @@ impl StateExtension {
     fn for_earlier_release(state: &State) -> Self {
         let recording = state.recording.as_ref().filter(|one| one.began.is_some());
         Self {
-            parties: BTreeMap::new(),
             recording: recording.map(|_| RecordingExtension {
                 is_started: true,
                 silence: None,
             }),
             open_recording: recording.map(|one| OpenRecording::new(&one.name)),
+            ..Self::default()
         }
     }
 
@@ -61,6 +65,7 @@ impl StateExtension {
             recording.ext = self.recording.unwrap_or_default();
         }
         state.open_recording = self.open_recording;
+        state.streams = self.streams;
     }
 }
 

@@ -23,6 +23,7 @@ use super::ivr::Ivr;
 use super::negotiation::Negotiation;
 use super::party::{Counter, Parties, Party, PartyStage, PendingRequest, Referrer, UnsentRequest};
 use super::settings::Settings;
+use super::streams;
 use crate::common::{Ms, in_dialog_request, retry_later};
 use crate::media::ivr::Recording;
 use crate::media::payload_types::renumbered_offer;
@@ -125,6 +126,10 @@ impl<'a> Legs<'a> {
         };
         if !is_queued {
             return retry_later();
+        }
+        let stream = self.parties[at].ext.stream.as_mut().filter(|_| forwards);
+        if let Some((stream, digit)) = stream.zip(request.digit()) {
+            stream.push_digit(digit);
         }
         let partner = self.parties.partner_of(at).filter(|_| forwards);
         if let Some(leg) = partner.and_then(|partner| self.parties[partner].leg) {
@@ -262,6 +267,7 @@ impl<'a> Legs<'a> {
         self.cancel_forks(at, &HangupOptions::default());
         self.end_referral(at);
         self.ivr().end_recording(at, "left");
+        streams::end(self, at, "left", None);
         self.complete_requests(at, None, |_| true);
         let bound = self.parties.bound_to(at);
         self.parties.unjoin(at);
@@ -327,6 +333,9 @@ impl<'a> Legs<'a> {
         self.parties.unjoin(other);
         for (at, partner) in pairs {
             self.answer_call(at);
+            if self.parties[at].two_way_stream().is_some() {
+                streams::end(self, at, "joined", None);
+            }
             let partner = self.parties[partner].number;
             let party = &mut self.parties[at];
             (party.partner, party.is_held) = (Some(partner), false);

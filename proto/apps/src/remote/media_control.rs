@@ -7,6 +7,7 @@ use callring_app::{EndedBy, Reason, Reply, RequestId, TaskOutcome};
 
 use super::legs::Legs;
 use super::party::{Party, PartyStage};
+use super::streams::OpenStreams;
 use super::task_payloads::MEDIA_TASK;
 use super::uploads::Uploads;
 use crate::common::unavailable;
@@ -20,6 +21,7 @@ pub(super) struct MediaControl<'a> {
     pub(super) legs: Legs<'a>,
     pub(super) engine: &'a mut LineSession,
     pub(super) uploads: Uploads<'a>,
+    pub(super) streams: &'a mut OpenStreams,
 }
 
 /// The line of a fork, and the SDP offer for its INVITE.
@@ -43,7 +45,10 @@ impl MediaControl<'_> {
             return;
         }
         let before = self.engine.actual.clone();
-        let next = self.next_recovery().or_else(|| {
+        let next = self
+            .next_recovery()
+            .or_else(|| self.streams.next_removal(self.legs.parties));
+        let next = next.or_else(|| {
             let removal = self.next_removal(&joins);
             if !matches!(removal, Some((MediaStep::Recorded(_), _))) {
                 self.uploads.close_if_ended(&mut self.legs);
@@ -52,6 +57,10 @@ impl MediaControl<'_> {
         });
         let next = next
             .or_else(|| (self.legs.parties.indexes()).find_map(|at| self.next_sdp_step(at)))
+            .or_else(|| {
+                self.streams
+                    .next_update(&mut self.legs, &self.engine.actual.lines)
+            })
             .or_else(|| self.next_addition(&joins))
             .or_else(|| self.next_measurement());
         if matches!(next, Some((MediaStep::Record(_), _))) {
@@ -69,13 +78,14 @@ impl MediaControl<'_> {
         present.map(|one| one.line).chain(ringing).collect()
     }
 
-    /// Returns the pairs of lines to bridge. A party that is being played a prompt is not bridged.
+    /// Returns the pairs of lines to bridge. A party with a prompt or a bot is not bridged.
     fn wanted_joins(&self) -> Joins {
         let (mut joins, mut taken) = (Joins::new(), BTreeSet::new());
         let (parties, lines) = (&*self.legs.parties, &self.engine.actual.lines);
         let is_free = |one: &Party| {
             let has_audio = one.is_up() || one.has_early_media() || one.ext.early_answer.is_some();
-            has_audio && one.playing.is_none() && lines.contains(&one.line)
+            let is_busy = one.playing.is_some() || one.two_way_stream().is_some();
+            has_audio && !is_busy && lines.contains(&one.line)
         };
         for (at, one) in parties.iter().enumerate() {
             if let Some(other) = parties.partner_of(at).map(|at| &parties[at])
@@ -226,6 +236,8 @@ impl MediaControl<'_> {
             }
         }
         self.on_measured(&result);
+        let has_lines = !self.wanted_lines().is_empty();
+        self.streams.on_result(&mut self.legs, &result, has_lines);
         match (purpose, result) {
             (StepPurpose::Move, StepResult::Moved(offers)) => self.on_moved(offers),
             (StepPurpose::Move, StepResult::Nothing) => self.engine.on_stayed(self.legs.now),
@@ -234,8 +246,7 @@ impl MediaControl<'_> {
                 // What a failed engine has recorded is still uploaded.
                 let is_stopping = matches!(purpose, StepPurpose::Deliver(..));
                 let has_part = self.uploads.open.is_some() && !is_stopping;
-                let is_needed = has_part || !self.wanted_lines().is_empty();
-                self.engine.undo(before, is_needed);
+                self.engine.undo(before, has_part || has_lines);
                 // The engine may turn out to be alive, so keep the answer.
                 if let StepPurpose::Accept(line) = purpose {
                     let at = self.legs.parties.on_line(line)?;
@@ -316,6 +327,7 @@ impl MediaControl<'_> {
                 self.legs.parties[at].sdp.reoffer(offer);
             }
         }
+        self.streams.invalidate();
         self.legs.ivr().restart();
     }
 
@@ -338,9 +350,16 @@ impl MediaControl<'_> {
     }
 
     /// Returns the prompt that fills a party's silence while it is on hold, while its partner
-    /// rings, or while the application is slow.
+    /// rings, while the application is slow, or while its bot is unreachable.
     fn filler(&self, at: usize) -> Option<String> {
         let (legs, party) = (&self.legs, &self.legs.parties[at]);
+        if let Some(stream) = party.two_way_stream() {
+            return legs
+                .settings
+                .hold
+                .clone()
+                .filter(|_| stream.is_waiting || party.is_held);
+        }
         let bound = legs.parties.bound_to(at);
         let bound = || bound.iter().map(|at| &legs.parties[*at]);
         let is_audible = |one: &Party| one.is_up() && !one.sdp.holds || one.has_early_media();

@@ -12,6 +12,7 @@ use super::events::{AppEvent, LegCdr, PromptFailure, StoredEvent};
 use super::extension::is_default;
 use super::inbox::{Inbox, InboxEntry};
 use super::negotiation::Negotiation;
+use super::streams::Stream;
 use crate::common::{Body, Fields, Ms};
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::ivr::{DigitCollector, Playback};
@@ -122,6 +123,8 @@ pub(super) struct PartyExtension {
     /// Set if it is redialled when its server is lost.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) redial: Option<PartyRedial>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) stream: Option<Stream>,
 }
 
 impl Party {
@@ -153,6 +156,10 @@ impl Party {
 
     pub(super) fn is_secret(&self) -> bool {
         self.collecting.iter().any(|one| one.is_secret)
+    }
+
+    pub(super) fn two_way_stream(&self) -> Option<&Stream> {
+        self.ext.stream.as_ref().filter(|one| one.is_two_way())
     }
 
     pub(super) fn forks(&self) -> impl Iterator<Item = &Fork> {

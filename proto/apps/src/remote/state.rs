@@ -15,6 +15,7 @@ use super::events::Cdr;
 use super::outbox::Outbox;
 use super::party::{Counter, Parties, Party, PartyStage};
 use super::setup::CallOrigin;
+use super::streams::OpenStreams;
 use super::uploads::OpenRecording;
 use crate::common::Ms;
 use crate::media::ivr::Recording;
@@ -61,6 +62,7 @@ pub struct State {
     pub(super) cdr: Cdr,
     pub(super) numbers: Counter,
     pub(super) open_recording: Option<OpenRecording>,
+    pub(super) streams: OpenStreams,
 }
 
 /// A call's state as `callring call` and `GET /v1/calls/KEY` show it. Its JSON is the `Debug`
@@ -158,13 +160,14 @@ impl State {
         Ok(())
     }
 
-    /// Returns the first party that waits only for the application. Bridged parties do not.
+    /// Returns the first party that waits only for the application. Those that are bridged or
+    /// connected to a bot do not.
     pub(super) fn first_waiting(&self) -> Option<usize> {
         self.parties.indexes().find(|&at| {
             let party = &self.parties[at];
             let is_alone = party.leg.is_some() && self.parties.bound_to(at).is_empty();
             let is_served = self.events.in_fallback && (party.is_prompted() || party.is_held);
-            is_alone && !party.is_leaving && !is_served
+            is_alone && !party.is_leaving && !is_served && party.two_way_stream().is_none()
         })
     }
 

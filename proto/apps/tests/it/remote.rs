@@ -11,6 +11,7 @@ mod prompts;
 mod randomized;
 mod recordings;
 mod schema;
+mod streams;
 
 use callring_apps::remote::Settings;
 use callring_apps::remote::task_payloads::{CallToCallSignal, DeliveryOutcome, SEND_SIGNAL};

@@ -197,6 +197,7 @@ impl CallRunner<'_> {
                     .trace_step(self.key, Step::InvalidResponse { error });
             }
             Command::Warning(text) => self.cx.explain(self.key, text),
+            Command::StreamChanged(text) => self.cx.report_stream(self.key, text),
             Command::Redial(number, stage) => self.on_redial(id, number, stage),
             Command::AwaitPeer(peer) => self.cx.peers.reserve_for_redials(&peer, now),
             Command::TakeTurn(route) => self.cx.peers.take_turn(route, now),

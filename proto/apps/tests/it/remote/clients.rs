@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use callring_apps::media_commands::DELIVER_RECORDING;
+use callring_apps::media_commands::{DELIVER_RECORDING, StreamPhase};
 use callring_proto::app::Method::Invite;
 use serde_json::{Map, Value, json};
 
@@ -32,6 +32,8 @@ fn act(app: &mut AppFixture, step: &Map<String, Value>) -> String {
             app.silent_ms = Some(0);
             app.pass(value.as_u64().unwrap().try_into().unwrap())
         }
+        "close_stream" => app.stream_enters(StreamPhase::Closed),
+        "fail_stream" => app.stream_enters(StreamPhase::Failed("no bot is reachable".into())),
         "hang_up" => app.bye(),
         "refuse" => app.ua_responds(CALLEE, &Invite, 486, ""),
         "pick_up" => app.ua_responds(CALLEE, &Invite, 200, ANSWER),

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use callring_apps::media_commands::{
-    MEDIA_STEP, MediaEvent, MediaRequest, MediaResponse, MediaStep, StepResult,
+    MEDIA_STEP, MediaEvent, MediaRequest, MediaResponse, MediaStep, StepResult, StreamPhase,
+    StreamSignal, StreamStatus,
 };
 use callring_apps::remote::task_payloads::{
     DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EventDelivery,
@@ -41,6 +42,7 @@ pub(super) struct AppFixture {
     pub(super) is_slow: bool,
     /// For how long the recorded audio has been silent. `None` while somebody speaks.
     pub(super) silent_ms: Option<u32>,
+    stream: StreamStatus,
     steps: Vec<String>,
     /// Every delivered event, for validation against the schema.
     pub(super) events: Vec<Value>,
@@ -73,6 +75,7 @@ impl AppFixture {
             engine: 1,
             is_slow: false,
             silent_ms: None,
+            stream: StreamStatus::default(),
             steps: Vec::new(),
             events: Vec::new(),
             cseq: 1,
@@ -174,6 +177,11 @@ impl AppFixture {
                 }
                 MediaStep::Play(..) => StepResult::Plays(2_000),
                 MediaStep::Silence(_) => StepResult::Silent(self.silent_ms.unwrap_or(0)),
+                MediaStep::Stream(..) => StepResult::Stream(self.stream.clone()),
+                MediaStep::CloseStream(_) => {
+                    self.stream = StreamStatus::default();
+                    StepResult::Nothing
+                }
                 _ => StepResult::Nothing,
             };
             if done != StepResult::Lost {
@@ -184,6 +192,8 @@ impl AppFixture {
                     MediaStep::Answer(line, _) => format!("Answer({line})"),
                     MediaStep::Accept(line, _) => format!("Accept({line})"),
                     MediaStep::Move(_) => "Move".to_owned(),
+                    MediaStep::Stream(line, one) if one.is_paused => format!("Pause({line})"),
+                    MediaStep::Stream(line, one) => format!("Stream({line}){}", one.digits),
                     other => format!("{other:?}").replace('"', ""),
                 });
             }
@@ -200,6 +210,20 @@ impl AppFixture {
 
     pub(super) fn media_event(&mut self, event: &MediaEvent) -> String {
         self.shard.signal(&serde_json::to_string(event).unwrap()) + &self.run_engine()
+    }
+
+    /// Changes the phase of the caller's stream, and signals that as its host would.
+    pub(super) fn stream_enters(&mut self, phase: StreamPhase) -> String {
+        self.stream.phase = phase;
+        self.signal_stream(self.stream.token)
+    }
+
+    pub(super) fn signal_stream(&mut self, token: u64) -> String {
+        let signal = StreamSignal {
+            media_stream: (1, token),
+            has_changed: true,
+        };
+        self.shard.signal(&serde_json::to_string(&signal).unwrap()) + &self.run_engine()
     }
 
     pub(super) fn pass(&mut self, seconds: u32) -> String {

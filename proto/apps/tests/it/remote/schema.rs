@@ -63,6 +63,7 @@ fn schema_and_parser_accept_the_same_input() {
         {"say": "a\nb"}, {"say": ["a"], "leg": "b"}, {"dtmf": "1w#A"}, {"record": {"silence_s": 5}},
         {"join": ["a", "b"], "keep": "a"}, {"dial": {"to": "sip:a@b", "from_name": null}},
         {"dial": {"to": "sip:a@b", "join": "a", "keep": ["a"], "early_media": true}},
+        {"stream": {}}, {"stream": {"url": ["ws://a"], "listen": "both", "parameters": {"a": ""}}},
     ]);
     let bad = json!([
         "answer", {}, {"answer": {}, "ring": {}}, {"answer": true}, {"reject": {"status": 200}},
@@ -73,6 +74,8 @@ fn schema_and_parser_accept_the_same_input() {
         {"say": "a".repeat(1_001)}, {"dtmf": ""}, {"dtmf": "x"}, {"dtmf": "1".repeat(65)},
         {"record": {"silence_s": 0}}, {"record": {"silence_s": 61}}, {"hold": {}, "keep": "a"},
         {"join": ["a", "b"], "keep": true}, {"dial": {"to": "sip:a@b", "keep": "a"}},
+        {"stream": {"url": "https://a"}}, {"stream": {"url": ["a"]}}, {"stream": {"listen": true}},
+        {"stream": {"parameters": {"a": 1}}}, {"stream": {"parameters": {"callring_leg": "a"}}},
     ]);
     for (commands, is_good) in [(good, true), (bad, false)] {
         let commands = commands.as_array().unwrap();

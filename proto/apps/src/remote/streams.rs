@@ -1,0 +1,256 @@
+//! The audio streams between legs and bots (SIP.md S12). A party has the stream that the
+//! application has requested, and [`OpenStreams`] yields the steps that make the hosts agree.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use callring_app::Command;
+use callring_sip::uri::{Uri, unescape};
+use serde::{Deserialize, Serialize};
+
+use super::commands::{self, DIGITS_MAX};
+use super::events::{AppEvent, truncate};
+use super::inbox::InboxEntry;
+use super::legs::Legs;
+use super::party::{Parties, Party};
+use crate::common::Ms;
+use crate::media::commands::{
+    LineId, MediaStep, StepResult, StreamPhase, StreamRequest, StreamSignal, StreamSpec,
+    StreamStatus,
+};
+use crate::media::line_session::{NextStep, upkeep};
+
+/// The stream that the application has requested for a party.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stream {
+    number: u32,
+    spec: StreamSpec,
+    began: Option<Ms>,
+    /// Whether it has been without a bot for long enough to play the `hold` prompt.
+    pub(super) is_waiting: bool,
+    /// The digits from INFO requests that have not been passed on.
+    digits: String,
+}
+
+impl Stream {
+    pub(super) const fn is_two_way(&self) -> bool {
+        self.spec.listen.is_none()
+    }
+
+    pub(super) fn push_digit(&mut self, digit: char) {
+        if self.is_two_way() && self.digits.len() < DIGITS_MAX.into() {
+            self.digits.push(digit);
+        }
+    }
+}
+
+/// Returns the user part of a SIP URI or the number of a tel URI, without parameters.
+fn number_of(uri: &str) -> String {
+    let user = Uri::parse(uri).ok().and_then(|uri| match uri.is_sip() {
+        true => uri.user_text(),
+        false => Some(unescape(uri.opaque())),
+    });
+    user.unwrap_or_default().split(';').take(1).collect()
+}
+
+/// Executes a `stream` command, which replaces the party's current stream.
+pub(super) fn start(legs: &mut Legs<'_>, at: usize, command: commands::Stream) {
+    end(legs, at, "stopped", None);
+    let mut spec = StreamSpec {
+        urls: command.url.0,
+        listen: command.listen,
+        parameters: command.parameters,
+    };
+    if spec.listen.is_none() && legs.settings.media {
+        legs.answer_call(at);
+        legs.parties.unjoin(at);
+        legs.parties[at].is_held = false;
+    }
+    let party = &mut legs.parties[at];
+    spec.parameters
+        .insert("callring_leg".into(), party.name().to_owned());
+    party.ext.stream = Some(Stream {
+        number: legs.numbers.next(),
+        spec,
+        began: None,
+        is_waiting: false,
+        digits: String::new(),
+    });
+    if !legs.settings.media {
+        end(
+            legs,
+            at,
+            "failed",
+            Some("no [[media]] engine is configured"),
+        );
+    }
+}
+
+/// Ends the party's stream, if it has one, and queues the `streamed` event.
+pub(super) fn end(legs: &mut Legs<'_>, at: usize, why: &str, error: Option<&str>) {
+    let party = &mut legs.parties[at];
+    let Some(stream) = party.ext.stream.take() else {
+        return;
+    };
+    let ms = stream
+        .began
+        .map_or(0, |began| legs.now.saturating_sub(began));
+    let error = error.map(truncate);
+    let event = party.event(&AppEvent::Streamed { ms, why, error });
+    legs.events.inbox.push(InboxEntry::Event(event));
+    let cause = match why {
+        "closed" => "the bot has closed it",
+        "joined" => "the leg was bridged",
+        "left" => "the leg has ended",
+        _ => error.unwrap_or("the application has stopped it"),
+    };
+    let text = format!("ended the stream of {}: {cause}", party.name());
+    legs.call.tell(Command::StreamChanged(text));
+}
+
+/// A stream that a host has, or will have after the step in progress.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct OpenStream {
+    number: u32,
+    token: u64,
+    /// The token and the number of the connection that was last reported.
+    connection: Option<(u64, u32)>,
+    is_paused: bool,
+    /// Whether a step has fetched its status since the last change.
+    is_current: bool,
+}
+
+/// The call's streams at their hosts, by line.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct OpenStreams {
+    open: BTreeMap<LineId, OpenStream>,
+    /// The line of the step in progress, and whether that step closes its stream.
+    running: Option<(LineId, bool)>,
+}
+
+/// Returns the party that still wants the stream with this number on this line.
+fn party_of(parties: &Parties, line: LineId, number: u32) -> Option<usize> {
+    let wants = |party: &Party| party.ext.stream.iter().any(|one| one.number == number);
+    parties
+        .iter()
+        .position(|one| one.line == line && one.is_up() && wants(one))
+}
+
+impl OpenStreams {
+    /// Schedules a step for each stream, after a takeover or a move to another engine.
+    pub(super) fn invalidate(&mut self) {
+        self.open
+            .values_mut()
+            .for_each(|one| one.is_current = false);
+    }
+
+    /// Handles a signal. Returns false if the call does not use that stream.
+    pub(super) fn on_signal(&mut self, signal: StreamSignal) -> bool {
+        let (line, token) = signal.media_stream;
+        let is_running = self.running.is_some_and(|(other, _)| other == line);
+        // A step that has not completed may have assigned a new token.
+        let may_use = |one: &&mut OpenStream| one.token == token || is_running || !one.is_current;
+        let open = self.open.get_mut(&line).filter(may_use);
+        open.map(|one| one.is_current &= !signal.has_changed)
+            .is_some()
+    }
+
+    pub(super) fn next_removal(&mut self, parties: &Parties) -> NextStep {
+        let mut open = self.open.iter();
+        let (&line, _) =
+            open.find(|(line, one)| party_of(parties, **line, one.number).is_none())?;
+        self.running = Some((line, true));
+        upkeep(MediaStep::CloseStream(line))
+    }
+
+    /// Returns the next step that opens, pauses, continues or checks a stream on one of `lines`.
+    pub(super) fn next_update(
+        &mut self,
+        legs: &mut Legs<'_>,
+        lines: &BTreeSet<LineId>,
+    ) -> NextStep {
+        let mut parties = legs
+            .parties
+            .iter_mut()
+            .filter(|one| one.is_up() && lines.contains(&one.line));
+        parties.find_map(|party| {
+            let is_two_way = party.two_way_stream().is_some();
+            let is_paused = is_two_way && (party.playing.is_some() || party.is_held);
+            let may_begin = party.is_media_ready() && !is_paused;
+            let stream = party
+                .ext
+                .stream
+                .as_mut()
+                .filter(|one| one.began.is_some() || may_begin)?;
+            stream.began.get_or_insert(legs.now);
+            let open = self.open.entry(party.line).or_default();
+            if open.is_current && open.is_paused == is_paused && stream.digits.is_empty() {
+                return None;
+            }
+            (open.number, open.is_current, open.is_paused) = (stream.number, true, is_paused);
+            self.running = Some((party.line, false));
+            let (mut spec, digits) = (stream.spec.clone(), std::mem::take(&mut stream.digits));
+            for (name, uri) in [
+                ("from_number", &party.cdr.from),
+                ("to_number", &party.cdr.to),
+            ] {
+                spec.parameters
+                    .entry(name.into())
+                    .or_insert_with(|| number_of(uri));
+            }
+            upkeep(MediaStep::Stream(
+                party.line,
+                StreamRequest {
+                    spec,
+                    is_paused,
+                    digits,
+                },
+            ))
+        })
+    }
+
+    /// Applies the result of a step, if it concerned a stream. `has_lines` is whether the call
+    /// still needs an engine.
+    pub(super) fn on_result(
+        &mut self,
+        legs: &mut Legs<'_>,
+        result: &StepResult,
+        has_lines: bool,
+    ) -> Option<()> {
+        let (line, is_closing) = self.running.take()?;
+        let open = self.open.get_mut(&line)?;
+        let party = party_of(legs.parties, line, open.number);
+        match result {
+            StepResult::Lost if has_lines || !is_closing => open.is_current = false,
+            _ if is_closing => drop(self.open.remove(&line)),
+            StepResult::Stream(status) => open.on_status(legs, party?, status),
+            StepResult::Refused(reason) => end(legs, party?, "failed", Some(reason)),
+            _ => {}
+        }
+        None
+    }
+}
+
+impl OpenStream {
+    fn on_status(&mut self, legs: &mut Legs<'_>, at: usize, status: &StreamStatus) {
+        let (party, connection) = (&mut legs.parties[at], (status.token, status.connections));
+        self.token = status.token;
+        if status.connections > 0 && self.connection != Some(connection) {
+            let (verb, cause) = match self.connection.replace(connection) {
+                None => ("connected", ""),
+                Some((token, _)) if token == status.token => {
+                    ("resumed", ", after the loss of its bot")
+                }
+                Some(_) => ("resumed", ", after the loss of its node"),
+            };
+            let (leg, member, url) = (party.name(), &status.member, &status.url);
+            let text = format!("{verb} the stream of {leg} from {member} to {url}{cause}");
+            legs.call.tell(Command::StreamChanged(text));
+        }
+        match (&status.phase, &mut party.ext.stream) {
+            (StreamPhase::Closed, _) => end(legs, at, "closed", None),
+            (StreamPhase::Failed(reason), _) => end(legs, at, "failed", Some(reason)),
+            (StreamPhase::Connecting, _) | (_, None) => {}
+            (phase, Some(stream)) => stream.is_waiting = *phase == StreamPhase::Waiting,
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! Converts between a call's RTP and the messages of Twilio's Media Streams protocol, which a bot
+//! sends and receives over a WebSocket. It does no IO and has no clock: see [`Session`].
+
+mod encoder;
+pub mod g711;
+mod parser;
+mod playout;
+mod receiver;
+mod session;
+
+pub use encoder::Start;
+pub use session::{Route, Session};
+
+/// The duration of one frame of audio, in ms.
+pub const FRAME_MS: u64 = 20;
+/// The size of one frame of G.711.
+const FRAME_BYTES: usize = 160;
+/// A silent sample in PCMU.
+const SILENCE: u8 = 0xff;
+/// The names of the tracks: the audio that an endpoint sends, and the audio that it receives.
+const TRACKS: [&str; 2] = ["inbound", "outbound"];
+
+type Frame = [u8; FRAME_BYTES];

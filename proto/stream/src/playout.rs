@@ -1,0 +1,99 @@
+//! Queues a bot's audio and marks, and releases one frame per 20 ms slot.
+//!
+//! Silence in place of a late frame would delay all audio behind it. A frame may therefore be sent
+//! a few slots late, which the endpoint's jitter buffer absorbs.
+
+use std::collections::VecDeque;
+
+use crate::{FRAME_BYTES, Frame, SILENCE};
+
+/// The number of slots for which a late frame is awaited.
+const WAIT_SLOTS: u8 = 3;
+/// The most frames that are sent at once after the node has stalled.
+const BURST_MAX: u64 = 10;
+/// The memory of a mark, in addition to its name.
+const MARK_BYTES: usize = 64;
+/// The capacity that an empty queue keeps.
+const IDLE_CAPACITY: usize = 4_096;
+
+#[derive(Default)]
+pub(crate) struct Playout {
+    audio: VecDeque<u8>,
+    /// The number of samples that have been played or cleared.
+    position: u64,
+    /// Each mark, with the position at which it is returned.
+    marks: VecDeque<(u64, String)>,
+    mark_bytes: usize,
+    next_slot: u64,
+    /// Whether the last frame was filled with the bot's audio.
+    is_active: bool,
+    /// The number of slots in which the next frame was missing, and the last of them. Slots that
+    /// the node has missed itself do not count.
+    waited: (u8, Option<u64>),
+}
+
+impl Playout {
+    pub(crate) fn bytes(&self) -> usize {
+        self.audio.len() + self.mark_bytes
+    }
+
+    pub(crate) fn has_audio(&self) -> bool {
+        !self.audio.is_empty()
+    }
+
+    pub(crate) fn push_audio(&mut self, audio: &[u8]) {
+        self.audio.extend(audio);
+    }
+
+    pub(crate) fn push_mark(&mut self, name: String) {
+        self.mark_bytes += MARK_BYTES + name.len();
+        self.marks
+            .push_back((self.position + self.audio.len() as u64, name));
+    }
+
+    /// Discards the audio, which makes all marks due.
+    pub(crate) fn clear(&mut self) {
+        self.position += std::mem::take(&mut self.audio).len() as u64;
+        self.is_active = false;
+    }
+
+    pub(crate) fn pop_mark(&mut self) -> Option<String> {
+        let (_, name) = self.marks.pop_front_if(|(at, _)| *at <= self.position)?;
+        self.mark_bytes -= MARK_BYTES + name.len();
+        if self.marks.is_empty() {
+            self.marks.shrink_to(IDLE_CAPACITY / MARK_BYTES);
+        }
+        Some(name)
+    }
+
+    /// Skips the slots up to this one without playing anything.
+    pub(crate) const fn skip(&mut self, slot: u64) {
+        self.next_slot = slot + 1;
+    }
+
+    /// Returns the next frame and its slot, if one is due in the current `slot`.
+    pub(crate) fn pop_frame(&mut self, slot: u64) -> Option<(u64, Frame)> {
+        if slot < self.next_slot {
+            return None;
+        }
+        let length = self.audio.len().min(FRAME_BYTES);
+        if length < FRAME_BYTES && (self.is_active || length > 0) {
+            self.waited.0 += u8::from(self.waited.1.replace(slot) != Some(slot));
+            if self.waited.0 <= WAIT_SLOTS {
+                return None;
+            }
+        }
+        let late_max = if length == 0 { 0 } else { BURST_MAX - 1 };
+        let own = self.next_slot.max(slot.saturating_sub(late_max));
+        let mut frame = [SILENCE; FRAME_BYTES];
+        for (to, from) in frame.iter_mut().zip(self.audio.drain(..length)) {
+            *to = from;
+        }
+        if self.audio.capacity() > IDLE_CAPACITY.max(4 * self.audio.len()) {
+            self.audio.shrink_to(IDLE_CAPACITY);
+        }
+        self.position += length as u64;
+        (self.next_slot, self.is_active, self.waited) = (own + 1, length == FRAME_BYTES, (0, None));
+        Some((own, frame))
+    }
+}

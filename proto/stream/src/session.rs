@@ -1,0 +1,219 @@
+//! The audio of one stream, across all its connections to bots.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::encoder::{Encoder, Start};
+use crate::g711::{PCMA, PCMU, from_ulaw, to_alaw};
+use crate::parser::{BotMessage, parse};
+use crate::playout::Playout;
+use crate::receiver::Receiver;
+use crate::{FRAME_BYTES, FRAME_MS, SILENCE};
+
+const HEADER_BYTES: usize = 12;
+/// The most marks that are returned per tick, which limits the output after a `clear`.
+const MARKS_PER_TICK: usize = 64;
+
+/// How a stream exchanges RTP with the call's media engine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Route {
+    /// The addresses from which the inbound and the outbound track arrive. A two-way stream sends
+    /// to the first.
+    pub sources: [Option<SocketAddr>; 2],
+    /// Whether each track is replaced with silence.
+    pub muted: [bool; 2],
+    /// Whether the engine expects PCMA rather than PCMU.
+    pub is_alaw: bool,
+    /// The payload type of telephone-event.
+    pub event_payload_type: u8,
+    /// Whether audio is interrupted in both directions. The bot's audio stays queued.
+    pub is_paused: bool,
+}
+
+/// The state of one stream.
+///
+/// Call [`on_tick`](Self::on_tick) at each multiple of [`FRAME_MS`], and pass in the packets and
+/// messages that arrive. After each input, drain [`poll_packet`](Self::poll_packet) and
+/// [`poll_message`](Self::poll_message). Times are in ms since the session was created.
+#[derive(Default)]
+pub struct Session {
+    /// The tracks of a listen-only stream.
+    listens_to: Option<[bool; 2]>,
+    route: Route,
+    receivers: [Receiver; 2],
+    playout: Playout,
+    encoder: Option<Encoder>,
+    ssrc: u32,
+    sequence: u16,
+    last_slot: Option<u64>,
+}
+
+impl Session {
+    /// Creates a two-way stream, or one that only `listens_to` the inbound or outbound track.
+    #[must_use]
+    pub fn new(listens_to: Option<[bool; 2]>, ssrc: u32) -> Self {
+        Self {
+            listens_to,
+            ssrc,
+            ..Self::default()
+        }
+    }
+
+    fn tracks(&self) -> [bool; 2] {
+        self.listens_to.unwrap_or([true, false])
+    }
+
+    /// Replaces the route.
+    pub fn set_route(&mut self, route: Route) {
+        // Another engine must not encrypt the same SSRC with the same SRTP key (RFC 3711 9.1).
+        if route.sources[0] != self.route.sources[0] {
+            (self.ssrc, self.last_slot) = (self.ssrc.wrapping_add(1), None);
+        }
+        self.route = route;
+    }
+
+    /// Starts a connection, and queues its `connected` and `start` messages.
+    pub fn on_connected(&mut self, start: Start, now: u64) {
+        self.encoder = Some(Encoder::new(start, self.tracks(), now));
+        self.receivers = [now; 2].map(Receiver::new);
+    }
+
+    /// Ends the connection. The queued audio is played only if the bot has closed it normally.
+    pub fn on_disconnected(&mut self, is_normal: bool) {
+        self.encoder = None;
+        if !is_normal {
+            self.playout.clear();
+            while self.playout.pop_mark().is_some() {}
+        }
+    }
+
+    /// Queues the `stop` message.
+    pub fn stop(&mut self) {
+        self.encoder.iter_mut().for_each(Encoder::stop);
+    }
+
+    /// Handles a datagram. Returns false, and ignores it, if its source is not in the route.
+    pub fn on_packet(&mut self, source: SocketAddr, bytes: &[u8], now: u64) -> bool {
+        let Some(track) = self
+            .route
+            .sources
+            .iter()
+            .position(|one| *one == Some(source))
+        else {
+            return false;
+        };
+        let digit = self.receivers[track].on_packet(bytes, self.route.event_payload_type, now);
+        if let Some(digit) = digit.filter(|_| !self.route.muted[track]) {
+            self.on_digit(digit);
+        }
+        self.forward(track, now);
+        true
+    }
+
+    /// Sends a digit to the bot of a two-way stream.
+    pub fn on_digit(&mut self, digit: char) {
+        if let (Some(encoder), None) = (&mut self.encoder, self.listens_to) {
+            encoder.dtmf(digit);
+        }
+    }
+
+    fn forward(&mut self, track: usize, now: u64) {
+        let is_wanted = self.tracks()[track] && !self.route.is_paused;
+        while let Some(mut frame) = self.receivers[track].pop_frame() {
+            if let Some(encoder) = self.encoder.as_mut().filter(|_| is_wanted) {
+                if self.route.muted[track] {
+                    frame.fill(SILENCE);
+                }
+                encoder.media(track, &frame, now);
+            }
+        }
+    }
+
+    /// Handles a message from the bot. It may fill the queue up to `queue_max` bytes.
+    ///
+    /// # Errors
+    /// Why the message is ignored, beginning with the field.
+    pub fn on_message(&mut self, text: &str, queue_max: usize) -> Result<(), String> {
+        let Some(encoder) = &self.encoder else {
+            return Ok(());
+        };
+        let free = queue_max.saturating_sub(self.playout.bytes());
+        let full = |field| {
+            let seconds = queue_max / 8_000;
+            Err(format!(
+                "{field}: the queue would exceed its limit of {seconds} s of audio"
+            ))
+        };
+        match parse(text, &encoder.start.stream_sid)? {
+            _ if self.listens_to.is_some() => {
+                return Err("event: a listen-only stream accepts no messages".into());
+            }
+            BotMessage::Media(audio) if audio.len() > free => return full("media.payload"),
+            BotMessage::Mark(name) if name.len() >= free => return full("mark"),
+            BotMessage::Media(audio) => self.playout.push_audio(&audio),
+            BotMessage::Mark(name) => self.playout.push_mark(name),
+            BotMessage::Clear => self.playout.clear(),
+        }
+        Ok(())
+    }
+
+    /// Fills the tracks that have no packets, and returns the marks that are due to the bot.
+    pub fn on_tick(&mut self, now: u64) {
+        for track in 0..self.receivers.len() {
+            self.receivers[track].fill_gap(now);
+            self.forward(track, now);
+        }
+        if let Some(encoder) = &mut self.encoder {
+            let due = std::iter::from_fn(|| self.playout.pop_mark());
+            due.take(MARKS_PER_TICK)
+                .for_each(|name| encoder.mark(&name));
+        }
+    }
+
+    /// Returns the next RTP packet that is due, and its destination.
+    pub fn poll_packet(
+        &mut self,
+        now: u64,
+    ) -> Option<(SocketAddr, [u8; HEADER_BYTES + FRAME_BYTES])> {
+        let sends = self.listens_to.is_none() && !self.route.is_paused;
+        let Some(destination) = self.route.sources[0].filter(|_| sends) else {
+            self.playout.skip(now / FRAME_MS);
+            return None;
+        };
+        let (slot, frame) = self.playout.pop_frame(now / FRAME_MS)?;
+        let (payload_type, frame) = match self.route.is_alaw {
+            true => (PCMA, frame.map(|one| to_alaw(from_ulaw(one)))),
+            false => (PCMU, frame),
+        };
+        let follows_gap = self
+            .last_slot
+            .replace(slot)
+            .is_none_or(|last| last + 1 != slot);
+        self.sequence = self.sequence.wrapping_add(1);
+        let mut packet = [0x80; HEADER_BYTES + FRAME_BYTES];
+        packet[1] = u8::from(follows_gap) << 7 | payload_type;
+        packet[2..4].copy_from_slice(&self.sequence.to_be_bytes());
+        packet[4..8].copy_from_slice(&((slot * FRAME_BYTES as u64) as u32).to_be_bytes());
+        packet[8..12].copy_from_slice(&self.ssrc.to_be_bytes());
+        packet[HEADER_BYTES..].copy_from_slice(&frame);
+        Some((destination, packet))
+    }
+
+    /// Returns the next message for the bot.
+    pub fn poll_message(&mut self) -> Option<String> {
+        self.encoder.as_mut()?.messages.pop_front()
+    }
+
+    /// Returns the size of the queued audio and marks.
+    #[must_use]
+    pub fn queued_bytes(&self) -> usize {
+        self.playout.bytes()
+    }
+
+    /// Returns whether the bot's audio is being played.
+    #[must_use]
+    pub fn is_playing(&self) -> bool {
+        self.playout.has_audio() && !self.route.is_paused
+    }
+}

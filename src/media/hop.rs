@@ -1,0 +1,196 @@
+//! An extra pair of tags on the engine, through which a line's inner end exchanges its media.
+//!
+//! A line gets such a hop in three cases:
+//! - It is bridged to a line with another payload type for telephone-event, which the hop converts.
+//!   rtpengine 10.5 lets all inner ends use the same one, but 26.0 keeps that of the UA.
+//! - It is bridged and has a listen-only stream, which subscribes to the hop. Unlike a UA's tag,
+//!   the hop always has plain G.711 and is never renegotiated.
+//! - It sends to a stream during a recording, because the engine records only what it receives.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use callring_apps::media_commands::LineId;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::sdp::{INNER_FLAGS, Law, inner_sdp};
+use super::{EngineSession, MediaError};
+
+/// The first payload type that an engine assigns, and the only one that release 3bb3eee uses.
+pub(super) const DEFAULT_PAYLOAD_TYPE: u8 = 96;
+
+/// A copy of the audio that this line sends, for this address.
+pub(super) type Tap = (LineId, SocketAddr);
+
+/// What a hop connects.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct HopPlan {
+    /// The two lines, the lower first. A hop to a stream has the same line twice.
+    pub(super) lines: [LineId; 2],
+    /// The address to which each side sends.
+    pub(super) targets: [SocketAddr; 2],
+    pub(super) payload_types: [u8; 2],
+    pub(super) taps: Vec<Tap>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Hop {
+    /// The prefix of its tags.
+    name: String,
+    plan: HopPlan,
+    /// The engine's address on each side, and then that of each tap.
+    addresses: Vec<SocketAddr>,
+}
+
+impl Hop {
+    /// Returns the tag that belongs to this index of `addresses`.
+    fn tag(&self, index: usize) -> String {
+        format!("{}-{index}", self.name)
+    }
+
+    /// Returns the side that a tap subscribes to.
+    fn side_of(&self, (line, _): &Tap) -> usize {
+        usize::from(*line != self.plan.lines[0])
+    }
+
+    async fn create(
+        &mut self,
+        session: &mut EngineSession<'_>,
+        law: Law,
+    ) -> Result<(), MediaError> {
+        let HopPlan {
+            targets,
+            payload_types,
+            ..
+        } = self.plan;
+        let mut offer = json!({
+            "from-tag": self.tag(0), "flags": INNER_FLAGS,
+            "sdp": inner_sdp(targets[0], law, &payload_types[..1], "a=sendrecv"),
+        });
+        if payload_types[0] != payload_types[1] {
+            // The answer may only select from the offer, so the offer lists both payload types.
+            // With `mask` and `transcode` the engine keeps the first one towards the offerer.
+            offer["sdp"] = inner_sdp(targets[0], law, &payload_types, "a=sendrecv").into();
+            offer["codec"] = json!({"mask": ["all"], "transcode": [law.name(), "telephone-event"]});
+        }
+        session.ask("offer", offer).await?;
+        let answer = json!({
+            "from-tag": self.tag(0), "to-tag": self.tag(1), "flags": INNER_FLAGS,
+            "sdp": inner_sdp(targets[1], law, &payload_types[1..], "a=sendrecv"),
+        });
+        session.ask("answer", answer).await?;
+        for (tap, index) in self.plan.taps.iter().zip(2..) {
+            let tags = json!({"from-tag": self.tag(self.side_of(tap)), "to-tag": self.tag(index)});
+            let mut answer = tags.clone();
+            // The answer accepts every payload type, so that nothing is transcoded.
+            let offer = session.describe("subscribe request", tags).await?;
+            let events = payload_types
+                .iter()
+                .filter(|one| offer.contains(&format!("a=rtpmap:{one} ")));
+            let mut events = Vec::from_iter(events.copied());
+            events.dedup();
+            answer["sdp"] = inner_sdp(tap.1, law, &events, "a=recvonly").into();
+            answer["flags"] = json!(INNER_FLAGS);
+            session.ask("subscribe answer", answer).await?;
+        }
+        for index in 0..2 + self.plan.taps.len() {
+            self.addresses
+                .push(session.local_address(&self.tag(index)).await?);
+        }
+        Ok(())
+    }
+
+    async fn delete(self, session: &mut EngineSession<'_>) -> Result<(), MediaError> {
+        for (tap, index) in self.plan.taps.iter().zip(2..) {
+            let tags = json!({"from-tag": self.tag(self.side_of(tap)), "to-tag": self.tag(index)});
+            session.ask("unsubscribe", tags).await?;
+            session
+                .ask(
+                    "delete",
+                    json!({"from-tag": self.tag(index), "delete-delay": 0}),
+                )
+                .await?;
+        }
+        let tags = json!({"from-tag": self.tag(0), "to-tag": self.tag(1), "delete-delay": 0});
+        session.ask("delete", tags).await.map(drop)
+    }
+}
+
+/// The telephone-event payload types of a call's inner ends, and their hops.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Hops {
+    payload_types: BTreeMap<LineId, u8>,
+    hops: Vec<Hop>,
+}
+
+impl Hops {
+    pub(super) fn payload_type(&self, line: LineId) -> u8 {
+        let chosen = self.payload_types.get(&line).copied();
+        chosen.unwrap_or(DEFAULT_PAYLOAD_TYPE)
+    }
+
+    pub(super) fn set_payload_type(&mut self, line: LineId, payload_type: u8) {
+        if payload_type == DEFAULT_PAYLOAD_TYPE {
+            self.payload_types.remove(&line);
+        } else {
+            self.payload_types.insert(line, payload_type);
+        }
+    }
+
+    /// Returns the address to which the line's inner end must send, if it has a hop, and the
+    /// address of the hop's other side.
+    pub(super) fn addresses(&self, line: LineId) -> Option<[SocketAddr; 2]> {
+        self.hops.iter().find_map(|one| {
+            let side = one.plan.lines.iter().position(|other| *other == line)?;
+            Some([*one.addresses.get(side)?, *one.addresses.get(1 - side)?])
+        })
+    }
+
+    /// Returns the address from which a tap is sent.
+    pub(super) fn tap_source(&self, tap: Tap) -> Option<SocketAddr> {
+        self.hops.iter().find_map(|one| {
+            let at = one.plan.taps.iter().position(|other| *other == tap)?;
+            one.addresses.get(2 + at).copied()
+        })
+    }
+
+    /// Makes `wanted` the only hop of these lines. Returns true if their inner ends must now send
+    /// elsewhere.
+    pub(super) async fn update(
+        &mut self,
+        session: &mut EngineSession<'_>,
+        law: Law,
+        lines: [LineId; 2],
+        wanted: Option<HopPlan>,
+    ) -> Result<bool, MediaError> {
+        let is_theirs = |one: &Hop| lines.iter().any(|line| one.plan.lines.contains(line));
+        if self
+            .hops
+            .iter()
+            .filter(|one| is_theirs(one))
+            .map(|one| &one.plan)
+            .eq(&wanted)
+        {
+            return Ok(false);
+        }
+        while let Some(at) = self.hops.iter().position(is_theirs) {
+            match self.hops.remove(at).delete(session).await {
+                // A previous owner may have deleted it under other cookies.
+                Ok(()) | Err(MediaError::Refused(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if let Some(plan) = wanted {
+            let (name, addresses) = (format!("hop{:x}", session.unique_number()), Vec::new());
+            let mut hop = Hop {
+                name,
+                plan,
+                addresses,
+            };
+            hop.create(session, law).await?;
+            self.hops.push(hop);
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,119 @@
+//! The media steps of audio streams: they attach a stream at its host to a line on the engine, and
+//! keep the host's route up to date.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use callring_apps::media_commands::{LineId, MediaRequest, StreamRequest, StreamStatus};
+use callring_proto::app::TaskRun;
+use callring_stream::Route;
+use serde::{Deserialize, Serialize};
+
+use super::MediaError;
+use super::line_table::{LineTable, StreamEnd};
+use super::lines::Lines;
+use crate::remote::RemoteApps;
+use crate::remote::stream::{NewStream, StreamHandle, StreamUpdate};
+
+/// The most bytes of a URL that are stored.
+const URL_MAX: usize = 256;
+
+/// What the session state stores of a stream. It outlives the engine.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct StoredStream {
+    handle: StreamHandle,
+    /// The URL of its latest connection.
+    url: String,
+    /// The route that its host was last sent.
+    route: Route,
+}
+
+pub(super) type StoredStreams = BTreeMap<LineId, StoredStream>;
+
+/// Operates on a call's streams during one step.
+pub(super) struct StreamSteps<'a> {
+    pub(super) apps: &'a Arc<RemoteApps>,
+    pub(super) run: &'a TaskRun,
+    pub(super) request: &'a MediaRequest,
+    pub(super) streams: &'a mut StoredStreams,
+}
+
+impl StreamSteps<'_> {
+    /// Opens or resumes the line's stream if no host has it, and attaches it to the line.
+    pub(super) async fn ensure(
+        &mut self,
+        mut lines: Lines<'_>,
+        line: LineId,
+        wanted: &StreamRequest,
+    ) -> Result<StreamStatus, MediaError> {
+        let (engine, known) = (lines.inner_address(line)?, self.streams.get(&line));
+        let (handle, address) = if let Some(known) = known
+            && let Some(address) = known.handle.locate(self.apps, engine).await
+        {
+            (known.handle, address)
+        } else {
+            let new = NewStream {
+                app: self.request.app.clone(),
+                call: self.run.key,
+                line,
+                token: getrandom::u64().map_err(|error| MediaError::Refused(error.to_string()))?,
+                spec: wanted.spec.clone(),
+                resumes: known.map(|one| one.url.clone()),
+            };
+            let (url, route) = (new.resumes.clone().unwrap_or_default(), Route::default());
+            let (handle, address) = StreamHandle::open(self.apps, new, engine)
+                .await
+                .map_err(MediaError::Refused)?;
+            self.streams
+                .insert(line, StoredStream { handle, url, route });
+            (handle, address)
+        };
+        // A successor that repeats the step may have opened the stream elsewhere.
+        lines.session.vary_cookies(address);
+        let listen = wanted.spec.listen;
+        lines
+            .set_stream(line, Some(StreamEnd { address, listen }))
+            .await?;
+        let route = lines.table.route(line, wanted.is_paused);
+        let status = self.send(line, route, &wanted.digits).await;
+        Ok(status.unwrap_or_else(|| StreamStatus {
+            token: handle.token(),
+            ..StreamStatus::default()
+        }))
+    }
+
+    pub(super) fn close(&mut self, line: LineId) {
+        if let Some(stream) = self.streams.remove(&line) {
+            stream.handle.close(self.apps);
+        }
+    }
+
+    /// Sends the routes that the step has changed.
+    pub(super) async fn update_routes(&mut self, table: &LineTable) {
+        for (line, stream) in self.streams.clone() {
+            let route = table.route(line, stream.route.is_paused);
+            if route != stream.route {
+                self.send(line, route, "").await;
+            }
+        }
+    }
+
+    async fn send(&mut self, line: LineId, route: Route, digits: &str) -> Option<StreamStatus> {
+        let stream = self.streams.get_mut(&line)?;
+        stream.route = route.clone();
+        let update = StreamUpdate {
+            version: (self.run.epoch, self.request.number),
+            route,
+            digits: digits.to_owned(),
+        };
+        let mut status = stream
+            .handle
+            .update(self.apps, (self.run.key, line), update)
+            .await?;
+        status.url.truncate(status.url.floor_char_boundary(URL_MAX));
+        if status.connections > 0 {
+            stream.url.clone_from(&status.url);
+        }
+        Some(status)
+    }
+}

@@ -1,0 +1,248 @@
+//! The owner's side of a stream: selects its host, sends requests to it and detects its failure.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use callring_apps::media_commands::{LineId, StreamSignal, StreamStatus};
+use callring_proto::app::{SignalError, SignalRejection};
+use callring_proto::base::ids::{CallId, NodeId};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::host::{HostReply, HostRequest, NewStream, REQUEST_PREFIX, StreamUpdate};
+use super::reporter;
+use crate::node::Node;
+use crate::remote::RemoteApps;
+use crate::runtime::is_port_closed;
+use crate::service_errors::{Service, ServiceKind};
+use crate::util::{locked, spawn};
+
+/// The interval between the checks of a host, and between retries.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// A host has failed after this many intervals without a reply to any request. A stall of this
+/// node counts as one.
+const SILENT_INTERVALS: u32 = 7;
+/// For how long requests to a failed host fail without being sent.
+const FAILED_FOR: Duration = Duration::from_secs(2);
+/// The number of members that are asked to host a stream.
+const CANDIDATES_MAX: usize = 8;
+/// How often the signal about a lost stream is tried.
+const SIGNALS_MAX: usize = 600;
+
+/// Identifies a stream at its host. It is stored in the call's record.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct StreamHandle {
+    host: NodeId,
+    token: u64,
+}
+
+/// The call and the line of each stream, by token.
+type Monitored = BTreeMap<u64, (CallId, LineId)>;
+
+/// This member's knowledge of the hosts of its calls' streams.
+#[derive(Default)]
+pub(in crate::remote) struct HostMonitor {
+    /// A task checks each host that has an entry.
+    streams: Mutex<HashMap<NodeId, Monitored>>,
+    /// When the last request to each member ended, and whether it got a reply.
+    last: Mutex<HashMap<NodeId, (Instant, bool)>>,
+}
+
+impl HostMonitor {
+    fn last_was(&self, host: NodeId, has_replied: bool, within: Duration) -> bool {
+        let last = locked(&self.last).get(&host).copied();
+        last.is_some_and(|(at, outcome)| outcome == has_replied && at.elapsed() < within)
+    }
+
+    /// Sends a request to another member. Returns `None` if that has failed.
+    async fn ask(&self, node: &Node, host: NodeId, request: Bytes) -> Option<Bytes> {
+        let address = node
+            .view()
+            .live()
+            .find(|one| one.id.node == host)?
+            .cluster_addr;
+        if self.last_was(host, false, FAILED_FOR) {
+            return None;
+        }
+        let reply = async {
+            loop {
+                match node.ask_member(host, request.clone()).await {
+                    Ok(reply) => return reply,
+                    Err(_) => sleep(INTERVAL).await,
+                }
+            }
+        };
+        let silence = async {
+            let mut silent = 0;
+            while silent < SILENT_INTERVALS {
+                sleep(INTERVAL).await;
+                silent = if self.last_was(host, true, INTERVAL) {
+                    0
+                } else {
+                    silent + 1
+                };
+            }
+        };
+        let is_closed = async {
+            sleep(INTERVAL / 2).await;
+            is_port_closed(address, &[0]).await
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = reply => Some(reply),
+            () = silence => None,
+            true = is_closed => None,
+        };
+        let mut last = locked(&self.last);
+        last.retain(|_, (at, _)| at.elapsed() < FAILED_FOR);
+        last.insert(host, (Instant::now(), reply.is_some()));
+        reply
+    }
+}
+
+async fn request(apps: &RemoteApps, host: NodeId, request: &HostRequest) -> Option<HostReply> {
+    let node = apps.members.node()?;
+    if host == node.me().node {
+        return Some(apps.streams.handle(apps, request));
+    }
+    let request = [REQUEST_PREFIX, &serde_json::to_vec(request).ok()?].concat();
+    serde_json::from_slice(&apps.stream_hosts.ask(node, host, request.into()).await?).ok()
+}
+
+/// Checks a host for as long as it has streams of this member's calls, and signals the calls whose
+/// streams are lost.
+async fn monitor(apps: Arc<RemoteApps>, host: NodeId) {
+    loop {
+        sleep(2 * INTERVAL).await;
+        let tokens = match locked(&apps.stream_hosts.streams).entry(host) {
+            Entry::Occupied(streams) if streams.get().is_empty() => return drop(streams.remove()),
+            streams => Vec::from_iter(streams.or_default().keys().copied()),
+        };
+        let lost = match request(&apps, host, &HostRequest::Check(tokens.clone())).await {
+            Some(HostReply::Missing(missing)) => missing,
+            _ => tokens,
+        };
+        lost.into_iter()
+            .for_each(|token| StreamHandle { host, token }.report_loss(&apps));
+    }
+}
+
+impl StreamHandle {
+    /// Opens a stream at this member or, if that is full or draining, at another. Returns the
+    /// address at which `engine` reaches it.
+    pub(crate) async fn open(
+        apps: &RemoteApps,
+        new: NewStream,
+        engine: SocketAddr,
+    ) -> Result<(Self, SocketAddr), String> {
+        let found = apps.app(&new.app).zip(apps.members.node());
+        let (app, node) = found.ok_or("this node does not have the application")?;
+        let (view, call, token, began) = (node.view(), new.call, new.token, Instant::now());
+        let mut hosts = Vec::from_iter(
+            view.live()
+                .filter(|one| one.takes_calls() || one.id == view.me),
+        );
+        hosts.sort_by_key(|one| (one.meta.draining, one.id != view.me, one.id.node.0 ^ token));
+        let service = Service::new(ServiceKind::Stream, &format!("application {}", new.app));
+        let (open, mut error) = (
+            HostRequest::Open(new, engine),
+            "no member responds".to_owned(),
+        );
+        for host in hosts.iter().take(CANDIDATES_MAX).map(|one| one.id.node) {
+            match request(apps, host, &open).await {
+                Some(HostReply::Address(address)) => {
+                    app.errors.succeeded(&service, began);
+                    return Ok((Self { host, token }, address));
+                }
+                Some(HostReply::Refused(reason)) => error = reason,
+                _ => {}
+            }
+        }
+        let error = format!("cannot open the stream: {error}");
+        locked(&app.streams.counters).failed += 1;
+        app.errors.report(&service, Some(call), &error);
+        Err(error)
+    }
+
+    pub(crate) const fn token(self) -> u64 {
+        self.token
+    }
+
+    /// Returns the address at which `engine` reaches the stream, or `None` if the stream is lost.
+    pub(crate) async fn locate(self, apps: &RemoteApps, engine: SocketAddr) -> Option<SocketAddr> {
+        match request(apps, self.host, &HostRequest::Locate(self.token, engine)).await? {
+            HostReply::Address(address) => Some(address),
+            _ => None,
+        }
+    }
+
+    /// Applies an update, and returns the stream's status. From now on, the call is signalled if
+    /// the stream is lost.
+    pub(crate) async fn update(
+        self,
+        apps: &Arc<RemoteApps>,
+        line: (CallId, LineId),
+        update: StreamUpdate,
+    ) -> Option<StreamStatus> {
+        let start = || {
+            spawn(monitor(apps.clone(), self.host));
+            Monitored::new()
+        };
+        locked(&apps.stream_hosts.streams)
+            .entry(self.host)
+            .or_insert_with(start)
+            .insert(self.token, line);
+        if let Some(HostReply::Status(status)) =
+            request(apps, self.host, &HostRequest::Update(self.token, update)).await
+        {
+            return Some(status);
+        }
+        self.report_loss(apps);
+        None
+    }
+
+    /// Closes the stream in the background. A host that misses this finds out by itself.
+    pub(crate) fn close(self, apps: &Arc<RemoteApps>) {
+        self.stop_monitoring(apps);
+        let apps = apps.clone();
+        spawn(
+            async move { drop(request(&apps, self.host, &HostRequest::Close(self.token)).await) },
+        );
+    }
+
+    fn stop_monitoring(self, apps: &RemoteApps) -> Option<(CallId, LineId)> {
+        locked(&apps.stream_hosts.streams)
+            .get_mut(&self.host)?
+            .remove(&self.token)
+    }
+
+    fn report_loss(self, apps: &RemoteApps) {
+        let Some(((call, line), node)) =
+            self.stop_monitoring(apps).zip(apps.members.node().cloned())
+        else {
+            return;
+        };
+        let signal = StreamSignal {
+            media_stream: (line, self.token),
+            has_changed: true,
+        };
+        spawn(async move {
+            for _ in 0..SIGNALS_MAX {
+                match reporter::signal(&node, call, signal).await {
+                    Ok(())
+                    | Err(
+                        SignalError::NoCall
+                        | SignalError::Ended
+                        | SignalError::Refused(SignalRejection::Forbidden),
+                    ) => return,
+                    Err(_) => sleep(INTERVAL).await,
+                }
+            }
+            tracing::warn!(key = %call, "cannot notify a call that its stream is lost");
+        });
+    }
+}

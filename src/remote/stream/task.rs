@@ -1,0 +1,319 @@
+//! Runs one stream at its host: moves audio between the RTP socket and a bot, and connects to the
+//! next bot when that one fails.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use callring_apps::media_commands::{StreamPhase, Tracks};
+use callring_proto::base::ids::NodeId;
+use callring_stream::{FRAME_MS, Session, Start};
+use tokio::net::UdpSocket;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
+use tungstenite::Message;
+use tungstenite::protocol::frame::coding::CloseCode;
+
+use super::BotUrl;
+use super::connection::{Connection, Disconnect};
+use super::host::HostedStream;
+use super::reporter::{Release, Reporter};
+use crate::service_errors::{Service, ServiceKind};
+use crate::util::{locked, spawn};
+
+/// The time without a bot after which the `hold` prompt starts.
+const HOLD_AFTER: Duration = Duration::from_millis(300);
+/// The pause after all URLs have failed.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// A stream fails when this many connections in a row were lost before `STABLE_AFTER`.
+const LOSSES_MAX: u32 = 10;
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+/// The queue limit of one stream: ten minutes, or ten seconds while all the node's queues together
+/// exceed `NODE_QUEUES_MAX`.
+const QUEUE_MAX: [usize; 2] = [4_800_000, 80_000];
+const NODE_QUEUES_MAX: usize = 128 << 20;
+/// The number of different errors that are reported for the messages of one stream.
+const ERRORS_MAX: usize = 8;
+
+pub(super) struct StreamTask {
+    stream: Arc<HostedStream>,
+    socket: UdpSocket,
+    session: Session,
+    reporter: Reporter,
+    ticks: Interval,
+    started: Instant,
+    /// This stream's part of the node's queued bytes.
+    queued: usize,
+    errors: Vec<String>,
+}
+
+fn report_failure(stream: &HostedStream, url: &BotUrl, error: &str) {
+    stream.app.streams.on_failure(url);
+    stream.app.errors.report(
+        &Service::new(ServiceKind::Stream, url),
+        Some(stream.new.call),
+        &error,
+    );
+}
+
+/// Tries the URLs in turn, from the one at `first`, until `patience_s` has passed. Returns the
+/// connection and the index of its URL.
+async fn connect(stream: &HostedStream, first: usize) -> Result<(Connection, usize), String> {
+    let (app, urls) = (&stream.app, &stream.urls);
+    let end = Instant::now() + app.config.settings.patience;
+    loop {
+        let mut order = Vec::from_iter((first..).map(|at| at % urls.len()).take(urls.len()));
+        order.sort_by_cached_key(|at| app.streams.is_avoided(&urls[*at]));
+        for at in order {
+            let (url, began) = (&urls[at], Instant::now());
+            let error = match Connection::open(&app.outlet, url, app.config.settings.timeout).await
+            {
+                Ok(connection) => {
+                    app.errors
+                        .succeeded(&Service::new(ServiceKind::Stream, url), began);
+                    return Ok((connection, at));
+                }
+                Err(error) => error,
+            };
+            report_failure(stream, url, &error);
+            if Instant::now() >= end {
+                return Err(format!(
+                    "no bot was reachable within patience_s; {url}: {error}"
+                ));
+            }
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+impl StreamTask {
+    pub(super) fn new(stream: Arc<HostedStream>, socket: UdpSocket, reporter: Reporter) -> Self {
+        let started = Instant::now();
+        let mut ticks = interval_at(started, Duration::from_millis(FRAME_MS));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let session = Session::new(
+            stream.new.spec.listen.map(Tracks::flags),
+            stream.new.token as u32,
+        );
+        Self {
+            stream,
+            socket,
+            session,
+            reporter,
+            ticks,
+            started,
+            queued: 0,
+            errors: Vec::new(),
+        }
+    }
+
+    /// Runs until the call no longer uses the stream.
+    pub(super) async fn run(mut self) -> Result<Infallible, Release> {
+        let end = self.serve_bots().await?;
+        while self.session.is_playing() {
+            self.next_input().await?;
+        }
+        locked(&self.stream.app.streams.counters).failed += usize::from(end != StreamPhase::Closed);
+        self.set_phase(end);
+        loop {
+            self.next_input().await?;
+        }
+    }
+
+    fn now(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
+    }
+
+    fn set_phase(&mut self, phase: StreamPhase) {
+        self.reporter.has_changed |= phase != StreamPhase::Connecting;
+        locked(&self.stream.state).status.phase = phase;
+    }
+
+    /// Serves one bot after the other, and returns the stream's last phase.
+    async fn serve_bots(&mut self) -> Result<StreamPhase, Release> {
+        let (stream, mut losses) = (self.stream.clone(), 0);
+        // The previous host's bot may still have the conversation.
+        let is_previous = |url: &BotUrl| stream.new.resumes == Some(url.to_string());
+        let mut first = stream.urls.iter().position(is_previous).unwrap_or(0);
+        loop {
+            let (mut connection, at) =
+                match self.wait_for(Box::pin(connect(&stream, first))).await? {
+                    Ok(connected) => connected,
+                    Err(reason) => return Ok(StreamPhase::Failed(reason)),
+                };
+            let (url, began) = (&stream.urls[at], Instant::now());
+            let end = self.serve(&mut connection, url).await;
+            if matches!(end, Err(Release::Ended)) {
+                self.session.stop();
+                self.pass_messages(&mut connection);
+            }
+            let is_normal = matches!(end, Ok(Disconnect::Normal) | Err(Release::Ended));
+            spawn(connection.close(if is_normal {
+                CloseCode::Normal
+            } else {
+                CloseCode::Away
+            }));
+            self.session.on_disconnected(is_normal);
+            let Disconnect::Failed(error) = end? else {
+                return Ok(StreamPhase::Closed);
+            };
+            report_failure(&stream, url, &error);
+            losses = if began.elapsed() < STABLE_AFTER {
+                losses + 1
+            } else {
+                0
+            };
+            if losses == LOSSES_MAX {
+                let reason = format!("{LOSSES_MAX} connections in a row were lost; {url}: {error}");
+                return Ok(StreamPhase::Failed(reason));
+            }
+            self.set_phase(StreamPhase::Connecting);
+            self.wait_for(sleep(RETRY_DELAY * losses.saturating_sub(2)))
+                .await?;
+            first = at + 1;
+        }
+    }
+
+    /// Serves the RTP socket without a bot until `work` completes.
+    async fn wait_for<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Release> {
+        let (mut work, mut hold_at) = (pin!(work), Some(Instant::now() + HOLD_AFTER));
+        loop {
+            tokio::select! {
+                result = &mut work => return Ok(result),
+                input = self.next_input() => input?,
+            };
+            if hold_at.take_if(|at| *at <= Instant::now()).is_some() {
+                self.set_phase(StreamPhase::Waiting);
+            }
+        }
+    }
+
+    fn on_connected(&mut self, url: &BotUrl) {
+        let (app, new) = (&self.stream.app, &self.stream.new);
+        let number = {
+            let status = &mut locked(&self.stream.state).status;
+            (status.url, status.connections) = (url.to_string(), status.connections + 1);
+            status.connections
+        };
+        let cause = if number > 1 {
+            1
+        } else {
+            2 * usize::from(new.resumes.is_some())
+        };
+        locked(&app.streams.counters).connections[cause] += 1;
+        let mut parameters = app.config.streams.parameters.clone();
+        parameters.extend(new.spec.parameters.clone());
+        parameters.extend((cause > 0).then(|| ("callring_resumed".into(), "1".into())));
+        let start = Start {
+            stream_sid: format!("MZ{:016x}{number:016x}", new.token),
+            call_sid: format!("CA{}", new.call),
+            account_sid: format!("AC{:032x}", NodeId::of(&new.app).0),
+            parameters,
+        };
+        self.session.on_connected(start, self.now());
+        self.set_phase(StreamPhase::Connected);
+    }
+
+    async fn serve(
+        &mut self,
+        connection: &mut Connection,
+        url: &BotUrl,
+    ) -> Result<Disconnect, Release> {
+        self.on_connected(url);
+        loop {
+            self.pass_messages(connection);
+            let result = tokio::select! {
+                is_tick = self.next_input() => if is_tick? { connection.on_tick() } else { Ok(()) },
+                message = connection.receive() => message.map(|one| self.on_message(&one, url)),
+            };
+            if let Err(end) = result {
+                return Ok(end);
+            }
+        }
+    }
+
+    fn pass_messages(&mut self, connection: &mut Connection) {
+        while let Some(message) = self.session.poll_message() {
+            connection.send(message);
+        }
+    }
+
+    fn on_message(&mut self, message: &Message, url: &BotUrl) {
+        let is_node_full = self.stream.node_queues.load(Relaxed) > NODE_QUEUES_MAX;
+        let result = match message {
+            Message::Text(text) => self
+                .session
+                .on_message(text, QUEUE_MAX[usize::from(is_node_full)]),
+            Message::Binary(_) => Err("expected a text frame with JSON, not a binary one".into()),
+            _ => Ok(()),
+        };
+        let Err(error) = result else {
+            return self.send_packets();
+        };
+        let (app, call) = (&self.stream.app, self.stream.new.call);
+        locked(&app.streams.counters).ignored += 1;
+        if self.errors.len() < ERRORS_MAX && !self.errors.contains(&error) {
+            let service = Service::new(ServiceKind::Stream, url);
+            app.errors.report(
+                &service,
+                Some(call),
+                &format!("a message was ignored: {error}"),
+            );
+            self.errors.push(error);
+        }
+    }
+
+    fn send_packets(&mut self) {
+        let now = self.now();
+        while let Some((to, packet)) = self.session.poll_packet(now) {
+            // The call detects a failed engine itself.
+            let _ = self.socket.try_send_to(&packet, to);
+        }
+    }
+
+    /// Handles the next packet or tick, and returns true for a tick. It is safe to cancel.
+    async fn next_input(&mut self) -> Result<bool, Release> {
+        let mut packet = [0; 1_500];
+        let (length, source) = tokio::select! {
+            biased;
+            _ = self.ticks.tick() => return self.on_tick().map(|()| true),
+            Ok(received) = self.socket.recv_from(&mut packet) => received,
+        };
+        let now = self.now();
+        if self.session.on_packet(source, &packet[..length], now) {
+            self.reporter.confirmed_at = now;
+        }
+        Ok(false)
+    }
+
+    fn on_tick(&mut self) -> Result<(), Release> {
+        let (mut state, now) = (locked(&self.stream.state), self.now());
+        if state.is_closed {
+            return Err(Release::Ended);
+        }
+        if let Some(route) = state.route.take() {
+            self.session.set_route(route);
+        }
+        state
+            .digits
+            .drain(..)
+            .for_each(|digit| self.session.on_digit(digit));
+        drop(state);
+        self.session.on_tick(now);
+        self.send_packets();
+        self.set_queued(self.session.queued_bytes());
+        self.reporter.on_tick(now)
+    }
+
+    fn set_queued(&mut self, bytes: usize) {
+        let change = bytes.wrapping_sub(std::mem::replace(&mut self.queued, bytes));
+        self.stream.node_queues.fetch_add(change, Relaxed);
+    }
+}
+
+impl Drop for StreamTask {
+    fn drop(&mut self) {
+        self.set_queued(0);
+    }
+}

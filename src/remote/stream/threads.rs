@@ -1,0 +1,40 @@
+//! The threads that run audio streams, so that audio and signalling do not wait for each other.
+
+use std::io;
+use std::num::NonZero;
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+
+/// Another thread is started, up to one per core, when each has this many streams.
+const STREAMS_PER_THREAD: usize = 250;
+/// A thread sleeps for this long before it waits for events. Waking it for every packet would cost
+/// more than handling the packet.
+const BATCH_TIME: Duration = Duration::from_millis(1);
+
+/// Each thread's runtime. A thread ends when its sender is dropped.
+#[derive(Default)]
+pub(super) struct Threads(Vec<(Handle, oneshot::Sender<()>)>);
+
+impl Threads {
+    /// Returns the runtime for a new stream.
+    pub(super) fn select(&mut self) -> io::Result<Handle> {
+        let load = |one: &&Handle| one.metrics().num_alive_tasks();
+        let cores = || std::thread::available_parallelism().map_or(1, NonZero::get);
+        if let Some(least) = self.0.iter().map(|(one, _)| one).min_by_key(load)
+            && (load(&least) < STREAMS_PER_THREAD || self.0.len() >= cores())
+        {
+            return Ok(least.clone());
+        }
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .on_thread_park(|| std::thread::sleep(BATCH_TIME))
+            .build()?;
+        let (handle, (sender, dropped)) = (runtime.handle().clone(), oneshot::channel());
+        let thread = std::thread::Builder::new().name(format!("streams-{}", self.0.len()));
+        thread.spawn(move || runtime.block_on(dropped))?;
+        self.0.push((handle.clone(), sender));
+        Ok(handle)
+    }
+}

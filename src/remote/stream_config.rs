@@ -1,0 +1,98 @@
+//! Parses and validates the stream settings in `[app.NAME]`.
+
+use std::collections::BTreeMap;
+
+use callring_apps::remote::check_commands;
+use serde_json::{Value, json};
+
+use super::stream::BotUrl;
+use crate::settings::{Section, Sourced, Validator};
+
+const URLS_MAX: usize = 16;
+const STREAMS_DEFAULT: u64 = 1_000;
+const STREAMS_MAX: u64 = 20_000;
+
+/// An application's stream settings, validated.
+#[derive(Clone, Debug)]
+pub(crate) struct StreamConfig {
+    pub(super) urls: Vec<BotUrl>,
+    pub(super) parameters: BTreeMap<String, String>,
+    /// The most streams that one member hosts.
+    pub(super) max: usize,
+}
+
+/// The same settings as written.
+#[derive(Clone, Debug)]
+pub(super) struct RawStreams {
+    pub(super) urls: Vec<Sourced<String>>,
+    parameters: Option<Sourced<Value>>,
+    max: Option<Sourced<u64>>,
+}
+
+fn parameters(given: &Value) -> Result<BTreeMap<String, String>, String> {
+    let table = given
+        .as_object()
+        .ok_or(r#"expected a table, such as { language = "de" }"#)?;
+    let text = |(name, value): (&String, &Value)| match value {
+        _ if matches!(&**name, "from_number" | "to_number") => {
+            Err(format!("{name} is set from the call"))
+        }
+        Value::String(text) => Ok((name.clone(), text.clone())),
+        Value::Number(_) | Value::Bool(_) => Ok((name.clone(), value.to_string())),
+        _ => Err(format!("{name:?}: expected a string")),
+    };
+    let all = table.iter().map(text).collect::<Result<_, _>>()?;
+    let checked = check_commands(&json!([{"stream": {"parameters": all}}]).to_string());
+    checked
+        .map(|()| all)
+        .map_err(|reason| reason.rsplit(": ").take(1).collect())
+}
+
+impl RawStreams {
+    pub(super) fn read(app: &mut Section<'_, '_>) -> Self {
+        Self {
+            urls: app.one_or_more("stream"),
+            parameters: app.json("stream_parameters"),
+            max: app.number("max_streams"),
+        }
+    }
+
+    pub(super) fn default_max(&self) -> Option<(&'static str, Value)> {
+        self.max
+            .is_none()
+            .then(|| ("max_streams", json!(STREAMS_DEFAULT)))
+    }
+
+    pub(super) fn validate(
+        &self,
+        check: &mut Validator,
+        allow_plain: bool,
+        has_media: bool,
+    ) -> StreamConfig {
+        if let Some(over) = self.urls.get(URLS_MAX) {
+            check.error(over, format!("too many URLs; the limit is {URLS_MAX}"));
+        }
+        if let Some(first) = self.urls.first().filter(|_| !has_media) {
+            check.error(
+                first,
+                "a stream needs a media engine; add a [[media]] table",
+            );
+        }
+        let parse = |given: &Sourced<String>| {
+            BotUrl::parse(given.value.trim(), allow_plain)
+                .map_err(|reason| check.error(given, reason))
+                .ok()
+        };
+        let urls = self.urls.iter().filter_map(parse).collect();
+        let read = |given: &Sourced<Value>| {
+            parameters(&given.value)
+                .map_err(|reason| check.error(given, reason))
+                .ok()
+        };
+        StreamConfig {
+            urls,
+            parameters: self.parameters.as_ref().and_then(read).unwrap_or_default(),
+            max: check.number(self.max.as_ref(), 1, STREAMS_MAX, STREAMS_DEFAULT),
+        }
+    }
+}
