@@ -14,6 +14,7 @@ import servers
 from load import Callers, Crowd, measure
 from machine import Broken, Machine, cpu, memory, wait_for
 from servers import ROOT, Nodes, Server
+from voice_agents import streams, streams_soak
 
 Figures = Iterator[tuple[str, float]]
 Starter = Callable[[Machine], Server]
@@ -185,8 +186,8 @@ def turns(_quick: bool) -> Figures:
         yield label, float(value)
 
 
-# The parts that have a table in docs/performance.md.
+# The parts that run by default. Each has a table in docs/performance.md.
 DOCUMENTED = (rates, overload, held, recovery, redials, deaths, scaling)
 PARTS: dict[str, Callable[[bool], Figures]] = {
-    part.__name__: part for part in (*DOCUMENTED, baselines, routes, turns)
+    part.__name__: part for part in (*DOCUMENTED, baselines, routes, streams, streams_soak, turns)
 }

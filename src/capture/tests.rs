@@ -257,6 +257,10 @@ fn masked_responses_keep_their_commands() {
             {"record": {"name": "jenny"}},
             {"reject": {"status": 486, "headers": {"Name": "jenny"}}},
             {"tell": {"body": {"jenny": 1}}, "pin": 8_675_309},
+            {"stream": {"url": "wss://jenny/", "listen": "both", "parameters": {"a": "hunter"}}},
+            {"say": "jenny"}, {"dtmf": "8675309#"}, {"record": {"silence_s": 5}},
+            {"dial": {"to": "sip:a@b", "from_name": "jenny", "on_lost": "redial"}},
+            {"join": ["caller", "jenny"], "keep": "jenny"},
         ],
     });
     let media = MediaResponse {
@@ -287,6 +291,8 @@ fn masked_responses_keep_their_commands() {
     assert_eq!(commands[1]["leg"], "caller");
     assert!(commands[2]["timer"].to_string().ends_with(":30}"));
     assert_eq!(commands[4]["reject"]["status"], 486);
+    let later = json!(commands.as_array().unwrap()[6..]).to_string();
+    callring_apps::remote::check_commands(&later).unwrap();
     let media: MediaResponse = postcard::from_bytes(&texts[1].bytes()).unwrap();
     let described = "v=0\r\na=ice-pwd:xxxxxx\r\n";
     assert_eq!(media.done, StepResult::Described(described.into()));

@@ -47,7 +47,9 @@ class Bot:
 
     async def gets(self, hz, track="inbound"):
         def frames():
-            return [one["media"] for one in self.messages("media") if one["media"]["track"] == track]
+            return [
+                one["media"] for one in self.messages("media") if one["media"]["track"] == track
+            ]
 
         def has_tone():
             latest = frames()[before:][-ROW:]
@@ -120,7 +122,12 @@ async def protocol(site):
         "streamSid": start["streamSid"],
         "tracks": ["inbound"],
         "mediaFormat": {"encoding": "audio/x-mulaw", "sampleRate": 8000, "channels": 1},
-        "customParameters": {"from_number": "bob", "to_number": "+4930123", "callring_leg": "caller", "n": "7"},
+        "customParameters": {
+            "from_number": "bob",
+            "to_number": "+4930123",
+            "callring_leg": "caller",
+            "n": "7",
+        },
     }
     await call.press(5)
     assert (await bot.receives("dtmf"))["dtmf"] == {"track": "inbound_track", "digit": "5"}
@@ -137,7 +144,9 @@ async def protocol(site):
     assert (await bot.receives("closed"))["code"] == 1000
     numbered = bot.messages()[2:-1]
     assert numbered[-1]["stop"] == ids and len(bot.messages("dtmf")) == 1
-    assert [one["sequenceNumber"] for one in numbered] == [str(at + 1) for at in range(len(numbered))]
+    assert [one["sequenceNumber"] for one in numbered] == [
+        str(at + 1) for at in range(len(numbered))
+    ]
 
     # A normal close ends the call after the queued audio.
     call = await place_call(studio)
@@ -149,7 +158,9 @@ async def protocol(site):
     await no_streams(site)
     await studio.empty()
     host.kill()
-    spawn("preflight", *host.on_host, site.binary, "preflight", "--config", f"{host.name}.toml").wait()
+    spawn(
+        "preflight", *host.on_host, site.binary, "preflight", "--config", f"{host.name}.toml"
+    ).wait()
     assert "8765/ws accepts a WebSocket" in written("preflight")
 
 
@@ -282,7 +293,10 @@ async def commands(site):
     await app.has("a", "1234567")
     await call.end()
     await until("the call is over", lambda: app.events["a"][-1]["event"] == "over")
-    assert [one["why"] for one in app.events["a"] if one["event"] == "streamed"] == ["joined", "stopped"]
+    assert [one["why"] for one in app.events["a"] if one["event"] == "streamed"] == [
+        "joined",
+        "stopped",
+    ]
     await studio.empty()
 
 
@@ -290,7 +304,15 @@ async def pipecat(site, make_phone):
     """The documented bot returns a real phone's tone after each kill."""
     page = (TOP / "docs/agents.md").read_text()
     Path("bot.py").write_text(page.split("```python\n")[1].split("```")[0])
-    uvicorn = [site.libraries / "pipecat/bin/python", "-u", "-m", "uvicorn", "bot:app", "--host", HERE]
+    uvicorn = [
+        site.libraries / "pipecat/bin/python",
+        "-u",
+        "-m",
+        "uvicorn",
+        "bot:app",
+        "--host",
+        HERE,
+    ]
     bots = {port: spawn(port, *uvicorn, "--port", port) for port in ("8765", "8766")}
     await until("pipecat listens", lambda: all("running on" in written(one) for one in bots), 180)
     studio = await start_agent(site, [f"ws://{HERE}:{port}/ws" for port in bots])
@@ -298,7 +320,11 @@ async def pipecat(site, make_phone):
     phone.call("agent")
     await phone.gets(500)
     _, host = await listed(site)
-    kills = {"bot": bots["8765"].kill, "node": partial(studio.kill, host), "engine": studio.busy().kill}
+    kills = {
+        "bot": bots["8765"].kill,
+        "node": partial(studio.kill, host),
+        "engine": studio.busy().kill,
+    }
     for name, kill in kills.items():
         killed = time.monotonic()
         kill()
@@ -316,6 +342,8 @@ SCENES = {
     "stream-failover": failover,
     "stream-limits": limits,
     "stream-commands": commands,
-    "stream-pipecat-baresip": partial(pipecat, make_phone=lambda _: Softphone(1).start("soft", 500, port=5100)),
+    "stream-pipecat-baresip": partial(
+        pipecat, make_phone=lambda _: Softphone(1).start("soft", 500, port=5100)
+    ),
     "stream-pipecat-chromium": partial(pipecat, make_phone=lambda site: Browser().hums(site, 500)),
 }

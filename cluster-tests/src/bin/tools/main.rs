@@ -11,6 +11,7 @@ mod chaos;
 mod floor;
 mod registrar_load;
 mod sim;
+mod stream_load;
 mod swim;
 mod turns;
 
@@ -30,6 +31,7 @@ const USAGE: &str = "usage: tools COMMAND [ARGUMENT]...
   phones  inject faults into real nodes under registration load
   crowd   hold calls as commanded on standard input
   floor   answer calls without state, as a baseline for benchmarks
+  streams place calls to a voice agent, be its bot, and measure the round trip
   turns   measure the CPU time of a shard without sockets";
 
 fn main() -> ExitCode {
@@ -39,6 +41,7 @@ fn main() -> ExitCode {
         Some("floor") => floor::main().report(),
         Some("phones") => registrar_load::main(),
         Some("sim") => sim::main(),
+        Some("streams") => stream_load::main().report(),
         Some("swim") => swim::main(),
         Some("turns") => turns::main(),
         Some(register_load::WORKER) => register_load::run_worker().report(),

@@ -1,0 +1,80 @@
+"""Measures two-way audio streams between callers, rtpengine, one node and an echo bot."""
+
+import json
+import resource
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import closing
+
+import servers
+from machine import Broken, Machine, bound, cpu, memory, wait_for
+
+STREAMS = 500
+# The transactions of call setup have ended by then.
+WARM_UP_S = 40
+
+
+def start(machine: Machine) -> list[subprocess.Popen[str]]:
+    """Starts the engine, the node and the load generator."""
+    sip, media, bot = map(machine.host, (1, 100, 200))
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    options = "--config-file=none -f -E -L 4 --table=-1 --num-threads=1 -m 20000 -M 29999".split()
+    ports = "-i", media, "-n", f"{media}:2223", "-N", f"{media}:2224"
+    # With the batch policy, the engine does not preempt the sender of each packet.
+    engine = machine.start("engine", "chrt", "--batch", 0, "rtpengine", *options, *ports)
+    wait_for("rtpengine listens", lambda: bound(media, 2223), program=engine)
+    config = machine.folder / "node.toml"
+    config.write_text(f"""
+        node.shards = 1
+        admin.listen = "{sip}:8060"
+        sip.listener = [{{ listen = "udp://{sip}:5060" }}]
+        app = {{ kind = "agent", agent = {{ stream = "ws://{bot}:8765/", timeout_ms = 30000 }} }}
+        media = [{{ ng = "{media}:2223", ng_tcp = "{media}:2224", dead_ms = 10000 }}]
+    """)
+    node = machine.start("node", servers.BUILT / "callring", "node", "--config", config)
+    wait_for("the node is ready", lambda: "ready name" in node.log.read_text(), program=node)
+    tool = servers.TOOLS, "streams", f"{sip}:5060", f"{bot}:8765", STREAMS
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": None}
+    return [engine, node, machine.start("load", *tool, **pipes)]
+
+
+def read_line(load: subprocess.Popen[str]) -> str:
+    if not load.stdout or not (line := load.stdout.readline()):
+        raise Broken("the load generator has stopped")
+    return str(line)
+
+
+def round_trips(load: subprocess.Popen[str]) -> dict[str, int]:
+    """Returns the statistics since the last call of this function."""
+    print(file=load.stdin, flush=True)
+    return dict(json.loads(read_line(load)))
+
+
+def measure(seconds: int, samples: int) -> Iterator[tuple[str, float]]:
+    with closing(Machine()) as machine:
+        engine, node, load = start(machine)
+        read_line(load)
+        time.sleep(min(seconds, WARM_UP_S))
+        round_trips(load)
+        began, before = time.monotonic(), (cpu([node]), cpu([engine]))
+        for sample in range(samples + 1):
+            at = seconds * sample // samples
+            time.sleep(max(0, began + at - time.monotonic()))
+            yield f"Memory of the node after {at} s, MB", memory([node]) / 1e6
+        own, peer = cpu([node]) - before[0], cpu([engine]) - before[1]
+        trips = round_trips(load)
+    yield "Streams per core of the node", STREAMS * seconds / own
+    yield "CPU time of the node, as a ratio to rtpengine's", own / peer
+    yield "Round trip at p50, ms", trips["p50"]
+    yield "Round trip at p99, ms", trips["p99"]
+    yield "Frames that returned, %", 100 * trips["received"] / trips["sent"]
+
+
+def streams(quick: bool) -> Iterator[tuple[str, float]]:
+    return measure(5 if quick else 30, 1)
+
+
+def streams_soak(quick: bool) -> Iterator[tuple[str, float]]:
+    return measure(30 if quick else 1800, 3)

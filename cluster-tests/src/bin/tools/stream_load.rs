@@ -1,0 +1,176 @@
+//! `tools streams SIP BOT CALLS`: the callers and the echo bot of the audio stream benchmark.
+//!
+//! It places the calls at the address SIP, serves their WebSockets at BOT, and prints `ready`. For
+//! each line of input it then prints the round trips since the previous one, as JSON.
+
+use std::error::Error;
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use callring::demo::phone::{AckRule, Phone};
+use rustix::buffer::spare_capacity;
+use rustix::event::{Timespec, epoll};
+use serde_json::json;
+use tungstenite::protocol::{WebSocket, WebSocketConfig};
+
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
+const FRAME_MS: u64 = 20;
+/// A caller is silent for the last 10 of every 100 frames, and the bot does not return silence.
+const SPEECH_FRAMES: u64 = 90;
+const SILENCE: u8 = 0xff;
+const SPEECH: u8 = 0x55;
+/// Round trips are counted by ms, up to this.
+const DELAY_MAX: usize = 5_000;
+
+struct Load {
+    rtp: UdpSocket,
+    engine_ports: Vec<SocketAddr>,
+    bots: Vec<WebSocket<TcpStream>>,
+    started: Instant,
+    sent: u64,
+    delays: Vec<u64>,
+}
+
+impl Load {
+    fn now(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
+    }
+
+    fn add_call(&mut self, phone: &Phone, sip: SocketAddr, bot: &TcpListener) -> Outcome<()> {
+        let (call, invite) = phone.invite(sip, AckRule::Same);
+        let response = phone.wait_final(invite, Duration::from_secs(30));
+        response
+            .filter(|one| one.status == 200)
+            .ok_or("a call was not answered")?;
+        let sdp = String::from_utf8(phone.call(call).description.to_vec())?;
+        let word = |after| sdp.split_once(after)?.1.split_whitespace().next();
+        let (host, port) = word("c=IN IP4 ")
+            .zip(word("m=audio "))
+            .ok_or("the SDP has no audio")?;
+        self.engine_ports.push(format!("{host}:{port}").parse()?);
+        let config = WebSocketConfig::default().read_buffer_size(2_048);
+        let socket = tungstenite::accept_with_config(bot.accept()?.0, Some(config))?;
+        socket.get_ref().set_nodelay(true)?;
+        socket.get_ref().set_nonblocking(true)?;
+        self.bots.push(socket);
+        Ok(())
+    }
+
+    /// Sends the packets that are due in this ms. Speech carries its time of sending.
+    fn send(&mut self, ms: u64) -> Outcome<()> {
+        let frame = ms / FRAME_MS;
+        let calls = self
+            .engine_ports
+            .iter()
+            .zip(0..)
+            .skip((ms % FRAME_MS) as usize);
+        for (to, number) in calls.step_by(FRAME_MS as usize) {
+            let mut packet = [SILENCE; 172];
+            packet[..4].copy_from_slice(&(0x8000_0000 | u32::from(frame as u16)).to_be_bytes());
+            packet[4..12].copy_from_slice(&((frame * 160) << 32 | (number + 1)).to_be_bytes());
+            if (frame + number) % 100 < SPEECH_FRAMES {
+                packet[12..20].copy_from_slice(&self.now().to_be_bytes());
+                packet[20..].fill(SPEECH);
+                self.sent += 1;
+            }
+            self.rtp.send_to(&packet, to)?;
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self) -> Outcome<()> {
+        let mut packet = [0; 172];
+        while self.rtp.recv(&mut packet).is_ok() {
+            if packet[20] == SPEECH {
+                let delay = self
+                    .now()
+                    .abs_diff(u64::from_be_bytes(packet[12..20].try_into()?));
+                self.delays[(delay as usize).min(DELAY_MAX)] += 1;
+            }
+        }
+        Ok(())
+    }
+
+    fn echo(&mut self, at: usize) -> Outcome<()> {
+        loop {
+            match self.bots[at].read() {
+                // This is SPEECH in Base64.
+                Ok(message) if message.to_text()?.contains("VVVV") => {
+                    self.bots[at].send(message)?
+                }
+                Ok(_) => {}
+                Err(tungstenite::Error::Io(_)) => return Ok(()),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    fn report(&mut self) {
+        let received: u64 = self.delays.iter().sum();
+        let [p50, p99] = [50, 99].map(|percent| {
+            let mut sum = 0;
+            self.delays.iter().position(|count| {
+                sum += count;
+                sum * 100 >= received * percent
+            })
+        });
+        let sent = std::mem::take(&mut self.sent);
+        println!(
+            "{}",
+            json!({"sent": sent, "received": received, "p50": p50, "p99": p99})
+        );
+        self.delays.fill(0);
+    }
+}
+
+pub(crate) fn main() -> Outcome<()> {
+    let arguments = Vec::from_iter(std::env::args().skip(2));
+    let [sip, bot, calls] = &*arguments else {
+        return Err("usage: tools streams SIP BOT CALLS".into());
+    };
+    let bot = TcpListener::bind(bot)?;
+    let local = SocketAddr::new(bot.local_addr()?.ip(), 0);
+    let (phone, rtp) = (Phone::bind(local)?, UdpSocket::bind(local)?);
+    phone.set_rtp_port(rtp.local_addr()?.port());
+    rtp.set_nonblocking(true)?;
+    rustix::net::sockopt::set_socket_recv_buffer_size(&rtp, 4 << 20)?;
+    let mut load = Load {
+        rtp,
+        engine_ports: Vec::new(),
+        bots: Vec::new(),
+        started: Instant::now(),
+        sent: 0,
+        delays: vec![0; DELAY_MAX + 1],
+    };
+    let (calls, poll) = (calls.parse()?, epoll::create(epoll::CreateFlags::CLOEXEC)?);
+    for at in 0..calls {
+        load.add_call(&phone, sip.parse()?, &bot)?;
+        let data = epoll::EventData::new_u64(at as u64);
+        epoll::add(&poll, load.bots[at].get_ref(), data, epoll::EventFlags::IN)?;
+    }
+    println!("ready");
+    let (sender, requests) = mpsc::channel();
+    std::thread::spawn(move || std::io::stdin().lines().try_for_each(|_| sender.send(())));
+    let (mut next, mut events) = (load.now(), Vec::with_capacity(calls));
+    loop {
+        for ms in std::mem::replace(&mut next, load.now() + 1)..next {
+            load.send(ms)?;
+        }
+        epoll::wait(
+            &poll,
+            spare_capacity(&mut events),
+            Some(&Timespec::default()),
+        )?;
+        for event in events.drain(..) {
+            load.echo(event.data.u64() as usize)?;
+        }
+        load.receive()?;
+        match requests.try_recv() {
+            Ok(()) => load.report(),
+            Err(mpsc::TryRecvError::Empty) => std::thread::sleep(Duration::from_millis(1)),
+            Err(mpsc::TryRecvError::Disconnected) => return Ok(()),
+        }
+    }
+}
