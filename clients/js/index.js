@@ -32,7 +32,10 @@ class Call {
   dtmf(digits, options) { return this.#do({ dtmf: digits, ...options }) }
   collect(max, options) { return this.#do({ collect: { max, ...options } }) }
   record(name, options) { return this.#do({ record: { name, ...options } }) }
-  stream(url, options) { return this.#do({ stream: { url: url ?? undefined, ...options } }) }
+  stream(url, options) {
+    if (url && typeof url === 'object' && !Array.isArray(url)) throw new TypeError('stream: expected URLs or null before the options')
+    return this.#do({ stream: { url: url ?? undefined, ...options } })
+  }
   stop(what, options) { return this.#do({ stop: { what, ...options } }) }
   request(body, options) { return this.#do({ request: { body, ...options } }) }
   transfer(to, options) { return this.#do({ transfer: { to, ...options } }) }

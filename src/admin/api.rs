@@ -314,7 +314,7 @@ pub struct Call {
     /// The version that the application declares for its state.
     pub app_version: Option<String>,
     /// Its audio streams.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     pub streams: Vec<StreamRow>,
 }
 

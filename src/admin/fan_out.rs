@@ -373,11 +373,13 @@ impl FanOut {
             MemberQuery::Forget(name) => self.forget(&name).await,
             MemberQuery::Capture(poll) => self.capture_batch(&poll).await,
             MemberQuery::Settings => MemberReply::Settings(locked(&self.settings).clone()),
-            MemberQuery::Flows(filter) => {
-                let all = self.node_api.node().map(Node::connections);
-                MemberReply::Flows(filter.select(all.unwrap_or_default()))
-            }
+            MemberQuery::Flows(filter) => MemberReply::Flows(self.local_flows(&filter)),
         }
+    }
+
+    fn local_flows(&self, filter: &FlowFilter) -> Vec<Flow> {
+        let all = self.node_api.node().map(Node::connections);
+        filter.select(all.unwrap_or_default())
     }
 
     pub(super) fn local_streams(&self) -> Vec<(CallId, StreamRow)> {

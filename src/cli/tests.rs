@@ -57,7 +57,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("man", ""),
     (
         "demo",
-        "app balancer calls menu nodes pause phones server wav",
+        "agent app balancer calls echo-bot menu nodes pause phones server wav",
     ),
     ("rehearse", REHEARSE),
     ("preflight", PREFLIGHT),

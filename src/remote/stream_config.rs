@@ -72,18 +72,18 @@ impl RawStreams {
         if let Some(over) = self.urls.get(URLS_MAX) {
             check.error(over, format!("too many URLs; the limit is {URLS_MAX}"));
         }
-        if let Some(first) = self.urls.first().filter(|_| !has_media) {
-            check.error(
-                first,
-                "a stream needs a media engine; add a [[media]] table",
-            );
-        }
         let parse = |given: &Sourced<String>| {
             BotUrl::parse(given.value.trim(), allow_plain)
                 .map_err(|reason| check.error(given, reason))
                 .ok()
         };
         let urls = self.urls.iter().filter_map(parse).collect();
+        if let Some(first) = self.urls.first().filter(|_| !has_media) {
+            check.error(
+                first,
+                "a stream needs a media engine; add a [[media]] table",
+            );
+        }
         let read = |given: &Sourced<Value>| {
             parameters(&given.value)
                 .map_err(|reason| check.error(given, reason))

@@ -175,6 +175,7 @@ mod long {
         asterisk_reinvite_edge: "asterisk-reinvite-edge",
         redial_asterisk_direct: "redial-asterisk-direct",
         redial_asterisk_relay: "redial-asterisk-relay",
+        stream_vanished: "stream-vanished",
         stream_pipecat_baresip: "stream-pipecat-baresip",
         stream_pipecat_chromium: "stream-pipecat-chromium",
         c16_script: "c16-script",

@@ -216,6 +216,22 @@ async def failover(site):
     await no_streams(site)
 
 
+async def vanished_host(site):
+    """The host of 100 streams vanishes after their calls have been idle for a while."""
+    spawn("bot", site.binary, "demo", "--echo-bot", f"{HERE}:8765")
+    studio = await start_agent(site, [f"ws://{HERE}:8765/"])
+    calls = [await place_call(studio) for _ in range(100)]
+    await asyncio.gather(*map(echoes, calls))
+    await asyncio.sleep(40)
+    host = site.holder
+    assert host.metric("app_streams") == len(calls)
+    vanished = time.monotonic()
+    host.away()
+    await asyncio.gather(*map(echoes, calls))
+    print(f"host vanished: all echoes are confirmed after {time.monotonic() - vanished:.2f} s")
+    assert site.metric("app_stream_connections_total") == len(calls)
+
+
 async def limits(site):
     """Full nodes, an oversized message, a frozen bot, and the fallback."""
     first, second = await Bot(8765).start(), await Bot(8766).start()
@@ -262,7 +278,8 @@ async def commands(site):
     for digit, hz in ((1, HOLD), (2, SPEECH)):
         await call.press(digit)
         await call.gets(hz)
-    await until("a second is recorded", lambda end=len(call.packets) + 50: len(call.packets) > end)
+    end = len(call.packets) + 50
+    await until("a second is recorded", lambda: len(call.packets) > end)
     await call.press(3)
     await call.gets(DESK)
     await bot.receives("stop")
@@ -340,6 +357,7 @@ async def pipecat(site, make_phone):
 SCENES = {
     "stream-protocol": protocol,
     "stream-failover": failover,
+    "stream-vanished": vanished_host,
     "stream-limits": limits,
     "stream-commands": commands,
     "stream-pipecat-baresip": partial(

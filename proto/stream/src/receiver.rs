@@ -8,6 +8,9 @@ use crate::{FRAME_BYTES, FRAME_MS, Frame, SILENCE};
 const SILENCE_AFTER: u64 = 200;
 /// A packet that is further behind than this starts a new sequence (RFC 3550 A.1).
 const MISORDER_MAX: u16 = 100;
+/// An end packet that follows another within this many ms is a retransmission. An engine that
+/// transcodes may give it another timestamp.
+const REPEAT_WITHIN: u64 = 200;
 /// The digits in the order of their event codes (RFC 4733 3.2).
 const DIGITS: &[u8] = b"0123456789*#ABCD";
 
@@ -51,6 +54,8 @@ pub(crate) struct Receiver {
     latest: Option<(u32, u16)>,
     /// The SSRC, timestamp and code of the latest event that has ended.
     event: Option<(u32, u32, u8)>,
+    /// The code and time of the latest event packet, if that was an end.
+    last_end: Option<(u8, u64)>,
     silence_at: u64,
 }
 
@@ -72,10 +77,13 @@ impl Receiver {
             payload,
         } = Packet::parse(bytes)?;
         if payload_type == events
-            && let &[code, 0x80..=0xff, ..] = payload
+            && let &[code, flags, ..] = payload
         {
-            let event = (ssrc, timestamp, code);
-            let is_new = self.event.replace(event) != Some(event);
+            let (event, is_end) = ((ssrc, timestamp, code), flags & 0x80 != 0);
+            let last_end = std::mem::replace(&mut self.last_end, is_end.then_some((code, now)));
+            let is_repeat =
+                last_end.is_some_and(|(last, at)| last == code && now < at + REPEAT_WITHIN);
+            let is_new = is_end && self.event.replace(event) != Some(event) && !is_repeat;
             return DIGITS
                 .get(usize::from(code))
                 .filter(|_| is_new)

@@ -184,7 +184,7 @@ async function callList({ number: wanted, key: _, ...filter }) {
     From: one => link(one.from || one.key, { ...place().query, key: one.key }), To: one => one.to,
     State: one => badge(one.flow_lost ? 'connection lost' : one.state), Age: one => span(one.age_s), Application: one => one.app,
     Legs: one => one.legs, Owner: one => one.owner, Replicas: one => one.replicas.join(' '),
-    ...[...found.values()].some(one => one.streams) && { Stream: one => one.streams?.map(it => `${it.state} at ${it.member}`).join(', ') ?? '' }
+    ...[...found.values()].some(one => one.streams?.length) && { Stream: one => one.streams?.map(it => `${it.state} at ${it.member}`).join(', ') ?? '' }
   }), gaps(answers)]
 }
 

@@ -83,7 +83,7 @@ async fn responses_have_the_documented_fields() {
     assert_eq!((calls.unreachable.len(), calls.more), (1, false));
     let calls = serde_json::to_value(&calls.calls).unwrap();
     let expected = "key call_id owner replicas epoch version state app legs age_s from to \
-                    peers transport flow_lost app_version";
+                    peers transport flow_lost app_version streams";
     assert_eq!(fields(&calls[0]), sorted(expected));
     assert_eq!(calls[0]["state"], "confirmed");
 }
@@ -96,7 +96,7 @@ async fn a_node_drains_and_leaves() {
     let state = serde_json::to_value(handler.set_draining(true).await).unwrap();
     let expected = json!({
         "name": "a", "draining": true, "calls_owned": 10, "in_setup": 2, "connections_left": 0,
-        "registrations_left": 0,
+        "registrations_left": 0, "streams_left": 0,
         "shards_mute": 1, "stop_timeout_s": 10
     });
     assert_eq!(state, expected);

@@ -65,7 +65,8 @@ fn every_known_key_is_in_the_example() {
     for table in tables {
         let (head, body) = table.split_once('\n').unwrap();
         let inline = body.lines().filter_map(|line| line.split_once(" = { "));
-        let inline = inline.filter(|(key, _)| !key.contains('['));
+        // The user chooses the keys of `stream_parameters`.
+        let inline = inline.filter(|(key, _)| !key.contains('[') && *key != "stream_parameters");
         let inline =
             inline.map(|(key, rest)| (format!("{head}\n{key} = {{ {unknown} = 1 }}"), rest));
         let own = (format!("{head}\n{unknown} = 1"), body);

@@ -98,7 +98,7 @@ impl Load {
             match self.bots[at].read() {
                 // This is SPEECH in Base64.
                 Ok(message) if message.to_text()?.contains("VVVV") => {
-                    self.bots[at].send(message)?
+                    self.bots[at].send(message)?;
                 }
                 Ok(_) => {}
                 Err(tungstenite::Error::Io(_)) => return Ok(()),

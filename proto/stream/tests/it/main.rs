@@ -170,7 +170,7 @@ fn packets_are_reframed_and_gaps_become_silence() {
 #[test]
 fn digit_is_sent_once_unless_it_is_secret() {
     let mut test = Fixture::new();
-    for (timestamp, flags) in [(1, 0), (1, 0x80), (1, 0x80), (2, 0x80)] {
+    for (timestamp, flags) in [(1, 0), (1, 0x80), (9, 0x80), (2, 0), (2, 0x80)] {
         test.rtp(96, [0, timestamp], &[11, flags, 0, 160]);
     }
     test.session.set_route(Route {
