@@ -342,6 +342,16 @@ impl TestCluster {
     pub fn freeze(&mut self, at: usize) {
         self.incarnations[self.nodes[at].current].down = Some(Instant::now());
         program::signal(self.node(at).pid(), Signal::STOP).expect("the node is paused");
+        // Its threads keep running until one of them has handled the signal.
+        let is_stopped = |thread: std::fs::DirEntry| {
+            let stat = std::fs::read_to_string(thread.path().join("stat"));
+            stat.is_ok_and(|text| text.contains(") T "))
+        };
+        let all_stopped = || {
+            let threads = std::fs::read_dir(format!("/proc/{}/task", self.node(at).pid()));
+            threads.ok()?.flatten().all(is_stopped).then_some(())
+        };
+        wait_until(TIMEOUT, all_stopped).expect("the node has stopped");
     }
 
     /// Resumes a paused node with SIGCONT.

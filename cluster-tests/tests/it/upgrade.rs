@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use callring::demo::cluster::TempDir;
+use callring::demo::phone;
 use callring::proto::io::CallState;
 use callring::proto::sip::Method;
 use cluster_tests::binary;
@@ -99,6 +100,9 @@ impl Cluster {
         });
         let crossed = crossed.count();
 
+        if at == EDGE {
+            self.wait_for_target_refreshes(&address.to_string());
+        }
         std::fs::remove_file(&self.link).unwrap();
         std::os::unix::fs::symlink(binary, &self.link).unwrap();
         self.nodes.rejoin(at);
@@ -109,6 +113,27 @@ impl Cluster {
         wait_until(TIMEOUT, more).expect("new calls are placed");
         self.request_in_long_calls(&Method::Info);
         crossed
+    }
+
+    /// Waits until no call has `address` as its target. The edge returns on another port here, and
+    /// the released binary would send its remaining refreshes through it with the old address.
+    fn wait_for_target_refreshes(&self, address: &str) {
+        let is_stale = |call: &phone::Call| {
+            call.state == phone::CallState::Answered && call.target.contains(address)
+        };
+        for phone in self
+            .short_calls
+            .phones()
+            .iter()
+            .chain(self.long_calls.phones())
+        {
+            let is_done = || {
+                phone
+                    .look(|agent| !agent.calls().iter().any(is_stale))
+                    .then_some(())
+            };
+            wait_until(TIMEOUT, is_done).expect("every call gets a target refresh");
+        }
     }
 
     /// Sends a request in every long call, through all nodes in turn.
