@@ -21,6 +21,7 @@ pub(crate) fn expected(name: &str) -> Expected {
     }
     let holds = [
         "B ", "S kept", "F kept", "W ", "H fixed", "N kept", "N duty", "NW ", "R kept", "E kept",
+        "V kept",
     ];
     if holds.iter().any(|letter| name.starts_with(letter)) {
         Expected::Holds
@@ -37,7 +38,7 @@ pub(crate) fn names() -> impl Iterator<Item = &'static str> {
 
 /// The known violations: configuration, invariant, and the states or walk steps needed to find it.
 #[rustfmt::skip]
-const VIOLATIONS: [(&str, Invariants, usize); 163] = [
+const VIOLATIONS: [(&str, Invariants, usize); 168] = [
     ("A draft copies=2 ack=all f=1 G1", Invariants::LOST_OR_FORKED, 8176),
     ("A draft copies=2 ack=all f=1 G2", Invariants::TWO_IN_EPOCH, 14_930),
     ("A draft copies=2 ack=all f=1 cseq", Invariants::CSEQ, 14_972),
@@ -101,6 +102,11 @@ const VIOLATIONS: [(&str, Invariants, usize); 163] = [
     ("D copies=3 ack=one two crashes, one restart", Invariants::UNKNOWN, 803),
     ("H change missed, ring unmoved", Invariants::UNKNOWN, 197),
     ("H change missed, BYE+purge", Invariants::RESURRECTION, 17_125),
+    ("V -verify_end", Invariants::STALE_HANG_UP, 100_000),
+    ("V -after_takeover", Invariants::STREAM_UNSETTLED, 100_000),
+    ("V -after_rejection", Invariants::STREAM_UNSETTLED, 100_000),
+    ("V -only_then", Invariants::STREAM_UNSETTLED, 100_000),
+    ("V -periodic", Invariants::STREAM_UNSETTLED, 100_000),
     ("E -wait", Invariants::NEEDLESS_ADOPTION, 1000),
     ("E -majority", Invariants::NEEDLESS_ADOPTION, 1000),
     ("E -own_silence", Invariants::NEEDLESS_ADOPTION, 1000),

@@ -49,6 +49,7 @@ pub(crate) fn all() -> Vec<Configuration> {
         stall::walks,
         submodels::recoveries,
         submodels::early_adoptions,
+        submodels::stream_hosts,
     ] {
         add(&mut table);
     }

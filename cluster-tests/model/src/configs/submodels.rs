@@ -3,7 +3,7 @@
 use super::table::{ALL, Method, Table, with};
 use crate::invariant::Invariants;
 use crate::rules::Rules;
-use crate::{duplicate_invite, early_adoption, setup, stores};
+use crate::{duplicate_invite, early_adoption, setup, stores, stream_host};
 
 pub(super) fn setups(table: &mut Table) {
     let mut add = |what, rules| {
@@ -109,4 +109,25 @@ pub(super) fn early_adoptions(table: &mut Table) {
     add("-majority", with!(of(3), majority: false));
     add("-closed_port", with!(of(3), closed_port: false));
     add("-own_silence", with!(of(3), own_silence: false));
+}
+
+pub(super) fn stream_hosts(table: &mut Table) {
+    let kept = stream_host::Rules {
+        verify_end: true,
+        after_takeover: true,
+        after_rejection: true,
+        only_then: true,
+        periodic: true,
+    };
+    for (name, rules) in [
+        ("V kept", kept),
+        ("V -verify_end", with!(kept, verify_end: false)),
+        ("V -after_takeover", with!(kept, after_takeover: false)),
+        ("V -after_rejection", with!(kept, after_rejection: false)),
+        ("V -only_then", with!(kept, only_then: false)),
+        ("V -periodic", with!(kept, periodic: false)),
+    ] {
+        let wanted = Invariants::STALE_HANG_UP.and(Invariants::STREAM_UNSETTLED);
+        table.add(name, Method::StreamHost(rules), Rules::kept(), wanted);
+    }
 }
