@@ -46,6 +46,8 @@ pub(crate) struct Observations<'a> {
     pub(crate) services: &'a [(String, Vec<FailingService>)],
     /// The issuer and what it waits for, if a key rotation is in progress.
     pub(crate) rotations: &'a [(String, String)],
+    /// The number of audio streams that each member hosts.
+    pub(crate) streams: &'a [(String, usize)],
     /// The configured peers.
     pub(crate) peers: &'a [Peer],
     /// The duties of all members.
@@ -292,8 +294,18 @@ fn check_draining(observed: &Observations<'_>, report: &mut Report) {
     let draining = |member: &&Member| is_live(member) && member.draining;
     for member in observed.members.iter().filter(draining) {
         let (name, calls) = (&member.name, member.calls_owned);
+        let hosted = observed
+            .streams
+            .iter()
+            .find(|(host, count)| host == name && *count > 0);
+        let streams = hosted.map_or_else(String::new, |(_, count)| {
+            format!(
+                " and {}",
+                pluralize(*count, "audio stream", "audio streams")
+            )
+        });
         let left = calls.map_or_else(String::new, |calls| {
-            format!(" ({} left)", pluralize(calls, "call", "calls"))
+            format!(" ({}{streams} left)", pluralize(calls, "call", "calls"))
         });
         report.ok(format!(
             "{name}: draining{left}, handing its calls over to other members; to cancel, run \

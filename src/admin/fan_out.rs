@@ -114,6 +114,9 @@ pub(super) struct NodeSummary {
     /// Stored records that are neither restored nor dropped yet.
     #[serde(default)]
     pub(super) store_pending: usize,
+    /// The audio streams that it hosts.
+    #[serde(default)]
+    pub(super) streams: usize,
     /// The reason why it rejected the issuer's keys, if it did.
     #[serde(default)]
     pub(super) keys_problem: Option<String>,
@@ -156,6 +159,14 @@ impl Summaries {
             problems.extend(texts.map(|text| (self.view.name(*node).to_string(), text)));
         }
         problems
+    }
+
+    /// Returns the number of audio streams that each member hosts.
+    pub(super) fn streams(&self) -> Vec<(String, usize)> {
+        let nodes = self.by_node.iter();
+        nodes
+            .map(|(node, one)| (self.view.name(*node).to_string(), one.streams))
+            .collect()
     }
 
     /// The addresses that members listen on and that no member's host has, if all have reported.
@@ -288,6 +299,10 @@ impl FanOut {
             store_problem: store.and_then(Health::problem),
             has_store: store.is_some(),
             store_pending: store.map_or(0, Health::pending),
+            streams: self
+                .remote_apps
+                .as_ref()
+                .map_or(0, |apps| apps.streams.count()),
             keys_problem: self.keyring.get().and_then(|keyring| keyring.problem()),
             rotation_waits_for: self.keyring.get().and_then(|one| one.rotation_waits_for()),
             failing_services: self.service_errors().failing(),

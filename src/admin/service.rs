@@ -243,6 +243,7 @@ impl AdminHandler {
             other_users: &names(view, replies.with_other_users(own.summary.users_hash)),
             stores: &replies.problems(|node| node.store_problem.as_ref()),
             store_pending: replies.by_node.values().map(|one| one.store_pending).sum(),
+            streams: &replies.streams(),
             keys: &replies.problems(|node| node.keys_problem.as_ref()),
             failed_reloads: &replies.problems(|node| node.failed_reload.as_ref()),
             unassigned: &replies.unassigned_addresses().unwrap_or_default(),

@@ -53,6 +53,9 @@ pub(super) struct LineTable {
     /// The line to which this node is sending a digit, and the address from which it sends.
     #[serde(skip)]
     pub(super) digit_source: Option<(LineId, SocketAddr)>,
+    /// The destinations that another owner has replaced, each with its replacement.
+    #[serde(skip)]
+    pub(super) replaced: BTreeMap<SocketAddr, SocketAddr>,
 }
 
 impl LineTable {

@@ -143,6 +143,7 @@ impl Lines<'_> {
         events: u8,
     ) -> Result<Value, MediaError> {
         let (to, law) = (self.table.destination(line), self.table.law());
+        let to = self.table.replaced.get(&to).copied().unwrap_or(to);
         let answer = json!({
             "from-tag": ua_tag(line), "to-tag": inner_tag(line),
             "sdp": inner_sdp(to, law, &[events], mode.answer()),
@@ -220,6 +221,31 @@ impl Lines<'_> {
 
     pub(super) fn inner_address(&mut self, line: LineId) -> Result<SocketAddr, MediaError> {
         Ok(self.line_mut(line)?.inner)
+    }
+
+    /// Returns where the line's audio goes, if another owner has replaced its stream or that of its
+    /// partner.
+    pub(super) async fn replacement(&self, line: LineId) -> Result<Option<SocketAddr>, MediaError> {
+        let expected = self.table.destination(line);
+        let partner = self.table.ends.get(&line).and_then(|end| end.partner);
+        let has_stream = |line| self.table.streams.contains_key(&line);
+        if !has_stream(line) && !partner.is_some_and(has_stream) || expected == DISCARD_ADDR {
+            return Ok(None);
+        }
+        let actual = self.session.remote_address(&inner_tag(line)).await?;
+        Ok(actual.filter(|actual| *actual != expected))
+    }
+
+    /// Keeps this step from attaching a replaced stream again (SIP.md S12).
+    pub(super) async fn keep_replacements(&mut self) {
+        for line in Vec::from_iter(self.table.ends.keys().copied()) {
+            // The step itself detects a failed engine.
+            if let Ok(Some(actual)) = self.replacement(line).await {
+                self.table
+                    .replaced
+                    .insert(self.table.destination(line), actual);
+            }
+        }
     }
 
     /// Attaches an audio stream to the line, or detaches it.

@@ -32,6 +32,13 @@ pub struct EngineSession<'a> {
     commands_sent: u32,
 }
 
+fn parse_address(host: &Value, port: &Value) -> Option<SocketAddr> {
+    Some(SocketAddr::new(
+        host.as_str()?.parse().ok()?,
+        port.as_u64()?.try_into().ok()?,
+    ))
+}
+
 impl<'a> EngineSession<'a> {
     /// Starts the call's step with this number. Until [`EngineSession::free`], this member signals
     /// [`Lost`](callring_apps::media_commands::MediaEvent::Lost) to the call if the engine loses
@@ -72,14 +79,15 @@ impl<'a> EngineSession<'a> {
     /// public NAT address, which it may be unable to reach itself.
     pub(super) async fn local_address(&self, tag: &str) -> Result<SocketAddr, MediaError> {
         let stream = self.query_stream(tag).await?;
-        let address = || {
-            let host = stream["local address"].as_str()?.parse().ok()?;
-            let port = stream["local port"].as_u64()?.try_into().ok()?;
-            Some(SocketAddr::new(host, port))
-        };
-        address().ok_or_else(|| {
+        parse_address(&stream["local address"], &stream["local port"]).ok_or_else(|| {
             MediaError::Refused("the media engine returned no address and port".into())
         })
+    }
+
+    /// Queries the address in the last SDP of this tag.
+    pub(super) async fn remote_address(&self, tag: &str) -> Result<Option<SocketAddr>, MediaError> {
+        let endpoint = &self.query_stream(tag).await?["advertised endpoint"];
+        Ok(parse_address(&endpoint["address"], &endpoint["port"]))
     }
 
     /// Makes the engine execute the following commands even if a previous owner has sent them with

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use callring_apps::media_commands::{LineId, MediaRequest, StreamRequest, StreamStatus};
+use callring_apps::media_commands::{
+    LineId, MediaRequest, StreamPhase, StreamRequest, StreamStatus,
+};
 use callring_proto::app::TaskRun;
 use callring_stream::Route;
 use serde::{Deserialize, Serialize};
@@ -48,6 +50,7 @@ impl StreamSteps<'_> {
     ) -> Result<StreamStatus, MediaError> {
         let (engine, known) = (lines.inner_address(line)?, self.streams.get(&line));
         let (handle, address) = if let Some(known) = known
+            && !(wanted.reclaims && lines.replacement(line).await?.is_some())
             && let Some(address) = known.handle.locate(self.apps, engine).await
         {
             (known.handle, address)
@@ -75,7 +78,14 @@ impl StreamSteps<'_> {
             .set_stream(line, Some(StreamEnd { address, listen }))
             .await?;
         let route = lines.table.route(line, wanted.is_paused);
-        let status = self.send(line, route, &wanted.digits).await;
+        let mut status = self.send(line, route, &wanted.digits).await;
+        // The conversation may continue on the other side of a partition.
+        if let Some(StreamStatus { phase, .. }) = &mut status
+            && !matches!(phase, StreamPhase::Connecting | StreamPhase::Connected)
+            && lines.replacement(line).await?.is_some()
+        {
+            *phase = StreamPhase::Connecting;
+        }
         Ok(status.unwrap_or_else(|| StreamStatus {
             token: handle.token(),
             ..StreamStatus::default()

@@ -198,7 +198,20 @@ impl<'a> StepRun<'a> {
         self.lines()
     }
 
+    /// Prepares the steps that connect a line again without giving it another destination.
+    async fn keep_replacements(&mut self) {
+        use MediaStep::{Accept, Answer, Offer, Record, SendDigit};
+        if matches!(
+            self.request.step,
+            Answer(..) | Offer(..) | Accept(..) | Record(_) | SendDigit(..)
+        ) && let Ok(mut lines) = self.lines()
+        {
+            lines.keep_replacements().await;
+        }
+    }
+
     async fn step(&mut self, streams: &mut StreamSteps<'_>) -> Result<StepResult, MediaError> {
+        self.keep_replacements().await;
         let mut result = StepResult::Nothing;
         match self.request.step {
             MediaStep::Answer(line, ref offer) => {

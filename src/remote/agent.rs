@@ -2,12 +2,26 @@
 //! to a bot, and hangs up when the bot closes the stream.
 
 use callring_apps::remote::task_payloads::{DeliveryOutcome, EventDelivery};
+use callring_proto::base::ids::CallId;
 use serde_json::Value;
 
-/// The default `fallback` of such an application.
-pub(super) const FALLBACK: &str = r#"[{"hangup":{}}]"#;
+use super::stream::check_capacity;
+use super::{RemoteApp, RemoteApps};
 
-pub(super) fn respond(delivery: &EventDelivery) -> DeliveryOutcome {
+/// The default `fallback` of such an application.
+pub(super) const FALLBACK: &str = r#"[{"reject":{"status":503}},{"hangup":{}}]"#;
+
+pub(super) async fn respond(
+    apps: &RemoteApps,
+    app: &RemoteApp,
+    call: CallId,
+    delivery: &EventDelivery,
+) -> DeliveryOutcome {
+    if delivery.event == "incoming"
+        && let Err(error) = check_capacity(apps, app, call).await
+    {
+        return DeliveryOutcome::Bug(error);
+    }
     let event: Value = serde_json::from_str(&delivery.body).unwrap_or_default();
     // Only the fallback adds a second leg.
     let has_one_leg = event["legs"]

@@ -48,7 +48,10 @@ pub(super) async fn deliver_event(
     let destination = cdr.unwrap_or(&app.events);
     let is_new = delivery.event == "incoming" && delivery.tries == 0;
     let (outcome, tries) = match destination.lane.admit(call, is_new, &exchange.capacity) {
-        _ if cdr.is_none() && app.config.is_agent() => (super::agent::respond(&delivery), 1),
+        _ if cdr.is_none() && app.config.is_agent() => (
+            Box::pin(super::agent::respond(&exchange, app, call, &delivery)).await,
+            1,
+        ),
         Ok(mut permit) => {
             let mut run = DeliveryRun {
                 exchange: &exchange,

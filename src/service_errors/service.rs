@@ -95,7 +95,7 @@ impl Service {
     }
 
     /// Returns the service under which the invalid responses of this one are reported.
-    pub(super) fn invalid_responses(mut self) -> Self {
+    pub(crate) fn invalid_responses(mut self) -> Self {
         self.is_invalid_response = true;
         self
     }
@@ -103,7 +103,9 @@ impl Service {
     /// Returns a sentence, without its full stop, that names the target once.
     pub(super) fn describe(&self, error: &str) -> String {
         let ((_, what), target) = (self.kind.name_and_description(), &*self.target);
-        if self.is_invalid_response {
+        if self.is_invalid_response && self.kind == ServiceKind::Stream {
+            format!("a message from {target} was ignored: {error}")
+        } else if self.is_invalid_response {
             format!("{what} failed: {target} returned an invalid response: {error}")
         } else if error.contains(target) {
             format!("{what} failed: {error}")

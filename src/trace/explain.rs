@@ -10,6 +10,19 @@ use super::entry::{End, Entry, EntryKind, LegEnd};
 pub fn sentence(entry: &Entry) -> Option<String> {
     match &entry.what {
         EntryKind::Message(_) => None,
+        EntryKind::Step(step)
+            if let Step::TookOver {
+                silent: Some(owner),
+                epoch,
+                version,
+                ..
+            } = &**step
+                && **owner == *entry.member =>
+        {
+            Some(format!(
+                "became the call's owner again (epoch {epoch}, version {version})."
+            ))
+        }
         EntryKind::Step(step) => Some(describe_step(step)),
         EntryKind::End(end) => Some(describe_end(end)),
     }

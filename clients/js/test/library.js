@@ -75,3 +75,8 @@ test('an unknown option fails, as it does on a node', async () => {
   const app = new App().on('incoming', call => call.dial('sip:b@c', { earlyMedia: true }))
   await assert.rejects(FakeCall.incoming(app), /dial has no option 'earlyMedia'/)
 })
+
+test('the options of a stream cannot take the place of its URLs', async () => {
+  const app = new App().on('incoming', call => call.stream({ listen: 'both' }))
+  await assert.rejects(FakeCall.incoming(app), /stream: expected URLs or null/)
+})

@@ -163,11 +163,9 @@ impl Rules {
                 continue;
             }
             if state.may_split {
-                next.push(
-                    state.with(|state| {
-                        (state.may_split, state.records[1 - side]) = (false, adopted)
-                    }),
-                );
+                next.push(state.with(|state| {
+                    (state.may_split, state.records[1 - side]) = (false, adopted);
+                }));
             }
             if state.may_crash {
                 // The owner resumes the stream at itself, and dies before it commits the result.

@@ -1,5 +1,6 @@
 """A Media Streams bot: stream_bot.py HOST PORT [CERTIFICATE]. It echoes audio on the path /echo,
-prints what it receives as JSON Lines, and sends each input line on its latest connection."""
+prints what it receives as JSON Lines, and sends each input line on its latest connection. With the
+query ?replace, a new connection closes the previous one normally."""
 
 import asyncio
 import contextlib
@@ -21,10 +22,13 @@ async def serve(socket):
         print(json.dumps([number, message]), flush=True)
 
     report({"event": "upgrade", "host": socket.remote_address[0], **headers})
+    path, _, query = (request or socket).path.partition("?")
+    if number and query == "replace":
+        socket.closer = asyncio.create_task(connections[number - 1].close())
     with contextlib.suppress(websockets.ConnectionClosed):
         async for text in socket:
             report(message := json.loads(text))
-            if message["event"] == "media" and (request or socket).path == "/echo":
+            if message["event"] == "media" and path == "/echo":
                 with contextlib.suppress(websockets.ConnectionClosed):
                     await socket.send(text)
     report({"event": "closed", "code": socket.close_code})

@@ -9,7 +9,7 @@ from base64 import b64decode, b64encode
 from functools import partial
 from pathlib import Path
 
-from hosts import HERE, PASSWORD, VIRTUAL, certificate, secret, spawn, until, written
+from hosts import HERE, PASSWORD, VIRTUAL, certificate, run, secret, spawn, until, written
 from studio import ROW, TOP, Browser, Puppet, Softphone, Studio, hum, note_of, share
 
 HOLD, SPEECH, DESK = 1000, 900, 800
@@ -87,11 +87,15 @@ async def listed(site):
     return await until("the stream is listed", find)
 
 
-async def explains(site, key, text):
-    async def shows():
-        return text in await site.living()[-1].command("why", key)
+async def shows(site, text, *command):
+    async def has_text():
+        return text in await site.living()[-1].command(*command)
 
-    await until(f"`why` shows {text}", shows)
+    await until(f"`{command[0]}` shows {text}", has_text)
+
+
+async def explains(site, key, text):
+    await shows(site, text, "why", key)
 
 
 async def no_streams(site):
@@ -138,7 +142,7 @@ async def protocol(site):
     assert (await bot.receives("mark"))["mark"] == {"name": "cleared"}
     await call.gets(0)
     bot.send({"event": "media", "media": {"payload": 1}})
-    await explains(site, row["key"], "media.payload: expected a string")
+    await explains(site, row["key"], "/ws was ignored: media.payload: expected a string")
     assert f"connected at {host.name}" in await host.command("calls")
     await call.end()
     assert (await bot.receives("closed"))["code"] == 1000
@@ -187,6 +191,7 @@ async def failover(site):
     host.process.terminate()
     await until("the host waits", lambda: "waiting for the audio streams" in written(host.name))
     assert not await host.command("drain", "--timeout", "1")
+    await shows(site, "and 1 audio stream left", "status")
     await echoes(call)
     row, current = await listed(site)
     assert current is host and row["owner"] != host.name and len(second.messages("start")) == 1
@@ -214,6 +219,61 @@ async def failover(site):
     second.send(1000)
     await call.hears("BYE")
     await no_streams(site)
+
+
+def isolate(node):
+    """Drops the node's cluster traffic. It still reaches the phones, the engines and the bots."""
+    run(f"""ip netns exec {node.name} nft 'add table ip cut
+        add chain ip cut in {{ type filter hook input priority 0; }}
+        add chain ip cut out {{ type filter hook output priority 0; }}
+        add rule ip cut in udp dport 7060 drop; add rule ip cut out udp sport 7060 drop'""")
+
+
+async def partition(site, is_owner, path):
+    """The host is cut off from the cluster and handles a request, so both sides serve the call."""
+    bot = await Bot(8765, path).start()
+    studio = await start_agent(site, [bot.url])
+    call = await place_call(studio)
+    await echoes(call)
+    _, host = await listed(site)
+    if not is_owner:
+        await host.command("drain", "--timeout", "1")
+        await until("the call is handed over", lambda: host.metric("calls_owned") == 0)
+    takeovers = host.metric("takeovers_total")
+    isolate(host)
+    await bot.receives("start", 1)
+    await echoes(call)
+
+    async def is_alone():
+        return [one["state"] for one in await host.rows("members") or []].count("down") == 2
+
+    await until("the host is alone", is_alone)
+    await echoes(call)
+    assert host.metric("takeovers_total") == takeovers and len(bot.messages("start")) == 2
+    await call.does("INVITE")
+    await echoes(call)
+    run(f"ip netns exec {host.name} nft delete table ip cut")
+    await site.meet()
+    await until("one stream is left", lambda: site.metric("app_streams") == 1)
+    await listed(site)
+    await echoes(call)
+    assert not call.count("BYE") and not bot.messages("stop")
+    bot.send(1000)
+    await call.hears("BYE")
+    await no_streams(site)
+
+
+async def full(site):
+    """Without a fallback, a call for which no node has capacity is not answered."""
+    bot = await Bot(8765).start()
+    studio = await start_agent(site, [bot.url], "max_streams = 1, patience_s = 4")
+    calls = []
+    for _ in site.nodes:
+        calls.append(await place_call(studio))
+        await echoes(calls[-1])
+    assert (await (await studio.phone()).dial(f"sip:agent@{VIRTUAL}").ask("INVITE")).status == 503
+    bot.process.kill()
+    await asyncio.gather(*(one.hears("BYE") for one in calls))
 
 
 async def vanished_host(site):
@@ -246,7 +306,7 @@ async def limits(site):
     assert [one.metric("app_streams") for one in site.nodes] == [1, 1, 1]
     await (await place_call(studio)).gets(DESK)
     first.send("x" * 2**20)
-    await explains(site, (await second.receives("start"))["start"]["callSid"][2:], "than 1 MiB")
+    await explains(site, (await second.receives("start"))["start"]["callSid"], "than 1 MiB")
     first.process.send_signal(signal.SIGSTOP)
     await asyncio.gather(*map(echoes, calls))
     assert len(second.messages("start")) == 3
@@ -357,6 +417,9 @@ async def pipecat(site, make_phone):
 SCENES = {
     "stream-protocol": protocol,
     "stream-failover": failover,
+    "stream-partition-owner": partial(partition, is_owner=True, path="echo?replace"),
+    "stream-partition-host": partial(partition, is_owner=False, path="echo"),
+    "stream-full": full,
     "stream-vanished": vanished_host,
     "stream-limits": limits,
     "stream-commands": commands,

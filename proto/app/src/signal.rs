@@ -26,6 +26,9 @@ pub enum Signal {
 impl Signal {
     /// The body that ends a call.
     pub const HANG_UP: &'static [u8] = br#"{"hangup":{}}"#;
+    /// The prefix of a body that a node sends only if it reaches a majority. The node removes it.
+    #[doc(hidden)]
+    pub const WITH_MAJORITY: &'static [u8] = b"\0majority";
 
     /// The body that reports that the UA ended the call at another member.
     pub const ENDED_ELSEWHERE: &'static [u8] = br#"{"ended_elsewhere":{}}"#;

@@ -195,6 +195,11 @@ pub struct BadCallId;
 impl FromStr for CallId {
     type Err = BadCallId;
     fn from_str(text: &str) -> Result<Self, BadCallId> {
+        // A bot knows the key as a `callSid`.
+        let text = text
+            .strip_prefix("CA")
+            .filter(|key| key.len() == 32)
+            .unwrap_or(text);
         if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(BadCallId);
         }
@@ -214,6 +219,7 @@ mod tests {
             nonce: 7,
         };
         assert_eq!(id.to_string().parse(), Ok(id));
+        assert_eq!(format!("CA{id}").parse(), Ok(id));
         assert_eq!(CallId::from_bytes(id.to_bytes()), id);
         for bad in [
             "",

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::host::{HostReply, HostRequest, NewStream, REQUEST_PREFIX, StreamUpdate};
 use super::reporter;
 use crate::node::Node;
-use crate::remote::RemoteApps;
+use crate::remote::{RemoteApp, RemoteApps};
 use crate::runtime::is_port_closed;
 use crate::service_errors::{Service, ServiceKind};
 use crate::util::{locked, spawn};
@@ -30,8 +30,8 @@ const SILENT_INTERVALS: u32 = 7;
 const FAILED_FOR: Duration = Duration::from_secs(2);
 /// The number of members that are asked to host a stream.
 const CANDIDATES_MAX: usize = 8;
-/// How often the signal about a lost stream is tried.
-const SIGNALS_MAX: usize = 600;
+/// The signal about a lost stream is tried this often at `INTERVAL`, and then ten times less often.
+const FAST_SIGNALS: u64 = 100;
 
 /// Identifies a stream at its host. It is stored in the call's record.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -131,6 +131,63 @@ async fn monitor(apps: Arc<RemoteApps>, host: NodeId) {
     }
 }
 
+/// Returns the members that are asked to host a call's stream, in order.
+fn candidates(node: &Node, call: CallId) -> Vec<NodeId> {
+    let view = node.view();
+    let mut hosts = Vec::from_iter(
+        view.live()
+            .filter(|one| one.takes_calls() || one.id == view.me),
+    );
+    hosts.sort_by_key(|one| {
+        (
+            one.meta.draining,
+            one.id != view.me,
+            one.id.node.0 ^ call.position,
+        )
+    });
+    hosts
+        .iter()
+        .take(CANDIDATES_MAX)
+        .map(|one| one.id.node)
+        .collect()
+}
+
+fn hosting_service(app: &RemoteApp) -> Service {
+    Service::new(
+        ServiceKind::Stream,
+        &format!("application {}", app.config.settings.name),
+    )
+}
+
+fn report_refusal(app: &RemoteApp, call: CallId, reason: &str) -> String {
+    let error = format!("cannot open the stream: {reason}");
+    locked(&app.streams.counters).failed += 1;
+    app.errors.report(&hosting_service(app), Some(call), &error);
+    error
+}
+
+/// Checks that a member could host a stream for this call. It reserves nothing.
+pub(in crate::remote) async fn check_capacity(
+    apps: &RemoteApps,
+    app: &RemoteApp,
+    call: CallId,
+) -> Result<(), String> {
+    let Some(node) = apps.members.node() else {
+        return Ok(());
+    };
+    let query = HostRequest::Capacity(app.config.settings.name.into());
+    for host in candidates(node, call) {
+        if let Some(HostReply::Capacity(1..)) = request(apps, host, &query).await {
+            return Ok(());
+        }
+    }
+    Err(report_refusal(
+        app,
+        call,
+        "the nodes have reached max_streams",
+    ))
+}
+
 impl StreamHandle {
     /// Opens a stream at this member or, if that is full or draining, at another. Returns the
     /// address at which `engine` reaches it.
@@ -141,31 +198,22 @@ impl StreamHandle {
     ) -> Result<(Self, SocketAddr), String> {
         let found = apps.app(&new.app).zip(apps.members.node());
         let (app, node) = found.ok_or("this node does not have the application")?;
-        let (view, call, token, began) = (node.view(), new.call, new.token, Instant::now());
-        let mut hosts = Vec::from_iter(
-            view.live()
-                .filter(|one| one.takes_calls() || one.id == view.me),
-        );
-        hosts.sort_by_key(|one| (one.meta.draining, one.id != view.me, one.id.node.0 ^ token));
-        let service = Service::new(ServiceKind::Stream, &format!("application {}", new.app));
+        let (call, token, began) = (new.call, new.token, Instant::now());
         let (open, mut error) = (
             HostRequest::Open(new, engine),
             "no member responds".to_owned(),
         );
-        for host in hosts.iter().take(CANDIDATES_MAX).map(|one| one.id.node) {
+        for host in candidates(node, call) {
             match request(apps, host, &open).await {
                 Some(HostReply::Address(address)) => {
-                    app.errors.succeeded(&service, began);
+                    app.errors.succeeded(&hosting_service(app), began);
                     return Ok((Self { host, token }, address));
                 }
                 Some(HostReply::Refused(reason)) => error = reason,
                 _ => {}
             }
         }
-        let error = format!("cannot open the stream: {error}");
-        locked(&app.streams.counters).failed += 1;
-        app.errors.report(&service, Some(call), &error);
-        Err(error)
+        Err(report_refusal(app, call, &error))
     }
 
     pub(crate) const fn token(self) -> u64 {
@@ -231,18 +279,22 @@ impl StreamHandle {
             has_changed: true,
         };
         spawn(async move {
-            for _ in 0..SIGNALS_MAX {
-                match reporter::signal(&node, call, signal).await {
+            for attempt in 0_u64.. {
+                match reporter::signal(&node, call, signal, false).await {
                     Ok(())
                     | Err(
                         SignalError::NoCall
                         | SignalError::Ended
                         | SignalError::Refused(SignalRejection::Forbidden),
                     ) => return,
+                    Err(error) if attempt == FAST_SIGNALS => {
+                        tracing::warn!(key = %call, %error, "cannot notify a call that its stream is lost; retrying");
+                    }
+                    Err(SignalError::Mute) if attempt > FAST_SIGNALS => return,
+                    Err(_) if attempt > FAST_SIGNALS => sleep(10 * INTERVAL).await,
                     Err(_) => sleep(INTERVAL).await,
                 }
             }
-            tracing::warn!(key = %call, "cannot notify a call that its stream is lost");
         });
     }
 }

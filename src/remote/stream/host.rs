@@ -56,6 +56,8 @@ pub(super) enum HostRequest {
     Update(u64, StreamUpdate),
     Close(u64),
     Check(Vec<u64>),
+    /// Asks how many more streams of this application the member accepts.
+    Capacity(String),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -65,6 +67,7 @@ pub(super) enum HostReply {
     Status(StreamStatus),
     /// The requested streams that the host does not have.
     Missing(Vec<u64>),
+    Capacity(usize),
     Refused(String),
 }
 
@@ -124,7 +127,8 @@ pub(super) struct SharedState {
     pub(super) route: Option<Route>,
     pub(super) digits: String,
     pub(super) is_closed: bool,
-    version: (u32, u32),
+    /// The version of the last update.
+    pub(super) version: Option<(u32, u32)>,
 }
 
 type Table = Arc<Mutex<HashMap<u64, Weak<HostedStream>>>>;
@@ -163,12 +167,15 @@ fn address_towards(engine: SocketAddr, port: u16) -> io::Result<SocketAddr> {
 impl HostedStream {
     fn update(&self, update: &StreamUpdate) -> StreamStatus {
         let mut state = locked(&self.state);
-        if update.version >= state.version {
+        if Some(update.version) >= state.version {
             // A successor repeats a step under the same number.
-            if update.version.1 != state.version.1 {
+            if state
+                .version
+                .is_none_or(|(_, step)| step != update.version.1)
+            {
                 state.digits += &update.digits;
             }
-            (state.version, state.route) = (update.version, Some(update.route.clone()));
+            (state.version, state.route) = (Some(update.version), Some(update.route.clone()));
         }
         state.status.clone()
     }
@@ -247,6 +254,12 @@ impl Host {
                 Some(stream) => HostReply::Status(stream.update(update)),
                 None => HostReply::Missing(vec![*token]),
             },
+            HostRequest::Capacity(app) => HostReply::Capacity(apps.app(app).map_or(0, |app| {
+                app.config
+                    .streams
+                    .max
+                    .saturating_sub(locked(&app.streams.counters).open)
+            })),
             HostRequest::Close(token) => {
                 find(token).inspect(|stream| locked(&stream.state).is_closed = true);
                 HostReply::Missing(vec![*token])

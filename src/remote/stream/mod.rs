@@ -19,3 +19,4 @@ pub use self::host::StreamRow;
 pub(super) use self::host::{AppStreams, Host};
 pub(crate) use self::host::{NewStream, StreamCounters, StreamUpdate};
 pub(crate) use self::url::BotUrl;
+pub(super) use client::check_capacity;

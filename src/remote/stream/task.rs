@@ -70,8 +70,9 @@ async fn connect(stream: &HostedStream, first: usize) -> Result<(Connection, usi
             let error = match Connection::open(&app.outlet, url, app.config.settings.timeout).await
             {
                 Ok(connection) => {
-                    app.errors
-                        .succeeded(&Service::new(ServiceKind::Stream, url), began);
+                    let service = Service::new(ServiceKind::Stream, url);
+                    app.errors.succeeded(&service, began);
+                    app.errors.succeeded(&service.invalid_responses(), began);
                     return Ok((connection, at));
                 }
                 Err(error) => error,
@@ -110,6 +111,10 @@ impl StreamTask {
 
     /// Runs until the call no longer uses the stream.
     pub(super) async fn run(mut self) -> Result<Infallible, Release> {
+        // A bot may close its previous connection at once, so the engine must send here first.
+        while locked(&self.stream.state).version.is_none() {
+            self.next_input().await?;
+        }
         let end = self.serve_bots().await?;
         while self.session.is_playing() {
             self.next_input().await?;
@@ -254,12 +259,8 @@ impl StreamTask {
         let (app, call) = (&self.stream.app, self.stream.new.call);
         locked(&app.streams.counters).ignored += 1;
         if self.errors.len() < ERRORS_MAX && !self.errors.contains(&error) {
-            let service = Service::new(ServiceKind::Stream, url);
-            app.errors.report(
-                &service,
-                Some(call),
-                &format!("a message was ignored: {error}"),
-            );
+            let service = Service::new(ServiceKind::Stream, url).invalid_responses();
+            app.errors.report(&service, Some(call), &error);
             self.errors.push(error);
         }
     }
@@ -282,7 +283,7 @@ impl StreamTask {
         };
         let now = self.now();
         if self.session.on_packet(source, &packet[..length], now) {
-            self.reporter.confirmed_at = now;
+            self.reporter.rtp_at = now;
         }
         Ok(false)
     }

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 const STREAMS_PER_THREAD: usize = 250;
 /// A thread sleeps for this long before it waits for events. Waking it for every packet would cost
 /// more than handling the packet.
-const BATCH_TIME: Duration = Duration::from_millis(1);
+const BATCH_TIME: Duration = Duration::from_millis(2);
 
 /// Each thread's runtime. A thread ends when its sender is dropped.
 #[derive(Default)]

@@ -418,6 +418,21 @@ pub(super) struct Command {
     pub(super) leg: Option<Name>,
 }
 
+/// Parses a verb and its arguments. An error names the argument.
+fn parse_verb(command: Value) -> Result<Verb, String> {
+    serde_path_to_error::deserialize(command).map_err(|error| {
+        let (path, reason) = (error.path().to_string(), error.inner().to_string());
+        match path.split_once('.') {
+            Some((_, field))
+                if !reason.starts_with(field) && !reason.starts_with("unknown field") =>
+            {
+                format!("{field}: {reason}")
+            }
+            _ => reason,
+        }
+    })
+}
+
 impl Command {
     fn parse(command: Value) -> Result<Self, String> {
         let shape = || r#"expected one command, like {"hangup": {}}"#.to_owned();
@@ -436,14 +451,14 @@ impl Command {
         } else if let Value::Object(arguments) = arguments {
             leg = arguments.remove("leg").or(leg);
         }
-        let describe = |error: serde_json::Error| {
-            let reason = error.to_string();
+        let describe = |reason: String| {
             let reason = reason.replace("struct variant", "an object: {}");
             let reason = reason.replace("unknown variant", "unknown name");
             format!("{name}: {reason}")
         };
-        let leg = serde_json::from_value(leg.unwrap_or_default()).map_err(describe)?;
-        let mut verb: Verb = serde_json::from_value(command.into()).map_err(describe)?;
+        let leg = serde_json::from_value(leg.unwrap_or_default())
+            .map_err(|error| describe(error.to_string()))?;
+        let mut verb: Verb = parse_verb(command.into()).map_err(describe)?;
         if let (Verb::Join(join), Some(keep)) = (&mut verb, keep) {
             let keep = serde_json::from_value(keep);
             join.keep = keep.map_err(|error| format!("join: keep: {error}"))?;

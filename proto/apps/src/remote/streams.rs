@@ -117,6 +117,8 @@ struct OpenStream {
     is_paused: bool,
     /// Whether a step has fetched its status since the last change.
     is_current: bool,
+    /// Whether another owner may have attached another stream since the last step.
+    reclaims: bool,
 }
 
 /// The call's streams at their hosts, by line.
@@ -138,20 +140,23 @@ fn party_of(parties: &Parties, line: LineId, number: u32) -> Option<usize> {
 impl OpenStreams {
     /// Schedules a step for each stream, after a takeover or a move to another engine.
     pub(super) fn invalidate(&mut self) {
-        self.open
-            .values_mut()
-            .for_each(|one| one.is_current = false);
+        self.open.values_mut().for_each(OpenStream::invalidate);
     }
 
     /// Handles a signal. Returns false if the call does not use that stream.
     pub(super) fn on_signal(&mut self, signal: StreamSignal) -> bool {
         let (line, token) = signal.media_stream;
         let is_running = self.running.is_some_and(|(other, _)| other == line);
+        let Some(open) = self.open.get_mut(&line) else {
+            return false;
+        };
         // A step that has not completed may have assigned a new token.
-        let may_use = |one: &&mut OpenStream| one.token == token || is_running || !one.is_current;
-        let open = self.open.get_mut(&line).filter(may_use);
-        open.map(|one| one.is_current &= !signal.has_changed)
-            .is_some()
+        let may_use = open.token == token || is_running || !open.is_current;
+        open.is_current &= !signal.has_changed;
+        if !may_use {
+            open.invalidate();
+        }
+        may_use
     }
 
     pub(super) fn next_removal(&mut self, parties: &Parties) -> NextStep {
@@ -202,6 +207,7 @@ impl OpenStreams {
                 StreamRequest {
                     spec,
                     is_paused,
+                    reclaims: std::mem::take(&mut open.reclaims),
                     digits,
                 },
             ))
@@ -231,6 +237,10 @@ impl OpenStreams {
 }
 
 impl OpenStream {
+    const fn invalidate(&mut self) {
+        (self.is_current, self.reclaims) = (false, true);
+    }
+
     fn on_status(&mut self, legs: &mut Legs<'_>, at: usize, status: &StreamStatus) {
         let (party, connection) = (&mut legs.parties[at], (status.token, status.connections));
         self.token = status.token;

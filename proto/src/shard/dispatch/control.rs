@@ -7,7 +7,10 @@ use crate::shard::context::NO_REPLY;
 use crate::shard::inspect::{self, Inspector, ScanResult};
 use crate::shard::originate;
 use crate::shard::pending_requests::PendingOp;
+use bytes::Bytes;
+use callring_app::Signal;
 use callring_base::error::{SignalError, SignalRejection};
+use callring_base::ids::CallId;
 use callring_base::time::Instant;
 use callring_cluster::wire::RelayPayload;
 
@@ -51,9 +54,6 @@ impl Shard {
                 let inspector = Inspector { cx, calls };
                 ControlResponse::Call(inspector.detail(key, now).map(Box::new))
             }
-            ControlRequest::Signal { body, .. } if is_internal(id, &body) => {
-                ControlResponse::Signal(Err(SignalError::Refused(SignalRejection::Forbidden)))
-            }
             ControlRequest::BeginOnce { key, app, order } => {
                 match originate::encode_request(&mut self.cx, app, order) {
                     Ok(body) => {
@@ -64,12 +64,10 @@ impl Shard {
                     Err(error) => ControlResponse::BegunOnce(Err(error)),
                 }
             }
-            ControlRequest::Signal { key, body } => {
-                if id != NO_REPLY {
-                    self.requests.wait_for(id, PendingOp::Signal(key), now);
-                }
-                return self.cx.signal(id, key, body, now);
-            }
+            ControlRequest::Signal { key, body } => match self.send_signal(id, key, body, now) {
+                Ok(()) => return,
+                error => ControlResponse::Signal(error),
+            },
             ControlRequest::Begin { order } => {
                 match originate::create(&mut self.cx, &self.calls, &order, now) {
                     Ok((key, call)) => {
@@ -85,6 +83,29 @@ impl Shard {
             }
         };
         self.cx.outbox.answer(id, response);
+    }
+
+    fn send_signal(
+        &mut self,
+        id: u64,
+        key: CallId,
+        mut body: Bytes,
+        now: Instant,
+    ) -> Result<(), SignalError> {
+        if let Some(rest) = body.strip_prefix(Signal::WITH_MAJORITY) {
+            if !self.cx.cluster.holds_majority(key) {
+                return Err(SignalError::NoOwner);
+            }
+            body = body.slice_ref(rest);
+        }
+        if is_internal(id, &body) {
+            return Err(SignalError::Refused(SignalRejection::Forbidden));
+        }
+        if id != NO_REPLY {
+            self.requests.wait_for(id, PendingOp::Signal(key), now);
+        }
+        self.cx.signal(id, key, body, now);
+        Ok(())
     }
 
     /// Advances the running scans, and responds to those that have finished.

@@ -44,6 +44,8 @@ pub struct StreamRequest {
     pub spec: StreamSpec,
     /// Whether its audio is interrupted for a prompt.
     pub is_paused: bool,
+    /// Whether to replace the stream if the engine sends the line's audio elsewhere.
+    pub reclaims: bool,
     /// Digits from SIP INFO requests, to be passed to the bot.
     pub digits: String,
 }
