@@ -143,7 +143,8 @@ fn left(state: &Draining) -> String {
         text.push_str(&format!(", {} connections", state.connections_left));
     }
     if state.streams_left > 0 {
-        text.push_str(&format!(", {} audio streams", state.streams_left));
+        let plural = if state.streams_left == 1 { "" } else { "s" };
+        text.push_str(&format!(", {} audio stream{plural}", state.streams_left));
     }
     if state.shards_mute > 0 {
         text.push_str(&format!(", {} unresponsive shards", state.shards_mute));
@@ -178,7 +179,7 @@ impl Progress {
             }
             let handed = calls.saturating_sub(state.calls_owned);
             let per_second = u128::from(handed) * 1_000 / span.as_millis().max(1);
-            line.push_str(&format!(", {per_second} per second"));
+            line.push_str(&format!(", {per_second} calls per second"));
         }
         output::remark(&line);
         self.last_report = Some((now, state.calls_owned));

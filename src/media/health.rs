@@ -14,6 +14,7 @@ use callring_proto::base::ids::CallId;
 use callring_proto::io::{ControlRequest, ControlResponse};
 use serde_json::json;
 use tokio::io::Interest;
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
@@ -52,15 +53,41 @@ pub(crate) async fn ping_once(to: SocketAddr, cookie: &str) -> io::Result<()> {
     }
 }
 
+/// Returns an error once the engine's TCP port is closed. It starts after a ping's time. A host
+/// limits its ICMP errors, and the RTP of audio streams can use them all up.
+async fn tcp_refusal(engine: &Engine) -> io::Error {
+    loop {
+        sleep(PING).await;
+        if !engine.is_connected()
+            && let Err(error) = TcpStream::connect(engine.resolved_config().ng_tcp).await
+            && error.kind() == ErrorKind::ConnectionRefused
+        {
+            return error;
+        }
+    }
+}
+
 /// Pings the engine periodically and updates whether it is up.
 pub(super) async fn ping_loop(engine: Arc<Engine>) {
     let (address, ping_timeout) = (engine.config.name(), engine.config.dead / 3);
     let mut missed: u8 = if engine.is_up() { 0 } else { 3 };
+    let mut had_tcp = false;
     loop {
         let (began, responses) = (Instant::now(), engine.ng.responses.load(Relaxed));
         let (to, cookie) = (engine.ng.address(), engine.ng.new_cookie());
-        missed = match timeout(ping_timeout, ping_once(to, &cookie)).await {
-            Ok(Ok(())) => 0,
+        let has_tcp = engine.is_connected();
+        let ping = async {
+            tokio::select! {
+                biased;
+                result = ping_once(to, &cookie) => result,
+                error = tcp_refusal(&engine), if had_tcp => Err(error),
+            }
+        };
+        missed = match timeout(ping_timeout, ping).await {
+            Ok(Ok(())) => {
+                had_tcp = has_tcp;
+                0
+            }
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => 3,
             _ if engine.ng.responses.load(Relaxed) != responses => 0,
             // A stall of our own does not count as a miss.

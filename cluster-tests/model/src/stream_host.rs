@@ -15,7 +15,7 @@ const STREAMS_MAX: usize = 7;
 pub(crate) struct Rules {
     /// The end of a stream counts only if the engine sends to that stream.
     pub(crate) verify_end: bool,
-    /// A successor replaces a stream to which the engine does not send.
+    /// The successor of an unfinished step replaces a stream to which the engine does not send.
     pub(crate) after_takeover: bool,
     /// So does an owner that has rejected another stream's token.
     pub(crate) after_rejection: bool,
@@ -163,8 +163,11 @@ impl Rules {
                 continue;
             }
             if state.may_split {
-                next.push(state.with(|state| {
-                    (state.may_split, state.records[1 - side]) = (false, adopted);
+                // A step may be unfinished at that moment.
+                next.extend([Some(record), adopted].map(|record| {
+                    state.with(|state| {
+                        (state.may_split, state.records[1 - side]) = (false, record);
+                    })
                 }));
             }
             if state.may_crash {

@@ -182,8 +182,12 @@ async def failover(site):
     assert old["callSid"] == new["callSid"] and old["streamSid"] != new["streamSid"]
     assert new["customParameters"] == {**old["customParameters"], "callring_resumed": "1"}
     await first.start()
+    # RTP for a dead engine can exhaust its host's ICMP rate.
+    run("""nft 'add table ip quiet; add chain ip quiet out { type filter hook output priority 0; }
+        add rule ip quiet out icmp type destination-unreachable drop'""")
     studio.busy().kill()
     await echoes(call)
+    assert "timed out" not in written(site.holder.name)
 
     # A stop hands the call over, but waits for the stream.
     row, host = await listed(site)
@@ -272,6 +276,8 @@ async def full(site):
         calls.append(await place_call(studio))
         await echoes(calls[-1])
     assert (await (await studio.phone()).dial(f"sip:agent@{VIRTUAL}").ask("INVITE")).status == 503
+    studio.kill(site.nodes[-1])
+    await asyncio.gather(*map(echoes, calls))
     bot.process.kill()
     await asyncio.gather(*(one.hears("BYE") for one in calls))
 

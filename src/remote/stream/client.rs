@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_apps::media_commands::{LineId, StreamSignal, StreamStatus};
 use callring_proto::app::{SignalError, SignalRejection};
-use callring_proto::base::ids::{CallId, NodeId};
+use callring_proto::base::ids::{CallId, MemberId, NodeId};
+use callring_proto::cluster::view::MemberState;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -26,6 +27,9 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// A host has failed after this many intervals without a reply to any request. A stall of this
 /// node counts as one.
 const SILENT_INTERVALS: u32 = 7;
+/// The same limit while the sides of a partition merge. Healthy members then take new incarnations
+/// and reconnect.
+const MERGE_INTERVALS: u32 = 50;
 /// For how long requests to a failed host fail without being sent.
 const FAILED_FOR: Duration = Duration::from_secs(2);
 /// The number of members that are asked to host a stream.
@@ -50,6 +54,7 @@ pub(in crate::remote) struct HostMonitor {
     streams: Mutex<HashMap<NodeId, Monitored>>,
     /// When the last request to each member ended, and whether it got a reply.
     last: Mutex<HashMap<NodeId, (Instant, bool)>>,
+    last_reply: Mutex<Option<(Instant, MemberId)>>,
 }
 
 impl HostMonitor {
@@ -58,13 +63,21 @@ impl HostMonitor {
         last.is_some_and(|(at, outcome)| outcome == has_replied && at.elapsed() < within)
     }
 
+    /// Returns whether this member has another incarnation than at the last reply, which was recent.
+    fn has_reconnected(&self, me: MemberId) -> bool {
+        locked(&self.last_reply).is_some_and(|(at, then)| then != me && at.elapsed() < FAILED_FOR)
+    }
+
     /// Sends a request to another member. Returns `None` if that has failed.
     async fn ask(&self, node: &Node, host: NodeId, request: Bytes) -> Option<Bytes> {
-        let address = node
-            .view()
-            .live()
-            .find(|one| one.id.node == host)?
-            .cluster_addr;
+        let before = node.view();
+        let known = before
+            .node(host)
+            .filter(|one| one.state != MemberState::Left)?;
+        let (address, has_replied) = (known.cluster_addr, self.last_was(host, true, FAILED_FOR));
+        if !known.state.is_live() && !has_replied {
+            return None;
+        }
         if self.last_was(host, false, FAILED_FOR) {
             return None;
         }
@@ -78,7 +91,13 @@ impl HostMonitor {
         };
         let silence = async {
             let mut silent = 0;
-            while silent < SILENT_INTERVALS {
+            let mut limit = SILENT_INTERVALS;
+            while silent < limit {
+                let view = node.view();
+                let has_changed = [known.id, before.me].iter().any(|one| view.is_gone(*one));
+                if has_changed || self.has_reconnected(view.me) {
+                    limit = MERGE_INTERVALS;
+                }
                 sleep(INTERVAL).await;
                 silent = if self.last_was(host, true, INTERVAL) {
                     0
@@ -97,6 +116,9 @@ impl HostMonitor {
             () = silence => None,
             true = is_closed => None,
         };
+        if reply.is_some() {
+            *locked(&self.last_reply) = Some((Instant::now(), before.me));
+        }
         let mut last = locked(&self.last);
         last.retain(|_, (at, _)| at.elapsed() < FAILED_FOR);
         last.insert(host, (Instant::now(), reply.is_some()));

@@ -26,6 +26,7 @@ const BYTES_PER_TICK: usize = 8_000;
 const MESSAGE_COST: usize = 128;
 /// The connection fails if this much is waiting for the socket.
 const UNSENT_BYTES_MAX: usize = 256 << 10;
+const STOP_DELAY: Duration = Duration::from_millis(250);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a connection has ended.
@@ -208,6 +209,13 @@ impl Connection {
                 Ok(message)
             }
         }
+    }
+
+    /// Gives the bot time to handle `stop`, and closes normally. Many bots stop reading at their
+    /// first failure to send.
+    pub(super) async fn close_after_stop(mut self) {
+        let _ = timeout(STOP_DELAY, async { while self.receive().await.is_ok() {} }).await;
+        self.close(CloseCode::Normal).await;
     }
 
     /// Sends a close frame, or responds to the bot's.

@@ -293,8 +293,10 @@ impl Host {
         let runtime = locked(&self.threads).select()?;
         let _context = runtime.enter();
         let socket = tokio::net::UdpSocket::from_std(socket)?;
+        // A full cluster must survive the loss of a host.
+        let max = app.config.streams.max * (1 + usize::from(new.resumes.is_some()));
         match &mut locked(&app.streams.counters).open {
-            open if *open < app.config.streams.max => *open += 1,
+            open if *open < max => *open += 1,
             open => {
                 return Err(io::Error::other(format!(
                     "the node has reached max_streams ({open})"

@@ -154,11 +154,11 @@ impl StreamTask {
                 self.pass_messages(&mut connection);
             }
             let is_normal = matches!(end, Ok(Disconnect::Normal) | Err(Release::Ended));
-            spawn(connection.close(if is_normal {
-                CloseCode::Normal
-            } else {
-                CloseCode::Away
-            }));
+            match end {
+                Err(Release::Ended) => drop(spawn(connection.close_after_stop())),
+                Ok(Disconnect::Normal) => drop(spawn(connection.close(CloseCode::Normal))),
+                _ => drop(spawn(connection.close(CloseCode::Away))),
+            }
             self.session.on_disconnected(is_normal);
             let Disconnect::Failed(error) = end? else {
                 return Ok(StreamPhase::Closed);

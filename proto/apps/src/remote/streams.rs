@@ -140,7 +140,10 @@ fn party_of(parties: &Parties, line: LineId, number: u32) -> Option<usize> {
 impl OpenStreams {
     /// Schedules a step for each stream, after a takeover or a move to another engine.
     pub(super) fn invalidate(&mut self) {
-        self.open.values_mut().for_each(OpenStream::invalidate);
+        for (line, open) in &mut self.open {
+            open.is_current = false;
+            open.reclaims |= self.running.is_some_and(|(other, _)| other == *line);
+        }
     }
 
     /// Handles a signal. Returns false if the call does not use that stream.
@@ -154,7 +157,7 @@ impl OpenStreams {
         let may_use = open.token == token || is_running || !open.is_current;
         open.is_current &= !signal.has_changed;
         if !may_use {
-            open.invalidate();
+            (open.is_current, open.reclaims) = (false, true);
         }
         may_use
     }
@@ -237,10 +240,6 @@ impl OpenStreams {
 }
 
 impl OpenStream {
-    const fn invalidate(&mut self) {
-        (self.is_current, self.reclaims) = (false, true);
-    }
-
     fn on_status(&mut self, legs: &mut Legs<'_>, at: usize, status: &StreamStatus) {
         let (party, connection) = (&mut legs.parties[at], (status.token, status.connections));
         self.token = status.token;

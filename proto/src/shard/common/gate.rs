@@ -88,7 +88,8 @@ impl GatedOutput {
             },
             Self::Stateless(..) => "a response",
             Self::Task(_) | Self::Run(_) => "a task",
-            Self::Originated(_) | Self::SignalReply(..) => "an API response",
+            Self::Originated(_) => "an API response",
+            Self::SignalReply(..) => "the reply to a signal",
             Self::Cdr(_) => "the CDR",
             Self::Signal(..) => "a message to another call",
         }
