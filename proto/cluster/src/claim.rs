@@ -51,7 +51,11 @@ impl<H> ClaimHandler<'_, H> {
             }
             Some(Role::Replica(replica)) => {
                 let owner = replica.record.ballot.owner;
-                if self.cx.is_absent(owner, key) {
+                let until = self
+                    .records
+                    .get(key)
+                    .and_then(|one| one.backoff_until(self.cx));
+                if self.cx.is_absent(owner, key) && until.is_none_or(|until| now >= until) {
                     self.start_claim(key, MessageQueue::default(), None, now);
                 } else {
                     // The message that follows will wait for local evidence, so start probing now.
@@ -306,8 +310,12 @@ impl<H> ClaimHandler<'_, H> {
         let owner = replica.record.ballot.owner;
         let was_ours = owner.node == self.cx.me().node;
         let pause = self.cx.orphan_after();
-        if !was_ours || now < entry.since + pause {
+        if !was_ours {
             return;
+        }
+        let until = entry.backoff_until(self.cx).unwrap_or(entry.since + pause);
+        if now < until {
+            return self.cx.timers.revisit(until, key);
         }
         // A responsive successor is only slow, and reclaiming the call would slow it further.
         let successor = entry.successor();

@@ -5,6 +5,7 @@
 //! logs of steps, and the tests build the views.
 
 mod checker;
+mod contention;
 mod evidence;
 mod faults;
 mod fuzz;

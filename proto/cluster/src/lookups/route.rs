@@ -284,6 +284,17 @@ impl<H> LookupHandler<'_, H> {
             lookup.excluded.push(self.cx.me());
             return self.query_members(key, now);
         }
+        let until = self
+            .records
+            .get(key)
+            .and_then(|one| one.backoff_until(self.cx));
+        if let Some(until) = until.filter(|until| now < *until) {
+            // The claimant's record may arrive earlier.
+            let until = until.min(now + self.cx.policy.silence);
+            lookup.reset();
+            lookup.phase = LookupPhase::Paused(until);
+            return self.cx.timers.revisit(until, key);
+        }
         self.cx.work.claim_for(key, self.lookups.close(key));
     }
 

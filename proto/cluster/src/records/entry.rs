@@ -3,6 +3,7 @@
 
 use super::pending_claim::PendingClaim;
 use super::replica::Replica;
+use crate::context::ClusterContext;
 use crate::context::ReleaseMark;
 use crate::owner::OwnedCall;
 use crate::wire::Record;
@@ -103,6 +104,18 @@ impl<H> RecordEntry<H> {
             other => self.role = other,
         }
         None
+    }
+
+    /// Returns the time before which this member must not supersede another member's claim. It is
+    /// later for each claim that has failed since the replica was written (rule 15).
+    pub(crate) fn backoff_until(&self, cx: &ClusterContext<H>) -> Option<Instant> {
+        let claimant = self.promised.owner;
+        let claims = self
+            .promised
+            .epoch
+            .checked_sub(self.replica()?.record.ballot.epoch)?;
+        let is_contended = claims > 1 && claimant != cx.me() && !cx.view().is_gone(claimant);
+        is_contended.then(|| self.since + cx.orphan_after() * (1 << claims.min(4)))
     }
 
     /// Raises the promise to `ballot`.

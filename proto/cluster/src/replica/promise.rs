@@ -175,6 +175,9 @@ impl<H> ReplicaHandler<'_, H> {
         let mark = self.records.mark(key);
         let stored = self.pending.promised(key, self.cx, now);
         let entry = self.records.entry(key, now);
+        if ballot > entry.promised && entry.replica().is_some() {
+            entry.since = now;
+        }
         entry.promise(ballot);
         let record = match &entry.role {
             Role::Replica(replica) => PromiseRecord::Known(replica.aged(now)),

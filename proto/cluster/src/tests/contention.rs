@@ -1,0 +1,66 @@
+//! Members that claim one call at the same time, while replies are slow (PROTOCOL.md rule 15).
+
+use super::scenario::{KEY, assert_answered, is_answered, policy, send_step};
+use super::world::{Event, MS, World};
+use crate::Sabotage;
+use crate::policy::AckPolicy;
+use crate::view::MemberState;
+
+/// Gives every node a new incarnation, as the end of a partition does.
+fn rejoin_all(world: &mut World) {
+    let count = world.nodes.len();
+    for nth in 0..count {
+        let now = world.node_now(nth);
+        let node = &mut world.nodes[nth];
+        for other in 0..count {
+            world.net.reset(nth, other);
+            world.net.establish(nth, other, world.now);
+        }
+        node.member.incarnation.number += 1;
+        let member = node.member;
+        world.cluster(nth).on_renamed(member, now);
+        world.deliver(nth, Event::Learn(member, MemberState::Alive));
+        for other in (0..count).filter(|other| *other != nth) {
+            let after = world.net.delay(&mut world.rng);
+            world.event(other, after, Event::Learn(member, MemberState::Alive));
+        }
+    }
+    for one in 0..count {
+        (0..one).for_each(|other| world.reset(one, other));
+    }
+}
+
+/// Without a backoff, the former owners supersede each other's claims while the load lasts.
+#[test]
+fn competing_claims_settle_while_replies_are_slow() {
+    for seed in 0..40 {
+        let mut world = World::new(3, policy(3, AckPolicy::One), seed, Sabotage::default());
+        world.start_call(0, KEY, 1);
+        assert_answered(&mut world, 1, 50);
+        world.run_for(MS * 50);
+        world.partition(&[0], MS * 3_000);
+        world.declare_down(&[0]);
+        world.run_for(MS * 3_100);
+        world.net.delay_max = MS * 200;
+        rejoin_all(&mut world);
+        let steps = 2..122;
+        for (step, at) in steps.clone().zip((0..3).cycle().skip(2)) {
+            for nth in 0..3 {
+                let pause = 2 * world.net.delay(&mut world.rng);
+                if !world.nodes[nth].paused {
+                    world.pause(nth, pause);
+                }
+                world.run_for(MS * 5);
+            }
+            send_step(&mut world, at, step);
+            world.run_for(MS * 100);
+        }
+        let served = steps
+            .filter(|step| is_answered(&mut world, *step, 0))
+            .count();
+        assert!(
+            served >= 90,
+            "seed {seed}: {served} of 120 requests were served"
+        );
+    }
+}
