@@ -28,7 +28,7 @@ pub(crate) enum Role<H> {
 pub(crate) struct RecordEntry<H> {
     /// No ballot below this is stored, acked or promised (rule 4).
     pub(crate) promised: Ballot,
-    /// The highest epoch that a rejected claim has revealed (rule 10).
+    /// The highest epoch that a rejection or another member's claim has revealed (rule 10).
     pub(crate) seen_epoch: u32,
     /// Records up to this mark were released and must not be stored again (rule 18). Boxed, like
     /// `handed_to`, because most calls have none.
@@ -114,7 +114,11 @@ impl<H> RecordEntry<H> {
             .promised
             .epoch
             .checked_sub(self.replica()?.record.ballot.epoch)?;
-        let is_contended = claims > 1 && claimant != cx.me() && !cx.view().is_gone(claimant);
+        // A ballot that has only fenced this member may belong to a claim that failed long ago.
+        let is_contended = claims > 1
+            && self.seen_epoch >= self.promised.epoch
+            && claimant != cx.me()
+            && !cx.view().is_gone(claimant);
         is_contended.then(|| self.since + cx.orphan_after() * (1 << claims.min(4)))
     }
 

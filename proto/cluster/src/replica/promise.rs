@@ -176,7 +176,7 @@ impl<H> ReplicaHandler<'_, H> {
         let stored = self.pending.promised(key, self.cx, now);
         let entry = self.records.entry(key, now);
         if ballot > entry.promised && entry.replica().is_some() {
-            entry.since = now;
+            (entry.since, entry.seen_epoch) = (now, entry.seen_epoch.max(ballot.epoch));
         }
         entry.promise(ballot);
         let record = match &entry.role {
