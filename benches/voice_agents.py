@@ -10,12 +10,11 @@ from contextlib import closing
 import servers
 from machine import Broken, Machine, bound, cpu, memory, wait_for
 
-STREAMS = 500
 # The transactions of call setup have ended by then.
 WARM_UP_S = 40
 
 
-def start(machine: Machine) -> list[subprocess.Popen[str]]:
+def start(machine: Machine, count: int) -> list[subprocess.Popen[str]]:
     """Starts the engine, the node and the load generator."""
     sip, media, bot = map(machine.host, (1, 100, 200))
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -35,7 +34,7 @@ def start(machine: Machine) -> list[subprocess.Popen[str]]:
     """)
     node = machine.start("node", servers.BUILT / "callring", "node", "--config", config)
     wait_for("the node is ready", lambda: "ready name" in node.log.read_text(), program=node)
-    tool = servers.TOOLS, "streams", f"{sip}:5060", f"{bot}:8765", STREAMS
+    tool = servers.TOOLS, "streams", f"{sip}:5060", f"{bot}:8765", count
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": None}
     return [engine, node, machine.start("load", *tool, **pipes)]
 
@@ -52,9 +51,9 @@ def round_trips(load: subprocess.Popen[str]) -> dict[str, int]:
     return dict(json.loads(read_line(load)))
 
 
-def measure(seconds: int, samples: int) -> Iterator[tuple[str, float]]:
+def measure(count: int, seconds: int, samples: int) -> Iterator[tuple[str, float]]:
     with closing(Machine()) as machine:
-        engine, node, load = start(machine)
+        engine, node, load = start(machine, count)
         read_line(load)
         time.sleep(min(seconds, WARM_UP_S))
         round_trips(load)
@@ -65,7 +64,7 @@ def measure(seconds: int, samples: int) -> Iterator[tuple[str, float]]:
             yield f"Memory of the node after {at} s, MB", memory([node]) / 1e6
         own, peer = cpu([node]) - before[0], cpu([engine]) - before[1]
         trips = round_trips(load)
-    yield "Streams per core of the node", STREAMS * seconds / own
+    yield "Streams per core of the node", count * seconds / own
     yield "CPU time of the node, as a ratio to rtpengine's", own / peer
     yield "Round trip at p50, ms", trips["p50"]
     yield "Round trip at p99, ms", trips["p99"]
@@ -73,8 +72,9 @@ def measure(seconds: int, samples: int) -> Iterator[tuple[str, float]]:
 
 
 def streams(quick: bool) -> Iterator[tuple[str, float]]:
-    return measure(5 if quick else 30, 1)
+    return measure(500, 5 if quick else 30, 1)
 
 
 def streams_soak(quick: bool) -> Iterator[tuple[str, float]]:
-    return measure(30 if quick else 1800, 3)
+    """Leaves some of two cores idle, so that the round trip is not a wait for the CPU."""
+    return measure(350, 30 if quick else 1800, 3)
