@@ -63,7 +63,7 @@ impl HostMonitor {
         last.is_some_and(|(at, outcome)| outcome == has_replied && at.elapsed() < within)
     }
 
-    /// Returns whether this member has another incarnation than at the last reply, which was recent.
+    /// Returns whether this member has taken a new incarnation since a recent reply.
     fn has_reconnected(&self, me: MemberId) -> bool {
         locked(&self.last_reply).is_some_and(|(at, then)| then != me && at.elapsed() < FAILED_FOR)
     }

@@ -42,6 +42,7 @@ const SANS_IO_CRATES: &[&str] = &[
     "serde",
     "serde_bytes",
     "serde_json",
+    "serde_path_to_error",
     "sha2",
     "siphasher",
     "smallvec",

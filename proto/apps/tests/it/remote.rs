@@ -103,16 +103,6 @@ fn invalid_response_has_no_effect_and_the_retry_gives_the_reason() {
     let mut app = AppFixture::called(settings(false));
     for (state, command, reason) in [
         (1.into(), json!({"sing": {}}), "do[1]: sing: unknown name"),
-        (
-            1.into(),
-            json!({"stream": {"url": []}}),
-            "do[1]: stream: url: expected a string",
-        ),
-        (
-            1.into(),
-            json!({"stream": {"parameters": {"n": 1}}}),
-            "do[1]: stream: parameters.n: invalid type",
-        ),
         (1.into(), json!({"hangup": {"leg": "x"}}), "never had a leg"),
         (json!("x".repeat(16_384)), json!({"ring": {}}), "16 KiB"),
     ] {

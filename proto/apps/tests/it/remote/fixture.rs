@@ -193,6 +193,7 @@ impl AppFixture {
                     MediaStep::Accept(line, _) => format!("Accept({line})"),
                     MediaStep::Move(_) => "Move".to_owned(),
                     MediaStep::Stream(line, one) if one.is_paused => format!("Pause({line})"),
+                    MediaStep::Stream(line, one) if one.reclaims => format!("Reclaim({line})"),
                     MediaStep::Stream(line, one) => format!("Stream({line}){}", one.digits),
                     other => format!("{other:?}").replace('"', ""),
                 });

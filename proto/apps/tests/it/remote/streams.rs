@@ -40,10 +40,33 @@ fn hold_plays_while_no_bot_is_connected() {
 }
 
 #[test]
-fn signal_of_a_superseded_host_is_ignored() {
+fn signal_of_another_host_only_causes_a_check_of_the_engine() {
     let mut app = streaming();
     app.signal_stream(99);
-    assert_eq!((app.steps(), app.event()), (String::new(), Value::Null));
+    assert_eq!(
+        (app.steps(), app.event()),
+        ("Reclaim(1)".into(), Value::Null)
+    );
+}
+
+#[test]
+fn error_names_the_invalid_argument() {
+    for (arguments, reason) in [
+        (json!({"url": []}), "stream: url: expected a string"),
+        (
+            json!({"parameters": {"n": 1}}),
+            "stream: parameters.n: invalid type",
+        ),
+    ] {
+        let mut app = AppFixture::called(settings(true));
+        app.app_responds(&json!({"do": [{"stream": arguments}]}).to_string());
+        app.pass(1);
+        let again = app.event();
+        assert!(
+            again["refused"].as_str().unwrap().contains(reason),
+            "{again}"
+        );
+    }
 }
 
 #[test]
