@@ -42,6 +42,11 @@ fn calls_continue_via_replacement_edge() {
     let is_member = |owner: &&String| ["n1", "n2", "n3"].contains(&owner.as_str());
     assert!(owners.iter().all(is_member));
     print_note(&format!("12 calls via an edge are owned by {owners:?}"));
+    // As with a virtual IP, a standby advertises the address. If no node did, the members would
+    // send their own addresses whenever the replacement starts slowly.
+    let mut standby = edge.clone();
+    standby.listen = Some(format!("udp://{}?advertise={shared}", ports::free()));
+    cluster.add_serving(standby);
     cluster.kill(EDGE);
     cluster.add_serving(edge);
     for (n, (call, ua)) in uas.iter_mut().enumerate() {
