@@ -217,6 +217,7 @@ class Voice(Call):
         super().__init__(*words)
         self.hz, self.law, self.events, self.shown, self.more = hz, law, events, shown, more
         self.packets, self.pressed, self.sent, self.stamp, self.source = [], {}, 0, 0, secrets.randbits(32)
+        self.sequences = []
         self.mouth, self.socket = asyncio.Lock(), socket.socket(type=socket.SOCK_DGRAM)
         self.socket.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMP, 1)
         # An even port: the one above gets its RTCP.
@@ -242,8 +243,19 @@ class Voice(Call):
             # When it came, not when this process found time for it.
             seconds, micros = struct.unpack("ll", stamp)
             self.packets.append((seconds + micros / 1e6 - EPOCH, source, data[12:]))
+            self.reorder(*struct.unpack_from("!H4xI", data, 2))
         elif data[1] & 127 == self.events:
             self.pressed[data[4:8]] = data[12]
+
+    def reorder(self, sequence: int, ssrc: int) -> None:
+        """Moves the last payload to its place in the RTP sequence, as a jitter buffer does. Arrival times
+        stay in order. A busy rtpengine sends the last packet of a prompt after the first of the next."""
+        at, packets = len(self.sequences), self.packets
+        while at and self.sequences[at - 1][1] == ssrc and 0 < (self.sequences[at - 1][0] - sequence) & 0xFFFF <= ROW:
+            before, late = packets[at - 1 : at + 1]
+            packets[at - 1 : at + 1] = (before[0], *late[1:]), (late[0], *before[1:])
+            at -= 1
+        self.sequences.insert(at, (sequence, ssrc))
 
     def say(self, kind, payload, stamp):
         self.sent += 1
