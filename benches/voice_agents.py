@@ -77,4 +77,4 @@ def streams(quick: bool) -> Iterator[tuple[str, float]]:
 
 def streams_soak(quick: bool) -> Iterator[tuple[str, float]]:
     """Leaves some of two cores idle, so that the round trip is not a wait for the CPU."""
-    return measure(350, 30 if quick else 1800, 3)
+    return measure(250, 30 if quick else 1800, 3)
