@@ -4,6 +4,7 @@
 //! Each flow starts at node 0, and a strict UA continues at another node. Afterwards the call must
 //! still work, with CSeq, RSeq and `o=` versions in order.
 
+use callring_proto::base::limits::CSEQ_LEASE;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::shard::Scope;
 use callring_proto::sip::HeaderName;
@@ -222,4 +223,30 @@ fn replaced_member_that_is_gone_is_not_silent() {
     world.advance(5 * SECOND);
     let summary = world.summary(0);
     assert_eq!((summary.under_replicated, summary.silent), (0, Vec::new()));
+}
+
+/// One replica commits a version, but a further block of CSeq numbers needs both (PROTOCOL.md rule
+/// 23). Requests that waited for it leave without another input.
+#[test]
+fn requests_beyond_the_lease_wait_for_a_slow_replica() {
+    let mut world = World::new(3);
+    world.establish("");
+    let send_info = |world: &mut World| {
+        world.signal(0, "INFO");
+        let sent = world.advance(5 * MS);
+        if sent == "INFO" {
+            let info = world.last().clone();
+            world.respond(0, &info, 200, "", "");
+        }
+        sent
+    };
+    for _ in 1..CSEQ_LEASE {
+        assert_eq!(send_info(&mut world), "INFO");
+    }
+    world.freeze(2);
+    assert_eq!(send_info(&mut world), "INFO", "the last of the block");
+    assert_eq!(send_info(&mut world), "");
+    world.thaw(2, (0, 1), |_| {});
+    assert_eq!(world.advance(100 * MS), "INFO");
+    assert_eq!(world.last().cseq_number(), CSEQ_LEASE + 1);
 }

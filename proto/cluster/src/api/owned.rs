@@ -8,6 +8,7 @@ use crate::effect::Effect;
 use crate::owner::OwnedCall;
 use crate::records::{RecordEntry, Role};
 use crate::wire::{Ending, Members};
+use crate::work_queue::Work;
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::limits::T1_X64;
 use callring_base::time::{Duration, Instant};
@@ -198,7 +199,7 @@ impl<H> Cluster<H> {
     // above all that may have been sent.
 
     /// Returns the highest local CSeq number that may be used, and whether all live listed members
-    /// have acknowledged a record of this ballot.
+    /// have acknowledged a record of this ballot that contains it.
     #[must_use]
     pub fn lease(&self, key: CallId) -> (u32, bool) {
         let Some(owned) = self.records.owned(key) else {
@@ -206,14 +207,15 @@ impl<H> Cluster<H> {
         };
         let is_needed = |one: &MemberId| *one != self.cx.me() && !self.cx.is_absent(*one, key);
         let mut needed = owned.record().listed().filter(is_needed);
-        let known = needed.all(|member| owned.acks.version(member).is_some());
+        let known = needed.all(|member| owned.is_lease_known_to(member));
         (owned.record().lease, known)
     }
 
-    /// Leases another block, which is replicated with the next change.
+    /// Leases another block, which is replicated with the next change, or alone if none follows.
     pub fn extend_lease(&mut self, key: CallId) {
         if let Some(owned) = self.records.owned_mut(key) {
             owned.extend_lease();
+            self.cx.work.add(Work::Advance(key));
         }
     }
 }

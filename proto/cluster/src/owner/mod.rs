@@ -62,6 +62,8 @@ pub(super) struct OwnedCall<H> {
     pub(super) acks: Acks,
     /// Outputs up to this version may be released.
     committed: Version,
+    /// The first version that contains the latest extension of the lease, or 0 (rule 23).
+    lease_version: Version,
     gate: Gate<H>,
     transient: LazyTransient,
     /// When an output was last released.
@@ -93,6 +95,7 @@ impl<H> OwnedCall<H> {
             busy: false,
             acks: Acks::default(),
             committed: 0,
+            lease_version: 0,
             gate: Gate::default(),
             transient: LazyTransient::default(),
             released_at: now,
@@ -254,6 +257,12 @@ impl<H> OwnedCall<H> {
     /// Leases another block of local CSeq numbers (rule 23).
     pub(super) fn extend_lease(&mut self) {
         self.record.lease = self.record.lease.saturating_add(CSEQ_LEASE);
+        self.lease_version = self.record.version + 1;
+    }
+
+    /// Returns whether `member` has acknowledged a version that contains the current lease.
+    pub(super) fn is_lease_known_to(&self, member: MemberId) -> bool {
+        self.acks.version(member) >= Some(self.lease_version)
     }
 
     /// Increments the version, and sends it to all listed members at once.
@@ -279,6 +288,10 @@ impl<H> OwnedCall<H> {
         if self.stage == Stage::Early {
             let alone = self.unshared && cx.policy.copies > 1;
             return self.release(cx, 0, alone, now);
+        }
+        if self.record.version < self.lease_version {
+            // No change has followed the extension of the lease.
+            self.bump(cx, now);
         }
         if self.needs_repair(cx) {
             self.repair(cx, now);

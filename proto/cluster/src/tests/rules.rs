@@ -374,3 +374,25 @@ fn rule_10_one_promise_per_epoch() {
         assert_eq!(promised(&mut world, replica) == ballot, granted);
     }
 }
+
+/// A further block of CSeq numbers waits for every live replica, although one commits the version.
+#[test]
+fn rule_23_a_further_block_waits_for_all_live_replicas() {
+    for is_followed_by_a_change in [true, false] {
+        let (mut world, replicas) = with_call(3, 3, AckPolicy::One);
+        let (first, known) = world.cluster(0).lease(KEY);
+        assert!(known);
+        world.cut(0, replicas[1], MS * 30);
+        world.cluster(0).extend_lease(KEY);
+        if is_followed_by_a_change {
+            send_step(&mut world, 0, 2);
+            assert_answered(&mut world, 2, 10);
+        }
+        world.run_for(MS * 10);
+        let (second, known) = world.cluster(0).lease(KEY);
+        assert!(second > first && !known);
+        world.run_for(MS * 100);
+        assert_eq!(world.cluster(0).lease(KEY), (second, true));
+        assert_eq!(record_at(&mut world, replicas[1]).lease, second);
+    }
+}

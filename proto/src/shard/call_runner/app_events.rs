@@ -212,7 +212,9 @@ impl CallRunner<'_> {
             Command::TurnedAway(peer, exceeded) => self.on_peer_limit(&peer, exceeded, now),
             Command::Request(mark, draft) => {
                 let until = now + DEFER_TIMEOUT;
-                outcome = self.requests().send_app_request(id, (mark, draft), until);
+                outcome = self
+                    .requests()
+                    .send_app_request(id, (mark, draft), until, now);
             }
             Command::TakeBack(_)
             | Command::Respond(..)

@@ -230,7 +230,7 @@ impl CallRunner<'_> {
             self.deliver_call_event(event, now);
         }
         self.repair().watch_unresponsive(now);
-        self.requests().retry_deferred();
+        self.requests().retry_deferred(now);
         touched |= self.expire_deferred(now);
         if touched {
             self.touch(now);

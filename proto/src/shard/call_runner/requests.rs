@@ -51,7 +51,7 @@ impl RequestSender<'_> {
         self.send_auth_retry(now)
             || self.send_prack(now)
             || self.send_notify(now)
-            || self.send_deferred()
+            || self.send_deferred(now)
             || self.send_refresh(now)
             || self.send_invite(now)
     }
@@ -130,12 +130,12 @@ impl RequestSender<'_> {
     }
 
     /// Retries deferred requests. Returns whether any left the queue.
-    fn send_deferred(&mut self) -> bool {
+    fn send_deferred(&mut self, now: Instant) -> bool {
         let before = self.deferred.len();
         if before == 0 {
             return false;
         }
-        self.retry_deferred();
+        self.retry_deferred(now);
         self.deferred.len() < before
     }
 
@@ -232,18 +232,22 @@ impl RequestSender<'_> {
         id: LegId,
         (mark, request): (u32, InDialogRequest),
         until: Instant,
+        now: Instant,
     ) -> Result<(), CallError> {
         let body = request.body.as_ref();
         let has_sdp = body.is_some_and(|(kind, body)| find_sdp(kind, body).is_some());
         let leg = self.sip.leg(id).ok_or(CallError::Ended)?;
         let busy = !leg.may_request(&request.method, has_sdp);
-        if busy || !self.lease_allows(id) {
+        // A request must not overtake one that has waited for the lease.
+        let is_behind = self.deferred.iter().any(|one| one.retry_at.is_some());
+        if busy || is_behind || !self.lease_allows(id) {
             // An offer is outstanding, or the CSeq number is not leased yet (PROTOCOL.md rule 23).
             self.deferred.push(DeferredRequest {
                 leg: id,
                 mark,
                 request,
                 until,
+                retry_at: (!busy).then(|| now + LEASE_WAIT),
             });
             return Ok(());
         }
@@ -260,9 +264,11 @@ impl RequestSender<'_> {
     }
 
     /// Retries the requests that waited for the lease or for an SDP answer.
-    pub(super) fn retry_deferred(&mut self) {
+    pub(super) fn retry_deferred(&mut self, now: Instant) {
         for one in std::mem::take(self.deferred) {
-            if let Err(error) = self.send_app_request(one.leg, (one.mark, one.request), one.until) {
+            if let Err(error) =
+                self.send_app_request(one.leg, (one.mark, one.request), one.until, now)
+            {
                 tracing::debug!(key = ?self.key, %error, "cannot send a deferred request");
             }
         }

@@ -19,7 +19,10 @@ impl CallRunner<'_> {
         };
         let (marked, until) = ((PROBE_MARK, request), now + DEFER_TIMEOUT);
         self.cx.cluster.holds_majority(self.key)
-            && self.requests().send_app_request(leg, marked, until).is_ok()
+            && self
+                .requests()
+                .send_app_request(leg, marked, until, now)
+                .is_ok()
     }
 
     /// Records the result if `event` is that of a probe, and returns whether it is.

@@ -95,6 +95,8 @@ pub(crate) struct DeferredRequest {
     pub(crate) request: InDialogRequest,
     /// When the request times out.
     pub(crate) until: Instant,
+    /// When to check the lease again, if the request waits for that. No input marks the moment.
+    pub(crate) retry_at: Option<Instant>,
 }
 
 /// Version 1 of a record's state. The layout is frozen.
@@ -451,7 +453,12 @@ impl ActiveCall {
         let timer = timers.chain(self.tasks.next_deadline()).min();
         let timer = timer.map(|at| self.postponed.map_or(at, |until| at.max(until)));
         let bye = self.postponed.filter(|_| self.sip.owes_bye());
-        let deferred = self.deferred.iter().map(|one| one.until).min();
+        let deferred = self
+            .deferred
+            .iter()
+            .flat_map(|one| [Some(one.until), one.retry_at])
+            .flatten()
+            .min();
         earliest([timer, bye, deferred, self.sip.next_deadline()])
     }
 }
