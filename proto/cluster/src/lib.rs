@@ -58,6 +58,8 @@ pub use api::{Gauges, RecordStatus, TableSizes};
 pub use dispatch::Cluster;
 #[doc(hidden)]
 pub use legacy::{gate, lane, liveness};
+#[doc(hidden)]
+pub use sabotage::Revert;
 pub use sabotage::{Break, Sabotage};
 pub use setup::{AUTHENTICATED, PlacementConstraint};
 

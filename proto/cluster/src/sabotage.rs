@@ -105,12 +105,52 @@ impl Break {
     }
 }
 
+macro_rules! reverts {
+    ($($(#[$doc:meta])* $variant:ident = ($rules:literal, $name:literal),)+) => {
+        /// Like [`Break`], for the rules that only the checks from outside can verify. `Break` is
+        /// exhaustive and cannot grow.
+        #[doc(hidden)]
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[non_exhaustive]
+        pub enum Revert {
+            $($(#[$doc])* $variant,)+
+        }
+
+        impl Revert {
+            /// All variants.
+            pub const ALL: &[Self] = &[$(Self::$variant),+];
+
+            /// Returns the numbers of the rules, and the name used on the command line.
+            #[must_use]
+            pub const fn label(self) -> (&'static str, &'static str) {
+                match self {
+                    $(Self::$variant => ($rules, $name),)+
+                }
+            }
+        }
+    };
+}
+
+reverts! {
+    /// A member acts on its own initiative although it is cut off.
+    ActsWhileCutOff = ("36", "acts-while-cut-off"),
+    /// The higher ballot keeps its own state, and its CSeq numbers.
+    BallotDecidesState = ("22", "ballot-decides-state"),
+    /// A tombstone is purged although an absent member may have the call.
+    PurgeWhileAbsent = ("20", "purge-while-absent"),
+    /// A minority declares members Down for the whole cluster. The code that starts nodes must
+    /// pass this to the membership.
+    MinorityDeclaresDown = ("37", "minority-declares-down"),
+}
+
 /// Selects at most one rule to break. It is available in debug builds and with the feature
 /// `sabotage`. Otherwise it is empty, and its checks compile to nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sabotage {
     #[cfg(any(test, debug_assertions, feature = "sabotage"))]
     pub(crate) broken: Option<Break>,
+    #[cfg(any(test, debug_assertions, feature = "sabotage"))]
+    reverted: Option<Revert>,
 }
 
 #[cfg(not(any(test, debug_assertions, feature = "sabotage")))]
@@ -124,7 +164,37 @@ impl Sabotage {
     #[cfg(any(test, debug_assertions, feature = "sabotage"))]
     #[must_use]
     pub const fn breaking(rule: Break) -> Self {
-        Self { broken: Some(rule) }
+        Self {
+            broken: Some(rule),
+            reverted: None,
+        }
+    }
+
+    /// Reverts `rule`.
+    #[doc(hidden)]
+    #[cfg(any(test, debug_assertions, feature = "sabotage"))]
+    #[must_use]
+    pub const fn reverting(rule: Revert) -> Self {
+        Self {
+            broken: None,
+            reverted: Some(rule),
+        }
+    }
+
+    /// Returns whether `rule` is reverted.
+    #[doc(hidden)]
+    #[cfg(any(test, debug_assertions, feature = "sabotage"))]
+    #[must_use]
+    pub fn reverts(self, rule: Revert) -> bool {
+        self.reverted == Some(rule)
+    }
+
+    /// Always returns `false`: this build cannot revert a rule.
+    #[doc(hidden)]
+    #[cfg(not(any(test, debug_assertions, feature = "sabotage")))]
+    #[must_use]
+    pub const fn reverts(self, _: Revert) -> bool {
+        false
     }
 
     /// Returns whether `rule` is broken.
