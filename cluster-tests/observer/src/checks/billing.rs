@@ -1,0 +1,158 @@
+//! Checks the CDRs of a call: there is one, its copies agree, and the billed time is correct.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use callring_sip::Method;
+
+use super::judge::{Failure, Judge};
+use super::setup::early_failure;
+use crate::call::{Call, EndCause};
+use crate::event::Cdr;
+use crate::report::Check;
+
+/// How far the billed time may be from the observed time.
+const TOLERANCE: Duration = Duration::from_secs(1);
+
+pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
+    let latest = latest_revisions(judge, call);
+    let Some((at, cdr)) = latest.iter().max_by_key(|(_, cdr)| cdr.billable) else {
+        // An INVITE that is rejected before a call starts has no CDR.
+        let has_started = call.answered().is_some() || call.callees().next().is_some();
+        if let Some(ended) = call.ended().filter(|_| has_started)
+            && !call.has_failed_endpoint()
+        {
+            judge.fail_if_recovered(call, Check::CdrMissing, (ended, None), "no CDR");
+        }
+        return;
+    };
+    if latest.len() > 1 {
+        let billed = latest.iter().filter(|(_, cdr)| !cdr.billable.is_zero());
+        let early = early_failure(judge, call).filter(|_| billed.count() <= 1);
+        let failure = Failure {
+            check: Check::CdrsConflict,
+            at: latest.iter().map(|(at, _)| *at).max().unwrap_or(*at),
+            text: format!("the call has {} CDRs with different ids", latest.len()),
+            exemption: judge.both_sides_served(call, call.began, call.answered().unwrap_or(*at)),
+        };
+        let exemption = early.or(failure.exemption);
+        judge.fail(
+            call,
+            Failure {
+                exemption,
+                ..failure
+            },
+        );
+    }
+    check_billed_time(judge, call, *at, cdr);
+}
+
+/// Checks the copies of each `id`, and returns the highest revision of each.
+fn latest_revisions<'a>(judge: &mut Judge<'_>, call: &Call<'a>) -> Vec<&'a (Duration, Cdr)> {
+    let mut revisions: BTreeMap<(&str, u64), &(Duration, Cdr)> = BTreeMap::new();
+    let mut latest: BTreeMap<&str, &(Duration, Cdr)> = BTreeMap::new();
+    for copy @ (at, cdr) in call.cdrs() {
+        let first = &revisions.entry((&cdr.id, cdr.revision)).or_insert(copy).1;
+        let known = latest.entry(&cdr.id).or_insert(copy);
+        let is_correction = known.1.revision != cdr.revision;
+        if known.1.revision < cdr.revision {
+            *known = copy;
+        }
+        let text = if (first.billable, &first.outcome) != (cdr.billable, &cdr.outcome) {
+            "two copies of a CDR differ"
+        } else if is_correction && judge.both_sides_served(call, call.began, *at).is_none() {
+            "a CDR was corrected, although only one side served the call"
+        } else {
+            continue;
+        };
+        let failure = Failure {
+            check: Check::CdrsConflict,
+            at: *at,
+            text: text.to_owned(),
+            exemption: None,
+        };
+        judge.fail(call, failure);
+    }
+    latest.into_values().collect()
+}
+
+fn check_billed_time(judge: &mut Judge<'_>, call: &Call<'_>, at: Duration, cdr: &Cdr) {
+    let billed = cdr.billable;
+    let text = match (answer_times(judge, call), end_times(call)) {
+        (None, _) if billed <= TOLERANCE => return,
+        (None, _) => format!("an unanswered call is billed for {billed:?}"),
+        (Some(_), None) if call.parties().all(|party| party.end.is_none()) => {
+            let text = "a call that has not ended has a CDR";
+            return judge.fail_if_recovered(call, Check::BilledTimeWrong, (at, None), text);
+        }
+        // Another check has judged an end without a cause.
+        (Some(_), None) => return,
+        (Some(answer), Some(end)) => {
+            let shortest = end.0.saturating_sub(answer.1);
+            let longest = end.1.saturating_sub(answer.0);
+            if shortest <= billed + TOLERANCE && billed <= longest.saturating_add(TOLERANCE) {
+                return;
+            }
+            format!("a call of {shortest:.3?} to {longest:.3?} is billed for {billed:?}")
+        }
+    };
+    // A correction may still be on its way.
+    let may_be_corrected = judge.both_sides_served(call, call.began, at).is_some();
+    if may_be_corrected && !judge.faults.recovered_between(at, judge.now) {
+        judge.report.undecided += 1;
+        return;
+    }
+    let failure = Failure {
+        check: Check::BilledTimeWrong,
+        at: at.max(call.ended().unwrap_or_default()),
+        text,
+        exemption: None,
+    };
+    judge.fail(call, failure);
+}
+
+/// The earliest and the latest time at which the cluster can have answered the call. They differ if
+/// a fault delayed the 2xx after the owner had accepted the call.
+fn answer_times(judge: &Judge<'_>, call: &Call<'_>) -> Option<(Duration, Duration)> {
+    let invite = call.parties().next()?.invite?;
+    let answer = invite.responses.iter().find(|one| one.is_success())?.times;
+    if !invite.from_endpoint {
+        return Some((answer.sent, answer.received.unwrap_or(answer.sent)));
+    }
+    let accepted = call.callee().and_then(|callee| callee.answered);
+    let earliest = match judge.is_disturbed(call.began, answer.sent) {
+        true => accepted.unwrap_or(call.began).min(answer.sent),
+        false => answer.sent,
+    };
+    let received = answer.received.filter(|_| earliest != answer.sent);
+    Some((earliest, received.unwrap_or(answer.sent)))
+}
+
+/// The earliest and the latest time at which the cluster can have ended the call on request. They
+/// differ if the first node that received the BYE did not respond to it.
+fn end_times(call: &Call<'_>) -> Option<(Duration, Duration)> {
+    let released = call.released?;
+    let first_end = call.parties().filter_map(|party| party.ended()).min();
+    if first_end.is_some_and(|ended| ended < released) {
+        return None;
+    }
+    let hung_up = call
+        .parties()
+        .filter(|it| it.ended_by(EndCause::HungUp).is_some());
+    let byes = hung_up.flat_map(|party| party.requests(true, Method::Bye));
+    let (mut earliest, mut latest) = (None::<Duration>, None::<Duration>);
+    for bye in byes {
+        let first = bye.request.received.unwrap_or(bye.request.sent);
+        earliest = Some(earliest.map_or(first, |known| known.min(first)));
+        if let Some(confirmed) = bye.succeeded() {
+            let last = bye.last_received.unwrap_or(confirmed);
+            latest = Some(latest.map_or(last, |known| known.min(last)));
+        }
+    }
+    let is_requested = call.legs.iter().any(|leg| leg.hangup_requested.is_some());
+    let earliest = earliest.filter(|_| !is_requested && !call.has_failed_endpoint());
+    let parties = call.parties();
+    let notified = parties.filter_map(|party| party.ended_by(EndCause::ByeReceived));
+    let latest = latest.or(notified.min()).unwrap_or(Duration::MAX);
+    Some((earliest.unwrap_or(released), latest))
+}

@@ -1,0 +1,277 @@
+//! Checks the requests in dialogs: their results, CSeq numbers, ACKs and relayed INFOs.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
+
+use callring_sip::Method;
+
+use super::judge::{Failure, Judge};
+use crate::call::{Call, Dialog, EndCause};
+use crate::exemption::Exemption;
+use crate::leg::{TRANSACTION_TIMEOUT, Transaction};
+use crate::report::Check;
+
+/// Glare can reject a request twice in a row. More rejections suggest a blocked dialog.
+const TOLERATED_REJECTIONS: usize = 2;
+
+pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
+    if call.answered().is_some() {
+        let parties = call.parties();
+        let mut failures: Vec<_> = parties
+            .flat_map(|dialog| failed_requests(judge, call, dialog))
+            .collect();
+        failures.sort_by_key(|(failure, _)| failure.at);
+        for (failure, ends_dialog) in failures {
+            if ends_dialog {
+                judge.fail_and_end(call, failure);
+            } else {
+                judge.fail(call, failure);
+            }
+        }
+    }
+    for dialog in &call.dialogs {
+        check_cseq(judge, call, dialog);
+        check_acks(judge, call, dialog);
+    }
+    if judge.settings.relays_info && call.callee().is_some() {
+        check_infos(judge, call, true);
+        check_infos(judge, call, false);
+    }
+}
+
+/// The requests of one endpoint that failed, and whether each failure ended its dialog.
+fn failed_requests(
+    judge: &mut Judge<'_>,
+    call: &Call<'_>,
+    dialog: &Dialog<'_>,
+) -> Vec<(Failure, bool)> {
+    let mut failures = Vec::new();
+    let mut rejections: HashMap<&Method, (Duration, usize)> = HashMap::new();
+    let relayed = rejections_by_others(call, dialog);
+    for request in dialog.transactions.iter().filter(|one| is_due(dialog, one)) {
+        judge.report.requests += 1;
+        let (sent, method) = (request.request.sent, &request.method);
+        let Some((at, status)) = request.result(judge.now) else {
+            judge.report.undecided += usize::from(dialog.end.is_none() || *method == Method::Bye);
+            continue;
+        };
+        let response = request.outcome().filter(|outcome| outcome.0 == at);
+        let response = response.map(|(_, response)| response);
+        let has_retry_after = response.is_some_and(|response| response.has_retry_after);
+        let failed = if status == 491 || status == 500 && has_retry_after {
+            let (since, count) = rejections.entry(method).or_insert((at, 0));
+            *count += 1;
+            *count > TOLERATED_REJECTIONS && judge.faults.recovered_between(*since, at)
+        } else {
+            rejections.remove(method);
+            let times = relayed
+                .get(&(method, status))
+                .map_or(&[][..], Vec::as_slice);
+            let next = times.get(times.partition_point(|time| *time < sent));
+            let is_relayed = status >= 500 && next.is_some_and(|time| *time <= at);
+            matches!(status, 408 | 481 | 500..) && !is_relayed
+        };
+        if !failed || is_overtaken(call, dialog, request, at, status) {
+            continue;
+        }
+        let result = response.map_or("timed out".to_owned(), |_| format!("got {status}"));
+        let failure = Failure {
+            check: Check::RequestFailed,
+            at,
+            text: format!(
+                "the {}'s {method} {} {result}",
+                dialog.party(),
+                request.cseq
+            ),
+            exemption: request_exemption(judge, call, request, at),
+        };
+        failures.push((
+            failure,
+            matches!(status, 408 | 481) || *method == Method::Bye,
+        ));
+    }
+    failures
+}
+
+/// Whether the endpoint sent this request while its dialog was confirmed.
+fn is_due(dialog: &Dialog<'_>, request: &Transaction) -> bool {
+    let sent = request.request.sent;
+    request.from_endpoint
+        && !matches!(request.method, Method::Ack | Method::Cancel | Method::Prack)
+        && dialog.answered.is_some_and(|answered| answered <= sent)
+        && match dialog.end {
+            Some((at, EndCause::HungUp)) => sent <= at,
+            Some((at, _)) => sent < at,
+            None => true,
+        }
+}
+
+/// Whether the request may fail because the call was being ended.
+fn is_overtaken(
+    call: &Call<'_>,
+    dialog: &Dialog<'_>,
+    request: &Transaction,
+    at: Duration,
+    status: u16,
+) -> bool {
+    if request.method != Method::Bye || call.released != Some(request.request.sent) {
+        return call.is_released_by(at);
+    }
+    let mut others = call
+        .parties()
+        .filter(|one| one.is_caller != dialog.is_caller);
+    let crossed = others.any(|other| other.ended_by(EndCause::HungUp).is_some_and(|it| it <= at));
+    // The 200 to an earlier transmission of the BYE may have been lost with its node.
+    status == 481 && (crossed || request.arrivals > 1)
+}
+
+/// When the other endpoints rejected requests, by method and status. The cluster relays these.
+fn rejections_by_others<'a>(
+    call: &Call<'a>,
+    dialog: &Dialog<'_>,
+) -> HashMap<(&'a Method, u16), Vec<Duration>> {
+    let mut rejections: HashMap<_, Vec<_>> = HashMap::new();
+    let others = call
+        .parties()
+        .filter(|one| one.is_caller != dialog.is_caller);
+    for request in others.flat_map(|other| &other.transactions) {
+        if let Some((at, response)) = request.outcome().filter(|_| !request.from_endpoint) {
+            let key = (&request.method, response.status);
+            rejections.entry(key).or_default().push(at);
+        }
+    }
+    rejections.values_mut().for_each(|times| times.sort());
+    rejections
+}
+
+/// The exemption for an endpoint's request that failed at `at`.
+pub(super) fn request_exemption(
+    judge: &Judge<'_>,
+    call: &Call<'_>,
+    request: &Transaction,
+    at: Duration,
+) -> Option<Exemption> {
+    let sent = request.request.sent;
+    if judge.taps_nodes && request.arrivals == 0 && judge.is_disturbed(sent, at) {
+        return Some(Exemption::RequestReachedNoNode);
+    }
+    let unavailable = request.outcome().filter(|outcome| outcome.1.status == 503);
+    if let Some(node) = unavailable.and_then(|(_, response)| response.times.node)
+        && judge.faults.affecting(sent, at).any(|it| it.cuts_off(node))
+    {
+        return Some(Exemption::CutOffMemberResponds503);
+    }
+    judge.both_sides_served(call, sent, at)
+}
+
+fn check_cseq(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {
+    let all = dialog.invite.iter().chain(&dialog.transactions);
+    let mut arrivals: Vec<(Duration, &Transaction)> = all
+        .filter(|one| !one.from_endpoint && !matches!(one.method, Method::Ack | Method::Cancel))
+        .filter_map(|one| Some((one.request.received?, *one)))
+        .filter(|(at, _)| dialog.ended().is_none_or(|ended| *at <= ended))
+        .collect();
+    arrivals.sort_by_key(|(at, _)| *at);
+    let mut highest: Option<&Transaction> = None;
+    for (at, request) in arrivals {
+        let Some(previous) = highest.filter(|highest| request.cseq <= highest.cseq) else {
+            highest = Some(request);
+            continue;
+        };
+        let was_sent_first = request.request.sent <= previous.request.sent;
+        let is_reordered = was_sent_first && request.cseq < previous.cseq;
+        if is_reordered && request.request.node == previous.request.node {
+            continue;
+        }
+        let (party, method) = (dialog.party(), &request.method);
+        let (cseq, previous) = (request.cseq, previous.cseq);
+        let fenced = is_reordered.then_some(Exemption::FencedRetransmission);
+        let failure = Failure {
+            check: Check::CSeqNotRising,
+            at,
+            text: format!("the {party} received {method} {cseq} after CSeq {previous}"),
+            exemption: fenced.or_else(|| judge.both_sides_served(call, request.request.sent, at)),
+        };
+        judge.fail(call, failure);
+    }
+}
+
+fn check_acks(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {
+    let acks = dialog.requests(false, Method::Ack);
+    let acks = acks.filter(|ack| ack.request.received.is_some());
+    let acknowledged: HashSet<u32> = acks.map(|ack| ack.cseq).collect();
+    let initial = dialog.invite.filter(|invite| !invite.from_endpoint);
+    for invite in initial
+        .into_iter()
+        .chain(dialog.requests(false, Method::Invite))
+    {
+        let unacknowledged = invite
+            .succeeded()
+            .filter(|_| !acknowledged.contains(&invite.cseq));
+        let Some(sent) = unacknowledged else {
+            continue;
+        };
+        // An endpoint stops retransmitting its 2xx when the dialog ends.
+        let at = sent + TRANSACTION_TIMEOUT;
+        if dialog.ended().is_some_and(|ended| ended < at) {
+            continue;
+        }
+        if at > judge.now {
+            judge.report.undecided += 1;
+            continue;
+        }
+        let (party, cseq) = (dialog.party(), invite.cseq);
+        let mut responses = invite.responses.iter();
+        let is_lost = judge.taps_nodes && responses.all(|one| one.times.received.is_none());
+        let failure = Failure {
+            check: Check::AckMissing,
+            at,
+            text: format!("the {party}'s 2xx to INVITE {cseq} got no ACK"),
+            exemption: is_lost.then_some(Exemption::RequestReachedNoNode),
+        };
+        judge.fail_and_end(call, failure);
+    }
+}
+
+/// Compares the INFOs that one side sent with those that the other side received.
+fn check_infos(judge: &mut Judge<'_>, call: &Call<'_>, from_caller: bool) {
+    let mut by_body: BTreeMap<u64, (Vec<&Transaction>, Vec<Duration>)> = BTreeMap::new();
+    for dialog in &call.dialogs {
+        let is_sender = dialog.is_caller == from_caller;
+        for info in dialog.requests(is_sender, Method::Info) {
+            let (sent, received) = by_body.entry(info.body_hash).or_default();
+            if is_sender {
+                sent.push(info);
+            } else {
+                received.extend(info.request.received);
+            }
+        }
+    }
+    for (sent, received) in by_body.into_values() {
+        let Some(from) = sent.first().map(|info| info.request.sent) else {
+            continue;
+        };
+        let confirmed: Vec<_> = sent.iter().filter_map(|info| info.succeeded()).collect();
+        let at = received.iter().chain(&confirmed).max().copied();
+        let at = at.unwrap_or(from);
+        let exemption = if received.len() > sent.len() {
+            judge
+                .is_disturbed(from, at)
+                .then_some(Exemption::InfoRepeated)
+        } else if received.len() < confirmed.len() && !call.is_released_by(at) {
+            None
+        } else {
+            continue;
+        };
+        let (sent, confirmed, received) = (sent.len(), confirmed.len(), received.len());
+        let failure = Failure {
+            check: Check::InfoMiscounted,
+            at,
+            text: format!(
+                "of equal INFOs, {sent} sent, {confirmed} confirmed, {received} received"
+            ),
+            exemption,
+        };
+        judge.fail(call, failure);
+    }
+}

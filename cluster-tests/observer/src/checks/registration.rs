@@ -1,0 +1,73 @@
+//! Checks that a registered phone can be called.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use callring_sip::Method;
+
+use super::judge::{Failure, Judge};
+use crate::call::Call;
+use crate::exemption::Exemption;
+use crate::leg::{Leg, Transaction};
+use crate::report::Check;
+
+/// The REGISTERs that endpoints sent, by user and in chronological order.
+#[derive(Debug)]
+pub(crate) struct Bindings<'a>(HashMap<&'a str, Vec<&'a Transaction>>);
+
+impl<'a> Bindings<'a> {
+    pub(crate) fn new(legs: &'a [Leg]) -> Self {
+        let mut by_user: HashMap<_, Vec<_>> = HashMap::new();
+        for request in legs.iter().flat_map(|leg| &leg.transactions) {
+            // A challenge leaves the bindings unchanged.
+            let outcome = request.outcome();
+            let is_challenged = outcome.is_some_and(|(_, it)| matches!(it.status, 401 | 407));
+            if let Some(user) = request.to_user.as_deref()
+                && request.from_endpoint
+                && request.method == Method::Register
+                && !is_challenged
+            {
+                by_user.entry(user).or_default().push(request);
+            }
+        }
+        for requests in by_user.values_mut() {
+            requests.sort_by_key(|request| request.request.sent);
+        }
+        Self(by_user)
+    }
+
+    /// The user's last REGISTER before `to`, if it confirmed a binding from `from` to `to`.
+    fn covering(&self, user: &str, from: Duration, to: Duration) -> Option<&'a Transaction> {
+        let requests = self.0.get(user)?;
+        let count = requests.partition_point(|request| request.request.sent <= to);
+        let register = requests[count.checked_sub(1)?];
+        let (confirmed, response) = register.outcome()?;
+        let lifetime = Duration::from_secs(response.expires?.into());
+        let covers = confirmed <= from && to < register.request.sent + lifetime;
+        (response.is_success() && covers).then_some(register)
+    }
+}
+
+pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>, bindings: &Bindings<'_>) {
+    let invite = call.caller().and_then(|caller| caller.invite);
+    if let Some(invite) = invite.filter(|_| call.callees().next().is_none())
+        && let Some((at, status @ (404 | 410 | 480))) = invite.result(judge.now)
+        && let Some(user) = &invite.to_user
+        && let Some(register) = bindings.covering(user, call.began, at)
+    {
+        let registered = register.request.sent;
+        let nodes = [register, invite].map(|one| one.outcome().and_then(|it| it.1.times.node));
+        let is_on_other_side = judge.faults.affecting(call.began, at).any(|period| {
+            let sides = nodes.map(|node| period.side_of(node?));
+            period.began <= registered && sides[0] != sides[1]
+        });
+        let split = is_on_other_side.then_some(Exemption::BothSidesServed);
+        let failure = Failure {
+            check: Check::RegistrationLost,
+            at,
+            text: format!("the INVITE got {status}, but {user} registered at {registered:.3?}"),
+            exemption: split.or_else(|| judge.state_lost(registered, at)),
+        };
+        judge.fail(call, failure);
+    }
+}

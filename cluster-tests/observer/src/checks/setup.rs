@@ -1,0 +1,108 @@
+//! Checks the setup of a call: one INVITE has one answer, and rings its callee only before that.
+
+use std::time::Duration;
+
+use super::dialog::request_exemption;
+use super::judge::{Failure, Judge};
+use crate::call::{Call, EndCause};
+use crate::event::Fault;
+use crate::exemption::Exemption;
+use crate::leg::Transaction;
+use crate::report::Check;
+
+pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
+    if let Some(invite) = call.caller().and_then(|caller| caller.invite) {
+        check_failure(judge, call, invite);
+        check_final_responses(judge, call, invite);
+    }
+    check_ringing(judge, call);
+}
+
+/// The exemption for a call whose owner may have failed before the call was replicated, which is at
+/// the latest when it has a second leg or is answered.
+pub(super) fn early_failure(judge: &Judge<'_>, call: &Call<'_>) -> Option<Exemption> {
+    let invites = call.callees().filter_map(|callee| callee.invite);
+    let dialled = invites.map(|invite| invite.request.sent);
+    let replicated = dialled.chain(call.answered()).chain(call.ended()).min();
+    let is_disturbed = judge.is_disturbed(call.began, replicated.unwrap_or(judge.now));
+    is_disturbed.then_some(Exemption::OwnerFailedBeforeAnswer)
+}
+
+fn check_failure(judge: &mut Judge<'_>, call: &Call<'_>, invite: &Transaction) {
+    let Some((at, status)) = invite.result(judge.now) else {
+        let answer = call.callee().and_then(|callee| callee.answered);
+        if let Some(since) = answer {
+            let text = "the caller has no final response, although the callee has answered";
+            judge.fail_if_recovered(call, Check::SetupFailed, (since, None), text);
+        }
+        return;
+    };
+    // A callee that never answers, or that rejects the call, explains any status. A callee that
+    // was cancelled does not explain a 5xx.
+    let explains = |cause| match cause {
+        Some((_, EndCause::Rejected(487))) | None => status == 408,
+        Some((_, cause)) => matches!(cause, EndCause::Rejected(_)),
+    };
+    let mut callees = call.callees();
+    let is_explained = call.callee().is_none() && callees.any(|callee| explains(callee.end));
+    if !matches!(status, 408 | 500..600) || is_explained || call.is_released_by(at) {
+        return;
+    }
+    let faults: Vec<_> = judge.faults.affecting(call.began, at).collect();
+    let is_one_kill = matches!(faults[..], [period] if period.fault == Fault::Kill);
+    let is_retransmitting = invite.provisional.is_none_or(|first| first > at);
+    let may_fail_early = call.callees().next().is_none() && !(is_one_kill && is_retransmitting);
+    let early = early_failure(judge, call).filter(|_| may_fail_early);
+    let result = invite.outcome().map(|_| format!("got {status}"));
+    let failure = Failure {
+        check: Check::SetupFailed,
+        at,
+        text: format!("the INVITE {}", result.as_deref().unwrap_or("timed out")),
+        exemption: request_exemption(judge, call, invite, at).or(early),
+    };
+    judge.fail(call, failure);
+}
+
+fn check_final_responses(judge: &mut Judge<'_>, call: &Call<'_>, invite: &Transaction) {
+    let Some((_, answer)) = invite.outcome().filter(|outcome| outcome.1.is_success()) else {
+        return;
+    };
+    for response in &invite.responses {
+        let is_other = (response.status, &response.to_tag) != (answer.status, &answer.to_tag);
+        let Some(at) = response.times.received.filter(|_| is_other) else {
+            continue;
+        };
+        let (status, tag) = (response.status, &response.to_tag);
+        let failure = Failure {
+            check: Check::SecondFinalResponse,
+            at,
+            text: format!("the answered INVITE also got {status} with the tag {tag}"),
+            exemption: judge.both_sides_served(call, response.times.sent, at),
+        };
+        judge.fail(call, failure);
+    }
+}
+
+fn check_ringing(judge: &mut Judge<'_>, call: &Call<'_>) {
+    let first_answer = call.callees().filter_map(|callee| callee.answered).min();
+    let Some(connected) = first_answer.zip(call.answered()).map(|(a, b)| a.max(b)) else {
+        return;
+    };
+    let failures = call.legs.iter().filter_map(|leg| leg.endpoint_failed);
+    let redial_from = failures.min().unwrap_or(Duration::MAX);
+    for invite in call.legs.iter().flat_map(|leg| &leg.transactions) {
+        let is_new_leg = invite.is_initial && !invite.from_endpoint;
+        let sent = invite.request.sent;
+        let is_late = connected < sent && sent < redial_from;
+        let Some(at) = invite.request.received.filter(|_| is_new_leg && is_late) else {
+            continue;
+        };
+        let failure = Failure {
+            check: Check::CalleeRingsAgain,
+            at,
+            text: format!("a callee received a new INVITE after the answer at {connected:.3?}"),
+            exemption: judge.both_sides_served(call, sent, at),
+        };
+        judge.fail(call, failure);
+    }
+}

@@ -1,0 +1,61 @@
+//! The situations in which `docs/guarantees.md` permits a check to fail.
+
+/// A documented limit of the guarantees. A report counts how often each one excused a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Exemption {
+    /// A fault occurred during the setup of a call, before it had a second leg.
+    OwnerFailedBeforeAnswer,
+    /// The call existed during a [`Fault::Excessive`](crate::Fault::Excessive).
+    TooManyFaults,
+    /// The call or registration existed during a [`Fault::Outage`](crate::Fault::Outage).
+    AllNodesDown,
+    /// An INFO was delivered twice around a fault.
+    InfoRepeated,
+    /// No transmission of a request reached a running node.
+    RequestReachedNoNode,
+    /// A request arrived late from a node that had sent it before the takeover.
+    FencedRetransmission,
+    /// Two sides of a partition exchanged messages with the call's endpoints. It applies until
+    /// [`MERGE_TIME`](crate::MERGE_TIME) after the heal.
+    BothSidesServed,
+    /// A node on a side without the majority responded with 503.
+    CutOffMemberResponds503,
+}
+
+impl Exemption {
+    /// All exemptions.
+    pub const ALL: [Self; 8] = [
+        Self::OwnerFailedBeforeAnswer,
+        Self::TooManyFaults,
+        Self::AllNodesDown,
+        Self::InfoRepeated,
+        Self::RequestReachedNoNode,
+        Self::FencedRetransmission,
+        Self::BothSidesServed,
+        Self::CutOffMemberResponds503,
+    ];
+
+    /// The words of `docs/guarantees.md` that grant the exemption.
+    #[must_use]
+    pub const fn quotation(self) -> &'static str {
+        match self {
+            Self::OwnerFailedBeforeAnswer => "The owner fails before a call is answered.",
+            Self::TooManyFaults => "More faults occur at once than `ack` tolerates.",
+            Self::AllNodesDown => "All nodes are down at once.",
+            Self::InfoRepeated => "The endpoint may receive the INFO, and its DTMF digit, twice.",
+            Self::RequestReachedNoNode => {
+                "An endpoint sends a request to a failed node's own address."
+            }
+            Self::FencedRetransmission => {
+                "Its retransmissions and packets in flight can still arrive."
+            }
+            Self::BothSidesServed => {
+                "If both serve the same call, the changes of one side are discarded when the \
+                 partition heals."
+            }
+            Self::CutOffMemberResponds503 => {
+                "A member that is cut off from most others responds with 503, not 481"
+            }
+        }
+    }
+}

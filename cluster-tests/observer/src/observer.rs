@@ -1,0 +1,192 @@
+//! The observer: collects events, groups legs into calls and runs the checks.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
+
+use callring_sip::{Message, Method};
+
+use crate::call::Call;
+use crate::checks::{self, Bindings, Judge};
+use crate::event::{Event, Tap};
+use crate::faults::Faults;
+use crate::leg::Leg;
+use crate::report::Report;
+
+/// What the observer needs to know about the workload.
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    /// Derives a name from an initial INVITE. Legs with the same name belong to one call. By
+    /// default no leg has a name.
+    pub call_name: fn(&Message) -> Option<String>,
+    /// Whether the nodes write CDRs, and the test records them.
+    pub cdrs: bool,
+    /// Whether the application relays each INFO to the other leg with its body unchanged.
+    pub relays_info: bool,
+    /// Whether an audio stream lasts until its call ends.
+    pub streams_until_hangup: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            call_name: |_| None,
+            cdrs: false,
+            relays_info: false,
+            streams_until_hangup: false,
+        }
+    }
+}
+
+/// Names a call after the user in its From header.
+#[must_use]
+pub fn by_from_user(invite: &Message) -> Option<String> {
+    invite.from().ok()?.uri.user_text()
+}
+
+/// Names a call after the user in its To header.
+#[must_use]
+pub fn by_to_user(invite: &Message) -> Option<String> {
+    invite.to().ok()?.uri.user_text()
+}
+
+/// Collects the events of one run. It keeps about 100 bytes for each observed message.
+#[derive(Debug, Default)]
+pub struct Observer {
+    settings: Settings,
+    legs: Vec<Leg>,
+    by_call_id: HashMap<String, usize>,
+    /// For each leg, an earlier leg of the same call, or itself.
+    parents: Vec<usize>,
+    by_name: HashMap<String, usize>,
+    /// The leg of each open bot connection, and its index in that leg.
+    connections: HashMap<u64, (usize, usize)>,
+    faults: Faults,
+    statuses: Vec<(Duration, bool)>,
+    /// Whether the test reports the messages that nodes receive.
+    taps_nodes: bool,
+}
+
+impl Observer {
+    /// Creates an observer without events.
+    #[must_use]
+    pub fn new(settings: Settings) -> Self {
+        Self {
+            settings,
+            ..Self::default()
+        }
+    }
+
+    /// Records an event. The messages of a leg must be recorded in chronological order, and so must
+    /// the faults.
+    pub fn record(&mut self, at: Duration, event: Event) {
+        match event {
+            Event::Sip { tap, bytes } => {
+                if let Ok(message) = Message::parse(bytes) {
+                    self.record_message(at, tap, &message);
+                }
+            }
+            Event::Link { call_id, other } => {
+                let (leg, other) = (self.index_of(&call_id), self.index_of(&other));
+                self.link(leg, other);
+            }
+            Event::Cdr(cdr) => self.leg(&cdr.call_id.clone()).cdrs.push((at, cdr)),
+            Event::BotConnected {
+                call_id,
+                connection,
+            } => {
+                let leg = self.index_of(&call_id);
+                let connections = &mut self.legs[leg].connections;
+                self.connections
+                    .insert(connection, (leg, connections.len()));
+                connections.push((at, None));
+            }
+            Event::BotDisconnected { connection } => {
+                if let Some((leg, index)) = self.connections.remove(&connection) {
+                    self.legs[leg].connections[index].1 = Some(at);
+                }
+            }
+            Event::HangupRequested { call_id } => {
+                self.leg(&call_id).hangup_requested.get_or_insert(at);
+            }
+            Event::EndpointFailed { call_id } => {
+                self.leg(&call_id).endpoint_failed.get_or_insert(at);
+            }
+            Event::FaultBegan { id, fault } => self.faults.begin(at, id, fault),
+            Event::FaultEnded { id } => self.faults.end(at, id),
+            Event::Status { ok } => self.statuses.push((at, ok)),
+        }
+    }
+
+    /// Records a message that is already parsed.
+    pub fn record_message(&mut self, at: Duration, tap: Tap, message: &Message) {
+        self.taps_nodes |= matches!(tap, Tap::NodeReceived(_));
+        let leg = self.index_of(message.call_id());
+        self.legs[leg].record(at, tap, message);
+        let is_invite = message.is_request() && *message.method() == Method::Invite;
+        if is_invite
+            && message.to_tag().is_none()
+            && let Some(name) = (self.settings.call_name)(message)
+        {
+            let first = *self.by_name.entry(name).or_insert(leg);
+            self.link(leg, first);
+        }
+    }
+
+    /// Runs all checks. `listed` has a Call-ID of each call that the cluster shows at `now`. A test
+    /// can call this repeatedly until [`Report::undecided`] is 0, which takes at most
+    /// [`RECOVERY_TIME`](crate::RECOVERY_TIME) after the last fault and the last request.
+    pub fn finish(&self, now: Duration, listed: &[String]) -> Report {
+        let listed: HashSet<&str> = listed.iter().map(String::as_str).collect();
+        let bindings = Bindings::new(&self.legs);
+        let mut groups: BTreeMap<usize, Vec<&Leg>> = BTreeMap::new();
+        for (index, leg) in self.legs.iter().enumerate() {
+            groups.entry(self.root(index)).or_default().push(leg);
+        }
+        let mut judge = Judge::new(&self.settings, &self.faults, self.taps_nodes, now);
+        for call in groups.into_values().filter_map(|legs| Call::new(legs, now)) {
+            let is_listed = call.legs.iter().any(|leg| listed.contains(&*leg.call_id));
+            checks::check_call(&mut judge, &call, &bindings, is_listed);
+        }
+        checks::check_statuses(&mut judge, &self.statuses);
+        judge.into_report()
+    }
+
+    /// The messages, CDRs and faults of the call with this leg, one per line.
+    #[must_use]
+    pub fn history(&self, now: Duration, call_id: &str) -> Option<String> {
+        let root = self.root(*self.by_call_id.get(call_id)?);
+        let legs = (0..self.legs.len()).filter(|leg| self.root(*leg) == root);
+        let call = Call::new(legs.map(|leg| &self.legs[leg]).collect(), now)?;
+        Some(call.history(&self.faults))
+    }
+
+    fn index_of(&mut self, call_id: &str) -> usize {
+        if let Some(index) = self.by_call_id.get(call_id) {
+            return *index;
+        }
+        let index = self.legs.len();
+        self.by_call_id.insert(call_id.to_owned(), index);
+        self.parents.push(index);
+        self.legs.push(Leg::default());
+        call_id.clone_into(&mut self.legs[index].call_id);
+        index
+    }
+
+    fn leg(&mut self, call_id: &str) -> &mut Leg {
+        let index = self.index_of(call_id);
+        &mut self.legs[index]
+    }
+
+    /// The first leg of the call that `leg` belongs to.
+    fn root(&self, mut leg: usize) -> usize {
+        while self.parents[leg] != leg {
+            leg = self.parents[leg];
+        }
+        leg
+    }
+
+    fn link(&mut self, leg: usize, other: usize) {
+        let (leg, other) = (self.root(leg), self.root(other));
+        self.parents[leg.max(other)] = leg.min(other);
+    }
+}

@@ -1,0 +1,526 @@
+//! Shows that each check fires, and that each exemption applies, on scripted histories.
+
+use std::time::Duration;
+
+use crate::{Cdr, Check, Event, Exemption, Fault, Observer, Report, Settings, Tap, by_from_user};
+
+/// The caller's leg.
+const A: &str = "a";
+/// The callee's leg.
+const B: &str = "b";
+
+/// A request. Its branch is unique.
+#[derive(Clone)]
+struct Request {
+    leg: &'static str,
+    from_endpoint: bool,
+    method: &'static str,
+    cseq: u32,
+    branch: usize,
+    is_initial: bool,
+}
+
+/// Writes a history. Messages pass through `node`, at the time `now`.
+struct Script {
+    observer: Observer,
+    now: Duration,
+    node: usize,
+    branches: usize,
+}
+
+impl Script {
+    fn new() -> Self {
+        let settings = Settings {
+            call_name: by_from_user,
+            cdrs: true,
+            relays_info: true,
+            streams_until_hangup: true,
+        };
+        Self {
+            observer: Observer::new(settings),
+            now: Duration::ZERO,
+            node: 0,
+            branches: 0,
+        }
+    }
+
+    /// A call that was answered at 0 s, and the caller's INVITE. The time is then 10 s.
+    fn answered() -> (Self, Request) {
+        let mut script = Self::new();
+        let invite = script.invite(A);
+        let dialled = script.invite(B);
+        script.respond(&dialled, 200);
+        script.request(B, false, "ACK", 1);
+        script.respond(&invite, 200);
+        script.wait(10);
+        (script, invite)
+    }
+
+    fn wait(&mut self, seconds: u64) {
+        self.now += Duration::from_secs(seconds);
+    }
+
+    fn record(&mut self, event: Event) {
+        self.observer.record(self.now, event);
+    }
+
+    fn fault(&mut self, fault: Fault) {
+        self.record(Event::FaultBegan { id: 0, fault });
+    }
+
+    fn split(&mut self) {
+        self.fault(Fault::Split(vec![vec![0], vec![1, 2]]));
+    }
+
+    fn heal(&mut self) {
+        self.record(Event::FaultEnded { id: 0 });
+    }
+
+    fn tap(&mut self, tap: Tap, request: &Request, status: Option<u16>) {
+        let Request {
+            leg,
+            method,
+            cseq,
+            branch,
+            ..
+        } = request;
+        let start = match status {
+            Some(status) => format!("SIP/2.0 {status} X"),
+            None => format!("{method} sip:bob@example.com SIP/2.0"),
+        };
+        let (from, to) = if request.from_endpoint {
+            ("e", "c")
+        } else {
+            ("c", "e")
+        };
+        let has_tag = !request.is_initial || status.is_some();
+        let to = if has_tag {
+            format!(";tag={to}")
+        } else {
+            String::new()
+        };
+        let text = format!(
+            "{start}\r\nVia: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK{branch}\r\n\
+             From: <sip:alice@example.com>;tag={from}\r\nTo: <sip:bob@example.com>{to}\r\n\
+             Call-ID: {leg}\r\nCSeq: {cseq} {method}\r\nMax-Forwards: 70\r\n\
+             Contact: <sip:bob@192.0.2.1>;expires=60\r\nContent-Length: 0\r\n\r\n"
+        );
+        let bytes = text.into();
+        self.record(Event::Sip { tap, bytes });
+    }
+
+    fn deliver(&mut self, request: &Request, status: Option<u16>) {
+        let taps = match request.from_endpoint == status.is_none() {
+            true => [Tap::EndpointSent, Tap::NodeReceived(self.node)],
+            false => [
+                Tap::NodeSent(self.node),
+                Tap::EndpointReceived(Some(self.node)),
+            ],
+        };
+        for tap in taps {
+            self.tap(tap, request, status);
+        }
+    }
+
+    fn draft(
+        &mut self,
+        leg: &'static str,
+        from_endpoint: bool,
+        method: &'static str,
+        cseq: u32,
+    ) -> Request {
+        self.branches += 1;
+        let is_initial = cseq == 1 && matches!(method, "INVITE" | "REGISTER");
+        Request {
+            leg,
+            from_endpoint,
+            method,
+            cseq,
+            branch: self.branches,
+            is_initial,
+        }
+    }
+
+    fn request(
+        &mut self,
+        leg: &'static str,
+        from_endpoint: bool,
+        method: &'static str,
+        cseq: u32,
+    ) -> Request {
+        let request = self.draft(leg, from_endpoint, method, cseq);
+        self.deliver(&request, None);
+        request
+    }
+
+    fn invite(&mut self, leg: &'static str) -> Request {
+        self.request(leg, leg == A, "INVITE", 1)
+    }
+
+    fn respond(&mut self, request: &Request, status: u16) {
+        self.deliver(request, Some(status));
+    }
+
+    /// The endpoint of `leg` sends a request and receives `status`.
+    fn send(&mut self, leg: &'static str, method: &'static str, cseq: u32, status: u16) {
+        let request = self.request(leg, true, method, cseq);
+        self.respond(&request, status);
+    }
+
+    /// The endpoint of `leg` receives a request and accepts it.
+    fn receive(&mut self, leg: &'static str, method: &'static str, cseq: u32) {
+        let request = self.request(leg, false, method, cseq);
+        self.respond(&request, 200);
+    }
+
+    fn hang_up(&mut self) {
+        self.send(A, "BYE", 100, 200);
+        self.receive(B, "BYE", 100);
+    }
+
+    fn cdr(&mut self, id: &str, revision: u64, millis: u64) {
+        let line = format!(
+            r#"{{"id":"{id}","call_id":"a","billable_ms":{millis},"revision":{revision}}}"#
+        );
+        self.record(Event::Cdr(
+            Cdr::from_json(&line).expect("the CDR is complete"),
+        ));
+    }
+
+    fn report(&self, is_listed: bool) -> Report {
+        let listed = Vec::from_iter(is_listed.then(|| A.to_owned()));
+        self.observer
+            .finish(self.now + Duration::from_secs(70), &listed)
+    }
+
+    /// Asserts the violations and the exemptions that are found 70 s later.
+    #[track_caller]
+    fn expect(&self, is_listed: bool, checks: &[Check], exemptions: &[Exemption]) {
+        let report = self.report(is_listed);
+        assert_eq!(
+            Vec::from_iter(report.counts().into_keys()),
+            checks,
+            "{report}"
+        );
+        assert_eq!(
+            Vec::from_iter(report.exemptions.keys().copied()),
+            exemptions,
+            "{report}"
+        );
+    }
+}
+
+#[test]
+fn each_exemption_quotes_the_guarantees() {
+    let words = include_str!("../../../docs/guarantees.md").split_whitespace();
+    let guarantees = words.collect::<Vec<_>>().join(" ");
+    for exemption in Exemption::ALL {
+        assert!(guarantees.contains(exemption.quotation()), "{exemption:?}");
+    }
+}
+
+#[test]
+fn a_correct_call_is_clean_and_decided_at_once() {
+    let (mut script, _) = Script::answered();
+    script.receive(B, "INFO", 2);
+    script.send(A, "INFO", 2, 200);
+    script.hang_up();
+    assert_eq!(script.observer.finish(script.now, &[]).undecided, 1);
+    script.cdr("x", 0, 10_900);
+    script.cdr("x", 0, 10_900);
+    let report = script.observer.finish(script.now, &[]);
+    assert_eq!(
+        (report.answered, report.requests, report.undecided),
+        (1, 2, 0)
+    );
+    script.expect(false, &[], &[]);
+}
+
+#[test]
+fn a_failed_request_is_found_on_either_leg() {
+    for leg in [A, B] {
+        let (mut script, _) = Script::answered();
+        script.send(leg, "UPDATE", 2, 500);
+        script.expect(true, &[Check::RequestFailed], &[]);
+        assert!(
+            script.report(true).violations[0]
+                .history
+                .contains("<- node 0: 500 to UPDATE 2")
+        );
+    }
+    let (mut script, _) = Script::answered();
+    script.request(A, true, "UPDATE", 2);
+    script.wait(10);
+    script.expect(true, &[Check::RequestFailed, Check::LegLeftBehind], &[]);
+}
+
+#[test]
+fn glare_is_a_failure_only_if_it_persists() {
+    let (mut script, _) = Script::answered();
+    for cseq in 2..5 {
+        script.expect(true, &[], &[]);
+        script.send(A, "INVITE", cseq, 491);
+        script.wait(25);
+    }
+    script.expect(true, &[Check::RequestFailed], &[]);
+}
+
+#[test]
+fn a_request_that_reaches_no_node_excuses_its_consequences() {
+    let (mut script, _) = Script::answered();
+    script.fault(Fault::Kill);
+    let request = script.draft(A, true, "UPDATE", 2);
+    script.tap(Tap::EndpointSent, &request, None);
+    script.wait(40);
+    script.heal();
+    script.expect(true, &[], &[Exemption::RequestReachedNoNode]);
+}
+
+#[test]
+fn only_a_node_without_the_majority_may_respond_with_503() {
+    let (mut script, _) = Script::answered();
+    script.split();
+    script.send(A, "UPDATE", 2, 503);
+    script.expect(true, &[], &[Exemption::CutOffMemberResponds503]);
+    let (mut script, _) = Script::answered();
+    script.split();
+    script.node = 1;
+    script.send(A, "UPDATE", 2, 503);
+    script.expect(true, &[Check::RequestFailed], &[]);
+}
+
+#[test]
+fn a_dropped_call_is_found_unless_too_much_failed() {
+    let cases = [
+        (Fault::Kill, &[Check::CallDropped][..], &[][..]),
+        (Fault::Excessive, &[], &[Exemption::TooManyFaults]),
+        (Fault::Outage, &[], &[Exemption::AllNodesDown]),
+    ];
+    for (fault, checks, exemptions) in cases {
+        let (mut script, _) = Script::answered();
+        script.fault(fault);
+        script.receive(A, "BYE", 1);
+        script.receive(B, "BYE", 2);
+        script.cdr("x", 0, 10_000);
+        script.expect(false, checks, exemptions);
+    }
+}
+
+#[test]
+fn an_application_may_end_a_call() {
+    let (mut script, _) = Script::answered();
+    script.record(Event::HangupRequested { call_id: A.into() });
+    script.expect(true, &[Check::LegLeftBehind], &[]);
+    script.receive(A, "BYE", 1);
+    script.receive(B, "BYE", 2);
+    script.cdr("x", 0, 10_000);
+    script.expect(false, &[], &[]);
+}
+
+#[test]
+fn a_lower_cseq_is_excused_only_while_both_sides_serve() {
+    let (mut script, _) = Script::answered();
+    script.split();
+    script.node = 1;
+    script.receive(B, "UPDATE", 50);
+    script.wait(1);
+    script.node = 0;
+    script.receive(B, "UPDATE", 2);
+    script.heal();
+    script.expect(true, &[], &[Exemption::BothSidesServed]);
+    script.wait(11);
+    script.receive(B, "UPDATE", 3);
+    script.expect(true, &[Check::CSeqNotRising], &[Exemption::BothSidesServed]);
+}
+
+#[test]
+fn a_node_that_served_nobody_may_not_lower_the_cseq_at_the_heal() {
+    let (mut script, _) = Script::answered();
+    script.split();
+    script.node = 1;
+    script.receive(B, "UPDATE", 50);
+    script.heal();
+    script.wait(1);
+    script.node = 0;
+    script.receive(B, "UPDATE", 2);
+    script.expect(true, &[Check::CSeqNotRising], &[]);
+}
+
+#[test]
+fn a_request_that_was_sent_before_the_takeover_may_arrive_late() {
+    let (mut script, _) = Script::answered();
+    let late = script.draft(B, false, "UPDATE", 2);
+    script.tap(Tap::NodeSent(0), &late, None);
+    script.wait(1);
+    script.node = 1;
+    script.receive(B, "UPDATE", 50);
+    script.wait(1);
+    script.tap(Tap::EndpointReceived(Some(0)), &late, None);
+    script.expect(true, &[], &[Exemption::FencedRetransmission]);
+}
+
+#[test]
+fn a_missing_ack_is_found() {
+    let (mut script, _) = Script::answered();
+    script.receive(A, "INVITE", 2);
+    script.expect(true, &[Check::AckMissing], &[]);
+    script.request(A, false, "ACK", 2);
+    script.expect(true, &[], &[]);
+}
+
+#[test]
+fn a_lost_or_repeated_info_is_found() {
+    let (mut script, _) = Script::answered();
+    script.send(A, "INFO", 2, 200);
+    script.expect(true, &[Check::InfoMiscounted], &[]);
+    script.receive(B, "INFO", 2);
+    script.receive(B, "INFO", 3);
+    script.expect(true, &[Check::InfoMiscounted], &[]);
+    script.fault(Fault::Pause);
+    script.expect(true, &[], &[Exemption::InfoRepeated]);
+}
+
+#[test]
+fn one_kill_may_fail_an_invite_only_after_a_provisional_response() {
+    for has_provisional in [false, true] {
+        let mut script = Script::new();
+        let invite = script.invite(A);
+        if has_provisional {
+            script.respond(&invite, 100);
+        }
+        script.fault(Fault::Kill);
+        script.respond(&invite, 500);
+        match has_provisional {
+            true => script.expect(false, &[], &[Exemption::OwnerFailedBeforeAnswer]),
+            false => script.expect(false, &[Check::SetupFailed], &[]),
+        }
+    }
+}
+
+#[test]
+fn an_answered_call_that_rings_again_is_found() {
+    let (mut script, invite) = Script::answered();
+    script.respond(&invite, 408);
+    script.expect(true, &[Check::SecondFinalResponse], &[]);
+    let (mut script, _) = Script::answered();
+    script.invite("second");
+    script.expect(true, &[Check::CalleeRingsAgain], &[]);
+    let (mut script, _) = Script::answered();
+    script.record(Event::EndpointFailed { call_id: B.into() });
+    script.invite("redialled");
+    script.expect(true, &[], &[]);
+}
+
+#[test]
+fn a_leg_must_end_within_40_s_of_the_heal() {
+    for (delay, checks) in [(39, &[][..]), (41, &[Check::LegLeftBehind])] {
+        let (mut script, _) = Script::answered();
+        script.split();
+        script.send(A, "BYE", 2, 200);
+        script.cdr("x", 0, 10_000);
+        script.wait(100);
+        script.heal();
+        script.wait(delay);
+        script.receive(B, "BYE", 2);
+        script.expect(false, checks, &[]);
+    }
+}
+
+#[test]
+fn the_list_of_calls_must_agree_with_the_endpoints() {
+    let (mut script, _) = Script::answered();
+    script.expect(false, &[Check::ListDisagrees], &[]);
+    script.hang_up();
+    script.cdr("x", 0, 10_000);
+    script.expect(true, &[Check::ListDisagrees], &[]);
+}
+
+#[test]
+fn missing_conflicting_and_wrong_cdrs_are_found() {
+    let cases = [
+        (&[][..], Check::CdrMissing),
+        (&[("x", 0, 8_900)], Check::BilledTimeWrong),
+        (&[("x", 0, 11_100)], Check::BilledTimeWrong),
+        (&[("x", 0, 10_000), ("y", 0, 10_000)], Check::CdrsConflict),
+        (&[("x", 0, 10_000), ("x", 0, 10_500)], Check::CdrsConflict),
+        (&[("x", 0, 20_000), ("x", 1, 10_000)], Check::CdrsConflict),
+    ];
+    for (cdrs, check) in cases {
+        let (mut script, _) = Script::answered();
+        script.hang_up();
+        for (id, revision, millis) in cdrs {
+            script.cdr(id, *revision, *millis);
+        }
+        script.expect(false, &[check], &[]);
+    }
+    let (mut script, _) = Script::answered();
+    script.cdr("x", 0, 0);
+    script.expect(true, &[Check::BilledTimeWrong], &[]);
+}
+
+#[test]
+fn a_call_that_both_sides_served_may_have_a_corrected_cdr() {
+    let (mut script, _) = Script::answered();
+    script.split();
+    script.send(A, "BYE", 2, 200);
+    script.wait(10);
+    script.node = 1;
+    script.send(B, "BYE", 2, 200);
+    script.cdr("x", 0, 20_000);
+    script.heal();
+    script.expect(false, &[Check::BilledTimeWrong], &[]);
+    script.cdr("x", 1, 10_000);
+    script.expect(false, &[], &[]);
+}
+
+#[test]
+fn a_call_has_one_bot_connection_until_it_ends() {
+    let connect = |connection| Event::BotConnected {
+        call_id: A.into(),
+        connection,
+    };
+    let wrong = &[Check::BotConnectionsWrong];
+    let (mut script, _) = Script::answered();
+    script.record(connect(1));
+    script.expect(true, &[], &[]);
+    script.record(Event::BotDisconnected { connection: 1 });
+    script.expect(true, wrong, &[]);
+    script.record(connect(2));
+    script.record(connect(3));
+    script.expect(true, wrong, &[]);
+    script.record(Event::BotDisconnected { connection: 2 });
+    script.hang_up();
+    script.cdr("x", 0, 10_000);
+    script.expect(false, wrong, &[]);
+    script.record(Event::BotDisconnected { connection: 3 });
+    script.expect(false, &[], &[]);
+}
+
+#[test]
+fn a_phone_can_be_called_until_its_binding_expires() {
+    for (delay, checks) in [(59, &[Check::RegistrationLost][..]), (61, &[])] {
+        let mut script = Script::new();
+        script.send("registration", "REGISTER", 1, 200);
+        script.wait(delay);
+        script.send(A, "INVITE", 1, 480);
+        script.expect(false, checks, &[]);
+    }
+}
+
+#[test]
+fn the_status_must_follow_the_faults() {
+    let mut script = Script::new();
+    script.fault(Fault::HeavyLoss);
+    for (delay, ok, violations) in [(19, true, 0), (2, true, 1), (1, false, 1)] {
+        script.wait(delay);
+        script.record(Event::Status { ok });
+        assert_eq!(script.report(false).violations.len(), violations);
+    }
+    script.heal();
+    for (delay, violations) in [(39, 1), (2, 2)] {
+        script.wait(delay);
+        script.record(Event::Status { ok: false });
+        assert_eq!(script.report(false).violations.len(), violations);
+    }
+    script.expect(false, &[Check::StatusWrong], &[]);
+}
