@@ -21,7 +21,7 @@ pub(crate) fn expected(name: &str) -> Expected {
     }
     let holds = [
         "B ", "S kept", "F kept", "W ", "H fixed", "N kept", "N duty", "NW ", "R kept", "E kept",
-        "V kept",
+        "V kept", "P kept",
     ];
     if holds.iter().any(|letter| name.starts_with(letter)) {
         Expected::Holds
@@ -107,6 +107,13 @@ const VIOLATIONS: [(&str, Invariants, usize); 168] = [
     ("V -after_rejection", Invariants::STREAM_UNSETTLED, 100_000),
     ("V -only_then", Invariants::STREAM_UNSETTLED, 100_000),
     ("V -periodic", Invariants::STREAM_UNSETTLED, 100_000),
+    ("P -initiative", Invariants::FALSE_CDR, 200_000),
+    ("P -contact", Invariants::FALSE_CDR, 200_000),
+    ("P -lineage", Invariants::ROLLED_BACK, 200_000),
+    ("P -progress", Invariants::ROLLED_BACK, 200_000),
+    ("P -committed", Invariants::ROLLED_BACK, 200_000),
+    ("P -lease", Invariants::CSEQ, 200_000),
+    ("P -keep_ends", Invariants::RESURRECTION, 200_000),
     ("E -wait", Invariants::NEEDLESS_ADOPTION, 1000),
     ("E -majority", Invariants::NEEDLESS_ADOPTION, 1000),
     ("E -own_silence", Invariants::NEEDLESS_ADOPTION, 1000),

@@ -8,6 +8,7 @@
 //! - F: one INVITE that reaches two members.
 //! - H: known gaps in the rules, and their remedies.
 //! - N, NW and NX: named records.
+//! - P: a call across a partition and its heal.
 //! - R: recovery from stores.
 //! - S: call setup.
 //! - W and X: random walks of B and C with all events enabled.
@@ -50,6 +51,7 @@ pub(crate) fn all() -> Vec<Configuration> {
         submodels::recoveries,
         submodels::early_adoptions,
         submodels::stream_hosts,
+        submodels::divergences,
     ] {
         add(&mut table);
     }

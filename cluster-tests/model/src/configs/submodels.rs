@@ -3,7 +3,7 @@
 use super::table::{ALL, Method, Table, with};
 use crate::invariant::Invariants;
 use crate::rules::Rules;
-use crate::{duplicate_invite, early_adoption, setup, stores, stream_host};
+use crate::{divergence, duplicate_invite, early_adoption, setup, stores, stream_host};
 
 pub(super) fn setups(table: &mut Table) {
     let mut add = |what, rules| {
@@ -129,5 +129,30 @@ pub(super) fn stream_hosts(table: &mut Table) {
     ] {
         let wanted = Invariants::STALE_HANG_UP.and(Invariants::STREAM_UNSETTLED);
         table.add(name, Method::StreamHost(rules), Rules::kept(), wanted);
+    }
+}
+
+pub(super) fn divergences(table: &mut Table) {
+    let kept = divergence::Rules {
+        initiative: true,
+        contact: true,
+        lineage: true,
+        progress: true,
+        committed: true,
+        lease: true,
+        keep_ends: true,
+    };
+    for (name, rules) in [
+        ("P kept", kept),
+        ("P -initiative", with!(kept, initiative: false)),
+        ("P -contact", with!(kept, contact: false)),
+        ("P -lineage", with!(kept, lineage: false)),
+        ("P -progress", with!(kept, progress: false)),
+        ("P -committed", with!(kept, committed: false)),
+        ("P -lease", with!(kept, lease: false)),
+        ("P -keep_ends", with!(kept, keep_ends: false)),
+    ] {
+        let wanted = ALL.and(Invariants::ROLLED_BACK).and(Invariants::FALSE_CDR);
+        table.add(name, Method::Divergence(rules), Rules::kept(), wanted);
     }
 }
