@@ -446,7 +446,7 @@ fn scope_membership_and_wire_reach_the_node() {
     assert_eq!(config.shared_hash(), wire.shared_hash());
     assert_eq!(
         errors(&text.replace("wire_max = 2", "wire_max = 9")),
-        ["c.toml:11: cluster.wire_max: 9 is out of range: 2 to 3"]
+        ["c.toml:11: cluster.wire_max: 9 is out of range: 2 to 4"]
     );
 }
 

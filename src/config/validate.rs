@@ -408,7 +408,7 @@ fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Opt
         membership: check.choice(draft.membership.as_ref(), &PRESETS, MembershipPreset::Lan),
         wire_max: check.number(
             draft.wire_max.as_ref(),
-            u64::from(wire::VERSION) - 1,
+            u64::from(wire::VERSION_MIN),
             u64::from(wire::VERSION),
             u64::from(wire::VERSION),
         ),

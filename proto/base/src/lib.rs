@@ -6,6 +6,8 @@ pub mod dns;
 pub mod error;
 #[doc(hidden)]
 pub mod escape;
+#[doc(hidden)]
+pub mod extension;
 pub mod flow;
 pub mod ids;
 mod legacy;

@@ -1,15 +1,17 @@
 //! Store format 1: the bytes under each key of a store.
 //!
 //! A value is the format number, a wall-clock time, and a head or a record, all in postcard.
-//! Further fields follow it. Release 3bb3eee neither writes nor reads those.
+//! One section follows it, which release 3bb3eee neither writes nor reads. Extension fields follow
+//! that section, and release 46a28dd8 ignores them.
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::cold_start::LastMembership;
 use crate::wire::Record;
+use callring_base::extension::Suffix;
 use callring_base::ids::{CallId, NodeId};
 use callring_base::time::{Duration, millis};
 
@@ -31,16 +33,39 @@ fn encode(time: Duration, value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Returns the time, the value, and the bytes after it.
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<(Duration, T, &[u8])> {
-    let ((time, value), rest) = postcard::take_from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()?;
-    Some((time, value, rest))
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<(Duration, T, Suffix<'_>)> {
+    let ((time, value), suffix) = Suffix::split(bytes.strip_prefix(&[FORMAT])?).ok()?;
+    Some((time, value, suffix))
+}
+
+/// The section after a record. Release 46a28dd8 reads it as a `bool`, and takes any other value for
+/// a record that is not pinned.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Pin {
+    Current,
+    Outdated,
+    /// Written only before extension fields.
+    Unpinned,
+}
+
+/// Encodes the bare record, which earlier releases can read, and then its extension fields.
+fn encode_record(time: Duration, record: &Record, pin: Pin) -> Vec<u8> {
+    // A damaged envelope stays in the state, where its reader reports it.
+    let fields = record.extensions().unwrap_or_default();
+    if pin == Pin::Unpinned && fields.is_empty() {
+        return encode(time, record);
+    }
+    let mut bytes = encode(time, &(record.without_extensions(), pin));
+    bytes.extend(fields.encode());
+    bytes
 }
 
 /// Encodes a result of [`Cluster::take_unstored`](crate::Cluster::take_unstored). `wall` is the
 /// time since 1970, as are all wall-clock times in this module.
 #[must_use]
 pub fn encode_change((key, record): &(CallId, Option<Record>), wall: Duration) -> Change {
-    (key.to_bytes(), record.as_ref().map(|one| encode(wall, one)))
+    let encode = |record| encode_record(wall, record, Pin::Unpinned);
+    (key.to_bytes(), record.as_ref().map(encode))
 }
 
 /// The entry that describes a store.
@@ -65,12 +90,14 @@ impl Head {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (current_at, (cluster, members), rest) = decode(bytes)?;
+        let (current_at, (cluster, members), mut suffix) = decode(bytes)?;
+        let served = suffix.section().ok()?.unwrap_or_default();
+        suffix.finish().ok()?;
         Some(Self {
             cluster,
             members,
             current_at,
-            served: postcard::from_bytes(rest).unwrap_or_default(),
+            served,
         })
     }
 }
@@ -92,13 +119,23 @@ impl StoredRecord {
     /// Encodes the record with its own time, so that a later head does not make it look current.
     #[must_use]
     pub fn pin(&self, outdated: bool) -> Change {
-        let value = encode(self.current_at, &(&self.record, outdated));
+        let pin = if outdated {
+            Pin::Outdated
+        } else {
+            Pin::Current
+        };
+        let value = encode_record(self.current_at, &self.record, pin);
         (self.record.key.to_bytes(), Some(value))
     }
 
     fn decode(bytes: &[u8], head: Option<&Head>) -> Option<Self> {
-        let (written, mut record, rest) = decode::<Record>(bytes)?;
-        let pin = postcard::from_bytes::<bool>(rest).ok();
+        let (written, mut record, mut suffix) = decode::<Record>(bytes)?;
+        let pin = suffix
+            .section::<Pin>()
+            .ok()?
+            .filter(|pin| *pin != Pin::Unpinned);
+        let pin = pin.map(|pin| pin == Pin::Outdated);
+        record.set_extensions(&suffix.finish().ok()?);
         let current_at = match (pin, head) {
             (None, Some(head)) => written.max(head.current_at),
             _ => written,

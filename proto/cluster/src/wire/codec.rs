@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::frame::Frame;
-use super::{VERSION, VERSION_MIN};
+use super::{EXTENSIONS, VERSION, VERSION_MIN};
 use callring_base::limits::FRAME_BYTES_MAX;
 
 const MAGIC: u16 = 0xCA11;
@@ -142,7 +142,8 @@ macro_rules! kinds {
             if version < 3 && frame.has_stream_flow() {
                 return None;
             }
-            match frame {
+            let bare = (version < EXTENSIONS).then(|| frame.without_extensions()).flatten();
+            match bare.as_ref().unwrap_or(frame) {
                 $(Frame::$kind(body) => {
                     (version >= $since).then(|| write(address, version, $number, body))
                 })+

@@ -1,10 +1,11 @@
 //! The wire protocol between nodes: frames with a fixed header and a postcard body.
 //!
 //! postcard is not self-describing, so bodies are frozen per protocol version, and a node reads the
-//! current version and the one before. A record's `state` is opaque, so a replica can store and
-//! return what it cannot parse. `golden/` has sample files of every version.
+//! versions from [`VERSION_MIN`] to [`VERSION`]. A record's `state` is opaque, so a replica can store
+//! and return what it cannot parse. `golden/` has sample files of every version.
 
 mod codec;
+mod envelope;
 mod frame;
 mod hello;
 mod named_record;
@@ -13,6 +14,8 @@ mod relay;
 mod setup;
 
 pub use codec::{Address, DecodeError, HEADER_BYTES, Header, decode, encode, peek, split};
+#[doc(hidden)]
+pub use envelope::strip_envelope;
 pub use frame::{
     Abandoned, AntiEntropySummary, Bans, Batch, Claim, ClaimRejection, Frame, Gaps,
     HandoverRequest, Isolated, Keys, Locate, LocateResult, Located, Missed, Ping, Pong, Promise,
@@ -29,12 +32,15 @@ pub use setup::{
 
 /// The highest protocol version that this build reads and writes. Towards an older member it uses
 /// that member's version, and omits frames that the version cannot express.
-pub const VERSION: u8 = 3;
+pub const VERSION: u8 = 4;
 /// The oldest protocol version this build reads.
 pub const VERSION_MIN: u8 = 2;
 
 /// The first version whose frames can refer to connections.
 pub const NAMES_FLOWS: u8 = 3;
+/// The first version whose records can have extension fields. Older members receive them bare.
+#[doc(hidden)]
+pub const EXTENSIONS: u8 = 4;
 
 // The names of earlier releases.
 #[doc(hidden)]

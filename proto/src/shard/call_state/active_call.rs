@@ -16,9 +16,11 @@ use super::pending_setup::PendingSetup;
 use super::tasks::{Tasks, TasksSnapshot};
 use crate::shard::common::earliest;
 use callring_app::{AnyApp, AppStateError, Apps, Event, InDialogRequest, SignalRejection, TimerId};
+use callring_base::extension::{ExtensionError, Suffix};
 use callring_base::flow::Flow;
 use callring_base::limits::PEERS_PER_CALL_MAX;
 use callring_base::time::{Duration, Instant, millis};
+use callring_cluster::wire::strip_envelope;
 use callring_sip::call::{OtherLegsSnapshot, SipCall};
 use callring_sip::dialog::{Dialog, DialogRole, DialogState};
 use callring_sip::effect::{LegId, RequestId};
@@ -162,7 +164,7 @@ pub(crate) enum StateError {
     #[error("the state has version {0}, but this build reads up to {STATE_VERSION}")]
     Version(u8),
     #[error("cannot decode the state: {0}")]
-    Body(#[from] postcard::Error),
+    Body(#[from] ExtensionError),
     #[error("cannot decompress the state")]
     Compression,
     #[error("the state has duplicate legs or too many legs")]
@@ -173,27 +175,21 @@ pub(crate) enum StateError {
     AppState(#[from] AppStateError),
 }
 
-fn read_plain(body: &[u8]) -> Result<StateV2, postcard::Error> {
-    let (mut state, rest) = postcard::take_from_bytes::<StateV2>(body)?;
+fn read_plain(body: &[u8]) -> Result<StateV2, ExtensionError> {
+    let (mut state, mut suffix) = Suffix::split::<StateV2>(body)?;
     state.accounting = Accounting::take_from(&mut state.peers);
-    if !rest.is_empty() {
-        let (invites, rest) = postcard::take_from_bytes(rest)?;
-        state.pending_invites = invites;
-        if !rest.is_empty() {
-            let (user, rest) = postcard::take_from_bytes::<(LegId, String)>(rest)?;
-            state.user = Some(user).filter(|(_, name)| !name.is_empty());
-            if !rest.is_empty() {
-                state.lingering = Some(postcard::from_bytes(rest)?);
-            }
-        }
-    }
+    state.pending_invites = suffix.section()?.unwrap_or_default();
+    let user = suffix.section::<(LegId, String)>()?;
+    state.user = user.filter(|(_, name)| !name.is_empty());
+    state.lingering = suffix.section()?;
+    suffix.finish()?;
     Ok(state)
 }
 
 /// Decodes a record's state without restoring the call.
 pub(crate) fn read_state(state: &[u8]) -> Result<StateV2, StateError> {
-    match state.split_first() {
-        Some((&1, body)) => Ok(postcard::from_bytes::<StateV1>(body)?.into()),
+    match strip_envelope(state)?.split_first() {
+        Some((&1, body)) => Ok(Suffix::split::<StateV1>(body)?.0.into()),
         Some((&PLAIN, body)) => Ok(read_plain(body)?),
         Some((&STATE_VERSION, packed)) => {
             let body = compress::decompress(packed).ok_or(StateError::Compression)?;
@@ -208,6 +204,7 @@ pub(crate) fn read_state(state: &[u8]) -> Result<StateV2, StateError> {
 #[doc(hidden)]
 #[must_use]
 pub fn plain_state(state: &[u8]) -> Vec<u8> {
+    let state = strip_envelope(state).unwrap_or(state);
     let packed = state.strip_prefix(&[STATE_VERSION]);
     let plain = packed.and_then(compress::decompress);
     plain.map_or_else(|| state.to_vec(), |body| [&[PLAIN], &*body].concat())

@@ -54,7 +54,7 @@ impl Shard {
                 cseq_floor,
                 asked,
                 taken_from,
-            } => match OriginateRequest::read(&record.state) {
+            } => match OriginateRequest::read(&record.bare_state()) {
                 Some(order) => {
                     if let Some(call) = order.create_call(&self.cx, key, now) {
                         self.calls().start(key, call, Some(order.says), now);

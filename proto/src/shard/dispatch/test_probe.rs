@@ -55,7 +55,11 @@ impl Shard {
             degraded_total: self.cx.cluster.stats().degraded,
         };
         // A call that no other member could know has no encoded state yet.
-        match self.calls.get(key).filter(|_| record.state.is_empty()) {
+        match self
+            .calls
+            .get(key)
+            .filter(|_| record.bare_state().is_empty())
+        {
             Some(call) if self.cx.cluster.is_unshared(key) => {
                 Some(probe(call.sip.first().dialog()))
             }

@@ -1,0 +1,101 @@
+//! The extension fields of a call's record.
+//!
+//! The layout of [`Record`] is frozen, so the fields are in an envelope at the start of its state:
+//! [`PREFIX`], the encoded [`Extensions`], and then the bare state. A record without fields has no
+//! envelope, and neither has a named record, whose state may begin with any bytes.
+
+use bytes::Bytes;
+
+use super::{Batch, Frame, Promise, PromiseRecord, Record};
+use callring_base::extension::{ExtensionError, Extensions};
+
+/// No call state begins with these bytes: its first byte is a version from 1 up.
+const PREFIX: &[u8] = b"\0ext";
+
+fn open(state: &[u8]) -> Result<(Extensions, &[u8]), ExtensionError> {
+    match state.strip_prefix(PREFIX) {
+        Some(rest) => Extensions::decode_prefix(rest),
+        None => Ok((Extensions::default(), state)),
+    }
+}
+
+/// Returns the state of a call's record without its envelope.
+///
+/// # Errors
+/// [`ExtensionError`] if the envelope is damaged.
+#[doc(hidden)]
+pub fn strip_envelope(state: &[u8]) -> Result<&[u8], ExtensionError> {
+    open(state).map(|(_, bare)| bare)
+}
+
+impl Record {
+    fn has_envelope(&self) -> bool {
+        !self.key.is_name() && self.state.starts_with(PREFIX)
+    }
+
+    /// Returns the record's extension fields.
+    ///
+    /// # Errors
+    /// [`ExtensionError`] if the envelope is damaged.
+    #[doc(hidden)]
+    pub fn extensions(&self) -> Result<Extensions, ExtensionError> {
+        match self.has_envelope() {
+            true => open(&self.state).map(|(fields, _)| fields),
+            false => Ok(Extensions::default()),
+        }
+    }
+
+    /// Returns the state without its envelope, and copies nothing. A damaged envelope is left in
+    /// place, so that the reader of the state reports it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bare_state(&self) -> Bytes {
+        match self.has_envelope().then(|| strip_envelope(&self.state)) {
+            Some(Ok(bare)) => self.state.slice_ref(bare),
+            _ => self.state.clone(),
+        }
+    }
+
+    /// Replaces the record's extension fields. A named record cannot have any, and is not changed.
+    #[doc(hidden)]
+    pub fn set_extensions(&mut self, fields: &Extensions) {
+        let bare = self.bare_state();
+        self.state = match fields.is_empty() || self.key.is_name() {
+            true => bare,
+            false => [PREFIX, &fields.encode(), &bare].concat().into(),
+        };
+    }
+
+    /// Returns the record as releases without extension fields read it.
+    pub(crate) fn without_extensions(&self) -> Self {
+        Self {
+            state: self.bare_state(),
+            ..self.clone()
+        }
+    }
+}
+
+impl Frame {
+    /// Returns the frame with bare records, or `None` if none of its records has an envelope.
+    pub(super) fn without_extensions(&self) -> Option<Self> {
+        match self {
+            Self::Batch(batch) if batch.records.iter().any(Record::has_envelope) => {
+                let records = batch.records.iter().map(Record::without_extensions);
+                Some(Self::Batch(Batch {
+                    records: records.collect(),
+                    ..*batch
+                }))
+            }
+            Self::Promise(promise) => match &promise.record {
+                PromiseRecord::Known(record) if record.has_envelope() => {
+                    Some(Self::Promise(Promise {
+                        record: PromiseRecord::Known(record.without_extensions()),
+                        ..*promise
+                    }))
+                }
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+}
