@@ -123,10 +123,10 @@ fn dialogs_of(leg: &Leg, now: Duration) -> Vec<Dialog<'_>> {
         }
     }
     if !leg.transactions.iter().any(|one| one.is_initial) {
-        let first = leg.transactions.first();
-        let tag = first.map(|first| first.cluster_tag.as_str());
-        let transactions = tag.filter(|tag| !tag.is_empty());
-        let transactions = transactions.and_then(|tag| by_tag.remove(tag));
+        // Only a request of the endpoint with a To tag shows that it regards a dialog as confirmed.
+        let mut sent = leg.transactions.iter().filter(|one| one.from_endpoint);
+        let first = sent.find(|one| !one.cluster_tag.is_empty());
+        let transactions = first.and_then(|first| by_tag.remove(first.cluster_tag.as_str()));
         return Vec::from_iter(transactions.map(|all| Dialog::new(leg, None, all, now)));
     }
     let dialogs = invites.into_iter().map(|(tag, invite)| {
@@ -146,6 +146,7 @@ pub(crate) struct Call<'a> {
     pub(crate) began: Duration,
     /// When an endpoint or the application first gave the cluster a reason to end the call.
     pub(crate) released: Option<Duration>,
+    pub(crate) has_independent_legs: bool,
     /// When which node exchanged a message with an endpoint, in chronological order.
     contacts: Vec<(Duration, usize)>,
 }
@@ -159,7 +160,11 @@ impl<'a> Call<'a> {
         let began = transactions().map(|one| one.request.sent).min()?;
         let cancels =
             transactions().filter(|one| one.from_endpoint && one.method == Method::Cancel);
-        let hangups = dialogs.iter().filter_map(|dialog| {
+        let has_independent_legs = legs.iter().any(|leg| leg.is_independent);
+        let deciding = dialogs
+            .iter()
+            .filter(|dialog| dialog.is_caller || !has_independent_legs);
+        let hangups = deciding.filter_map(|dialog| {
             let failed = dialog.ended_by(EndCause::EndpointFailed);
             dialog.ended_by(EndCause::HungUp).or(failed)
         });
@@ -175,6 +180,7 @@ impl<'a> Call<'a> {
             dialogs,
             began,
             released,
+            has_independent_legs,
             contacts,
         })
     }
@@ -183,8 +189,14 @@ impl<'a> Call<'a> {
         self.dialogs.iter().find(|dialog| dialog.is_caller)
     }
 
+    /// The dialogs that must end together.
+    pub(crate) fn coupled(&self) -> impl Iterator<Item = &Dialog<'a>> {
+        let dialogs = self.dialogs.iter();
+        dialogs.filter(|dialog| dialog.is_caller || !self.has_independent_legs)
+    }
+
     pub(crate) fn callees(&self) -> impl Iterator<Item = &Dialog<'a>> {
-        self.dialogs.iter().filter(|dialog| !dialog.is_caller)
+        self.coupled().filter(|dialog| !dialog.is_caller)
     }
 
     /// The answered callee that stayed longest. Any other was a duplicate or was replaced.

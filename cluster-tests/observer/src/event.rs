@@ -23,6 +23,12 @@ pub enum Event {
         /// The other leg.
         other: String,
     },
+    /// The application of this call dials and ends its further legs as it sees fit. Those legs are
+    /// then checked only for CSeq numbers and ACKs.
+    IndependentLegs {
+        /// Any leg of the call.
+        call_id: String,
+    },
     /// A sink received a CDR.
     Cdr(Cdr),
     /// A bot accepted a connection for the audio stream of a call.

@@ -184,6 +184,7 @@ pub(crate) struct Leg {
     pub(crate) connections: Vec<(Duration, Option<Duration>)>,
     pub(crate) hangup_requested: Option<Duration>,
     pub(crate) endpoint_failed: Option<Duration>,
+    pub(crate) is_independent: bool,
 }
 
 impl Leg {

@@ -89,6 +89,7 @@ impl Observer {
                 let (leg, other) = (self.index_of(&call_id), self.index_of(&other));
                 self.link(leg, other);
             }
+            Event::IndependentLegs { call_id } => self.leg(&call_id).is_independent = true,
             Event::Cdr(cdr) => self.leg(&cdr.call_id.clone()).cdrs.push((at, cdr)),
             Event::BotConnected {
                 call_id,

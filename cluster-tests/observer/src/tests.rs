@@ -524,3 +524,20 @@ fn the_status_must_follow_the_faults() {
     }
     script.expect(false, &[Check::StatusWrong], &[]);
 }
+
+#[test]
+fn a_request_outside_a_dialog_is_no_call() {
+    let mut script = Script::new();
+    script.receive(B, "OPTIONS", 1);
+    assert_eq!(script.report(false).calls, 0);
+}
+
+#[test]
+fn an_independent_leg_may_end_alone() {
+    let (mut script, _) = Script::answered();
+    script.send(B, "BYE", 2, 200);
+    script.expect(true, &[Check::LegLeftBehind], &[]);
+    script.record(Event::IndependentLegs { call_id: A.into() });
+    script.invite("second");
+    script.expect(true, &[], &[]);
+}

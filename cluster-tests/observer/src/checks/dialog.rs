@@ -85,9 +85,11 @@ fn failed_requests(
             ),
             exemption: request_exemption(judge, call, request, at),
         };
+        let mut byes = dialog.requests(true, Method::Bye);
+        let gave_up = matches!(status, 408 | 481) || *method == Method::Bye;
         failures.push((
             failure,
-            matches!(status, 408 | 481) || *method == Method::Bye,
+            gave_up && byes.all(|bye| bye.succeeded().is_none()),
         ));
     }
     failures

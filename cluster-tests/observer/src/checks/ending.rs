@@ -37,7 +37,7 @@ fn check_legs(judge: &mut Judge<'_>, call: &Call<'_>) {
     let Some(first_end) = ends.map(|(at, _)| at).chain(requests).min() else {
         return;
     };
-    for dialog in &call.dialogs {
+    for dialog in call.coupled() {
         let invited = dialog.invite.map(|invite| invite.request.sent);
         let since = first_end.max(invited.unwrap_or_default());
         let text = format!("the {} is left in a call that has ended", dialog.party());
