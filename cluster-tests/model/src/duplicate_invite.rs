@@ -4,6 +4,10 @@
 //! Node 0 may stall once; node 1 receives the retransmission. Each owner sends a reservation to the
 //! replicas at the position, and the first responsive one arbitrates. If that is the owner itself,
 //! the next replica acts as a witness. Crashes and time are not modelled.
+//!
+//! With `alone`, node 0 may give up waiting for its links and continue as the only member (S3.8).
+//! Only two answers are a violation from then on. If both calls yield, a retransmission replaces
+//! the lost call, which is not modelled.
 
 use std::collections::HashSet;
 
@@ -30,6 +34,10 @@ pub(crate) struct Rules {
     pub(crate) mute: bool,
     /// Half of `mute`: the node queries the next replica, but still arbitrates for others.
     pub(crate) asks_only: bool,
+    /// A node without links may conclude that it is alone.
+    pub(crate) alone: bool,
+    /// It then drops the INVITE that it has held, and serves only a later copy.
+    pub(crate) drop_held: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
@@ -69,6 +77,8 @@ struct State {
     reservation: [u8; NODES],
     stalled: bool,
     has_stalled: bool,
+    /// Node 0 has concluded that it is alone, and skips the nodes to which it has no link.
+    alone: bool,
     /// The nodes to which the stalled node has had no link since it resumed.
     unlinked: Set,
     /// The nodes that consider the stalled node silent.
@@ -139,6 +149,7 @@ impl Search<'_> {
             reservation: [0; NODES],
             stalled: false,
             has_stalled: false,
+            alone: false,
             unlinked: 0,
             silent: 0,
             requests: 0,
@@ -156,7 +167,7 @@ impl Search<'_> {
                 .calls
                 .iter()
                 .any(|call| call.outcome == CallOutcome::Answered);
-            if next.is_empty() && !answered && !found.unanswered {
+            if next.is_empty() && !answered && !state.alone && !found.unanswered {
                 found.unanswered = true;
                 found
                     .traces
@@ -170,7 +181,7 @@ impl Search<'_> {
                 let ends = after.calls.map(|call| call.outcome);
                 let (both, nobody) = (
                     ends == [CallOutcome::Answered; 2],
-                    ends == [CallOutcome::Yielded; 2],
+                    ends == [CallOutcome::Yielded; 2] && !after.alone,
                 );
                 if (both && !found.answered_twice) || (nobody && !found.unanswered) {
                     let mut trace = Vec::new();
@@ -201,6 +212,12 @@ impl Search<'_> {
                 continue;
             }
             if !before.calls[owner].invited {
+                // Both sides serve now. Copies are at least T1 apart, so the next one is sent only
+                // if the previous one has had its chance and caused no response.
+                let other = before.calls[1 - owner];
+                if before.alone && other.invited && other.outcome != CallOutcome::Yielded {
+                    continue;
+                }
                 found.push_with(format!("{owner} gets INVITE"), |state| {
                     self.invite(state, owner);
                 });
@@ -228,6 +245,18 @@ impl Search<'_> {
             });
         }
         let others = ((1 << self.rules.nodes) - 1) & !1;
+        if self.rules.alone && !before.alone && !before.stalled && before.unlinked == others {
+            found.push_with("0 continues alone".into(), |state| {
+                state.alone = true;
+                if self.rules.drop_held && state.calls[0].outcome == CallOutcome::Open {
+                    state.calls[0] = Call::default();
+                    Self::forget(state, 0, 0);
+                    // The next call has another key, so these messages do not concern it.
+                    state.requests &= u32::MAX << Self::request_bit(1, 0, false);
+                    state.responses &= u32::MAX << Self::response_bit(1, 0, Decision::Granted);
+                }
+            });
+        }
         let unnoticed = self.rules.short && before.silent == 0;
         let noticed = (self.rules.short || before.silent == others) && self.is_quiet(before);
         if before.stalled && (unnoticed || noticed) {
@@ -364,7 +393,8 @@ impl Search<'_> {
         let defers = has_stalled && (self.rules.mute || self.rules.asks_only);
         let others = || self.order.iter().copied().filter(|&one| one != owner);
         let present = |one: usize| Self::is_present(state, owner, one) && !has(call.deferred, one);
-        let unsure = |one: usize| self.rules.grace && has_stalled && has(state.unlinked, one);
+        let in_grace = self.rules.grace && has_stalled && !state.alone;
+        let unsure = |one: usize| in_grace && has(state.unlinked, one);
         // Where the stalled node would arbitrate, its stored reservation may reject its own call
         // but never grant it.
         let rival = usize::from(state.reservation[owner]) == 2 - owner;

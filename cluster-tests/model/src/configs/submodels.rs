@@ -22,6 +22,20 @@ pub(super) fn setups(table: &mut Table) {
     add("kept nodes=4 copies=3 partition", four_split);
     add("kept nodes=5 copies=3 partition", five_split);
     add("kept nodes=5 copies=3 f=2", of(5, 3, 2));
+    let caller = with!(three, caller: true);
+    add(
+        "kept nodes=2 copies=2 f=1, caller",
+        with!(two, caller: true),
+    );
+    add("kept nodes=3 copies=3 f=1, caller", caller);
+    add(
+        "-await_caller nodes=3 copies=3 f=1",
+        with!(caller, await_caller: false),
+    );
+    add(
+        "-late_fallback nodes=3 copies=3 f=1",
+        with!(caller, late_fallback: false),
+    );
     add("-vouch nodes=3 copies=3 f=1", with!(three, vouch: false));
     add(
         "-young_is_mute nodes=3 copies=3 f=1, one has just started",
@@ -55,6 +69,8 @@ pub(super) fn duplicate_invites(table: &mut Table) {
                 grace: true,
                 mute: true,
                 asks_only: false,
+                alone: false,
+                drop_held: true,
             };
             let not_mute = with!(kept, mute: false);
             for (what, rules) in [
@@ -67,6 +83,13 @@ pub(super) fn duplicate_invites(table: &mut Table) {
                 let name = format!("F {what} nodes={nodes} copies={copies} {length} stall");
                 let method = Method::Fork(rules);
                 table.add(&name, method, Rules::kept(), Invariants::ENDED_TOO);
+            }
+            if !short && nodes == 3 {
+                for (what, drop_held) in [("kept", true), ("-drop_held", false)] {
+                    let name = format!("F {what} nodes={nodes} copies={copies} continues alone");
+                    let method = Method::Fork(with!(kept, alone: true, drop_held: drop_held));
+                    table.add(&name, method, Rules::kept(), Invariants::ENDED_TOO);
+                }
             }
         }
     }
