@@ -357,3 +357,32 @@ fn reconnected_ua_without_ack_is_probed() {
         assert_eq!(world.advance(40 * SECOND), "");
     }
 }
+
+/// A caller that is no peer must not choose where a node connects to (FLOWS.md F6.5).
+#[test]
+fn host_name_in_contact_must_resolve_to_the_source() {
+    for (zone, is_reached) in [
+        ("ua.example A 192.0.2.9", true),
+        ("ua.example A 192.0.2.66", false),
+        ("ua.example A 192.0.2.66\nua.example A 192.0.2.9", true),
+    ] {
+        let mut world = super::outbound::world();
+        world.zone = Zone::new(zone);
+        let mut conn = UaConnection::tcp(&mut world, 0, 1);
+        let invite = request("INVITE", "c1", 1, "i", "X-Hang-Up: 3000\n");
+        conn.write(
+            &mut world,
+            invite.contact("<sip:a@ua.example:5999;transport=tcp>"),
+        );
+        assert_eq!(world.advance(100 * MS), "200 INVITE");
+        let tag = world.tag_line();
+        conn.write(&mut world, request("ACK", "c1", 1, "a", &tag));
+        conn.close(&mut world);
+        let sent = world.advance(4 * SECOND);
+        assert_eq!(sent.contains("BYE"), is_reached, "{zone}: {sent}");
+        let opened = world.opened.iter().map(|flow| flow.remote);
+        for to in opened.chain(world.sent.iter().map(|sent| sent.to)) {
+            assert_eq!(to.ip().to_string(), "192.0.2.9", "{zone}");
+        }
+    }
+}

@@ -185,8 +185,9 @@ impl FlowRepair<'_> {
     }
 
     /// Returns a flow to the first target that is not known to be down. A reconnect must keep the
-    /// transport that its messages were built for. For a `new_hop`, returns `None` if the current
-    /// server is among the targets. It never returns a flow to the cluster itself.
+    /// transport that its messages were built for, and pass the source check of FLOWS.md F6.5. For
+    /// a `new_hop`, returns `None` if the current server is among the targets. It never returns a
+    /// flow to the cluster itself.
     fn flow_to_first(
         &self,
         (id, like): (LegId, &Flow),
@@ -199,12 +200,15 @@ impl FlowRepair<'_> {
         if new_hop && found.any(here) {
             return None;
         }
-        let target = usable_first(targets, &self.cx.peers).target()?;
+        let flows = self.cx.flows(self.key);
+        let is_allowed = |target: &Target| new_hop || flows.may_connect_back(like, *target);
+        let mut ordered = usable_first(targets, &self.cx.peers);
+        ordered.put_off(|target| !is_allowed(target));
+        let target = ordered.target().filter(is_allowed)?;
         if !new_hop && target.transport != like.transport() || self.is_cluster(id, target) {
             return None;
         }
         let name = Uri::parse(hop).ok()?.host;
-        let flows = self.cx.flows(self.key);
         flows.flow_to_target(like, target, name.as_str())
     }
 

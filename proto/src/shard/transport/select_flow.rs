@@ -478,18 +478,24 @@ impl<'a> FlowSelector<'a> {
         if self.contact_names_cluster(dialog) {
             return Reconnect::None; // the UA's next REGISTER provides its flow
         }
-        let tls_names = self.peers.source_of(flow).names;
-        let known = !tls_names.is_empty() || self.peers.is_peer(flow.remote.ip());
         let Some(target) = Uri::parse(&hop).ok().as_ref().and_then(target_of) else {
             return Reconnect::Resolve(hop);
         };
-        let own = target.address.ip().to_canonical() == flow.remote.ip().to_canonical();
         let name = self.server_name(flow, target);
-        let Some(name) = name.filter(|_| own || known) else {
+        let Some(name) = name.filter(|_| self.may_connect_back(flow, target)) else {
             return Reconnect::None;
         };
         self.flow_to_target(flow, target, name)
             .map_or(Reconnect::None, Reconnect::Over)
+    }
+
+    /// Returns whether `target` may replace the inbound connection `lost` (FLOWS.md F6.5). Only a
+    /// known sender may name another address than its own.
+    pub(crate) fn may_connect_back(&self, lost: &Flow, target: Target) -> bool {
+        let source = lost.remote.ip();
+        target.address.ip().to_canonical() == source.to_canonical()
+            || !self.peers.source_of(lost).names.is_empty()
+            || self.peers.is_peer(source)
     }
 
     /// Returns the name that `target` must have in its certificate to replace the inbound
