@@ -136,6 +136,11 @@ impl<H> ClaimHandler<'_, H> {
         let Some(claim) = claim.filter(|one| one.ballot() == promise.ballot) else {
             return;
         };
+        if claim.cannot_date(self.cx, &promise.record, now) {
+            // The next claim has another ballot, and so gets fresh promises.
+            let ballot = claim.replica().record.ballot;
+            return self.abort_claim(key, ballot, now);
+        }
         claim.grant(self.cx, from, promise.record, now);
         if claim.accept_inviter_promise(from) {
             self.continue_handover(key, promise.ballot, now);

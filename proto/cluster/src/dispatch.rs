@@ -22,7 +22,7 @@ use crate::replica::{DeferredClaims, PendingMerges, ReplicaHandler};
 use crate::sabotage::{Break, Sabotage};
 use crate::setup::{SetupHandler, SetupState};
 use crate::view::View;
-use crate::wire::{Address, Frame, NotOwner, Pong};
+use crate::wire::{Address, Frame, NotOwner, Pong, Promise};
 use crate::work_queue::Work;
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::map::KeyedState;
@@ -287,7 +287,7 @@ impl<H> Cluster<H> {
                     .on_take_over(shard, &take_over, is_parked, now);
             }
             Frame::Claim(claim) => self.replicas().on_claim(from, &claim, now),
-            Frame::Promise(promise) => self.claimant().on_promise(from, promise, now),
+            Frame::Promise(promise) => self.on_promise(from, promise, now),
             Frame::Refuse(refuse) => {
                 if !self.claimant().on_rejection(from, &refuse, now) {
                     self.lookups().on_takeover_rejected(from, &refuse, now);
@@ -309,6 +309,14 @@ impl<H> Cluster<H> {
             self.on_responding_again(shard, now);
         }
         self.run_pending(now);
+    }
+
+    fn on_promise(&mut self, from: MemberId, promise: Promise, now: Instant) {
+        if self.cx.detector.is_later(now) {
+            // The promise may have waited in a buffer during a stall that is not detected yet.
+            self.detect_stall(now);
+        }
+        self.claimant().on_promise(from, promise, now);
     }
 
     fn on_setup_frame(&mut self, from: MemberShard, frame: Frame, now: Instant) {
@@ -336,6 +344,7 @@ impl<H> Cluster<H> {
                 self.wake_waiters(shard, now);
             }
             Frame::Ping(ping) if ping.session == session => {
+                self.cx.streams.clocks.on_stamp(shard, ping.stamp, now);
                 // The shard's own thread replies, so a hung shard is silent.
                 let echo = ping.stamp;
                 let pong = Frame::Pong(Pong { session, echo });

@@ -112,6 +112,7 @@ pub enum Effect<H> {
         key: CallId,
     },
     /// The owner of a call died before it had a record. Send the fallback response (SIP.md S3.3).
+    /// For a call owned here, its INVITE is given up, and [`Effect::Judged`] follows (S3.8).
     End {
         /// The call.
         key: CallId,
@@ -124,7 +125,7 @@ pub enum Effect<H> {
         /// The call.
         key: CallId,
     },
-    /// A request has no local tag, and no member knows its transaction.
+    /// A request has no local tag, and no member that can be reached knows its transaction.
     Nowhere {
         /// The request.
         message: RelayPayload,

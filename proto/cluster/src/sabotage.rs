@@ -141,6 +141,12 @@ reverts! {
     /// A minority declares members Down for the whole cluster. The code that starts nodes must
     /// pass this to the membership.
     MinorityDeclaresDown = ("37", "minority-declares-down"),
+    /// A replica ignores the time that a record was on its way.
+    RecordDatedAtArrival = ("24", "record-dated-at-arrival"),
+    /// The fallback response does not wait for a caller that may be retransmitting.
+    FallbackAtOnce = ("S3.3", "fallback-at-once"),
+    /// A member serves an INVITE that it has held while it was cut off.
+    HeldInviteServed = ("S3.8", "held-invite-served"),
 }
 
 /// Selects at most one rule to break. It is available in debug builds and with the feature

@@ -15,6 +15,7 @@ mod mutations;
 mod named_record;
 mod net;
 mod queries;
+mod record_age;
 mod rules;
 mod scenario;
 mod script;

@@ -21,7 +21,7 @@ use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::map::KeyedState;
 use callring_base::rng::{self, Rng};
-use callring_base::time::Instant;
+use callring_base::time::{Duration, Instant};
 use callring_cluster::Cluster;
 use callring_cluster::named_record::NamedRecordMerge;
 use callring_cluster::policy::Replication;
@@ -52,6 +52,8 @@ pub(crate) struct ShardContext {
     pub(crate) outbox: Outbox,
     /// Whether to emit [`Output::Ended`].
     pub(crate) reports_ends: bool,
+    /// How long the SIP message that is being processed has waited for its call's owner.
+    pub(crate) input_wait: Duration,
 }
 
 impl ShardContext {
@@ -86,6 +88,7 @@ impl ShardContext {
             stats: ShardStats::default(),
             outbox: Outbox::default(),
             reports_ends: false,
+            input_wait: Duration::ZERO,
         };
         if let Some(users) = cx.auth.users.clone() {
             cx.set_users(users);

@@ -282,6 +282,23 @@ pub(crate) fn send_fallback(cx: &mut ShardContext, key: CallId, end: &[u8]) {
     }
 }
 
+/// Responds to an INVITE that this member has given up while it was cut off (SIP.md S3.8), unless
+/// its caller retransmits or another ingress has submitted it elsewhere.
+pub(crate) fn reject_held(cx: &mut ShardContext, key: CallId, setup: &PendingSetup, end: &[u8]) {
+    let me = cx.node.me().node;
+    let is_ours = |fallback: FallbackResponse| fallback.flow.ingress == me;
+    match &setup.invite {
+        // The caller knows the To tag, and gets the same response as from the arbiters.
+        None if postcard::from_bytes(end).is_ok_and(is_ours) => send_fallback(cx, key, end),
+        Some((flow, bytes)) if flow.ingress == me && (flow.is_stream() || setup.sent_trying) => {
+            if let Ok(invite) = Message::parse(bytes.clone()) {
+                cx.reject_unavailable(&invite, flow, "cut_off");
+            }
+        }
+        _ => cx.stats.rejected.count("cut_off"),
+    }
+}
+
 fn encode_fallback(invite: &Message, flow: &Flow, tag: &str) -> Bytes {
     let response = ResponseBuilder::new(invite, 500).source(flow.remote);
     let Ok(bytes) = response.to_tag(tag).build() else {

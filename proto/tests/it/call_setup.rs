@@ -243,21 +243,69 @@ fn failing_over_from_a_dead_node_is_a_new_attempt() {
 
 #[test]
 fn caller_gets_500_when_owner_dies_during_setup() {
-    // The owner dies before or after its 180, and the caller does not retransmit.
-    for lived in [4, 1_000] {
+    // The caller has a 180 and does not retransmit. If the owner dies at once, the arbiters cannot
+    // know that, and wait for retransmissions first.
+    for (lived, within) in [(4, 33), (1_000, 5)] {
         for call in ["c1", "c2", "c3", "c4", "c5", "c6"] {
             let mut world = World::new(4);
             world.send(0, "INVITE", call, 1, "i", "X-Ring: 20000\n");
             world.advance(MS * lived);
             world.kill(0);
             let before = world.sent.len();
-            let sent = world.advance(5 * SECOND);
+            let sent = world.advance(within * SECOND);
             assert!(sent.starts_with("500 INVITE"), "{call} {lived}: {sent}");
+            world.advance(2 * SECOND);
             assert!(world.tag_count() == 1, "with the owner's tag");
             let by: Vec<usize> = world.sent[before..].iter().map(|sent| sent.node).collect();
             assert!(by.iter().all(|node| *node == by[0]), "one node sends it");
             assert_eq!(world.advance(60 * SECOND), "", "that was all");
         }
+    }
+}
+
+/// The arbiters have the reservation, the caller has no response, and its retransmissions reach a
+/// surviving node only after the address has moved.
+#[test]
+fn retransmitting_caller_is_served_however_late_the_address_moves() {
+    for (nodes, is_down) in [(2, true), (3, false), (3, true), (5, true)] {
+        for moved in [3, 15, 31] {
+            let mut world = World::new(nodes);
+            let start = world.now;
+            world.send(0, "INVITE", "c1", 1, "i", "");
+            world.advance(MS);
+            world.kill(0);
+            world.advance(SECOND);
+            if is_down {
+                world.declare_down(0);
+            }
+            for at in [3_500, 7_500, 15_500, 31_500, 32_000].map(|ms| start + MS * ms) {
+                while world.sent.is_empty() && world.now < at {
+                    world.advance(50 * MS);
+                }
+                if world.sent.is_empty() && at >= start + SECOND * moved {
+                    world.send(1, "INVITE", "c1", 1, "i", "");
+                }
+            }
+            world.ack(1, "c1", "a");
+            world.advance(45 * SECOND);
+            let what = format!("{nodes} nodes, {moved} s, {is_down}");
+            assert_eq!(world.labels(), ["200 INVITE"], "{what}");
+        }
+    }
+}
+
+/// The owner gives the call up when it resumes, and relies on the arbiters' response.
+#[test]
+fn ringing_caller_gets_500_before_a_stalled_owner_gives_up() {
+    for is_down in [false, true] {
+        let mut world = World::new(3);
+        world.send(0, "INVITE", "c1", 1, "i", RING);
+        assert_eq!(world.advance(10 * MS), "180 INVITE");
+        world.freeze(0);
+        if is_down {
+            world.declare_down(0);
+        }
+        assert_eq!(world.advance(32 * SECOND), "500 INVITE", "{is_down}");
     }
 }
 

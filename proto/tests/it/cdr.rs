@@ -177,3 +177,55 @@ fn cdr_that_the_sink_always_rejects_does_not_block_others() {
         (199, 1)
     );
 }
+
+/// Returns the billed milliseconds of the only CDR.
+fn billed_ms(site: &mut Site) -> u32 {
+    site.run(20 * SECOND);
+    let [AgedCdr { cdr, .. }] = site.at(CdrSink::File)[..] else {
+        panic!("{:?}", site.delivered);
+    };
+    cdr.ended_ms - cdr.answered_ms.unwrap()
+}
+
+#[test]
+fn pause_of_the_successor_does_not_shorten_the_bill() {
+    let mut site = Site::new(2);
+    let tag = site.world.establish("");
+    site.world.freeze(1);
+    site.world.send(0, "INFO", "c", 2, "info", &tag);
+    site.run(4 * SECOND);
+    site.world.thaw(1, (0, 1), |_| {});
+    site.run(5 * SECOND);
+    site.world.kill(0);
+    site.world.send(1, "BYE", "c", 3, "b", &tag);
+    let billed = billed_ms(&mut site);
+    assert!(billed.abs_diff(10_100) < 50, "{billed}");
+}
+
+#[test]
+fn bye_that_waits_for_a_takeover_does_not_lengthen_the_bill() {
+    let mut site = Site::new(2);
+    let tag = site.world.establish("");
+    site.world.kill(0);
+    site.world.send(1, "BYE", "c", 2, "b", &tag);
+    site.world.freeze(1);
+    site.run(4 * SECOND);
+    site.world.thaw(1, (0, 1), |_| {});
+    let billed = billed_ms(&mut site);
+    assert!(billed.abs_diff(1_100) < 50, "{billed}");
+}
+
+#[test]
+fn answer_that_waits_for_a_paused_owner_is_not_billed() {
+    let mut site = Site::new(3);
+    site.world.send(0, "INVITE", "c", 1, "i", "");
+    site.world.freeze(0);
+    site.run(3 * SECOND);
+    site.world.thaw(0, (0, 1), |_| {});
+    assert!((0..1_000).any(|_| site.world.advance(MS) == "200 INVITE"));
+    let tag = site.world.ack(0, "c", "a");
+    site.run(5 * SECOND);
+    site.world.send(0, "BYE", "c", 2, "b", &tag);
+    let billed = billed_ms(&mut site);
+    assert!(billed.abs_diff(5_000) < 50, "{billed}");
+}

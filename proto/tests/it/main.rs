@@ -17,6 +17,7 @@ mod duties;
 mod edge;
 mod flood;
 mod golden;
+mod held_invite;
 mod hibernate;
 mod isolation;
 mod joining;

@@ -5,7 +5,7 @@ use crate::dispatch::Cluster;
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::wire::{Egress, Frame, RelayPayload, SignalAnswer};
 use callring_base::ids::{Ballot, CallId, MemberId};
-use callring_base::time::Instant;
+use callring_base::time::{Duration, Instant};
 
 impl<H> Cluster<H> {
     /// Routes `message` to the owner of `key`. `hint` is the owner named in the message's locator.
@@ -25,6 +25,13 @@ impl<H> Cluster<H> {
     #[must_use]
     pub fn is_congested(&self) -> bool {
         self.cx.is_congested() || self.lookups.is_behind(&self.records)
+    }
+
+    /// Returns how long the message of the delivery that was just polled has waited at this member.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn delivery_wait(&self, now: Instant) -> Duration {
+        now.since(self.cx.effects.received_at.unwrap_or(now))
     }
 
     /// Routes `message` to the owner of `key`, whose ballot is at least `ballot`.

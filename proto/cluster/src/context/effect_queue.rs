@@ -4,27 +4,45 @@ use std::collections::VecDeque;
 
 use super::topology::MemberShard;
 use crate::effect::Effect;
+use crate::message_queue::RoutedMessage;
 use crate::wire::{Address, Frame};
+use callring_base::ids::CallId;
+use callring_base::time::Instant;
 
 /// The pending effects of one shard, oldest first.
 #[derive(Debug)]
 pub(crate) struct EffectQueue<H> {
     shard: u16,
-    effects: VecDeque<Effect<H>>,
+    /// The effects. A delivery has the time at which its message reached this member.
+    effects: VecDeque<(Effect<H>, Option<Instant>)>,
+    /// That time for the effect that was polled last.
+    pub(crate) received_at: Option<Instant>,
 }
 
 impl<H> EffectQueue<H> {
     pub(super) fn new(shard: u16) -> Self {
-        let effects = VecDeque::new();
-        Self { shard, effects }
+        Self {
+            shard,
+            effects: VecDeque::new(),
+            received_at: None,
+        }
     }
 
     pub(crate) fn push(&mut self, effect: Effect<H>) {
-        self.effects.push_back(effect);
+        self.effects.push_back((effect, None));
+    }
+
+    /// Delivers a message to a call that this member owns.
+    pub(crate) fn deliver(&mut self, key: CallId, routed: RoutedMessage) {
+        let RoutedMessage { message, since, .. } = routed;
+        let effect = Effect::Deliver { key, message };
+        self.effects.push_back((effect, Some(since)));
     }
 
     pub(crate) fn poll(&mut self) -> Option<Effect<H>> {
-        self.effects.pop_front()
+        let (effect, received_at) = self.effects.pop_front()?;
+        self.received_at = received_at;
+        Some(effect)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -82,6 +82,13 @@ impl<H> LinkHandler<'_, H> {
         }
     }
 
+    /// Sends each linked shard a stamp (rule 24). No reply becomes due.
+    pub(super) fn send_stamps(&mut self, now: Instant) {
+        for (shard, _) in self.streams.linked().collect::<Vec<_>>() {
+            self.send_ping(shard, now);
+        }
+    }
+
     /// Notes a received frame. Returns whether its sender was silent.
     pub(super) fn on_received(&mut self, from: MemberShard, now: Instant) -> bool {
         let was_isolated = self.detector.is_isolated();
@@ -97,6 +104,7 @@ impl<H> LinkHandler<'_, H> {
     pub(crate) fn on_echo(&mut self, from: MemberShard, session: u64, echo: u64, now: Instant) {
         let echo = Instant::from_nanos(echo);
         self.detector.on_echo(from, echo, now);
+        self.streams.clocks.on_echo(from, echo, now);
         self.streams.ack_validity.on_echo(from, now);
         self.streams.releases.on_echo(from, session, echo);
         self.streams.send_releases(from, now);

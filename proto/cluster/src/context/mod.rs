@@ -5,6 +5,7 @@
 //! members.
 
 mod ack_validity;
+mod clocks;
 mod effect_queue;
 pub(crate) mod failure_detector;
 mod links;
@@ -212,6 +213,8 @@ impl<H> ClusterContext<H> {
         let interval = self.policy.silence.max(capped);
         if !is_empty || self.streams.releases.due(self.view()) > 0 {
             self.links().ping_idle(interval / 2, now);
+        } else if self.streams.clocks.take_idle_turn(now) {
+            self.links().send_stamps(now);
         }
         self.settle_view();
         self.timers.arm(now + interval, ClusterTimer::Pings);
@@ -240,6 +243,12 @@ impl<H> ClusterContext<H> {
         let shard = || self.topology.shard_of(member, key);
         self.is_present(member, key)
             || (!self.view().is_gone(member) && self.detector.is_unconfirmed(shard()))
+    }
+
+    /// Returns whether a member that does not respond may be running behind a partition.
+    pub(crate) fn may_be_cut_off(&self, member: MemberId) -> bool {
+        let is_closed = self.majority.port_closed.contains(&member);
+        !is_closed && self.majority.may_be_running(self.view(), member)
     }
 
     /// Returns whether membership reports the member as gone, or has forgotten it.

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::ack_validity::AckValidities;
+use super::clocks::RemoteClocks;
 use super::failure_detector::FailureDetector;
 use super::release::PendingReleases;
 use super::replication_stream::{InFlight, ReplicationStream};
@@ -25,6 +26,7 @@ pub(crate) struct Streams {
     pub(super) lingering: Option<Instant>,
     pub(crate) releases: PendingReleases,
     pub(crate) ack_validity: AckValidities,
+    pub(crate) clocks: RemoteClocks,
 }
 
 impl Streams {
@@ -75,6 +77,7 @@ impl Streams {
         self.senders.retain(|shard, _| shard.member != member);
         self.expected.retain(|shard, _| shard.member != member);
         self.ack_validity.forget(member);
+        self.clocks.forget(member);
     }
 
     /// Sends `Missed` to a shard that is silent or newly linked.

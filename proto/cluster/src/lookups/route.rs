@@ -8,7 +8,6 @@ use rand::RngExt as _;
 use super::LookupHandler;
 use super::lookup::{LookupPhase, RelayAttempt};
 use super::named_record::creates;
-use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
 use crate::records::{RecordEntry, Role};
 use crate::wire::{Frame, NotOwner, Relay, TakeOver};
@@ -69,8 +68,7 @@ impl<H> LookupHandler<'_, H> {
         let queued = match self.records.role_mut(key) {
             Some(Role::None) | None if is_pending => self.pending.park(key, routed),
             Some(Role::Owned(owned)) if owned.is_running() => {
-                let message = routed.message;
-                return self.cx.effects.push(Effect::Deliver { key, message });
+                return self.cx.effects.deliver(key, routed);
             }
             Some(Role::Owned(owned)) => owned.enqueue(routed),
             Some(Role::Claiming(claim)) => claim.enqueue(routed),

@@ -340,8 +340,7 @@ impl<H> OwnedCall<H> {
             taken_from,
         });
         for routed in self.transient.queue.take() {
-            let message = routed.message;
-            cx.effects.push(Effect::Deliver { key, message });
+            cx.effects.deliver(key, routed);
         }
     }
 

@@ -7,11 +7,11 @@ use super::replica::Replica;
 use crate::context::{ClusterContext, ENDED, ReleaseMark};
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::owner::WonClaim;
-use crate::sabotage::Break;
+use crate::sabotage::{Break, Revert};
 use crate::wire::{Claim, Frame, Members, PromiseRecord, Record};
 use callring_base::ids::{Ballot, MemberId};
 use callring_base::limits::CSEQ_LEASE;
-use callring_base::time::{Duration, Instant};
+use callring_base::time::{Duration, Instant, millis};
 
 /// The retransmission interval of a claim, for members that have not promised.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
@@ -22,6 +22,8 @@ const WAITERS_PER_BACKOFF_STEP: usize = 256;
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// An undecided claim is aborted after this long. The next message for the call starts a new one.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(4);
+/// A promise that arrives within this time of the claim cannot have aged noticeably.
+const PROMISE_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// A claim by this member that is not decided yet.
 #[derive(Debug)]
@@ -176,6 +178,24 @@ impl PendingClaim {
         (!best.is_nothing()).then_some(best.ballot.owner)
     }
 
+    /// Returns whether a promise has a later state whose age is unknown (rule 24). A promise has no
+    /// stamp, and may have waited for as long as this member was stalled or isolated.
+    pub(crate) fn cannot_date<H>(
+        &self,
+        cx: &ClusterContext<H>,
+        promised: &PromiseRecord,
+        now: Instant,
+    ) -> bool {
+        let best = &self.best.record;
+        let is_later = |record: &Record| {
+            record.rank() > best.rank() && record.bare_state() != best.bare_state()
+        };
+        now.since(self.since) > PROMISE_WAIT_MAX
+            && cx.detector.must_abstain(now)
+            && !best.key.is_name()
+            && matches!(promised, PromiseRecord::Known(record) if is_later(record))
+    }
+
     /// Records a promise.
     pub(crate) fn grant<H>(
         &mut self,
@@ -188,8 +208,11 @@ impl PendingClaim {
             self.granted.push(from);
         }
         match record {
-            PromiseRecord::Known(record) => {
+            PromiseRecord::Known(mut record) => {
                 self.holders.push(from);
+                let shard = cx.topology.shard_of(from, record.key);
+                let latency = millis(cx.streams.clocks.latency(shard));
+                record.age_ms = record.age_ms.saturating_add(latency);
                 let best = &self.best.record;
                 // Rule 31: a stored record does not name its owner, so its version decides.
                 let is_stored = [record.ballot.owner, best.ballot.owner].contains(&MemberId::DARK);
@@ -198,7 +221,11 @@ impl PendingClaim {
                 } else {
                     cx.is_newer(record.rank(), best.rank())
                 };
-                let other = Replica { record, at: now };
+                let mut other = Replica { record, at: now };
+                if !is_stored && !cx.sabotage.reverts(Revert::RecordDatedAtArrival) {
+                    other.age_like(&self.best, now);
+                    self.best.age_like(&other, now);
+                }
                 if self.replica.record.key.is_name() {
                     // NAMES.md N3: merge all promised states.
                     let state = self.best.merge(&other, cx.kinds, now);

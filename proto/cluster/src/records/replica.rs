@@ -35,6 +35,15 @@ impl Replica {
         written.saturating_add(millis(now.since(self.at)))
     }
 
+    /// Raises the age to that of `other` if both have the same state. A delay that was not noticed
+    /// can only have made a replica appear younger.
+    pub(crate) fn age_like(&mut self, other: &Self, now: Instant) {
+        let missed = other.age_ms(now).saturating_sub(self.age_ms(now));
+        if missed > 0 && self.record.bare_state() == other.record.bare_state() {
+            self.record.age_ms = self.record.age_ms.saturating_add(missed);
+        }
+    }
+
     /// Returns whether this is the placeholder for a record that does not exist.
     pub(crate) fn is_placeholder(&self) -> bool {
         self.record.is_nothing()

@@ -7,14 +7,14 @@ use super::ReplicaHandler;
 use crate::context::{ENDED, MemberShard};
 use crate::records::{Replica, Role};
 use crate::recovery::QUERY_MARKER;
-use crate::sabotage::Break;
+use crate::sabotage::{Break, Revert};
 use crate::wire::{
     Batch, Frame, Keys, LocateResult, Located, Record, RejectedRecord, Release, ReplicationAck,
 };
 use crate::work_queue::Work;
 use callring_base::ids::{Ballot, CallId};
 use callring_base::limits::T1_X64;
-use callring_base::time::Instant;
+use callring_base::time::{Instant, millis};
 
 impl<H> ReplicaHandler<'_, H> {
     // ---- storing ----
@@ -31,7 +31,12 @@ impl<H> ReplicaHandler<'_, H> {
             return;
         };
         let mut refused = Vec::new();
-        for record in batch.records {
+        // Rule 24: the records have aged on their way.
+        let transit = millis(self.cx.streams.clocks.on_stamp(shard, batch.stamp, now));
+        let is_reverted = self.cx.sabotage.reverts(Revert::RecordDatedAtArrival);
+        let transit = if is_reverted { 0 } else { transit };
+        for mut record in batch.records {
+            record.age_ms = record.age_ms.saturating_add(transit);
             let key = record.key;
             if let Some(promised) = self.apply(record, now) {
                 refused.push(RejectedRecord { key, promised });

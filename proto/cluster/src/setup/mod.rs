@@ -9,6 +9,7 @@
 
 mod arbiter;
 mod confirm_silence;
+mod held_invite;
 mod owner_failure;
 mod pending;
 mod placement;
@@ -60,6 +61,12 @@ pub(super) struct SetupState {
     pub(super) kept: KeptRequests,
     /// Owners of reservations that are silent or gone.
     absent: BTreeMap<MemberShard, Absence>,
+    /// For each owner of reservations, the latest time at which it is known to have run.
+    ran_at: BTreeMap<MemberShard, Instant>,
+    /// The latest tick at which this member was isolated.
+    isolated_at: Option<Instant>,
+    /// After a stall of 64*T1, the INVITEs that are read before this time may be as old.
+    backlog_until: Option<Instant>,
     /// The time of the next tick.
     due: Option<Instant>,
 }
@@ -77,6 +84,9 @@ impl SetupState {
             queries: TransactionLookups::new(hasher),
             kept: KeptRequests::new(hasher),
             absent: BTreeMap::new(),
+            ran_at: BTreeMap::new(),
+            isolated_at: None,
+            backlog_until: None,
             due: None,
         }
     }
@@ -97,16 +107,16 @@ impl SetupState {
 
     /// Reopens the granted reservations that have no final response, and returns their keys. Local
     /// decisions are discarded, because other members may have skipped this one.
-    fn reopen(&mut self, is_early: impl Fn(CallId) -> bool) -> Vec<CallId> {
+    fn reopen(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) -> Vec<CallId> {
         let mut open = Vec::new();
         for (key, own) in self.own.iter_mut() {
             let reopens = own.decided && !own.reservation.end.is_empty() && is_early(*key);
             if reopens {
-                (own.decided, own.was_granted) = (false, true);
+                (own.decided, own.was_granted, own.open_since) = (false, true, now);
                 open.push(*key);
             }
             if !own.decided {
-                (own.granted_locally, own.asked) = (false, None);
+                (own.granted_locally, own.asked, own.in_doubt) = (false, None, true);
                 own.abstained.clear();
                 own.rejected.clear();
             }
@@ -222,6 +232,9 @@ impl<H> SetupHandler<'_, H> {
             return; // The tick was rescheduled.
         }
         self.setup.due = None;
+        if self.cx.detector.is_isolated() {
+            self.setup.isolated_at = Some(now);
+        }
         self.setup.table.expire(now);
         self.flush_outcomes();
         let undecided: Vec<CallId> = self.setup.undecided.iter().copied().collect();

@@ -2,14 +2,18 @@
 //!
 //! If no member has a record of the call, an arbiter sends the reservation's fallback response, so
 //! that the caller does not wait for ever. Otherwise the lookup makes the successor take over.
+//!
+//! A caller without any response retransmits, and a retransmission starts the call again on another
+//! member. The fallback response waits for that unless the owner must have sent 100 Trying.
 
 use super::SetupHandler;
 use super::confirm_silence::{Absence, MIN_ABSENCE};
 use super::pending::Arbiters;
-use super::reservations::Fallback;
+use super::reservations::{Fallback, ReservationEntry};
 use crate::context::MemberShard;
 use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
+use crate::sabotage::Revert;
 use crate::wire::{Frame, InviteOutcome, OutcomeBatch, RelayPayload};
 use crate::work_queue::Work;
 use callring_base::flow::Flow;
@@ -23,6 +27,15 @@ const RANK_DELAY: Duration = Duration::from_secs(1);
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(4);
 /// The maximum number of lookups started per owner and tick.
 const LOOKUPS_PER_TICK: usize = 64;
+/// An owner that ran for this long after a reservation has sent a provisional response, at the
+/// latest its 100 Trying after 200 ms (SIP.md S3.5).
+const PROVISIONAL_WITHIN: Duration = Duration::from_millis(250);
+/// How long a caller without a response gets to reach another member. Its last retransmission is
+/// sent after 31.5 s, and an owner that stalls for 64*T1 relies on the response having been sent.
+const RETRANSMISSION_WAIT: Duration = Duration::from_millis(31_750);
+/// How long the reservations of an owner that is gone are kept: 64*T1, and the time that the
+/// arbiters need for their fallback responses.
+const FORGET_AFTER: Duration = Duration::from_secs(42);
 /// When the fallback response is sent. The schedule is fixed because the ACK may reach any member.
 const SEND_SCHEDULE: [Duration; 3] = [
     Duration::ZERO,
@@ -53,8 +66,12 @@ impl<H> SetupHandler<'_, H> {
     pub(super) fn check_owners(&mut self, now: Instant) {
         let owners: Vec<MemberShard> = self.setup.table.owners().collect();
         self.setup.absent.retain(|shard, _| owners.contains(shard));
+        self.setup.ran_at.retain(|shard, _| owners.contains(shard));
         let me = self.cx.me();
         for owner in owners.into_iter().filter(|owner| owner.member != me) {
+            if let Some(echo) = self.cx.streams.clocks.last_echo(owner) {
+                self.setup.ran_at.insert(owner, echo);
+            }
             let gone = self.cx.is_gone_for_good(owner);
             if !gone && !self.cx.detector.is_silent(owner) {
                 self.setup.absent.remove(&owner);
@@ -66,7 +83,7 @@ impl<H> SetupHandler<'_, H> {
             let key = self.setup.table.key_of(owner);
             if key.is_some_and(|key| self.confirm_absence(owner, key, now)) {
                 let late = if gone { absent } else { absent - MIN_ABSENCE };
-                self.handle_failed_owner(owner, late, gone && absent >= T1_X64, now);
+                self.handle_failed_owner(owner, late, gone && absent >= FORGET_AFTER, now);
             }
         }
     }
@@ -122,11 +139,12 @@ impl<H> SetupHandler<'_, H> {
                 }
                 continue;
             }
+            let due = self.fallback_due(entry);
             let looked_up = entry
                 .fallback
                 .as_ref()
                 .and_then(|one| one.looked_up_at)
-                .is_some_and(|at| now.since(at) < LOOKUP_INTERVAL);
+                .is_some_and(|at| now.since(at) < LOOKUP_INTERVAL && (due <= at || now < due));
             let needed = entry.outcome.is_none() && !looked_up && begun < LOOKUPS_PER_TICK;
             if !needed || self.rank(key).is_none_or(|rank| late < RANK_DELAY * rank) {
                 continue;
@@ -137,6 +155,18 @@ impl<H> SetupHandler<'_, H> {
             }
             self.look_up_record(key, owner.member, now);
         }
+    }
+
+    /// Returns from when the fallback response may be sent. Until then the caller may still be
+    /// retransmitting.
+    fn fallback_due(&self, entry: &ReservationEntry) -> Instant {
+        let ran_at = self.setup.ran_at.get(&entry.owner);
+        let has_responded = ran_at.is_some_and(|at| *at >= entry.since + PROVISIONAL_WITHIN);
+        if has_responded || self.cx.sabotage.reverts(Revert::FallbackAtOnce) {
+            return entry.since;
+        }
+        let rank = self.rank(entry.key).unwrap_or(0);
+        entry.since + RETRANSMISSION_WAIT + RANK_DELAY * rank
     }
 
     /// Returns how many present arbiters precede this member, or `None` if it is an arbiter in
@@ -200,7 +230,7 @@ impl<H> SetupHandler<'_, H> {
         if entry.outcome.is_some() || entry.fallback_sent().is_some() {
             return;
         }
-        if !self.confirm_absence(owner, key, now) {
+        if now < self.fallback_due(entry) || !self.confirm_absence(owner, key, now) {
             return;
         }
         if let Some(entry) = self.setup.table.by_key_mut(key) {

@@ -19,6 +19,10 @@ pub(super) struct OwnReservation {
     pub(super) decided: bool,
     /// The reservation was granted once and then reopened, so the caller may have seen its To tag.
     pub(super) was_granted: bool,
+    /// When the reservation was made or reopened.
+    pub(super) open_since: Instant,
+    /// It has been undecided during a grace period (rule 26).
+    pub(super) in_doubt: bool,
     /// Arbiters that abstained (rule 27).
     pub(super) abstained: Vec<MemberId>,
     /// The arbiter whose verdict is awaited, and when it was asked.
@@ -45,6 +49,8 @@ impl OwnReservation {
             arbiters,
             decided: false,
             was_granted: false,
+            open_since: now,
+            in_doubt: false,
             abstained: Vec::new(),
             asked: None,
             granted_locally: false,

@@ -41,7 +41,7 @@ const RESUBMITS_PER_TICK: usize = 256;
 /// A forwarded request that has no final response yet.
 #[derive(Debug)]
 pub(crate) struct KeptRequest {
-    to: MemberShard,
+    pub(super) to: MemberShard,
     /// The call that it was routed to, or `None` if it was submitted to start a new call.
     key: Option<CallId>,
     position: u64,
@@ -49,7 +49,7 @@ pub(crate) struct KeptRequest {
     label: Option<Box<str>>,
     flow: Flow,
     bytes: Bytes,
-    since: Instant,
+    pub(super) since: Instant,
     number: u64,
 }
 
@@ -216,6 +216,13 @@ impl<H> SetupHandler<'_, H> {
                 continue;
             };
             if now.since(kept.since) >= RESUBMIT_WITHIN {
+                continue;
+            }
+            if self.is_kept_in_isolation(&kept) {
+                self.cx.stats.dropped += 1;
+                let (flow, bytes) = (kept.flow, kept.bytes);
+                let message = RelayPayload::Sip { flow, bytes };
+                self.cx.effects.push(Effect::Nowhere { message });
                 continue;
             }
             self.cx.stats.resubmitted += 1;

@@ -26,7 +26,7 @@ pub(crate) struct ReservationEntry {
     pub(super) fallback: Option<Box<Fallback>>,
     pub(crate) outcome: Option<InviteOutcome>,
     /// When the reservation arrived.
-    since: Instant,
+    pub(super) since: Instant,
     /// The transaction has ended. The entry stops a duplicate of the request, in flight or queued
     /// at another member, from starting a new call.
     pub(super) terminated: bool,

@@ -8,6 +8,7 @@ use super::{AUTHENTICATED, SetupHandler};
 use crate::effect::Effect;
 use crate::wire::{Abstention, InviteOutcome, Reservation, ReservationResult, Verdicts};
 use callring_base::ids::{CallId, MemberId};
+use callring_base::limits::T1;
 use callring_base::time::{Duration, Instant};
 
 /// The retransmission interval of an unanswered reservation.
@@ -25,7 +26,12 @@ impl<H> SetupHandler<'_, H> {
         let abstains = self.cx.detector.must_abstain(now);
         let count = self.cx.policy.copies * if abstains { 2 } else { 1 };
         let arbiters = self.cx.view().holders(key.position, count);
-        let own = OwnReservation::new(reservation, arbiters, now);
+        let has_others = arbiters.iter().any(|one| *one != self.cx.me());
+        if has_others && Some(now) < self.setup.backlog_until {
+            return self.end_held_call(key, reservation.end);
+        }
+        let mut own = OwnReservation::new(reservation, arbiters, now);
+        own.in_doubt = self.cx.detector.is_in_grace_period();
         let reservation = own.reservation.clone();
         let listed = own.arbiters.contains(&self.cx.me());
         self.setup.own.insert(key, own);
@@ -72,6 +78,9 @@ impl<H> SetupHandler<'_, H> {
         };
         if own.decided || now < own.not_before {
             return;
+        }
+        if self.is_held_too_long(key, now) {
+            return self.give_up(key, now);
         }
         self.replace_absent(key, now);
         let Some(own) = self.setup.own.get(&key) else {
@@ -148,6 +157,11 @@ impl<H> SetupHandler<'_, H> {
     }
 
     pub(super) fn conclude(&mut self, key: CallId, result: ReservationResult, now: Instant) {
+        if result == ReservationResult::First
+            && (self.is_held_too_long(key, now) || self.may_be_served_elsewhere(key, now))
+        {
+            return self.give_up(key, now);
+        }
         let in_grace = self.cx.detector.is_in_grace_period();
         let Some(own) = self.setup.own.get_mut(&key) else {
             return;
@@ -282,7 +296,16 @@ impl<H> SetupHandler<'_, H> {
         is_early: impl Fn(CallId) -> bool,
         now: Instant,
     ) {
-        for key in self.setup.reopen(is_early) {
+        if expired {
+            self.setup.backlog_until = Some(now + T1);
+            // These INVITEs were read before the stall was detected.
+            let is_new = |key: &CallId| self.setup.own.get(key).is_some_and(|own| !own.was_granted);
+            let undecided = self.setup.undecided.iter().copied();
+            for key in undecided.filter(is_new).collect::<Vec<_>>() {
+                self.give_up(key, now);
+            }
+        }
+        for key in self.setup.reopen(is_early, now) {
             self.cx.effects.push(Effect::Unsure { key });
             if expired {
                 self.conclude(key, ReservationResult::Ended, now);

@@ -43,9 +43,9 @@ impl CallRunner<'_> {
             let Some((leg, event)) = next else {
                 return;
             };
-            let age_ms = self.age_ms(now);
+            let ages = self.ages(now);
             let call = &mut *self.call;
-            call.accounting.on_event(&call.sip, leg, &event, age_ms);
+            call.accounting.on_event(&call.sip, leg, &event, ages);
             let mut commands = self.invoke_app(leg, event, now).into_iter();
             while let Some((leg, command)) = commands.next() {
                 // A callee has a connection to us only if it registered over it.

@@ -2,7 +2,7 @@
 
 use super::CallRunner;
 use crate::io::{CallEnd, Output};
-use crate::shard::call_state::{Delivery, from_and_to, uri_of};
+use crate::shard::call_state::{CallAges, Delivery, from_and_to, uri_of};
 use crate::shard::cdr_queue::{QueuedCdr, sink_bits};
 use callring_base::cdr::Cdr;
 use callring_base::reason::{EndedBy, Reason};
@@ -13,6 +13,14 @@ impl CallRunner<'_> {
     /// Returns the call's age in milliseconds.
     pub(super) fn age_ms(&self, now: Instant) -> u32 {
         millis(now.since(self.call.started))
+    }
+
+    /// Returns the call's age now, and when this member received the current input.
+    pub(super) fn ages(&self, now: Instant) -> CallAges {
+        CallAges {
+            now_ms: self.age_ms(now),
+            input_ms: self.age_ms(now - self.cx.input_wait),
+        }
     }
 
     fn takeovers(&self) -> u32 {
@@ -36,9 +44,9 @@ impl CallRunner<'_> {
     /// Updates the accounting of a call that has run to completion. Returns whether the call has
     /// just got a CDR, which must be in its record.
     pub(super) fn update_accounting(&mut self, now: Instant) -> bool {
-        let age_ms = self.age_ms(now);
+        let ages = self.ages(now);
         let call = &mut *self.call;
-        call.accounting.update_answer(&call.sip, age_ms);
+        call.accounting.update_answer(&call.sip, ages.now_ms);
         if call.sip.ended().is_none() {
             // The application of a lingering call has chosen to continue, unless a BYE is waiting.
             if call.lingering.is_some() && call.sip.find(Leg::is_unacked).is_none() {
@@ -46,7 +54,7 @@ impl CallRunner<'_> {
             }
             return false;
         }
-        call.accounting.close(&call.sip, age_ms);
+        call.accounting.close(&call.sip, ages.input_ms);
         let takeovers = self.takeovers();
         let cdr = self.call.accounting.cdr.as_mut();
         let Some(cdr) = cdr.filter(|cdr| cdr.delivery.is_none()) else {

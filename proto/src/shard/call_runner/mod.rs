@@ -27,7 +27,7 @@ use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::{PEERS_PER_CALL_MAX, T1_X64};
 use callring_base::time::{Duration, Instant, micros};
-use callring_sip::effect::{Effect, Event as SipEvent, LegId, Outgoing};
+use callring_sip::effect::{Class, Effect, Event as SipEvent, LegId, Outgoing};
 use callring_sip::leg::Leg;
 
 /// The maximum number of iterations in one run of a call. Each sends a message or delivers an
@@ -144,6 +144,9 @@ impl CallRunner<'_> {
     fn apply_effect(&mut self, leg: LegId, effect: Effect, now: Instant) -> Option<GatedOutput> {
         match effect {
             Effect::Send { flow, bytes } if bytes.starts_with(b"SIP/2.0 100 ") => {
+                if let Some(setup) = &mut self.call.pending_setup {
+                    setup.sent_trying |= !self.cx.cluster.is_in_doubt();
+                }
                 self.cx.sender().send_trying(self.key, flow, bytes, now);
             }
             Effect::Send { flow, bytes } => self.send(leg, flow, bytes, now),
@@ -160,6 +163,10 @@ impl CallRunner<'_> {
 
     /// Sends a message that has passed the gate.
     pub(crate) fn emit(&mut self, leg: LegId, outgoing: Outgoing, now: Instant) {
+        if outgoing.class == Class::Answer {
+            let age_ms = self.age_ms(now);
+            self.call.accounting.on_response_sent(leg, age_ms);
+        }
         if let Some(leg) = self.call.sip.leg_mut(leg) {
             leg.emit(outgoing, now);
         }

@@ -27,6 +27,18 @@ const CAUSES_MAX: usize = 8;
 /// The maximum length of a text in a CDR, in bytes.
 const TEXT_BYTES_MAX: usize = 512;
 
+/// An answer that is held for this many milliseconds is dated again when it is sent.
+const ANSWER_HOLD_MS: u32 = 100;
+
+/// Milliseconds from the start of a call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CallAges {
+    pub(crate) now_ms: u32,
+    /// Until this member received the input that is being processed. A BYE ends the billed time
+    /// then, even if it has waited for a takeover.
+    pub(crate) input_ms: u32,
+}
+
 /// The accounting state of one call. Its layout is part of the record: a reader ignores trailing
 /// bytes, so new data goes after it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -37,6 +49,9 @@ pub(crate) struct Accounting {
     main: Option<LegId>,
     /// Milliseconds from the start of the call to the answer.
     pub(crate) answered_ms: Option<u32>,
+    /// This owner has answered the caller, and has not sent that response yet.
+    #[serde(skip)]
+    is_answer_held: bool,
     pub(crate) end: Option<MainLegEnd>,
     /// Set if CDRs are enabled.
     pub(crate) cdr: Option<Box<CdrState>>,
@@ -305,8 +320,8 @@ impl Accounting {
         }
     }
 
-    /// Observes an event before the application receives it. `age_ms` is the call's age.
-    pub(crate) fn on_event(&mut self, sip: &SipCall, id: LegId, event: &Event, age_ms: u32) {
+    /// Observes an event before the application receives it.
+    pub(crate) fn on_event(&mut self, sip: &SipCall, id: LegId, event: &Event, ages: CallAges) {
         let leg = sip.leg(id);
         match event {
             Event::Response {
@@ -324,11 +339,11 @@ impl Accounting {
                 }
             }
             Event::Ended { cause, message } => {
-                self.update_answer(sip, age_ms);
+                self.update_answer(sip, ages.now_ms);
                 if let Some(cdr) = &mut self.cdr {
                     cdr.settle(sip, id, false);
                 }
-                self.on_leg_end(id, leg, (*cause, message.is_some()), age_ms);
+                self.on_leg_end(id, leg, (*cause, message.is_some()), ages.input_ms);
             }
             _ => {}
         }
@@ -377,7 +392,21 @@ impl Accounting {
         let leg = self.main.and_then(|id| sip.leg(id));
         if self.answered_ms.is_none() && self.end.is_none() && leg.is_some_and(is_answered) {
             self.answered_ms = Some(age_ms);
+            self.is_answer_held = leg.is_some_and(|leg| !leg.is_ours());
             self.causes.retain(|(status, _)| status.is_none());
+        }
+    }
+
+    /// Notes that a final response leaves on leg `id`. The answer counts from then if it was held
+    /// for long, as during a stall. The next version of the record contains the correction.
+    pub(crate) fn on_response_sent(&mut self, id: LegId, age_ms: u32) {
+        let is_answer = self.main == Some(id) && std::mem::take(&mut self.is_answer_held);
+        if let Some(answered_ms) = &mut self.answered_ms
+            && is_answer
+            && self.end.is_none()
+            && age_ms.saturating_sub(*answered_ms) >= ANSWER_HOLD_MS
+        {
+            *answered_ms = age_ms;
         }
     }
 
@@ -399,7 +428,7 @@ impl Accounting {
         self.end = Some(MainLegEnd {
             outcome,
             status,
-            at_ms,
+            at_ms: at_ms.max(self.answered_ms.unwrap_or(0)),
         });
     }
 

@@ -21,6 +21,8 @@ pub(crate) struct PendingSetup {
     pub(crate) buffered: Vec<(Flow, Bytes)>,
     /// Whether the INVITE was authenticated.
     pub(crate) authenticated: bool,
+    /// Whether 100 Trying was sent, which stops the caller's retransmissions.
+    pub(crate) sent_trying: bool,
 }
 
 impl PendingSetup {

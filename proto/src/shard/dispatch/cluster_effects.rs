@@ -83,7 +83,7 @@ impl Shard {
             Effect::Unsure { key } => self.calls().on_reservation_in_doubt(key),
             Effect::Judged { key, judgement } => self.on_reservation_result(key, judgement, now),
             Effect::Expose { key } => self.calls().replicate_early(key, now),
-            Effect::End { key, end } => incoming_call::send_fallback(&mut self.cx, key, &end),
+            Effect::End { key, end } => self.on_setup_failed(key, &end),
             Effect::Deserted => self.refreshes.rescan(now),
             Effect::Nowhere { message } => self.on_unknown_transaction(message),
             Effect::Submitted(Submit { hops, flow, bytes }) => {
@@ -186,6 +186,18 @@ impl Shard {
         }
     }
 
+    /// Responds to the caller of a call whose owner has failed, or that this member has given up.
+    fn on_setup_failed(&mut self, key: CallId, fallback: &[u8]) {
+        match self
+            .calls
+            .get(key)
+            .and_then(|call| call.pending_setup.as_deref())
+        {
+            Some(setup) => incoming_call::reject_held(&mut self.cx, key, setup, fallback),
+            None => incoming_call::send_fallback(&mut self.cx, key, fallback),
+        }
+    }
+
     /// Applies the result of an INVITE reservation.
     fn on_reservation_result(&mut self, key: CallId, result: ReservationResult, now: Instant) {
         if result == ReservationResult::First {
@@ -210,7 +222,9 @@ impl Shard {
                     self.registrar
                         .on_sip(&mut self.cx, key, (&message, &flow), now);
                 } else if self.calls.contains(key) {
+                    self.cx.input_wait = self.cx.cluster.delivery_wait(now);
                     self.deliver(key, message, &flow, now);
+                    self.cx.input_wait = Duration::ZERO;
                 } else if self.calls.ended.contains(key) {
                     self.ingress().on_ended_call(key, &message, &flow, now);
                 } else if message.method().may_begin() && message.to_tag().is_none() {
@@ -269,13 +283,20 @@ impl Shard {
         }
     }
 
-    /// Handles a CANCEL or ACK whose INVITE no member knows.
+    /// Handles a CANCEL or ACK whose INVITE no member knows, or an INVITE that could not be
+    /// forwarded (SIP.md S3.8).
     fn on_unknown_transaction(&mut self, message: RelayPayload) {
         if let RelayPayload::Sip { flow, bytes } = message
             && let Ok(request) = Message::parse(bytes)
         {
-            // RFC 3261 9.2. An ACK gets no response.
-            self.cx.sender().respond(&request, &flow, 481);
+            if !request.method().may_begin() {
+                // RFC 3261 9.2. An ACK gets no response.
+                self.cx.sender().respond(&request, &flow, 481);
+            } else if flow.is_stream() && flow.ingress == self.cx.node.me().node {
+                self.cx.reject_unavailable(&request, &flow, "cut_off");
+            } else {
+                self.cx.stats.rejected.count("cut_off");
+            }
         }
     }
 

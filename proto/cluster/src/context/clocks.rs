@@ -1,0 +1,148 @@
+//! Estimates how long a frame was on its way, so that the time in links and buffers counts towards
+//! the age of a record (PROTOCOL.md rule 24).
+//!
+//! The monotonic clocks of two members have unrelated origins, but run at almost the same rate. The
+//! fastest stamped frame so far therefore shows when a later frame would have arrived if it had not
+//! waited. No wall clock is involved.
+
+use std::collections::BTreeMap;
+
+use super::topology::MemberShard;
+use callring_base::ids::MemberId;
+use callring_base::time::{Duration, Instant};
+
+/// Two clocks are assumed to differ in rate by at most one part in this many.
+const DRIFT_DIVISOR: u32 = 1_000;
+/// The interval at which a shard without calls sends a stamp. It limits the effect of drift.
+const IDLE_STAMP_INTERVAL: Duration = Duration::from_secs(10);
+/// The largest one-way latency assumed. The only round trip so far may have included a stall.
+const LATENCY_MAX: Duration = Duration::from_millis(150);
+
+/// What is known about the clock of one member shard.
+#[derive(Debug, Default)]
+struct RemoteClock {
+    /// Its latest stamp, and when that would have arrived without waiting.
+    reference: Option<(Instant, Instant)>,
+    /// The latest local stamp that it has echoed.
+    echo: Option<Instant>,
+    shortest_round_trip: Option<Duration>,
+}
+
+/// The clocks of the other members' shards.
+#[derive(Debug, Default)]
+pub(crate) struct RemoteClocks {
+    clocks: BTreeMap<MemberShard, RemoteClock>,
+    /// When this shard last sent stamps while it had no calls.
+    stamped_at: Option<Instant>,
+}
+
+impl RemoteClocks {
+    /// Notes the stamp of an ordered frame. Returns the time since that frame was sent.
+    pub(crate) fn on_stamp(&mut self, from: MemberShard, stamp: u64, now: Instant) -> Duration {
+        let (clock, stamp) = (
+            self.clocks.entry(from).or_default(),
+            Instant::from_nanos(stamp),
+        );
+        let expected = clock.reference.map_or(now, |(before, arrival)| {
+            let later = stamp.since(before);
+            arrival + later + later / DRIFT_DIVISOR - before.since(stamp)
+        });
+        // The frame was sent after the echoes that precede it on the stream. This corrects the
+        // estimate if the sender's clock has stood still, as in a suspended virtual machine.
+        let arrival = clock.echo.map_or(expected, |echo| expected.max(echo));
+        let arrival = arrival.min(now);
+        clock.reference = Some((stamp, arrival));
+        now.since(arrival) + self.latency(from)
+    }
+
+    /// Notes an echo of a local stamp.
+    pub(super) fn on_echo(&mut self, from: MemberShard, echo: Instant, now: Instant) {
+        if echo > now {
+            return;
+        }
+        let (clock, sample) = (self.clocks.entry(from).or_default(), now.since(echo));
+        clock.echo = clock.echo.max(Some(echo));
+        let shortest = clock.shortest_round_trip.unwrap_or(sample);
+        clock.shortest_round_trip = Some(shortest.min(sample));
+    }
+
+    /// Returns the time that a frame from `shard` takes if it does not wait.
+    pub(crate) fn latency(&self, shard: MemberShard) -> Duration {
+        let clock = self.clocks.get(&shard);
+        let round_trip = clock.and_then(|clock| clock.shortest_round_trip);
+        (round_trip.unwrap_or_default() / 2).min(LATENCY_MAX)
+    }
+
+    /// Returns the latest local stamp that `shard` has echoed. It was running after that time.
+    pub(crate) fn last_echo(&self, shard: MemberShard) -> Option<Instant> {
+        self.clocks.get(&shard)?.echo
+    }
+
+    /// Returns whether a shard without calls must send stamps now.
+    pub(super) fn take_idle_turn(&mut self, now: Instant) -> bool {
+        let is_due = now.since(*self.stamped_at.get_or_insert(now)) >= IDLE_STAMP_INTERVAL;
+        if is_due {
+            self.stamped_at = Some(now);
+        }
+        is_due
+    }
+
+    /// Drops the state of a member that is gone.
+    pub(super) fn forget(&mut self, member: MemberId) {
+        self.clocks.retain(|shard, _| shard.member != member);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> Instant {
+        Instant::START + Duration::from_millis(ms)
+    }
+
+    fn shard() -> MemberShard {
+        MemberShard::first(MemberId::default())
+    }
+
+    /// Returns the estimated delay in milliseconds. The sender's clock is an hour ahead.
+    fn delay(clocks: &mut RemoteClocks, sent_ms: u64, received_ms: u64) -> u128 {
+        let stamp = at(sent_ms + 3_600_000).as_nanos();
+        clocks.on_stamp(shard(), stamp, at(received_ms)).as_millis()
+    }
+
+    #[test]
+    fn delay_is_measured_against_the_fastest_frame() {
+        let mut clocks = RemoteClocks::default();
+        assert_eq!(delay(&mut clocks, 0, 300), 0);
+        assert_eq!(delay(&mut clocks, 400, 400), 0);
+        assert_eq!(delay(&mut clocks, 1_400, 5_400), 3_999);
+        assert_eq!(delay(&mut clocks, 5_400, 5_400), 0);
+    }
+
+    #[test]
+    fn drift_is_not_taken_for_delay() {
+        let mut clocks = RemoteClocks::default();
+        for step in 0..10_000 {
+            assert_eq!(delay(&mut clocks, step * 9_995, step * 10_000), 0);
+        }
+    }
+
+    #[test]
+    fn echo_corrects_a_clock_that_stood_still() {
+        let mut clocks = RemoteClocks::default();
+        delay(&mut clocks, 0, 0);
+        clocks.on_echo(shard(), at(60_000), at(60_000));
+        assert_eq!(delay(&mut clocks, 10, 60_010), 10);
+    }
+
+    #[test]
+    fn latency_is_half_of_the_shortest_round_trip() {
+        let mut clocks = RemoteClocks::default();
+        clocks.on_echo(shard(), at(0), at(4_000));
+        assert_eq!(clocks.latency(shard()), LATENCY_MAX);
+        clocks.on_echo(shard(), at(4_000), at(4_080));
+        clocks.on_echo(shard(), at(5_000), at(5_500));
+        assert_eq!(delay(&mut clocks, 6_000, 6_040), 40);
+    }
+}

@@ -1,0 +1,85 @@
+//! Gives up an INVITE that this member has held while it could not reach the others (SIP.md S3.8).
+//!
+//! A caller without a response retransmits or fails over, and another member may have served it.
+//! Serving the held copy as well would ring the callee twice. A copy that arrives later shows that
+//! the caller is still waiting, and starts a new call.
+
+use bytes::Bytes;
+
+use super::SetupHandler;
+use super::placement::KeptRequest;
+use crate::effect::Effect;
+use crate::sabotage::Revert;
+use crate::wire::{InviteOutcome, ReservationResult};
+use callring_base::ids::{CallId, MemberId};
+use callring_base::limits::T1;
+use callring_base::time::{Duration, Instant};
+
+/// How long a new INVITE is held during a stall or isolation. By then a caller may have failed over
+/// with another branch (RFC 3263 4.3), and that call may even have ended.
+const HOLD_MAX: Duration = Duration::from_secs(4);
+
+impl<H> SetupHandler<'_, H> {
+    fn serves_held(&self) -> bool {
+        self.cx.sabotage.reverts(Revert::HeldInviteServed)
+    }
+
+    /// Returns whether a new INVITE has been held for so long that no verdict can justify it.
+    pub(super) fn is_held_too_long(&self, key: CallId, now: Instant) -> bool {
+        self.setup.own.get(&key).is_some_and(|own| {
+            let has_others = own.arbiters.iter().any(|one| *one != self.cx.me());
+            let is_held = has_others && own.in_doubt && !own.was_granted;
+            is_held && now.since(own.open_since) >= HOLD_MAX && !self.serves_held()
+        })
+    }
+
+    /// Returns whether a grant is unsafe, because the caller has had time to retransmit to members
+    /// that this one has skipped and that may be serving on the other side of a partition.
+    pub(super) fn may_be_served_elsewhere(&self, key: CallId, now: Instant) -> bool {
+        let own = self.setup.own.get(&key);
+        let Some(own) = own.filter(|own| own.in_doubt && now.since(own.open_since) >= T1) else {
+            return false;
+        };
+        let cx = &*self.cx;
+        let others = || own.arbiters.iter().copied().filter(|one| *one != cx.me());
+        let is_skipped = |one: MemberId| !cx.may_reply(one, key) && cx.may_be_cut_off(one);
+        let is_alone = !others().any(|one| cx.is_present(one, key));
+        let in_minority = !cx.detector.is_in_grace_period() && !cx.holds_majority(key);
+        others().any(is_skipped) && (is_alone || in_minority) && !self.serves_held()
+    }
+
+    /// Returns whether a forwarded request was held while this member was isolated, and the member
+    /// that it was meant for may be serving it on the other side of a partition.
+    pub(super) fn is_kept_in_isolation(&self, kept: &KeptRequest) -> bool {
+        let was_held = self.setup.isolated_at >= Some(kept.since + T1) && !self.serves_held();
+        was_held && self.cx.may_be_cut_off(kept.to.member) && self.cx.is_in_minority()
+    }
+
+    /// Withdraws an undecided reservation, and ends its call.
+    pub(super) fn give_up(&mut self, key: CallId, now: Instant) {
+        let Some(own) = self.setup.own.get(&key) else {
+            return;
+        };
+        let end = own.reservation.end.clone();
+        if own.was_granted {
+            // The caller gets the fallback response, so a late copy must not start another call.
+            self.setup
+                .table
+                .set_outcome(key, InviteOutcome::Refused, now);
+        }
+        self.report_outcome(key, InviteOutcome::Over, now);
+        self.end_held_call(key, end);
+    }
+
+    /// Makes the shard drop a call, and respond if its caller does not retransmit.
+    pub(super) fn end_held_call(&mut self, key: CallId, end: Bytes) {
+        tracing::debug!(
+            ?key,
+            "giving up an INVITE that another member may have served"
+        );
+        self.cx.stats.dropped += 1;
+        self.cx.effects.push(Effect::End { key, end });
+        let judgement = ReservationResult::Ended;
+        self.cx.effects.push(Effect::Judged { key, judgement });
+    }
+}

@@ -1,0 +1,116 @@
+//! A member that was cut off does not serve an INVITE that it has held, because the caller may have
+//! been served elsewhere (SIP.md S3.8).
+
+use callring_testkit::{MS, SECOND, UaConnection, World, request};
+
+const DIAL: &str = "X-Dial: sip:b@192.0.2.20:5080\n";
+
+/// Cuts node 0 off from the other members. The caller still reaches it.
+fn isolate(world: &mut World) {
+    for other in [1, 2] {
+        world.cut(0, other);
+        world.cut(other, 0);
+    }
+}
+
+/// Returns the labels of the messages that node 0 has sent.
+fn sent_by_first(world: &World) -> Vec<String> {
+    let sent = world.sent.iter().filter(|sent| sent.node == 0);
+    sent.map(callring_testkit::Sent::label).collect()
+}
+
+#[test]
+fn invite_that_was_served_elsewhere_does_not_ring_again() {
+    // The INVITE arrives early in the isolation, or shortly before the member continues alone.
+    for (call, after) in [("c1", 0), ("c2", 1), ("c3", 9)] {
+        let mut world = World::early(3);
+        world.establish("");
+        world.sent.clear();
+        isolate(&mut world);
+        world.advance(SECOND * after);
+        world.send(0, "INVITE", call, 1, "j", DIAL);
+        world.advance(500 * MS);
+        world.send(1, "INVITE", call, 1, "j", DIAL);
+        let sent = world.advance(SECOND * 20);
+        assert!(sent.contains("100 INVITE"), "{call}: {sent}");
+        assert_eq!(sent_by_first(&world), [""; 0], "{call}");
+    }
+}
+
+#[test]
+fn retransmission_is_served_once_the_member_continues_alone() {
+    let mut world = World::new(3);
+    world.kill(1);
+    world.kill(2);
+    for wait in [500, 1_000, 2_000, 4_000, 8_000] {
+        world.send(0, "INVITE", "c1", 1, "i", "");
+        assert_eq!(world.advance(MS * wait), "");
+    }
+    world.send(0, "INVITE", "c1", 1, "i", "");
+    assert_eq!(world.advance(100 * MS), "200 INVITE");
+}
+
+#[test]
+fn held_invite_on_a_connection_gets_503() {
+    let mut world = World::new(3);
+    isolate(&mut world);
+    let mut conn = UaConnection::tcp(&mut world, 0, 1);
+    conn.write(&mut world, request("INVITE", "c1", 1, "i", ""));
+    assert_eq!(world.advance(SECOND * 20), "503 INVITE");
+}
+
+#[test]
+fn invite_is_served_after_a_short_isolation() {
+    let mut world = World::new(3);
+    isolate(&mut world);
+    world.send(0, "INVITE", "c1", 1, "i", "");
+    assert_eq!(world.advance(SECOND), "");
+    world.heal();
+    assert_eq!(world.advance(400 * MS), "200 INVITE");
+}
+
+#[test]
+fn ringing_call_that_the_others_have_ended_is_not_answered() {
+    let mut world = World::new(3);
+    world.send(0, "INVITE", "c1", 1, "i", "X-Ring: 6000\n");
+    assert_eq!(world.advance(SECOND), "180 INVITE");
+    isolate(&mut world);
+    let sent = world.advance(SECOND * 30);
+    assert!(
+        sent.starts_with("500 INVITE") && !sent.contains("200"),
+        "{sent}"
+    );
+    assert_eq!(sent_by_first(&world), ["180 INVITE", "500 INVITE"]);
+    assert_eq!(world.tag_count(), 1);
+}
+
+/// A standby member forwards new calls, and serves them itself only if no other member can.
+#[test]
+fn invite_that_could_not_be_forwarded_is_not_served() {
+    let mut world = World::with_metadata(3, |at, meta| meta.intake = [0, 100, 100][at]);
+    isolate(&mut world);
+    world.send(0, "INVITE", "c1", 1, "i", "");
+    let mut conn = UaConnection::tcp(&mut world, 0, 1);
+    conn.write(&mut world, request("INVITE", "c2", 1, "j", ""));
+    world.advance(SECOND * 20);
+    assert_eq!(sent_by_first(&world), ["503 INVITE"]);
+    assert_eq!(world.last().call_id(), "c2");
+}
+
+/// The other members have forgotten the reservation by the time that the INVITE is read.
+#[test]
+fn invite_in_the_buffer_of_a_long_stall_is_not_served() {
+    for timers_after in [0, 100_000] {
+        let mut world = World::new(3);
+        world.freeze(0);
+        world.send(0, "INVITE", "c", 1, "i", "");
+        world.advance(500 * MS);
+        world.send(1, "INVITE", "c", 1, "i", "");
+        assert_eq!(world.advance(300 * MS), "200 INVITE");
+        let tag = world.ack(1, "c", "a");
+        world.send(1, "BYE", "c", 2, "b", &tag);
+        assert_eq!(world.advance(SECOND * 70), "200 BYE");
+        world.thaw(0, (timers_after, 1), |_| {});
+        assert_eq!(world.advance(SECOND * 5), "");
+    }
+}
