@@ -64,6 +64,7 @@ exercise! {
     registered 0 "responses to REGISTER",
     questions 0 "requests to a remote application",
     address_moves 0 "moves of the virtual IP",
+    cdrs 0 "CDRs delivered",
     to_the_last 3 "runs until no state was left",
 }
 

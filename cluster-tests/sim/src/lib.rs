@@ -11,12 +11,15 @@
 //! run also fails if a node logs an ERROR or if too little happened to test anything.
 
 // The hidden modules are for the replay of captures in `cluster-tests`.
+mod anycast;
 mod apps;
 mod bindings;
 mod calls;
+pub mod cli;
 #[doc(hidden)]
 pub mod clock;
 mod cluster;
+pub mod combined;
 mod exercise;
 mod invariants;
 #[doc(hidden)]
@@ -43,7 +46,7 @@ mod world;
 pub use exercise::Exercise;
 pub use invariants::{Invariant, Violation};
 pub use log::describe_panic;
-pub use mutations::{MutationResult, regressions, test_mutation};
+pub use mutations::{regressions, test_mutation};
 pub use plan::{CrashTrigger, Fault, FaultBudget, Kind, OfferAnswerPlan, Plan, TriggerFrame};
 pub use scenario::{Scenario, run, run_scenario, run_with};
 pub use virtual_ip::Addressing;

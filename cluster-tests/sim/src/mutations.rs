@@ -1,37 +1,53 @@
 //! Mutation testing, which disables a protocol rule and runs seeds until an invariant fails, and
 //! the list of regression seeds.
 
-use callring_proto::cluster::{Break, Sabotage};
+use callring_proto::cluster::{Break, Revert, Sabotage};
 
 use crate::invariants::Invariant;
-use crate::scenario::{Scenario, run};
+use crate::scenario::{Scenario, run_scenario};
 
-/// The result of testing one mutation.
+/// A protocol rule that can be disabled.
 #[derive(Clone, Copy, Debug)]
-pub struct MutationResult {
-    /// The disabled rule.
-    pub rule: Break,
-    /// The first seed that detected it, if any did.
-    pub seed: Option<u64>,
-    /// The violated invariant.
-    pub by: Option<Invariant>,
+pub(crate) struct Rule {
+    /// Its numbers in PROTOCOL.md, and its name on the command line.
+    pub(crate) label: (&'static str, &'static str),
+    pub(crate) sabotage: Sabotage,
+    /// Whether only the combined mode detects its absence.
+    pub(crate) needs_combined: bool,
 }
 
-/// Disables `rule` and runs seeds until one violates an invariant that holds with the rule enabled.
+/// Returns all rules that can be disabled.
+pub(crate) fn rules() -> impl Iterator<Item = Rule> {
+    let breaks = Break::ALL.into_iter().map(|rule| Rule {
+        label: rule.label(),
+        sabotage: Sabotage::breaking(rule),
+        needs_combined: false,
+    });
+    breaks.chain(Revert::ALL.iter().map(|rule| Rule {
+        label: rule.label(),
+        sabotage: Sabotage::reverting(*rule),
+        needs_combined: true,
+    }))
+}
+
+/// Runs seeds with a rule disabled, until one violates an invariant that holds with the rule
+/// enabled. Returns that seed and the invariant.
 #[must_use]
-pub fn test_mutation(rule: Break, seeds: impl IntoIterator<Item = u64>) -> MutationResult {
-    let detected = seeds.into_iter().find_map(|seed| {
-        let mutated = run(seed, Sabotage::breaking(rule), false);
+pub fn test_mutation(
+    scenario: Scenario,
+    sabotage: Sabotage,
+    seeds: impl IntoIterator<Item = u64>,
+) -> Option<(u64, Invariant)> {
+    seeds.into_iter().find_map(|seed| {
+        let mutated = run_scenario(scenario, seed, sabotage, false);
         if mutated.violations.is_empty() {
             return None;
         }
-        let baseline = run(seed, Sabotage::default(), false);
+        let baseline = run_scenario(scenario, seed, Sabotage::default(), false);
         let by = mutated.violations.iter().map(|one| one.invariant);
         let known = |by: &Invariant| baseline.violations.iter().any(|one| one.invariant == *by);
         Some((seed, by.filter(|by| !known(by)).min()?))
-    });
-    let (seed, by) = detected.unzip();
-    MutationResult { rule, seed, by }
+    })
 }
 
 /// Returns the seeds that once failed, each with its scenario and a description of the bug.

@@ -17,6 +17,9 @@ use super::plan::Plan;
 /// The idle timeout of a link.
 pub(super) const IDLE: Duration = Duration::from_secs(8);
 
+/// QUIC's default `max_ack_delay`.
+const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
+
 /// A one-way cut or delay between two sets of nodes. Bit i of a mask stands for node i.
 #[derive(Clone, Copy, Debug)]
 struct Impairment {
@@ -48,6 +51,10 @@ pub(super) struct Net {
     /// The number of frames that overtook others.
     pub(super) swapped: u64,
     impairments: Vec<Impairment>,
+    /// The nodes whose links lose packets, the loss per mille and its end.
+    lossy: Option<(u32, u32, Instant)>,
+    /// When each unplugged node reaches the UAs again.
+    unplugged: BTreeMap<usize, Instant>,
     /// For each crashed member and receiver, the time after which none of its frames arrive.
     crash_cutoffs: BTreeMap<(MemberId, usize), Instant>,
 }
@@ -67,6 +74,8 @@ impl Net {
             last_unordered: BTreeMap::new(),
             swapped: 0,
             impairments: Vec::new(),
+            lossy: None,
+            unplugged: BTreeMap::new(),
             crash_cutoffs: BTreeMap::new(),
         }
     }
@@ -79,6 +88,46 @@ impl Net {
             until,
             delay_us,
         });
+    }
+
+    /// Makes the links of these nodes lose packets.
+    pub(super) fn lose(&mut self, nodes: u32, permille: u32, until: Instant) {
+        self.lossy = Some((nodes, permille, until));
+    }
+
+    /// Cuts a node off from the UAs.
+    pub(super) fn unplug(&mut self, node: usize, until: Instant) {
+        self.unplugged.insert(node, until);
+    }
+
+    pub(super) fn is_unplugged(&self, node: usize, now: Instant) -> bool {
+        self.unplugged.get(&node).is_some_and(|until| now < *until)
+    }
+
+    /// Decides whether a lossy link loses a packet.
+    fn is_lost(&self, (from, to): (usize, usize), now: Instant, rng: &mut Rng) -> bool {
+        self.lossy.is_some_and(|(nodes, permille, until)| {
+            now < until
+                && nodes & (1 << from | 1 << to) != 0
+                && rng.random_range(0..1_000) < permille
+        })
+    }
+
+    /// Whether gossip can travel from one node to another, directly or through a third.
+    pub(super) fn has_path(&self, (from, to): (usize, usize), nodes: usize, now: Instant) -> bool {
+        (0..nodes).any(|via| !self.is_cut(from, via, now) && !self.is_cut(via, to, now))
+    }
+
+    /// Returns the groups of nodes that are connected by links which work in both directions.
+    pub(super) fn sides(&self, nodes: usize, now: Instant) -> Vec<Vec<usize>> {
+        let mut sides: Vec<Vec<usize>> = Vec::new();
+        for node in 0..nodes {
+            let is_linked = |side: &mut Vec<_>| side.iter().any(|it| !self.is_cut(node, *it, now));
+            let mut side = Vec::from_iter(sides.extract_if(.., is_linked).flatten());
+            side.push(node);
+            sides.push(side);
+        }
+        sides
     }
 
     /// Removes all cuts and delays.
@@ -139,6 +188,7 @@ impl Net {
         rng: &mut Rng,
     ) -> Option<Instant> {
         let lost = self.cut_until(from, to, now).is_some() || rng.random_range(0..1_000) < 10;
+        let lost = lost || self.is_lost((from, to), now, rng);
         (!lost).then(|| now + self.delay((from, to), now, rng))
     }
 
@@ -154,6 +204,12 @@ impl Net {
         // A lost packet is retransmitted after the probe timeout.
         if rng.random_range(0..1_000) < self.frame_loss {
             at += micros(self.delay_us * 3 + 2_000);
+        }
+        // The probe timeout includes the peer's ack delay, and doubles with each loss.
+        let mut timeout = micros(self.delay_us * 3) + MAX_ACK_DELAY;
+        while timeout < IDLE / 2 && self.is_lost((from, to), now, rng) {
+            at += timeout;
+            timeout *= 2;
         }
         if let Some(heals) = self.cut_until(from, to, now) {
             at = heals + self.delay((from, to), heals, rng);

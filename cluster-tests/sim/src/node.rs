@@ -42,7 +42,8 @@ pub enum Inbound {
 /// An output of a node.
 pub enum NodeOutput {
     Membership(MembershipEffect),
-    Shard(Output),
+    /// An output of the shard with this index.
+    Shard(u16, Output),
 }
 
 /// One incarnation of a node. Its methods take and return simulation time.
@@ -281,9 +282,8 @@ impl NodeInstance {
             return Some(NodeOutput::Membership(effect));
         }
         let now = self.clock.local(at);
-        let mut shards = self.shards.iter_mut();
-        let output = shards.find_map(|shard| shard.poll_output(now));
-        output.map(NodeOutput::Shard)
+        let mut shards = (0..).zip(&mut self.shards);
+        shards.find_map(|(index, shard)| Some(NodeOutput::Shard(index, shard.poll_output(now)?)))
     }
 
     /// Returns the node's earliest deadline.

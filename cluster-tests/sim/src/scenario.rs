@@ -1,9 +1,12 @@
 //! The scenarios, and the entry points that run one seed of them.
 
+use std::collections::BTreeMap;
+
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::Sabotage;
 use callring_proto::cluster::policy::AckPolicy;
 
+use crate::combined::{self, Selection};
 use crate::exercise::Exercise;
 use crate::invariants::{Invariant, Violation};
 use crate::plan::{Plan, sites};
@@ -35,6 +38,8 @@ pub enum Scenario {
     Sites(AckPolicy),
     /// No calls: the cluster registers with a carrier and pings it with OPTIONS.
     Trunk,
+    /// The seed picks a workload, a topology, an addressing and faults, unless they are fixed.
+    Combined(Selection),
 }
 
 /// Runs one seed of a scenario, in which each node has its own address.
@@ -43,7 +48,7 @@ pub fn run_scenario(scenario: Scenario, seed: u64, sabotage: Sabotage, verbose: 
     run_with((scenario, Addressing::PerNode), seed, sabotage, verbose)
 }
 
-/// Runs one seed of a scenario, with this addressing.
+/// Runs one seed of a scenario, with this addressing. A combined run has its own.
 #[must_use]
 pub fn run_with(
     (scenario, addressing): (Scenario, Addressing),
@@ -52,6 +57,7 @@ pub fn run_with(
     verbose: bool,
 ) -> Outcome {
     let mut plan = match scenario {
+        Scenario::Combined(fixed) => combined::plan(seed, fixed),
         Scenario::Trunk => trunk::plan(seed),
         Scenario::Talks => offer_answer::plan(seed),
         Scenario::Remote => remote::plan(seed),
@@ -62,15 +68,19 @@ pub fn run_with(
             ..Plan::draw(seed)
         },
     };
-    plan.addressing = addressing;
+    if plan.combination.is_none() {
+        plan.addressing = addressing;
+    }
     if verbose {
         log::eprintln_line(&format!("{plan:#?}"));
     }
-    let kind = plan.kind;
+    let (kind, combination) = (plan.kind, plan.combination);
     let (outcome, errors) = log::guard(verbose, || World::new(plan, sabotage, verbose).run());
     let mut outcome = outcome.unwrap_or_else(|| Outcome {
         seed,
         kind,
+        combination,
+        exemptions: BTreeMap::new(),
         exercise: Exercise::default(),
         rejected: 0,
         violations: Vec::new(),

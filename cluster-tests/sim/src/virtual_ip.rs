@@ -24,21 +24,25 @@ pub enum Addressing {
     PerNode,
     /// The only listener of every node is a virtual IP, which moves.
     VirtualIp,
+    /// The only listener of every node is an anycast address.
+    Anycast,
+    /// Each node has its own address, and UAs send to that of the edge.
+    Edge,
 }
 
 impl Addressing {
     /// Returns the address that a node advertises and sends from.
     pub(crate) fn address(self, node: usize) -> SocketAddr {
         match self {
-            Self::PerNode => sip_addr(node),
-            Self::VirtualIp => SocketAddr::from(([10, 0, 0, 100], 5060)),
+            Self::PerNode | Self::Edge => sip_addr(node),
+            Self::VirtualIp | Self::Anycast => SocketAddr::from(([10, 0, 0, 100], 5060)),
         }
     }
 
     pub(crate) const fn scope(self) -> Scope {
         match self {
-            Self::PerNode => Scope::Node,
-            Self::VirtualIp => Scope::Cluster,
+            Self::PerNode | Self::Edge => Scope::Node,
+            Self::VirtualIp | Self::Anycast => Scope::Cluster,
         }
     }
 }
@@ -52,6 +56,8 @@ pub(crate) struct VirtualIp {
     moves_at: Instant,
     /// Whether the holder has failed its health check since it received the address.
     has_failed: bool,
+    /// Whether the address also moves without a failure.
+    pub(crate) is_restless: bool,
 }
 
 impl VirtualIp {
@@ -62,6 +68,7 @@ impl VirtualIp {
             rng: seeded(seed, 9, 9),
             moves_at: Instant::START,
             has_failed: false,
+            is_restless: true,
         })
     }
 
@@ -71,7 +78,7 @@ impl VirtualIp {
         if !ready.contains(&self.holder) && !std::mem::replace(&mut self.has_failed, true) {
             self.moves_at = now + random_ms(&mut self.rng, FAILOVER_MS);
         }
-        if now < self.moves_at {
+        if now < self.moves_at || !(self.is_restless || self.has_failed) {
             return None;
         }
         let others = ready.iter().copied().filter(|node| *node != self.holder);

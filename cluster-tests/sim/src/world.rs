@@ -1,23 +1,26 @@
 //! The simulator's event loop. A run has these phases: cluster formation, faults, recovery, the
 //! audit and, optionally, the check for leaked state.
 
+use std::collections::BTreeMap;
 use std::hash::Hasher as _;
 
+use callring_observer::{self as observer, Check, Exemption, RECOVERY_TIME, Report, Tap};
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::Sabotage;
-use callring_proto::io::Input;
 use callring_proto::shard::Residue;
 
 use crate::bindings::Registrations;
 use crate::calls::Calls;
 use crate::cluster::driver::{Driver, Workload};
 use crate::cluster::env::{Env, Event};
+use crate::combined::phones::Phones;
+use crate::combined::{Combination, WorkloadKind, observation};
 use crate::exercise::Exercise;
 use crate::invariants::audit::{Audit, ShardAudit};
 use crate::invariants::{Invariant, Violation};
 use crate::log;
 use crate::net::IDLE;
-use crate::node::{Inbound, name};
+use crate::node::name;
 use crate::offer_answer::Negotiations;
 use crate::plan::{CALLS_START, Fault, FaultBudget, Kind, Plan};
 use crate::remote::Customers;
@@ -28,6 +31,10 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time after the last call until all state must be gone. It covers the lifetime of tombstones,
 /// then of the routes to them, and the intervals between scans.
 const RESIDUE_TIMEOUT: Duration = Duration::from_secs(32 + 4 + 64 + 10);
+/// The time from the last hang-up of a combined run until its CDRs must have arrived.
+const CDR_TIME: Duration = Duration::from_secs(2);
+/// The time in which the nodes list their calls.
+const LIST_TIME: Duration = Duration::from_millis(20);
 /// How often a failed audit is retried before it counts as a violation.
 const AUDIT_RETRIES: u8 = 3;
 
@@ -38,6 +45,10 @@ pub struct Outcome {
     pub seed: u64,
     /// The fault pattern.
     pub kind: Kind,
+    /// What the seed has picked in the combined mode.
+    pub combination: Option<Combination>,
+    /// How often each exemption from a check was used.
+    pub exemptions: BTreeMap<Exemption, u64>,
     /// The coverage counters.
     pub exercise: Exercise,
     /// The number of in-dialog requests that were rejected temporarily (491, 500).
@@ -60,15 +71,22 @@ impl World {
     /// Creates the initial state for a plan.
     #[must_use]
     pub fn new(plan: Plan, sabotage: Sabotage, verbose: bool) -> Self {
-        let workload: Box<dyn Workload> = match plan.offer_answer {
-            Some(_) => Box::<Negotiations>::default(),
+        let workload: Box<dyn Workload> = match plan.combination.map(|one| one.workload) {
+            Some(kind @ (WorkloadKind::Answer | WorkloadKind::B2bua | WorkloadKind::Registrar)) => {
+                Box::new(Phones::new(kind))
+            }
+            None if plan.offer_answer.is_some() => Box::<Negotiations>::default(),
             None if plan.trunk => Box::<Carrier>::default(),
             None if plan.customers > 0 => Box::<Customers>::default(),
             None if plan.users > 0 => Box::<Registrations>::default(),
             None => Box::<Calls>::default(),
         };
+        let mut env = Env::new(plan, sabotage, verbose);
+        if env.plan.combination.is_some() {
+            env.observation.begin(workload.observer_settings());
+        }
         Self {
-            env: Env::new(plan, sabotage, verbose),
+            env,
             workload,
             audit_retries: 0,
         }
@@ -81,7 +99,7 @@ impl World {
         for node in 0..plan.nodes {
             self.driver().start_node(node);
         }
-        self.driver().check_virtual_ip();
+        self.driver().check_health();
         self.workload.start(&mut self.env);
         for (at, fault) in &plan.faults {
             self.env.push(CALLS_START + *at, Event::Fault(*fault));
@@ -89,9 +107,20 @@ impl World {
         self.env
             .push(CALLS_START + plan.faults_end_at, Event::EndFaults);
         self.env.push(plan.audit_time(), Event::Audit);
+        if plan.combination.is_some() {
+            // The list of calls is also checked while calls are up.
+            let mut report = self.observe_at(plan.audit_time());
+            let violations = &mut report.violations;
+            violations.retain(|one| one.check == Check::ListDisagrees);
+            report.exemptions.clear();
+            observation::apply(&mut self.env, report);
+        }
         self.run_until(plan.audit_time() + RUN_TIMEOUT, |world| {
             world.env.exercise.books > 0 && world.workload.is_done(&world.env)
         });
+        if plan.combination.is_some() {
+            self.check_observations();
+        }
         if plan.check_residue {
             self.run_until(self.env.now + RESIDUE_TIMEOUT, |_| false);
             self.check_no_residue();
@@ -106,11 +135,30 @@ impl World {
         Outcome {
             seed: plan.seed,
             kind: plan.kind,
+            combination: plan.combination,
+            exemptions: env.checker.exemptions,
             exercise: env.exercise,
             rejected: env.rejected,
             violations: env.checker.violations,
             trace: env.trace.finish(),
         }
+    }
+
+    /// Runs until `at`, lists the calls and returns the report of the endpoint checker.
+    fn observe_at(&mut self, at: Instant) -> Report {
+        self.run_until(at, |_| false);
+        self.driver().list_calls();
+        self.run_until(at + LIST_TIME, |_| false);
+        self.env.observation.report(self.env.now)
+    }
+
+    /// Runs the endpoint checker after the last call. It waits for checks that are undecided.
+    fn check_observations(&mut self) {
+        let mut report = self.observe_at(self.env.now + CDR_TIME);
+        if report.undecided > 0 {
+            report = self.observe_at(self.env.now + RECOVERY_TIME);
+        }
+        observation::apply(&mut self.env, report);
     }
 
     fn driver(&mut self) -> Driver<'_> {
@@ -134,15 +182,25 @@ impl World {
         match event {
             Event::Node(node, me, input) => self.driver().deliver(node, me, *input),
             Event::Late(node, me, input) => self.driver().process_and_drain(node, me, *input),
-            Event::ToUa(from, to, sip) => self.workload.deliver(&mut self.env, from, to, *sip),
+            Event::ToUa(from, to, sip) => {
+                let (now, tap) = (self.env.now, Tap::EndpointReceived(Some(from)));
+                self.env.observation.on_sip(now, tap, sip.bytes());
+                self.workload.deliver(&mut self.env, from, to, *sip);
+            }
             Event::UaTimer(index) => self.workload.on_timer(&mut self.env, index),
             Event::LinkUp(one, other) => self.driver().link_up(one, other),
             Event::LinkDown(at, from, session) => self.driver().link_down(at, from, session),
+            Event::Metadata(of, to) => self.driver().deliver_metadata(of, to),
+            Event::PortCheck(at, dead) => self.driver().check_port(at, dead),
+            Event::FaultEnded(id) => {
+                let event = observer::Event::FaultEnded { id };
+                self.env.observation.record(self.env.now, event);
+            }
             Event::Fault(fault) => self.inject_fault(fault),
             Event::Undrain(node) => self.driver().set_draining(node, false),
             Event::Restart(node) => self.driver().start_node(node),
             Event::Resume(node, me) => self.driver().resume(node, me),
-            Event::CheckVirtualIp => self.driver().check_virtual_ip(),
+            Event::CheckHealth => self.driver().check_health(),
             Event::EndFaults => self.end_faults(),
             Event::Audit => self.audit(),
         }
@@ -156,26 +214,21 @@ impl World {
                 node,
                 restart_after,
             } => self.crash(node, restart_after),
-            Fault::Pause { node, span } => {
-                let Some(instance) = env.nodes.get_mut(node) else {
-                    return;
-                };
-                if instance.paused.is_none() {
-                    instance.paused_at = now;
-                }
-                let until = instance.paused.unwrap_or(now).max(now + span);
-                instance.paused = Some(until);
-                let (me, links) = (instance.me, instance.links.clone());
-                env.exercise.pauses += 1;
-                env.push(until, Event::Resume(node, me));
-                for (member, session) in links.into_iter().filter(|_| until > now + IDLE) {
-                    env.push(now + IDLE, Event::LinkDown(member, me, session));
-                }
-            }
+            Fault::Pause { node, span } => self.pause(node, span),
             Fault::Cut { from, to, span } => {
                 env.exercise.cuts += 1;
                 self.cut(from, to, span);
             }
+            Fault::Partition { one, other, span } => self.partition(one, other, span),
+            Fault::Unplug { node, span } => {
+                env.net.unplug(node, now + span);
+                self.partition(1 << node, !(1 << node), span);
+            }
+            Fault::Loss {
+                nodes,
+                permille,
+                span,
+            } => env.net.lose(nodes, permille, now + span),
             Fault::Isolate { node, span } => {
                 env.exercise.isolated += 1;
                 self.cut(self.env.plan.all_nodes() & !(1 << node), 1 << node, span);
@@ -202,6 +255,31 @@ impl World {
                 self.env.push(now + span, Event::Undrain(node));
             }
         }
+        observation::on_fault(&mut self.env, fault);
+    }
+
+    fn pause(&mut self, node: usize, span: Duration) {
+        let (now, env) = (self.env.now, &mut self.env);
+        let Some(instance) = env.nodes.get_mut(node) else {
+            return;
+        };
+        if instance.paused.is_none() {
+            instance.paused_at = now;
+        }
+        let until = instance.paused.unwrap_or(now).max(now + span);
+        instance.paused = Some(until);
+        let (me, links) = (instance.me, instance.links.clone());
+        env.exercise.pauses += 1;
+        env.push(until, Event::Resume(node, me));
+        for (member, session) in links.into_iter().filter(|_| until > now + IDLE) {
+            env.push(now + IDLE, Event::LinkDown(member, me, session));
+        }
+    }
+
+    fn partition(&mut self, one: u32, other: u32, span: Duration) {
+        self.env.exercise.cuts += 2;
+        self.cut(one, other, span);
+        self.cut(other, one, span);
     }
 
     fn crash(&mut self, node: usize, restart_after: Option<Duration>) {
@@ -218,11 +296,8 @@ impl World {
             env.push(now + IDLE, Event::LinkDown(*member, instance.me, *session));
             // The host of every other node stays up, and reports the closed port.
             if let Some(at) = env.nodes.node_of(*member).filter(|_| node % 2 == 1) {
-                let report = Box::new(Inbound::Shard(0, Input::Refused(instance.me)));
-                env.push(
-                    now + Duration::from_millis(40),
-                    Event::Node(at, *member, report),
-                );
+                let check = Event::PortCheck((at, *member), (node, instance.me));
+                env.push(now + Duration::from_millis(40), check);
             }
         }
         env.nodes.crashed.push((now, instance));
@@ -300,14 +375,18 @@ impl World {
         if !env.nodes.has_majority() {
             return;
         }
-        let established = self.workload.established_calls().into_iter();
+        let established = self.workload.established_calls(env).into_iter();
         let ended = env.checker.histories.iter().filter(|(_, one)| one.ended);
         let audit = Audit {
             shards,
             expected: established.filter(|key| !env.is_lost(*key)).collect(),
             ended: ended.map(|(key, _)| *key).collect(),
             copies: env.plan.copies,
-            nodes: env.nodes.live().count(),
+            nodes: env
+                .nodes
+                .live()
+                .filter(|(node, _)| !env.plan.is_edge(*node))
+                .count(),
         };
         let (unrestored, miscounted) = (audit.check_restored(), audit.check_gauges());
         // A claim or replica set change may be in progress. A real violation persists, so retry.

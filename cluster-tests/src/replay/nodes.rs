@@ -224,10 +224,10 @@ impl ReplayCluster {
             let (me, now) = (instance.me, self.now);
             match instance.poll(now) {
                 None => break,
-                Some(NodeOutput::Shard(Output::Forward { shard, input, .. })) => {
+                Some(NodeOutput::Shard(_, Output::Forward { shard, input, .. })) => {
                     instance.handle(Inbound::Shard(shard, input), now);
                 }
-                Some(NodeOutput::Shard(Output::Frame { to, bytes })) => {
+                Some(NodeOutput::Shard(_, Output::Frame { to, bytes })) => {
                     let header = wire::decode(&bytes, wire::VERSION);
                     let (address, _) = header.expect("a node's own frame can be read");
                     if let Some(&session) = instance.links.get(&to) {
@@ -240,7 +240,7 @@ impl ReplayCluster {
                         self.send(node, self.index_of(to.node), inbound);
                     }
                 }
-                Some(NodeOutput::Shard(output)) => {
+                Some(NodeOutput::Shard(_, output)) => {
                     let name = self.all[node].name.clone();
                     self.outputs.push_back((name, output));
                 }

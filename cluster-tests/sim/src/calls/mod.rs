@@ -103,6 +103,9 @@ impl Workload for Calls {
         if !message.is_request() {
             return self.run_caller(env, index, |ua, cx| ua.on_response(&message, &sealer, cx));
         }
+        if *message.method() == Method::Options && message.to_tag().is_none() {
+            return env.send_to_node(to, from, &plain_response(&message, 200));
+        }
         if *message.method() == Method::Bye {
             check_bye_timing(env, index, &self.callers[index]);
         }
@@ -131,7 +134,7 @@ impl Workload for Calls {
         callers.filter(|ua| ua.is_ringing_at(node)).count()
     }
 
-    fn established_calls(&self) -> Vec<CallId> {
+    fn established_calls(&self, _: &Env) -> Vec<CallId> {
         let callers = self.callers.iter();
         callers.filter_map(Caller::established_call).collect()
     }

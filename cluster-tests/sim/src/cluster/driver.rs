@@ -6,17 +6,20 @@ use std::net::SocketAddr;
 use std::ops::Range;
 
 use bytes::Bytes;
-use callring_proto::app::{Apps, TaskRun};
+use callring_observer::{Settings, Tap};
+use callring_proto::app::{Apps, TaskError, TaskRun};
+use callring_proto::base::cdr::{CdrReceipt, CdrSink};
 use callring_proto::base::ids::{CallId, Incarnation, MemberId, NodeId};
+use callring_proto::base::peer::PeerReportMap;
 use callring_proto::base::quota::Quotas;
 use callring_proto::base::rng::from_seed;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::Break;
-use callring_proto::cluster::membership::{Membership, MembershipConfig, MembershipEffect};
+use callring_proto::cluster::membership::{Membership, MembershipEffect};
 use callring_proto::cluster::policy::{AlonePolicy, Replication};
-use callring_proto::cluster::view::Metadata;
-use callring_proto::io::{ControlRequest, ControlResponse, Input, Output, has_stalled};
-use callring_proto::shard::{Shard, ShardConfig};
+use callring_proto::cluster::view::{Metadata, Role};
+use callring_proto::io::{CallFilter, ControlRequest, ControlResponse, Input, Output, has_stalled};
+use callring_proto::shard::{Scope, Shard, ShardConfig};
 use callring_proto::sip::Message;
 use callring_proto::wire::{self, Frame};
 use rand::RngExt as _;
@@ -38,13 +41,22 @@ const RELINK_US: Range<u64> = 60_000..700_000;
 /// The time in which metadata reaches another node, in microseconds.
 const METADATA_US: Range<u64> = 50_000..400_000;
 
-/// The interval at which the holder of the virtual IP is checked.
+/// The interval at which a node checks the port of a member that it cannot reach.
+const PORT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the nodes' health is checked for a shared address.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The number of the control requests that list the calls.
+const LIST_CALLS: u64 = u64::MAX;
 
 /// A scenario's application, its UAs and its checks.
 pub(crate) trait Workload {
     /// Returns the applications of a node that starts.
     fn apps(&self, plan: &Plan) -> Apps;
+    /// Returns the settings of the endpoint checker in a combined run.
+    fn observer_settings(&self) -> Settings {
+        Settings::default()
+    }
     /// Creates the UAs and schedules their first timers.
     fn start(&mut self, env: &mut Env);
     /// Handles an [`Event::UaTimer`], which may be outdated.
@@ -58,6 +70,8 @@ pub(crate) trait Workload {
     fn on_task(&mut self, _: &mut Env, _node: (usize, MemberId), run: &TaskRun) {
         unreachable!("the application runs no tasks: {:?}", run.key);
     }
+    /// Handles the peer reports of a node's shard.
+    fn on_peer_reports(&mut self, _: &mut Env, _node: usize, _shard: u16, _: PeerReportMap) {}
     fn on_control_response(&mut self, _: &mut Env, _ask: u64, _: ControlResponse) {}
     /// Called when the audit begins, after the faults have ended.
     fn on_audit(&mut self, _: &mut Env) {}
@@ -66,7 +80,7 @@ pub(crate) trait Workload {
         0
     }
     /// Returns the calls that the audit must find.
-    fn established_calls(&self) -> Vec<CallId> {
+    fn established_calls(&self, _: &Env) -> Vec<CallId> {
         Vec::new()
     }
     /// Whether the run may end. It is called only after the audit has begun.
@@ -121,14 +135,16 @@ impl<'a> Driver<'a> {
         let reuse = env.sabotage.breaks(Break::SameIncarnation);
         let (number, boot) = if reuse { (1, 1) } else { (number, boot) };
         let identity = identity(node, Incarnation { number, boot });
-        let (me, config) = (identity.member(), MembershipConfig::local());
+        let (me, config) = (identity.member(), plan.membership);
         let membership = Membership::new(identity, config, from_seed(rng.random()), first);
         let apps = self.workload.apps(plan).shares(Quotas::default());
+        let apps = apps.cdrs(plan.combination.map(|_| CdrSink::Url));
         let shards = (0..plan.shards).map(|shard| {
-            let mut shard = Shard::new(ShardConfig {
+            let mut config = ShardConfig {
                 replication: Replication {
                     copies: plan.copies,
                     ack: plan.ack,
+                    when: plan.when,
                     silence: Duration::from_millis(50),
                     alone: AlonePolicy::Serve,
                     ..Replication::default()
@@ -142,7 +158,11 @@ impl<'a> Driver<'a> {
                     apps.clone(),
                     rng,
                 )
-            });
+            };
+            if plan.is_edge(node) {
+                config.listeners[0].scope = Scope::Cluster;
+            }
+            let mut shard = Shard::new(config);
             shard.sabotage(env.sabotage);
             shard
         });
@@ -151,8 +171,13 @@ impl<'a> Driver<'a> {
 
     fn metadata(&self, node: usize) -> Metadata {
         let is_west = self.env.plan.west >> node & 1 == 1;
+        let is_edge = self.env.plan.is_edge(node);
+        let is_east = self.env.plan.west != 0 && !is_edge;
+        let other_site = if is_east { "east" } else { "" };
         Metadata {
-            site: if is_west { "west" } else { "" }.into(),
+            site: if is_west { "west" } else { other_site }.into(),
+            role: if is_edge { Role::Edge } else { Role::Member },
+            wire: self.env.plan.wire_max(node),
             draining: self.env.nodes.all[node].draining,
             ..metadata(self.env.plan.addressing, node, self.env.plan.shards)
         }
@@ -160,8 +185,32 @@ impl<'a> Driver<'a> {
 
     /// Schedules the delivery of one node's metadata to another.
     fn send_metadata(&mut self, of: (usize, MemberId), to: (usize, MemberId), at: Instant) {
-        let inbound = Inbound::Metadata(of.1, Box::new(self.metadata(of.0)));
-        self.env.push_input(at, to, inbound);
+        self.env.push(at, Event::Metadata(of, to));
+    }
+
+    pub(crate) fn deliver_metadata(&mut self, of: (usize, MemberId), to: (usize, MemberId)) {
+        let env = &mut *self.env;
+        if env.net.has_path((of.0, to.0), env.plan.nodes, env.now) {
+            let inbound = Inbound::Metadata(of.1, Box::new(self.metadata(of.0)));
+            self.deliver(to.0, to.1, inbound);
+        } else if env.nodes.member(of.0) == Some(of.1) {
+            let at = env.after_us(METADATA_US);
+            self.send_metadata(of, to, at);
+        }
+    }
+
+    /// Reports the closed port of a crashed member to a node, as soon as ICMP can pass.
+    pub(crate) fn check_port(&mut self, at: (usize, MemberId), dead: (usize, MemberId)) {
+        let env = &mut *self.env;
+        if env.nodes.get(dead.0).is_some() {
+            return;
+        }
+        if env.net.is_cut(at.0, dead.0, env.now) {
+            return env.push(env.now + PORT_CHECK_INTERVAL, Event::PortCheck(at, dead));
+        }
+        for shard in 0..env.plan.shards {
+            self.deliver(at.0, at.1, Inbound::Shard(shard, Input::Refused(dead.1)));
+        }
     }
 
     fn exchange_metadata(&mut self, a: (usize, MemberId), b: (usize, MemberId), us: Range<u64>) {
@@ -187,20 +236,18 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Runs the health check of the virtual IP, which a node passes while `/readyz` would return
-    /// 200, and notifies a new holder.
-    pub(crate) fn check_virtual_ip(&mut self) {
+    /// Runs the health check of a shared address, and notifies a new holder of the virtual IP.
+    pub(crate) fn check_health(&mut self) {
         let env = &mut *self.env;
-        let is_ready = |node: &usize| {
-            let is_running = env.nodes.get(*node).is_some_and(|one| one.paused.is_none());
-            is_running && !env.nodes.all[*node].draining
-        };
-        let ready = Vec::from_iter((0..env.plan.nodes).filter(is_ready));
-        let Some(virtual_ip) = &mut env.virtual_ip else {
+        if env.virtual_ip.is_none() && env.anycast.is_none() {
             return;
-        };
-        let holder = virtual_ip.check(&ready, env.now);
-        env.push(env.now + HEALTH_CHECK_INTERVAL, Event::CheckVirtualIp);
+        }
+        let (ready, now) = (env.ready_nodes(), env.now);
+        if let Some(anycast) = &mut env.anycast {
+            anycast.check(&ready, now);
+        }
+        let holder = env.virtual_ip.as_mut().and_then(|ip| ip.check(&ready, now));
+        env.push(now + HEALTH_CHECK_INTERVAL, Event::CheckHealth);
         if let Some((node, me)) = holder.and_then(|node| Some((node, env.nodes.member(node)?))) {
             env.exercise.address_moves += 1;
             env.log(|| format!("the virtual IP moves to {}", name(node)));
@@ -331,6 +378,10 @@ impl<'a> Driver<'a> {
         {
             return false; // The frame's session has ended.
         }
+        if let Inbound::Shard(_, Input::Sip { bytes, .. }) = &inbound {
+            let tap = Tap::NodeReceived(node);
+            self.env.observation.on_sip(self.env.now, tap, bytes);
+        }
         instance.handle(inbound, self.env.now);
         true
     }
@@ -380,10 +431,10 @@ impl<'a> Driver<'a> {
         while let Some(instance) = self.env.nodes.get_mut(node) {
             let me = instance.me;
             match instance.poll(now) {
-                Some(NodeOutput::Shard(Output::Forward { shard, input, .. })) => {
+                Some(NodeOutput::Shard(_, Output::Forward { shard, input, .. })) => {
                     instance.handle(Inbound::Shard(shard, input), now);
                 }
-                Some(NodeOutput::Shard(output)) => self.on_output((node, me), output),
+                Some(NodeOutput::Shard(shard, output)) => self.on_output((node, me), shard, output),
                 Some(NodeOutput::Membership(effect)) => match effect {
                     MembershipEffect::Send { to, bytes } => self.send_gossip(node, to, bytes),
                     MembershipEffect::View(view) => instance.notify_shards(&Input::View(view), now),
@@ -432,7 +483,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn on_output(&mut self, from: (usize, MemberId), output: Output) {
+    fn on_output(&mut self, from: (usize, MemberId), shard: u16, output: Output) {
         let (env, workload) = (&mut *self.env, &mut *self.workload);
         match output {
             Output::Sip { flow, bytes } => {
@@ -440,11 +491,53 @@ impl<'a> Driver<'a> {
                 workload.on_sip_output(env, from.0, flow.remote, &message);
             }
             Output::Frame { to, bytes } => self.send_frame(from, to, &bytes),
+            Output::Answer {
+                ask: LIST_CALLS,
+                answer: ControlResponse::Calls(calls),
+            } => env.observation.on_listed(calls),
             Output::Answer { ask, answer } => workload.on_control_response(env, ask, answer),
+            Output::Task(run) if run.task.name == CdrSink::Url.function() => {
+                self.deliver_cdrs(from, shard, &run);
+            }
             Output::Task(run) => workload.on_task(env, from, &run),
-            Output::Peers(_) => {} // No scenario routes calls by the state of a peer.
-            // No UA has a connection or a host name, and nothing subscribes to steps or CDRs.
+            Output::Peers(reports) => workload.on_peer_reports(env, from.0, shard, reports),
+            // No UA has a connection or a host name, and nothing subscribes to steps.
             other => unreachable!("unexpected output {other:?}"),
+        }
+    }
+
+    /// Passes CDRs to the sink, which confirms them unless the node is unplugged.
+    fn deliver_cdrs(&mut self, from: (usize, MemberId), shard: u16, run: &TaskRun) {
+        let env = &mut *self.env;
+        let (outcome, at) = if env.reaches_endpoints(from.0) {
+            let cdrs = || String::from_utf8_lossy(&run.task.payload);
+            env.log(|| format!("{} delivers CDRs {}", name(from.0), cdrs()));
+            env.exercise.cdrs += env.observation.on_cdrs(env.now, &run.task.payload);
+            let receipt = serde_json::to_vec(&CdrReceipt::default()).expect("plain data");
+            (Ok(receipt.into()), env.after_us(200..30_000))
+        } else {
+            (Err(TaskError::TimedOut), env.after_us(1_000..10_000_000))
+        };
+        let done = Input::TaskDone {
+            key: run.key,
+            number: run.number,
+            epoch: run.epoch,
+            outcome,
+        };
+        env.push_input(at, from, Inbound::Shard(shard, done));
+    }
+
+    /// Requests the list of calls from every shard, as `callring calls` does.
+    pub(crate) fn list_calls(&mut self) {
+        for (node, me) in Vec::from_iter(self.env.nodes.live()) {
+            for shard in 0..self.env.plan.shards {
+                let (ask, limit) = (LIST_CALLS, usize::MAX);
+                let request = ControlRequest::Calls(Box::new(CallFilter {
+                    limit,
+                    ..CallFilter::default()
+                }));
+                self.deliver(node, me, Inbound::Shard(shard, Input::Ask { ask, request }));
+            }
         }
     }
 

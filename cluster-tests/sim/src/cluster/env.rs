@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use callring_observer::Tap;
 use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::Instant;
@@ -18,6 +19,8 @@ use callring_proto::wire::{Frame, PromiseRecord};
 use rand::RngExt as _;
 
 use super::nodes::Nodes;
+use crate::anycast::Anycast;
+use crate::combined::observation::Observation;
 use crate::exercise::Exercise;
 use crate::invariants::Invariant;
 use crate::invariants::checker::Checker;
@@ -26,9 +29,9 @@ use crate::net::Net;
 use crate::node::{Inbound, name, sealer, udp_input};
 use crate::plan::{CrashTrigger, Fault, FaultBudget, Plan};
 use crate::queue::EventQueue;
-use crate::random::{random_us, seeded};
+use crate::random::{choose, random_us, seeded};
 use crate::ua::{UaContext, UaOutput};
-use crate::virtual_ip::VirtualIp;
+use crate::virtual_ip::{Addressing, VirtualIp};
 
 pub(crate) enum Event {
     Node(usize, MemberId, Box<Inbound>),
@@ -39,11 +42,18 @@ pub(crate) enum Event {
     UaTimer(usize),
     LinkUp(MemberId, MemberId),
     LinkDown(MemberId, MemberId, u64),
+    /// The metadata of the first member reaches the second, if there is a path between them.
+    Metadata((usize, MemberId), (usize, MemberId)),
+    /// A node checks the port of a crashed node, whose host is up.
+    PortCheck((usize, MemberId), (usize, MemberId)),
     Fault(Fault),
+    /// The fault with this number ends, for the endpoint checker.
+    FaultEnded(u64),
     Undrain(usize),
     Restart(usize),
     Resume(usize, MemberId),
-    CheckVirtualIp,
+    /// The health check that moves the virtual IP or the anycast routes.
+    CheckHealth,
     /// All faults end.
     EndFaults,
     Audit,
@@ -59,6 +69,9 @@ pub(crate) struct Env {
     pub(crate) sealer: Arc<Sealer>,
     pub(crate) nodes: Nodes,
     pub(crate) virtual_ip: Option<VirtualIp>,
+    pub(crate) anycast: Option<Anycast>,
+    /// The endpoint checker of a combined run.
+    pub(crate) observation: Observation,
     /// The plan's crash trigger, until it fires or the faults end. Its `nth` counts down.
     pub(crate) trigger: Option<CrashTrigger>,
     pub(crate) checker: Checker,
@@ -73,6 +86,10 @@ pub(crate) struct Env {
 
 impl Env {
     pub(crate) fn new(plan: Plan, sabotage: Sabotage, verbose: bool) -> Self {
+        let mut virtual_ip = VirtualIp::new(plan.addressing, plan.seed);
+        if let Some(virtual_ip) = &mut virtual_ip {
+            virtual_ip.is_restless = plan.is_address_restless;
+        }
         Self {
             sabotage,
             now: Instant::START,
@@ -81,7 +98,9 @@ impl Env {
             net: Net::new(&plan),
             sealer: sealer(),
             nodes: Nodes::new(plan.nodes),
-            virtual_ip: VirtualIp::new(plan.addressing, plan.seed),
+            virtual_ip,
+            anycast: (plan.addressing == Addressing::Anycast).then(|| Anycast::new(plan.seed)),
+            observation: Observation::default(),
             trigger: plan.trigger,
             checker: Checker::new(&plan),
             trace: DefaultHasher::new(),
@@ -140,6 +159,37 @@ impl Env {
         }
     }
 
+    /// Whether the node reaches the UAs and the services outside the cluster.
+    pub(crate) fn reaches_endpoints(&self, node: usize) -> bool {
+        !self.net.is_unplugged(node, self.now)
+    }
+
+    /// Returns the members that pass a health check, because `/readyz` would return 200.
+    pub(crate) fn ready_nodes(&self) -> Vec<usize> {
+        let is_ready = |node: &usize| {
+            let is_running = self
+                .nodes
+                .get(*node)
+                .is_some_and(|one| one.paused.is_none());
+            let is_reached = self.reaches_endpoints(*node) && !self.plan.is_edge(*node);
+            is_running && is_reached && !self.nodes.all[*node].draining
+        };
+        Vec::from_iter((0..self.plan.nodes).filter(is_ready))
+    }
+
+    /// Returns the address to which a UA sends a request outside a dialog.
+    pub(crate) fn entry_address(&mut self) -> SocketAddr {
+        let node = match self.plan.addressing {
+            Addressing::PerNode => {
+                let ready = self.ready_nodes();
+                choose(&mut self.rng, &ready).unwrap_or(0)
+            }
+            Addressing::Edge => self.plan.edges.trailing_zeros() as usize,
+            Addressing::VirtualIp | Addressing::Anycast => 0,
+        };
+        self.plan.addressing.address(node)
+    }
+
     pub(crate) fn ua_context(&mut self) -> UaContext<'_> {
         UaContext {
             now: self.now,
@@ -149,15 +199,21 @@ impl Env {
         }
     }
 
-    /// Returns the node that receives a datagram for `node`: the holder of the virtual IP, if there
-    /// is one.
-    fn receiver(&self, node: usize) -> usize {
-        self.virtual_ip.as_ref().map_or(node, |ip| ip.holder)
+    /// Returns the node that receives a UA's datagram for `node`. It is another node if the address
+    /// is shared.
+    fn receiver(&self, from: SocketAddr, node: usize) -> usize {
+        let holder = self.virtual_ip.as_ref().map(|ip| ip.holder);
+        let routed = || self.anycast.as_ref()?.route(from);
+        holder.or_else(routed).unwrap_or(node)
     }
 
     /// Sends a datagram from a UA to a node's address. It arrives at a random shard.
     pub(crate) fn send_to_node(&mut self, from: SocketAddr, node: usize, bytes: &Bytes) {
-        let node = self.receiver(node);
+        let node = self.receiver(from, node);
+        self.observation.on_sip(self.now, Tap::EndpointSent, bytes);
+        if !self.reaches_endpoints(node) {
+            return;
+        }
         for at in self.net.datagram(self.now, &mut self.rng) {
             if let Some(member) = self.nodes.member(node) {
                 let shard = self.rng.random_range(0..self.plan.shards);
@@ -178,16 +234,34 @@ impl Env {
         self.log(|| {
             let message = Message::parse(bytes.clone()).expect("a UA's own message can be parsed");
             format!(
-                "{ua} -> {} to {}",
+                "{ua} -> {} of {} to {}",
                 first_line(&message),
-                name(self.receiver(node))
+                message.call_id(),
+                name(self.receiver(from, node))
             )
         });
         self.send_to_node(from, node, bytes);
     }
 
+    /// Like [`Self::send_logged`], for the node that has the address `to`.
+    pub(crate) fn send_to_address(
+        &mut self,
+        ua: Arguments<'_>,
+        from: SocketAddr,
+        to: SocketAddr,
+        bytes: &Bytes,
+    ) {
+        let node = (0..self.plan.nodes).find(|node| self.plan.addressing.address(*node) == to);
+        self.send_logged(ua, from, node.expect("UAs send only to nodes"), bytes);
+    }
+
     /// Sends a datagram from a node to a UA. Returns whether it will arrive.
     pub(crate) fn send_to_ua(&mut self, node: usize, to: SocketAddr, message: &Message) -> bool {
+        self.observation
+            .on_sip(self.now, Tap::NodeSent(node), message.bytes());
+        if !self.reaches_endpoints(node) {
+            return false;
+        }
         let arrivals = self.net.datagram(self.now, &mut self.rng);
         for at in &arrivals {
             self.push(*at, Event::ToUa(node, to, Box::new(message.clone())));

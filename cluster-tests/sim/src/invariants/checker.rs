@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash as _, Hasher as _};
 
+use callring_observer::Exemption;
 use callring_proto::base::ids::{Ballot, CallId, MemberId};
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::RecordStatus;
@@ -22,6 +23,8 @@ pub(crate) struct Checker {
     /// Whether calls have two legs. Only the caller's leg is checked here.
     two_legs: bool,
     pub(crate) violations: Vec<Violation>,
+    /// How often each exemption from a check was used.
+    pub(crate) exemptions: BTreeMap<Exemption, u64>,
     pub(crate) histories: BTreeMap<CallId, CallHistory>,
     /// The To tag of each answered INVITE, by branch.
     tags: BTreeMap<String, String>,
@@ -40,6 +43,7 @@ impl Checker {
             budget: plan.budget,
             two_legs: plan.b2bua || plan.customers > 0,
             violations: Vec::new(),
+            exemptions: BTreeMap::new(),
             histories: BTreeMap::new(),
             tags: BTreeMap::new(),
             promised: promises::Promised::new(),

@@ -7,10 +7,11 @@ pub(crate) mod outputs;
 mod promises;
 mod reference;
 
+use callring_observer::Check;
 use callring_proto::base::time::Instant;
 
 /// A property that the simulator checks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
     /// G1: an output is replicated before it is released, and every later owner knows of it.
     LeaderCompleteness,
@@ -46,6 +47,8 @@ pub enum Invariant {
     AcceptedTold,
     /// No ERROR is logged, and every message that a node sends can be parsed.
     NoError,
+    /// A check of what endpoints, bots and CDR sinks observe.
+    Observed(Check),
 }
 
 /// A violation of an invariant.

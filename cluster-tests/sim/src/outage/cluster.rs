@@ -449,10 +449,10 @@ impl Cluster {
         while let Some(process) = &mut self.nodes[index].process {
             match process.instance.poll(now) {
                 Some(NodeOutput::Membership(effect)) => self.on_membership(index, effect),
-                Some(NodeOutput::Shard(Output::Forward { shard, input, .. })) => {
+                Some(NodeOutput::Shard(_, Output::Forward { shard, input, .. })) => {
                     process.instance.handle(Inbound::Shard(shard, input), now);
                 }
-                Some(NodeOutput::Shard(output)) => outputs.push(output),
+                Some(NodeOutput::Shard(_, output)) => outputs.push(output),
                 None => break,
             }
         }

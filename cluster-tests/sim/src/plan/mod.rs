@@ -5,11 +5,13 @@ pub(crate) mod sites;
 
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
-use callring_proto::cluster::policy::AckPolicy;
+use callring_proto::cluster::membership::MembershipConfig;
+use callring_proto::cluster::policy::{AckPolicy, ReplicateFrom};
 use callring_proto::wire::{self, Frame};
 use rand::RngExt as _;
 
 use crate::clock::NOMINAL_PPM;
+use crate::combined::Combination;
 use crate::random::seeded;
 use crate::virtual_ip::Addressing;
 
@@ -43,6 +45,31 @@ pub enum Fault {
         from: u32,
         /// The receivers.
         to: u32,
+        /// The duration.
+        span: Duration,
+    },
+    /// Two sets of nodes are cut off from each other. UAs and the remaining nodes reach both.
+    Partition {
+        /// One set. Bit i stands for node i.
+        one: u32,
+        /// The other set.
+        other: u32,
+        /// The duration.
+        span: Duration,
+    },
+    /// The node is cut off from all other nodes, from the UAs and from all services.
+    Unplug {
+        /// The node's index.
+        node: usize,
+        /// The duration.
+        span: Duration,
+    },
+    /// The links of a set of nodes lose packets in both directions.
+    Loss {
+        /// The nodes. Bit i stands for node i.
+        nodes: u32,
+        /// The share of packets that are lost.
+        permille: u32,
         /// The duration.
         span: Duration,
     },
@@ -91,11 +118,14 @@ impl Fault {
     }
 
     /// Returns the duration of a fault, including the delay before a restart.
-    fn span(self) -> Duration {
+    pub(crate) fn span(self) -> Duration {
         match self {
             Self::Crash { restart_after, .. } => restart_after.unwrap_or_default(),
             Self::Pause { span, .. }
             | Self::Cut { span, .. }
+            | Self::Partition { span, .. }
+            | Self::Unplug { span, .. }
+            | Self::Loss { span, .. }
             | Self::Isolate { span, .. }
             | Self::SlowLink { span, .. }
             | Self::SlowNode { span, .. }
@@ -245,7 +275,11 @@ pub struct Plan {
     pub trunk: bool,
     /// The addresses at which the nodes receive SIP.
     pub addressing: Addressing,
-    /// The fault pattern.
+    /// Whether a virtual IP also moves every few seconds without a failure.
+    pub is_address_restless: bool,
+    /// What the seed has picked in the combined mode.
+    pub combination: Option<Combination>,
+    /// The fault pattern outside the combined mode.
     pub kind: Kind,
     /// The fault budget, which selects the invariants that must hold.
     pub budget: FaultBudget,
@@ -253,12 +287,18 @@ pub struct Plan {
     pub nodes: usize,
     /// The nodes in the second site. Bit i stands for node i.
     pub west: u32,
+    /// The edge nodes. Bit i stands for node i.
+    pub edges: u32,
     /// Shards per node.
     pub shards: u16,
     /// The replication factor.
     pub copies: usize,
     /// The ack policy.
     pub ack: AckPolicy,
+    /// The point from which a call is replicated.
+    pub when: ReplicateFrom,
+    /// The timing of membership.
+    pub membership: MembershipConfig,
     /// The number of calls, which start within [`Plan::CALLS_WITHIN`].
     pub calls: usize,
     /// Loss of SIP datagrams, per mille.
@@ -271,7 +311,7 @@ pub struct Plan {
     pub frame_loss: u32,
     /// Unordered frames that arrive twice, per mille.
     pub frame_duplication: u32,
-    /// The nodes that support only the oldest wire version. Bit i stands for node i.
+    /// The nodes that support only an older wire version. Bit i stands for node i.
     pub old_wire: u32,
     /// The maximum clock drift, in parts per million.
     pub skew_ppm: u64,
@@ -281,6 +321,8 @@ pub struct Plan {
     pub trigger: Option<CrashTrigger>,
     /// The time at which all faults end.
     pub faults_end_at: Duration,
+    /// The time from the end of the faults to the audit.
+    pub recovery_time: Duration,
     /// Whether the run continues until all call state must be gone, and checks that it is.
     pub check_residue: bool,
 }
@@ -288,10 +330,46 @@ pub struct Plan {
 impl Plan {
     /// The period after cluster formation in which calls start.
     pub const CALLS_WITHIN: Duration = Duration::from_secs(8);
-    /// The time from the end of the faults to the audit.
-    pub const RECOVERY_TIME: Duration = Duration::from_secs(6);
     /// The margin by which the application's hang-up timer exceeds the time of the audit.
     const TIMER_AFTER: Duration = Duration::from_secs(4);
+
+    /// Returns a plan with three nodes, a perfect network and neither calls nor faults.
+    pub(crate) fn calm(seed: u64) -> Self {
+        Self {
+            seed,
+            b2bua: false,
+            offer_answer: None,
+            users: 0,
+            customers: 0,
+            trunk: false,
+            addressing: Addressing::PerNode,
+            is_address_restless: true,
+            combination: None,
+            kind: Kind::Calm,
+            budget: FaultBudget::Within,
+            nodes: 3,
+            west: 0,
+            edges: 0,
+            shards: 1,
+            copies: 3,
+            ack: AckPolicy::One,
+            when: ReplicateFrom::Confirmed,
+            membership: MembershipConfig::local(),
+            calls: 0,
+            loss: 0,
+            duplication: 0,
+            delay_us: 200,
+            frame_loss: 0,
+            frame_duplication: 0,
+            old_wire: 0,
+            skew_ppm: 0,
+            faults: Vec::new(),
+            trigger: None,
+            faults_end_at: Duration::ZERO,
+            recovery_time: Duration::from_secs(6),
+            check_residue: false,
+        }
+    }
 
     /// Derives the plan from `seed`.
     #[must_use]
@@ -311,17 +389,8 @@ impl Plan {
         let lossy = rng.random_range(0..3) == 0;
         let skewed = rng.random_range(0..2) == 0;
         let mut plan = Self {
-            seed,
-            b2bua: false,
-            offer_answer: None,
-            users: 0,
-            customers: 0,
-            trunk: false,
-            addressing: Addressing::PerNode,
             kind,
-            budget: FaultBudget::Within,
             nodes: rng.random_range(fewest..=6),
-            west: 0,
             shards: rng.random_range(1..=2),
             copies,
             ack,
@@ -332,11 +401,8 @@ impl Plan {
             frame_loss: rng.random_range(0..20),
             frame_duplication: rng.random_range(0..50),
             skew_ppm: if skewed { NOMINAL_PPM / 10 } else { 0 },
-            old_wire: 0,
-            faults: Vec::new(),
-            trigger: None,
-            faults_end_at: Duration::ZERO,
             check_residue: rng.random_range(0..12) == 0,
+            ..Self::calm(seed)
         };
         if rng.random_range(0..5) == 0 {
             plan.old_wire = rng.random_range(1..=plan.all_nodes());
@@ -356,7 +422,7 @@ impl Plan {
     /// Returns the time of the audit.
     #[must_use]
     pub fn audit_at(&self) -> Duration {
-        self.faults_end_at + Self::RECOVERY_TIME
+        self.faults_end_at + self.recovery_time
     }
 
     /// Returns the time from the answer to the application's BYE.
@@ -373,13 +439,23 @@ impl Plan {
     /// Returns the highest wire version that a node supports.
     pub(crate) fn wire_max(&self, node: usize) -> u8 {
         match self.old_wire >> node & 1 {
-            1 => wire::VERSION_MIN,
+            1 if self.seed.is_multiple_of(2) => wire::VERSION_MIN,
+            1 => wire::VERSION - 1,
             _ => wire::VERSION,
         }
     }
 
     pub(crate) fn all_nodes(&self) -> u32 {
         (1 << self.nodes) - 1
+    }
+
+    /// Returns the nodes that are not edges.
+    pub(crate) fn members(&self) -> u32 {
+        self.all_nodes() & !self.edges
+    }
+
+    pub(crate) fn is_edge(&self, node: usize) -> bool {
+        self.edges >> node & 1 == 1
     }
 
     /// Whether a live node may be declared down and rejoin as a new incarnation.

@@ -96,8 +96,12 @@ fn mutations_are_detected() {
     for rule in quick {
         // One seed in 24 detects it, and the first is the 39th.
         let rare = rule == Break::FirstPromiseWins;
-        let caught = sim::test_mutation(rule, 0..if rare { 60 } else { 30 });
-        assert!(caught.seed.is_some(), "{rule:?} is not detected");
+        let caught = sim::test_mutation(
+            Scenario::Answered,
+            Sabotage::breaking(rule),
+            0..if rare { 60 } else { 30 },
+        );
+        assert!(caught.is_some(), "{rule:?} is not detected");
     }
 }
 

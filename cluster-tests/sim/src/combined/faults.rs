@@ -1,0 +1,180 @@
+//! Draws the faults of a combined run.
+
+use std::ops::Range;
+
+use callring_proto::base::rng::Rng;
+use callring_proto::base::time::Duration;
+use rand::RngExt as _;
+
+use super::FaultKind;
+use crate::plan::{Fault, FaultBudget, Plan};
+use crate::random::random_ms;
+
+/// The time in which the cluster replaces the replicas of a member that has failed or restarted, in
+/// milliseconds. A fault that comes earlier would be a second simultaneous one.
+const REPAIR_MS: Range<u64> = 12_000..15_000;
+
+/// Adds the faults to `plan`, and sets their end and the fault budget.
+pub(super) fn draw(plan: &mut Plan, kind: FaultKind, rng: &mut Rng) {
+    let at = random_ms(rng, 4_000..10_000);
+    plan.faults_end_at = Schedule { plan, rng }.add(kind, at);
+}
+
+struct Schedule<'a> {
+    plan: &'a mut Plan,
+    rng: &'a mut Rng,
+}
+
+impl Schedule<'_> {
+    /// Adds faults that begin at `at`. Returns when the last of them ends.
+    fn add(&mut self, kind: FaultKind, at: Duration) -> Duration {
+        let (node, span) = (self.member_of(self.plan.members()), self.span());
+        if kind != FaultKind::Kill && kind != FaultKind::Sequence {
+            self.plan.budget = FaultBudget::Split;
+        }
+        let fault = match kind {
+            FaultKind::Kill => return self.add_kill(node, at, span / 2),
+            FaultKind::Flapping => return self.add_flapping(node, at),
+            FaultKind::Restart => return self.add_restarts(node, at),
+            FaultKind::Sequence => return self.add_sequence(at),
+            FaultKind::Pause => Fault::Pause { node, span },
+            FaultKind::Unplug => Fault::Unplug { node, span },
+            FaultKind::Partition => self.partition(node, span),
+            FaultKind::OneWay => self.one_way(node, span),
+            FaultKind::Bridged => self.bridged(node, span),
+            FaultKind::Loss => Fault::Loss {
+                nodes: [1 << node, self.plan.all_nodes()][self.rng.random_range(0..2)],
+                permille: self.rng.random_range(20..400),
+                span,
+            },
+        };
+        self.plan.faults.push((at, fault));
+        at + span
+    }
+
+    /// Draws a duration of 1 to 60 s. Most are near the timeouts of links and membership.
+    fn span(&mut self) -> Duration {
+        let range = match self.rng.random_range(0..6) {
+            0 => 1_000..5_000,
+            1..=4 => 5_000..25_000,
+            _ => 25_000..60_000,
+        };
+        random_ms(self.rng, range)
+    }
+
+    fn member_of(&mut self, nodes: u32) -> usize {
+        let all = Vec::from_iter(indexes(nodes));
+        all[self.rng.random_range(0..all.len())]
+    }
+
+    /// Draws one side of a partition, which contains `node` and at most half of the members.
+    fn side(&mut self, node: usize) -> u32 {
+        let (members, west) = (self.plan.members(), self.plan.west);
+        let is_larger = self.rng.random_range(0..4) > 0;
+        match (is_larger, west) {
+            (true, 0) if members.count_ones() > 3 => {
+                1 << node | 1 << self.member_of(members & !(1 << node))
+            }
+            (false, _) | (_, 0) => 1 << node,
+            _ if west >> node & 1 == 1 => west,
+            _ => members & !west,
+        }
+    }
+
+    fn partition(&mut self, node: usize, span: Duration) -> Fault {
+        let one = self.side(node);
+        let other = self.plan.members() & !one;
+        Fault::Partition { one, other, span }
+    }
+
+    fn bridged(&mut self, node: usize, span: Duration) -> Fault {
+        let one = self.side(node);
+        let rest = self.plan.members() & !one;
+        let other = rest & !(1 << self.member_of(rest));
+        Fault::Partition { one, other, span }
+    }
+
+    fn one_way(&mut self, node: usize, span: Duration) -> Fault {
+        let rest = self.plan.members() & !(1 << node);
+        let others = [rest, 1 << self.member_of(rest)][self.rng.random_range(0..2)];
+        let (from, to) = match self.rng.random() {
+            true => (1 << node, others),
+            false => (others, 1 << node),
+        };
+        Fault::Cut { from, to, span }
+    }
+
+    fn add_kill(&mut self, node: usize, at: Duration, span: Duration) -> Duration {
+        let nodes = match self.plan.west {
+            0 => 1 << node,
+            _ => self.side(node),
+        };
+        let crashes = indexes(nodes).map(|node| (at, Fault::crash(node, Some(span))));
+        self.plan.faults.extend(crashes);
+        at + span
+    }
+
+    fn add_flapping(&mut self, node: usize, mut at: Duration) -> Duration {
+        let (is_unplugged, one) = (self.rng.random(), self.side(node));
+        let other = self.plan.members() & !one;
+        let longest = [400, 2_000, 9_000][self.rng.random_range(0..3)];
+        let until = at + random_ms(self.rng, 8_000..30_000);
+        loop {
+            let span = random_ms(self.rng, longest / 8..longest);
+            let fault = match is_unplugged {
+                true => Fault::Unplug { node, span },
+                false => Fault::Partition { one, other, span },
+            };
+            self.plan.faults.push((at, fault));
+            if at + span >= until {
+                return at + span;
+            }
+            at += span + random_ms(self.rng, 50..longest.min(3_000));
+        }
+    }
+
+    /// Restarts the members of the larger side in turn. The only member of a side is restarted only
+    /// if it is unplugged, because the calls that it serves would have no other copy.
+    fn add_restarts(&mut self, node: usize, at: Duration) -> Duration {
+        let is_pair = self.plan.members().count_ones() == 2;
+        let is_unplugged = is_pair || self.rng.random_range(0..3) > 0;
+        let one = if is_unplugged {
+            1 << node
+        } else {
+            self.side(node)
+        };
+        let other = self.plan.members() & !one;
+        let restarts_absent = is_pair || (is_unplugged && self.rng.random_range(0..5) == 0);
+        let mut end = at;
+        for node in indexes(if restarts_absent { one } else { other }) {
+            let down = random_ms(self.rng, 100..2_000);
+            end += random_ms(self.rng, REPAIR_MS);
+            self.plan.faults.push((end, Fault::crash(node, Some(down))));
+            end += down;
+        }
+        let span = end - at + random_ms(self.rng, 2_000..10_000);
+        let fault = match is_unplugged {
+            true => Fault::Unplug { node, span },
+            false => Fault::Partition { one, other, span },
+        };
+        self.plan.faults.push((at, fault));
+        at + span
+    }
+
+    fn add_sequence(&mut self, at: Duration) -> Duration {
+        let has_bridge = self.plan.members().count_ones() > 2;
+        let is_possible = |kind| match kind {
+            FaultKind::Sequence | FaultKind::Restart => false,
+            FaultKind::Bridged => has_bridge,
+            _ => true,
+        };
+        let [first, second] = [(); 2].map(|()| super::draw(self.rng, is_possible));
+        let next = self.add(first, at) + random_ms(self.rng, REPAIR_MS);
+        self.add(second, next)
+    }
+}
+
+/// Returns the nodes in a mask.
+pub(super) fn indexes(nodes: u32) -> impl Iterator<Item = usize> {
+    (0..32).filter(move |node| nodes >> node & 1 == 1)
+}

@@ -1,0 +1,283 @@
+//! The combined mode, in which the seed picks a workload, a topology, an addressing and a kind of
+//! fault. The endpoint checker of `callring-observer` judges every run.
+
+mod faults;
+pub(crate) mod observation;
+pub(crate) mod phone;
+pub(crate) mod phones;
+pub(crate) mod script;
+
+use callring_proto::base::rng::Rng;
+use callring_proto::base::time::Duration;
+use callring_proto::cluster::membership::MembershipConfig;
+use callring_proto::cluster::policy::{AckPolicy, ReplicateFrom};
+use rand::RngExt as _;
+
+use crate::plan::{FaultBudget, Plan};
+use crate::random::seeded;
+use crate::virtual_ip::Addressing;
+
+/// The time from the last heal to the audit. Both legs of a call must agree after 40 s.
+const RECOVERY_TIME: Duration = Duration::from_secs(42);
+
+/// One dimension of a [`Combination`].
+pub trait Dimension: Copy + PartialEq + 'static {
+    /// Each value, with its name on the command line and its relative frequency.
+    const VALUES: &'static [(Self, &'static str, u32)];
+
+    /// Returns the value's name on the command line.
+    fn name(self) -> &'static str {
+        let found = Self::VALUES.iter().find(|(value, ..)| *value == self);
+        found.expect("every value is listed").1
+    }
+
+    /// Parses a name.
+    ///
+    /// # Errors
+    /// If no value has this name. The message lists the names.
+    fn parse(name: &str) -> Result<Self, String> {
+        let found = Self::VALUES.iter().find(|(_, known, _)| *known == name);
+        found.map(|(value, ..)| *value).ok_or_else(|| {
+            let names = Vec::from_iter(Self::VALUES.iter().map(|(_, name, _)| *name));
+            format!("{name:?} is not one of {}", names.join(", "))
+        })
+    }
+}
+
+/// Draws one of the values that `is_possible` accepts.
+fn draw<D: Dimension>(rng: &mut Rng, is_possible: impl Fn(D) -> bool) -> D {
+    let values = || D::VALUES.iter().filter(|(value, ..)| is_possible(*value));
+    let total: u32 = values().map(|(.., weight)| weight).sum();
+    // One draw of a fixed size, so that fixing one dimension does not change the others.
+    let (roll, mut sum) = (rng.random::<u32>() % total, 0);
+    let drawn = values().find(|(.., weight)| {
+        sum += weight;
+        roll < sum
+    });
+    drawn.expect("the roll is below the total").0
+}
+
+/// The application and its endpoints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WorkloadKind {
+    /// Calls to the `answer` application.
+    Answer,
+    /// Calls through `b2bua` to a callee with a fixed address.
+    B2bua,
+    /// Calls through `b2bua` to a callee that registers shortly or long before.
+    Registrar,
+}
+
+impl Dimension for WorkloadKind {
+    const VALUES: &'static [(Self, &'static str, u32)] = &[
+        (Self::Answer, "answer", 1),
+        (Self::B2bua, "b2bua", 4),
+        (Self::Registrar, "registrar", 2),
+    ];
+}
+
+/// The nodes and their sites.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Topology {
+    /// Two members.
+    Two,
+    /// Three members.
+    Three,
+    /// Five members.
+    Five,
+    /// Two sites of two members each, with `ack = "site"`.
+    Sites,
+    /// The same, with an edge in a third location.
+    SitesWithEdge,
+}
+
+impl Dimension for Topology {
+    const VALUES: &'static [(Self, &'static str, u32)] = &[
+        (Self::Two, "2", 3),
+        (Self::Three, "3", 4),
+        (Self::Five, "5", 2),
+        (Self::Sites, "sites", 1),
+        (Self::SitesWithEdge, "sites-edge", 2),
+    ];
+}
+
+impl Dimension for Addressing {
+    const VALUES: &'static [(Self, &'static str, u32)] = &[
+        (Self::PerNode, "own", 1),
+        (Self::Anycast, "anycast", 1),
+        (Self::VirtualIp, "virtual-ip", 1),
+        (Self::Edge, "edge", 3),
+    ];
+}
+
+/// The faults of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FaultKind {
+    /// A member or a whole site is killed, and restarts.
+    Kill,
+    /// A member stalls.
+    Pause,
+    /// A member is cut off from the other nodes and from the endpoints.
+    Unplug,
+    /// The members are split into two groups. Endpoints and the edge reach both.
+    Partition,
+    /// Links fail in one direction.
+    OneWay,
+    /// Two groups of members are cut off from each other, and another member reaches both.
+    Bridged,
+    /// An unplugging or a partition heals and returns several times.
+    Flapping,
+    /// Packets between nodes are lost.
+    Loss,
+    /// Members restart one at a time during an unplugging or a partition.
+    Restart,
+    /// Two of the other kinds, one after the other.
+    Sequence,
+}
+
+impl Dimension for FaultKind {
+    const VALUES: &'static [(Self, &'static str, u32)] = &[
+        (Self::Kill, "kill", 2),
+        (Self::Pause, "pause", 2),
+        (Self::Unplug, "unplug", 4),
+        (Self::Partition, "partition", 3),
+        (Self::OneWay, "one-way", 2),
+        (Self::Bridged, "bridged", 2),
+        (Self::Flapping, "flapping", 2),
+        (Self::Loss, "loss", 1),
+        (Self::Restart, "restart", 2),
+        (Self::Sequence, "sequence", 1),
+    ];
+}
+
+/// The dimensions that are fixed. The seed picks the others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Selection {
+    /// The workload.
+    pub workload: Option<WorkloadKind>,
+    /// The topology.
+    pub topology: Option<Topology>,
+    /// The addressing.
+    pub addressing: Option<Addressing>,
+    /// The kind of fault.
+    pub fault: Option<FaultKind>,
+}
+
+impl Selection {
+    /// Whether the fixed dimensions can be combined with this topology.
+    fn fits(self, topology: Topology) -> bool {
+        (self.addressing != Some(Addressing::Edge) || topology == Topology::SitesWithEdge)
+            && (self.fault != Some(FaultKind::Bridged) || topology != Topology::Two)
+    }
+
+    /// Checks that the fixed dimensions can be combined.
+    ///
+    /// # Errors
+    /// If the topology lacks the edge or the third member that another dimension needs.
+    pub fn check(self) -> Result<(), &'static str> {
+        match self.topology.is_none_or(|topology| self.fits(topology)) {
+            true => Ok(()),
+            false => Err("edge addressing needs sites-edge, and a bridge needs three nodes"),
+        }
+    }
+}
+
+/// What a seed has picked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Combination {
+    /// The workload.
+    pub workload: WorkloadKind,
+    /// The topology.
+    pub topology: Topology,
+    /// The addressing.
+    pub addressing: Addressing,
+    /// The kind of fault.
+    pub fault: FaultKind,
+}
+
+impl Combination {
+    fn draw(fixed: Selection, rng: &mut Rng) -> Self {
+        let workload = draw(rng, |_| true);
+        let topology = draw(rng, |topology| fixed.fits(topology));
+        let topology = fixed.topology.unwrap_or(topology);
+        let addressing = draw(rng, |addressing| {
+            let addressing = Some(addressing);
+            Selection {
+                addressing,
+                ..fixed
+            }
+            .fits(topology)
+        });
+        let fault = draw(rng, |fault| {
+            let fault = Some(fault);
+            Selection { fault, ..fixed }.fits(topology)
+        });
+        Self {
+            workload: fixed.workload.unwrap_or(workload),
+            topology,
+            addressing: fixed.addressing.unwrap_or(addressing),
+            fault: fixed.fault.unwrap_or(fault),
+        }
+    }
+
+    /// Returns the name of each dimension's value.
+    #[must_use]
+    pub fn names(self) -> [&'static str; 4] {
+        [
+            self.workload.name(),
+            self.topology.name(),
+            self.addressing.name(),
+            self.fault.name(),
+        ]
+    }
+}
+
+/// Derives the plan from `seed`. The nodes have the product's default settings, except that some
+/// runs detect failures faster.
+pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
+    let rng = &mut seeded(seed, 68, 68);
+    let combination = Combination::draw(fixed, rng);
+    let (nodes, west, edges) = match combination.topology {
+        Topology::Two => (2, 0, 0),
+        Topology::Three => (3, 0, 0),
+        Topology::Five => (5, 0, 0),
+        Topology::Sites => (4, 0b11, 0),
+        Topology::SitesWithEdge => (5, 0b11, 0b1_0000),
+    };
+    let is_lossy = rng.random_range(0..4) == 0;
+    let mut plan = Plan {
+        combination: Some(combination),
+        addressing: combination.addressing,
+        is_address_restless: rng.random_range(0..3) == 0,
+        budget: FaultBudget::Within,
+        nodes,
+        west,
+        edges,
+        shards: if rng.random_range(0..5) == 0 { 2 } else { 1 },
+        ack: match west {
+            0 => AckPolicy::One,
+            _ => AckPolicy::Site,
+        },
+        when: ReplicateFrom::Early,
+        membership: match rng.random_range(0..4) {
+            0 => MembershipConfig::local(),
+            _ => MembershipConfig::lan(),
+        },
+        calls: 16,
+        loss: rng.random_range(0..30) * u32::from(is_lossy),
+        duplication: rng.random_range(0..30) * u32::from(is_lossy),
+        delay_us: rng.random_range(50..2_000),
+        frame_loss: rng.random_range(0..10),
+        frame_duplication: rng.random_range(0..20),
+        skew_ppm: 100,
+        recovery_time: RECOVERY_TIME,
+        check_residue: rng.random_range(0..25) == 0,
+        ..Plan::calm(seed)
+    };
+    match combination.workload {
+        WorkloadKind::Answer => plan.when = ReplicateFrom::Confirmed,
+        WorkloadKind::B2bua | WorkloadKind::Registrar => plan.b2bua = true,
+    }
+    faults::draw(&mut plan, combination.fault, rng);
+    plan
+}

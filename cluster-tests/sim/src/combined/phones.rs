@@ -1,0 +1,195 @@
+//! The workload of phones. Each caller calls `answer` or, through `b2bua`, its own callee. Both
+//! parties send INFO, re-INVITE and BYE to the Contact that they were given. The workload has no
+//! checks of its own.
+
+use std::net::SocketAddr;
+
+use callring_apps::b2bua::Plan as Route;
+use callring_apps::{Answer, AnswerOptions, B2bua};
+use callring_observer::{Settings, by_to_user};
+use callring_proto::app::{Apps, RegistrarRules, Reply, Source};
+use callring_proto::base::ids::CallId;
+use callring_proto::base::time::{Duration, Instant};
+use callring_proto::sip::{Message, Uri};
+use callring_test_ua::CallState;
+
+use super::phone::{PASSWORD, Phone, RETRY, Step};
+use super::{WorkloadKind, script};
+use crate::apps::{self, DOMAIN};
+use crate::cluster::driver::Workload;
+use crate::cluster::env::{Env, Event};
+use crate::log::first_line;
+use crate::node::name;
+use crate::plan::Plan;
+use crate::ua::{Host, index_of};
+
+const RING_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The phones. The caller of call `i` has the index `2 * i`, and its callee the next.
+pub(crate) struct Phones {
+    kind: WorkloadKind,
+    all: Vec<Phone>,
+}
+
+fn user(call: usize) -> String {
+    format!("call{call}")
+}
+
+fn label(index: usize) -> String {
+    format!("{}{}", ["caller", "callee"][index % 2], index / 2)
+}
+
+impl Workload for Phones {
+    fn apps(&self, plan: &Plan) -> Apps {
+        let is_registrar = self.kind == WorkloadKind::Registrar;
+        let route = move |invite: &Message, _: Source<'_>| {
+            let called = Uri::parse(invite.request_uri()).ok();
+            let call = called.and_then(|uri| uri.user?.strip_prefix("call")?.parse().ok());
+            let call = call.ok_or_else(|| Reply::new(404))?;
+            let target = match is_registrar {
+                true => format!("registered:{}@{DOMAIN}", user(call)),
+                false => format!("sip:{}@{}", user(call), Host::Callees.address(call)),
+            };
+            Ok(Route {
+                ring_timeout: RING_TIMEOUT,
+                ..Route::to(&target)
+            })
+        };
+        let apps = match plan.b2bua {
+            true => Apps::from(B2bua::new(route)),
+            false => Apps::from(Answer::new(AnswerOptions {
+                ring: Duration::from_millis(700),
+                ..AnswerOptions::default()
+            })),
+        };
+        if !is_registrar {
+            return apps;
+        }
+        let users = apps::users((0..plan.calls).map(user), PASSWORD);
+        apps.users(users.into())
+            .registrar(RegistrarRules::default())
+    }
+
+    fn observer_settings(&self) -> Settings {
+        Settings {
+            call_name: by_to_user,
+            relays_info: self.kind != WorkloadKind::Answer,
+            ..Settings::default()
+        }
+    }
+
+    fn start(&mut self, env: &mut Env) {
+        for call in 0..env.plan.calls {
+            let [caller, mut callee] = script::draw(&env.plan, &mut env.rng);
+            if self.kind != WorkloadKind::Registrar {
+                callee.registers_at = None;
+            }
+            for (host, script) in [(Host::Callers, caller), (Host::Callees, callee)] {
+                let (index, address) = (self.all.len(), host.address(call));
+                self.all
+                    .push(Phone::new(address, &label(index), user(call), script));
+                self.step(env, index);
+            }
+        }
+    }
+
+    fn on_timer(&mut self, env: &mut Env, index: usize) {
+        if self.all[index].timer.take_if(|at| *at <= env.now).is_some() {
+            self.step(env, index);
+        }
+    }
+
+    fn deliver(&mut self, env: &mut Env, from: usize, to: SocketAddr, message: Message) {
+        let index = 2 * index_of(to) + usize::from(Host::Callees.has(to));
+        let (line, call) = (|| first_line(&message), message.call_id());
+        env.log(|| {
+            format!(
+                "{} <- {} of {call} from {}",
+                label(index),
+                line(),
+                name(from)
+            )
+        });
+        let (clock, source) = (
+            env.now.since(Instant::START),
+            env.plan.addressing.address(from),
+        );
+        let agent = &mut self.all[index].agent;
+        agent.on_datagram(clock, source, message.bytes().clone());
+        self.step(env, index);
+    }
+
+    /// Omits the calls of which no record is left. The endpoint checker judges those.
+    fn established_calls(&self, env: &Env) -> Vec<CallId> {
+        let callers = self.all.iter().step_by(2);
+        let calls = callers.flat_map(|phone| phone.agent.calls());
+        let calls = calls.filter(|call| call.state == CallState::Answered);
+        let locators = calls.filter_map(|call| {
+            let tag = call.remote_tag.as_ref()?;
+            env.sealer.open_tag(call.call_id.as_bytes(), tag)
+        });
+        let is_held = |key: &CallId| env.nodes.holdings(*key).any(|(_, one)| !one.ended);
+        locators.map(|one| one.call).filter(is_held).collect()
+    }
+
+    fn is_done(&self, _: &Env) -> bool {
+        self.all.iter().all(Phone::is_done)
+    }
+
+    fn finish(&mut self, env: &mut Env) {
+        for caller in self.all.iter().step_by(2) {
+            let mut calls = caller.agent.calls().iter();
+            env.exercise.calls += 1;
+            env.exercise.answered += u64::from(calls.any(callring_test_ua::Call::was_answered));
+        }
+    }
+}
+
+impl Phones {
+    pub(crate) const fn new(kind: WorkloadKind) -> Self {
+        let all = Vec::new();
+        Self { kind, all }
+    }
+
+    /// Lets a phone act, sends its messages and schedules its next step.
+    fn step(&mut self, env: &mut Env, index: usize) {
+        let is_callee_unregistered = self.all[index | 1..]
+            .first()
+            .is_some_and(Phone::is_unregistered);
+        let (phone, now) = (&mut self.all[index], env.now);
+        if is_callee_unregistered && env.is_due(phone.script.calls_at) {
+            // The caller waits until the callee is registered, but not beyond the audit.
+            phone.script.calls_at = (now < env.plan.audit_time()).then_some(now + RETRY);
+        }
+        let mut step = Step {
+            now,
+            entry: env.entry_address(),
+            rng: &mut env.rng,
+            next: None,
+        };
+        phone.step(&mut step);
+        if let Some(next) = step
+            .next
+            .filter(|at| phone.timer.is_none_or(|set| *at < set))
+        {
+            phone.timer = Some(next);
+            env.push(next, Event::UaTimer(index));
+        }
+        while let Some(out) = phone.agent.poll_send() {
+            let message = Message::parse(out.bytes).expect("a UA's own message can be parsed");
+            phone.on_sent(&message);
+            let to = remote_target(&message).unwrap_or(out.to);
+            let sender = format_args!("{}", label(index));
+            env.send_to_address(sender, phone.address, to, message.bytes());
+        }
+    }
+}
+
+/// Returns the address in the Request-URI, which a request within a dialog has.
+fn remote_target(message: &Message) -> Option<SocketAddr> {
+    let uri = message
+        .is_request()
+        .then(|| Uri::parse(message.request_uri()))?;
+    let uri = uri.ok()?;
+    Some(SocketAddr::new(uri.host.ip()?, uri.port.unwrap_or(5060)))
+}
