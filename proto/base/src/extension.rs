@@ -1,13 +1,17 @@
 //! Adds fields to postcard layouts that a release has frozen.
 //!
 //! postcard is not self-describing, but its readers ignore trailing bytes. [`Suffix`] reads the
-//! positional sections that earlier releases appended to a layout. New fields are not positional:
-//! they go into the [`Extensions`] that follow the last section.
+//! positional sections that earlier releases appended to a layout, and [`last_section`] does so
+//! within a `Deserialize` implementation. New fields are not positional: they go into the
+//! [`Extensions`] that follow the last section. Only the end of the input means that something is
+//! absent. Bytes that do not decode are an error.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::marker::PhantomData;
 
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_bytes::ByteBuf;
 
 /// Identifies a field within one layout. Tags are permanent, and a removed one is never reused.
@@ -28,6 +32,15 @@ pub enum ExtensionError {
     /// A field does not hold exactly one value of its type.
     #[error("extension field {0} does not decode")]
     Field(Tag),
+}
+
+impl From<ExtensionError> for postcard::Error {
+    fn from(error: ExtensionError) -> Self {
+        match error {
+            ExtensionError::Malformed(error) => error,
+            _ => Self::DeserializeBadEncoding,
+        }
+    }
 }
 
 /// Tagged fields with postcard values. Fields with unknown tags are preserved.
@@ -150,5 +163,117 @@ impl<'a> Suffix<'a> {
     /// [`ExtensionError`] if they are damaged.
     pub fn finish(self) -> Result<Extensions, ExtensionError> {
         Extensions::decode(self.0)
+    }
+}
+
+/// Reads a section that is a list, for a type that must decode through `Deserialize` alone, such as
+/// an application's state. Returns `None` only if the input ends before the section.
+///
+/// In postcard, a byte string is a list of `u8`, an `Option` is a list of at most one item, and
+/// [`Extensions`] is a list of tags with byte strings. The function supports no other format.
+///
+/// # Errors
+/// If the section is truncated or malformed.
+pub fn last_section<'de, D, T>(from: D) -> Result<Option<Vec<T>>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de>,
+{
+    // postcard does not encode the length of a tuple, so the visitor reads as much as it needs.
+    from.deserialize_tuple(usize::MAX, ListVisitor(PhantomData))
+}
+
+struct ListVisitor<T>(PhantomData<T>);
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for ListVisitor<T> {
+    type Value = Option<Vec<T>>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list or the end of the input")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut input: A) -> Result<Self::Value, A::Error> {
+        // A serde error does not reveal its cause, but reading one byte fails only at the end.
+        let Ok(Some(first)) = input.next_element::<u8>() else {
+            return Ok(None);
+        };
+        let truncated = || A::Error::custom("truncated section");
+        // The length is a varint, and the bytes after its first are a varint too.
+        let mut length = u64::from(first & 0x7f);
+        if first > 0x7f {
+            length |= u64::from(input.next_element::<u32>()?.ok_or_else(truncated)?) << 7;
+        }
+        let items = (0..length).map(|_| input.next_element()?.ok_or_else(truncated));
+        items.collect::<Result<_, _>>().map(Some)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Field 1 is 300, and field 9 is "hi".
+    const FIELDS: &[u8] = &[2, 1, 2, 0xac, 0x02, 9, 3, 2, b'h', b'i'];
+
+    #[test]
+    fn encoding_is_stable_and_preserves_unknown_fields() {
+        let mut fields = Extensions::default();
+        assert!(fields.encode().is_empty());
+        fields.set(9, "hi");
+        fields.set(1, &300_u32);
+        assert_eq!(fields.encode(), FIELDS);
+
+        let mut fields = Extensions::decode(FIELDS).unwrap();
+        assert_eq!(fields.get::<u32>(1), Ok(Some(300)));
+        assert_eq!(fields.get::<u32>(2), Ok(None));
+        fields.remove(1);
+        assert_eq!(fields.encode(), [1, 9, 3, 2, b'h', b'i']);
+    }
+
+    #[test]
+    fn damaged_fields_are_errors() {
+        for cut in 1..FIELDS.len() {
+            assert!(Extensions::decode(&FIELDS[..cut]).is_err(), "{cut} bytes");
+        }
+        let decode = |bytes: &[u8]| Extensions::decode(bytes).unwrap_err();
+        assert_eq!(decode(&[1, 1, 1, 7, 7]), ExtensionError::Trailing(1));
+        assert_eq!(decode(&[2, 4, 0, 4, 0]), ExtensionError::Order(4));
+        assert_eq!(decode(&[2, 4, 0, 3, 0]), ExtensionError::Order(3));
+
+        let fields = Extensions::decode(FIELDS).unwrap();
+        assert_eq!(fields.get::<u8>(1), Err(ExtensionError::Field(1)));
+        assert_eq!(fields.get::<String>(1), Err(ExtensionError::Field(1)));
+    }
+
+    #[test]
+    fn section_is_absent_only_at_the_end() {
+        let read = |bytes: &[u8]| {
+            let (_, mut suffix) = Suffix::split::<u8>(bytes)?;
+            Ok::<_, ExtensionError>((suffix.section::<bool>()?, suffix.finish()?.encode()))
+        };
+        assert_eq!(read(&[7]), Ok((None, vec![])));
+        assert_eq!(read(&[7, 1]), Ok((Some(true), vec![])));
+        assert_eq!(
+            read(&[&[7, 1], FIELDS].concat()),
+            Ok((Some(true), FIELDS.to_vec()))
+        );
+        assert!(read(&[7, 2]).is_err());
+        assert!(read(&[7, 1, 1]).is_err());
+    }
+
+    #[test]
+    fn last_section_is_absent_only_at_the_end() {
+        #[derive(Debug, PartialEq, Deserialize)]
+        struct State(#[serde(deserialize_with = "last_section")] Option<Vec<u8>>);
+
+        assert_eq!(postcard::from_bytes(&[]), Ok(State(None)));
+        for length in [0, 1, 127, 128, 300, 20_000] {
+            let list = vec![0xff_u8; length];
+            let bytes = to_vec(&(&list, 5_u8));
+            assert_eq!(postcard::from_bytes(&bytes), Ok((State(Some(list)), 5_u8)));
+            for cut in (1..bytes.len() - 1).take(400) {
+                assert!(postcard::from_bytes::<State>(&bytes[..cut]).is_err());
+            }
+        }
     }
 }

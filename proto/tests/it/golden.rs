@@ -2,6 +2,7 @@
 //! or corrupted input must not cause a panic.
 
 mod examples;
+mod extensions;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,8 +10,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use callring_proto::base::rng;
 use callring_proto::wire::{
-    Abstention, Address, DecodeError, Frame, Greeting, HEADER_BYTES, HELLO_HEAD_BYTES, Isolated,
-    VERSION, VERSION_MIN, decode,
+    Abstention, Address, DecodeError, EXTENSIONS, Frame, Greeting, HEADER_BYTES, HELLO_HEAD_BYTES,
+    Isolated, VERSION, VERSION_MIN, decode,
 };
 use rand::RngExt as _;
 
@@ -94,7 +95,7 @@ fn version_two_rejects_newer_frames() {
         assert_eq!(callring_proto::wire::encode(ADDRESS, &frame, 2), None);
         assert_eq!(
             decode(&encode(ADDRESS, &frame), 2),
-            Err(DecodeError::Version(3))
+            Err(DecodeError::Version(VERSION))
         );
     }
 }
@@ -134,6 +135,9 @@ fn every_golden_file_is_tested() {
         let frames = encoded.iter().map(|(name, ..)| format!("frame-{name}.bin"));
         let mut expected: Vec<String> = frames.collect();
         expected.extend(["record.bin", "call-state.bin"].map(str::to_owned));
+        if version >= EXTENSIONS {
+            expected.extend(extensions::FILES.map(str::to_owned));
+        }
         expected.sort();
         assert_eq!(listed(version), expected);
     }

@@ -5,9 +5,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use callring_app::{Call, Command, EndedBy, LegId, Message, Method, Reason, Reply, RequestId};
+use callring_base::extension::last_section;
 use callring_sip::dialog::body::{find_sdp, map_sdp};
 use callring_sip::dialog::{has_sdp, sdp_of};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::bridge::respond_to_caller;
 use super::state::State;
@@ -48,13 +49,22 @@ pub struct Relayed {
     pub(super) paused: bool,
     /// The context of the outstanding request. It must stay last: earlier releases omit and ignore
     /// it.
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "trailing")]
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "read_context"
+    )]
     pub(super) context: Option<RelayContext>,
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
-fn trailing<'de, D: Deserializer<'de>>(input: D) -> Result<Option<RelayContext>, D::Error> {
-    Ok(Option::deserialize(input).unwrap_or_default())
+fn read_context<'de, D: Deserializer<'de>>(from: D) -> Result<Option<RelayContext>, D::Error> {
+    if from.is_human_readable() {
+        return Option::deserialize(from);
+    }
+    let mut contexts = last_section(from)?.unwrap_or_default();
+    match contexts.len() {
+        0 | 1 => Ok(contexts.pop()),
+        _ => Err(de::Error::custom("invalid relay context")),
+    }
 }
 
 // Omits the SDP, which may contain keys.
@@ -415,5 +425,27 @@ mod tests {
             bytes
         });
         assert!(encoded[1].starts_with(&encoded[0]));
+    }
+
+    #[test]
+    fn released_state_is_read_unless_it_is_damaged() {
+        let golden = include_bytes!("../../../tests/golden/46a28dd8/relay-state.bin");
+        let read = postcard::from_bytes::<Relayed>;
+        let mut state = Relayed::default();
+        let original = postcard::to_stdvec(&state).unwrap().len();
+        state.context = Some(RelayContext {
+            profile: None,
+            sibling: vec![7, 1],
+            is_monitored: true,
+            hold: Some("hold.wav".into()),
+        });
+        assert_eq!(postcard::to_stdvec(&state).unwrap(), golden);
+        assert_eq!(read(golden).unwrap().context, state.context);
+        for cut in original + 1..golden.len() {
+            assert!(read(&golden[..cut]).is_err(), "{cut} bytes");
+        }
+        let mut damaged = golden.to_vec();
+        damaged[original] = 2;
+        assert!(postcard::from_bytes::<Relayed>(&damaged).is_err());
     }
 }

@@ -5,6 +5,7 @@
 mod legacy;
 mod stream;
 
+use callring_base::extension::Suffix;
 use serde::{Deserialize, Serialize};
 
 pub use self::stream::{
@@ -164,13 +165,15 @@ impl RecordingDelivery {
     /// # Errors
     /// If the payload is in neither format.
     pub fn decode(payload: &[u8]) -> postcard::Result<Self> {
-        let (part, rest) = postcard::take_from_bytes::<Delivery>(payload)?;
+        let (part, mut suffix) = Suffix::split::<Delivery>(payload)?;
+        let is_last = suffix.section()?.unwrap_or(true);
+        suffix.finish()?;
         Ok(Self {
             app: part.app,
             name: part.name,
             number: part.number,
             place: part.place,
-            is_last: rest.is_empty() || postcard::from_bytes(rest)?,
+            is_last,
         })
     }
 }

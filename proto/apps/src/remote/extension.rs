@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use callring_base::extension::last_section;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_bytes::ByteBuf;
 
@@ -70,11 +71,14 @@ impl StateExtension {
 }
 
 /// The extension's JSON. `None` if the state ends before it.
-struct Trailer(Option<ByteBuf>);
+struct Trailer(Option<Vec<u8>>);
 
 impl<'de> Deserialize<'de> for Trailer {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        Ok(Self(ByteBuf::deserialize(from).ok()))
+        match from.is_human_readable() {
+            true => Option::deserialize(from).map(Self),
+            false => last_section(from).map(Self),
+        }
     }
 }
 
@@ -157,5 +161,21 @@ mod tests {
         let loaded: State = from_bytes(&extended).unwrap();
         assert_eq!(loaded.parties[0].ext, state.parties[0].ext);
         assert_eq!(loaded.open_recording, state.open_recording);
+    }
+
+    #[test]
+    fn released_state_is_read_unless_it_is_damaged() {
+        let golden = include_bytes!("../../../tests/golden/46a28dd8/webhook-state.bin");
+        let mut state = State::default();
+        state.parties.add(Party::default());
+        let original = to_stdvec(&state).unwrap().len() - 1;
+        state.parties[0].ext.survives.insert(7);
+        state.open_recording = Some(OpenRecording::new("message"));
+        assert_eq!(to_stdvec(&state).unwrap(), golden);
+        let loaded: State = from_bytes(golden).unwrap();
+        assert_eq!(to_stdvec(&loaded).unwrap(), golden);
+        for cut in original + 1..golden.len() {
+            assert!(from_bytes::<State>(&golden[..cut]).is_err(), "{cut} bytes");
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! The wire protocol between nodes: frames with a fixed header and a postcard body.
 //!
 //! postcard is not self-describing, so bodies are frozen per protocol version, and a node reads the
-//! versions from [`VERSION_MIN`] to [`VERSION`]. A record's `state` is opaque, so a replica can store
-//! and return what it cannot parse. `golden/` has sample files of every version.
+//! versions from [`VERSION_MIN`] to [`VERSION`]. A record's `state` is opaque, so a replica can
+//! store and return what it cannot parse. `golden/` has sample files of every version.
 
 mod codec;
 mod envelope;

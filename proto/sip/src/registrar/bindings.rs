@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use callring_base::extension::Suffix;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{CSeqTrailer, Contact, EXPIRY_SLACK_MS, Entry, Registered};
@@ -157,9 +158,10 @@ impl Bindings {
         if head.first() != Some(&VERSION) {
             return None;
         }
-        let (mut bindings, rest): (Self, _) = postcard::take_from_bytes(body).ok()?;
-        bindings.untold = rest.first() == Some(&UNREPORTED);
-        CSeqTrailer::read(rest.get(1..).unwrap_or_default(), &mut bindings.entries);
+        let (mut bindings, mut suffix) = Suffix::split::<Self>(body).ok()?;
+        bindings.untold = suffix.section().ok()? == Some(UNREPORTED);
+        CSeqTrailer::read(&mut suffix, &mut bindings.entries).ok()?;
+        suffix.finish().ok()?;
         bindings
             .entries
             .iter_mut()

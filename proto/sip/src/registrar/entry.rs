@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::request::{same_uri, stable_hash, uri_of};
+use callring_base::extension::{ExtensionError, Suffix};
 use callring_base::flow::Flow;
 
 /// The maximum number of individual removals per entry. Beyond it, the oldest is folded into
@@ -320,11 +321,14 @@ impl CSeqTrailer {
 
     /// Reads the trailers. Earlier releases write none, and the entry's CSeq then applies to all of
     /// its contacts.
-    pub(super) fn read(mut bytes: &[u8], entries: &mut [Entry]) {
+    pub(super) fn read(
+        suffix: &mut Suffix<'_>,
+        entries: &mut [Entry],
+    ) -> Result<(), ExtensionError> {
         for entry in &mut *entries {
             let mut orders = Vec::new();
-            if let Ok(read) = postcard::take_from_bytes(bytes) {
-                (Self(orders, entry.removed), bytes) = read;
+            if let Some(trailer) = suffix.section()? {
+                Self(orders, entry.removed) = trailer;
             } else {
                 let tombstone = u64::from(entry.bound.is_none());
                 entry.removed.below = tombstone.saturating_add(entry.order.into());
@@ -335,7 +339,8 @@ impl CSeqTrailer {
             }
         }
         for entry in entries {
-            (entry.last, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
+            entry.last = suffix.section()?.unwrap_or_default();
         }
+        Ok(())
     }
 }

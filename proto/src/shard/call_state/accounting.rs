@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{from_and_to, uri_of};
 use callring_app::{Dial, Event};
 use callring_base::cdr::CdrLeg;
+use callring_base::extension::{ExtensionError, Suffix};
 use callring_base::limits::LEGS_PER_CALL_MAX;
 use callring_base::reason::{EndedBy, Outcome, Reason};
 use callring_sip::call::SipCall;
@@ -39,8 +40,8 @@ pub(crate) struct CallAges {
     pub(crate) input_ms: u32,
 }
 
-/// The accounting state of one call. Its layout is part of the record: a reader ignores trailing
-/// bytes, so new data goes after it.
+/// The accounting state of one call. Its layout is part of the record, so new data goes into
+/// extension fields after it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Accounting {
     /// The causes so far, oldest first. A cause with a status explains only a rejection with it.
@@ -55,14 +56,9 @@ pub(crate) struct Accounting {
     pub(crate) end: Option<MainLegEnd>,
     /// Set if CDRs are enabled.
     pub(crate) cdr: Option<Box<CdrState>>,
-    /// The legs that were lost and redialled, if CDRs are enabled.
-    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "trailing")]
+    /// The legs that were lost and redialled, if CDRs are enabled. This is an optional section.
+    #[serde(skip_serializing_if = "Vec::is_empty", skip_deserializing)]
     pub(crate) lost_legs: Vec<CdrLeg>,
-}
-
-#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
-fn trailing<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Vec<CdrLeg>, D::Error> {
-    Ok(Vec::deserialize(input).unwrap_or_default())
 }
 
 /// How and when the main leg ended.
@@ -244,9 +240,18 @@ impl Accounting {
     }
 
     /// Removes the entry from a record's list of peers, and decodes it.
-    pub(super) fn take_from(peers: &mut Vec<(LegId, String)>) -> Option<Self> {
-        let (_, text) = peers.pop_if(|(leg, _)| *leg == CARRIER)?;
-        postcard::from_bytes(&BASE64_NOPAD.decode(text.as_bytes()).ok()?).ok()
+    pub(super) fn take_from(
+        peers: &mut Vec<(LegId, String)>,
+    ) -> Result<Option<Self>, ExtensionError> {
+        let Some((_, text)) = peers.pop_if(|(leg, _)| *leg == CARRIER) else {
+            return Ok(None);
+        };
+        let bytes = BASE64_NOPAD.decode(text.as_bytes());
+        let bytes = bytes.map_err(|_| postcard::Error::DeserializeBadEncoding)?;
+        let (mut accounting, mut suffix) = Suffix::split::<Self>(&bytes)?;
+        accounting.lost_legs = suffix.section()?.unwrap_or_default();
+        suffix.finish()?;
+        Ok(Some(accounting))
     }
 
     /// Notes a cause. With a `status`, it replaces an earlier one for that status.
@@ -449,5 +454,37 @@ impl Accounting {
             self.finish(unknown.or(idle), main.or(failure).unwrap_or(0), age_ms);
         }
         self.end.expect("`finish` sets the end")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_accounting_is_read_unless_it_is_damaged() {
+        let golden = include_bytes!("../../../tests/golden/46a28dd8/accounting.bin");
+        let entry = |bytes: &[u8]| (CARRIER, BASE64_NOPAD.encode(bytes));
+        let read = |bytes: &[u8]| Accounting::take_from(&mut vec![entry(bytes)]);
+        let mut accounting = Accounting {
+            main: Some(LegId::FIRST),
+            answered_ms: Some(1_500),
+            cdr: Some(Box::default()),
+            ..Accounting::default()
+        };
+        let original = postcard::to_stdvec(&accounting).unwrap().len();
+        let without_lost_legs = accounting.clone();
+        accounting.lost_legs.push(CdrLeg {
+            call_id: "lost".into(),
+            ..CdrLeg::default()
+        });
+        assert_eq!(postcard::to_stdvec(&accounting).unwrap(), golden);
+        assert_eq!(accounting.encode(false), Some(entry(golden)));
+        assert_eq!(read(golden), Ok(Some(accounting)));
+        assert_eq!(read(&golden[..original]), Ok(Some(without_lost_legs)));
+        for cut in (0..golden.len()).filter(|cut| *cut != original) {
+            assert!(read(&golden[..cut]).is_err(), "{cut} bytes");
+        }
+        assert!(Accounting::take_from(&mut vec![(CARRIER, "not base64".into())]).is_err());
     }
 }

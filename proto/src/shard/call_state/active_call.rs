@@ -177,7 +177,7 @@ pub(crate) enum StateError {
 
 fn read_plain(body: &[u8]) -> Result<StateV2, ExtensionError> {
     let (mut state, mut suffix) = Suffix::split::<StateV2>(body)?;
-    state.accounting = Accounting::take_from(&mut state.peers);
+    state.accounting = Accounting::take_from(&mut state.peers)?;
     state.pending_invites = suffix.section()?.unwrap_or_default();
     let user = suffix.section::<(LegId, String)>()?;
     state.user = user.filter(|(_, name)| !name.is_empty());
@@ -469,5 +469,43 @@ pub(crate) fn from_and_to(dialog: &Dialog) -> (&str, &str) {
     match dialog.orientation {
         DialogRole::Uas => (&dialog.remote_uri, &dialog.local_uri),
         DialogRole::Uac => (&dialog.local_uri, &dialog.remote_uri),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use callring_base::extension::Extensions;
+
+    use super::*;
+
+    const STATE: &[u8] = include_bytes!("../../../tests/golden/v2/call-state.bin");
+    const SECTIONS: &[u8] = include_bytes!("../../../tests/golden/46a28dd8/call-sections.bin");
+
+    #[test]
+    fn released_sections_are_read_unless_they_are_damaged() {
+        let read = |suffix: &[u8]| read_state(&[STATE, suffix].concat());
+        let user = (LegId::FIRST, "alice".to_owned());
+        let lingering = Lingering {
+            ticket: Some(300),
+            parted: vec![1, 2],
+            ..Lingering::default()
+        };
+        let sections = (PendingInvites::new(), &user, &lingering);
+        assert_eq!(postcard::to_stdvec(&sections).unwrap(), SECTIONS);
+        let after_user = 1 + postcard::to_stdvec(&user).unwrap().len();
+        for cut in 0..SECTIONS.len() {
+            let is_boundary = [0, 1, after_user].contains(&cut);
+            assert_eq!(read(&SECTIONS[..cut]).is_ok(), is_boundary, "{cut} bytes");
+        }
+
+        let mut unknown = Extensions::default();
+        unknown.set(200, "later");
+        let extended = [SECTIONS, &unknown.encode()].concat();
+        for suffix in [SECTIONS, &extended] {
+            let state = read(suffix).unwrap();
+            assert_eq!(state.user.as_ref(), Some(&user));
+            assert_eq!(state.lingering.as_deref(), Some(&lingering));
+        }
+        assert!(read(&extended[..extended.len() - 1]).is_err());
     }
 }

@@ -94,5 +94,12 @@ mod tests {
         let payload = to_stdvec(&new).unwrap();
         assert_eq!(RecordingDelivery::decode(&payload), Ok(new));
         assert_eq!(from_bytes(&payload), Ok(old));
+
+        let golden = include_bytes!("../../../../tests/golden/46a28dd8/recording-delivery.bin");
+        assert_eq!(payload, golden);
+        let original = &golden[..golden.len() - 1];
+        for damaged in [&[2][..], &[0, 1]] {
+            assert!(RecordingDelivery::decode(&[original, damaged].concat()).is_err());
+        }
     }
 }
