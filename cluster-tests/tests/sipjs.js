@@ -16,9 +16,15 @@ function start(user, password, [member], scheme, seconds) {
     reconnectionAttempts: 10,
     reconnectionDelay: 1,
   });
-  const registerer = new SIP.Registerer(agent, { expires: seconds });
-  // Refused while an earlier REGISTER is open.
-  const register = () => registerer.register(saying("registered")).catch(() => setTimeout(register, 500));
+  const newRegisterer = () => new SIP.Registerer(agent, { expires: seconds });
+  let registerer = newRegisterer();
+  // A registerer refuses to send for 32 s if its last REGISTER was lost with the connection, and a
+  // node closes a new connection after 10 s without a message. A new registerer sends at once.
+  const register = () =>
+    registerer.register(saying("registered")).catch(() => {
+      registerer = newRegisterer();
+      return registerer.register(saying("registered"));
+    });
   agent.delegate = { onConnect: register };
   phone.call = (uri) => {
     const session = new SIP.Inviter(agent, SIP.UserAgent.makeURI(uri));

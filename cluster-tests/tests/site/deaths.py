@@ -263,7 +263,8 @@ async def c18_asked(scene):
         with suppress(OSError):
             while data := await reader.read(65536):
                 if b"SIP/2.0 401" in data and scene.n1.lives:
-                    run(f"""nft 'flush chain ip tap out; add chain ip tap tries {{ type filter hook output priority 0; }}
+                    # The dnat rule stays: without one, the kernel stops translating the open connection.
+                    run(f"""nft 'insert rule ip tap out accept; add chain ip tap tries {{ type filter hook output priority 0; }}
                         add rule ip tap tries ip daddr {VIRTUAL} tcp flags == syn counter'""")
                     scene.dies(scene.n1.kill)
                 writer.write(data)
