@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use callring_proto::app::{CdrSink, TaskRun};
-use callring_proto::base::cdr::{AgedCdr, CdrReceipt};
+use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::CallId;
 use callring_proto::io::CdrSinkSummary;
 use hyper::Method;
@@ -137,10 +137,10 @@ type RenderedCdr = (Option<CallId>, Vec<u8>);
 
 /// Renders the CDRs of a task that started at `now`.
 fn render(run: &TaskRun, now: SystemTime) -> Result<Vec<RenderedCdr>, String> {
-    let cdrs = serde_json::from_slice::<Vec<AgedCdr>>(&run.task.payload);
-    let json = |aged: &AgedCdr| {
-        let json = serde_json::to_vec(&record::CdrRecord::new(aged, now))?;
-        Ok((aged.cdr.id.parse().ok(), json))
+    let cdrs = serde_json::from_slice::<Vec<RevisedCdr>>(&run.task.payload);
+    let json = |revised: &RevisedCdr| {
+        let json = serde_json::to_vec(&record::CdrRecord::new(revised, now))?;
+        Ok((revised.aged.cdr.id.parse().ok(), json))
     };
     let all = cdrs.and_then(|cdrs| cdrs.iter().map(json).collect());
     all.map_err(|error| error.to_string())

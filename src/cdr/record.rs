@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use callring_proto::app::{EndedBy, Reason};
-use callring_proto::base::cdr::AgedCdr;
+use callring_proto::base::cdr::RevisedCdr;
 use serde::Serialize;
 use time::OffsetDateTime;
 
@@ -39,6 +39,7 @@ pub(super) struct CdrRecord<'a> {
     takeovers: u32,
     lost_legs: Vec<LostLeg<'a>>,
     partial: bool,
+    revision: u32,
 }
 
 /// An outgoing leg whose server was lost, and that was redialled.
@@ -65,7 +66,8 @@ fn known(text: &str) -> Option<&str> {
 
 impl<'a> CdrRecord<'a> {
     /// Converts a CDR whose age was measured at `now`.
-    pub(super) fn new(aged: &'a AgedCdr, now: SystemTime) -> Self {
+    pub(super) fn new(revised: &'a RevisedCdr, now: SystemTime) -> Self {
+        let aged = &revised.aged;
         let cdr = &aged.cdr;
         let start = now.checked_sub(Duration::from_millis(aged.age_ms));
         let after = |ms: u32| timestamp(start.unwrap_or(now) + Duration::from_millis(ms.into()));
@@ -106,6 +108,7 @@ impl<'a> CdrRecord<'a> {
             takeovers: cdr.takeovers,
             lost_legs: lost_legs.collect(),
             partial: cdr.partial,
+            revision: revised.revision,
         }
     }
 }

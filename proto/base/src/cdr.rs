@@ -102,6 +102,18 @@ pub struct AgedCdr {
     pub cdr: Cdr,
 }
 
+/// An element of a delivery task's payload, which also reads as an [`AgedCdr`].
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevisedCdr {
+    /// 0, or more if this CDR corrects one that the other side of a partition has delivered.
+    #[serde(default)]
+    pub revision: u32,
+    /// The CDR.
+    #[serde(flatten)]
+    pub aged: AgedCdr,
+}
+
 /// The result of a delivery task. A task that returns an error has delivered nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CdrReceipt {

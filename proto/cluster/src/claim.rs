@@ -75,6 +75,25 @@ impl<H> ClaimHandler<'_, H> {
         }
     }
 
+    /// Starts a claim if something permits it (rule 36): a message from outside in `queue`, the
+    /// owner's request, or the majority. Otherwise drops the queue, whose senders repeat their
+    /// reports.
+    pub(super) fn try_claim(
+        &mut self,
+        key: CallId,
+        queue: MessageQueue,
+        invited_by: Option<MemberId>,
+        now: Instant,
+    ) {
+        let is_prompted = key.is_name() || invited_by.is_some() || queue.has_external();
+        let owner = self.records.replica(key).map(|one| one.record.ballot.owner);
+        if is_prompted || owner.is_none_or(|owner| self.cx.may_claim(owner, key, now)) {
+            self.start_claim(key, queue, invited_by, now);
+        } else {
+            self.cx.retry_initiative(key, now);
+        }
+    }
+
     /// Starts a claim above every epoch seen (rule 10). It needs a local replica, except for a
     /// named record or an originated call. A live owner's call is claimed only if the owner is
     /// `invited_by`, and the owner is then asked first.
@@ -328,7 +347,7 @@ impl<H> ClaimHandler<'_, H> {
         if slow && now < entry.since + pause * 10 {
             self.cx.timers.revisit(now + pause, key);
         } else {
-            self.start_claim(key, MessageQueue::default(), None, now);
+            self.try_claim(key, MessageQueue::default(), None, now);
         }
     }
 

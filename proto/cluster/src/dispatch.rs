@@ -13,7 +13,7 @@ use crate::lookups::{LookupHandler, Lookups};
 use crate::maintenance::{Maintenance, MaintenanceHandler};
 use crate::message_queue::MessageQueue;
 use crate::named_record::{NamedRecordMerge, RecordKinds};
-use crate::owner::{OwnedCall, PartitionEnds};
+use crate::owner::OwnedCall;
 use crate::ownership::OwnerHandler;
 use crate::policy::Replication;
 use crate::records::{RecordTable, Role};
@@ -45,7 +45,6 @@ pub struct Cluster<H> {
     maintenance: Maintenance,
     pub(super) pending: PendingRecords,
     absent_stores: AbsentStores,
-    partition_ends: PartitionEnds,
 }
 
 impl<H> Cluster<H> {
@@ -69,7 +68,6 @@ impl<H> Cluster<H> {
             maintenance: Maintenance::default(),
             pending: PendingRecords::default(),
             absent_stores: AbsentStores::default(),
-            partition_ends: PartitionEnds::default(),
         }
     }
 
@@ -80,7 +78,7 @@ impl<H> Cluster<H> {
 
     // ---- handlers ----
 
-    fn owner(&mut self) -> OwnerHandler<'_, H> {
+    pub(super) fn owner(&mut self) -> OwnerHandler<'_, H> {
         OwnerHandler {
             cx: &mut self.cx,
             records: &mut self.records,
@@ -120,7 +118,7 @@ impl<H> Cluster<H> {
         }
     }
 
-    fn maintenance(&mut self) -> MaintenanceHandler<'_, H> {
+    pub(super) fn maintenance(&mut self) -> MaintenanceHandler<'_, H> {
         MaintenanceHandler {
             cx: &mut self.cx,
             records: &mut self.records,
@@ -160,8 +158,14 @@ impl<H> Cluster<H> {
             self.maintenance().clear_abandoned(member);
             self.wake_member_waiters(member, now);
         }
+        for member in self.cx.topology.revived() {
+            // Nothing was replicated to it while it was Down.
+            self.maintenance().start_resend(member, now);
+            self.maintenance().compare_soon(now);
+        }
         self.cx.streams.redirect_releases(&self.cx.topology, now);
         self.cx.settle_view();
+        self.cx.update_initiative(now);
         self.maintenance().note_draining(now);
         if moved {
             self.maintenance().start_sweep(now);
@@ -220,6 +224,9 @@ impl<H> Cluster<H> {
     /// Handles the end of the link of `session`.
     pub fn on_link_down(&mut self, member: MemberId, session: u64, now: Instant) {
         self.cx.links().down(member, session, now);
+        if self.cx.view().is_gone(member) {
+            self.cx.forget(member);
+        }
     }
 
     /// Handles a refused connection to `member`. Its outstanding replies will never arrive, and the
@@ -246,7 +253,7 @@ impl<H> Cluster<H> {
             shard: address.from_shard,
         };
         // Rule 1: ignore frames from an incarnation that is gone.
-        if self.cx.view().is_gone(from) {
+        if self.cx.view().is_finally_gone(from) {
             return;
         }
         if let Frame::Deaf(isolated) = frame {
@@ -370,6 +377,7 @@ impl<H> Cluster<H> {
     /// Handles a hint that `node` has failed: a client has disconnected to it, or an address
     /// that it may have had has moved.
     pub fn on_left(&mut self, node: NodeId, now: Instant) {
+        self.cx.initiative.on_address_arrived();
         let member = self.cx.view().node(node).map(|info| info.id);
         if let Some(member) = member {
             self.maintenance().on_abandoned(member, None, now);
@@ -431,7 +439,6 @@ impl<H> Cluster<H> {
                 ClusterTimer::Queries => self.lookups().send_batched(now),
                 ClusterTimer::Expire => self.maintenance().expire_some(now),
                 ClusterTimer::Recovery => self.recovery().recover_some(now),
-                ClusterTimer::PartitionEnds => self.partition_ends.report(&mut self.cx, now),
                 ClusterTimer::Suspicions => self.maintenance().query_witnesses(now),
                 ClusterTimer::Waiters => {
                     let woken = self.cx.waiters.next_batch();
@@ -445,8 +452,8 @@ impl<H> Cluster<H> {
 
     /// Purges a tombstone if it is due (rule 20).
     fn purge(&mut self, key: CallId, now: Instant) {
-        let (owned, ends) = (self.records.owned_mut(key), &mut self.partition_ends);
-        if let Some(mark) = owned.and_then(|owned| owned.purge(&mut self.cx, ends, now)) {
+        let owned = self.records.owned_mut(key);
+        if let Some(mark) = owned.and_then(|owned| owned.purge(&mut self.cx, now)) {
             self.records.remove(key);
             self.records.set_mark(key, mark);
         }
@@ -496,6 +503,7 @@ impl<H> Cluster<H> {
             return self.cx.detector.assume_alone();
         }
         self.cx.links().start_grace_period(grace, now);
+        self.cx.update_initiative(now);
         let is_early = |key| self.records.owned(key).is_some_and(OwnedCall::is_early);
         let (cx, setup) = (&mut self.cx, &mut self.setup);
         let expired = grace.outlived_reservations();
@@ -505,6 +513,7 @@ impl<H> Cluster<H> {
     fn on_silent(&mut self, shard: MemberShard, now: Instant) {
         tracing::debug!(?shard, "member is not responding");
         self.cx.streams.send_missed(shard);
+        self.cx.update_initiative(now);
         self.maintenance().suspect(shard, now);
         self.maintenance().check_abandoned(shard.member, now);
         self.wake_waiters(shard, now);
@@ -530,7 +539,7 @@ impl<H> Cluster<H> {
                     key,
                     queue,
                     invited_by,
-                } => self.claimant().start_claim(key, queue, invited_by, now),
+                } => self.claimant().try_claim(key, queue, invited_by, now),
                 Work::Follow(key) => self.lookups().advance_lookup(key, now),
                 Work::Route {
                     key,
@@ -574,6 +583,9 @@ impl<H> Cluster<H> {
             Some(Role::Owned(owned)) => {
                 owned.advance(&mut self.cx, now);
                 if let Some(ballot) = owned.ballot_to_supersede(now) {
+                    if !key.is_name() && !self.cx.may_act(key, now) {
+                        return self.cx.retry_initiative(key, now);
+                    }
                     self.owner().yield_to(key, ballot, now);
                     self.claimant()
                         .start_claim(key, MessageQueue::default(), None, now);

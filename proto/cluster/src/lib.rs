@@ -20,8 +20,9 @@
 //! | `recovery`, `cold_start` | stores | 31 |
 //! | `records` | the record table, and this member's role for each call | 4, 8, 13 |
 //! | `owner` | an owned call and its gate (output commit) | 5 to 8, 14, 17, 20, 23 |
-//! | `context` | view, links, failure detection, releases, timers | 1, 18, 26 |
-//! | `membership`, `view`, `ring` | SWIM and the hash ring | 1, 3 |
+//! | `lineage` | what a record descends from | 20, 22 |
+//! | `context` | view, links, failure detection, releases, timers | 1, 18, 26, 36 |
+//! | `membership`, `view`, `ring` | SWIM and the hash ring | 1, 3, 37 |
 
 mod api;
 mod claim;
@@ -30,6 +31,7 @@ mod context;
 mod dispatch;
 pub mod effect;
 mod legacy;
+mod lineage;
 mod lookups;
 mod maintenance;
 pub mod membership;
@@ -58,6 +60,8 @@ pub use api::{Gauges, RecordStatus, TableSizes};
 pub use dispatch::Cluster;
 #[doc(hidden)]
 pub use legacy::{gate, lane, liveness};
+#[doc(hidden)]
+pub use owner::{Fork, Reconciled};
 #[doc(hidden)]
 pub use sabotage::Revert;
 pub use sabotage::{Break, Sabotage};

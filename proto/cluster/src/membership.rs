@@ -1,8 +1,8 @@
 //! Cluster membership by SWIM (Das, Gupta, Motivala 2002), implemented with foca.
 //!
 //! It knows nothing of calls or records, and only passes members' metadata on. Its verdict is
-//! `Down`, which is final for an incarnation. *Silence*, which moves calls at once, is detected
-//! separately on the fabric.
+//! `Down`, which is final for an incarnation if a majority responds; see `verdict`. *Silence*,
+//! which moves calls at once, is detected separately on the fabric.
 //!
 //! ```text
 //!  Alive --no reply---> Suspect --suspicion over, fabric silent too--> Down
@@ -17,6 +17,7 @@ mod roster;
 #[cfg(test)]
 mod tests;
 mod validate;
+mod verdict;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -32,6 +33,7 @@ pub use self::identity::{Identity, NAME_BYTES_MAX};
 use self::outbox::{KIND_LEAVING, KIND_SWIM, Outbox, datagram};
 use self::roster::Roster;
 use super::context::stall::RECONNECT_TIME;
+use super::sabotage::Sabotage;
 use super::view::{MemberState, Metadata, View};
 use callring_base::ids::{Incarnation, MemberId, NodeId};
 use callring_base::rng::Rng;
@@ -104,6 +106,9 @@ pub struct Membership {
     linked: BTreeMap<NodeId, (Incarnation, Instant)>,
     /// This node has left, and ignores all input.
     left: bool,
+    /// When this node last revoked its verdicts.
+    revoked_at: Option<Instant>,
+    sabotage: Sabotage,
     outbox: Outbox,
     alarms: BTreeMap<(Instant, u64), Alarm>,
     alarms_set: u64,
@@ -130,6 +135,8 @@ impl Membership {
             ceiling: u32::MAX / 2,
             linked: BTreeMap::new(),
             left: false,
+            revoked_at: None,
+            sabotage: Sabotage::default(),
             outbox: Outbox::default(),
             alarms: BTreeMap::new(),
             alarms_set: 0,
@@ -140,6 +147,12 @@ impl Membership {
         membership.set_alarm(now + SWEEP_PERIOD, Alarm::Sweep);
         membership.set_alarm(now + config.join_period, Alarm::Join);
         membership
+    }
+
+    /// Reverts a protocol rule on purpose, to check that the tests detect it.
+    #[doc(hidden)]
+    pub fn sabotage(&mut self, sabotage: Sabotage) {
+        self.sabotage = sabotage;
     }
 
     /// Contacts the seeds at once, and again for as long as no member has their address.
@@ -164,6 +177,10 @@ impl Membership {
         self.roster.note_contact(now);
         self.counts.refused += u64::from(!accepted);
         self.reconcile(now);
+        if accepted {
+            self.on_contact(from, now);
+            self.renew_suspicion(from, now);
+        }
     }
 
     /// Runs the timers that are due.
@@ -224,6 +241,7 @@ impl Membership {
         if let Ok(true) = self.roster.observe(&identity, MemberState::Down, now) {
             self.publish();
         }
+        self.finalise(identity);
         true
     }
 
@@ -237,6 +255,7 @@ impl Membership {
     /// Notes a frame from `node` on the fabric, which postpones declaring it Down.
     pub fn set_heard(&mut self, node: NodeId, at: Instant) {
         self.roster.set_received(node, at);
+        self.on_contact(node, at);
     }
 
     /// Returns the highest incarnation number known for `name`, or 0. A joining node requests it to
@@ -281,9 +300,13 @@ impl Membership {
             if !self.foca.iter_members().any(|member| *member == suspect) {
                 return;
             }
-            if self.may_be_alive(member_id, now) {
-                self.postpone_down(timer, now);
-                return;
+            if self.may_be_alive(member_id, now) || self.has_just_revoked(now) {
+                self.counts.put_off += 1;
+                return self.postpone_down(timer, now);
+            }
+            if !self.has_majority(now) {
+                self.mark_down(member_id, now);
+                return self.postpone_down(timer, now);
             }
         }
         let result = self.foca.handle_timer(timer, &mut self.outbox);
@@ -300,7 +323,6 @@ impl Membership {
     }
 
     fn postpone_down(&mut self, timer: Timer<Identity>, now: Instant) {
-        self.counts.put_off += 1;
         let is_duplicate = |alarm: &Alarm| matches!(alarm, Alarm::Swim(other) if *other == timer);
         if !self.alarms.values().any(is_duplicate) {
             self.set_alarm(now + self.config.probe_period, Alarm::Swim(timer));
@@ -326,7 +348,7 @@ impl Membership {
 
     fn on_join(&mut self, now: Instant) {
         self.contact_seeds();
-        let alone = self.foca.num_members() == 0;
+        let alone = self.roster.live_others().next().is_none();
         if alone {
             // With no live member foca stops its timers, including the one that contacts Down
             // members.
@@ -376,6 +398,7 @@ impl Membership {
         self.compared.clear();
         for gone in self.roster.forget(now) {
             self.linked.remove(&gone.member().node);
+            self.finalise(gone.clone());
             let result = self
                 .foca
                 .handle_timer(Timer::RemoveDown(gone), &mut self.outbox);
@@ -390,7 +413,7 @@ impl Membership {
             return;
         }
         let mut changed = self.update_incarnation(now);
-        let mut collisions = 0;
+        let (mut collisions, mut has_returned) = (0, false);
         for (nth, member) in self.foca.iter_membership_state().enumerate() {
             match self.compared.get_mut(nth) {
                 Some(compared) if compared == member => continue,
@@ -405,6 +428,7 @@ impl Membership {
                 State::Suspect => MemberState::Suspect,
                 State::Down => MemberState::Down,
             };
+            has_returned |= state == MemberState::Alive && self.roster.has_returned(member.id());
             match self.roster.observe(member.id(), state, now) {
                 Ok(news) => changed |= news,
                 Err(accepted) => {
@@ -419,6 +443,10 @@ impl Membership {
             }
         }
         self.counts.collisions += collisions;
+        if has_returned {
+            self.revoked_at = Some(now);
+            self.revoke_verdicts(now);
+        }
         if changed {
             self.forget(now);
             self.publish();
@@ -462,6 +490,7 @@ impl Membership {
         self.effects
             .push_back(MembershipEffect::Renamed(me.member()));
         self.compared.clear();
+        self.revoke_verdicts(now);
         self.roster.set_me(me, MemberState::Alive, now);
         true
     }

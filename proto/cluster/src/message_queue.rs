@@ -68,6 +68,14 @@ impl MessageQueue {
         self.0.iter()
     }
 
+    /// Returns whether a message is not just a member's report of a superseded record.
+    pub(super) fn has_external(&self) -> bool {
+        self.0.iter().any(|routed| match &routed.message {
+            RelayPayload::Sip { .. } => true,
+            RelayPayload::Signal { body, .. } => !body.starts_with(RelayPayload::OUTBID),
+        })
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -67,10 +67,11 @@ impl<H> OwnerHandler<'_, H> {
         match std::mem::replace(&mut entry.role, Role::None) {
             Role::Owned(owned) => {
                 entry.since = now;
-                let (record, at) = owned.step_down(self.cx, ballot, now);
-                entry.role = Role::Replica(Box::new(Replica { record, at }));
-                // NAMES.md N4. After a handover, the successor has the whole state already.
+                // After a handover, the successor has the whole state already.
                 let handed = entry.is_handed_to(ballot);
+                let record = owned.step_down(self.cx, (ballot, handed), now);
+                entry.role = Role::Replica(Box::new(Replica { record, at: now }));
+                // NAMES.md N4
                 if key.is_name() && !handed {
                     self.cx.work.add(Work::Merge(key, ballot.owner));
                 }

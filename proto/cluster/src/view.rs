@@ -201,6 +201,8 @@ pub struct View {
     has_sites: bool,
     /// The names of nodes that have been dropped from `members`.
     names: Arc<BTreeMap<NodeId, Arc<str>>>,
+    /// The members that are Down only in this view (PROTOCOL.md rule 37).
+    revocable: Vec<MemberId>,
 }
 
 impl View {
@@ -236,6 +238,7 @@ impl View {
             members,
             ring: Ring::new(&weights),
             names: Arc::default(),
+            revocable: Vec::new(),
         }
     }
 
@@ -243,6 +246,10 @@ impl View {
     #[must_use]
     pub fn with_names(self, names: Arc<BTreeMap<NodeId, Arc<str>>>) -> Self {
         Self { names, ..self }
+    }
+
+    pub(crate) fn with_revocable(self, revocable: Vec<MemberId>) -> Self {
+        Self { revocable, ..self }
     }
 
     /// Returns all members, live or gone, sorted by node ID.
@@ -277,8 +284,16 @@ impl View {
         }
     }
 
-    /// Returns whether a member is known never to return (PROTOCOL.md rule 19): it is Down, has
-    /// left, or has a newer incarnation. An unknown member is not gone, except `MemberId::DARK`.
+    /// Returns whether a member is gone and cannot return in this incarnation, so that its link can
+    /// be discarded (PROTOCOL.md rule 37).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_finally_gone(&self, id: MemberId) -> bool {
+        self.is_gone(id) && !self.revocable.contains(&id)
+    }
+
+    /// Returns whether a member is Down, has left, or has a newer incarnation (PROTOCOL.md rule
+    /// 19). An unknown member is not gone, except `MemberId::DARK`.
     #[must_use]
     pub fn is_gone(&self, id: MemberId) -> bool {
         self.node(id.node).map_or(id == MemberId::DARK, |known| {

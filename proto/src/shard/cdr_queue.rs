@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::context::ShardContext;
 use crate::io::{CdrSinkSummary, Output};
-use callring_base::cdr::{AgedCdr, Cdr, CdrReceipt, CdrSink};
+use callring_base::cdr::{AgedCdr, Cdr, CdrReceipt, CdrSink, RevisedCdr};
 use callring_base::ids::CallId;
 use callring_base::limits::CDRS_PENDING_MAX;
 use callring_base::task::{Task, TaskOutcome, TaskRun};
@@ -26,6 +26,8 @@ const GRACE: Duration = Duration::from_secs(1);
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
 /// How often the purge of an undelivered CDR's tombstone is postponed. It must be well below 64*T1.
 const KEEP_INTERVAL: Duration = Duration::from_secs(15);
+/// How often the parked CDRs are checked.
+const PARK_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of purges postponed at one time.
 const KEEPS_MAX: usize = 1_000;
 
@@ -53,14 +55,18 @@ pub(crate) struct QueuedCdr {
     pub(crate) started: Instant,
     /// The sinks that have not confirmed it: see [`sink_bits`].
     pub(crate) pending: u8,
+    /// See [`RevisedCdr::revision`].
+    pub(crate) revision: u32,
 }
 
 impl QueuedCdr {
-    fn aged(&self, now: Instant) -> AgedCdr {
-        AgedCdr {
+    fn aged(&self, now: Instant) -> RevisedCdr {
+        let aged = AgedCdr {
             age_ms: u64::try_from(now.since(self.started).as_millis()).unwrap_or(u64::MAX),
             cdr: self.cdr.clone(),
-        }
+        };
+        let revision = self.revision;
+        RevisedCdr { revision, aged }
     }
 
     /// Writes the CDR to the log, which is then the only place that has it.
@@ -90,11 +96,15 @@ struct SinkQueue {
 #[derive(Default)]
 pub(crate) struct CdrQueue {
     cdrs: BTreeMap<CallId, Box<QueuedCdr>>,
+    /// The CDRs that are not queued yet: this member is cut off from members and endpoints
+    /// (PROTOCOL.md rule 36), or an earlier revision is still being delivered.
+    parked: BTreeMap<CallId, Box<QueuedCdr>>,
+    check_parked_at: Option<Instant>,
     sinks: [SinkQueue; CdrSink::ALL.len()],
     /// When each tombstone's purge must next be postponed, earliest first.
     keeps: VecDeque<(Instant, CallId)>,
     /// The calls whose records must be updated, with the sinks that are still pending.
-    pub(crate) confirmed: Vec<(CallId, u8)>,
+    confirmed: Vec<(CallId, u8)>,
 }
 
 impl CdrQueue {
@@ -106,7 +116,14 @@ impl CdrQueue {
         mut cdr: Box<QueuedCdr>,
         now: Instant,
     ) {
-        if self.cdrs.contains_key(&key) {
+        let queued = self.cdrs.get(&key).map(|queued| queued.revision);
+        if queued >= Some(cdr.revision) {
+            return;
+        }
+        if queued.is_some() || !cx.cluster.is_connected(key, now) {
+            cx.cluster.put_off_purge(key, now);
+            self.parked.insert(key, cdr);
+            self.check_parked_at.get_or_insert(now + PARK_INTERVAL);
             return;
         }
         let wanted = cdr.pending;
@@ -134,6 +151,22 @@ impl CdrQueue {
             self.keeps.push_back((now + KEEP_INTERVAL, key));
             self.start_tasks(cx, now);
         }
+    }
+
+    /// Drops the parked CDR of a call that has another owner now.
+    pub(crate) fn unpark(&mut self, key: CallId) {
+        self.parked.remove(&key);
+    }
+
+    /// Returns whether a CDR of the call is on its way to a sink.
+    pub(crate) fn is_delivering(&self, key: CallId) -> bool {
+        self.cdrs.contains_key(&key)
+    }
+
+    /// Returns a call whose record must be updated, with the sinks that are still pending. The
+    /// confirmation of an earlier revision does not count.
+    pub(crate) fn poll_confirmed(&mut self) -> Option<(CallId, u8)> {
+        std::iter::from_fn(|| self.confirmed.pop()).find(|(key, _)| !self.parked.contains_key(key))
     }
 
     fn start_tasks(&mut self, cx: &mut ShardContext, now: Instant) {
@@ -230,12 +263,17 @@ impl CdrQueue {
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let keep = self.keeps.front().map(|(at, _)| *at);
         let sinks = self.sinks.iter().filter_map(|queue| queue.deadline);
-        sinks.chain(keep).min()
+        sinks.chain(keep).chain(self.check_parked_at).min()
     }
 
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
         if self.next_deadline().is_none_or(|at| at > now) {
             return;
+        }
+        if self.check_parked_at.take_if(|at| *at <= now).is_some() {
+            for (key, cdr) in std::mem::take(&mut self.parked) {
+                self.push(cx, key, cdr, now);
+            }
         }
         for _ in 0..KEEPS_MAX {
             // The entries of delivered CDRs are removed early, so that each costs no wake-up.
@@ -282,7 +320,7 @@ impl CdrQueue {
 
     /// Logs the CDRs that no other member has, because this node is about to stop.
     pub(crate) fn log_unreplicated(&self, cx: &ShardContext, now: Instant) {
-        for (key, cdr) in &self.cdrs {
+        for (key, cdr) in self.cdrs.iter().chain(&self.parked) {
             let (_, replicas) = cx.cluster.witnesses(*key);
             if replicas.iter().all(|one| cx.node.view.is_gone(*one)) {
                 cdr.log("the node is stopping", now);
@@ -296,7 +334,7 @@ impl CdrQueue {
             let queue = &self.sinks[*sink as usize];
             CdrSinkSummary {
                 sink: sink.name().to_owned(),
-                pending: (queue.waiting.len() + queue.running.len()) as u64,
+                pending: (queue.waiting.len() + queue.running.len() + self.parked.len()) as u64,
                 delivered_total: queue.delivered,
                 dropped_total: queue.dropped,
                 error: queue.failure.as_ref().map(|(_, why)| why.clone()),

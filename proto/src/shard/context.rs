@@ -219,7 +219,15 @@ impl ShardContext {
         self.dns.set_transports(transports);
         self.transport.on_view(&view);
         self.cluster.on_view(Arc::clone(&view), now);
-        self.node.set_view(view)
+        let before = self.node.set_view(view);
+        self.on_wire_change();
+        before
+    }
+
+    /// Reconciles whole records only while every linked member can (PROTOCOL.md rule 22).
+    pub(crate) fn on_wire_change(&mut self) {
+        let has_lineage = self.node.common_wire() >= wire::EXTENSIONS;
+        self.cluster.report_discarded(has_lineage);
     }
 
     /// Returns whether `calls` legless calls reach this shard's part of the limit.

@@ -42,13 +42,13 @@ mod ingress;
 mod inspect;
 mod originate;
 mod orphan_dialogs;
+mod partition;
 mod peers;
 mod pending_requests;
 mod periodic;
 mod registrar;
 mod shared_record;
 mod startup_hold;
-mod superseded_legs;
 mod trace;
 mod transport;
 

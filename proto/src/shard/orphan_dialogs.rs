@@ -95,16 +95,35 @@ impl OrphanDialogs {
         response: &Message,
         now: Instant,
     ) {
-        let Some(mut out_flow) = cx.flows(key).reply_path(flow) else {
-            return;
-        };
-        let call_id = response.call_id();
-        let ack = &cx.ids.seal_branch(key, call_id);
-        let bye = &bye_branch(cx, key, call_id);
-        let Some(requests) = ack_and_bye(response, &out_flow, [ack, bye]) else {
+        let Some((out_flow, branch, bye)) = Self::ack(cx, key, flow, response) else {
             return cx.sender().on_late_response(key, flow, response);
         };
         cx.stats.rejected.count("orphan_2xx");
+        let to_tag = response.to_tag().unwrap_or_default();
+        self.send_bye(
+            cx,
+            key,
+            [response.call_id(), to_tag, &branch],
+            (out_flow, bye),
+            now,
+        );
+    }
+
+    /// Acknowledges a 2xx to an INVITE that has no transaction here. Returns the flow, the branch
+    /// and the BYE that would end its dialog, or `None` for any other response.
+    pub(crate) fn ack(
+        cx: &mut ShardContext,
+        key: CallId,
+        flow: &Flow,
+        response: &Message,
+    ) -> Option<(Flow, Box<str>, Bytes)> {
+        let mut out_flow = cx.flows(key).reply_path(flow)?;
+        let call_id = response.call_id();
+        let (ack, bye) = (
+            cx.ids.seal_branch(key, call_id),
+            bye_branch(cx, key, call_id),
+        );
+        let requests = ack_and_bye(response, &out_flow, [&ack, &bye])?;
         if !out_flow.is_stream() {
             // SIP.md S6: only a route leads to the cluster's own listeners.
             let is_routed = response.header(HeaderName::RecordRoute).is_some();
@@ -113,8 +132,7 @@ impl OrphanDialogs {
         }
         cx.sender()
             .send_sip(Some(key), out_flow.clone(), requests.ack);
-        let names = [call_id, response.to_tag().unwrap_or_default(), bye];
-        self.send_bye(cx, key, names, (out_flow, requests.bye), now);
+        Some((out_flow, bye, requests.bye))
     }
 
     /// Ends a dialog that a superseded owner created (PROTOCOL.md rule 29).

@@ -27,6 +27,7 @@ mod originate;
 mod outbound;
 mod owner_failure;
 mod panics;
+mod partition;
 mod periodic;
 mod prack;
 mod properties;

@@ -68,7 +68,10 @@ fn regression_seeds_are_clean() {
     for (scenario, seed, found) in sim::regressions() {
         let outcome = sim::run_scenario(scenario, seed, Sabotage::default(), false);
         let violations = outcome.violations;
-        assert!(violations.is_empty(), "{scenario:?} {seed} found: {found}");
+        assert!(
+            violations.is_empty(),
+            "{scenario:?} {seed} found: {found}: {violations:?}"
+        );
     }
 }
 

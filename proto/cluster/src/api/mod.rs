@@ -3,6 +3,7 @@
 
 mod inspect;
 mod owned;
+mod partition;
 mod routing;
 mod setup;
 mod store;

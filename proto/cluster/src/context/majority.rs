@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use super::topology::Topology;
 use crate::view::{MemberInfo, MemberState, View};
 use callring_base::ids::{MemberId, NodeId};
+use callring_base::time::Instant;
 
 /// The nodes that count towards the majority.
 #[derive(Debug, Default)]
@@ -14,6 +15,8 @@ pub(crate) struct Majority {
     settled: BTreeSet<NodeId>,
     /// Members whose port was found closed since they last responded.
     pub(super) port_closed: BTreeSet<MemberId>,
+    /// When a port was last found closed. Frames that were in flight then disprove nothing.
+    pub(super) port_closed_at: Option<Instant>,
 }
 
 impl Majority {
@@ -35,7 +38,7 @@ impl Majority {
         let live: BTreeSet<NodeId> = view.live().map(|info| info.id.node).collect();
         let is_most = |of: &BTreeSet<NodeId>| live.intersection(of).count() * 2 > of.len();
         // An operator who starts replacements for lost members has chosen the side that continues.
-        let enough = before.len() <= 2 || is_most(&before) || is_most(&(&before | &live));
+        let enough = before.len() <= 1 || is_most(&before) || is_most(&(&before | &live));
         let was_held = self.is_held(topology, &responds);
         let settles = enough && topology.others().all(&responds);
         self.settled = if settles { live } else { before };
@@ -45,18 +48,36 @@ impl Majority {
     /// Returns whether more than half of the settled view responds, counting this member. One of
     /// two is enough.
     pub(crate) fn is_held(&self, topology: &Topology, responds: impl Fn(MemberId) -> bool) -> bool {
-        let total = self.settled.len();
-        let present = self.settled.iter().filter(|node| {
-            let info = topology.view.node(**node);
-            info.is_some_and(|info| info.id == topology.me || responds(info.id))
-        });
-        let present = present.count();
-        present * 2 > total || (total <= 2 && present * 2 >= total)
+        let (present, is_most) = self.count(topology, responds);
+        is_most || (self.is_of_two() && present == 1)
+    }
+
+    pub(super) fn is_of_two(&self) -> bool {
+        self.settled.len() == 2
+    }
+
+    /// Returns how many of the settled view respond, counting this member, and whether they are
+    /// more than half. One of two is, if the port of the other is closed.
+    pub(super) fn count(
+        &self,
+        topology: &Topology,
+        responds: impl Fn(MemberId) -> bool,
+    ) -> (usize, bool) {
+        let members = || {
+            self.settled
+                .iter()
+                .filter_map(|node| topology.view.node(*node))
+        };
+        let present = members().filter(|info| info.id == topology.me || responds(info.id));
+        let (present, total) = (present.count(), self.settled.len());
+        let is_closed = || members().any(|info| self.port_closed.contains(&info.id));
+        let is_last = self.is_of_two() && present == 1 && is_closed();
+        (present, present * 2 > total || total == 0 || is_last)
     }
 
     /// Returns whether the member has left, or is down with its port closed. It cannot be across a
     /// partition then.
-    fn has_stopped(&self, info: &MemberInfo) -> bool {
+    pub(super) fn has_stopped(&self, info: &MemberInfo) -> bool {
         let is_dead = info.state == MemberState::Down && self.port_closed.contains(&info.id);
         is_dead || info.state == MemberState::Left
     }

@@ -8,6 +8,7 @@ mod ack_validity;
 mod clocks;
 mod effect_queue;
 pub(crate) mod failure_detector;
+mod initiative;
 mod links;
 mod majority;
 mod release;
@@ -19,13 +20,14 @@ mod timers;
 mod topology;
 mod waiters;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
 use self::effect_queue::EffectQueue;
 use self::failure_detector::FailureDetector;
+use self::initiative::Initiative;
 use self::links::LinkHandler;
 use self::majority::Majority;
 pub(crate) use self::release::{ENDED, ReleaseMark};
@@ -39,7 +41,7 @@ use self::waiters::Waiters;
 use crate::effect::Effect;
 use crate::named_record::RecordKinds;
 use crate::policy::Replication;
-use crate::sabotage::{Break, Sabotage};
+use crate::sabotage::{Break, Revert, Sabotage};
 use crate::stats::Stats;
 use crate::view::{MemberState, View};
 use crate::wire::{Ending, Frame, Members, Record};
@@ -57,6 +59,8 @@ const WAITING_MAX: usize = 2_048;
 const CONGESTED: usize = 1_024;
 /// How many members are pinged at once to check that this one is not isolated.
 const ISOLATION_PROBES: usize = 4;
+/// How often a call is re-evaluated while this member may not act for it, in nanoseconds.
+const INITIATIVE_RETRY_NS: u64 = 500_000_000;
 /// How often unadopted orphans are scanned again. Their successor may have died too, or the
 /// majority may be back.
 pub(crate) const RESCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,6 +73,7 @@ pub(crate) struct ClusterContext<H> {
     pub(crate) sabotage: Sabotage,
     pub(crate) topology: Topology,
     pub(crate) majority: Majority,
+    pub(crate) initiative: Initiative,
     pub(crate) detector: FailureDetector,
     pub(crate) streams: Streams,
     pub(crate) waiters: Waiters,
@@ -80,6 +85,10 @@ pub(crate) struct ClusterContext<H> {
     pub(crate) held: usize,
     /// Whether to emit [`Effect::Outbid`].
     pub(crate) reports_superseded: bool,
+    /// Whether to fill `discarded` instead of emitting [`Effect::EndedHere`].
+    pub(crate) reports_discarded: bool,
+    /// The records given up here whose steps the next owner may lack, each with its ballot.
+    pub(crate) discarded: VecDeque<(Record, Ballot)>,
     pub(crate) stats: Stats,
     pub(crate) rng: Rng,
 }
@@ -100,6 +109,7 @@ impl<H> ClusterContext<H> {
             sabotage: Sabotage::default(),
             topology: Topology::new(view),
             majority: Majority::default(),
+            initiative: Initiative::default(),
             streams: Streams::default(),
             waiters: Waiters::default(),
             timers: Timers::default(),
@@ -108,6 +118,8 @@ impl<H> ClusterContext<H> {
             takeovers: TakeoverLog::default(),
             held: 0,
             reports_superseded: false,
+            reports_discarded: false,
+            discarded: VecDeque::new(),
             stats: Stats::default(),
             rng,
         }
@@ -183,23 +195,32 @@ impl<H> ClusterContext<H> {
         self.timers.arm(now, ClusterTimer::Pings);
     }
 
-    /// Drops all state about a member that is gone.
+    /// Drops the state about a member that is gone. If its verdict is revocable, it keeps its
+    /// session, which it would continue on its return (rule 37).
     pub(crate) fn forget(&mut self, member: MemberId) {
-        self.streams.forget(member);
         self.detector.forget(member);
-        self.topology.shards.remove(&member);
+        let is_linked = self.streams.session(MemberShard::first(member)).is_some();
+        if self.view().is_finally_gone(member) || !is_linked {
+            self.streams.forget(member);
+            self.topology.shards.remove(&member);
+        }
     }
 
     /// Handles a refused connection to `member`. Returns the shards that became silent.
     pub(crate) fn on_port_closed(&mut self, member: MemberId, now: Instant) -> Vec<MemberShard> {
         self.majority.port_closed.insert(member);
+        self.majority.port_closed_at = Some(now);
         self.settle_view();
+        self.update_initiative(now);
         self.detector.on_port_closed(member, now)
     }
 
     /// Notes a received frame. Returns whether its sender was silent.
     pub(crate) fn on_received(&mut self, from: MemberShard, now: Instant) -> bool {
-        self.majority.port_closed.remove(&from.member);
+        let is_in_flight = |at| now.since(at) < self.policy.silence / 4;
+        if !self.majority.port_closed_at.is_some_and(is_in_flight) {
+            self.majority.port_closed.remove(&from.member);
+        }
         self.links().on_received(from, now)
     }
 
@@ -217,6 +238,7 @@ impl<H> ClusterContext<H> {
             self.links().send_stamps(now);
         }
         self.settle_view();
+        self.update_initiative(now);
         self.timers.arm(now + interval, ClusterTimer::Pings);
     }
 
@@ -300,14 +322,83 @@ impl<H> ClusterContext<H> {
         !self.majority.is_held(&self.topology, responds)
     }
 
-    /// Returns whether this member may act for `owner` unprompted: the owner has restarted or left,
-    /// or this member holds the majority.
+    /// Returns whether `owner` has restarted or left, and so cannot be across a partition.
+    fn has_ceased(&self, owner: MemberId) -> bool {
+        self.view().node(owner.node).is_some_and(|known| {
+            let (now, then) = (known.id.incarnation, owner.incarnation);
+            (now > then && now.boot != then.boot) || known.state == MemberState::Left
+        })
+    }
+
+    /// Returns whether this member may respond in place of `owner`: the owner has restarted or
+    /// left, or this member holds the majority.
     pub(crate) fn may_act_for(&self, owner: MemberId, key: CallId) -> bool {
-        let known = self.view().node(owner.node);
-        let certain = known.is_some_and(|known| {
-            known.id.incarnation > owner.incarnation || known.state == MemberState::Left
-        });
-        certain || self.holds_majority(key)
+        self.has_ceased(owner) || self.holds_majority(key)
+    }
+
+    // ---- initiative (rule 36) ----
+
+    /// Notes whether more than half of the settled view responds.
+    pub(crate) fn update_initiative(&mut self, now: Instant) {
+        let responds = |member| self.streams.responds(member, &self.detector);
+        let (responding, is_most) = self.majority.count(&self.topology, responds);
+        self.initiative.update(responding, is_most, now);
+    }
+
+    /// Returns whether this member may act for a call without a message from an endpoint.
+    pub(crate) fn may_act(&mut self, key: CallId, now: Instant) -> bool {
+        let holds_majority = self.holds_majority(key);
+        if !holds_majority || key.is_name() || self.sabotage.reverts(Revert::ActsWhileCutOff) {
+            return holds_majority;
+        }
+        if self.majority.is_of_two() {
+            self.update_initiative(now);
+        }
+        match self.initiative.is_in_minority() && self.majority.is_of_two() {
+            true => self.initiative.check_contact(),
+            false => !self.initiative.is_resuming(now),
+        }
+    }
+
+    /// Returns whether this member may claim a call of `owner` without such a message.
+    pub(crate) fn may_claim(&mut self, owner: MemberId, key: CallId, now: Instant) -> bool {
+        let is_reverted = self.sabotage.reverts(Revert::ActsWhileCutOff);
+        let is_own = owner.node == self.me().node;
+        (is_own && (is_reverted || key.is_name()))
+            || self.has_ceased(owner)
+            || self.may_act(key, now)
+    }
+
+    /// Re-evaluates a call for which this member could not act. All such calls share the times, so
+    /// each has one timer.
+    pub(crate) fn retry_initiative(&mut self, key: CallId, now: Instant) {
+        let next = (now.as_nanos() / INITIATIVE_RETRY_NS + 1) * INITIATIVE_RETRY_NS;
+        self.timers.revisit(Instant::from_nanos(next), key);
+    }
+
+    // ---- absent holders (rules 20 and 22) ----
+
+    /// Returns whether `member` is absent although its process may be running.
+    pub(crate) fn may_run_unseen(&self, member: MemberId, key: CallId) -> bool {
+        self.is_absent(member, key)
+            && member != MemberId::DARK
+            && member.node != self.me().node
+            && !self.has_ceased(member)
+            && !self.majority.port_closed.contains(&member)
+    }
+
+    /// Returns whether the node of `member` has left, or is down with its port closed.
+    pub(crate) fn has_stopped(&self, member: MemberId) -> bool {
+        let known = self.view().node(member.node);
+        known.is_some_and(|info| self.majority.has_stopped(info))
+    }
+
+    /// Returns the current incarnation of the node of `member`, if that responds.
+    pub(crate) fn present_as(&self, member: MemberId, key: CallId) -> Option<MemberId> {
+        let current = self.view().node(member.node)?.id;
+        let shard = self.topology.shard_of(current, key);
+        let responds = self.detector.is_responsive(shard) && self.detector.has_responded(shard);
+        (self.is_present(current, key) && responds).then_some(current)
     }
 
     // ---- calls that wait for members ----
@@ -499,15 +590,27 @@ impl<H> ClusterContext<H> {
 
     /// Notifies the winning ballot that an endpoint ended the call at a losing one (rule 22). An
     /// end caused by a timer is not reported.
-    pub(crate) fn report_ended(&mut self, key: CallId, ending: Ending, ballot: Ballot) {
-        if ending == Ending::ByPhone && ballot.owner != self.me() {
+    pub(crate) fn report_ended(&mut self, former: &Record, ballot: Ballot) {
+        if former.end != Ending::ByPhone {
+            return;
+        }
+        if self.reports_discarded {
+            self.discarded.push_back((former.clone(), ballot));
+        } else if ballot.owner != self.me() {
+            let key = former.key;
             self.effects.push(Effect::EndedHere { key, ballot });
         }
     }
 
-    /// Reports that `former` has been superseded by `ballot` (rule 29).
+    /// Reports that `former` has been superseded by `ballot` (rules 22 and 29).
     pub(crate) fn report_superseded(&mut self, former: &Record, ballot: Ballot) {
-        if self.reports_superseded && former.ballot < ballot && !former.key.is_name() {
+        if former.ballot >= ballot || former.key.is_name() {
+            return;
+        }
+        if self.reports_discarded {
+            self.report_ended(former, ballot);
+        }
+        if self.reports_superseded {
             let former = Box::new(former.clone());
             self.effects.push(Effect::Outbid { former, ballot });
         }

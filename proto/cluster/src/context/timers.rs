@@ -43,8 +43,6 @@ pub(crate) enum ClusterTimer {
     Queries,
     /// Query the members about records from the store.
     Recovery,
-    /// Report ended calls to members that have returned from a partition.
-    PartitionEnds,
     /// Query the other members about silent ones.
     Suspicions,
 }

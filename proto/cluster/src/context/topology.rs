@@ -73,6 +73,12 @@ impl Topology {
         }
     }
 
+    /// Returns the members whose verdict the latest view has revoked (rule 37).
+    pub(crate) fn revived(&self) -> Vec<MemberId> {
+        let was_gone = |member: &MemberId| self.previous_view.is_gone(*member);
+        self.others().filter(was_gone).collect()
+    }
+
     /// Returns the live members except this one.
     pub(crate) fn others(&self) -> impl Iterator<Item = MemberId> + '_ {
         let live = self.view.live().map(|info| info.id);

@@ -91,7 +91,7 @@ impl<H> MaintenanceHandler<'_, H> {
         while claims < most
             && let Some(key) = self.jobs.adoption.cursor.pop()
         {
-            if self.may_adopt(key) {
+            if self.may_adopt(key, now) {
                 self.jobs.adoption.passed.remove(&key);
                 self.cx.work.claim(key, None);
                 self.jobs.adoption.claimed.push(key);
@@ -120,14 +120,14 @@ impl<H> MaintenanceHandler<'_, H> {
 
     /// Applies rule 9 and the majority rule. A leave or a new incarnation proves that the owner is
     /// gone, but `Down` may mean that this member is the one cut off.
-    fn may_adopt(&mut self, key: CallId) -> bool {
+    fn may_adopt(&mut self, key: CallId, now: Instant) -> bool {
         let Some(replica) = self.records.replica(key) else {
             return false;
         };
         let owner = replica.record.ballot.owner;
         self.jobs.abandonments.is_orphaned(self.cx, owner, key)
             && (self.records.is_successor(key, self.cx) || self.is_successor_overdue(key))
-            && self.cx.may_act_for(owner, key)
+            && self.cx.may_claim(owner, key, now)
     }
 
     /// Returns whether the successor is so overdue that it probably has no replica. Each later

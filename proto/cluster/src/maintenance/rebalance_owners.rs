@@ -8,6 +8,7 @@ use super::MaintenanceHandler;
 use super::ring_cursor::{RingCursor, STEP_INTERVAL};
 use crate::context::ClusterTimer;
 use crate::owner::OwnedCall;
+use crate::sabotage::Revert;
 use crate::view::{MemberInfo, View};
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
@@ -107,7 +108,9 @@ impl<H> MaintenanceHandler<'_, H> {
 
     /// Requests a handover if one of the call's replicas has quota left. Returns whether it did.
     fn try_hand_over(&mut self, key: CallId, now: Instant) -> bool {
-        let owned = self.records.owned_mut(key);
+        let may_act =
+            self.cx.may_act(key, now) || self.cx.sabotage.reverts(Revert::ActsWhileCutOff);
+        let owned = self.records.owned_mut(key).filter(|_| may_act);
         let Some(owned) = owned.filter(|owned| owned.is_quiescent() && !owned.is_busy()) else {
             return false;
         };

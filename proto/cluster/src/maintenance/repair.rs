@@ -31,7 +31,9 @@ impl<H> MaintenanceHandler<'_, H> {
     pub(crate) fn sweep_some(&mut self, now: Instant) {
         let sweep = &mut self.jobs.sweep;
         sweep.scan_owned(self.records, SWEEP_KEYS, |owned| {
-            owned.is_under_replicated(self.cx) || owned.is_over_replicated(self.cx)
+            owned.is_under_replicated(self.cx)
+                || owned.is_over_replicated(self.cx)
+                || owned.has_returned_holder(self.cx)
         });
         let found = sweep.found() > 0;
         for _ in 0..self.cx.work_budget(SWEEP_KEYS) {

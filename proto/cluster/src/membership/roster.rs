@@ -34,6 +34,8 @@ struct RosterEntry {
     leaving: Option<Incarnation>,
     /// When its last fabric frame arrived, if the runtime reports that.
     received: Option<Instant>,
+    /// The node is Down only in this member's view (PROTOCOL.md rule 37).
+    revocable: bool,
 }
 
 /// Every known node, in its newest incarnation and with its metadata. Nodes that are gone are kept
@@ -106,7 +108,11 @@ impl Roster {
         } else {
             state
         };
-        let same = known.identity == *identity && known.state == state;
+        let gossiped = match known.revocable {
+            true => MemberState::Suspect,
+            false => known.state,
+        };
+        let same = known.identity == *identity && gossiped == state;
         if same || identity.incarnation < known.identity.incarnation {
             return Ok(false);
         }
@@ -127,8 +133,55 @@ impl Roster {
                 since: now,
                 leaving,
                 received,
+                revocable: false,
             },
         );
+    }
+
+    /// Returns the members that have been suspect for at least `span`.
+    pub(super) fn suspects(&self, span: Duration, now: Instant) -> Vec<Identity> {
+        let nodes = self.nodes.values();
+        let suspects = nodes.filter(|node| node.state == MemberState::Suspect);
+        let overdue = suspects.filter(|node| now.since(node.since) >= span);
+        overdue.map(|node| node.identity.clone()).collect()
+    }
+
+    /// Restarts the suspicion of a node if it has lasted for `span`. Returns whether it has.
+    pub(super) fn renew_suspicion(&mut self, node: NodeId, span: Duration, now: Instant) -> bool {
+        let suspect = self
+            .nodes
+            .get_mut(&node)
+            .filter(|node| node.state == MemberState::Suspect);
+        let overdue = suspect.filter(|node| now.since(node.since) >= span);
+        overdue.map(|node| node.since = now).is_some()
+    }
+
+    /// Marks a live member as Down, revocably. Returns whether it was live.
+    pub(super) fn mark_down(&mut self, identity: &Identity, now: Instant) -> bool {
+        let node = self.nodes.get_mut(&identity.member().node);
+        let live = node.filter(|node| node.identity == *identity && node.state.is_live());
+        live.map(|node| (node.state, node.since, node.revocable) = (MemberState::Down, now, true))
+            .is_some()
+    }
+
+    pub(super) fn is_revocable(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.revocable)
+    }
+
+    /// Returns whether a live `identity` is the process against which a revocable verdict stands.
+    pub(super) fn has_returned(&self, identity: &Identity) -> bool {
+        self.nodes.get(&identity.member().node).is_some_and(|node| {
+            node.revocable && node.identity.incarnation.boot == identity.incarnation.boot
+        })
+    }
+
+    /// Turns every revocable Down into a suspicion. Returns whether there was one.
+    pub(super) fn revoke(&mut self, now: Instant) -> bool {
+        let revocable = self.nodes.values_mut().filter(|node| node.revocable);
+        let revoke = |node: &mut RosterEntry| {
+            (node.state, node.since, node.revocable) = (MemberState::Suspect, now, false);
+        };
+        revocable.map(revoke).count() > 0
     }
 
     /// Notes that a member is leaving, possibly after it was reported Down. Returns whether the
@@ -278,7 +331,10 @@ impl Roster {
             .map(|(id, node)| self.info(*id, node))
             .collect();
         let me = self.nodes[&self.me].identity.member();
-        View::new(epoch, me, members).with_names(self.names.clone())
+        let revocable = self.nodes.values().filter(|node| node.revocable);
+        View::new(epoch, me, members)
+            .with_names(self.names.clone())
+            .with_revocable(revocable.map(|node| node.identity.member()).collect())
     }
 
     fn info(&self, id: NodeId, node: &RosterEntry) -> MemberInfo {

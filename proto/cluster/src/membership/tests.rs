@@ -112,6 +112,7 @@ fn a_healed_partition_merges_again() {
     for sides in [
         vec![0, 1],
         vec![0, 0, 1],
+        vec![0, 0, 1, 1],
         vec![0, 0, 0, 1, 1],
         vec![0, 1, 2, 2, 1],
     ] {
@@ -126,7 +127,14 @@ fn a_healed_partition_merges_again() {
             }
             net.sides.fill(0);
             net.converges_within(secs(60));
-            assert!(net.renamed() > 0 && net.faults() == 0);
+            // Rule 37: only a majority's verdicts change incarnations.
+            let size = |side: &u8| sides.iter().filter(|other| *other == side).count();
+            let has_majority = |side: &u8| size(side) * 2 > sides.len();
+            for (node, side) in net.nodes.iter().zip(&sides) {
+                let is_outvoted = sides.iter().any(has_majority) && !has_majority(side);
+                assert_eq!(node.renamed > 0, is_outvoted, "{sides:?} {seed}");
+            }
+            assert_eq!(net.faults(), 0);
         }
     }
 }

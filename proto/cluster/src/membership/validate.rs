@@ -36,7 +36,11 @@ impl Membership {
 
     /// Like [`Membership::set_heard`], for a link that this incarnation of the member established.
     pub fn set_heard_as(&mut self, member: MemberId, at: Instant) {
-        self.set_heard(member.node, at);
+        self.roster.set_received(member.node, at);
+        let known = self.roster.identity(member.node);
+        if known.is_some_and(|known| known.incarnation.boot == member.incarnation.boot) {
+            self.on_contact(member.node, at);
+        }
         self.linked.insert(member.node, (member.incarnation, at));
     }
 

@@ -226,7 +226,10 @@ impl<H> OwnedCall<H> {
         now: Instant,
     ) {
         let key = self.record.key;
-        let in_minority = self.gate.next_is_by_timer() && !cx.holds_majority(key);
+        let in_minority = self.gate.has_by_timer() && !cx.may_act(key, now);
+        if in_minority {
+            cx.retry_initiative(key, now);
+        }
         while let Some((output, since)) = self.gate.release(committed, in_minority) {
             self.released_at = now;
             let held = now.since(since);

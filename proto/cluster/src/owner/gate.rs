@@ -73,6 +73,11 @@ impl<H> Gate<H> {
         self.held.front().is_some_and(|oldest| oldest.by_timer)
     }
 
+    /// Returns whether an output was caused only by a timer. Such outputs are always the last.
+    pub(crate) fn has_by_timer(&self) -> bool {
+        self.held.back().is_some_and(|last| last.by_timer)
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.held.len()
     }

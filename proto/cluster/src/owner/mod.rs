@@ -5,22 +5,24 @@
 //! ownership is gained or lost.
 
 mod commit;
+mod divergence;
 mod gate;
 mod named_record;
-mod partition_ends;
 mod reconfigure;
 mod transient;
 
 use bytes::Bytes;
 
 use self::commit::Acks;
+use self::divergence::Divergence;
+pub use self::divergence::{Fork, Reconciled};
 pub(super) use self::gate::Gate;
-pub(super) use self::partition_ends::PartitionEnds;
 use self::transient::{LazyTransient, TransientState};
 use crate::context::{ClusterContext, ClusterTimer, ENDED, ReleaseMark};
 use crate::effect::Effect;
+use crate::lineage::Lineage;
 use crate::message_queue::{MessageQueue, RoutedMessage};
-use crate::sabotage::Break;
+use crate::sabotage::{Break, Revert};
 use crate::wire::{Ending, Frame, HandoverRequest, Members, Record};
 use crate::work_queue::Work;
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
@@ -35,6 +37,9 @@ const BUSY_WAIT: Duration = Duration::from_secs(2);
 
 /// The delay from activating a named record until the expiry scan runs.
 const EXPIRY_SCAN_DELAY: Duration = Duration::from_secs(30);
+
+/// A tombstone is kept at most this long for a member that may have the call (rule 20).
+const ABSENCE_MAX: Duration = Duration::from_hours(24);
 
 /// The replication stage of an owned call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +71,8 @@ pub(super) struct OwnedCall<H> {
     lease_version: Version,
     gate: Gate<H>,
     transient: LazyTransient,
+    /// Set once the call has changed owner or has had an absent holder. `record` is bare.
+    divergence: Option<Box<Divergence>>,
     /// When an output was last released.
     released_at: Instant,
     /// When the call ended. Its tombstone is purged 64*T1 later.
@@ -77,6 +84,8 @@ pub(super) struct OwnedCall<H> {
 pub(super) struct WonClaim {
     /// The record of the new ballot. It lists the previous replicas as `old` (rule 14).
     pub(super) record: Record,
+    /// The lineage of that record, if it descends from another.
+    pub(super) lineage: Option<Lineage>,
     /// Other members that may have a replica.
     pub(super) stray: Members,
     /// The previous owner, if it is silent.
@@ -98,6 +107,7 @@ impl<H> OwnedCall<H> {
             lease_version: 0,
             gate: Gate::default(),
             transient: LazyTransient::default(),
+            divergence: None,
             released_at: now,
             ended_at: None,
         }
@@ -115,6 +125,7 @@ impl<H> OwnedCall<H> {
 
     /// Creates a call from a successful claim.
     pub(super) fn from_claim(won: WonClaim, now: Instant) -> Self {
+        let ended_by = won.taken_from.filter(|_| won.record.has_ended());
         let transient = TransientState {
             change: Some(won.record.version + 1),
             stray: won.stray,
@@ -124,6 +135,7 @@ impl<H> OwnedCall<H> {
         };
         Self {
             transient: transient.into(),
+            divergence: won.lineage.map(|one| Divergence::new(one, ended_by)),
             ..Self::new(won.record, Stage::Activating, now)
         }
     }
@@ -140,12 +152,20 @@ impl<H> OwnedCall<H> {
         &self.record
     }
 
-    /// Returns the record with its current age (rule 24).
+    /// Returns the record with its current age (rule 24) and its lineage.
     pub(super) fn aged(&self, now: Instant) -> Record {
-        Record {
+        let mut record = Record {
             age_ms: self.age_ms(now),
             ..self.record.clone()
+        };
+        if let Some(divergence) = &self.divergence {
+            divergence.lineage().write(&mut record);
         }
+        record
+    }
+
+    pub(super) fn has_lineage(&self) -> bool {
+        self.divergence.is_some()
     }
 
     /// Returns the milliseconds since the state was written.
@@ -301,6 +321,7 @@ impl<H> OwnedCall<H> {
         while self.commit(cx, now) && self.finish_change(cx, now) {
             self.repair(cx, now);
         }
+        self.settle_holders(cx, now);
     }
 
     /// Queues a message during activation. Returns `false` if the queue is full.
@@ -314,7 +335,8 @@ impl<H> OwnedCall<H> {
         self.stage = Stage::Active;
         let asked = self.transient.queue.oldest();
         let floor = self.record.lease.saturating_sub(CSEQ_LEASE);
-        let mut record = Box::new(self.aged(now));
+        let mut record = Box::new(self.record.clone());
+        record.age_ms = self.age_ms(now);
         if record.has_ended() {
             self.ended_at = Some(now);
             cx.timers.set(now + T1_X64, ClusterTimer::Purge(key));
@@ -352,14 +374,19 @@ impl<H> OwnedCall<H> {
     }
 
     /// Yields to a higher ballot: drops the held outputs, routes queued messages to the new owner,
-    /// and returns the record with the time at which its state was written.
+    /// and returns the record.
     pub(super) fn step_down(
         mut self,
         cx: &mut ClusterContext<H>,
-        ballot: Ballot,
+        (ballot, is_handover): (Ballot, bool),
         now: Instant,
-    ) -> (Record, Instant) {
-        let key = self.record.key;
+    ) -> Record {
+        let (key, record) = (self.record.key, self.aged(now));
+        match self.diverged(now).filter(|_| cx.reports_discarded) {
+            _ if is_handover => {} // The promise carried the record.
+            Some(diverged) => cx.discarded.push_back((diverged, ballot)),
+            None => cx.report_ended(&record, ballot),
+        }
         while let Some((output, since)) = self.gate.release(Version::MAX, false) {
             cx.held = cx.held.saturating_sub(1);
             let held = now.since(since);
@@ -369,9 +396,8 @@ impl<H> OwnedCall<H> {
             });
         }
         cx.effects.push(Effect::Yielded { key });
-        cx.report_ended(key, self.record.end, ballot);
         cx.work.route_all(key, self.transient.queue.take());
-        (self.record, self.at)
+        record
     }
 
     /// Moves a call that no other member knows to this node's new incarnation.
@@ -379,17 +405,23 @@ impl<H> OwnedCall<H> {
         self.record.ballot.owner = me;
     }
 
-    /// Purges a tombstone once all replicas have it and no retransmission can arrive (rule 20).
-    /// Returns the release mark, or `None` if it is too early.
+    /// Purges a tombstone once all replicas have it, no absent member may have the call and no
+    /// retransmission can arrive (rule 20). Returns the release mark, or `None` if it is too early.
     pub(super) fn purge(
         &mut self,
         cx: &mut ClusterContext<H>,
-        ends: &mut PartitionEnds,
         now: Instant,
     ) -> Option<ReleaseMark> {
         // If the purge was postponed, its timer is already set.
-        let ended_at = self.ended_at.filter(|at| *at <= now)?;
+        self.ended_at.filter(|at| *at <= now)?;
         let key = self.record.key;
+        let is_old = u128::from(self.age_ms(now)) >= ABSENCE_MAX.as_millis();
+        let may_wait = !is_old && !cx.sabotage.reverts(Revert::PurgeWhileAbsent);
+        if may_wait && self.has_absent_holder(cx, now) && !cx.breaks(Break::PurgeEarly) {
+            cx.timers.set(now + T1_X64, ClusterTimer::Purge(key));
+            return None;
+        }
+        let ended_at = self.ended_at?;
         let all_acked = self
             .record
             .listed()
@@ -398,13 +430,6 @@ impl<H> OwnedCall<H> {
         if !due && !cx.breaks(Break::PurgeEarly) {
             cx.timers.set(now + T1_X64 / 8, ClusterTimer::Purge(key));
             return None;
-        }
-        if self.record.end == Ending::ByPhone {
-            let holders = self
-                .record
-                .listed()
-                .chain(self.transient.stray.iter().copied());
-            ends.keep(cx, key, holders, now);
         }
         let mark = (self.record.ballot, ENDED);
         cx.release_listed(&self.record, mark, now);

@@ -43,6 +43,7 @@ impl<H> OwnedCall<H> {
 
     /// Replaces missing replicas if there are candidates. Only one reconfiguration runs at a time.
     pub(crate) fn repair(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+        self.note_holders(cx);
         if self.stage != Stage::Active || !self.record.old.is_empty() {
             return;
         }
@@ -114,6 +115,7 @@ impl<H> OwnedCall<H> {
         if change.is_none_or(|change| self.committed < change) {
             return false;
         }
+        self.note_holders(cx);
         if cx.policy.copies > 1 && self.has_no_acks() {
             self.keep_old(cx, now);
             return true;

@@ -5,6 +5,7 @@ use smallvec::SmallVec;
 
 use super::replica::Replica;
 use crate::context::{ClusterContext, ENDED, ReleaseMark};
+use crate::lineage::{Lineage, Step};
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::owner::WonClaim;
 use crate::sabotage::{Break, Revert};
@@ -351,6 +352,16 @@ impl PendingClaim {
         } else if best.key.is_name() && !granted {
             (best.state, best.age_ms) = (cx.kinds.inherit(best.key, self.best.as_aged(now)), 0);
         }
+        let lineage = (!best.is_nothing() && !best.key.is_name()).then(|| {
+            let mut lineage = Lineage::of(&best);
+            lineage.add(Step::new(best.rank()));
+            // The owner of a tombstone knows of the end.
+            let holders = best.listed().chain(owner.filter(|_| !best.has_ended()));
+            let absent = holders.filter(|member| cx.may_run_unseen(*member, best.key));
+            absent.for_each(|member| lineage.add_absent(member));
+            lineage.absent.retain(|member| member.node != me.node);
+            lineage
+        });
         let listed: Members = best.listed().filter(|member| *member != me).collect();
         let members = cx.propose(best.key, &listed);
         // A later incarnation of a member that is gone may have kept its replica.
@@ -370,8 +381,10 @@ impl PendingClaim {
                 members,
                 old,
                 lease: best.lease.saturating_add(CSEQ_LEASE),
+                state: best.bare_state(),
                 ..best
             },
+            lineage,
             stray,
             taken_from: silent,
             queue: self.queue,

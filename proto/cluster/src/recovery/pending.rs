@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::evidence::{AssessedRecord, holders};
 use crate::context::{ClusterContext, ClusterTimer, MemberShard};
+use crate::lineage::Lineage;
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::named_record::fingerprint;
 use crate::records::{RecordTable, Replica, Role};
@@ -384,7 +385,7 @@ impl<H> RecoveryHandler<'_, H> {
                 return self.defer(key, now);
             }
             RecoveryReply::Owner(ballot) => {
-                self.cx.report_ended(key, record.end, ballot);
+                self.cx.report_ended(&record, ballot);
                 return self.resolve(key, Outcome::Superseded, now);
             }
             RecoveryReply::Ended(ballot) if is_query && ballot.epoch >= record.ballot.epoch => {
@@ -465,6 +466,13 @@ fn as_orphan<H>(mut record: Record, cx: &ClusterContext<H>) -> Record {
             members.push(member);
         }
     }
+    // Rule 22: the nodes that are not back may be running the call across a partition.
+    let holders = std::iter::once(record.ballot.owner).chain(record.listed());
+    let is_back = |one: &MemberId| members.iter().any(|member| member.node == one.node);
+    let absent = holders.filter(|one| !is_back(one) && *one != MemberId::DARK);
+    let mut lineage = Lineage::of(&record);
+    absent.for_each(|member| lineage.add_absent(member));
+    lineage.write(&mut record);
     (record.members, record.old) = (members, Members::new());
     record.ballot.owner = MemberId::DARK;
     // Rule 23: the next block may have been in use before it reached any store.

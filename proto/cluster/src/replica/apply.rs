@@ -93,13 +93,15 @@ impl<H> ReplicaHandler<'_, H> {
             return None;
         }
         let entry = self.records.get_mut(key)?;
-        let ended = entry.record().map(|held| held.end);
         let (ballot, is_live) = (record.ballot, !record.has_ended());
         entry.promise(record.ballot);
         let handed = entry.is_handed_to(ballot);
-        let forks = |one: &&Record| one.ballot < ballot && one.state != record.state;
+        let forks = |one: &&Record| one.ballot < ballot && one.bare_state() != record.bare_state();
         if let Some(former) = entry.record().filter(forks) {
             self.cx.report_superseded(former, ballot);
+            if is_live && !self.cx.reports_discarded {
+                self.cx.report_ended(former, ballot);
+            }
         }
         let replica = Box::new(Replica { record, at: now });
         let before = std::mem::replace(&mut entry.role, Role::Replica(replica));
@@ -112,9 +114,6 @@ impl<H> ReplicaHandler<'_, H> {
                 self.cx.release_former_replicas(&former.record, now);
             }
             self.notify_superseded(&former.record, ballot);
-        }
-        if let Some(ended) = ended.filter(|_| is_live) {
-            self.cx.report_ended(key, ended, ballot);
         }
         self.cx.work.add(Work::RecordStored(key));
         None
@@ -165,6 +164,10 @@ impl<H> ReplicaHandler<'_, H> {
             Some(Role::Owned(owned)) if owned.record().ballot < release.ballot && fencing => {
                 self.cx.stats.fenced += 1;
                 self.owner().yield_to(key, release.ballot, now);
+            }
+            // Rule 22: the sender may be an owner that no replica of this ballot can fence.
+            Some(Role::Owned(owned)) if owned.is_active() && from == owner && !key.is_name() => {
+                self.on_locate(shard, key, now);
             }
             Some(Role::Claiming(claiming)) if claiming.ballot() < release.ballot => {
                 self.claimant().abort_claim(key, release.ballot, now);

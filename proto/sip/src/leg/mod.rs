@@ -46,7 +46,9 @@ use bytes::Bytes;
 
 use crate::dialog::body::find_sdp;
 use crate::dialog::offer::{Negotiation, PendingOffer};
-use crate::dialog::{Dialog, DialogState, contact_value, has_sdp, is_session_refresh, next_hop};
+use crate::dialog::{
+    Dialog, DialogState, Session, contact_value, has_sdp, is_session_refresh, next_hop,
+};
 use crate::digest::{ChallengeOutcome, DigestClient, Login};
 use crate::effect::{ClientRequestId, Effect, EndCause, Event, Outgoing, OutgoingKind, RequestId};
 use crate::header::{HeaderName, without_tag};
@@ -653,7 +655,7 @@ impl Leg {
     /// See [`crate::call::SipCall::compact`]. A re-INVITE stays, because the ACK for its rejection
     /// cannot be built from the response alone.
     pub(crate) fn compact(&mut self) {
-        self.dialog.session = crate::dialog::Session::default();
+        self.dialog.session = Session::default();
         self.clients
             .remove_if(|one| one.is_dial() || one.method != Method::Invite);
     }
@@ -1328,6 +1330,27 @@ impl Leg {
         up.is_some_and(|up| {
             up.refresher.has_target_refresh() || self.subscriptions.notify_at.is_some()
         })
+    }
+
+    /// Makes the scheduled refresh a re-INVITE with the current SDP.
+    #[doc(hidden)]
+    pub fn refresh_with_offer(&mut self) {
+        let has_sdp = !self.dialog.session.local.is_empty();
+        if let Some(up) = self.lifecycle.up_mut().filter(|_| has_sdp) {
+            up.refresher.require_offer();
+        }
+    }
+
+    /// Replaces the SDP with that which another owner of the call has negotiated, and the peer's
+    /// address with that of its `newer` dialog.
+    #[doc(hidden)]
+    pub fn merge_dialog(&mut self, session: Session, newer: Option<&Dialog>) {
+        self.dialog.session = session;
+        if let Some(newer) = newer {
+            self.dialog.remote_target.clone_from(&newer.remote_target);
+            self.dialog.route_set.clone_from(&newer.route_set);
+            self.dialog.flow = newer.flow.clone();
+        }
     }
 
     /// Whether a refresh is under way.

@@ -39,7 +39,7 @@ const TIMEOUT_RETRY: Duration = Duration::from_secs(60);
 struct Refresh {
     at: Instant,
     tries: u8,
-    /// The peer listed UPDATE in Allow but rejected it.
+    /// The peer listed UPDATE in Allow but rejected it, or the refresh must carry an offer.
     no_update: bool,
     /// True for a session refresh, false for a target refresh.
     session_only: bool,
@@ -87,7 +87,20 @@ pub(super) enum RefreshOutcome {
 
 impl Refresher {
     pub(super) fn plan_target_refresh(&mut self, at: Instant) {
-        self.refresh = Some(Refresh::target(at));
+        let no_update = self
+            .refresh
+            .is_some_and(|one| one.no_update && one.tries == 0);
+        self.refresh = Some(Refresh {
+            no_update,
+            ..Refresh::target(at)
+        });
+    }
+
+    /// Makes the scheduled target refresh a re-INVITE.
+    pub(super) fn require_offer(&mut self) {
+        if let Some(refresh) = self.refresh.as_mut().filter(|one| !one.session_only) {
+            refresh.no_update = true;
+        }
     }
 
     /// Schedules a session refresh (RFC 4028), unless a target refresh is already scheduled.

@@ -96,6 +96,7 @@ impl CallRunner<'_> {
             cdr,
             started: call.started,
             pending: delivery.pending,
+            revision: self.cx.cluster.cdr_revision(self.key),
         }))
     }
 

@@ -225,7 +225,7 @@ impl CallRunner<'_> {
             self.cx.cluster.put_off_purge(self.key, now);
         }
         let ends = self.call.has_due(now) || self.call.sip.owes_bye();
-        let postponed = ends && !self.cx.cluster.holds_majority(self.key);
+        let postponed = ends && !self.cx.cluster.may_act(self.key, now);
         self.call.postponed = postponed.then(|| now + POSTPONE);
         let events = if postponed {
             Vec::new()

@@ -18,7 +18,7 @@ impl CallRunner<'_> {
             body: None,
         };
         let (marked, until) = ((PROBE_MARK, request), now + DEFER_TIMEOUT);
-        self.cx.cluster.holds_majority(self.key)
+        self.cx.cluster.may_act(self.key, now)
             && self
                 .requests()
                 .send_app_request(leg, marked, until, now)

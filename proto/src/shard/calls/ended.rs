@@ -76,6 +76,13 @@ impl EndedCalls {
         }
     }
 
+    /// Forgets a call that may still be running at another owner.
+    pub(crate) fn remove(&mut self, key: CallId) {
+        for (_, keys) in &mut self.buckets {
+            keys.remove(&key);
+        }
+    }
+
     /// Forgets ended calls for which no retransmission can still arrive.
     pub(crate) fn expire(&mut self, now: Instant) {
         let old = |(since, _): &mut (Instant, _)| {

@@ -335,6 +335,8 @@ impl CallsHandler<'_> {
             return;
         };
         let over = runner.call.sip.ended().is_some();
+        // Like a timeout, a failure may only show that this member is cut off.
+        let has_failed = outcome.is_err();
         let Some(event) = runner.call.tasks.finish(number, outcome) else {
             return;
         };
@@ -342,6 +344,6 @@ impl CallsHandler<'_> {
             runner.deliver_call_event(event, now);
         }
         runner.touch(now);
-        self.drive(key, false, now);
+        self.drive(key, has_failed, now);
     }
 }

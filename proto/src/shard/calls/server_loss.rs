@@ -124,7 +124,7 @@ impl CallsHandler<'_> {
         cause: LossCause,
         now: Instant,
     ) {
-        if !self.cx.cluster.holds_majority(key) {
+        if !self.cx.cluster.may_act(key, now) {
             // This member may be the one that is cut off, so its probe proves nothing.
             return self.calls.servers.on_probe_result((key, id), true, now);
         }

@@ -162,6 +162,20 @@ impl CallsHandler<'_> {
         }
     }
 
+    /// Sends a new offer on each leg, because two owners have negotiated with its UA (PROTOCOL.md
+    /// rule 22). A UA that has ended its dialog rejects it.
+    pub(crate) fn renegotiate(&mut self, key: CallId, now: Instant) {
+        let legs = self.calls.get(key).map(|call| call.sip.names());
+        for id in legs.into_iter().flatten() {
+            self.migrate_leg(key, id, RefreshReason::Returned, now);
+            let call = self.calls.get_mut(key);
+            if let Some(leg) = call.and_then(|call| call.sip.leg_mut(id)) {
+                leg.refresh_with_offer();
+            }
+        }
+        self.drive(key, false, now);
+    }
+
     /// Ends the dialogs that their UAs ended under another owner (PROTOCOL.md rule 29).
     pub(crate) fn on_ended_elsewhere(&mut self, key: CallId, ended: &[u64], now: Instant) {
         if let Some(call) = self.calls.get_mut(key) {

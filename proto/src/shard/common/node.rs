@@ -81,7 +81,8 @@ impl LocalNode {
 
     /// Installs a new membership view. Returns the previous one.
     pub(crate) fn set_view(&mut self, view: Arc<View>) -> Arc<View> {
-        self.wires.retain(|member, _| !view.is_gone(*member));
+        self.wires
+            .retain(|member, _| !view.is_finally_gone(*member));
         self.update_common_wire();
         std::mem::replace(&mut self.view, view)
     }

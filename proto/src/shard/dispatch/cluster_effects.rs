@@ -7,23 +7,24 @@ use crate::io::{ControlResponse, Output, Step};
 use crate::shard::auth::DIRECTORY;
 use crate::shard::calls::CallsHandler;
 use crate::shard::calls::PORT_CHECKS;
-use crate::shard::cdr_queue::CDR_TASKS;
+use crate::shard::cdr_queue::{CDR_TASKS, CdrQueue};
 use crate::shard::common::{GatedOutput, Requester, is_user};
 use crate::shard::context::NO_REPLY;
 use crate::shard::originate::{self, OriginateRequest};
+use crate::shard::orphan_dialogs::OrphanDialogs;
+use crate::shard::partition::{DialogRepair, DiscardedRecord, Reconciler, SupersededLegs};
 use crate::shard::shared_record::{self, SharedMessage};
-use crate::shard::superseded_legs::SupersededLegs;
 use crate::shard::trace::released_step;
 use crate::shard::{incoming_call, registrar};
 use callring_app::Signal;
 use callring_base::error::SignalError;
 use callring_base::flow::Flow;
-use callring_base::ids::{CallId, SHARED};
+use callring_base::ids::{Ballot, CallId, SHARED};
 use callring_base::reason::Reason;
 use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::effect::Effect;
-use callring_cluster::wire::{RelayPayload, ReservationResult, Submit};
+use callring_cluster::wire::{Ending, Record, RelayPayload, ReservationResult, Submit};
 use callring_sip::message::Message;
 
 impl Shard {
@@ -64,10 +65,15 @@ impl Shard {
                     .calls()
                     .take_over(key, &record, (cseq_floor, asked, taken_from), now),
             },
+            // The reconciliation of the whole record covers its legs.
+            Effect::Outbid { former, .. } if self.discarded.contains(&former) => {}
             Effect::Outbid { former, ballot } => {
                 SupersededLegs::report(&mut self.cx, &former, ballot, now);
             }
-            Effect::Yielded { key } => self.calls().yield_call(key, now),
+            Effect::Yielded { key } => {
+                self.cdrs.unpark(key);
+                self.calls().yield_call(key, now);
+            }
             // PROTOCOL.md rule 22: the owner with the higher ballot does not know that a UA ended
             // the call here.
             Effect::EndedHere { key, ballot } => {
@@ -97,8 +103,49 @@ impl Shard {
             }
             Effect::Egress(egress) => self.cx.send_for_owner(egress),
             Effect::SignalAnswer(answer) => {
-                self.requests.on_signal_answer(&mut self.cx, answer);
+                if !self.discarded.on_reply(&mut self.cx, answer.ask, now) {
+                    self.requests.on_signal_answer(&mut self.cx, answer);
+                }
             }
+        }
+    }
+
+    /// Reports a record that this member has given up to the call's next owner (PROTOCOL.md rule
+    /// 22).
+    pub(super) fn on_discarded(&mut self, record: Record, winner: Ballot, now: Instant) {
+        if record.end == Ending::ByTime {
+            self.calls.ended.remove(record.key);
+        }
+        let discarded = DiscardedRecord {
+            is_delivering_cdr: self.cdrs.is_delivering(record.key),
+            record,
+        };
+        self.discarded.add(&mut self.cx, discarded, winner, now);
+    }
+
+    fn partition_parts(&mut self) -> (CallsHandler<'_>, &mut OrphanDialogs, &CdrQueue) {
+        let calls = CallsHandler {
+            cx: &mut self.cx,
+            calls: &mut self.calls,
+            pins: &mut self.pins,
+            refreshes: &mut self.refreshes,
+        };
+        (calls, &mut self.orphans, &self.cdrs)
+    }
+
+    /// Reconciles a call with a record that another owner has given up.
+    fn reconcile(&mut self, discarded: &DiscardedRecord, requester: Requester, now: Instant) {
+        let (calls, _, cdrs) = self.partition_parts();
+        if (Reconciler { calls, cdrs }).reconcile(discarded, now) {
+            self.confirm_discarded(requester, now);
+        }
+    }
+
+    fn confirm_discarded(&mut self, requester @ (member, _, ask): Requester, now: Instant) {
+        if member.node == self.cx.node.me().node {
+            self.discarded.on_reply(&mut self.cx, ask, now);
+        } else {
+            self.requests.reply(&mut self.cx, requester, None);
         }
     }
 
@@ -256,18 +303,20 @@ impl Shard {
             };
             let refusal = Some(error.to_string());
             return self.requests.reply(&mut self.cx, requester, refusal);
+        } else if let Some(discarded) = DiscardedRecord::read(&body) {
+            return self.reconcile(&discarded, requester, now);
+        } else if let Some(repair) = DialogRepair::read(&body) {
+            let (mut calls, orphans, _) = self.partition_parts();
+            return repair.apply(&mut calls, orphans, key, now);
         } else if let Some(superseded) = SupersededLegs::read(&body) {
-            let mut calls = CallsHandler {
-                cx: &mut self.cx,
-                calls: &mut self.calls,
-                pins: &mut self.pins,
-                refreshes: &mut self.refreshes,
-            };
-            return superseded.apply(&mut calls, &mut self.orphans, key, now);
+            let (mut calls, orphans, _) = self.partition_parts();
+            return superseded.apply(&mut calls, orphans, key, now);
         } else if request_id == NO_REPLY {
             self.calls().on_signal(key, body, now)
         } else {
-            match self.calls().on_awaited_signal(key, (requester, body), now) {
+            let result = self.calls().on_awaited_signal(key, (requester, body), now);
+            self.cx.cluster.note_served(key);
+            match result {
                 Ok(true) => return,
                 result => result.map(drop),
             }
@@ -316,7 +365,13 @@ impl Shard {
                 ref body,
             } => ((asker, shard, ask), body),
         };
-        if let Some(SharedMessage::Get(run)) = SharedMessage::read(body) {
+        if DiscardedRecord::read(body).is_some() {
+            // The call has ended everywhere, unless this member is cut off.
+            if !cut_off {
+                self.confirm_discarded(requester, now);
+            }
+            return;
+        } else if let Some(SharedMessage::Get(run)) = SharedMessage::read(body) {
             shared_record::respond_not_found(&mut self.cx, run, cut_off, now);
         } else if key.is_name() {
             registrar::respond_not_registered(&mut self.cx, body, now);
@@ -330,6 +385,14 @@ impl Shard {
         tracing::debug!(?key, "signal for an unknown call");
         let refusal = Some(SignalError::NoCall.to_string());
         self.requests.reply(&mut self.cx, requester, refusal);
+    }
+
+    /// Returns whether the member that set up the dialog of a request may be running its call alone.
+    fn may_run_unseen(&self, key: CallId, request: &Message) -> bool {
+        let (sealer, call_id) = (&self.cx.ids.sealer, request.call_id().as_bytes());
+        let tag = request.to_tag().filter(|_| request.is_request());
+        let locator = tag.and_then(|tag| sealer.open_tag(call_id, tag));
+        locator.is_some_and(|one| self.cx.cluster.may_run_unseen(one.hint, key))
     }
 
     /// Handles a SIP message for an unknown call. If this member is cut off from the majority, the
@@ -350,7 +413,7 @@ impl Shard {
             let route = self.ingress().replace_lost_call(key, flow, message, now);
             return self.dispatch(route, now);
         }
-        if cut_off {
+        if cut_off || self.may_run_unseen(key, &message) {
             self.cx.stats.rejected.count("cut_off");
             if message.is_request() {
                 let mut admission = self.cx.admission();

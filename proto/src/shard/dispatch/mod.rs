@@ -30,6 +30,7 @@ use super::incoming_call;
 use super::ingress::{IngressHandler, IngressRoute, ResponsePaths};
 use super::inspect::Scans;
 use super::orphan_dialogs::OrphanDialogs;
+use super::partition::{ContactProbes, DiscardedRecords};
 use super::peers::{OptionsPings, PeerResolver};
 use super::pending_requests::PendingRequests;
 use super::registrar::{RegisterQueue, Registrar, report_connection_lost};
@@ -69,6 +70,8 @@ pub struct Shard {
     shared_ops: SharedOps,
     orphans: OrphanDialogs,
     probes: DialogProbes,
+    contact_probes: ContactProbes,
+    discarded: DiscardedRecords,
     duties: Duties,
     peer_resolver: PeerResolver,
     startup: StartupHold,
@@ -112,6 +115,8 @@ impl Shard {
             shared_ops: SharedOps::default(),
             orphans: OrphanDialogs::default(),
             probes: DialogProbes::default(),
+            contact_probes: ContactProbes::default(),
+            discarded: DiscardedRecords::default(),
             startup,
             register_queue: RegisterQueue::new(hasher),
             response_paths: ResponsePaths::default(),
@@ -338,6 +343,7 @@ impl Shard {
             } => {
                 self.cx.cluster.on_link_up(member, session, shards, now);
                 self.cx.node.link_up(member, wire);
+                self.cx.on_wire_change();
                 self.cx.admission().sync_bans(member, shards, now);
             }
             Input::LinkDown { member, session } => {
@@ -404,6 +410,10 @@ impl Shard {
         self.shared_ops.on_timeout(&mut self.cx, now);
         self.orphans.on_timeout(&mut self.cx, now);
         self.probes.on_timeout(&mut self.cx, now);
+        self.discarded.on_timeout(&mut self.cx, now);
+        if self.cx.cluster.poll_contact_probe(now) {
+            self.contact_probes.send(&mut self.cx, now);
+        }
         self.requests.expire(&mut self.cx, now);
         if self.scans.next_deadline().is_some_and(|at| at <= now) {
             self.advance_scans(now);
@@ -431,8 +441,13 @@ impl Shard {
                 self.on_resolved(requester, found, now);
                 continue;
             }
-            if let Some((key, pending)) = self.cdrs.confirmed.pop() {
+            if let Some((key, pending)) = self.cdrs.poll_confirmed() {
                 self.calls().on_cdr_confirmed(key, pending, now);
+                continue;
+            }
+            // This precedes the effects, so that the record is routed before any message is.
+            if let Some((record, winner)) = self.cx.cluster.poll_discarded() {
+                self.on_discarded(record, winner, now);
                 continue;
             }
             match self.cx.cluster.poll_effect(now) {
@@ -470,6 +485,7 @@ impl Shard {
             self.shared_ops.next_deadline(),
             self.orphans.next_deadline(),
             self.probes.next_deadline(),
+            self.discarded.next_deadline(),
             self.duties.next_deadline(),
             self.peer_resolver.next_deadline(),
             self.cx.peers.next_deadline(),
@@ -605,6 +621,7 @@ impl Shard {
         if self.pins.on_message(key, &message, flow) || !self.calls().resume(key, now) {
             return;
         }
+        let mut is_served = true;
         if message.is_request() {
             if !self.calls().on_request(key, message, flow, now) {
                 return;
@@ -615,7 +632,16 @@ impl Shard {
             {
                 note_overload(&mut self.cx, &call.sip, &message, now);
             }
+            let call = self.calls.get(key);
+            let leg = call.and_then(|call| call.sip.legs().find(|(_, leg)| leg.awaits(&message)));
+            // The response to a refresh changes nothing that another owner would have to keep.
+            is_served = leg.is_some_and(|(_, leg)| !leg.is_refreshing());
+            let is_stray = leg.is_none();
             match self.calls().on_response(key, (&message, flow), now) {
+                // It answers the re-INVITE of a discarded state (PROTOCOL.md rule 22).
+                ResponseDisposition::Taken if is_stray => {
+                    OrphanDialogs::ack(&mut self.cx, key, flow, &message);
+                }
                 ResponseDisposition::Taken => {}
                 ResponseDisposition::Unwanted => {
                     let cx = &mut self.cx;
@@ -627,5 +653,8 @@ impl Shard {
             }
         }
         self.calls().drive(key, false, now);
+        if is_served {
+            self.cx.cluster.note_served(key);
+        }
     }
 }

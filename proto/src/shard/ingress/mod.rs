@@ -229,6 +229,7 @@ impl IngressHandler<'_> {
         response: Message,
         now: Instant,
     ) -> Option<IngressRoute> {
+        self.cx.cluster.on_endpoint_contact(now);
         if *response.method() == Method::Bye {
             self.orphans.on_response(self.cx, &response, now);
             return None;
@@ -276,6 +277,7 @@ impl IngressHandler<'_> {
         now: Instant,
     ) -> Option<IngressRoute> {
         let key = locator.call;
+        self.cx.cluster.on_endpoint_contact(now);
         if let Some(shard) = self.cx.node.other_shard(key.position) {
             self.cx.forward_sip(shard, flow, bytes, false);
         } else if key.nonce == 0 {

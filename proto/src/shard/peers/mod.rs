@@ -5,6 +5,6 @@ mod request;
 mod resolver;
 mod trunk_registration;
 
-pub(crate) use self::options_ping::OptionsPings;
+pub(crate) use self::options_ping::{OptionsPings, build_ping};
 pub(crate) use self::resolver::PeerResolver;
 pub(crate) use self::trunk_registration::Trunks;

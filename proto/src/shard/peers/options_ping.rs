@@ -252,7 +252,8 @@ fn ping_uri(peer: &PeerRules, flow: &Flow, host: Option<&str>) -> String {
     })
 }
 
-fn build_ping(
+/// Builds an out-of-dialog OPTIONS request, and returns the position that identifies its response.
+pub(crate) fn build_ping(
     cx: &mut ShardContext,
     flow: &Flow,
     to: &str,

@@ -35,7 +35,7 @@ fn bye_at_superseded_owner_ends_only_that_leg() {
     world.advance(60 * SECOND);
     assert_eq!(heal(world), "");
     let call = detail(world, key);
-    assert_eq!(call.app_state, r#"["adopted", "PeerBye"]"#);
+    assert_eq!(call.app_state, r#"["adopted", "adopted", "PeerBye"]"#);
     assert_eq!(call.summary.legs, 1);
 }
 
@@ -46,14 +46,28 @@ fn legs_of_superseded_owner_are_ended() {
         let world = &mut world;
         assert_eq!(signal(world, 0, key, "dial"), "INVITE");
         callee(world, 0, "INVITE", status);
+        let invite = world.latest("INVITE").message;
+        for cseq in 2..9 {
+            assert_eq!(caller(world, 1, "INFO", cseq), "200 INFO");
+        }
         world.advance(40 * SECOND);
         assert_eq!(heal(world), end);
-        let [ending, invite] = [end, "INVITE"].map(|label| world.latest(label).message);
-        assert_eq!(ending.call_id(), invite.call_id());
+        assert_eq!(world.latest(end).message.call_id(), invite.call_id());
         callee(world, 1, end, 200);
-        assert_eq!(world.advance(5 * SECOND), "");
-        assert_eq!(caller(world, 0, "INFO", 2), "200 INFO");
+        assert!(!world.advance(5 * SECOND).contains(end));
+        assert_eq!(caller(world, 0, "INFO", 9), "200 INFO");
     }
+}
+
+#[test]
+fn legs_of_the_only_owner_that_has_served_are_kept() {
+    let (mut world, key) = split_brain();
+    let world = &mut world;
+    assert_eq!(signal(world, 0, key, "dial"), "INVITE");
+    callee(world, 0, "INVITE", 200);
+    world.advance(40 * SECOND);
+    assert!(!heal(world).contains("BYE"));
+    assert_eq!(detail(world, key).summary.legs, 2);
 }
 
 #[test]

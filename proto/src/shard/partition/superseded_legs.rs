@@ -7,10 +7,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::call_state::{dialog_hash, read_state};
-use super::calls::CallsHandler;
-use super::context::{NO_REPLY, ShardContext};
-use super::orphan_dialogs::OrphanDialogs;
+use crate::shard::call_state::{dialog_hash, read_state};
+use crate::shard::calls::CallsHandler;
+use crate::shard::context::{NO_REPLY, ShardContext};
+use crate::shard::orphan_dialogs::OrphanDialogs;
 use callring_base::flow::Flow;
 use callring_base::ids::{Ballot, CallId};
 use callring_base::limits::LEGS_PER_CALL_MAX;

@@ -1,0 +1,96 @@
+//! The shard's API for partitions: acting without the majority (PROTOCOL.md rule 36), and
+//! reconciling a call that has had two owners (rule 22).
+
+use crate::context::ClusterTimer;
+use crate::dispatch::Cluster;
+use crate::message_queue::MessageQueue;
+use crate::owner::{Fork, OwnedCall, Reconciled};
+use crate::sabotage::Revert;
+use crate::wire::Record;
+use callring_base::ids::{Ballot, CallId};
+use callring_base::time::Instant;
+
+#[doc(hidden)]
+impl<H> Cluster<H> {
+    /// Returns whether this member may act for a call without a message from an endpoint.
+    pub fn may_act(&mut self, key: CallId, now: Instant) -> bool {
+        self.cx.may_act(key, now)
+    }
+
+    /// Returns whether this member is in contact with the majority or with endpoints, so that the
+    /// end of a call here is not merely the result of its isolation.
+    pub fn is_connected(&mut self, key: CallId, now: Instant) -> bool {
+        self.cx.may_act(key, now) || self.cx.initiative.check_contact()
+    }
+
+    /// Returns whether the member that a locator's `hint` names is down but may be running.
+    #[must_use]
+    pub fn may_run_unseen(&self, hint: u16, key: CallId) -> bool {
+        let mut members = self.cx.view().members().iter();
+        let named = members.find(|one| one.id.node.0 & 0xffff == u64::from(hint));
+        named.is_some_and(|one| !one.state.is_live() && self.cx.may_run_unseen(one.id, key))
+    }
+
+    /// Notes that an endpoint of some call has sent a message to this node.
+    pub fn on_endpoint_contact(&mut self, now: Instant) {
+        if self.cx.initiative.on_contact(now) {
+            self.maintenance().scan_for_orphans(now);
+            self.maintenance().start_sweep(now);
+            // The scan may be pausing after its last refusal.
+            self.cx.timers.set(now, ClusterTimer::Adopt);
+        }
+    }
+
+    /// Returns whether the shard should probe some endpoints now.
+    pub fn poll_contact_probe(&mut self, now: Instant) -> bool {
+        self.cx.initiative.poll_probe(now)
+    }
+
+    /// Notes that the call's current version follows a message from an endpoint or an operator.
+    pub fn note_served(&mut self, key: CallId) {
+        if self.records.owned(key).is_some_and(OwnedCall::has_lineage)
+            && let Some(owned) = self.records.owned_mut(key)
+        {
+            owned.note_served();
+        }
+    }
+
+    /// Sets whether [`Cluster::poll_discarded`] replaces the effect `EndedHere`.
+    pub fn report_discarded(&mut self, wanted: bool) {
+        self.cx.reports_discarded = wanted && !self.cx.sabotage.reverts(Revert::BallotDecidesState);
+    }
+
+    /// Returns a record that this member has given up although the next owner may lack steps of it,
+    /// and the lowest ballot that this owner can have.
+    pub fn poll_discarded(&mut self) -> Option<(Record, Ballot)> {
+        self.cx.discarded.pop_front()
+    }
+
+    /// Compares a discarded record with the one that this member owns. Returns `None` if that
+    /// contains it.
+    pub fn fork(&mut self, other: &Record) -> Option<Fork> {
+        self.records.owned_mut(other.key)?.fork(other)
+    }
+
+    /// Continues an owned call from the `result` of a fork with `other`, under a new ballot.
+    pub fn reconcile(&mut self, other: &Record, result: Reconciled, now: Instant) {
+        let key = other.key;
+        let Some(owned) = self.records.owned_mut(key) else {
+            return;
+        };
+        owned.reconcile(other, result, now);
+        let ballot = owned.record().ballot;
+        let entry = self.records.entry(key, now);
+        entry.seen_epoch = entry.seen_epoch.max(other.ballot.epoch);
+        self.owner().yield_to(key, ballot, now);
+        self.claimant()
+            .start_claim(key, MessageQueue::default(), None, now);
+        self.run_pending(now);
+    }
+
+    /// Returns the revision of an owned call's CDR.
+    #[must_use]
+    pub fn cdr_revision(&self, key: CallId) -> u32 {
+        self.records.owned(key).map_or(0, OwnedCall::revision)
+    }
+}

@@ -1,0 +1,121 @@
+//! Decides whether this member may act for a call on its own initiative: run its timers, adopt it
+//! or move it (PROTOCOL.md rule 36).
+//!
+//! That needs the majority. One of two members cannot tell a failed peer from its own lost network,
+//! so contact with endpoints decides between the two.
+
+use callring_base::time::{Duration, Instant};
+
+use super::stall::RECONNECT_TIME;
+
+/// The interval between probes of endpoints grows from the first value to the second.
+const PROBE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// Contact that begins later than this after the first probe shows that the network was down.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Such contact counts only after this long, in which the links to the other members return.
+const PROBATION: Duration = Duration::from_secs(3);
+/// After a longer time without the majority, others may have adopted this member's calls.
+const ADOPTION_AFTER: Duration = Duration::from_millis(800);
+
+/// A period in which at most half of the members respond.
+#[derive(Debug)]
+struct Minority {
+    since: Instant,
+    /// The number of members that responded at the last update.
+    responding: usize,
+    /// When the first probe was sent, and when the next may be.
+    probes: Option<(Instant, Instant)>,
+    /// An action has been refused since the last probe.
+    wants_probe: bool,
+    /// From when contact with endpoints counts.
+    contact_from: Option<Instant>,
+    has_contact: bool,
+}
+
+/// What this member knows about its own connectivity.
+#[derive(Debug, Default)]
+pub(crate) struct Initiative {
+    minority: Option<Minority>,
+    /// The majority is back, but owners on the other side have until then to fence this member.
+    resumes_at: Option<Instant>,
+}
+
+impl Initiative {
+    /// Takes the number of `responding` members, and whether that is more than half.
+    pub(super) fn update(&mut self, responding: usize, is_most: bool, now: Instant) {
+        self.resumes_at.take_if(|at| *at <= now);
+        if !is_most {
+            let minority = self.minority.get_or_insert(Minority {
+                since: now,
+                responding,
+                probes: None,
+                wants_probe: false,
+                contact_from: None,
+                has_contact: false,
+            });
+            minority.responding = responding;
+            minority.has_contact = minority.contact_from.is_some_and(|at| at <= now);
+        } else if let Some(past) = self.minority.take() {
+            let is_healed = responding > past.responding;
+            let has_acted = past.has_contact && responding == 2;
+            if is_healed && now.since(past.since) >= ADOPTION_AFTER && !has_acted {
+                self.resumes_at = Some(now + RECONNECT_TIME);
+            }
+        }
+    }
+
+    pub(super) fn is_in_minority(&self) -> bool {
+        self.minority.is_some()
+    }
+
+    /// Returns whether this member has just regained the majority. Until the next update, it still
+    /// seems to lack it.
+    pub(super) fn is_resuming(&self, now: Instant) -> bool {
+        let is_long = |one: &Minority| now.since(one.since) >= ADOPTION_AFTER && !one.has_contact;
+        self.resumes_at.is_some_and(|at| now < at) || self.minority.as_ref().is_some_and(is_long)
+    }
+
+    /// Returns whether endpoints have responded since the majority was lost. If not, asks for a
+    /// probe.
+    pub(crate) fn check_contact(&mut self) -> bool {
+        self.minority.as_mut().is_some_and(|minority| {
+            minority.wants_probe = minority.contact_from.is_none();
+            minority.has_contact
+        })
+    }
+
+    /// Notes a message from an endpoint of a call. Returns whether contact has just begun to count.
+    pub(crate) fn on_contact(&mut self, now: Instant) -> bool {
+        let minority = self.minority.as_mut();
+        let Some(minority) = minority.filter(|one| one.contact_from.is_none()) else {
+            return false;
+        };
+        let first_probe = minority.probes.map_or(now, |(first, _)| first);
+        minority.has_contact = now.since(first_probe) <= PROBE_TIMEOUT;
+        minority.contact_from = Some(if minority.has_contact {
+            now
+        } else {
+            now + PROBATION
+        });
+        minority.wants_probe = false;
+        minority.has_contact
+    }
+
+    /// Notes that an address has moved to this node, which earlier probes could not use.
+    pub(crate) fn on_address_arrived(&mut self) {
+        self.minority.iter_mut().for_each(|one| one.probes = None);
+    }
+
+    /// Returns whether endpoints should be probed now.
+    pub(crate) fn poll_probe(&mut self, now: Instant) -> bool {
+        let Some(minority) = self.minority.as_mut().filter(|one| one.wants_probe) else {
+            return false;
+        };
+        let (first, next) = minority.probes.unwrap_or((now, now));
+        if now >= next {
+            let interval = (now.since(first) / 4).clamp(PROBE_INTERVAL.0, PROBE_INTERVAL.1);
+            (minority.probes, minority.wants_probe) = (Some((first, now + interval)), false);
+        }
+        now >= next
+    }
+}

@@ -1,0 +1,129 @@
+//! The lineage of a call's record: the ballots that it descends from, its last step that an
+//! endpoint caused, and the absent members that may have the call (PROTOCOL.md rules 20 and 22).
+//!
+//! It is an extension field of the record. A call that has had one owner and no absent replica has
+//! none.
+
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+
+use crate::wire::Record;
+use callring_base::extension::{Extensions, Tag};
+use callring_base::ids::{Ballot, MemberId, Version};
+
+/// The tag of the lineage among a record's extension fields.
+const TAG: Tag = 1;
+/// The number of earlier ballots kept. A step of a ballot that was dropped counts as not contained.
+const HISTORY_MAX: usize = 16;
+/// The number of absent members kept. The one that has been absent longest is dropped.
+const ABSENT_MAX: usize = 16;
+
+/// One version of one ballot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Step {
+    epoch: u32,
+    /// A part of the owner's node ID, or 0 for a record from a store, which names no owner.
+    owner: u32,
+    pub(crate) version: Version,
+}
+
+impl Step {
+    pub(crate) fn new((ballot, version): (Ballot, Version)) -> Self {
+        let node = u32::try_from(ballot.owner.node.0 >> 33).unwrap_or(0) + 1;
+        Self {
+            epoch: ballot.epoch,
+            owner: if ballot.owner == MemberId::DARK {
+                0
+            } else {
+                node
+            },
+            version,
+        }
+    }
+
+    fn has_ballot_of(self, other: Self) -> bool {
+        let owners = [self.owner, other.owner];
+        self.epoch == other.epoch && (self.owner == other.owner || owners.contains(&0))
+    }
+}
+
+/// What a record knows of its own past.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Lineage {
+    /// The last version that the record contains of each earlier ballot, in order.
+    history: SmallVec<[Step; 1]>,
+    /// The last step that followed a message from an endpoint or an operator.
+    pub(crate) served: Step,
+    /// Former holders of the record that are out of contact and may be running.
+    pub(crate) absent: SmallVec<[MemberId; 1]>,
+    /// The number of the call's CDRs that were delivered from states that were then discarded.
+    pub(crate) revision: u32,
+}
+
+impl Lineage {
+    /// Returns the lineage of a call whose steps up to `served` were not tracked.
+    pub(crate) fn new(served: (Ballot, Version)) -> Self {
+        Self {
+            history: SmallVec::new(),
+            served: Step::new(served),
+            absent: SmallVec::new(),
+            revision: 0,
+        }
+    }
+
+    /// Reads the lineage of a record. If it has none, every step counts as served.
+    pub(crate) fn of(record: &Record) -> Self {
+        let read = record.extensions().and_then(|fields| fields.get(TAG));
+        let lineage = read.unwrap_or_else(|error| {
+            tracing::warn!(key = ?record.key, %error, "ignoring the damaged lineage of a call");
+            None
+        });
+        lineage.unwrap_or_else(|| Self::new(record.rank()))
+    }
+
+    /// Writes the lineage into a record.
+    pub(crate) fn write(&self, record: &mut Record) {
+        let mut fields = Extensions::default();
+        fields.set(TAG, self);
+        record.set_extensions(&fields);
+    }
+
+    /// Returns whether the record of rank `own` that has this lineage contains `step`.
+    pub(crate) fn contains(&self, own: (Ballot, Version), step: Step) -> bool {
+        let mut ballots = self.history.iter().copied().chain([Step::new(own)]);
+        ballots.any(|last| last.has_ballot_of(step) && last.version >= step.version)
+    }
+
+    /// Notes that the record contains `step`.
+    pub(crate) fn add(&mut self, step: Step) {
+        let is_same = |one: &&mut Step| (one.epoch, one.owner) == (step.epoch, step.owner);
+        match self.history.iter_mut().find(is_same) {
+            Some(last) => last.version = last.version.max(step.version),
+            None => self.history.push(step),
+        }
+        self.history.sort_unstable();
+        if self.history.len() > HISTORY_MAX {
+            self.history.remove(0);
+        }
+    }
+
+    /// Notes that the record has been reconciled with one of rank `rank` and lineage `other`. That
+    /// one is added last, so that it is never the ballot that is dropped.
+    pub(crate) fn merge(&mut self, other: &Self, rank: (Ballot, Version)) {
+        other.history.iter().for_each(|step| self.add(*step));
+        if self.history.len() >= HISTORY_MAX {
+            self.history.remove(0);
+        }
+        self.add(Step::new(rank));
+        self.revision = self.revision.max(other.revision);
+    }
+
+    /// Notes that `member` may have the call.
+    pub(crate) fn add_absent(&mut self, member: MemberId) {
+        self.absent.retain(|other| other.node != member.node);
+        if self.absent.len() >= ABSENT_MAX {
+            self.absent.remove(0);
+        }
+        self.absent.push(member);
+    }
+}

@@ -1,0 +1,212 @@
+//! Tracks what an owner does while another member may be running the same call, and brings the two
+//! together when that member returns (PROTOCOL.md rules 20 and 22).
+
+use bytes::Bytes;
+
+use super::{OwnedCall, Stage};
+use crate::context::{ClusterContext, ClusterTimer};
+use crate::lineage::{Lineage, Step};
+use crate::wire::{Ending, Members, Record};
+use callring_base::ids::{MemberId, Version};
+use callring_base::limits::T1_X64;
+use callring_base::time::{Duration, Instant};
+
+/// The time for a member that has stored the record to report its own state, with retries.
+const REPORT_TIME: Duration = Duration::from_secs(5);
+
+/// The lineage of an owned call, and what only its owner knows.
+#[derive(Debug)]
+pub(super) struct Divergence {
+    lineage: Lineage,
+    /// The last served step that was committed when `lineage.served` was set.
+    served_before: Step,
+    /// A holder has been absent while this member owned the call.
+    had_absent: bool,
+    /// The previous owner, if the call had already ended there.
+    ended_by: Option<MemberId>,
+}
+
+impl Divergence {
+    pub(super) fn new(lineage: Lineage, ended_by: Option<MemberId>) -> Box<Self> {
+        Box::new(Self {
+            served_before: lineage.served,
+            had_absent: !lineage.absent.is_empty(),
+            lineage,
+            ended_by,
+        })
+    }
+
+    pub(super) fn lineage(&self) -> &Lineage {
+        &self.lineage
+    }
+
+    /// Returns the last served step whose outputs could be released.
+    fn served(&self, committed: Version) -> Step {
+        match self.lineage.served.version <= committed {
+            true => self.lineage.served,
+            false => self.served_before,
+        }
+    }
+}
+
+/// How a discarded record of a call differs from the owner's.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct Fork {
+    /// The version of the owner's last served step, if the other record lacks that step.
+    pub ours: Option<Version>,
+    /// The version of the other record's last served step, if the owner lacks that step.
+    pub theirs: Option<Version>,
+}
+
+/// The state with which a call continues after a fork.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Reconciled {
+    /// The state.
+    pub state: Bytes,
+    /// Whether it has ended.
+    pub end: Ending,
+    /// Whether a CDR was delivered from the state that is discarded.
+    pub corrects_cdr: bool,
+}
+
+impl<H> OwnedCall<H> {
+    fn divergence(&mut self) -> &mut Divergence {
+        let served = (self.record.ballot, self.committed);
+        self.divergence
+            .get_or_insert_with(|| Divergence::new(Lineage::new(served), None))
+    }
+
+    fn absent(&self) -> &[MemberId] {
+        let divergence = self.divergence.as_ref();
+        divergence.map_or(&[], |one| &one.lineage.absent)
+    }
+
+    /// Returns the revision of the call's CDR.
+    pub(crate) fn revision(&self) -> u32 {
+        let divergence = self.divergence.as_ref();
+        divergence.map_or(0, |one| one.lineage.revision)
+    }
+
+    /// Notes that the current version follows a message from an endpoint or an operator.
+    pub(crate) fn note_served(&mut self) {
+        if let Some(divergence) = &mut self.divergence {
+            divergence.served_before = divergence.served(self.committed);
+            divergence.lineage.served = Step::new(self.record.rank());
+        }
+    }
+
+    /// Remembers a holder of the record if it is absent and may be running.
+    fn note_holder(&mut self, cx: &ClusterContext<H>, member: MemberId) {
+        let key = self.record.key;
+        let ended_by = self.divergence.as_ref().and_then(|one| one.ended_by);
+        let knows_end =
+            self.record.has_ended() && (self.is_known_to(member) || ended_by == Some(member));
+        let is_new = !key.is_name() && !knows_end && !self.absent().contains(&member);
+        if is_new && cx.may_run_unseen(member, key) {
+            let divergence = self.divergence();
+            divergence.lineage.add_absent(member);
+            divergence.had_absent = true;
+        }
+    }
+
+    /// Remembers the listed members that are absent, before they are replaced.
+    pub(super) fn note_holders(&mut self, cx: &ClusterContext<H>) {
+        for member in self.record.listed().collect::<Members>() {
+            self.note_holder(cx, member);
+        }
+    }
+
+    /// Returns whether an absent holder is in contact again.
+    pub(crate) fn has_returned_holder(&self, cx: &ClusterContext<H>) -> bool {
+        let mut absent = self.absent().iter();
+        absent.any(|one| cx.present_as(*one, self.record.key).is_some())
+    }
+
+    /// Forgets the absent holders that have stopped, and contacts those that have returned. Either
+    /// the record or a release then reaches such a member, and the lower ballot yields.
+    pub(super) fn settle_holders(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+        let key = self.record.key;
+        for index in (0..self.absent().len()).rev() {
+            let member = self.absent()[index];
+            // A tombstone must outlast the report of that member's state.
+            let report_time = match cx.present_as(member, key) {
+                Some(current) if self.record.lists(current) => {
+                    self.is_known_to(current).then_some(REPORT_TIME)
+                }
+                // Rule 18: other members must have the record first.
+                Some(current) if self.is_quiescent() => {
+                    cx.release_replica(current, key, self.record.rank(), now);
+                    Some(T1_X64)
+                }
+                Some(_) => None,
+                None => cx.has_stopped(member).then_some(Duration::ZERO),
+            };
+            let Some(report_time) = report_time else {
+                continue;
+            };
+            self.divergence().lineage.absent.remove(index);
+            if let Some(ended_at) = &mut self.ended_at {
+                *ended_at = (*ended_at).max(now + report_time - T1_X64);
+                cx.timers.set(*ended_at + T1_X64, ClusterTimer::Purge(key));
+            }
+        }
+    }
+
+    /// Returns whether a member that may have the call is still absent.
+    pub(super) fn has_absent_holder(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
+        let (record, stray) = (&self.record, &self.transient.stray);
+        let holders = record.listed().chain(stray.iter().copied());
+        let holders = holders.chain(cx.streams.releases.awaiting(record.key));
+        for member in holders
+            .filter(|one| cx.view().is_gone(*one))
+            .collect::<Vec<_>>()
+        {
+            self.note_holder(cx, member);
+        }
+        self.settle_holders(cx, now);
+        !self.absent().is_empty()
+    }
+
+    /// Returns the record to report to the next owner, if that owner may lack steps of it. Steps
+    /// that are not committed do not count as served, because no endpoint has seen them.
+    pub(super) fn diverged(&self, now: Instant) -> Option<Record> {
+        let divergence = self.divergence.as_ref();
+        let divergence = divergence.filter(|one| one.had_absent && self.stage == Stage::Active)?;
+        let mut record = self.aged(now);
+        let mut lineage = divergence.lineage.clone();
+        lineage.served = divergence.served(self.committed);
+        lineage.write(&mut record);
+        Some(record)
+    }
+
+    /// Compares a discarded record with this one. Returns `None` if this one contains it.
+    pub(crate) fn fork(&mut self, other: &Record) -> Option<Fork> {
+        let (own, committed) = (self.record.rank(), self.committed);
+        let (divergence, theirs) = (self.divergence(), Lineage::of(other));
+        let lacked = |step: Step, lineage: &Lineage, rank| {
+            (!lineage.contains(rank, step)).then_some(step.version)
+        };
+        lacked(Step::new(other.rank()), &divergence.lineage, own)?;
+        Some(Fork {
+            ours: lacked(divergence.served(committed), &theirs, other.rank()),
+            theirs: lacked(theirs.served, &divergence.lineage, own),
+        })
+    }
+
+    /// Replaces the state after a fork with `other`. The version is not replicated: the caller
+    /// claims the call again, which also moves the CSeq numbers above both leases.
+    pub(crate) fn reconcile(&mut self, other: &Record, result: Reconciled, now: Instant) {
+        self.keep_state(result.state, now);
+        let record = &mut self.record;
+        record.version = record.version.max(other.version) + 1;
+        (record.lease, record.end) = (record.lease.max(other.lease), result.end);
+        let rank = record.rank();
+        let divergence = self.divergence();
+        divergence.lineage.merge(&Lineage::of(other), other.rank());
+        divergence.lineage.revision += u32::from(result.corrects_cdr);
+        divergence.lineage.served = Step::new(rank);
+        divergence.had_absent = false;
+    }
+}

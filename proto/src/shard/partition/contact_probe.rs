@@ -1,0 +1,74 @@
+//! Probes whether a member that has lost the other members still reaches endpoints (PROTOCOL.md
+//! rule 36).
+//!
+//! The probe is an out-of-dialog OPTIONS request to the next hop of a call, so it changes no
+//! dialog. Any response is proof.
+
+use callring_base::flow::Flow;
+use callring_base::time::Instant;
+use callring_cluster::wire::Record;
+use callring_sip::call::SipCall;
+use callring_sip::method::Method;
+use callring_sip::orphan_2xx::request_in;
+
+use crate::shard::call_state::read_state;
+use crate::shard::context::ShardContext;
+use crate::shard::peers::build_ping;
+
+/// The number of calls among which the probes rotate, because some endpoints may have failed.
+const CALLS_MAX: usize = 64;
+/// The number of addresses probed at a time.
+const ADDRESSES_MAX: usize = 4;
+
+/// Selects the endpoints to probe.
+#[derive(Default)]
+pub(crate) struct ContactProbes {
+    round: usize,
+}
+
+/// Returns the flows to the next hops of a call's dialogs.
+fn next_hops(cx: &ShardContext, record: &Record, now: Instant) -> Vec<Flow> {
+    let Ok(state) = read_state(&record.state) else {
+        return Vec::new();
+    };
+    let call = SipCall::restore(state.base.sip, state.more, state.legs, now);
+    let dialogs = call.legs().map(|(_, leg)| leg.dialog());
+    let dialogs = dialogs.filter(|dialog| !dialog.call_id.is_empty());
+    let hops = dialogs.filter_map(|dialog| {
+        let flow = cx.flows(record.key).dialog_flow(dialog)?;
+        let routed = request_in(dialog, Method::Options, &flow, "z9hG4bK");
+        Some(routed.map_or(flow, |(flow, _)| flow))
+    });
+    // A flow of another member would need that member.
+    hops.filter(|flow| flow.ingress == cx.node.me().node)
+        .collect()
+}
+
+impl ContactProbes {
+    /// Sends one round of probes. A shard that knows no endpoint has nothing to protect, and counts
+    /// as connected.
+    pub(crate) fn send(&mut self, cx: &mut ShardContext, now: Instant) {
+        let calls = cx.cluster.records().filter(|(key, ..)| !key.is_name());
+        let mut calls: Vec<_> = calls.map(|(_, record, _)| record).take(CALLS_MAX).collect();
+        self.round += 1;
+        let first = self.round.checked_rem(calls.len()).unwrap_or(0);
+        calls.rotate_left(first);
+        let mut flows: Vec<Flow> = Vec::new();
+        for flow in calls.into_iter().flat_map(|one| next_hops(cx, one, now)) {
+            if flows.iter().all(|other| other.remote != flow.remote) {
+                flows.push(flow);
+            }
+            if flows.len() == ADDRESSES_MAX {
+                break;
+            }
+        }
+        if flows.is_empty() {
+            cx.cluster.on_endpoint_contact(now);
+        }
+        for flow in flows {
+            if let Some((_, ping)) = build_ping(cx, &flow, &format!("sip:{}", flow.remote), None) {
+                cx.sender().send_sip(None, flow, ping);
+            }
+        }
+    }
+}

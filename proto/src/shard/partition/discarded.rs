@@ -1,0 +1,140 @@
+//! Sends each record that this member has given up to the call's next owner, until that owner
+//! confirms that it has been reconciled (PROTOCOL.md rule 22).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::shard::context::ShardContext;
+use callring_base::ids::{Ballot, CallId, Version};
+use callring_base::time::{Duration, Instant, millis};
+use callring_cluster::wire::Record;
+
+/// The prefix of the signal. A member of an earlier release reads it as an empty report of rule 29.
+const PREFIX: &[u8] = b"\0outbid\0\0\0\0\0\0\0record";
+/// The request IDs of the signals count down from here. Those of control requests count up.
+const FIRST_REQUEST: u64 = u64::MAX;
+/// The maximum number of unconfirmed signals in flight.
+const WINDOW: usize = 256;
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A record is dropped if no owner has confirmed it for this long.
+const LIFETIME: Duration = Duration::from_hours(1);
+
+/// A record that its holder has given up.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct DiscardedRecord {
+    pub(crate) record: Record,
+    /// Whether its CDR is on the way to a sink, which the record may not show yet.
+    pub(crate) is_delivering_cdr: bool,
+}
+
+impl DiscardedRecord {
+    pub(crate) fn read(body: &[u8]) -> Option<Self> {
+        postcard::from_bytes(body.strip_prefix(PREFIX)?).ok()
+    }
+}
+
+struct Unconfirmed {
+    discarded: DiscardedRecord,
+    winner: Ballot,
+    since: Instant,
+}
+
+/// The records that no owner has confirmed yet. There is at most one for each ballot of a call
+/// that this shard has held.
+#[derive(Default)]
+pub(crate) struct DiscardedRecords {
+    by_request: BTreeMap<u64, Unconfirmed>,
+    ranks: BTreeSet<(CallId, Ballot, Version)>,
+    count: u64,
+    waiting: VecDeque<u64>,
+    /// The requests in flight, each with the time of its retry, earliest first.
+    sent: VecDeque<(Instant, u64)>,
+}
+
+impl DiscardedRecords {
+    pub(crate) fn add(
+        &mut self,
+        cx: &mut ShardContext,
+        discarded: DiscardedRecord,
+        winner: Ballot,
+        now: Instant,
+    ) {
+        let record = &discarded.record;
+        if self
+            .ranks
+            .insert((record.key, record.ballot, record.version))
+        {
+            let request = FIRST_REQUEST - self.count;
+            self.count += 1;
+            let unconfirmed = Unconfirmed {
+                discarded,
+                winner,
+                since: now,
+            };
+            self.by_request.insert(request, unconfirmed);
+            self.waiting.push_back(request);
+            self.send(cx, now);
+        }
+    }
+
+    /// Returns whether this record is on its way to the next owner.
+    pub(crate) fn contains(&self, record: &Record) -> bool {
+        self.ranks
+            .contains(&(record.key, record.ballot, record.version))
+    }
+
+    fn remove(&mut self, request: u64) -> Option<CallId> {
+        let record = self.by_request.remove(&request)?.discarded.record;
+        self.ranks
+            .remove(&(record.key, record.ballot, record.version));
+        Some(record.key)
+    }
+
+    fn send(&mut self, cx: &mut ShardContext, now: Instant) {
+        while self.sent.len() < WINDOW
+            && let Some(request) = self.waiting.pop_front()
+        {
+            let Some(one) = self.by_request.get(&request) else {
+                continue;
+            };
+            let mut discarded = one.discarded.clone();
+            let (key, waited) = (discarded.record.key, now.since(one.since));
+            if waited >= LIFETIME {
+                tracing::warn!(
+                    ?key,
+                    "no owner has accepted the state of a call; dropping it"
+                );
+                self.remove(request);
+                continue;
+            }
+            discarded.record.age_ms = discarded.record.age_ms.saturating_add(millis(waited));
+            let body = postcard::to_extend(&discarded, PREFIX.to_vec());
+            let body = Bytes::from(body.expect("writing to a Vec cannot fail"));
+            let message = cx.signal_message(request, body);
+            cx.cluster.bring_to(key, one.winner, message, now);
+            self.sent.push_back((now + RETRY_INTERVAL, request));
+        }
+    }
+
+    /// Handles the reply to a signal. Returns whether the request is one of these.
+    pub(crate) fn on_reply(&mut self, cx: &mut ShardContext, request: u64, now: Instant) -> bool {
+        if self.remove(request).is_some() {
+            self.sent.retain(|(_, other)| *other != request);
+            self.send(cx, now);
+        }
+        request > FIRST_REQUEST - self.count
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.sent.front().map(|(at, _)| *at)
+    }
+
+    pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
+        while let Some((_, request)) = self.sent.pop_front_if(|(at, _)| *at <= now) {
+            self.waiting.push_back(request);
+        }
+        self.send(cx, now);
+    }
+}

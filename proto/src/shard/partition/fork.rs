@@ -1,0 +1,156 @@
+//! Decides from which of two states of a call to continue, and merges what the endpoints have
+//! negotiated with the other (PROTOCOL.md rule 22).
+
+use std::cmp::{Ordering, Reverse};
+
+use crate::shard::call_state::{ActiveCall, dialog_hash};
+use callring_base::ids::Version;
+use callring_base::reason::Reason;
+use callring_cluster::wire::Ending;
+use callring_sip::dialog::{Dialog, DialogState, Session, origin};
+use callring_sip::effect::{EndCause, LegId};
+use callring_sip::leg::Leg;
+
+/// One of two states of a call.
+pub(super) struct Branch {
+    pub(super) call: ActiveCall,
+    pub(super) end: Ending,
+    /// The version of its last served step, if the other branch lacks that step.
+    pub(super) served: Option<Version>,
+    /// Whether a sink has its CDR, or is about to.
+    pub(super) has_sent_cdr: bool,
+}
+
+/// How far a call has come, in the order in which the states prevail.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Progress {
+    /// No endpoint has requested or confirmed the end.
+    TimedOut,
+    Ringing,
+    Answered,
+    HungUp,
+}
+
+fn is_up(leg: &Leg) -> bool {
+    leg.ended().is_none() && leg.dialog().stage == DialogState::Confirmed
+}
+
+impl Branch {
+    fn progress(&self) -> Progress {
+        match self.end {
+            Ending::ByPhone => Progress::HungUp,
+            Ending::ByTime => Progress::TimedOut,
+            Ending::No if self.call.sip.is_confirmed() => Progress::Answered,
+            Ending::No => Progress::Ringing,
+        }
+    }
+
+    pub(super) fn legs(&self) -> impl Iterator<Item = &Leg> {
+        self.call.sip.legs().map(|(_, leg)| leg)
+    }
+
+    /// Returns the leg that has this dialog.
+    pub(super) fn leg(&self, dialog: &Dialog) -> Option<&Leg> {
+        self.legs().find(|leg| {
+            let own = leg.dialog();
+            own.call_id == dialog.call_id && own.remote_tag.eq_ignore_ascii_case(&dialog.remote_tag)
+        })
+    }
+
+    /// Returns whether a leg with this Call-ID has not been answered and has not ended.
+    pub(super) fn is_ringing(&self, call_id: &str) -> bool {
+        let mut legs = self.legs().filter(|leg| leg.dialog().call_id == call_id);
+        legs.any(|leg| leg.ended().is_none() && !is_up(leg))
+    }
+
+    /// Returns whether an endpoint has ended this dialog of a lingering call.
+    pub(super) fn has_parted(&self, dialog: &Dialog) -> bool {
+        let lingering = self.call.lingering.as_ref();
+        lingering.is_some_and(|one| one.parted.contains(&dialog_hash(dialog)))
+    }
+
+    fn has_answered_leg_of(&self, other: &Self) -> bool {
+        self.legs()
+            .any(|leg| is_up(leg) && other.is_ringing(&leg.dialog().call_id))
+    }
+
+    /// Ranks the CDRs of two ended branches. The first hang-up after an answer is the true end.
+    fn cdr_merit(&self) -> impl Ord {
+        let accounting = &self.call.accounting;
+        let end = accounting.end.map(|end| {
+            let is_hangup = matches!(end.outcome.reason, Reason::Hangup | Reason::Cancelled);
+            (is_hangup, Reverse(end.at_ms))
+        });
+        (self.has_sent_cdr, accounting.answered_ms.is_some(), end)
+    }
+
+    /// Returns whether the call continues from this branch instead of the owner's.
+    pub(super) fn prevails_over(&self, own: &Self) -> bool {
+        match (self.progress(), own.progress()) {
+            (Progress::HungUp, Progress::HungUp) => self.cdr_merit() > own.cdr_merit(),
+            (Progress::HungUp, _) => true,
+            (_, Progress::HungUp) => false,
+            // The BYE has had no response. A lingering call's end is never confirmed (rule 29).
+            (Progress::TimedOut, Progress::Answered) if self.call.lingering.is_none() => false,
+            _ if self.served.is_none() || own.served.is_none() => self.served.is_some(),
+            (theirs, ours) => {
+                let merit = |one: &Self, other| (one.has_answered_leg_of(other), one.served);
+                (theirs, merit(self, own)) > (ours, merit(own, self))
+            }
+        }
+    }
+
+    /// Returns whether a sink has a CDR from this branch that is not the one of `kept`.
+    pub(super) fn has_sent_other_cdr(&self, kept: &Self) -> bool {
+        let cdr = |one: &Self| {
+            let accounting = &one.call.accounting;
+            let delivery = accounting.cdr.as_ref()?.delivery.as_ref()?;
+            Some((accounting.end, delivery.node.clone(), delivery.takeovers))
+        };
+        self.has_sent_cdr && cdr(self) != cdr(kept)
+    }
+
+    /// Returns whether this branch has used a CSeq number that makes an endpoint reject a request
+    /// of `own`: its BYE, or its next one, which is above `floor`.
+    pub(super) fn has_overtaken(&self, own: &Self, floor: u32) -> bool {
+        self.legs().filter(|leg| is_up(leg)).any(|leg| {
+            let used = leg.dialog().local_seq;
+            own.leg(leg.dialog()).is_some_and(|own| match own.ended() {
+                None => used > own.dialog().local_seq.max(floor),
+                Some(EndCause::OwnBye) => used >= own.dialog().local_seq,
+                Some(_) => false,
+            })
+        })
+    }
+
+    /// Takes the newer SDP and target of each dialog from a branch that has also served the call.
+    pub(super) fn merge_dialogs(&mut self, other: &Self) {
+        let version = |sdp: &[u8]| origin::version(sdp);
+        let shared = self.call.sip.legs().filter(|(_, leg)| is_up(leg));
+        let pairs: Vec<(LegId, Dialog, &Dialog)> = shared
+            .filter_map(|(id, leg)| {
+                let theirs = other.leg(leg.dialog()).filter(|leg| is_up(leg))?;
+                Some((id, leg.dialog().clone(), theirs.dialog()))
+            })
+            .collect();
+        let remote_order = |(_, ours, theirs): &(LegId, Dialog, &Dialog)| {
+            version(&theirs.session.remote).cmp(&version(&ours.session.remote))
+        };
+        for pair @ (id, ours, theirs) in &pairs {
+            let (own, other) = (&ours.session, &theirs.session);
+            let local_order = version(&other.local).cmp(&version(&own.local));
+            // What a leg is sent follows from what the other legs have sent.
+            let mut others = pairs.iter().filter(|one| one.0 != *id).map(remote_order);
+            let source = others.find(|order| order.is_ne()).unwrap_or(local_order);
+            let newer = |order: Ordering| if order.is_gt() { other } else { own };
+            // If the versions are equal, the endpoint may have seen either content under it.
+            let last = newer(local_order.then(source.reverse()).then(Ordering::Greater));
+            let local = origin::with_next_version(&last.local, &newer(source).local);
+            let remote = newer(remote_order(pair)).remote.clone();
+            let target = (theirs.remote_seq > ours.remote_seq).then_some(*theirs);
+            if let Some(leg) = self.call.sip.leg_mut(*id) {
+                leg.merge_dialog(Session { local, remote }, target);
+            }
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Reconciles a call that this member owns with a record that another member has given up
+//! (PROTOCOL.md rule 22).
+//!
+//! The ballots have decided who owns the call. What the endpoints have seen decides its state. The
+//! call continues under a new ballot, so a takeover restores it and its CSeq numbers.
+
+use super::discarded::DiscardedRecord;
+use super::fork::Branch;
+use super::repair::DialogRepair;
+use crate::shard::call_state::ActiveCall;
+use crate::shard::calls::CallsHandler;
+use crate::shard::cdr_queue::{CdrQueue, sink_bits};
+use crate::shard::context::NO_REPLY;
+use callring_base::ids::{CallId, Version};
+use callring_base::reason::EndedBy;
+use callring_base::time::{Duration, Instant};
+use callring_cluster::Reconciled;
+use callring_cluster::wire::Record;
+
+/// Borrows the shard state that a reconciliation needs.
+pub(crate) struct Reconciler<'a> {
+    pub(crate) calls: CallsHandler<'a>,
+    pub(crate) cdrs: &'a CdrQueue,
+}
+
+impl Reconciler<'_> {
+    /// Returns whether the sender may forget the record. Otherwise it sends the record again, which
+    /// protects the result until it is replicated.
+    pub(crate) fn reconcile(mut self, discarded: &DiscardedRecord, now: Instant) -> bool {
+        let (other, cluster) = (&discarded.record, &mut self.calls.cx.cluster);
+        let key = other.key;
+        let own = cluster.record(key).filter(|_| cluster.is_active(key));
+        let Some(mut own) = own.map(|(record, _)| record.clone()) else {
+            return false;
+        };
+        own.age_ms = cluster.state_age_ms(key, now);
+        let Some(fork) = cluster.fork(other) else {
+            return cluster.is_committed(key);
+        };
+        let (Some(ours), Some(theirs)) = (
+            self.decode(&own, fork.ours, self.cdrs.is_delivering(key), now),
+            self.decode(other, fork.theirs, discarded.is_delivering_cdr, now),
+        ) else {
+            return true;
+        };
+        let takes_theirs = theirs.prevails_over(&ours);
+        let has_effect = theirs.served.is_some() || theirs.has_sent_other_cdr(&ours);
+        if !takes_theirs && !has_effect && !self.is_overtaken(key, &ours, &theirs, now) {
+            return true;
+        }
+        let (mut kept, lost) = match takes_theirs {
+            true => (theirs, ours),
+            false => (ours, theirs),
+        };
+        let both_served = kept.served.is_some() && lost.served.is_some();
+        self.log(key, takes_theirs, both_served, other);
+        if both_served {
+            kept.merge_dialogs(&lost);
+        }
+        let repair = DialogRepair::new(&kept, &lost, own.lease.max(other.lease));
+        let result = self.encode(&mut kept, &lost, now);
+        self.calls.calls.ended.remove(key);
+        let cx = &mut *self.calls.cx;
+        cx.cluster.reconcile(other, result, now);
+        let repair = cx.signal_message(NO_REPLY, repair.body());
+        cx.cluster.bring(key, None, repair, now);
+        false
+    }
+
+    fn decode(
+        &self,
+        record: &Record,
+        served: Option<Version>,
+        is_delivering_cdr: bool,
+        now: Instant,
+    ) -> Option<Branch> {
+        let (apps, age) = (
+            &self.calls.cx.apps,
+            Duration::from_millis(record.age_ms.into()),
+        );
+        let call = ActiveCall::decode(&record.state, age, apps, now).inspect_err(|error| {
+            let key = record.key;
+            tracing::warn!(?key, %error, "cannot compare two states of a call; keeping the owner's");
+        });
+        let call = call.ok()?;
+        let cdr = call.accounting.cdr.as_ref();
+        let delivery = cdr.and_then(|cdr| cdr.delivery.as_ref());
+        let all_sinks = sink_bits(apps.cdr_sinks());
+        Some(Branch {
+            has_sent_cdr: delivery.is_some_and(|one| is_delivering_cdr || one.pending != all_sinks),
+            call,
+            end: record.end,
+            served,
+        })
+    }
+
+    fn is_overtaken(&mut self, key: CallId, ours: &Branch, theirs: &Branch, now: Instant) -> bool {
+        // Only an active call knows its floor, so most calls are not resumed.
+        theirs.has_overtaken(ours, 0) && {
+            self.calls.resume(key, now);
+            let floor = self.calls.calls.get(key).map_or(0, |call| call.cseq_floor);
+            theirs.has_overtaken(ours, floor)
+        }
+    }
+
+    fn log(&mut self, key: CallId, takes_theirs: bool, both_served: bool, other: &Record) {
+        let cx = &mut *self.calls.cx;
+        let node = cx.node.view.name(other.ballot.owner.node);
+        let kept = if takes_theirs { "that" } else { "this" };
+        let loss = match both_served {
+            true => ", and the application's changes in the other are lost",
+            false => "",
+        };
+        let text =
+            format!("{node} has also run the call; it continues from {kept} node's state{loss}");
+        tracing::info!(target: "callring::calls", %key, both_served, "{text}");
+        cx.explain(key, text);
+    }
+
+    /// Encodes the kept branch. Its CDR is delivered again if a sink has that of the lost one.
+    fn encode(&self, kept: &mut Branch, lost: &Branch, now: Instant) -> Reconciled {
+        let corrects_cdr = lost.has_sent_other_cdr(kept);
+        let (cx, accounting) = (&*self.calls.cx, &mut kept.call.accounting);
+        let delivery = accounting
+            .cdr
+            .as_mut()
+            .and_then(|cdr| cdr.delivery.as_mut());
+        if let Some(delivery) = delivery.filter(|_| corrects_cdr) {
+            delivery.pending = sink_bits(cx.apps.cdr_sinks());
+        }
+        // The caller of a lingering call may have hung up at the other owner.
+        let theirs = &lost.call.accounting;
+        let hangup = theirs
+            .end
+            .filter(|end| end.outcome.ended_by == EndedBy::Caller);
+        if accounting.end.is_none() && kept.call.lingering.is_some() && hangup.is_some() {
+            (accounting.end, accounting.answered_ms) = (hangup, theirs.answered_ms);
+        }
+        Reconciled {
+            state: (kept.call).encode(cx.node.common_wire(), kept.call.app_state(), now),
+            end: kept.end,
+            corrects_cdr,
+        }
+    }
+}

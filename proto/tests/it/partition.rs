@@ -1,0 +1,278 @@
+//! A member that was cut off never rolls a call back, and the state that the endpoints have seen
+//! survives a heal (PROTOCOL.md rules 20, 22 and 36).
+
+use std::time::Duration;
+
+use callring_proto::app::{CdrSink, EndedBy, Reason};
+use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
+use callring_proto::sip::Message;
+use callring_testkit::{CALLEE, MS, OFFER, Request, SECOND, World, request};
+
+const CONTACT: &str = "To-tag: b\nContact: <sip:b@192.0.2.20>\n";
+
+/// A cluster with one bridged call, which node 0 has set up, and the CDRs that it has delivered.
+struct Site {
+    world: World,
+    /// The INVITE that the callee has received.
+    invite: Message,
+    cdrs: Vec<RevisedCdr>,
+}
+
+fn sdp(version: u32, port: u16) -> String {
+    format!(
+        "v=0\r\no=- 1 {version} IN IP4 192.0.2.9\r\ns=-\r\nc=IN IP4 192.0.2.9\r\nt=0 0\r\n\
+         m=audio {port} RTP/AVP 0\r\n"
+    )
+}
+
+impl Site {
+    fn ringing(nodes: usize) -> Self {
+        let mut world = World::with_apps(nodes, |apps| apps.cdrs([CdrSink::File]));
+        let dial = format!("X-Dial: sip:b@{CALLEE}\nX-When: early\nX-Ring-Timeout: 30\n");
+        world.datagram(0, request("INVITE", "c", 1, "i", &dial).sdp(OFFER));
+        world.advance(100 * MS);
+        let invite = world.latest("INVITE");
+        world.respond_on_flow(&invite, 180, CONTACT, "");
+        world.advance(SECOND);
+        let (invite, cdrs) = (invite.message, Vec::new());
+        Self {
+            world,
+            invite,
+            cdrs,
+        }
+    }
+
+    fn answered(nodes: usize) -> Self {
+        let mut site = Self::ringing(nodes);
+        site.answer(0);
+        site
+    }
+
+    fn answer(&mut self, node: usize) {
+        let response = callring_testkit::response(&self.invite, 200, CONTACT, &sdp(1, 5_000));
+        self.world.packet_from(CALLEE, node, response);
+        let sent = self.run(100 * MS);
+        assert!(sent.contains("200 INVITE"), "{sent}");
+        self.world.ack(node, "c", "a");
+        self.run(SECOND);
+    }
+
+    /// Advances time, confirms the CDRs, and returns the summary of the SIP messages.
+    fn run(&mut self, span: Duration) -> String {
+        let (until, mut sent) = (self.world.now + span, Vec::new());
+        while self.world.now < until {
+            sent.push(self.world.advance(50 * MS));
+            for task in std::mem::take(&mut self.world.tasks) {
+                let cdrs: Vec<RevisedCdr> = serde_json::from_slice(&task.1.task.payload).unwrap();
+                self.cdrs.extend(cdrs);
+                let receipt = serde_json::to_vec(&CdrReceipt::default()).unwrap();
+                self.world.task_done(&task, Ok(receipt.into()));
+            }
+        }
+        sent.retain(|one| !one.is_empty());
+        sent.join(", ")
+    }
+
+    /// Cuts node 0 off from the others, until it has concluded that it is alone.
+    fn cut_off_owner(&mut self) {
+        self.world.split(&[0]);
+        self.run(12 * SECOND);
+    }
+
+    fn heal(&mut self) -> String {
+        self.world.heal();
+        self.run(5 * SECOND)
+    }
+
+    fn from_caller(&mut self, node: usize, method: &str, cseq: u32, body: &str) -> String {
+        let tag = format!("To-tag: {}\n", self.world.tag_of("c"));
+        let branch = format!("{method}{cseq}");
+        let sent = request(method, "c", cseq, &branch, &tag).sdp(body);
+        self.world.datagram(node, sent);
+        self.run(300 * MS)
+    }
+
+    /// The caller hangs up at `node`, and the callee confirms the BYE there. Returns its CSeq.
+    fn hang_up(&mut self, node: usize, cseq: u32) -> u32 {
+        let sent = self.from_caller(node, "BYE", cseq, "");
+        assert!(sent.contains("200 BYE"), "{sent}");
+        let bye = self.world.latest("BYE");
+        assert_eq!(bye.message.call_id(), self.invite.call_id());
+        self.world.respond_on_flow(&bye, 200, "", "");
+        self.run(SECOND);
+        bye.message.cseq_number()
+    }
+
+    /// Returns the revision and the billed seconds of each CDR.
+    fn bills(&self) -> Vec<(u32, u32)> {
+        let bill = |one: &RevisedCdr| {
+            let cdr = &one.aged.cdr;
+            let billed_ms = cdr.ended_ms - cdr.answered_ms.unwrap_or(cdr.ended_ms);
+            (one.revision, billed_ms / 1_000)
+        };
+        self.cdrs.iter().map(bill).collect()
+    }
+}
+
+#[test]
+fn idle_one_of_two_adopts_nothing_while_no_endpoint_responds() {
+    let mut site = Site::ringing(2);
+    site.world.split(&[1]);
+    site.answer(0);
+    let sent = site.run(60 * SECOND);
+    assert!(
+        sent.split(", ").all(|label| label == "OPTIONS"),
+        "{sent} {:?} {:?}",
+        site.world.owners(),
+        site.world
+            .sent
+            .iter()
+            .map(|s| (s.node, s.label()))
+            .collect::<Vec<_>>()
+    );
+    assert_eq!(site.world.last().to_tag(), None, "a probe is in no dialog");
+    assert_eq!(site.world.owners(), [0]);
+    site.heal();
+    assert_eq!(site.world.owners(), [0]);
+    assert_eq!(site.hang_up(1, 2), 2);
+    assert_eq!(site.cdrs[0].aged.cdr.takeovers, 0);
+}
+
+#[test]
+fn one_of_two_adopts_once_an_endpoint_responds() {
+    let mut site = Site::answered(2);
+    site.world.crash(0);
+    site.run(100 * MS);
+    assert_eq!(site.world.owners(), [0; 0]);
+    let probe = site.world.latest("OPTIONS");
+    site.world.respond_on_flow(&probe, 405, "", "");
+    site.run(100 * MS);
+    assert_eq!(site.world.owners(), [1]);
+}
+
+#[test]
+fn unplugged_owner_neither_ends_nor_bills_a_call_that_was_answered_elsewhere() {
+    for nodes in [2, 3, 5] {
+        let mut site = Site::ringing(nodes);
+        site.world.split(&[0]);
+        site.run(SECOND);
+        site.answer(1);
+        site.run(70 * SECOND);
+        let before = site.world.sent.len();
+        site.heal();
+        let mut sent = site.world.sent[before..].iter();
+        assert!(sent.all(|one| ["OPTIONS", "CANCEL"].contains(&&*one.label())));
+        assert_eq!(site.bills(), [], "{nodes} nodes");
+        site.hang_up(0, 2);
+        assert_eq!(site.bills(), [(0, 76)], "{nodes} nodes");
+    }
+}
+
+#[test]
+fn answer_at_the_lower_ballot_survives_the_heal() {
+    let mut site = Site::ringing(3);
+    site.cut_off_owner();
+    assert_eq!(site.world.owners().len(), 2, "the majority has adopted it");
+    site.answer(0);
+    site.heal();
+    assert_eq!(site.run(60 * SECOND), "", "the ring timeout has no effect");
+    assert_eq!(site.world.owners().len(), 1);
+    assert!(site.hang_up(2, 2) > 32, "the CSeq is above both leases");
+    assert_eq!(site.bills(), [(0, 66)]);
+}
+
+#[test]
+fn hang_up_at_the_lower_ballot_is_billed_once() {
+    let mut site = Site::answered(3);
+    site.cut_off_owner();
+    site.hang_up(0, 2);
+    site.run(100 * SECOND);
+    site.heal();
+    assert_eq!(site.world.owners(), [0; 0]);
+    assert_eq!(site.bills(), [(0, 14)]);
+}
+
+#[test]
+fn end_outlasts_the_members_that_served_it() {
+    let mut site = Site::answered(4);
+    site.cut_off_owner();
+    let successor = site.world.owners()[1];
+    site.hang_up(successor, 2);
+    site.run(40 * SECOND);
+    site.world.kill(successor);
+    site.world.change(successor, |info| {
+        info.state = callring_proto::cluster::view::MemberState::Left;
+    });
+    site.run(100 * SECOND);
+    assert_eq!(site.world.owners(), [0]);
+    site.heal();
+    assert_eq!(site.world.owners(), [0; 0]);
+    assert_eq!(site.bills(), [(0, 14)]);
+    site.run(100 * SECOND);
+    for node in site.world.live() {
+        assert_eq!(
+            site.world.shards(node)[0].residue().cluster.records,
+            0,
+            "{node}"
+        );
+    }
+}
+
+#[test]
+fn later_hang_up_at_the_other_side_is_corrected() {
+    let mut site = Site::answered(3);
+    site.cut_off_owner();
+    site.hang_up(0, 2);
+    site.run(20 * SECOND);
+    let bye = Request::from_callee(CALLEE, &site.invite, "BYE", 1);
+    site.world.packet_from(CALLEE, 1, bye.bytes());
+    let sent = site.run(40 * SECOND);
+    assert!(sent.starts_with("200 BYE"), "{sent}");
+    site.heal();
+    assert_eq!(site.bills(), [(0, 14), (0, 35), (1, 14)]);
+    let outcome = site.cdrs[2].aged.cdr.outcome;
+    assert_eq!(outcome, Reason::Hangup.by(EndedBy::Caller));
+}
+
+#[test]
+fn both_sides_served_so_each_leg_gets_a_new_offer() {
+    let mut site = Site::answered(3);
+    site.cut_off_owner();
+    assert_eq!(site.from_caller(0, "INFO", 2, ""), "200 INFO");
+    assert_eq!(site.from_caller(1, "INFO", 3, ""), "200 INFO");
+    site.world.heal();
+    site.run(3 * SECOND);
+    let offers = site.world.sent.iter().filter(|one| {
+        one.label() == "INVITE" && one.message.to_tag().is_some() && !one.message.body().is_empty()
+    });
+    let mut offers: Vec<_> = offers.map(|one| one.message.call_id()).collect();
+    offers.sort_unstable();
+    offers.dedup();
+    assert_eq!(offers.len(), 2, "{:?}", site.world.labels());
+}
+
+#[test]
+fn bye_that_was_rejected_for_its_cseq_is_sent_again() {
+    let mut site = Site::answered(3);
+    site.cut_off_owner();
+    assert_eq!(site.from_caller(1, "INFO", 2, ""), "200 INFO");
+    site.from_caller(0, "BYE", 3, "");
+    let rejected = site.world.latest("BYE");
+    site.world.respond_on_flow(&rejected, 500, "", "");
+    site.run(5 * SECOND);
+    site.heal();
+    let bye = site.world.latest("BYE").message;
+    assert_eq!(bye.call_id(), site.invite.call_id());
+    assert!(bye.cseq_number() > 32);
+    assert_eq!(site.world.owners(), [0; 0]);
+}
+
+#[test]
+fn request_for_a_call_of_a_lone_member_gets_503() {
+    let mut world = World::new(3);
+    world.split(&[0]);
+    world.advance(12 * SECOND);
+    let tag = world.establish("");
+    world.send(1, "INFO", "c", 2, "info", &tag);
+    assert_eq!(world.advance(SECOND), "503 INFO");
+}
