@@ -76,12 +76,14 @@ fn disconnected_caller_is_reached_at_its_contact() {
     };
     let (tcp, tls) = (Transport::Tcp, Transport::Tls);
     let (own, named) = ("sip:a@192.0.2.9:5070", "sip:a@tls.example");
-    let (srv, srvs) = (Some("192.0.2.23:5060"), Some("192.0.2.23:5061"));
+    let own_name = "sip:a@caller.example:5070";
+    let srvs = Some("192.0.2.23:5061");
     for (transport, identity, uri, params, back) in [
         (tcp, None, own, ";transport=tcp", Some(CALLER)),
         (tcp, None, own, "", Some(CALLER)),
         (tcp, None, own, ";transport=tcp;ob", None),
-        (tcp, None, named, ";transport=tcp", srv),
+        (tcp, None, own_name, ";transport=tcp", Some(CALLER)),
+        (tcp, None, named, ";transport=tcp", None),
         (tls, None, own, ";transport=tls", None),
         (
             tls,
