@@ -6,6 +6,7 @@ use callring_proto::base::time::{Duration, Instant};
 /// The rate of a clock without drift, in parts per million.
 pub const NOMINAL_PPM: u64 = 1_000_000;
 
+/// A local clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// The simulation time at which the clock started.
@@ -17,6 +18,7 @@ pub struct Clock {
 }
 
 impl Clock {
+    /// Creates a clock that shows `first` at the simulation time `began`, and has the rate `ppm`.
     pub fn new(began: Instant, first: Instant, ppm: u64) -> Self {
         Self { began, first, ppm }
     }

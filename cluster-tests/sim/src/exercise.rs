@@ -65,6 +65,7 @@ exercise! {
     questions 0 "requests to a remote application",
     address_moves 0 "moves of the virtual IP",
     cdrs 0 "CDRs delivered",
+    store_faults 0 "store faults",
     to_the_last 3 "runs until no state was left",
 }
 

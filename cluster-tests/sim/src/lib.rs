@@ -10,25 +10,20 @@
 //! and checks the nodes' final state. The reference model is what the user agents have received. A
 //! run also fails if a node logs an ERROR or if too little happened to test anything.
 
-// The hidden modules are for the replay of captures in `cluster-tests`.
 mod anycast;
 mod apps;
 mod bindings;
 mod calls;
 pub mod cli;
-#[doc(hidden)]
-pub mod clock;
+mod clock;
 mod cluster;
 pub mod combined;
 mod exercise;
 mod invariants;
-#[doc(hidden)]
 pub mod log;
 mod mutations;
-#[doc(hidden)]
-pub mod net;
-#[doc(hidden)]
-pub mod node;
+mod net;
+mod node;
 mod offer_answer;
 pub mod outage;
 mod plan;
@@ -36,6 +31,7 @@ mod queue;
 mod random;
 mod remote;
 mod scenario;
+pub mod scripted;
 pub mod swim;
 mod trunk;
 mod ua;
@@ -47,7 +43,10 @@ pub use exercise::Exercise;
 pub use invariants::{Invariant, Violation};
 pub use log::describe_panic;
 pub use mutations::{regressions, test_mutation};
-pub use plan::{CrashTrigger, Fault, FaultBudget, Kind, OfferAnswerPlan, Plan, TriggerFrame};
+pub use plan::{
+    CrashTrigger, Fault, FaultBudget, Kind, OfferAnswerPlan, Plan, StoreFault, StorePlan,
+    TriggerFrame,
+};
 pub use scenario::{Scenario, run, run_scenario, run_with};
 pub use virtual_ip::Addressing;
 pub use world::{Outcome, World};

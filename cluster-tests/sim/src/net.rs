@@ -42,6 +42,7 @@ pub(super) struct Net {
     loss: u32,
     duplication: u32,
     delay_us: u64,
+    gossip_loss: u32,
     frame_loss: u32,
     frame_duplication: u32,
     /// The arrival time of the last ordered frame, for each sender and receiver.
@@ -68,6 +69,7 @@ impl Net {
             loss: plan.loss,
             duplication: plan.duplication,
             delay_us: plan.delay_us,
+            gossip_loss: if plan.is_replay { 0 } else { 10 },
             frame_loss: plan.frame_loss,
             frame_duplication: plan.frame_duplication,
             last_ordered: BTreeMap::new(),
@@ -187,7 +189,8 @@ impl Net {
         now: Instant,
         rng: &mut Rng,
     ) -> Option<Instant> {
-        let lost = self.cut_until(from, to, now).is_some() || rng.random_range(0..1_000) < 10;
+        let lost = self.cut_until(from, to, now).is_some()
+            || rng.random_range(0..1_000) < self.gossip_loss;
         let lost = lost || self.is_lost((from, to), now, rng);
         (!lost).then(|| now + self.delay((from, to), now, rng))
     }
@@ -240,7 +243,6 @@ impl Net {
     }
 }
 
-#[must_use]
-pub fn micros(us: u64) -> Duration {
+fn micros(us: u64) -> Duration {
     Duration::from_micros(us)
 }

@@ -5,30 +5,21 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use callring_proto::app::Apps;
-use callring_proto::base::flow::{Flow, Transport};
+use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::{CallId, Incarnation, MemberId, NodeId};
-use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::membership::{Identity, Membership, MembershipEffect};
-use callring_proto::cluster::policy::Replication;
-use callring_proto::cluster::view::{Metadata, View};
+use callring_proto::cluster::view::Metadata;
 use callring_proto::io::{ControlRequest, ControlResponse, Input, Output, Summary};
-use callring_proto::shard::{Listener, Shard, ShardConfig};
+use callring_proto::shard::Shard;
 use callring_proto::sip::locator::{SealKey, SealKeys, Sealer};
-use callring_proto::wire;
-use rand::RngExt as _;
 
 use crate::clock::Clock;
 use crate::virtual_ip::Addressing;
 
-/// How long a joining node waits for the members once a seed has responded. It mirrors the
-/// runtime's timeout.
-pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// An input for a node.
 #[derive(Clone, Debug)]
-pub enum Inbound {
+pub(crate) enum Inbound {
     /// An input for one shard.
     Shard(u16, Input),
     /// A SWIM datagram.
@@ -40,42 +31,43 @@ pub enum Inbound {
 }
 
 /// An output of a node.
-pub enum NodeOutput {
+pub(crate) enum NodeOutput {
     Membership(MembershipEffect),
     /// An output of the shard with this index.
     Shard(u16, Output),
 }
 
 /// One incarnation of a node. Its methods take and return simulation time.
-pub struct NodeInstance {
-    pub me: MemberId,
+pub(crate) struct NodeInstance {
+    pub(crate) me: MemberId,
     clock: Clock,
-    pub membership: Membership,
-    pub shards: Vec<Shard>,
+    pub(crate) membership: Membership,
+    pub(crate) shards: Vec<Shard>,
     /// The session number of the link to each member.
-    pub links: BTreeMap<MemberId, u64>,
+    pub(crate) links: BTreeMap<MemberId, u64>,
     /// The end of the current pause. Inputs wait in `backlog` until then.
-    pub paused: Option<Instant>,
+    pub(crate) paused: Option<Instant>,
     /// The start of the pause.
-    pub paused_at: Instant,
-    pub backlog: VecDeque<Inbound>,
+    pub(crate) paused_at: Instant,
+    pub(crate) backlog: VecDeque<Inbound>,
     /// The processing delay of a slow node, and the time at which it ends.
-    pub slow: Option<(Duration, Instant)>,
+    pub(crate) slow: Option<(Duration, Instant)>,
     /// When the last delayed input will have been processed.
-    pub busy_until: Instant,
+    pub(crate) busy_until: Instant,
     /// The time of the scheduled tick.
-    pub tick: Option<Instant>,
+    pub(crate) tick: Option<Instant>,
 }
 
-pub fn name(index: usize) -> String {
+pub(crate) fn name(index: usize) -> String {
     format!("n{}", index + 1)
 }
 
+/// Returns the cluster address of the node with this index.
 pub fn fabric_addr(index: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, octet(index)], 7060))
 }
 
-pub fn sip_addr(index: usize) -> SocketAddr {
+pub(crate) fn sip_addr(index: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, octet(index)], 5060))
 }
 
@@ -88,14 +80,6 @@ pub(crate) fn identity(index: usize, incarnation: Incarnation) -> Identity {
         name: name(index).into(),
         addr: fabric_addr(index),
         incarnation,
-    }
-}
-
-pub(crate) fn metadata(addressing: Addressing, index: usize, shards: u16) -> Metadata {
-    Metadata {
-        sip: vec![format!("udp://{}", addressing.address(index)).into()],
-        shards,
-        ..Metadata::default()
     }
 }
 
@@ -116,6 +100,7 @@ pub(crate) fn udp_input(
     Input::Sip { flow, bytes }
 }
 
+/// Returns the sealer that all simulated nodes use.
 pub fn sealer() -> Arc<Sealer> {
     let keys = SealKeys {
         current: SealKey {
@@ -129,36 +114,9 @@ pub fn sealer() -> Arc<Sealer> {
     Arc::new(Sealer::new(keys).expect("one key is enough"))
 }
 
-/// Returns the configuration of a shard with one UDP listener and a random seed.
-pub(crate) fn shard_config(
-    addressing: Addressing,
-    (index, me): (usize, MemberId),
-    (shard, shards): (u16, u16),
-    apps: Apps,
-    rng: &mut Rng,
-) -> ShardConfig {
-    ShardConfig {
-        shard,
-        shards,
-        listeners: vec![Listener {
-            transport: Transport::Udp,
-            advertise: addressing.address(index).to_string().into(),
-            scope: addressing.scope(),
-        }],
-        replication: Replication::default(),
-        sealer: sealer(),
-        apps,
-        view: Arc::new(View::new(0, me, Vec::new())),
-        seed: rng.random(),
-        wire_max: wire::VERSION,
-        joined_by: None,
-        move_rate: 200,
-    }
-}
-
 impl NodeInstance {
     /// Assembles a node without links from its parts.
-    pub fn from_parts(
+    pub(crate) fn from_parts(
         me: MemberId,
         (clock, began): (Clock, Instant),
         membership: Membership,
@@ -181,27 +139,23 @@ impl NodeInstance {
 
     /// Converts the simulation time `at` to the node's local time.
     #[must_use]
-    pub fn local(&self, at: Instant) -> Instant {
+    pub(crate) fn local(&self, at: Instant) -> Instant {
         self.clock.local(at)
-    }
-
-    /// Joins the cluster through these seeds.
-    pub fn join(&mut self, seeds: &[SocketAddr], at: Instant) {
-        self.membership.join(seeds, self.clock.local(at));
     }
 
     /// Joins the cluster as node `index`, with all other nodes as seeds.
     pub(crate) fn join_others(&mut self, index: usize, nodes: usize, at: Instant) {
         let others = (0..nodes).filter(|other| *other != index);
-        self.join(&Vec::from_iter(others.map(fabric_addr)), at);
+        let seeds = Vec::from_iter(others.map(fabric_addr));
+        self.membership.join(&seeds, self.clock.local(at));
     }
 
     /// Leaves the cluster gracefully.
-    pub fn leave(&mut self, at: Instant) {
+    pub(crate) fn leave(&mut self, at: Instant) {
         self.membership.leave(self.clock.local(at));
     }
 
-    pub fn handle(&mut self, inbound: Inbound, at: Instant) {
+    pub(crate) fn handle(&mut self, inbound: Inbound, at: Instant) {
         let now = self.clock.local(at);
         match inbound {
             Inbound::Shard(shard, input) => {
@@ -235,7 +189,7 @@ impl NodeInstance {
     }
 
     /// Passes an input to all shards.
-    pub fn notify_shards(&mut self, input: &Input, at: Instant) {
+    pub(crate) fn notify_shards(&mut self, input: &Input, at: Instant) {
         let now = self.clock.local(at);
         for shard in &mut self.shards {
             shard.handle(now, input.clone());
@@ -243,7 +197,7 @@ impl NodeInstance {
     }
 
     /// Passes an input to one shard.
-    pub fn handle_on_shard(&mut self, shard: usize, input: Input, at: Instant) {
+    pub(crate) fn handle_on_shard(&mut self, shard: usize, input: Input, at: Instant) {
         let now = self.clock.local(at);
         if let Some(shard) = self.shards.get_mut(shard) {
             shard.handle(now, input);
@@ -277,7 +231,7 @@ impl NodeInstance {
     }
 
     /// Returns the node's next output.
-    pub fn poll(&mut self, at: Instant) -> Option<NodeOutput> {
+    pub(crate) fn poll(&mut self, at: Instant) -> Option<NodeOutput> {
         if let Some(effect) = self.membership.poll() {
             return Some(NodeOutput::Membership(effect));
         }
@@ -287,7 +241,7 @@ impl NodeInstance {
     }
 
     /// Returns the node's earliest deadline.
-    pub fn next_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let shards = self.shards.iter().filter_map(Shard::next_deadline);
         let earliest = shards.chain(self.membership.next_deadline()).min()?;
         Some(self.clock.world(earliest))

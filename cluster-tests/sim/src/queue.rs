@@ -8,7 +8,7 @@ use callring_proto::base::time::Instant;
 pub(crate) struct EventQueue<E> {
     events: BTreeMap<(Instant, u64), E>,
     /// The number of events inserted so far.
-    pub(crate) serial: u64,
+    serial: u64,
 }
 
 impl<E> EventQueue<E> {
@@ -20,10 +20,6 @@ impl<E> EventQueue<E> {
     pub(crate) fn push(&mut self, at: Instant, event: E) {
         self.serial += 1;
         self.events.insert((at, self.serial), event);
-    }
-
-    pub(crate) fn pop(&mut self) -> Option<(Instant, E)> {
-        self.events.pop_first().map(|((at, _), event)| (at, event))
     }
 
     /// Removes the next event, unless it is later than `end`.

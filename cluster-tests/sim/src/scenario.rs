@@ -81,6 +81,7 @@ pub fn run_with(
         kind,
         combination,
         exemptions: BTreeMap::new(),
+        counts: BTreeMap::new(),
         exercise: Exercise::default(),
         rejected: 0,
         violations: Vec::new(),

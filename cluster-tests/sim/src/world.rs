@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
 
-use callring_observer::{self as observer, Check, Exemption, RECOVERY_TIME, Report, Tap};
+use callring_observer::{Check, Exemption, RECOVERY_TIME, Report};
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::Sabotage;
 use callring_proto::shard::Residue;
@@ -13,21 +13,21 @@ use crate::bindings::Registrations;
 use crate::calls::Calls;
 use crate::cluster::driver::{Driver, Workload};
 use crate::cluster::env::{Env, Event};
+use crate::cluster::faults;
 use crate::combined::phones::Phones;
 use crate::combined::{Combination, WorkloadKind, observation};
 use crate::exercise::Exercise;
 use crate::invariants::audit::{Audit, ShardAudit};
 use crate::invariants::{Invariant, Violation};
 use crate::log;
-use crate::net::IDLE;
 use crate::node::name;
 use crate::offer_answer::Negotiations;
-use crate::plan::{CALLS_START, Fault, FaultBudget, Kind, Plan};
+use crate::plan::{CALLS_START, FaultBudget, Kind, Plan};
 use crate::remote::Customers;
 use crate::trunk::Carrier;
 
 /// The longest that a run continues after its audit.
-const RUN_TIMEOUT: Duration = Duration::from_secs(60);
+const RUN_TIMEOUT: Duration = Duration::from_secs(70);
 /// The time after the last call until all state must be gone. It covers the lifetime of tombstones,
 /// then of the routes to them, and the intervals between scans.
 const RESIDUE_TIMEOUT: Duration = Duration::from_secs(32 + 4 + 64 + 10);
@@ -49,6 +49,8 @@ pub struct Outcome {
     pub combination: Option<Combination>,
     /// How often each exemption from a check was used.
     pub exemptions: BTreeMap<Exemption, u64>,
+    /// Counts of events that only one workload has, by name.
+    pub counts: BTreeMap<&'static str, u64>,
     /// The coverage counters.
     pub exercise: Exercise,
     /// The number of in-dialog requests that were rejected temporarily (491, 500).
@@ -81,6 +83,15 @@ impl World {
             None if plan.users > 0 => Box::<Registrations>::default(),
             None => Box::<Calls>::default(),
         };
+        Self::with_workload(plan, workload, sabotage, verbose)
+    }
+
+    pub(crate) fn with_workload(
+        plan: Plan,
+        workload: Box<dyn Workload>,
+        sabotage: Sabotage,
+        verbose: bool,
+    ) -> Self {
         let mut env = Env::new(plan, sabotage, verbose);
         if env.plan.combination.is_some() {
             env.observation.begin(workload.observer_settings());
@@ -127,7 +138,7 @@ impl World {
         }
         self.workload.finish(&mut self.env);
         for node in 0..plan.nodes {
-            self.collect_counters(node);
+            faults::collect_counters(&mut self.env, node);
         }
         let mut env = self.env;
         env.exercise.swapped = env.net.swapped;
@@ -137,6 +148,7 @@ impl World {
             kind: plan.kind,
             combination: plan.combination,
             exemptions: env.checker.exemptions,
+            counts: env.counts,
             exercise: env.exercise,
             rejected: env.rejected,
             violations: env.checker.violations,
@@ -171,185 +183,12 @@ impl World {
             && let Some((at, event)) = self.env.queue.pop_until(end)
         {
             self.env.now = at;
-            self.dispatch(event);
+            match event {
+                Event::Audit => self.audit(),
+                event => self.driver().dispatch(event),
+            }
             for error in log::take_errors() {
                 self.env.report(Invariant::NoError, error);
-            }
-        }
-    }
-
-    fn dispatch(&mut self, event: Event) {
-        match event {
-            Event::Node(node, me, input) => self.driver().deliver(node, me, *input),
-            Event::Late(node, me, input) => self.driver().process_and_drain(node, me, *input),
-            Event::ToUa(from, to, sip) => {
-                let (now, tap) = (self.env.now, Tap::EndpointReceived(Some(from)));
-                self.env.observation.on_sip(now, tap, sip.bytes());
-                self.workload.deliver(&mut self.env, from, to, *sip);
-            }
-            Event::UaTimer(index) => self.workload.on_timer(&mut self.env, index),
-            Event::LinkUp(one, other) => self.driver().link_up(one, other),
-            Event::LinkDown(at, from, session) => self.driver().link_down(at, from, session),
-            Event::Metadata(of, to) => self.driver().deliver_metadata(of, to),
-            Event::PortCheck(at, dead) => self.driver().check_port(at, dead),
-            Event::FaultEnded(id) => {
-                let event = observer::Event::FaultEnded { id };
-                self.env.observation.record(self.env.now, event);
-            }
-            Event::Fault(fault) => self.inject_fault(fault),
-            Event::Undrain(node) => self.driver().set_draining(node, false),
-            Event::Restart(node) => self.driver().start_node(node),
-            Event::Resume(node, me) => self.driver().resume(node, me),
-            Event::CheckHealth => self.driver().check_health(),
-            Event::EndFaults => self.end_faults(),
-            Event::Audit => self.audit(),
-        }
-    }
-
-    fn inject_fault(&mut self, fault: Fault) {
-        let (now, env) = (self.env.now, &mut self.env);
-        env.log(|| format!("{fault:?}"));
-        match fault {
-            Fault::Crash {
-                node,
-                restart_after,
-            } => self.crash(node, restart_after),
-            Fault::Pause { node, span } => self.pause(node, span),
-            Fault::Cut { from, to, span } => {
-                env.exercise.cuts += 1;
-                self.cut(from, to, span);
-            }
-            Fault::Partition { one, other, span } => self.partition(one, other, span),
-            Fault::Unplug { node, span } => {
-                env.net.unplug(node, now + span);
-                self.partition(1 << node, !(1 << node), span);
-            }
-            Fault::Loss {
-                nodes,
-                permille,
-                span,
-            } => env.net.lose(nodes, permille, now + span),
-            Fault::Isolate { node, span } => {
-                env.exercise.isolated += 1;
-                self.cut(self.env.plan.all_nodes() & !(1 << node), 1 << node, span);
-            }
-            Fault::SlowLink {
-                from,
-                to,
-                delay,
-                span,
-            } => {
-                env.exercise.slow += 1;
-                let delay = u64::try_from(delay.as_micros()).expect("less than a second");
-                env.net.impair(from, to, Some(delay), now + span);
-            }
-            Fault::SlowNode { node, delay, span } => {
-                env.exercise.slow += 1;
-                if let Some(instance) = env.nodes.get_mut(node) {
-                    instance.slow = Some((delay, now + span));
-                }
-            }
-            Fault::Drain { node, span } => {
-                env.exercise.drains += 1;
-                self.driver().set_draining(node, true);
-                self.env.push(now + span, Event::Undrain(node));
-            }
-        }
-        observation::on_fault(&mut self.env, fault);
-    }
-
-    fn pause(&mut self, node: usize, span: Duration) {
-        let (now, env) = (self.env.now, &mut self.env);
-        let Some(instance) = env.nodes.get_mut(node) else {
-            return;
-        };
-        if instance.paused.is_none() {
-            instance.paused_at = now;
-        }
-        let until = instance.paused.unwrap_or(now).max(now + span);
-        instance.paused = Some(until);
-        let (me, links) = (instance.me, instance.links.clone());
-        env.exercise.pauses += 1;
-        env.push(until, Event::Resume(node, me));
-        for (member, session) in links.into_iter().filter(|_| until > now + IDLE) {
-            env.push(now + IDLE, Event::LinkDown(member, me, session));
-        }
-    }
-
-    fn partition(&mut self, one: u32, other: u32, span: Duration) {
-        self.env.exercise.cuts += 2;
-        self.cut(one, other, span);
-        self.cut(other, one, span);
-    }
-
-    fn crash(&mut self, node: usize, restart_after: Option<Duration>) {
-        self.collect_counters(node);
-        let (now, env) = (self.env.now, &mut self.env);
-        let Some(instance) = env.nodes.all[node].instance.take() else {
-            return;
-        };
-        env.exercise.crashes += 1;
-        env.exercise.lost_setups += self.workload.ringing_at(node) as u64;
-        env.net
-            .on_crash(instance.me, env.plan.nodes, now, &mut env.rng);
-        for (member, session) in &instance.links {
-            env.push(now + IDLE, Event::LinkDown(*member, instance.me, *session));
-            // The host of every other node stays up, and reports the closed port.
-            if let Some(at) = env.nodes.node_of(*member).filter(|_| node % 2 == 1) {
-                let check = Event::PortCheck((at, *member), (node, instance.me));
-                env.push(now + Duration::from_millis(40), check);
-            }
-        }
-        env.nodes.crashed.push((now, instance));
-        if let Some(after) = restart_after {
-            env.push(now + after, Event::Restart(node));
-        }
-    }
-
-    /// Blocks all traffic from one set of nodes to another. A long cut times out their links: at
-    /// the receiver first, then at the sender.
-    fn cut(&mut self, from: u32, to: u32, span: Duration) {
-        let (now, env) = (self.env.now, &mut self.env);
-        env.net.impair(from, to, None, now + span);
-        if span <= IDLE {
-            return;
-        }
-        for (node, me) in Vec::from_iter(env.nodes.live()) {
-            for (other, member) in env.nodes.others(node) {
-                let is_cut = from >> node & 1 == 1 && to >> other & 1 == 1;
-                if let Some(session) = env.nodes.session(node, member).filter(|_| is_cut) {
-                    env.push(now + IDLE, Event::LinkDown(member, me, session));
-                    let later = env.after_us(0..2_000_000) + IDLE;
-                    env.push(later, Event::LinkDown(me, member, session));
-                }
-            }
-        }
-    }
-
-    /// Ends all faults. Crashed nodes without a scheduled restart stay down.
-    fn end_faults(&mut self) {
-        self.env.log(|| "all is well".to_owned());
-        self.env.trigger = None;
-        self.env.net.heal();
-        for node in 0..self.env.plan.nodes {
-            let Some(instance) = self.env.nodes.get_mut(node) else {
-                continue;
-            };
-            instance.slow = None;
-            instance.paused = instance.paused.and(Some(self.env.now));
-            let me = instance.me;
-            self.driver().resume(node, me);
-            if self.env.nodes.all[node].draining {
-                self.driver().set_draining(node, false);
-            }
-        }
-    }
-
-    /// Adds a node's counters to the run's totals before the node goes away.
-    fn collect_counters(&mut self, node: usize) {
-        if let Some(instance) = self.env.nodes.get_mut(node) {
-            for summary in instance.summaries(self.env.now) {
-                self.env.exercise.takeovers += summary.takeovers_total;
             }
         }
     }

@@ -23,7 +23,7 @@ use super::comparison::{CallComparison, ReplayTrace, TimedMessage, seconds};
 use super::id_map::{IdMap, PASSWORD, credentials_of, hash_of, parameters};
 use super::nodes::ReplayCluster;
 use super::time;
-use callring_sim::node::sealer;
+use callring_sim::scripted::sealer;
 
 /// How long an input waits for the outputs that preceded it in the capture, blocking later inputs
 /// of its call.

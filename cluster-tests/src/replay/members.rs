@@ -43,7 +43,7 @@ pub(super) enum MemberChange {
     Starts(Box<MemberSetup>),
     Advertises(Box<Metadata>),
     StallsUntil(Instant),
-    CutOff(bool),
+    CutOffUntil(Instant),
     Dies,
     /// It announces its departure before it exits.
     Leaves,
@@ -85,7 +85,6 @@ pub(super) fn read(
                 MemberChange::StallsUntil(at + Duration::from_micros(*us)),
             ),
             CaptureEventKind::Refused(node) => (at, MemberChange::Refused(*node)),
-            CaptureEventKind::Back => (at, MemberChange::CutOff(false)),
             CaptureEventKind::Ends => {
                 ending.insert(name);
                 continue;
@@ -123,7 +122,8 @@ fn classify_silence(silent: &CaptureEvent, later: &[CaptureEvent]) -> Option<Mem
         return Some(MemberChange::Dies);
     }
     let stalled = meanwhile().any(|line| matches!(line.what, CaptureEventKind::Stood(_)));
-    (!stalled && back.at_us - silent.at_us > SHORT_SILENCE_US).then_some(MemberChange::CutOff(true))
+    let is_long = back.at_us - silent.at_us > SHORT_SILENCE_US;
+    (!stalled && is_long).then_some(MemberChange::CutOffUntil(time(back.at_us)))
 }
 
 fn setup(member: &Member, users: Users<'_>) -> Result<MemberSetup, String> {
@@ -171,11 +171,9 @@ pub(super) fn notes(capture: &Capture, events: &[MemberEvent]) -> Vec<String> {
             MemberChange::Advertises(meta) if meta.draining => "drains".to_owned(),
             MemberChange::StallsUntil(until) => format!("is paused until {}", seconds(*until)),
             MemberChange::Leaves => "leaves".to_owned(),
-            MemberChange::CutOff(true) => "is cut off".to_owned(),
+            MemberChange::CutOffUntil(_) => "is cut off".to_owned(),
             MemberChange::Dies => "dies; the last messages that it received are missing".to_owned(),
-            MemberChange::Advertises(_)
-            | MemberChange::CutOff(false)
-            | MemberChange::Refused(_) => return None,
+            MemberChange::Advertises(_) | MemberChange::Refused(_) => return None,
         };
         Some(format!("at {} {member} {what}", seconds(*at)))
     };

@@ -6,32 +6,24 @@ use std::net::SocketAddr;
 use std::ops::Range;
 
 use bytes::Bytes;
-use callring_observer::{Settings, Tap};
-use callring_proto::app::{Apps, TaskError, TaskRun};
+use callring_observer::{self as observer, Tap};
+use callring_proto::app::{TaskError, TaskRun};
 use callring_proto::base::cdr::{CdrReceipt, CdrSink};
-use callring_proto::base::ids::{CallId, Incarnation, MemberId, NodeId};
-use callring_proto::base::peer::PeerReportMap;
-use callring_proto::base::quota::Quotas;
-use callring_proto::base::rng::from_seed;
+use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::time::{Duration, Instant};
-use callring_proto::cluster::Break;
-use callring_proto::cluster::membership::{Membership, MembershipEffect};
-use callring_proto::cluster::policy::{AlonePolicy, Replication};
-use callring_proto::cluster::view::{Metadata, Role};
+use callring_proto::cluster::membership::MembershipEffect;
+use callring_proto::cluster::view::Metadata;
 use callring_proto::io::{CallFilter, ControlRequest, ControlResponse, Input, Output, has_stalled};
-use callring_proto::shard::{Scope, Shard, ShardConfig};
-use callring_proto::sip::Message;
 use callring_proto::wire::{self, Frame};
 use rand::RngExt as _;
 
 use super::env::{Env, Event};
-use crate::clock::{Clock, NOMINAL_PPM};
+use super::setup::NodeSetup;
+pub(crate) use super::workload::Workload;
+use super::{faults, recovery};
 use crate::net::IDLE;
-use crate::node::{
-    Inbound, JOIN_TIMEOUT, NodeInstance, NodeOutput, fabric_addr, identity, metadata, name,
-    shard_config,
-};
-use crate::plan::{CALLS_START, Fault, Plan};
+use crate::node::{Inbound, NodeOutput, fabric_addr, name};
+use crate::plan::{CALLS_START, Fault};
 
 /// The delay before a failed connection attempt is retried, in microseconds.
 const REDIAL_US: Range<u64> = 100_000..1_000_000;
@@ -49,50 +41,10 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of the control requests that list the calls.
 const LIST_CALLS: u64 = u64::MAX;
 
-/// A scenario's application, its UAs and its checks.
-pub(crate) trait Workload {
-    /// Returns the applications of a node that starts.
-    fn apps(&self, plan: &Plan) -> Apps;
-    /// Returns the settings of the endpoint checker in a combined run.
-    fn observer_settings(&self) -> Settings {
-        Settings::default()
-    }
-    /// Creates the UAs and schedules their first timers.
-    fn start(&mut self, env: &mut Env);
-    /// Handles an [`Event::UaTimer`], which may be outdated.
-    fn on_timer(&mut self, env: &mut Env, index: usize);
-    /// Handles a SIP message as it leaves a node.
-    fn on_sip_output(&mut self, env: &mut Env, node: usize, to: SocketAddr, message: &Message) {
-        env.send_to_ua(node, to, message);
-    }
-    /// Handles a SIP message as it arrives at a UA.
-    fn deliver(&mut self, env: &mut Env, from: usize, to: SocketAddr, message: Message);
-    fn on_task(&mut self, _: &mut Env, _node: (usize, MemberId), run: &TaskRun) {
-        unreachable!("the application runs no tasks: {:?}", run.key);
-    }
-    /// Handles the peer reports of a node's shard.
-    fn on_peer_reports(&mut self, _: &mut Env, _node: usize, _shard: u16, _: PeerReportMap) {}
-    fn on_control_response(&mut self, _: &mut Env, _ask: u64, _: ControlResponse) {}
-    /// Called when the audit begins, after the faults have ended.
-    fn on_audit(&mut self, _: &mut Env) {}
-    /// Returns the number of calls that are ringing at this node.
-    fn ringing_at(&self, _node: usize) -> usize {
-        0
-    }
-    /// Returns the calls that the audit must find.
-    fn established_calls(&self, _: &Env) -> Vec<CallId> {
-        Vec::new()
-    }
-    /// Whether the run may end. It is called only after the audit has begun.
-    fn is_done(&self, env: &Env) -> bool;
-    /// Runs the final checks.
-    fn finish(&mut self, _: &mut Env) {}
-}
-
 /// Passes inputs to the nodes, and their outputs to the network and the workload.
 pub(crate) struct Driver<'a> {
-    env: &'a mut Env,
-    workload: &'a mut dyn Workload,
+    pub(super) env: &'a mut Env,
+    pub(super) workload: &'a mut dyn Workload,
 }
 
 impl<'a> Driver<'a> {
@@ -100,22 +52,70 @@ impl<'a> Driver<'a> {
         Self { env, workload }
     }
 
-    pub(crate) fn start_node(&mut self, node: usize) {
-        let slot = &mut self.env.nodes.all[node];
-        if slot.instance.is_some() {
-            return;
+    /// Handles an event that is due.
+    pub(crate) fn dispatch(&mut self, event: Event) {
+        let now = self.env.now;
+        match event {
+            Event::Node(node, me, input) => {
+                // A superseded tick would schedule a second series of ticks.
+                let is_armed = || self.env.nodes.get(node).and_then(|one| one.tick) == Some(now);
+                if !matches!(*input, Inbound::Tick) || is_armed() {
+                    self.deliver(node, me, *input);
+                }
+            }
+            Event::Late(node, me, input) => self.process_and_drain(node, me, *input),
+            Event::ToUa(from, to, sip) => {
+                let tap = Tap::EndpointReceived(Some(from));
+                self.env.observation.on_sip(now, tap, sip.bytes());
+                self.workload.deliver(self.env, from, to, *sip);
+            }
+            Event::UaTimer(index) => self.workload.on_timer(self.env, index),
+            Event::LinkUp(one, other) => self.link_up(one, other),
+            Event::LinkDown(at, from, session) => self.link_down(at, from, session),
+            Event::Metadata(of, to) => self.deliver_metadata(of, to),
+            Event::PortCheck(at, dead) => self.check_port(at, dead),
+            Event::Fault(fault) => faults::inject(self, fault),
+            Event::FaultEnded(id) => {
+                let event = observer::Event::FaultEnded { id };
+                self.env.observation.record(now, event);
+            }
+            Event::Undrain(node) => self.publish(node, |metadata| metadata.draining = false),
+            Event::Restart(node) if self.env.nodes.all[node].restarts_at == Some(now) => {
+                self.start_node(node);
+            }
+            Event::Restart(_) => {} // A power cut has postponed the restart.
+            Event::Resume(node, me) => self.resume(node, me),
+            Event::Recover(node, boot) => recovery::tick(self, node, boot),
+            Event::Write(node, boot) => recovery::write(self.env, node, boot),
+            Event::CheckHealth => self.check_health(),
+            Event::EndFaults => faults::end_all(self),
+            Event::Audit => unreachable!("the event loop runs the audit"),
         }
+    }
+
+    /// Starts a node with the plan's settings, unless it runs.
+    pub(crate) fn start_node(&mut self, node: usize) {
+        if self.env.nodes.get(node).is_none() {
+            let apps = self.workload.apps(&self.env.plan);
+            let mut setup = NodeSetup::of_plan(self.env, node, apps);
+            recovery::begin(self.env, node, &mut setup);
+            self.start_with(node, setup);
+        }
+    }
+
+    pub(crate) fn start_with(&mut self, node: usize, setup: NodeSetup) {
+        let env = &mut *self.env;
+        let mut instance = setup.instantiate(env);
+        let (me, slot) = (instance.me, &mut env.nodes.all[node]);
+        for shard in instance.shards.iter_mut().filter(|_| slot.store.is_some()) {
+            shard.tell_ends();
+            shard.store_all();
+        }
+        instance.join_others(node, env.plan.nodes, env.now);
+        env.exercise.restarts += u64::from(slot.incarnations > 0);
         slot.incarnations += 1;
-        slot.draining = false;
-        let number = slot.incarnations;
-        self.env.exercise.restarts += u64::from(number > 1);
-        let mut instance = self.new_instance(node, number);
-        let me = instance.me;
-        instance.membership.set_metadata(me, self.metadata(node));
-        instance.join_others(node, self.env.plan.nodes, self.env.now);
-        self.env.nodes.all[node].instance = Some(instance);
-        self.env
-            .log(|| format!("{} begins life {number}", name(node)));
+        (slot.instance, slot.metadata) = (Some(instance), setup.metadata);
+        env.log(|| format!("{} starts as {me:?}", name(node)));
         for other in self.env.nodes.others(node) {
             self.schedule_link(me, other.1, 5_000..40_000);
             self.exchange_metadata((node, me), other, METADATA_US);
@@ -123,63 +123,12 @@ impl<'a> Driver<'a> {
         self.drain(node);
     }
 
-    /// Creates incarnation `number` of a node, with a random clock.
-    fn new_instance(&mut self, node: usize, number: u32) -> NodeInstance {
-        let env = &mut *self.env;
-        let (plan, rng) = (&env.plan, &mut env.rng);
-        let first = Instant::START + Duration::from_nanos(rng.random_range(0..1 << 52));
-        let skew = rng.random_range(0..=plan.skew_ppm * 2);
-        let clock = Clock::new(env.now, first, NOMINAL_PPM - plan.skew_ppm + skew);
-        let boot = rng.random();
-        // Rule 1: the simulator chooses the incarnation, in place of the runtime.
-        let reuse = env.sabotage.breaks(Break::SameIncarnation);
-        let (number, boot) = if reuse { (1, 1) } else { (number, boot) };
-        let identity = identity(node, Incarnation { number, boot });
-        let (me, config) = (identity.member(), plan.membership);
-        let membership = Membership::new(identity, config, from_seed(rng.random()), first);
-        let apps = self.workload.apps(plan).shares(Quotas::default());
-        let apps = apps.cdrs(plan.combination.map(|_| CdrSink::Url));
-        let shards = (0..plan.shards).map(|shard| {
-            let mut config = ShardConfig {
-                replication: Replication {
-                    copies: plan.copies,
-                    ack: plan.ack,
-                    when: plan.when,
-                    silence: Duration::from_millis(50),
-                    alone: AlonePolicy::Serve,
-                    ..Replication::default()
-                },
-                wire_max: plan.wire_max(node),
-                joined_by: env.nodes.live().next().map(|_| first + JOIN_TIMEOUT),
-                ..shard_config(
-                    plan.addressing,
-                    (node, me),
-                    (shard, plan.shards),
-                    apps.clone(),
-                    rng,
-                )
-            };
-            if plan.is_edge(node) {
-                config.listeners[0].scope = Scope::Cluster;
-            }
-            let mut shard = Shard::new(config);
-            shard.sabotage(env.sabotage);
-            shard
-        });
-        NodeInstance::from_parts(me, (clock, env.now), membership, shards.collect())
-    }
-
-    fn metadata(&self, node: usize) -> Metadata {
-        let is_west = self.env.plan.west >> node & 1 == 1;
-        let is_edge = self.env.plan.is_edge(node);
-        let is_east = self.env.plan.west != 0 && !is_edge;
-        let other_site = if is_east { "east" } else { "" };
-        Metadata {
-            site: if is_west { "west" } else { other_site }.into(),
-            role: if is_edge { Role::Edge } else { Role::Member },
-            wire: self.env.plan.wire_max(node),
-            draining: self.env.nodes.all[node].draining,
-            ..metadata(self.env.plan.addressing, node, self.env.plan.shards)
+    /// Returns the time at which a link or metadata arrives. A replay has no such delays, because
+    /// its capture does not show them.
+    fn after_us(&mut self, range: Range<u64>) -> Instant {
+        match self.env.plan.is_replay {
+            true => self.env.now,
+            false => self.env.after_us(range),
         }
     }
 
@@ -188,10 +137,11 @@ impl<'a> Driver<'a> {
         self.env.push(at, Event::Metadata(of, to));
     }
 
-    pub(crate) fn deliver_metadata(&mut self, of: (usize, MemberId), to: (usize, MemberId)) {
+    fn deliver_metadata(&mut self, of: (usize, MemberId), to: (usize, MemberId)) {
         let env = &mut *self.env;
         if env.net.has_path((of.0, to.0), env.plan.nodes, env.now) {
-            let inbound = Inbound::Metadata(of.1, Box::new(self.metadata(of.0)));
+            let metadata = env.nodes.all[of.0].metadata.clone();
+            let inbound = Inbound::Metadata(of.1, Box::new(metadata));
             self.deliver(to.0, to.1, inbound);
         } else if env.nodes.member(of.0) == Some(of.1) {
             let at = env.after_us(METADATA_US);
@@ -200,7 +150,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Reports the closed port of a crashed member to a node, as soon as ICMP can pass.
-    pub(crate) fn check_port(&mut self, at: (usize, MemberId), dead: (usize, MemberId)) {
+    fn check_port(&mut self, at: (usize, MemberId), dead: (usize, MemberId)) {
         let env = &mut *self.env;
         if env.nodes.get(dead.0).is_some() {
             return;
@@ -214,24 +164,33 @@ impl<'a> Driver<'a> {
     }
 
     fn exchange_metadata(&mut self, a: (usize, MemberId), b: (usize, MemberId), us: Range<u64>) {
-        let at = self.env.after_us(us);
+        let at = self.after_us(us);
         self.send_metadata(a, b, at);
         self.send_metadata(b, a, at);
     }
 
-    pub(crate) fn set_draining(&mut self, node: usize, draining: bool) {
-        self.env
-            .log(|| format!("{} drains: {draining}", name(node)));
-        self.env.nodes.all[node].draining = draining;
-        let published = self.metadata(node);
-        let Some(instance) = self.env.nodes.get_mut(node) else {
+    /// Changes a node's metadata, and sends it to the others.
+    pub(crate) fn publish(&mut self, node: usize, change: impl FnOnce(&mut Metadata)) {
+        let slot = &mut self.env.nodes.all[node];
+        let before = slot.metadata.clone();
+        change(&mut slot.metadata);
+        let published = slot.metadata.clone();
+        let Some(me) = self.env.nodes.member(node).filter(|_| published != before) else {
             return;
         };
-        let me = instance.me;
-        instance.membership.set_metadata(me, published);
+        let (draining, store) = (published.draining, &published.night);
+        self.env.log(|| {
+            format!(
+                "{} publishes draining {draining}, store {store:?}",
+                name(node)
+            )
+        });
+        if let Some(instance) = self.env.nodes.get_mut(node) {
+            instance.membership.set_metadata(me, published);
+        }
         self.drain(node);
         for other in self.env.nodes.others(node) {
-            let at = self.env.after_us(METADATA_US);
+            let at = self.after_us(METADATA_US);
             self.send_metadata((node, me), other, at);
         }
     }
@@ -260,11 +219,14 @@ impl<'a> Driver<'a> {
     }
 
     fn schedule_link(&mut self, one: MemberId, other: MemberId, after_us: Range<u64>) {
-        let at = self.env.after_us(after_us);
+        let at = match after_us == REDIAL_US {
+            true => self.env.after_us(after_us),
+            false => self.after_us(after_us),
+        };
         self.env.push(at, Event::LinkUp(one, other));
     }
 
-    pub(crate) fn link_up(&mut self, one: MemberId, other: MemberId) {
+    fn link_up(&mut self, one: MemberId, other: MemberId) {
         let (nodes, now) = (&self.env.nodes, self.env.now);
         let (Some(a), Some(b)) = (nodes.node_of(one), nodes.node_of(other)) else {
             return;
@@ -284,24 +246,25 @@ impl<'a> Driver<'a> {
                 self.drain(node);
             }
         }
-        let (session, shards) = (self.env.nodes.new_session(one, other), self.env.plan.shards);
+        let session = self.env.nodes.new_session(one, other);
         for (node, me, member, peer) in [(a, one, other, b), (b, other, one, a)] {
             if let Some(instance) = self.env.nodes.get_mut(node) {
                 instance.links.insert(member, session);
             }
-            for shard in 0..shards {
+            let Metadata { shards, wire, .. } = self.env.nodes.all[peer].metadata;
+            for shard in 0..self.env.nodes.all[node].metadata.shards {
                 let input = Input::LinkUp {
                     member,
                     session,
                     shards,
-                    wire: self.env.plan.wire_max(peer),
+                    wire,
                 };
                 self.deliver(node, me, Inbound::Shard(shard, input));
             }
         }
     }
 
-    pub(crate) fn link_down(&mut self, at: MemberId, from: MemberId, session: u64) {
+    fn link_down(&mut self, at: MemberId, from: MemberId, session: u64) {
         let nodes = &mut self.env.nodes;
         if let Some(node) = nodes.node_of(at)
             && nodes.session(node, from) == Some(session)
@@ -434,9 +397,12 @@ impl<'a> Driver<'a> {
                 Some(NodeOutput::Shard(_, Output::Forward { shard, input, .. })) => {
                     instance.handle(Inbound::Shard(shard, input), now);
                 }
-                Some(NodeOutput::Shard(shard, output)) => self.on_output((node, me), shard, output),
+                Some(NodeOutput::Shard(shard, output)) => {
+                    recovery::before_output(self.env, node);
+                    self.on_output((node, me), shard, output);
+                }
                 Some(NodeOutput::Membership(effect)) => match effect {
-                    MembershipEffect::Send { to, bytes } => self.send_gossip(node, to, bytes),
+                    MembershipEffect::Send { to, bytes } => self.send_gossip((node, me), to, bytes),
                     MembershipEffect::View(view) => instance.notify_shards(&Input::View(view), now),
                     MembershipEffect::Renamed(new) => self.on_rejoined(node, me, new),
                 },
@@ -444,19 +410,20 @@ impl<'a> Driver<'a> {
                     if let Some(at) = instance.arm_tick(now) {
                         self.env.push_input(at, (node, me), Inbound::Tick);
                     }
+                    recovery::schedule_write(self.env, (node, me));
                     break;
                 }
             }
         }
     }
 
-    fn send_gossip(&mut self, node: usize, to: SocketAddr, bytes: Bytes) {
+    fn send_gossip(&mut self, (node, me): (usize, MemberId), to: SocketAddr, bytes: Bytes) {
         let env = &mut *self.env;
         if let Some(target) = (0..env.plan.nodes).find(|other| fabric_addr(*other) == to)
             && let Some(at) = env.net.gossip((node, target), env.now, &mut env.rng)
             && let Some(member) = env.nodes.member(target)
         {
-            let inbound = Inbound::Gossip(NodeId::of(&name(node)), bytes);
+            let inbound = Inbound::Gossip(me.node, bytes);
             env.push_input(at, (target, member), inbound);
         }
     }
@@ -465,7 +432,8 @@ impl<'a> Driver<'a> {
     fn on_rejoined(&mut self, node: usize, old: MemberId, me: MemberId) {
         self.env.exercise.renamed += 1;
         self.env.log(|| format!("{} is renamed {me:?}", name(node)));
-        let (ours, now, nodes) = (self.metadata(node), self.env.now, &mut self.env.nodes);
+        let (now, nodes) = (self.env.now, &mut self.env.nodes);
+        let ours = nodes.all[node].metadata.clone();
         nodes.all[node].incarnations = me.incarnation.number;
         let instance = nodes.get_mut(node).expect("the node runs");
         (instance.me, instance.tick) = (me, None);
@@ -485,12 +453,18 @@ impl<'a> Driver<'a> {
 
     fn on_output(&mut self, from: (usize, MemberId), shard: u16, output: Output) {
         let (env, workload) = (&mut *self.env, &mut *self.workload);
+        if let Output::Frame { to, bytes } = output {
+            return self.send_frame(from, to, &bytes);
+        }
+        let Some(output) = workload.intercept(env, from.0, output) else {
+            return;
+        };
         match output {
             Output::Sip { flow, bytes } => {
                 let message = env.check_emission(from.0, &bytes);
                 workload.on_sip_output(env, from.0, flow.remote, &message);
             }
-            Output::Frame { to, bytes } => self.send_frame(from, to, &bytes),
+            Output::Ended(_) => {}
             Output::Answer {
                 ask: LIST_CALLS,
                 answer: ControlResponse::Calls(calls),
@@ -529,13 +503,18 @@ impl<'a> Driver<'a> {
 
     /// Requests the list of calls from every shard, as `callring calls` does.
     pub(crate) fn list_calls(&mut self) {
+        let filter = CallFilter {
+            limit: usize::MAX,
+            ..CallFilter::default()
+        };
+        self.ask_all(LIST_CALLS, &ControlRequest::Calls(Box::new(filter)));
+    }
+
+    /// Delivers a control request to every shard of every node.
+    pub(crate) fn ask_all(&mut self, ask: u64, request: &ControlRequest) {
         for (node, me) in Vec::from_iter(self.env.nodes.live()) {
             for shard in 0..self.env.plan.shards {
-                let (ask, limit) = (LIST_CALLS, usize::MAX);
-                let request = ControlRequest::Calls(Box::new(CallFilter {
-                    limit,
-                    ..CallFilter::default()
-                }));
+                let request = request.clone();
                 self.deliver(node, me, Inbound::Shard(shard, Input::Ask { ask, request }));
             }
         }
@@ -546,7 +525,9 @@ impl<'a> Driver<'a> {
         let (address, frame) =
             wire::decode(bytes, wire::VERSION).expect("a node's own frame can be read");
         env.exercise.count_frame(&frame);
-        env.check_frame((node, me), &frame);
+        if !env.plan.is_replay {
+            env.check_frame((node, me), &frame);
+        }
         let (Some(session), Some(target)) = (env.nodes.session(node, to), env.nodes.node_of(to))
         else {
             return;

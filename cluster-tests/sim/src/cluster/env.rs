@@ -1,6 +1,7 @@
 //! The environment of a run: the event queue, clock, random generator, network, nodes and checker
 //! that the cluster and its workload share.
 
+use std::collections::BTreeMap;
 use std::collections::hash_map::DefaultHasher;
 use std::fmt::Arguments;
 use std::net::SocketAddr;
@@ -52,6 +53,10 @@ pub(crate) enum Event {
     Undrain(usize),
     Restart(usize),
     Resume(usize, MemberId),
+    /// The recovery tick of the node's process with this boot number.
+    Recover(usize, u32),
+    /// That process writes its changes to its store.
+    Write(usize, u32),
     /// The health check that moves the virtual IP or the anycast routes.
     CheckHealth,
     /// All faults end.
@@ -77,6 +82,7 @@ pub(crate) struct Env {
     pub(crate) checker: Checker,
     pub(crate) trace: DefaultHasher,
     pub(crate) exercise: Exercise,
+    pub(crate) counts: BTreeMap<&'static str, u64>,
     /// The number of in-dialog requests that were rejected temporarily.
     pub(crate) rejected: u32,
     /// The number of control requests so far.
@@ -97,7 +103,7 @@ impl Env {
             rng: seeded(plan.seed, 2, 0),
             net: Net::new(&plan),
             sealer: sealer(),
-            nodes: Nodes::new(plan.nodes),
+            nodes: Nodes::new(&plan),
             virtual_ip,
             anycast: (plan.addressing == Addressing::Anycast).then(|| Anycast::new(plan.seed)),
             observation: Observation::default(),
@@ -105,6 +111,7 @@ impl Env {
             checker: Checker::new(&plan),
             trace: DefaultHasher::new(),
             exercise: Exercise::default(),
+            counts: BTreeMap::new(),
             rejected: 0,
             asks: 0,
             verbose,
@@ -142,6 +149,10 @@ impl Env {
         self.asks
     }
 
+    pub(crate) fn count(&mut self, what: &'static str, number: u64) {
+        *self.counts.entry(what).or_default() += number;
+    }
+
     pub(crate) fn log(&self, line: impl FnOnce() -> String) {
         if self.verbose {
             eprintln_line(&format!("{:?} {}", self.now, line()));
@@ -172,7 +183,8 @@ impl Env {
                 .get(*node)
                 .is_some_and(|one| one.paused.is_none());
             let is_reached = self.reaches_endpoints(*node) && !self.plan.is_edge(*node);
-            is_running && is_reached && !self.nodes.all[*node].draining
+            let metadata = &self.nodes.all[*node].metadata;
+            is_running && is_reached && !metadata.draining && !metadata.night.waits()
         };
         Vec::from_iter((0..self.plan.nodes).filter(is_ready))
     }

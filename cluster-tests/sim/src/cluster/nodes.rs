@@ -5,10 +5,13 @@ use std::collections::BTreeMap;
 use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::RecordStatus;
+use callring_proto::cluster::view::Metadata;
 use callring_proto::io::Input;
 use callring_proto::shard::Probe;
 
+use super::store::Store;
 use crate::node::NodeInstance;
+use crate::plan::Plan;
 
 /// How long after a crash the crashed node's in-flight acks may still be counted.
 const CRASH_GRACE: Duration = Duration::from_millis(100);
@@ -18,7 +21,11 @@ pub(crate) struct Node {
     /// The number of the latest incarnation.
     pub(crate) incarnations: u32,
     pub(crate) instance: Option<NodeInstance>,
-    pub(crate) draining: bool,
+    /// What the latest incarnation publishes.
+    pub(crate) metadata: Metadata,
+    pub(crate) store: Option<Store>,
+    /// The time of the latest scheduled restart.
+    pub(crate) restarts_at: Option<Instant>,
 }
 
 pub(crate) struct Nodes {
@@ -30,9 +37,21 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    pub(crate) fn new(count: usize) -> Self {
+    pub(crate) fn new(plan: &Plan) -> Self {
+        let node = |node: usize| {
+            let stores = plan.stores.as_ref().filter(|_| !plan.is_edge(node));
+            let store = stores.map(|stores| {
+                let mut store = Store::default();
+                store.clock_offset_s = stores.clock_offsets_s.get(&node).copied().unwrap_or(0);
+                store
+            });
+            Node {
+                store,
+                ..Node::default()
+            }
+        };
         Self {
-            all: (0..count).map(|_| Node::default()).collect(),
+            all: (0..plan.nodes).map(node).collect(),
             crashed: Vec::new(),
             sessions: BTreeMap::new(),
         }
@@ -44,6 +63,12 @@ impl Nodes {
 
     pub(crate) fn get_mut(&mut self, node: usize) -> Option<&mut NodeInstance> {
         self.all[node].instance.as_mut()
+    }
+
+    /// Returns the store and the instance of a running node that has a store.
+    pub(super) fn store_mut(&mut self, node: usize) -> Option<(&mut Store, &mut NodeInstance)> {
+        let slot = &mut self.all[node];
+        slot.store.as_mut().zip(slot.instance.as_mut())
     }
 
     /// Returns the node's instance if it is still this member.

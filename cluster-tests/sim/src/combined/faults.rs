@@ -7,7 +7,7 @@ use callring_proto::base::time::Duration;
 use rand::RngExt as _;
 
 use super::FaultKind;
-use crate::plan::{Fault, FaultBudget, Plan};
+use crate::plan::{Fault, FaultBudget, Plan, StoreFault};
 use crate::random::random_ms;
 
 /// The time in which the cluster replaces the replicas of a member that has failed or restarted, in
@@ -29,7 +29,10 @@ impl Schedule<'_> {
     /// Adds faults that begin at `at`. Returns when the last of them ends.
     fn add(&mut self, kind: FaultKind, at: Duration) -> Duration {
         let (node, span) = (self.member_of(self.plan.members()), self.span());
-        if kind != FaultKind::Kill && kind != FaultKind::Sequence {
+        if !matches!(
+            kind,
+            FaultKind::Kill | FaultKind::Sequence | FaultKind::PowerCut
+        ) {
             self.plan.budget = FaultBudget::Split;
         }
         let fault = match kind {
@@ -37,6 +40,8 @@ impl Schedule<'_> {
             FaultKind::Flapping => return self.add_flapping(node, at),
             FaultKind::Restart => return self.add_restarts(node, at),
             FaultKind::Sequence => return self.add_sequence(at),
+            FaultKind::Store => return self.add_store_fault(node, at),
+            FaultKind::PowerCut => return self.add_power_cut(node, at),
             FaultKind::Pause => Fault::Pause { node, span },
             FaultKind::Unplug => Fault::Unplug { node, span },
             FaultKind::Partition => self.partition(node, span),
@@ -134,7 +139,7 @@ impl Schedule<'_> {
     }
 
     /// Restarts the members of the larger side in turn. The only member of a side is restarted only
-    /// if it is unplugged, because the calls that it serves would have no other copy.
+    /// if it is unplugged or has `ack = "disk"`, because its calls have no other copy.
     fn add_restarts(&mut self, node: usize, at: Duration) -> Duration {
         let is_pair = self.plan.members().count_ones() == 2;
         let is_unplugged = is_pair || self.rng.random_range(0..3) > 0;
@@ -144,7 +149,9 @@ impl Schedule<'_> {
             self.side(node)
         };
         let other = self.plan.members() & !one;
-        let restarts_absent = is_pair || (is_unplugged && self.rng.random_range(0..5) == 0);
+        let is_durable = self.plan.stores.iter().any(|one| one.is_synchronous);
+        let restarts_absent =
+            (is_pair && !is_durable) || (is_unplugged && self.rng.random_range(0..5) == 0);
         let mut end = at;
         for node in indexes(if restarts_absent { one } else { other }) {
             let down = random_ms(self.rng, 100..2_000);
@@ -161,10 +168,64 @@ impl Schedule<'_> {
         at + span
     }
 
+    /// Adds a fault of the store of a member that is down from `at` for `down`. Returns its end.
+    fn damage_store(&mut self, node: usize, at: Duration, down: Duration) -> Duration {
+        let earlier = at.mul_f64(self.rng.random());
+        let longer = down + random_ms(self.rng, 0..12_000);
+        let faults = match self.rng.random_range(0..5) {
+            0 => vec![(earlier, StoreFault::Backup), (at, StoreFault::Restore)],
+            1 => vec![(at, StoreFault::Erase)],
+            2 => vec![(at, StoreFault::Tear)],
+            3 => vec![(earlier, StoreFault::Full(at - earlier + longer))],
+            _ => vec![(at, StoreFault::Unreadable(longer))],
+        };
+        let faults = faults.into_iter();
+        let faults = faults.map(|(at, fault)| (at, Fault::Store { node, fault }));
+        self.plan.faults.extend(faults);
+        at + longer
+    }
+
+    fn add_store_fault(&mut self, node: usize, start: Duration) -> Duration {
+        let at = start + random_ms(self.rng, REPAIR_MS);
+        let down = random_ms(self.rng, 100..8_000);
+        self.plan.faults.push((at, Fault::crash(node, Some(down))));
+        let end = self.damage_store(node, at, down);
+        let others = self.plan.members() & !(1 << node);
+        if self.rng.random() {
+            // In a pair, the other member has the only intact copies and must stay reachable.
+            let other = self.member_of(others | 1 << node);
+            let node = if others.count_ones() > 1 { other } else { node };
+            let span = end - start;
+            self.plan.faults.push((start, Fault::Unplug { node, span }));
+        }
+        end
+    }
+
+    fn add_power_cut(&mut self, damaged: usize, at: Duration) -> Duration {
+        let down = random_ms(self.rng, 500..20_000);
+        let spread = Duration::from_millis(1_500);
+        for node in indexes(self.plan.members()) {
+            let restart_after = Some(down + spread.mul_f64(self.rng.random()));
+            self.plan.faults.push((
+                at,
+                Fault::PowerCut {
+                    node,
+                    restart_after,
+                },
+            ));
+        }
+        match self.rng.random() {
+            true => self.damage_store(damaged, at, down + spread),
+            false => at + down + spread,
+        }
+    }
+
     fn add_sequence(&mut self, at: Duration) -> Duration {
         let has_bridge = self.plan.members().count_ones() > 2;
         let is_possible = |kind| match kind {
-            FaultKind::Sequence | FaultKind::Restart => false,
+            FaultKind::Sequence | FaultKind::Restart | FaultKind::Store | FaultKind::PowerCut => {
+                false
+            }
             FaultKind::Bridged => has_bridge,
             _ => true,
         };

@@ -13,7 +13,7 @@ use callring_proto::cluster::membership::MembershipConfig;
 use callring_proto::cluster::policy::{AckPolicy, ReplicateFrom};
 use rand::RngExt as _;
 
-use crate::plan::{FaultBudget, Plan};
+use crate::plan::{FaultBudget, Plan, StorePlan};
 use crate::random::seeded;
 use crate::virtual_ip::Addressing;
 
@@ -131,6 +131,10 @@ pub enum FaultKind {
     Loss,
     /// Members restart one at a time during an unplugging or a partition.
     Restart,
+    /// A member's store is damaged or fails while the member restarts, also during an unplugging.
+    Store,
+    /// All members lose their power, with `ack = "disk"`. One store may be damaged or fail.
+    PowerCut,
     /// Two of the other kinds, one after the other.
     Sequence,
 }
@@ -147,6 +151,8 @@ impl Dimension for FaultKind {
         (Self::Loss, "loss", 1),
         (Self::Restart, "restart", 2),
         (Self::Sequence, "sequence", 1),
+        (Self::Store, "store", 1),
+        (Self::PowerCut, "power-cut", 1),
     ];
 }
 
@@ -278,6 +284,11 @@ pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
         WorkloadKind::Answer => plan.when = ReplicateFrom::Confirmed,
         WorkloadKind::B2bua | WorkloadKind::Registrar => plan.b2bua = true,
     }
+    let needs_stores = matches!(combination.fault, FaultKind::Store | FaultKind::PowerCut);
+    plan.stores = (rng.random_range(0..5) == 0 || needs_stores).then(|| StorePlan {
+        is_synchronous: rng.random::<bool>() || combination.fault == FaultKind::PowerCut,
+        ..StorePlan::default()
+    });
     faults::draw(&mut plan, combination.fault, rng);
     plan
 }

@@ -77,7 +77,8 @@ impl Observation {
 pub(crate) fn on_fault(env: &mut Env, fault: Fault) {
     let sides = env.net.sides(env.plan.nodes, env.now);
     let kind = match fault {
-        Fault::Crash { .. } => observer::Fault::Kill,
+        Fault::Crash { .. } | Fault::PowerCut { .. } => observer::Fault::Kill,
+        Fault::Store { .. } => observer::Fault::Other,
         Fault::Pause { .. } => observer::Fault::Pause,
         _ if sides.len() > 1 => observer::Fault::Split(sides),
         _ => observer::Fault::Other,

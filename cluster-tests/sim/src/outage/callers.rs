@@ -1,25 +1,31 @@
 //! The application, its callers, and the checks on what they observe.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use callring_proto::app::{App, Apps, Call, Event as AppEvent, Login, RegistrarRules, Reply, Task};
-use callring_proto::base::ids::CallId;
-use callring_proto::base::quota::Quotas;
+use callring_proto::app::{
+    App, Apps, Call, Event as AppEvent, Login, RegistrarRules, Reply, Task, TaskRun,
+};
+use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::recovery::Contents;
-
-use callring_proto::sip::Method;
+use callring_proto::io::{ControlRequest, ControlResponse, Input, Output, UserFilter};
 use callring_proto::sip::sdp::Media;
+use callring_proto::sip::{Message, Method};
 use callring_test_ua::{AckRule, Agent, CallNo, CallState, End, TransactionNo};
 use rand::RngExt as _;
 
-use super::cluster::{Cluster, Event};
-use super::plan::{Fault, as_millis};
+use super::plan::{CHECK_TIME, NodeFault, Outage, SETTLE, as_millis};
 use crate::apps::{DOMAIN, users};
-use crate::node::{Inbound, name, sealer, udp_input};
-use crate::random::random_ms;
+use crate::cluster::driver::{Driver, Workload};
+use crate::cluster::env::{Env, Event};
+use crate::cluster::store::WRITE_DELAY;
+use crate::invariants::Invariant;
+use crate::log::first_line;
+use crate::node::{Inbound, name};
+use crate::plan::{Fault, Plan};
+use crate::random::{choose, random_ms};
 
 const CALLERS: usize = 20;
 
@@ -28,10 +34,6 @@ const STEPS: u8 = 8;
 const STEP: Duration = Duration::from_secs(4);
 /// The call duration limit. Only a wrong clock can reach it.
 const LIMIT: Duration = Duration::from_hours(1);
-/// The time from the last node's return until the callers check their calls.
-const SETTLE: Duration = Duration::from_secs(25);
-/// The longest that a run continues after that.
-const DEADLINE: Duration = Duration::from_secs(70);
 
 struct Worker;
 
@@ -76,13 +78,6 @@ impl App for Worker {
     }
 }
 
-pub(super) fn apps() -> Apps {
-    let users = users((0..CALLERS).map(|user| format!("u{user}")), "pw");
-    let apps = Apps::from(Worker).users(users.into());
-    apps.registrar(RegistrarRules::default())
-        .shares(Quotas::default())
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Script {
     Registers,
@@ -118,11 +113,10 @@ impl Caller {
     }
 
     /// Sends the script's next request, if one is due and the last one has ended.
-    fn step(&mut self, cluster: &mut Cluster) {
-        let (index, now, settled_at) =
-            (self.index, cluster.now, cluster.plan.restored_at() + SETTLE);
-        let (node, clock) = (cluster.ready_node(), now.since(Instant::START));
-        let sends_early = cluster.rng.random_range(0..16) == 0;
+    fn step(&mut self, env: &mut Env, settled_at: Instant) {
+        let (index, now) = (self.index, env.now);
+        let (node, clock) = (ready_node(env), now.since(Instant::START));
+        let sends_early = env.rng.random_range(0..16) == 0;
         self.agent.on_time(clock);
         let last = self.requests.map(|(_, last)| self.agent.exchange(last));
         let is_idle = last.is_none_or(|last| last.outcome.is_some());
@@ -130,7 +124,7 @@ impl Caller {
             last.status() == Some(200) && Instant::START + last.sent_at >= settled_at
         });
         if let Some(node) = node.filter(|_| is_idle) {
-            let node = cluster.addressing.address(node);
+            let node = env.plan.addressing.address(node);
             let is_up = self.state() == Some(CallState::Answered);
             let agent = &mut self.agent;
             let request = match (self.script, self.requests) {
@@ -157,77 +151,99 @@ impl Caller {
                 self.requests = Some((first, request));
             }
         }
-        self.flush(cluster);
+        self.flush(env);
     }
 
     /// Sends each request to any node that serves, and a response to where the request came from.
-    fn flush(&mut self, cluster: &mut Cluster) {
+    fn flush(&mut self, env: &mut Env) {
         let index = self.index;
         while let Some(out) = self.agent.poll_send() {
-            let node = match out.bytes.starts_with(b"SIP/") {
-                true => (0..cluster.nodes.len())
-                    .find(|node| cluster.addressing.address(*node) == out.to),
-                false => cluster.ready_node(),
-            };
-            let (Some(node), bytes) = (node.map(|node| cluster.receiver(node)), out.bytes) else {
-                continue;
-            };
-            cluster.log(|| format!("caller {index} -> {}: {}", name(node), first_line(&bytes)));
-            let input = udp_input(cluster.addressing, address(index), node, bytes);
-            cluster.send(None, node, Inbound::Shard(0, input));
+            let (sender, from) = (format_args!("caller {index}"), address(index));
+            if out.bytes.starts_with(b"SIP/") {
+                env.send_to_address(sender, from, out.to, &out.bytes);
+            } else if let Some(node) = ready_node(env) {
+                env.send_logged(sender, from, node, &out.bytes);
+            }
         }
     }
 
     /// Returns the key of the user's record, if the user has a binding.
-    fn registration(&self, cluster: &Cluster) -> Option<CallId> {
+    fn registration(&self, observed: &Observed) -> Option<CallId> {
         let user = format!("u{}@{DOMAIN}", self.index);
-        cluster.registered.get(&user).copied()
+        observed.registered.get(&user).copied()
     }
 
     /// Describes the caller's outstanding violation, if any.
-    fn violation(&self, cluster: &Cluster) -> Option<&'static str> {
+    fn violation(
+        &self,
+        outage: &Outage,
+        observed: &Observed,
+        now: Instant,
+    ) -> Option<&'static str> {
         let has = |effect| {
             self.key
-                .is_some_and(|key| cluster.effects.contains_key(&(key, effect)))
+                .is_some_and(|key| observed.effects.contains_key(&(key, effect)))
         };
-        let is_bound = self.registration(cluster).is_some();
+        let is_bound = self.registration(observed).is_some();
         match (self.script, self.state()) {
             _ if self.lost_all_copies => None,
             // Bindings expire by the clock if no other clock contradicts it.
-            (Script::Registers, _) if !cluster.plan.has_right_clock() => None,
+            (Script::Registers, _) if !outage.has_right_clock() => None,
             (Script::Registers, _) => {
                 (self.is_registered() && !is_bound).then_some("lost its registration")
             }
             // The caller's own request has timed out while the nodes were down.
             (_, None | Some(CallState::Ended(End::Lost(408)))) => None,
             (_, Some(CallState::Answered)) => (!self.is_confirmed).then_some("gets no response"),
-            (Script::LeavesWork(_), Some(CallState::Ended(End::Local))) => (!has(STEPS)
-                && cluster.plan.has_evidence())
-            .then_some("lost its call without a leg"),
+            (Script::LeavesWork(_), Some(CallState::Ended(End::Local))) => {
+                (!has(STEPS) && outage.has_evidence()).then_some("lost its call without a leg")
+            }
             (_, Some(CallState::Ended(End::Local))) => None,
             // The first response to its BYE was lost.
-            (Script::HangsUp(at) | Script::LeavesWork(at), _) if cluster.now >= at => None,
+            (Script::HangsUp(at) | Script::LeavesWork(at), _) if now >= at => None,
             _ => Some("lost its call"),
         }
     }
 }
 
-pub(super) struct Callers {
-    all: Vec<Caller>,
-    pub(super) is_finished: bool,
+/// What the nodes have done or reported.
+#[derive(Default)]
+struct Observed {
+    /// When each effect of a call last happened: its tasks by number, and 0 for its end.
+    effects: BTreeMap<(CallId, u8), Instant>,
+    /// The users that have a binding, and the keys of their records.
+    registered: BTreeMap<String, CallId>,
 }
 
-impl Callers {
-    /// Creates the callers and schedules their first requests.
-    pub(super) fn new(cluster: &mut Cluster) -> Self {
-        let cut_ms = as_millis(cluster.plan.cuts[0].0);
-        let caller = |index| {
+pub(super) struct Callers {
+    outage: Outage,
+    all: Vec<Caller>,
+    observed: Observed,
+    crashes: Vec<Instant>,
+    /// Whether no caller had an outstanding violation at the last check.
+    is_clean: bool,
+}
+
+impl Workload for Callers {
+    fn apps(&self, _: &Plan) -> Apps {
+        let users = users((0..CALLERS).map(|user| format!("u{user}")), "pw");
+        let apps = Apps::from(Worker).users(users.into());
+        apps.registrar(RegistrarRules::default())
+    }
+
+    fn start(&mut self, env: &mut Env) {
+        env.count("power cuts", self.outage.cuts.len() as u64);
+        for fault in self.outage.faults.iter().flatten() {
+            env.count(fault.name(), 1);
+        }
+        let cut_ms = as_millis(self.outage.cuts[0].0);
+        for index in 0..CALLERS {
             // Every second call begins early, so that stale stores have it.
             let latest = if index % 2 == 0 { 5_000 } else { cut_ms };
-            let begins = Instant::START + random_ms(&mut cluster.rng, 3_000..latest);
-            let ends = begins + random_ms(&mut cluster.rng, 500..cut_ms);
-            cluster.schedule(begins, Event::Caller(index));
-            Caller {
+            let begins = Instant::START + random_ms(&mut env.rng, 3_000..latest);
+            let ends = begins + random_ms(&mut env.rng, 500..cut_ms);
+            env.push(begins, Event::UaTimer(index));
+            self.all.push(Caller {
                 index,
                 agent: Agent::new(address(index), &format!("c{index}")),
                 script: match index % 5 {
@@ -240,107 +256,177 @@ impl Callers {
                 key: None,
                 is_confirmed: false,
                 lost_all_copies: false,
-            }
-        };
-        Self {
-            all: (0..CALLERS).map(caller).collect(),
-            is_finished: false,
+            });
         }
     }
 
-    pub(super) fn on_timer(&mut self, cluster: &mut Cluster, index: usize) {
-        let (now, settled_at) = (cluster.now, cluster.plan.restored_at() + SETTLE);
-        self.all[index].step(cluster);
+    fn on_timer(&mut self, env: &mut Env, index: usize) {
+        let (now, settled_at) = (env.now, self.outage.restored_at() + SETTLE);
+        self.all[index].step(env, settled_at);
         if index == 0 {
-            if (settled_at..settled_at + STEP).contains(&now) {
-                cluster.registered.clear();
+            if (settled_at..settled_at + CHECK_TIME).contains(&now) {
+                self.observed.registered.clear();
             }
-            cluster.list_registrations(CALLERS);
-            let is_clean = || self.all.iter().all(|one| one.violation(cluster).is_none());
-            self.is_finished =
-                now >= settled_at + DEADLINE || (now >= settled_at + STEP && is_clean());
+            self.list_registrations(env);
+            let is_clean =
+                |one: &Caller| one.violation(&self.outage, &self.observed, now).is_none();
+            self.is_clean = self.all.iter().all(is_clean);
         }
-        cluster.schedule(now + Duration::from_millis(500), Event::Caller(index));
+        env.push(now + Duration::from_millis(500), Event::UaTimer(index));
     }
 
-    pub(super) fn deliver(
-        &mut self,
-        cluster: &mut Cluster,
-        to: SocketAddr,
-        from: usize,
-        bytes: Bytes,
-    ) {
+    fn deliver(&mut self, env: &mut Env, from: usize, to: SocketAddr, message: Message) {
         let Some(index) = (0..CALLERS).find(|index| address(*index) == to) else {
             return;
         };
-        cluster.log(|| format!("caller {index} <- {}: {}", name(from), first_line(&bytes)));
-        let is_probe = bytes.starts_with(b"OPTIONS");
-        cluster.outcome.count("probes", is_probe.into());
+        env.log(|| {
+            format!(
+                "caller {index} <- {} from {}",
+                first_line(&message),
+                name(from)
+            )
+        });
+        let is_probe = message.is_request() && *message.method() == Method::Options;
+        env.count("probes", is_probe.into());
         // Nodes that have all lost their stores cannot know that other nodes are to come back.
-        let mut nodes = cluster.nodes.iter().zip(&cluster.plan.faults);
-        let (caller, clock) = (&mut self.all[index], cluster.now.since(Instant::START));
-        caller.lost_all_copies |= bytes.starts_with(b"SIP/2.0 481")
-            && cluster.nodes.iter().any(|node| node.process.is_none())
-            && nodes.all(|(node, fault)| {
-                node.process.is_none() || matches!(fault, Some(Fault::Unreadable | Fault::Torn))
-            });
+        let has_lost_store = |(node, _): (usize, _)| {
+            matches!(
+                self.outage.faults[node],
+                Some(NodeFault::Unreadable | NodeFault::Torn)
+            )
+        };
+        let (caller, clock) = (&mut self.all[index], env.now.since(Instant::START));
+        caller.lost_all_copies |= message.status() == Some(481)
+            && env.nodes.live().count() < env.plan.nodes
+            && env.nodes.live().all(has_lost_store);
+        let source = env.plan.addressing.address(from);
         caller
             .agent
-            .on_datagram(clock, cluster.addressing.address(from), bytes);
+            .on_datagram(clock, source, message.bytes().clone());
         let call = caller.agent.calls().first();
         if let Some(call) = call.filter(|call| call.was_answered() && caller.key.is_none()) {
             let tag = call.remote_tag.as_deref().unwrap_or_default();
-            let locator = sealer().open_tag(call.call_id.as_bytes(), tag);
+            let locator = env.sealer.open_tag(call.call_id.as_bytes(), tag);
             caller.key = locator.map(|one| one.call);
         }
-        caller.flush(cluster);
+        caller.flush(env);
+    }
+
+    fn on_task(&mut self, env: &mut Env, node: (usize, MemberId), run: &TaskRun) {
+        self.record_effect(env, run.key, run.task.payload[0]);
+        let done = Input::TaskDone {
+            key: run.key,
+            number: run.number,
+            epoch: run.epoch,
+            outcome: Ok(Bytes::new()),
+        };
+        let (at, shard) = (env.after_us(100..3_000), run.key.shard(env.plan.shards));
+        env.push_input(at, node, Inbound::Shard(shard, done));
+    }
+
+    fn intercept(&mut self, env: &mut Env, _: usize, output: Output) -> Option<Output> {
+        if let Output::Ended(end) = &output {
+            self.record_effect(env, end.key, 0);
+        }
+        Some(output)
+    }
+
+    fn on_control_response(&mut self, _: &mut Env, _: u64, response: ControlResponse) {
+        if let ControlResponse::Users(users) = response {
+            let bound = users.into_iter().filter(|user| !user.phones.is_empty());
+            let bound = bound.map(|one| (one.user, one.key));
+            self.observed.registered.extend(bound);
+        }
     }
 
     /// Marks the callers whose records have no readable copy left.
-    pub(super) fn after_crash(&mut self, cluster: &mut Cluster) {
-        cluster.crashes.push(cluster.now);
-        let nodes = cluster.nodes.iter();
-        let stored = nodes.flat_map(|node| Contents::parse(&node.store.list()).records);
+    fn on_fault(&mut self, env: &mut Env, fault: Fault) {
+        if matches!(fault, Fault::PowerCut { .. }) {
+            self.crashes.push(env.now);
+        } else if self.crashes.last() != Some(&env.now) {
+            return;
+        }
+        let stores = env.nodes.all.iter().flat_map(|node| &node.store);
+        let stored = stores.flat_map(|store| Contents::parse(&store.list()).records);
         // A named record exists before it has a binding.
         let stored = stored.filter(|one| !one.record.state.is_empty());
         let stored = BTreeSet::from_iter(stored.map(|one| one.record.key));
+        let has_copy = |key| stored.contains(&key) || env.nodes.holdings(key).next().is_some();
         for caller in &mut self.all {
-            let key = caller.key.or(caller.registration(cluster));
-            let has_copy = key.is_some_and(|key| {
-                let processes = cluster.nodes.iter().flat_map(|node| &node.process);
-                let mut shards = processes.flat_map(|process| &process.instance.shards);
-                stored.contains(&key) || shards.any(|shard| shard.holding(key).is_some())
-            });
-            caller.lost_all_copies |= !has_copy && caller.requests.is_some();
+            let key = caller.key.or(caller.registration(&self.observed));
+            caller.lost_all_copies |= !key.is_some_and(has_copy) && caller.requests.is_some();
         }
     }
 
-    /// Runs the final checks.
-    pub(super) fn check(&self, cluster: &mut Cluster) {
+    fn is_done(&self, _: &Env) -> bool {
+        self.is_clean
+    }
+
+    fn finish(&mut self, env: &mut Env) {
         for (index, caller) in self.all.iter().enumerate() {
             let (key, state) = (caller.key, caller.state());
-            let (what, outcome) = (caller.violation(cluster), &mut cluster.outcome);
-            let what = what.map(|what| format!("caller {index} {what}: {key:?}, {state:?}"));
-            outcome.violations.extend(what);
-            outcome.count("calls confirmed", caller.is_confirmed.into());
-            outcome.count("callers without any copy", caller.lost_all_copies.into());
+            if let Some(what) = caller.violation(&self.outage, &self.observed, env.now) {
+                let what = format!("caller {index} {what}: {key:?}, {state:?}");
+                env.report(Invariant::AnsweredKept, what);
+            }
+            env.count("calls confirmed", caller.is_confirmed.into());
+            env.count("callers without any copy", caller.lost_all_copies.into());
             let timed_out = state == Some(CallState::Ended(End::Lost(408)));
-            outcome.count("callers that gave up during the outage", timed_out.into());
+            env.count("callers that gave up during the outage", timed_out.into());
         }
-        let outcome = &mut cluster.outcome;
-        outcome.count("registrations kept", cluster.registered.len() as u64);
-        outcome.count("effects", cluster.effects.len() as u64);
+        env.count("registrations kept", self.observed.registered.len() as u64);
+        env.count("effects", self.observed.effects.len() as u64);
     }
+}
+
+impl Callers {
+    pub(super) fn new(outage: Outage) -> Self {
+        Self {
+            outage,
+            all: Vec::new(),
+            observed: Observed::default(),
+            crashes: Vec::new(),
+            is_clean: false,
+        }
+    }
+
+    /// Queries every shard for its registered users.
+    fn list_registrations(&mut self, env: &mut Env) {
+        let request = ControlRequest::Users(Box::new(UserFilter {
+            limit: CALLERS,
+            ..UserFilter::default()
+        }));
+        Driver::new(env, self).ask_all(0, &request);
+    }
+
+    fn record_effect(&mut self, env: &mut Env, key: CallId, effect: u8) {
+        env.log(|| format!("{key:?} has effect {effect}"));
+        let Some(before) = self.observed.effects.insert((key, effect), env.now) else {
+            return;
+        };
+        // A task runs at least once (rule 24): its completion may not have been written yet.
+        let mut crashes = self.crashes.iter();
+        if crashes.any(|crash| *crash >= before && crash.since(before) <= 2 * WRITE_DELAY) {
+            env.count("effects repeated from the last 100 ms before a crash", 1);
+        } else if self.outage.has_evidence() {
+            let what = format!(
+                "{key:?} repeats effect {effect} of {before:?} at {:?}",
+                env.now
+            );
+            env.report(Invariant::TimersOnce, what);
+        } else {
+            env.count("effects repeated after several faults", 1);
+        }
+    }
+}
+
+/// Picks a node that is ready to serve, as a load balancer would.
+fn ready_node(env: &mut Env) -> Option<usize> {
+    let ready = env.ready_nodes();
+    choose(&mut env.rng, &ready)
 }
 
 fn address(index: usize) -> SocketAddr {
     let host = u8::try_from(index + 1).expect("few callers");
     SocketAddr::from(([192, 0, 2, host], 5060))
-}
-
-fn first_line(message: &[u8]) -> String {
-    let text = String::from_utf8_lossy(message);
-    let cseq = text.lines().find(|line| line.starts_with("CSeq"));
-    let first = text.lines().next().unwrap_or_default();
-    format!("{first} ({})", cseq.unwrap_or_default())
 }

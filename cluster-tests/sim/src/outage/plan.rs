@@ -2,12 +2,17 @@
 
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
+use callring_proto::cluster::membership::MembershipConfig;
 use rand::RngExt as _;
 
+use crate::cluster::store::STORE_WAIT;
+use crate::plan::{CALLS_START, Fault, FaultBudget, Plan, StoreFault, StorePlan};
 use crate::random::{random_ms, seeded};
 
-/// `store_wait_s`.
-pub(super) const STORE_WAIT: Duration = Duration::from_secs(8);
+/// The time from the last node's return until the callers check their calls.
+pub(super) const SETTLE: Duration = Duration::from_secs(25);
+/// The time in which the callers check their calls and registrations.
+pub(super) const CHECK_TIME: Duration = Duration::from_secs(4);
 
 /// A part of rule 31 that is disabled to show that the simulator detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +32,7 @@ impl Mutation {
 
 /// A fault at one node around the power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum NodeFault {
     /// The store is restored from a backup taken at this time.
     Stale(Instant),
     /// Writes fail from this time until shortly after the restart.
@@ -48,7 +53,7 @@ pub(super) enum Fault {
     Clock { offset_s: i64, always: bool },
 }
 
-impl Fault {
+impl NodeFault {
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Stale(_) => "fault: stale store",
@@ -82,15 +87,11 @@ impl Fault {
     }
 }
 
+/// The power cuts of a run, and the faults around them.
 #[derive(Clone, Debug)]
-pub(super) struct Plan {
-    pub(super) seed: u64,
-    pub(super) shards: u16,
-    pub(super) copies: usize,
-    /// `ack = "disk"`.
-    pub(super) synchronous: bool,
+pub(super) struct Outage {
     /// The fault of each node.
-    pub(super) faults: Vec<Option<Fault>>,
+    pub(super) faults: Vec<Option<NodeFault>>,
     /// When the power fails, and for how long. Later cuts interrupt the recovery.
     pub(super) cuts: Vec<(Instant, Duration)>,
 }
@@ -100,14 +101,15 @@ pub(super) fn as_millis(at: Instant) -> u64 {
     u64::try_from(at.since(Instant::START).as_millis()).expect("a run takes minutes")
 }
 
-impl Plan {
-    pub(super) fn draw(seed: u64) -> Self {
+impl Outage {
+    /// Draws the outage, and the plan that injects it.
+    pub(super) fn draw(seed: u64, mutation: Option<Mutation>) -> (Self, Plan) {
         let rng = &mut seeded(seed, 31, 31);
         let nodes = [1, 2, 3, 3, 3, 4, 5][rng.random_range(0..7)];
         let mut at = Instant::START + random_ms(rng, 12_000..75_000);
         let mut faults = vec![None; nodes];
         for _ in 0..[0, 1, 1, 1, 1, 1, 2, 2, 3][rng.random_range(0..9)] {
-            faults[rng.random_range(0..nodes)] = Some(Fault::draw(at, rng));
+            faults[rng.random_range(0..nodes)] = Some(NodeFault::draw(at, rng));
         }
         let mut cuts = Vec::new();
         for _ in 0..[1, 1, 2, 2, 3][rng.random_range(0..5)] {
@@ -116,14 +118,89 @@ impl Plan {
             let uptime_max = [1_500, 4_000, 20_000][rng.random_range(0..3)];
             at = at + downtime + random_ms(rng, 100..uptime_max);
         }
-        Self {
-            seed,
+        let outage = Self { faults, cuts };
+        let mut plan = Plan {
+            budget: FaultBudget::Beyond,
+            nodes,
             shards: rng.random_range(1..=2),
             copies: rng.random_range(2..=3),
-            synchronous: rng.random(),
-            faults,
-            cuts,
+            // Pings are most of a run's work.
+            silence: Duration::from_millis(400),
+            membership: MembershipConfig::lan(),
+            delay_us: 1_500,
+            faults_end_at: outage.restored_at().since(CALLS_START),
+            recovery_time: SETTLE + CHECK_TIME,
+            ..Plan::calm(seed)
+        };
+        let mut stores = StorePlan {
+            is_synchronous: rng.random(),
+            mutation,
+            ..StorePlan::default()
+        };
+        for node in 0..nodes {
+            let faults = outage.schedule(node, rng).into_iter();
+            plan.faults
+                .extend(faults.map(|(at, fault)| (at.since(CALLS_START), fault)));
+            if let Some(NodeFault::Clock {
+                offset_s,
+                always: true,
+            }) = outage.faults[node]
+            {
+                stores.clock_offsets_s.insert(node, offset_s);
+            }
         }
+        plan.stores = Some(stores);
+        (outage, plan)
+    }
+
+    /// Returns the faults to inject at one node.
+    fn schedule(&self, node: usize, rng: &mut Rng) -> Vec<(Instant, Fault)> {
+        let (own, mut faults) = (self.faults[node], Vec::new());
+        let store = |at, fault| (at, Fault::Store { node, fault });
+        let power_cut = |at, restart_after| {
+            (
+                at,
+                Fault::PowerCut {
+                    node,
+                    restart_after,
+                },
+            )
+        };
+        let cuts = self
+            .cuts
+            .iter()
+            .filter(|_| own != Some(NodeFault::Survives));
+        for (number, &(at, downtime)) in cuts.enumerate() {
+            let mut down = downtime + random_ms(rng, 0..1_500);
+            let mut damage = None;
+            match own {
+                Some(NodeFault::NodeLate(delay)) => down += delay,
+                Some(NodeFault::StoreLate(delay)) => {
+                    damage = Some(StoreFault::Unreadable(down + delay));
+                    // The runtime waits for its store before it joins.
+                    down += delay.min(STORE_WAIT);
+                }
+                _ if number > 0 => {}
+                Some(NodeFault::Stale(taken)) => {
+                    faults.push(store(taken, StoreFault::Backup));
+                    damage = Some(StoreFault::Restore);
+                }
+                Some(NodeFault::Unreadable) => damage = Some(StoreFault::Erase),
+                Some(NodeFault::Torn) => damage = Some(StoreFault::Tear),
+                Some(NodeFault::Clock { offset_s, .. }) => {
+                    damage = Some(StoreFault::Clock(offset_s))
+                }
+                Some(NodeFault::Full(from)) => {
+                    let span = at.since(from) + down + random_ms(rng, 0..10_000);
+                    faults.push(store(from, StoreFault::Full(span)));
+                }
+                Some(NodeFault::CrashesEarly(early)) => faults.push(power_cut(early, None)),
+                Some(NodeFault::Survives) | None => {}
+            }
+            faults.push(power_cut(at, Some(down)));
+            faults.extend(damage.map(|fault| store(at, fault)));
+        }
+        faults
     }
 
     /// Whether an intact node is left that knows what the faulty one has missed.
@@ -134,7 +211,7 @@ impl Plan {
 
     /// Whether a node with a correct clock is there when each store is read.
     pub(super) fn has_right_clock(&self) -> bool {
-        use Fault::{Clock, CrashesEarly, NodeLate, StoreLate};
+        use NodeFault::{Clock, CrashesEarly, NodeLate, StoreLate};
         let is_wrong = |fault| matches!(fault, Some(Clock { .. }));
         // No head lists a node that has died early, so the others do not wait for it.
         let is_late = |fault| matches!(fault, Some(NodeLate(_) | StoreLate(_) | CrashesEarly(_)));
@@ -145,7 +222,7 @@ impl Plan {
     /// When the last node is back and has read its store.
     pub(super) fn restored_at(&self) -> Instant {
         let late = self.faults.iter().map(|fault| match fault {
-            Some(Fault::NodeLate(delay) | Fault::StoreLate(delay)) => *delay,
+            Some(NodeFault::NodeLate(delay) | NodeFault::StoreLate(delay)) => *delay,
             _ => Duration::ZERO,
         });
         let (at, downtime) = self.cuts[self.cuts.len() - 1];

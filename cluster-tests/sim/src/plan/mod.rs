@@ -3,6 +3,8 @@
 mod faults;
 pub(crate) mod sites;
 
+use std::collections::BTreeMap;
+
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::membership::MembershipConfig;
@@ -12,6 +14,7 @@ use rand::RngExt as _;
 
 use crate::clock::NOMINAL_PPM;
 use crate::combined::Combination;
+use crate::outage::Mutation;
 use crate::random::seeded;
 use crate::virtual_ip::Addressing;
 
@@ -31,6 +34,21 @@ pub enum Fault {
         node: usize,
         /// The delay before it restarts, if it does.
         restart_after: Option<Duration>,
+    },
+    /// The node's host loses its power, so no closed port is reported. A pending restart is
+    /// cancelled.
+    PowerCut {
+        /// The node's index.
+        node: usize,
+        /// The delay before it restarts, if it does.
+        restart_after: Option<Duration>,
+    },
+    /// Something happens to the node's store.
+    Store {
+        /// The node's index.
+        node: usize,
+        /// What happens.
+        fault: StoreFault,
     },
     /// The node stalls while its clock keeps running.
     Pause {
@@ -109,6 +127,36 @@ pub enum Fault {
     },
 }
 
+/// A fault of a store, or a step towards one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreFault {
+    /// A backup is taken.
+    Backup,
+    /// The store is restored from the backup.
+    Restore,
+    /// All entries are lost.
+    Erase,
+    /// A third of the entries are lost.
+    Tear,
+    /// Writes fail for this long.
+    Full(Duration),
+    /// The store cannot be read for this long.
+    Unreadable(Duration),
+    /// The node's wall clock is off by so many seconds from now on.
+    Clock(i64),
+}
+
+/// The stores of the members.
+#[derive(Clone, Debug, Default)]
+pub struct StorePlan {
+    /// Whether a node writes its changes before its outputs leave, as with `ack = "disk"`.
+    pub is_synchronous: bool,
+    /// The nodes whose wall clock is wrong from the beginning, and its error in seconds.
+    pub clock_offsets_s: BTreeMap<usize, i64>,
+    /// The part of rule 31 that is disabled, if any.
+    pub mutation: Option<Mutation>,
+}
+
 impl Fault {
     pub(crate) const fn crash(node: usize, restart_after: Option<Duration>) -> Self {
         Self::Crash {
@@ -120,7 +168,13 @@ impl Fault {
     /// Returns the duration of a fault, including the delay before a restart.
     pub(crate) fn span(self) -> Duration {
         match self {
-            Self::Crash { restart_after, .. } => restart_after.unwrap_or_default(),
+            Self::Crash { restart_after, .. } | Self::PowerCut { restart_after, .. } => {
+                restart_after.unwrap_or_default()
+            }
+            Self::Store { fault, .. } => match fault {
+                StoreFault::Full(span) | StoreFault::Unreadable(span) => span,
+                _ => Duration::ZERO,
+            },
             Self::Pause { span, .. }
             | Self::Cut { span, .. }
             | Self::Partition { span, .. }
@@ -297,6 +351,12 @@ pub struct Plan {
     pub ack: AckPolicy,
     /// The point from which a call is replicated.
     pub when: ReplicateFrom,
+    /// The least time after which an unresponsive member is silent.
+    pub silence: Duration,
+    /// The members' stores, if they have any.
+    pub stores: Option<StorePlan>,
+    /// Whether the run replays a capture, in which case no invariant is checked.
+    pub is_replay: bool,
     /// The timing of membership.
     pub membership: MembershipConfig,
     /// The number of calls, which start within [`Plan::CALLS_WITHIN`].
@@ -354,6 +414,9 @@ impl Plan {
             copies: 3,
             ack: AckPolicy::One,
             when: ReplicateFrom::Confirmed,
+            silence: Duration::from_millis(50),
+            stores: None,
+            is_replay: false,
             membership: MembershipConfig::local(),
             calls: 0,
             loss: 0,
@@ -491,7 +554,8 @@ impl Plan {
     #[must_use]
     pub fn has_crashes(&self) -> bool {
         let mut faults = self.faults.iter().map(|(_, fault)| fault);
-        self.trigger.is_some() || faults.any(|fault| matches!(fault, Fault::Crash { .. }))
+        self.trigger.is_some()
+            || faults.any(|fault| matches!(fault, Fault::Crash { .. } | Fault::PowerCut { .. }))
     }
 }
 

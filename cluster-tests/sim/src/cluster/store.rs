@@ -1,0 +1,201 @@
+//! A node's store, and what the runtime does to read, load and write a real one. The format and the
+//! assessment of records are the real code.
+
+use std::collections::BTreeMap;
+
+use callring_proto::base::rng::Rng;
+use callring_proto::base::time::{Duration, Instant, millis};
+use callring_proto::cluster::cold_start::RecoveryDecision;
+use callring_proto::cluster::recovery::{
+    Activity, AssessedRecord, Change, Contents, Evidence, Head, Key, encode_change,
+};
+use rand::RngExt as _;
+
+use crate::node::NodeInstance;
+use crate::outage::Mutation;
+use crate::plan::StoreFault;
+
+/// The wall clock at the start of a run.
+const EPOCH: Duration = Duration::from_secs(1_800_000_000);
+/// `store_wait_s`.
+pub(crate) const STORE_WAIT: Duration = Duration::from_secs(8);
+/// The delay before changes are written, as in the runtime.
+pub(crate) const WRITE_DELAY: Duration = Duration::from_millis(50);
+
+/// The persistent state of a node, and the running process's use of it.
+#[derive(Debug, Default)]
+pub(crate) struct Store {
+    entries: BTreeMap<Key, Vec<u8>>,
+    backup: BTreeMap<Key, Vec<u8>>,
+    readable_at: Option<Instant>,
+    writable_at: Option<Instant>,
+    /// The error of the node's wall clock, which only the store uses.
+    pub(super) clock_offset_s: i64,
+    pub(super) recovery: Recovery,
+}
+
+/// A running node's progress in recovering from its store.
+#[derive(Debug, Default)]
+pub(super) struct Recovery {
+    /// The contents that were read but not yet loaded, and the deadline of the wait for other
+    /// members.
+    pub(super) unloaded: Option<(Contents, Instant)>,
+    pub(super) activity: Activity,
+    head: Head,
+    head_due: Option<Instant>,
+    /// `None` until the records are loaded.
+    pins: Option<Vec<Change>>,
+    is_tracking: bool,
+    /// The time by which the node has had contact with the running members.
+    pub(super) joined_at: Option<Instant>,
+    pub(super) is_write_due: bool,
+}
+
+impl Store {
+    pub(crate) fn list(&self) -> Vec<(Key, Vec<u8>)> {
+        self.entries.clone().into_iter().collect()
+    }
+
+    pub(super) fn wall(&self, now: Instant) -> Duration {
+        let wall = EPOCH + now.since(Instant::START);
+        let seconds = wall.as_secs().saturating_add_signed(self.clock_offset_s);
+        Duration::new(seconds, wall.subsec_nanos())
+    }
+
+    pub(super) fn inject(&mut self, fault: StoreFault, now: Instant, rng: &mut Rng) {
+        match fault {
+            StoreFault::Backup => self.backup = self.entries.clone(),
+            StoreFault::Restore => self.entries = std::mem::take(&mut self.backup),
+            StoreFault::Erase => self.entries.clear(),
+            StoreFault::Tear => self.entries.retain(|_, _| rng.random_range(0..3) > 0),
+            StoreFault::Full(span) => self.writable_at = Some(now + span),
+            StoreFault::Unreadable(span) => self.readable_at = Some(now + span),
+            StoreFault::Clock(offset_s) => self.clock_offset_s = offset_s,
+        }
+    }
+
+    /// Reads the contents, unless the process has done so. Returns false if they are unreadable.
+    pub(super) fn read(&mut self, now: Instant) -> bool {
+        if self.recovery.unloaded.is_some() || self.recovery.pins.is_some() {
+            return true;
+        }
+        if Some(now) < self.readable_at {
+            return false;
+        }
+        let contents = Contents::parse(&self.list());
+        let head = contents.head.clone().unwrap_or_default();
+        self.recovery.activity.extend(&head.served);
+        self.recovery.head.current_at = head.current_at;
+        self.recovery.unloaded = Some((contents, now + STORE_WAIT));
+        true
+    }
+
+    /// Returns the head of the contents that were read but not yet loaded.
+    pub(super) fn unloaded_head(&self) -> Head {
+        let unloaded = self.recovery.unloaded.as_ref();
+        let head = unloaded.and_then(|(contents, _)| contents.head.clone());
+        head.unwrap_or_default()
+    }
+
+    /// Loads the records that were read. Returns for each one whether it is outdated.
+    #[expect(deprecated, reason = "a mutation judges as release 3bb3eee does")]
+    pub(super) fn load(
+        &mut self,
+        instance: &mut NodeInstance,
+        evidence: &Evidence,
+        mutation: Option<Mutation>,
+        now: Instant,
+    ) -> Vec<bool> {
+        let wall = self.wall(now);
+        let (contents, until) = self.recovery.unloaded.take().expect("the store was read");
+        if !contents.records.is_empty() {
+            self.recovery.activity.merge(evidence);
+        }
+        let view = instance.membership.view().clone();
+        let verdict = contents.head.map(|head| head.members.judge(&view));
+        let is_dropped = matches!(
+            verdict,
+            None | Some(RecoveryDecision::LivedOn | RecoveryDecision::Outlived)
+        );
+        let (mut pins, mut outdated) = (Vec::new(), Vec::new());
+        let (local, shards) = (instance.local(now), instance.shard_count());
+        for stored in &contents.records {
+            let assessed = evidence.assess(stored, &view, wall);
+            let assessed = match mutation {
+                Some(Mutation::PerStore) => assessed.filter(|_| !is_dropped),
+                Some(Mutation::TrustEveryRecord) => assessed.map(|one| AssessedRecord {
+                    outdated: false,
+                    ..one
+                }),
+                Some(Mutation::TrustOwnClock) => assessed.map(|mut one| {
+                    let downtime = millis(wall.saturating_sub(stored.current_at));
+                    one.record.age_ms = stored.record.age_ms.saturating_add(downtime);
+                    one
+                }),
+                None => assessed,
+            };
+            let Some(assessed) = assessed else { continue };
+            outdated.push(assessed.outdated);
+            pins.push(stored.pin(assessed.outdated));
+            let shard = &mut instance.shards[usize::from(assessed.record.key.shard(shards))];
+            shard.load_record(assessed, until.since(now), local);
+        }
+        self.recovery.pins = Some(pins);
+        outdated
+    }
+
+    fn apply(&mut self, changes: impl IntoIterator<Item = Change>) {
+        for (key, value) in changes {
+            match value {
+                Some(value) => self.entries.insert(key, value),
+                None => self.entries.remove(&key),
+            };
+        }
+    }
+
+    /// Writes the node's changes.
+    pub(super) fn write(&mut self, instance: &mut NodeInstance, now: Instant) {
+        let (wall, is_full) = (self.wall(now), Some(now) < self.writable_at);
+        let (local, shards) = (instance.local(now), instance.shard_count());
+        self.recovery.is_tracking &= !is_full;
+        if !self.recovery.is_tracking
+            && !is_full
+            && let Some(pins) = self.recovery.pins.as_mut().map(std::mem::take)
+        {
+            let keys = Contents::keys(&self.list());
+            self.apply(pins);
+            for (number, shard) in (0..shards).zip(&mut instance.shards) {
+                let own = keys.iter().filter(|key| key.shard(shards) == number);
+                shard.resync_store(&Vec::from_iter(own.copied()));
+            }
+            (self.recovery.is_tracking, self.recovery.head_due) = (true, None);
+        }
+        for shard in instance.shards.iter_mut().filter(|one| one.has_unstored()) {
+            let changes = shard.take_unstored(usize::MAX, local);
+            if self.recovery.is_tracking {
+                self.apply(changes.iter().map(|change| encode_change(change, wall)));
+            }
+        }
+    }
+
+    /// Tracks the members' activity, and writes the head when that is due.
+    pub(super) fn write_head(&mut self, instance: &NodeInstance, now: Instant) {
+        let (wall, view) = (self.wall(now), instance.membership.view());
+        let recovery = &mut self.recovery;
+        recovery.activity.observe(view, instance.local(now), wall);
+        let members = recovery.head.members.next(view);
+        if recovery.is_tracking
+            && (Some(now) >= recovery.head_due || members != recovery.head.members)
+        {
+            recovery.head = Head {
+                cluster: 0,
+                members,
+                current_at: wall,
+                served: recovery.activity.report(wall).served,
+            };
+            recovery.head_due = Some(now + Duration::from_secs(5));
+            let head = recovery.head.encode();
+            self.apply([head]);
+        }
+    }
+}
