@@ -103,6 +103,7 @@ impl NodeSetup {
         let (me, shards) = (self.identity.member(), self.metadata.shards);
         let (rng, first) = (from_seed(env.rng.random()), self.clock.local(env.now));
         let mut membership = Membership::new(self.identity.clone(), self.membership, rng, first);
+        membership.sabotage(env.sabotage);
         membership.set_metadata(me, self.metadata.clone());
         let shard = |shard| {
             let mut shard = Shard::new(ShardConfig {

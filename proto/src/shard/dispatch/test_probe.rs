@@ -45,26 +45,43 @@ impl Shard {
     /// Returns the local record of `key`, decoded.
     #[must_use]
     pub fn probe(&self, key: CallId) -> Option<Probe> {
+        Some(self.probe_dialog(key, |_| true)?.0)
+    }
+
+    /// Like [`Shard::probe`], for the leg with this Call-ID. Also returns whether the leg has
+    /// ended.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn probe_leg(&self, key: CallId, call_id: &str) -> Option<(Probe, bool)> {
+        self.probe_dialog(key, |dialog| dialog.call_id == call_id)
+    }
+
+    fn probe_dialog(
+        &self,
+        key: CallId,
+        wanted: impl Fn(&&Dialog) -> bool,
+    ) -> Option<(Probe, bool)> {
         let holding = self.cx.cluster.holding(key)?;
         let (record, _) = self.cx.cluster.record(key)?;
-        let probe = |dialog: &Dialog| Probe {
-            holding,
-            confirmed: dialog.stage != DialogState::Early,
-            remote_seq: dialog.remote_seq,
-            local_seq: dialog.local_seq,
-            degraded_total: self.cx.cluster.stats().degraded,
+        let probe = |dialog: &Dialog| {
+            let probe = Probe {
+                holding,
+                confirmed: dialog.stage != DialogState::Early,
+                remote_seq: dialog.remote_seq,
+                local_seq: dialog.local_seq,
+                degraded_total: self.cx.cluster.stats().degraded,
+            };
+            (probe, dialog.stage == DialogState::Ended)
         };
         // A call that no other member could know has no encoded state yet.
-        match self
-            .calls
-            .get(key)
-            .filter(|_| record.bare_state().is_empty())
-        {
-            Some(call) if self.cx.cluster.is_unshared(key) => {
-                Some(probe(call.sip.first().dialog()))
-            }
-            _ => Some(probe(read_state(&record.state).ok()?.base.sip.dialog())),
+        let is_unshared = record.bare_state().is_empty() && self.cx.cluster.is_unshared(key);
+        if let Some(call) = self.calls.get(key).filter(|_| is_unshared) {
+            let mut dialogs = call.sip.legs().map(|(_, leg)| leg.dialog());
+            return dialogs.find(wanted).map(probe);
         }
+        let state = read_state(&record.state).ok()?;
+        let mut dialogs = std::iter::once(state.base.sip.dialog()).chain(state.legs.dialogs());
+        dialogs.find(wanted).map(probe)
     }
 
     /// Like [`Shard::probe`], but without decoding the state.
