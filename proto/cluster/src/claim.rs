@@ -55,7 +55,7 @@ impl<H> ClaimHandler<'_, H> {
                     .records
                     .get(key)
                     .and_then(|one| one.backoff_until(self.cx));
-                if self.cx.is_absent(owner, key) && until.is_none_or(|until| now >= until) {
+                if self.cx.is_unreachable(owner, key) && until.is_none_or(|until| now >= until) {
                     self.start_claim(key, MessageQueue::default(), None, now);
                 } else {
                     // The message that follows will wait for local evidence, so start probing now.
@@ -212,7 +212,7 @@ impl<H> ClaimHandler<'_, H> {
             self.cx.work.add(Work::Merge(key, ballot.owner));
         }
         let alive = matches!(refuse.refusal, RejectionReason::Alive { .. });
-        if alive && self.cx.is_absent(ballot.owner, key) {
+        if alive && self.cx.is_unreachable(ballot.owner, key) {
             // Rule 11: the sender can reach the owner, so relay messages through it.
             self.cx.work.add(Work::Via(key, from));
         }

@@ -22,7 +22,7 @@ use crate::replica::{DeferredClaims, PendingMerges, ReplicaHandler};
 use crate::sabotage::{Break, Sabotage};
 use crate::setup::{SetupHandler, SetupState};
 use crate::view::View;
-use crate::wire::{Address, Frame, NotOwner, Pong, Promise};
+use crate::wire::{Address, Forwarded, Frame, NotOwner, Pong, Promise, Relay};
 use crate::work_queue::Work;
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::map::KeyedState;
@@ -259,7 +259,19 @@ impl<H> Cluster<H> {
         if let Frame::Deaf(isolated) = frame {
             return self.cx.links().on_isolated(shard, isolated.session, now);
         }
-        let was_silent = self.cx.on_received(shard, now);
+        let is_echo = matches!(frame, Frame::Ack(_) | Frame::Pong(_));
+        let is_alive = self.cx.paths.on_direct_frame(shard, is_echo);
+        let was_silent = is_alive && self.cx.on_received(shard, now);
+        self.handle_frame(shard, session, frame, now);
+        if was_silent {
+            self.on_responding_again(shard, now);
+        }
+        self.run_pending(now);
+    }
+
+    /// Handles a frame that has arrived on the direct link or through a witness.
+    fn handle_frame(&mut self, shard: MemberShard, session: u64, frame: Frame, now: Instant) {
+        let from = shard.member;
         match frame {
             Frame::Batch(batch) => self.replicas().on_batch(shard, session, batch, now),
             Frame::Ack(_)
@@ -301,6 +313,9 @@ impl<H> Cluster<H> {
                 }
             }
             Frame::Invite(invite) => self.maintenance().on_handover_request(from, &invite),
+            Frame::Relay(relay) if relay.key == Forwarded::KEY => {
+                self.on_forwarded(shard, session, &relay, now);
+            }
             Frame::Relay(relay) => self.lookups().on_relay(from, relay, now),
             Frame::NotOwner(not_owner) => self.on_not_owner(from, &not_owner, now),
             Frame::Offer(offer) => self.replicas().on_merge_request(shard, &offer, now),
@@ -312,10 +327,19 @@ impl<H> Cluster<H> {
             Frame::SignalAnswer(answer) => self.cx.effects.push(Effect::SignalAnswer(answer)),
             other => self.on_setup_frame(shard, other, now),
         }
-        if was_silent {
-            self.on_responding_again(shard, now);
+    }
+
+    /// Handles a frame that travels through a witness (rule 35).
+    fn on_forwarded(&mut self, sender: MemberShard, session: u64, relay: &Relay, now: Instant) {
+        match self.cx.witnesses().on_forwarded(sender, relay, now) {
+            Some((origin, Frame::Pong(_))) => self.wake_waiters(origin, now),
+            Some((origin, Frame::Claim(claim))) => {
+                self.replicas().on_claim(origin.member, &claim, now);
+                self.cx.witnesses().repeat_release(origin, claim.key);
+            }
+            Some((origin, frame)) => self.handle_frame(origin, session, frame, now),
+            None => {}
         }
-        self.run_pending(now);
     }
 
     fn on_promise(&mut self, from: MemberId, promise: Promise, now: Instant) {
@@ -404,6 +428,7 @@ impl<H> Cluster<H> {
     /// Runs all timers that are due.
     pub fn on_timeout(&mut self, now: Instant) {
         let stalled = self.detect_stall(now);
+        let cut_off = self.cx.witnesses().on_timeout(stalled, now);
         let timeouts = self.cx.detector.expire(stalled, now);
         if timeouts.isolated {
             tracing::debug!("no member is responding; their state is unknown");
@@ -412,7 +437,7 @@ impl<H> Cluster<H> {
         for shard in timeouts.ping_again {
             self.cx.links().send_ping(shard, now);
         }
-        for shard in timeouts.silent {
+        for shard in timeouts.silent.into_iter().chain(cut_off) {
             self.on_silent(shard, now);
         }
         while let Some(wake) = self.cx.timers.pop_due(now) {
@@ -503,6 +528,7 @@ impl<H> Cluster<H> {
             return self.cx.detector.assume_alone();
         }
         self.cx.links().start_grace_period(grace, now);
+        self.cx.paths.start_grace_period(now);
         self.cx.update_initiative(now);
         let is_early = |key| self.records.owned(key).is_some_and(OwnedCall::is_early);
         let (cx, setup) = (&mut self.cx, &mut self.setup);
@@ -512,6 +538,7 @@ impl<H> Cluster<H> {
 
     fn on_silent(&mut self, shard: MemberShard, now: Instant) {
         tracing::debug!(?shard, "member is not responding");
+        self.cx.witnesses().log_path(shard);
         self.cx.streams.send_missed(shard);
         self.cx.update_initiative(now);
         self.maintenance().suspect(shard, now);

@@ -147,6 +147,8 @@ reverts! {
     FallbackAtOnce = ("S3.3", "fallback-at-once"),
     /// A member serves an INVITE that it has held while it was cut off.
     HeldInviteServed = ("S3.8", "held-invite-served"),
+    /// A silent member counts as unreachable, although another member may still reach it.
+    NoWitnesses = ("35", "no-witnesses"),
 }
 
 /// Selects at most one rule to break. It is available in debug builds and with the feature

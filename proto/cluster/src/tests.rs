@@ -21,4 +21,5 @@ mod scenario;
 mod script;
 mod shard_silence;
 mod uncovered;
+mod witnesses;
 mod world;

@@ -4,6 +4,7 @@ mod allow;
 mod apps;
 mod b2bua_failure;
 mod bodies;
+mod bridged_partition;
 mod call_end;
 mod call_setup;
 mod cdr;

@@ -312,3 +312,24 @@ fn confirmed_unregister_survives_takeover() {
     let gone = ControlResponse::Signal(Err(SignalError::NoCall));
     assert_eq!(again, Some(gone));
 }
+
+/// PROTOCOL.md rule 35.
+#[test]
+fn both_sites_see_the_same_bindings_through_an_edge() {
+    for registers_before_the_cut in [true, false] {
+        let mut world = super::bridged_partition::sites();
+        let mut ua = Ua::new(&mut world);
+        if registers_before_the_cut {
+            ua.register(&mut world, 0, DESK);
+        }
+        super::bridged_partition::cut_sites(&mut world);
+        ua.register(&mut world, 0, DESK);
+        let east = ua.register(&mut world, 2, "<sip:mobile@192.0.2.9>");
+        assert_eq!(east.len(), 2);
+        world.advance(5 * SECOND);
+        for node in 0..5 {
+            assert_eq!(ua.register(&mut world, node, ""), east);
+        }
+        assert_eq!(contacts(&mut world).len(), 2, "one owner");
+    }
+}

@@ -21,7 +21,7 @@ pub(crate) fn expected(name: &str) -> Expected {
     }
     let holds = [
         "B ", "S kept", "F kept", "W ", "H fixed", "N kept", "N duty", "NW ", "R kept", "E kept",
-        "V kept", "P kept",
+        "G kept", "V kept", "P kept",
     ];
     if holds.iter().any(|letter| name.starts_with(letter)) {
         Expected::Holds
@@ -38,7 +38,7 @@ pub(crate) fn names() -> impl Iterator<Item = &'static str> {
 
 /// The known violations: configuration, invariant, and the states or walk steps needed to find it.
 #[rustfmt::skip]
-const VIOLATIONS: [(&str, Invariants, usize); 168] = [
+const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("A draft copies=2 ack=all f=1 G1", Invariants::LOST_OR_FORKED, 8176),
     ("A draft copies=2 ack=all f=1 G2", Invariants::TWO_IN_EPOCH, 14_930),
     ("A draft copies=2 ack=all f=1 cseq", Invariants::CSEQ, 14_972),
@@ -114,6 +114,12 @@ const VIOLATIONS: [(&str, Invariants, usize); 168] = [
     ("P -committed", Invariants::ROLLED_BACK, 200_000),
     ("P -lease", Invariants::CSEQ, 200_000),
     ("P -keep_ends", Invariants::RESURRECTION, 200_000),
+    ("G -search", Invariants::TWO_OWNERS, 100_000),
+    ("G -early", Invariants::LATE_ADOPTION, 100_000),
+    ("G -deadline", Invariants::LATE_ADOPTION, 100_000),
+    ("G -reverse", Invariants::UNSERVED, 100_000),
+    ("G -one_way", Invariants::UNSERVED, 100_000),
+    ("G -claims", Invariants::LOST_OR_FORKED, 100_000),
     ("E -wait", Invariants::NEEDLESS_ADOPTION, 1000),
     ("E -majority", Invariants::NEEDLESS_ADOPTION, 1000),
     ("E -own_silence", Invariants::NEEDLESS_ADOPTION, 1000),

@@ -6,6 +6,7 @@
 //! - D: more faults than the protocol tolerates.
 //! - E: early adoption.
 //! - F: one INVITE that reaches two members.
+//! - G: links that fail between members that a witness still reaches.
 //! - H: known gaps in the rules, and their remedies.
 //! - N, NW and NX: named records.
 //! - P: a call across a partition and its heal.
@@ -50,6 +51,7 @@ pub(crate) fn all() -> Vec<Configuration> {
         stall::walks,
         submodels::recoveries,
         submodels::early_adoptions,
+        submodels::indirect_paths,
         submodels::stream_hosts,
         submodels::divergences,
     ] {

@@ -3,7 +3,7 @@
 use super::table::{ALL, Method, Table, with};
 use crate::invariant::Invariants;
 use crate::rules::Rules;
-use crate::{divergence, duplicate_invite, early_adoption, setup, stores, stream_host};
+use crate::{divergence, duplicate_invite, early_adoption, setup, stores, stream_host, witnesses};
 
 pub(super) fn setups(table: &mut Table) {
     let mut add = |what, rules| {
@@ -132,6 +132,30 @@ pub(super) fn early_adoptions(table: &mut Table) {
     add("-majority", with!(of(3), majority: false));
     add("-closed_port", with!(of(3), closed_port: false));
     add("-own_silence", with!(of(3), own_silence: false));
+}
+
+pub(super) fn indirect_paths(table: &mut Table) {
+    let kept = witnesses::Rules {
+        search: true,
+        early: true,
+        deadline: true,
+        reverse: true,
+        one_way: true,
+        claims: true,
+    };
+    for (name, rules) in [
+        ("G kept", kept),
+        ("G -search", with!(kept, search: false)),
+        ("G -early", with!(kept, early: false)),
+        ("G -deadline", with!(kept, deadline: false)),
+        ("G -reverse", with!(kept, reverse: false)),
+        ("G -one_way", with!(kept, one_way: false)),
+        ("G -claims", with!(kept, claims: false)),
+    ] {
+        let wanted = Invariants::TWO_OWNERS.and(Invariants::LOST_OR_FORKED);
+        let wanted = wanted.and(Invariants::LATE_ADOPTION.and(Invariants::UNSERVED));
+        table.add(name, Method::Witnesses(rules), Rules::kept(), wanted);
+    }
 }
 
 pub(super) fn stream_hosts(table: &mut Table) {

@@ -309,17 +309,17 @@ impl<H> Cluster<H> {
         trips
     }
 
-    /// Returns the live member on `node`, if it is linked and not silent. Both its first shard and
-    /// the shard for `key` are checked, because the latter may be the only one that is being
-    /// probed.
+    /// Returns the live member on `node`, if it responds on its link or through a witness. Both its
+    /// first shard and the shard for `key` are checked, because the latter may be the only one that
+    /// is being probed.
     #[must_use]
     pub fn reachable(&self, node: NodeId, key: Option<CallId>) -> Option<MemberId> {
         let member = self.cx.view().node(node)?.id;
         let first = MemberShard::first(member);
-        let linked = self.cx.streams.session(first).is_some();
         let shard = key.map_or(first, |key| self.cx.topology.shard_of(member, key));
-        let detector = &self.cx.detector;
-        let silent = detector.is_silent(first) || detector.is_silent(shard);
+        let linked = self.cx.streams.session(first).is_some()
+            || self.cx.paths.witness(shard, &self.cx.detector).is_some();
+        let silent = self.cx.is_cut_off(first) || self.cx.is_cut_off(shard);
         (self.cx.view().is_live(member) && linked && !silent).then_some(member)
     }
 

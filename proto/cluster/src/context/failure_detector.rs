@@ -408,6 +408,24 @@ impl FailureDetector {
         Some(due.max(self.grace_ended_at))
     }
 
+    /// Returns each shard from which a reply is due, and when to search for an indirect path to it
+    /// (rule 35). That leaves three quarters of the base timeout until it becomes silent.
+    pub(super) fn overdue(&self) -> impl Iterator<Item = (MemberShard, Instant)> + '_ {
+        self.awaited.iter().filter_map(|shard| {
+            let contact = self.contacts.get(shard)?;
+            let since = contact
+                .due_since?
+                .max(contact.received.unwrap_or(Instant::START));
+            let lead = self.base_timeout(contact) / 4 * 3;
+            // A grace period may end at any moment.
+            let timeout = match contact.unconfirmed {
+                true => self.base_timeout(contact),
+                false => self.silence(contact),
+            };
+            Some((*shard, since + timeout.saturating_sub(lead)))
+        })
+    }
+
     /// Returns when a shard may next become silent, or the grace period ends.
     #[must_use]
     pub(crate) fn next_deadline(&self) -> Option<Instant> {

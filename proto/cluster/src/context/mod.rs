@@ -8,6 +8,7 @@ mod ack_validity;
 mod clocks;
 mod effect_queue;
 pub(crate) mod failure_detector;
+mod indirect_paths;
 mod initiative;
 mod links;
 mod majority;
@@ -19,6 +20,7 @@ mod takeover_log;
 mod timers;
 mod topology;
 mod waiters;
+mod witnesses;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,6 +29,7 @@ use smallvec::SmallVec;
 
 use self::effect_queue::EffectQueue;
 use self::failure_detector::FailureDetector;
+use self::indirect_paths::IndirectPaths;
 use self::initiative::Initiative;
 use self::links::LinkHandler;
 use self::majority::Majority;
@@ -38,6 +41,7 @@ use self::timers::Timers;
 use self::topology::Topology;
 pub(crate) use self::topology::{MemberShard, ViewChange};
 use self::waiters::Waiters;
+use self::witnesses::WitnessHandler;
 use crate::effect::Effect;
 use crate::named_record::RecordKinds;
 use crate::policy::Replication;
@@ -75,6 +79,7 @@ pub(crate) struct ClusterContext<H> {
     pub(crate) majority: Majority,
     pub(crate) initiative: Initiative,
     pub(crate) detector: FailureDetector,
+    pub(crate) paths: IndirectPaths,
     pub(crate) streams: Streams,
     pub(crate) waiters: Waiters,
     pub(crate) timers: Timers,
@@ -109,6 +114,7 @@ impl<H> ClusterContext<H> {
             sabotage: Sabotage::default(),
             topology: Topology::new(view),
             majority: Majority::default(),
+            paths: IndirectPaths::default(),
             initiative: Initiative::default(),
             streams: Streams::default(),
             waiters: Waiters::default(),
@@ -142,6 +148,10 @@ impl<H> ClusterContext<H> {
         }
     }
 
+    pub(crate) fn witnesses(&mut self) -> WitnessHandler<'_, H> {
+        WitnessHandler { cx: self }
+    }
+
     /// Returns whether a test has sabotaged this rule.
     pub(crate) fn breaks(&self, rule: Break) -> bool {
         self.sabotage.breaks(rule)
@@ -165,7 +175,11 @@ impl<H> ClusterContext<H> {
         // An isolated member sends nothing.
         let sends = |_: &Instant| !self.detector.is_isolated();
         let lingering = self.streams.lingering.filter(sends);
-        [timer, silence, lingering].into_iter().flatten().min()
+        let paths = self.paths.next_deadline(&self.detector).filter(sends);
+        [timer, silence, lingering, paths]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     // ---- views and links ----
@@ -176,6 +190,7 @@ impl<H> ClusterContext<H> {
         view: Arc<View>,
         now: Instant,
     ) -> (ViewChange, BTreeSet<MemberId>) {
+        self.paths.on_view(now);
         let port_closed = &mut self.majority.port_closed;
         port_closed.retain(|one| view.member(*one).is_some());
         let linked = self.streams.shards().map(|shard| shard.member);
@@ -199,6 +214,7 @@ impl<H> ClusterContext<H> {
     /// session, which it would continue on its return (rule 37).
     pub(crate) fn forget(&mut self, member: MemberId) {
         self.detector.forget(member);
+        self.paths.forget(member);
         let is_linked = self.streams.session(MemberShard::first(member)).is_some();
         if self.view().is_finally_gone(member) || !is_linked {
             self.streams.forget(member);
@@ -254,16 +270,45 @@ impl<H> ClusterContext<H> {
         self.view().is_gone(member) || self.detector.is_silent(self.topology.shard_of(member, key))
     }
 
+    /// Returns whether `member` is absent and does not respond through a witness either (rule 35).
+    pub(crate) fn is_unreachable(&self, member: MemberId, key: CallId) -> bool {
+        self.view().is_gone(member) || self.is_cut_off(self.topology.shard_of(member, key))
+    }
+
+    /// Returns whether `shard` is silent and has no indirect path. A search for one is awaited
+    /// unless the member's port is closed.
+    pub(crate) fn is_cut_off(&self, shard: MemberShard) -> bool {
+        let is_closed = || self.majority.port_closed.contains(&shard.member);
+        self.detector.is_silent(shard)
+            && !self.paths.is_proven(shard)
+            && (!self.paths.is_searching(shard) || is_closed())
+    }
+
+    /// Returns the witness through which frames for `key` are sent to `member`, if they are.
+    pub(crate) fn witness(&self, member: MemberId, key: CallId) -> Option<MemberShard> {
+        let shard = self.topology.shard_of(member, key);
+        self.paths.witness(shard, &self.detector)
+    }
+
+    /// Returns whether `member` is present, or may respond through a witness.
+    pub(crate) fn is_reachable(&self, member: MemberId, key: CallId) -> bool {
+        let shard = self.topology.shard_of(member, key);
+        let has_link = self.streams.session(shard).is_some()
+            || self.detector.is_silent(shard)
+            || self.paths.is_proven(shard);
+        has_link && !self.is_unreachable(member, key)
+    }
+
     /// Returns whether `member` is linked and not absent.
     pub(crate) fn is_present(&self, member: MemberId, key: CallId) -> bool {
         self.session(member, key).is_some() && !self.is_absent(member, key)
     }
 
-    /// Returns whether `member` is present, or may be alive but has not yet responded in this grace
-    /// period.
+    /// Returns whether `member` is reachable, or may be alive but has not yet responded in this
+    /// grace period.
     pub(crate) fn may_reply(&self, member: MemberId, key: CallId) -> bool {
         let shard = || self.topology.shard_of(member, key);
-        self.is_present(member, key)
+        self.is_reachable(member, key)
             || (!self.view().is_gone(member) && self.detector.is_unconfirmed(shard()))
     }
 
@@ -312,14 +357,20 @@ impl<H> ClusterContext<H> {
     pub(crate) fn holds_majority(&self, key: CallId) -> bool {
         self.majority.is_held(&self.topology, |member| {
             let shard = self.topology.shard_of(member, key);
-            !self.view().is_gone(member) && self.detector.is_responsive(shard)
+            let is_indirect = self.detector.is_silent(shard) && self.paths.is_proven(shard);
+            !self.view().is_gone(member) && (self.detector.is_responsive(shard) || is_indirect)
         })
     }
 
     /// Returns whether too few members respond to act for the cluster, regardless of the call.
     pub(crate) fn is_in_minority(&self) -> bool {
-        let responds = |member| self.streams.responds(member, &self.detector);
+        let responds = |member| self.responds(member);
         !self.majority.is_held(&self.topology, responds)
+    }
+
+    /// Returns whether some shard of `member` responds, on its link or through a witness.
+    fn responds(&self, member: MemberId) -> bool {
+        self.streams.responds(member, &self.detector) || self.paths.reaches(member)
     }
 
     /// Returns whether `owner` has restarted or left, and so cannot be across a partition.
@@ -340,7 +391,7 @@ impl<H> ClusterContext<H> {
 
     /// Notes whether more than half of the settled view responds.
     pub(crate) fn update_initiative(&mut self, now: Instant) {
-        let responds = |member| self.streams.responds(member, &self.detector);
+        let responds = |member| self.responds(member);
         let (responding, is_most) = self.majority.count(&self.topology, responds);
         self.initiative.update(responding, is_most, now);
     }
@@ -408,6 +459,7 @@ impl<H> ClusterContext<H> {
     pub(crate) fn probe(&mut self, member: MemberId, key: CallId, now: Instant) -> Instant {
         let shard = self.topology.shard_of(member, key);
         self.waiters.insert(shard, key);
+        self.witnesses().expedite(shard, now);
         self.links().ping(shard, now)
     }
 
@@ -499,11 +551,11 @@ impl<H> ClusterContext<H> {
         self.topology.proposed(key, 1, avoid).first().copied()
     }
 
-    /// Returns the first member at the record's position that is neither absent nor in `excluded`
-    /// (NAMES.md N2).
+    /// Returns the first member at the record's position that is neither unreachable nor in
+    /// `excluded` (NAMES.md N2).
     pub(crate) fn first_at(&self, key: CallId, excluded: &[MemberId]) -> Option<MemberId> {
         let places = self.view().places(key.position, usize::MAX);
-        let is_present = |one: &MemberId| *one == self.me() || !self.is_absent(*one, key);
+        let is_present = |one: &MemberId| *one == self.me() || !self.is_unreachable(*one, key);
         let mut places = places.into_iter();
         places.find(|one| is_present(one) && !excluded.contains(one))
     }
@@ -622,6 +674,9 @@ impl<H> ClusterContext<H> {
     }
 
     pub(crate) fn send_shard(&mut self, to: MemberShard, frame: Frame) {
+        if let Some(witness) = self.paths.witness(to, &self.detector) {
+            return self.witnesses().send(witness, to, &frame);
+        }
         // Rule 26: an isolated member sends nothing, so that the others take over.
         if !self.detector.is_isolated() {
             self.effects.send(to, frame);

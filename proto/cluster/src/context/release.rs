@@ -114,6 +114,13 @@ impl PendingReleases {
         }
     }
 
+    /// Returns the mark of a release of `key` that `to` has not confirmed.
+    pub(super) fn mark(&self, to: MemberShard, key: CallId) -> Option<ReleaseMark> {
+        let due = self.0.get(&to)?;
+        let sent = || due.sent.get(&key).map(|(mark, _)| *mark);
+        due.unsent.get(&key).copied().or_else(sent)
+    }
+
     /// The members that have not confirmed a release of `key`.
     pub(crate) fn awaiting(&self, key: CallId) -> impl Iterator<Item = MemberId> + '_ {
         let has =

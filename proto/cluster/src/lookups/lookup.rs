@@ -13,6 +13,7 @@
 
 use smallvec::SmallVec;
 
+use crate::context::MemberShard;
 use crate::message_queue::MessageQueue;
 use crate::wire::Members;
 use callring_base::ids::{Ballot, MemberId};
@@ -44,6 +45,15 @@ pub(super) struct RelayAttempt {
     pub(super) stamp: Instant,
     /// The session used, or `None` if there was no link and nothing was sent.
     pub(super) session: Option<u64>,
+    /// The witness that they were sent through, if any (rule 35).
+    pub(super) witness: Option<MemberShard>,
+}
+
+impl RelayAttempt {
+    /// Returns whether frames now go through a `witness` that the messages were not sent through.
+    pub(super) fn is_rerouted(&self, witness: Option<MemberShard>) -> bool {
+        witness.is_some() && witness != self.witness
+    }
 }
 
 /// The last known ballot and replica set of a call owned elsewhere.

@@ -60,7 +60,9 @@ impl<H> LookupHandler<'_, H> {
         };
         let unanswered = lookup.asked.iter().copied();
         let pending: MemberList = unanswered
-            .filter(|member| !lookup.answered.contains(member) && !self.cx.is_absent(*member, key))
+            .filter(|member| {
+                !lookup.answered.contains(member) && !self.cx.is_unreachable(*member, key)
+            })
             .collect();
         if !pending.is_empty() {
             // Queries and replies can be lost with a link.
@@ -102,7 +104,7 @@ impl<H> LookupHandler<'_, H> {
         lookup.asked_at = now;
         // Members that are already silent are queried but not waited for.
         let mut waited = fresh.clone();
-        waited.retain(|member| !self.cx.is_absent(*member, key));
+        waited.retain(|member| !self.cx.is_unreachable(*member, key));
         for member in &fresh {
             self.locate(*member, key, now);
         }
@@ -227,7 +229,7 @@ impl<H> LookupHandler<'_, H> {
     fn forget_unconfirmed_owner(&mut self, key: CallId) {
         let known = self.lookups.known(key);
         let unconfirmed = known.is_some_and(|known| {
-            known.members.is_empty() && self.cx.is_absent(known.ballot.owner, key)
+            known.members.is_empty() && self.cx.is_unreachable(known.ballot.owner, key)
         });
         if let Some(lookup) = self.lookups.open.get_mut(&key).filter(|_| unconfirmed) {
             lookup.known = None;

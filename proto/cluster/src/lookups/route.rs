@@ -1,6 +1,6 @@
 //! Routes messages from any member to the owner of their call.
 //!
-//! If the owner is silent, the successor is asked to take over (rule 9). If this member is the
+//! If the owner is unreachable, the successor is asked to take over (rule 9). If this member is the
 //! successor, it starts a claim.
 
 use rand::RngExt as _;
@@ -170,12 +170,14 @@ impl<H> LookupHandler<'_, H> {
     }
 
     fn advance_relayed(&mut self, key: CallId, relayed: RelayAttempt, now: Instant) {
-        let RelayAttempt { to, stamp, session } = relayed;
+        let RelayAttempt {
+            to, stamp, session, ..
+        } = relayed;
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
             return;
         };
         let shard = self.cx.topology.shard_of(to, key);
-        if self.cx.is_absent(to, key) {
+        if self.cx.is_unreachable(to, key) {
             // Rule 9 and SIP.md S3.6: resend unanswered messages to the next owner.
             lookup.reset();
             let known = lookup.known.as_ref();
@@ -183,11 +185,15 @@ impl<H> LookupHandler<'_, H> {
                 lookup.excluded.push(to);
             }
             self.decide(key, now);
-        } else if self.cx.streams.session(shard) != session {
-            // Messages in flight may have been lost with the link.
+        } else if self.cx.streams.session(shard) != session
+            || relayed.is_rerouted(self.cx.witness(to, key))
+        {
+            // Messages in flight may have been lost with the link or the witness.
             lookup.reset();
             self.decide(key, now);
-        } else if !self.cx.detector.echoed_since(shard, stamp) {
+        } else if !self.cx.detector.echoed_since(shard, stamp)
+            && !self.cx.paths.echoed_since(shard, stamp)
+        {
             self.cx.watch(to, key);
             self.cx.timers.revisit(now + RELAY_KEEP, key);
         } else if now.since(stamp) < RELAY_KEEP {
@@ -225,7 +231,7 @@ impl<H> LookupHandler<'_, H> {
         }
         let excluded = lookup.excluded.clone();
         let reported = !has_replica && lookup.reported == Some(known.ballot);
-        let present = !reported && !self.cx.is_absent(owner, key);
+        let present = !reported && !self.cx.is_unreachable(owner, key);
         if owner != self.cx.me() && !excluded.contains(&owner) && present {
             return self.relay_all(key, owner, None, now);
         }
@@ -235,8 +241,8 @@ impl<H> LookupHandler<'_, H> {
         }
         // Rule 9: the successor is the first listed member that is not silent.
         let mut members = known.members.iter().copied();
-        let successor =
-            members.find(|member| !excluded.contains(member) && !self.cx.is_absent(*member, key));
+        let successor = members
+            .find(|member| !excluded.contains(member) && !self.cx.is_unreachable(*member, key));
         match successor {
             Some(successor) if successor == self.cx.me() => self.take_over(key, now),
             Some(successor) => self.relay_all(key, successor, Some(known.ballot), now),
@@ -247,7 +253,7 @@ impl<H> LookupHandler<'_, H> {
     /// Returns the successor to which this member is handing the call over, unless it is absent.
     fn handed_to(&self, key: CallId) -> Option<MemberId> {
         let successor = self.records.get(key)?.successor()?;
-        (!self.cx.is_absent(successor, key)).then_some(successor)
+        (!self.cx.is_unreachable(successor, key)).then_some(successor)
     }
 
     /// Reclaims a call that this member was fenced from, once the new owner's record is overdue
@@ -316,7 +322,12 @@ impl<H> LookupHandler<'_, H> {
     }
 
     fn relay_one(&mut self, key: CallId, to: MemberId, routed: &RoutedMessage, now: Instant) {
-        if self.cx.is_absent(to, key) {
+        // Earlier messages must be resent if the witness has changed.
+        let witness = self.cx.witness(to, key);
+        let is_rerouted = self.lookups.open.get(&key).is_some_and(|lookup| {
+            matches!(lookup.phase, LookupPhase::Relayed(sent) if sent.is_rerouted(witness))
+        });
+        if is_rerouted || self.cx.is_unreachable(to, key) {
             return self.advance_lookup(key, now);
         }
         self.await_receipt(key, to, now);
@@ -327,9 +338,14 @@ impl<H> LookupHandler<'_, H> {
     /// Pings the member that messages are about to be relayed to, and waits for its echo.
     fn await_receipt(&mut self, key: CallId, to: MemberId, now: Instant) {
         let stamp = self.cx.probe(to, key, now);
-        let session = self.cx.session(to, key);
+        let (session, witness) = (self.cx.session(to, key), self.cx.witness(to, key));
         if let Some(lookup) = self.lookups.open.get_mut(&key) {
-            lookup.phase = LookupPhase::Relayed(RelayAttempt { to, stamp, session });
+            lookup.phase = LookupPhase::Relayed(RelayAttempt {
+                to,
+                stamp,
+                session,
+                witness,
+            });
             self.cx.timers.revisit(now + RELAY_KEEP, key);
         }
     }

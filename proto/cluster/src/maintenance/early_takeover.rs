@@ -42,7 +42,7 @@ impl Abandonments {
         key: CallId,
     ) -> bool {
         let abandoned = !key.is_name() && self.is_confirmed(owner);
-        cx.view().is_gone(owner) || abandoned && cx.is_absent(owner, key)
+        cx.view().is_gone(owner) || abandoned && cx.is_unreachable(owner, key)
     }
 }
 

@@ -50,7 +50,7 @@ impl<H> MaintenanceHandler<'_, H> {
     pub(crate) fn query_witnesses(&mut self, now: Instant) {
         let (silence, mut subjects) = (self.cx.policy.silence, BTreeMap::new());
         self.jobs.suspicions.retain(|shard, one| {
-            self.cx.detector.is_silent(*shard) && now.since(one.since) < silence * QUERY_PERIOD.end
+            self.cx.is_cut_off(*shard) && now.since(one.since) < silence * QUERY_PERIOD.end
         });
         for (shard, suspicion) in &mut self.jobs.suspicions {
             suspicion.witnesses.clear();

@@ -134,8 +134,8 @@ impl<H> RecordTable<H> {
             return false;
         };
         let mut listed = record.listed().map(|member| cx.topology.current_id(member));
-        let successor = listed.find(|member| !cx.is_absent(*member, key));
-        cx.is_absent(record.ballot.owner, key) && successor == Some(cx.me())
+        let successor = listed.find(|member| !cx.is_unreachable(*member, key));
+        cx.is_unreachable(record.ballot.owner, key) && successor == Some(cx.me())
     }
 
     pub(super) fn owned(&self, key: CallId) -> Option<&OwnedCall<H>> {

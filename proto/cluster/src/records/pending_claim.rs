@@ -335,7 +335,7 @@ impl PendingClaim {
             .chain(self.owner())
             .chain(self.asked.iter().copied())
             .filter(|member| *member != cx.me() && !self.granted.contains(member))
-            .filter(|member| !cx.is_absent(*member, best.key))
+            .filter(|member| !cx.is_unreachable(*member, best.key))
             .collect()
     }
 

@@ -198,7 +198,7 @@ impl<H> ReplicaHandler<'_, H> {
             return Some(());
         }
         let (to, request) = (pending.to, replica.merge_request(now));
-        if !self.cx.is_absent(to, key) {
+        if !self.cx.is_unreachable(to, key) {
             self.cx.send(to, key, Frame::Offer(request));
         }
         Some(())

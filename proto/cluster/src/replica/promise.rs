@@ -55,7 +55,7 @@ impl<H> ReplicaHandler<'_, H> {
             Some(owner)
                 if owner != from
                     && owner != self.cx.me()
-                    && !self.cx.is_absent(owner, key)
+                    && !self.cx.is_unreachable(owner, key)
                     && !self.cx.breaks(Break::PromiseOnHearsay) =>
             {
                 self.cx.probe(owner, key, now);
@@ -118,7 +118,7 @@ impl<H> ReplicaHandler<'_, H> {
                 (None, Some(held))
                     if held.owner != from
                         && claim.owner != OwnerReply::Yielded
-                        && !self.cx.is_absent(held.owner, key) =>
+                        && !self.cx.is_unreachable(held.owner, key) =>
                 {
                     if claim.owner == OwnerReply::StillOwner {
                         let refusal = RejectionReason::Alive { ballot: held };

@@ -236,7 +236,7 @@ impl<H> SetupHandler<'_, H> {
         let rival = table.rival(reservation).filter(|_| rejects)?;
         let merged = rival.outcome != Some(InviteOutcome::Refused)
             && rival.fallback_sent().is_none()
-            && !self.cx.is_absent(rival.owner.member, rival.key);
+            && !self.cx.is_unreachable(rival.owner.member, rival.key);
         merged.then_some(ReservationResult::Merged)
     }
 

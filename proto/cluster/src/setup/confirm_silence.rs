@@ -117,7 +117,7 @@ impl<H> SetupHandler<'_, H> {
         let SilenceQuery { member, shard } = query;
         let subject = MemberShard { member, shard };
         // The last contact may be old, or there may be none. Ping now; the query will be repeated.
-        let silent = self.cx.view().is_gone(member) || self.cx.detector.is_silent(subject);
+        let silent = self.cx.view().is_gone(member) || self.cx.is_cut_off(subject);
         let responsive = member == self.cx.me() || !silent;
         if member != self.cx.me() && !silent {
             self.cx.links().ping(subject, now);

@@ -73,7 +73,7 @@ impl<H> SetupHandler<'_, H> {
                 self.setup.ran_at.insert(owner, echo);
             }
             let gone = self.cx.is_gone_for_good(owner);
-            if !gone && !self.cx.detector.is_silent(owner) {
+            if !gone && !self.cx.is_cut_off(owner) {
                 self.setup.absent.remove(&owner);
                 continue;
             }
@@ -180,7 +180,7 @@ impl<H> SetupHandler<'_, H> {
             .collect();
         let at = holders.iter().position(|one| *one == self.cx.me())?;
         let before = holders.iter().take(at);
-        let present = before.filter(|one| self.cx.is_present(**one, key));
+        let present = before.filter(|one| self.cx.is_reachable(**one, key));
         u32::try_from(present.count()).ok()
     }
 
@@ -220,7 +220,7 @@ impl<H> SetupHandler<'_, H> {
             });
         }
         let (holders, me) = (self.cx.holders(key.position), self.cx.me());
-        let present = |one: &MemberId| *one != me && self.cx.is_present(*one, key);
+        let present = |one: &MemberId| *one != me && self.cx.is_reachable(*one, key);
         let others: Arbiters = holders.into_iter().filter(present).collect();
         let Some(entry) = self.setup.table.by_key(key) else {
             return;

@@ -168,7 +168,7 @@ impl<H> SetupHandler<'_, H> {
         (flow, bytes): (Flow, Bytes),
         now: Instant,
     ) {
-        if owner != self.cx.me() && !self.cx.is_absent(owner, key) {
+        if owner != self.cx.me() && !self.cx.is_unreachable(owner, key) {
             let message = (flow.clone(), bytes.clone());
             self.keep(transaction, (key, Some(key), None), owner, message, now);
         }

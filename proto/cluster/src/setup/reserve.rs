@@ -59,7 +59,7 @@ impl<H> SetupHandler<'_, H> {
                 if !decided {
                     self.arbitrate(self.cx.me(), reservation.clone(), now);
                 }
-            } else if Some(member) != asked && self.cx.is_present(member, key) {
+            } else if Some(member) != asked && self.cx.is_reachable(member, key) {
                 self.queue_reservation(member, false, reservation.clone());
             }
         }
@@ -275,7 +275,7 @@ impl<H> SetupHandler<'_, H> {
         }
         self.setup.table.set_outcome(key, outcome, now);
         for member in arbiters {
-            if member != self.cx.me() && self.cx.is_present(member, key) {
+            if member != self.cx.me() && self.cx.is_reachable(member, key) {
                 let shard = self.cx.topology.shard_of(member, key);
                 let outcomes = self.setup.outcomes.entry(shard).or_default();
                 outcomes.push((key, outcome));

@@ -6,6 +6,7 @@
 
 mod codec;
 mod envelope;
+mod forwarded;
 mod frame;
 mod hello;
 mod named_record;
@@ -16,6 +17,7 @@ mod setup;
 pub use codec::{Address, DecodeError, HEADER_BYTES, Header, decode, encode, peek, split};
 #[doc(hidden)]
 pub use envelope::strip_envelope;
+pub(crate) use forwarded::Forwarded;
 pub use frame::{
     Abandoned, AntiEntropySummary, Bans, Batch, Claim, ClaimRejection, Frame, Gaps,
     HandoverRequest, Isolated, Keys, Locate, LocateResult, Located, Missed, Ping, Pong, Promise,

@@ -1,0 +1,165 @@
+//! The indirect paths of one shard: the witnesses through which other shards still respond when
+//! their direct links do not (PROTOCOL.md rule 35). All state is per member shard, none per call.
+//!
+//! ```text
+//!   New -> AskedFew -> AskedAll -> Failed
+//!           ^     |        |         |
+//!           |     v  echo  v         v
+//!      Checking <-> Confirmed <------+
+//! ```
+
+use std::collections::BTreeMap;
+
+use super::failure_detector::FailureDetector;
+use super::topology::MemberShard;
+use crate::token_bucket::TokenBucket;
+use callring_base::ids::MemberId;
+use callring_base::time::Instant;
+
+/// The progress of the search for a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// The search is about to start.
+    New,
+    /// The most likely witnesses have been sent a ping.
+    AskedFew,
+    /// All witnesses have been sent a ping.
+    AskedAll,
+    /// No echo has returned, in the search and in this many retries.
+    Failed(u32),
+    /// The latest ping was echoed.
+    Confirmed,
+    /// The current witness has been sent another ping.
+    Checking,
+}
+
+/// The indirect path to one member shard, or the search for it.
+#[derive(Debug)]
+pub(super) struct Path {
+    pub(super) phase: Phase,
+    /// When the next step is due. It is `None` for a member that is not live.
+    pub(super) due: Option<Instant>,
+    pub(super) witness: Option<MemberShard>,
+    /// The latest timestamp echoed on the path. Without one, `witness` has only delivered a frame
+    /// from the shard.
+    pub(super) echo: Option<Instant>,
+    /// Echoes of earlier timestamps prove nothing.
+    pub(super) since: Instant,
+    pub(super) pinged: Instant,
+    /// The shard finds this member silent, although its own frames may still arrive.
+    pub(super) is_requested: bool,
+    /// How often the current search was restarted because this member stalled.
+    pub(super) restarts: u8,
+}
+
+impl Path {
+    pub(super) fn new(phase: Phase, now: Instant) -> Self {
+        Self {
+            phase,
+            due: Some(now),
+            witness: None,
+            echo: None,
+            since: now,
+            pinged: now,
+            is_requested: false,
+            restarts: 0,
+        }
+    }
+
+    pub(super) fn is_searching(&self) -> bool {
+        matches!(self.phase, Phase::New | Phase::AskedFew | Phase::AskedAll)
+    }
+}
+
+/// The paths to the member shards whose direct link is in doubt.
+#[derive(Debug)]
+pub(crate) struct IndirectPaths {
+    pub(super) all: BTreeMap<MemberShard, Path>,
+    /// The allowance for the pings of searches that ask all witnesses.
+    pub(super) budget: TokenBucket,
+}
+
+impl Default for IndirectPaths {
+    fn default() -> Self {
+        Self {
+            all: BTreeMap::new(),
+            budget: TokenBucket::new(100, 1_024),
+        }
+    }
+}
+
+impl IndirectPaths {
+    /// Returns the witness through which frames for `shard` are sent, if they are.
+    pub(crate) fn witness(
+        &self,
+        shard: MemberShard,
+        detector: &FailureDetector,
+    ) -> Option<MemberShard> {
+        let path = self.all.get(&shard)?;
+        path.witness
+            .filter(|_| path.is_requested || detector.is_silent(shard))
+    }
+
+    /// Returns whether `shard` responds through a witness.
+    pub(crate) fn is_proven(&self, shard: MemberShard) -> bool {
+        self.all.get(&shard).is_some_and(|path| path.echo.is_some())
+    }
+
+    /// Returns whether some shard of `member` responds through a witness.
+    pub(crate) fn reaches(&self, member: MemberId) -> bool {
+        let paths = self.all.range(MemberShard::first(member)..);
+        let mut paths = paths.take_while(|(shard, _)| shard.member == member);
+        paths.any(|(_, path)| path.echo.is_some())
+    }
+
+    /// Returns whether a path to `shard` may still be found in time to prevent a takeover.
+    pub(super) fn is_searching(&self, shard: MemberShard) -> bool {
+        self.all.get(&shard).is_some_and(Path::is_searching)
+    }
+
+    /// Returns whether `shard` has echoed a timestamp at or after `since` through a witness.
+    pub(crate) fn echoed_since(&self, shard: MemberShard, since: Instant) -> bool {
+        let path = self.all.get(&shard);
+        path.is_some_and(|path| path.echo >= Some(since))
+    }
+
+    /// Notes a frame on the direct link, and returns whether it counts as a sign of life.
+    ///
+    /// If the link has failed only towards the shard, its frames arrive but its acks never will. It
+    /// must then become silent, or it would hold up outputs while no member may take over.
+    pub(crate) fn on_direct_frame(&mut self, shard: MemberShard, is_echo: bool) -> bool {
+        match self.all.get(&shard) {
+            Some(path) if path.is_requested && !is_echo => path.echo.is_none(),
+            Some(_) => self.all.remove(&shard).is_some(),
+            None => true,
+        }
+    }
+
+    /// Restarts all searches and checks, because the earlier ones prove nothing (rule 26).
+    pub(crate) fn start_grace_period(&mut self, now: Instant) {
+        self.all.retain(|_, path| path.echo.is_some());
+        for path in self.all.values_mut() {
+            (path.phase, path.due) = (Phase::Confirmed, Some(now));
+        }
+    }
+
+    /// Resumes the searches for members that were not live, because they may be now.
+    pub(super) fn on_view(&mut self, now: Instant) {
+        for path in self.all.values_mut() {
+            path.due.get_or_insert(now);
+        }
+    }
+
+    /// Drops the paths to a member that is gone.
+    pub(super) fn forget(&mut self, member: MemberId) {
+        self.all.retain(|shard, _| shard.member != member);
+    }
+
+    /// Returns when the next search starts or the next step is due.
+    pub(super) fn next_deadline(&self, detector: &FailureDetector) -> Option<Instant> {
+        let overdue = detector.overdue();
+        let new = overdue.filter(|(shard, _)| !self.all.contains_key(shard));
+        let steps = self.all.values().filter_map(|path| path.due);
+        new.map(|(_, at)| at).chain(steps).min()
+    }
+}

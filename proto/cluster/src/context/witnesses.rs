@@ -1,0 +1,337 @@
+//! Searches for a witness that still reaches a shard, and sends frames through it (PROTOCOL.md rule
+//! 35).
+//!
+//! Only an echo from the shard itself proves a path, so no witness is waited for. The search starts
+//! as soon as a reply is overdue, and normally ends before the shard becomes silent.
+
+use super::indirect_paths::{Path, Phase};
+use super::{ClusterContext, MemberShard, PINGS_PER_SECOND};
+use crate::sabotage::Revert;
+use crate::view::Role;
+use crate::wire::{self, Forwarded, Frame, Ping, Pong, Relay};
+use crate::work_queue::Work;
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::{Duration, Instant};
+
+/// How many witnesses a search asks first.
+const FIRST_WITNESSES: usize = 2;
+/// For how many times `silence` a proven path may return no echo, once the search for another has
+/// asked all witnesses. A takeover would leave two owners until the direct link is back.
+const PATIENCE: u32 = 3;
+/// The highest power of two by which `silence` is multiplied between the retries of a search.
+const BACKOFF_MAX: u32 = 4;
+/// How many times in a row a search is restarted because this member stalled.
+const RESTARTS_MAX: u8 = 3;
+
+/// Handles indirect paths, with access to the context only.
+#[derive(Debug)]
+pub(crate) struct WitnessHandler<'a, H> {
+    pub(super) cx: &'a mut ClusterContext<H>,
+}
+
+impl<H> WitnessHandler<'_, H> {
+    // ---- searching ----
+
+    /// Starts and continues the searches that are due. Returns the silent shards for which none has
+    /// found a path. `stalled` means that this member has just stalled.
+    pub(crate) fn on_timeout(&mut self, stalled: bool, now: Instant) -> Vec<MemberShard> {
+        let (detector, paths) = (&self.cx.detector, &mut self.cx.paths.all);
+        if detector.is_isolated() {
+            return Vec::new();
+        }
+        for (shard, _) in detector.overdue().filter(|(_, at)| *at <= now) {
+            // A takeover that may have begun is not interrupted by a search.
+            let phase = match detector.is_silent(shard) {
+                true => Phase::Failed(0),
+                false => Phase::New,
+            };
+            paths.entry(shard).or_insert_with(|| Path::new(phase, now));
+        }
+        let is_due = |path: &Path| path.due.is_some_and(|due| due <= now);
+        let due = paths.iter().filter(|(_, path)| is_due(path));
+        let mut due: Vec<MemberShard> = due.map(|(shard, _)| *shard).collect();
+        due.retain(|shard| self.step(*shard, stalled, now) && self.cx.detector.is_silent(*shard));
+        due
+    }
+
+    /// Takes the next step for the path to `shard`. Returns whether its search has failed.
+    fn step(&mut self, shard: MemberShard, stalled: bool, now: Instant) -> bool {
+        let Some(mut path) = self.cx.paths.all.remove(&shard) else {
+            return false;
+        };
+        let was_searching = path.is_searching();
+        if stalled && path.phase == Phase::AskedAll && path.restarts < RESTARTS_MAX {
+            // The echo may be waiting in a buffer.
+            (path.phase, path.restarts) = (Phase::New, path.restarts + 1);
+        }
+        let (phase, asked, wait) = self.plan(shard, &path, now);
+        for witness in asked {
+            let stamp = now.as_nanos();
+            self.send(witness, shard, &Frame::Ping(Ping { session: 0, stamp }));
+        }
+        let has_failed = matches!(phase, Phase::Failed(_));
+        if has_failed {
+            if path.echo.take().is_some() {
+                self.log(shard, "member no longer responds through another member");
+                path.since = now;
+            }
+            (path.witness, path.is_requested) = (None, false);
+        } else if path.is_requested {
+            // Only a direct echo ends the path, and a shard without records sends no heartbeats.
+            self.cx.links().ping(shard, now);
+        }
+        (path.phase, path.pinged) = (phase, now);
+        path.due = (!self.cx.is_gone_for_good(shard)).then_some(now + wait);
+        self.cx.paths.all.insert(shard, path);
+        has_failed && was_searching
+    }
+
+    /// Returns the next phase of `path`, the witnesses to ping now, and the duration of that phase.
+    fn plan(
+        &mut self,
+        shard: MemberShard,
+        path: &Path,
+        now: Instant,
+    ) -> (Phase, Vec<MemberShard>, Duration) {
+        let silence = self.cx.policy.silence;
+        if let (Phase::Confirmed, Some(witness)) = (path.phase, path.witness) {
+            let wait = silence + self.round_trip(shard, &[witness]);
+            return (Phase::Checking, vec![witness], wait);
+        }
+        let mut asked = self.candidates(shard, path.witness);
+        match path.phase {
+            Phase::New | Phase::Confirmed | Phase::Checking if !asked.is_empty() => {
+                asked.truncate(FIRST_WITNESSES);
+                (Phase::AskedFew, asked, silence / 4)
+            }
+            Phase::AskedFew if !asked.is_empty() => {
+                let mut wait = self.round_trip(shard, &asked);
+                wait += match path.echo {
+                    Some(_) => silence * PATIENCE,
+                    None => silence / 4,
+                };
+                // A stalled witness may have been replaced among the first, so they are repeated.
+                let mut others = asked.split_off(asked.len().min(FIRST_WITNESSES));
+                others.retain(|_| self.cx.paths.budget.take(now));
+                asked.append(&mut others);
+                (Phase::AskedAll, asked, wait)
+            }
+            Phase::Failed(retries) => {
+                // Ask the most likely witness, and one of the others in turn.
+                if asked.len() > 2 {
+                    let turn = 1 + retries as usize % (asked.len() - 1);
+                    asked = vec![asked[0], asked[turn]];
+                }
+                let is_silent = self.cx.detector.is_silent(shard);
+                let factor = 1 << retries.min(if is_silent { BACKOFF_MAX } else { 0 });
+                let wait = self.interval().max(silence * factor);
+                (Phase::Failed(retries.saturating_add(1)), asked, wait)
+            }
+            _ => (Phase::Failed(0), Vec::new(), self.interval()),
+        }
+    }
+
+    /// Returns one linked shard of each member that could reach `subject`, the most likely first:
+    /// those that respond, and among them current witnesses, edges and members of a third site.
+    fn candidates(&self, subject: MemberShard, current: Option<MemberShard>) -> Vec<MemberShard> {
+        let (cx, view) = (&*self.cx, self.cx.view());
+        if cx.sabotage.reverts(Revert::NoWitnesses) || cx.is_gone_for_good(subject) {
+            return Vec::new();
+        }
+        let paths = cx.paths.all.values().filter_map(|path| path.witness);
+        let mut in_use: Vec<MemberId> = paths.chain(current).map(|one| one.member).collect();
+        in_use.sort_unstable();
+        let site = |member| view.member(member).map(|info| &*info.meta.site);
+        let ends = [site(cx.me()), site(subject.member)];
+        let mut ranked = Vec::new();
+        for info in view.live().filter(|info| info.id != subject.member) {
+            let (member, shards) = (info.id, cx.topology.shards.get(&info.id));
+            let shard = shards.and_then(|shards| subject.shard.checked_rem(*shards));
+            let Some(witness) = shard.map(|shard| MemberShard { member, shard }) else {
+                continue;
+            };
+            // The current witness may only have stalled.
+            let responds = !cx.detector.is_silent(witness) || Some(witness) == current;
+            if responds && cx.streams.session(witness).is_some() {
+                let rank = (
+                    cx.paths.all.contains_key(&witness),
+                    in_use.binary_search(&member).is_err(),
+                    info.meta.role != Role::Edge,
+                    ends.contains(&Some(&*info.meta.site)),
+                    // The members that follow this one, which spreads the load.
+                    member < cx.me(),
+                );
+                ranked.push((rank, witness));
+            }
+        }
+        ranked.sort_unstable();
+        ranked.into_iter().map(|(_, witness)| witness).collect()
+    }
+
+    /// Returns the longest round trip to `subject` through one of `witnesses`. A witness is at most
+    /// as far from the subject as it is by way of this member.
+    fn round_trip(&self, subject: MemberShard, witnesses: &[MemberShard]) -> Duration {
+        let rtt = |shard: &MemberShard| self.cx.detector.rtt(*shard).unwrap_or_default();
+        witnesses.iter().map(rtt).max().unwrap_or_default() * 2 + rtt(&subject)
+    }
+
+    /// Returns the interval between the checks of a path. Like heartbeats, they have a capped rate.
+    fn interval(&self) -> Duration {
+        let count = u32::try_from(self.cx.paths.all.len()).unwrap_or(u32::MAX);
+        let capped = Duration::from_secs(1) * count / PINGS_PER_SECOND;
+        self.cx.policy.silence.max(capped)
+    }
+
+    /// Checks the path to `shard` as early as `silence` allows, because a call waits for its echo.
+    pub(super) fn expedite(&mut self, shard: MemberShard, now: Instant) {
+        let path = self.cx.paths.all.get_mut(&shard);
+        if let Some(path) = path.filter(|path| path.phase == Phase::Confirmed) {
+            let earliest = now.max(path.pinged + self.cx.policy.silence);
+            path.due = path.due.min(Some(earliest));
+        }
+    }
+
+    /// Logs a change of the path to a member, once per node.
+    fn log(&self, shard: MemberShard, message: &str) {
+        let is_first = self.cx.effects.address(shard).from_shard == 0 && shard.shard == 0;
+        if let Some(info) = self.cx.view().member(shard.member).filter(|_| is_first) {
+            tracing::info!(member = %info.name, "{message}");
+        }
+    }
+
+    // ---- forwarding ----
+
+    /// Sends `frame` to `to` through `witness`.
+    pub(super) fn send(&mut self, witness: MemberShard, to: MemberShard, frame: &Frame) {
+        let (ends, address) = ((self.cx.me(), to.member), self.cx.effects.address(to));
+        let is_silent = self.cx.detector.is_silent(to);
+        if let Some(forwarded) = Forwarded::new(ends, address, is_silent, frame) {
+            self.send_directly(witness, &forwarded);
+        }
+    }
+
+    fn send_directly(&mut self, to: MemberShard, forwarded: &Forwarded) {
+        if !self.cx.detector.is_isolated() {
+            self.cx.effects.send(to, forwarded.to_frame());
+        }
+    }
+
+    /// Handles a [`Forwarded`] from `sender`, as its witness or as its destination. Returns the
+    /// origin and the frame if that is for the caller to handle. A `Pong` has confirmed the path.
+    pub(crate) fn on_forwarded(
+        &mut self,
+        sender: MemberShard,
+        relay: &Relay,
+        now: Instant,
+    ) -> Option<(MemberShard, Frame)> {
+        let Some(forwarded) = Forwarded::from_relay(relay) else {
+            return self.discard(sender);
+        };
+        let (from, to) = (forwarded.from, forwarded.to);
+        if from == self.cx.me() || self.cx.view().is_gone(from) {
+            return None; // Rule 1
+        }
+        if to != self.cx.me() {
+            let header = wire::peek(&forwarded.bytes).ok();
+            // A frame passes only one witness.
+            let Some(header) = header.filter(|_| from == sender.member) else {
+                return self.discard(sender);
+            };
+            let (member, shard) = (to, header.address.to_shard);
+            let to = MemberShard { member, shard };
+            if self.cx.streams.session(to).is_some() {
+                self.send_directly(to, &forwarded);
+            }
+            return None;
+        }
+        let Some((address, frame)) = forwarded.open() else {
+            return self.discard(sender);
+        };
+        let (member, shard) = (from, address.from_shard);
+        let origin = MemberShard { member, shard };
+        if forwarded.is_silent {
+            self.on_request(origin, sender, now);
+        }
+        match frame {
+            Frame::Ping(Ping { session, stamp }) => {
+                let echo = stamp;
+                self.send(sender, origin, &Frame::Pong(Pong { session, echo }));
+                None
+            }
+            Frame::Pong(ref pong) => {
+                let echo = Instant::from_nanos(pong.echo);
+                self.on_echo(origin, sender, echo, now)?;
+                Some((origin, frame))
+            }
+            frame => Some((origin, frame)),
+        }
+    }
+
+    fn discard(&mut self, sender: MemberShard) -> Option<(MemberShard, Frame)> {
+        self.cx.stats.dropped += 1;
+        tracing::warn!(from = ?sender.member, "dropping an invalid forwarded frame");
+        None
+    }
+
+    /// Uses `witness` for frames to `origin`, which finds this member silent. Replies are due at
+    /// once, so this does not wait for an echo.
+    fn on_request(&mut self, origin: MemberShard, witness: MemberShard, now: Instant) {
+        let paths = self.cx.paths.all.entry(origin);
+        let path = paths.or_insert_with(|| Path::new(Phase::Confirmed, now));
+        path.is_requested = true;
+        if path.witness.is_none() {
+            path.witness = Some(witness);
+            if !path.is_searching() {
+                (path.phase, path.due) = (Phase::Confirmed, Some(now));
+            }
+        }
+    }
+
+    /// Notes an echo, and returns `None` if it is not awaited. The witness that returns the first
+    /// one is used.
+    fn on_echo(
+        &mut self,
+        origin: MemberShard,
+        witness: MemberShard,
+        echo: Instant,
+        now: Instant,
+    ) -> Option<()> {
+        let interval = self.interval();
+        let path = self.cx.paths.all.get_mut(&origin)?;
+        if !(path.since..=now).contains(&echo) || path.phase == Phase::Confirmed {
+            return None;
+        }
+        let is_new = path.echo.is_none();
+        (path.witness, path.echo) = (Some(witness), path.echo.max(Some(echo)));
+        (path.phase, path.restarts) = (Phase::Confirmed, 0);
+        path.due = Some(now + interval);
+        if is_new && self.cx.detector.is_silent(origin) {
+            self.log_path(origin);
+            // The path may restore the majority, for which outputs of timers wait.
+            self.cx.work.add(Work::Sweep);
+        }
+        Some(())
+    }
+
+    /// Logs that a silent shard responds through a witness, if it does.
+    pub(crate) fn log_path(&self, shard: MemberShard) {
+        if self.cx.paths.is_proven(shard) {
+            self.log(shard, "member responds only through another member");
+        }
+    }
+
+    /// Repeats an unconfirmed release through the witness of `to`, which has claimed the call from
+    /// its replica. It would otherwise claim again and again until the direct link is back.
+    pub(crate) fn repeat_release(&mut self, to: MemberShard, key: CallId) {
+        if let Some((ballot, version)) = self.cx.streams.releases.mark(to, key)
+            && let Some(witness) = self.cx.paths.witness(to, &self.cx.detector)
+        {
+            let release = wire::Release {
+                key,
+                ballot,
+                version,
+            };
+            self.send(witness, to, &Frame::Release(release));
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! A frame that travels through a witness, because the direct link has failed (PROTOCOL.md rule
+//! 35).
+//!
+//! It is a signal in a `Relay` with a reserved key. A member that does not implement the rule knows
+//! no such call, and replies with a `NotOwner` that has no effect.
+
+use bytes::Bytes;
+
+use super::{Address, Frame, Relay, RelayPayload, VERSION, decode, encode};
+use callring_base::ids::{CallId, MemberId};
+
+/// A frame from one member to another, as the witness between them receives and sends it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Forwarded {
+    pub(crate) from: MemberId,
+    pub(crate) to: MemberId,
+    /// The destination is silent to the sender, and must therefore reply through a witness too.
+    pub(crate) is_silent: bool,
+    /// The encoded frame, whose header names the two shards.
+    pub(crate) bytes: Bytes,
+}
+
+impl Forwarded {
+    /// The key of the `Relay`.
+    pub(crate) const KEY: CallId = CallId {
+        position: 0,
+        nonce: u64::MAX,
+    };
+
+    /// Encodes `frame` for forwarding.
+    pub(crate) fn new(
+        (from, to): (MemberId, MemberId),
+        address: Address,
+        is_silent: bool,
+        frame: &Frame,
+    ) -> Option<Self> {
+        let bytes = encode(address, frame, VERSION)?;
+        Some(Self {
+            from,
+            to,
+            is_silent,
+            bytes,
+        })
+    }
+
+    /// Builds the `Relay` that carries it.
+    pub(crate) fn to_frame(&self) -> Frame {
+        let head = postcard::to_stdvec(&(self.to, self.is_silent));
+        let mut body = head.expect("writing to a Vec cannot fail");
+        body.extend_from_slice(&self.bytes);
+        Frame::Relay(Relay {
+            key: Self::KEY,
+            hops: 0,
+            message: RelayPayload::Signal {
+                asker: self.from,
+                shard: 0,
+                ask: 0,
+                body: body.into(),
+            },
+        })
+    }
+
+    /// Reads a `Relay` with the reserved key. Returns `None` if it is malformed.
+    pub(crate) fn from_relay(relay: &Relay) -> Option<Self> {
+        let RelayPayload::Signal { asker, body, .. } = &relay.message else {
+            return None;
+        };
+        let ((to, is_silent), rest) = postcard::take_from_bytes(body).ok()?;
+        Some(Self {
+            from: *asker,
+            to,
+            is_silent,
+            bytes: body.slice_ref(rest),
+        })
+    }
+
+    /// Decodes the frame. Returns `None` if it is malformed, or of a kind that is never forwarded.
+    pub(crate) fn open(&self) -> Option<(Address, Frame)> {
+        let (address, frame) = decode(&self.bytes, VERSION).ok()?;
+        let is_allowed = match &frame {
+            Frame::Relay(relay) => relay.key != Self::KEY,
+            // These belong to a session of the direct link.
+            Frame::Batch(_)
+            | Frame::Ack(_)
+            | Frame::Digest(_)
+            | Frame::Gaps(_)
+            | Frame::Deaf(_)
+            | Frame::Missed(_)
+            | Frame::Bans(_) => false,
+            _ => true,
+        };
+        is_allowed.then_some((address, frame))
+    }
+}
