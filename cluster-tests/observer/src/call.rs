@@ -8,7 +8,7 @@ use callring_sip::Method;
 
 use crate::event::{Cdr, Fault, Tap};
 use crate::faults::{Faults, Period};
-use crate::leg::{Leg, Transaction};
+use crate::leg::{Leg, Transaction, Transmissions};
 
 /// Why an endpoint regards a dialog as ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -245,6 +245,37 @@ impl<'a> Call<'a> {
         let mut sides = contacts.filter_map(|(_, node)| period.side_of(*node));
         let side = sides.next();
         sides.any(|other| Some(other) != side)
+    }
+
+    /// Whether an endpoint's response or ACK reached another side of the partition `period` than
+    /// the one that was waiting for it.
+    pub(crate) fn has_reply_at_other_side(&self, period: &Period) -> bool {
+        let crosses = |sent: &Transmissions, reply: &Transmissions| {
+            let side = |times: &Transmissions| period.side_of(times.node?);
+            let is_during = reply
+                .received
+                .is_some_and(|at| (period.began..=period.ended).contains(&at));
+            is_during
+                && side(sent)
+                    .zip(side(reply))
+                    .is_some_and(|(one, other)| one != other)
+        };
+        self.legs.iter().any(|leg| {
+            let acks = || {
+                leg.transactions
+                    .iter()
+                    .filter(|one| one.method == Method::Ack)
+            };
+            leg.transactions.iter().any(|one| {
+                let mut responses = one.responses.iter().map(|response| &response.times);
+                responses.any(|response| match one.from_endpoint {
+                    false => crosses(&one.request, response),
+                    true => acks().any(|ack| {
+                        ack.from_endpoint && ack.cseq == one.cseq && crosses(response, &ack.request)
+                    }),
+                })
+            })
+        })
     }
 
     /// Formats the messages, CDRs and faults of the call, one per line.

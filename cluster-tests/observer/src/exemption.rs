@@ -18,13 +18,16 @@ pub enum Exemption {
     /// Two sides of a partition exchanged messages with the call's endpoints. It applies until
     /// [`MERGE_TIME`](crate::MERGE_TIME) after the heal.
     BothSidesServed,
+    /// An endpoint's response or ACK reached the other side of a partition, and the call was
+    /// dropped before the sides had merged.
+    ReplyReachedOtherSide,
     /// A node on a side without the majority responded with 503.
     CutOffMemberResponds503,
 }
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
@@ -32,6 +35,7 @@ impl Exemption {
         Self::RequestReachedNoNode,
         Self::FencedRetransmission,
         Self::BothSidesServed,
+        Self::ReplyReachedOtherSide,
         Self::CutOffMemberResponds503,
     ];
 
@@ -52,6 +56,9 @@ impl Exemption {
             Self::BothSidesServed => {
                 "If both serve the same call, the changes of one side are discarded when the \
                  partition heals."
+            }
+            Self::ReplyReachedOtherSide => {
+                "An endpoint's response or ACK reaches the other side of a partition."
             }
             Self::CutOffMemberResponds503 => {
                 "A member that is cut off from most others responds with 503, not 481"

@@ -58,10 +58,25 @@ fn latest_revisions<'a>(judge: &mut Judge<'_>, call: &Call<'a>) -> Vec<&'a (Dura
         if known.1.revision < cdr.revision {
             *known = copy;
         }
-        let text = if (first.billable, &first.outcome) != (cdr.billable, &cdr.outcome) {
-            "two copies of a CDR differ"
-        } else if is_correction && judge.both_sides_served(call, call.began, *at).is_none() {
-            "a CDR was corrected, although only one side served the call"
+        let both_served = judge.both_sides_served(call, call.began, *at);
+        let differs = (first.billable, &first.outcome) != (cdr.billable, &cdr.outcome);
+        let corrects =
+            |(_, other): &(Duration, Cdr)| other.id == cdr.id && other.revision > cdr.revision;
+        let (text, exemption) = if differs && call.cdrs().any(corrects) {
+            ("two sides delivered different CDRs", both_served)
+        } else if differs
+            && both_served.is_some()
+            && !judge.faults.recovered_between(*at, judge.now)
+        {
+            judge.report.undecided += 1; // A correction may still be on its way.
+            continue;
+        } else if differs {
+            ("two copies of a CDR differ", None)
+        } else if is_correction && both_served.is_none() {
+            (
+                "a CDR was corrected, although only one side served the call",
+                None,
+            )
         } else {
             continue;
         };
@@ -69,7 +84,7 @@ fn latest_revisions<'a>(judge: &mut Judge<'_>, call: &Call<'a>) -> Vec<&'a (Dura
             check: Check::CdrsConflict,
             at: *at,
             text: text.to_owned(),
-            exemption: None,
+            exemption,
         };
         judge.fail(call, failure);
     }

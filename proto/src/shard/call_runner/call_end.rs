@@ -48,6 +48,7 @@ impl CallRunner<'_> {
         let call = &mut *self.call;
         call.accounting.update_answer(&call.sip, ages.now_ms);
         if call.sip.ended().is_none() {
+            call.accounting.update_hangup(&call.sip, ages.input_ms);
             // The application of a lingering call has chosen to continue, unless a BYE is waiting.
             if call.lingering.is_some() && call.sip.find(Leg::is_unacked).is_none() {
                 call.accounting.forget_causes();

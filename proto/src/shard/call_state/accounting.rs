@@ -415,6 +415,29 @@ impl Accounting {
         }
     }
 
+    /// Takes the answer that another owner of the call has sent, if it precedes this one's answer
+    /// and end (PROTOCOL.md rule 22).
+    pub(crate) fn note_earlier_answer(&mut self, age_ms: u32) {
+        let first = self.answered_ms.or(self.end.map(|end| end.at_ms));
+        if first.is_some_and(|first| age_ms < first) {
+            self.answered_ms = Some(age_ms);
+            if let Some(end) = self.end.as_mut().filter(|end| end.status != 200) {
+                (end.status, end.outcome.reason) = (200, Reason::Hangup);
+            }
+        }
+    }
+
+    /// Ends the billed time if a party has hung up and the main leg's BYE only waits for an ACK.
+    pub(crate) fn update_hangup(&mut self, sip: &SipCall, age_ms: u32) {
+        let has_hung_up = self
+            .cause(None)
+            .is_some_and(|one| one.reason == Reason::Hangup);
+        let main = self.main.and_then(|id| sip.leg(id));
+        if has_hung_up && self.answered_ms.is_some() && main.is_some_and(Leg::is_ending) {
+            self.finish(None, main.and_then(Leg::status).unwrap_or(0), age_ms);
+        }
+    }
+
     /// Fixes the outcome: that of the main leg itself, or else the cause that fits its `status`.
     fn finish(&mut self, own: Option<Outcome>, status: u16, at_ms: u32) {
         if self.end.is_some() {

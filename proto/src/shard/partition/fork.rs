@@ -5,7 +5,7 @@ use std::cmp::{Ordering, Reverse};
 
 use crate::shard::call_state::{ActiveCall, dialog_hash};
 use callring_base::ids::Version;
-use callring_base::reason::Reason;
+use callring_base::reason::{EndedBy, Reason};
 use callring_cluster::wire::Ending;
 use callring_sip::dialog::{Dialog, DialogState, Session, origin};
 use callring_sip::effect::{EndCause, LegId};
@@ -24,14 +24,16 @@ pub(super) struct Branch {
 /// How far a call has come, in the order in which the states prevail.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Progress {
-    /// No endpoint has requested or confirmed the end.
+    /// It was answered, and no endpoint has requested or confirmed its end.
     TimedOut,
     Ringing,
+    /// It has ended without an answer.
+    Rejected,
     Answered,
     HungUp,
 }
 
-fn is_up(leg: &Leg) -> bool {
+pub(super) fn is_up(leg: &Leg) -> bool {
     leg.ended().is_none() && leg.dialog().stage == DialogState::Confirmed
 }
 
@@ -39,10 +41,34 @@ impl Branch {
     fn progress(&self) -> Progress {
         match self.end {
             Ending::ByPhone => Progress::HungUp,
+            Ending::ByTime if self.call.accounting.answered_ms.is_none() => Progress::Rejected,
             Ending::ByTime => Progress::TimedOut,
+            Ending::No if self.is_hanging_up() => Progress::HungUp,
             Ending::No if self.call.sip.is_confirmed() => Progress::Answered,
             Ending::No => Progress::Ringing,
         }
+    }
+
+    /// Returns whether an endpoint has hung up, and the other legs are only waiting to end.
+    pub(super) fn is_hanging_up(&self) -> bool {
+        let hung_up =
+            |leg: &Leg| matches!(leg.ended(), Some(EndCause::PeerBye | EndCause::Cancelled));
+        self.call.lingering.is_none()
+            && self.legs().any(hung_up)
+            && self.legs().all(|leg| leg.is_ending() || leg.is_cancelled())
+    }
+
+    /// Returns whether the caller was sent this branch's rejection before the answer of `other`.
+    fn has_rejected_before(&self, other: &Self) -> bool {
+        let times = self
+            .call
+            .accounting
+            .end
+            .zip(other.call.accounting.answered_ms);
+        // Only a member that reaches endpoints sends its CDR.
+        self.progress() == Progress::Rejected
+            && self.has_sent_cdr
+            && times.is_some_and(|(end, answered_ms)| end.at_ms < answered_ms)
     }
 
     pub(super) fn legs(&self) -> impl Iterator<Item = &Leg> {
@@ -57,10 +83,10 @@ impl Branch {
         })
     }
 
-    /// Returns whether a leg with this Call-ID has not been answered and has not ended.
+    /// Returns whether a leg with this Call-ID has been neither answered nor cancelled.
     pub(super) fn is_ringing(&self, call_id: &str) -> bool {
         let mut legs = self.legs().filter(|leg| leg.dialog().call_id == call_id);
-        legs.any(|leg| leg.ended().is_none() && !is_up(leg))
+        legs.any(|leg| leg.ended().is_none() && !is_up(leg) && !leg.is_cancelled())
     }
 
     /// Returns whether an endpoint has ended this dialog of a lingering call.
@@ -74,40 +100,66 @@ impl Branch {
             .any(|leg| is_up(leg) && other.is_ringing(&leg.dialog().call_id))
     }
 
-    /// Ranks the CDRs of two ended branches. The first hang-up after an answer is the true end.
-    fn cdr_merit(&self) -> impl Ord {
-        let accounting = &self.call.accounting;
-        let end = accounting.end.map(|end| {
-            let is_hangup = matches!(end.outcome.reason, Reason::Hangup | Reason::Cancelled);
-            (is_hangup, Reverse(end.at_ms))
+    /// Ranks the ends of two branches. The first hang-up is the true one.
+    fn end_merit(&self) -> impl Ord {
+        let end = self.call.accounting.end.map(|end| {
+            let is_lost = matches!(end.outcome.reason, Reason::DialogLost | Reason::NoAck);
+            (!is_lost, Reverse(end.at_ms))
         });
-        (self.has_sent_cdr, accounting.answered_ms.is_some(), end)
+        (self.served.is_some() || self.has_sent_cdr, end)
     }
 
     /// Returns whether the call continues from this branch instead of the owner's.
     pub(super) fn prevails_over(&self, own: &Self) -> bool {
         match (self.progress(), own.progress()) {
-            (Progress::HungUp, Progress::HungUp) => self.cdr_merit() > own.cdr_merit(),
+            _ if self.has_rejected_before(own) => true,
+            _ if own.has_rejected_before(self) => false,
+            (Progress::HungUp, Progress::HungUp) => self.end_merit() > own.end_merit(),
             (Progress::HungUp, _) => true,
             (_, Progress::HungUp) => false,
             // The BYE has had no response. A lingering call's end is never confirmed (rule 29).
             (Progress::TimedOut, Progress::Answered) if self.call.lingering.is_none() => false,
             _ if self.served.is_none() || own.served.is_none() => self.served.is_some(),
             (theirs, ours) => {
-                let merit = |one: &Self, other| (one.has_answered_leg_of(other), one.served);
+                // The caller has accepted the first answer.
+                let merit = |one: &Self, other| {
+                    let answered = one.call.accounting.answered_ms.map(Reverse);
+                    (one.has_answered_leg_of(other), answered, one.served)
+                };
                 (theirs, merit(self, own)) > (ours, merit(own, self))
             }
         }
     }
 
+    /// Returns what distinguishes the CDRs of two branches.
+    pub(super) fn cdr(&self) -> Option<impl PartialEq + use<>> {
+        let accounting = &self.call.accounting;
+        let delivery = accounting.cdr.as_ref()?.delivery.as_ref()?;
+        let times = (accounting.answered_ms, accounting.end);
+        Some((times, delivery.node.clone(), delivery.takeovers))
+    }
+
     /// Returns whether a sink has a CDR from this branch that is not the one of `kept`.
     pub(super) fn has_sent_other_cdr(&self, kept: &Self) -> bool {
-        let cdr = |one: &Self| {
-            let accounting = &one.call.accounting;
-            let delivery = accounting.cdr.as_ref()?.delivery.as_ref()?;
-            Some((accounting.end, delivery.node.clone(), delivery.takeovers))
-        };
-        self.has_sent_cdr && cdr(self) != cdr(kept)
+        self.has_sent_cdr && self.cdr() != kept.cdr()
+    }
+
+    /// Takes an earlier answer from a branch that has served the call, and the caller's hang-up of
+    /// a lingering call.
+    pub(super) fn merge_accounting(&mut self, other: &Self) {
+        let is_lingering = self.call.lingering.is_some();
+        let (own, theirs) = (&mut self.call.accounting, &other.call.accounting);
+        if other.served.is_none() || own.cdr.is_none() {
+            return;
+        }
+        if is_lingering && own.end.is_none() {
+            own.end = theirs
+                .end
+                .filter(|end| end.outcome.ended_by == EndedBy::Caller);
+        }
+        if let Some(answered_ms) = theirs.answered_ms {
+            own.note_earlier_answer(answered_ms);
+        }
     }
 
     /// Returns whether this branch has used a CSeq number that makes an endpoint reject a request

@@ -12,7 +12,6 @@ use crate::shard::calls::CallsHandler;
 use crate::shard::cdr_queue::{CdrQueue, sink_bits};
 use crate::shard::context::NO_REPLY;
 use callring_base::ids::{CallId, Version};
-use callring_base::reason::EndedBy;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::Reconciled;
 use callring_cluster::wire::Record;
@@ -117,9 +116,11 @@ impl Reconciler<'_> {
         cx.explain(key, text);
     }
 
-    /// Encodes the kept branch. Its CDR is delivered again if a sink has that of the lost one.
+    /// Encodes the kept branch. Its CDR is delivered again if a sink has a different one.
     fn encode(&self, kept: &mut Branch, lost: &Branch, now: Instant) -> Reconciled {
-        let corrects_cdr = lost.has_sent_other_cdr(kept);
+        let sent = kept.cdr().filter(|_| kept.has_sent_cdr);
+        kept.merge_accounting(lost);
+        let corrects_cdr = lost.has_sent_other_cdr(kept) || (sent.is_some() && sent != kept.cdr());
         let (cx, accounting) = (&*self.calls.cx, &mut kept.call.accounting);
         let delivery = accounting
             .cdr
@@ -127,14 +128,6 @@ impl Reconciler<'_> {
             .and_then(|cdr| cdr.delivery.as_mut());
         if let Some(delivery) = delivery.filter(|_| corrects_cdr) {
             delivery.pending = sink_bits(cx.apps.cdr_sinks());
-        }
-        // The caller of a lingering call may have hung up at the other owner.
-        let theirs = &lost.call.accounting;
-        let hangup = theirs
-            .end
-            .filter(|end| end.outcome.ended_by == EndedBy::Caller);
-        if accounting.end.is_none() && kept.call.lingering.is_some() && hangup.is_some() {
-            (accounting.end, accounting.answered_ms) = (hangup, theirs.answered_ms);
         }
         Reconciled {
             state: (kept.call).encode(cx.node.common_wire(), kept.call.app_state(), now),

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::fork::Branch;
+use super::fork::{Branch, is_up};
 use crate::shard::calls::CallsHandler;
 use crate::shard::orphan_dialogs::OrphanDialogs;
 use callring_base::flow::Flow;
@@ -40,13 +40,15 @@ impl DialogRepair {
         let mut repair = Self {
             ended: lingering.map(|one| one.parted.clone()).unwrap_or_default(),
             // An endpoint may also have received the BYE of a branch that timed out.
-            needs_offers: kept.end == Ending::No && (both_served || lost.end != Ending::No),
+            needs_offers: kept.end == Ending::No
+                && !kept.is_hanging_up()
+                && (both_served || lost.end != Ending::No),
             ..Self::default()
         };
         for leg in lost.legs().filter(|leg| leg.ended().is_none()) {
             let dialog = leg.dialog();
-            let ended = kept.leg(dialog).map(Leg::ended);
-            let needs_no_bye = matches!(ended, Some(None | Some(EndCause::PeerBye)));
+            let is_settled = |leg: &Leg| is_up(leg) || leg.ended() == Some(EndCause::PeerBye);
+            let needs_no_bye = kept.leg(dialog).is_some_and(is_settled);
             if needs_no_bye || kept.is_ringing(&dialog.call_id) || kept.has_parted(dialog) {
                 continue;
             }
