@@ -21,13 +21,15 @@ pub enum Exemption {
     /// An endpoint's response or ACK reached the other side of a partition, and the call was
     /// dropped before the sides had merged.
     ReplyReachedOtherSide,
+    /// A BYE waited at a node that was cut off, and the call was billed until its response.
+    NodeReachedNoOwner,
     /// A node on a side without the majority responded with 503.
     CutOffMemberResponds503,
 }
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
@@ -36,6 +38,7 @@ impl Exemption {
         Self::FencedRetransmission,
         Self::BothSidesServed,
         Self::ReplyReachedOtherSide,
+        Self::NodeReachedNoOwner,
         Self::CutOffMemberResponds503,
     ];
 
@@ -60,6 +63,7 @@ impl Exemption {
             Self::ReplyReachedOtherSide => {
                 "An endpoint's response or ACK reaches the other side of a partition."
             }
+            Self::NodeReachedNoOwner => "A hang-up is billed until it reaches the owner.",
             Self::CutOffMemberResponds503 => {
                 "A member that is cut off from most others responds with 503, not 481"
             }

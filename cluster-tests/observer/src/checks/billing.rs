@@ -9,6 +9,7 @@ use super::judge::{Failure, Judge};
 use super::setup::early_failure;
 use crate::call::{Call, EndCause};
 use crate::event::Cdr;
+use crate::exemption::Exemption;
 use crate::report::Check;
 
 /// How far the billed time may be from the observed time.
@@ -117,13 +118,39 @@ fn check_billed_time(judge: &mut Judge<'_>, call: &Call<'_>, at: Duration, cdr: 
         judge.report.undecided += 1;
         return;
     }
+    let is_delayed = has_delayed_bye(judge, call, billed);
     let failure = Failure {
         check: Check::BilledTimeWrong,
         at: at.max(call.ended().unwrap_or_default()),
         text,
-        exemption: None,
+        exemption: is_delayed.then_some(Exemption::NodeReachedNoOwner),
     };
     judge.fail(call, failure);
+}
+
+/// Whether a BYE arrived during a partition, and the time until its response explains `billed`.
+fn has_delayed_bye(judge: &Judge<'_>, call: &Call<'_>, billed: Duration) -> bool {
+    let mut byes = call
+        .parties()
+        .flat_map(|one| one.requests(true, Method::Bye));
+    byes.any(|bye| {
+        let (Some(at), Some(node)) = (bye.request.received, bye.request.node) else {
+            return false;
+        };
+        let times = bye
+            .responses
+            .iter()
+            .find(|one| one.is_success())
+            .map(|one| one.times.sent);
+        let until_response = times
+            .zip(call.answered())
+            .map(|(end, answer)| end.saturating_sub(answer));
+        judge
+            .faults
+            .during(at, at)
+            .any(|period| period.cuts_off(node))
+            && until_response.is_some_and(|span| span.abs_diff(billed) <= TOLERANCE)
+    })
 }
 
 /// The earliest and the latest time at which the cluster can have answered the call. They differ if
@@ -168,6 +195,13 @@ fn end_times(call: &Call<'_>) -> Option<(Duration, Duration)> {
     let earliest = earliest.filter(|_| !is_requested && !call.has_failed_endpoint());
     let parties = call.parties();
     let notified = parties.filter_map(|party| party.ended_by(EndCause::ByeReceived));
-    let latest = latest.or(notified.min()).unwrap_or(Duration::MAX);
-    Some((earliest.unwrap_or(released), latest))
+    let latest = latest
+        .into_iter()
+        .chain(notified)
+        .min()
+        .unwrap_or(Duration::MAX);
+    Some((
+        earliest.filter(|at| *at <= latest).unwrap_or(released),
+        latest,
+    ))
 }

@@ -229,7 +229,9 @@ fn check_acks(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {
             check: Check::AckMissing,
             at,
             text: format!("the {party}'s 2xx to INVITE {cseq} got no ACK"),
-            exemption: is_lost.then_some(Exemption::RequestReachedNoNode),
+            exemption: is_lost
+                .then_some(Exemption::RequestReachedNoNode)
+                .or_else(|| judge.misrouted(call, sent)),
         };
         judge.fail_and_end(call, failure);
     }

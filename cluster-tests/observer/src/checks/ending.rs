@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::judge::{Failure, Judge};
 use crate::call::{Call, EndCause};
-use crate::exemption::Exemption;
 use crate::report::Check;
 
 pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>, is_listed: bool) {
@@ -20,14 +19,11 @@ fn check_cause(judge: &mut Judge<'_>, call: &Call<'_>) {
         && call.answered().is_some()
         && !call.is_released_by(at)
     {
-        let mut periods = judge.faults.affecting(at, at);
-        let is_misrouted = periods.any(|period| call.has_reply_at_other_side(period));
-        drop(periods);
         let failure = Failure {
             check: Check::CallDropped,
             at,
             text: format!("the {} received a BYE without a cause", party.party()),
-            exemption: is_misrouted.then_some(Exemption::ReplyReachedOtherSide),
+            exemption: judge.misrouted(call, at),
         };
         judge.fail_and_end(call, failure);
     }

@@ -143,6 +143,13 @@ impl<'a> Judge<'a> {
         served.then_some(Exemption::BothSidesServed)
     }
 
+    /// The exemption for a failure at `at` of a call whose endpoint replied to the wrong side.
+    pub(super) fn misrouted(&self, call: &Call<'_>, at: Duration) -> Option<Exemption> {
+        let mut periods = self.faults.affecting(at, at);
+        let is_misrouted = periods.any(|period| call.has_reply_at_other_side(period));
+        is_misrouted.then_some(Exemption::ReplyReachedOtherSide)
+    }
+
     /// Whether any fault affected the cluster between `from` and `to`.
     pub(super) fn is_disturbed(&self, from: Duration, to: Duration) -> bool {
         self.faults.affecting(from, to).next().is_some()

@@ -48,7 +48,10 @@ impl<H> Cluster<H> {
 
     /// Notes that the call's current version follows a message from an endpoint or an operator.
     pub fn note_served(&mut self, key: CallId) {
-        if self.records.owned(key).is_some_and(OwnedCall::has_lineage)
+        // An isolated member finds its replicas absent only later.
+        let is_cut_off = self.cx.initiative.is_in_minority();
+        let is_tracked = |owned: &OwnedCall<H>| owned.has_lineage() || is_cut_off;
+        if self.records.owned(key).is_some_and(is_tracked)
             && let Some(owned) = self.records.owned_mut(key)
         {
             owned.note_served();

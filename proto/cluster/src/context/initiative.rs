@@ -64,7 +64,7 @@ impl Initiative {
         }
     }
 
-    pub(super) fn is_in_minority(&self) -> bool {
+    pub(crate) fn is_in_minority(&self) -> bool {
         self.minority.is_some()
     }
 

@@ -91,10 +91,10 @@ impl<H> OwnedCall<H> {
 
     /// Notes that the current version follows a message from an endpoint or an operator.
     pub(crate) fn note_served(&mut self) {
-        if let Some(divergence) = &mut self.divergence {
-            divergence.served_before = divergence.served(self.committed);
-            divergence.lineage.served = Step::new(self.record.rank());
-        }
+        let (rank, committed) = (self.record.rank(), self.committed);
+        let divergence = self.divergence();
+        divergence.served_before = divergence.served(committed);
+        divergence.lineage.served = Step::new(rank);
     }
 
     /// Remembers a holder of the record if it is absent and may be running.

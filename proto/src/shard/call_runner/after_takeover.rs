@@ -48,10 +48,13 @@ impl PendingLeg {
             if self.is_early && invite {
                 continue; // the initial INVITE keeps ringing
             }
-            let status = if invite { 491 } else { 500 };
+            let reply = match invite {
+                true => Reply::new(491),
+                false => Reply::new(500).header("Retry-After", "1"),
+            };
             if let Some(leg) = sip.leg_mut(self.id) {
                 // the application may have responded
-                let _ = leg.respond(*id, &Reply::new(status));
+                let _ = leg.respond(*id, &reply);
             }
         }
     }

@@ -51,7 +51,7 @@ impl CallsHandler<'_> {
         let Some(call) = self.calls.get_mut(key) else {
             return Hibernation::Inactive;
         };
-        if call.sip.is_over() && cluster.is_early(key) {
+        if call.sip.is_over() && cluster.is_early(key) && !cluster.is_holding(key) {
             self.cx.cluster.forget(key); // it was never replicated
             self.drop_call(key, now);
             return Hibernation::Inactive;

@@ -387,11 +387,15 @@ impl Shard {
         self.requests.reply(&mut self.cx, requester, refusal);
     }
 
-    /// Returns whether the member that set up the dialog of a request may be running its call alone.
-    fn may_run_unseen(&self, key: CallId, request: &Message) -> bool {
-        let (sealer, call_id) = (&self.cx.ids.sealer, request.call_id().as_bytes());
-        let tag = request.to_tag().filter(|_| request.is_request());
-        let locator = tag.and_then(|tag| sealer.open_tag(call_id, tag));
+    /// Returns whether the member that the message's locator names may be running its call alone.
+    fn may_run_unseen(&self, key: CallId, message: &Message) -> bool {
+        let (sealer, call_id) = (&self.cx.ids.sealer, message.call_id().as_bytes());
+        let locator = match message.is_request() {
+            true => message
+                .to_tag()
+                .and_then(|tag| sealer.open_tag(call_id, tag)),
+            false => (message.branch()).and_then(|branch| sealer.open_branch(call_id, branch)),
+        };
         locator.is_some_and(|one| self.cx.cluster.may_run_unseen(one.hint, key))
     }
 

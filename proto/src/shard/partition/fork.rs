@@ -119,6 +119,7 @@ impl Branch {
             (_, Progress::HungUp) => false,
             // The BYE has had no response. A lingering call's end is never confirmed (rule 29).
             (Progress::TimedOut, Progress::Answered) if self.call.lingering.is_none() => false,
+            (Progress::Answered, Progress::Ringing) if own.served.is_none() => true,
             _ if self.served.is_none() || own.served.is_none() => self.served.is_some(),
             (theirs, ours) => {
                 // The caller has accepted the first answer.

@@ -45,6 +45,7 @@ impl Reconciler<'_> {
         let takes_theirs = theirs.prevails_over(&ours);
         let has_effect = theirs.served.is_some() || theirs.has_sent_other_cdr(&ours);
         if !takes_theirs && !has_effect && !self.is_overtaken(key, &ours, &theirs, now) {
+            self.send_repair(key, &DialogRepair::of_unknown_legs(&ours, &theirs), now);
             return true;
         }
         let (mut kept, lost) = match takes_theirs {
@@ -56,14 +57,19 @@ impl Reconciler<'_> {
         if both_served {
             kept.merge_dialogs(&lost);
         }
-        let repair = DialogRepair::new(&kept, &lost, own.lease.max(other.lease));
+        let repair = DialogRepair::new(&kept, &lost);
         let result = self.encode(&mut kept, &lost, now);
         self.calls.calls.ended.remove(key);
-        let cx = &mut *self.calls.cx;
-        cx.cluster.reconcile(other, result, now);
-        let repair = cx.signal_message(NO_REPLY, repair.body());
-        cx.cluster.bring(key, None, repair, now);
+        self.calls.cx.cluster.reconcile(other, result, now);
+        self.send_repair(key, &repair, now);
         false
+    }
+
+    fn send_repair(&mut self, key: CallId, repair: &DialogRepair, now: Instant) {
+        if let Some(body) = repair.body() {
+            let message = self.calls.cx.signal_message(NO_REPLY, body);
+            self.calls.cx.cluster.bring(key, None, message, now);
+        }
     }
 
     fn decode(

@@ -12,7 +12,7 @@ use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::time::Instant;
 use callring_cluster::wire::Ending;
-use callring_sip::dialog::{Dialog, DialogState};
+use callring_sip::dialog::{Dialog, DialogRole, DialogState};
 use callring_sip::effect::EndCause;
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
@@ -33,40 +33,56 @@ pub(crate) struct DialogRepair {
 }
 
 impl DialogRepair {
-    /// Compares the legs of two branches. Each BYE is to have a CSeq number above `lease`.
-    pub(super) fn new(kept: &Branch, lost: &Branch, lease: u32) -> Self {
+    /// Returns the repair of a call that continues from `kept` under a new ballot.
+    pub(super) fn new(kept: &Branch, lost: &Branch) -> Self {
         let both_served = kept.served.is_some() && lost.served.is_some();
+        let is_live = kept.end == Ending::No && !kept.is_hanging_up();
+        let is_settled = |leg: &Leg| is_up(leg) || leg.ended() == Some(EndCause::PeerBye);
+        Self {
+            // An endpoint may also have received the BYE of a branch that timed out.
+            needs_offers: is_live && (both_served || lost.end != Ending::No),
+            ..Self::of_legs(kept, lost, |dialog| {
+                kept.leg(dialog).is_some_and(is_settled)
+            })
+        }
+    }
+
+    /// Returns the repair of a call on which the lost branch has had no effect, except that it may
+    /// have dialled legs or received their answers.
+    pub(super) fn of_unknown_legs(kept: &Branch, lost: &Branch) -> Self {
+        Self::of_legs(kept, lost, |dialog| {
+            let leg = kept.leg(dialog);
+            dialog.orientation == DialogRole::Uas
+                || leg.is_some_and(|leg| leg.is_picked_up() || dialog.stage == DialogState::Early)
+        })
+    }
+
+    fn of_legs(kept: &Branch, lost: &Branch, is_settled: impl Fn(&Dialog) -> bool) -> Self {
         let lingering = lost.call.lingering.as_ref();
         let mut repair = Self {
             ended: lingering.map(|one| one.parted.clone()).unwrap_or_default(),
-            // An endpoint may also have received the BYE of a branch that timed out.
-            needs_offers: kept.end == Ending::No
-                && !kept.is_hanging_up()
-                && (both_served || lost.end != Ending::No),
             ..Self::default()
         };
         for leg in lost.legs().filter(|leg| leg.ended().is_none()) {
             let dialog = leg.dialog();
-            let is_settled = |leg: &Leg| is_up(leg) || leg.ended() == Some(EndCause::PeerBye);
-            let needs_no_bye = kept.leg(dialog).is_some_and(is_settled);
-            if needs_no_bye || kept.is_ringing(&dialog.call_id) || kept.has_parted(dialog) {
+            if is_settled(dialog) || kept.is_ringing(&dialog.call_id) || kept.has_parted(dialog) {
                 continue;
             }
-            if dialog.stage == DialogState::Confirmed {
-                repair.answered.push(Dialog {
-                    local_seq: lease.max(dialog.local_seq),
-                    ..dialog.clone()
-                });
-            } else {
-                repair.ringing.extend(leg.ringing());
+            match dialog.stage {
+                DialogState::Confirmed => repair.answered.push(dialog.clone()),
+                _ => repair.ringing.extend(leg.ringing()),
             }
         }
         repair
     }
 
-    pub(super) fn body(&self) -> Bytes {
-        let body = postcard::to_extend(self, PREFIX.to_vec());
-        body.expect("writing to a Vec cannot fail").into()
+    /// Returns the signal, unless there is nothing to repair.
+    pub(super) fn body(&self) -> Option<Bytes> {
+        let has_legs =
+            !(self.answered.is_empty() && self.ringing.is_empty() && self.ended.is_empty());
+        let body =
+            (has_legs || self.needs_offers).then(|| postcard::to_extend(self, PREFIX.to_vec()));
+        Some(body?.expect("writing to a Vec cannot fail").into())
     }
 
     pub(crate) fn read(body: &[u8]) -> Option<Self> {
@@ -80,8 +96,10 @@ impl DialogRepair {
         key: CallId,
         now: Instant,
     ) {
-        for dialog in &self.answered {
-            orphans.end(calls.cx, key, dialog, now);
+        let (lease, _) = calls.cx.cluster.lease(key);
+        for mut dialog in self.answered {
+            dialog.local_seq = dialog.local_seq.max(lease);
+            orphans.end(calls.cx, key, &dialog, now);
         }
         for (flow, bytes) in self.ringing {
             if let Ok(response) = Message::parse(bytes) {
