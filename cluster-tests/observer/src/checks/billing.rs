@@ -119,11 +119,19 @@ fn check_billed_time(judge: &mut Judge<'_>, call: &Call<'_>, at: Duration, cdr: 
         return;
     }
     let is_delayed = has_delayed_bye(judge, call, billed);
+    // One side has accepted the CANCEL, and the other has sent the answer afterwards.
+    let is_cancelled =
+        billed.is_zero() && call.answered().is_some_and(|at| call.is_released_by(at));
+    let crossed = judge
+        .both_sides_served(call, call.began, at)
+        .filter(|_| is_cancelled);
     let failure = Failure {
         check: Check::BilledTimeWrong,
         at: at.max(call.ended().unwrap_or_default()),
         text,
-        exemption: is_delayed.then_some(Exemption::NodeReachedNoOwner),
+        exemption: is_delayed
+            .then_some(Exemption::NodeReachedNoOwner)
+            .or(crossed),
     };
     judge.fail(call, failure);
 }

@@ -44,6 +44,7 @@ impl Branch {
             Ending::ByTime if self.call.accounting.answered_ms.is_none() => Progress::Rejected,
             Ending::ByTime => Progress::TimedOut,
             Ending::No if self.is_hanging_up() => Progress::HungUp,
+            Ending::No if self.is_timing_out() => Progress::TimedOut,
             Ending::No if self.call.sip.is_confirmed() => Progress::Answered,
             Ending::No => Progress::Ringing,
         }
@@ -56,6 +57,11 @@ impl Branch {
         self.call.lingering.is_none()
             && self.legs().any(hung_up)
             && self.legs().all(|leg| leg.is_ending() || leg.is_cancelled())
+    }
+
+    /// Returns whether a BYE is due because an ACK or a session refresh is missing.
+    fn is_timing_out(&self) -> bool {
+        self.legs().any(|leg| leg.has_missed().is_some())
     }
 
     /// Returns whether the caller was sent this branch's rejection before the answer of `other`.
@@ -122,9 +128,10 @@ impl Branch {
             (Progress::Answered, Progress::Ringing) if own.served.is_none() => true,
             _ if self.served.is_none() || own.served.is_none() => self.served.is_some(),
             (theirs, ours) => {
-                // The caller has accepted the first answer.
+                // Of two answers, the caller uses the one that it has acknowledged, or the first.
                 let merit = |one: &Self, other| {
                     let answered = one.call.accounting.answered_ms.map(Reverse);
+                    let answered = (!one.call.sip.first().is_unacked(), answered);
                     (one.has_answered_leg_of(other), answered, one.served)
                 };
                 (theirs, merit(self, own)) > (ours, merit(own, self))
@@ -158,7 +165,10 @@ impl Branch {
                 .end
                 .filter(|end| end.outcome.ended_by == EndedBy::Caller);
         }
-        if let Some(answered_ms) = theirs.answered_ms {
+        // An answer without an ACK may have waited at the gate.
+        let is_sure = own.answered_ms.is_none()
+            || !other.call.sip.first().is_unacked() && !other.is_timing_out();
+        if let Some(answered_ms) = theirs.answered_ms.filter(|_| is_sure) {
             own.note_earlier_answer(answered_ms);
         }
     }

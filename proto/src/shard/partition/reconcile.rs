@@ -52,6 +52,8 @@ impl Reconciler<'_> {
             true => (theirs, ours),
             false => (ours, theirs),
         };
+        // A record that has waited on its way seems younger than it is.
+        kept.call.started = kept.call.started.min(lost.call.started);
         let both_served = kept.served.is_some() && lost.served.is_some();
         self.log(key, takes_theirs, both_served, other);
         if both_served {
