@@ -9,6 +9,7 @@
 mod b2bua;
 mod connection;
 mod dns;
+mod media;
 mod message;
 mod node;
 mod scripted;
@@ -22,6 +23,7 @@ use std::time::Duration;
 pub use b2bua::{B2buaFixture, invite_to, route};
 pub use connection::{UaConnection, accepted_flow};
 pub use dns::Zone;
+pub use media::{AudioPath, MediaAddress, MediaEngines, StreamHosts};
 pub use message::{Request, Sent, authorization, crlf, request, response};
 pub use node::{
     address, cluster_config, link_up, member, member_info, replication, sealer, shard_config,

@@ -1,17 +1,15 @@
 //! With `media = "relay"`, neither UA sees the other's address, the engine holds the agreed SDP,
-//! and no session is leaked. The tests also play the engine, which inserts its own address and one
-//! port per side.
+//! and no session is leaked.
 
 mod interworking;
 
-use std::collections::BTreeMap;
-
 use callring_apps::B2bua;
-use callring_apps::b2bua::media_relay::{CallSide, Relay, RelayOp, RelayRequest};
-use callring_apps::media_commands::{MediaResponse, StepResult};
+use callring_apps::b2bua::media_relay::{Relay, RelayOp, RelayRequest};
 use callring_proto::app::{Message, Method, TaskOutcome, TaskRun};
 use callring_proto::base::flow::Transport;
-use callring_testkit::{B2buaFixture, CALLEE, CALLER, OTHER, SECOND, route};
+use callring_testkit::{
+    B2buaFixture, CALLEE, CALLER, MediaAddress, MediaEngines, OTHER, SECOND, route,
+};
 
 use super::registered;
 
@@ -25,61 +23,17 @@ pub(super) fn sdp(host: &str, rest: &str) -> String {
 }
 
 pub(super) fn host(description: &[u8]) -> String {
-    let text = String::from_utf8_lossy(description);
-    text.lines()
-        .find_map(|line| line.strip_prefix("c=IN IP4 "))
-        .unwrap_or_default()
-        .to_owned()
+    MediaAddress::of(description).host
 }
 
-/// The caller's and the callee's address, by session memo.
-pub(super) type Sessions = BTreeMap<Vec<u8>, [String; 2]>;
-
-/// Executes a request while only the engine with this number is alive.
 #[expect(clippy::unnecessary_wraps, reason = "this is a task's outcome")]
-pub(super) fn execute(engine: u8, sessions: &mut Sessions, run: &TaskRun) -> TaskOutcome {
-    let RelayRequest {
-        number,
-        mut memo,
-        deed: op,
-    } = postcard::from_bytes(&run.task.payload).unwrap();
-    if memo.is_empty() && engine != 0 {
-        memo = vec![engine, number as u8];
-    }
-    let done = match op {
-        RelayOp::Free { .. } => sessions
-            .remove(&memo)
-            .map_or(StepResult::Lost, |_| StepResult::Nothing),
-        _ if memo.first() != Some(&engine) => StepResult::Lost,
-        RelayOp::Attend => StepResult::Nothing,
-        RelayOp::Offer(relayed) | RelayOp::Answer(relayed) => {
-            match host(relayed.description.as_bytes()) {
-                bad if bad == "bad" => StepResult::Refused(bad),
-                own => {
-                    let web = if relayed.to_browser { "-web" } else { "" };
-                    let rewritten = relayed.description.replace(
-                        &format!("c=IN IP4 {own}"),
-                        &format!("c=IN IP4 e{engine}{web}"),
-                    );
-                    let side = usize::from(relayed.by == CallSide::Callee);
-                    sessions.entry(memo.clone()).or_default()[side] = own;
-                    StepResult::Described(
-                        rewritten.replace("audio 4", &format!("audio {}{side}", memo[1])),
-                    )
-                }
-            }
-        }
-    };
-    Ok(postcard::to_stdvec(&MediaResponse { memo, done })
-        .unwrap()
-        .into())
+pub(super) fn execute(engines: &mut MediaEngines, run: &TaskRun) -> TaskOutcome {
+    Ok(postcard::to_stdvec(&engines.relay(run)).unwrap().into())
 }
 
 struct RelayFixture {
     shard: B2buaFixture,
-    /// The number of the live engine, or 0 if there is none.
-    engine: u8,
-    sessions: Sessions,
+    engines: MediaEngines,
     done: usize,
 }
 
@@ -91,8 +45,7 @@ impl RelayFixture {
     fn at(shard: B2buaFixture) -> Self {
         Self {
             shard,
-            engine: 1,
-            sessions: BTreeMap::new(),
+            engines: MediaEngines::default(),
             done: 0,
         }
     }
@@ -116,7 +69,7 @@ impl RelayFixture {
         while let Some(run) = self.shard.tasks.get(self.done) {
             self.done += 1;
             assert!(self.done < 100, "it never ends");
-            let result = execute(self.engine, &mut self.sessions, run);
+            let result = execute(&mut self.engines, run);
             sent.push(self.shard.complete_task(result));
         }
         sent.retain(|one| !one.is_empty());
@@ -138,14 +91,14 @@ impl RelayFixture {
     /// Checks that the call is stable with the UAs at these addresses, then hangs up.
     fn ends_with(mut self, phones: [&str; 2]) {
         assert_eq!(self.shard.advance(SECOND * 10) + &self.run_engine(), "");
-        assert_eq!(self.sessions.values().collect::<Vec<_>>(), [&phones]);
+        assert_eq!(self.engines.relayed_hosts(), [phones]);
         self.shard.caller("BYE", 99, "", "");
         self.is_empty();
     }
 
     fn is_empty(&mut self) {
         self.run_engine();
-        assert_eq!(self.sessions, BTreeMap::new());
+        assert!(self.engines.relayed_hosts().is_empty());
         self.shard.is_empty();
         for message in [CALLER, CALLEE, OTHER]
             .iter()
@@ -165,7 +118,7 @@ fn transfer_outcome_is_forwarded_after_the_session_is_freed() {
     let mut rig = RelayFixture::answered();
     super::events::transfer_and_hang_up(&mut rig.shard, false);
     assert_eq!(rig.run_engine() + &rig.shard.advance(SECOND * 40), "");
-    assert_eq!(rig.sessions, BTreeMap::new());
+    assert!(rig.engines.relayed_hosts().is_empty());
     super::events::assert_outcome_is_forwarded(&mut rig.shard);
 }
 
@@ -256,11 +209,7 @@ fn failed_offer_is_rolled_back_at_the_engine() {
         );
         rig.shard.advance(SECOND);
         assert_eq!(rig.run_engine(), "", "{how}");
-        assert_eq!(
-            rig.sessions.values().collect::<Vec<_>>(),
-            [&["a", "b"]],
-            "{how}"
-        );
+        assert_eq!(rig.engines.relayed_hosts(), [["a", "b"]], "{how}");
         rig.shard.caller("BYE", 3, "", "");
         rig.is_empty();
     }
@@ -271,16 +220,16 @@ fn both_uas_move_to_a_new_engine_once_one_is_up() {
     let mut rig = RelayFixture::answered();
     let sent = rig.shard.signal(LOST) + &rig.run_engine();
     assert_eq!(sent, "", "a false alarm");
-    rig.engine = 0;
+    rig.engines.live = 0;
     assert_eq!(rig.shard.signal(LOST) + &rig.run_engine(), "");
-    rig.engine = 2;
+    rig.engines.live = 2;
     let sent = rig.shard.advance(SECOND) + &rig.run_engine();
     assert_eq!(sent, "INVITE to caller");
     assert_eq!(rig.respond(CALLER, 491, ""), "");
     assert!((rig.shard.advance(SECOND * 4) + &rig.run_engine()).starts_with("INVITE to caller"));
     assert_eq!(rig.respond(CALLER, 200, &sdp("c", "")), "INVITE to callee");
     assert_eq!(
-        rig.sessions.len(),
+        rig.engines.relayed_hosts().len(),
         2,
         "one that drains still serves the callee"
     );
@@ -297,7 +246,7 @@ fn call_survives_engine_failure_while_ringing() {
     let mut rig = RelayFixture::new();
     rig.shard.caller("INVITE", 1, "", &sdp("a", ""));
     rig.run_engine();
-    rig.engine = 2;
+    rig.engines.live = 2;
     let sent = rig.respond(CALLEE, 200, &sdp("b", ""));
     assert_eq!(sent, "200 INVITE to caller");
     let sent = rig.shard.caller("ACK", 1, "", "") + &rig.run_engine();
@@ -315,10 +264,8 @@ fn callee_is_not_dialled_if_media_or_routing_fails() {
         (1, "ivr", sdp("bad", ""), 488),
         (0, "nobody", sdp("a", ""), 404),
     ] {
-        let mut rig = RelayFixture {
-            engine,
-            ..RelayFixture::new()
-        };
+        let mut rig = RelayFixture::new();
+        rig.engines.live = engine;
         let sent = rig.shard.caller_to(to, "INVITE", 1, "", &offer) + &rig.run_engine();
         assert_eq!(sent, format!("{status} INVITE to caller"));
         rig.is_empty();

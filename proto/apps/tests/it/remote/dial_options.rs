@@ -87,7 +87,7 @@ fn early_media_is_bridged_and_followed_by_ringback_for_the_next_target() {
 fn caller_with_early_media_is_moved_after_the_answer_if_the_engine_failed() {
     let mut app = dialling(settings(true), &[CALLEE], json!({"early_media": true}));
     app.ua_responds(CALLEE, &Invite, 183, ANSWER);
-    app.engine = 2;
+    app.engines.live = 2;
     app.media_event(&MediaEvent::Lost {});
     app.ua_responds(CALLEE, &Invite, 200, ANSWER);
     let [early, last] = [183, 200].map(|status| response_to_caller(&app, status));
@@ -95,7 +95,7 @@ fn caller_with_early_media_is_moved_after_the_answer_if_the_engine_failed() {
     app.shard.caller("ACK", 1, "", "");
     for ua in [CALLER, CALLEE] {
         let offer = app.shard.last_request(ua, &Invite);
-        assert!(String::from_utf8_lossy(offer.sdp()).contains("m=audio 2000"));
+        assert!(String::from_utf8_lossy(offer.sdp()).contains("c=IN IP4 e2"));
     }
     assert!(app.steps().ends_with("Join(1, 3)"));
 }

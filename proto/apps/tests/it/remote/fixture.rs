@@ -1,12 +1,12 @@
 //! A fixture that runs a webhook application's calls on one shard without sockets. The test plays
-//! the application and the UAs. Media steps are recorded and acknowledged by a mock engine.
+//! the application and the UAs. Media steps are recorded, and executed by engines in memory.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use callring_apps::media_commands::{
-    MEDIA_STEP, MediaEvent, MediaRequest, MediaResponse, MediaStep, StepResult, StreamPhase,
-    StreamSignal, StreamStatus,
+    LineId, MEDIA_STEP, MediaEvent, MediaRequest, MediaStep, StepResult, StreamPhase, StreamSignal,
+    StreamStatus,
 };
 use callring_apps::remote::task_payloads::{
     DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EventDelivery,
@@ -14,7 +14,7 @@ use callring_apps::remote::task_payloads::{
 use callring_apps::remote::{Remote, Settings};
 use callring_proto::app::{Apps, CdrSink, Method, TaskRun};
 use callring_proto::io::Input;
-use callring_testkit::{ANSWER, B2buaFixture, CALLER, OFFER, SECOND, route};
+use callring_testkit::{B2buaFixture, CALLER, MediaEngines, OFFER, SECOND, StreamHosts, route};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -34,15 +34,36 @@ pub(super) fn settings(media: bool) -> Settings {
     }
 }
 
+/// A host whose streams all have the same status.
+#[derive(Default)]
+struct OneStream(StreamStatus);
+
+impl StreamHosts for OneStream {
+    fn open(&mut self, _: LineId) -> u64 {
+        self.0.token
+    }
+
+    fn has(&self, _: u64) -> bool {
+        true
+    }
+
+    fn update(&mut self, _: u64) -> Option<StreamStatus> {
+        Some(self.0.clone())
+    }
+
+    fn close(&mut self, _: u64) {
+        *self = Self::default();
+    }
+}
+
 pub(super) struct AppFixture {
     pub(super) shard: B2buaFixture,
-    /// The number of the live engine, or 0 if there is none.
-    pub(super) engine: u8,
-    /// If true, the mock engine leaves its steps pending.
+    pub(super) engines: MediaEngines,
+    /// If true, the engine leaves its steps pending.
     pub(super) is_slow: bool,
     /// For how long the recorded audio has been silent. `None` while somebody speaks.
     pub(super) silent_ms: Option<u32>,
-    stream: StreamStatus,
+    stream: OneStream,
     steps: Vec<String>,
     /// Every delivered event, for validation against the schema.
     pub(super) events: Vec<Value>,
@@ -72,10 +93,10 @@ impl AppFixture {
     fn running(apps: Apps) -> Self {
         Self {
             shard: with_registrar(apps),
-            engine: 1,
+            engines: MediaEngines::default(),
             is_slow: false,
             silent_ms: None,
-            stream: StreamStatus::default(),
+            stream: OneStream::default(),
             steps: Vec::new(),
             events: Vec::new(),
             cseq: 1,
@@ -160,34 +181,10 @@ impl AppFixture {
         while !self.is_slow
             && let Some(run) = self.take(MEDIA_STEP)
         {
-            let MediaRequest { step, mut memo, .. } =
-                postcard::from_bytes(&run.task.payload).unwrap();
-            let sdp = ANSWER.replace("audio 6", &format!("audio {}000", self.engine));
-            let done = match &step {
-                // The file of a failed engine is still there.
-                MediaStep::Recorded(_) => StepResult::Recorded("there".into()),
-                _ if self.engine == 0 => StepResult::Lost,
-                MediaStep::Move(lines) => {
-                    StepResult::Moved(lines.iter().map(|it| (it.0, sdp.clone())).collect())
-                }
-                _ if memo.iter().any(|engine| *engine != self.engine) => StepResult::Lost,
-                MediaStep::Answer(..) | MediaStep::Offer(..) => StepResult::Described(sdp),
-                MediaStep::Play(_, name) if name == "missing" => {
-                    StepResult::Refused("no such file".into())
-                }
-                MediaStep::Play(..) => StepResult::Plays(2_000),
-                MediaStep::Silence(_) => StepResult::Silent(self.silent_ms.unwrap_or(0)),
-                MediaStep::Stream(..) => StepResult::Stream(self.stream.clone()),
-                MediaStep::CloseStream(_) => {
-                    self.stream = StreamStatus::default();
-                    StepResult::Nothing
-                }
-                _ => StepResult::Nothing,
-            };
-            if done != StepResult::Lost {
-                if !matches!(step, MediaStep::Recorded(_)) {
-                    memo = vec![self.engine];
-                }
+            let MediaRequest { step, .. } = postcard::from_bytes(&run.task.payload).unwrap();
+            self.engines.silent_ms = self.silent_ms.unwrap_or(0);
+            let response = self.engines.step(&run, &mut self.stream);
+            if response.done != StepResult::Lost {
                 self.steps.push(match step {
                     MediaStep::Answer(line, _) => format!("Answer({line})"),
                     MediaStep::Accept(line, _) => format!("Accept({line})"),
@@ -198,7 +195,7 @@ impl AppFixture {
                     other => format!("{other:?}").replace('"', ""),
                 });
             }
-            sent += &self.finish(&run, &MediaResponse { memo, done });
+            sent += &self.finish(&run, &response);
         }
         sent
     }
@@ -215,8 +212,8 @@ impl AppFixture {
 
     /// Changes the phase of the caller's stream, and signals that as its host would.
     pub(super) fn stream_enters(&mut self, phase: StreamPhase) -> String {
-        self.stream.phase = phase;
-        self.signal_stream(self.stream.token)
+        self.stream.0.phase = phase;
+        self.signal_stream(self.stream.0.token)
     }
 
     pub(super) fn signal_stream(&mut self, token: u64) -> String {

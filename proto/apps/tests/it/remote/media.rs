@@ -69,9 +69,9 @@ fn bridged_legs_separate_for_a_prompt_and_move_together() {
     let steps = "Part(1, 3) Hide(1, true) Play(3, whisper) Stop(3) Join(1, 3)";
     assert_eq!(app.steps(), steps);
     app.expect_event("played leg=callee");
-    app.engine = 0;
+    app.engines.live = 0;
     assert_eq!(app.media_event(&MediaEvent::Lost {}) + &app.pass(5), "");
-    app.engine = 2;
+    app.engines.live = 2;
     let sent = app.pass(1);
     assert!(
         sent.starts_with("INVITE to caller, INVITE to callee"),
@@ -92,7 +92,7 @@ fn leg_ringing_during_engine_failure_is_moved_after_answer() {
     app.shard.signal("1");
     app.on("signal", json!([dial_for_caller(&[CALLEE])]));
     app.steps();
-    app.engine = 2;
+    app.engines.live = 2;
     app.media_event(&MediaEvent::Lost {});
     app.ua_responds(CALLER, &Invite, 200, OFFER);
     assert_eq!(app.steps(), "Move Accept(1) Play(1, wait)");
@@ -105,7 +105,7 @@ fn leg_ringing_during_engine_failure_is_moved_after_answer() {
 #[test]
 fn new_call_is_rejected_without_an_engine() {
     let mut app = AppFixture::called(settings(true));
-    app.engine = 0;
+    app.engines.live = 0;
     assert_eq!(app.on("incoming", menu()), "503 INVITE to caller");
     app.expect_event("left");
     app.over();

@@ -72,7 +72,7 @@ fn digits_are_paced_and_continue_on_another_engine() {
     assert_eq!(app.steps(), "Stop(1) SendDigit(1, '1', 160)");
     app.pass(1);
     assert_eq!(app.steps(), "");
-    app.engine = 2;
+    app.engines.live = 2;
     app.media_event(&MediaEvent::Lost {});
     app.ua_responds(CALLER, &Invite, 200, OFFER);
     assert!(app.pass(2).contains("BYE to caller"));

@@ -48,7 +48,7 @@ fn random_step(app: &mut AppFixture, rng: &mut Chance) {
             app.run_engine()
         }
         15 => {
-            app.engine += 1;
+            app.engines.live += 1;
             app.media_event(&MediaEvent::Lost {})
         }
         _ => app.pass(1),

@@ -33,7 +33,7 @@ fn part(has_audio: bool, is_last: bool) -> (String, bool, bool) {
 
 /// Moves the call to another engine. The caller has yet to answer the re-INVITE.
 fn fail_over(app: &mut AppFixture) {
-    app.engine += 1;
+    app.engines.live += 1;
     app.media_event(&MediaEvent::Lost {});
 }
 
@@ -83,7 +83,7 @@ fn audio_of_a_failed_engine_is_uploaded_if_the_call_ends_during_a_step() {
     app.is_slow = true;
     app.pass(3);
     app.bye();
-    (app.engine, app.is_slow) = (0, false);
+    (app.engines.live, app.is_slow) = (0, false);
     app.run_engine();
     assert_eq!(uploads(&mut app), [part(true, true)]);
     app.expect_event("recorded why=left");

@@ -89,11 +89,11 @@ fn secret_digits_do_not_reach_the_bot() {
 #[test]
 fn stream_is_attached_to_the_next_engine_without_being_closed() {
     let mut app = streaming();
-    app.engine = 2;
+    app.engines.live = 2;
     app.media_event(&MediaEvent::Lost {});
     app.ua_responds(CALLER, &Invite, 200, OFFER);
     assert_eq!(app.steps(), "Move Stream(1) Accept(1)");
-    app.engine = 0;
+    app.engines.live = 0;
     app.bye();
     app.expect_event("streamed why=left");
     app.expect_event("left");

@@ -13,11 +13,11 @@ use callring_proto::base::peer::{
 };
 use callring_proto::cluster::policy::Replication;
 use callring_proto::io::Input;
-use callring_testkit::{CALLEE, CALLER, MS, OTHER, SECOND, Sent, World, request};
+use callring_testkit::{CALLEE, CALLER, MS, MediaEngines, OTHER, SECOND, Sent, World, request};
 
 use super::endpoint::{Endpoint, Health};
 use crate::b2bua::peers::route_to;
-use crate::b2bua::relayed::{Sessions, execute, host, sdp};
+use crate::b2bua::relayed::{execute, host, sdp};
 
 const SERVERS: [&str; 3] = [CALLEE, OTHER, "192.0.2.40:5060"];
 
@@ -77,9 +77,7 @@ pub(super) struct Farm {
     pub(super) world: World,
     pub(super) caller: Endpoint,
     pub(super) servers: [Endpoint; 3],
-    /// The number of the live media engine.
-    pub(super) engine: u8,
-    sessions: Sessions,
+    pub(super) engines: MediaEngines,
     setup: Setup,
     drains: PeerReportMap,
     gossip: [PeerReportMap; 3],
@@ -99,8 +97,7 @@ impl Farm {
             world,
             caller: Endpoint::new(CALLER),
             servers: SERVERS.map(Endpoint::new),
-            engine: 1,
-            sessions: Sessions::new(),
+            engines: MediaEngines::default(),
             setup,
             drains: PeerReportMap::new(),
             gossip: Default::default(),
@@ -159,12 +156,8 @@ impl Farm {
         let remotes = ends.map(|one| one.dialogs.values().next().unwrap().as_str());
         let [caller, server] = ends.map(Endpoint::host);
         if self.setup.relays {
-            assert_eq!(remotes, [&format!("e{}", self.engine); 2]);
-            let mut live = self
-                .sessions
-                .iter()
-                .filter(|(memo, _)| memo[0] == self.engine);
-            assert_eq!(live.next_back().unwrap().1, &[caller, server]);
+            assert_eq!(remotes, [&format!("e{}", self.engines.live); 2]);
+            assert_eq!(self.engines.relayed_hosts().last(), Some(&[caller, server]));
         } else {
             assert_eq!(remotes, [server, caller]);
         }
@@ -212,7 +205,7 @@ impl Farm {
             let outcome = match task.1.task.name == PORT_CHECK_TASK {
                 true if self.servers.iter().any(is_closed) => Ok(payload.clone()),
                 true => Ok(Bytes::new()),
-                false => execute(self.engine, &mut self.sessions, &task.1),
+                false => execute(&mut self.engines, &task.1),
             };
             self.world.task_done(&task, outcome);
         }

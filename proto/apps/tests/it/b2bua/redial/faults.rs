@@ -44,7 +44,7 @@ fn simulate(seed: u32) -> bool {
             }
         }
         if step == steps[1] && relays {
-            farm.engine += 1;
+            farm.engines.live += 1;
             farm.world.signal_call((owner + 1) % 3, key, LOST);
         }
         if step == steps[2] {

@@ -120,7 +120,7 @@ fn omitted_stream_is_restored_in_answers_and_offers() {
     assert!(!rig.last_sdp_to(CALLEE).contains("m=video"));
     assert_eq!(rig.shard.callee("ACK", 1, "") + &rig.run_engine(), "");
 
-    rig.engine = 2;
+    rig.engines.live = 2;
     assert_eq!(
         rig.shard.signal(LOST) + &rig.run_engine(),
         "INVITE to caller"

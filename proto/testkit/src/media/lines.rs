@@ -1,0 +1,269 @@
+//! Executes the media steps of webhook applications. Each prompt lasts two seconds, except that
+//! the prompt `missing` fails.
+
+use std::collections::BTreeMap;
+
+use callring_apps::media_commands::{
+    LineId, MediaRequest, MediaResponse, MediaStep, StepResult, StreamPhase, StreamRequest,
+    StreamStatus,
+};
+use callring_proto::app::TaskRun;
+use callring_proto::base::ids::CallId;
+use serde::{Deserialize, Serialize};
+
+use super::{MediaAddress, MediaEngines, StreamHosts, host_name};
+
+const PROMPT_MS: u32 = 2_000;
+
+/// Where the engine sends the audio of a line's endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Destination {
+    None,
+    Line(LineId),
+    Stream(u64),
+}
+
+/// A line on an engine.
+#[derive(Debug)]
+pub(super) struct Line {
+    pub(super) port: u16,
+    pub(super) endpoint: Option<MediaAddress>,
+    pub(super) destination: Destination,
+}
+
+/// A line as the call has last left it. Another owner may have changed it on the engine since.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct StoredLine {
+    port: u16,
+    partner: Option<LineId>,
+    stream: Option<u64>,
+}
+
+impl StoredLine {
+    fn destination(self) -> Destination {
+        let stream = self.stream.map_or(Destination::None, Destination::Stream);
+        self.partner.map_or(stream, Destination::Line)
+    }
+}
+
+/// The session state in [`MediaRequest::memo`].
+#[derive(Default, Serialize, Deserialize)]
+struct Memo {
+    engine: u8,
+    lines: BTreeMap<LineId, StoredLine>,
+    /// The token of each line's stream, which outlives the engine.
+    streams: BTreeMap<LineId, u64>,
+}
+
+impl MediaEngines {
+    /// Executes a [`MediaRequest`].
+    pub fn step(&mut self, run: &TaskRun, hosts: &mut dyn StreamHosts) -> MediaResponse {
+        let request: MediaRequest = postcard::from_bytes(&run.task.payload).expect("a request");
+        let memo = match &request.memo[..] {
+            [] => Memo::default(),
+            bytes => postcard::from_bytes(bytes).expect("the memo of an earlier step"),
+        };
+        let mut step = StepRun {
+            engines: self,
+            call: run.key,
+            memo,
+            hosts,
+        };
+        // Queries are never cached, and streams are not on the engine.
+        let done = step.query(&request.step);
+        let is_cached = done.is_none()
+            && !matches!(
+                request.step,
+                MediaStep::Stream(..) | MediaStep::CloseStream(_)
+            );
+        if let Some(response) = step.engines.cached(run).filter(|_| is_cached) {
+            return response;
+        }
+        let done = done.or_else(|| step.execute(&request.step));
+        let response = MediaResponse {
+            memo: postcard::to_stdvec(&step.memo).expect("plain data"),
+            done: done.unwrap_or_else(|| StepResult::Refused("the leg has no audio".into())),
+        };
+        if is_cached {
+            self.cache(run, &response);
+        }
+        response
+    }
+}
+
+/// One step in progress. Its methods return `None` for a line that does not exist.
+struct StepRun<'a> {
+    engines: &'a mut MediaEngines,
+    call: CallId,
+    memo: Memo,
+    hosts: &'a mut dyn StreamHosts,
+}
+
+impl StepRun<'_> {
+    /// Returns the step's result if it needs no command that changes the engine.
+    fn query(&mut self, step: &MediaStep) -> Option<StepResult> {
+        if let MediaStep::CloseStream(id) = step
+            && let Some(token) = self.memo.streams.remove(id)
+        {
+            self.hosts.close(token);
+        }
+        let (live, is_new) = (self.engines.live, self.memo.lines.is_empty());
+        let has_session = self.memo.engine == live && self.engines.has(self.call);
+        match step {
+            // The file of a failed engine is still there.
+            MediaStep::Recorded(_) => Some(StepResult::Recorded("there".into())),
+            MediaStep::Free => None,
+            _ if live == 0 => Some(StepResult::Lost),
+            MediaStep::Move(_) => {
+                let mut lines = self.memo.lines.clone().into_iter();
+                let exist =
+                    lines.all(|(id, one)| self.line(id).is_some_and(|it| it.port == one.port));
+                (has_session && exist).then_some(StepResult::Nothing)
+            }
+            _ => (!has_session && !is_new).then_some(StepResult::Lost),
+        }
+    }
+
+    fn execute(&mut self, step: &MediaStep) -> Option<StepResult> {
+        match *step {
+            MediaStep::Answer(id, ref sdp) => {
+                return Some(StepResult::Described(self.negotiate(id, Some(sdp))));
+            }
+            MediaStep::Offer(id, _) => {
+                return Some(StepResult::Described(self.negotiate(id, None)));
+            }
+            MediaStep::Accept(id, ref sdp) => {
+                self.memo.lines.get(&id)?;
+                self.negotiate(id, Some(sdp));
+            }
+            MediaStep::Join(one, other) | MediaStep::Part(one, other) => {
+                for (id, partner) in [(one, other), (other, one)] {
+                    let joins = matches!(step, MediaStep::Join(..));
+                    self.memo.lines.get_mut(&id)?.partner = joins.then_some(partner);
+                    self.connect(id)?;
+                }
+            }
+            MediaStep::Play(_, ref name) if name == "missing" => {
+                return Some(StepResult::Refused("no such file".into()));
+            }
+            MediaStep::Play(id, _) => return self.line(id).map(|_| StepResult::Plays(PROMPT_MS)),
+            MediaStep::Silence(_) => return Some(StepResult::Silent(self.engines.silent_ms)),
+            MediaStep::Drop(id) => {
+                self.memo.lines.remove(&id);
+                self.lines()?.remove(&id);
+            }
+            MediaStep::Free => self.free(),
+            MediaStep::Move(ref sessions) => return Some(self.rebuild(sessions)),
+            MediaStep::Stream(id, ref wanted) => {
+                return self.stream(id, wanted).map(StepResult::Stream);
+            }
+            MediaStep::CloseStream(id) if self.memo.lines.contains_key(&id) => {
+                self.attach(id, None)?
+            }
+            _ => {}
+        }
+        Some(StepResult::Nothing)
+    }
+
+    fn lines(&mut self) -> Option<&mut BTreeMap<LineId, Line>> {
+        let session = self
+            .engines
+            .sessions
+            .get_mut(&(self.memo.engine, self.call));
+        session.map(|session| &mut session.lines)
+    }
+
+    fn line(&mut self, id: LineId) -> Option<&mut Line> {
+        self.lines()?.get_mut(&id)
+    }
+
+    fn connect(&mut self, id: LineId) -> Option<()> {
+        self.line(id)?.destination = self.memo.lines.get(&id)?.destination();
+        Some(())
+    }
+
+    /// Returns whether another owner has made the engine send elsewhere than to the line's stream.
+    fn is_replaced(&mut self, id: LineId) -> bool {
+        let stored = self.memo.lines.get(&id).copied();
+        let stored = stored.filter(|line| line.stream.is_some());
+        let both = stored.zip(self.line(id));
+        both.is_some_and(|(stored, actual)| actual.destination != stored.destination())
+    }
+
+    /// Creates or updates a line, with its endpoint's SDP if known. Returns the engine's SDP.
+    fn negotiate(&mut self, id: LineId, sdp: Option<&str>) -> String {
+        self.memo.engine = self.engines.live;
+        let (is_replaced, engines) = (self.is_replaced(id), &mut *self.engines);
+        let session = engines.sessions.entry((engines.live, self.call));
+        let line = session.or_default().lines.entry(id).or_insert_with(|| {
+            engines.last_port += 2;
+            Line {
+                port: engines.last_port,
+                endpoint: None,
+                destination: Destination::None,
+            }
+        });
+        if let Some(sdp) = sdp {
+            line.endpoint = Some(MediaAddress::of(sdp.as_bytes()));
+        }
+        let (host, port) = (host_name(engines.live), line.port);
+        let new = StoredLine {
+            port,
+            ..StoredLine::default()
+        };
+        let stored = self.memo.lines.entry(id).or_insert(new);
+        if !is_replaced {
+            line.destination = stored.destination();
+        }
+        format!(
+            "v=0\r\no=- 1 1 IN IP4 {host}\r\ns=-\r\nc=IN IP4 {host}\r\nt=0 0\r\n\
+             m=audio {port} RTP/AVP 0\r\n"
+        )
+    }
+
+    fn free(&mut self) {
+        self.engines.sessions.remove(&(self.memo.engine, self.call));
+        self.memo.lines.clear();
+    }
+
+    /// Creates these lines on the live engine, in place of whatever the call has there.
+    fn rebuild(&mut self, sessions: &[(LineId, String)]) -> StepResult {
+        self.free();
+        self.engines
+            .sessions
+            .remove(&(self.engines.live, self.call));
+        let offers = sessions
+            .iter()
+            .map(|(id, _)| (*id, self.negotiate(*id, None)));
+        StepResult::Moved(offers.collect())
+    }
+
+    fn attach(&mut self, id: LineId, stream: Option<u64>) -> Option<()> {
+        let previous = std::mem::replace(&mut self.memo.lines.get_mut(&id)?.stream, stream);
+        if previous == stream {
+            Some(())
+        } else {
+            self.connect(id)
+        }
+    }
+
+    /// Opens or resumes the line's stream if no host has it, and attaches it to the line.
+    fn stream(&mut self, id: LineId, wanted: &StreamRequest) -> Option<StreamStatus> {
+        self.memo.lines.get(&id)?;
+        let reclaims = wanted.reclaims && self.is_replaced(id);
+        let token = match self.memo.streams.get(&id) {
+            Some(&token) if !reclaims && self.hosts.has(token) => token,
+            _ => self.hosts.open(id),
+        };
+        self.memo.streams.insert(id, token);
+        self.attach(id, Some(token))?;
+        let mut status = self.hosts.update(token).unwrap_or_else(|| StreamStatus {
+            token,
+            ..StreamStatus::default()
+        });
+        if status.phase != StreamPhase::Connected && self.is_replaced(id) {
+            status.phase = StreamPhase::Connecting;
+        }
+        Some(status)
+    }
+}
