@@ -12,3 +12,4 @@ pub(crate) mod payload_types;
 pub(crate) mod profile;
 pub(crate) mod relay_session;
 pub(crate) mod sdp;
+mod stream_reporter;

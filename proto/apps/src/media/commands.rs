@@ -5,12 +5,15 @@
 mod legacy;
 mod stream;
 
+use callring_app::Signal;
 use callring_base::extension::Suffix;
 use serde::{Deserialize, Serialize};
 
 pub use self::stream::{
     StreamPhase, StreamRequest, StreamSignal, StreamSpec, StreamStatus, Tracks,
 };
+#[doc(hidden)]
+pub use super::stream_reporter::{Release, StreamReporter, signal_body};
 
 /// The task that executes a [`MediaRequest`] and returns a [`MediaResponse`], both in postcard. A
 /// call has at most one outstanding.
@@ -191,6 +194,20 @@ pub enum MediaEvent {
     /// [`MediaStep::Move`] is needed.
     #[serde(rename = "media_lost")]
     Lost {},
+}
+
+impl MediaEvent {
+    /// Returns the body of its signal. A member without a majority does not signal a loss: it may
+    /// have been cut off, and would rebuild the session of a call that another member has taken over.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn signal_body(&self) -> Vec<u8> {
+        let prefix = match self {
+            Self::Key(..) => &[],
+            Self::Lost {} => Signal::WITH_MAJORITY,
+        };
+        [prefix, &serde_json::to_vec(self).unwrap_or_default()].concat()
+    }
 }
 
 // The names of earlier releases.

@@ -93,7 +93,7 @@ impl Shard {
         now: Instant,
     ) -> Result<(), SignalError> {
         if let Some(rest) = body.strip_prefix(Signal::WITH_MAJORITY) {
-            if !self.cx.cluster.holds_majority(key) {
+            if !self.cx.cluster.may_act(key, now) {
                 return Err(SignalError::NoOwner);
             }
             body = body.slice_ref(rest);

@@ -1,0 +1,202 @@
+//! Decides when the host of a stream signals its call, and when it drops the stream (SIP.md S12).
+//! The runtime and the simulator both drive it. Times are in ms since the stream was opened.
+
+use callring_app::{Signal, SignalError, SignalRejection};
+use callring_base::ids::CallId;
+
+use super::commands::{LineId, StreamPhase, StreamSignal};
+
+/// The call is signalled after this many ms without RTP or an accepted signal.
+const CHECK_AFTER: u64 = 2_000;
+/// The stream is dropped after this many ms without either.
+const ABANDON_AFTER: u64 = 60_000;
+/// The interval between the signals of a stream that receives RTP.
+const CHECK_INTERVAL: u64 = 10_000;
+const RETRY_DELAY: u64 = 250;
+/// For how long RTP or an accepted signal shows that the call uses the stream.
+const CONFIRMED_FOR: u64 = 250;
+/// After a longer gap, RTP counts once it has arrived for this long. A host that resumes from a
+/// stall first reads the packets from before the stall.
+const STEADY_AFTER: u64 = 100;
+
+/// Why a host drops a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Release {
+    /// The call has ended the stream.
+    Ended,
+    /// The stream may continue at another host.
+    Superseded,
+}
+
+/// Returns the body of a signal. Unless it `is_urgent`, it fails at a member without a majority.
+#[must_use]
+pub fn signal_body(signal: StreamSignal, is_urgent: bool) -> Vec<u8> {
+    let prefix = if is_urgent {
+        &[]
+    } else {
+        Signal::WITH_MAJORITY
+    };
+    [prefix, &serde_json::to_vec(&signal).unwrap_or_default()].concat()
+}
+
+/// The signalling state of one stream at its host.
+#[derive(Debug)]
+pub struct StreamReporter {
+    call: CallId,
+    stream: (LineId, u64),
+    /// Whether the status has changed since the last signal.
+    has_changed: bool,
+    /// When RTP last arrived.
+    rtp_at: u64,
+    /// From when RTP shows that the call uses the stream.
+    steady_from: u64,
+    /// Whether a connection to a bot waits for an accepted signal.
+    is_unconfirmed: bool,
+    /// When the call last accepted a signal.
+    accepted_at: u64,
+    /// When the last signal failed, unless one has been accepted since.
+    failed_at: Option<u64>,
+    /// Whether the signal in progress, if any, reports a change.
+    pending: Option<bool>,
+}
+
+impl StreamReporter {
+    /// Creates the state of the stream with this line and token.
+    #[must_use]
+    pub const fn new(call: CallId, stream: (LineId, u64)) -> Self {
+        Self {
+            call,
+            stream,
+            has_changed: false,
+            rtp_at: 0,
+            steady_from: 0,
+            is_unconfirmed: false,
+            accepted_at: 0,
+            failed_at: None,
+            pending: None,
+        }
+    }
+
+    /// Notes that the stream has entered `phase`.
+    pub fn on_phase(&mut self, phase: &StreamPhase) {
+        self.has_changed |= *phase != StreamPhase::Connecting;
+    }
+
+    /// Notes an RTP packet from the engine.
+    pub const fn on_rtp(&mut self, now: u64) {
+        if now > self.rtp_at + CONFIRMED_FOR {
+            self.steady_from = now + STEADY_AFTER;
+        }
+        self.rtp_at = now;
+    }
+
+    /// Returns whether a connection to a bot may start. If not, the call is signalled. A bot may
+    /// close a call's older connection, so a replaced stream that started one would end the call.
+    pub fn may_start(&mut self, now: u64) -> bool {
+        let has_rtp = self.rtp_at >= self.steady_from && now <= self.rtp_at + CONFIRMED_FOR;
+        self.is_unconfirmed = !has_rtp && now > self.accepted_at + CONFIRMED_FOR;
+        !self.is_unconfirmed
+    }
+
+    fn idle_for(&self, now: u64) -> u64 {
+        now - self.rtp_at.max(self.accepted_at)
+    }
+
+    /// Returns the body of the signal that is due. Its outcome goes to [`Self::on_outcome`].
+    pub fn poll_signal(&mut self, now: u64) -> Option<Vec<u8>> {
+        let is_due = self.has_changed
+            || self.is_unconfirmed
+            || self.idle_for(now) >= CHECK_AFTER
+            || now >= self.accepted_at + CHECK_INTERVAL;
+        let may_retry = self.failed_at.is_none_or(|at| now >= at + RETRY_DELAY);
+        if !is_due || !may_retry || self.pending.is_some() {
+            return None;
+        }
+        let signal = StreamSignal {
+            media_stream: self.stream,
+            has_changed: std::mem::take(&mut self.has_changed),
+        };
+        // A signal can make a minority take the call over. That is right only for the change of a
+        // stream that still has the caller's audio.
+        let has_audio = now < self.rtp_at + RETRY_DELAY / 2;
+        let is_urgent = signal.has_changed && has_audio && self.failed_at.is_some();
+        self.pending = Some(signal.has_changed);
+        Some(signal_body(signal, is_urgent))
+    }
+
+    /// Handles the outcome of the signal in progress.
+    ///
+    /// # Errors
+    /// If the host must drop the stream.
+    pub fn on_outcome(
+        &mut self,
+        outcome: &Result<(), SignalError>,
+        now: u64,
+    ) -> Result<(), Release> {
+        let (idle_for, reported_change) = (self.idle_for(now), self.pending.take());
+        let is_idle = idle_for >= CHECK_AFTER;
+        match outcome {
+            Ok(()) => (self.accepted_at, self.failed_at) = (now, None),
+            Err(SignalError::Ended) => return Err(Release::Ended),
+            Err(SignalError::NoCall) if is_idle => return Err(Release::Ended),
+            Err(SignalError::Refused(SignalRejection::Forbidden)) if is_idle => {
+                return Err(Release::Superseded);
+            }
+            Err(_) if idle_for >= ABANDON_AFTER => {
+                tracing::warn!(key = %self.call, "dropping a stream that has no RTP and cannot reach its call");
+                return Err(Release::Superseded);
+            }
+            Err(_) => {
+                self.has_changed |= reported_change == Some(true);
+                self.failed_at = Some(now);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a stream that has received RTP for its first second.
+    fn streaming() -> StreamReporter {
+        let mut reporter = StreamReporter::new(CallId::from_bytes([1; 16]), (1, 7));
+        assert!(reporter.may_start(0));
+        (0..=50).for_each(|packet| reporter.on_rtp(packet * 20));
+        assert!(reporter.may_start(1_010));
+        reporter
+    }
+
+    #[test]
+    fn replaced_stream_starts_no_connection() {
+        let mut reporter = streaming();
+        // These packets have waited in the socket during a stall.
+        (0..10).for_each(|_| reporter.on_rtp(5_000));
+        assert!(!reporter.may_start(5_001));
+        assert!(reporter.poll_signal(5_001).is_some());
+        let forbidden = Err(SignalError::Refused(SignalRejection::Forbidden));
+        assert_eq!(reporter.on_outcome(&forbidden, 5_020), Ok(()));
+        assert!(!reporter.may_start(5_020));
+        assert!(reporter.poll_signal(7_000).is_some());
+        let release = reporter.on_outcome(&forbidden, 7_020);
+        assert_eq!(release, Err(Release::Superseded));
+    }
+
+    #[test]
+    fn connection_starts_once_rtp_has_resumed() {
+        let mut reporter = streaming();
+        (0..=5).for_each(|packet| reporter.on_rtp(5_000 + packet * 20));
+        assert!(reporter.may_start(5_100));
+    }
+
+    #[test]
+    fn connection_of_a_silent_leg_starts_once_the_call_accepts_a_signal() {
+        let mut reporter = streaming();
+        assert!(!reporter.may_start(1_500));
+        assert!(reporter.poll_signal(1_500).is_some());
+        assert_eq!(reporter.on_outcome(&Ok(()), 1_520), Ok(()));
+        assert!(reporter.may_start(1_520));
+        assert_eq!(reporter.poll_signal(1_540), None);
+    }
+}
