@@ -66,6 +66,16 @@ exercise! {
     address_moves 0 "moves of the virtual IP",
     cdrs 0 "CDRs delivered",
     store_faults 0 "store faults",
+    media_steps 0 "media steps",
+    engine_deaths 0 "deaths of a media engine",
+    media_moves 0 "webhook calls moved to another engine",
+    audio_paths 0 "audio paths verified after the faults",
+    bot_connections 0 "connections to a bot",
+    streams_resumed 0 "streams resumed at another host",
+    replaced_ends 0 "replaced streams that the bot closed",
+    server_failures 0 "failures of a farm's server",
+    probes_lost 0 "probes of a healthy server without a response",
+    redials 0 "redials",
     to_the_last 3 "runs until no state was left",
 }
 

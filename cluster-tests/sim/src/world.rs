@@ -20,9 +20,11 @@ use crate::exercise::Exercise;
 use crate::invariants::audit::{Audit, ShardAudit};
 use crate::invariants::{Invariant, Violation};
 use crate::log;
+use crate::media::MediaCalls;
 use crate::node::name;
 use crate::offer_answer::Negotiations;
 use crate::plan::{CALLS_START, FaultBudget, Kind, Plan};
+use crate::redial::Farm;
 use crate::remote::Customers;
 use crate::trunk::Carrier;
 
@@ -77,6 +79,10 @@ impl World {
             Some(kind @ (WorkloadKind::Answer | WorkloadKind::B2bua | WorkloadKind::Registrar)) => {
                 Box::new(Phones::new(kind))
             }
+            Some(kind @ (WorkloadKind::Media | WorkloadKind::Streams)) => {
+                Box::new(MediaCalls::new(kind))
+            }
+            Some(WorkloadKind::Redial) => Box::new(Farm::new()),
             None if plan.offer_answer.is_some() => Box::<Negotiations>::default(),
             None if plan.trunk => Box::<Carrier>::default(),
             None if plan.customers > 0 => Box::<Customers>::default(),

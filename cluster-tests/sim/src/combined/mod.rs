@@ -66,6 +66,12 @@ pub enum WorkloadKind {
     B2bua,
     /// Calls through `b2bua` to a callee that registers shortly or long before.
     Registrar,
+    /// Calls to a webhook application that plays prompts and bridges callees on a media engine.
+    Media,
+    /// Calls to a webhook application that streams their audio to a bot.
+    Streams,
+    /// Calls through `b2bua` to a farm whose servers fail.
+    Redial,
 }
 
 impl Dimension for WorkloadKind {
@@ -73,6 +79,9 @@ impl Dimension for WorkloadKind {
         (Self::Answer, "answer", 1),
         (Self::B2bua, "b2bua", 4),
         (Self::Registrar, "registrar", 2),
+        (Self::Media, "media", 2),
+        (Self::Streams, "streams", 1),
+        (Self::Redial, "redial", 1),
     ];
 }
 
@@ -283,6 +292,7 @@ pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
     match combination.workload {
         WorkloadKind::Answer => plan.when = ReplicateFrom::Confirmed,
         WorkloadKind::B2bua | WorkloadKind::Registrar => plan.b2bua = true,
+        WorkloadKind::Media | WorkloadKind::Streams | WorkloadKind::Redial => {}
     }
     let needs_stores = matches!(combination.fault, FaultKind::Store | FaultKind::PowerCut);
     plan.stores = (rng.random_range(0..5) == 0 || needs_stores).then(|| StorePlan {

@@ -6,7 +6,7 @@ use callring_proto::app::Login;
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::write::cancel_of;
-use callring_proto::sip::{Message, Method};
+use callring_proto::sip::{Message, Method, Uri};
 use callring_test_ua::{
     AckRule, Agent, CallNo, CallState, ClientTransaction, End, TRANSACTION_TIMEOUT, TransactionNo,
 };
@@ -14,6 +14,9 @@ use rand::RngExt as _;
 
 use super::script::Script;
 use crate::apps::DOMAIN;
+use crate::cluster::env::{Env, Event};
+use crate::log::first_line;
+use crate::node::name;
 
 pub(crate) const PASSWORD: &str = "secret";
 /// How long a hang-up waits for the party's previous request.
@@ -25,6 +28,8 @@ const BYES_MAX: usize = 3;
 
 pub(crate) struct Phone {
     pub(crate) address: SocketAddr,
+    /// Its name in the log.
+    label: String,
     pub(crate) agent: Agent,
     pub(crate) script: Script,
     /// The user name of the callee, which names the call.
@@ -63,10 +68,12 @@ impl Step<'_> {
 impl Phone {
     pub(crate) fn new(address: SocketAddr, seed: &str, user: String, script: Script) -> Self {
         let mut agent = Agent::new(address, seed);
+        agent.set_rtp_port(address.port());
         agent.set_strict();
         agent.hold_calls();
         Self {
             address,
+            label: seed.to_owned(),
             agent,
             script,
             user,
@@ -90,15 +97,47 @@ impl Phone {
             && requests.all(|one| one.outcome.is_some() || one.method == Method::Invite)
     }
 
-    /// Notes a message that the agent sends.
-    pub(crate) fn on_sent(&mut self, message: &Message) {
-        if message.is_request() && *message.method() == Method::Invite {
-            self.invite.get_or_insert_with(|| message.clone());
+    /// Handles a message from a node. The phone acts on it in [`Self::run`].
+    pub(crate) fn receive(&mut self, env: &Env, from: usize, message: &Message) {
+        let (label, line, call) = (&self.label, || first_line(message), message.call_id());
+        env.log(|| format!("{label} <- {} of {call} from {}", line(), name(from)));
+        let (clock, source) = (
+            env.now.since(Instant::START),
+            env.plan.addressing.address(from),
+        );
+        self.agent
+            .on_datagram(clock, source, message.bytes().clone());
+    }
+
+    /// Lets the phone act, sends its messages and schedules the timer event `index`.
+    pub(crate) fn run(&mut self, env: &mut Env, index: usize) {
+        let mut step = Step {
+            now: env.now,
+            entry: env.entry_address(),
+            rng: &mut env.rng,
+            next: None,
+        };
+        self.step(&mut step);
+        if let Some(next) = step
+            .next
+            .filter(|at| self.timer.is_none_or(|set| *at < set))
+        {
+            self.timer = Some(next);
+            env.push(next, Event::UaTimer(index));
+        }
+        while let Some(out) = self.agent.poll_send() {
+            let message = Message::parse(out.bytes).expect("a UA's own message can be parsed");
+            if message.is_request() && *message.method() == Method::Invite {
+                self.invite.get_or_insert_with(|| message.clone());
+            }
+            let to = remote_target(&message).unwrap_or(out.to);
+            let sender = format_args!("{}", self.label);
+            env.send_to_address(sender, self.address, to, message.bytes());
         }
     }
 
     /// Runs the actions that are due.
-    pub(crate) fn step(&mut self, step: &mut Step<'_>) {
+    fn step(&mut self, step: &mut Step<'_>) {
         self.agent.on_time(step.clock());
         if step.is_due(self.script.registers_at) {
             self.register(step);
@@ -211,4 +250,13 @@ impl Phone {
                 .request(step.clock(), no, Method::Bye, step.entry);
         }
     }
+}
+
+/// Returns the address in the Request-URI, which a request within a dialog has.
+fn remote_target(message: &Message) -> Option<SocketAddr> {
+    let uri = message
+        .is_request()
+        .then(|| Uri::parse(message.request_uri()))?;
+    let uri = uri.ok()?;
+    Some(SocketAddr::new(uri.host.ip()?, uri.port.unwrap_or(5060)))
 }

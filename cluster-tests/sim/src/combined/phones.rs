@@ -9,17 +9,15 @@ use callring_apps::{Answer, AnswerOptions, B2bua};
 use callring_observer::{Settings, by_to_user};
 use callring_proto::app::{Apps, RegistrarRules, Reply, Source};
 use callring_proto::base::ids::CallId;
-use callring_proto::base::time::{Duration, Instant};
+use callring_proto::base::time::Duration;
 use callring_proto::sip::{Message, Uri};
 use callring_test_ua::CallState;
 
-use super::phone::{PASSWORD, Phone, RETRY, Step};
+use super::phone::{PASSWORD, Phone, RETRY};
 use super::{WorkloadKind, script};
 use crate::apps::{self, DOMAIN};
 use crate::cluster::driver::Workload;
-use crate::cluster::env::{Env, Event};
-use crate::log::first_line;
-use crate::node::name;
+use crate::cluster::env::Env;
 use crate::plan::Plan;
 use crate::ua::{Host, index_of};
 
@@ -101,21 +99,7 @@ impl Workload for Phones {
 
     fn deliver(&mut self, env: &mut Env, from: usize, to: SocketAddr, message: Message) {
         let index = 2 * index_of(to) + usize::from(Host::Callees.has(to));
-        let (line, call) = (|| first_line(&message), message.call_id());
-        env.log(|| {
-            format!(
-                "{} <- {} of {call} from {}",
-                label(index),
-                line(),
-                name(from)
-            )
-        });
-        let (clock, source) = (
-            env.now.since(Instant::START),
-            env.plan.addressing.address(from),
-        );
-        let agent = &mut self.all[index].agent;
-        agent.on_datagram(clock, source, message.bytes().clone());
+        self.all[index].receive(env, from, &message);
         self.step(env, index);
     }
 
@@ -151,7 +135,15 @@ impl Phones {
         Self { kind, all }
     }
 
-    /// Lets a phone act, sends its messages and schedules its next step.
+    /// Returns the caller and the callee of a call.
+    pub(crate) fn parties(&self, call: usize) -> &[Phone; 2] {
+        &self.all.as_chunks().0[call]
+    }
+
+    pub(crate) fn parties_mut(&mut self, call: usize) -> &mut [Phone; 2] {
+        &mut self.all.as_chunks_mut().0[call]
+    }
+
     fn step(&mut self, env: &mut Env, index: usize) {
         let is_callee_unregistered = self.all[index | 1..]
             .first()
@@ -161,35 +153,6 @@ impl Phones {
             // The caller waits until the callee is registered, but not beyond the audit.
             phone.script.calls_at = (now < env.plan.audit_time()).then_some(now + RETRY);
         }
-        let mut step = Step {
-            now,
-            entry: env.entry_address(),
-            rng: &mut env.rng,
-            next: None,
-        };
-        phone.step(&mut step);
-        if let Some(next) = step
-            .next
-            .filter(|at| phone.timer.is_none_or(|set| *at < set))
-        {
-            phone.timer = Some(next);
-            env.push(next, Event::UaTimer(index));
-        }
-        while let Some(out) = phone.agent.poll_send() {
-            let message = Message::parse(out.bytes).expect("a UA's own message can be parsed");
-            phone.on_sent(&message);
-            let to = remote_target(&message).unwrap_or(out.to);
-            let sender = format_args!("{}", label(index));
-            env.send_to_address(sender, phone.address, to, message.bytes());
-        }
+        phone.run(env, index);
     }
-}
-
-/// Returns the address in the Request-URI, which a request within a dialog has.
-fn remote_target(message: &Message) -> Option<SocketAddr> {
-    let uri = message
-        .is_request()
-        .then(|| Uri::parse(message.request_uri()))?;
-    let uri = uri.ok()?;
-    Some(SocketAddr::new(uri.host.ip()?, uri.port.unwrap_or(5060)))
 }

@@ -96,6 +96,14 @@ fn draw_requests(plan: &Plan, answer: Instant, rng: &mut Rng) -> Vec<Instant> {
     requests
 }
 
+/// Draws the time at which a service outside the cluster fails, during or around the faults.
+pub(crate) fn fault_time(plan: &Plan, rng: &mut Rng) -> Instant {
+    match rng.random() {
+        true => near_transition(plan, rng),
+        false => between(CALLS_START, CALLS_START + plan.faults_end_at, rng),
+    }
+}
+
 fn between(from: Instant, to: Instant, rng: &mut Rng) -> Instant {
     from + to.since(from).mul_f64(rng.random())
 }

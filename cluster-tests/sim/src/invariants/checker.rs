@@ -41,7 +41,10 @@ impl Checker {
     pub(crate) fn new(plan: &Plan) -> Self {
         Self {
             budget: plan.budget,
-            two_legs: plan.b2bua || plan.customers > 0,
+            two_legs: plan.b2bua
+                || plan.customers > 0
+                || (plan.combination)
+                    .is_some_and(|one| one.workload != crate::combined::WorkloadKind::Answer),
             violations: Vec::new(),
             exemptions: BTreeMap::new(),
             histories: BTreeMap::new(),

@@ -45,6 +45,15 @@ pub enum Invariant {
     EventsInOrder,
     /// Each input that a call accepted reaches its application once, and each command runs once.
     AcceptedTold,
+    /// Each endpoint of a call sends to a live port that leads to its partner. No port of a call is
+    /// closed before its end, and no session is left after it.
+    MediaKept,
+    /// The bot has one stream of each call, which gets the caller's audio. None is left at the end.
+    OneStream,
+    /// The caller of a farm stays connected to exactly one server.
+    OneServer,
+    /// The run has exercised its workload.
+    Exercised,
     /// No ERROR is logged, and every message that a node sends can be parsed.
     NoError,
     /// A check of what endpoints, bots and CDR sinks observe.

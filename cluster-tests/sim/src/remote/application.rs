@@ -8,6 +8,8 @@ use callring_proto::base::ids::CallId;
 use callring_proto::base::time::Instant;
 use serde_json::{Value, json};
 
+use super::Delivery;
+
 /// Handled events, each with a random number that distinguishes two responses to the same event.
 type HandledEvents = Vec<(String, u16)>;
 
@@ -43,6 +45,11 @@ impl ReceivedEvent {
         events.map(|detail| detail.trim().to_owned()).collect()
     }
 
+    /// Returns the handled events after a response to this one.
+    pub(super) fn handled_with(&self, nonce: u16) -> HandledEvents {
+        [&self.handled[..], &[(self.event.clone(), nonce)]].concat()
+    }
+
     /// Whether this is a redelivery of `before`, or the event that follows a response to it.
     fn follows(&self, before: &Self) -> bool {
         let last = self.handled.split_last();
@@ -52,15 +59,12 @@ impl ReceivedEvent {
     }
 }
 
-/// Builds the application's response. It collects DTMF, calls back a caller that hangs up, and
-/// sends an INFO to each UA that it calls.
-pub(super) fn respond(delivery: &Value, received: &ReceivedEvent, nonce: u16) -> String {
-    let ua = [&delivery["state"]["phone"], &delivery["from"]];
-    let ua = ua.into_iter().find_map(Value::as_str).unwrap_or_default();
-    let host = ua.rsplit('@').next().unwrap_or_default();
+/// Collects DTMF, calls back a caller that hangs up, and sends an INFO to each UA that it calls.
+pub(super) fn call_back(delivery: &Delivery<'_>) -> Value {
+    let (host, nonce) = (delivery.phone(), delivery.nonce);
     let collect = json!({"collect": {"max": 1, "first_s": 600, "leg": "caller"}});
     let greet = json!({"request": {"method": "INFO", "body": "hello"}});
-    let commands = match received.event.as_str() {
+    match delivery.event {
         "incoming caller" => json!([{"answer": {}}, collect]),
         "answered caller" => json!([greet, collect]),
         "left caller" => json!([{"timer": {"back": nonce % 6}}]),
@@ -69,10 +73,7 @@ pub(super) fn respond(delivery: &Value, received: &ReceivedEvent, nonce: u16) ->
         "done back" => json!([{"hangup": {}}]),
         event if event.starts_with("digits") => json!([collect]),
         _ => json!([]),
-    };
-    let mut handled = received.handled.clone();
-    handled.push((received.event.clone(), nonce));
-    json!({"state": {"phone": ua, "seen": handled}, "do": commands}).to_string()
+    }
 }
 
 /// The log of delivered events.

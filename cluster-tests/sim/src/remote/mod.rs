@@ -5,30 +5,25 @@
 
 mod application;
 mod customer;
+mod webhook;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::ops::Range;
-use std::sync::Arc;
 
-use bytes::Bytes;
-use callring_apps::b2bua::Plan as Route;
-use callring_apps::remote::task_payloads::{DeliveryOutcome, DeliveryResult, EventDelivery};
-use callring_apps::remote::{Remote, Settings};
-use callring_proto::app::{Apps, Reply, Source, TaskError, TaskRun};
-use callring_proto::base::ids::{CallId, MemberId};
-use callring_proto::base::time::{Duration, Instant};
-use callring_proto::io::{ControlRequest, ControlResponse, Input};
+use callring_proto::app::{Apps, TaskRun};
+use callring_proto::base::ids::MemberId;
+use callring_proto::base::time::Instant;
+use callring_proto::io::{ControlRequest, ControlResponse};
 use callring_proto::sip::Message;
 use rand::RngExt as _;
 
-use self::application::{EventLog, ReceivedEvent};
-use self::customer::{APP, Customer};
+use self::customer::Customer;
+pub(crate) use self::webhook::{Delivery, Webhook};
 use crate::cluster::driver::{Driver, Workload};
 use crate::cluster::env::{Env, Event};
 use crate::invariants::Invariant;
 use crate::log::first_line;
-use crate::node::{Inbound, name};
+use crate::node::name;
 use crate::plan::{CALLS_START, FaultBudget, Plan};
 use crate::random::{choose, random_ms};
 use crate::ua::{Host, index_of};
@@ -37,14 +32,10 @@ use crate::ua::{Host, index_of};
 #[derive(Debug, Default)]
 pub(crate) struct Customers {
     all: Vec<Customer>,
-    event_log: EventLog,
-    /// The period in which the application is unavailable.
-    outage: Option<Range<Instant>>,
+    webhook: Webhook,
     /// For each pending control request, the customer and its count of accepted signals at the
     /// time.
     requests: BTreeMap<u64, (usize, u32)>,
-    /// The calls whose `over` event got a response.
-    over: Vec<CallId>,
     /// Whether any customer was unfinished at the last check.
     is_busy: bool,
 }
@@ -61,24 +52,11 @@ pub(crate) fn plan(seed: u64) -> Plan {
 
 impl Workload for Customers {
     fn apps(&self, _: &Plan) -> Apps {
-        let settings = Settings {
-            name: APP,
-            timeout: Duration::from_secs(1),
-            patience: Duration::from_mins(10),
-            fallback: None,
-            hold: None,
-            legless: Duration::from_mins(10),
-            dial_to: Vec::new(),
-            media: false,
-            recordings: false,
-        };
-        let router = |_: &Message, _: Source<'_>| Err::<Route, _>(Reply::new(404));
-        Remote::new(settings, Arc::new(router)).into()
+        Webhook::apps(false)
     }
 
     fn start(&mut self, env: &mut Env) {
-        let outage_start = CALLS_START + random_ms(&mut env.rng, 0..10_000);
-        self.outage = Some(outage_start..outage_start + random_ms(&mut env.rng, 0..3_000));
+        self.webhook.start(env);
         self.is_busy = true;
         for index in 0..env.plan.customers {
             let starts_at = CALLS_START + random_ms(&mut env.rng, 0..7_000);
@@ -121,49 +99,8 @@ impl Workload for Customers {
         send_from(env, index, customer);
     }
 
-    /// Delivers an event from a node to the application, and schedules the result.
-    fn on_task(&mut self, env: &mut Env, node: (usize, MemberId), run: &TaskRun) {
-        let (key, number, epoch) = (run.key, run.number, run.epoch);
-        let delivery: EventDelivery = postcard::from_bytes(&run.task.payload).expect("an event");
-        let body = serde_json::from_str(&delivery.body).expect("JSON");
-        let received = ReceivedEvent::from_json(&body);
-        let event = &received.event;
-        env.log(|| format!("{} asks {key:?} {event} at epoch {epoch}", name(node.0)));
-        env.exercise.questions += 1;
-        let linear_from = match env.plan.budget {
-            FaultBudget::Within => Instant::START,
-            FaultBudget::Split | FaultBudget::Beyond => env.plan.audit_time(),
-        };
-        let log = &mut self.event_log;
-        if let Some(what) = log.record(key, (&delivery, &received), linear_from, env.now) {
-            env.report(Invariant::EventsInOrder, format!("{key:?}: {what}"));
-        }
-        let is_down = self.outage.iter().any(|span| span.contains(&env.now));
-        let verdict = match env.rng.random_range(0..20) {
-            0 => None,
-            roll if is_down || roll == 1 => Some(DeliveryOutcome::Later(250)),
-            _ => {
-                self.over.retain(|one| *one != key);
-                self.over.extend((event == "over").then_some(key));
-                let response = application::respond(&body, &received, env.rng.random());
-                Some(DeliveryOutcome::Answered(response))
-            }
-        };
-        let result = verdict.map(|verdict| DeliveryResult {
-            tries: delivery.tries + 1,
-            clock_ms: 0,
-            verdict,
-        });
-        let outcome = result.and_then(|result| postcard::to_stdvec(&result).ok());
-        let most = [3, 3, 30, 600][env.rng.random_range(0..4)];
-        let at = env.now + random_ms(&mut env.rng, 0..most);
-        let done = Input::TaskDone {
-            key,
-            number,
-            epoch,
-            outcome: outcome.map(Bytes::from).ok_or(TaskError::TimedOut),
-        };
-        env.push_input(at, node, Inbound::Shard(key.shard(env.plan.shards), done));
+    fn on_task(&mut self, env: &mut Env, (node, _): (usize, MemberId), run: &TaskRun) {
+        self.webhook.on_task(env, node, run, application::call_back);
     }
 
     fn on_control_response(&mut self, env: &mut Env, ask: u64, response: ControlResponse) {
@@ -193,7 +130,9 @@ impl Workload for Customers {
                 let open = customer.open_dialog();
                 wrong.extend(open.map(|call| format!("{} hangs", call.call_id)));
             }
-            let last = customer.key.and_then(|key| self.event_log.last.get(&key));
+            let last = customer
+                .key
+                .and_then(|key| self.webhook.event_log.last.get(&key));
             if let Some((last, _)) = last.filter(|_| within) {
                 wrong.extend(customer.compare(last));
             }
@@ -207,7 +146,9 @@ impl Workload for Customers {
 
 impl Customers {
     fn is_over(&self, customer: &Customer) -> bool {
-        customer.key.is_some_and(|key| self.over.contains(&key))
+        customer
+            .key
+            .is_some_and(|key| self.webhook.over.contains(&key))
     }
 
     fn send_control_request(&mut self, env: &mut Env, of: (usize, u32), request: ControlRequest) {

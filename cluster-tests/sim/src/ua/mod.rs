@@ -24,6 +24,7 @@ pub(crate) enum Host {
     Registrants,
     Customers,
     Carrier,
+    Servers,
 }
 
 impl Host {

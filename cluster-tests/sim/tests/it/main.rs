@@ -4,3 +4,4 @@ mod outage;
 mod seeds;
 mod swim;
 mod virtual_ip;
+mod workloads;

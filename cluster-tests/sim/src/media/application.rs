@@ -1,0 +1,40 @@
+//! The webhook applications of the calls with media. They keep a call until a phone hangs up.
+
+use serde_json::{Value, json};
+
+use crate::remote::Delivery;
+use crate::ua::{Host, index_of};
+
+/// Whether the call with this number is bridged to its callee. The others stay in a menu.
+pub(super) const fn is_bridged(call: usize) -> bool {
+    !call.is_multiple_of(3)
+}
+
+/// Plays a menu in a loop, or dials the callee after a prompt. A request of a phone causes another
+/// prompt, which interrupts the bridge.
+pub(super) fn menu(delivery: &Delivery<'_>) -> Value {
+    let (event, call) = (delivery.body, index_of(delivery.phone()));
+    let to = format!("sip:call{call}@{}", Host::Callees.address(call));
+    let dial = json!([{"dial": {"to": to, "as": "desk", "join": "caller", "ring_s": 30}}]);
+    let has_leg = |name: &str| event["legs"].get(name).is_some();
+    let may_dial = is_bridged(call) && has_leg("caller") && !has_leg("desk");
+    match event["event"].as_str().unwrap_or_default() {
+        "incoming" | "digits" | "request" => json!([{"play": "prompt"}]),
+        "played" if !is_bridged(call) => json!([{"collect": {"max": 1, "first_s": 6}}]),
+        "played" if may_dial => dial,
+        "failed" if may_dial && event["status"] != 486 => json!([{"play": "prompt"}]),
+        _ => json!([]),
+    }
+}
+
+/// Streams the caller's audio, pauses the stream for a prompt now and then, and hangs up when the
+/// stream ends. The bot never ends a conversation, so that is a violation.
+pub(super) fn agent(delivery: &Delivery<'_>) -> Value {
+    let timer = json!({"timer": {"prompt": 5 + delivery.nonce % 40}});
+    match delivery.body["event"].as_str().unwrap_or_default() {
+        "incoming" => json!([{"stream": {}}, timer]),
+        "timer" => json!([{"play": "prompt"}, timer]),
+        "streamed" | "left" => json!([{"hangup": {}}, {"timer": {"prompt": null}}]),
+        _ => json!([]),
+    }
+}

@@ -1,0 +1,210 @@
+//! The workloads of webhook applications with a media engine: menus and bridges, or audio streams
+//! to a bot (SIP.md S12).
+//!
+//! The applications' state machines are the product's. The runtime's side, which is the media task,
+//! the engine monitor and the stream hosts, is modelled here, and the engine in `callring-testkit`.
+
+mod application;
+mod bot;
+mod engine_monitor;
+pub(crate) mod process;
+pub(crate) mod sessions;
+mod stream_host;
+pub(crate) mod streams;
+pub(crate) mod tasks;
+
+use std::net::SocketAddr;
+
+use callring_observer::{Settings, by_to_user};
+use callring_proto::app::{Apps, TaskRun};
+use callring_proto::base::ids::{CallId, MemberId};
+use callring_proto::base::time::Duration;
+use callring_proto::io::ControlResponse;
+use callring_proto::sip::Message;
+use callring_test_ua::Call;
+use callring_testkit::{AudioPath, MediaEngines};
+use rand::RngExt as _;
+
+use self::sessions::{SessionChecks, media_address, open_dialogs, path};
+use self::stream_host::Leg;
+use self::streams::Streams;
+use self::tasks::{MediaTasks, TASK_TIMER};
+use crate::cluster::driver::Workload;
+use crate::cluster::env::{Env, Event};
+use crate::combined::WorkloadKind;
+use crate::combined::phones::Phones;
+use crate::invariants::Invariant;
+use crate::plan::Plan;
+use crate::remote::Webhook;
+
+/// The index of the periodic [`Event::UaTimer`], and its interval.
+pub(crate) const TICK_TIMER: usize = usize::MAX;
+pub(crate) const TICK: Duration = Duration::from_millis(100);
+
+pub(crate) struct MediaCalls {
+    has_streams: bool,
+    phones: Phones,
+    webhook: Webhook,
+    tasks: MediaTasks,
+    streams: Streams,
+    checks: SessionChecks,
+}
+
+impl MediaCalls {
+    pub(crate) fn new(kind: WorkloadKind) -> Self {
+        Self {
+            has_streams: kind == WorkloadKind::Streams,
+            phones: Phones::new(kind),
+            webhook: Webhook::default(),
+            tasks: MediaTasks::default(),
+            streams: Streams::default(),
+            checks: SessionChecks::default(),
+        }
+    }
+
+    fn on_tick(&mut self, env: &mut Env) {
+        env.push(env.now + TICK, Event::UaTimer(TICK_TIMER));
+        self.tasks.on_tick(env);
+        let (phones, engines, calls) = (&self.phones, &self.tasks.engines, &self.checks.calls);
+        self.streams.on_tick(env, |key, token| {
+            let caller = calls.get(&key).map(|call| &phones.parties(*call)[0]);
+            let first = caller.and_then(|phone| phone.agent.calls().first());
+            let open = caller.and_then(|phone| open_dialogs(phone).next());
+            Leg {
+                call_id: first.map(|one| one.call_id.clone()).unwrap_or_default(),
+                has_rtp: open.and_then(|one| path(engines, key, one))
+                    == Some(AudioPath::Stream(token)),
+            }
+        });
+        self.checks.check_closed_ports(env, phones);
+        self.checks.check_settled(env, phones, |key, call, dialog| {
+            let Some(actual) = path(engines, key, dialog) else {
+                return Err("the caller sends to a port that no engine has".to_owned());
+            };
+            match self.has_streams {
+                true => check_stream(&actual, &self.streams.bot.streams_of(key)),
+                false => check_bridge((phones, engines), (key, call), &actual),
+            }
+        });
+    }
+}
+
+/// Checks that the bot has exactly one stream of a call, which gets the caller's audio.
+fn check_stream(actual: &AudioPath, connected: &[u64]) -> Result<(), String> {
+    match connected {
+        [token] if *actual == AudioPath::Stream(*token) => Ok(()),
+        _ => Err(format!(
+            "the audio goes to {actual:?}, and the bot has {connected:?}"
+        )),
+    }
+}
+
+/// Checks that audio flows in both directions if the call is bridged, and that it goes to no other
+/// endpoint otherwise.
+fn check_bridge(
+    (phones, engines): (&Phones, &MediaEngines),
+    (key, call): (CallId, usize),
+    actual: &AudioPath,
+) -> Result<(), String> {
+    let [caller, callee] = phones.parties(call);
+    let is_due =
+        application::is_bridged(call) && callee.script.response.is_some_and(|it| it.1 == 200);
+    let to = |phone| AudioPath::Endpoint(media_address(phone));
+    let returning = Vec::from_iter(open_dialogs(callee).map(|one: &Call| path(engines, key, one)));
+    let is_right = match is_due {
+        true => *actual == to(callee) && returning == [Some(to(caller))],
+        false => *actual == AudioPath::Unconnected,
+    };
+    is_right.then_some(()).ok_or_else(|| {
+        format!("the caller's audio goes to {actual:?}, and that of the callee to {returning:?}")
+    })
+}
+
+impl Workload for MediaCalls {
+    fn apps(&self, _: &Plan) -> Apps {
+        Webhook::apps(true)
+    }
+
+    fn observer_settings(&self) -> Settings {
+        Settings {
+            call_name: by_to_user,
+            streams_until_hangup: self.has_streams,
+            ..Settings::default()
+        }
+    }
+
+    fn start(&mut self, env: &mut Env) {
+        self.phones.start(env);
+        self.webhook.start(env);
+        self.tasks.start(env);
+        for call in 0..env.plan.calls {
+            let [caller, callee] = self.phones.parties_mut(call);
+            // The caller still hangs up in the end, because the callee may never have answered.
+            if env.rng.random() && !self.has_streams {
+                let last = env.plan.audit_time() + Duration::from_secs(3);
+                callee.script.hangs_up_at = caller.script.hangs_up_at.replace(last);
+            }
+        }
+        env.push(env.now, Event::UaTimer(TICK_TIMER));
+    }
+
+    fn on_timer(&mut self, env: &mut Env, index: usize) {
+        match index {
+            TICK_TIMER => self.on_tick(env),
+            TASK_TIMER => {}
+            _ => return self.phones.on_timer(env, index),
+        }
+        let runtime = (&mut self.tasks, &mut self.streams);
+        self.checks.run_tasks(env, &self.phones, runtime);
+    }
+
+    fn deliver(&mut self, env: &mut Env, from: usize, to: SocketAddr, message: Message) {
+        self.checks.on_delivery(env, to, &message);
+        self.phones.deliver(env, from, to, message);
+    }
+
+    fn on_task(&mut self, env: &mut Env, (node, _): (usize, MemberId), run: &TaskRun) {
+        match (MediaEngines::executes(run), self.has_streams) {
+            (true, _) => self.tasks.on_task(env, node, run),
+            (false, true) => self.webhook.on_task(env, node, run, application::agent),
+            (false, false) => self.webhook.on_task(env, node, run, application::menu),
+        }
+    }
+
+    fn on_control_response(&mut self, env: &mut Env, ask: u64, response: ControlResponse) {
+        if let ControlResponse::Signal(outcome) = response {
+            self.streams.on_signal_outcome(env, ask, &outcome);
+        }
+    }
+
+    fn on_audit(&mut self, env: &mut Env) {
+        let invariant = match self.has_streams {
+            true => Invariant::OneStream,
+            false => Invariant::MediaKept,
+        };
+        self.checks.on_audit(env, &self.phones, invariant);
+    }
+
+    fn established_calls(&self, env: &Env) -> Vec<CallId> {
+        self.phones.established_calls(env)
+    }
+
+    fn is_done(&self, env: &Env) -> bool {
+        let is_empty = self.tasks.engines.calls().next().is_none();
+        is_empty && self.streams.hosted().next().is_none() && self.phones.is_done(env)
+    }
+
+    fn finish(&mut self, env: &mut Env) {
+        self.phones.finish(env);
+        self.checks.finish(env, &self.tasks.engines);
+        for (key, token) in self.streams.hosted() {
+            env.report(
+                Invariant::OneStream,
+                format!("{key:?}: stream {token} is left"),
+            );
+        }
+        if env.exercise.media_steps == 0 || self.has_streams && env.exercise.bot_connections == 0 {
+            env.report(Invariant::Exercised, "no call had media".to_owned());
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! One run of a node's process, to which its tasks, monitors and streams belong.
+
+use bytes::Bytes;
+use callring_proto::app::{TaskOutcome, TaskRun};
+use callring_proto::base::ids::CallId;
+use callring_proto::base::time::Instant;
+use callring_proto::io::{ControlRequest, Input};
+
+use crate::cluster::env::Env;
+use crate::node::{Inbound, NodeInstance};
+
+/// Identifies a process. It outlives a change of incarnation, but not a crash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Process {
+    pub(crate) node: usize,
+    boot: u32,
+}
+
+impl Process {
+    /// Returns the node's process, unless the node is down.
+    pub(crate) fn at(env: &Env, node: usize) -> Option<Self> {
+        let boot = env.nodes.member(node)?.incarnation.boot;
+        Some(Self { node, boot })
+    }
+
+    fn instance(self, env: &Env) -> Option<&NodeInstance> {
+        let instance = env.nodes.get(self.node);
+        instance.filter(|one| one.me.incarnation.boot == self.boot)
+    }
+
+    pub(crate) fn is_alive(self, env: &Env) -> bool {
+        self.instance(env).is_some()
+    }
+
+    /// Whether it is alive and not paused.
+    pub(crate) fn is_running(self, env: &Env) -> bool {
+        self.instance(env).is_some_and(|one| one.paused.is_none())
+    }
+
+    /// Passes an input to the shard of `key`.
+    fn push(self, env: &mut Env, at: Instant, key: CallId, input: Input) {
+        if let Some(me) = self.instance(env).map(|one| one.me) {
+            let inbound = Inbound::Shard(key.shard(env.plan.shards), input);
+            env.push_input(at, (self.node, me), inbound);
+        }
+    }
+
+    pub(crate) fn finish_task(
+        self,
+        env: &mut Env,
+        at: Instant,
+        run: &TaskRun,
+        outcome: TaskOutcome,
+    ) {
+        let done = Input::TaskDone {
+            key: run.key,
+            number: run.number,
+            epoch: run.epoch,
+            outcome,
+        };
+        self.push(env, at, run.key, done);
+    }
+
+    /// Signals a call, and returns the number of the control request.
+    pub(crate) fn signal(self, env: &mut Env, key: CallId, body: Vec<u8>) -> u64 {
+        let (ask, body) = (env.next_ask(), Bytes::from(body));
+        env.log(|| format!("{} signals {key:?} {body:?}", crate::node::name(self.node)));
+        let request = ControlRequest::Signal { key, body };
+        self.push(env, env.now, key, Input::Ask { ask, request });
+        ask
+    }
+}

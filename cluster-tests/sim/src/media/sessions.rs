@@ -1,0 +1,163 @@
+//! Compares the sessions on the media engine with the SDP that the callers hold.
+
+use std::collections::BTreeMap;
+
+use callring_proto::base::ids::CallId;
+use callring_proto::base::time::{Duration, Instant};
+use callring_proto::sip::{Message, Method};
+use callring_test_ua::{Call, CallState};
+use callring_testkit::{AudioPath, MediaAddress, MediaEngines};
+
+use super::streams::Streams;
+use super::tasks::MediaTasks;
+use crate::cluster::env::Env;
+use crate::combined::phone::Phone;
+use crate::combined::phones::Phones;
+use crate::invariants::Invariant;
+use crate::node::name;
+use crate::ua::{Host, index_of};
+
+/// A call must end within this time after its port was closed. The endpoint checker judges that end.
+const BYE_DELAY: Duration = Duration::from_secs(8);
+/// How long before the audit the checks of settled calls begin. A prompt interrupts a bridge for
+/// less than this, so each check must pass once.
+const SETTLED_FOR: Duration = Duration::from_secs(5);
+
+/// Returns the phone's dialogs that are confirmed and in which it has sent no BYE.
+pub(crate) fn open_dialogs(phone: &Phone) -> impl Iterator<Item = &Call> {
+    let calls = phone.agent.calls().iter().enumerate();
+    calls.filter_map(|(index, call)| {
+        let mut requests = phone.agent.exchanges().iter();
+        let mut has_left = || requests.any(|one| one.call.0 == index && one.method == Method::Bye);
+        (call.state == CallState::Answered && !has_left()).then_some(call)
+    })
+}
+
+/// Returns the address in the SDP of the phone, whose RTP port is its SIP port.
+pub(crate) fn media_address(phone: &Phone) -> MediaAddress {
+    MediaAddress {
+        host: phone.address.ip().to_string(),
+        port: phone.address.port(),
+    }
+}
+
+/// Returns where the engine sends the audio of this dialog's phone.
+pub(crate) fn path(engines: &MediaEngines, key: CallId, dialog: &Call) -> Option<AudioPath> {
+    engines.path(key, &MediaAddress::of(&dialog.description))
+}
+
+/// The media checks of one run.
+#[derive(Default)]
+pub(crate) struct SessionChecks {
+    /// The number of each answered call, by key.
+    pub(crate) calls: BTreeMap<CallId, usize>,
+    /// When which node closed the port to which a caller was sending.
+    closed: Vec<(Instant, usize, CallId)>,
+    /// For each call, the latest failure of its settled check, or `None` once that has passed.
+    settled: BTreeMap<CallId, Option<String>>,
+}
+
+impl SessionChecks {
+    /// Notes the key of a call from the first 2xx that its caller receives.
+    pub(crate) fn on_delivery(&mut self, env: &Env, to: std::net::SocketAddr, message: &Message) {
+        let is_answer = *message.method() == Method::Invite && message.status() == Some(200);
+        if is_answer && Host::Callers.has(to) && !self.calls.values().any(|it| *it == index_of(to))
+        {
+            self.calls
+                .extend(env.call_of(message).map(|key| (key, index_of(to))));
+        }
+    }
+
+    /// Returns the key, the number and the caller's dialog of each call that is up.
+    pub(crate) fn open_calls<'a>(
+        &'a self,
+        phones: &'a Phones,
+    ) -> impl Iterator<Item = (CallId, usize, &'a Call)> {
+        self.calls.iter().filter_map(|(key, call)| {
+            let [caller, callee] = phones.parties(*call);
+            let mut requests = callee.agent.exchanges().iter();
+            let has_callee_left = requests.any(|one| one.method == Method::Bye);
+            Some((
+                *key,
+                *call,
+                open_dialogs(caller).find(|_| !has_callee_left)?,
+            ))
+        })
+    }
+
+    /// Executes the tasks that are ready, and notes each that closes the port of a caller.
+    pub(crate) fn run_tasks(
+        &mut self,
+        env: &mut Env,
+        phones: &Phones,
+        (tasks, streams): (&mut MediaTasks, &mut Streams),
+    ) {
+        while let Some(task) = tasks.take_ready(env, streams) {
+            let (node, key) = (task.0.node, task.1.key);
+            let caller = self.calls.get(&key).map(|call| &phones.parties(*call)[0]);
+            let dialog = caller.and_then(|phone| open_dialogs(phone).next());
+            let has_port =
+                |engines: &_| dialog.is_some_and(|one| path(engines, key, one).is_some());
+            let had_port = has_port(&tasks.engines);
+            tasks.run(env, streams, task);
+            if had_port && !has_port(&tasks.engines) {
+                self.closed.push((env.now, node, key));
+            }
+        }
+    }
+
+    /// Reports the calls that have continued after their port was closed.
+    pub(crate) fn check_closed_ports(&mut self, env: &mut Env, phones: &Phones) {
+        let due = self
+            .closed
+            .extract_if(.., |(at, ..)| *at + BYE_DELAY <= env.now);
+        for (at, node, key) in Vec::from_iter(due) {
+            if let Some((_, call, _)) = self.open_calls(phones).find(|(open, ..)| *open == key) {
+                let what = format!(
+                    "call{call} {key:?}: {} closed its port at {at:?}",
+                    name(node)
+                );
+                env.report(Invariant::MediaKept, what);
+            }
+        }
+    }
+
+    /// Runs `check` on each call that is up, if the audit is near.
+    pub(crate) fn check_settled(
+        &mut self,
+        env: &Env,
+        phones: &Phones,
+        check: impl Fn(CallId, usize, &Call) -> Result<(), String>,
+    ) {
+        if env.now + SETTLED_FOR < env.plan.audit_time() || env.exercise.books > 0 {
+            return;
+        }
+        let mut settled = std::mem::take(&mut self.settled);
+        for (key, call, dialog) in self.open_calls(phones) {
+            if settled.get(&key) != Some(&None) {
+                settled.insert(key, check(key, call, dialog).err());
+            }
+        }
+        self.settled = settled;
+    }
+
+    /// Reports the calls that are up and have never passed [`Self::check_settled`].
+    pub(crate) fn on_audit(&self, env: &mut Env, phones: &Phones, invariant: Invariant) {
+        for (key, call, _) in self.open_calls(phones) {
+            match self.settled.get(&key) {
+                Some(Some(what)) => env.report(invariant, format!("call{call} {key:?}: {what}")),
+                Some(None) => env.exercise.audio_paths += 1,
+                None => {}
+            }
+        }
+    }
+
+    /// Reports the sessions that are left after all calls have ended.
+    pub(crate) fn finish(&self, env: &mut Env, engines: &MediaEngines) {
+        for key in engines.calls() {
+            let call = self.calls.get(&key);
+            let what = format!("call {call:?} {key:?}: its session is left on the engine");
+            env.report(Invariant::MediaKept, what);
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! One audio stream at its host, which models `src/remote/stream/task.rs`. The product's
+//! [`StreamReporter`] decides when it signals its call and when it is dropped.
+
+use callring_apps::media_commands::{LineId, Release, StreamPhase, StreamReporter, StreamStatus};
+use callring_proto::app::SignalError;
+use callring_proto::base::ids::CallId;
+use callring_proto::base::time::{Duration, Instant};
+use rand::RngExt as _;
+
+use super::bot::{Bot, Connection};
+use super::process::Process;
+use crate::cluster::env::Env;
+use crate::node::name;
+use crate::plan::CALLS_START;
+
+/// The time without a bot after which the stream reports [`StreamPhase::Waiting`].
+const HOLD_AFTER: Duration = Duration::from_millis(300);
+/// The application's `timeout_ms`, after which a silent connection counts as lost.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// Until the faults end, a connection breaks in one of this many ticks.
+const BREAK_ODDS: u32 = 600;
+
+pub(super) struct HostedStream {
+    pub(super) call: CallId,
+    pub(super) host: Process,
+    pub(super) status: StreamStatus,
+    /// Whether a step has attached it to its line.
+    pub(super) is_started: bool,
+    /// The number of its connection at the bot.
+    pub(super) connection: Option<u64>,
+    opened_at: Instant,
+    /// When it last exchanged a message with the bot, or began to connect.
+    contact_at: Instant,
+    reporter: StreamReporter,
+    /// The control request of the signal in progress.
+    pub(super) ask: Option<u64>,
+}
+
+/// What reaches a stream from its call's caller.
+pub(super) struct Leg {
+    pub(super) call_id: String,
+    pub(super) has_rtp: bool,
+}
+
+impl HostedStream {
+    pub(super) fn new(call: CallId, id: (LineId, u64), host: Process, now: Instant) -> Self {
+        Self {
+            call,
+            host,
+            status: StreamStatus {
+                token: id.1,
+                member: name(host.node),
+                ..StreamStatus::default()
+            },
+            is_started: false,
+            connection: None,
+            opened_at: now,
+            contact_at: now,
+            reporter: StreamReporter::new(call, id),
+            ask: None,
+        }
+    }
+
+    fn age(&self, now: Instant) -> u64 {
+        u64::try_from(now.since(self.opened_at).as_millis()).expect("a few minutes")
+    }
+
+    fn set_phase(&mut self, phase: StreamPhase) {
+        self.reporter.on_phase(&phase);
+        self.status.phase = phase;
+    }
+
+    pub(super) fn on_tick(&mut self, env: &mut Env, bot: &mut Bot, leg: Leg) {
+        let (age, is_plugged) = (self.age(env.now), env.reaches_endpoints(self.host.node));
+        if leg.has_rtp && is_plugged {
+            self.reporter.on_rtp(age);
+        }
+        let silent_for = env.now.since(self.contact_at);
+        match (self.connection, &self.status.phase) {
+            (Some(number), _) if is_plugged && !bot.connections.contains_key(&number) => {
+                env.exercise.replaced_ends += 1;
+                self.connection = None;
+                self.set_phase(StreamPhase::Closed);
+            }
+            (Some(_), _) => {
+                let may_break = env.now < CALLS_START + env.plan.faults_end_at;
+                if silent_for > TIMEOUT || may_break && env.rng.random_ratio(1, BREAK_ODDS) {
+                    (self.connection, self.contact_at) = (None, env.now);
+                    self.set_phase(StreamPhase::Connecting);
+                } else if is_plugged {
+                    self.contact_at = env.now;
+                }
+            }
+            (None, phase) if !self.is_started || *phase == StreamPhase::Closed => {}
+            (None, _) if is_plugged && self.reporter.may_start(age) => {
+                self.connect(env, bot, leg.call_id);
+            }
+            (None, StreamPhase::Connecting) if silent_for >= HOLD_AFTER => {
+                self.set_phase(StreamPhase::Waiting);
+            }
+            (None, _) => {}
+        }
+        if let Some(body) = self.reporter.poll_signal(age) {
+            self.ask = Some(self.host.signal(env, self.call, body));
+        }
+    }
+
+    fn connect(&mut self, env: &mut Env, bot: &mut Bot, call_id: String) {
+        let connection = Connection {
+            call: self.call,
+            token: self.status.token,
+            node: self.host.node,
+        };
+        self.connection = Some(bot.accept(env, connection, call_id));
+        self.contact_at = env.now;
+        self.status.connections += 1;
+        self.set_phase(StreamPhase::Connected);
+    }
+
+    pub(super) fn on_outcome(
+        &mut self,
+        outcome: &Result<(), SignalError>,
+        now: Instant,
+    ) -> Result<(), Release> {
+        self.ask = None;
+        self.reporter.on_outcome(outcome, self.age(now))
+    }
+}

@@ -1,0 +1,125 @@
+//! Runs the nodes' media tasks on the engines in memory. A task waits while its node is paused, and
+//! finds no engine while its node is unplugged. In half of the runs an engine dies.
+
+use std::collections::BTreeMap;
+
+use callring_apps::b2bua::media_relay::RelayRequest;
+use callring_apps::media_commands::{MEDIA_STEP, MediaRequest, MediaResponse, StepResult};
+use callring_proto::app::TaskRun;
+use callring_proto::base::time::Instant;
+use callring_testkit::MediaEngines;
+use rand::RngExt as _;
+
+use super::engine_monitor::EngineMonitor;
+use super::process::Process;
+use super::streams::Streams;
+use crate::cluster::env::{Env, Event};
+use crate::combined::script::fault_time;
+use crate::node::name;
+
+/// The index of the [`Event::UaTimer`] at which a task is due.
+pub(crate) const TASK_TIMER: usize = usize::MAX - 1;
+
+#[derive(Default)]
+pub(crate) struct MediaTasks {
+    pub(crate) engines: MediaEngines,
+    /// When the live engine dies, and the calls must move to the next.
+    engine_dies_at: Option<Instant>,
+    /// The tasks that have not reached an engine, each with its earliest time.
+    queued: Vec<(Instant, Process, TaskRun)>,
+    monitors: BTreeMap<Process, EngineMonitor>,
+}
+
+impl MediaTasks {
+    pub(crate) fn start(&mut self, env: &mut Env) {
+        let at = fault_time(&env.plan, &mut env.rng);
+        self.engine_dies_at = env.rng.random_bool(0.5).then_some(at);
+    }
+
+    pub(crate) fn on_task(&mut self, env: &mut Env, node: usize, run: &TaskRun) {
+        let process = Process::at(env, node).expect("the node has an output");
+        let at = env.after_us(100..4_000);
+        self.queued.push((at, process, run.clone()));
+        env.push(at, Event::UaTimer(TASK_TIMER));
+    }
+
+    pub(crate) fn on_tick(&mut self, env: &mut Env) {
+        if self.engine_dies_at.take_if(|at| *at <= env.now).is_some() {
+            env.log(|| "the media engine dies".to_owned());
+            env.exercise.engine_deaths += 1;
+            self.engines.live += 1;
+        }
+        self.queued.retain(|(_, process, _)| process.is_alive(env));
+        self.monitors.retain(|process, _| process.is_alive(env));
+        for (process, monitor) in &mut self.monitors {
+            monitor.on_tick(env, *process, &self.engines);
+        }
+        for process in (0..env.plan.nodes).filter_map(|node| Process::at(env, node)) {
+            let new = || EngineMonitor::new(self.engines.live, env.now);
+            self.monitors.entry(process).or_insert_with(new);
+        }
+    }
+
+    /// Removes the first task that can run.
+    pub(super) fn take_ready(
+        &mut self,
+        env: &Env,
+        streams: &Streams,
+    ) -> Option<(Process, TaskRun)> {
+        let is_ready = |(at, process, run): &(Instant, Process, TaskRun)| {
+            let is_decided = |monitor: &EngineMonitor| {
+                monitor.up.is_none() || env.reaches_endpoints(process.node)
+            };
+            *at <= env.now
+                && process.is_running(env)
+                && self.monitors.get(process).is_some_and(is_decided)
+                && !streams.awaits_host(env, *process, run.key)
+        };
+        let (_, process, run) = self.queued.remove(self.queued.iter().position(is_ready)?);
+        Some((process, run))
+    }
+
+    pub(super) fn run(
+        &mut self,
+        env: &mut Env,
+        streams: &mut Streams,
+        (process, run): (Process, TaskRun),
+    ) {
+        let monitor = self.monitors.get_mut(&process).expect("the task was ready");
+        let mut unreachable = MediaEngines::default();
+        unreachable.live = 0;
+        let engines = match monitor.up {
+            Some(_) => &mut self.engines,
+            None => &mut unreachable,
+        };
+        engines.set_time(env.now);
+        let response = match run.task.name == MEDIA_STEP {
+            true => engines.step(&run, &mut streams.client(env, process, run.key)),
+            false => engines.relay(&run),
+        };
+        if engines.has(run.key) || response.done == StepResult::Lost {
+            monitor.own.insert(run.key);
+        } else {
+            monitor.own.remove(&run.key);
+        }
+        env.exercise.media_steps += 1;
+        env.exercise.media_moves += u64::from(matches!(response.done, StepResult::Moved(_)));
+        env.log(|| format!("{} runs {}", name(process.node), describe(&run, &response)));
+        let outcome = postcard::to_stdvec(&response).expect("plain data");
+        let at = env.after_us(100..4_000);
+        process.finish_task(env, at, &run, Ok(outcome.into()));
+    }
+}
+
+fn describe(run: &TaskRun, response: &MediaResponse) -> String {
+    let payload = &run.task.payload;
+    let request = match run.task.name == MEDIA_STEP {
+        true => postcard::from_bytes(payload).map(|it: MediaRequest| format!("{:?}", it.step)),
+        false => postcard::from_bytes(payload).map(|it: RelayRequest| format!("{:?}", it.deed)),
+    };
+    let (key, epoch, request) = (run.key, run.epoch, request.expect("a request"));
+    format!(
+        "{request:.40} of {key:?} at epoch {epoch}: {:?}",
+        response.done
+    )
+}

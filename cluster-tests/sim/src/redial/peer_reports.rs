@@ -1,0 +1,70 @@
+//! Spreads the shards' reports on the farm, as the runtime's gossip does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use callring_proto::base::ids::MemberId;
+use callring_proto::base::peer::{PeerReportMap, merge_reports};
+use callring_proto::io::Input;
+
+use crate::cluster::env::Env;
+use crate::media::process::Process;
+use crate::node::Inbound;
+
+type ShardId = (Process, u16);
+
+#[derive(Default)]
+pub(super) struct PeerReports {
+    published: BTreeMap<ShardId, Arc<PeerReportMap>>,
+    /// For each shard, the latest report that has reached it from each other one.
+    received: BTreeMap<ShardId, BTreeMap<ShardId, (MemberId, Arc<PeerReportMap>)>>,
+    /// The sum that each shard was last given.
+    given: BTreeMap<ShardId, PeerReportMap>,
+}
+
+impl PeerReports {
+    pub(super) fn publish(
+        &mut self,
+        env: &Env,
+        (node, shard): (usize, u16),
+        reports: PeerReportMap,
+    ) {
+        let process = Process::at(env, node).expect("the node has an output");
+        self.published.insert((process, shard), reports.into());
+    }
+
+    /// Gives each shard the sum of the reports of the other shards whose members are live in its
+    /// view.
+    pub(super) fn on_tick(&mut self, env: &mut Env) {
+        let running = (0..env.plan.nodes).filter_map(|node| Process::at(env, node));
+        let running = Vec::from_iter(running.filter(|process| process.is_running(env)));
+        let shards = env.plan.shards;
+        for to in running
+            .iter()
+            .flat_map(|one| (0..shards).map(|shard| (*one, shard)))
+        {
+            let received = self.received.entry(to).or_default();
+            for (from, reports) in &self.published {
+                let has_path = || {
+                    env.net
+                        .has_path((from.0.node, to.0.node), env.plan.nodes, env.now)
+                };
+                if *from != to && running.contains(&from.0) && has_path() {
+                    let member = env.nodes.member(from.0.node).expect("it is running");
+                    received.insert(*from, (member, reports.clone()));
+                }
+            }
+            let instance = env.nodes.get(to.0.node).expect("it is running");
+            let (me, view) = (instance.me, instance.membership.view());
+            let live = received
+                .values()
+                .filter(|(member, _)| view.is_live(*member));
+            let sum = merge_reports(live.map(|(_, reports)| &**reports));
+            if self.given.get(&to) != Some(&sum) {
+                let input = Inbound::Shard(to.1, Input::Peers(Arc::new(sum.clone())));
+                env.push_input(env.now, (to.0.node, me), input);
+                self.given.insert(to, sum);
+            }
+        }
+    }
+}

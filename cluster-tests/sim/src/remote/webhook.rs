@@ -1,0 +1,156 @@
+//! The server of a remote application. It is slow, fails and has an outage, and it checks the order
+//! of the events that it receives. An unplugged node does not reach it.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use callring_apps::b2bua::Plan as Route;
+use callring_apps::remote::task_payloads::{DeliveryOutcome, DeliveryResult, EventDelivery};
+use callring_apps::remote::{Remote, Settings};
+use callring_proto::app::{Apps, Reply, Source, TaskError, TaskRun};
+use callring_proto::base::ids::CallId;
+use callring_proto::base::time::{Duration, Instant};
+use callring_proto::sip::Message;
+use rand::RngExt as _;
+use serde_json::{Value, json};
+
+use super::application::{EventLog, ReceivedEvent};
+use super::customer::APP;
+use crate::cluster::env::Env;
+use crate::invariants::Invariant;
+use crate::media::process::Process;
+use crate::node::name;
+use crate::plan::{CALLS_START, Fault, FaultBudget, Plan};
+use crate::random::random_ms;
+
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An event for which a script returns the commands.
+pub(crate) struct Delivery<'a> {
+    pub(crate) body: &'a Value,
+    /// The event and its detail, such as `digits 3`.
+    pub(crate) event: &'a str,
+    /// A random number that distinguishes two responses to the same event.
+    pub(crate) nonce: u16,
+}
+
+impl Delivery<'_> {
+    fn phone_uri(&self) -> &str {
+        let uris = [&self.body["state"]["phone"], &self.body["from"]];
+        uris.into_iter().find_map(Value::as_str).unwrap_or_default()
+    }
+
+    /// Returns the address of the call's first phone.
+    pub(crate) fn phone(&self) -> SocketAddr {
+        let host = self.phone_uri().rsplit('@').next().unwrap_or_default();
+        host.parse().expect("a phone's URI has its address")
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Webhook {
+    pub(super) event_log: EventLog,
+    /// The period in which the application is unavailable.
+    outage: Option<Range<Instant>>,
+    /// The calls whose `over` event got a response.
+    pub(super) over: Vec<CallId>,
+}
+
+/// Returns the time from which each call must have a single history. A paused or unplugged member
+/// cannot cause a second one.
+fn linear_from(plan: &Plan) -> Instant {
+    let is_harmless = |fault| matches!(fault, Fault::Pause { .. } | Fault::Unplug { .. });
+    let has_one_side = plan.faults.iter().all(|(_, fault)| is_harmless(*fault));
+    match plan.budget == FaultBudget::Within || plan.combination.is_some() && has_one_side {
+        true => Instant::START,
+        false => plan.audit_time(),
+    }
+}
+
+impl Webhook {
+    /// Returns the application of a node, with or without a media engine.
+    pub(crate) fn apps(media: bool) -> Apps {
+        let settings = Settings {
+            name: APP,
+            timeout: TIMEOUT,
+            patience: Duration::from_mins(10),
+            fallback: None,
+            hold: None,
+            legless: Duration::from_mins(10),
+            dial_to: Vec::new(),
+            media,
+            recordings: false,
+        };
+        let router = |_: &Message, _: Source<'_>| Err::<Route, _>(Reply::new(404));
+        Remote::new(settings, Arc::new(router)).into()
+    }
+
+    pub(crate) fn start(&mut self, env: &mut Env) {
+        let start = CALLS_START + random_ms(&mut env.rng, 0..10_000);
+        self.outage = Some(start..start + random_ms(&mut env.rng, 0..3_000));
+    }
+
+    /// Delivers an event from a node to the application `script`, and schedules the result.
+    pub(crate) fn on_task(
+        &mut self,
+        env: &mut Env,
+        node: usize,
+        run: &TaskRun,
+        script: fn(&Delivery<'_>) -> Value,
+    ) {
+        let delivery: EventDelivery = postcard::from_bytes(&run.task.payload).expect("an event");
+        let (verdict, delay) = if env.reaches_endpoints(node) {
+            let verdict = self.receive(env, node, (run, &delivery), script);
+            let most = [3, 3, 30, 600][env.rng.random_range(0..4)];
+            (verdict, random_ms(&mut env.rng, 0..most))
+        } else {
+            (Some(DeliveryOutcome::Later(250)), TIMEOUT)
+        };
+        let result = verdict.map(|verdict| DeliveryResult {
+            tries: delivery.tries + 1,
+            clock_ms: 0,
+            verdict,
+        });
+        let outcome = result.and_then(|result| postcard::to_stdvec(&result).ok());
+        let outcome = outcome.map(Bytes::from).ok_or(TaskError::TimedOut);
+        let process = Process::at(env, node).expect("the node has an output");
+        process.finish_task(env, env.now + delay, run, outcome);
+    }
+
+    /// Checks and handles an event. Returns `None` if the task times out.
+    fn receive(
+        &mut self,
+        env: &mut Env,
+        node: usize,
+        (run, delivery): (&TaskRun, &EventDelivery),
+        script: fn(&Delivery<'_>) -> Value,
+    ) -> Option<DeliveryOutcome> {
+        let (key, epoch) = (run.key, run.epoch);
+        let body = &serde_json::from_str(&delivery.body).expect("JSON");
+        let received = ReceivedEvent::from_json(body);
+        let event = &received.event;
+        env.log(|| format!("{} asks {key:?} {event} at epoch {epoch}", name(node)));
+        env.exercise.questions += 1;
+        let (log, linear_from) = (&mut self.event_log, linear_from(&env.plan));
+        if let Some(what) = log.record(key, (delivery, &received), linear_from, env.now) {
+            env.report(Invariant::EventsInOrder, format!("{key:?}: {what}"));
+        }
+        let is_down = self.outage.iter().any(|span| span.contains(&env.now));
+        match env.rng.random_range(0..20) {
+            0 => None,
+            roll if is_down || roll == 1 => Some(DeliveryOutcome::Later(250)),
+            _ => {
+                self.over.retain(|one| *one != key);
+                self.over.extend((event == "over").then_some(key));
+                let nonce = env.rng.random();
+                let delivery = Delivery { body, event, nonce };
+                let state =
+                    json!({"phone": delivery.phone_uri(), "seen": received.handled_with(nonce)});
+                let response = json!({"state": state, "do": script(&delivery)});
+                Some(DeliveryOutcome::Answered(response.to_string()))
+            }
+        }
+    }
+}
