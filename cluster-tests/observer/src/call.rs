@@ -242,7 +242,15 @@ impl<'a> Call<'a> {
         let first = self.contacts.partition_point(|(at, _)| *at < period.began);
         let contacts = self.contacts[first..].iter();
         let contacts = contacts.take_while(|(at, _)| *at <= period.ended);
-        let mut sides = contacts.filter_map(|(_, node)| period.side_of(*node));
+        // Until the nodes have reconnected, only a new request counts, not what a node sends.
+        let requests = self.legs.iter().flat_map(|leg| &leg.transactions);
+        let late = requests.filter(|one| {
+            let span = period.ended..=period.reconnected();
+            one.from_endpoint && one.method != Method::Ack && span.contains(&one.request.sent)
+        });
+        let nodes = contacts.map(|(_, node)| *node);
+        let nodes = nodes.chain(late.filter_map(|one| one.request.node));
+        let mut sides = nodes.filter_map(|node| period.side_of(node));
         let side = sides.next();
         sides.any(|other| Some(other) != side)
     }
@@ -251,14 +259,11 @@ impl<'a> Call<'a> {
     /// the one that was waiting for it.
     pub(crate) fn has_reply_at_other_side(&self, period: &Period) -> bool {
         let crosses = |sent: &Transmissions, reply: &Transmissions| {
-            let side = |times: &Transmissions| period.side_of(times.node?);
-            let is_during = reply
-                .received
-                .is_some_and(|at| (period.began..=period.ended).contains(&at));
-            is_during
-                && side(sent)
-                    .zip(side(reply))
-                    .is_some_and(|(one, other)| one != other)
+            let side = |node: Option<usize>| period.side_of(node?);
+            let span = period.began..=period.ended;
+            let differ = |one, other| side(one).zip(side(other)).is_some_and(|(a, b)| a != b);
+            reply.received.is_some_and(|at| span.contains(&at))
+                && (differ(sent.node, reply.node) || differ(sent.last_node, reply.last_node))
         };
         self.legs.iter().any(|leg| {
             let acks = || {

@@ -9,6 +9,8 @@ use crate::event::Fault;
 pub const RECOVERY_TIME: Duration = Duration::from_secs(40);
 /// The time after the end of a fault in which members reconnect and merge their calls.
 pub const MERGE_TIME: Duration = Duration::from_secs(10);
+/// The time after the end of a partition in which its sides reconnect.
+const RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// The time after which the status must report a fault.
 pub const DETECTION_TIME: Duration = Duration::from_secs(20);
 
@@ -24,6 +26,11 @@ pub(crate) struct Period {
 }
 
 impl Period {
+    /// The time by which the nodes have reconnected. Until then, they cannot know of the heal.
+    pub(crate) const fn reconnected(&self) -> Duration {
+        self.ended.saturating_add(RECONNECT_TIME)
+    }
+
     /// The side of a partition that `node` is on.
     pub(crate) fn side_of(&self, node: usize) -> Option<usize> {
         let Fault::Split(sides) = &self.fault else {

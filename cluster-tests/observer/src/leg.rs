@@ -20,6 +20,8 @@ pub(crate) struct Transmissions {
     pub(crate) received: Option<Duration>,
     /// The first node that sent or received it.
     pub(crate) node: Option<usize>,
+    /// The last such node.
+    pub(crate) last_node: Option<usize>,
 }
 
 impl Transmissions {
@@ -28,11 +30,13 @@ impl Transmissions {
             sent,
             received: None,
             node: None,
+            last_node: None,
         }
     }
 
     fn record(&mut self, at: Duration, tap: Tap) {
         self.node = self.node.or(node_of(tap));
+        self.last_node = node_of(tap).or(self.last_node);
         if is_arrival(tap) {
             self.received.get_or_insert(at);
         }

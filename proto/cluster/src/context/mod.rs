@@ -416,7 +416,7 @@ impl<H> ClusterContext<H> {
         let is_reverted = self.sabotage.reverts(Revert::ActsWhileCutOff);
         let is_own = owner.node == self.me().node;
         (is_own && (is_reverted || key.is_name()))
-            || self.has_ceased(owner)
+            || (self.has_ceased(owner) && (is_reverted || !self.initiative.is_resuming(now)))
             || self.may_act(key, now)
     }
 

@@ -1353,6 +1353,12 @@ impl Leg {
         }
     }
 
+    /// Stops retransmitting our BYE, because another owner of the call has used its CSeq number.
+    #[doc(hidden)]
+    pub fn drop_bye(&mut self) {
+        self.clients.remove_if(|one| one.method == Method::Bye);
+    }
+
     /// Whether a refresh is under way.
     #[must_use]
     pub fn is_refreshing(&self) -> bool {

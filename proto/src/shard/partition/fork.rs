@@ -39,9 +39,18 @@ pub(super) fn is_up(leg: &Leg) -> bool {
 
 impl Branch {
     fn progress(&self) -> Progress {
+        let accounting = &self.call.accounting;
+        let is_unanswered = accounting.answered_ms.is_none();
+        // The other branch may have dialled another leg, which this callee cannot end.
+        let is_given_up = accounting.end.is_some_and(|end| {
+            matches!(end.outcome.ended_by, EndedBy::Callee | EndedBy::Callring)
+        });
         match self.end {
+            _ if is_unanswered && is_given_up && self.call.lingering.is_none() => {
+                Progress::Rejected
+            }
             Ending::ByPhone => Progress::HungUp,
-            Ending::ByTime if self.call.accounting.answered_ms.is_none() => Progress::Rejected,
+            Ending::ByTime if is_unanswered => Progress::Rejected,
             Ending::ByTime => Progress::TimedOut,
             Ending::No if self.is_hanging_up() => Progress::HungUp,
             Ending::No if self.is_timing_out() => Progress::TimedOut,
@@ -184,6 +193,21 @@ impl Branch {
                 Some(_) => false,
             })
         })
+    }
+
+    /// Drops each pending BYE that an endpoint would reject for its CSeq. The repair replaces it.
+    pub(super) fn drop_overtaken_byes(&mut self, other: &Self) {
+        let is_overtaken = |own: &Dialog| {
+            let theirs = other.leg(own).filter(|leg| is_up(leg));
+            theirs.is_some_and(|leg| leg.dialog().local_seq >= own.local_seq)
+        };
+        let legs = self.call.sip.legs();
+        let legs = legs.filter(|(_, leg)| is_overtaken(leg.dialog()));
+        for id in legs.map(|(id, _)| id).collect::<Vec<_>>() {
+            if let Some(leg) = self.call.sip.leg_mut(id) {
+                leg.drop_bye();
+            }
+        }
     }
 
     /// Takes the newer SDP and target of each dialog from a branch that has also served the call.

@@ -59,6 +59,7 @@ impl Reconciler<'_> {
         if both_served {
             kept.merge_dialogs(&lost);
         }
+        kept.drop_overtaken_byes(&lost);
         let repair = DialogRepair::new(&kept, &lost);
         let result = self.encode(&mut kept, &lost, now);
         self.calls.calls.ended.remove(key);
