@@ -71,7 +71,7 @@ impl Initiative {
     /// Returns whether this member has just regained the majority. Until the next update, it still
     /// seems to lack it.
     pub(super) fn is_resuming(&self, now: Instant) -> bool {
-        let is_long = |one: &Minority| now.since(one.since) >= ADOPTION_AFTER && !one.has_contact;
+        let is_long = |one: &Minority| now.since(one.since) >= ADOPTION_AFTER;
         self.resumes_at.is_some_and(|at| now < at) || self.minority.as_ref().is_some_and(is_long)
     }
 
