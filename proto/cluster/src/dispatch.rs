@@ -457,7 +457,7 @@ impl<H> Cluster<H> {
                 ClusterTimer::Rebalance => self.maintenance().rebalance_some(now),
                 ClusterTimer::Balance => self.maintenance().balance_some(now),
                 ClusterTimer::AntiEntropy => self.maintenance().send_summaries(now),
-                ClusterTimer::Setup => self.setup().tick(now),
+                ClusterTimer::Setup => self.tick_setup(now),
                 ClusterTimer::TakeoverLog => self.cx.takeovers.flush(&self.cx.topology.view),
                 ClusterTimer::Resend => self.maintenance().resend_some(now),
                 ClusterTimer::Merges => self.replicas().send_due_merges(now),
@@ -473,6 +473,12 @@ impl<H> Cluster<H> {
             }
             self.run_pending(now);
         }
+    }
+
+    fn tick_setup(&mut self, now: Instant) {
+        let is_early = |key| self.records.owned(key).is_some_and(OwnedCall::is_early);
+        let (cx, setup) = (&mut self.cx, &mut self.setup);
+        SetupHandler { cx, setup }.tick(is_early, now);
     }
 
     /// Purges a tombstone if it is due (rule 20).

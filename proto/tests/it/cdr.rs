@@ -180,7 +180,16 @@ fn cdr_that_the_sink_always_rejects_does_not_block_others() {
 
 /// Returns the billed milliseconds of the only CDR.
 fn billed_ms(site: &mut Site) -> u32 {
-    site.run(20 * SECOND);
+    for _ in 0..200 {
+        // One of two members delivers CDRs only once endpoints respond to its probes (rule 36).
+        let before = site.world.sent.len();
+        site.run(100 * MS);
+        let mut probes = site.world.sent[before..].to_vec();
+        probes.retain(|sent| sent.label() == "OPTIONS");
+        for probe in &probes {
+            site.world.respond_on_flow(probe, 200, "", "");
+        }
+    }
     let [AgedCdr { cdr, .. }] = site.at(CdrSink::File)[..] else {
         panic!("{:?}", site.delivered);
     };
@@ -226,6 +235,19 @@ fn answer_that_waits_for_a_paused_owner_is_not_billed() {
     let tag = site.world.ack(0, "c", "a");
     site.run(5 * SECOND);
     site.world.send(0, "BYE", "c", 2, "b", &tag);
+    let billed = billed_ms(&mut site);
+    assert!(billed.abs_diff(5_000) < 50, "{billed}");
+}
+
+#[test]
+fn answer_that_a_timer_caused_is_billed_from_then_without_its_ack() {
+    let mut site = Site::new(3);
+    site.world.send(0, "INVITE", "c", 1, "i", "X-Ring: 1000\n");
+    assert_eq!(site.world.advance(1_010 * MS), "180 INVITE, 200 INVITE");
+    site.world.kill(0);
+    site.run(5 * SECOND);
+    let tag = site.world.ack(1, "c", "a");
+    site.world.send(1, "BYE", "c", 2, "b", &tag);
     let billed = billed_ms(&mut site);
     assert!(billed.abs_diff(5_000) < 50, "{billed}");
 }

@@ -114,3 +114,54 @@ fn invite_in_the_buffer_of_a_long_stall_is_not_served() {
         assert_eq!(world.advance(SECOND * 5), "");
     }
 }
+
+/// An arbiter misses the outcome of a call, and the owner fails when the call is long forgotten.
+#[test]
+fn arbiter_that_was_cut_off_sends_no_500_for_a_forgotten_call() {
+    for nodes in [2, 3] {
+        let mut world = World::new(nodes);
+        world.send(1, "INVITE", "c", 1, "i", "X-Ring: 1000\n");
+        assert_eq!(world.advance(900 * MS), "180 INVITE");
+        for other in 1..nodes {
+            world.cut(0, other);
+            world.cut(other, 0);
+        }
+        assert!((0..30).any(|_| world.advance(100 * MS).contains("200 INVITE")));
+        let tag = world.ack(1, "c", "a");
+        world.send(1, "BYE", "c", 2, "b", &tag);
+        world.advance(SECOND);
+        // The other members forget the transaction without a message to node 0.
+        world.freeze(0);
+        world.advance(SECOND * 40);
+        world.thaw(0, (0, 1), |_| {});
+        world.heal();
+        world.advance(SECOND * 45);
+        world.remove(1);
+        let sent = world.advance(SECOND * 30);
+        assert!(!sent.contains("500"), "{nodes} nodes: {sent}");
+    }
+}
+
+/// One of two members loses its network before its 180 leaves, and the other serves the caller.
+#[test]
+fn ringing_call_that_was_replaced_is_not_answered_after_the_heal() {
+    for away in [25, 60] {
+        let mut world = World::new(2);
+        let ring = "X-Ring: 65000\n";
+        world.send(0, "INVITE", "c", 1, "i", ring);
+        world.advance(10 * MS);
+        world.split(&[0]);
+        world.advance(SECOND * 12);
+        world.send(1, "INVITE", "c", 1, "i", "");
+        assert!((0..30).any(|_| world.advance(100 * MS).contains("200 INVITE")));
+        world.ack(1, "c", "a");
+        world.advance(SECOND * (away - 13));
+        world.heal();
+        world.advance(SECOND * 60);
+        assert!(
+            !sent_by_first(&world).contains(&"200 INVITE".into()),
+            "{away}"
+        );
+        assert_eq!(world.owners().len(), 1, "{away}");
+    }
+}

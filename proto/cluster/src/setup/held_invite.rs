@@ -4,15 +4,18 @@
 //! Serving the held copy as well would ring the callee twice. A copy that arrives later shows that
 //! the caller is still waiting, and starts a new call.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::SetupHandler;
+use super::pending::OwnReservation;
 use super::placement::KeptRequest;
 use crate::effect::Effect;
 use crate::sabotage::Revert;
 use crate::wire::{InviteOutcome, ReservationResult};
 use callring_base::ids::{CallId, MemberId};
-use callring_base::limits::T1;
+use callring_base::limits::{T1, T1_X64};
 use callring_base::time::{Duration, Instant};
 
 /// How long a new INVITE is held during a stall or isolation. By then a caller may have failed over
@@ -53,6 +56,38 @@ impl<H> SetupHandler<'_, H> {
     pub(super) fn is_kept_in_isolation(&self, kept: &KeptRequest) -> bool {
         let was_held = self.setup.isolated_at >= Some(kept.since + T1) && !self.serves_held();
         was_held && self.cx.may_be_cut_off(kept.to.member) && self.cx.is_in_minority()
+    }
+
+    /// Arbitrates ringing calls again once the majority is back, because the other side may have
+    /// ended or replaced them. It has forgotten that after 64*T1, so those calls are ended.
+    pub(super) fn reopen_after_partition(
+        &mut self,
+        is_early: impl Fn(CallId) -> bool,
+        now: Instant,
+    ) {
+        if self.cx.initiative.is_in_minority() {
+            self.setup.minority_since.get_or_insert(now);
+            return;
+        }
+        let since = self.setup.minority_since.take();
+        let Some(since) = since.filter(|since| now.since(*since) >= T1 && !self.serves_held())
+        else {
+            return;
+        };
+        let is_forgotten = |own: &OwnReservation| {
+            let mut others = own.arbiters.iter().filter(|one| **one != self.cx.me());
+            own.open_since <= since
+                && now.since(since) >= T1_X64
+                && others.any(|one| self.cx.may_be_cut_off(*one))
+        };
+        let forgotten = self.setup.own.iter().filter(|(_, own)| is_forgotten(own));
+        let forgotten: BTreeSet<CallId> = forgotten.map(|(key, _)| *key).collect();
+        for key in self.setup.reopen(is_early, now) {
+            self.cx.effects.push(Effect::Unsure { key });
+            if forgotten.contains(&key) {
+                self.conclude(key, ReservationResult::Ended, now);
+            }
+        }
     }
 
     /// Withdraws an undecided reservation, and ends its call.

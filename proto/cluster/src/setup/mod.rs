@@ -9,6 +9,7 @@
 
 mod arbiter;
 mod confirm_silence;
+mod contact_gaps;
 mod held_invite;
 mod owner_failure;
 mod pending;
@@ -21,6 +22,7 @@ mod used_nonces;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::confirm_silence::Absence;
+use self::contact_gaps::ContactGaps;
 use self::pending::OwnReservation;
 use self::placement::KeptRequests;
 pub use self::placement::PlacementConstraint;
@@ -63,6 +65,13 @@ pub(super) struct SetupState {
     absent: BTreeMap<MemberShard, Absence>,
     /// For each owner of reservations, the latest time at which it is known to have run.
     ran_at: BTreeMap<MemberShard, Instant>,
+    /// When this member was out of contact with the cluster, and with each owner that has returned.
+    gaps: ContactGaps,
+    owner_gaps: BTreeMap<MemberShard, ContactGaps>,
+    /// The previous tick, unless nothing was pending then.
+    ticked_at: Option<Instant>,
+    /// Since which tick at most half of the members respond.
+    minority_since: Option<Instant>,
     /// The latest tick at which this member was isolated.
     isolated_at: Option<Instant>,
     /// After a stall of 64*T1, the INVITEs that are read before this time may be as old.
@@ -85,6 +94,10 @@ impl SetupState {
             kept: KeptRequests::new(hasher),
             absent: BTreeMap::new(),
             ran_at: BTreeMap::new(),
+            gaps: ContactGaps::default(),
+            owner_gaps: BTreeMap::new(),
+            ticked_at: None,
+            minority_since: None,
             isolated_at: None,
             backlog_until: None,
             due: None,
@@ -217,6 +230,7 @@ impl<H> SetupHandler<'_, H> {
     }
 
     fn start_ticking(&mut self, now: Instant) {
+        self.setup.ticked_at.get_or_insert(now);
         self.tick_by(now + TICK);
     }
 
@@ -227,7 +241,8 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    pub(crate) fn tick(&mut self, now: Instant) {
+    /// Runs the periodic work. `is_early` returns whether this member owns a call without a record.
+    pub(crate) fn tick(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) {
         if self.setup.due.is_none_or(|due| due > now) {
             return; // The tick was rescheduled.
         }
@@ -235,6 +250,11 @@ impl<H> SetupHandler<'_, H> {
         if self.cx.detector.is_isolated() {
             self.setup.isolated_at = Some(now);
         }
+        if self.cx.detector.is_in_grace_period() || self.cx.is_in_minority() {
+            let from = self.setup.ticked_at.unwrap_or(now);
+            self.setup.gaps.add(from, now);
+        }
+        self.reopen_after_partition(is_early, now);
         self.setup.table.expire(now);
         self.flush_outcomes();
         let undecided: Vec<CallId> = self.setup.undecided.iter().copied().collect();
@@ -245,8 +265,10 @@ impl<H> SetupHandler<'_, H> {
         self.resubmit_requests(now);
         self.check_owners(now);
         if self.setup.is_idle() {
+            (self.setup.ticked_at, self.setup.minority_since) = (None, None);
             return;
         }
+        self.setup.ticked_at = Some(now);
         let busy = !self.setup.undecided.is_empty()
             || !self.setup.outcomes.is_empty()
             || !self.setup.queries.is_empty()

@@ -8,6 +8,7 @@
 
 use super::SetupHandler;
 use super::confirm_silence::{Absence, MIN_ABSENCE};
+use super::contact_gaps::ContactGaps;
 use super::pending::Arbiters;
 use super::reservations::{Fallback, ReservationEntry};
 use crate::context::MemberShard;
@@ -67,6 +68,8 @@ impl<H> SetupHandler<'_, H> {
         let owners: Vec<MemberShard> = self.setup.table.owners().collect();
         self.setup.absent.retain(|shard, _| owners.contains(shard));
         self.setup.ran_at.retain(|shard, _| owners.contains(shard));
+        let gaps = &mut self.setup.owner_gaps;
+        gaps.retain(|shard, _| owners.contains(shard));
         let me = self.cx.me();
         for owner in owners.into_iter().filter(|owner| owner.member != me) {
             if let Some(echo) = self.cx.streams.clocks.last_echo(owner) {
@@ -74,7 +77,11 @@ impl<H> SetupHandler<'_, H> {
             }
             let gone = self.cx.is_gone_for_good(owner);
             if !gone && !self.cx.is_cut_off(owner) {
-                self.setup.absent.remove(&owner);
+                if let Some(absence) = self.setup.absent.remove(&owner) {
+                    let until = self.setup.ticked_at.unwrap_or(now);
+                    let gaps = self.setup.owner_gaps.entry(owner).or_default();
+                    gaps.add(absence.since, until);
+                }
                 continue;
             }
             let absence = self.setup.absent.entry(owner);
@@ -229,6 +236,14 @@ impl<H> SetupHandler<'_, H> {
         let owner = entry.owner;
         if entry.outcome.is_some() || entry.fallback_sent().is_some() {
             return;
+        }
+        let hides = |gaps: &ContactGaps| gaps.may_hide_outcome(entry.confirmed_at, now);
+        if hides(&self.setup.gaps) || self.setup.owner_gaps.get(&owner).is_some_and(hides) {
+            tracing::debug!(
+                ?key,
+                "no fallback response: the call may have been answered"
+            );
+            return self.setup.table.set_outcome(key, InviteOutcome::Over, now);
         }
         if now < self.fallback_due(entry) || !self.confirm_absence(owner, key, now) {
             return;

@@ -27,6 +27,8 @@ pub(crate) struct ReservationEntry {
     pub(crate) outcome: Option<InviteOutcome>,
     /// When the reservation arrived.
     pub(super) since: Instant,
+    /// When its owner last sent it.
+    pub(super) confirmed_at: Instant,
     /// The transaction has ended. The entry stops a duplicate of the request, in flight or queued
     /// at another member, from starting a new call.
     pub(super) terminated: bool,
@@ -157,6 +159,7 @@ impl ReservationTable {
         {
             if known.outcome.is_none() {
                 known.set_fallback(end);
+                known.confirmed_at = now;
             }
             return;
         }
@@ -179,6 +182,7 @@ impl ReservationTable {
             fallback: None,
             outcome: None,
             since: now,
+            confirmed_at: now,
             terminated: false,
             number,
         };

@@ -236,6 +236,8 @@ impl<H> SetupHandler<'_, H> {
                 own.asked = None;
                 continue;
             }
+            // After a partition, a ringing call must not displace one that the other side answered.
+            let may_dispute = self.setup.minority_since.is_none() || own.reservation.end.is_empty();
             match result {
                 _ if !own.decided && own.asked.is_some_and(|(member, _)| member == from) => {
                     let resolved = own.resolve_verdict(from, result);
@@ -245,7 +247,7 @@ impl<H> SetupHandler<'_, H> {
                     if self.setup.revoke_grant(key, from) {
                         self.cx.effects.push(Effect::Unsure { key });
                         self.conclude(key, result, now);
-                    } else {
+                    } else if may_dispute {
                         self.dispute(from, key, other);
                     }
                 }

@@ -48,6 +48,9 @@ impl CallRunner<'_> {
             self.cx.cluster.stands_unshared(self.key, end);
             return false;
         }
+        // An answer that a timer or a task has caused is written before the call has run.
+        let age_ms = self.age_ms(now);
+        self.call.accounting.update_answer(&self.call.sip, age_ms);
         let (app_state, faulty) = self.app_state();
         let end = ending(self.call);
         let state = self.call.encode(wire, app_state, now);

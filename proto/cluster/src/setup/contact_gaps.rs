@@ -1,0 +1,42 @@
+//! Remembers when an arbiter may have missed the outcomes of its reservations (SIP.md S3.3).
+//!
+//! A call that was answered during such a gap has a record or a tombstone for 64*T1. Until then a
+//! lookup finds it. Afterwards, the absence of a record no longer shows that the caller is waiting.
+
+use std::collections::VecDeque;
+
+use callring_base::time::{Duration, Instant};
+
+/// How long after the start of a gap a lookup is conclusive: 64*T1, less the time that it may take
+/// to notice the gap.
+const CONCLUSIVE_FOR: Duration = Duration::from_secs(30);
+/// Gaps that begin within this time of each other are merged, which bounds their number.
+const RESOLUTION: Duration = Duration::from_secs(1);
+
+/// The periods without contact to one member, or to the cluster.
+#[derive(Debug, Default)]
+pub(super) struct ContactGaps {
+    /// The start and end of each recent gap, and of the latest earlier one. Oldest first.
+    gaps: VecDeque<(Instant, Instant)>,
+}
+
+impl ContactGaps {
+    /// Adds a gap that has lasted from `from` until `until`.
+    pub(super) fn add(&mut self, from: Instant, until: Instant) {
+        match self.gaps.back_mut() {
+            Some((start, end)) if from.since(*start) < RESOLUTION => *end = until,
+            _ => self.gaps.push_back((from, until)),
+        }
+        let is_old = |(start, _): &(Instant, Instant)| until.since(*start) >= CONCLUSIVE_FOR;
+        while self.gaps.get(1).is_some_and(is_old) {
+            self.gaps.pop_front();
+        }
+    }
+
+    /// Returns whether a call that was last known to be unanswered at `confirmed_at` may have been
+    /// answered, ended and forgotten since, without this member noticing.
+    pub(super) fn may_hide_outcome(&self, confirmed_at: Instant, now: Instant) -> bool {
+        let mut gaps = self.gaps.iter();
+        gaps.any(|(start, end)| confirmed_at <= *end && now.since(*start) >= CONCLUSIVE_FOR)
+    }
+}
