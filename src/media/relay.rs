@@ -9,6 +9,7 @@ use callring_apps::b2bua::media_relay::{
 };
 use callring_apps::media_commands::{MediaResponse, StepResult};
 use callring_proto::app::TaskRun;
+use callring_proto::base::extension::Suffix;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -46,18 +47,23 @@ struct Branch {
 }
 
 impl Memo {
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let ((engine, pair), rest) = postcard::take_from_bytes(bytes).ok()?;
-        let branch = postcard::from_bytes(rest).unwrap_or_default();
-        Some(Self {
+    /// Returns `None` for the empty memo of a session that does not exist yet.
+    fn decode(bytes: &[u8]) -> postcard::Result<Option<Self>> {
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+        let ((engine, pair), mut suffix) = Suffix::split(bytes)?;
+        let branch = suffix.section()?.flatten();
+        suffix.finish()?;
+        Ok(Some(Self {
             engine,
             pair,
             branch,
-        })
+        }))
     }
 
-    fn new(engine: EngineId, pair: u32, sibling: &[u8]) -> Self {
-        let sibling = Self::decode(sibling).filter(|one| one.engine == engine);
+    fn new(engine: EngineId, pair: u32, sibling: Option<Self>) -> Self {
+        let sibling = sibling.filter(|one| one.engine == engine);
         let caller = sibling
             .and_then(|one| one.branch)
             .map_or(pair, |one| one.caller);
@@ -129,15 +135,22 @@ impl HoldPlayer {
     }
 }
 
+fn decode_payload(payload: &[u8]) -> postcard::Result<(RelayRequest, RelayContext)> {
+    let (request, mut suffix) = Suffix::split(payload)?;
+    let context = suffix.section()?.unwrap_or_default();
+    suffix.finish()?;
+    Ok((request, context))
+}
+
 async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard::Result<Vec<u8>> {
-    let (request, rest): (RelayRequest, _) = postcard::take_from_bytes(&run.task.payload)?;
-    let context: RelayContext = postcard::from_bytes(rest).unwrap_or_default();
-    let (mut memo, result) = match Memo::decode(&request.memo) {
+    let (request, context) = decode_payload(&run.task.payload)?;
+    let sibling = Memo::decode(&context.sibling)?;
+    let (mut memo, result) = match Memo::decode(&request.memo)? {
         Some(memo) => {
             let profile = context.profile.as_ref();
             (memo, execute(&engines, &run, &request, profile, memo).await)
         }
-        None => match create(&engines, &run, &request, &context).await {
+        None => match create(&engines, &run, &request, &context, sibling).await {
             Some(created) => created,
             None => {
                 return postcard::to_stdvec(&MediaResponse {
@@ -176,13 +189,14 @@ async fn create(
     run: &TaskRun,
     request: &RelayRequest,
     context: &RelayContext,
+    sibling_memo: Option<Memo>,
 ) -> Option<(Memo, Result<StepResult, MediaError>)> {
-    let sibling = Memo::decode(&context.sibling).map(|one| one.engine);
+    let sibling = sibling_memo.map(|one| one.engine);
     let mut candidates = engines.candidates(run.key, &[]);
     // The caller keeps its port only if both sessions are on one engine.
     candidates.sort_by_cached_key(|one| !(Some(one.id()) == sibling && one.accepts_calls()));
     for engine in candidates {
-        let memo = Memo::new(engine.id(), request.number, &context.sibling);
+        let memo = Memo::new(engine.id(), request.number, sibling_memo);
         match execute(engines, run, request, context.profile.as_ref(), memo).await {
             // The call stays tracked, so that it is signalled if the sibling was deleted too.
             Err(MediaError::Full(_)) if Some(engine.id()) == sibling => {}
@@ -230,8 +244,12 @@ async fn free(
     memo: Memo,
     others: &[Vec<u8>],
 ) -> Result<(), MediaError> {
-    let mut others = others.iter().filter_map(|one| Memo::decode(one));
-    match others.find(|one| one.engine == memo.engine) {
+    let others = others
+        .iter()
+        .filter_map(|one| Memo::decode(one).transpose());
+    let others = others.collect::<Result<Vec<_>, _>>();
+    let others = others.map_err(|error| MediaError::Refused(format!("damaged memo: {error}")))?;
+    match others.iter().find(|one| one.engine == memo.engine) {
         None => session.free(0).await,
         // The branch's ports would otherwise still forward to the caller.
         Some(other) if other.caller_tag() == memo.caller_tag() => {
@@ -358,11 +376,47 @@ fn offer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: Memo) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[test]
+    fn released_memo_is_read_unless_it_is_damaged() {
+        let golden = include_bytes!("../../proto/tests/golden/46a28dd8/relay-memo.bin");
+        assert_eq!(postcard::to_stdvec(&Memo::new(7, 2, None)).unwrap(), golden);
+        let caller = |bytes| Memo::decode(bytes).map(|memo| Some(memo?.branch?.caller));
+        assert_eq!(caller(&golden[..]), Ok(Some(2)));
+        // Release 3bb3eee writes only the engine and the pair.
+        assert_eq!(caller(&golden[..2]), Ok(None));
+        for cut in [1, 3, 4] {
+            assert!(caller(&golden[..cut]).is_err(), "{cut} bytes");
+        }
+    }
+
+    #[test]
+    fn damaged_context_is_not_taken_for_an_absent_one() {
+        let request = RelayRequest {
+            memo: Vec::new(),
+            number: 1,
+            deed: RelayOp::Attend,
+        };
+        let context = RelayContext {
+            is_monitored: true,
+            ..RelayContext::default()
+        };
+        let original = postcard::to_stdvec(&request).unwrap().len();
+        let payload = postcard::to_stdvec(&(request, &context)).unwrap();
+        let read = |length| decode_payload(&payload[..length]).map(|(_, context)| context);
+        assert_eq!(read(payload.len()), Ok(context));
+        assert_eq!(read(original), Ok(RelayContext::default()));
+        for cut in original + 1..payload.len() {
+            assert!(read(cut).is_err(), "{cut} bytes");
+        }
+    }
+
     #[test]
     fn every_stream_and_its_rtcp_is_a_target() {
         let is_target = |rest: &str| {
             let text = format!("c=IN IP4 192.0.2.9\r\nm=audio 4000 RTP/AVP 0\r\n{rest}\r\n");
-            super::targets(&text).any(|one| one == ([10, 0, 0, 5], 2223).into())
+            targets(&text).any(|one| one == ([10, 0, 0, 5], 2223).into())
         };
         assert!(is_target("m=video 2222 RTP/AVP 96\r\nc=IN IP4 10.0.0.5"));
         assert!(is_target("a=rtcp:2223 IN IP4 10.0.0.5"));

@@ -9,6 +9,7 @@ use callring_apps::media_commands::{
     DELIVER_RECORDING, LineId, MEDIA_STEP, MediaRequest, MediaResponse, MediaStep, StepResult,
 };
 use callring_proto::app::{BoxError, TaskRun};
+use callring_proto::base::extension::Suffix;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::task::spawn_blocking;
@@ -59,13 +60,13 @@ impl Memo {
         if bytes.is_empty() {
             return Ok(Self::default());
         }
-        let (mut memo, rest) = postcard::take_from_bytes::<Self>(bytes)?;
-        if !rest.is_empty() {
-            let extension: MemoExtension = postcard::from_bytes(rest)?;
+        let (mut memo, mut suffix) = Suffix::split::<Self>(bytes)?;
+        if let Some(extension) = suffix.section::<MemoExtension>()? {
             (memo.standing.hops, memo.full) = (extension.hops, extension.full);
             memo.digit_sequences = extension.digit_sequences;
             (memo.streams, memo.standing.streams) = (extension.streams, extension.stream_ends);
         }
+        suffix.finish()?;
         memo.standing.is_recording = memo.tape.is_some();
         Ok(memo)
     }
@@ -467,6 +468,11 @@ mod tests {
         memo.full.push(8);
         let bytes = memo.encode().unwrap();
         assert!(bytes.starts_with(RELEASED));
+        let golden = include_bytes!("../../proto/tests/golden/46a28dd8/media-memo.bin");
+        assert_eq!(bytes, golden);
+        for cut in RELEASED.len() + 1..golden.len() {
+            assert!(Memo::decode(&golden[..cut]).is_err(), "{cut} bytes");
+        }
         let memo = Memo::decode(&bytes).unwrap();
         assert_eq!(memo.standing.hops.payload_type(1), 101);
         assert_eq!(memo.full, [8]);
