@@ -3,9 +3,12 @@
 # (SIPp, the client under load; the softphones baresip, linphone and PJSIP's; Chromium for JsSIP, a phone
 # in a page; the proxy Kamailio; the probes sipsak and SIPVicious; the DNS server dnsmasq; fail2ban; rtpengine; Redis; sngrep), nftables,
 # iproute2 and util-linux (`unshare`), for the network that a test cuts. Debian and Ubuntu. Does nothing
-# where all of it is there. With the argument `sipjs` also SIP.js, for some scenes that are run by hand.
+# where all of it is there. With the argument `long` (or `sipjs`) also SIP.js and nmap, for the long suite.
 set -eu
 cd "$(dirname "$0")/.."
+
+long=
+case ${1:-} in long | sipjs) long=yes ;; esac
 
 missing=
 need() { # COMMAND PACKAGE
@@ -39,6 +42,7 @@ need unshare util-linux
 /usr/bin/python3 -c 'import yaml' 2>/dev/null || missing="$missing python3-yaml"
 /usr/bin/python3 -c 'import websockets' 2>/dev/null || missing="$missing python3-websockets"
 need node nodejs
+[ -z "$long" ] || need nmap nmap
 
 # PJSIP is on PyPI as a library for Python, and goes where the build goes.
 pjsip="${CARGO_TARGET_DIR:-target}/pjsua2"
@@ -132,4 +136,4 @@ bundle() { # NAME GLOBAL ENTRY PACKAGE...
 }
 bundle jssip JsSIP jssip/lib/JsSIP.js \
     jssip@3.13.8 debug@4.4.3 ms@2.1.3 events@3.3.0 sdp-transform@2.15.0
-[ "${1:-}" != sipjs ] || bundle sipjs SIP sip.js/lib/index.js sip.js@0.21.2
+[ -z "$long" ] || bundle sipjs SIP sip.js/lib/index.js sip.js@0.21.2

@@ -13,6 +13,7 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
+        with: {fetch-depth: 0} # the upgrade test builds the last release
       - uses: taiki-e/install-action@nextest
       # Each test runs in a network namespace of its own.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0

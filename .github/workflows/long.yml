@@ -7,12 +7,22 @@ permissions: {contents: read}
 jobs:
   long:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 75 # the build, and at most 40 minutes of tests
+    strategy:
+      fail-fast: false
+      matrix:
+        # cluster-tests/long-parts.txt defines them.
+        part: [
+          simulator, virtual-ip, store-faults-1, store-faults-2, store-faults-3, store-faults-4,
+          store-faults-5, random-faults, interop, releases, engines, connections-1, connections-2,
+          crowds, applications, power-cuts, capacity
+        ]
     steps:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0} # the upgrade tests build an earlier release
       - uses: taiki-e/install-action@nextest
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: ./test.sh --long
+      - run: ./test.sh --long ${{ matrix.part }}
       # keepalived needs root.
       - run: sudo python3 cluster-tests/tests/site/play.py target/suite/callring full-billing
+        if: matrix.part == 'capacity'

@@ -4,12 +4,11 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::program::Program;
-use crate::softphone::library;
 use crate::util::wait_until;
 
 /// The time allowed for startup, or for one action, on a busy machine.
@@ -20,13 +19,6 @@ const FLAGS: &str = "--headless --disable-gpu --disable-dev-shm-usage --disable-
                      --no-first-run --disable-background-networking --disable-component-update \
                      --disable-sync --use-fake-ui-for-media-stream \
                      --use-fake-device-for-media-stream --enable-logging=stderr";
-
-/// Returns the directory, next to `files`, in which `setup.sh` installed JsSIP. Prints a note and
-/// returns `None` if JsSIP is not available on this machine.
-#[must_use]
-pub fn jssip_library(files: &Path) -> Option<PathBuf> {
-    library(files, "jssip")
-}
 
 /// A running Chromium process.
 #[derive(Debug)]

@@ -19,6 +19,7 @@ pub mod lossy_relay;
 pub mod manual_ua;
 pub mod namespace;
 pub mod ports;
+pub mod prerequisite;
 mod program;
 pub mod register_load;
 pub mod replay;

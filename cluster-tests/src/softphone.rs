@@ -14,7 +14,6 @@ use crate::baresip::wave;
 use crate::domain::{DomainDns, PASSWORD};
 use crate::ports;
 use crate::program::Program;
-use crate::util::print_note;
 
 /// The time allowed for a command on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,23 +24,6 @@ pub struct Softphone {
     program: Program,
     /// Its SIP address.
     pub sip: SocketAddr,
-}
-
-/// Returns the directory, next to `files`, in which `setup.sh` installed PJSIP. Prints a note and
-/// returns `None` if PJSIP is not available on this machine.
-#[must_use]
-pub fn pjsip_library(files: &Path) -> Option<PathBuf> {
-    library(files, "pjsua2")
-}
-
-/// Like `pjsip_library`, for any library that `setup.sh` installs from a package registry.
-pub(crate) fn library(files: &Path, name: &str) -> Option<PathBuf> {
-    let library = files.with_file_name(name);
-    if let Ok(reason) = fs::read_to_string(library.join("missing")) {
-        print_note(&format!("NOT RUN: {}", reason.trim()));
-        return None;
-    }
-    Some(library)
 }
 
 impl Softphone {

@@ -34,6 +34,8 @@ pub struct NodeSpec {
     pub ack: &'static str,
     /// When replication starts: `confirmed` or `early`. `None` leaves it to the application.
     pub when: Option<&'static str>,
+    /// If true, the node has a store on disk, which its later incarnations load.
+    pub disk: bool,
     /// Overrides `silence_ms`.
     pub silence: Option<Duration>,
     /// The configuration from the body of `[app]` onwards.
@@ -78,6 +80,7 @@ impl Default for NodeSpec {
             copies: 2,
             ack: "one",
             when: None,
+            disk: false,
             silence: None,
             app: "kind = \"answer\"\n".into(),
             binary: None,
@@ -161,6 +164,7 @@ impl NodeSpec {
         let seeds = if self.no_seeds { &[] } else { seeds };
         let seeds: Vec<String> = seeds.iter().map(SocketAddr::to_string).collect();
         let tcp = listen.replace("udp://", "tcp://");
+        let store = pki.with_file_name(format!("{name}.store"));
         // Unset keys are omitted, because older builds, run for comparison, do not know them all.
         let lines = [
             format!("[node]\nname = {name:?}\nrole = {:?}\n", self.role),
@@ -176,6 +180,7 @@ impl NodeSpec {
             format!("[replication]\ncopies = {}\n", self.copies),
             format!("ack = {:?}\n", self.ack),
             string_line("when", self.when),
+            string_line("disk", self.disk.then(|| store.display())),
             line("silence_ms", self.silence.map(|time| time.as_millis())),
             format!("[admin]\nlisten = \"127.0.0.1:0\"\n[app]\n{}", self.app),
             string_line("[[sip.listener]]\nlisten", self.tcp.then_some(tcp)),

@@ -12,24 +12,23 @@ use cluster_tests::interop_phone::{
 use cluster_tests::kamailio::Kamailio;
 use cluster_tests::namespace::{count_between, isolated};
 use cluster_tests::ports;
-use cluster_tests::softphone::pjsip_library;
+use cluster_tests::prerequisite::require;
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, StopMode, TestCluster};
 use cluster_tests::util::{TIMEOUT, eventually, print_note};
 
 const KINDS: [PhoneKind; 3] = [PhoneKind::Baresip, PhoneKind::Linphone, PhoneKind::Pjsip];
 
-/// Starts one softphone per entry of `kinds`. Prints a notice and returns `None` if PJSIP is not
-/// available for this machine.
-fn phones(test: &str, kinds: &[PhoneKind]) -> Option<Vec<InteropPhone>> {
+/// Starts one softphone per entry of `kinds`.
+fn phones(test: &str, kinds: &[PhoneKind]) -> Vec<InteropPhone> {
     let files = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let library = pjsip_library(files)?;
+    let library = require(files, "pjsua2");
     let dir = files.join(test);
     let numbered = (0..).zip(kinds);
     let phones = numbered.map(|(number, kind)| InteropPhone::start(*kind, number, &dir, &library));
     let phones: Vec<InteropPhone> = phones.collect();
     let media: Vec<_> = phones.iter().map(|phone| phone.media.clone()).collect();
     count_between(&media);
-    Some(phones)
+    phones
 }
 
 /// Returns an `[app]` table that routes calls to each softphone by its name.
@@ -46,9 +45,7 @@ fn routes(phones: &[InteropPhone]) -> String {
 fn every_softphone_calls_every_softphone() {
     isolated(|| {
         let kinds = [KINDS, KINDS].concat();
-        let Some(mut phones) = phones("handsets", &kinds) else {
-            return;
-        };
+        let mut phones = phones("handsets", &kinds);
         let spec = NodeSpec::local(3).app(routes(&phones));
         let mut cluster = TestCluster::start(spec.times(3));
         let (callers, callees) = phones.split_at_mut(KINDS.len());
@@ -128,9 +125,7 @@ fn check_dtmf_and_codecs(one: &mut InteropPhone, other: &mut InteropPhone) {
 fn blind_transfer_has_two_way_audio() {
     isolated(|| {
         let kinds = [KINDS, KINDS].concat();
-        let Some(mut phones) = phones("transfers", &kinds) else {
-            return;
-        };
+        let mut phones = phones("transfers", &kinds);
         let cluster = TestCluster::start(NodeSpec::local(3).app(routes(&phones)).times(3));
         let (transferors, others) = phones.split_at_mut(KINDS.len());
         for transferor in transferors {
@@ -151,9 +146,7 @@ fn blind_transfer_has_two_way_audio() {
 fn attended_transfer_has_two_way_audio() {
     isolated(|| {
         let kinds = [PhoneKind::Linphone, PhoneKind::Pjsip];
-        let Some(mut phones) = phones("joins", &[kinds, kinds].concat()) else {
-            return;
-        };
+        let mut phones = phones("joins", &[kinds, kinds].concat());
         // Linphone omits the port from Refer-To, so the node must listen on the default port.
         let mut specs = NodeSpec::local(3).app(routes(&phones)).times(3);
         specs[0].listen = Some("udp://127.0.0.1:5060".into());
@@ -233,9 +226,7 @@ fn blind_transfer(
 fn audio_flows_after_early_media_and_redirect() {
     isolated(|| {
         let kinds = [KINDS, KINDS].concat();
-        let Some(mut phones) = phones("exchange", &kinds) else {
-            return;
-        };
+        let mut phones = phones("exchange", &kinds);
         let at = ports::free();
         let early = |mode: &str| {
             format!(

@@ -17,8 +17,9 @@ use callring::demo::rtpengine::Engine;
 use callring::demo::tones::{AudioClass, NOTES};
 use callring::proto::sip::Method;
 use cluster_tests::binary;
-use cluster_tests::browser::{Browser, jssip_library};
+use cluster_tests::browser::Browser;
 use cluster_tests::domain::{PASSWORD, registrar_table};
+use cluster_tests::prerequisite::require;
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, eventually, print_note, wait_until};
 
@@ -101,9 +102,7 @@ fn relayed_call_survives_rtpengine_and_owner_failure() {
 /// move to another rtpengine.
 #[test]
 fn audio_flows_between_browser_and_rtp_endpoint() {
-    let Some(library) = jssip_library(Path::new(env!("CARGO_TARGET_TMPDIR"))) else {
-        return;
-    };
+    let library = require(Path::new(env!("CARGO_TARGET_TMPDIR")), "jssip");
     let (cluster, mut engines, callee) = start_relay_cluster(3);
     let caller = Caller::new(Ipv4Addr::LOCALHOST.into(), NOTES[0]).unwrap();
     let mut browser = Browser::start(&cluster.dir().join("browser"), &library);
@@ -151,9 +150,7 @@ fn audio_flows_between_browser_and_rtp_endpoint() {
 /// The engine needs a port for each stream, while these pages insist on a BUNDLE group.
 #[test]
 fn video_flows_between_browsers_with_max_bundle() {
-    let Some(library) = jssip_library(Path::new(env!("CARGO_TARGET_TMPDIR"))) else {
-        return;
-    };
+    let library = require(Path::new(env!("CARGO_TARGET_TMPDIR")), "jssip");
     let (cluster, mut engines, _callee) = start_relay_cluster(2);
     let mut browser = Browser::start(&cluster.dir().join("browser"), &library);
     let users = ["alice", "bob"];

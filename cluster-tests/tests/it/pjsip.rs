@@ -6,25 +6,25 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster_tests::softphone::{Softphone, pjsip_library};
+use cluster_tests::prerequisite::require;
+use cluster_tests::softphone::Softphone;
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, StopMode, TestCluster, start_standalone};
 use cluster_tests::util::TIMEOUT;
 
 /// Half of the minimum session interval (RFC 4028 4), plus a margin for a busy machine.
 const REFRESHED: Duration = Duration::from_secs(45 + 30);
 
-/// Returns the test's directory and two softphones. Prints a notice and returns `None` if PJSIP is
-/// not available for this machine.
-fn phones(test: &str) -> Option<(PathBuf, [Softphone; 2])> {
+/// Returns the test's directory and two softphones.
+fn phones(test: &str) -> (PathBuf, [Softphone; 2]) {
     named_phones(test, ["alice", "bob"])
 }
 
-fn named_phones<const N: usize>(test: &str, names: [&str; N]) -> Option<(PathBuf, [Softphone; N])> {
+fn named_phones<const N: usize>(test: &str, names: [&str; N]) -> (PathBuf, [Softphone; N]) {
     let files = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let library = pjsip_library(files)?;
+    let library = require(files, "pjsua2");
     let dir = files.join(test);
     let phones = names.map(|name| Softphone::pjsip(&dir, name, &library));
-    Some((dir, phones))
+    (dir, phones)
 }
 
 /// Returns an `[app]` table that routes every call to `bob`.
@@ -53,9 +53,7 @@ fn assert_ended(phones: &[Softphone]) {
 
 #[test]
 fn pjsip_hold_and_update_survive_owner_failure() {
-    let Some((_, [mut alice, mut bob])) = phones("pjsip") else {
-        return;
-    };
+    let (_, [mut alice, mut bob]) = phones("pjsip");
     let mut cluster = TestCluster::start(NodeSpec::local(3).app(to(&bob)).times(3));
     call(&mut alice, &mut bob, cluster.sip(0));
     alice.command("hold");
@@ -86,9 +84,7 @@ fn pjsip_hold_and_update_survive_owner_failure() {
 #[test]
 fn pjsip_attended_transfer_across_nodes() {
     let names = ["alice", "bob", "carol"];
-    let Some((_, [mut alice, mut bob, mut carol])) = named_phones("pjsip-transfer", names) else {
-        return;
-    };
+    let (_, [mut alice, mut bob, mut carol]) = named_phones("pjsip-transfer", names);
     let route = |name: &str, phone: &Softphone| {
         let sip = phone.sip;
         let matches = format!("[[route]]\nmatch = {{ uri = \"^sip:{name}@\" }}\n");
@@ -118,9 +114,7 @@ fn pjsip_attended_transfer_across_nodes() {
 // Uses a standalone node and does not take the test lock, because the test mostly waits.
 #[test]
 fn pjsip_keeps_its_sessions_alive() {
-    let Some((dir, [mut alice, mut bob])) = phones("pjsip-timer") else {
-        return;
-    };
+    let (dir, [mut alice, mut bob]) = phones("pjsip-timer");
     let timers = "[sip]\nsession_expires_s = 90\n[app]\n";
     let node = start_standalone(&dir, &format!("{timers}{}", to(&bob)), None);
     call(&mut alice, &mut bob, node.sip());

@@ -5,11 +5,11 @@
 use std::path::{Path, PathBuf};
 
 use cluster_tests::baresip::Baresip;
-use cluster_tests::browser::{Browser, jssip_library};
+use cluster_tests::browser::Browser;
 use cluster_tests::domain::{DomainDns, PASSWORD, registrar};
 use cluster_tests::interop_phone::{InteropPhone, PhoneKind};
 use cluster_tests::namespace::isolated;
-use cluster_tests::softphone::pjsip_library;
+use cluster_tests::prerequisite::require;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, wait_until};
 
@@ -45,10 +45,9 @@ struct Fixture {
     _domain: DomainDns,
 }
 
-/// Prints a notice and returns `None` if PJSIP is not available for this machine.
-fn set_up(test: &str, kinds: &[PhoneKind]) -> Option<Fixture> {
+fn set_up(test: &str, kinds: &[PhoneKind]) -> Fixture {
     let files = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let library = pjsip_library(files)?;
+    let library = require(files, "pjsua2");
     let dir = files.join(format!("registered-{test}-{:?}", kinds[0]));
     let users = ["alice", "linphone0", "linphone1", "pjsip0", "pjsip1"];
     let spec = NodeSpec::local(3).app(registrar(&dir, &users));
@@ -62,12 +61,12 @@ fn set_up(test: &str, kinds: &[PhoneKind]) -> Option<Fixture> {
     for phone in &phones {
         assert_eq!(member_of(&cluster, &phone.name), 0, "the first in DNS");
     }
-    Some(Fixture {
+    Fixture {
         cluster,
         phones,
         dir,
         _domain: domain,
-    })
+    }
 }
 
 impl Fixture {
@@ -87,9 +86,7 @@ impl Fixture {
 }
 
 fn reconnects(kind: PhoneKind) {
-    let Some(mut fixture) = set_up("back", &[kind]) else {
-        return;
-    };
+    let mut fixture = set_up("back", &[kind]);
     fixture.cluster.kill(0);
     let mut alice = fixture.call();
     let bob = &mut fixture.phones[0];
@@ -116,9 +113,7 @@ fn pjsip_rings_again_after_member_failure() {
 /// the dead node (RFC 3261 18.2.2). Its call is cancelled and it rings again, so it never sees two
 /// calls at once.
 fn rings_again(kind: PhoneKind) {
-    let Some(mut fixture) = set_up("rings", &[kind]) else {
-        return;
-    };
+    let mut fixture = set_up("rings", &[kind]);
     let mut alice = fixture.call();
     let bob = &mut fixture.phones[0];
     bob.wait_ringing();
@@ -145,9 +140,7 @@ fn pjsip_call_survives_member_failure() {
 /// A call continues over the connections that its softphones re-establish. Both receive a target
 /// refresh, and the BYE of one reaches the other.
 fn call_continues(one: PhoneKind, other: PhoneKind) {
-    let Some(mut fixture) = set_up("talks", &[one, other]) else {
-        return;
-    };
+    let mut fixture = set_up("talks", &[one, other]);
     let [alice, bob] = &mut fixture.phones[..] else {
         panic!("two phones");
     };
@@ -169,9 +162,7 @@ fn call_continues(one: PhoneKind, other: PhoneKind) {
 #[test]
 fn call_waits_for_browser_whose_member_dies_while_ringing() {
     let files = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let Some(library) = jssip_library(files) else {
-        return;
-    };
+    let library = require(files, "jssip");
     let dir = files.join("registered-browser");
     let spec = NodeSpec::local(3).app(registrar(&dir, &["alice", "bob"]));
     let mut cluster = TestCluster::start(spec.listener("ws://127.0.0.1:0").times(3));

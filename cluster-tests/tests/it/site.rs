@@ -5,31 +5,11 @@ use std::path::Path;
 use std::process::Command;
 
 use cluster_tests::binary;
-use cluster_tests::browser::jssip_library;
-use cluster_tests::util::{lock_machine, print_note};
+use cluster_tests::util::lock_machine;
 
 const SITE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/site");
 
-/// The scenarios with keepalived, whose health check calls setgroups(2). An unprivileged user
-/// namespace does not allow that. The workflows run these with sudo.
-const NEED_ROOT: [&str; 3] = ["example-site", "deploy-rolling-restart", "full-billing"];
-
-fn may_set_groups() -> bool {
-    let policy = std::fs::read_to_string("/proc/self/setgroups").expect("/proc is mounted");
-    rustix::process::geteuid().is_root() && policy.trim() == "allow"
-}
-
 fn play(scenario: &str) {
-    if NEED_ROOT.contains(&scenario) && !may_set_groups() {
-        print_note(&format!("NOT RUN: {scenario} needs root"));
-        return;
-    }
-    let files = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    if matches!(scenario, "sound-examples" | "stream-pipecat-chromium")
-        && jssip_library(files).is_none()
-    {
-        return;
-    }
     let binary = binary::callring();
     let _lock = lock_machine();
     let played = Command::new("python3")
@@ -266,7 +246,8 @@ mod long {
         full_docs_voicemail: "full-docs-voicemail",
         full_docs_warm_transfer: "full-docs-warm-transfer",
         full_docs_reminder: "full-docs-reminder",
-        full_outage_upgrade: "full-outage-upgrade",
+        full_outage_upgrade_3bb3eee: "full-outage-upgrade-3bb3eee",
+        full_outage_upgrade_46a28dd8: "full-outage-upgrade-46a28dd8",
         full_dark_cut: "full-dark-cut",
         full_dark_price_none: "full-dark-price-none",
         full_dark_price_disk: "full-dark-price-disk",
@@ -280,6 +261,7 @@ mod long {
         full_recovery_stopped: "full-recovery-stopped",
         full_recovery_paused: "full-recovery-paused",
         full_billing: "full-billing",
-        full_join_upgrade: "full-join-upgrade",
+        full_join_upgrade_3bb3eee: "full-join-upgrade-3bb3eee",
+        full_join_upgrade_46a28dd8: "full-join-upgrade-46a28dd8",
     }
 }

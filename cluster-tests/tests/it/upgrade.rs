@@ -1,18 +1,19 @@
-//! A rolling upgrade from the released binary to this build, and the rollback, under calls.
+//! A rolling upgrade from a release to this build and the rollback, under calls. In between, each
+//! version restores the calls from the stores that the other wrote.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use callring::demo::cluster::TempDir;
-use callring::demo::phone;
+use callring::demo::phone::{self, Phone};
 use callring::proto::io::CallState;
 use callring::proto::sip::Method;
 use cluster_tests::binary;
 use cluster_tests::chaos::{BUSY_MACHINE, Report};
 use cluster_tests::load::{CallLoad, Pace};
 use cluster_tests::test_cluster::{Network, NodeSpec, TestCluster};
-use cluster_tests::util::{TIMEOUT, wait_until};
+use cluster_tests::util::{TIMEOUT, print_note, wait_until};
 
 /// Three members and an edge. The edge is replaced second, so it serves both versions in each
 /// direction.
@@ -20,6 +21,11 @@ const ORDER: [usize; 4] = [0, 3, 1, 2];
 const EDGE: usize = 3;
 /// Calls that begin before the upgrade and end after the rollback.
 const LONG_CALLS: usize = 30;
+const SHORT_CALLS: Pace = Pace {
+    calls_per_s: 20,
+    infos_per_s: 10,
+    bye_after: Some(Duration::from_secs(3)),
+};
 
 struct Cluster {
     nodes: TestCluster,
@@ -27,21 +33,16 @@ struct Cluster {
     link: PathBuf,
     short_calls: CallLoad,
     long_calls: CallLoad,
-}
-
-fn released_binary() -> PathBuf {
-    let path = std::env::var_os("TEST_RELEASED_BINARY").expect(
-        "set TEST_RELEASED_BINARY to a callring binary built from commit 3bb3eee, \
-         or run ./test.sh --long",
-    );
-    std::fs::canonicalize(&path)
-        .unwrap_or_else(|error| panic!("TEST_RELEASED_BINARY={}: {error}", path.display()))
+    /// If true, members may send through a restarted edge with its old address in Via and Contact.
+    keeps_edge_address: bool,
 }
 
 impl Cluster {
-    fn start(link: PathBuf) -> Self {
+    fn start(link: PathBuf, keeps_edge_address: bool) -> Self {
         let spec = NodeSpec {
             binary: Some(link.clone()),
+            disk: true,
+            ack: "disk",
             ..NodeSpec::default()
         };
         let mut specs = spec.times(ORDER.len());
@@ -49,13 +50,11 @@ impl Cluster {
         let nodes = TestCluster::start_on(Network::direct(), specs);
         let (short_calls, long_calls) = (CallLoad::new(2), CallLoad::new(1));
         let addresses = nodes.running_addrs();
-        let pace = |bye_after| Pace {
-            calls_per_s: 20,
-            infos_per_s: 10,
-            bye_after,
+        let pace = Pace {
+            bye_after: None,
+            ..SHORT_CALLS
         };
-        short_calls.set(pace(Some(Duration::from_secs(3))), &addresses);
-        long_calls.set(pace(None), &addresses);
+        long_calls.set(pace, &addresses);
         assert!(long_calls.wait_held(LONG_CALLS, TIMEOUT), "too few answers");
         long_calls.pause();
         Self {
@@ -63,6 +62,7 @@ impl Cluster {
             link,
             short_calls,
             long_calls,
+            keeps_edge_address,
         }
     }
 
@@ -100,11 +100,10 @@ impl Cluster {
         });
         let crossed = crossed.count();
 
-        if at == EDGE {
+        if at == EDGE && self.keeps_edge_address {
             self.wait_for_target_refreshes(&address.to_string());
         }
-        std::fs::remove_file(&self.link).unwrap();
-        std::os::unix::fs::symlink(binary, &self.link).unwrap();
+        self.install(binary);
         self.nodes.rejoin(at);
         assert_eq!(self.binaries()[&name], *binary);
         self.short_calls.set_targets(&self.nodes.sip_addrs(&ORDER));
@@ -115,8 +114,43 @@ impl Cluster {
         crossed
     }
 
-    /// Waits until no call has `address` as its target. The edge returns on another port here, and
-    /// the released binary would send its remaining refreshes through it with the old address.
+    fn install(&self, binary: &Path) {
+        std::fs::remove_file(&self.link).unwrap();
+        std::os::unix::fs::symlink(binary, &self.link).unwrap();
+    }
+
+    /// Replaces every node under a load of short calls, and waits until those have ended.
+    fn roll(&mut self, binary: &PathBuf) {
+        let addresses = self.nodes.running_addrs();
+        self.short_calls.set(SHORT_CALLS, &addresses);
+        let crossed: usize = ORDER.map(|at| self.replace(at, binary)).iter().sum();
+        let shown = binary.display();
+        print_note(&format!("{crossed} calls moved to {shown}"));
+        assert!(crossed > 0, "no call moved to {shown}");
+        self.short_calls.pause();
+        assert!(wait_for_end(&self.short_calls), "short calls are left");
+    }
+
+    /// Kills all nodes and starts them with `binary`, which must restore the long calls.
+    fn restart_from_stores(&mut self, binary: &Path) {
+        let before = Vec::from_iter(self.owners(0).into_keys());
+        assert!(before.len() >= LONG_CALLS, "{} calls", before.len());
+        for at in ORDER {
+            self.nodes.kill(at);
+        }
+        self.install(binary);
+        for at in ORDER {
+            self.nodes.restart(at);
+        }
+        self.nodes.wait_converged();
+        self.nodes.wait_serving();
+        assert!(self.binaries().values().all(|one| one == binary));
+        let restored = || self.owners(0).keys().eq(&before).then_some(());
+        wait_until(TIMEOUT, restored).expect("every call is restored");
+        self.request_in_long_calls(&Method::Info);
+    }
+
+    /// Waits until no call has `address` as its target.
     fn wait_for_target_refreshes(&self, address: &str) {
         let is_stale = |call: &phone::Call| {
             call.state == phone::CallState::Answered && call.target.contains(address)
@@ -147,41 +181,49 @@ impl Cluster {
     }
 }
 
-fn all_requests_completed(load: &CallLoad) -> bool {
-    let mut phones = load.phones().iter();
-    phones
-        .all(|phone| phone.look(|agent| agent.exchanges().iter().all(|one| one.outcome.is_some())))
+/// Returns whether all calls and requests of `load` end in time.
+fn wait_for_end(load: &CallLoad) -> bool {
+    let is_idle = |phone: &Phone| {
+        phone.look(|agent| agent.exchanges().iter().all(|one| one.outcome.is_some()))
+    };
+    let ended = || (load.held_count() == 0 && load.phones().iter().all(is_idle)).then_some(());
+    wait_until(TIMEOUT, ended).is_some()
 }
 
-#[test]
-#[ignore = "long suite: needs a build of the released commit in TEST_RELEASED_BINARY"]
-fn no_call_fails_during_upgrade_and_rollback() {
-    let released = released_binary();
-    let current = binary::callring().canonicalize().unwrap();
+fn upgrade_and_roll_back(commit: &str, keeps_edge_address: bool) {
+    let released = binary::released(Path::new(env!("CARGO_TARGET_TMPDIR")), commit);
+    let [released, current] = [released, binary::callring()].map(|one| one.canonicalize().unwrap());
     assert_ne!(released, current, "the released binary is this build");
     let dir = TempDir::new().unwrap();
     let link = dir.path().join("callring");
     std::os::unix::fs::symlink(&released, &link).unwrap();
-    let mut cluster = Cluster::start(link);
-    let mut report = Report::default();
+    let mut cluster = Cluster::start(link, keeps_edge_address);
 
-    for (phase, binary) in [("upgrade", &current), ("rollback", &released)] {
-        let crossed: usize = ORDER.map(|at| cluster.replace(at, binary)).iter().sum();
-        report.note(format!("{phase}: {crossed} calls moved between versions"));
-        assert!(crossed > 0, "{phase}: no call moved between versions");
-    }
+    cluster.roll(&current);
+    cluster.restart_from_stores(&released);
+    cluster.restart_from_stores(&current);
+    cluster.roll(&released);
 
-    cluster.short_calls.pause();
     cluster.request_in_long_calls(&Method::Bye);
+    assert!(wait_for_end(&cluster.long_calls), "long calls are left");
+    let mut report = Report::default();
     for load in [&cluster.short_calls, &cluster.long_calls] {
-        let ended = || (load.held_count() == 0 && all_requests_completed(load)).then_some(());
-        report.expect(wait_until(TIMEOUT, ended).is_some(), || {
-            "calls are left".into()
-        });
         // Reports every failed in-dialog request, except an INFO that its call's BYE overtook.
         let counts = report.check_run(&mut cluster.nodes, load, &BUSY_MACHINE);
         let failed = counts.placed - counts.answered + counts.ended_there;
         report.expect(failed == 0, || format!("{failed} calls failed: {counts}"));
     }
     report.expect_clean();
+}
+
+#[test]
+fn no_call_fails_during_upgrade_and_rollback_with_46a28dd8() {
+    upgrade_and_roll_back("46a28dd8", false);
+}
+
+#[test]
+#[ignore = "long suite: ./test.sh --long"]
+fn no_call_fails_during_upgrade_and_rollback_with_3bb3eee() {
+    // Here a node restarts on another port, which that release does not notice for an edge.
+    upgrade_and_roll_back("3bb3eee", true);
 }

@@ -1,13 +1,12 @@
 """Joining by token, and new keys under calls, as docs/joining.md tells it."""
 
 import asyncio
-import os
 import time
 from functools import partial
 from pathlib import Path
 
 from agent import Agent, beside
-from hosts import FAR, HERE, Node, host, run, spawn, until, written
+from hosts import FAR, HERE, RELEASES, Node, host, run, spawn, until, written
 
 
 def node(site, number, *flags, directory=None):
@@ -127,9 +126,9 @@ async def rotation(site, rate=4):
     await site.meet()
 
 
-async def upgrade(site):
-    """From the program in the variable BEFORE to this one, node by node."""
-    site.binary, now = os.environ["BEFORE"], site.binary
+async def upgrade(site, release):
+    """Replaces a release with this build, node by node."""
+    site.binary, now = site.released(release), site.binary
     site.tables = f'[[peer]]\nname = "pbx"\nsources = ["{HERE}"]\n'
     await site.cluster(["alice"], virtual=False)
     traffic, site.binary = await Traffic().begin(site, 200), now
@@ -143,4 +142,5 @@ async def upgrade(site):
     await traffic.end()
 
 
-SCENES = {"join-tokens": tokens, "join-rotation": rotation, "full-join-rotation": partial(rotation, rate=200), "full-join-upgrade": upgrade}
+SCENES = {"join-tokens": tokens, "join-rotation": rotation, "full-join-rotation": partial(rotation, rate=200)}
+SCENES.update({f"full-join-upgrade-{one}": partial(upgrade, release=one) for one in RELEASES})

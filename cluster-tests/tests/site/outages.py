@@ -11,7 +11,7 @@ import dark
 import joins
 from agent import Agent
 from crowds import each
-from hosts import HERE, certificate, run, secret, spawn, until, written
+from hosts import HERE, RELEASES, certificate, run, secret, spawn, until, written
 
 DISK = 'disk = "NODE.store"\nack = "disk"'
 PEER = f'[[peer]]\nname = "all"\nsources = ["{HERE}"]'
@@ -393,9 +393,9 @@ async def long_partition(site):
     await cluster.check(live)
 
 
-async def upgrade(site):
-    """This build loads the stores of the release in BEFORE, and that release loads this build's."""
-    before, now = os.environ["BEFORE"], site.binary
+async def upgrade(site, release):
+    """This build loads the stores of a release, and that release loads this build's."""
+    before, now = site.released(release), site.binary
     site.binary = before
     cluster = await Cluster(site).begin(3, DISK)
     phone = await Agent("alice", doors=cluster.near.doors).listen((HERE, 5101))
@@ -427,5 +427,5 @@ SCENES = {
     "outage-closed-ports": lambda site: two_of_three(site, silently=False),
     "outage-forget": lambda site: two_of_three(site, silently=True),
     "outage-long-partition": long_partition,
-    "full-outage-upgrade": upgrade,
+    **{f"full-outage-upgrade-{one}": lambda site, one=one: upgrade(site, one) for one in RELEASES},
 }

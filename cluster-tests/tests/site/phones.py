@@ -102,7 +102,7 @@ class Sipjs(Chromium):
     library = "sipjs"
 
     async def start(self, site):
-        assert (site.libraries / "sipjs/sipjs.js").exists(), "run: cluster-tests/setup.sh sipjs"
+        assert (site.libraries / "sipjs/sipjs.js").exists(), "run: cluster-tests/setup.sh long"
         await super().start(site)
 
 

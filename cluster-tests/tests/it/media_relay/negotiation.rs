@@ -6,9 +6,10 @@ use std::path::Path;
 
 use callring::demo::rtpengine::Engine;
 use callring::proto::sip::Message;
-use cluster_tests::browser::{Browser, jssip_library};
+use cluster_tests::browser::Browser;
 use cluster_tests::domain::{PASSWORD, registrar_table};
 use cluster_tests::manual_ua::{ManualUa, sdp, summary, with_sdp};
+use cluster_tests::prerequisite::require;
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, eventually};
 
@@ -320,9 +321,7 @@ fn application_gets_dtmf_from_an_endpoint_that_renumbers() {
 
 #[test]
 fn srtp_caller_keeps_its_port_and_profile_when_a_browser_answers_and_holds() {
-    let Some(library) = jssip_library(Path::new(env!("CARGO_TARGET_TMPDIR"))) else {
-        return;
-    };
+    let library = require(Path::new(env!("CARGO_TARGET_TMPDIR")), "jssip");
     let (mut caller, mut gateway) = (Endpoint::new(), Endpoint::new());
     let (cluster, mut engines) = start(1, &relay_to(&gateway));
     let mut browser = Browser::start(&cluster.dir().join("browser"), &library);

@@ -5,7 +5,8 @@ use std::env;
 use std::path::Path;
 use std::process::Command;
 
-use cluster_tests::util::{lock_machine, print_note};
+use cluster_tests::prerequisite::require;
+use cluster_tests::util::lock_machine;
 
 /// A bridge after a prompt, a recording, moves, streams, a relayed call and the preflight check.
 const COMPACT: &[&str] = &[
@@ -19,16 +20,13 @@ const COMPACT: &[&str] = &[
 const ALL: &[&str] = &["media_relay::", "site::sound_", "site::stream_"];
 
 fn run_with_engine(release: &str, filters: &[&str]) {
-    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
-    let dir = target.join(format!("rtpengine-{release}"));
-    if let Ok(reason) = std::fs::read_to_string(dir.join("missing")) {
-        print_note(&format!("NOT RUN: {reason}"));
-        return;
-    }
+    let files = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let dir = require(files, &format!("rtpengine-{release}"));
     let (bin, shown) = (dir.join("bin"), dir.display());
     let advice = format!("run cluster-tests/fetch-rtpengine.sh {release} {shown}");
     assert!(bin.join("rtpengine").exists(), "{advice}");
     let path = format!("{}:{}", bin.display(), env::var("PATH").unwrap());
+    let skips = env::var("TEST_SKIP_ARGUMENTS").unwrap_or_default();
     let _lock = lock_machine();
     // A filter that matches nothing would pass, so each runs alone and must report a test.
     for filter in filters {
@@ -39,6 +37,7 @@ fn run_with_engine(release: &str, filters: &[&str]) {
                 "media_relay::versions::",
                 "--test-threads=1",
             ])
+            .args(skips.split_whitespace())
             .env("PATH", &path)
             .output()
             .unwrap();

@@ -2,6 +2,7 @@
 
 mod layout;
 mod links;
+mod long_suite;
 mod manifests;
 mod text;
 
