@@ -12,6 +12,7 @@ pub mod bulk_caller;
 pub mod certificate;
 pub mod chaos;
 pub mod domain;
+pub mod faults;
 pub mod interop_phone;
 pub mod kamailio;
 pub mod load;

@@ -179,7 +179,8 @@ fn nft(command: &str) {
     run("nft", &args);
 }
 
-fn run(program: &str, arguments: &[&str]) {
+/// Runs a program, which must succeed.
+pub(crate) fn run(program: &str, arguments: &[&str]) {
     let output = Command::new(program).args(arguments).output();
     let Ok(Output { status, stderr, .. }) = output else {
         panic!("{program} does not run");

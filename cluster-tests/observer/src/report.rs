@@ -11,6 +11,8 @@ use crate::exemption::Exemption;
 pub enum Check {
     /// An answered call serves requests on every leg until it is ended.
     RequestFailed,
+    /// An answered call never gets a 481.
+    DialogUnknown,
     /// The cluster ends an answered call only on request.
     CallDropped,
     /// The CSeq numbers that an endpoint receives in a dialog rise (RFC 3261 12.2.1.1).

@@ -541,3 +541,16 @@ fn an_independent_leg_may_end_alone() {
     script.invite("second");
     script.expect(true, &[], &[]);
 }
+
+#[test]
+fn a_481_is_found_unless_the_call_was_being_ended() {
+    let (mut script, _) = Script::answered();
+    script.send(B, "UPDATE", 2, 481);
+    script.expect(true, &[Check::DialogUnknown, Check::LegLeftBehind], &[]);
+    let (mut script, _) = Script::answered();
+    let request = script.request(B, true, "UPDATE", 2);
+    script.hang_up();
+    script.respond(&request, 481);
+    script.cdr("x", 0, 10_000);
+    script.expect(false, &[], &[]);
+}

@@ -1,6 +1,7 @@
 //! Typed requests to the admin API of one node.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use callring::admin::Client;
 use callring::admin::api::{
@@ -9,34 +10,47 @@ use callring::admin::api::{
 };
 use serde::de::DeserializeOwned;
 
+use super::host::Host;
+
 /// The admin API of one node. If a query fails, it returns `None` or an empty list, so that a test
 /// can poll it.
 #[derive(Debug)]
-pub struct Admin(pub(super) Client);
+pub struct Admin {
+    pub(super) client: Client,
+    /// The node's host, if it has one of its own.
+    pub(super) host: Option<Arc<Host>>,
+}
 
 impl Admin {
+    fn request<T: Send>(&self, request: impl FnOnce(&Client) -> T + Send) -> T {
+        match &self.host {
+            Some(host) => host.enter(|| request(&self.client)),
+            None => request(&self.client),
+        }
+    }
+
     /// Sends a GET request.
     #[must_use]
-    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
-        self.0.get(path).ok()
+    pub fn get<T: DeserializeOwned + Send>(&self, path: &str) -> Option<T> {
+        self.request(|client| client.get(path)).ok()
     }
 
     /// Sends a POST request, which must succeed.
-    pub fn post<T: DeserializeOwned>(&self, path: &str, json: &'static str) -> T {
-        let response = self.0.post(path, json.into());
+    pub fn post<T: DeserializeOwned + Send>(&self, path: &str, json: &'static str) -> T {
+        let response = self.request(|client| client.post(path, json.into()));
         response.unwrap_or_else(|error| panic!("POST {path}: {error}"))
     }
 
     /// Returns the text of `/metrics`.
     #[must_use]
     pub fn metrics(&self) -> Option<String> {
-        self.0.text("/metrics").ok()
+        self.request(|client| client.text("/metrics")).ok()
     }
 
     /// Returns whether `/readyz` succeeds.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.0.text("/readyz").is_ok()
+        self.request(|client| client.text("/readyz")).is_ok()
     }
 
     /// `callring status`.

@@ -4,12 +4,14 @@
 //! kept if a test fails or `CALLRING_KEEP_LOGS` is set. `CALLRING_TEST_LOG` sets the log level.
 
 mod admin;
+mod host;
 mod network;
 mod spec;
+mod switch;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::MutexGuard;
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 use callring::admin::Client;
@@ -31,8 +33,11 @@ use crate::{binary, program};
 use spec::NodeAddresses;
 
 pub use admin::Admin;
+pub use host::Host;
 pub use network::Network;
+pub(crate) use network::{ADMIN_PORT, SIP_PORT};
 pub use spec::{B2BUA, NodeSpec};
+pub use switch::{Switch, Traffic};
 
 /// A cluster of node processes, which are named `n1`, `n2` and so on and are addressed by index.
 ///
@@ -169,7 +174,7 @@ impl TestCluster {
         let name = self.name(at);
         let file = format!("{name}-{}", restarts + 1);
         let config = spec.config(&name, addresses, &self.seeds(), &self.pki());
-        let process = self.run(&spec, &file, &config);
+        let process = self.run(&spec, self.host(at), &file, &config);
         let seed = addresses.advertise.or(process.ready().cluster);
         self.incarnations.push(Incarnation {
             process,
@@ -191,7 +196,7 @@ impl TestCluster {
         issue_certificate(pki, name);
         let spec = NodeSpec::default();
         let config = spec.config(name, NodeAddresses::loopback(None), &self.seeds(), pki);
-        self.run(&spec, "foreign", &config)
+        self.run(&spec, None, "foreign", &config)
     }
 
     /// Starts an rtpengine that logs into the cluster's directory.
@@ -211,11 +216,24 @@ impl TestCluster {
         running.map(|at| self.current(at).seed).collect()
     }
 
-    fn run(&self, spec: &NodeSpec, file: &str, config: &str) -> NodeProcess {
+    fn host(&self, at: usize) -> Option<&Arc<Host>> {
+        self.network.as_ref()?.host(at)
+    }
+
+    fn run(
+        &self,
+        spec: &NodeSpec,
+        host: Option<&Arc<Host>>,
+        file: &str,
+        config: &str,
+    ) -> NodeProcess {
         let [path, log] = ["toml", "log"].map(|kind| self.dir().join(format!("{file}.{kind}")));
         std::fs::write(&path, config).expect("a configuration");
         let level = std::env::var("CALLRING_TEST_LOG").unwrap_or_else(|_| "info".into());
-        let command = callring_node(&spec.binary.clone().unwrap_or_else(binary::callring));
+        let mut command = callring_node(&spec.binary.clone().unwrap_or_else(binary::callring));
+        if let Some(host) = host {
+            command = host.wrap(&command);
+        }
         let node = NodeProcess::start(&self.children, command, &path, &level, &log, TIMEOUT);
         node.expect("a node starts")
     }
@@ -303,7 +321,10 @@ impl TestCluster {
     /// Returns the admin API of a node.
     #[must_use]
     pub fn admin(&self, at: usize) -> Admin {
-        Admin(Client::new(&self.node(at).ready().admin).expect("a URL"))
+        Admin {
+            client: Client::new(&self.node(at).ready().admin).expect("a URL"),
+            host: self.host(at).cloned(),
+        }
     }
 
     /// Returns the admin API of the first running node.

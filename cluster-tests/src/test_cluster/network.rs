@@ -1,24 +1,29 @@
-//! Fixed loopback addresses for the nodes of a load test, and the relay that can impair their
-//! links.
+//! Fixed addresses for the nodes of a test, and the relay or switch that can impair their links.
 //!
-//! Each node has its own address in 127/8, so its fabric address survives a restart and the relay
-//! can identify senders. Each incarnation gets a new SIP port, which distinguishes its messages
-//! from those of a dead incarnation.
+//! Without a switch, each node has its own address in 127/8, so its fabric address survives a
+//! restart and the relay can identify senders. Each incarnation gets a new SIP port, which
+//! distinguishes its messages from those of a dead incarnation.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
+use super::host::Host;
 use super::spec::NodeAddresses;
+use super::switch::Switch;
 use crate::lossy_relay::{Impairment, LossyRelay};
 
 /// The fabric port of every node, and of the relay in front of it.
-const FABRIC_PORT: u16 = 7060;
+pub(super) const FABRIC_PORT: u16 = 7060;
 /// The SIP port of a node's first incarnation.
-const SIP_PORT: u16 = 5060;
+pub(crate) const SIP_PORT: u16 = 5060;
+/// The admin port of a node that has a host of its own.
+pub(crate) const ADMIN_PORT: u16 = 8060;
 
 /// The links between nodes that have fixed addresses.
 #[derive(Debug)]
 pub struct Network {
     relay: Option<LossyRelay>,
+    switch: Option<Switch>,
 }
 
 /// Returns the `n`th loopback address of this test process, derived from its process ID.
@@ -32,7 +37,10 @@ impl Network {
     /// Connects the nodes directly.
     #[must_use]
     pub const fn direct() -> Self {
-        Self { relay: None }
+        Self {
+            relay: None,
+            switch: None,
+        }
     }
 
     /// Connects the nodes through a relay with this initial impairment and random seed.
@@ -40,7 +48,30 @@ impl Network {
     pub fn relayed(impairment: Impairment, seed: u64) -> Self {
         let relay = LossyRelay::start(seed).expect("a relay starts");
         relay.set_impairment(impairment);
-        Self { relay: Some(relay) }
+        Self {
+            relay: Some(relay),
+            switch: None,
+        }
+    }
+
+    /// Runs each node on its host of `switch`.
+    #[must_use]
+    pub const fn switched(switch: Switch) -> Self {
+        Self {
+            relay: None,
+            switch: Some(switch),
+        }
+    }
+
+    /// Returns the switch of a [switched](Network::switched) network.
+    #[must_use]
+    pub fn switch(&self) -> &Switch {
+        self.switch.as_ref().expect("a network with a switch")
+    }
+
+    /// Returns the host of a node, if it has one of its own.
+    pub(super) fn host(&self, at: usize) -> Option<&Arc<Host>> {
+        Some(self.switch.as_ref()?.host(at))
     }
 
     /// Returns a SIP address that belongs to no node and can move between them, like a virtual IP.
@@ -80,7 +111,16 @@ impl Network {
 
     /// Returns the addresses of node `at` after this number of restarts.
     pub(super) fn addresses(&self, at: usize, restarts: u16) -> NodeAddresses {
+        if self.switch.is_some() {
+            return NodeAddresses {
+                sip: SocketAddr::new(Switch::address(at).into(), SIP_PORT),
+                fabric: SocketAddr::new(Switch::address(at).into(), FABRIC_PORT),
+                admin_port: ADMIN_PORT,
+                advertise: None,
+            };
+        }
         NodeAddresses {
+            admin_port: 0,
             sip: SocketAddr::new(host(at), SIP_PORT + restarts),
             fabric: SocketAddr::new(host(at), FABRIC_PORT),
             advertise: Some(self.advertised(at)),

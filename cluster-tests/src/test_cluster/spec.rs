@@ -18,6 +18,8 @@ pub struct NodeSpec {
     pub site: Option<&'static str>,
     /// The URL of its first SIP listener. `None` uses UDP with a new port for each incarnation.
     pub listen: Option<String>,
+    /// The address that this listener advertises instead of its own.
+    pub advertise: Option<SocketAddr>,
     /// That listener's scope: `node` if the address dies with the node, `cluster` if it survives.
     pub scope: Option<&'static str>,
     /// If true, the node also listens on TCP at the address of its first listener.
@@ -49,6 +51,8 @@ pub struct NodeSpec {
 pub(super) struct NodeAddresses {
     pub(super) sip: SocketAddr,
     pub(super) fabric: SocketAddr,
+    /// The port of the admin interface on 127.0.0.1, or 0 if the system chooses it.
+    pub(super) admin_port: u16,
     /// The fabric address for the other nodes, if it is known before the start.
     pub(super) advertise: Option<SocketAddr>,
 }
@@ -60,6 +64,7 @@ impl NodeAddresses {
         Self {
             sip: any,
             fabric: fabric.unwrap_or(any),
+            admin_port: 0,
             advertise: None,
         }
     }
@@ -72,6 +77,7 @@ impl Default for NodeSpec {
             zone: None,
             site: None,
             listen: None,
+            advertise: None,
             scope: None,
             tcp: false,
             no_seeds: false,
@@ -172,6 +178,7 @@ impl NodeSpec {
             string_line("zone", self.zone),
             string_line("site", self.site),
             format!("[[sip.listener]]\nlisten = {listen:?}\n"),
+            string_line("advertise", self.advertise),
             string_line("scope", self.scope),
             format!("[cluster]\nlisten = \"{fabric}\"\nseeds = {seeds:?}\npki = {pki:?}\n"),
             format!("membership = {:?}\n", self.membership),
@@ -182,7 +189,8 @@ impl NodeSpec {
             string_line("when", self.when),
             string_line("disk", self.disk.then(|| store.display())),
             line("silence_ms", self.silence.map(|time| time.as_millis())),
-            format!("[admin]\nlisten = \"127.0.0.1:0\"\n[app]\n{}", self.app),
+            format!("[admin]\nlisten = \"127.0.0.1:{}\"\n", addresses.admin_port),
+            format!("[app]\n{}", self.app),
             string_line("[[sip.listener]]\nlisten", self.tcp.then_some(tcp)),
         ];
         lines.concat()

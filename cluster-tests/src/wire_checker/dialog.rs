@@ -1,5 +1,4 @@
-//! Checks dialog rules: tags, CSeq, ACK, BYE, and no 481 in an established call (RFC 3261 8.2.6.2,
-//! 12.2, 13.2.2.4, 15).
+//! Checks dialog rules: tags, retransmissions, ACK and BYE (RFC 3261 8.2.6.2, 12.2, 13.2.2.4, 15).
 
 use std::collections::HashMap;
 
@@ -12,7 +11,6 @@ use super::{Rule, Violation};
 pub(super) fn check(trace: &CallTrace, out: &mut Vec<Violation>) {
     check_tags(trace, out);
     for direction in [Sent, Received] {
-        check_cseq(trace, direction, out);
         check_retransmissions(trace, direction, out);
         check_acks(trace, direction, out);
     }
@@ -37,26 +35,6 @@ fn check_tags(trace: &CallTrace, out: &mut Vec<Violation>) {
                 Some(_) => {}
                 None => *known = Some(tag),
             }
-        }
-    }
-}
-
-fn check_cseq(trace: &CallTrace, direction: Direction, out: &mut Vec<Violation>) {
-    let mut last: Option<u32> = None;
-    for entry in trace.new_requests(direction) {
-        if matches!(entry.message.method(), Method::Ack | Method::Cancel) {
-            continue;
-        }
-        let number = entry.message.cseq_number();
-        if let Some(last) = last
-            && number <= last
-        {
-            let text = format!("{} after {last} ({direction:?})", entry.name());
-            out.push(trace.violation(Rule::CSeqNotRising, entry, text));
-        }
-        last = last.max(Some(number));
-        if *entry.message.method() == Method::Bye {
-            break; // `check_termination` handles requests after a BYE.
         }
     }
 }
@@ -98,22 +76,12 @@ fn check_acks(trace: &CallTrace, direction: Direction, out: &mut Vec<Violation>)
     }
 }
 
-/// Checks for a 481 while the call is established, and for new requests after it has ended.
+/// Checks for new requests after the call has ended.
 fn check_termination(trace: &CallTrace, out: &mut Vec<Violation>) {
-    let mut established = !trace.has_setup();
     let mut ended: Option<&'static str> = None;
     let mut known = Vec::new();
-    // A successful BYE ends the call at some point after it is sent. Through another node, it may
-    // overtake the preceding request.
-    let mut byes = trace
-        .entries
-        .iter()
-        .filter(|entry| *entry.message.method() == Method::Bye);
-    let bye_succeeds = byes.any(|entry| entry.status(Received) == Some(200));
-    let mut is_ending = false;
     for entry in &trace.entries {
         let method = entry.message.method();
-        is_ending |= bye_succeeds && *method == Method::Bye && entry.is_request(Sent);
         if entry.is_request(Received) {
             if !known.contains(&entry.transaction()) {
                 known.push(entry.transaction());
@@ -123,23 +91,8 @@ fn check_termination(trace: &CallTrace, out: &mut Vec<Violation>) {
             }
             continue;
         }
-        if let Some(status) = entry.status(Received) {
-            let is_overtaken = is_ending && *method != Method::Bye;
-            if status == 481 && established && ended.is_none() && !is_overtaken {
-                let text = format!(
-                    "{}, though the call was answered and not ended",
-                    entry.name()
-                );
-                out.push(trace.violation(Rule::Lost, entry, text));
-            }
-            if (200..300).contains(&status) {
-                match method {
-                    Method::Invite => established = true,
-                    Method::Bye => ended = ended.or(Some("our BYE was answered")),
-                    _ => {}
-                }
-            }
-            continue;
+        if *method == Method::Bye && matches!(entry.status(Received), Some(200..300)) {
+            ended = ended.or(Some("our BYE was answered"));
         }
         if *method == Method::Bye && entry.status(Sent).is_some_and(|status| status >= 200) {
             ended = Some("its BYE was answered");

@@ -4,6 +4,7 @@
 
 mod address;
 mod dialog;
+mod observed;
 mod parsed_capture;
 mod response;
 mod session;
@@ -41,7 +42,7 @@ pub enum Rule {
     ToTagMissing,
     /// A side's tag never changes (RFC 3261 8.2.6.2, 12.2).
     TagChanged,
-    /// New requests of a side have rising CSeq numbers (RFC 3261 12.2.1.1).
+    /// The cluster's new requests in a dialog have rising CSeq numbers (RFC 3261 12.2.1.1).
     CSeqNotRising,
     /// A retransmitted request is byte-identical (RFC 3261 17).
     RetransmitDiffers,
@@ -153,6 +154,7 @@ pub fn check_capture(capture: &Capture, nodes: &[Listener]) -> Verdict {
     let (parsed, mut violations) = ParsedCapture::new(capture, nodes);
     for trace in parsed.calls.values() {
         dialog::check(trace, &mut violations);
+        observed::check(trace, &mut violations);
         response::check(&parsed, trace, &mut violations);
         address::check(&parsed, trace, &mut violations);
         session::check(trace, &mut violations);

@@ -201,8 +201,7 @@ fn changed_tags_are_found() {
 }
 
 #[test]
-fn a_cseq_that_does_not_rise_is_found_in_both_directions() {
-    check_edit(Rule::CSeqNotRising, [12, 13], "3 BYE", "2 BYE");
+fn a_cseq_that_does_not_rise_is_found() {
     let mut lines = ended_by_bye();
     for line in &mut lines[12..] {
         edit(line, "11 BYE", "10 BYE");

@@ -1,4 +1,4 @@
-//! Simulator runs with many seeds and soak tests, each through the `tools` binary.
+//! Simulator runs with many seeds, soak tests and fault schedules, each through the `tools` binary.
 
 use std::process::Command;
 
@@ -44,4 +44,15 @@ long_runs! {
     simulated_virtual_ip_store_faults: "sim --virtual-ip --stores --seeds 300",
     simulated_virtual_ip_trunk: "sim --virtual-ip --trunk --seeds 300",
     soak_with_attackers_and_kills: "fire soak --lenient",
+    scripted_restarts_before_heal: "faults restarts-before-heal",
+    scripted_minority_of_five: "faults minority-of-five",
+    scripted_link_between_sites: "faults link-between-sites",
+    scripted_held_invite: "faults held-invite",
+    scripted_flapping_link: "faults flapping-link",
+    scripted_invite_at_kill: "faults invite-at-kill",
+    scripted_paused_replica: "faults paused-replica",
+    two_nodes_1_with_keepalived: "faults --nodes 2 --seed 11 --seconds 1800",
+    two_nodes_2_with_keepalived: "faults --nodes 2 --seed 12 --seconds 1800",
+    five_nodes_1_with_keepalived: "faults --nodes 5 --seed 13 --seconds 1800",
+    five_nodes_2_with_keepalived: "faults --nodes 5 --seed 14 --seconds 1800",
 }

@@ -11,6 +11,7 @@ mod chaos;
 mod commit;
 mod demo;
 mod edge;
+mod faults;
 mod fencing;
 mod foreign_nodes;
 mod handsets;

@@ -76,7 +76,11 @@ fn failed_requests(
         }
         let result = response.map_or("timed out".to_owned(), |_| format!("got {status}"));
         let failure = Failure {
-            check: Check::RequestFailed,
+            check: if status == 481 {
+                Check::DialogUnknown
+            } else {
+                Check::RequestFailed
+            },
             at,
             text: format!(
                 "the {}'s {method} {} {result}",
@@ -101,11 +105,7 @@ fn is_due(dialog: &Dialog<'_>, request: &Transaction) -> bool {
     request.from_endpoint
         && !matches!(request.method, Method::Ack | Method::Cancel | Method::Prack)
         && dialog.answered.is_some_and(|answered| answered <= sent)
-        && match dialog.end {
-            Some((at, EndCause::HungUp)) => sent <= at,
-            Some((at, _)) => sent < at,
-            None => true,
-        }
+        && dialog.ended().is_none_or(|ended| sent <= ended)
 }
 
 /// Whether the request may fail because the call was being ended.
@@ -116,6 +116,11 @@ fn is_overtaken(
     at: Duration,
     status: u16,
 ) -> bool {
+    // Whether the cluster had a reason for its BYE is a separate check.
+    let mut byes = dialog.requests(false, Method::Bye);
+    if byes.any(|bye| bye.succeeded().is_some_and(|accepted| accepted <= at)) {
+        return true;
+    }
     if request.method != Method::Bye || call.released != Some(request.request.sent) {
         return call.is_released_by(at);
     }

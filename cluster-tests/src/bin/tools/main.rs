@@ -8,6 +8,7 @@
 
 mod bulk_caller;
 mod chaos;
+mod faults;
 mod floor;
 mod registrar_load;
 mod sim;
@@ -28,6 +29,7 @@ const USAGE: &str = "usage: tools COMMAND [ARGUMENT]...
   sim     simulate clusters from seeds, or replay a capture file
   swim    simulate membership with up to a thousand nodes
   fire    inject faults into real nodes under call load
+  faults  run a fault schedule against real nodes and check what the endpoints observe
   phones  inject faults into real nodes under registration load
   crowd   hold calls as commanded on standard input
   floor   answer calls without state, as a baseline for benchmarks
@@ -37,6 +39,7 @@ const USAGE: &str = "usage: tools COMMAND [ARGUMENT]...
 fn main() -> ExitCode {
     match std::env::args().nth(1).as_deref() {
         Some("crowd") => bulk_caller::main(),
+        Some("faults") => faults::main(),
         Some("fire") => chaos::main(),
         Some("floor") => floor::main().report(),
         Some("phones") => registrar_load::main(),

@@ -1,0 +1,72 @@
+//! `tools faults`: runs a random or scripted fault schedule against real nodes, prints what the
+//! observer found, and exits with 1 unless the run is clean.
+
+use std::process::ExitCode;
+use std::str::FromStr;
+use std::time::Duration;
+
+use cluster_tests::faults::random::{self, FaultKind, Options};
+use cluster_tests::faults::scripted::{self, Schedule};
+
+fn usage() -> String {
+    format!(
+        "usage: faults [--nodes N] [--seed S] [--seconds T] [--rate R] [--only KIND,...]\n       \
+         faults SCHEDULE\n\nkinds: {:?}\nschedules: {}",
+        FaultKind::ALL,
+        scripted::ALL.map(|(name, _)| name).join(", ")
+    )
+}
+
+fn number<T: FromStr>(flag: &str, value: &str) -> Result<T, String> {
+    value
+        .parse()
+        .map_err(|_| format!("{flag}: {value} is not a number"))
+}
+
+fn kind(name: &str) -> Result<FaultKind, String> {
+    let mut kinds = FaultKind::ALL.into_iter();
+    let kind = kinds.find(|kind| format!("{kind:?}").eq_ignore_ascii_case(name));
+    kind.ok_or(format!("no kind of fault is called {name}"))
+}
+
+fn parse_options(arguments: &[String]) -> Result<Options, String> {
+    let mut options = Options::default();
+    let mut arguments = arguments.iter();
+    while let Some(flag) = arguments.next() {
+        let mut value = || arguments.next().ok_or(format!("{flag} requires a value"));
+        match flag.as_str() {
+            "--nodes" => options.nodes = number(flag, value()?)?,
+            "--seed" => options.seed = number(flag, value()?)?,
+            "--seconds" => options.duration = Duration::from_secs(number(flag, value()?)?),
+            "--rate" => options.rate = number(flag, value()?)?,
+            "--only" => options.kinds = value()?.split(',').map(kind).collect::<Result<_, _>>()?,
+            other => return Err(format!("unknown argument {other}")),
+        }
+    }
+    if !(2..=9).contains(&options.nodes) || !(0.1..=40.0).contains(&options.rate) {
+        return Err("--nodes must be 2 to 9, and --rate 0.1 to 40".into());
+    }
+    Ok(options)
+}
+
+fn schedule(arguments: &[String]) -> Option<Schedule> {
+    let mut all = scripted::ALL.into_iter();
+    all.find_map(|(name, schedule)| (arguments == [name]).then_some(schedule))
+}
+
+pub(crate) fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(2).collect();
+    let outcome = match (schedule(&arguments), parse_options(&arguments)) {
+        (Some(schedule), _) => schedule(),
+        (None, Ok(options)) => {
+            println!("{options:?}");
+            random::run(&options)
+        }
+        (None, Err(error)) => {
+            eprintln!("faults: {error}\n{}", usage());
+            return ExitCode::from(2);
+        }
+    };
+    println!("{outcome:#}");
+    ExitCode::from(u8::from(!outcome.is_clean()))
+}
