@@ -51,6 +51,13 @@ groups:
         annotations:
           summary: "The p99 replication delay on {{ $labels.instance }} exceeds 100 ms"
           description: "Replication is delaying SIP messages. `callring members` shows the round-trip times."
+      - alert: CallringPacketLoss
+        expr: avg_over_time(callring_member_loss_ratio[2m]) > 0.1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} loses more than 10% of its packets to {{ $labels.member }}"
+          description: "Responses are delayed, and calls may fail over needlessly. `callring status` names the links."
       - alert: CallringPeerDown
         expr: max by (job, peer) (callring_peer_up) == 0
         for: 2m

@@ -8,7 +8,7 @@ use callring_proto::io::DutySummary;
 use super::api::{Member, Peer, State, Verdict};
 use crate::media::{Capacity, EngineReport};
 use crate::remote::AppStats;
-use crate::runtime::{BACK_OFF_PERCENT, DuplicateNodeName};
+use crate::runtime::{BACK_OFF_PERCENT, DuplicateNodeName, LinkLoss};
 use crate::service_errors::FailingService;
 
 /// The observations on which the diagnosis is based.
@@ -28,6 +28,8 @@ pub(crate) struct Observations<'a> {
     pub(crate) unreachable: &'a [String],
     /// Members whose replies to this node's shards are overdue.
     pub(crate) silent: &'a [String],
+    /// Links with heavy packet loss, each with the name of its sending member.
+    pub(crate) lossy_links: &'a [(String, LinkLoss)],
     /// Members whose users file differs from this node's.
     pub(crate) other_users: &'a [String],
     /// Members whose store fails, and why.
@@ -126,6 +128,7 @@ pub(crate) fn diagnose(observed: &Observations<'_>) -> (Verdict, Vec<String>) {
     services::check_services(observed, &mut report);
     if observed.clustered {
         check_members(observed, &mut report);
+        check_packet_loss(observed, &mut report);
         check_stores_and_keys(observed, &mut report);
         check_revoked(observed, &mut report);
         check_draining(observed, &mut report);
@@ -242,6 +245,27 @@ fn check_members(observed: &Observations<'_>, report: &mut Report) {
              this persists, run `callring preflight` there"
         ));
     }
+}
+
+/// Reports the links with heavy packet loss in one finding, the worst first.
+fn check_packet_loss(observed: &Observations<'_>, report: &mut Report) {
+    const LINKS_NAMED_MAX: usize = 6;
+    let mut links = Vec::from_iter(observed.lossy_links);
+    if links.is_empty() {
+        return;
+    }
+    links.sort_by_key(|(_, link)| std::cmp::Reverse(link.ppm));
+    let named = links.iter().take(LINKS_NAMED_MAX);
+    let named =
+        named.map(|(from, link)| format!("{from} to {} ({}%)", link.member, link.ppm / 10_000));
+    let mut named = Vec::from_iter(named).join(", ");
+    if links.len() > LINKS_NAMED_MAX {
+        named = format!("{named} and {} more", links.len() - LINKS_NAMED_MAX);
+    }
+    report.degraded(format!(
+        "heavy packet loss from {named}: responses are delayed, and calls may fail over \
+         needlessly; check the network between these nodes, and their CPU load"
+    ));
 }
 
 fn check_stores_and_keys(observed: &Observations<'_>, report: &mut Report) {
@@ -530,6 +554,27 @@ mod tests {
         // A minority adopts no calls, so the operator needs instructions.
         let found = advise(&all, |seen| seen.in_minority = true);
         check(found, Critical, "a can reach only half of the cluster");
+    }
+
+    #[test]
+    fn lossy_links_are_named_worst_first() {
+        let link = |percent: u64| {
+            let (member, ppm, is_heavy) = ("c".to_owned(), percent * 10_000, true);
+            (
+                "b".to_owned(),
+                LinkLoss {
+                    member,
+                    ppm,
+                    is_heavy,
+                },
+            )
+        };
+        let (all, links) = (three(|_| {}), Vec::from_iter((11..19).map(link)));
+        let found = advise(&all, |seen| seen.lossy_links = &links[..2]);
+        let text = "heavy packet loss from b to c (12%), b to c (11%): ";
+        check(found, Degraded, text);
+        let (_, advice) = advise(&all, |seen| seen.lossy_links = &links);
+        assert!(advice[0].contains("(13%) and 2 more: "), "{advice:?}");
     }
 
     #[test]

@@ -32,7 +32,7 @@ use crate::pki::CredentialBundle;
 use crate::pki::issuer::{Keyring, SecretFile};
 use crate::remote::RemoteApps;
 use crate::remote::stream::StreamRow;
-use crate::runtime::is_unassigned;
+use crate::runtime::{LinkLoss, is_unassigned};
 use crate::service_errors::{CallError, FailingService, ServiceErrors};
 use crate::settings::Setting;
 use crate::store::Health;
@@ -105,6 +105,9 @@ pub(super) struct NodeSummary {
     /// Bytes sent to each member over the current link.
     #[serde(default)]
     pub(super) sent_bytes: BTreeMap<String, u64>,
+    /// The recent packet loss of its links.
+    #[serde(default)]
+    pub(super) link_losses: Vec<LinkLoss>,
     /// The reason why its store is failing, if it is.
     #[serde(default)]
     pub(super) store_problem: Option<String>,
@@ -159,6 +162,16 @@ impl Summaries {
             problems.extend(texts.map(|text| (self.view.name(*node).to_string(), text)));
         }
         problems
+    }
+
+    /// Returns the links with heavy packet loss, each with the name of its sending member.
+    pub(super) fn lossy_links(&self) -> Vec<(String, LinkLoss)> {
+        let mut links = Vec::new();
+        for (node, one) in &self.by_node {
+            let heavy = one.link_losses.iter().filter(|link| link.is_heavy);
+            links.extend(heavy.map(|link| (self.view.name(*node).to_string(), link.clone())));
+        }
+        links
     }
 
     /// Returns the number of audio streams that each member hosts.
@@ -294,6 +307,11 @@ impl FanOut {
         let store = self.node_api.node().and_then(Node::store_health);
         NodeSummary {
             sent_bytes: links.map(|link| (link.name, link.sent_bytes)).collect(),
+            link_losses: self
+                .node_api
+                .node()
+                .map(Node::link_losses)
+                .unwrap_or_default(),
             shards_mute: self.shards.saturating_sub(summaries.len()),
             summary: total(summaries.iter().map(|summary| &**summary)),
             store_problem: store.and_then(Health::problem),

@@ -4,7 +4,7 @@
 use callring_proto::io::{FlowSummary, Summary};
 
 use super::api::State;
-use crate::runtime::{FabricTotals, NodeStats, StreamStats};
+use crate::runtime::{FabricTotals, LinkLoss, NodeStats, StreamStats};
 use crate::util::metrics::{MetricsWriter, micros};
 use crate::{cdr, registrar, remote};
 
@@ -33,6 +33,8 @@ pub(crate) struct MetricsSnapshot {
     pub(crate) silent: Vec<String>,
     /// The round-trip time to each member, in microseconds.
     pub(crate) rtt_us: Vec<(String, u64)>,
+    /// The recent packet loss of the link to each member.
+    pub(crate) link_losses: Vec<LinkLoss>,
     /// The counters of the cluster links.
     pub(crate) fabric: FabricTotals,
     /// The counters of the shard threads.
@@ -192,6 +194,12 @@ fn render_members(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
     text.metric("member_rtt_seconds", help);
     for (member, rtt) in &metrics.rtt_us {
         text.sample(&[("member", member)], micros(*rtt));
+    }
+    let help = "Share of the packets to each member that were lost in the last 20 s.";
+    text.metric("member_loss_ratio", help);
+    for link in &metrics.link_losses {
+        // Parts per million have the same scale as microseconds.
+        text.sample(&[("member", &link.member)], micros(link.ppm));
     }
 }
 

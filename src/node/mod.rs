@@ -242,6 +242,13 @@ impl Node {
         fabric.map_or_else(FabricStats::default, |fabric| fabric.stats())
     }
 
+    /// The recent packet loss of each link.
+    #[cfg(feature = "server")]
+    pub(crate) fn link_losses(&self) -> Vec<crate::runtime::LinkLoss> {
+        let fabric = self.runtime.fabric.as_ref();
+        fabric.map_or_else(Vec::new, |fabric| fabric.link_losses())
+    }
+
     /// Statistics on the shards' datagrams and queues.
     #[must_use]
     pub fn node_stats(&self) -> NodeStats {

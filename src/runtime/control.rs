@@ -44,6 +44,8 @@ const PORT_CHECK_TICKS: u64 = 5;
 const LOAD_TICKS: u64 = 20;
 /// Ticks between DNS lookups of the seeds.
 const SEED_TICKS: u64 = 50;
+/// Ticks between samples of the packet loss.
+const LOSS_TICKS: u64 = 10;
 /// The capacity of the fabric's event queue. Datagrams are dropped when it is full.
 pub(super) const EVENT_QUEUE: usize = 1_024;
 
@@ -265,6 +267,9 @@ impl ControlTask {
             self.membership.set_heard_as(member, now);
         }
         cluster.fabric.dial_due();
+        if self.ticks.is_multiple_of(LOSS_TICKS) {
+            cluster.fabric.sample_loss();
+        }
         // A closed port proves that a member is dead. One member that is down is tried per turn.
         if self.ticks.is_multiple_of(PORT_CHECK_TICKS) {
             let members = self.membership.view().members().iter();

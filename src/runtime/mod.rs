@@ -50,7 +50,7 @@ pub(crate) use node_runtime::NodeRuntime;
 pub use nonce_epoch::NONCE_EPOCH;
 pub use quic::{AdminService, FabricError, RevocationReport, RevokeError};
 #[cfg(feature = "server")]
-pub(crate) use quic::{MTU_BYTES, ProbeError, port_check::is_port_closed, probe};
+pub(crate) use quic::{LinkLoss, MTU_BYTES, ProbeError, port_check::is_port_closed, probe};
 pub use recorder::{RecordedEvent, Recording};
 pub use shutdown::LEAVE_FLUSH;
 pub(crate) use shutdown::shut_down;

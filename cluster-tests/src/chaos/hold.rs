@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use callring::demo::percentiles::Latencies;
-use callring::demo::phone::{Call, Phone};
+use callring::demo::phone::{Call, CallState, End, Phone};
 use callring::proto::sip::Method;
 
 use super::{Options, Report, wait_recovered};
@@ -21,6 +21,8 @@ const BYE_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// The time from sending a BYE until its response is replicated, on a busy machine.
 const BYE_WINDOW: Duration = Duration::from_millis(500);
+/// The time from a 100 Trying until the answer is replicated, on a busy machine.
+const ANSWER_WINDOW: Duration = Duration::from_secs(1);
 
 /// Runs the held-calls experiment with five nodes and a replication factor of 2.
 pub fn hold(options: &Options) -> Report {
@@ -68,7 +70,9 @@ pub fn hold(options: &Options) -> Report {
     report.expect(twice <= if options.strict { 0 } else { excused }, || {
         format!("{twice} calls were hung up twice: {:?}", stats.double_byes)
     });
-    report.expect(stats.unreachable == 0 && stats.rejected.is_empty(), || {
+    let rejected: usize = stats.rejected.values().sum();
+    let excused = excused_rejections(&cluster, &load);
+    report.expect(stats.unreachable == 0 && rejected == excused, || {
         format!(
             "refused {:?}, unreachable {}",
             stats.rejected, stats.unreachable
@@ -139,4 +143,24 @@ fn kill_and_restart(
         started.elapsed()
     ));
     recovered
+}
+
+/// Counts the calls that got 500 because their node was killed between its 100 Trying and its
+/// answer, which a busy machine can delay. Such a caller no longer retransmits (SIP.md S3.3).
+fn excused_rejections(cluster: &TestCluster, load: &CallLoad) -> usize {
+    let incarnations = cluster.listeners();
+    let count = |phone: &Phone| {
+        let exchanges = phone.look(|agent| agent.exchanges().to_vec());
+        let excused = exchanges.iter().filter(|invite| {
+            let Some((at, _)) = invite.provisional.first() else {
+                return false;
+            };
+            let setup = phone.epoch() + invite.sent_at..phone.epoch() + *at + ANSWER_WINDOW;
+            let mut deaths = incarnations.iter().filter_map(|one| one.down);
+            phone.call(invite.call).state == CallState::Ended(End::Refused(500))
+                && deaths.any(|death| setup.contains(&death))
+        });
+        excused.count()
+    };
+    load.phones().iter().map(count).sum()
 }

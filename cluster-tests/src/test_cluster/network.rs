@@ -90,6 +90,11 @@ impl Network {
         self.relay().cut_one_way(&hosts(from), &hosts(to));
     }
 
+    /// Changes the delay and loss of all links.
+    pub fn set_impairment(&self, impairment: Impairment) {
+        self.relay().set_impairment(impairment);
+    }
+
     /// Removes all cuts.
     pub fn heal(&self) {
         self.relay().heal();

@@ -23,6 +23,7 @@ mod long;
 mod media_relay;
 mod members;
 mod nat;
+mod packet_loss;
 mod peers;
 mod pjsip;
 mod proxies;

@@ -136,6 +136,11 @@ fn snapshot() -> MetricsSnapshot {
         members: vec![(State::Alive, 2), (State::Down, 1)],
         silent: vec!["sip-3".into()],
         rtt_us: vec![("sip-2".into(), 250)],
+        link_losses: vec![LinkLoss {
+            member: "sip-2".into(),
+            ppm: 125_000,
+            is_heavy: true,
+        }],
         fabric: FabricTotals::default(),
         node: NodeStats::default(),
         streams: streams(),

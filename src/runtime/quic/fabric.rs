@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use super::link::{self, CloseCode, Link, RemoteMember};
 use super::link_table::{LinkEntry, LinkTable};
+use super::packet_loss::LossWindow;
 use super::rpc::{self, AdminService, FabricError};
 use super::socket::FabricSocket;
 use super::tls::FabricTls;
@@ -261,6 +262,21 @@ impl Fabric {
         active
     }
 
+    /// Samples the packet loss of each link. Called periodically.
+    pub(crate) fn sample_loss(&self) {
+        for entry in self.table().links.values_mut() {
+            let path = entry.connection.stats().path;
+            entry.loss.sample(path.sent_packets, path.lost_packets);
+        }
+    }
+
+    /// Returns the recent packet loss of each link.
+    #[cfg(feature = "server")]
+    pub(crate) fn link_losses(&self) -> Vec<super::LinkLoss> {
+        let report = |entry: &LinkEntry| entry.loss.report(&entry.remote.name);
+        self.table().links.values().map(report).collect()
+    }
+
     /// Starts a port check for every member, at most once per interval. Called periodically while
     /// no packets arrive from any member.
     pub(crate) fn check_all_ports(self: &Arc<Self>) {
@@ -396,6 +412,7 @@ impl Fabric {
                 dialled,
                 ended,
                 packets_seen: 0,
+                loss: LossWindow::default(),
             };
             table.learn(node, remote.member.incarnation);
             table.reset_backoff();

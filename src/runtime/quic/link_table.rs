@@ -12,6 +12,7 @@ use callring_proto::base::time::Instant;
 use tokio::sync::oneshot;
 
 use super::link::RemoteMember;
+use super::packet_loss::LossWindow;
 
 /// The back-off after a first failed dial. It doubles up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -39,6 +40,7 @@ pub(super) struct LinkEntry {
     pub(super) ended: oneshot::Receiver<()>,
     /// The number of packets received at the last check.
     pub(super) packets_seen: u64,
+    pub(super) loss: LossWindow,
 }
 
 #[derive(Clone, Copy, Debug, Default)]

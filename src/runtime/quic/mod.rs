@@ -11,6 +11,7 @@ mod handshake_slots;
 mod hello;
 mod link;
 mod link_table;
+mod packet_loss;
 pub(super) mod port_check;
 #[cfg(feature = "server")]
 mod probe;
@@ -25,6 +26,8 @@ mod tls;
 
 pub(crate) use fabric::{Fabric, FabricConfig, FabricEvent, SeedResponse};
 pub(crate) use link::{LinkSender, RemoteMember};
+#[cfg(feature = "server")]
+pub(crate) use packet_loss::LinkLoss;
 #[cfg(feature = "server")]
 pub(crate) use probe::{ProbeError, probe};
 pub use revoke::{RevocationReport, RevokeError};
