@@ -16,6 +16,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const PROBATION: Duration = Duration::from_secs(3);
 /// After a longer time without the majority, others may have adopted this member's calls.
 const ADOPTION_AFTER: Duration = Duration::from_millis(800);
+/// A member that is outnumbered waits this long for its links before it takes a call over.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// It waits this long if it was in a minority within [`FLAP_MEMORY`] before.
+const PATIENCE_WHILE_FLAPPING: Duration = Duration::from_secs(10);
+const FLAP_MEMORY: Duration = Duration::from_secs(30);
 
 /// A period in which at most half of the members respond.
 #[derive(Debug)]
@@ -38,6 +43,8 @@ pub(crate) struct Initiative {
     minority: Option<Minority>,
     /// The majority is back, but owners on the other side have until then to fence this member.
     resumes_at: Option<Instant>,
+    /// When the previous minority ended.
+    regained_at: Option<Instant>,
 }
 
 impl Initiative {
@@ -56,6 +63,7 @@ impl Initiative {
             minority.responding = responding;
             minority.has_contact = minority.contact_from.is_some_and(|at| at <= now);
         } else if let Some(past) = self.minority.take() {
+            self.regained_at = Some(now);
             let is_healed = responding > past.responding;
             let has_acted = past.has_contact && responding == 2;
             if is_healed && now.since(past.since) >= ADOPTION_AFTER && !has_acted {
@@ -66,6 +74,19 @@ impl Initiative {
 
     pub(crate) fn is_in_minority(&self) -> bool {
         self.minority.is_some()
+    }
+
+    /// Returns whether fewer than half of the `total` members respond, and their links may still
+    /// return soon.
+    pub(super) fn is_briefly_outnumbered(&self, total: usize, now: Instant) -> bool {
+        self.minority.as_ref().is_some_and(|minority| {
+            let is_recent = |at: Instant| minority.since.since(at) < FLAP_MEMORY;
+            let patience = match self.regained_at.is_some_and(is_recent) {
+                true => PATIENCE_WHILE_FLAPPING,
+                false => PATIENCE,
+            };
+            minority.responding * 2 < total && now.since(minority.since) < patience
+        })
     }
 
     /// Returns whether this member has just regained the majority. Until the next update, it still

@@ -52,6 +52,10 @@ impl Majority {
         is_most || (self.is_of_two() && present == 1)
     }
 
+    pub(super) fn total(&self) -> usize {
+        self.settled.len()
+    }
+
     pub(super) fn is_of_two(&self) -> bool {
         self.settled.len() == 2
     }

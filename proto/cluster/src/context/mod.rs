@@ -420,6 +420,15 @@ impl<H> ClusterContext<H> {
             || self.may_act(key, now)
     }
 
+    /// Returns whether a claim that lacks the promise of a running member must wait, because most
+    /// members may be serving the call.
+    pub(crate) fn must_await_majority(&mut self, now: Instant) -> bool {
+        self.update_initiative(now);
+        let total = self.majority.total();
+        self.initiative.is_briefly_outnumbered(total, now)
+            && !self.sabotage.reverts(Revert::ActsWhileCutOff)
+    }
+
     /// Re-evaluates a call for which this member could not act. All such calls share the times, so
     /// each has one timer.
     pub(crate) fn retry_initiative(&mut self, key: CallId, now: Instant) {

@@ -72,10 +72,20 @@ pub struct Reconciled {
 }
 
 impl<H> OwnedCall<H> {
+    /// Returns the lineage of a call whose steps have not been tracked. All count as served, except
+    /// pending steps whose outputs a timer has caused.
+    fn untracked(&self) -> Box<Divergence> {
+        let ballot = self.record.ballot;
+        let mut divergence = Divergence::new(Lineage::new((ballot, self.committed)), None);
+        if !self.gate.has_by_timer() {
+            divergence.lineage.served = Step::new(self.record.rank());
+        }
+        divergence
+    }
+
     fn divergence(&mut self) -> &mut Divergence {
-        let served = (self.record.ballot, self.committed);
-        self.divergence
-            .get_or_insert_with(|| Divergence::new(Lineage::new(served), None))
+        let divergence = self.divergence.take().unwrap_or_else(|| self.untracked());
+        self.divergence.insert(divergence)
     }
 
     fn absent(&self) -> &[MemberId] {
@@ -169,14 +179,19 @@ impl<H> OwnedCall<H> {
         !self.absent().is_empty()
     }
 
-    /// Returns the record to report to the next owner, if that owner may lack steps of it. Steps
+    /// Returns the record to report to the `next` owner, if that owner may lack steps of it. Steps
     /// that are not committed do not count as served, because no endpoint has seen them.
-    pub(super) fn diverged(&self, now: Instant) -> Option<Record> {
-        let divergence = self.divergence.as_ref();
-        let divergence = divergence.filter(|one| one.had_absent && self.stage == Stage::Active)?;
-        let mut record = self.aged(now);
+    pub(super) fn diverged(&mut self, next: MemberId, now: Instant) -> Option<Record> {
+        let had_absent = self.divergence.as_ref().is_some_and(|one| one.had_absent);
+        // This member may not have noticed that a replica was cut off.
+        let may_lack = had_absent || !self.is_known_to(next);
+        if !may_lack || self.stage != Stage::Active || self.record.key.is_name() {
+            return None;
+        }
+        let (mut record, committed) = (self.aged(now), self.committed);
+        let divergence = self.divergence();
         let mut lineage = divergence.lineage.clone();
-        lineage.served = divergence.served(self.committed);
+        lineage.served = divergence.served(committed);
         lineage.write(&mut record);
         Some(record)
     }

@@ -382,7 +382,8 @@ impl<H> OwnedCall<H> {
         now: Instant,
     ) -> Record {
         let (key, record) = (self.record.key, self.aged(now));
-        match self.diverged(now).filter(|_| cx.reports_discarded) {
+        let diverged = self.diverged(ballot.owner, now);
+        match diverged.filter(|_| cx.reports_discarded) {
             _ if is_handover => {} // The promise carried the record.
             Some(diverged) => cx.discarded.push_back((diverged, ballot)),
             None => cx.report_ended(&record, ballot),

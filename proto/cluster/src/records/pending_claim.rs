@@ -276,7 +276,7 @@ impl PendingClaim {
         if all && self.best.record.is_nothing() && !key.is_name() {
             return self.evaluate_new_call(cx);
         }
-        if first || all {
+        if first || (all && !self.awaits_majority(cx, now)) {
             return ClaimStatus::Won;
         }
         // The owner has either kept the call or is silent, in which case an ordinary claim will do.
@@ -291,6 +291,15 @@ impl PendingClaim {
             self.send_claims(cx, true, now);
         }
         ClaimStatus::Open
+    }
+
+    /// Returns whether the members that have not promised may be the majority (rule 36).
+    fn awaits_majority<H>(&self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
+        let key = self.best.record.key;
+        let mut silent = self.asked.iter().filter(|one| !self.granted.contains(one));
+        !key.is_name()
+            && silent.any(|member| cx.may_run_unseen(*member, key))
+            && cx.must_await_majority(now)
     }
 
     /// Decides a claim for an originated call that no responsive member has (rule 30).

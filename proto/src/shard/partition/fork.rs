@@ -129,7 +129,9 @@ impl Branch {
         match (self.progress(), own.progress()) {
             _ if self.has_rejected_before(own) => true,
             _ if own.has_rejected_before(self) => false,
-            (Progress::HungUp, Progress::HungUp) => self.end_merit() > own.end_merit(),
+            (Progress::HungUp, Progress::HungUp) | (Progress::TimedOut, Progress::TimedOut) => {
+                self.end_merit() > own.end_merit()
+            }
             (Progress::HungUp, _) => true,
             (_, Progress::HungUp) => false,
             // The BYE has had no response. A lingering call's end is never confirmed (rule 29).
