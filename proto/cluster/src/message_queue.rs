@@ -68,10 +68,11 @@ impl MessageQueue {
         self.0.iter()
     }
 
-    /// Returns whether a message is not just a member's report of a superseded record.
+    /// Returns whether a message is neither a member's report of a superseded record nor an
+    /// arbiter's empty trigger.
     pub(super) fn has_external(&self) -> bool {
         self.0.iter().any(|routed| match &routed.message {
-            RelayPayload::Sip { .. } => true,
+            RelayPayload::Sip { bytes, .. } => !bytes.is_empty(),
             RelayPayload::Signal { body, .. } => !body.starts_with(RelayPayload::OUTBID),
         })
     }

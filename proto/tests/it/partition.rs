@@ -84,7 +84,7 @@ impl Site {
         self.run(5 * SECOND)
     }
 
-    fn from_caller(&mut self, node: usize, method: &str, cseq: u32, body: &str) -> String {
+    fn caller_sends(&mut self, node: usize, method: &str, cseq: u32, body: &str) -> String {
         let tag = format!("To-tag: {}\n", self.world.tag_of("c"));
         let branch = format!("{method}{cseq}");
         let sent = request(method, "c", cseq, &branch, &tag).sdp(body);
@@ -94,7 +94,7 @@ impl Site {
 
     /// The caller hangs up at `node`, and the callee confirms the BYE there. Returns its CSeq.
     fn hang_up(&mut self, node: usize, cseq: u32) -> u32 {
-        let sent = self.from_caller(node, "BYE", cseq, "");
+        let sent = self.caller_sends(node, "BYE", cseq, "");
         assert!(sent.contains("200 BYE"), "{sent}");
         let bye = self.world.latest("BYE");
         assert_eq!(bye.message.call_id(), self.invite.call_id());
@@ -120,16 +120,7 @@ fn idle_one_of_two_adopts_nothing_while_no_endpoint_responds() {
     site.world.split(&[1]);
     site.answer(0);
     let sent = site.run(60 * SECOND);
-    assert!(
-        sent.split(", ").all(|label| label == "OPTIONS"),
-        "{sent} {:?} {:?}",
-        site.world.owners(),
-        site.world
-            .sent
-            .iter()
-            .map(|s| (s.node, s.label()))
-            .collect::<Vec<_>>()
-    );
+    assert!(sent.split(", ").all(|label| label == "OPTIONS"), "{sent}");
     assert_eq!(site.world.last().to_tag(), None, "a probe is in no dialog");
     assert_eq!(site.world.owners(), [0]);
     site.heal();
@@ -238,8 +229,8 @@ fn later_hang_up_at_the_other_side_is_corrected() {
 fn both_sides_served_so_each_leg_gets_a_new_offer() {
     let mut site = Site::answered(3);
     site.cut_off_owner();
-    assert_eq!(site.from_caller(0, "INFO", 2, ""), "200 INFO");
-    assert_eq!(site.from_caller(1, "INFO", 3, ""), "200 INFO");
+    assert_eq!(site.caller_sends(0, "INFO", 2, ""), "200 INFO");
+    assert_eq!(site.caller_sends(1, "INFO", 3, ""), "200 INFO");
     site.world.heal();
     site.run(3 * SECOND);
     let offers = site.world.sent.iter().filter(|one| {
@@ -255,8 +246,8 @@ fn both_sides_served_so_each_leg_gets_a_new_offer() {
 fn bye_that_was_rejected_for_its_cseq_is_sent_again() {
     let mut site = Site::answered(3);
     site.cut_off_owner();
-    assert_eq!(site.from_caller(1, "INFO", 2, ""), "200 INFO");
-    site.from_caller(0, "BYE", 3, "");
+    assert_eq!(site.caller_sends(1, "INFO", 2, ""), "200 INFO");
+    site.caller_sends(0, "BYE", 3, "");
     let rejected = site.world.latest("BYE");
     site.world.respond_on_flow(&rejected, 500, "", "");
     site.run(5 * SECOND);
@@ -265,6 +256,17 @@ fn bye_that_was_rejected_for_its_cseq_is_sent_again() {
     assert_eq!(bye.call_id(), site.invite.call_id());
     assert!(bye.cseq_number() > 32);
     assert_eq!(site.world.owners(), [0; 0]);
+}
+
+#[test]
+fn outnumbered_member_waits_for_its_links() {
+    let mut site = Site::answered(5);
+    let replica = (1..5).find(|node| site.world.shards(*node)[0].residue().cluster.records > 0);
+    let replica = replica.unwrap();
+    site.world.split(&[replica, replica % 4 + 1]);
+    assert_eq!(site.caller_sends(replica, "INFO", 2, ""), "");
+    assert_eq!(site.world.owners(), [0]);
+    assert!(site.heal().contains("200 INFO"));
 }
 
 #[test]

@@ -337,7 +337,7 @@ impl Env {
     /// Checks an outgoing frame against the invariants, including the SIP message in an egress
     /// frame.
     pub(super) fn check_frame(&mut self, (node, me): (usize, MemberId), frame: &Frame) {
-        match frame {
+        match frame.forwarded_from(me).as_ref().unwrap_or(frame) {
             Frame::Egress(egress) => _ = self.check_emission(node, &egress.bytes),
             Frame::Promise(promise) => {
                 let here = self.nodes.holding(node, promise.key);

@@ -20,6 +20,20 @@ pub(crate) struct Forwarded {
     pub(crate) bytes: Bytes,
 }
 
+impl Frame {
+    /// Returns the frame that `sender` has put into this one for a witness, if it has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn forwarded_from(&self, sender: MemberId) -> Option<Self> {
+        let Self::Relay(relay) = self else {
+            return None;
+        };
+        let forwarded = (relay.key == Forwarded::KEY).then(|| Forwarded::from_relay(relay))??;
+        let (_, frame) = forwarded.open().filter(|_| forwarded.from == sender)?;
+        Some(frame)
+    }
+}
+
 impl Forwarded {
     /// The key of the `Relay`.
     pub(crate) const KEY: CallId = CallId {

@@ -42,9 +42,9 @@ impl Branch {
         let accounting = &self.call.accounting;
         let is_unanswered = accounting.answered_ms.is_none();
         // The other branch may have dialled another leg, which this callee cannot end.
-        let is_given_up = accounting.end.is_some_and(|end| {
-            matches!(end.outcome.ended_by, EndedBy::Callee | EndedBy::Callring)
-        });
+        let is_given_up = accounting
+            .end
+            .is_some_and(|end| matches!(end.outcome.ended_by, EndedBy::Callee | EndedBy::Callring));
         match self.end {
             _ if is_unanswered && is_given_up && self.call.lingering.is_none() => {
                 Progress::Rejected
