@@ -118,7 +118,7 @@ impl CallsHandler<'_> {
     }
 
     /// Checks whether the call's UAs use an address that has gone or is draining, and re-addresses
-    /// their legs.
+    /// their legs. Like a timeout, a lost address may only show that this member is cut off.
     fn check_addresses(&mut self, key: CallId, now: Instant) {
         self.resume(key, now);
         let Some(mut runner) = self.runner(key) else {
@@ -132,7 +132,7 @@ impl CallsHandler<'_> {
         let legs = runner.repair().legs_with_lost_address();
         if legs.is_empty() {
             if flow_lost {
-                self.drive(key, false, now);
+                self.drive(key, true, now);
             }
             return;
         }
@@ -140,7 +140,7 @@ impl CallsHandler<'_> {
         for id in legs {
             self.migrate_leg(key, id, RefreshReason::Moved, now);
         }
-        self.drive(key, false, now);
+        self.drive(key, true, now);
     }
 
     /// Moves a leg to this member's address, and schedules a target refresh if one is needed.
