@@ -15,7 +15,8 @@ jobs:
         part: [
           simulator, virtual-ip, store-faults-1, store-faults-2, store-faults-3, store-faults-4,
           store-faults-5, random-faults, interop, releases, engines, connections-1, connections-2,
-          crowds, applications, power-cuts, capacity
+          crowds, applications, power-cuts, capacity, schedules, two-nodes-1, two-nodes-2,
+          five-nodes-1, five-nodes-2
         ]
     steps:
       - uses: actions/checkout@v4
@@ -23,6 +24,9 @@ jobs:
       - uses: taiki-e/install-action@nextest
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: ./test.sh --long ${{ matrix.part }}
+        if: ${{ !contains(matrix.part, '-nodes-') }}
       # keepalived needs root.
+      - run: sudo --preserve-env env "PATH=$PATH" ./test.sh --long ${{ matrix.part }}
+        if: contains(matrix.part, '-nodes-')
       - run: sudo python3 cluster-tests/tests/site/play.py target/suite/callring full-billing
         if: matrix.part == 'capacity'
