@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
+use callring_sip::Method;
+
+use super::dialog::request_exemption;
 use super::judge::{Failure, Judge};
 use crate::call::{Call, EndCause};
+use crate::exemption::Exemption;
 use crate::report::Check;
 
 pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>, is_listed: bool) {
@@ -19,11 +23,20 @@ fn check_cause(judge: &mut Judge<'_>, call: &Call<'_>) {
         && call.answered().is_some()
         && !call.is_released_by(at)
     {
+        // An endpoint rejects the cluster's offers with 491 while its own re-INVITE is pending.
+        let mut offers = party.requests(true, Method::Invite);
+        let is_offer_lost = offers.any(|offer| {
+            let is_pending = offer.request.sent <= at && offer.result(at).is_none();
+            is_pending
+                && request_exemption(judge, call, offer, at)
+                    == Some(Exemption::RequestReachedNoNode)
+        });
+        let lost_offer = is_offer_lost.then_some(Exemption::RequestReachedNoNode);
         let failure = Failure {
             check: Check::CallDropped,
             at,
             text: format!("the {} received a BYE without a cause", party.party()),
-            exemption: judge.misrouted(call, at),
+            exemption: judge.misrouted(call, at).or(lost_offer),
         };
         judge.fail_and_end(call, failure);
     }

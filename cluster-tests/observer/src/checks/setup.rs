@@ -84,7 +84,15 @@ fn check_final_responses(judge: &mut Judge<'_>, call: &Call<'_>, invite: &Transa
 }
 
 fn check_ringing(judge: &mut Judge<'_>, call: &Call<'_>) {
-    let first_answer = call.callees().filter_map(|callee| callee.answered).min();
+    // A leg whose 2xx has reached no node may be cancelled and dialled again.
+    let answers = call.callees().filter_map(|callee| {
+        let mut responses = callee.invite?.responses.iter();
+        match judge.taps_nodes {
+            true => responses.find(|one| one.is_success())?.times.received,
+            false => callee.answered,
+        }
+    });
+    let first_answer = answers.min();
     let Some(connected) = first_answer.zip(call.answered()).map(|(a, b)| a.max(b)) else {
         return;
     };
