@@ -134,8 +134,7 @@ pub(super) async fn signal_call(
     key: CallId,
     event: &MediaEvent,
 ) -> Result<(), SignalError> {
-    node.signal(key, serde_json::to_vec(event).unwrap_or_default())
-        .await
+    node.signal(key, event.signal_body()).await
 }
 
 pub(super) fn is_call_gone(result: &Result<(), SignalError>) -> bool {

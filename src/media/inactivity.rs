@@ -56,7 +56,10 @@ pub(super) async fn monitor(engine: Arc<Engine>, node: Node) {
                 .await;
             if let Some(at) = response.ok().as_ref().and_then(stopped_at)
                 && signalled.get(&key) != Some(&at)
-                && node.signal(key, Signal::MEDIA_STOPPED).await.is_ok()
+                && node
+                    .signal(key, [Signal::WITH_MAJORITY, Signal::MEDIA_STOPPED].concat())
+                    .await
+                    .is_ok()
             {
                 signalled.insert(key, at);
             }

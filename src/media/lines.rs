@@ -82,6 +82,27 @@ impl Lines<'_> {
         true
     }
 
+    /// Checks the lines after a takeover, and restores their bridges. The other side of a partition
+    /// may have rebuilt the session or connected a line elsewhere.
+    pub(super) async fn restore(&mut self) -> Result<(), MediaError> {
+        if !self.exist().await {
+            return Err(MediaError::Lost);
+        }
+        for (line, end) in self.table.ends.clone() {
+            let expected = self.table.destination(line);
+            if end.partner.is_some()
+                && self.table.streams.is_empty()
+                && expected != DISCARD_ADDR
+                && self.session.remote_address(&inner_tag(line)).await? != Some(expected)
+            {
+                self.connect_inner(line).await?;
+                // The state of its filters is unknown too, so each is set again.
+                self.line_mut(line)?.open = end.open.map(|is_open| !is_open);
+            }
+        }
+        self.set_filters().await
+    }
+
     /// Records a line for which the engine has received an offer.
     async fn record_line(
         &mut self,

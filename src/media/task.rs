@@ -258,7 +258,7 @@ impl<'a> StepRun<'a> {
                 if let Some((engine, mark)) = self.engine().zip(mark) {
                     engine.dtmf.acknowledge(self.run.key, mark);
                 }
-                self.checked_lines().await?;
+                self.checked_lines().await?.restore().await?;
             }
             MediaStep::Move(ref sdp) => result = self.move_engine(sdp).await?,
             MediaStep::Stream(line, ref wanted) => {

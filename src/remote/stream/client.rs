@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_apps::media_commands::{LineId, StreamSignal, StreamStatus};
+use callring_apps::media_commands::{LineId, StreamSignal, StreamStatus, signal_body};
 use callring_proto::app::{SignalError, SignalRejection};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::cluster::view::MemberState;
@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::host::{HostReply, HostRequest, NewStream, REQUEST_PREFIX, StreamUpdate};
-use super::reporter;
 use crate::node::Node;
 use crate::remote::{RemoteApp, RemoteApps};
 use crate::runtime::is_port_closed;
@@ -302,7 +301,7 @@ impl StreamHandle {
         };
         spawn(async move {
             for attempt in 0_u64.. {
-                match reporter::signal(&node, call, signal, false).await {
+                match node.signal(call, signal_body(signal, false)).await {
                     Ok(())
                     | Err(
                         SignalError::NoCall

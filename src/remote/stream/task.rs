@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use callring_apps::media_commands::{StreamPhase, Tracks};
+use callring_apps::media_commands::{Release, StreamPhase, Tracks};
 use callring_proto::base::ids::NodeId;
 use callring_stream::{FRAME_MS, Session, Start};
 use tokio::net::UdpSocket;
@@ -18,7 +18,7 @@ use tungstenite::protocol::frame::coding::CloseCode;
 use super::BotUrl;
 use super::connection::{Connection, Disconnect};
 use super::host::HostedStream;
-use super::reporter::{Release, Reporter};
+use super::reporter::Reporter;
 use crate::service_errors::{Service, ServiceKind};
 use crate::util::{locked, spawn};
 
@@ -131,7 +131,7 @@ impl StreamTask {
     }
 
     fn set_phase(&mut self, phase: StreamPhase) {
-        self.reporter.has_changed |= phase != StreamPhase::Connecting;
+        self.reporter.state.on_phase(&phase);
         locked(&self.stream.state).status.phase = phase;
     }
 
@@ -225,6 +225,11 @@ impl StreamTask {
         connection: &mut Connection,
         url: &BotUrl,
     ) -> Result<Disconnect, Release> {
+        let mut now = self.now();
+        while !self.reporter.state.may_start(now) {
+            self.next_input().await?;
+            now = self.now();
+        }
         self.on_connected(url);
         loop {
             self.pass_messages(connection);
@@ -283,7 +288,7 @@ impl StreamTask {
         };
         let now = self.now();
         if self.session.on_packet(source, &packet[..length], now) {
-            self.reporter.rtp_at = now;
+            self.reporter.state.on_rtp(now);
         }
         Ok(false)
     }

@@ -93,7 +93,8 @@ pub enum MediaStep {
     /// Removes all lines. A later step starts a new session.
     Free,
     /// Announces that this member owns the call, which has received digits up to this
-    /// [`MediaEvent::Key`].
+    /// [`MediaEvent::Key`]. Restores the bridges, or returns [`StepResult::Lost`] if another owner
+    /// has replaced a line.
     Attend(Option<DigitMark>),
     /// Moves to another engine if the current one has failed, is draining or has lost the session.
     /// Carries each UA's latest SDP. Returns [`StepResult::Moved`], or [`StepResult::Nothing`] if
@@ -198,7 +199,7 @@ pub enum MediaEvent {
 
 impl MediaEvent {
     /// Returns the body of its signal. A member without a majority does not signal a loss: it may
-    /// have been cut off, and would rebuild the session of a call that another member has taken over.
+    /// have been cut off, and would rebuild the session of a call that has another owner by now.
     #[doc(hidden)]
     #[must_use]
     pub fn signal_body(&self) -> Vec<u8> {

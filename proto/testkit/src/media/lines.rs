@@ -115,13 +115,17 @@ impl StepRun<'_> {
             MediaStep::Free => None,
             _ if live == 0 => Some(StepResult::Lost),
             MediaStep::Move(_) => {
-                let mut lines = self.memo.lines.clone().into_iter();
-                let exist =
-                    lines.all(|(id, one)| self.line(id).is_some_and(|it| it.port == one.port));
-                (has_session && exist).then_some(StepResult::Nothing)
+                (has_session && self.lines_exist()).then_some(StepResult::Nothing)
             }
+            MediaStep::Attend(_) if !self.lines_exist() => Some(StepResult::Lost),
             _ => (!has_session && !is_new).then_some(StepResult::Lost),
         }
+    }
+
+    /// Returns whether the engine has the call's lines, and not others with the same IDs.
+    fn lines_exist(&mut self) -> bool {
+        let mut lines = self.memo.lines.clone().into_iter();
+        lines.all(|(id, stored)| self.line(id).is_some_and(|line| line.port == stored.port))
     }
 
     fn execute(&mut self, step: &MediaStep) -> Option<StepResult> {
@@ -151,6 +155,12 @@ impl StepRun<'_> {
             MediaStep::Drop(id) => {
                 self.memo.lines.remove(&id);
                 self.lines()?.remove(&id);
+            }
+            MediaStep::Attend(_) if self.memo.streams.is_empty() => {
+                let lines = self.memo.lines.clone().into_iter();
+                for (id, _) in lines.filter(|(_, line)| line.partner.is_some()) {
+                    self.connect(id)?;
+                }
             }
             MediaStep::Free => self.free(),
             MediaStep::Move(ref sessions) => return Some(self.rebuild(sessions)),
