@@ -17,7 +17,7 @@ use crate::invariants::Invariant;
 use crate::node::name;
 use crate::ua::{Host, index_of};
 
-/// A call must end within this time after its port was closed. The endpoint checker judges that end.
+/// A call must end this soon after its port was closed. The endpoint checker judges that end.
 const BYE_DELAY: Duration = Duration::from_secs(8);
 /// How long before the audit the checks of settled calls begin. A prompt interrupts a bridge for
 /// less than this, so each check must pass once.

@@ -112,8 +112,8 @@ impl Server {
         }
     }
 
-    /// Notes a message from a node that is plugged in. A healthy server counts as cut off if a probe
-    /// stays without a response, as it does while a shared address leads to a failed node.
+    /// Notes a message from a node that is plugged in. A healthy server counts as cut off if a
+    /// probe has no response, as happens while a shared address leads to a failed node.
     pub(super) fn on_sent(&mut self, env: &mut Env, message: &Message) {
         let is_probe = *message.method() == Method::Options && message.to_tag().is_some();
         if !is_probe || self.health != Health::Up {

@@ -1,13 +1,16 @@
 //! Runs a few combined seeds of the workloads with media, streams and redials.
 
+use std::ops::Range;
+
 use callring_proto::cluster::Sabotage;
 use callring_sim::combined::{FaultKind, Selection, Topology, WorkloadKind};
 use callring_sim::{Exercise, Scenario, run_scenario};
 
 /// Runs seeds with three nodes that must have no violations. Returns the sum of their counters.
-fn run_clean(workload: WorkloadKind) -> Exercise {
+fn run_clean(workload: WorkloadKind, more: &[(FaultKind, Range<u64>)]) -> Exercise {
     let mut total = Exercise::default();
-    for (fault, seeds) in [(FaultKind::Kill, 0..4), (FaultKind::Unplug, 4..16)] {
+    let common = [(FaultKind::Kill, 0..4), (FaultKind::Unplug, 4..16)];
+    for (fault, seeds) in [&common, more].concat() {
         let scenario = Scenario::Combined(Selection {
             workload: Some(workload),
             topology: Some(Topology::Three),
@@ -27,7 +30,7 @@ fn run_clean(workload: WorkloadKind) -> Exercise {
 
 #[test]
 fn webhook_calls_keep_their_media() {
-    let total = run_clean(WorkloadKind::Media);
+    let total = run_clean(WorkloadKind::Media, &[]);
     assert!(
         total.media_steps > 2_000 && total.media_moves > 20,
         "{total}"
@@ -36,7 +39,7 @@ fn webhook_calls_keep_their_media() {
 
 #[test]
 fn bot_has_one_stream_of_each_call() {
-    let total = run_clean(WorkloadKind::Streams);
+    let total = run_clean(WorkloadKind::Streams, &[(FaultKind::Partition, 0..6)]);
     assert!(
         total.streams_resumed > 20 && total.replaced_ends > 0,
         "{total}"
@@ -45,6 +48,6 @@ fn bot_has_one_stream_of_each_call() {
 
 #[test]
 fn caller_of_a_farm_stays_connected_to_one_server() {
-    let total = run_clean(WorkloadKind::Redial);
+    let total = run_clean(WorkloadKind::Redial, &[]);
     assert!(total.redials > 20 && total.media_steps > 100, "{total}");
 }
