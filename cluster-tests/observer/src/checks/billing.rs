@@ -192,7 +192,10 @@ fn end_times(call: &Call<'_>) -> Option<(Duration, Duration)> {
     let byes = hung_up.flat_map(|party| party.requests(true, Method::Bye));
     let (mut earliest, mut latest) = (None::<Duration>, None::<Duration>);
     for bye in byes {
-        let first = bye.request.received.unwrap_or(bye.request.sent);
+        // While a BYE reaches no node, a 481 can tell the cluster that the party has hung up.
+        let (sent, received) = (bye.request.sent, bye.request.received);
+        let first = received.filter(|at| *at <= sent + TOLERANCE);
+        let first = first.unwrap_or(sent);
         earliest = Some(earliest.map_or(first, |known| known.min(first)));
         if let Some(confirmed) = bye.succeeded() {
             let last = bye.last_received.unwrap_or(confirmed);

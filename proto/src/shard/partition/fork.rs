@@ -45,11 +45,15 @@ impl Branch {
         let is_given_up = accounting
             .end
             .is_some_and(|end| matches!(end.outcome.ended_by, EndedBy::Callee | EndedBy::Callring));
+        let hangup = Reason::Hangup.by(EndedBy::Caller);
+        let is_hung_up = accounting.end.is_some_and(|end| end.outcome == hangup);
         match self.end {
             _ if is_unanswered && is_given_up && self.call.lingering.is_none() => {
                 Progress::Rejected
             }
             Ending::ByPhone => Progress::HungUp,
+            // A lingering call ends when its application lets it, some time after the hang-up.
+            Ending::ByTime if is_hung_up && self.has_sent_cdr => Progress::HungUp,
             Ending::ByTime if is_unanswered => Progress::Rejected,
             Ending::ByTime => Progress::TimedOut,
             Ending::No if self.is_hanging_up() => Progress::HungUp,
