@@ -290,7 +290,7 @@ pub(crate) fn reject_held(cx: &mut ShardContext, key: CallId, setup: &PendingSet
     match &setup.invite {
         // The caller knows the To tag, and gets the same response as from the arbiters.
         None if postcard::from_bytes(end).is_ok_and(is_ours) => send_fallback(cx, key, end),
-        Some((flow, bytes)) if flow.ingress == me && (flow.is_stream() || setup.sent_trying) => {
+        Some((flow, bytes)) if flow.ingress == me && flow.is_stream() => {
             if let Ok(invite) = Message::parse(bytes.clone()) {
                 cx.reject_unavailable(&invite, flow, "cut_off");
             }

@@ -1,6 +1,7 @@
 //! 100 Trying stops the UA's retransmissions, so it is sent only once a successor could respond to
 //! the request (SIP.md S3.5). The application leaves a re-INVITE pending.
 
+use callring_proto::cluster::policy::Replication;
 use callring_testkit::{MS, SECOND, World, request};
 
 #[test]
@@ -32,4 +33,22 @@ fn successor_responds_after_100() {
     world.send(1, "INFO", "c", 3, "info", &tag);
     let sent = world.advance(SECOND);
     assert!(sent.contains("491 INVITE"), "{sent}");
+}
+
+/// A caller that had a 100 would wait for ever, because no other member knows of its INVITE.
+#[test]
+fn no_100_before_an_arbiter_has_the_reservation() {
+    let policy = Replication {
+        silence: SECOND,
+        ..Replication::default()
+    };
+    let mut world = World::with_policy(3, &policy);
+    for other in [1, 2] {
+        world.cut(0, other);
+    }
+    world.send(0, "INVITE", "c", 1, "i", "");
+    assert_eq!(world.advance(400 * MS), "");
+    world.remove(0);
+    world.send(1, "INVITE", "c", 1, "i", "");
+    assert!(world.advance(SECOND).contains("200 INVITE"));
 }

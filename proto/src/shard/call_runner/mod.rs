@@ -144,10 +144,11 @@ impl CallRunner<'_> {
     fn apply_effect(&mut self, leg: LegId, effect: Effect, now: Instant) -> Option<GatedOutput> {
         match effect {
             Effect::Send { flow, bytes } if bytes.starts_with(b"SIP/2.0 100 ") => {
-                if let Some(setup) = &mut self.call.pending_setup {
-                    setup.sent_trying |= !self.cx.cluster.is_in_doubt();
+                match &mut self.call.pending_setup {
+                    // SIP.md S3.5: the caller must retransmit until another member knows the call.
+                    Some(setup) if !flow.is_stream() => setup.trying = Some((flow, bytes)),
+                    _ => self.cx.sender().send_trying(self.key, flow, bytes, now),
                 }
-                self.cx.sender().send_trying(self.key, flow, bytes, now);
             }
             Effect::Send { flow, bytes } => self.send(leg, flow, bytes, now),
             Effect::Ready(outgoing) => {

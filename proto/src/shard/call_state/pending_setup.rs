@@ -21,8 +21,8 @@ pub(crate) struct PendingSetup {
     pub(crate) buffered: Vec<(Flow, Bytes)>,
     /// Whether the INVITE was authenticated.
     pub(crate) authenticated: bool,
-    /// Whether 100 Trying was sent, which stops the caller's retransmissions.
-    pub(crate) sent_trying: bool,
+    /// The 100 Trying that has become due meanwhile, and its flow.
+    pub(crate) trying: Option<(Flow, Bytes)>,
 }
 
 impl PendingSetup {

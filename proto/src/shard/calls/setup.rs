@@ -46,6 +46,9 @@ impl CallsHandler<'_> {
             runner.report_end(now);
         }
         let mut again = runner.write_record(true, now);
+        if let Some((flow, bytes)) = setup.trying {
+            self.cx.sender().send_trying(key, flow, bytes, now);
+        }
         for (outgoing, by_timer) in setup.held {
             again |= self.submit(key, outgoing, by_timer, now);
         }
