@@ -273,7 +273,9 @@ pub(crate) fn place<H>(
     constraint: PlacementConstraint<'_>,
 ) -> Option<MemberId> {
     let takes = |member| member == cx.me() || cx.is_present(member, key_at(position));
-    let candidates = cx.view().live().filter(|info| {
+    // A member that waits for stores does not know the calls and bindings in them yet (rule 31).
+    let members = cx.view().live().filter(|info| !info.meta.night.waits());
+    let candidates = members.filter(|info| {
         info.meta.weight > 0 && info.takes_calls() && constraint.fits(info) && takes(info.id)
     });
     choose(candidates.collect(), position, constraint.affinity)
