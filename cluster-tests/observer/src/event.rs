@@ -101,6 +101,9 @@ pub enum Fault {
     Excessive,
     /// All nodes are down, and they have no store.
     Outage,
+    /// All members are down or recovering from their stores. It is recorded in addition to the
+    /// kills.
+    PowerCut,
     /// Any other disturbance, such as light loss, a bridged partition or a store fault.
     Other,
 }

@@ -9,6 +9,11 @@ pub enum Exemption {
     TooManyFaults,
     /// The call or registration existed during a [`Fault::Outage`](crate::Fault::Outage).
     AllNodesDown,
+    /// The call was being set up during a [`Fault::PowerCut`](crate::Fault::PowerCut), or a request
+    /// was open when it began.
+    OpenDuringPowerCut,
+    /// The call was served without a replica. Only the simulator can tell.
+    ServedWithoutReplica,
     /// An INFO was delivered twice around a fault.
     InfoRepeated,
     /// No transmission of a request reached a running node.
@@ -29,10 +34,12 @@ pub enum Exemption {
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 12] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
+        Self::OpenDuringPowerCut,
+        Self::ServedWithoutReplica,
         Self::InfoRepeated,
         Self::RequestReachedNoNode,
         Self::FencedRetransmission,
@@ -49,6 +56,8 @@ impl Exemption {
             Self::OwnerFailedBeforeAnswer => "The owner fails before a call is answered.",
             Self::TooManyFaults => "More faults occur at once than `ack` tolerates.",
             Self::AllNodesDown => "All nodes are down at once.",
+            Self::OpenDuringPowerCut => "A request is open while all nodes with a store are down.",
+            Self::ServedWithoutReplica => "It serves calls without replicas.",
             Self::InfoRepeated => "The endpoint may receive the INFO, and its DTMF digit, twice.",
             Self::RequestReachedNoNode => {
                 "An endpoint sends a request to a failed node's own address."

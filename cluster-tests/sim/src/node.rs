@@ -12,9 +12,11 @@ use callring_proto::cluster::membership::{Identity, Membership, MembershipEffect
 use callring_proto::cluster::view::Metadata;
 use callring_proto::io::{ControlRequest, ControlResponse, Input, Output, Summary};
 use callring_proto::shard::Shard;
+use callring_proto::sip::Message;
 use callring_proto::sip::locator::{SealKey, SealKeys, Sealer};
 
 use crate::clock::Clock;
+use crate::invariants::reference::{LegState, remote_tag};
 use crate::virtual_ip::Addressing;
 
 /// An input for a node.
@@ -207,6 +209,14 @@ impl NodeInstance {
     /// Returns the shard that is responsible for a call.
     pub(crate) fn shard_of(&self, key: CallId) -> &Shard {
         &self.shards[usize::from(key.shard(self.shard_count()))]
+    }
+
+    /// Returns the state of the dialog of an emitted message, if the node's record has it.
+    pub(crate) fn probe_leg(&self, (key, message): (CallId, &Message)) -> Option<LegState> {
+        let (probe, has_ended) =
+            self.shard_of(key)
+                .probe_leg(key, message.call_id(), remote_tag(message))?;
+        Some(LegState { probe, has_ended })
     }
 
     pub(crate) fn shard_count(&self) -> u16 {

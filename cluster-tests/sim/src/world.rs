@@ -23,7 +23,7 @@ use crate::log;
 use crate::media::MediaCalls;
 use crate::node::name;
 use crate::offer_answer::Negotiations;
-use crate::plan::{CALLS_START, FaultBudget, Kind, Plan};
+use crate::plan::{CALLS_START, Kind, Plan};
 use crate::redial::Farm;
 use crate::remote::Customers;
 use crate::trunk::Carrier;
@@ -221,7 +221,11 @@ impl World {
             return;
         }
         let established = self.workload.established_calls(env).into_iter();
-        let ended = env.checker.histories.iter().filter(|(_, one)| one.ended);
+        let ended = env
+            .checker
+            .histories
+            .iter()
+            .filter(|(_, one)| one.has_ended_leg());
         let audit = Audit {
             shards,
             expected: established.filter(|key| !env.is_lost(*key)).collect(),
@@ -252,9 +256,8 @@ impl World {
     fn check_no_residue(&mut self) {
         let env = &mut self.env;
         env.exercise.to_the_last += 1;
-        // A caller that got 481 from a partitioned node sends no BYE, so its callee stays in the
-        // call.
-        if env.plan.b2bua && env.plan.budget == FaultBudget::Split || !env.nodes.has_majority() {
+        // A phone whose request has failed under an exemption may have left without a BYE.
+        if !env.checker.exemptions.is_empty() || !env.nodes.has_majority() {
             return;
         }
         for (node, one) in env.nodes.all.iter().enumerate() {

@@ -162,6 +162,13 @@ pub(super) fn request_exemption(
     if judge.taps_nodes && request.arrivals == 0 && judge.is_disturbed(sent, at) {
         return Some(Exemption::RequestReachedNoNode);
     }
+    // Only a request that a node had accepted before the cut may fail.
+    let accepted = request.request.received.unwrap_or(sent);
+    if judge.power_cut(accepted, accepted).is_none()
+        && let Some(exemption) = judge.power_cut(accepted, at)
+    {
+        return Some(exemption);
+    }
     let unavailable = request.outcome().filter(|outcome| outcome.1.status == 503);
     if let Some(node) = unavailable.and_then(|(_, response)| response.times.node)
         && judge.faults.affecting(sent, at).any(|it| it.cuts_off(node))

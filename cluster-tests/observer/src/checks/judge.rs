@@ -69,7 +69,12 @@ impl<'a> Judge<'a> {
         let last = call.ended().map_or(at, |end| end + TRANSACTION_TIMEOUT);
         let exemption = (failure.exemption)
             .or(inherited.map(|(_, exemption)| exemption))
-            .or_else(|| self.state_lost(call.began, at.min(last)));
+            .or_else(|| self.state_lost(call.began, at.min(last)))
+            .or_else(|| {
+                let setup_end = call.answered().map_or(at, |answered| answered.min(at));
+                let exemption = self.power_cut(call.began, setup_end);
+                exemption.filter(|_| check != Check::RegistrationLost)
+            });
         if self.counted.contains(&(check, exemption)) {
             return;
         }
@@ -129,6 +134,13 @@ impl<'a> Judge<'a> {
             Fault::Outage => Some(Exemption::AllNodesDown),
             _ => None,
         })
+    }
+
+    /// The exemption for a transaction that was open from `from` to `to`, if the power was cut.
+    pub(super) fn power_cut(&self, from: Duration, to: Duration) -> Option<Exemption> {
+        let mut periods = self.faults.during(from, to);
+        let is_cut = periods.any(|period| period.fault == Fault::PowerCut);
+        is_cut.then_some(Exemption::OpenDuringPowerCut)
     }
 
     /// The exemption for a call that two sides of a partition served between `from` and `to`.

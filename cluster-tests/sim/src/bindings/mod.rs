@@ -7,6 +7,7 @@ mod ua;
 
 use std::net::SocketAddr;
 
+use callring_observer::Exemption;
 use callring_proto::app::{Apps, Login, RegistrarRules};
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::{HeaderName, Message};
@@ -192,9 +193,11 @@ impl Registrations {
 /// Reports a violation, unless the run's faults excuse it. Beyond the fault budget any binding may
 /// be lost, and each side of a partition knows only its own.
 fn report(env: &mut Env, invariant: Invariant, sent_at: Instant, what: String) {
-    let healed = sent_at >= env.plan.audit_time() && !env.plan.has_crashes();
-    match env.plan.budget {
-        FaultBudget::Split if healed => env.report(invariant, what),
-        _ => env.report_within_budget(invariant, what),
-    }
+    let is_split = env.plan.budget == FaultBudget::Split;
+    let exemption = if is_split && sent_at < env.plan.audit_time() {
+        Some(Exemption::BothSidesServed)
+    } else {
+        (env.plan.exceeds_ack() && env.plan.has_crashes()).then_some(Exemption::TooManyFaults)
+    };
+    env.report_unless(exemption, invariant, what);
 }

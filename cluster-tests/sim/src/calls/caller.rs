@@ -141,6 +141,10 @@ impl Caller {
         }
     }
 
+    pub(super) fn call_id(&self) -> &str {
+        &self.dialog.call_id
+    }
+
     /// Whether the caller has nothing left to send or wait for.
     pub(super) fn is_done(&self) -> bool {
         match self.state {

@@ -125,7 +125,11 @@ impl Workload for Calls {
         let state = detail.app_state;
         if !state.contains(&expected) {
             let what = format!("{key:?}: phone saw {expected} state is {state}");
-            env.report_within_budget(Invariant::LeaderCompleteness, what);
+            env.report_for_leg(
+                self.callers[index].call_id(),
+                Invariant::LeaderCompleteness,
+                what,
+            );
         }
     }
 
@@ -151,7 +155,7 @@ impl Workload for Calls {
             let excused = !env.nodes.has_majority() || is_lost(env, &self.callers[callee.caller]);
             if let Some(what) = callee.check_terminated().filter(|_| !excused) {
                 let what = format!("phone {}: {what}", callee.caller);
-                env.report_within_budget(Invariant::AnsweredKept, what);
+                env.report_for_leg(&callee.dialog.call_id, Invariant::AnsweredKept, what);
             }
         }
         for (index, ua) in self.callers.iter().enumerate() {
@@ -186,10 +190,14 @@ impl Calls {
         }
         let prefixed = |what| format!("phone {index} {key:?}: {what}");
         for (invariant, what) in output.violations {
-            env.report_within_budget(invariant, prefixed(what));
+            env.report_for_leg(self.callers[index].call_id(), invariant, prefixed(what));
         }
         if let Some(what) = follow_up.and_then(|one| self.follow_up(env, index, one)) {
-            env.report_within_budget(Invariant::AnsweredKept, prefixed(what));
+            env.report_for_leg(
+                self.callers[index].call_id(),
+                Invariant::AnsweredKept,
+                prefixed(what),
+            );
         }
         env.set_ua_timer(index, self.callers[index].next_deadline());
     }
@@ -223,7 +231,9 @@ impl Calls {
             FollowUp::CheckByeSent(what) => {
                 let key = self.callers[index].key;
                 let history = key.and_then(|key| env.checker.histories.get(&key));
-                let mut requests = history.iter().flat_map(|one| one.requests.values());
+                let legs = history.into_iter().flat_map(|one| &one.legs);
+                let own = legs.filter(|((call_id, _), _)| call_id == self.callers[index].call_id());
+                let mut requests = own.flat_map(|(_, leg)| leg.requests.values());
                 (!requests.any(|request| request.bye)).then_some(what)
             }
             // That is a violation if the caller's callee ended long ago.
@@ -288,7 +298,11 @@ impl Calls {
             send_from_callee(env, caller, node, &bytes);
         }
         for (invariant, what) in output.violations {
-            env.report_within_budget(invariant, format!("callee {caller}: {what}"));
+            env.report_for_leg(
+                &callee.dialog.call_id,
+                invariant,
+                format!("callee {caller}: {what}"),
+            );
         }
         env.set_ua_timer(self.callers.len() + index, callee.next_deadline());
     }

@@ -342,10 +342,11 @@ impl<'a> Driver<'a> {
             return false; // The frame's session has ended.
         }
         if let Inbound::Shard(_, Input::Sip { bytes, .. }) = &inbound {
-            let tap = Tap::NodeReceived(node);
-            self.env.observation.on_sip(self.env.now, tap, bytes);
+            self.env.on_received(node, bytes);
         }
-        instance.handle(inbound, self.env.now);
+        if let Some(instance) = self.env.nodes.get_mut(node) {
+            instance.handle(inbound, self.env.now);
+        }
         true
     }
 

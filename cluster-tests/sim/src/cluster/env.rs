@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use callring_observer::Tap;
+use callring_observer::{Exemption, Tap};
 use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::Instant;
@@ -25,6 +25,7 @@ use crate::combined::observation::Observation;
 use crate::exercise::Exercise;
 use crate::invariants::Invariant;
 use crate::invariants::checker::Checker;
+use crate::invariants::reference::remote_tag;
 use crate::log::{eprintln_line, first_line};
 use crate::net::Net;
 use crate::node::{Inbound, name, sealer, udp_input};
@@ -163,11 +164,24 @@ impl Env {
         self.checker.report(self.now, invariant, what);
     }
 
-    /// Reports a violation only if the run stays within the policy's fault budget.
-    pub(crate) fn report_within_budget(&mut self, invariant: Invariant, what: String) {
-        if self.plan.budget == FaultBudget::Within {
-            self.report(invariant, what);
+    /// Reports a violation in the call that has a leg with this Call-ID, unless the call is exempt.
+    pub(crate) fn report_for_leg(&mut self, call_id: &str, invariant: Invariant, what: String) {
+        let exemption = self.checker.exemption(call_id);
+        self.report_unless(exemption, invariant, what);
+    }
+
+    /// Reports a violation, or counts the exemption that covers it.
+    pub(crate) fn report_unless(
+        &mut self,
+        exemption: Option<Exemption>,
+        invariant: Invariant,
+        what: String,
+    ) {
+        if let Some(exemption) = exemption {
+            self.log(|| format!("exempt as {exemption:?}: {invariant:?}: {what}"));
         }
+        self.checker
+            .report_unless(exemption, (self.now, invariant, what));
     }
 
     /// Whether the node reaches the UAs and the services outside the cluster.
@@ -294,42 +308,64 @@ impl Env {
         )
     }
 
-    /// Whether the call was lost in a way that PROTOCOL.md section 4 permits. Either as many
-    /// members crashed as it had copies (one, if it was served degraded) and no record is left, or
-    /// the owner that survived a partition never knew of the 2xx.
+    /// Whether the call was lost in a way that PROTOCOL.md section 4 permits: as many members
+    /// crashed as it had copies (one, if it was served degraded), and no record is left.
     pub(crate) fn is_lost(&self, key: CallId) -> bool {
-        let (budget, history) = (self.plan.budget, self.checker.histories.get(&key));
-        if budget == FaultBudget::Split && history.is_some_and(|history| history.undone) {
-            return true;
-        }
+        let history = self.checker.histories.get(&key);
         let alone = history.is_some_and(|history| history.degraded);
         let copies = if alone { 1 } else { self.plan.copies as u64 };
         let is_gone = self.nodes.holdings(key).next().is_none();
-        budget != FaultBudget::Within && self.exercise.crashes >= copies && is_gone
+        self.plan.budget != FaultBudget::Within && self.exercise.crashes >= copies && is_gone
+    }
+
+    /// Notes a SIP message that a node receives. During a split, the owner on its side serves the
+    /// call even if it sends nothing, as for an ACK.
+    pub(super) fn on_received(&mut self, node: usize, bytes: &Bytes) {
+        let now = self.now;
+        self.observation.on_sip(now, Tap::NodeReceived(node), bytes);
+        if self.checker.may_be_split(now)
+            && let Ok(message) = Message::parse(bytes.clone())
+            && let Some(tag) = remote_tag(&message)
+            && let Some(locator) = self.sealer.open_tag(message.call_id().as_bytes(), tag)
+        {
+            for (other, holding) in self.nodes.holdings(locator.call) {
+                if holding.owned && !self.net.is_cut(node, other, now) {
+                    self.checker.on_served(locator.call, holding.ballot.owner);
+                }
+            }
+        }
     }
 
     /// Parses and checks a SIP message that a node emits, directly or through another node.
     pub(super) fn check_emission(&mut self, node: usize, bytes: &Bytes) -> Message {
         let message = Message::parse(bytes.clone()).expect("a node's own message can be read");
-        self.checker.on_message(&message, self.now);
         let (Some(key), Some(instance)) = (self.call_of(&message), self.nodes.get(node)) else {
             return message;
         };
-        let state = instance.shard_of(key).probe(key);
-        if let Some(owner) = state.as_ref().filter(|one| one.holding.owned) {
+        let (leg, holding) = ((key, &message), self.nodes.holding(node, key));
+        if let Some(owner) = holding.as_ref().filter(|one| one.owned) {
             self.log(|| {
-                let (line, epoch) = (first_line(&message), owner.holding.ballot.epoch);
-                format!("{} emits {line} of {key:?} at epoch {epoch}", name(node))
+                let (line, epoch) = (first_line(&message), owner.ballot.epoch);
+                format!(
+                    "{} emits {line} of {} {key:?} at epoch {epoch}",
+                    name(node),
+                    message.call_id()
+                )
             });
         }
-        let (checker, now) = (&mut self.checker, self.now);
-        let emitter = (
-            instance.me,
-            key.shard(self.plan.shards).into(),
-            state.as_ref(),
-        );
-        let elsewhere = || self.nodes.probe_others(node, key, now);
-        let replayed = checker.on_emission((key, &message), emitter, now, elsewhere);
+        if !self.reaches_endpoints(node) {
+            self.checker.on_lost_emission(key, &message);
+            return message;
+        }
+        let (checker, now, state) = (&mut self.checker, self.now, instance.probe_leg(leg));
+        let emitter = (instance.me, key.shard(self.plan.shards).into());
+        let state = (holding.as_ref(), state.as_ref());
+        let elsewhere = || self.nodes.probe_others(node, leg, now);
+        let replayed = checker.on_emission((key, &message), emitter, state, now, elsewhere);
+        // In a combined run, the endpoint checker judges the final responses to an INVITE.
+        if self.plan.combination.is_none() {
+            checker.on_message(&message, now);
+        }
         self.exercise.replayed += u64::from(replayed);
         message
     }

@@ -7,9 +7,10 @@ use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::RecordStatus;
 use callring_proto::cluster::view::Metadata;
 use callring_proto::io::Input;
-use callring_proto::shard::Probe;
+use callring_proto::sip::Message;
 
 use super::store::Store;
+use crate::invariants::reference::LegState;
 use crate::node::NodeInstance;
 use crate::plan::Plan;
 
@@ -130,14 +131,19 @@ impl Nodes {
         (0..self.all.len()).filter_map(move |node| Some((node, self.holding(node, key)?)))
     }
 
-    /// Returns the call's records on all nodes other than `node`. A replica that acked just before
+    /// Returns a leg's state on all nodes other than `node`. A replica that acked just before
     /// it crashed still counts. That crash is the one tolerated fault, and the repair is in
     /// progress.
-    pub(crate) fn probe_others(&self, node: usize, key: CallId, now: Instant) -> Vec<Probe> {
+    pub(crate) fn probe_others(
+        &self,
+        node: usize,
+        leg: (CallId, &Message),
+        now: Instant,
+    ) -> Vec<LegState> {
         let others = (0..self.all.len()).filter(|other| *other != node);
         let crashed = self.crashed.iter();
         let recent = crashed.filter_map(|(at, one)| (now.since(*at) < CRASH_GRACE).then_some(one));
         let all = others.filter_map(|other| self.get(other)).chain(recent);
-        all.filter_map(|one| one.shard_of(key).probe(key)).collect()
+        all.filter_map(|one| one.probe_leg(leg)).collect()
     }
 }

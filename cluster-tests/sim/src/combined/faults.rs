@@ -215,7 +215,10 @@ impl Schedule<'_> {
             ));
         }
         match self.rng.random() {
-            true => self.damage_store(damaged, at, down + spread),
+            true => {
+                self.plan.budget = FaultBudget::Beyond;
+                self.damage_store(damaged, at, down + spread)
+            }
             false => at + down + spread,
         }
     }

@@ -302,3 +302,37 @@ pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
     faults::draw(&mut plan, combination.fault, rng);
     plan
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn combination(seed: u64, fixed: Selection) -> Combination {
+        plan(seed, fixed).combination.expect("a combined plan")
+    }
+
+    #[test]
+    fn each_workload_meets_each_fault_in_each_topology() {
+        let names = (0..10_000).map(|seed| combination(seed, Selection::default()).names());
+        let met = names.map(|[workload, topology, _, fault]| (workload, topology, fault));
+        // A bridge needs a third node.
+        let pairs = Topology::VALUES.len() * FaultKind::VALUES.len() - 1;
+        assert_eq!(
+            BTreeSet::from_iter(met).len(),
+            WorkloadKind::VALUES.len() * pairs
+        );
+    }
+
+    #[test]
+    fn edge_addressing_selects_the_topology_with_an_edge() {
+        let mut fixed = Selection {
+            addressing: Some(Addressing::Edge),
+            ..Selection::default()
+        };
+        assert!((0..50).all(|seed| combination(seed, fixed).topology == Topology::SitesWithEdge));
+        fixed.topology = Some(Topology::Three);
+        assert!(fixed.check().is_err());
+    }
+}

@@ -9,7 +9,10 @@ use serde_json::Value;
 
 use crate::cluster::env::{Env, Event};
 use crate::invariants::Invariant;
-use crate::plan::Fault;
+use crate::plan::{Fault, FaultBudget};
+
+/// The time from the last start after a power cut until the records are loaded.
+const LOAD_TIME: Duration = Duration::from_secs(1);
 
 /// The endpoint checker and its input. It ignores everything until [`Observation::begin`].
 #[derive(Default)]
@@ -78,12 +81,26 @@ pub(crate) fn on_fault(env: &mut Env, fault: Fault) {
     let sides = env.net.sides(env.plan.nodes, env.now);
     let kind = match fault {
         Fault::Crash { .. } | Fault::PowerCut { .. } => observer::Fault::Kill,
+        // `ack = "disk"` tolerates one fault or a power cut, not both.
+        Fault::Store { .. } if env.plan.budget == FaultBudget::Beyond => observer::Fault::Excessive,
         Fault::Store { .. } => observer::Fault::Other,
         Fault::Pause { .. } => observer::Fault::Pause,
         _ if sides.len() > 1 => observer::Fault::Split(sides),
         _ => observer::Fault::Other,
     };
     record_fault(env, kind, fault.span());
+    if matches!(fault, Fault::PowerCut { .. })
+        && env.nodes.live().all(|(node, _)| env.plan.is_edge(node))
+    {
+        let last_start = env
+            .nodes
+            .all
+            .iter()
+            .filter_map(|node| node.restarts_at)
+            .max();
+        let span = last_start.unwrap_or(env.now).since(env.now) + LOAD_TIME;
+        record_fault(env, observer::Fault::PowerCut, span);
+    }
 }
 
 /// Records a fault that begins now and lasts for `span`.

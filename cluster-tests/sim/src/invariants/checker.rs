@@ -1,27 +1,29 @@
 //! Runs the invariant checks on emitted messages and frames, and collects the violations.
 
-use std::collections::BTreeMap;
 use std::collections::hash_map::DefaultHasher;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash as _, Hasher as _};
 
 use callring_observer::Exemption;
 use callring_proto::base::ids::{Ballot, CallId, MemberId};
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::RecordStatus;
-use callring_proto::shard::Probe;
 use callring_proto::sip::{HeaderName, Message};
 use callring_proto::wire::{Claim, Promise, PromiseRecord, Record};
 
-use super::reference::{CallHistory, Emission};
+use super::reference::{CallHistory, Emission, LegState};
 use super::{Invariant, Violation, outputs, promises};
 use crate::log::first_line;
-use crate::plan::{FaultBudget, Plan};
+use crate::plan::{CALLS_START, FaultBudget, Plan};
 
 /// Tracks the history of each call and collects violations.
 pub(crate) struct Checker {
-    budget: FaultBudget,
-    /// Whether calls have two legs. Only the caller's leg is checked here.
-    two_legs: bool,
+    /// When members may first have been cut off from each other, if the run has such a fault.
+    split_from: Option<Instant>,
+    /// Whether the run has more faults at once than `ack` tolerates.
+    exceeds_ack: bool,
+    /// The keys of the calls that have emitted with each Call-ID.
+    keys: BTreeMap<String, BTreeSet<CallId>>,
     pub(crate) violations: Vec<Violation>,
     /// How often each exemption from a check was used.
     pub(crate) exemptions: BTreeMap<Exemption, u64>,
@@ -39,12 +41,11 @@ pub(crate) struct Checker {
 
 impl Checker {
     pub(crate) fn new(plan: &Plan) -> Self {
+        let first_fault = plan.faults.iter().map(|(at, _)| CALLS_START + *at).min();
         Self {
-            budget: plan.budget,
-            two_legs: plan.b2bua
-                || plan.customers > 0
-                || (plan.combination)
-                    .is_some_and(|one| one.workload != crate::combined::WorkloadKind::Answer),
+            split_from: first_fault.filter(|_| plan.budget == FaultBudget::Split),
+            exceeds_ack: plan.exceeds_ack(),
+            keys: BTreeMap::new(),
             violations: Vec::new(),
             exemptions: BTreeMap::new(),
             histories: BTreeMap::new(),
@@ -65,12 +66,61 @@ impl Checker {
         self.violations.push(violation);
     }
 
+    /// Reports a violation, or counts the exemption that covers it.
+    pub(crate) fn report_unless(
+        &mut self,
+        exemption: Option<Exemption>,
+        (at, invariant, what): (Instant, Invariant, String),
+    ) {
+        match exemption {
+            Some(exemption) => *self.exemptions.entry(exemption).or_default() += 1,
+            None => self.report(at, invariant, what),
+        }
+    }
+
+    pub(crate) fn may_be_split(&self, at: Instant) -> bool {
+        self.split_from.is_some_and(|from| from <= at)
+    }
+
+    /// Notes that an owner has received a message of an endpoint since the members were split.
+    pub(crate) fn on_served(&mut self, key: CallId, owner: MemberId) {
+        let history = self.histories.entry(key).or_default();
+        history.served_by.insert(owner.node);
+    }
+
+    fn histories_of(&self, call_id: &str) -> impl Iterator<Item = &CallHistory> {
+        let keys = self.keys.get(call_id).into_iter().flatten();
+        keys.filter_map(|key| self.histories.get(key))
+    }
+
+    /// Returns the exemption for a call that has had several owners since the members were split.
+    fn both_sides_served(&self, call_id: &str) -> Option<Exemption> {
+        let mut nodes = self.histories_of(call_id).flat_map(|one| &one.served_by);
+        let first = nodes.next();
+        let is_shared = nodes.any(|node| Some(node) != first);
+        is_shared.then_some(Exemption::BothSidesServed)
+    }
+
+    /// Returns the exemption for the loss of a change of the call that has a leg with this Call-ID.
+    pub(crate) fn exemption(&self, call_id: &str) -> Option<Exemption> {
+        let is_degraded = self.histories_of(call_id).any(|one| one.degraded);
+        self.both_sides_served(call_id)
+            .or(self.exceeds_ack.then_some(Exemption::TooManyFaults))
+            .or(is_degraded.then_some(Exemption::ServedWithoutReplica))
+    }
+
     /// Checks a SIP message that a node sends, directly or through another node.
     pub(crate) fn on_message(&mut self, message: &Message, at: Instant) {
-        let what = outputs::one_tag(message, &mut self.tags);
-        if let Some(what) = what.filter(|_| self.budget == FaultBudget::Within) {
-            self.report(at, Invariant::OneTag, what);
+        if let Some(what) = outputs::one_tag(message, &mut self.tags) {
+            let exemption = self.exemption(message.call_id());
+            self.report_unless(exemption, (at, Invariant::OneTag, what));
         }
+    }
+
+    /// Notes a message that an unplugged node emits. It can only arrive as a repetition.
+    pub(crate) fn on_lost_emission(&mut self, key: CallId, message: &Message) {
+        let history = self.histories.entry(key).or_default();
+        history.emitted.insert(message_hash(message));
     }
 
     /// Checks a message that `member` emits for a call on `shard`. Returns whether it is a
@@ -78,88 +128,49 @@ impl Checker {
     pub(crate) fn on_emission(
         &mut self,
         (key, message): (CallId, &Message),
-        (member, shard, emitter): (MemberId, usize, Option<&Probe>),
+        (member, shard): (MemberId, usize),
+        (emitter, leg): (Option<&RecordStatus>, Option<&LegState>),
         at: Instant,
-        elsewhere: impl FnOnce() -> Vec<Probe>,
+        elsewhere: impl FnOnce() -> Vec<LegState>,
     ) -> bool {
-        if self.two_legs && !message.call_id().starts_with("call-") {
-            return false;
-        }
-        let hash = message_hash(message);
         let mut history = self.histories.remove(&key).unwrap_or_default();
-        let fresh = history.emitted.insert(hash);
-        let degraded = self.is_degraded((member, shard), emitter, at) && fresh;
+        let fresh = history.emitted.insert(message_hash(message));
+        let degraded = self.is_degraded((member, shard), leg, at) && fresh;
         let emission = Emission {
             at,
             message,
             emitter,
+            leg,
             fresh,
             degraded,
         };
-        let found = self.check_emission(&emission, &history, elsewhere);
-        let epoch = emission.owner().map_or(0, |one| one.holding.ballot.epoch);
+        let found = check_emission(&emission, &history, elsewhere);
+        let epoch = emission.owner().map_or(0, |one| one.ballot.epoch);
         let replayed = !fresh && epoch > history.epoch();
         history.record(&emission);
+        if emission.owner().is_some() && self.may_be_split(at) {
+            history.served_by.insert(member.node);
+        }
         self.histories.insert(key, history);
-        for (invariant, what) in found {
-            if let Some(what) = what {
-                self.report(
-                    at,
-                    invariant,
-                    format!("{key:?} {}: {what}", first_line(message)),
-                );
-            }
+        let call_id = message.call_id();
+        self.keys.entry(call_id.to_owned()).or_default().insert(key);
+        for (invariant, needs, what) in found {
+            let Some(what) = what else { continue };
+            let exemption = match needs {
+                Needs::Replicas => self.exemption(call_id),
+                Needs::OneSide => self.both_sides_served(call_id),
+            };
+            let what = format!("{key:?} {} of {call_id}: {what}", first_line(message));
+            self.report_unless(exemption, (at, invariant, what));
         }
         replayed
-    }
-
-    /// Runs the checks that apply under the run's fault budget.
-    fn check_emission(
-        &self,
-        new: &Emission<'_>,
-        history: &CallHistory,
-        elsewhere: impl FnOnce() -> Vec<Probe>,
-    ) -> Vec<(Invariant, Option<String>)> {
-        use Invariant::{
-            LeaderCompleteness, NoResurrection, OneEmitter, RealTimeOrder, TimersOnce,
-        };
-        let mut found = Vec::new();
-        if self.budget == FaultBudget::Within {
-            found.extend([
-                (OneEmitter, outputs::only_owner_emits(new)),
-                (RealTimeOrder, outputs::nothing_new_below(new, history)),
-                (RealTimeOrder, outputs::cseq_increases(new, history)),
-            ]);
-        }
-        // The record of a call with two legs ends only with the second leg.
-        if self.budget == FaultBudget::Within && !self.two_legs {
-            let replicated = outputs::check_replicated(new, history, elsewhere);
-            found.extend([
-                (NoResurrection, outputs::stays_ended(new, history)),
-                (LeaderCompleteness, outputs::contains_history(new, history)),
-                (LeaderCompleteness, replicated),
-            ]);
-        }
-        if self.budget != FaultBudget::Split {
-            found.extend([
-                (OneEmitter, outputs::one_per_epoch(new, history)),
-                (TimersOnce, outputs::one_bye(new, history)),
-                (RealTimeOrder, outputs::cseq_is_unique(new, history)),
-            ]);
-        }
-        found
     }
 
     /// Whether the output may be one that its shard has just counted as degraded, or the record is
     /// marked as alone. State inherited from a replica is not counted, and may be sent again with
     /// no other member left.
-    fn is_degraded(
-        &mut self,
-        who: (MemberId, usize),
-        emitter: Option<&Probe>,
-        at: Instant,
-    ) -> bool {
-        let Some(probe) = emitter.filter(|probe| probe.holding.owned) else {
+    fn is_degraded(&mut self, who: (MemberId, usize), leg: Option<&LegState>, at: Instant) -> bool {
+        let Some(probe) = leg.map(|leg| &leg.probe).filter(|one| one.holding.owned) else {
             return false;
         };
         let (counted, increased_at) = self.degraded.entry(who).or_insert((0, Instant::START));
@@ -206,6 +217,45 @@ impl Checker {
             self.report(at, Invariant::Promises, format!("{:?}: {what}", record.key));
         }
     }
+}
+
+/// What a check presupposes.
+enum Needs {
+    /// Only one side of a partition serves the call.
+    OneSide,
+    /// In addition, a replica survives.
+    Replicas,
+}
+
+fn check_emission(
+    new: &Emission<'_>,
+    history: &CallHistory,
+    elsewhere: impl FnOnce() -> Vec<LegState>,
+) -> [(Invariant, Needs, Option<String>); 9] {
+    use Invariant::{LeaderCompleteness, NoResurrection, OneEmitter, RealTimeOrder, TimersOnce};
+    use Needs::{OneSide, Replicas};
+    let replicated = outputs::check_replicated(new, history, elsewhere);
+    let complete = outputs::contains_history(new, history);
+    let ordered = outputs::nothing_new_below(new, history);
+    [
+        (OneEmitter, Replicas, outputs::only_owner_emits(new)),
+        (RealTimeOrder, Replicas, ordered),
+        (
+            RealTimeOrder,
+            Replicas,
+            outputs::cseq_increases(new, history),
+        ),
+        (NoResurrection, Replicas, outputs::stays_ended(new, history)),
+        (LeaderCompleteness, Replicas, complete),
+        (LeaderCompleteness, Replicas, replicated),
+        (OneEmitter, OneSide, outputs::one_per_epoch(new, history)),
+        (TimersOnce, OneSide, outputs::one_bye(new, history)),
+        (
+            RealTimeOrder,
+            OneSide,
+            outputs::cseq_is_unique(new, history),
+        ),
+    ]
 }
 
 fn raise(ballots: &mut promises::Promised, of: (MemberId, CallId), ballot: Ballot) {

@@ -5,7 +5,7 @@ pub(crate) mod audit;
 pub(crate) mod checker;
 pub(crate) mod outputs;
 mod promises;
-mod reference;
+pub(crate) mod reference;
 
 use callring_observer::Check;
 use callring_proto::base::time::Instant;

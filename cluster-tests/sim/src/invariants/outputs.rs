@@ -3,37 +3,38 @@
 use std::collections::BTreeMap;
 
 use callring_proto::base::time::{Duration, Instant};
-use callring_proto::shard::Probe;
 use callring_proto::sip::{Message, Method};
 
-use super::reference::{CallHistory, Emission, VisibleEvent};
+use super::reference::{CallHistory, Emission, LegState, VisibleEvent};
 use crate::clock::NOMINAL_PPM;
 use crate::plan::Plan;
 
 /// G1, leader completeness: every higher ballot emits from a state that contains each released
 /// output.
 pub(super) fn contains_history(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
-    let owner = emission.owner()?;
-    let holding = &owner.holding;
-    if history.degraded || holding.ballot.epoch < history.epoch() {
+    let holding = emission.owner()?;
+    let epoch = holding.ballot.epoch;
+    if epoch < history.epoch() {
         return None;
     }
-    let epoch = holding.ballot.epoch;
-    if history.confirmed && !owner.confirmed {
-        return Some(format!("epoch {epoch} does not know of the answer"));
-    }
-    if owner.remote_seq < Some(history.answered) && history.answered > 0 {
-        let (known, answered) = (owner.remote_seq, history.answered);
-        return Some(format!(
-            "epoch {epoch} knows request {known:?}, {answered} was answered"
-        ));
-    }
-    let sent = history.requests.keys().next_back().copied().unwrap_or(0);
-    if owner.local_seq < sent {
-        let known = owner.local_seq;
-        return Some(format!(
-            "epoch {epoch} knows own request {known}, {sent} was sent"
-        ));
+    if let Some((state, leg)) = emission.leg.zip(history.leg(emission)) {
+        let known = &state.probe;
+        if leg.confirmed && !known.confirmed {
+            return Some(format!("epoch {epoch} does not know of the answer"));
+        }
+        if known.remote_seq < Some(leg.answered) && leg.answered > 0 {
+            let (known, answered) = (known.remote_seq, leg.answered);
+            return Some(format!(
+                "epoch {epoch} knows request {known:?}, {answered} was answered"
+            ));
+        }
+        let sent = leg.requests.keys().next_back().copied().unwrap_or(0);
+        if known.local_seq < sent && !state.has_ended {
+            let known = known.local_seq;
+            return Some(format!(
+                "epoch {epoch} knows own request {known}, {sent} was sent"
+            ));
+        }
     }
     let (ballot, version) = history.committed;
     if ballot < holding.ballot && holding.version < version {
@@ -51,22 +52,23 @@ pub(super) fn contains_history(emission: &Emission<'_>, history: &CallHistory) -
 pub(super) fn check_replicated(
     emission: &Emission<'_>,
     history: &CallHistory,
-    elsewhere: impl FnOnce() -> Vec<Probe>,
+    elsewhere: impl FnOnce() -> Vec<LegState>,
 ) -> Option<String> {
     let owner = emission.owner()?;
-    let event = emission.event()?;
-    let late = owner.holding.ballot.epoch < history.epoch();
-    if !emission.fresh || late || emission.degraded || history.degraded {
+    // A leg that has ended may have been removed from the record.
+    let event = emission.leg.and(emission.event())?;
+    let late = owner.ballot.epoch < history.epoch();
+    if !emission.fresh || late || emission.degraded {
         return None;
     }
     let others = elsewhere();
-    let replicated = others.iter().any(|probe| event.is_in(probe));
+    let replicated = others.iter().any(|leg| event.is_in(leg));
     (!replicated).then(|| format!("{event:?} was sent before it was replicated: {others:?}"))
 }
 
 /// G2: at most one member emits per epoch.
 pub(super) fn one_per_epoch(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
-    let ballot = emission.owner()?.holding.ballot;
+    let ballot = emission.owner()?.ballot;
     let (first, _) = history.emitters.get(&ballot.epoch)?;
     let (epoch, owner) = (ballot.epoch, ballot.owner);
     (*first != owner).then(|| format!("{first:?} and {owner:?} speak at epoch {epoch}"))
@@ -79,22 +81,23 @@ pub(super) fn only_owner_emits(emission: &Emission<'_>) -> Option<String> {
         .then(|| format!("{event:?} was sent by a member that does not own the call"))
 }
 
-/// G3: once a call's end is sent to a UA, nothing is emitted from a state without it.
+/// G3: once a leg's end is sent to a UA, nothing is emitted from a state without it.
 pub(super) fn stays_ended(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
-    let holding = &emission.owner()?.holding;
+    let holding = emission.owner()?;
+    let has_resumed = history.leg(emission)?.ended && !emission.leg?.has_ended;
     let late = holding.ballot.epoch < history.epoch();
     let retransmitted = late && !emission.fresh;
     // Error responses carry no state and bypass the gate. A stalled owner that does not know of the
     // takeover may reject its queued requests.
     let rejects = late && emission.message.status() >= Some(400);
-    (history.ended && !history.degraded && !holding.ended && !retransmitted && !rejects)
-        .then(|| format!("the call has ended, epoch {} goes on", holding.ballot.epoch))
+    (has_resumed && !retransmitted && !rejects)
+        .then(|| format!("the leg has ended, epoch {} goes on", holding.ballot.epoch))
 }
 
 /// G4: once a ballot has emitted, no lower one emits anything new.
 pub(super) fn nothing_new_below(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
     let event = emission.event()?;
-    let epoch = emission.owner()?.holding.ballot.epoch;
+    let epoch = emission.owner()?.ballot.epoch;
     let above = history.epoch();
     (epoch < above && emission.fresh)
         .then(|| format!("{event:?} is new at epoch {epoch}, after {above} has spoken"))
@@ -103,22 +106,27 @@ pub(super) fn nothing_new_below(emission: &Emission<'_>, history: &CallHistory) 
 /// G4: local CSeq numbers increase in the order of release.
 pub(super) fn cseq_increases(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
     let (cseq, branch) = local_cseq(emission)?;
-    let highest = history.requests.keys().next_back()?;
-    let known = history.requests.get(&cseq).map(|one| &*one.branch) == Some(branch);
+    let highest = history.leg(emission)?.requests.keys().next_back()?;
+    let known = history
+        .leg(emission)?
+        .requests
+        .get(&cseq)
+        .map(|one| &*one.branch)
+        == Some(branch);
     (cseq <= *highest && !known).then(|| format!("own request {cseq} after {highest}"))
 }
 
 /// Rule 23: no crash causes a CSeq number to be reused.
 pub(super) fn cseq_is_unique(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
     let (cseq, branch) = local_cseq(emission)?;
-    let request = history.requests.get(&cseq)?;
+    let request = history.leg(emission)?.requests.get(&cseq)?;
     (request.branch != branch).then(|| format!("own number {cseq} is used twice"))
 }
 
 fn local_cseq<'a>(emission: &'a Emission<'_>) -> Option<(u32, &'a str)> {
     match emission.event()? {
         VisibleEvent::Request { number: cseq, .. } => Some((cseq, emission.message.branch()?)),
-        VisibleEvent::Answered(_) | VisibleEvent::Ended => None,
+        VisibleEvent::Answered { .. } | VisibleEvent::Ended => None,
     }
 }
 
@@ -142,10 +150,14 @@ const SLACK: Duration = Duration::from_millis(1_500);
 /// An epoch sends at most one BYE. Only a successor that cannot know whether the first BYE arrived
 /// may send a second.
 pub(super) fn one_bye(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
-    let epoch = emission.owner()?.holding.ballot.epoch;
+    let epoch = emission.owner()?.ballot.epoch;
     let branch = emission.message.branch()?;
-    let bye = matches!(emission.event()?, VisibleEvent::Request { .. });
-    let mut byes = history.requests.values().filter(|request| request.bye);
+    let bye = matches!(emission.event()?, VisibleEvent::Request { ends: true, .. });
+    let mut byes = history
+        .leg(emission)?
+        .requests
+        .values()
+        .filter(|request| request.bye);
     let twice = byes.any(|request| request.epoch == epoch && request.branch != branch);
     (bye && twice).then(|| format!("a second BYE at epoch {epoch}"))
 }

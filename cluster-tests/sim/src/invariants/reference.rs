@@ -3,17 +3,40 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use callring_proto::base::ids::{Ballot, MemberId, Version};
+use callring_proto::base::ids::{Ballot, MemberId, NodeId, Version};
 use callring_proto::base::time::Instant;
+use callring_proto::cluster::RecordStatus;
 use callring_proto::shard::Probe;
 use callring_proto::sip::{Message, Method};
+
+/// The state of one leg in a node's record.
+#[derive(Clone, Debug)]
+pub(crate) struct LegState {
+    pub(crate) probe: Probe,
+    pub(crate) has_ended: bool,
+}
+
+/// Returns the tag of the party that receives a message. An initial request has none.
+pub(crate) fn remote_tag(message: &Message) -> Option<&str> {
+    match message.is_request() {
+        true => message.to_tag(),
+        false => message.from_tag(),
+    }
+}
+
+fn dialog_of(message: &Message) -> (String, String) {
+    let tag = remote_tag(message).unwrap_or_default();
+    (message.call_id().to_owned(), tag.to_owned())
+}
 
 /// A SIP message that a node emits for a call.
 pub(super) struct Emission<'a> {
     pub(super) at: Instant,
     pub(super) message: &'a Message,
     /// The call's record on the emitting node.
-    pub(super) emitter: Option<&'a Probe>,
+    pub(super) emitter: Option<&'a RecordStatus>,
+    /// The message's leg in that record.
+    pub(super) leg: Option<&'a LegState>,
     /// Whether this is the message's first transmission.
     pub(super) fresh: bool,
     /// Whether the message was sent without any available replica.
@@ -22,8 +45,8 @@ pub(super) struct Emission<'a> {
 
 impl Emission<'_> {
     /// Returns the emitter's record if it owns the call.
-    pub(super) fn owner(&self) -> Option<&Probe> {
-        self.emitter.filter(|probe| probe.holding.owned)
+    pub(super) fn owner(&self) -> Option<&RecordStatus> {
+        self.emitter.filter(|holding| holding.owned)
     }
 
     /// Returns the state change that the message reveals, which must not be lost afterwards.
@@ -39,7 +62,10 @@ impl Emission<'_> {
         match (message.status().unwrap_or(0), message.method()) {
             (200..300, Method::Bye) => Some(VisibleEvent::Ended),
             (200..300, Method::Cancel) => None,
-            (200..300, _) => Some(VisibleEvent::Answered(number)),
+            (200..300, method) => Some(VisibleEvent::Answered {
+                number,
+                confirms: *method == Method::Invite,
+            }),
             _ => None,
         }
     }
@@ -49,7 +75,7 @@ impl Emission<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VisibleEvent {
     /// The UA's request with this CSeq succeeded.
-    Answered(u32),
+    Answered { number: u32, confirms: bool },
     /// The UA's BYE was accepted.
     Ended,
     /// The call sent a request of its own.
@@ -58,13 +84,15 @@ pub(super) enum VisibleEvent {
 
 impl VisibleEvent {
     /// Whether a record contains the event.
-    pub(super) fn is_in(self, probe: &Probe) -> bool {
+    pub(super) fn is_in(self, LegState { probe, has_ended }: &LegState) -> bool {
         match self {
-            Self::Answered(number) => probe.confirmed && probe.remote_seq >= Some(number),
-            Self::Ended => probe.holding.ended,
-            Self::Request { number, ends } => {
-                probe.local_seq >= number && (probe.holding.ended || !ends)
+            Self::Answered { number, confirms } => {
+                (probe.confirmed || !confirms) && probe.remote_seq >= Some(number)
             }
+            Self::Ended => *has_ended,
+            // The BYE for a late 2xx is stateless, because its leg has ended before.
+            Self::Request { ends: true, .. } => *has_ended,
+            Self::Request { number, .. } => probe.local_seq >= number,
         }
     }
 }
@@ -84,21 +112,28 @@ pub(crate) struct CallHistory {
     pub(crate) emitters: BTreeMap<u32, (MemberId, Instant)>,
     /// The hashes of all emitted messages.
     pub(crate) emitted: BTreeSet<u64>,
+    /// The dialogs by Call-ID and remote tag.
+    pub(crate) legs: BTreeMap<(String, String), LegHistory>,
+    /// The highest position that was committed at the time of an output.
+    pub(crate) committed: (Ballot, Version),
+    /// Whether an output was sent without a replica, and marked as degraded. That voids the
+    /// guarantees.
+    pub(crate) degraded: bool,
+    /// The nodes that have emitted as the owner since the first fault.
+    pub(super) served_by: BTreeSet<NodeId>,
+}
+
+/// The history of one leg's outputs.
+#[derive(Debug, Default)]
+pub(crate) struct LegHistory {
     /// Whether the INVITE got a 2xx.
     pub(crate) confirmed: bool,
-    /// Whether another owner rejected the INVITE after that.
-    pub(crate) undone: bool,
     /// The highest CSeq of a UA's request that got a 2xx.
     pub(crate) answered: u32,
     /// Whether a BYE, or a 2xx to one, was sent.
     pub(crate) ended: bool,
     /// The call's own requests by CSeq.
     pub(crate) requests: BTreeMap<u32, SentRequest>,
-    /// The highest position that was committed at the time of an output.
-    pub(crate) committed: (Ballot, Version),
-    /// Whether an output was sent without a replica, and marked as degraded. That voids the
-    /// guarantees.
-    pub(crate) degraded: bool,
 }
 
 impl CallHistory {
@@ -107,28 +142,36 @@ impl CallHistory {
         self.emitters.keys().next_back().copied().unwrap_or(0)
     }
 
+    /// Returns the history of the emission's leg.
+    pub(super) fn leg(&self, emission: &Emission<'_>) -> Option<&LegHistory> {
+        self.legs.get(&dialog_of(emission.message))
+    }
+
+    /// Whether the end of a leg was sent.
+    pub(crate) fn has_ended_leg(&self) -> bool {
+        self.legs.values().any(|leg| leg.ended)
+    }
+
     /// Records an emission after it has been checked.
     pub(super) fn record(&mut self, emission: &Emission<'_>) {
         let Some(owner) = emission.owner() else {
             return;
         };
-        let (ballot, event) = (owner.holding.ballot, emission.event());
+        let (ballot, event) = (owner.ballot, emission.event());
         let emitter = (ballot.owner, emission.at);
         self.emitters.entry(ballot.epoch).or_insert(emitter);
         self.degraded |= emission.degraded;
-        self.committed = self.committed.max((ballot, owner.holding.committed));
-        let message = emission.message;
-        let rejects = *message.method() == Method::Invite && message.status() >= Some(300);
-        self.undone |= self.confirmed && rejects && message.cseq_number() == 1;
+        self.committed = self.committed.max((ballot, owner.committed));
+        let leg = self.legs.entry(dialog_of(emission.message)).or_default();
         match event {
-            Some(VisibleEvent::Answered(number)) => {
-                self.confirmed = true;
-                self.answered = self.answered.max(number);
+            Some(VisibleEvent::Answered { number, confirms }) => {
+                leg.confirmed |= confirms;
+                leg.answered = leg.answered.max(number);
             }
-            Some(VisibleEvent::Ended) => self.ended = true,
+            Some(VisibleEvent::Ended) => leg.ended = true,
             Some(VisibleEvent::Request { number, ends }) => {
-                self.ended |= ends;
-                self.requests.entry(number).or_insert_with(|| SentRequest {
+                leg.ended |= ends;
+                leg.requests.entry(number).or_insert_with(|| SentRequest {
                     branch: emission.message.branch().unwrap_or_default().to_owned(),
                     epoch: ballot.epoch,
                     bye: ends,

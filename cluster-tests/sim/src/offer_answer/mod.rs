@@ -147,7 +147,7 @@ impl Workload for Negotiations {
                 (state, up) => Some(format!("caller {state:?}, {} phones up, {rings}", up.len())),
             };
             if let Some(what) = what {
-                env.report_within_budget(Invariant::SameMedia, format!("talk {pair}: {what}"));
+                env.report(Invariant::SameMedia, format!("talk {pair}: {what}"));
             }
         }
     }
@@ -187,7 +187,7 @@ impl Negotiations {
             env.send_logged(format_args!("{from} {index}"), from, node, &bytes);
         }
         for (invariant, what) in output.violations.into_iter().filter(|_| !ua.is_superseded) {
-            env.report_within_budget(invariant, format!("talk {pair}, phone {index}: {what}"));
+            env.report(invariant, format!("talk {pair}, phone {index}: {what}"));
         }
     }
 }

@@ -550,6 +550,23 @@ impl Plan {
         faults.max().unwrap_or_default()
     }
 
+    /// Whether more nodes may fail or be misjudged at once than `ack` tolerates.
+    pub(crate) fn exceeds_ack(&self) -> bool {
+        let affects_several = |(_, fault): &(Duration, Fault)| match *fault {
+            Fault::Partition { one, other, .. } => one.count_ones().min(other.count_ones()) > 1,
+            Fault::Loss { .. } => true,
+            _ => false,
+        };
+        match self.budget {
+            FaultBudget::Within => false,
+            FaultBudget::Beyond => true,
+            FaultBudget::Split => {
+                matches!(self.kind, Kind::Storm | Kind::Sluggish)
+                    || self.faults.iter().any(affects_several)
+            }
+        }
+    }
+
     /// Whether any node crashes.
     #[must_use]
     pub fn has_crashes(&self) -> bool {

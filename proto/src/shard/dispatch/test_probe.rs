@@ -48,12 +48,19 @@ impl Shard {
         Some(self.probe_dialog(key, |_| true)?.0)
     }
 
-    /// Like [`Shard::probe`], for the leg with this Call-ID. Also returns whether the leg has
-    /// ended.
+    /// Like [`Shard::probe`], for the dialog with this Call-ID and, if one is given, this remote
+    /// tag. Also returns whether the dialog has ended.
     #[doc(hidden)]
     #[must_use]
-    pub fn probe_leg(&self, key: CallId, call_id: &str) -> Option<(Probe, bool)> {
-        self.probe_dialog(key, |dialog| dialog.call_id == call_id)
+    pub fn probe_leg(
+        &self,
+        key: CallId,
+        call_id: &str,
+        remote_tag: Option<&str>,
+    ) -> Option<(Probe, bool)> {
+        self.probe_dialog(key, |dialog| {
+            dialog.call_id == call_id && remote_tag.is_none_or(|tag| tag == dialog.remote_tag)
+        })
     }
 
     fn probe_dialog(
