@@ -1,5 +1,6 @@
 //! Tests that run the simulator.
 
+mod combined;
 mod outage;
 mod seeds;
 mod swim;

@@ -1,4 +1,4 @@
-//! `cargo sim`: the simulator's command line (see `callring_sim::cli`), with the replay of captures.
+//! `cargo sim`: the command line of `callring_sim::cli`, with the replay of captures.
 //!
 //! `cargo sim --replay FILE` replays a file from `callring capture`, by default with one seed; `-v`
 //! shows each call. The exit code is 0 only if all calls match the capture.

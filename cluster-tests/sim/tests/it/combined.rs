@@ -1,0 +1,74 @@
+//! Runs a few seeds of the combined mode. `cargo sim --combined --seeds N` runs more.
+
+use callring_proto::cluster::{Revert, Sabotage};
+use callring_sim::combined::{Dimension, FaultKind, Selection, Topology, WorkloadKind};
+use callring_sim::{self as sim, Exercise, Invariant, Outcome, Scenario};
+
+fn run(fixed: Selection, seed: u64) -> Outcome {
+    sim::run_scenario(Scenario::Combined(fixed), seed, Sabotage::default(), false)
+}
+
+/// Runs three seeds for each value of a dimension.
+fn assert_clean<D: Dimension>(first_seed: u64, fix: impl Fn(Option<D>) -> Selection) {
+    let mut total = Exercise::default();
+    let values = D::VALUES.iter().flat_map(|(value, ..)| [*value; 3]);
+    for (seed, value) in (first_seed..).zip(values) {
+        let outcome = run(fix(Some(value)), seed);
+        let (violations, combination) = (outcome.violations, outcome.combination);
+        assert!(
+            violations.is_empty(),
+            "{seed} {combination:?}: {violations:?}"
+        );
+        total.add(&outcome.exercise);
+    }
+    assert!(total.answered * 2 > total.calls, "{total}");
+    assert!(
+        total.cdrs * 2 > total.calls && total.takeovers > 0,
+        "{total}"
+    );
+}
+
+#[test]
+fn each_fault_is_clean() {
+    assert_clean(0, |fault| Selection {
+        fault,
+        ..Selection::default()
+    });
+}
+
+#[test]
+fn each_workload_is_clean() {
+    assert_clean(100, |workload| Selection {
+        workload,
+        ..Selection::default()
+    });
+}
+
+#[test]
+fn each_topology_is_clean() {
+    assert_clean(200, |topology| Selection {
+        topology,
+        ..Selection::default()
+    });
+}
+
+#[test]
+fn a_seed_replays_exactly() {
+    let [one, again, other] = [1, 1, 2].map(|seed| run(Selection::default(), seed).trace);
+    assert_eq!(one, again);
+    assert_ne!(one, other);
+}
+
+#[test]
+fn endpoints_notice_a_state_that_the_ballot_has_decided() {
+    let scenario = Scenario::Combined(Selection {
+        workload: Some(WorkloadKind::B2bua),
+        topology: Some(Topology::Two),
+        fault: Some(FaultKind::Partition),
+        ..Selection::default()
+    });
+    let sabotage = Sabotage::reverting(Revert::BallotDecidesState);
+    let runs = (0..30).map(|seed| sim::run_scenario(scenario, seed, sabotage, false));
+    let mut violations = runs.flat_map(|run| run.violations);
+    assert!(violations.any(|one| matches!(one.invariant, Invariant::Observed(_))));
+}
