@@ -476,6 +476,12 @@ impl<H> Cluster<H> {
     }
 
     fn tick_setup(&mut self, now: Instant) {
+        let (cx, setup, records) = (&mut self.cx, &mut self.setup, &self.records);
+        let is_lone = |key| records.owned(key).is_some_and(OwnedCall::is_unacknowledged);
+        let given_up = SetupHandler { cx, setup }.give_up_unacknowledged(is_lone, now);
+        for key in given_up {
+            self.owner().discard(key, now);
+        }
         let is_early = |key| self.records.owned(key).is_some_and(OwnedCall::is_early);
         let (cx, setup) = (&mut self.cx, &mut self.setup);
         SetupHandler { cx, setup }.tick(is_early, now);

@@ -80,6 +80,16 @@ impl<H> OwnerHandler<'_, H> {
         }
     }
 
+    /// Removes an owned call and its held outputs, as if a replica had taken it over.
+    pub(crate) fn discard(&mut self, key: CallId, now: Instant) {
+        if let Some(ballot) = self.records.owned(key).map(|one| one.record().ballot) {
+            let reports = self.cx.discarded.len();
+            self.yield_to(key, ballot, now);
+            self.cx.discarded.truncate(reports);
+            self.records.remove(key);
+        }
+    }
+
     /// Removes a named record whose state has expired (NAMES.md N7).  The next write recreates it.
     pub(crate) fn expire(&mut self, key: CallId, now: Instant) {
         let Some(entry) = self.records.get_mut(key) else {

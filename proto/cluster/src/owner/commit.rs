@@ -122,6 +122,7 @@ impl<H> OwnedCall<H> {
             return false;
         }
         self.acks.insert(member, version, stamp);
+        self.was_acknowledged = true;
         true
     }
 

@@ -184,7 +184,8 @@ impl<H> OwnedCall<H> {
     pub(super) fn diverged(&mut self, next: MemberId, now: Instant) -> Option<Record> {
         let had_absent = self.divergence.as_ref().is_some_and(|one| one.had_absent);
         // This member may not have noticed that a replica was cut off.
-        let may_lack = had_absent || !self.is_known_to(next);
+        let is_other = next.node != self.record.ballot.owner.node;
+        let may_lack = had_absent || (is_other && !self.is_known_to(next));
         if !may_lack || self.stage != Stage::Active || self.record.key.is_name() {
             return None;
         }

@@ -62,6 +62,8 @@ pub(super) struct OwnedCall<H> {
     stage: Stage,
     /// The call needs replicas but no member is available. It stays [`Stage::Early`] until one is.
     unshared: bool,
+    /// Some replica has acknowledged a version.
+    was_acknowledged: bool,
     /// The call has an open request or task, which a successor would repeat.
     busy: bool,
     pub(super) acks: Acks,
@@ -101,6 +103,7 @@ impl<H> OwnedCall<H> {
             at: now,
             stage,
             unshared: false,
+            was_acknowledged: false,
             busy: false,
             acks: Acks::default(),
             committed: 0,
@@ -177,6 +180,11 @@ impl<H> OwnedCall<H> {
     /// Returns whether the call was created here and is not replicated yet.
     pub(super) fn is_early(&self) -> bool {
         self.stage == Stage::Early
+    }
+
+    /// Returns whether the call has a first record, which may have reached no other member.
+    pub(crate) fn is_unacknowledged(&self) -> bool {
+        self.stage == Stage::Active && self.record.ballot.epoch == 1 && !self.was_acknowledged
     }
 
     /// Returns whether the call is unreplicated only because no other member was available.

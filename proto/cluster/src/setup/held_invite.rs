@@ -22,6 +22,9 @@ use callring_base::time::{Duration, Instant};
 /// with another branch (RFC 3263 4.3), and that call may even have ended.
 const HOLD_MAX: Duration = Duration::from_secs(4);
 
+/// How long a member without contact keeps a call whose first record no other member has.
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(2);
+
 impl<H> SetupHandler<'_, H> {
     fn serves_held(&self) -> bool {
         self.cx.sabotage.reverts(Revert::HeldInviteServed)
@@ -88,6 +91,37 @@ impl<H> SetupHandler<'_, H> {
                 self.conclude(key, ReservationResult::Ended, now);
             }
         }
+    }
+
+    /// Gives up the calls that were being set up when this member lost both the others and the
+    /// endpoints, and returns them. The others have responded to their INVITEs or served them.
+    pub(crate) fn give_up_unacknowledged(
+        &mut self,
+        is_unacknowledged: impl Fn(CallId) -> bool,
+        now: Instant,
+    ) -> Vec<CallId> {
+        let is_long = |since: &Instant| now.since(*since) >= UNACKNOWLEDGED_MAX;
+        let since = self.setup.minority_since.filter(is_long);
+        let Some(since) = since.filter(|_| !self.serves_held()) else {
+            return Vec::new();
+        };
+        let own = self.setup.own.iter();
+        let before = own.filter(|(_, own)| own.was_granted || own.open_since <= since);
+        let keys = before.map(|(key, _)| *key);
+        let mut keys: Vec<_> = keys.filter(|key| is_unacknowledged(*key)).collect();
+        let initiative = &mut self.cx.initiative;
+        if keys.is_empty() || !initiative.is_in_minority() || initiative.check_contact() {
+            return Vec::new();
+        }
+        keys.sort_unstable();
+        for key in &keys {
+            tracing::debug!(?key, "giving up a call that no other member has");
+            self.cx.stats.dropped += 1;
+            self.setup.own.remove(key);
+            self.setup.undecided.remove(key);
+            self.setup.table.set_outcome(*key, InviteOutcome::Over, now);
+        }
+        keys
     }
 
     /// Withdraws an undecided reservation, and ends its call.
