@@ -270,6 +270,18 @@ fn outnumbered_member_waits_for_its_links() {
 }
 
 #[test]
+fn unplugged_owner_drops_a_call_that_no_replica_has() {
+    let mut world = World::new(3);
+    world.send(0, "INVITE", "c", 1, "i", "X-Ring: 1000\n");
+    world.advance(100 * MS);
+    world.split(&[0]);
+    world.advance(20 * SECOND);
+    world.heal();
+    assert_eq!(world.advance(40 * SECOND), "");
+    assert_eq!(world.owners(), [0; 0]);
+}
+
+#[test]
 fn request_for_a_call_of_a_lone_member_gets_503() {
     let mut world = World::new(3);
     world.split(&[0]);

@@ -238,7 +238,11 @@ fn check_emission(
     let complete = outputs::contains_history(new, history);
     let ordered = outputs::nothing_new_below(new, history);
     [
-        (OneEmitter, Replicas, outputs::only_owner_emits(new)),
+        (
+            OneEmitter,
+            Replicas,
+            outputs::only_owner_emits(new, history),
+        ),
         (RealTimeOrder, Replicas, ordered),
         (
             RealTimeOrder,

@@ -75,9 +75,10 @@ pub(super) fn one_per_epoch(emission: &Emission<'_>, history: &CallHistory) -> O
 }
 
 /// Rule 8: only the owner emits anything new. Any member may retransmit released messages.
-pub(super) fn only_owner_emits(emission: &Emission<'_>) -> Option<String> {
+/// A call that never had a replica is forgotten in the step that emits its last response.
+pub(super) fn only_owner_emits(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
     let event = emission.event()?;
-    (emission.owner().is_none() && emission.fresh)
+    (emission.owner().is_none() && emission.fresh && !history.degraded)
         .then(|| format!("{event:?} was sent by a member that does not own the call"))
 }
 

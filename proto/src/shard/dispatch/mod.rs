@@ -643,6 +643,8 @@ impl Shard {
                     OrphanDialogs::ack(&mut self.cx, key, flow, &message);
                 }
                 ResponseDisposition::Taken => {}
+                // The leg may be one that the majority has dialled.
+                ResponseDisposition::Unwanted if is_stray && self.cx.cluster.is_in_minority() => {}
                 ResponseDisposition::Unwanted => {
                     let cx = &mut self.cx;
                     self.orphans.ack_and_bye(cx, key, flow, &message, now);

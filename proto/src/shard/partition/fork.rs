@@ -42,15 +42,13 @@ impl Branch {
         let accounting = &self.call.accounting;
         let is_unanswered = accounting.answered_ms.is_none();
         // The other branch may have dialled another leg, which this callee cannot end.
-        let is_given_up = accounting
-            .end
-            .is_some_and(|end| matches!(end.outcome.ended_by, EndedBy::Callee | EndedBy::Callring));
-        let hangup = Reason::Hangup.by(EndedBy::Caller);
-        let is_hung_up = accounting.end.is_some_and(|end| end.outcome == hangup);
+        let is_given_up = accounting.end.is_some_and(|end| {
+            !matches!(end.outcome.ended_by, EndedBy::Caller | EndedBy::Operator)
+        });
+        let reason = accounting.end.map(|end| end.outcome.reason);
+        let is_hung_up = reason == Some(Reason::Hangup);
         match self.end {
-            _ if is_unanswered && is_given_up && self.call.lingering.is_none() => {
-                Progress::Rejected
-            }
+            _ if is_unanswered && is_given_up => Progress::Rejected,
             Ending::ByPhone => Progress::HungUp,
             // A lingering call ends when its application lets it, some time after the hang-up.
             Ending::ByTime if is_hung_up && self.has_sent_cdr => Progress::HungUp,
