@@ -286,7 +286,9 @@ pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
         frame_duplication: rng.random_range(0..20),
         skew_ppm: 100,
         recovery_time: RECOVERY_TIME,
-        check_residue: rng.random_range(0..25) == 0,
+        // Registrations outlast the run.
+        check_residue: rng.random_range(0..25) == 0
+            && combination.workload != WorkloadKind::Registrar,
         ..Plan::calm(seed)
     };
     match combination.workload {

@@ -71,7 +71,9 @@ pub(super) fn one_per_epoch(emission: &Emission<'_>, history: &CallHistory) -> O
     let ballot = emission.owner()?.ballot;
     let (first, _) = history.emitters.get(&ballot.epoch)?;
     let (epoch, owner) = (ballot.epoch, ballot.owner);
-    (*first != owner).then(|| format!("{first:?} and {owner:?} speak at epoch {epoch}"))
+    // A call that never had a replica moves to its node's next incarnation in the same epoch.
+    let is_same = *first == owner || (history.degraded && first.node == owner.node);
+    (!is_same).then(|| format!("{first:?} and {owner:?} speak at epoch {epoch}"))
 }
 
 /// Rule 8: only the owner emits anything new. Any member may retransmit released messages.

@@ -105,6 +105,14 @@ impl Initiative {
         })
     }
 
+    /// Returns whether no endpoint has responded to probes for `span`. Asks for a probe if none has.
+    pub(crate) fn has_probed_in_vain(&mut self, span: Duration, now: Instant) -> bool {
+        self.check_contact();
+        let minority = self.minority.as_ref();
+        let probes = minority.and_then(|one| one.probes.filter(|_| one.contact_from.is_none()));
+        probes.is_some_and(|(first, _)| now.since(first) >= span)
+    }
+
     /// Notes a message from an endpoint of a call. Returns whether contact has just begun to count.
     pub(crate) fn on_contact(&mut self, now: Instant) -> bool {
         let minority = self.minority.as_mut();

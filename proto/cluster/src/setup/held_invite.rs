@@ -22,7 +22,7 @@ use callring_base::time::{Duration, Instant};
 /// with another branch (RFC 3263 4.3), and that call may even have ended.
 const HOLD_MAX: Duration = Duration::from_secs(4);
 
-/// How long a member without contact keeps a call whose first record no other member has.
+/// How long a member probes for contact before it drops a call that no other member has.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(2);
 
 impl<H> SetupHandler<'_, H> {
@@ -100,8 +100,7 @@ impl<H> SetupHandler<'_, H> {
         is_unacknowledged: impl Fn(CallId) -> bool,
         now: Instant,
     ) -> Vec<CallId> {
-        let is_long = |since: &Instant| now.since(*since) >= UNACKNOWLEDGED_MAX;
-        let since = self.setup.minority_since.filter(is_long);
+        let since = self.setup.minority_since;
         let Some(since) = since.filter(|_| !self.serves_held()) else {
             return Vec::new();
         };
@@ -110,7 +109,10 @@ impl<H> SetupHandler<'_, H> {
         let keys = before.map(|(key, _)| *key);
         let mut keys: Vec<_> = keys.filter(|key| is_unacknowledged(*key)).collect();
         let initiative = &mut self.cx.initiative;
-        if keys.is_empty() || !initiative.is_in_minority() || initiative.check_contact() {
+        if keys.is_empty() || !initiative.is_in_minority() {
+            return Vec::new();
+        }
+        if !initiative.has_probed_in_vain(UNACKNOWLEDGED_MAX, now) {
             return Vec::new();
         }
         keys.sort_unstable();
