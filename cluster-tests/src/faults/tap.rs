@@ -63,7 +63,7 @@ impl NodeTap {
         let mut messages = Vec::new();
         match self.state {
             ProcessState::Running => {
-                messages.extend(self.unread.drain(..).map(|it| (received, it)))
+                messages.extend(self.unread.drain(..).map(|it| (received, it)));
             }
             ProcessState::Paused => {}
             ProcessState::Dead => self.unread.clear(),

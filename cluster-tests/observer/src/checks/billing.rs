@@ -7,7 +7,7 @@ use callring_sip::Method;
 
 use super::judge::{Failure, Judge};
 use super::setup::early_failure;
-use crate::call::{Call, EndCause};
+use crate::call::{Call, Dialog, EndCause};
 use crate::event::Cdr;
 use crate::exemption::Exemption;
 use crate::report::Check;
@@ -182,7 +182,7 @@ fn answer_times(judge: &Judge<'_>, call: &Call<'_>) -> Option<(Duration, Duratio
 /// differ if the first node that received the BYE did not respond to it.
 fn end_times(call: &Call<'_>) -> Option<(Duration, Duration)> {
     let released = call.released?;
-    let first_end = call.parties().filter_map(|party| party.ended()).min();
+    let first_end = call.parties().filter_map(Dialog::ended).min();
     if first_end.is_some_and(|ended| ended < released) {
         return None;
     }

@@ -84,7 +84,7 @@ fn draw_requests(plan: &Plan, answer: Instant, rng: &mut Rng) -> Vec<Instant> {
         0 | 1 => {
             let mut at = answer;
             while at < heal + AFTERMATH {
-                at = at + random_ms(rng, 100..8_000);
+                at += random_ms(rng, 100..8_000);
                 requests.push(at);
             }
         }

@@ -188,7 +188,7 @@ impl Outage {
                 Some(NodeFault::Unreadable) => damage = Some(StoreFault::Erase),
                 Some(NodeFault::Torn) => damage = Some(StoreFault::Tear),
                 Some(NodeFault::Clock { offset_s, .. }) => {
-                    damage = Some(StoreFault::Clock(offset_s))
+                    damage = Some(StoreFault::Clock(offset_s));
                 }
                 Some(NodeFault::Full(from)) => {
                     let span = at.since(from) + down + random_ms(rng, 0..10_000);

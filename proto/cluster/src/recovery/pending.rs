@@ -385,7 +385,7 @@ impl<H> RecoveryHandler<'_, H> {
                 return self.defer(key, now);
             }
             RecoveryReply::Owner(ballot) => {
-                self.cx.report_ended(&record, ballot);
+                self.cx.report_ended(record, ballot);
                 return self.resolve(key, Outcome::Superseded, now);
             }
             RecoveryReply::Ended(ballot) if is_query && ballot.epoch >= record.ballot.epoch => {

@@ -19,7 +19,7 @@ use crate::shard::{incoming_call, registrar};
 use callring_app::Signal;
 use callring_base::error::SignalError;
 use callring_base::flow::Flow;
-use callring_base::ids::{Ballot, CallId, SHARED};
+use callring_base::ids::{Ballot, CallId, MemberId, SHARED};
 use callring_base::reason::Reason;
 use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
@@ -55,16 +55,7 @@ impl Shard {
                 cseq_floor,
                 asked,
                 taken_from,
-            } => match OriginateRequest::read(&record.bare_state()) {
-                Some(order) => {
-                    if let Some(call) = order.create_call(&self.cx, key, now) {
-                        self.calls().start(key, call, Some(order.says), now);
-                    }
-                }
-                None => self
-                    .calls()
-                    .take_over(key, &record, (cseq_floor, asked, taken_from), now),
-            },
+            } => self.on_activated(key, &record, (cseq_floor, asked, taken_from), now),
             // The reconciliation of the whole record covers its legs.
             Effect::Outbid { former, .. } if self.discarded.contains(&former) => {}
             Effect::Outbid { former, ballot } => {
@@ -107,6 +98,24 @@ impl Shard {
                     self.requests.on_signal_answer(&mut self.cx, answer);
                 }
             }
+        }
+    }
+
+    /// Starts a call that this member is to originate, or takes a running one over.
+    fn on_activated(
+        &mut self,
+        key: CallId,
+        record: &Record,
+        takeover: (u32, Option<Instant>, Option<MemberId>),
+        now: Instant,
+    ) {
+        match OriginateRequest::read(&record.bare_state()) {
+            Some(order) => {
+                if let Some(call) = order.create_call(&self.cx, key, now) {
+                    self.calls().start(key, call, Some(order.says), now);
+                }
+            }
+            None => self.calls().take_over(key, record, takeover, now),
         }
     }
 

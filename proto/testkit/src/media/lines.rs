@@ -168,7 +168,7 @@ impl StepRun<'_> {
                 return self.stream(id, wanted).map(StepResult::Stream);
             }
             MediaStep::CloseStream(id) if self.memo.lines.contains_key(&id) => {
-                self.attach(id, None)?
+                self.attach(id, None)?;
             }
             _ => {}
         }
