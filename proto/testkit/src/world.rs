@@ -481,6 +481,15 @@ impl World {
         self.nodes[node].up = false;
     }
 
+    /// Kills a node whose host stays up, so that the others find its port closed.
+    pub fn close_port(&mut self, node: usize) {
+        let member = self.shards(node)[0].me();
+        self.kill(node);
+        for other in self.live() {
+            self.input(other, Input::Refused(member));
+        }
+    }
+
     /// Marks a node as down in every view.
     pub fn declare_down(&mut self, node: usize) {
         self.change(node, |info| info.state = MemberState::Down);

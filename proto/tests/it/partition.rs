@@ -263,7 +263,13 @@ fn outnumbered_member_waits_for_its_links() {
     let mut site = Site::answered(5);
     let replica = (1..5).find(|node| site.world.shards(*node)[0].residue().cluster.records > 0);
     let replica = replica.unwrap();
-    site.world.split(&[replica, replica % 4 + 1]);
+    let side = [replica, replica % 4 + 1];
+    for one in side {
+        for other in (0..5).filter(|other| !side.contains(other)) {
+            site.world.cut(one, other);
+            site.world.cut(other, one);
+        }
+    }
     assert_eq!(site.caller_sends(replica, "INFO", 2, ""), "");
     assert_eq!(site.world.owners(), [0]);
     assert!(site.heal().contains("200 INFO"));

@@ -40,6 +40,7 @@ fn calls_are_counted_found_and_adopted_incrementally() {
         assert_eq!(calls.len(), found);
     }
 
+    world.close_port(0);
     world.remove(0);
     world.advance(10 * SECOND);
     assert_eq!(world.summary(1).calls_owned, CALLS as u64);

@@ -14,7 +14,7 @@ use callring_proto::wire::{Claim, Promise, PromiseRecord, Record};
 use super::reference::{CallHistory, Emission, LegState};
 use super::{Invariant, Violation, outputs, promises};
 use crate::log::first_line;
-use crate::plan::{CALLS_START, FaultBudget, Plan};
+use crate::plan::{CALLS_START, Fault, FaultBudget, Plan};
 
 /// Tracks the history of each call and collects violations.
 pub(crate) struct Checker {
@@ -22,6 +22,8 @@ pub(crate) struct Checker {
     split_from: Option<Instant>,
     /// Whether the run has more faults at once than `ack` tolerates.
     exceeds_ack: bool,
+    /// Whether stores are damaged too, so that all nodes can forget an epoch and its CSeq numbers.
+    loses_epochs: bool,
     /// The keys of the calls that have emitted with each Call-ID.
     keys: BTreeMap<String, BTreeSet<CallId>>,
     pub(crate) violations: Vec<Violation>,
@@ -40,11 +42,19 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
+    /// Returns the exemption for a call that has had several owners since the members were split.
+    pub(crate) fn split_exemption(&self, key: CallId) -> Option<Exemption> {
+        let history = self.histories.get(&key)?;
+        (history.served_by.len() > 1).then_some(Exemption::BothSidesServed)
+    }
+
     pub(crate) fn new(plan: &Plan) -> Self {
         let first_fault = plan.faults.iter().map(|(at, _)| CALLS_START + *at).min();
         Self {
             split_from: first_fault.filter(|_| plan.budget == FaultBudget::Split),
             exceeds_ack: plan.exceeds_ack(),
+            loses_epochs: plan.exceeds_ack()
+                && (plan.faults.iter()).any(|(_, fault)| matches!(fault, Fault::Store { .. })),
             keys: BTreeMap::new(),
             violations: Vec::new(),
             exemptions: BTreeMap::new(),
@@ -158,7 +168,8 @@ impl Checker {
             let Some(what) = what else { continue };
             let exemption = match needs {
                 Needs::Replicas => self.exemption(call_id),
-                Needs::OneSide => self.both_sides_served(call_id),
+                Needs::OneSide => (self.both_sides_served(call_id))
+                    .or(self.loses_epochs.then_some(Exemption::TooManyFaults)),
             };
             let what = format!("{key:?} {} of {call_id}: {what}", first_line(message));
             self.report_unless(exemption, (at, invariant, what));

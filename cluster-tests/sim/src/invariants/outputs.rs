@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use callring_proto::base::ids::MemberId;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::{Message, Method};
 
@@ -71,8 +72,9 @@ pub(super) fn one_per_epoch(emission: &Emission<'_>, history: &CallHistory) -> O
     let ballot = emission.owner()?.ballot;
     let (first, _) = history.emitters.get(&ballot.epoch)?;
     let (epoch, owner) = (ballot.epoch, ballot.owner);
-    // A call that never had a replica moves to its node's next incarnation in the same epoch.
-    let is_same = *first == owner || (history.degraded && first.node == owner.node);
+    // A call without a record moves to the next incarnation of its process in the same epoch.
+    let process = |member: &MemberId| (member.node, member.incarnation.boot);
+    let is_same = *first == owner || (epoch == 1 && process(first) == process(&owner));
     (!is_same).then(|| format!("{first:?} and {owner:?} speak at epoch {epoch}"))
 }
 

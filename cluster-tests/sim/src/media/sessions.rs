@@ -157,7 +157,9 @@ impl SessionChecks {
         for key in engines.calls() {
             let call = self.calls.get(&key);
             let what = format!("call {call:?} {key:?}: its session is left on the engine");
-            env.report(Invariant::MediaKept, what);
+            let exemption = env.checker.split_exemption(key);
+            let failure = (env.now, Invariant::MediaKept, what);
+            env.checker.report_unless(exemption, failure);
         }
     }
 }

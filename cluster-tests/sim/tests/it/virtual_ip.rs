@@ -31,7 +31,7 @@ fn answered_calls() {
 
 #[test]
 fn calls_with_two_legs() {
-    assert_most_calls_answered(&run_clean(Scenario::Joined, 4));
+    assert_most_calls_answered(&run_clean(Scenario::Joined, 12));
 }
 
 #[test]

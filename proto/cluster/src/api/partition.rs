@@ -48,13 +48,14 @@ impl<H> Cluster<H> {
 
     /// Notes that the call's current version follows a message from an endpoint or an operator.
     pub fn note_served(&mut self, key: CallId) {
-        // An isolated member finds its replicas absent only later.
         let is_cut_off = self.cx.initiative.is_in_minority();
-        let is_tracked = |owned: &OwnedCall<H>| owned.has_lineage() || is_cut_off;
-        if self.records.owned(key).is_some_and(is_tracked)
+        let matters = |owned: &OwnedCall<H>| {
+            is_cut_off || owned.has_lineage() || owned.committed() < owned.record().version
+        };
+        if self.records.owned(key).is_some_and(matters)
             && let Some(owned) = self.records.owned_mut(key)
         {
-            owned.note_served();
+            owned.note_served(is_cut_off);
         }
     }
 

@@ -72,12 +72,12 @@ pub struct Reconciled {
 }
 
 impl<H> OwnedCall<H> {
-    /// Returns the lineage of a call whose steps have not been tracked. All count as served, except
-    /// pending steps whose outputs a timer has caused.
+    /// Returns the lineage of a call whose steps have not been tracked. All committed steps count
+    /// as served.
     fn untracked(&self) -> Box<Divergence> {
         let ballot = self.record.ballot;
         let mut divergence = Divergence::new(Lineage::new((ballot, self.committed)), None);
-        if !self.gate.has_by_timer() {
+        if self.is_serving {
             divergence.lineage.served = Step::new(self.record.rank());
         }
         divergence
@@ -99,8 +99,13 @@ impl<H> OwnedCall<H> {
         divergence.map_or(0, |one| one.lineage.revision)
     }
 
-    /// Notes that the current version follows a message from an endpoint or an operator.
-    pub(crate) fn note_served(&mut self) {
+    /// Notes that the current version follows a message from an endpoint or an operator. A member
+    /// that `is_cut_off` starts a lineage, because it finds its replicas absent only later.
+    pub(crate) fn note_served(&mut self, is_cut_off: bool) {
+        self.is_serving = true;
+        if !is_cut_off && self.divergence.is_none() {
+            return;
+        }
         let (rank, committed) = (self.record.rank(), self.committed);
         let divergence = self.divergence();
         divergence.served_before = divergence.served(committed);

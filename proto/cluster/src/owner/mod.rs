@@ -64,6 +64,9 @@ pub(super) struct OwnedCall<H> {
     unshared: bool,
     /// Some replica has acknowledged a version.
     was_acknowledged: bool,
+    /// A message from an endpoint or an operator has caused a version that was not committed when
+    /// the current one was made, or the current one.
+    is_serving: bool,
     /// The call has an open request or task, which a successor would repeat.
     busy: bool,
     pub(super) acks: Acks,
@@ -104,6 +107,7 @@ impl<H> OwnedCall<H> {
             stage,
             unshared: false,
             was_acknowledged: false,
+            is_serving: false,
             busy: false,
             acks: Acks::default(),
             committed: 0,
@@ -241,6 +245,7 @@ impl<H> OwnedCall<H> {
         end: Ending,
         now: Instant,
     ) {
+        self.is_serving &= self.committed < self.record.version;
         self.keep_state(state, now);
         if end != Ending::No {
             self.ended_at.get_or_insert(now);

@@ -119,7 +119,8 @@ fn rule_35_lost_witness_blocks_no_takeover() {
     world.pause(WITNESS, LONG);
     world.crash(0, LONG);
     send_step(&mut world, 2, 2);
-    assert_answered(&mut world, 2, 500);
+    // Two of five members are left, which wait for 2 s (rule 36).
+    assert_answered(&mut world, 2, 2_500);
     assert_eq!(world.owners(KEY), [2]);
 }
 

@@ -47,7 +47,9 @@ fn timer_starts_when_first_refresh_finishes() {
 fn next_successor_sends_its_own_second_refresh() {
     let mut world = refreshed();
     world.advance(SECOND * 10);
-    world.crash(world.last_sent().node);
+    let successor = world.last_sent().node;
+    world.close_port(successor);
+    world.crash(successor);
     assert_eq!(world.advance(400 * MS), "UPDATE");
     respond(&mut world, 200);
     assert_481_ends_call(&mut world);
@@ -114,6 +116,7 @@ fn second_refreshes_are_paced() {
     }
     assert_eq!(world.advance(SECOND), "");
     let before = world.sent.len();
+    world.close_port(0);
     world.crash(0);
     assert_eq!(world.advance(600 * MS).matches("UPDATE").count(), CALLS);
     for index in before..world.sent.len() {
