@@ -260,9 +260,15 @@ impl World {
         if !env.checker.exemptions.is_empty() || !env.nodes.has_majority() {
             return;
         }
+        // Rule 20: a tombstone stays while a former holder of the call may be running.
+        let has_absent = env.nodes.all.iter().any(|one| one.instance.is_none());
         for (node, one) in env.nodes.all.iter().enumerate() {
             for (index, shard) in one.instance.iter().flat_map(|one| &one.shards).enumerate() {
-                let residue = shard.residue();
+                let mut residue = shard.residue();
+                if has_absent {
+                    let holdings = shard.holdings();
+                    residue.cluster.records -= holdings.filter(|(_, one)| one.ended).count();
+                }
                 if residue != Residue::default() {
                     for (key, holding) in shard.holdings() {
                         env.log(|| format!("{} keeps {key:?}: {holding:?}", name(node)));

@@ -23,7 +23,9 @@ pub(super) fn contains_history(emission: &Emission<'_>, history: &CallHistory) -
         if leg.confirmed && !known.confirmed {
             return Some(format!("epoch {epoch} does not know of the answer"));
         }
-        if known.remote_seq < Some(leg.answered) && leg.answered > 0 {
+        // Rule 22: if another leg's UA has hung up at a cut-off owner, that state ends this leg.
+        let is_superseded = state.has_ended && history.legs.len() > 1;
+        if known.remote_seq < Some(leg.answered) && leg.answered > 0 && !is_superseded {
             let (known, answered) = (known.remote_seq, leg.answered);
             return Some(format!(
                 "epoch {epoch} knows request {known:?}, {answered} was answered"
@@ -63,7 +65,10 @@ pub(super) fn check_replicated(
         return None;
     }
     let others = elsewhere();
-    let replicated = others.iter().any(|leg| event.is_in(leg));
+    let is_bye = emission.message.is_request() && *emission.message.method() == Method::Bye;
+    // The BYE for a late 2xx belongs to a cancelled leg, which no record has any more.
+    let is_removed = others.is_empty() && history.legs.len() > 1 && is_bye;
+    let replicated = is_removed || others.iter().any(|leg| event.is_in(leg));
     (!replicated).then(|| format!("{event:?} was sent before it was replicated: {others:?}"))
 }
 

@@ -91,19 +91,12 @@ fn mutations_are_detected() {
     let quick = [
         Break::ReleaseBeforeAck,
         Break::NoFencing,
-        Break::FirstPromiseWins,
         Break::YieldKeepsHeld,
         Break::PurgeEarly,
         Break::TimersRestart,
     ];
     for rule in quick {
-        // One seed in 24 detects it, and the first is the 39th.
-        let rare = rule == Break::FirstPromiseWins;
-        let caught = sim::test_mutation(
-            Scenario::Answered,
-            Sabotage::breaking(rule),
-            0..if rare { 60 } else { 30 },
-        );
+        let caught = sim::test_mutation(Scenario::Answered, Sabotage::breaking(rule), 0..30);
         assert!(caught.is_some(), "{rule:?} is not detected");
     }
 }

@@ -7,7 +7,7 @@ use super::scenario::{
 };
 use super::world::{MS, World};
 use crate::policy::AckPolicy;
-use crate::wire::{Batch, Frame, Record, Release};
+use crate::wire::{Batch, Frame, Promise, PromiseRecord, Record, Release};
 use crate::{Break, Sabotage};
 use callring_base::time::Duration;
 
@@ -16,7 +16,8 @@ type Scenario = fn(&mut World, &[usize]) -> bool;
 
 #[test]
 fn each_scenario_fails_only_with_its_rule_broken() {
-    let scenarios: [(Break, Scenario); 8] = [
+    let scenarios: [(Break, Scenario); 9] = [
+        (Break::FirstPromiseWins, claim_waits_for_every_promise),
         (Break::VersionBeforeBallot, ballot_outranks_version),
         (Break::AskTheRing, claim_reads_a_replica_off_the_ring),
         (Break::AckOfAnyBallot, ack_of_another_ballot_is_ignored),
@@ -74,6 +75,23 @@ fn claim_reads_a_replica_off_the_ring(world: &mut World, replicas: &[usize]) -> 
     send_step(world, replicas[0], 2);
     assert_answered(world, 2, 500);
     record_at(world, replicas[0]).version > 50
+}
+
+fn claim_waits_for_every_promise(world: &mut World, replicas: &[usize]) -> bool {
+    let claimant = replicas[0];
+    for nth in (0..10).filter(|nth| *nth != claimant) {
+        world.cut(claimant, nth, MS * 30);
+    }
+    world.claim(claimant, KEY);
+    world.run_for(MS);
+    let promise = Promise {
+        key: KEY,
+        ballot: ballot_of(world, claimant, 2),
+        record: PromiseRecord::Unknown,
+    };
+    let from = bystander(world, replicas);
+    inject_frame(world, from, claimant, Frame::Promise(promise));
+    record_at(world, claimant).ballot.epoch == 1
 }
 
 fn ack_of_another_ballot_is_ignored(world: &mut World, replicas: &[usize]) -> bool {
