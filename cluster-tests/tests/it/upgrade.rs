@@ -33,12 +33,10 @@ struct Cluster {
     link: PathBuf,
     short_calls: CallLoad,
     long_calls: CallLoad,
-    /// If true, members may send through a restarted edge with its old address in Via and Contact.
-    keeps_edge_address: bool,
 }
 
 impl Cluster {
-    fn start(link: PathBuf, keeps_edge_address: bool) -> Self {
+    fn start(link: PathBuf) -> Self {
         let spec = NodeSpec {
             binary: Some(link.clone()),
             disk: true,
@@ -62,7 +60,6 @@ impl Cluster {
             link,
             short_calls,
             long_calls,
-            keeps_edge_address,
         }
     }
 
@@ -100,7 +97,9 @@ impl Cluster {
         });
         let crossed = crossed.count();
 
-        if at == EDGE && self.keeps_edge_address {
+        // The edge restarts on another port. A target refresh that is under way would then pass
+        // through it with the old port in Via and Contact, also with a released binary.
+        if at == EDGE {
             self.wait_for_target_refreshes(&address.to_string());
         }
         self.install(binary);
@@ -190,14 +189,14 @@ fn wait_for_end(load: &CallLoad) -> bool {
     wait_until(TIMEOUT, ended).is_some()
 }
 
-fn upgrade_and_roll_back(commit: &str, keeps_edge_address: bool) {
+fn upgrade_and_roll_back(commit: &str) {
     let released = binary::released(Path::new(env!("CARGO_TARGET_TMPDIR")), commit);
     let [released, current] = [released, binary::callring()].map(|one| one.canonicalize().unwrap());
     assert_ne!(released, current, "the released binary is this build");
     let dir = TempDir::new().unwrap();
     let link = dir.path().join("callring");
     std::os::unix::fs::symlink(&released, &link).unwrap();
-    let mut cluster = Cluster::start(link, keeps_edge_address);
+    let mut cluster = Cluster::start(link);
 
     cluster.roll(&current);
     cluster.restart_from_stores(&released);
@@ -218,12 +217,11 @@ fn upgrade_and_roll_back(commit: &str, keeps_edge_address: bool) {
 
 #[test]
 fn no_call_fails_during_upgrade_and_rollback_with_46a28dd8() {
-    upgrade_and_roll_back("46a28dd8", false);
+    upgrade_and_roll_back("46a28dd8");
 }
 
 #[test]
 #[ignore = "long suite: ./test.sh --long"]
 fn no_call_fails_during_upgrade_and_rollback_with_3bb3eee() {
-    // Here a node restarts on another port, which that release does not notice for an edge.
-    upgrade_and_roll_back("3bb3eee", true);
+    upgrade_and_roll_back("3bb3eee");
 }
