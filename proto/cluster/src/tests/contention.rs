@@ -43,7 +43,7 @@ fn competing_claims_settle_while_replies_are_slow() {
         world.run_for(MS * 3_100);
         world.net.delay_max = MS * 200;
         rejoin_all(&mut world);
-        let steps = 2..122;
+        let steps = 2..140;
         for (step, at) in steps.clone().zip((0..3).cycle().skip(2)) {
             for nth in 0..3 {
                 let pause = 2 * world.net.delay(&mut world.rng);
@@ -55,7 +55,9 @@ fn competing_claims_settle_while_replies_are_slow() {
             send_step(&mut world, at, step);
             world.run_for(MS * 100);
         }
+        // The first 18 fall into the 2 s for which a member waits after a minority (rule 36).
         let served = steps
+            .skip(18)
             .filter(|step| is_answered(&mut world, *step, 0))
             .count();
         assert!(
