@@ -105,7 +105,7 @@ impl Initiative {
         })
     }
 
-    /// Returns whether no endpoint has responded to probes for `span`. Asks for a probe if none has.
+    /// Returns whether probes have had no response for `span`. Asks for a probe without contact.
     pub(crate) fn has_probed_in_vain(&mut self, span: Duration, now: Instant) -> bool {
         self.check_contact();
         let minority = self.minority.as_ref();
