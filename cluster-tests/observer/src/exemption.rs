@@ -30,11 +30,13 @@ pub enum Exemption {
     NodeReachedNoOwner,
     /// A node on a side without the majority responded with 503.
     CutOffMemberResponds503,
+    /// A node that had restarted while it was cut off rejected a call for a registered phone.
+    RestartedWhileCutOff,
 }
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
@@ -47,6 +49,7 @@ impl Exemption {
         Self::ReplyReachedOtherSide,
         Self::NodeReachedNoOwner,
         Self::CutOffMemberResponds503,
+        Self::RestartedWhileCutOff,
     ];
 
     /// The words of `docs/guarantees.md` that grant the exemption.
@@ -72,6 +75,7 @@ impl Exemption {
             Self::ReplyReachedOtherSide => {
                 "An endpoint's response or ACK reaches the other side of a partition."
             }
+            Self::RestartedWhileCutOff => "A node restarts while it is cut off from the others.",
             Self::NodeReachedNoOwner => "A hang-up is billed until it reaches the owner.",
             Self::CutOffMemberResponds503 => {
                 "A member that is cut off from most others responds with 503, not 481"

@@ -43,20 +43,17 @@ fn invite_retransmission_and_cancel_at_three_nodes_are_one_call() {
 
 #[test]
 fn caller_gets_final_response_soon_after_owner_failure() {
-    for before in [true, false] {
+    // If the owner fails at once, the caller may still be retransmitting, and is given 32 s.
+    for (rings_s, limit_s) in [(2, 5), (0, 40)] {
         let mut cluster = TestCluster::start(ringing("confirmed", 60_000));
         let mut ua = ManualUa::new();
         let invite = ua.request("INVITE", "dead", 1, "b", "");
         ua.send(cluster.sip(0), &invite);
-        if before {
-            // The reservation is sent within a millisecond of the INVITE, and possibly the 180 too.
-            std::thread::sleep(Duration::from_millis(20));
-        } else {
-            ua.expect("180 INVITE", SOON);
-        }
+        ua.expect("180 INVITE", SOON);
+        ua.listen(Duration::from_secs(rings_s), |_| false);
         cluster.kill(0);
         let killed = Instant::now();
-        ua.expect("500 INVITE", Duration::from_secs(5));
+        ua.expect("500 INVITE", Duration::from_secs(limit_s));
         print_note(&format!("500 after {:?}", killed.elapsed()));
         assert_eq!(ua.tags().len(), 1, "the owner's own tag");
         cluster.finish();

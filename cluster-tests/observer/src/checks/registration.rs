@@ -7,6 +7,7 @@ use callring_sip::Method;
 
 use super::judge::{Failure, Judge};
 use crate::call::Call;
+use crate::event::Fault;
 use crate::exemption::Exemption;
 use crate::leg::{Leg, Transaction};
 use crate::report::Check;
@@ -62,6 +63,14 @@ pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>, bindings: &Bindings<
             period.began <= registered && sides[0] != sides[1]
         });
         let split = is_on_other_side.then_some(Exemption::BothSidesServed);
+        let faults = judge.faults;
+        let has_restarted = faults.affecting(call.began, at).any(|period| {
+            let mut others = faults.during(period.began, period.ended.min(at));
+            nodes[1].is_some_and(|node| period.cuts_off(node))
+                && call.began <= period.reconnected()
+                && others.any(|other| matches!(other.fault, Fault::Kill))
+        });
+        let split = split.or(has_restarted.then_some(Exemption::RestartedWhileCutOff));
         let failure = Failure {
             check: Check::RegistrationLost,
             at,
