@@ -442,6 +442,11 @@ impl FailureDetector {
         Some(if early > self.ran_at { early } else { deadline })
     }
 
+    /// Returns whether no reply is outstanding.
+    pub(super) fn awaits_nothing(&self) -> bool {
+        self.awaited.is_empty()
+    }
+
     /// Runs the timeouts that are due. `stalled` means that this member has just stalled.
     pub(crate) fn expire(&mut self, stalled: bool, now: Instant) -> Timeouts {
         self.end_grace_period(now);

@@ -157,6 +157,9 @@ impl IndirectPaths {
 
     /// Returns when the next search starts or the next step is due.
     pub(super) fn next_deadline(&self, detector: &FailureDetector) -> Option<Instant> {
+        if self.all.is_empty() && detector.awaits_nothing() {
+            return None;
+        }
         let overdue = detector.overdue();
         let new = overdue.filter(|(shard, _)| !self.all.contains_key(shard));
         let steps = self.all.values().filter_map(|path| path.due);

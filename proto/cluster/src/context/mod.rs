@@ -98,6 +98,14 @@ pub(crate) struct ClusterContext<H> {
     pub(crate) rng: Rng,
 }
 
+/// Returns the earlier of two optional deadlines.
+fn earlier(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
+    match (one, other) {
+        (Some(one), Some(other)) if other.as_nanos() < one.as_nanos() => Some(other),
+        _ => one.or(other),
+    }
+}
+
 impl<H> ClusterContext<H> {
     /// Creates the context of a shard that has no links.
     pub(crate) fn new(
@@ -176,10 +184,7 @@ impl<H> ClusterContext<H> {
         let sends = |_: &Instant| !self.detector.is_isolated();
         let lingering = self.streams.lingering.filter(sends);
         let paths = self.paths.next_deadline(&self.detector).filter(sends);
-        [timer, silence, lingering, paths]
-            .into_iter()
-            .flatten()
-            .min()
+        earlier(earlier(timer, silence), earlier(lingering, paths))
     }
 
     // ---- views and links ----

@@ -51,5 +51,10 @@ impl<K: Copy + Ord> Deadlines<K> {
 
 /// Returns the earliest of some optional deadlines.
 pub(crate) fn earliest<const N: usize>(deadlines: [Option<Instant>; N]) -> Option<Instant> {
-    deadlines.into_iter().flatten().min()
+    // This runs after every input, and a loop takes far fewer instructions than `flatten`.
+    let mut earliest = u64::MAX;
+    for deadline in &deadlines {
+        earliest = earliest.min(deadline.map_or(u64::MAX, Instant::as_nanos));
+    }
+    (earliest != u64::MAX).then_some(Instant::from_nanos(earliest))
 }
