@@ -92,6 +92,13 @@ impl<H> Cluster<H> {
         self.run_pending(now);
     }
 
+    /// Returns whether the call has ended, and is remembered only for an absent member (rule 20).
+    #[must_use]
+    pub fn is_kept_for_absent(&self, key: CallId, now: Instant) -> bool {
+        let owned = self.records.owned(key);
+        owned.is_some_and(|owned| owned.is_kept_for_absent(now))
+    }
+
     /// Returns the revision of an owned call's CDR.
     #[must_use]
     pub fn cdr_revision(&self, key: CallId) -> u32 {

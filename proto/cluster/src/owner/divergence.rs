@@ -93,6 +93,13 @@ impl<H> OwnedCall<H> {
         divergence.map_or(&[], |one| &one.lineage.absent)
     }
 
+    /// Returns whether this is a tombstone that only an absent holder still needs.
+    pub(crate) fn is_kept_for_absent(&self, now: Instant) -> bool {
+        self.record.has_ended()
+            && !self.absent().is_empty()
+            && u128::from(self.age_ms(now)) >= T1_X64.as_millis()
+    }
+
     /// Returns the revision of the call's CDR.
     pub(crate) fn revision(&self) -> u32 {
         let divergence = self.divergence.as_ref();

@@ -65,6 +65,9 @@ impl ScanFilter for CallFilter {
     }
 
     fn read(&self, inspector: &Inspector<'_>, key: CallId, now: Instant) -> Option<CallSummary> {
+        if inspector.cx.cluster.is_kept_for_absent(key, now) {
+            return None;
+        }
         inspector.summary(key, now).filter(|line| self.takes(line))
     }
 }
