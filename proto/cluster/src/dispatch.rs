@@ -22,7 +22,7 @@ use crate::replica::{DeferredClaims, PendingMerges, ReplicaHandler};
 use crate::sabotage::{Break, Sabotage};
 use crate::setup::{SetupHandler, SetupState};
 use crate::view::View;
-use crate::wire::{Address, Forwarded, Frame, NotOwner, Pong, Promise, Relay};
+use crate::wire::{Address, Forwarded, Frame, NotOwner, Pong, Promise, Relay, ReservationResult};
 use crate::work_queue::Work;
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::map::KeyedState;
@@ -187,9 +187,9 @@ impl<H> Cluster<H> {
             let Some(ballot) = self.records.get(key).map(|entry| entry.promised) else {
                 continue;
             };
-            let is_early = self.records.owned(key).is_some_and(OwnedCall::is_early);
-            if is_early || self.setup.is_undecided(key) {
-                // No other member knows the call, so it simply moves to the new incarnation.
+            let is_new = |owned: &OwnedCall<H>| owned.is_early() || owned.is_tentative();
+            if self.records.owned(key).is_some_and(is_new) || self.setup.is_undecided(key) {
+                // Nothing depends on its record yet, so it simply moves to the new incarnation.
                 if let Some(entry) = self.records.get_mut(key) {
                     entry.promised.owner = me;
                 }
@@ -355,6 +355,16 @@ impl<H> Cluster<H> {
         if let Frame::Vouched(reply) = frame {
             self.maintenance().on_witness_reply(from.member, reply, now);
         }
+        if let Frame::Verdicts(verdicts) = &frame {
+            for verdict in &verdicts.verdicts {
+                let owned = self.records.owned(verdict.key);
+                if verdict.judgement != ReservationResult::First
+                    && owned.is_some_and(|owned| owned.is_overdue(&self.cx, now))
+                {
+                    self.setup.forgo_disputes(verdict.key);
+                }
+            }
+        }
         self.setup().on_frame(from, frame, now);
     }
 
@@ -476,12 +486,6 @@ impl<H> Cluster<H> {
     }
 
     fn tick_setup(&mut self, now: Instant) {
-        let (cx, setup, records) = (&mut self.cx, &mut self.setup, &self.records);
-        let is_lone = |key| records.owned(key).is_some_and(OwnedCall::is_unacknowledged);
-        let given_up = SetupHandler { cx, setup }.give_up_unacknowledged(is_lone, now);
-        for key in given_up {
-            self.owner().discard(key, now);
-        }
         let is_early = |key| self.records.owned(key).is_some_and(OwnedCall::is_early);
         let (cx, setup) = (&mut self.cx, &mut self.setup);
         SetupHandler { cx, setup }.tick(is_early, now);
@@ -608,6 +612,8 @@ impl<H> Cluster<H> {
                 }
                 Work::Merge(key, to) => self.replicas().request_merge(key, to, now),
                 Work::InheritReservation(key) => self.setup().inherit_reservation(key, now),
+                Work::ArbitrateAgain(key, since) => self.setup().arbitrate_again(key, since, now),
+                Work::Granted(key) => self.owner().on_granted(key, now),
             }
         }
     }

@@ -80,14 +80,25 @@ impl<H> OwnerHandler<'_, H> {
         }
     }
 
-    /// Removes an owned call and its held outputs, as if a replica had taken it over.
-    pub(crate) fn discard(&mut self, key: CallId, now: Instant) {
-        if let Some(ballot) = self.records.owned(key).map(|one| one.record().ballot) {
-            let reports = self.cx.discarded.len();
-            self.yield_to(key, ballot, now);
-            self.cx.discarded.truncate(reports);
-            self.records.remove(key);
+    /// Continues a tentative call whose reservation has been granted again (SIP.md S3.9).
+    pub(crate) fn on_granted(&mut self, key: CallId, now: Instant) {
+        if let Some(owned) = self.records.owned_mut(key) {
+            owned.on_granted(self.cx, now);
         }
+    }
+
+    /// Removes a tentative call and its held outputs, and releases its replicas. A tombstone could
+    /// end the call at a replica that has taken it over.
+    pub(crate) fn withdraw(&mut self, key: CallId, now: Instant) {
+        let Some(record) = self.records.owned(key).map(|one| one.record().clone()) else {
+            return;
+        };
+        let reports = self.cx.discarded.len();
+        self.yield_to(key, record.ballot, now);
+        self.cx.discarded.truncate(reports);
+        self.records.remove(key);
+        self.records.set_mark(key, record.rank());
+        self.cx.release_listed(&record, record.rank(), now);
     }
 
     /// Removes a named record whose state has expired (NAMES.md N7).  The next write recreates it.

@@ -13,6 +13,7 @@
 
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use callring_base::ids::{Ballot, CallId, MemberId};
+use callring_base::time::Instant;
 
 /// Work that one handler has queued for another.
 #[derive(Debug)]
@@ -57,6 +58,10 @@ pub(super) enum Work {
     Merge(CallId, MemberId),
     /// A call was taken over, so inherit its reservation.
     InheritReservation(CallId),
+    /// The first record of a call has been uncommitted since this time (SIP.md S3.9).
+    ArbitrateAgain(CallId, Instant),
+    /// The reservation of such a call has been granted again.
+    Granted(CallId),
 }
 
 /// The pending work. Work that one item causes runs before the next item.

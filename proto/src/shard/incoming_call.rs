@@ -284,12 +284,18 @@ pub(crate) fn send_fallback(cx: &mut ShardContext, key: CallId, end: &[u8]) {
 
 /// Responds to an INVITE that this member has given up while it was cut off (SIP.md S3.8), unless
 /// its caller retransmits or another ingress has submitted it elsewhere.
-pub(crate) fn reject_held(cx: &mut ShardContext, key: CallId, setup: &PendingSetup, end: &[u8]) {
+pub(crate) fn reject_held(
+    cx: &mut ShardContext,
+    key: CallId,
+    (setup, has_responded): (&PendingSetup, bool),
+    end: &[u8],
+) {
     let me = cx.node.me().node;
-    let is_ours = |fallback: FallbackResponse| fallback.flow.ingress == me;
+    let may_wait = has_responded || cx.cluster.is_early(key);
+    let is_due = |FallbackResponse { flow, .. }| flow.ingress == me && (may_wait || flow.is_stream());
     match &setup.invite {
-        // The caller knows the To tag, and gets the same response as from the arbiters.
-        None if postcard::from_bytes(end).is_ok_and(is_ours) => send_fallback(cx, key, end),
+        // The caller may know the To tag, and gets the same response as from the arbiters.
+        None if postcard::from_bytes(end).is_ok_and(is_due) => send_fallback(cx, key, end),
         Some((flow, bytes)) if flow.ingress == me && flow.is_stream() => {
             if let Ok(invite) = Message::parse(bytes.clone()) {
                 cx.reject_unavailable(&invite, flow, "cut_off");

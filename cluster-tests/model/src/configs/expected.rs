@@ -21,7 +21,7 @@ pub(crate) fn expected(name: &str) -> Expected {
     }
     let holds = [
         "B ", "S kept", "F kept", "W ", "H fixed", "N kept", "N duty", "NW ", "R kept", "E kept",
-        "G kept", "V kept", "P kept",
+        "G kept", "V kept", "P kept", "U kept",
     ];
     if holds.iter().any(|letter| name.starts_with(letter)) {
         Expected::Holds
@@ -114,6 +114,9 @@ const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("P -committed", Invariants::ROLLED_BACK, 200_000),
     ("P -lease", Invariants::CSEQ, 200_000),
     ("P -keep_ends", Invariants::RESURRECTION, 200_000),
+    ("U -contact", Invariants::RINGS_AGAIN, 1000),
+    ("U -arbitrate", Invariants::RINGS_AGAIN, 1000),
+    ("U -expire", Invariants::RINGS_AGAIN, 1000),
     ("G -search", Invariants::TWO_OWNERS, 100_000),
     ("G -early", Invariants::LATE_ADOPTION, 100_000),
     ("G -deadline", Invariants::LATE_ADOPTION, 100_000),

@@ -12,6 +12,7 @@
 //! - P: a call across a partition and its heal.
 //! - R: recovery from stores.
 //! - S: call setup.
+//! - U: a first record whose owner is unplugged.
 //! - W and X: random walks of B and C with all events enabled.
 
 pub(crate) mod expected;
@@ -52,6 +53,7 @@ pub(crate) fn all() -> Vec<Configuration> {
         submodels::recoveries,
         submodels::early_adoptions,
         submodels::indirect_paths,
+        submodels::first_records,
         submodels::stream_hosts,
         submodels::divergences,
     ] {

@@ -3,7 +3,7 @@
 use super::table::{ALL, Method, Table, with};
 use crate::invariant::Invariants;
 use crate::rules::Rules;
-use crate::{divergence, duplicate_invite, early_adoption, setup, stores, stream_host, witnesses};
+use crate::{divergence, duplicate_invite, early_adoption, first_record, setup, stores, stream_host, witnesses};
 
 pub(super) fn setups(table: &mut Table) {
     let mut add = |what, rules| {
@@ -155,6 +155,23 @@ pub(super) fn indirect_paths(table: &mut Table) {
         let wanted = Invariants::TWO_OWNERS.and(Invariants::LOST_OR_FORKED);
         let wanted = wanted.and(Invariants::LATE_ADOPTION.and(Invariants::UNSERVED));
         table.add(name, Method::Witnesses(rules), Rules::kept(), wanted);
+    }
+}
+
+pub(super) fn first_records(table: &mut Table) {
+    let kept = first_record::Rules {
+        contact: true,
+        arbitrate: true,
+        expire: true,
+    };
+    for (name, rules) in [
+        ("U kept", kept),
+        ("U -contact", with!(kept, contact: false)),
+        ("U -arbitrate", with!(kept, arbitrate: false)),
+        ("U -expire", with!(kept, expire: false)),
+    ] {
+        let method = Method::FirstRecord(rules);
+        table.add(name, method, Rules::kept(), Invariants::RINGS_AGAIN);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::invariant::Invariants;
 use crate::rules::Rules;
-use crate::{divergence, duplicate_invite, early_adoption, setup, stores, stream_host, witnesses};
+use crate::{divergence, duplicate_invite, early_adoption, first_record, setup, stores, stream_host, witnesses};
 
 /// Copies a set of rules and changes some of its fields.
 macro_rules! with {
@@ -29,6 +29,8 @@ pub(crate) enum Method {
     Adoption(early_adoption::Rules),
     /// A search of indirect paths.
     Witnesses(witnesses::Rules),
+    /// The model of a first record whose owner is unplugged.
+    FirstRecord(first_record::Rules),
     /// A search of the audio streams of one call.
     StreamHost(stream_host::Rules),
     /// The model of a call across a partition.

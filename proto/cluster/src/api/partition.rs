@@ -46,6 +46,16 @@ impl<H> Cluster<H> {
         self.cx.initiative.poll_probe(now)
     }
 
+    /// Removes a call whose reservation was denied, if no output has depended on its record (SIP.md
+    /// S3.9). Returns whether it did.
+    pub fn withdraw(&mut self, key: CallId, now: Instant) -> bool {
+        let is_tentative = self.records.owned(key).is_some_and(OwnedCall::is_tentative);
+        if is_tentative {
+            self.owner().withdraw(key, now);
+        }
+        is_tentative
+    }
+
     /// Notes that the call's current version follows a message from an endpoint or an operator.
     pub fn note_served(&mut self, key: CallId) {
         let is_cut_off = self.cx.initiative.is_in_minority();

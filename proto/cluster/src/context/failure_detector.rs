@@ -120,6 +120,12 @@ impl FailureDetector {
         self.floor.max(contact.rtt.unwrap_or_default() * 8)
     }
 
+    /// Returns the time after which `shard` can find this member silent.
+    pub(crate) fn least_silence(&self, shard: MemberShard) -> Duration {
+        let contact = self.contacts.get(&shard);
+        contact.map_or(self.floor, |contact| self.base_timeout(contact))
+    }
+
     fn silence(&self, contact: &ContactState) -> Duration {
         if contact.received.is_none() {
             return self.floor * FIRST_CONTACT_FACTOR;

@@ -45,6 +45,8 @@ pub(crate) struct Initiative {
     resumes_at: Option<Instant>,
     /// When the previous minority ended.
     regained_at: Option<Instant>,
+    /// The shard polls for probes. Without them, the lack of contact proves nothing.
+    can_probe: bool,
 }
 
 impl Initiative {
@@ -105,12 +107,10 @@ impl Initiative {
         })
     }
 
-    /// Returns whether probes have had no response for `span`. Asks for a probe without contact.
-    pub(crate) fn has_probed_in_vain(&mut self, span: Duration, now: Instant) -> bool {
-        self.check_contact();
-        let minority = self.minority.as_ref();
-        let probes = minority.and_then(|one| one.probes.filter(|_| one.contact_from.is_none()));
-        probes.is_some_and(|(first, _)| now.since(first) >= span)
+    /// Returns whether neither another node nor an endpoint responds. Asks for a probe if so.
+    pub(super) fn seems_unplugged(&mut self) -> bool {
+        let is_alone = self.minority.as_ref().is_some_and(|one| one.responding <= 1);
+        is_alone && self.can_probe && !self.check_contact()
     }
 
     /// Notes a message from an endpoint of a call. Returns whether contact has just begun to count.
@@ -137,6 +137,7 @@ impl Initiative {
 
     /// Returns whether endpoints should be probed now.
     pub(crate) fn poll_probe(&mut self, now: Instant) -> bool {
+        self.can_probe = true;
         let Some(minority) = self.minority.as_mut().filter(|one| one.wants_probe) else {
             return false;
         };

@@ -416,6 +416,12 @@ impl<H> ClusterContext<H> {
         }
     }
 
+    /// Returns whether no other node responds, and no endpoint has since they stopped.
+    pub(crate) fn seems_unplugged(&mut self, now: Instant) -> bool {
+        self.update_initiative(now);
+        self.initiative.seems_unplugged() && !self.sabotage.reverts(Revert::ActsWhileCutOff)
+    }
+
     /// Returns whether this member may claim a call of `owner` without such a message.
     pub(crate) fn may_claim(&mut self, owner: MemberId, key: CallId, now: Instant) -> bool {
         let is_reverted = self.sabotage.reverts(Revert::ActsWhileCutOff);

@@ -122,7 +122,6 @@ impl<H> OwnedCall<H> {
             return false;
         }
         self.acks.insert(member, version, stamp);
-        self.was_acknowledged = true;
         true
     }
 
@@ -162,11 +161,25 @@ impl<H> OwnedCall<H> {
         }
     }
 
+    /// Returns whether a version that meets the commit condition may be committed. A member that
+    /// reaches neither members nor endpoints would only pile up steps that nobody sees (rule 36).
+    fn may_commit(&mut self, cx: &mut ClusterContext<H>, alone: bool, now: Instant) -> bool {
+        let key = self.record.key;
+        if alone && !key.is_name() && cx.seems_unplugged(now) {
+            cx.retry_initiative(key, now);
+            return false;
+        }
+        !self.is_tentative() || self.settle_first_record(cx, alone, now)
+    }
+
     /// Advances the committed version, and releases the outputs that it covers. Returns `false`
     /// while a new ballot is still activating (rule 14).
     pub(super) fn commit(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
         let mut stale = Members::new();
-        let (committed, alone) = self.commit_point(cx, now, &mut stale);
+        let (mut committed, alone) = self.commit_point(cx, now, &mut stale);
+        if committed > self.committed && !self.may_commit(cx, alone, now) {
+            committed = self.committed;
+        }
         // A committed version stays committed when its acks age. Replies about a named record need
         // fresh acks, however, because the reader may also query other members (NAMES.md N9).
         self.committed = self.committed.max(committed);

@@ -6,6 +6,7 @@
 
 mod commit;
 mod divergence;
+mod first_record;
 mod gate;
 mod named_record;
 mod reconfigure;
@@ -16,6 +17,7 @@ use bytes::Bytes;
 use self::commit::Acks;
 use self::divergence::Divergence;
 pub use self::divergence::{Fork, Reconciled};
+use self::first_record::FirstRecord;
 pub(super) use self::gate::Gate;
 use self::transient::{LazyTransient, TransientState};
 use crate::context::{ClusterContext, ClusterTimer, ENDED, ReleaseMark};
@@ -62,8 +64,7 @@ pub(super) struct OwnedCall<H> {
     stage: Stage,
     /// The call needs replicas but no member is available. It stays [`Stage::Early`] until one is.
     unshared: bool,
-    /// Some replica has acknowledged a version.
-    was_acknowledged: bool,
+    first_record: FirstRecord,
     /// A message from an endpoint or an operator has caused a version that was not committed when
     /// the current one was made, or the current one.
     is_serving: bool,
@@ -78,7 +79,7 @@ pub(super) struct OwnedCall<H> {
     transient: LazyTransient,
     /// Set once the call has changed owner or has had an absent holder. `record` is bare.
     divergence: Option<Box<Divergence>>,
-    /// When an output was last released.
+    /// When an output was last released. [`FirstRecord`] gives its meaning before that.
     released_at: Instant,
     /// When the call ended. Its tombstone is purged 64*T1 later.
     pub(super) ended_at: Option<Instant>,
@@ -106,7 +107,7 @@ impl<H> OwnedCall<H> {
             at: now,
             stage,
             unshared: false,
-            was_acknowledged: false,
+            first_record: FirstRecord::Settled,
             is_serving: false,
             busy: false,
             acks: Acks::default(),
@@ -186,11 +187,6 @@ impl<H> OwnedCall<H> {
         self.stage == Stage::Early
     }
 
-    /// Returns whether the call has a first record, which may have reached no other member.
-    pub(crate) fn is_unacknowledged(&self) -> bool {
-        self.stage == Stage::Active && self.record.ballot.epoch == 1 && !self.was_acknowledged
-    }
-
     /// Returns whether the call is unreplicated only because no other member was available.
     pub(crate) fn is_unshared(&self) -> bool {
         self.unshared
@@ -252,6 +248,9 @@ impl<H> OwnedCall<H> {
         }
         self.record.end = self.record.end.max(end);
         let key = self.record.key;
+        if self.stage == Stage::Early && !self.unshared {
+            (self.first_record, self.released_at) = (FirstRecord::Written, now);
+        }
         self.start_replication(cx);
         if end != Ending::No {
             let early = cx.breaks(Break::PurgeEarly);

@@ -14,6 +14,7 @@ use super::placement::KeptRequest;
 use crate::effect::Effect;
 use crate::sabotage::Revert;
 use crate::wire::{InviteOutcome, ReservationResult};
+use crate::work_queue::Work;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::limits::{T1, T1_X64};
 use callring_base::time::{Duration, Instant};
@@ -21,9 +22,6 @@ use callring_base::time::{Duration, Instant};
 /// How long a new INVITE is held during a stall or isolation. By then a caller may have failed over
 /// with another branch (RFC 3263 4.3), and that call may even have ended.
 const HOLD_MAX: Duration = Duration::from_secs(4);
-
-/// How long a member probes for contact before it drops a call that no other member has.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(2);
 
 impl<H> SetupHandler<'_, H> {
     fn serves_held(&self) -> bool {
@@ -93,37 +91,20 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    /// Gives up the calls that were being set up when this member lost both the others and the
-    /// endpoints, and returns them. The others have responded to their INVITEs or served them.
-    pub(crate) fn give_up_unacknowledged(
-        &mut self,
-        is_unacknowledged: impl Fn(CallId) -> bool,
-        now: Instant,
-    ) -> Vec<CallId> {
-        let since = self.setup.minority_since;
-        let Some(since) = since.filter(|_| !self.serves_held()) else {
-            return Vec::new();
+    /// Arbitrates a call again whose first record has been uncommitted `since` (SIP.md S3.9). Its
+    /// INVITE counts as held from then.
+    pub(crate) fn arbitrate_again(&mut self, key: CallId, since: Instant, now: Instant) {
+        let own = self.setup.own.get_mut(&key);
+        let Some(own) = own.filter(|own| !own.reservation.end.is_empty()) else {
+            // The call has no other arbiter, or its caller has a final response.
+            return self.cx.work.add(Work::Granted(key));
         };
-        let own = self.setup.own.iter();
-        let before = own.filter(|(_, own)| own.was_granted || own.open_since <= since);
-        let keys = before.map(|(key, _)| *key);
-        let mut keys: Vec<_> = keys.filter(|key| is_unacknowledged(*key)).collect();
-        let initiative = &mut self.cx.initiative;
-        if keys.is_empty() || !initiative.is_in_minority() {
-            return Vec::new();
-        }
-        if !initiative.has_probed_in_vain(UNACKNOWLEDGED_MAX, now) {
-            return Vec::new();
-        }
-        keys.sort_unstable();
-        for key in &keys {
-            tracing::debug!(?key, "giving up a call that no other member has");
-            self.cx.stats.dropped += 1;
-            self.setup.own.remove(key);
-            self.setup.undecided.remove(key);
-            self.setup.table.set_outcome(*key, InviteOutcome::Over, now);
-        }
-        keys
+        own.reopen(since);
+        (own.was_granted, own.is_tentative) = (false, true);
+        self.setup.undecided.insert(key);
+        self.cx.effects.push(Effect::Unsure { key });
+        self.advance_reservation(key, now);
+        self.start_ticking(now);
     }
 
     /// Withdraws an undecided reservation, and ends its call.

@@ -118,20 +118,15 @@ impl SetupState {
         asked
     }
 
-    /// Reopens the granted reservations that have no final response, and returns their keys. Local
-    /// decisions are discarded, because other members may have skipped this one.
+    /// Reopens the granted reservations that have no final response, and returns their keys.
     fn reopen(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) -> Vec<CallId> {
         let mut open = Vec::new();
         for (key, own) in self.own.iter_mut() {
-            let reopens = own.decided && !own.reservation.end.is_empty() && is_early(*key);
-            if reopens {
-                (own.decided, own.was_granted, own.open_since) = (false, true, now);
-                open.push(*key);
-            }
             if !own.decided {
-                (own.granted_locally, own.asked, own.in_doubt) = (false, None, true);
-                own.abstained.clear();
-                own.rejected.clear();
+                own.forget_verdicts();
+            } else if !own.reservation.end.is_empty() && is_early(*key) {
+                own.reopen(now);
+                open.push(*key);
             }
         }
         open.sort_unstable();
@@ -153,6 +148,13 @@ impl SetupState {
             self.undecided.insert(key);
         }
         revoked
+    }
+
+    /// Stops a call whose first record is overdue from displacing another at the arbiters.
+    pub(super) fn forgo_disputes(&mut self, key: CallId) {
+        if let Some(own) = self.own.get_mut(&key) {
+            own.is_tentative = true;
+        }
     }
 
     /// Returns whether this member's reservation awaits a verdict. Nothing has been sent with its

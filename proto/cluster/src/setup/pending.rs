@@ -23,6 +23,8 @@ pub(super) struct OwnReservation {
     pub(super) open_since: Instant,
     /// It has been undecided during a grace period (rule 26).
     pub(super) in_doubt: bool,
+    /// The call's first record is overdue, so another call of the INVITE takes precedence.
+    pub(super) is_tentative: bool,
     /// Arbiters that abstained (rule 27).
     pub(super) abstained: Vec<MemberId>,
     /// The arbiter whose verdict is awaited, and when it was asked.
@@ -51,6 +53,7 @@ impl OwnReservation {
             was_granted: false,
             open_since: now,
             in_doubt: false,
+            is_tentative: false,
             abstained: Vec::new(),
             asked: None,
             granted_locally: false,
@@ -70,6 +73,19 @@ impl OwnReservation {
             was_granted: true,
             ..Self::new(reservation, Arbiters::new(), now)
         }
+    }
+
+    /// Makes a granted reservation undecided again, as of `since`.
+    pub(super) fn reopen(&mut self, since: Instant) {
+        (self.decided, self.was_granted, self.open_since) = (false, true, since);
+        self.forget_verdicts();
+    }
+
+    /// Discards the local decisions, because other members may have skipped this one.
+    pub(super) fn forget_verdicts(&mut self) {
+        (self.granted_locally, self.asked, self.in_doubt) = (false, None, true);
+        self.abstained.clear();
+        self.rejected.clear();
     }
 
     /// Returns the result that follows from the verdict of `from`, the member that was asked.

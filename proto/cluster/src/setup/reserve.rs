@@ -7,6 +7,7 @@ use super::pending::{Arbiters, OwnReservation};
 use super::{AUTHENTICATED, SetupHandler};
 use crate::effect::Effect;
 use crate::wire::{Abstention, InviteOutcome, Reservation, ReservationResult, Verdicts};
+use crate::work_queue::Work;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::limits::T1;
 use callring_base::time::{Duration, Instant};
@@ -179,6 +180,9 @@ impl<H> SetupHandler<'_, H> {
         tracing::debug!(?key, judgement = ?result, asked = ?own.asked, "INVITE reservation decided");
         if result == ReservationResult::First {
             own.decided = true;
+            if std::mem::take(&mut own.is_tentative) {
+                self.cx.work.add(Work::Granted(key));
+            }
             for (member, other) in std::mem::take(&mut own.disputes) {
                 self.dispute(member, key, other);
             }
@@ -222,7 +226,7 @@ impl<H> SetupHandler<'_, H> {
             };
             // Rule 27: after a stall this member may ask the wrong arbiters, so any objection
             // counts.
-            let after_stall = in_grace && !own.decided && !own.was_granted;
+            let after_stall = (in_grace || own.is_tentative) && !own.decided && !own.was_granted;
             if after_stall
                 && matches!(
                     result,
@@ -237,7 +241,8 @@ impl<H> SetupHandler<'_, H> {
                 continue;
             }
             // After a partition, a ringing call must not displace one that the other side answered.
-            let may_dispute = self.setup.minority_since.is_none() || own.reservation.end.is_empty();
+            let may_be_stale = self.setup.minority_since.is_some() || own.is_tentative;
+            let may_dispute = !may_be_stale || own.reservation.end.is_empty();
             match result {
                 _ if !own.decided && own.asked.is_some_and(|(member, _)| member == from) => {
                     let resolved = own.resolve_verdict(from, result);

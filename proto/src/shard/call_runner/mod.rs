@@ -147,7 +147,7 @@ impl CallRunner<'_> {
                 match &mut self.call.pending_setup {
                     // SIP.md S3.5: the caller must retransmit until another member knows the call.
                     Some(setup) if !flow.is_stream() => setup.trying = Some((flow, bytes)),
-                    _ => self.cx.sender().send_trying(self.key, flow, bytes, now),
+                    _ => self.send_trying(flow, bytes, now),
                 }
             }
             Effect::Send { flow, bytes } => self.send(leg, flow, bytes, now),
@@ -160,6 +160,21 @@ impl CallRunner<'_> {
             Effect::Event(event) => self.deliver_event(leg, app_event(*event), now),
         }
         None
+    }
+
+    /// Sends 100 Trying once the request is replicated. The caller stops retransmitting on a 100,
+    /// so a successor must know of the request.
+    pub(crate) fn send_trying(&mut self, flow: Flow, bytes: Bytes, now: Instant) {
+        let cluster = &mut self.cx.cluster;
+        if cluster.is_in_doubt() {
+            return; // another member may have the call
+        }
+        if cluster.is_committed(self.key) {
+            self.call.has_responded = true;
+            self.cx.sender().send_sip(Some(self.key), flow, bytes);
+        } else if !cluster.is_holding(self.key) {
+            cluster.hold(self.key, GatedOutput::Stateless(flow, bytes), true, now);
+        }
     }
 
     /// Sends a message that has passed the gate.
@@ -200,6 +215,7 @@ impl CallRunner<'_> {
                 flow = budget.reply_flow.clone();
             }
         }
+        self.call.has_responded |= leg == LegId::FIRST;
         self.cx.sender().send_sip(Some(self.key), flow, bytes);
     }
 

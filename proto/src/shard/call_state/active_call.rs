@@ -74,6 +74,8 @@ pub(crate) struct ActiveCall {
     pub(crate) last_poll: (Instant, u8),
     /// Whether the application has faulted. It receives no further events.
     pub(crate) faulted: bool,
+    /// Whether this member has sent the caller anything, after which it stops retransmitting.
+    pub(crate) has_responded: bool,
     /// Why the application rejected the last signal.
     pub(crate) signal_rejection: Option<SignalRejection>,
     /// The application's requests that cannot be sent yet.
@@ -246,6 +248,7 @@ impl ActiveCall {
             kept: Vec::new(),
             last_poll: (now, 0),
             faulted: false,
+            has_responded: false,
             signal_rejection: None,
             deferred: Vec::new(),
             ended_peers: Vec::new(),

@@ -47,7 +47,7 @@ impl CallsHandler<'_> {
         }
         let mut again = runner.write_record(true, now);
         if let Some((flow, bytes)) = setup.trying {
-            self.cx.sender().send_trying(key, flow, bytes, now);
+            runner.send_trying(flow, bytes, now);
         }
         for (outgoing, by_timer) in setup.held {
             again |= self.submit(key, outgoing, by_timer, now);
@@ -69,7 +69,7 @@ impl CallsHandler<'_> {
         let transaction = runner.call.index.invite.clone();
         if runner.cx.cluster.is_early(key) {
             runner.cx.cluster.forget(key);
-        } else {
+        } else if !runner.cx.cluster.withdraw(key, now) {
             runner.abandon(now);
         }
         self.drop_call(key, now);

@@ -244,12 +244,9 @@ impl Shard {
 
     /// Responds to the caller of a call whose owner has failed, or that this member has given up.
     fn on_setup_failed(&mut self, key: CallId, fallback: &[u8]) {
-        match self
-            .calls
-            .get(key)
-            .and_then(|call| call.pending_setup.as_deref())
-        {
-            Some(setup) => incoming_call::reject_held(&mut self.cx, key, setup, fallback),
+        let call = self.calls.get(key);
+        match call.and_then(|call| Some((call.pending_setup.as_deref()?, call.has_responded))) {
+            Some(held) => incoming_call::reject_held(&mut self.cx, key, held, fallback),
             None => incoming_call::send_fallback(&mut self.cx, key, fallback),
         }
     }

@@ -411,9 +411,6 @@ impl Shard {
         self.orphans.on_timeout(&mut self.cx, now);
         self.probes.on_timeout(&mut self.cx, now);
         self.discarded.on_timeout(&mut self.cx, now);
-        if self.cx.cluster.poll_contact_probe(now) {
-            self.contact_probes.send(&mut self.cx, now);
-        }
         self.requests.expire(&mut self.cx, now);
         if self.scans.next_deadline().is_some_and(|at| at <= now) {
             self.advance_scans(now);
@@ -452,6 +449,9 @@ impl Shard {
             }
             match self.cx.cluster.poll_effect(now) {
                 Some(effect) => self.on_effect(effect, now),
+                None if self.cx.cluster.poll_contact_probe(now) => {
+                    self.contact_probes.send(&mut self.cx, now);
+                }
                 None => {
                     let Some(event) = self.cx.cluster.poll_probe() else {
                         let counts = self.calls.poll_counts(now);

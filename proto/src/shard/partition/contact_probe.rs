@@ -39,9 +39,7 @@ fn next_hops(cx: &ShardContext, record: &Record, now: Instant) -> Vec<Flow> {
         let routed = request_in(dialog, Method::Options, &flow, "z9hG4bK");
         Some(routed.map_or(flow, |(flow, _)| flow))
     });
-    // A flow of another member would need that member.
-    hops.filter(|flow| flow.ingress == cx.node.me().node)
-        .collect()
+    hops.collect()
 }
 
 impl ContactProbes {
@@ -53,16 +51,19 @@ impl ContactProbes {
         self.round += 1;
         let first = self.round.checked_rem(calls.len()).unwrap_or(0);
         calls.rotate_left(first);
-        let mut flows: Vec<Flow> = Vec::new();
+        let (mut flows, mut knows_endpoint) = (Vec::<Flow>::new(), false);
         for flow in calls.into_iter().flat_map(|one| next_hops(cx, one, now)) {
-            if flows.iter().all(|other| other.remote != flow.remote) {
+            knows_endpoint = true;
+            // A flow of another member would need that member.
+            let is_own = flow.ingress == cx.node.me().node;
+            if is_own && flows.iter().all(|other| other.remote != flow.remote) {
                 flows.push(flow);
             }
             if flows.len() == ADDRESSES_MAX {
                 break;
             }
         }
-        if flows.is_empty() {
+        if !knows_endpoint {
             cx.cluster.on_endpoint_contact(now);
         }
         for flow in flows {

@@ -13,7 +13,7 @@ use super::stateless_response::{build_stateless, retry_after};
 use crate::io::Output;
 use crate::shard::allow::without_refer;
 use crate::shard::common::{
-    GatedCluster, GatedOutput, Identifiers, LocalNode, Outbox, ShardStats, label,
+    GatedCluster, Identifiers, LocalNode, Outbox, ShardStats, label,
 };
 use callring_app::{Apps, PeerTable};
 use callring_base::flow::{Flow, Transport};
@@ -84,20 +84,6 @@ impl Sender<'_> {
                 self.cluster.send_egress(member, key, egress);
             }
             _ => self.outbox.push(Output::Sip { flow, bytes }),
-        }
-    }
-
-    /// Sends 100 Trying once the request is replicated. The caller stops retransmitting on a 100,
-    /// so a successor must know of the request.
-    pub(crate) fn send_trying(&mut self, key: CallId, flow: Flow, bytes: Bytes, now: Instant) {
-        if self.cluster.is_in_doubt() {
-            return; // another member may have the call
-        }
-        if self.cluster.is_committed(key) {
-            self.send_sip(Some(key), flow, bytes);
-        } else if !self.cluster.is_holding(key) {
-            let trying = GatedOutput::Stateless(flow, bytes);
-            self.cluster.hold(key, trying, true, now);
         }
     }
 

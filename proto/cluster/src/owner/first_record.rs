@@ -1,0 +1,83 @@
+//! Guards the first record of a new call (SIP.md S3.9).
+//!
+//! Until another member has that record, the others can start the call again or respond to its
+//! caller, and no ballot fences this owner. A commit that comes late therefore needs a new verdict
+//! of the arbiters. The gate stays closed meanwhile, so a call that loses has had no effect.
+
+use super::OwnedCall;
+use crate::context::ClusterContext;
+use crate::sabotage::Revert;
+use crate::work_queue::Work;
+use callring_base::limits::T1;
+use callring_base::time::{Duration, Instant};
+
+/// How far the first record of a call has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FirstRecord {
+    /// It is committed, or the call needs no guard.
+    Settled,
+    /// It was written at `released_at`.
+    Written,
+    /// The arbiters are being asked again.
+    InDoubt,
+    /// They granted the reservation again at `released_at`.
+    Granted,
+}
+
+impl<H> OwnedCall<H> {
+    /// Returns whether the call has a first record, and no output has depended on it yet.
+    pub(crate) fn is_tentative(&self) -> bool {
+        self.first_record != FirstRecord::Settled
+    }
+
+    /// Returns whether the others may have found this member silent while the call was tentative.
+    pub(crate) fn is_overdue(&self, cx: &ClusterContext<H>, now: Instant) -> bool {
+        let waited = now.since(self.released_at);
+        match self.first_record {
+            FirstRecord::Settled => false,
+            FirstRecord::Written => waited >= cx.policy.silence && waited >= self.silence(cx),
+            FirstRecord::InDoubt => true,
+            // Under overload, every round trip may take longer than `silence`.
+            FirstRecord::Granted => waited >= T1,
+        }
+    }
+
+    /// Returns the least time after which all replicas can find this member silent.
+    fn silence(&self, cx: &ClusterContext<H>) -> Duration {
+        let shards = self.record.listed();
+        let shards = shards.map(|member| cx.topology.shard_of(member, self.record.key));
+        let timeouts = shards.map(|shard| cx.detector.least_silence(shard));
+        timeouts.max().unwrap_or_default()
+    }
+
+    /// Returns whether a tentative call may commit now. Otherwise arranges for another attempt.
+    pub(super) fn settle_first_record(
+        &mut self,
+        cx: &mut ClusterContext<H>,
+        alone: bool,
+        now: Instant,
+    ) -> bool {
+        let key = self.record.key;
+        let has_output = !self.gate.is_empty() && !self.gate.has_by_timer();
+        if alone && !has_output && !cx.may_act(key, now) {
+            // The commit would release nothing, so the call can still be given up.
+            cx.retry_initiative(key, now);
+            return false;
+        }
+        if !self.is_overdue(cx, now) || cx.sabotage.reverts(Revert::HeldInviteServed) {
+            self.first_record = FirstRecord::Settled;
+        } else if self.first_record != FirstRecord::InDoubt {
+            self.first_record = FirstRecord::InDoubt;
+            cx.work.add(Work::ArbitrateAgain(key, self.released_at));
+        }
+        !self.is_tentative()
+    }
+
+    /// Continues a call whose reservation has been granted again.
+    pub(crate) fn on_granted(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+        if self.first_record == FirstRecord::InDoubt {
+            (self.first_record, self.released_at) = (FirstRecord::Granted, now);
+            self.advance(cx, now);
+        }
+    }
+}
