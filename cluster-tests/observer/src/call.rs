@@ -54,7 +54,15 @@ impl<'a> Dialog<'a> {
             let (at, status) = if is_caller { invite.result(now) } else { sent }?;
             Some((at, EndCause::Rejected(status)))
         });
-        let failure = leg.endpoint_failed.map(|at| (at, EndCause::EndpointFailed));
+        // An endpoint that was only unreachable keeps its dialog, which the cluster may use again.
+        let is_used_after = |at: Duration| {
+            let mut later = transactions.iter().filter(|one| one.request.sent > at);
+            later.any(|one| {
+                !matches!(one.method, Method::Bye | Method::Options) && one.succeeded().is_some()
+            })
+        };
+        let failure = leg.endpoint_failed.filter(|at| !is_used_after(*at));
+        let failure = failure.map(|at| (at, EndCause::EndpointFailed));
         let ends = transactions.iter().filter_map(|one| end_by(one, now));
         let ends = ends.filter(|(at, _)| answered.is_some_and(|answered| answered <= *at));
         let ends = ends.chain(rejection).chain(failure);

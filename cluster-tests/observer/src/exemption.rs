@@ -23,15 +23,16 @@ pub enum Exemption {
     /// Two sides of a partition exchanged messages with the call's endpoints. It applies until
     /// [`MERGE_TIME`](crate::MERGE_TIME) after the heal.
     BothSidesServed,
-    /// An endpoint's response or ACK reached the other side of a partition, and the call was
-    /// dropped before the sides had merged.
+    /// An endpoint's response or ACK reached the other side of a partition. The call was
+    /// dropped before the sides had merged, or was billed by one side's view of it.
     ReplyReachedOtherSide,
-    /// A BYE waited at a node that was cut off, and the call was billed until its response.
+    /// A request waited at a node that was cut off. It timed out, or was a BYE that was billed until
+    /// its response.
     NodeReachedNoOwner,
     /// A node on a side without the majority responded with 503.
     CutOffMemberResponds503,
-    /// A node that had restarted while it was cut off rejected a call for a registered phone.
-    RestartedWhileCutOff,
+    /// A node on a side without the majority rejected a call for a registered phone.
+    RegistrationOutOfReach,
 }
 
 impl Exemption {
@@ -49,7 +50,7 @@ impl Exemption {
         Self::ReplyReachedOtherSide,
         Self::NodeReachedNoOwner,
         Self::CutOffMemberResponds503,
-        Self::RestartedWhileCutOff,
+        Self::RegistrationOutOfReach,
     ];
 
     /// The words of `docs/guarantees.md` that grant the exemption.
@@ -75,7 +76,9 @@ impl Exemption {
             Self::ReplyReachedOtherSide => {
                 "An endpoint's response or ACK reaches the other side of a partition."
             }
-            Self::RestartedWhileCutOff => "A node restarts while it is cut off from the others.",
+            Self::RegistrationOutOfReach => {
+                "A call reaches a side of a partition that has no copy of the callee's registration."
+            }
             Self::NodeReachedNoOwner => "A hang-up is billed until it reaches the owner.",
             Self::CutOffMemberResponds503 => {
                 "A member that is cut off from most others responds with 503, not 481"

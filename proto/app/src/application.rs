@@ -99,6 +99,13 @@ pub trait App: Send + Sync + 'static {
         None
     }
 
+    /// Discards what the state assumes about outside services, because another owner of the call
+    /// may have used them during a partition.
+    #[doc(hidden)]
+    fn on_reconciled(&self, state: &mut Self::State) {
+        let _ = state;
+    }
+
     /// Returns the targets that the application would dial if the outgoing leg `leg` were lost.
     /// Unless it is `None`, callring probes the leg's server, and ends the leg if that fails.
     fn redial_targets<'s>(

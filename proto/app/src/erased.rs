@@ -52,6 +52,9 @@ pub trait AnyApp: Send + Sync {
     fn redial_targets<'s>(&self, _: &'s (dyn Any + Send), _: LegId) -> Option<&'s [String]> {
         None
     }
+    /// See [`App::on_reconciled`].
+    #[doc(hidden)]
+    fn on_reconciled(&self, _: &mut (dyn Any + Send)) {}
     /// See [`App::peers`].
     fn peers(&self) -> Vec<PeerRules>;
     /// See [`App::STATE_VERSION`].
@@ -118,6 +121,12 @@ impl<A: App> AnyApp for A {
 
     fn redial_targets<'s>(&self, state: &'s (dyn Any + Send), leg: LegId) -> Option<&'s [String]> {
         App::redial_targets(self, state.downcast_ref()?, leg)
+    }
+
+    fn on_reconciled(&self, state: &mut (dyn Any + Send)) {
+        if let Some(state) = state.downcast_mut() {
+            App::on_reconciled(self, state);
+        }
     }
 
     fn peers(&self) -> Vec<PeerRules> {

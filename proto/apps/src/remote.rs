@@ -70,6 +70,10 @@ impl App for Remote {
 
     const LINGERS: bool = true;
 
+    fn on_reconciled(&self, state: &mut State) {
+        state.engine.skip_steps();
+    }
+
     fn name(&self) -> &'static str {
         self.settings.name
     }

@@ -27,7 +27,11 @@ use crate::work_queue::Work;
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::map::KeyedState;
 use callring_base::rng::Rng;
-use callring_base::time::Instant;
+use callring_base::time::{Duration, Instant};
+
+/// A datagram from a member that has owed a reply for this long has waited in the link, and its
+/// call may have another owner now. It is dropped. A sender that still owns the call retransmits.
+const STALE_EGRESS: Duration = Duration::from_secs(1);
 
 /// The ownership protocol for all calls of one shard, as a sans-IO state machine. `H` is the type
 /// of the outputs held at the gate (output commit).
@@ -260,9 +264,13 @@ impl<H> Cluster<H> {
             return self.cx.links().on_isolated(shard, isolated.session, now);
         }
         let is_echo = matches!(frame, Frame::Ack(_) | Frame::Pong(_));
+        let is_stale = matches!(&frame, Frame::Egress(egress) if !egress.flow.is_stream())
+            && self.cx.detector.is_overdue(shard, STALE_EGRESS, now);
         let is_alive = self.cx.paths.on_direct_frame(shard, is_echo);
         let was_silent = is_alive && self.cx.on_received(shard, now);
-        self.handle_frame(shard, session, frame, now);
+        if !is_stale {
+            self.handle_frame(shard, session, frame, now);
+        }
         if was_silent {
             self.on_responding_again(shard, now);
         }
@@ -648,7 +656,7 @@ impl<H> Cluster<H> {
     }
 
     /// Re-evaluates the calls that wait for a member shard.
-    fn wake_waiters(&mut self, shard: MemberShard, now: Instant) {
+    pub(super) fn wake_waiters(&mut self, shard: MemberShard, now: Instant) {
         for key in self.cx.waiters.wake(shard) {
             self.cx.work.add(Work::Advance(key));
         }

@@ -292,7 +292,8 @@ pub(crate) fn reject_held(
 ) {
     let me = cx.node.me().node;
     let may_wait = has_responded || cx.cluster.is_early(key);
-    let is_due = |FallbackResponse { flow, .. }| flow.ingress == me && (may_wait || flow.is_stream());
+    let is_due =
+        |FallbackResponse { flow, .. }| flow.ingress == me && (may_wait || flow.is_stream());
     match &setup.invite {
         // The caller may know the To tag, and gets the same response as from the arbiters.
         None if postcard::from_bytes(end).is_ok_and(is_due) => send_fallback(cx, key, end),

@@ -124,7 +124,8 @@ impl ClientTransaction {
     /// Whether it is pending, and is an INVITE or has a body.
     pub(super) fn is_open_offer(&self) -> bool {
         let has_body = !self.request.ends_with(b"\r\n\r\n");
-        self.outcome.is_none() && (self.method == Method::Invite || has_body)
+        self.outcome.is_none()
+            && (self.method == Method::Invite || self.method == Method::Update && has_body)
     }
 
     /// Whether retransmission has stopped, because the transaction ended or a provisional response

@@ -3,7 +3,10 @@
 use super::table::{ALL, Method, Table, with};
 use crate::invariant::Invariants;
 use crate::rules::Rules;
-use crate::{divergence, duplicate_invite, early_adoption, first_record, setup, stores, stream_host, witnesses};
+use crate::{
+    divergence, duplicate_invite, early_adoption, first_record, setup, stores, stream_host,
+    witnesses,
+};
 
 pub(super) fn setups(table: &mut Table) {
     let mut add = |what, rules| {

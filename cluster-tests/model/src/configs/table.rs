@@ -2,7 +2,10 @@
 
 use crate::invariant::Invariants;
 use crate::rules::Rules;
-use crate::{divergence, duplicate_invite, early_adoption, first_record, setup, stores, stream_host, witnesses};
+use crate::{
+    divergence, duplicate_invite, early_adoption, first_record, setup, stores, stream_host,
+    witnesses,
+};
 
 /// Copies a set of rules and changes some of its fields.
 macro_rules! with {

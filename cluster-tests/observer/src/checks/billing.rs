@@ -8,8 +8,9 @@ use callring_sip::Method;
 use super::judge::{Failure, Judge};
 use super::setup::early_failure;
 use crate::call::{Call, Dialog, EndCause};
-use crate::event::Cdr;
+use crate::event::{Cdr, Fault};
 use crate::exemption::Exemption;
+use crate::faults::Period;
 use crate::report::Check;
 
 /// How far the billed time may be from the observed time.
@@ -73,7 +74,7 @@ fn latest_revisions<'a>(judge: &mut Judge<'_>, call: &Call<'a>) -> Vec<&'a (Dura
             continue;
         } else if differs {
             ("two copies of a CDR differ", None)
-        } else if is_correction && both_served.is_none() {
+        } else if is_correction && both_served.is_none() && !was_delivered_twice(judge, call, cdr) {
             (
                 "a CDR was corrected, although only one side served the call",
                 None,
@@ -90,6 +91,20 @@ fn latest_revisions<'a>(judge: &mut Judge<'_>, call: &Call<'a>) -> Vec<&'a (Dura
         judge.fail(call, failure);
     }
     latest.into_values().collect()
+}
+
+/// Whether two sides of a partition may each have delivered the CDR that `correction` replaces.
+/// Each names its own node in it.
+fn was_delivered_twice(judge: &Judge<'_>, call: &Call<'_>, correction: &Cdr) -> bool {
+    let earlier = call
+        .cdrs()
+        .filter(|(_, cdr)| cdr.id == correction.id && cdr.revision < correction.revision);
+    let is_split = |period: &Period| matches!(period.fault, Fault::Split(_));
+    let times = Vec::from_iter(earlier.map(|(at, _)| *at));
+    times.len() > 1
+        && times
+            .iter()
+            .any(|at| judge.faults.during(*at, *at).any(is_split))
 }
 
 fn check_billed_time(judge: &mut Judge<'_>, call: &Call<'_>, at: Duration, cdr: &Cdr) {
@@ -131,12 +146,13 @@ fn check_billed_time(judge: &mut Judge<'_>, call: &Call<'_>, at: Duration, cdr: 
         text,
         exemption: is_delayed
             .then_some(Exemption::NodeReachedNoOwner)
-            .or(crossed),
+            .or(crossed)
+            .or_else(|| judge.misrouted(call, call.began, at)),
     };
     judge.fail(call, failure);
 }
 
-/// Whether a BYE arrived during a partition, and the time until its response explains `billed`.
+/// Whether a BYE arrived at a node without an owner in reach, and the time until its response explains `billed`.
 fn has_delayed_bye(judge: &Judge<'_>, call: &Call<'_>, billed: Duration) -> bool {
     let mut byes = call
         .parties()
@@ -156,7 +172,7 @@ fn has_delayed_bye(judge: &Judge<'_>, call: &Call<'_>, billed: Duration) -> bool
         judge
             .faults
             .during(at, at)
-            .any(|period| period.cuts_off(node))
+            .any(|period| period.cuts_off(node) || period.fault == Fault::PowerCut)
             && until_response.is_some_and(|span| span.abs_diff(billed) <= TOLERANCE)
     })
 }

@@ -175,6 +175,14 @@ pub(super) fn request_exemption(
     {
         return Some(Exemption::CutOffMemberResponds503);
     }
+    let has_waited = |node| {
+        let mut periods = judge.faults.during(sent, at);
+        periods.any(|it| it.cuts_off(node) && it.began <= accepted && at <= it.reconnected())
+    };
+    let is_unanswered = request.outcome().is_none_or(|outcome| outcome.0 > at);
+    if is_unanswered && request.request.last_node.is_some_and(has_waited) {
+        return Some(Exemption::NodeReachedNoOwner);
+    }
     judge.both_sides_served(call, sent, at)
 }
 
@@ -243,7 +251,7 @@ fn check_acks(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {
             text: format!("the {party}'s 2xx to INVITE {cseq} got no ACK"),
             exemption: is_lost
                 .then_some(Exemption::RequestReachedNoNode)
-                .or_else(|| judge.misrouted(call, sent)),
+                .or_else(|| judge.misrouted(call, sent, sent)),
         };
         judge.fail_and_end(call, failure);
     }

@@ -36,7 +36,7 @@ fn check_cause(judge: &mut Judge<'_>, call: &Call<'_>) {
             check: Check::CallDropped,
             at,
             text: format!("the {} received a BYE without a cause", party.party()),
-            exemption: judge.misrouted(call, at).or(lost_offer),
+            exemption: judge.misrouted(call, at, at).or(lost_offer),
         };
         judge.fail_and_end(call, failure);
     }

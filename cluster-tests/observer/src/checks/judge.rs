@@ -155,9 +155,15 @@ impl<'a> Judge<'a> {
         served.then_some(Exemption::BothSidesServed)
     }
 
-    /// The exemption for a failure at `at` of a call whose endpoint replied to the wrong side.
-    pub(super) fn misrouted(&self, call: &Call<'_>, at: Duration) -> Option<Exemption> {
-        let mut periods = self.faults.affecting(at, at);
+    /// The exemption for a call whose endpoint replied to the wrong side of a partition that
+    /// lasted at some time between `from` and `to`.
+    pub(super) fn misrouted(
+        &self,
+        call: &Call<'_>,
+        from: Duration,
+        to: Duration,
+    ) -> Option<Exemption> {
+        let mut periods = self.faults.affecting(from, to);
         let is_misrouted = periods.any(|period| call.has_reply_at_other_side(period));
         is_misrouted.then_some(Exemption::ReplyReachedOtherSide)
     }

@@ -60,17 +60,19 @@ pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>, bindings: &Bindings<
         let nodes = [register, invite].map(|one| one.outcome().and_then(|it| it.1.times.node));
         let is_on_other_side = judge.faults.affecting(call.began, at).any(|period| {
             let sides = nodes.map(|node| period.side_of(node?));
-            period.began <= registered && sides[0] != sides[1]
+            Some(period.began) <= register.succeeded() && sides[0] != sides[1]
         });
         let split = is_on_other_side.then_some(Exemption::BothSidesServed);
         let faults = judge.faults;
-        let has_restarted = faults.affecting(call.began, at).any(|period| {
+        // With three nodes or fewer, each has a copy unless it has restarted.
+        let may_lack_copy = faults.affecting(call.began, at).any(|period| {
             let mut others = faults.during(period.began, period.ended.min(at));
+            let is_large = matches!(&period.fault, Fault::Split(sides) if sides.concat().len() > 3);
             nodes[1].is_some_and(|node| period.cuts_off(node))
                 && call.began <= period.reconnected()
-                && others.any(|other| matches!(other.fault, Fault::Kill))
+                && (is_large || others.any(|other| matches!(other.fault, Fault::Kill)))
         });
-        let split = split.or(has_restarted.then_some(Exemption::RestartedWhileCutOff));
+        let split = split.or(may_lack_copy.then_some(Exemption::RegistrationOutOfReach));
         let failure = Failure {
             check: Check::RegistrationLost,
             at,

@@ -92,7 +92,7 @@ impl Checker {
         self.split_from.is_some_and(|from| from <= at)
     }
 
-    /// Notes that an owner has received a message of an endpoint since the members were split.
+    /// Notes that an owner has reached an endpoint or an engine since the members were split.
     pub(crate) fn on_served(&mut self, key: CallId, owner: MemberId) {
         let history = self.histories.entry(key).or_default();
         history.served_by.insert(owner.node);

@@ -157,8 +157,11 @@ pub(super) fn one_tag(message: &Message, tags: &mut BTreeMap<String, String>) ->
 /// The allowance for a takeover, a lost BYE and a slow node.
 const SLACK: Duration = Duration::from_millis(1_500);
 
+/// The time after which the BYE to a server that has returned is sent again (SIP.md S11).
+const BYE_REPEATED_AFTER: Duration = Duration::from_secs(29);
+
 /// An epoch sends at most one BYE. Only a successor that cannot know whether the first BYE arrived
-/// may send a second.
+/// may send a second, and an owner whose first has timed out at an unreachable server.
 pub(super) fn one_bye(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
     let epoch = emission.owner()?.ballot.epoch;
     let branch = emission.message.branch()?;
@@ -167,7 +170,7 @@ pub(super) fn one_bye(emission: &Emission<'_>, history: &CallHistory) -> Option<
         .leg(emission)?
         .requests
         .values()
-        .filter(|request| request.bye);
+        .filter(|request| request.bye && emission.at.since(request.at) < BYE_REPEATED_AFTER);
     let twice = byes.any(|request| request.epoch == epoch && request.branch != branch);
     (bye && twice).then(|| format!("a second BYE at epoch {epoch}"))
 }

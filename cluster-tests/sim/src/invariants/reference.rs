@@ -103,6 +103,7 @@ pub(crate) struct SentRequest {
     pub(crate) branch: String,
     pub(crate) epoch: u32,
     pub(crate) bye: bool,
+    pub(crate) at: Instant,
 }
 
 /// The history of one call's outputs.
@@ -172,6 +173,7 @@ impl CallHistory {
             Some(VisibleEvent::Request { number, ends }) => {
                 leg.ended |= ends;
                 leg.requests.entry(number).or_insert_with(|| SentRequest {
+                    at: emission.at,
                     branch: emission.message.branch().unwrap_or_default().to_owned(),
                     epoch: ballot.epoch,
                     bye: ends,

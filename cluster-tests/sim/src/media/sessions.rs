@@ -117,7 +117,9 @@ impl SessionChecks {
                     "call{call} {key:?}: {} closed its port at {at:?}",
                     name(node)
                 );
-                env.report(Invariant::MediaKept, what);
+                let exemption = env.checker.split_exemption(key);
+                let failure = (env.now, Invariant::MediaKept, what);
+                env.checker.report_unless(exemption, failure);
             }
         }
     }

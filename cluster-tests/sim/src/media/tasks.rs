@@ -92,6 +92,12 @@ impl MediaTasks {
             Some(_) => &mut self.engines,
             None => &mut unreachable,
         };
+        if monitor.up.is_some()
+            && env.checker.may_be_split(env.now)
+            && let Some(member) = env.nodes.member(process.node)
+        {
+            env.checker.on_served(run.key, member);
+        }
         engines.set_time(env.now);
         let response = match run.task.name == MEDIA_STEP {
             true => engines.step(&run, &mut streams.client(env, process, run.key)),

@@ -18,9 +18,11 @@ pub use super::relay_queue::Relayed;
 use super::relay_queue::{self, DeferredEvent, NeededOp, with_inner};
 use super::{B2bua, State, attempt, reinvite};
 use crate::common::unavailable;
+use crate::media::commands::STEPS_SKIPPED;
 use crate::media::commands::{MediaEvent, MediaResponse, StepResult};
 use crate::media::interworking::{self, Offerer};
 use crate::media::profile::{drops_encryption, is_websocket};
+use crate::media::relay_session::RelaySession;
 use crate::media::relay_session::RelayStep;
 pub use crate::media::relay_session::{CallSide, RelayOp, RelayRequest, RelayedSdp, TASK};
 use crate::media::sdp::is_equivalent;
@@ -319,6 +321,11 @@ impl App for Relay {
 
     fn redial_targets<'s>(&self, state: &'s Relayed, leg: LegId) -> Option<&'s [String]> {
         self.0.redial_targets(&state.joined, leg)
+    }
+
+    fn on_reconciled(&self, state: &mut Relayed) {
+        state.sessions.iter_mut().for_each(RelaySession::invalidate);
+        state.orders = state.orders.wrapping_add(STEPS_SKIPPED);
     }
 
     fn payload(&self, _: CallId, state: &Relayed, _: TaskId) -> Bytes {

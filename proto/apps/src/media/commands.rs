@@ -18,6 +18,10 @@ pub use super::stream_reporter::{Release, StreamReporter, signal_body};
 /// The task that executes a [`MediaRequest`] and returns a [`MediaResponse`], both in postcard. A
 /// call has at most one outstanding.
 pub const MEDIA_STEP: &str = "media";
+
+/// The step numbers that a call skips after it has had two owners. An engine does not execute a
+/// step again that the other owner has just sent under the same number.
+pub(crate) const STEPS_SKIPPED: u32 = 1_000;
 /// The task that uploads a recording. It takes a [`RecordingDelivery`] in postcard and returns the
 /// length in ms as a `u32`. It is restarted after an error.
 pub const DELIVER_RECORDING: &str = "media-deliver";

@@ -8,7 +8,9 @@ use std::time::Duration;
 use callring_app::{RequestId, Task, TaskError, TaskOutcome};
 use serde::{Deserialize, Serialize};
 
-use super::commands::{LineId, MEDIA_STEP, MediaRequest, MediaResponse, MediaStep, StepResult};
+use super::commands::{
+    LineId, MEDIA_STEP, MediaRequest, MediaResponse, MediaStep, STEPS_SKIPPED, StepResult,
+};
 use super::ivr::{Playback, Recording};
 use crate::common::Ms;
 
@@ -143,6 +145,10 @@ impl LineSession {
     pub(crate) fn new_line(&mut self) -> LineId {
         self.last_line = self.last_line.wrapping_add(1);
         self.last_line
+    }
+
+    pub(crate) const fn skip_steps(&mut self) {
+        self.steps = self.steps.saturating_add(STEPS_SKIPPED);
     }
 
     /// Returns whether the call has no lines on an engine and no step in progress.

@@ -10,6 +10,9 @@ use crate::media::sdp::is_hold;
 /// The maximum number of re-INVITEs for one change. UAs that answer with new SDP each time never
 /// converge.
 const TRIES_MAX: u8 = 5;
+/// The maximum if the UA responds with 491. Its own re-INVITE may be on the way to a failed node,
+/// and is then pending for 32 s.
+const GLARE_TRIES_MAX: u8 = 64;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Negotiation {
@@ -48,6 +51,10 @@ impl Negotiation {
 
     pub(super) const fn may_retry(&self) -> bool {
         self.tries < TRIES_MAX
+    }
+
+    pub(super) const fn may_retry_after_glare(&self) -> bool {
+        self.tries < GLARE_TRIES_MAX
     }
 
     pub(super) const fn mark_stale(&mut self) {

@@ -23,17 +23,35 @@ impl<H> Cluster<H> {
         self.cx.may_act(key, now) || self.cx.initiative.check_contact()
     }
 
-    /// Returns whether the member that a locator's `hint` names is down but may be running.
+    /// Returns whether the member that a locator's `hint` names is absent but may be running.
     #[must_use]
     pub fn may_run_unseen(&self, hint: u16, key: CallId) -> bool {
         let mut members = self.cx.view().members().iter();
         let named = members.find(|one| one.id.node.0 & 0xffff == u64::from(hint));
-        named.is_some_and(|one| !one.state.is_live() && self.cx.may_run_unseen(one.id, key))
+        named.is_some_and(|one| {
+            self.cx.is_unreachable(one.id, key) && self.cx.may_run_unseen(one.id, key)
+        })
+    }
+
+    /// Returns whether at most half of the members respond, and the others may be running.
+    #[must_use]
+    pub fn may_be_split(&self) -> bool {
+        self.cx.initiative.is_in_minority()
+    }
+
+    /// Returns the records of the calls whose endpoints can be probed for contact.
+    pub fn probe_candidates(&self) -> impl Iterator<Item = &Record> {
+        let running = self.records.iter().filter_map(|(_, entry)| entry.record());
+        let all = running.chain(self.pending.records());
+        all.filter(|record| !record.key.is_name())
     }
 
     /// Notes that an endpoint of some call has sent a message to this node.
     pub fn on_endpoint_contact(&mut self, now: Instant) {
         if self.cx.initiative.on_contact(now) {
+            for shard in Vec::from_iter(self.cx.detector.silent()) {
+                self.wake_waiters(shard, now);
+            }
             self.maintenance().scan_for_orphans(now);
             self.maintenance().start_sweep(now);
             // The scan may be pausing after its last refusal.

@@ -221,6 +221,12 @@ impl FailureDetector {
         contact.is_some_and(|contact| contact.silent)
     }
 
+    /// Returns whether `shard` has owed a reply for `span`.
+    pub(crate) fn is_overdue(&self, shard: MemberShard, span: Duration, now: Instant) -> bool {
+        let since = self.contacts.get(&shard).and_then(|one| one.due_since);
+        since.is_some_and(|since| now.since(since) >= span)
+    }
+
     /// Returns whether `shard` has yet to prove, in this grace period, that it is alive
     /// (rule 26).
     #[must_use]

@@ -109,7 +109,10 @@ impl Initiative {
 
     /// Returns whether neither another node nor an endpoint responds. Asks for a probe if so.
     pub(super) fn seems_unplugged(&mut self) -> bool {
-        let is_alone = self.minority.as_ref().is_some_and(|one| one.responding <= 1);
+        let is_alone = self
+            .minority
+            .as_ref()
+            .is_some_and(|one| one.responding <= 1);
         is_alone && self.can_probe && !self.check_contact()
     }
 

@@ -17,9 +17,17 @@ pub(crate) struct Majority {
     pub(super) port_closed: BTreeSet<MemberId>,
     /// When a port was last found closed. Frames that were in flight then disprove nothing.
     pub(super) port_closed_at: Option<Instant>,
+    /// This member has started alone with stored records that name others. It counts as one of two
+    /// until another joins, because it cannot tell their failure from its own lost network.
+    expects_others: bool,
 }
 
 impl Majority {
+    /// Notes that a stored record names another node.
+    pub(crate) fn expect_others(&mut self, topology: &Topology) {
+        self.expects_others = topology.others().next().is_none() && self.settled.len() <= 1;
+    }
+
     /// Adopts the current view as settled if all its members respond, and they are more than half
     /// of the previous settled view, with or without the new members. A member that has left or is
     /// proven dead does not count. Returns whether that has restored the majority.
@@ -42,6 +50,7 @@ impl Majority {
         let was_held = self.is_held(topology, &responds);
         let settles = enough && topology.others().all(&responds);
         self.settled = if settles { live } else { before };
+        self.expects_others &= self.settled.len() <= 1;
         !was_held && self.is_held(topology, responds)
     }
 
@@ -53,11 +62,11 @@ impl Majority {
     }
 
     pub(super) fn total(&self) -> usize {
-        self.settled.len()
+        self.settled.len() + usize::from(self.expects_others)
     }
 
     pub(super) fn is_of_two(&self) -> bool {
-        self.settled.len() == 2
+        self.total() == 2
     }
 
     /// Returns how many of the settled view respond, counting this member, and whether they are
@@ -73,7 +82,7 @@ impl Majority {
                 .filter_map(|node| topology.view.node(*node))
         };
         let present = members().filter(|info| info.id == topology.me || responds(info.id));
-        let (present, total) = (present.count(), self.settled.len());
+        let (present, total) = (present.count(), self.total());
         let is_closed = || members().any(|info| self.port_closed.contains(&info.id));
         let is_last = self.is_of_two() && present == 1 && is_closed();
         (present, present * 2 > total || total == 0 || is_last)

@@ -428,6 +428,9 @@ impl<H> ClusterContext<H> {
         let is_own = owner.node == self.me().node;
         (is_own && (is_reverted || key.is_name()))
             || (self.has_ceased(owner) && (is_reverted || !self.initiative.is_resuming(now)))
+            || (self.has_ceased(owner)
+                && self.present_as(owner, key).is_some()
+                && self.initiative.check_contact())
             || self.may_act(key, now)
     }
 

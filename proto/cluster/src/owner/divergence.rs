@@ -1,6 +1,8 @@
 //! Tracks what an owner does while another member may be running the same call, and brings the two
 //! together when that member returns (PROTOCOL.md rules 20 and 22).
 
+use std::cmp::Ordering;
+
 use bytes::Bytes;
 
 use super::{OwnedCall, Stage};
@@ -57,6 +59,8 @@ pub struct Fork {
     pub ours: Option<Version>,
     /// The version of the other record's last served step, if the owner lacks that step.
     pub theirs: Option<Version>,
+    /// How the revision of the other record's CDR compares with the owner's.
+    pub revisions: Ordering,
 }
 
 /// The state with which a call continues after a fork.
@@ -220,6 +224,7 @@ impl<H> OwnedCall<H> {
         Some(Fork {
             ours: lacked(divergence.served(committed), &theirs, other.rank()),
             theirs: lacked(theirs.served, &divergence.lineage, own),
+            revisions: theirs.revision.cmp(&divergence.lineage.revision),
         })
     }
 

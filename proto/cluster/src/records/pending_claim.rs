@@ -284,8 +284,9 @@ impl PendingClaim {
         if expired || now.since(since) >= CLAIM_TIMEOUT {
             return ClaimStatus::Lost(self.replica.record.ballot);
         }
-        for member in missing {
-            cx.watch(member, key);
+        // Contact with endpoints wakes the calls that wait for silent members.
+        for member in if all { &self.asked } else { &missing } {
+            cx.watch(*member, key);
         }
         if now >= self.retransmit_at {
             self.send_claims(cx, true, now);
@@ -293,13 +294,17 @@ impl PendingClaim {
         ClaimStatus::Open
     }
 
-    /// Returns whether the members that have not promised may be the majority (rule 36).
+    /// Returns whether the members that have not promised may be the majority, or may be the
+    /// only ones that reach endpoints (rule 36).
     fn awaits_majority<H>(&self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
         let key = self.best.record.key;
+        if key.is_name() {
+            return false;
+        }
         let mut silent = self.asked.iter().filter(|one| !self.granted.contains(one));
-        !key.is_name()
-            && silent.any(|member| cx.may_run_unseen(*member, key))
-            && cx.must_await_majority(now)
+        let is_outnumbered =
+            silent.any(|member| cx.may_run_unseen(*member, key)) && cx.must_await_majority(now);
+        is_outnumbered || cx.seems_unplugged(now)
     }
 
     /// Decides a claim for an originated call that no responsive member has (rule 30).

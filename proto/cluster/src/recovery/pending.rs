@@ -131,6 +131,10 @@ impl PendingRecords {
         }
     }
 
+    pub(crate) fn records(&self) -> impl Iterator<Item = &Record> {
+        self.records.values().map(|one| &one.replica.record)
+    }
+
     pub(crate) fn contains(&self, key: CallId) -> bool {
         self.records.contains_key(&key)
     }
@@ -231,6 +235,10 @@ impl<H> RecoveryHandler<'_, H> {
             record.lease = record.lease.saturating_add(LEASES_SKIPPED * CSEQ_LEASE);
         }
         let key = record.key;
+        if holders(&record).any(|one| one.node != self.cx.me().node) {
+            self.cx.majority.expect_others(&self.cx.topology);
+            self.cx.update_initiative(now);
+        }
         let pending = Pending {
             replica: Replica { record, at: now },
             outdated,
@@ -335,8 +343,11 @@ impl<H> RecoveryHandler<'_, H> {
             self.resolve(key, Outcome::Restored, now);
         } else if record.has_ended() {
             self.resolve(key, Outcome::Superseded, now);
-        } else {
+        } else if self.cx.may_act(key, now) {
             self.start_probe(key);
+        } else {
+            // Rule 36: the probe uses a CSeq number of a call that may be running elsewhere.
+            self.pending.restart(key, Stage::Querying, now + RETRY);
         }
         Members::new()
     }
@@ -433,7 +444,17 @@ impl<H> RecoveryHandler<'_, H> {
                 "a shard has recovered its stored records"
             );
         }
-        if outcome == Outcome::Restored {
+        let has_diverged = || !Lineage::of(&pending.replica.record).absent.is_empty();
+        if outcome == Outcome::Superseded
+            && self.cx.reports_discarded
+            && !pending.outdated
+            && !key.is_name()
+            && has_diverged()
+        {
+            // Rule 22: the owner may be the member that was absent when this was written.
+            let report = (pending.replica.aged(now), Ballot::default());
+            self.cx.discarded.push_back(report);
+        } else if outcome == Outcome::Restored {
             self.insert_orphan(pending.replica.aged(now), &pending.lacking, now);
         }
         self.records.touch(key);

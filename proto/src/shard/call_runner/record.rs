@@ -55,6 +55,10 @@ impl CallRunner<'_> {
         let end = ending(self.call);
         let state = self.call.encode(wire, app_state, now);
         self.cx.cluster.changed(self.key, state, end, now);
+        if self.call.accounting.is_answer_held {
+            // The caller acts on an answer even if only a timer has caused it.
+            self.cx.cluster.note_served(self.key);
+        }
         faulty
     }
 

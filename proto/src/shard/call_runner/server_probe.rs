@@ -18,7 +18,10 @@ impl CallRunner<'_> {
             body: None,
         };
         let (marked, until) = ((PROBE_MARK, request), now + DEFER_TIMEOUT);
-        self.cx.cluster.may_act(self.key, now)
+        // Requests that leave together may be reordered, and the earlier one is then rejected.
+        let is_waiting = self.cx.cluster.is_holding(self.key) || !self.call.deferred.is_empty();
+        !is_waiting
+            && self.cx.cluster.may_act(self.key, now)
             && self
                 .requests()
                 .send_app_request(leg, marked, until, now)

@@ -52,7 +52,7 @@ pub(crate) struct Accounting {
     pub(crate) answered_ms: Option<u32>,
     /// This owner has answered the caller, and has not sent that response yet.
     #[serde(skip)]
-    is_answer_held: bool,
+    pub(crate) is_answer_held: bool,
     pub(crate) end: Option<MainLegEnd>,
     /// Set if CDRs are enabled.
     pub(crate) cdr: Option<Box<CdrState>>,
@@ -121,7 +121,7 @@ fn read_dialog(parties: &mut CdrLeg, leg: &Leg) {
 }
 
 /// Returns the party at the remote end of a leg.
-fn remote_party(leg: &Leg) -> EndedBy {
+pub(crate) fn remote_party(leg: &Leg) -> EndedBy {
     match leg.is_ours() {
         true => EndedBy::Callee,
         false => EndedBy::Caller,

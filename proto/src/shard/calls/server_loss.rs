@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use super::CallsHandler;
-use super::server_monitor::{CallLeg, LossCause, MonitorAction};
+use super::server_monitor::{CallLeg, LossCause, MonitorAction, PROBE_TIMEOUT};
 use crate::io::Output;
 use crate::shard::context::ShardContext;
 use crate::shard::orphan_dialogs::OrphanDialogs;
@@ -26,6 +26,8 @@ const DIALOGS_MAX: usize = 10_000;
 const RETENTION: Duration = Duration::from_hours(1);
 /// A server that has returned by this time still receives a retransmission of the first BYE.
 const FIRST_BYE: Duration = Duration::from_secs(30);
+/// The repeated BYE is above the first one, and above the requests of any later owner.
+const CSEQ_SKIPPED: u32 = 4_096;
 /// The interval between checks, and the BYEs that each may send.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const BYES_PER_CHECK: usize = 100;
@@ -124,10 +126,6 @@ impl CallsHandler<'_> {
         cause: LossCause,
         now: Instant,
     ) {
-        if !self.cx.cluster.may_act(key, now) {
-            // This member may be the one that is cut off, so its probe proves nothing.
-            return self.calls.servers.on_probe_result((key, id), true, now);
-        }
         self.resume(key, now);
         let Some(call) = self.calls.get_mut(key) else {
             return;
@@ -138,6 +136,17 @@ impl CallsHandler<'_> {
             .into_iter()
             .flatten();
         let has_target = targets.any(|one| !self.cx.peers.is_target_down(one));
+        let cluster = &mut self.cx.cluster;
+        // The probe may have waited at the gate. During a partition, the responses of all servers
+        // may be reaching the other side.
+        let is_in_doubt = cluster.is_holding(key)
+            || call
+                .delayed_at
+                .is_some_and(|at| now.since(at) < PROBE_TIMEOUT)
+            || (!has_target && cluster.may_be_split());
+        if !cluster.may_act(key, now) || (cause == LossCause::NoResponse && is_in_doubt) {
+            return self.calls.servers.on_probe_result((key, id), true, now);
+        }
         let leg = call.sip.leg_mut(id);
         if let Some(leg) = leg.filter(|_| has_target || cause != LossCause::Drained)
             && leg.declare_lost()
@@ -151,7 +160,8 @@ impl CallsHandler<'_> {
             let text = format!("the server {server} cannot keep the call, because {why}");
             self.cx.explain(key, text);
             if cause == LossCause::NoResponse {
-                let dialog = leg.dialog().clone();
+                let mut dialog = leg.dialog().clone();
+                dialog.local_seq = dialog.local_seq.saturating_add(CSEQ_SKIPPED);
                 self.calls.abandoned.push(AbandonedDialog {
                     key,
                     server,

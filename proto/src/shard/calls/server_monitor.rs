@@ -22,7 +22,7 @@ const LEGS_PER_ROUND: usize = 16;
 /// A probe is overdue when its first retransmission has had no response either.
 const OVERDUE: Duration = Duration::from_millis(600);
 /// A leg is lost if its probe has no response for this long.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between samples after a missed ping, and between attempts to move legs.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -8,7 +8,10 @@ use crate::shard::call_state::{ActiveCall, dialog_hash};
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::wire::Record;
+use callring_sip::dialog::DialogState;
 use callring_sip::effect::LegId;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
 
 impl CallsHandler<'_> {
     /// Restores a call from its record and completes what the previous owner left pending (SIP.md
@@ -89,7 +92,15 @@ impl CallsHandler<'_> {
 
     /// Continues the scan for lost addresses, and schedules and sends the refreshes that are due.
     pub(crate) fn on_refresh_timeout(&mut self, now: Instant) {
-        for key in self.refreshes.take_due(self.calls, now) {
+        let mut due = self.refreshes.take_due(self.calls, now);
+        // Like a timeout, a lost address may only show that this member is cut off.
+        if due
+            .first()
+            .is_some_and(|key| !self.cx.cluster.may_act(*key, now))
+        {
+            self.refreshes.postpone(std::mem::take(&mut due), now);
+        }
+        for key in due {
             self.check_addresses(key, now);
         }
         for _ in 0..BATCH {
@@ -118,7 +129,7 @@ impl CallsHandler<'_> {
     }
 
     /// Checks whether the call's UAs use an address that has gone or is draining, and re-addresses
-    /// their legs. Like a timeout, a lost address may only show that this member is cut off.
+    /// their legs.
     fn check_addresses(&mut self, key: CallId, now: Instant) {
         self.resume(key, now);
         let Some(mut runner) = self.runner(key) else {
@@ -174,6 +185,19 @@ impl CallsHandler<'_> {
             }
         }
         self.drive(key, false, now);
+    }
+
+    /// Gives up a leg whose UA has accepted the BYE of another owner. Returns whether `response`
+    /// shows that.
+    pub(crate) fn on_foreign_response(&mut self, key: CallId, response: &Message) -> bool {
+        let is_accepted_bye = *response.method() == Method::Bye && response.status() == Some(200);
+        let call = self.calls.get_mut(key).filter(|_| is_accepted_bye);
+        let mut legs = call.into_iter().flat_map(|call| call.sip.legs_mut());
+        let leg = legs.find(|leg| {
+            let (dialog, tag) = (leg.dialog(), response.to_tag().unwrap_or_default());
+            dialog.call_id == response.call_id() && dialog.remote_tag.eq_ignore_ascii_case(tag)
+        });
+        leg.is_some_and(|leg| leg.dialog().stage == DialogState::Confirmed && leg.declare_lost())
     }
 
     /// Ends the dialogs that their UAs ended under another owner (PROTOCOL.md rule 29).

@@ -127,6 +127,12 @@ impl TargetRefreshes {
         self.candidates.split_off(left)
     }
 
+    /// Returns a batch that cannot be checked yet.
+    pub(super) fn postpone(&mut self, batch: Vec<CallId>, now: Instant) {
+        self.candidates.extend(batch);
+        self.next_batch = now + DELAY;
+    }
+
     /// Schedules a refresh on `leg` if it needs one.
     pub(crate) fn schedule(
         &mut self,

@@ -165,7 +165,9 @@ impl Shard {
             self.cx.trace_step(key, step);
         }
         match output {
-            GatedOutput::Sip(leg, outgoing) => self.calls().release(key, leg, outgoing, now),
+            GatedOutput::Sip(leg, outgoing) => {
+                self.calls().release(key, (leg, outgoing), held, now)
+            }
             GatedOutput::Task(number) => match self.duties.schedules.find(key) {
                 Some(task) => task.on_release(&mut self.cx, number, now),
                 None => self.calls().begin_task(key, number, now),
@@ -394,7 +396,7 @@ impl Shard {
     }
 
     /// Returns whether the member that the message's locator names may be running its call alone.
-    fn may_run_unseen(&self, key: CallId, message: &Message) -> bool {
+    pub(super) fn may_run_unseen(&self, key: CallId, message: &Message) -> bool {
         let (sealer, call_id) = (&self.cx.ids.sealer, message.call_id().as_bytes());
         let locator = match message.is_request() {
             true => message

@@ -641,10 +641,14 @@ impl Shard {
                 // It answers the re-INVITE of a discarded state (PROTOCOL.md rule 22).
                 ResponseDisposition::Taken if is_stray => {
                     OrphanDialogs::ack(&mut self.cx, key, flow, &message);
+                    is_served = self.calls().on_foreign_response(key, &message);
                 }
                 ResponseDisposition::Taken => {}
-                // The leg may be one that the majority has dialled.
-                ResponseDisposition::Unwanted if is_stray && self.cx.cluster.is_in_minority() => {}
+                // The leg may be one that the other side of a partition has dialled.
+                ResponseDisposition::Unwanted
+                    if is_stray
+                        && (self.cx.cluster.is_in_minority()
+                            || self.may_run_unseen(key, &message)) => {}
                 ResponseDisposition::Unwanted => {
                     let cx = &mut self.cx;
                     self.orphans.ack_and_bye(cx, key, flow, &message, now);

@@ -46,8 +46,7 @@ impl ContactProbes {
     /// Sends one round of probes. A shard that knows no endpoint has nothing to protect, and counts
     /// as connected.
     pub(crate) fn send(&mut self, cx: &mut ShardContext, now: Instant) {
-        let calls = cx.cluster.records().filter(|(key, ..)| !key.is_name());
-        let mut calls: Vec<_> = calls.map(|(_, record, _)| record).take(CALLS_MAX).collect();
+        let mut calls: Vec<_> = cx.cluster.probe_candidates().take(CALLS_MAX).collect();
         self.round += 1;
         let first = self.round.checked_rem(calls.len()).unwrap_or(0);
         calls.rotate_left(first);

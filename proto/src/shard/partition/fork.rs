@@ -3,7 +3,7 @@
 
 use std::cmp::{Ordering, Reverse};
 
-use crate::shard::call_state::{ActiveCall, dialog_hash};
+use crate::shard::call_state::{ActiveCall, MainLegEnd, dialog_hash, remote_party};
 use callring_base::ids::Version;
 use callring_base::reason::{EndedBy, Reason};
 use callring_cluster::wire::Ending;
@@ -112,6 +112,42 @@ impl Branch {
         lingering.is_some_and(|one| one.parted.contains(&dialog_hash(dialog)))
     }
 
+    /// Returns whether the UA of this branch's `leg` has sent a BYE that `other` does not know of.
+    pub(super) fn was_hung_up(&self, leg: &Leg, other: &Self) -> bool {
+        let is_known = |own: &Leg| own.ended() == Some(EndCause::PeerBye);
+        leg.ended() == Some(EndCause::PeerBye)
+            && other.leg(leg.dialog()).is_some_and(|own| !is_known(own))
+    }
+
+    /// Returns whether this branch may have sent a BYE or a rejection on a leg that `other` uses.
+    pub(super) fn has_ended_leg_of(&self, other: &Self) -> bool {
+        let is_used = |leg: &Leg| is_up(leg) && !leg.is_ending();
+        let mut ending = self.legs().filter(|leg| leg.is_ending());
+        ending.any(|leg| other.leg(leg.dialog()).is_some_and(is_used))
+    }
+
+    /// Returns the end of the call by a hang-up that `kept` does not know of.
+    fn hangup(&self, kept: &Self) -> Option<MainLegEnd> {
+        let mut end = self.call.accounting.end?;
+        let is_lingering = kept.call.lingering.is_some();
+        let hung_up = self.legs().find(|leg| self.was_hung_up(leg, kept));
+        if let Some(leg) = hung_up.filter(|_| !is_lingering) {
+            // This branch may have taken the BYE for the end of an early dialog.
+            (end.outcome, end.status) = (Reason::Hangup.by(remote_party(leg)), 200);
+            return kept.call.accounting.answered_ms.map(|_| end);
+        }
+        // A lingering call may continue without its callee.
+        let is_final = match end.outcome.ended_by {
+            EndedBy::Caller => true,
+            EndedBy::Callee => kept.call.accounting.end.is_some(),
+            _ => false,
+        };
+        (is_final
+            && (end.outcome.reason == Reason::Hangup
+                || is_lingering && kept.call.accounting.end.is_none()))
+        .then_some(end)
+    }
+
     fn has_answered_leg_of(&self, other: &Self) -> bool {
         self.legs()
             .any(|leg| is_up(leg) && other.is_ringing(&leg.dialog().call_id))
@@ -165,18 +201,18 @@ impl Branch {
         self.has_sent_cdr && self.cdr() != kept.cdr()
     }
 
-    /// Takes an earlier answer from a branch that has served the call, and the caller's hang-up of
-    /// a lingering call.
+    /// Takes an earlier answer and an earlier hang-up from a branch that has served the call.
     pub(super) fn merge_accounting(&mut self, other: &Self) {
-        let is_lingering = self.call.lingering.is_some();
+        let hangup = other.hangup(self);
         let (own, theirs) = (&mut self.call.accounting, &other.call.accounting);
         if other.served.is_none() || own.cdr.is_none() {
             return;
         }
-        if is_lingering && own.end.is_none() {
-            own.end = theirs
-                .end
-                .filter(|end| end.outcome.ended_by == EndedBy::Caller);
+        if let Some(end) = hangup
+            && own.end.is_none_or(|own| end.at_ms < own.at_ms)
+            && own.answered_ms <= Some(end.at_ms)
+        {
+            own.end = Some(end);
         }
         // An answer without an ACK may have waited at the gate.
         let is_sure = own.answered_ms.is_none()

@@ -43,7 +43,10 @@ impl Reconciler<'_> {
             return true;
         };
         let takes_theirs = theirs.prevails_over(&ours);
-        let has_effect = theirs.served.is_some() || theirs.has_sent_other_cdr(&ours);
+        let has_effect = theirs.served.is_some()
+            || theirs.has_sent_other_cdr(&ours)
+            || fork.revisions.is_gt()
+            || theirs.has_ended_leg_of(&ours);
         if !takes_theirs && !has_effect && !self.is_overtaken(key, &ours, &theirs, now) {
             self.send_repair(key, &DialogRepair::of_unknown_legs(&ours, &theirs), now);
             return true;
@@ -59,9 +62,10 @@ impl Reconciler<'_> {
         if both_served {
             kept.merge_dialogs(&lost);
         }
+        kept.call.app.on_reconciled(&mut *kept.call.state);
         kept.drop_overtaken_byes(&lost);
         let repair = DialogRepair::new(&kept, &lost);
-        let result = self.encode(&mut kept, &lost, now);
+        let result = self.encode(&mut kept, &lost, fork.revisions.is_ne(), now);
         self.calls.calls.ended.remove(key);
         self.calls.cx.cluster.reconcile(other, result, now);
         self.send_repair(key, &repair, now);
@@ -125,8 +129,15 @@ impl Reconciler<'_> {
         cx.explain(key, text);
     }
 
-    /// Encodes the kept branch. Its CDR is delivered again if a sink has a different one.
-    fn encode(&self, kept: &mut Branch, lost: &Branch, now: Instant) -> Reconciled {
+    /// Encodes the kept branch. Its CDR is delivered again if a sink has a different one, or
+    /// if only one branch `is_revised`.
+    fn encode(
+        &self,
+        kept: &mut Branch,
+        lost: &Branch,
+        is_revised: bool,
+        now: Instant,
+    ) -> Reconciled {
         let sent = kept.cdr().filter(|_| kept.has_sent_cdr);
         kept.merge_accounting(lost);
         let corrects_cdr = lost.has_sent_other_cdr(kept) || (sent.is_some() && sent != kept.cdr());
@@ -135,7 +146,7 @@ impl Reconciler<'_> {
             .cdr
             .as_mut()
             .and_then(|cdr| cdr.delivery.as_mut());
-        if let Some(delivery) = delivery.filter(|_| corrects_cdr) {
+        if let Some(delivery) = delivery.filter(|_| corrects_cdr || is_revised) {
             delivery.pending = sink_bits(cx.apps.cdr_sinks());
         }
         Reconciled {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::fork::{Branch, is_up};
+use crate::shard::call_state::dialog_hash;
 use crate::shard::calls::CallsHandler;
 use crate::shard::orphan_dialogs::OrphanDialogs;
 use callring_base::flow::Flow;
@@ -27,8 +28,11 @@ pub(crate) struct DialogRepair {
     answered: Vec<Dialog>,
     /// The legs to cancel, each as its UA's provisional response.
     ringing: Vec<(Flow, Bytes)>,
-    /// The hashes of the dialogs that endpoints have ended in a lingering call (rule 29).
+    /// The hashes of the dialogs that endpoints have ended.
     ended: Vec<u64>,
+    /// The re-INVITEs that only the discarded state has received. After its 100 Trying, a UA waits
+    /// for ever, and rejects every offer meanwhile.
+    unanswered: Vec<(Flow, Bytes)>,
     needs_offers: bool,
 }
 
@@ -40,7 +44,8 @@ impl DialogRepair {
         let is_settled = |leg: &Leg| is_up(leg) || leg.ended() == Some(EndCause::PeerBye);
         Self {
             // An endpoint may also have received the BYE of a branch that timed out.
-            needs_offers: is_live && (both_served || lost.end != Ending::No),
+            needs_offers: is_live
+                && (both_served || lost.end != Ending::No || lost.has_ended_leg_of(kept)),
             ..Self::of_legs(kept, lost, |dialog| {
                 kept.leg(dialog).is_some_and(is_settled)
             })
@@ -52,7 +57,10 @@ impl DialogRepair {
     pub(super) fn of_unknown_legs(kept: &Branch, lost: &Branch) -> Self {
         Self::of_legs(kept, lost, |dialog| {
             let leg = kept.leg(dialog);
+            // Without a served step, an answered leg is from before the fork. It has ended since.
+            let is_over = leg.is_none() && dialog.stage == DialogState::Confirmed;
             dialog.orientation == DialogRole::Uas
+                || is_over
                 || leg.is_some_and(|leg| leg.is_picked_up() || dialog.stage == DialogState::Early)
         })
     }
@@ -63,8 +71,20 @@ impl DialogRepair {
             ended: lingering.map(|one| one.parted.clone()).unwrap_or_default(),
             ..Self::default()
         };
+        let hung_up = lost.legs().filter(|leg| lost.was_hung_up(leg, kept));
+        repair
+            .ended
+            .extend(hung_up.map(|leg| dialog_hash(leg.dialog())));
         for leg in lost.legs().filter(|leg| leg.ended().is_none()) {
             let dialog = leg.dialog();
+            if let Some((_, invite)) = leg.open_invite().filter(|_| is_up(leg))
+                && kept
+                    .leg(dialog)
+                    .is_some_and(|own| own.dialog().remote_seq < Some(invite.cseq_number()))
+            {
+                let flow = dialog.flow.clone();
+                repair.unanswered.push((flow, invite.bytes().clone()));
+            }
             if is_settled(dialog) || kept.is_ringing(&dialog.call_id) || kept.has_parted(dialog) {
                 continue;
             }
@@ -78,8 +98,8 @@ impl DialogRepair {
 
     /// Returns the signal, unless there is nothing to repair.
     pub(super) fn body(&self) -> Option<Bytes> {
-        let has_legs =
-            !(self.answered.is_empty() && self.ringing.is_empty() && self.ended.is_empty());
+        let messages = self.answered.len() + self.ringing.len() + self.unanswered.len();
+        let has_legs = messages + self.ended.len() > 0;
         let body =
             (has_legs || self.needs_offers).then(|| postcard::to_extend(self, PREFIX.to_vec()));
         Some(body?.expect("writing to a Vec cannot fail").into())
@@ -104,6 +124,13 @@ impl DialogRepair {
         for (flow, bytes) in self.ringing {
             if let Ok(response) = Message::parse(bytes) {
                 calls.cx.sender().on_late_response(key, &flow, &response);
+            }
+        }
+        for (flow, bytes) in self.unanswered {
+            let flow = calls.cx.flows(key).reply_path(&flow);
+            if let Some((flow, invite)) = flow.zip(Message::parse(bytes).ok()) {
+                // After a 491, the UA retries its re-INVITE (RFC 3261 14.1).
+                calls.cx.sender().respond(&invite, &flow, 491);
             }
         }
         calls.resume(key, now);

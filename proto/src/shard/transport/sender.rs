@@ -12,9 +12,7 @@ use super::select_flow::FlowSelector;
 use super::stateless_response::{build_stateless, retry_after};
 use crate::io::Output;
 use crate::shard::allow::without_refer;
-use crate::shard::common::{
-    GatedCluster, Identifiers, LocalNode, Outbox, ShardStats, label,
-};
+use crate::shard::common::{GatedCluster, Identifiers, LocalNode, Outbox, ShardStats, label};
 use callring_app::{Apps, PeerTable};
 use callring_base::flow::{Flow, Transport};
 use callring_base::ids::{CallId, NodeId};
