@@ -46,6 +46,8 @@ impl<'a> Dialog<'a> {
     ) -> Self {
         let is_caller = invite.is_none_or(|invite| invite.from_endpoint);
         let answered = match invite {
+            // A caller whose INVITE has timed out takes no later answer.
+            Some(invite) if is_caller && invite.result(now).is_some_and(|it| it.1 >= 300) => None,
             Some(invite) => invite.succeeded(),
             None => transactions.first().map(|first| first.request.sent),
         };
@@ -61,7 +63,7 @@ impl<'a> Dialog<'a> {
                 !matches!(one.method, Method::Bye | Method::Options) && one.succeeded().is_some()
             })
         };
-        let failure = leg.endpoint_failed.filter(|at| !is_used_after(*at));
+        let failure = leg.failures.iter().copied().find(|at| !is_used_after(*at));
         let failure = failure.map(|at| (at, EndCause::EndpointFailed));
         let ends = transactions.iter().filter_map(|one| end_by(one, now));
         let ends = ends.filter(|(at, _)| answered.is_some_and(|answered| answered <= *at));
@@ -235,7 +237,7 @@ impl<'a> Call<'a> {
     }
 
     pub(crate) fn has_failed_endpoint(&self) -> bool {
-        self.legs.iter().any(|leg| leg.endpoint_failed.is_some())
+        self.legs.iter().any(|leg| !leg.failures.is_empty())
     }
 
     pub(crate) fn cdrs(&self) -> impl Iterator<Item = &'a (Duration, Cdr)> {
@@ -249,8 +251,11 @@ impl<'a> Call<'a> {
         }
         let first = self.contacts.partition_point(|(at, _)| *at < period.began);
         let contacts = self.contacts[first..].iter();
-        let contacts = contacts.take_while(|(at, _)| *at <= period.ended);
-        // Until the nodes have reconnected, only a new request counts, not what a node sends.
+        // Until the nodes have reconnected, only a new request counts for a node that was
+        // unplugged, not what it sends.
+        let contacts = contacts.take_while(|(at, _)| *at <= period.reconnected());
+        let contacts =
+            contacts.filter(|(at, node)| *at <= period.ended || period.reached.contains(node));
         let requests = self.legs.iter().flat_map(|leg| &leg.transactions);
         let late = requests.filter(|one| {
             let span = period.ended..=period.reconnected();
@@ -353,5 +358,9 @@ fn describe_leg(number: char, leg: &Leg, lines: &mut Vec<(Duration, String)>) {
         lines.extend(closed.map(|at| (at, "a bot connection closes".to_owned())));
     }
     lines.extend((leg.hangup_requested).map(|at| (at, "a hang-up is requested".to_owned())));
-    lines.extend((leg.endpoint_failed).map(|at| (at, format!("the endpoint of {number} fails"))));
+    lines.extend(
+        leg.failures
+            .iter()
+            .map(|at| (*at, format!("the endpoint of {number} fails"))),
+    );
 }

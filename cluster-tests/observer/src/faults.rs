@@ -1,6 +1,6 @@
 //! The timeline of injected faults, with queries by time.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use crate::event::Fault;
@@ -21,6 +21,8 @@ pub(crate) struct Period {
     pub(crate) began: Duration,
     /// `Duration::MAX` while the fault is active.
     pub(crate) ended: Duration,
+    /// The nodes that exchanged a message with some endpoint meanwhile.
+    pub(crate) reached: BTreeSet<usize>,
     /// The index of the oldest fault that was active when this one began, which may be itself.
     oldest_active: usize,
 }
@@ -64,6 +66,7 @@ impl Faults {
             fault,
             began: at,
             ended: Duration::MAX,
+            reached: BTreeSet::new(),
             oldest_active: self.active.values().copied().min().unwrap_or(index),
         });
     }
@@ -71,6 +74,13 @@ impl Faults {
     pub(crate) fn end(&mut self, at: Duration, id: u64) {
         if let Some(index) = self.active.remove(&id) {
             self.periods[index].ended = at;
+        }
+    }
+
+    /// Notes that `node` has exchanged a message with an endpoint.
+    pub(crate) fn on_contact(&mut self, node: usize) {
+        for index in self.active.values() {
+            self.periods[*index].reached.insert(node);
         }
     }
 

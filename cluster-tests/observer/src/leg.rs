@@ -132,7 +132,8 @@ impl Transaction {
     /// The time and status with which an endpoint's request ended by `now`. A timeout has the
     /// status 408 (RFC 3261 8.1.3.1). An initial INVITE with a provisional response has no timeout.
     pub(crate) fn result(&self, now: Duration) -> Option<(Duration, u16)> {
-        let limit = match (&self.method, self.provisional) {
+        let in_time = |at: &Duration| *at < self.request.sent + TRANSACTION_TIMEOUT;
+        let limit = match (&self.method, self.provisional.filter(in_time)) {
             (Method::Invite, Some(_)) if self.is_initial => Duration::MAX,
             (Method::Invite, Some(_)) => self.request.sent + 2 * TRANSACTION_TIMEOUT,
             _ => self.request.sent + TRANSACTION_TIMEOUT,
@@ -187,7 +188,8 @@ pub(crate) struct Leg {
     /// When each bot connection was opened and closed.
     pub(crate) connections: Vec<(Duration, Option<Duration>)>,
     pub(crate) hangup_requested: Option<Duration>,
-    pub(crate) endpoint_failed: Option<Duration>,
+    /// When the endpoint failed or became unreachable.
+    pub(crate) failures: Vec<Duration>,
     pub(crate) is_independent: bool,
 }
 

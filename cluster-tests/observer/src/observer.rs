@@ -24,6 +24,8 @@ pub struct Settings {
     pub relays_info: bool,
     /// Whether an audio stream lasts until its call ends.
     pub streams_until_hangup: bool,
+    /// Whether the cluster redials a callee that fails, so that the caller must stay connected.
+    pub redials: bool,
 }
 
 impl Default for Settings {
@@ -33,6 +35,7 @@ impl Default for Settings {
             cdrs: false,
             relays_info: false,
             streams_until_hangup: false,
+            redials: false,
         }
     }
 }
@@ -110,7 +113,7 @@ impl Observer {
                 self.leg(&call_id).hangup_requested.get_or_insert(at);
             }
             Event::EndpointFailed { call_id } => {
-                self.leg(&call_id).endpoint_failed.get_or_insert(at);
+                self.leg(&call_id).failures.push(at);
             }
             Event::FaultBegan { id, fault } => self.faults.begin(at, id, fault),
             Event::FaultEnded { id } => self.faults.end(at, id),
@@ -121,6 +124,9 @@ impl Observer {
     /// Records a message that is already parsed.
     pub fn record_message(&mut self, at: Duration, tap: Tap, message: &Message) {
         self.taps_nodes |= matches!(tap, Tap::NodeReceived(_));
+        if let Tap::NodeReceived(node) | Tap::EndpointReceived(Some(node)) = tap {
+            self.faults.on_contact(node);
+        }
         let leg = self.index_of(message.call_id());
         self.legs[leg].record(at, tap, message);
         let is_invite = message.is_request() && *message.method() == Method::Invite;

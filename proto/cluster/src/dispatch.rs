@@ -419,7 +419,7 @@ impl<H> Cluster<H> {
     /// Handles a hint that `node` has failed: a client has disconnected to it, or an address
     /// that it may have had has moved.
     pub fn on_left(&mut self, node: NodeId, now: Instant) {
-        self.cx.initiative.on_address_arrived();
+        self.cx.initiative.on_address_arrived(now);
         let member = self.cx.view().node(node).map(|info| info.id);
         if let Some(member) = member {
             self.maintenance().on_abandoned(member, None, now);

@@ -30,6 +30,11 @@ impl RoutedMessage {
     }
 }
 
+/// Returns whether a message is a member's report of a superseded record (rules 22 and 29).
+fn is_report(message: &RelayPayload) -> bool {
+    matches!(message, RelayPayload::Signal { body, .. } if body.starts_with(RelayPayload::OUTBID))
+}
+
 /// A bounded queue of messages that wait for a call's owner. It drops the newest when full.
 #[derive(Debug, Default)]
 pub(super) struct MessageQueue(Vec<RoutedMessage>);
@@ -42,7 +47,14 @@ impl MessageQueue {
         }
         let has_space = self.0.len() < QUEUED_INPUTS_PER_CALL_MAX;
         if has_space {
-            self.0.push(routed);
+            // The owner must reconcile a reported state before it serves the call from its own.
+            let reports = self.0.iter().take_while(|one| is_report(&one.message));
+            let at = if is_report(&routed.message) {
+                reports.count()
+            } else {
+                self.0.len()
+            };
+            self.0.insert(at, routed);
         }
         has_space
     }
@@ -73,7 +85,7 @@ impl MessageQueue {
     pub(super) fn has_external(&self) -> bool {
         self.0.iter().any(|routed| match &routed.message {
             RelayPayload::Sip { bytes, .. } => !bytes.is_empty(),
-            RelayPayload::Signal { body, .. } => !body.starts_with(RelayPayload::OUTBID),
+            signal @ RelayPayload::Signal { .. } => !is_report(signal),
         })
     }
 

@@ -137,9 +137,13 @@ fn check_billed_time(judge: &mut Judge<'_>, call: &Call<'_>, at: Duration, cdr: 
     // One side has accepted the CANCEL, and the other has sent the answer afterwards.
     let is_cancelled =
         billed.is_zero() && call.answered().is_some_and(|at| call.is_released_by(at));
-    let crossed = judge
-        .both_sides_served(call, call.began, at)
-        .filter(|_| is_cancelled);
+    // One side has received the callee's BYE, and the other has gone on serving the caller.
+    let caller = call
+        .caller()
+        .and_then(|one| Some(one.ended()?.saturating_sub(one.answered?)));
+    let is_callers_time = caller.is_some_and(|span| span.abs_diff(billed) <= TOLERANCE);
+    let crossed = judge.both_sides_served(call, call.began, at);
+    let crossed = crossed.filter(|_| is_cancelled || is_callers_time);
     let failure = Failure {
         check: Check::BilledTimeWrong,
         at: at.max(call.ended().unwrap_or_default()),
@@ -166,9 +170,8 @@ fn has_delayed_bye(judge: &Judge<'_>, call: &Call<'_>, billed: Duration) -> bool
             .iter()
             .find(|one| one.is_success())
             .map(|one| one.times.sent);
-        let until_response = times
-            .zip(call.answered())
-            .map(|(end, answer)| end.saturating_sub(answer));
+        let until_response = times.zip(call.answered());
+        let until_response = until_response.map(|(end, answer)| end.saturating_sub(answer));
         judge
             .faults
             .during(at, at)

@@ -13,6 +13,8 @@ use crate::report::Check;
 
 /// Glare can reject a request twice in a row. More rejections suggest a blocked dialog.
 const TOLERATED_REJECTIONS: usize = 2;
+/// Requests that leave together can be reordered by this much on their way to an edge.
+const FABRIC_JITTER: Duration = Duration::from_millis(10);
 
 pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
     if call.answered().is_some() {
@@ -175,13 +177,29 @@ pub(super) fn request_exemption(
     {
         return Some(Exemption::CutOffMemberResponds503);
     }
-    let has_waited = |node| {
-        let mut periods = judge.faults.during(sent, at);
-        periods.any(|it| it.cuts_off(node) && it.began <= accepted && at <= it.reconnected())
+    let last = request.last_received.unwrap_or(accepted);
+    let is_cut_off = |node| {
+        let mut periods = judge.faults.affecting(last, last);
+        periods.any(|it| it.cuts_off(node) && last <= it.reconnected())
     };
     let is_unanswered = request.outcome().is_none_or(|outcome| outcome.0 > at);
-    if is_unanswered && request.request.last_node.is_some_and(has_waited) {
+    if is_unanswered && request.request.last_node.is_some_and(is_cut_off) {
         return Some(Exemption::NodeReachedNoOwner);
+    }
+    // The cluster has relayed the request, and no copy of it or of its response got through.
+    let mut relayed = call.legs.iter().flat_map(|leg| &leg.transactions);
+    let is_lost = |one: &Transaction| {
+        let mut arrivals = one.responses.iter().filter_map(|it| it.times.received);
+        !one.from_endpoint
+            && one.method == request.method
+            && (sent..at).contains(&one.request.sent)
+            && arrivals.all(|arrival| arrival > at)
+    };
+    let is_timeout = request
+        .outcome()
+        .is_some_and(|outcome| outcome.1.status == 504);
+    if is_timeout && judge.taps_nodes && judge.is_disturbed(sent, at) && relayed.any(is_lost) {
+        return Some(Exemption::RequestReachedNoNode);
     }
     judge.both_sides_served(call, sent, at)
 }
@@ -200,7 +218,7 @@ fn check_cseq(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {
             highest = Some(request);
             continue;
         };
-        let was_sent_first = request.request.sent <= previous.request.sent;
+        let was_sent_first = request.request.sent <= previous.request.sent + FABRIC_JITTER;
         let is_reordered = was_sent_first && request.cseq < previous.cseq;
         if is_reordered && request.request.node == previous.request.node {
             continue;

@@ -18,10 +18,13 @@ pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>, is_listed: bool) {
 }
 
 fn check_cause(judge: &mut Judge<'_>, call: &Call<'_>) {
-    let ends = call.parties().filter_map(|party| Some((party.end?, party)));
+    // The end of a leg that can be redialled is no cause for the caller's.
+    let redials = judge.settings.redials;
+    let parties = call.parties().filter(|party| party.is_caller || !redials);
+    let ends = parties.filter_map(|party| Some((party.end?, party)));
     if let Some(((at, EndCause::ByeReceived), party)) = ends.min_by_key(|((at, _), _)| *at)
         && call.answered().is_some()
-        && !call.is_released_by(at)
+        && (redials || !call.is_released_by(at))
     {
         // An endpoint rejects the cluster's offers with 491 while its own re-INVITE is pending.
         let mut offers = party.requests(true, Method::Invite);

@@ -96,7 +96,10 @@ fn check_ringing(judge: &mut Judge<'_>, call: &Call<'_>) {
     let Some(connected) = first_answer.zip(call.answered()).map(|(a, b)| a.max(b)) else {
         return;
     };
-    let failures = call.legs.iter().filter_map(|leg| leg.endpoint_failed);
+    let failures = call
+        .legs
+        .iter()
+        .filter_map(|leg| leg.failures.first().copied());
     let redial_from = failures.min().unwrap_or(Duration::MAX);
     for invite in call.legs.iter().flat_map(|leg| &leg.transactions) {
         let is_new_leg = invite.is_initial && !invite.from_endpoint;

@@ -134,6 +134,8 @@ pub(super) fn cseq_is_unique(emission: &Emission<'_>, history: &CallHistory) -> 
 }
 
 fn local_cseq<'a>(emission: &'a Emission<'_>) -> Option<(u32, &'a str)> {
+    // The BYE for a late 2xx is built from that 2xx alone (SIP.md S3.4).
+    emission.leg?;
     match emission.event()? {
         VisibleEvent::Request { number: cseq, .. } => Some((cseq, emission.message.branch()?)),
         VisibleEvent::Answered { .. } | VisibleEvent::Ended => None,
@@ -164,7 +166,7 @@ const BYE_REPEATED_AFTER: Duration = Duration::from_secs(29);
 /// may send a second, and an owner whose first has timed out at an unreachable server.
 pub(super) fn one_bye(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
     let epoch = emission.owner()?.ballot.epoch;
-    let branch = emission.message.branch()?;
+    let (_, branch) = local_cseq(emission)?;
     let bye = matches!(emission.event()?, VisibleEvent::Request { ends: true, .. });
     let mut byes = history
         .leg(emission)?

@@ -17,7 +17,7 @@ use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::peer::{PORT_CHECK_TASK, PeerReportMap};
 use callring_proto::base::time::Duration;
 use callring_proto::sip::Message;
-use callring_test_ua::{Call, CallState, End};
+use callring_test_ua::Call;
 use callring_testkit::{AudioPath, MediaAddress, MediaEngines};
 use regex_lite::Regex;
 
@@ -170,6 +170,7 @@ impl Workload for Farm {
     fn observer_settings(&self) -> Settings {
         Settings {
             call_name: by_to_user,
+            redials: true,
             ..Settings::default()
         }
     }
@@ -248,19 +249,6 @@ impl Workload for Farm {
     fn finish(&mut self, env: &mut Env) {
         self.callers.finish(env);
         self.checks.finish(env, &self.tasks.engines);
-        for (key, call) in &self.checks.calls {
-            let agent = &self.callers.parties(*call)[0].agent;
-            let has_left = agent
-                .exchanges()
-                .iter()
-                .any(|one| one.method == callring_proto::sip::Method::Bye);
-            if agent.calls()[0].state == CallState::Ended(End::Remote) && !has_left {
-                env.report(
-                    Invariant::OneServer,
-                    format!("call{call} {key:?}: the caller got a BYE"),
-                );
-            }
-        }
         for (server, leg) in open_legs(&self.servers) {
             let what = format!(
                 "{}: {} is left at {}",

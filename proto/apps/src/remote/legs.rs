@@ -433,8 +433,9 @@ impl<'a> Legs<'a> {
             let reason = "it changed the payload types and rejected a re-INVITE with them";
             self.warn(reason, "DTMF or audio from an endpoint may be lost");
         } else if negotiation.may_retry()
-            || response
-                .is_none_or(|one| one.status() == Some(491) && negotiation.may_retry_after_glare())
+            || response.is_none_or(|one| {
+                matches!(one.status(), Some(491 | 500)) && negotiation.may_retry_after_glare()
+            })
         {
             // RFC 3261 14.1. A UA that has lost its connection is retried for as long as its leg
             // lasts.

@@ -10,8 +10,8 @@ use crate::media::sdp::is_hold;
 /// The maximum number of re-INVITEs for one change. UAs that answer with new SDP each time never
 /// converge.
 const TRIES_MAX: u8 = 5;
-/// The maximum if the UA responds with 491. Its own re-INVITE may be on the way to a failed node,
-/// and is then pending for 32 s.
+/// The maximum if the UA responds with 491 or 500 (RFC 3261 14.2). Its own re-INVITE may be on the
+/// way to a failed node for 32 s, or the other side of a partition may have used the CSeq number.
 const GLARE_TRIES_MAX: u8 = 64;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ impl<H> Cluster<H> {
     /// Returns whether this member is in contact with the majority or with endpoints, so that the
     /// end of a call here is not merely the result of its isolation.
     pub fn is_connected(&mut self, key: CallId, now: Instant) -> bool {
-        self.cx.may_act(key, now) || self.cx.initiative.check_contact()
+        self.cx.is_connected(key, now)
     }
 
     /// Returns whether the member that a locator's `hint` names is absent but may be running.

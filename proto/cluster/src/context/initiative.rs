@@ -14,6 +14,9 @@ const PROBE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Durati
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Such contact counts only after this long, in which the links to the other members return.
 const PROBATION: Duration = Duration::from_secs(3);
+/// A virtual IP leaves a failed node within this time. One that arrives later may only show that
+/// this node's own network is back.
+const ADDRESS_FAILOVER: Duration = Duration::from_secs(5);
 /// After a longer time without the majority, others may have adopted this member's calls.
 const ADOPTION_AFTER: Duration = Duration::from_millis(800);
 /// A member that is outnumbered waits this long for its links before it takes a call over.
@@ -28,6 +31,8 @@ struct Minority {
     since: Instant,
     /// The number of members that responded at the last update.
     responding: usize,
+    /// When that number last changed.
+    changed_at: Instant,
     /// When the first probe was sent, and when the next may be.
     probes: Option<(Instant, Instant)>,
     /// An action has been refused since the last probe.
@@ -57,12 +62,15 @@ impl Initiative {
             let minority = self.minority.get_or_insert(Minority {
                 since: now,
                 responding,
+                changed_at: now,
                 probes: None,
                 wants_probe: false,
                 contact_from: None,
                 has_contact: false,
             });
-            minority.responding = responding;
+            if std::mem::replace(&mut minority.responding, responding) != responding {
+                minority.changed_at = now;
+            }
             minority.has_contact = minority.contact_from.is_some_and(|at| at <= now);
         } else if let Some(past) = self.minority.take() {
             self.regained_at = Some(now);
@@ -76,6 +84,12 @@ impl Initiative {
 
     pub(crate) fn is_in_minority(&self) -> bool {
         self.minority.is_some()
+    }
+
+    /// Returns whether this member is in a minority that is not just being joined by the others.
+    pub(super) fn is_lasting(&self, now: Instant) -> bool {
+        let minority = self.minority.as_ref();
+        minority.is_some_and(|one| now.since(one.changed_at) >= RECONNECT_TIME)
     }
 
     /// Returns whether fewer than half of the `total` members respond, and their links may still
@@ -134,8 +148,11 @@ impl Initiative {
     }
 
     /// Notes that an address has moved to this node, which earlier probes could not use.
-    pub(crate) fn on_address_arrived(&mut self) {
-        self.minority.iter_mut().for_each(|one| one.probes = None);
+    pub(crate) fn on_address_arrived(&mut self, now: Instant) {
+        let is_failover = |one: &&mut Minority| now.since(one.since) < ADDRESS_FAILOVER;
+        if let Some(minority) = self.minority.as_mut().filter(is_failover) {
+            minority.probes = None;
+        }
     }
 
     /// Returns whether endpoints should be probed now.

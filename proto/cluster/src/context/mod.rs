@@ -350,7 +350,9 @@ impl<H> ClusterContext<H> {
 
     /// Updates the view that defines the majority.
     pub(crate) fn settle_view(&mut self) {
-        let responds = |member| self.streams.responds(member, &self.detector);
+        let responds = |member| {
+            !self.topology.view.is_gone(member) && self.streams.responds(member, &self.detector)
+        };
         if self.majority.settle(&self.topology, responds) {
             // No frame has arrived, so nothing else would release the outputs that timers caused.
             self.work.add(Work::Sweep);
@@ -375,7 +377,9 @@ impl<H> ClusterContext<H> {
 
     /// Returns whether some shard of `member` responds, on its link or through a witness.
     fn responds(&self, member: MemberId) -> bool {
-        self.streams.responds(member, &self.detector) || self.paths.reaches(member)
+        // A member that is Down in this view alone keeps its session (rule 37).
+        !self.view().is_gone(member)
+            && (self.streams.responds(member, &self.detector) || self.paths.reaches(member))
     }
 
     /// Returns whether `owner` has restarted or left, and so cannot be across a partition.
@@ -416,6 +420,11 @@ impl<H> ClusterContext<H> {
         }
     }
 
+    /// Returns whether this member is in contact with the majority or with endpoints.
+    pub(crate) fn is_connected(&mut self, key: CallId, now: Instant) -> bool {
+        self.may_act(key, now) || self.initiative.check_contact()
+    }
+
     /// Returns whether no other node responds, and no endpoint has since they stopped.
     pub(crate) fn seems_unplugged(&mut self, now: Instant) -> bool {
         self.update_initiative(now);
@@ -430,7 +439,7 @@ impl<H> ClusterContext<H> {
             || (self.has_ceased(owner) && (is_reverted || !self.initiative.is_resuming(now)))
             || (self.has_ceased(owner)
                 && self.present_as(owner, key).is_some()
-                && self.initiative.check_contact())
+                && self.initiative.is_lasting(now))
             || self.may_act(key, now)
     }
 

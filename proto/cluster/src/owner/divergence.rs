@@ -232,7 +232,13 @@ impl<H> OwnedCall<H> {
     /// claims the call again, which also moves the CSeq numbers above both leases.
     pub(crate) fn reconcile(&mut self, other: &Record, result: Reconciled, now: Instant) {
         self.keep_state(result.state, now);
+        let before = Step::new(self.record.rank());
+        self.divergence().lineage.add(before);
         let record = &mut self.record;
+        if other.ballot > record.ballot {
+            // A competing claim must prefer this record to the other one.
+            record.ballot.epoch = other.ballot.epoch.saturating_add(1);
+        }
         record.version = record.version.max(other.version) + 1;
         (record.lease, record.end) = (record.lease.max(other.lease), result.end);
         let rank = record.rank();

@@ -65,6 +65,8 @@ pub(super) struct OwnedCall<H> {
     /// The call needs replicas but no member is available. It stays [`Stage::Early`] until one is.
     unshared: bool,
     first_record: FirstRecord,
+    /// A commit has been withheld for lack of contact (rule 36).
+    was_unplugged: bool,
     /// A message from an endpoint or an operator has caused a version that was not committed when
     /// the current one was made, or the current one.
     is_serving: bool,
@@ -108,6 +110,7 @@ impl<H> OwnedCall<H> {
             stage,
             unshared: false,
             first_record: FirstRecord::Settled,
+            was_unplugged: false,
             is_serving: false,
             busy: false,
             acks: Acks::default(),

@@ -12,6 +12,7 @@ use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::named_record::fingerprint;
 use crate::records::{RecordTable, Replica, Role};
 use crate::wire::{Frame, Keys, LocateResult, Members, MergeAck, Record, RelayPayload};
+use crate::work_queue::Work;
 use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::limits::{CSEQ_LEASE, T1_X64};
 use callring_base::time::{Duration, Instant};
@@ -444,22 +445,23 @@ impl<H> RecoveryHandler<'_, H> {
                 "a shard has recovered its stored records"
             );
         }
-        let has_diverged = || !Lineage::of(&pending.replica.record).absent.is_empty();
-        if outcome == Outcome::Superseded
+        // Rule 22: the owner may be a member that was absent when the record was written.
+        let reports = outcome == Outcome::Superseded
             && self.cx.reports_discarded
-            && !pending.outdated
-            && !key.is_name()
-            && has_diverged()
-        {
-            // Rule 22: the owner may be the member that was absent when this was written.
-            let report = (pending.replica.aged(now), Ballot::default());
-            self.cx.discarded.push_back(report);
-        } else if outcome == Outcome::Restored {
+            && !(pending.outdated || key.is_name())
+            && !Lineage::of(&pending.replica.record).absent.is_empty();
+        if outcome == Outcome::Restored {
             self.insert_orphan(pending.replica.aged(now), &pending.lacking, now);
         }
         self.records.touch(key);
         let mut parked = pending.parked.take();
         parked.retain(|one| now.since(one.since) < T1_X64);
+        if reports {
+            let (queue, ballot) = (parked, Ballot::default());
+            let record = pending.replica.aged(now);
+            self.cx.discarded.push_back((record, ballot));
+            return self.cx.work.add(Work::Later { key, queue, ballot });
+        }
         self.cx.work.route_all(key, parked);
     }
 

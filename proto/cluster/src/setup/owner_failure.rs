@@ -87,6 +87,20 @@ impl<H> SetupHandler<'_, H> {
             let absence = self.setup.absent.entry(owner);
             let since = absence.or_insert_with(|| Absence::new(now)).since;
             let absent = now.since(since);
+            let returned = self.cx.view().node(owner.member.node).map(|info| info.id);
+            if gone
+                && returned.is_some_and(|id| {
+                    self.cx.view().is_live(id)
+                        && id.incarnation.boot == owner.member.incarnation.boot
+                })
+            {
+                // The owner was only cut off, and has rejoined as a new incarnation.
+                self.setup
+                    .owner_gaps
+                    .entry(owner)
+                    .or_default()
+                    .add(since, now);
+            }
             let key = self.setup.table.key_of(owner);
             if key.is_some_and(|key| self.confirm_absence(owner, key, now)) {
                 let late = if gone { absent } else { absent - MIN_ABSENCE };

@@ -48,6 +48,8 @@ pub(super) struct Pending2xx {
     machine: UnackedSuccess,
     misrouted: AckMisrouted,
     reconnect: Option<ReconnectStep>,
+    /// An earlier owner sent it, and may have received the ACK or other evidence.
+    is_inherited: bool,
 }
 
 /// A [`Pending2xx`] in a record. The format is frozen.
@@ -90,6 +92,7 @@ impl AckWait {
             flow: sent.flow,
             machine: UnackedSuccess::new(sent.response, now),
             misrouted: AckMisrouted::No,
+            is_inherited: false,
             reconnect: matches!(self, Self::CallerReconnected)
                 .then(|| ReconnectStep::Probe(after(now, PROBE_AFTER))),
         });
@@ -210,7 +213,8 @@ impl AckWait {
             Some(ReconnectStep::Probe(at)) => over |= at <= now,
             Some(ReconnectStep::Retransmit(_)) | None => {}
         }
-        if over && (one.reconnect.is_some() || was_suspended) && one.misrouted == AckMisrouted::No {
+        let may_be_missed = one.reconnect.is_some() || was_suspended || one.is_inherited;
+        if over && may_be_missed && one.misrouted == AckMisrouted::No {
             one.misrouted = AckMisrouted::Maybe;
         }
         out.send_actions(&one.flow, actions);
@@ -264,6 +268,7 @@ impl AckWait {
                 machine: UnackedSuccess::restore(&snapshot.machine, written),
                 misrouted: AckMisrouted::No,
                 reconnect: None,
+                is_inherited: true,
             })
         })
     }

@@ -445,7 +445,9 @@ impl Leg {
             RequestPurpose::App if method == Method::Bye => {
                 if let Lifecycle::Ended(end) = &mut self.lifecycle {
                     let unwanted = matches!(end.cause, EndCause::Rejected | EndCause::Elsewhere);
-                    end.known_to_peer |= response.is_some() && !unwanted;
+                    // A peer that rejects the BYE for its CSeq keeps the dialog (RFC 3261 12.2.2).
+                    let is_accepted = response.is_some_and(|one| one.status() != Some(500));
+                    end.known_to_peer |= is_accepted && !unwanted;
                 }
             }
             RequestPurpose::App => self.on_app_outcome(&outcome, mark, method),
@@ -1351,6 +1353,14 @@ impl Leg {
             self.dialog.route_set.clone_from(&newer.route_set);
             self.dialog.flow = newer.flow.clone();
         }
+    }
+
+    /// Whether our BYE has had no final response yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_bye_response(&self) -> bool {
+        let mut clients = self.clients.iter();
+        clients.any(|one| one.method == Method::Bye && one.is_open())
     }
 
     /// Stops retransmitting our BYE, because another owner of the call has used its CSeq number.

@@ -179,6 +179,7 @@ impl CallRunner<'_> {
 
     /// Sends a message that has passed the gate.
     pub(crate) fn emit(&mut self, leg: LegId, outgoing: Outgoing, now: Instant) {
+        let is_request = outgoing.class == Class::Request;
         if outgoing.class == Class::Answer {
             let age_ms = self.age_ms(now);
             self.call.accounting.on_response_sent(leg, age_ms);
@@ -192,6 +193,9 @@ impl CallRunner<'_> {
         }
         for (id, effect) in self.call.sip.take_effects() {
             if let Effect::Send { flow, bytes } = effect {
+                if is_request {
+                    self.on_request_sent(&bytes, now);
+                }
                 if self.cx.flows(self.key).is_connection_unusable(&flow)
                     && let Some(leg) = self.call.sip.leg_mut(id)
                 {

@@ -4,10 +4,12 @@ use super::CallRunner;
 use super::requests::DEFER_TIMEOUT;
 use crate::io::Step;
 use callring_app::{Event, InDialogRequest, Leg, LegId, Message, Method, RedialStage};
-use callring_base::time::Instant;
+use callring_base::time::{Duration, Instant};
 
 /// The mark of a probe, whose response the application does not receive.
 const PROBE_MARK: u32 = u32::MAX - 1;
+/// The time in which a request is sent three times.
+const RETRANSMISSION_TIME: Duration = Duration::from_millis(1_600);
 
 impl CallRunner<'_> {
     /// Sends an OPTIONS on a leg. Returns false if it cannot.
@@ -18,14 +20,27 @@ impl CallRunner<'_> {
             body: None,
         };
         let (marked, until) = ((PROBE_MARK, request), now + DEFER_TIMEOUT);
-        // Requests that leave together may be reordered, and the earlier one is then rejected.
-        let is_waiting = self.cx.cluster.is_holding(self.key) || !self.call.deferred.is_empty();
-        !is_waiting
+        // A probe that overtakes a request, or its retransmission, makes the server reject that.
+        let is_recent = |at: Instant| now.since(at) < RETRANSMISSION_TIME;
+        let is_open = self.call.sip.leg(leg).is_some_and(Leg::has_open_request);
+        let may_overtake = self.cx.cluster.is_holding(self.key)
+            || !self.call.deferred.is_empty()
+            || (is_open && self.call.request_left_at.is_some_and(is_recent));
+        self.call.probe_left_at = None;
+        !may_overtake
             && self.cx.cluster.may_act(self.key, now)
             && self
                 .requests()
                 .send_app_request(leg, marked, until, now)
                 .is_ok()
+    }
+
+    /// Notes when a request leaves. Until then it cannot time out.
+    pub(super) fn on_request_sent(&mut self, request: &[u8], now: Instant) {
+        match request.starts_with(b"OPTIONS ") {
+            true => self.call.probe_left_at = Some(now),
+            false => self.call.request_left_at = Some(now),
+        }
     }
 
     /// Records the result if `event` is that of a probe, and returns whether it is.

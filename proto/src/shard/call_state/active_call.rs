@@ -76,8 +76,10 @@ pub(crate) struct ActiveCall {
     pub(crate) faulted: bool,
     /// Whether this member has sent the caller anything, after which it stops retransmitting.
     pub(crate) has_responded: bool,
-    /// When the gate last released a message that it had held for T1 or longer.
-    pub(crate) delayed_at: Option<Instant>,
+    /// When the gate released the latest OPTIONS, unless another is waiting, and the latest other
+    /// request.
+    pub(crate) probe_left_at: Option<Instant>,
+    pub(crate) request_left_at: Option<Instant>,
     /// Why the application rejected the last signal.
     pub(crate) signal_rejection: Option<SignalRejection>,
     /// The application's requests that cannot be sent yet.
@@ -251,7 +253,8 @@ impl ActiveCall {
             last_poll: (now, 0),
             faulted: false,
             has_responded: false,
-            delayed_at: None,
+            probe_left_at: None,
+            request_left_at: None,
             signal_rejection: None,
             deferred: Vec::new(),
             ended_peers: Vec::new(),

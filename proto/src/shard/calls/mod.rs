@@ -27,8 +27,7 @@ use super::common::GatedOutput;
 use super::context::ShardContext;
 use callring_app::Event;
 use callring_base::ids::CallId;
-use callring_base::limits::T1;
-use callring_base::time::{Duration, Instant};
+use callring_base::time::Instant;
 use callring_cluster::wire::InviteOutcome;
 use callring_sip::effect::{LegId, Outgoing};
 use callring_sip::leg::Leg;
@@ -145,19 +144,8 @@ impl CallsHandler<'_> {
         false
     }
 
-    /// Sends a message that the gate has released after holding it for `held`.
-    pub(crate) fn release(
-        &mut self,
-        key: CallId,
-        (leg, outgoing): (LegId, Outgoing),
-        held: Duration,
-        now: Instant,
-    ) {
-        if held >= T1
-            && let Some(call) = self.calls.get_mut(key)
-        {
-            call.delayed_at = Some(now);
-        }
+    /// Sends a message that the gate has released.
+    pub(crate) fn release(&mut self, key: CallId, leg: LegId, outgoing: Outgoing, now: Instant) {
         if self.emit(key, leg, outgoing, now) {
             self.drive(key, false, now);
         }

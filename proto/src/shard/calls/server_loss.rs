@@ -10,6 +10,7 @@ use crate::io::Output;
 use crate::shard::context::ShardContext;
 use crate::shard::orphan_dialogs::OrphanDialogs;
 use callring_base::ids::CallId;
+use callring_base::limits::T1;
 use callring_base::peer::PORT_CHECK_TASK;
 use callring_base::task::{Task, TaskRun};
 use callring_base::time::{Duration, Instant};
@@ -53,14 +54,27 @@ impl AbandonedDialogs {
         self.next_check
     }
 
-    fn push(&mut self, dialog: AbandonedDialog) {
+    /// Adds a dialog whose first BYE is being sent.
+    pub(crate) fn push(
+        &mut self,
+        key: CallId,
+        server: SocketAddr,
+        mut dialog: Dialog,
+        now: Instant,
+    ) {
         if self.dialogs.len() >= DIALOGS_MAX {
-            let server = dialog.server;
             tracing::warn!(%server, "too many calls were lost; some BYEs will not be repeated");
             self.dialogs.pop_front();
         }
-        self.next_check.get_or_insert(dialog.since + FIRST_BYE);
-        self.dialogs.push_back(dialog);
+        dialog.local_seq = dialog.local_seq.saturating_add(CSEQ_SKIPPED);
+        self.next_check.get_or_insert(now + FIRST_BYE);
+        self.dialogs.push_back(AbandonedDialog {
+            key,
+            server,
+            dialog,
+            since: now,
+            has_missed_bye: false,
+        });
     }
 
     /// Ends the dialogs whose servers have returned.
@@ -139,10 +153,8 @@ impl CallsHandler<'_> {
         let cluster = &mut self.cx.cluster;
         // The probe may have waited at the gate. During a partition, the responses of all servers
         // may be reaching the other side.
-        let is_in_doubt = cluster.is_holding(key)
-            || call
-                .delayed_at
-                .is_some_and(|at| now.since(at) < PROBE_TIMEOUT)
+        let waited = call.probe_left_at.map(|at| now.since(at));
+        let is_in_doubt = waited.is_none_or(|waited| waited + T1 < PROBE_TIMEOUT)
             || (!has_target && cluster.may_be_split());
         if !cluster.may_act(key, now) || (cause == LossCause::NoResponse && is_in_doubt) {
             return self.calls.servers.on_probe_result((key, id), true, now);
@@ -160,15 +172,8 @@ impl CallsHandler<'_> {
             let text = format!("the server {server} cannot keep the call, because {why}");
             self.cx.explain(key, text);
             if cause == LossCause::NoResponse {
-                let mut dialog = leg.dialog().clone();
-                dialog.local_seq = dialog.local_seq.saturating_add(CSEQ_SKIPPED);
-                self.calls.abandoned.push(AbandonedDialog {
-                    key,
-                    server,
-                    dialog,
-                    since: now,
-                    has_missed_bye: false,
-                });
+                let dialog = leg.dialog().clone();
+                self.calls.abandoned.push(key, server, dialog, now);
             }
         }
         self.drive(key, false, now);

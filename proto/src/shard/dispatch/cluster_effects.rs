@@ -25,6 +25,7 @@ use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::effect::Effect;
 use callring_cluster::wire::{Ending, Record, RelayPayload, ReservationResult, Submit};
+use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 
 impl Shard {
@@ -165,9 +166,7 @@ impl Shard {
             self.cx.trace_step(key, step);
         }
         match output {
-            GatedOutput::Sip(leg, outgoing) => {
-                self.calls().release(key, (leg, outgoing), held, now)
-            }
+            GatedOutput::Sip(leg, outgoing) => self.calls().release(key, leg, outgoing, now),
             GatedOutput::Task(number) => match self.duties.schedules.find(key) {
                 Some(task) => task.on_release(&mut self.cx, number, now),
                 None => self.calls().begin_task(key, number, now),
@@ -405,6 +404,15 @@ impl Shard {
             false => (message.branch()).and_then(|branch| sealer.open_branch(call_id, branch)),
         };
         locator.is_some_and(|one| self.cx.cluster.may_run_unseen(one.hint, key))
+    }
+
+    /// Returns whether a request belongs to a leg that the other side of a partition may have
+    /// dialled. A 481 would end it.
+    pub(super) fn is_foreign_leg(&self, key: CallId, request: &Message) -> bool {
+        let has_leg = |leg: &Leg| leg.dialog().call_id == request.call_id();
+        let call = self.calls.get(key);
+        call.is_some_and(|call| call.sip.find(has_leg).is_none())
+            && self.may_run_unseen(key, request)
     }
 
     /// Handles a SIP message for an unknown call. If this member is cut off from the majority, the

@@ -623,6 +623,9 @@ impl Shard {
         }
         let mut is_served = true;
         if message.is_request() {
+            if self.is_foreign_leg(key, &message) {
+                return self.cx.sender().respond_unavailable(&message, flow);
+            }
             if !self.calls().on_request(key, message, flow, now) {
                 return;
             }

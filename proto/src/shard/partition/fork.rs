@@ -17,6 +17,8 @@ pub(super) struct Branch {
     pub(super) end: Ending,
     /// The version of its last served step, if the other branch lacks that step.
     pub(super) served: Option<Version>,
+    /// Milliseconds from the start of the call to the last change of this state.
+    pub(super) written_ms: u32,
     /// Whether a sink has its CDR, or is about to.
     pub(super) has_sent_cdr: bool,
 }
@@ -128,24 +130,26 @@ impl Branch {
 
     /// Returns the end of the call by a hang-up that `kept` does not know of.
     fn hangup(&self, kept: &Self) -> Option<MainLegEnd> {
-        let mut end = self.call.accounting.end?;
-        let is_lingering = kept.call.lingering.is_some();
-        let hung_up = self.legs().find(|leg| self.was_hung_up(leg, kept));
-        if let Some(leg) = hung_up.filter(|_| !is_lingering) {
-            // This branch may have taken the BYE for the end of an early dialog.
-            (end.outcome, end.status) = (Reason::Hangup.by(remote_party(leg)), 200);
-            return kept.call.accounting.answered_ms.map(|_| end);
+        let (end, own) = (self.call.accounting.end, &kept.call.accounting);
+        if kept.call.lingering.is_none()
+            && let Some(leg) = self.legs().find(|leg| self.was_hung_up(leg, kept))
+        {
+            // This branch may have taken the BYE for the end of an early dialog, and continued.
+            return own.answered_ms.map(|_| MainLegEnd {
+                outcome: Reason::Hangup.by(remote_party(leg)),
+                status: 200,
+                at_ms: end.map_or(self.written_ms, |end| end.at_ms),
+            });
         }
-        // A lingering call may continue without its callee.
-        let is_final = match end.outcome.ended_by {
-            EndedBy::Caller => true,
-            EndedBy::Callee => kept.call.accounting.end.is_some(),
+        // A lingering call may continue without its callee, but not without its caller.
+        let first = kept.call.sip.first();
+        let has_caller_left = !first.is_ours() && self.has_parted(first.dialog());
+        end.filter(|end| match (end.outcome.reason, end.outcome.ended_by) {
+            _ if has_caller_left => true,
+            (_, EndedBy::Caller) if own.end.is_none() => kept.call.lingering.is_some(),
+            (Reason::Hangup, EndedBy::Caller | EndedBy::Callee) => own.end.is_some(),
             _ => false,
-        };
-        (is_final
-            && (end.outcome.reason == Reason::Hangup
-                || is_lingering && kept.call.accounting.end.is_none()))
-        .then_some(end)
+        })
     }
 
     fn has_answered_leg_of(&self, other: &Self) -> bool {
@@ -199,6 +203,19 @@ impl Branch {
     /// Returns whether a sink has a CDR from this branch that is not the one of `kept`.
     pub(super) fn has_sent_other_cdr(&self, kept: &Self) -> bool {
         self.has_sent_cdr && self.cdr() != kept.cdr()
+    }
+
+    /// Takes the delivery of a branch that has sent the CDR which this one would send.
+    pub(super) fn adopt_delivery(&mut self, other: &Self) {
+        let (own, theirs) = (&mut self.call.accounting, &other.call.accounting);
+        let is_same = (own.answered_ms, own.end) == (theirs.answered_ms, theirs.end);
+        if let Some((own, theirs)) = own.cdr.as_mut().zip(theirs.cdr.as_ref())
+            && is_same
+            && other.has_sent_cdr
+            && !self.has_sent_cdr
+        {
+            own.clone_from(theirs);
+        }
     }
 
     /// Takes an earlier answer and an earlier hang-up from a branch that has served the call.
@@ -269,6 +286,12 @@ impl Branch {
             // What a leg is sent follows from what the other legs have sent.
             let mut others = pairs.iter().filter(|one| one.0 != *id).map(remote_order);
             let source = others.find(|order| order.is_ne()).unwrap_or(local_order);
+            // An application that lingers writes the SDP itself, for the session that it knows.
+            let source = if self.call.lingering.is_some() {
+                Ordering::Less
+            } else {
+                source
+            };
             let newer = |order: Ordering| if order.is_gt() { other } else { own };
             // If the versions are equal, the endpoint may have seen either content under it.
             let last = newer(local_order.then(source.reverse()).then(Ordering::Greater));

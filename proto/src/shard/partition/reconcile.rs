@@ -12,7 +12,7 @@ use crate::shard::calls::CallsHandler;
 use crate::shard::cdr_queue::{CdrQueue, sink_bits};
 use crate::shard::context::NO_REPLY;
 use callring_base::ids::{CallId, Version};
-use callring_base::time::{Duration, Instant};
+use callring_base::time::{Duration, Instant, millis};
 use callring_cluster::Reconciled;
 use callring_cluster::wire::Record;
 
@@ -63,6 +63,17 @@ impl Reconciler<'_> {
             kept.merge_dialogs(&lost);
         }
         kept.call.app.on_reconciled(&mut *kept.call.state);
+        let (accounting, age_ms) = (
+            &mut kept.call.accounting,
+            millis(now.since(kept.call.started)),
+        );
+        if kept.served.is_none()
+            && accounting.end.is_none()
+            && lost.call.accounting.answered_ms.is_none()
+        {
+            // The answer was never committed, so it leaves only now.
+            accounting.answered_ms = accounting.answered_ms.map(|_| age_ms);
+        }
         kept.drop_overtaken_byes(&lost);
         let repair = DialogRepair::new(&kept, &lost);
         let result = self.encode(&mut kept, &lost, fork.revisions.is_ne(), now);
@@ -100,6 +111,7 @@ impl Reconciler<'_> {
         let all_sinks = sink_bits(apps.cdr_sinks());
         Some(Branch {
             has_sent_cdr: delivery.is_some_and(|one| is_delivering_cdr || one.pending != all_sinks),
+            written_ms: millis(now.since(call.started)).saturating_sub(record.age_ms),
             call,
             end: record.end,
             served,
@@ -140,6 +152,7 @@ impl Reconciler<'_> {
     ) -> Reconciled {
         let sent = kept.cdr().filter(|_| kept.has_sent_cdr);
         kept.merge_accounting(lost);
+        kept.adopt_delivery(lost);
         let corrects_cdr = lost.has_sent_other_cdr(kept) || (sent.is_some() && sent != kept.cdr());
         let (cx, accounting) = (&*self.calls.cx, &mut kept.call.accounting);
         let delivery = accounting

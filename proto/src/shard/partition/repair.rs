@@ -75,6 +75,11 @@ impl DialogRepair {
         repair
             .ended
             .extend(hung_up.map(|leg| dialog_hash(leg.dialog())));
+        // The BYE of such a leg is retransmitted only by the state that has it.
+        let is_unconfirmed = |leg: &&Leg| leg.is_picked_up() && leg.awaits_bye_response();
+        let unconfirmed = lost.legs().filter(is_unconfirmed).map(Leg::dialog);
+        let unknown = unconfirmed.filter(|dialog| kept.leg(dialog).is_none());
+        repair.answered.extend(unknown.cloned());
         for leg in lost.legs().filter(|leg| leg.ended().is_none()) {
             let dialog = leg.dialog();
             if let Some((_, invite)) = leg.open_invite().filter(|_| is_up(leg))
@@ -120,6 +125,10 @@ impl DialogRepair {
         for mut dialog in self.answered {
             dialog.local_seq = dialog.local_seq.max(lease);
             orphans.end(calls.cx, key, &dialog, now);
+            calls
+                .calls
+                .abandoned
+                .push(key, dialog.flow.remote, dialog, now);
         }
         for (flow, bytes) in self.ringing {
             if let Ok(response) = Message::parse(bytes) {
