@@ -60,7 +60,8 @@ impl<'a> Dialog<'a> {
         let is_used_after = |at: Duration| {
             let mut later = transactions.iter().filter(|one| one.request.sent > at);
             later.any(|one| {
-                !matches!(one.method, Method::Bye | Method::Options) && one.succeeded().is_some()
+                !matches!(one.method, Method::Bye | Method::Cancel | Method::Options)
+                    && one.succeeded().is_some()
             })
         };
         let failure = leg.failures.iter().copied().find(|at| !is_used_after(*at));

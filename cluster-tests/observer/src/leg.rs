@@ -73,6 +73,8 @@ pub(crate) struct Transaction {
     /// The user in the To header of an initial INVITE or a REGISTER.
     pub(crate) to_user: Option<String>,
     pub(crate) body_hash: u64,
+    /// Whether the last transmission of the request has not arrived.
+    pub(crate) is_last_copy_lost: bool,
     pub(crate) request: Transmissions,
     /// The latest arrival of the request before any final response was sent.
     pub(crate) last_received: Option<Duration>,
@@ -106,6 +108,7 @@ impl Transaction {
             request: Transmissions::new(at),
             last_received: None,
             arrivals: 0,
+            is_last_copy_lost: false,
             provisional: None,
             responses: Vec::new(),
         }
@@ -213,6 +216,7 @@ impl Leg {
             });
             let transaction = &mut self.transactions[index];
             transaction.request.record(at, tap);
+            transaction.is_last_copy_lost = !is_arrival(tap);
             if is_arrival(tap) {
                 transaction.arrivals += 1;
                 if transaction.responses.is_empty() {

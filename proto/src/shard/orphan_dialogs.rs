@@ -16,9 +16,13 @@ use callring_sip::dialog::Dialog;
 use callring_sip::digest::{ChallengeOutcome, DigestClient};
 use callring_sip::header::HeaderName;
 use callring_sip::message::Message;
+use callring_sip::method::Method;
 use callring_sip::orphan_2xx::{ack_and_bye, bye_in, bye_with_credentials};
 use callring_sip::transaction::Action;
 use callring_sip::transaction::client_non_invite::ClientNonInvite;
+
+/// A repeated BYE is above the first one, and above the requests of any other owner of the call.
+const CSEQ_SKIPPED: u32 = 4_096;
 
 /// The BYE transaction that ends one unwanted dialog.
 struct OrphanBye {
@@ -31,6 +35,13 @@ struct OrphanBye {
     transaction: ClientNonInvite,
     /// The digest state, once the BYE has been challenged.
     digest: Option<DigestClient>,
+    /// The dialog, if the BYE is to be repeated when the UA rejects its CSeq.
+    repeatable: Option<Box<Dialog>>,
+}
+
+/// Returns whether a UA has rejected a BYE as out of order (RFC 3261 12.2.2).
+fn is_out_of_order(response: &Message) -> bool {
+    *response.method() == Method::Bye && response.status() == Some(500)
 }
 
 /// Returns a branch whose responses are routed to this shard, and not to the owner of the call.
@@ -104,7 +115,7 @@ impl OrphanDialogs {
             cx,
             key,
             [response.call_id(), to_tag, &branch],
-            (out_flow, bye),
+            (out_flow, bye, None),
             now,
         );
     }
@@ -143,11 +154,48 @@ impl OrphanDialogs {
         dialog: &Dialog,
         now: Instant,
     ) {
+        self.send_bye_in(cx, key, (dialog, true), now);
+    }
+
+    /// Ends a dialog in which an earlier BYE has failed.
+    pub(crate) fn end_again(
+        &mut self,
+        cx: &mut ShardContext,
+        key: CallId,
+        mut dialog: Dialog,
+        now: Instant,
+    ) {
+        dialog.local_seq = dialog.local_seq.saturating_add(CSEQ_SKIPPED);
+        self.send_bye_in(cx, key, (&dialog, false), now);
+    }
+
+    /// Ends the dialog of a leg if `response` shows that another owner has overtaken its BYE.
+    pub(crate) fn repeat_rejected_bye(
+        &mut self,
+        cx: &mut ShardContext,
+        key: CallId,
+        (dialog, response): (&Dialog, &Message),
+        now: Instant,
+    ) {
+        if is_out_of_order(response) {
+            self.end_again(cx, key, dialog.clone(), now);
+        }
+    }
+
+    fn send_bye_in(
+        &mut self,
+        cx: &mut ShardContext,
+        key: CallId,
+        (dialog, may_repeat): (&Dialog, bool),
+        now: Instant,
+    ) {
         let branch = bye_branch(cx, key, &dialog.call_id);
         let out_flow = cx.flows(key).dialog_flow(dialog);
-        if let Some(bye) = out_flow.and_then(|out_flow| bye_in(dialog, &out_flow, &branch)) {
+        if let Some((flow, bye)) = out_flow.and_then(|out_flow| bye_in(dialog, &out_flow, &branch))
+        {
             let names = [dialog.call_id.as_str(), &dialog.remote_tag, &branch];
-            self.send_bye(cx, key, names, bye, now);
+            let repeatable = may_repeat.then(|| Box::new(dialog.clone()));
+            self.send_bye(cx, key, names, (flow, bye, repeatable), now);
         }
     }
 
@@ -157,7 +205,7 @@ impl OrphanDialogs {
         cx: &mut ShardContext,
         key: CallId,
         [call_id, peer_tag, branch]: [&str; 3],
-        (flow, request): (Flow, Bytes),
+        (flow, request, repeatable): (Flow, Bytes, Option<Box<Dialog>>),
         now: Instant,
     ) {
         let same = |one: &OrphanBye| {
@@ -178,6 +226,7 @@ impl OrphanDialogs {
                 request,
                 transaction,
                 digest: None,
+                repeatable,
             });
             self.update_deadline();
         }
@@ -194,6 +243,11 @@ impl OrphanDialogs {
         one.transaction.on_response(status, now, &mut actions);
         if actions.contains(&Action::Deliver) && matches!(status, 401 | 407) {
             one.retry_with_credentials(cx, response, now);
+        } else if let Some(dialog) = one.repeatable.take_if(|_| is_out_of_order(response)) {
+            let key = one.key;
+            self.pending
+                .retain(|one| Some(&*one.branch) != response.branch());
+            self.end_again(cx, key, *dialog, now);
         }
         self.update_deadline();
     }

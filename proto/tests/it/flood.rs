@@ -117,6 +117,9 @@ fn full_gate_rejects_new_calls_and_serves_existing_ones() {
     ask(&mut world, last_tag, last, 2);
     let sent = world.advance(Duration::ZERO);
     assert_eq!(sent, "", "it waits and is not rejected");
+    // A retransmission shows the last member that its own network works.
+    world.advance(500 * MS);
+    ask(&mut world, last_tag, last, 2);
     let output = world.advance(SECOND);
     assert_eq!(output.matches("200 INFO").count(), HELD_OUTPUTS_MAX + 1);
     world.send(0, "INVITE", "late", 1, "late", "");

@@ -151,8 +151,12 @@ fn unplugged_owner_neither_ends_nor_bills_a_call_that_was_answered_elsewhere() {
         site.run(70 * SECOND);
         let before = site.world.sent.len();
         site.heal();
-        let mut sent = site.world.sent[before..].iter();
-        assert!(sent.all(|one| ["OPTIONS", "CANCEL"].contains(&&*one.label())));
+        for label in site.world.sent[before..]
+            .iter()
+            .map(callring_testkit::Sent::label)
+        {
+            assert!(["OPTIONS", "CANCEL"].contains(&&*label), "{nodes}: {label}");
+        }
         assert_eq!(site.bills(), [], "{nodes} nodes");
         site.hang_up(0, 2);
         assert_eq!(site.bills(), [(0, 76)], "{nodes} nodes");

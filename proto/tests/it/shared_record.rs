@@ -242,6 +242,9 @@ fn isolated_member_does_not_report_absence() {
             fixture.world.cut(alone, other);
         }
         fixture.world.advance(SECOND);
+        // The member still reaches endpoints, so its calls continue.
+        fixture.world.send(alone, "SUBSCRIBE", "other", 1, "s", "");
+        fixture.world.advance(13 * SECOND);
         for what in ["get desk", "new desk thief", "get desk"] {
             let received = fixture.run(alone, what);
             assert!(

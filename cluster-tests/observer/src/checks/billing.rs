@@ -172,11 +172,18 @@ fn has_delayed_bye(judge: &Judge<'_>, call: &Call<'_>, billed: Duration) -> bool
             .map(|one| one.times.sent);
         let until_response = times.zip(call.answered());
         let until_response = until_response.map(|(end, answer)| end.saturating_sub(answer));
-        judge
+        // While a link flaps, a node needs longer to find the member silent to which it forwards.
+        let splits = judge
             .faults
-            .during(at, at)
-            .any(|period| period.cuts_off(node) || period.fault == Fault::PowerCut)
-            && until_response.is_some_and(|span| span.abs_diff(billed) <= TOLERANCE)
+            .affecting(at, at)
+            .filter(|period| period.side_of(node).is_some());
+        let is_flapping = splits.count() > 1;
+        let mut periods = judge.faults.affecting(at, at);
+        periods.any(|period| {
+            (is_flapping && at <= period.ended)
+                || (period.cuts_off(node) && at <= period.reconnected())
+                || (period.fault == Fault::PowerCut && at <= period.ended)
+        }) && until_response.is_some_and(|span| span.abs_diff(billed) <= TOLERANCE)
     })
 }
 

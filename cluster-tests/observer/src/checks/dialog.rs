@@ -161,7 +161,10 @@ pub(super) fn request_exemption(
     at: Duration,
 ) -> Option<Exemption> {
     let sent = request.request.sent;
-    if judge.taps_nodes && request.arrivals == 0 && judge.is_disturbed(sent, at) {
+    // The node that received the first copy may have failed before it could respond.
+    let is_lost =
+        request.arrivals == 0 || (request.is_last_copy_lost && request.responses.is_empty());
+    if judge.taps_nodes && is_lost && judge.is_disturbed(sent, at) {
         return Some(Exemption::RequestReachedNoNode);
     }
     // Only a request that a node had accepted before the cut may fail.

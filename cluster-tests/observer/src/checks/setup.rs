@@ -51,7 +51,10 @@ fn check_failure(judge: &mut Judge<'_>, call: &Call<'_>, invite: &Transaction) {
     let faults: Vec<_> = judge.faults.affecting(call.began, at).collect();
     let is_one_kill = matches!(faults[..], [period] if period.fault == Fault::Kill);
     let is_retransmitting = invite.provisional.is_none_or(|first| first > at);
-    let may_fail_early = call.callees().next().is_none() && !(is_one_kill && is_retransmitting);
+    let mut invites = call
+        .callees()
+        .filter_map(|callee| callee.invite?.request.received);
+    let may_fail_early = invites.all(|rang| rang > at) && !(is_one_kill && is_retransmitting);
     let early = early_failure(judge, call).filter(|_| may_fail_early);
     let result = invite.outcome().map(|_| format!("got {status}"));
     let failure = Failure {
@@ -112,7 +115,9 @@ fn check_ringing(judge: &mut Judge<'_>, call: &Call<'_>) {
             check: Check::CalleeRingsAgain,
             at,
             text: format!("a callee received a new INVITE after the answer at {connected:.3?}"),
-            exemption: judge.both_sides_served(call, sent, at),
+            exemption: judge
+                .both_sides_served(call, sent, at)
+                .or_else(|| judge.misrouted(call, call.began, at)),
         };
         judge.fail(call, failure);
     }

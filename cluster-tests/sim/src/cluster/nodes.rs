@@ -131,6 +131,12 @@ impl Nodes {
         (0..self.all.len()).filter_map(move |node| Some((node, self.holding(node, key)?)))
     }
 
+    /// Returns whether some node has the call and does not regard it as ended. If its endpoints do,
+    /// the endpoint checker judges that.
+    pub(crate) fn has_live_call(&self, key: CallId) -> bool {
+        self.holdings(key).any(|(_, one)| !one.ended)
+    }
+
     /// Returns a leg's state on all nodes other than `node`. A replica that acked just before
     /// it crashed still counts. That crash is the one tolerated fault, and the repair is in
     /// progress.

@@ -85,6 +85,10 @@ pub(crate) fn on_fault(env: &mut Env, fault: Fault) {
         Fault::Store { .. } if env.plan.budget == FaultBudget::Beyond => observer::Fault::Excessive,
         Fault::Store { .. } => observer::Fault::Other,
         Fault::Pause { .. } => observer::Fault::Pause,
+        // Each of two members then finds the other silent at times, and continues alone.
+        Fault::Loss {
+            permille: 200.., ..
+        } if env.plan.nodes == 2 => observer::Fault::Split(vec![vec![0], vec![1]]),
         _ if sides.len() > 1 => observer::Fault::Split(sides),
         _ => observer::Fault::Other,
     };

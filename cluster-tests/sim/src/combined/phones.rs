@@ -112,7 +112,7 @@ impl Workload for Phones {
             let tag = call.remote_tag.as_ref()?;
             env.sealer.open_tag(call.call_id.as_bytes(), tag)
         });
-        let is_held = |key: &CallId| env.nodes.holdings(*key).any(|(_, one)| !one.ended);
+        let is_held = |key: &CallId| env.nodes.has_live_call(*key);
         locators.map(|one| one.call).filter(is_held).collect()
     }
 

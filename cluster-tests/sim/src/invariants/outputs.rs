@@ -174,7 +174,7 @@ pub(super) fn one_bye(emission: &Emission<'_>, history: &CallHistory) -> Option<
         .values()
         .filter(|request| request.bye && emission.at.since(request.at) < BYE_REPEATED_AFTER);
     let twice = byes.any(|request| request.epoch == epoch && request.branch != branch);
-    (bye && twice).then(|| format!("a second BYE at epoch {epoch}"))
+    (bye && twice && emission.fresh).then(|| format!("a second BYE at epoch {epoch}"))
 }
 
 /// Checks that the timer's BYE is not early, within the clocks' drift. It counts from the INVITE,

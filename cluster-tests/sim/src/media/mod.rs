@@ -196,8 +196,12 @@ impl Workload for MediaCalls {
 
     fn finish(&mut self, env: &mut Env) {
         self.phones.finish(env);
-        self.checks.finish(env, &self.tasks.engines);
-        for (key, token) in self.streams.hosted() {
+        self.checks.finish(env, &self.tasks);
+        let left = self
+            .streams
+            .hosted()
+            .filter(|(key, _)| !env.nodes.has_live_call(*key));
+        for (key, token) in Vec::from_iter(left) {
             env.report(
                 Invariant::OneStream,
                 format!("{key:?}: stream {token} is left"),

@@ -155,8 +155,12 @@ impl SessionChecks {
     }
 
     /// Reports the sessions that are left after all calls have ended.
-    pub(crate) fn finish(&self, env: &mut Env, engines: &MediaEngines) {
-        for key in engines.calls() {
+    pub(crate) fn finish(&self, env: &mut Env, tasks: &MediaTasks) {
+        let left = tasks
+            .engines
+            .calls()
+            .filter(|key| !env.nodes.has_live_call(*key) && !tasks.left_to_sweep.contains(key));
+        for key in Vec::from_iter(left) {
             let call = self.calls.get(&key);
             let what = format!("call {call:?} {key:?}: its session is left on the engine");
             let exemption = env.checker.split_exemption(key);

@@ -1,11 +1,12 @@
 //! Runs the nodes' media tasks on the engines in memory. A task waits while its node is paused, and
 //! finds no engine while its node is unplugged. In half of the runs an engine dies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use callring_apps::b2bua::media_relay::RelayRequest;
 use callring_apps::media_commands::{MEDIA_STEP, MediaRequest, MediaResponse, StepResult};
 use callring_proto::app::TaskRun;
+use callring_proto::base::ids::CallId;
 use callring_proto::base::time::Instant;
 use callring_testkit::MediaEngines;
 use rand::RngExt as _;
@@ -28,6 +29,8 @@ pub(crate) struct MediaTasks {
     /// The tasks that have not reached an engine, each with its earliest time.
     queued: Vec<(Instant, Process, TaskRun)>,
     monitors: BTreeMap<Process, EngineMonitor>,
+    /// The calls whose last task found no engine. The runtime's sweep deletes their sessions.
+    pub(super) left_to_sweep: BTreeSet<CallId>,
 }
 
 impl MediaTasks {
@@ -98,6 +101,10 @@ impl MediaTasks {
         {
             env.checker.on_served(run.key, member);
         }
+        match monitor.up {
+            Some(_) => self.left_to_sweep.remove(&run.key),
+            None => self.left_to_sweep.insert(run.key),
+        };
         engines.set_time(env.now);
         let response = match run.task.name == MEDIA_STEP {
             true => engines.step(&run, &mut streams.client(env, process, run.key)),

@@ -248,7 +248,7 @@ impl Workload for Farm {
 
     fn finish(&mut self, env: &mut Env) {
         self.callers.finish(env);
-        self.checks.finish(env, &self.tasks.engines);
+        self.checks.finish(env, &self.tasks);
         for (server, leg) in open_legs(&self.servers) {
             let what = format!(
                 "{}: {} is left at {}",

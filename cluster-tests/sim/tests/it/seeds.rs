@@ -96,7 +96,7 @@ fn mutations_are_detected() {
         Break::TimersRestart,
     ];
     for rule in quick {
-        let caught = sim::test_mutation(Scenario::Answered, Sabotage::breaking(rule), 0..30);
+        let caught = sim::test_mutation(Scenario::Answered, Sabotage::breaking(rule), 0..100);
         assert!(caught.is_some(), "{rule:?} is not detected");
     }
 }

@@ -3,7 +3,6 @@
 
 use crate::context::ClusterTimer;
 use crate::dispatch::Cluster;
-use crate::message_queue::MessageQueue;
 use crate::owner::{Fork, OwnedCall, Reconciled};
 use crate::sabotage::Revert;
 use crate::wire::Record;
@@ -114,9 +113,10 @@ impl<H> Cluster<H> {
         let ballot = owned.record().ballot;
         let entry = self.records.entry(key, now);
         entry.seen_epoch = entry.seen_epoch.max(other.ballot.epoch);
+        // A member that is alone wins the claim at once, while the shard still has the former state.
+        let queue = self.cx.effects.recall(key);
         self.owner().yield_to(key, ballot, now);
-        self.claimant()
-            .start_claim(key, MessageQueue::default(), None, now);
+        self.claimant().start_claim(key, queue, None, now);
         self.run_pending(now);
     }
 
@@ -125,6 +125,13 @@ impl<H> Cluster<H> {
     pub fn is_kept_for_absent(&self, key: CallId, now: Instant) -> bool {
         let owned = self.records.owned(key);
         owned.is_some_and(|owned| owned.is_kept_for_absent(now))
+    }
+
+    /// Returns whether a member that was absent may yet report its state of an owned call.
+    #[must_use]
+    pub fn awaits_report(&self, key: CallId, now: Instant) -> bool {
+        let owned = self.records.owned(key);
+        owned.is_some_and(|owned| owned.awaits_report(now))
     }
 
     /// Returns the revision of an owned call's CDR.

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::topology::MemberShard;
 use crate::effect::Effect;
-use crate::message_queue::RoutedMessage;
+use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::wire::{Address, Frame};
 use callring_base::ids::CallId;
 use callring_base::time::Instant;
@@ -37,6 +37,19 @@ impl<H> EffectQueue<H> {
         let RoutedMessage { message, since, .. } = routed;
         let effect = Effect::Deliver { key, message };
         self.effects.push_back((effect, Some(since)));
+    }
+
+    /// Takes back the deliveries to a call that have not been polled.
+    pub(crate) fn recall(&mut self, call: CallId) -> MessageQueue {
+        let mut recalled = MessageQueue::default();
+        self.effects.retain(|effect| match effect {
+            (Effect::Deliver { key, message }, Some(since)) if *key == call => {
+                recalled.push(RoutedMessage::local(message.clone(), true, *since));
+                false
+            }
+            _ => true,
+        });
+        recalled
     }
 
     pub(crate) fn poll(&mut self) -> Option<Effect<H>> {

@@ -14,6 +14,8 @@ const PROBE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Durati
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Such contact counts only after this long, in which the links to the other members return.
 const PROBATION: Duration = Duration::from_secs(3);
+/// In a larger cluster, the others may have declared this member down and contact it less often.
+const PROBATION_AMONG_MANY: Duration = Duration::from_secs(12);
 /// A virtual IP leaves a failed node within this time. One that arrives later may only show that
 /// this node's own network is back.
 const ADDRESS_FAILOVER: Duration = Duration::from_secs(5);
@@ -31,6 +33,7 @@ struct Minority {
     since: Instant,
     /// The number of members that responded at the last update.
     responding: usize,
+    total: usize,
     /// When that number last changed.
     changed_at: Instant,
     /// When the first probe was sent, and when the next may be.
@@ -55,19 +58,26 @@ pub(crate) struct Initiative {
 }
 
 impl Initiative {
-    /// Takes the number of `responding` members, and whether that is more than half.
-    pub(super) fn update(&mut self, responding: usize, is_most: bool, now: Instant) {
+    /// Takes how many of the `total` members are `responding`, and whether that is more than half.
+    pub(super) fn update(
+        &mut self,
+        (responding, is_most): (usize, bool),
+        total: usize,
+        now: Instant,
+    ) {
         self.resumes_at.take_if(|at| *at <= now);
         if !is_most {
             let minority = self.minority.get_or_insert(Minority {
                 since: now,
                 responding,
+                total,
                 changed_at: now,
                 probes: None,
                 wants_probe: false,
                 contact_from: None,
                 has_contact: false,
             });
+            minority.total = total;
             if std::mem::replace(&mut minority.responding, responding) != responding {
                 minority.changed_at = now;
             }
@@ -92,16 +102,16 @@ impl Initiative {
         minority.is_some_and(|one| now.since(one.changed_at) >= RECONNECT_TIME)
     }
 
-    /// Returns whether fewer than half of the `total` members respond, and their links may still
-    /// return soon.
-    pub(super) fn is_briefly_outnumbered(&self, total: usize, now: Instant) -> bool {
+    /// Returns whether fewer than half of the members respond, and their links may still return
+    /// soon.
+    pub(super) fn is_briefly_outnumbered(&self, now: Instant) -> bool {
         self.minority.as_ref().is_some_and(|minority| {
             let is_recent = |at: Instant| minority.since.since(at) < FLAP_MEMORY;
             let patience = match self.regained_at.is_some_and(is_recent) {
                 true => PATIENCE_WHILE_FLAPPING,
                 false => PATIENCE,
             };
-            minority.responding * 2 < total && now.since(minority.since) < patience
+            minority.responding * 2 < minority.total && now.since(minority.since) < patience
         })
     }
 
@@ -138,10 +148,10 @@ impl Initiative {
         };
         let first_probe = minority.probes.map_or(now, |(first, _)| first);
         minority.has_contact = now.since(first_probe) <= PROBE_TIMEOUT;
-        minority.contact_from = Some(if minority.has_contact {
-            now
-        } else {
-            now + PROBATION
+        minority.contact_from = Some(match minority.total {
+            _ if minority.has_contact => now,
+            ..=2 => now + PROBATION,
+            _ => now + PROBATION_AMONG_MANY,
         });
         minority.wants_probe = false;
         minority.has_contact

@@ -351,7 +351,8 @@ impl<H> ClusterContext<H> {
     /// Updates the view that defines the majority.
     pub(crate) fn settle_view(&mut self) {
         let responds = |member| {
-            !self.topology.view.is_gone(member) && self.streams.responds(member, &self.detector)
+            !self.topology.view.is_gone(member)
+                && self.streams.responds(member, &self.detector, false)
         };
         if self.majority.settle(&self.topology, responds) {
             // No frame has arrived, so nothing else would release the outputs that timers caused.
@@ -378,8 +379,11 @@ impl<H> ClusterContext<H> {
     /// Returns whether some shard of `member` responds, on its link or through a witness.
     fn responds(&self, member: MemberId) -> bool {
         // A member that is Down in this view alone keeps its session (rule 37).
+        // When that verdict is revoked, only a frame ends the minority: it may have restarted.
+        let needs_frame = self.initiative.is_in_minority();
         !self.view().is_gone(member)
-            && (self.streams.responds(member, &self.detector) || self.paths.reaches(member))
+            && (self.streams.responds(member, &self.detector, needs_frame)
+                || self.paths.reaches(member))
     }
 
     /// Returns whether `owner` has restarted or left, and so cannot be across a partition.
@@ -401,8 +405,8 @@ impl<H> ClusterContext<H> {
     /// Notes whether more than half of the settled view responds.
     pub(crate) fn update_initiative(&mut self, now: Instant) {
         let responds = |member| self.responds(member);
-        let (responding, is_most) = self.majority.count(&self.topology, responds);
-        self.initiative.update(responding, is_most, now);
+        let count = self.majority.count(&self.topology, responds);
+        self.initiative.update(count, self.majority.total(), now);
     }
 
     /// Returns whether this member may act for a call without a message from an endpoint.
@@ -447,8 +451,7 @@ impl<H> ClusterContext<H> {
     /// members may be serving the call.
     pub(crate) fn must_await_majority(&mut self, now: Instant) -> bool {
         self.update_initiative(now);
-        let total = self.majority.total();
-        self.initiative.is_briefly_outnumbered(total, now)
+        self.initiative.is_briefly_outnumbered(now)
             && !self.sabotage.reverts(Revert::ActsWhileCutOff)
     }
 
@@ -694,7 +697,16 @@ impl<H> ClusterContext<H> {
         if self.reports_discarded {
             self.report_ended(former, ballot);
         }
-        if self.reports_superseded {
+        // The owner of that record reports it whole, and the call may yet continue from it.
+        let owner = former.ballot.owner;
+        let is_same_process = |one: MemberId| one.incarnation.boot == owner.incarnation.boot;
+        let is_reported = self.reports_discarded
+            && owner.node != self.me().node
+            && owner.node != ballot.owner.node
+            && self
+                .present_as(owner, former.key)
+                .is_some_and(is_same_process);
+        if self.reports_superseded && !is_reported {
             let former = Box::new(former.clone());
             self.effects.push(Effect::Outbid { former, ballot });
         }

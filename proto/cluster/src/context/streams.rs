@@ -59,9 +59,18 @@ impl Streams {
     }
 
     /// Returns whether some shard of `member` is linked and responsive.
-    pub(crate) fn responds(&self, member: MemberId, detector: &FailureDetector) -> bool {
+    pub(crate) fn responds(
+        &self,
+        member: MemberId,
+        detector: &FailureDetector,
+        needs_frame: bool,
+    ) -> bool {
         let mut linked = self.linked();
-        linked.any(|(shard, _)| shard.member == member && detector.is_responsive(shard))
+        linked.any(|(shard, _)| {
+            shard.member == member
+                && detector.is_responsive(shard)
+                && (!needs_frame || detector.has_responded(shard))
+        })
     }
 
     /// Starts a session.

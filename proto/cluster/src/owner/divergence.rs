@@ -24,6 +24,8 @@ pub(super) struct Divergence {
     served_before: Step,
     /// A holder has been absent while this member owned the call.
     had_absent: bool,
+    /// When an absent holder last returned.
+    returned_at: Option<Instant>,
     /// The previous owner, if the call had already ended there.
     ended_by: Option<MemberId>,
 }
@@ -34,6 +36,7 @@ impl Divergence {
             served_before: lineage.served,
             had_absent: !lineage.absent.is_empty(),
             lineage,
+            returned_at: None,
             ended_by,
         })
     }
@@ -104,6 +107,12 @@ impl<H> OwnedCall<H> {
             && u128::from(self.age_ms(now)) >= T1_X64.as_millis()
     }
 
+    /// Returns whether another member may yet report a state of the call.
+    pub(crate) fn awaits_report(&self, now: Instant) -> bool {
+        let returned_at = self.divergence.as_ref().and_then(|one| one.returned_at);
+        !self.absent().is_empty() || returned_at.is_some_and(|at| now.since(at) < REPORT_TIME)
+    }
+
     /// Returns the revision of the call's CDR.
     pub(crate) fn revision(&self) -> u32 {
         let divergence = self.divergence.as_ref();
@@ -172,7 +181,9 @@ impl<H> OwnedCall<H> {
             let Some(report_time) = report_time else {
                 continue;
             };
-            self.divergence().lineage.absent.remove(index);
+            let divergence = self.divergence();
+            divergence.lineage.absent.remove(index);
+            divergence.returned_at = Some(now).filter(|_| !report_time.is_zero());
             if let Some(ended_at) = &mut self.ended_at {
                 *ended_at = (*ended_at).max(now + report_time - T1_X64);
                 cx.timers.set(*ended_at + T1_X64, ClusterTimer::Purge(key));

@@ -45,6 +45,10 @@ impl CallsHandler<'_> {
         // Retransmissions, ACK, CANCEL and BYE are exempt from the limit and from authentication.
         let ends = matches!(request.method(), Method::Ack | Method::Cancel | Method::Bye);
         let fresh = !ends && !call.sip.has_transaction(&request);
+        let is_initial = *request.method() == Method::Invite && request.to_tag().is_none();
+        if fresh && is_initial && call.accounting.answered_ms.is_some() {
+            return false; // A member has forwarded its copy of the INVITE again (SIP.md S3.8).
+        }
         if fresh && cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
             cx.stats.rejected.count("held_outputs");
             let retry = [("Retry-After", "1")];

@@ -14,7 +14,9 @@ use callring_base::limits::T1;
 use callring_base::peer::PORT_CHECK_TASK;
 use callring_base::task::{Task, TaskRun};
 use callring_base::time::{Duration, Instant};
+use callring_sip::call::SipCall;
 use callring_sip::dialog::Dialog;
+use callring_sip::effect::EndCause;
 
 /// The key of the tasks that check a port. No call has the nonce 0.
 pub(crate) const PORT_CHECKS: CallId = CallId {
@@ -27,8 +29,6 @@ const DIALOGS_MAX: usize = 10_000;
 const RETENTION: Duration = Duration::from_hours(1);
 /// A server that has returned by this time still receives a retransmission of the first BYE.
 const FIRST_BYE: Duration = Duration::from_secs(30);
-/// The repeated BYE is above the first one, and above the requests of any later owner.
-const CSEQ_SKIPPED: u32 = 4_096;
 /// The interval between checks, and the BYEs that each may send.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const BYES_PER_CHECK: usize = 100;
@@ -55,18 +55,11 @@ impl AbandonedDialogs {
     }
 
     /// Adds a dialog whose first BYE is being sent.
-    pub(crate) fn push(
-        &mut self,
-        key: CallId,
-        server: SocketAddr,
-        mut dialog: Dialog,
-        now: Instant,
-    ) {
+    pub(crate) fn push(&mut self, key: CallId, server: SocketAddr, dialog: Dialog, now: Instant) {
         if self.dialogs.len() >= DIALOGS_MAX {
             tracing::warn!(%server, "too many calls were lost; some BYEs will not be repeated");
             self.dialogs.pop_front();
         }
-        dialog.local_seq = dialog.local_seq.saturating_add(CSEQ_SKIPPED);
         self.next_check.get_or_insert(now + FIRST_BYE);
         self.dialogs.push_back(AbandonedDialog {
             key,
@@ -75,6 +68,26 @@ impl AbandonedDialogs {
             since: now,
             has_missed_bye: false,
         });
+    }
+
+    /// Adds the legs of an ended call whose BYEs have timed out at a server that is down.
+    pub(super) fn push_unconfirmed(
+        &mut self,
+        cx: &ShardContext,
+        key: CallId,
+        call: &SipCall,
+        now: Instant,
+    ) {
+        for (_, leg) in call.legs() {
+            let server = leg.dialog().flow.remote;
+            let is_unconfirmed = leg.ended() == Some(EndCause::OwnBye) && !leg.is_end_shared();
+            if is_unconfirmed && leg.is_picked_up() && cx.peers.fails_pings(server) {
+                self.push(key, server, leg.dialog().clone(), now);
+                if let Some(added) = self.dialogs.back_mut() {
+                    added.has_missed_bye = true;
+                }
+            }
+        }
     }
 
     /// Ends the dialogs whose servers have returned.
@@ -99,7 +112,7 @@ impl AbandonedDialogs {
             }
             if one.has_missed_bye {
                 budget -= 1;
-                orphans.end(cx, one.key, &one.dialog, now);
+                orphans.end_again(cx, one.key, one.dialog.clone(), now);
             }
             false
         });

@@ -408,11 +408,11 @@ impl Shard {
 
     /// Returns whether a request belongs to a leg that the other side of a partition may have
     /// dialled. A 481 would end it.
-    pub(super) fn is_foreign_leg(&self, key: CallId, request: &Message) -> bool {
-        let has_leg = |leg: &Leg| leg.dialog().call_id == request.call_id();
+    pub(super) fn is_foreign_leg(&self, key: CallId, request: &Message, now: Instant) -> bool {
+        let has_leg = |leg: &Leg| leg.dialog().call_id == request.call_id() && !leg.is_lost();
         let call = self.calls.get(key);
         call.is_some_and(|call| call.sip.find(has_leg).is_none())
-            && self.may_run_unseen(key, request)
+            && (self.may_run_unseen(key, request) || self.cx.cluster.awaits_report(key, now))
     }
 
     /// Handles a SIP message for an unknown call. If this member is cut off from the majority, the

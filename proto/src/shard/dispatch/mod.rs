@@ -623,7 +623,7 @@ impl Shard {
         }
         let mut is_served = true;
         if message.is_request() {
-            if self.is_foreign_leg(key, &message) {
+            if self.is_foreign_leg(key, &message, now) {
                 return self.cx.sender().respond_unavailable(&message, flow);
             }
             if !self.calls().on_request(key, message, flow, now) {
@@ -640,6 +640,13 @@ impl Shard {
             // The response to a refresh changes nothing that another owner would have to keep.
             is_served = leg.is_some_and(|(_, leg)| !leg.is_refreshing());
             let is_stray = leg.is_none();
+            // A member in a minority leaves the dialog to the owner that has overtaken it.
+            let may_have_rival =
+                !self.cx.cluster.may_be_split() && call.is_some_and(|call| call.cseq_floor > 0);
+            if let Some((_, leg)) = leg.filter(|_| may_have_rival) {
+                self.orphans
+                    .repeat_rejected_bye(&mut self.cx, key, (leg.dialog(), &message), now);
+            }
             match self.calls().on_response(key, (&message, flow), now) {
                 // It answers the re-INVITE of a discarded state (PROTOCOL.md rule 22).
                 ResponseDisposition::Taken if is_stray => {

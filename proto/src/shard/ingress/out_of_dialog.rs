@@ -56,6 +56,9 @@ impl IngressHandler<'_> {
                 .forward_sip(shard, inbound.flow, inbound.bytes, fresh);
             return None;
         }
+        if inbound.hops == 0 && inbound.request.method().may_begin() {
+            self.cx.cluster.on_endpoint_contact(now);
+        }
         let own = server_key(&inbound.request);
         let invite = own.cancelled_invite().unwrap_or(own);
         if let Some(key) = self.calls.of_invite(&invite) {

@@ -24,7 +24,7 @@ pub(super) struct Branch {
 }
 
 /// How far a call has come, in the order in which the states prevail.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Progress {
     /// It was answered, and no endpoint has requested or confirmed its end.
     TimedOut,
@@ -40,7 +40,7 @@ pub(super) fn is_up(leg: &Leg) -> bool {
 }
 
 impl Branch {
-    fn progress(&self) -> Progress {
+    fn progress(&self, other: &Self) -> Progress {
         let accounting = &self.call.accounting;
         let is_unanswered = accounting.answered_ms.is_none();
         // The other branch may have dialled another leg, which this callee cannot end.
@@ -48,7 +48,15 @@ impl Branch {
             !matches!(end.outcome.ended_by, EndedBy::Caller | EndedBy::Operator)
         });
         let reason = accounting.end.map(|end| end.outcome.reason);
-        let is_hung_up = reason == Some(Reason::Hangup);
+        let is_by_party = accounting.end.is_some_and(|end| {
+            matches!(
+                end.outcome.ended_by,
+                EndedBy::Caller | EndedBy::Callee | EndedBy::Operator
+            )
+        });
+        // The application's own BYE has had no effect if the caller has rejected it for its CSeq.
+        let is_hung_up =
+            reason == Some(Reason::Hangup) && (is_by_party || !other.has_overtaken(self, u32::MAX));
         match self.end {
             _ if is_unanswered && is_given_up => Progress::Rejected,
             Ending::ByPhone => Progress::HungUp,
@@ -61,6 +69,17 @@ impl Branch {
             Ending::No if self.call.sip.is_confirmed() => Progress::Answered,
             Ending::No => Progress::Ringing,
         }
+    }
+
+    /// Describes for the log what decides between this branch and `other`.
+    pub(super) fn summary(&self, other: &Self) -> String {
+        let legs = self.legs().map(|leg| (leg.dialog().local_seq, leg.ended()));
+        let (progress, served, has_sent_cdr) =
+            (self.progress(other), self.served, self.has_sent_cdr);
+        format!(
+            "{progress:?} {served:?} cdr={has_sent_cdr} {:?}",
+            Vec::from_iter(legs)
+        )
     }
 
     /// Returns whether an endpoint has hung up, and the other legs are only waiting to end.
@@ -85,7 +104,7 @@ impl Branch {
             .end
             .zip(other.call.accounting.answered_ms);
         // Only a member that reaches endpoints sends its CDR.
-        self.progress() == Progress::Rejected
+        self.progress(other) == Progress::Rejected
             && self.has_sent_cdr
             && times.is_some_and(|(end, answered_ms)| end.at_ms < answered_ms)
     }
@@ -166,13 +185,38 @@ impl Branch {
         (self.served.is_some() || self.has_sent_cdr, end)
     }
 
+    /// Returns whether this branch has ended without serving anything, while `other` has served.
+    fn is_only_ended_unseen(&self, other: &Self) -> bool {
+        self.served.is_none()
+            && !self.has_sent_cdr
+            && other.served.is_some()
+            && self.progress(other) == Progress::HungUp
+    }
+
+    /// Returns whether this branch has dialled a leg that `other` does not know.
+    pub(super) fn has_dialled_unlike(&self, other: &Self) -> bool {
+        let is_known = |leg: &Leg| {
+            other
+                .legs()
+                .any(|own| own.dialog().call_id == leg.dialog().call_id)
+        };
+        self.legs()
+            .any(|leg| leg.is_ours() && !is_up(leg) && leg.ended().is_none() && !is_known(leg))
+    }
+
     /// Returns whether the call continues from this branch instead of the owner's.
     pub(super) fn prevails_over(&self, own: &Self) -> bool {
-        match (self.progress(), own.progress()) {
+        match (self.progress(own), own.progress(self)) {
             _ if self.has_rejected_before(own) => true,
             _ if own.has_rejected_before(self) => false,
             (Progress::HungUp, Progress::HungUp) | (Progress::TimedOut, Progress::TimedOut) => {
                 self.end_merit() > own.end_merit()
+            }
+            // A hang-up that was never committed is applied to the state that has been served.
+            (Progress::HungUp, Progress::Answered) | (Progress::Answered, Progress::HungUp)
+                if self.is_only_ended_unseen(own) || own.is_only_ended_unseen(self) =>
+            {
+                self.served.is_some()
             }
             (Progress::HungUp, _) => true,
             (_, Progress::HungUp) => false,
@@ -222,18 +266,18 @@ impl Branch {
     pub(super) fn merge_accounting(&mut self, other: &Self) {
         let hangup = other.hangup(self);
         let (own, theirs) = (&mut self.call.accounting, &other.call.accounting);
-        if other.served.is_none() || own.cdr.is_none() {
+        if own.cdr.is_none() {
             return;
         }
-        if let Some(end) = hangup
+        if let Some(end) = hangup.filter(|_| other.served.is_some() || own.end.is_none())
             && own.end.is_none_or(|own| end.at_ms < own.at_ms)
             && own.answered_ms <= Some(end.at_ms)
         {
             own.end = Some(end);
         }
         // An answer without an ACK may have waited at the gate.
-        let is_sure = own.answered_ms.is_none()
-            || !other.call.sip.first().is_unacked() && !other.is_timing_out();
+        let is_acked = !other.call.sip.first().is_unacked() && !other.is_timing_out();
+        let is_sure = other.served.is_some() && (own.answered_ms.is_none() || is_acked);
         if let Some(answered_ms) = theirs.answered_ms.filter(|_| is_sure) {
             own.note_earlier_answer(answered_ms);
         }
@@ -255,8 +299,10 @@ impl Branch {
     /// Drops each pending BYE that an endpoint would reject for its CSeq. The repair replaces it.
     pub(super) fn drop_overtaken_byes(&mut self, other: &Self) {
         let is_overtaken = |own: &Dialog| {
-            let theirs = other.leg(own).filter(|leg| is_up(leg));
-            theirs.is_some_and(|leg| leg.dialog().local_seq >= own.local_seq)
+            other.leg(own).is_some_and(|leg| match leg.ended() {
+                Some(EndCause::OwnBye) => leg.dialog().local_seq > own.local_seq,
+                _ => is_up(leg) && leg.dialog().local_seq >= own.local_seq,
+            })
         };
         let legs = self.call.sip.legs();
         let legs = legs.filter(|(_, leg)| is_overtaken(leg.dialog()));

@@ -43,9 +43,17 @@ impl Reconciler<'_> {
             return true;
         };
         let takes_theirs = theirs.prevails_over(&ours);
+        tracing::debug!(
+            ?key,
+            ours = ours.summary(&theirs),
+            theirs = theirs.summary(&ours),
+            "comparing two states"
+        );
         let has_effect = theirs.served.is_some()
             || theirs.has_sent_other_cdr(&ours)
             || fork.revisions.is_gt()
+            // The application has used the call's media session for that leg.
+            || (theirs.call.lingering.is_some() && theirs.has_dialled_unlike(&ours))
             || theirs.has_ended_leg_of(&ours);
         if !takes_theirs && !has_effect && !self.is_overtaken(key, &ours, &theirs, now) {
             self.send_repair(key, &DialogRepair::of_unknown_legs(&ours, &theirs), now);

@@ -76,10 +76,22 @@ impl DialogRepair {
             .ended
             .extend(hung_up.map(|leg| dialog_hash(leg.dialog())));
         // The BYE of such a leg is retransmitted only by the state that has it.
-        let is_unconfirmed = |leg: &&Leg| leg.is_picked_up() && leg.awaits_bye_response();
-        let unconfirmed = lost.legs().filter(is_unconfirmed).map(Leg::dialog);
-        let unknown = unconfirmed.filter(|dialog| kept.leg(dialog).is_none());
-        repair.answered.extend(unknown.cloned());
+        let needs_bye = |leg: &&Leg| match kept.leg(leg.dialog()) {
+            None => leg.is_picked_up() && leg.awaits_bye_response(),
+            // The kept state has not seen the answer, and the UA may have rejected the BYE.
+            Some(own) if leg.is_picked_up() && !own.is_picked_up() => true,
+            Some(own) => {
+                let is_dropped = own.ended() == Some(EndCause::OwnBye)
+                    && own.dialog().local_seq < leg.dialog().local_seq;
+                is_dropped && leg.awaits_bye_response()
+            }
+        };
+        let ended = lost
+            .legs()
+            .filter(|leg| leg.ended() == Some(EndCause::OwnBye) || leg.awaits_bye_response());
+        repair
+            .answered
+            .extend(ended.filter(needs_bye).map(Leg::dialog).cloned());
         for leg in lost.legs().filter(|leg| leg.ended().is_none()) {
             let dialog = leg.dialog();
             if let Some((_, invite)) = leg.open_invite().filter(|_| is_up(leg))

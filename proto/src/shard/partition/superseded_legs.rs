@@ -60,6 +60,12 @@ impl SupersededLegs {
         })
     }
 
+    fn has(&self, dialog: &Dialog) -> bool {
+        let mut standing = self.standing.iter();
+        self.parted.contains(&dialog_hash(dialog))
+            || standing.any(|own| own.call_id == dialog.call_id)
+    }
+
     pub(crate) fn read(body: &[u8]) -> Option<Self> {
         postcard::from_bytes(body.strip_prefix(wire::RelayPayload::OUTBID)?).ok()
     }
@@ -84,9 +90,12 @@ impl SupersededLegs {
         now: Instant,
     ) {
         let record = calls.cx.cluster.record(key);
-        if !record.is_some_and(|(record, owned)| owned && record.ballot > self.ballot) {
+        let Some((record, _)) = record.filter(|(own, owned)| *owned && own.ballot > self.ballot)
+        else {
             return;
-        }
+        };
+        // An ended call may be left only as its record.
+        let known = Self::of(record, now).filter(|_| record.has_ended());
         calls.resume(key, now);
         let call = calls.calls.get(key);
         let has = |call_id: &str| {
@@ -96,7 +105,8 @@ impl SupersededLegs {
         let lingering = call.and_then(|call| call.lingering.as_ref());
         for dialog in self.standing.iter().take(LEGS_PER_CALL_MAX) {
             let ended = lingering.is_some_and(|one| one.parted.contains(&dialog_hash(dialog)));
-            if !ended && !has(&dialog.call_id) {
+            let is_known = known.as_ref().is_some_and(|own| own.has(dialog));
+            if !ended && !is_known && !has(&dialog.call_id) {
                 orphans.end(calls.cx, key, dialog, now);
             }
         }

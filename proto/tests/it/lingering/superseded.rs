@@ -15,6 +15,12 @@ fn split_brain() -> (World, CallId) {
     (world, key)
 }
 
+/// Lets node 0 find out that it still reaches endpoints, without a step of the call.
+fn contact_superseded_owner(world: &mut World) {
+    world.send(0, "SUBSCRIBE", "other", 1, "s", "");
+    world.advance(13 * SECOND);
+}
+
 /// Heals the partition and returns the first messages sent.
 fn heal(world: &mut World) -> String {
     world.heal();
@@ -44,6 +50,7 @@ fn legs_of_superseded_owner_are_ended() {
     for (status, end) in [(200, "BYE"), (180, "CANCEL")] {
         let (mut world, key) = split_brain();
         let world = &mut world;
+        contact_superseded_owner(world);
         assert_eq!(signal(world, 0, key, "dial"), "INVITE");
         callee(world, 0, "INVITE", status);
         let invite = world.latest("INVITE").message;
@@ -63,6 +70,7 @@ fn legs_of_superseded_owner_are_ended() {
 fn legs_of_the_only_owner_that_has_served_are_kept() {
     let (mut world, key) = split_brain();
     let world = &mut world;
+    contact_superseded_owner(world);
     assert_eq!(signal(world, 0, key, "dial"), "INVITE");
     callee(world, 0, "INVITE", 200);
     world.advance(40 * SECOND);
