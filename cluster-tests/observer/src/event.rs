@@ -43,6 +43,12 @@ pub enum Event {
         /// The number from [`Event::BotConnected`].
         connection: u64,
     },
+    /// A former host of a call's stream has connected to the bot, which has therefore closed the
+    /// connection of the current host.
+    BotDisplaced {
+        /// Any leg of the call.
+        call_id: String,
+    },
     /// The application or an operator requested the end of a call.
     HangupRequested {
         /// Any leg of the call.

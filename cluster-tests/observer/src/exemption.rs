@@ -33,11 +33,13 @@ pub enum Exemption {
     CutOffMemberResponds503,
     /// A node on a side without the majority rejected a call for a registered phone.
     RegistrationOutOfReach,
+    /// A bot closed the connection of a stream's current host, because a former one had connected.
+    BotKeptFormerHost,
 }
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
@@ -51,6 +53,7 @@ impl Exemption {
         Self::NodeReachedNoOwner,
         Self::CutOffMemberResponds503,
         Self::RegistrationOutOfReach,
+        Self::BotKeptFormerHost,
     ];
 
     /// The words of `docs/guarantees.md` that grant the exemption.
@@ -78,6 +81,9 @@ impl Exemption {
             }
             Self::RegistrationOutOfReach => {
                 "A call reaches a side of a partition that has no copy of the callee's registration."
+            }
+            Self::BotKeptFormerHost => {
+                "A node that was paused or cut off connects to a bot after its successor has."
             }
             Self::NodeReachedNoOwner => "A hang-up is billed until it reaches the owner.",
             Self::CutOffMemberResponds503 => {

@@ -73,7 +73,7 @@ pub(crate) struct Transaction {
     /// The user in the To header of an initial INVITE or a REGISTER.
     pub(crate) to_user: Option<String>,
     pub(crate) body_hash: u64,
-    /// Whether the last transmission of the request has not arrived.
+    /// Whether the last transmission of the request or of a response has not arrived.
     pub(crate) is_last_copy_lost: bool,
     pub(crate) request: Transmissions,
     /// The latest arrival of the request before any final response was sent.
@@ -148,6 +148,7 @@ impl Transaction {
     }
 
     fn record_response(&mut self, at: Duration, tap: Tap, status: u16, message: &Message) {
+        self.is_last_copy_lost = !is_arrival(tap);
         if status < 200 {
             if is_arrival(tap) {
                 self.provisional.get_or_insert(at);
@@ -190,6 +191,8 @@ pub(crate) struct Leg {
     pub(crate) cdrs: Vec<(Duration, Cdr)>,
     /// When each bot connection was opened and closed.
     pub(crate) connections: Vec<(Duration, Option<Duration>)>,
+    /// When the bot closed the connection of the current host for that of a former one.
+    pub(crate) displacements: Vec<Duration>,
     pub(crate) hangup_requested: Option<Duration>,
     /// When the endpoint failed or became unreachable.
     pub(crate) failures: Vec<Duration>,

@@ -109,6 +109,7 @@ impl Observer {
                     self.legs[leg].connections[index].1 = Some(at);
                 }
             }
+            Event::BotDisplaced { call_id } => self.leg(&call_id).displacements.push(at),
             Event::HangupRequested { call_id } => {
                 self.leg(&call_id).hangup_requested.get_or_insert(at);
             }

@@ -130,8 +130,15 @@ fn is_overtaken(
         .parties()
         .filter(|one| one.is_caller != dialog.is_caller);
     let crossed = others.any(|other| other.ended_by(EndCause::HungUp).is_some_and(|it| it <= at));
+    // While the BYE reached no node, the endpoint's own 481 may have ended the call.
+    let mut received = dialog.transactions.iter().filter(|one| !one.from_endpoint);
+    let has_denied = received.any(|one| {
+        one.outcome().is_some_and(|(sent, it)| {
+            it.status == 481 && sent < request.request.received.unwrap_or(at)
+        })
+    });
     // The 200 to an earlier transmission of the BYE may have been lost with its node.
-    status == 481 && (crossed || request.arrivals > 1)
+    status == 481 && (crossed || has_denied || request.arrivals > 1)
 }
 
 /// When the other endpoints rejected requests, by method and status. The cluster relays these.
@@ -163,7 +170,7 @@ pub(super) fn request_exemption(
     let sent = request.request.sent;
     // The node that received the first copy may have failed before it could respond.
     let is_lost =
-        request.arrivals == 0 || (request.is_last_copy_lost && request.responses.is_empty());
+        request.arrivals == 0 || (request.is_last_copy_lost && request.outcome().is_none());
     if judge.taps_nodes && is_lost && judge.is_disturbed(sent, at) {
         return Some(Exemption::RequestReachedNoNode);
     }

@@ -35,11 +35,18 @@ fn check_cause(judge: &mut Judge<'_>, call: &Call<'_>) {
                     == Some(Exemption::RequestReachedNoNode)
         });
         let lost_offer = is_offer_lost.then_some(Exemption::RequestReachedNoNode);
+        let mut displacements = call.legs.iter().flat_map(|leg| &leg.displacements);
+        let is_displaced = displacements.any(|then| {
+            *then <= at
+                && judge.is_disturbed(*then, *then)
+                && !judge.faults.recovered_between(*then, at)
+        });
+        let displaced = is_displaced.then_some(Exemption::BotKeptFormerHost);
         let failure = Failure {
             check: Check::CallDropped,
             at,
             text: format!("the {} received a BYE without a cause", party.party()),
-            exemption: judge.misrouted(call, at, at).or(lost_offer),
+            exemption: judge.misrouted(call, at, at).or(lost_offer).or(displaced),
         };
         judge.fail_and_end(call, failure);
     }

@@ -87,7 +87,12 @@ pub(super) fn one_per_epoch(emission: &Emission<'_>, history: &CallHistory) -> O
 /// A call that never had a replica is forgotten in the step that emits its last response.
 pub(super) fn only_owner_emits(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
     let event = emission.event()?;
-    (emission.owner().is_none() && emission.fresh && !history.degraded)
+    // The BYE to a server that has returned can be repeated after the call has been purged.
+    let is_repeated = matches!(event, VisibleEvent::Request { ends: true, .. })
+        && history
+            .leg(emission)
+            .is_some_and(|leg| leg.requests.values().any(|one| one.bye));
+    (emission.owner().is_none() && emission.fresh && !history.degraded && !is_repeated)
         .then(|| format!("{event:?} was sent by a member that does not own the call"))
 }
 

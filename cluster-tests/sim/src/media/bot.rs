@@ -27,6 +27,15 @@ impl Bot {
     /// Accepts a connection for the leg `call_id`, and returns its number.
     pub(super) fn accept(&mut self, env: &mut Env, new: Connection, call_id: String) -> u64 {
         if env.plan.seed.is_multiple_of(2) {
+            if self
+                .streams_of(new.call)
+                .iter()
+                .any(|open| *open > new.token)
+            {
+                let call_id = call_id.clone();
+                env.observation
+                    .record(env.now, Event::BotDisplaced { call_id });
+            }
             self.close_if(env, |_, old| old.call == new.call);
         }
         self.last_number += 1;

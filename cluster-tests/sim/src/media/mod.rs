@@ -182,7 +182,8 @@ impl Workload for MediaCalls {
             true => Invariant::OneStream,
             false => Invariant::MediaKept,
         };
-        self.checks.on_audit(env, &self.phones, invariant);
+        self.checks
+            .on_audit(env, (&self.phones, &self.tasks), invariant);
     }
 
     fn established_calls(&self, env: &Env) -> Vec<CallId> {

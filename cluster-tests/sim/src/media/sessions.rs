@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use callring_observer::Exemption;
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::{Message, Method};
@@ -144,10 +145,21 @@ impl SessionChecks {
     }
 
     /// Reports the calls that are up and have never passed [`Self::check_settled`].
-    pub(crate) fn on_audit(&self, env: &mut Env, phones: &Phones, invariant: Invariant) {
+    pub(crate) fn on_audit(
+        &self,
+        env: &mut Env,
+        (phones, tasks): (&Phones, &MediaTasks),
+        invariant: Invariant,
+    ) {
         for (key, call, _) in self.open_calls(phones) {
             match self.settled.get(&key) {
-                Some(Some(what)) => env.report(invariant, format!("call{call} {key:?}: {what}")),
+                Some(Some(what)) => {
+                    let exemption = tasks
+                        .has_stale(env, key)
+                        .then_some(Exemption::FencedRetransmission);
+                    let failure = (env.now, invariant, format!("call{call} {key:?}: {what}"));
+                    env.checker.report_unless(exemption, failure);
+                }
                 Some(None) => env.exercise.audio_paths += 1,
                 None => {}
             }

@@ -17,6 +17,7 @@ use super::streams::Streams;
 use crate::cluster::env::{Env, Event};
 use crate::combined::script::fault_time;
 use crate::node::name;
+use crate::plan::Fault;
 
 /// The index of the [`Event::UaTimer`] at which a task is due.
 pub(crate) const TASK_TIMER: usize = usize::MAX - 1;
@@ -31,9 +32,21 @@ pub(crate) struct MediaTasks {
     monitors: BTreeMap<Process, EngineMonitor>,
     /// The calls whose last task found no engine. The runtime's sweep deletes their sessions.
     pub(super) left_to_sweep: BTreeSet<CallId>,
+    /// The highest epoch from which an engine has had a task of each call.
+    epochs: BTreeMap<CallId, u32>,
+    /// The calls for which a task of a lower epoch has arrived afterwards.
+    stale: BTreeSet<CallId>,
 }
 
 impl MediaTasks {
+    /// Returns whether a task that was in flight when its node was paused has arrived late.
+    pub(super) fn has_stale(&self, env: &Env, key: CallId) -> bool {
+        let is_pause = |(_, fault): &(_, Fault)| matches!(fault, Fault::Pause { .. });
+        self.stale.contains(&key)
+            && env.checker.split_exemption(key).is_none()
+            && env.plan.faults.iter().any(is_pause)
+    }
+
     pub(crate) fn start(&mut self, env: &mut Env) {
         let at = fault_time(&env.plan, &mut env.rng);
         self.engine_dies_at = env.rng.random_bool(0.5).then_some(at);
@@ -105,6 +118,11 @@ impl MediaTasks {
             Some(_) => self.left_to_sweep.remove(&run.key),
             None => self.left_to_sweep.insert(run.key),
         };
+        let highest = self.epochs.entry(run.key).or_default();
+        if run.epoch < *highest && monitor.up.is_some() {
+            self.stale.insert(run.key);
+        }
+        *highest = run.epoch.max(*highest);
         engines.set_time(env.now);
         let response = match run.task.name == MEDIA_STEP {
             true => engines.step(&run, &mut streams.client(env, process, run.key)),

@@ -234,7 +234,7 @@ impl Workload for Farm {
 
     fn on_audit(&mut self, env: &mut Env) {
         self.checks
-            .on_audit(env, &self.callers, Invariant::OneServer);
+            .on_audit(env, (&self.callers, &self.tasks), Invariant::OneServer);
     }
 
     fn established_calls(&self, env: &Env) -> Vec<CallId> {

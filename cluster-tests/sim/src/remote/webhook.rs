@@ -135,7 +135,13 @@ impl Webhook {
         env.exercise.questions += 1;
         let (log, linear_from) = (&mut self.event_log, linear_from(&env.plan));
         if let Some(what) = log.record(key, (delivery, &received), linear_from, env.now) {
-            env.report(Invariant::EventsInOrder, format!("{key:?}: {what}"));
+            let failure = (
+                env.now,
+                Invariant::EventsInOrder,
+                format!("{key:?}: {what}"),
+            );
+            env.checker
+                .report_unless(env.checker.split_exemption(key), failure);
         }
         let is_down = self.outage.iter().any(|span| span.contains(&env.now));
         match env.rng.random_range(0..20) {

@@ -38,6 +38,12 @@ impl<H> Cluster<H> {
         self.cx.initiative.is_in_minority()
     }
 
+    /// Returns whether this member has been cut off, and has returned, since that time.
+    #[must_use]
+    pub fn has_returned_since(&self, since: Instant) -> bool {
+        self.cx.initiative.has_regained_since(since)
+    }
+
     /// Returns the records of the calls whose endpoints can be probed for contact.
     pub fn probe_candidates(&self) -> impl Iterator<Item = &Record> {
         let running = self.records.iter().filter_map(|(_, entry)| entry.record());

@@ -235,6 +235,14 @@ impl FailureDetector {
         contact.is_some_and(|contact| contact.unconfirmed)
     }
 
+    /// Returns whether nothing has arrived for `floor`, although some shards are not silent yet.
+    pub(crate) fn is_falling_silent(&self, now: Instant) -> bool {
+        let is_quiet =
+            |one: &ContactState| one.received.is_none_or(|at| now.since(at) >= self.floor);
+        let is_awaited = |one: &ContactState| !one.silent && one.due_since.is_some();
+        self.contacts.values().all(is_quiet) && self.contacts.values().any(is_awaited)
+    }
+
     /// Returns whether a grace period is in progress (rule 26).
     #[must_use]
     pub(crate) fn is_in_grace_period(&self) -> bool {

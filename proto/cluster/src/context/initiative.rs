@@ -66,6 +66,9 @@ impl Initiative {
         now: Instant,
     ) {
         self.resumes_at.take_if(|at| *at <= now);
+        if is_most == self.minority.is_some() {
+            tracing::debug!(responding, total, is_most, "the majority has changed");
+        }
         if !is_most {
             let minority = self.minority.get_or_insert(Minority {
                 since: now,
@@ -85,7 +88,7 @@ impl Initiative {
         } else if let Some(past) = self.minority.take() {
             self.regained_at = Some(now);
             let is_healed = responding > past.responding;
-            let has_acted = past.has_contact && responding == 2;
+            let has_acted = past.has_contact && total == 2;
             if is_healed && now.since(past.since) >= ADOPTION_AFTER && !has_acted {
                 self.resumes_at = Some(now + RECONNECT_TIME);
             }
@@ -115,6 +118,11 @@ impl Initiative {
         })
     }
 
+    /// Returns whether this member has been in a minority that ended after `since`.
+    pub(crate) fn has_regained_since(&self, since: Instant) -> bool {
+        self.regained_at.is_some_and(|at| at > since)
+    }
+
     /// Returns whether this member has just regained the majority. Until the next update, it still
     /// seems to lack it.
     pub(super) fn is_resuming(&self, now: Instant) -> bool {
@@ -131,13 +139,14 @@ impl Initiative {
         })
     }
 
-    /// Returns whether neither another node nor an endpoint responds. Asks for a probe if so.
-    pub(super) fn seems_unplugged(&mut self) -> bool {
+    /// Returns whether neither another node nor an endpoint responds. Asks for a probe if so. It
+    /// `is_undecided` while the last members are about to become silent.
+    pub(super) fn seems_unplugged(&mut self, is_undecided: bool) -> bool {
         let is_alone = self
             .minority
             .as_ref()
             .is_some_and(|one| one.responding <= 1);
-        is_alone && self.can_probe && !self.check_contact()
+        (is_alone || is_undecided) && self.can_probe && !self.check_contact()
     }
 
     /// Notes a message from an endpoint of a call. Returns whether contact has just begun to count.
@@ -154,6 +163,7 @@ impl Initiative {
             _ => now + PROBATION_AMONG_MANY,
         });
         minority.wants_probe = false;
+        tracing::debug!(counts_now = minority.has_contact, "an endpoint is in reach");
         minority.has_contact
     }
 
@@ -168,7 +178,12 @@ impl Initiative {
     /// Returns whether endpoints should be probed now.
     pub(crate) fn poll_probe(&mut self, now: Instant) -> bool {
         self.can_probe = true;
-        let Some(minority) = self.minority.as_mut().filter(|one| one.wants_probe) else {
+        // A member that is alone probes at once, so that it can tell when contact comes late.
+        let is_due = |one: &&mut Minority| {
+            one.wants_probe
+                || (one.responding <= 1 && one.probes.is_none() && one.contact_from.is_none())
+        };
+        let Some(minority) = self.minority.as_mut().filter(is_due) else {
             return false;
         };
         let (first, next) = minority.probes.unwrap_or((now, now));

@@ -432,7 +432,10 @@ impl<H> ClusterContext<H> {
     /// Returns whether no other node responds, and no endpoint has since they stopped.
     pub(crate) fn seems_unplugged(&mut self, now: Instant) -> bool {
         self.update_initiative(now);
-        self.initiative.seems_unplugged() && !self.sabotage.reverts(Revert::ActsWhileCutOff)
+        let is_undecided =
+            !self.initiative.is_in_minority() && self.detector.is_falling_silent(now);
+        self.initiative.seems_unplugged(is_undecided)
+            && !self.sabotage.reverts(Revert::ActsWhileCutOff)
     }
 
     /// Returns whether this member may claim a call of `owner` without such a message.

@@ -7,6 +7,7 @@ use callring_base::limits::APP_STATE_BYTES_MAX;
 use callring_base::time::Instant;
 use callring_cluster::policy::ReplicateFrom;
 use callring_cluster::wire::Ending;
+use callring_sip::effect::EndCause;
 
 impl CallRunner<'_> {
     /// Writes the record if it has changed. Returns whether the application's state could not be
@@ -55,8 +56,9 @@ impl CallRunner<'_> {
         let end = ending(self.call);
         let state = self.call.encode(wire, app_state, now);
         self.cx.cluster.changed(self.key, state, end, now);
-        if self.call.accounting.is_answer_held {
-            // The caller acts on an answer even if only a timer has caused it.
+        let is_rejected = self.call.sip.first().ended() == Some(EndCause::Refused);
+        if self.call.accounting.is_answer_held || is_rejected {
+            // The caller acts on a final response even if only a timer has caused it.
             self.cx.cluster.note_served(self.key);
         }
         faulty

@@ -168,6 +168,9 @@ impl CallsHandler<'_> {
         // may be reaching the other side.
         let waited = call.probe_left_at.map(|at| now.since(at));
         let is_in_doubt = waited.is_none_or(|waited| waited + T1 < PROBE_TIMEOUT)
+            || call
+                .probe_left_at
+                .is_some_and(|at| cluster.has_returned_since(at))
             || (!has_target && cluster.may_be_split());
         if !cluster.may_act(key, now) || (cause == LossCause::NoResponse && is_in_doubt) {
             return self.calls.servers.on_probe_result((key, id), true, now);

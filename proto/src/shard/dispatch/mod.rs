@@ -643,7 +643,9 @@ impl Shard {
             // A member in a minority leaves the dialog to the owner that has overtaken it.
             let may_have_rival =
                 !self.cx.cluster.may_be_split() && call.is_some_and(|call| call.cseq_floor > 0);
-            if let Some((_, leg)) = leg.filter(|_| may_have_rival) {
+            if let Some((_, leg)) = leg
+                .filter(|(_, leg)| may_have_rival || leg.dialog().local_seq > message.cseq_number())
+            {
                 self.orphans
                     .repeat_rejected_bye(&mut self.cx, key, (leg.dialog(), &message), now);
             }

@@ -48,15 +48,11 @@ impl Branch {
             !matches!(end.outcome.ended_by, EndedBy::Caller | EndedBy::Operator)
         });
         let reason = accounting.end.map(|end| end.outcome.reason);
-        let is_by_party = accounting.end.is_some_and(|end| {
-            matches!(
-                end.outcome.ended_by,
-                EndedBy::Caller | EndedBy::Callee | EndedBy::Operator
-            )
-        });
-        // The application's own BYE has had no effect if the caller has rejected it for its CSeq.
+        let is_by_party = accounting
+            .end
+            .is_some_and(|end| matches!(end.outcome.ended_by, EndedBy::Caller | EndedBy::Operator));
         let is_hung_up =
-            reason == Some(Reason::Hangup) && (is_by_party || !other.has_overtaken(self, u32::MAX));
+            reason == Some(Reason::Hangup) && (is_by_party || !self.has_failed_to_leave(other));
         match self.end {
             _ if is_unanswered && is_given_up => Progress::Rejected,
             Ending::ByPhone => Progress::HungUp,
@@ -69,6 +65,19 @@ impl Branch {
             Ending::No if self.call.sip.is_confirmed() => Progress::Answered,
             Ending::No => Progress::Ringing,
         }
+    }
+
+    /// Returns whether the caller has probably rejected this branch's BYE for its CSeq, and has
+    /// stayed with `other`.
+    fn has_failed_to_leave(&self, other: &Self) -> bool {
+        let own = self.call.sip.first();
+        let theirs = other
+            .leg(own.dialog())
+            .filter(|leg| !matches!(leg.ended(), Some(EndCause::Lost)));
+        own.ended() == Some(EndCause::OwnBye)
+            && theirs.is_some_and(|leg| {
+                leg.dialog().local_seq >= own.dialog().local_seq + u32::from(!is_up(leg))
+            })
     }
 
     /// Describes for the log what decides between this branch and `other`.
@@ -166,6 +175,11 @@ impl Branch {
         end.filter(|end| match (end.outcome.reason, end.outcome.ended_by) {
             _ if has_caller_left => true,
             (_, EndedBy::Caller) if own.end.is_none() => kept.call.lingering.is_some(),
+            (_, EndedBy::Callee)
+                if kept.call.lingering.is_some() && self.has_failed_to_leave(kept) =>
+            {
+                false
+            }
             (Reason::Hangup, EndedBy::Caller | EndedBy::Callee) => own.end.is_some(),
             _ => false,
         })
