@@ -33,13 +33,15 @@ pub enum Exemption {
     CutOffMemberResponds503,
     /// A node on a side without the majority rejected a call for a registered phone.
     RegistrationOutOfReach,
-    /// A bot closed the connection of a stream's current host, because a former one had connected.
+    /// A bot closed the connection of an owner for that of a former owner or of the other side.
     BotKeptFormerHost,
+    /// A server was redialled, because no copy of a probe or of its response arrived.
+    ProbeLost,
 }
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
@@ -54,6 +56,7 @@ impl Exemption {
         Self::CutOffMemberResponds503,
         Self::RegistrationOutOfReach,
         Self::BotKeptFormerHost,
+        Self::ProbeLost,
     ];
 
     /// The words of `docs/guarantees.md` that grant the exemption.
@@ -83,8 +86,9 @@ impl Exemption {
                 "A call reaches a side of a partition that has no copy of the callee's registration."
             }
             Self::BotKeptFormerHost => {
-                "A node that was paused or cut off connects to a bot after its successor has."
+                "Two nodes connect to a bot for one call, and the bot closes the older connection."
             }
+            Self::ProbeLost => "Every copy of a probe to a server, or of its response, is lost.",
             Self::NodeReachedNoOwner => "A hang-up is billed until it reaches the owner.",
             Self::CutOffMemberResponds503 => {
                 "A member that is cut off from most others responds with 503, not 481"

@@ -13,10 +13,11 @@ fn isolate(world: &mut World) {
     }
 }
 
-/// Returns the labels of the messages that node 0 has sent.
+/// Returns the labels of the messages that node 0 has sent, other than its probes for contact.
 fn sent_by_first(world: &World) -> Vec<String> {
     let sent = world.sent.iter().filter(|sent| sent.node == 0);
-    sent.map(callring_testkit::Sent::label).collect()
+    let labels = sent.map(callring_testkit::Sent::label);
+    labels.filter(|label| label != "OPTIONS").collect()
 }
 
 #[test]

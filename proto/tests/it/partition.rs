@@ -6,7 +6,7 @@ use std::time::Duration;
 use callring_proto::app::{CdrSink, EndedBy, Reason};
 use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::sip::Message;
-use callring_testkit::{CALLEE, MS, OFFER, Request, SECOND, World, request};
+use callring_testkit::{CALLEE, MS, OFFER, Request, SECOND, Sent, World, request};
 
 const CONTACT: &str = "To-tag: b\nContact: <sip:b@192.0.2.20>\n";
 
@@ -73,10 +73,18 @@ impl Site {
         sent.join(", ")
     }
 
-    /// Cuts node 0 off from the others, until it has concluded that it is alone.
+    /// Cuts node 0 off from the others, until it has concluded that it is alone. The endpoints
+    /// respond to its probes.
     fn cut_off_owner(&mut self) {
         self.world.split(&[0]);
-        self.run(12 * SECOND);
+        for _ in 0..24 {
+            let before = self.world.sent.len();
+            self.run(500 * MS);
+            let is_probe = |one: &&Sent| one.node == 0 && one.label() == "OPTIONS";
+            if let Some(probe) = self.world.sent[before..].iter().find(is_probe).cloned() {
+                self.world.respond_on_flow(&probe, 200, "", "");
+            }
+        }
     }
 
     fn heal(&mut self) -> String {
@@ -151,11 +159,8 @@ fn unplugged_owner_neither_ends_nor_bills_a_call_that_was_answered_elsewhere() {
         site.run(70 * SECOND);
         let before = site.world.sent.len();
         site.heal();
-        for label in site.world.sent[before..]
-            .iter()
-            .map(callring_testkit::Sent::label)
-        {
-            assert!(["OPTIONS", "CANCEL"].contains(&&*label), "{nodes}: {label}");
+        for label in site.world.sent[before..].iter().map(Sent::label) {
+            assert!(["OPTIONS", "CANCEL"].contains(&&*label), "{nodes}: {label} {:?}", site.world.sent[before..].iter().map(|s| (s.node, s.label(), s.message.cseq_number())).collect::<Vec<_>>());
         }
         assert_eq!(site.bills(), [], "{nodes} nodes");
         site.hang_up(0, 2);
@@ -299,4 +304,53 @@ fn request_for_a_call_of_a_lone_member_gets_503() {
     let tag = world.establish("");
     world.send(1, "INFO", "c", 2, "info", &tag);
     assert_eq!(world.advance(SECOND), "503 INFO");
+}
+
+#[test]
+fn member_whose_network_returns_waits_for_the_others() {
+    let mut site = Site::answered(3);
+    site.world.split(&[0]);
+    site.run(30 * SECOND); // No probe gets a response.
+    assert_eq!(site.caller_sends(1, "INFO", 2, ""), "200 INFO");
+    assert_eq!(site.caller_sends(0, "INFO", 3, ""), "");
+    assert_eq!(site.run(10 * SECOND), "");
+}
+
+#[test]
+fn hang_up_that_an_unplugged_owner_could_not_commit_ends_the_call() {
+    let mut site = Site::answered(3);
+    site.world.split(&[0]);
+    assert!(!site.caller_sends(0, "BYE", 2, "").contains("BYE"));
+    site.run(12 * SECOND);
+    let info = Request::from_callee(CALLEE, &site.invite, "INFO", 1);
+    site.world.packet_from(CALLEE, 1, info.bytes());
+    assert!(site.run(28 * SECOND).contains("200 INFO"));
+    assert_eq!(site.bills(), []);
+    site.heal();
+    let bye = site.world.latest("BYE").message;
+    assert_eq!(bye.call_id(), site.invite.call_id());
+    assert_eq!(site.bills(), [(0, 2)]);
+}
+
+#[test]
+fn majority_repeats_a_bye_that_the_other_side_has_overtaken() {
+    let mut site = Site::answered(3);
+    site.cut_off_owner();
+    site.caller_sends(1, "BYE", 2, "");
+    let first = site.world.latest("BYE");
+    site.world.respond_on_flow(&first, 500, "", "");
+    assert_eq!(site.run(100 * MS), "BYE");
+    let second = site.world.latest("BYE");
+    assert!(second.message.cseq_number() > first.message.cseq_number() + 4_096);
+    site.world.respond_on_flow(&second, 500, "", "");
+    assert!(!site.run(SECOND).contains("BYE"), "it is repeated once");
+}
+
+#[test]
+fn copy_of_an_invite_gets_no_481_after_its_transaction() {
+    let mut world = World::new(3);
+    world.establish("");
+    world.advance(40 * SECOND);
+    world.send(0, "INVITE", "c", 1, "i", "");
+    assert!(!world.advance(SECOND).contains("481"));
 }

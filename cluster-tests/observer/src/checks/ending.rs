@@ -41,7 +41,9 @@ fn check_cause(judge: &mut Judge<'_>, call: &Call<'_>) {
                 && judge.is_disturbed(*then, *then)
                 && !judge.faults.recovered_between(*then, at)
         });
-        let displaced = is_displaced.then_some(Exemption::BotKeptFormerHost);
+        let has_two_hosts = call.legs.iter().any(|leg| leg.connections.len() > 1)
+            && judge.both_sides_served(call, at, at).is_some();
+        let displaced = (is_displaced || has_two_hosts).then_some(Exemption::BotKeptFormerHost);
         let failure = Failure {
             check: Check::CallDropped,
             at,

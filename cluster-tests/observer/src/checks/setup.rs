@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use callring_sip::Method;
+
 use super::dialog::request_exemption;
 use super::judge::{Failure, Judge};
 use crate::call::{Call, EndCause};
@@ -76,11 +78,21 @@ fn check_final_responses(judge: &mut Judge<'_>, call: &Call<'_>, invite: &Transa
             continue;
         };
         let (status, tag) = (response.status, &response.to_tag);
+        // The other side may respond through the same address before it has learned of the answer.
+        let sent = response.times.sent;
+        let is_unaware = judge
+            .faults
+            .during(answer.times.sent, answer.times.sent)
+            .any(|period| {
+                answer.times.node.is_some_and(|node| period.cuts_off(node))
+                    && (period.ended..=period.reconnected()).contains(&sent)
+            });
+        let unaware = is_unaware.then_some(Exemption::BothSidesServed);
         let failure = Failure {
             check: Check::SecondFinalResponse,
             at,
             text: format!("the answered INVITE also got {status} with the tag {tag}"),
-            exemption: judge.both_sides_served(call, response.times.sent, at),
+            exemption: judge.both_sides_served(call, sent, at).or(unaware),
         };
         judge.fail(call, failure);
     }
@@ -111,13 +123,25 @@ fn check_ringing(judge: &mut Judge<'_>, call: &Call<'_>) {
         let Some(at) = invite.request.received.filter(|_| is_new_leg && is_late) else {
             continue;
         };
+        // A server is redialled if every copy of a probe, or of its response, was lost.
+        let mut probes = call
+            .callees()
+            .flat_map(|one| one.requests(false, Method::Options));
+        let is_probe_lost = probes.any(|probe| {
+            let mut arrivals = probe.responses.iter().filter_map(|one| one.times.received);
+            probe.request.sent < sent
+                && arrivals.all(|arrival| arrival > sent)
+                && judge.is_disturbed(probe.request.sent, sent)
+        });
+        let lost_probe = (is_probe_lost && judge.taps_nodes).then_some(Exemption::ProbeLost);
         let failure = Failure {
             check: Check::CalleeRingsAgain,
             at,
             text: format!("a callee received a new INVITE after the answer at {connected:.3?}"),
             exemption: judge
                 .both_sides_served(call, sent, at)
-                .or_else(|| judge.misrouted(call, call.began, at)),
+                .or_else(|| judge.misrouted(call, call.began, at))
+                .or(lost_probe),
         };
         judge.fail(call, failure);
     }

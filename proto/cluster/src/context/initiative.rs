@@ -10,6 +10,8 @@ use super::stall::RECONNECT_TIME;
 
 /// The interval between probes of endpoints grows from the first value to the second.
 const PROBE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// A member that has been alone for this long probes even if no action waits for contact.
+const FIRST_PROBE_AFTER: Duration = Duration::from_secs(3);
 /// Contact that begins later than this after the first probe shows that the network was down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Such contact counts only after this long, in which the links to the other members return.
@@ -178,10 +180,13 @@ impl Initiative {
     /// Returns whether endpoints should be probed now.
     pub(crate) fn poll_probe(&mut self, now: Instant) -> bool {
         self.can_probe = true;
-        // A member that is alone probes at once, so that it can tell when contact comes late.
+        // A member that stays alone probes in any case, so that it can tell when contact comes late.
         let is_due = |one: &&mut Minority| {
             one.wants_probe
-                || (one.responding <= 1 && one.probes.is_none() && one.contact_from.is_none())
+                || (one.responding <= 1
+                    && now.since(one.since) >= FIRST_PROBE_AFTER
+                    && one.probes.is_none()
+                    && one.contact_from.is_none())
         };
         let Some(minority) = self.minority.as_mut().filter(is_due) else {
             return false;

@@ -25,7 +25,6 @@ use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::effect::Effect;
 use callring_cluster::wire::{Ending, Record, RelayPayload, ReservationResult, Submit};
-use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 
 impl Shard {
@@ -404,15 +403,6 @@ impl Shard {
             false => (message.branch()).and_then(|branch| sealer.open_branch(call_id, branch)),
         };
         locator.is_some_and(|one| self.cx.cluster.may_run_unseen(one.hint, key))
-    }
-
-    /// Returns whether a request belongs to a leg that the other side of a partition may have
-    /// dialled. A 481 would end it.
-    pub(super) fn is_foreign_leg(&self, key: CallId, request: &Message, now: Instant) -> bool {
-        let has_leg = |leg: &Leg| leg.dialog().call_id == request.call_id() && !leg.is_lost();
-        let call = self.calls.get(key);
-        call.is_some_and(|call| call.sip.find(has_leg).is_none())
-            && (self.may_run_unseen(key, request) || self.cx.cluster.awaits_report(key, now))
     }
 
     /// Handles a SIP message for an unknown call. If this member is cut off from the majority, the

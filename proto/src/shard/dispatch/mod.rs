@@ -6,6 +6,7 @@
 
 mod cluster_effects;
 mod control;
+mod delivery;
 mod record_kinds;
 pub(super) mod test_probe;
 
@@ -17,7 +18,6 @@ use bytes::Bytes;
 use self::record_kinds::AllKinds;
 
 use super::auth::PinProbes;
-use super::call_runner::note_overload;
 use super::calls::{CallTable, CallsHandler, NodeCounts, TargetRefreshes};
 use super::cdr_queue::CdrQueue;
 use super::common::{earliest, forward};
@@ -47,7 +47,6 @@ use callring_base::time::{Duration, Instant};
 use callring_cluster::Sabotage;
 use callring_cluster::recovery::{AssessedRecord, RecoveryCounts};
 use callring_cluster::wire::{self, Record};
-use callring_sip::call::ResponseDisposition;
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 
@@ -613,66 +612,6 @@ impl Shard {
                 .ingress()
                 .proxy()
                 .on_target_resolved(*message, found, now),
-        }
-    }
-
-    /// Delivers a message to a call that runs here.
-    fn deliver(&mut self, key: CallId, message: Message, flow: &Flow, now: Instant) {
-        if self.pins.on_message(key, &message, flow) || !self.calls().resume(key, now) {
-            return;
-        }
-        let mut is_served = true;
-        if message.is_request() {
-            if self.is_foreign_leg(key, &message, now) {
-                return self.cx.sender().respond_unavailable(&message, flow);
-            }
-            if !self.calls().on_request(key, message, flow, now) {
-                return;
-            }
-        } else {
-            if message.status() == Some(503)
-                && let Some(call) = self.calls.get(key)
-            {
-                note_overload(&mut self.cx, &call.sip, &message, now);
-            }
-            let call = self.calls.get(key);
-            let leg = call.and_then(|call| call.sip.legs().find(|(_, leg)| leg.awaits(&message)));
-            // The response to a refresh changes nothing that another owner would have to keep.
-            is_served = leg.is_some_and(|(_, leg)| !leg.is_refreshing());
-            let is_stray = leg.is_none();
-            // A member in a minority leaves the dialog to the owner that has overtaken it.
-            let may_have_rival =
-                !self.cx.cluster.may_be_split() && call.is_some_and(|call| call.cseq_floor > 0);
-            if let Some((_, leg)) = leg
-                .filter(|(_, leg)| may_have_rival || leg.dialog().local_seq > message.cseq_number())
-            {
-                self.orphans
-                    .repeat_rejected_bye(&mut self.cx, key, (leg.dialog(), &message), now);
-            }
-            match self.calls().on_response(key, (&message, flow), now) {
-                // It answers the re-INVITE of a discarded state (PROTOCOL.md rule 22).
-                ResponseDisposition::Taken if is_stray => {
-                    OrphanDialogs::ack(&mut self.cx, key, flow, &message);
-                    is_served = self.calls().on_foreign_response(key, &message);
-                }
-                ResponseDisposition::Taken => {}
-                // The leg may be one that the other side of a partition has dialled.
-                ResponseDisposition::Unwanted
-                    if is_stray
-                        && (self.cx.cluster.is_in_minority()
-                            || self.may_run_unseen(key, &message)) => {}
-                ResponseDisposition::Unwanted => {
-                    let cx = &mut self.cx;
-                    self.orphans.ack_and_bye(cx, key, flow, &message, now);
-                }
-                ResponseDisposition::Late => {
-                    self.cx.sender().on_late_response(key, flow, &message);
-                }
-            }
-        }
-        self.calls().drive(key, false, now);
-        if is_served {
-            self.cx.cluster.note_served(key);
         }
     }
 }

@@ -10,15 +10,12 @@ fn split_brain() -> (World, CallId) {
     let mut phone = StrictUa::new(&world);
     phone.node = 1;
     world.split(&[0]);
-    phone.run(&mut world, 18 * SECOND); // it may get a target refresh
+    phone.run(&mut world, 2 * SECOND); // it may get a target refresh
+    // Any new request shows node 0 that it still reaches endpoints.
+    world.send(0, "SUBSCRIBE", "other", 1, "s", "");
+    phone.run(&mut world, 16 * SECOND);
     assert_eq!(world.owners().len(), 2);
     (world, key)
-}
-
-/// Lets node 0 find out that it still reaches endpoints, without a step of the call.
-fn contact_superseded_owner(world: &mut World) {
-    world.send(0, "SUBSCRIBE", "other", 1, "s", "");
-    world.advance(13 * SECOND);
 }
 
 /// Heals the partition and returns the first messages sent.
@@ -50,7 +47,6 @@ fn legs_of_superseded_owner_are_ended() {
     for (status, end) in [(200, "BYE"), (180, "CANCEL")] {
         let (mut world, key) = split_brain();
         let world = &mut world;
-        contact_superseded_owner(world);
         assert_eq!(signal(world, 0, key, "dial"), "INVITE");
         callee(world, 0, "INVITE", status);
         let invite = world.latest("INVITE").message;
@@ -70,7 +66,6 @@ fn legs_of_superseded_owner_are_ended() {
 fn legs_of_the_only_owner_that_has_served_are_kept() {
     let (mut world, key) = split_brain();
     let world = &mut world;
-    contact_superseded_owner(world);
     assert_eq!(signal(world, 0, key, "dial"), "INVITE");
     callee(world, 0, "INVITE", 200);
     world.advance(40 * SECOND);

@@ -1,0 +1,101 @@
+//! Delivers SIP messages to the calls that run on this shard, and handles those that no leg takes.
+
+use super::Shard;
+use crate::shard::call_runner::note_overload;
+use crate::shard::orphan_dialogs::OrphanDialogs;
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::time::Instant;
+use callring_sip::call::ResponseDisposition;
+use callring_sip::effect::EndCause;
+use callring_sip::leg::Leg;
+use callring_sip::message::Message;
+
+impl Shard {
+    /// Returns whether a request belongs to a leg that the other side of a partition may have
+    /// dialled. A 481 would end it.
+    fn is_foreign_leg(&self, key: CallId, request: &Message, now: Instant) -> bool {
+        let has_leg = |leg: &Leg| leg.dialog().call_id == request.call_id() && !leg.is_lost();
+        let call = self.calls.get(key);
+        call.is_some_and(|call| call.sip.find(has_leg).is_none())
+            && (self.may_run_unseen(key, request) || self.cx.cluster.awaits_report(key, now))
+    }
+
+    /// Delivers a response to an active call. Returns whether that is a served step (PROTOCOL.md
+    /// rule 22).
+    fn deliver_response(
+        &mut self,
+        key: CallId,
+        (response, flow): (&Message, &Flow),
+        now: Instant,
+    ) -> bool {
+        let Some(call) = self.calls.get(key) else {
+            return false;
+        };
+        if response.status() == Some(503) {
+            note_overload(&mut self.cx, &call.sip, response, now);
+        }
+        let leg = call.sip.legs().find(|(_, leg)| leg.awaits(response));
+        let leg = leg.map(|(_, leg)| leg);
+        // The response to a refresh changes nothing that another owner would have to keep.
+        let is_served = leg.is_some_and(|leg| !leg.is_refreshing());
+        let is_stray = leg.is_none();
+        // A member in a minority leaves the dialog to the owner that has overtaken it.
+        let may_have_rival = !self.cx.cluster.may_be_split() && call.cseq_floor > 0;
+        if let Some(dialog) = leg.map(Leg::dialog)
+            && (may_have_rival || dialog.local_seq > response.cseq_number())
+        {
+            self.orphans
+                .repeat_rejected_bye(&mut self.cx, key, (dialog, response), now);
+        }
+        let has_bye = call.sip.legs().any(|(_, leg)| {
+            let dialog = leg.dialog();
+            matches!(leg.ended(), Some(EndCause::OwnBye | EndCause::PeerBye))
+                && dialog.call_id == response.call_id()
+                && response.to_tag() == Some(&dialog.remote_tag)
+        });
+        match self.calls().on_response(key, (response, flow), now) {
+            // It answers the re-INVITE of a discarded state (PROTOCOL.md rule 22).
+            ResponseDisposition::Taken if is_stray => {
+                OrphanDialogs::ack(&mut self.cx, key, flow, response);
+                return self.calls().on_foreign_response(key, response);
+            }
+            ResponseDisposition::Taken => {}
+            // It answers a re-INVITE that a BYE has crossed.
+            ResponseDisposition::Unwanted if has_bye => {
+                OrphanDialogs::ack(&mut self.cx, key, flow, response);
+            }
+            // The leg may be one that the other side of a partition has dialled.
+            ResponseDisposition::Unwanted
+                if is_stray
+                    && (self.cx.cluster.is_in_minority() || self.may_run_unseen(key, response)) => {
+            }
+            ResponseDisposition::Unwanted => {
+                self.orphans
+                    .ack_and_bye(&mut self.cx, key, flow, response, now);
+            }
+            ResponseDisposition::Late => self.cx.sender().on_late_response(key, flow, response),
+        }
+        is_served
+    }
+
+    /// Delivers a message to a call that runs here.
+    pub(super) fn deliver(&mut self, key: CallId, message: Message, flow: &Flow, now: Instant) {
+        if self.pins.on_message(key, &message, flow) || !self.calls().resume(key, now) {
+            return;
+        }
+        let is_served = if !message.is_request() {
+            self.deliver_response(key, (&message, flow), now)
+        } else if self.is_foreign_leg(key, &message, now) {
+            return self.cx.sender().respond_unavailable(&message, flow);
+        } else if self.calls().on_request(key, message, flow, now) {
+            true
+        } else {
+            return;
+        };
+        self.calls().drive(key, false, now);
+        if is_served {
+            self.cx.cluster.note_served(key);
+        }
+    }
+}
