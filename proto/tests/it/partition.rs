@@ -160,7 +160,7 @@ fn unplugged_owner_neither_ends_nor_bills_a_call_that_was_answered_elsewhere() {
         let before = site.world.sent.len();
         site.heal();
         for label in site.world.sent[before..].iter().map(Sent::label) {
-            assert!(["OPTIONS", "CANCEL"].contains(&&*label), "{nodes}: {label} {:?}", site.world.sent[before..].iter().map(|s| (s.node, s.label(), s.message.cseq_number())).collect::<Vec<_>>());
+            assert!(["OPTIONS", "CANCEL"].contains(&&*label), "{nodes}: {label}");
         }
         assert_eq!(site.bills(), [], "{nodes} nodes");
         site.hang_up(0, 2);
@@ -319,8 +319,12 @@ fn member_whose_network_returns_waits_for_the_others() {
 #[test]
 fn hang_up_that_an_unplugged_owner_could_not_commit_ends_the_call() {
     let mut site = Site::answered(3);
-    site.world.split(&[0]);
+    for other in [1, 2] {
+        site.world.cut(0, other);
+        site.world.cut(other, 0);
+    }
     assert!(!site.caller_sends(0, "BYE", 2, "").contains("BYE"));
+    site.world.split(&[0]);
     site.run(12 * SECOND);
     let info = Request::from_callee(CALLEE, &site.invite, "INFO", 1);
     site.world.packet_from(CALLEE, 1, info.bytes());
@@ -329,7 +333,7 @@ fn hang_up_that_an_unplugged_owner_could_not_commit_ends_the_call() {
     site.heal();
     let bye = site.world.latest("BYE").message;
     assert_eq!(bye.call_id(), site.invite.call_id());
-    assert_eq!(site.bills(), [(0, 2)]);
+    assert_eq!(site.bills(), [(0, 1)]);
 }
 
 #[test]

@@ -172,7 +172,9 @@ impl<H> OwnedCall<H> {
             cx.retry_initiative(key, now);
             return false;
         }
-        !self.is_tentative() || self.settle_first_record(cx, alone, now)
+        let may_commit = !self.is_tentative() || self.settle_first_record(cx, alone, now);
+        self.has_committed_alone |= may_commit && alone;
+        may_commit
     }
 
     /// Advances the committed version, and releases the outputs that it covers. Returns `false`

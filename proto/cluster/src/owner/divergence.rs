@@ -217,6 +217,10 @@ impl<H> OwnedCall<H> {
             return None;
         }
         let (mut record, committed) = (self.aged(now), self.committed);
+        let has_input = self.divergence().lineage.served.version > committed;
+        if self.was_unplugged && !self.has_committed_alone && !has_input {
+            return None; // Only timers have run since a replica acknowledged it, with no effect.
+        }
         let divergence = self.divergence();
         let mut lineage = divergence.lineage.clone();
         lineage.served = divergence.served(committed);

@@ -67,6 +67,8 @@ pub(super) struct OwnedCall<H> {
     first_record: FirstRecord,
     /// A commit has been withheld for lack of contact (rule 36).
     was_unplugged: bool,
+    /// Some version has been committed without a replica.
+    has_committed_alone: bool,
     /// A message from an endpoint or an operator has caused a version that was not committed when
     /// the current one was made, or the current one.
     is_serving: bool,
@@ -111,6 +113,7 @@ impl<H> OwnedCall<H> {
             unshared: false,
             first_record: FirstRecord::Settled,
             was_unplugged: false,
+            has_committed_alone: false,
             is_serving: false,
             busy: false,
             acks: Acks::default(),

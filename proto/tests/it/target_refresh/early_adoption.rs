@@ -66,7 +66,9 @@ fn silence_to_half_of_the_members_moves_no_call() {
             world.cut(0, other);
             world.cut(other, 0);
         }
-        assert_eq!(world.advance(5 * SECOND), "", "{nodes}");
+        // Each of two members probes whether it still reaches endpoints.
+        let probes = if nodes == 2 { "OPTIONS, OPTIONS" } else { "" };
+        assert_eq!(world.advance(5 * SECOND), probes, "{nodes}");
         assert_eq!(world.owners(), [0]);
     }
 }

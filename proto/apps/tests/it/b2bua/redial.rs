@@ -133,6 +133,18 @@ fn server_that_was_cut_off_gets_its_bye() {
 }
 
 #[test]
+fn server_that_was_cut_off_at_the_hang_up_gets_its_bye() {
+    let mut farm = Farm::with_call(Setup::default());
+    farm.servers[0].health = Health::Unreachable;
+    farm.send("BYE", 2, "");
+    farm.run(SECOND * 120);
+    assert_eq!(farm.calls(), [1, 0, 0]);
+    farm.servers[0].health = Health::Up;
+    farm.run(SECOND * 10);
+    assert_eq!(farm.calls(), [0; 3]);
+}
+
+#[test]
 fn attempts_and_redials_are_bounded() {
     let mut farm = Farm::with_call(Setup::default());
     farm.servers
