@@ -81,6 +81,16 @@ impl<H> Cluster<H> {
 
     /// Notes that the call's current version follows a message from an endpoint or an operator.
     pub fn note_served(&mut self, key: CallId) {
+        self.note_step(key, true);
+    }
+
+    /// Notes that the call's current version sends the caller a final response. The caller acts on
+    /// that even if only a timer has caused it.
+    pub fn note_final_response(&mut self, key: CallId) {
+        self.note_step(key, false);
+    }
+
+    fn note_step(&mut self, key: CallId, follows_input: bool) {
         let is_cut_off = self.cx.initiative.is_in_minority();
         let matters = |owned: &OwnedCall<H>| {
             is_cut_off || owned.has_lineage() || owned.committed() < owned.record().version
@@ -88,7 +98,7 @@ impl<H> Cluster<H> {
         if self.records.owned(key).is_some_and(matters)
             && let Some(owned) = self.records.owned_mut(key)
         {
-            owned.note_served(is_cut_off);
+            owned.note_served(is_cut_off, follows_input);
         }
     }
 

@@ -119,9 +119,12 @@ impl<H> OwnedCall<H> {
         divergence.map_or(0, |one| one.lineage.revision)
     }
 
-    /// Notes that the current version follows a message from an endpoint or an operator. A member
-    /// that `is_cut_off` starts a lineage, because it finds its replicas absent only later.
-    pub(crate) fn note_served(&mut self, is_cut_off: bool) {
+    /// Notes that the current version is a served step, and whether it follows input. A member that
+    /// `is_cut_off` starts a lineage, because it finds its replicas absent only later.
+    pub(crate) fn note_served(&mut self, is_cut_off: bool, follows_input: bool) {
+        if follows_input {
+            self.last_input = self.record.version;
+        }
         self.is_serving = true;
         if !is_cut_off && self.divergence.is_none() {
             return;
@@ -216,11 +219,10 @@ impl<H> OwnedCall<H> {
         if !may_lack || self.stage != Stage::Active || self.record.key.is_name() {
             return None;
         }
-        let (mut record, committed) = (self.aged(now), self.committed);
-        let has_input = self.divergence().lineage.served.version > committed;
-        if self.was_unplugged && !self.has_committed_alone && !has_input {
+        if self.was_unplugged && !self.has_committed_alone && self.last_input <= self.committed {
             return None; // Only timers have run since a replica acknowledged it, with no effect.
         }
+        let (mut record, committed) = (self.aged(now), self.committed);
         let divergence = self.divergence();
         let mut lineage = divergence.lineage.clone();
         lineage.served = divergence.served(committed);

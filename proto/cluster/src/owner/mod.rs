@@ -69,6 +69,8 @@ pub(super) struct OwnedCall<H> {
     was_unplugged: bool,
     /// Some version has been committed without a replica.
     has_committed_alone: bool,
+    /// The last version that followed input, if it was not committed at once.
+    last_input: Version,
     /// A message from an endpoint or an operator has caused a version that was not committed when
     /// the current one was made, or the current one.
     is_serving: bool,
@@ -114,6 +116,7 @@ impl<H> OwnedCall<H> {
             first_record: FirstRecord::Settled,
             was_unplugged: false,
             has_committed_alone: false,
+            last_input: 0,
             is_serving: false,
             busy: false,
             acks: Acks::default(),

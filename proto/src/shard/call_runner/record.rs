@@ -58,8 +58,7 @@ impl CallRunner<'_> {
         self.cx.cluster.changed(self.key, state, end, now);
         let is_rejected = self.call.sip.first().ended() == Some(EndCause::Refused);
         if self.call.accounting.is_answer_held || is_rejected {
-            // The caller acts on a final response even if only a timer has caused it.
-            self.cx.cluster.note_served(self.key);
+            self.cx.cluster.note_final_response(self.key);
         }
         faulty
     }

@@ -89,11 +89,7 @@ impl CallsHandler<'_> {
         if self.cx.cluster.is_early(key) {
             self.cx.cluster.forget(key);
         }
-        let mut abandoned = std::mem::take(&mut self.calls.abandoned);
-        if let Some(call) = self.calls.get(key) {
-            abandoned.push_unconfirmed(self.cx, key, &call.sip, now);
-        }
-        self.calls.abandoned = abandoned;
+        self.keep_unconfirmed_byes(key, now);
         self.drop_call(key, now);
         self.calls.ended.add(key, tags.unwrap_or_default(), now);
     }

@@ -14,7 +14,6 @@ use callring_base::limits::T1;
 use callring_base::peer::PORT_CHECK_TASK;
 use callring_base::task::{Task, TaskRun};
 use callring_base::time::{Duration, Instant};
-use callring_sip::call::SipCall;
 use callring_sip::dialog::Dialog;
 use callring_sip::effect::EndCause;
 
@@ -70,26 +69,6 @@ impl AbandonedDialogs {
         });
     }
 
-    /// Adds the legs of an ended call whose BYEs have timed out at a server that is down.
-    pub(super) fn push_unconfirmed(
-        &mut self,
-        cx: &ShardContext,
-        key: CallId,
-        call: &SipCall,
-        now: Instant,
-    ) {
-        for (_, leg) in call.legs() {
-            let server = leg.dialog().flow.remote;
-            let is_unconfirmed = leg.ended() == Some(EndCause::OwnBye) && !leg.is_end_shared();
-            if is_unconfirmed && leg.is_picked_up() && cx.peers.fails_pings(server) {
-                self.push(key, server, leg.dialog().clone(), now);
-                if let Some(added) = self.dialogs.back_mut() {
-                    added.has_missed_bye = true;
-                }
-            }
-        }
-    }
-
     /// Ends the dialogs whose servers have returned.
     pub(crate) fn on_timeout(
         &mut self,
@@ -142,6 +121,29 @@ impl CallsHandler<'_> {
                 MonitorAction::Abandon(leg, server, cause) => {
                     self.abandon_leg(leg, server, cause, now);
                 }
+            }
+        }
+    }
+
+    /// Remembers the legs of an ended call whose BYEs have had no response from a server that is
+    /// down.
+    pub(super) fn keep_unconfirmed_byes(&mut self, key: CallId, now: Instant) {
+        let legs = self
+            .calls
+            .get(key)
+            .into_iter()
+            .flat_map(|call| call.sip.legs());
+        let missed = legs.map(|(_, leg)| leg).filter(|leg| {
+            let is_unconfirmed = leg.ended() == Some(EndCause::OwnBye) && !leg.is_end_shared();
+            is_unconfirmed
+                && leg.is_picked_up()
+                && self.cx.peers.fails_pings(leg.dialog().flow.remote)
+        });
+        for dialog in Vec::from_iter(missed.map(|leg| leg.dialog().clone())) {
+            let abandoned = &mut self.calls.abandoned;
+            abandoned.push(key, dialog.flow.remote, dialog, now);
+            if let Some(added) = abandoned.dialogs.back_mut() {
+                added.has_missed_bye = true;
             }
         }
     }

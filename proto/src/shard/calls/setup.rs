@@ -80,8 +80,10 @@ impl CallsHandler<'_> {
     /// whose CANCEL may have reached the UA before the INVITE did.
     pub(crate) fn yield_call(&mut self, key: CallId, now: Instant) {
         let record = self.cx.cluster.record(key);
-        if record.is_some_and(|(record, _)| !record.has_ended()) {
-            self.cx.trace_step(key, Step::Yielded);
+        match record.map(|(record, _)| record.has_ended()) {
+            Some(false) => self.cx.trace_step(key, Step::Yielded),
+            Some(true) => {}
+            None => self.keep_unconfirmed_byes(key, now), // Its tombstone has been purged.
         }
         let legs = self.calls.get(key).into_iter();
         let legs = legs.flat_map(|call| call.sip.legs());
