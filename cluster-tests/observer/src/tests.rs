@@ -31,6 +31,7 @@ struct Script {
 impl Script {
     fn new() -> Self {
         let settings = Settings {
+            redials: false,
             call_name: by_from_user,
             cdrs: true,
             relays_info: true,
