@@ -555,3 +555,38 @@ fn a_481_is_found_unless_the_call_was_being_ended() {
     script.cdr("x", 0, 10_000);
     script.expect(false, &[], &[]);
 }
+
+#[test]
+fn a_redial_is_excused_only_after_a_lost_probe() {
+    for is_lost in [true, false] {
+        let (mut script, _) = Script::answered();
+        script.fault(Fault::Other);
+        let probe = script.request(B, false, "OPTIONS", 2);
+        match is_lost {
+            true => script.tap(Tap::EndpointSent, &probe, Some(200)),
+            false => script.respond(&probe, 200),
+        }
+        script.wait(3);
+        script.invite("redialled");
+        let report = script.report(true);
+        let is_violation = report.counts().contains_key(&Check::CalleeRingsAgain);
+        let is_excused = report.exemptions.contains_key(&Exemption::ProbeLost);
+        assert_eq!((is_violation, is_excused), (!is_lost, is_lost), "{report}");
+    }
+}
+
+#[test]
+fn a_dropped_call_is_excused_only_if_the_bot_was_displaced() {
+    for is_displaced in [true, false] {
+        let (mut script, _) = Script::answered();
+        script.fault(Fault::Pause);
+        if is_displaced {
+            let call_id = A.to_owned();
+            script.record(Event::BotDisplaced { call_id });
+        }
+        script.receive(A, "BYE", 2);
+        let report = script.report(false);
+        let is_violation = report.counts().contains_key(&Check::CallDropped);
+        assert_eq!(is_violation, !is_displaced, "{report}");
+    }
+}
