@@ -26,8 +26,8 @@ pub enum Exemption {
     /// An endpoint's response or ACK reached the other side of a partition. The call was
     /// dropped before the sides had merged, or was billed by one side's view of it.
     ReplyReachedOtherSide,
-    /// A request waited at a node that was cut off. It timed out, or was a BYE that was billed until
-    /// its response.
+    /// A request waited at a node that was cut off. It timed out, or was a BYE that was billed
+    /// until its response.
     NodeReachedNoOwner,
     /// A node on a side without the majority responded with 503.
     CutOffMemberResponds503,
@@ -83,7 +83,8 @@ impl Exemption {
                 "An endpoint's response or ACK reaches the other side of a partition."
             }
             Self::RegistrationOutOfReach => {
-                "A call reaches a side of a partition that has no copy of the callee's registration."
+                "A call reaches a side of a partition that has no copy of the callee's \
+                 registration."
             }
             Self::BotKeptFormerHost => {
                 "Two nodes connect to a bot for one call, and the bot closes the older connection."

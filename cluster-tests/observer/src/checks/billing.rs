@@ -156,7 +156,8 @@ fn check_billed_time(judge: &mut Judge<'_>, call: &Call<'_>, at: Duration, cdr: 
     judge.fail(call, failure);
 }
 
-/// Whether a BYE arrived at a node without an owner in reach, and the time until its response explains `billed`.
+/// Whether a BYE arrived at a node without an owner in reach, and the time until its response
+/// explains `billed`.
 fn has_delayed_bye(judge: &Judge<'_>, call: &Call<'_>, billed: Duration) -> bool {
     let mut byes = call
         .parties()

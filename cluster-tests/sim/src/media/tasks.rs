@@ -42,9 +42,7 @@ impl MediaTasks {
     /// Returns whether a task that was in flight when its node was paused has arrived late.
     pub(super) fn has_stale(&self, env: &Env, key: CallId) -> bool {
         let is_pause = |(_, fault): &(_, Fault)| matches!(fault, Fault::Pause { .. });
-        self.stale.contains(&key)
-            && env.checker.split_exemption(key).is_none()
-            && env.plan.faults.iter().any(is_pause)
+        self.stale.contains(&key) && env.plan.faults.iter().any(is_pause)
     }
 
     pub(crate) fn start(&mut self, env: &mut Env) {

@@ -129,7 +129,7 @@ impl<H> Cluster<H> {
         let ballot = owned.record().ballot;
         let entry = self.records.entry(key, now);
         entry.seen_epoch = entry.seen_epoch.max(other.ballot.epoch);
-        // A member that is alone wins the claim at once, while the shard still has the former state.
+        // A member that is alone wins the claim at once, while the shard has the former state.
         let queue = self.cx.effects.recall(key);
         self.owner().yield_to(key, ballot, now);
         self.claimant().start_claim(key, queue, None, now);

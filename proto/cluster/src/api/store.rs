@@ -50,7 +50,7 @@ impl<H> Cluster<H> {
         let mut changes = Vec::new();
         for _ in 0..most {
             let Some(key) = unstored.pop() else { break };
-            // After a restart, nothing would show that such a call needs a new verdict (SIP.md S3.9).
+            // After a restart, nothing would show that it needs a new verdict (SIP.md S3.9).
             let owned = self.records.owned(key);
             let is_in_doubt = owned.is_some_and(|owned| owned.is_overdue(&self.cx, now));
             let entry = self.records.get(key).filter(|_| !is_in_doubt);

@@ -180,7 +180,7 @@ impl Initiative {
     /// Returns whether endpoints should be probed now.
     pub(crate) fn poll_probe(&mut self, now: Instant) -> bool {
         self.can_probe = true;
-        // A member that stays alone probes in any case, so that it can tell when contact comes late.
+        // A member that stays alone probes in any case, so that it can tell if contact is late.
         let is_due = |one: &&mut Minority| {
             one.wants_probe
                 || (one.responding <= 1
