@@ -94,10 +94,16 @@ impl<H> SetupHandler<'_, H> {
         now: Instant,
     ) {
         // Rule 27: after a stall this member may object to a reservation, but not grant one.
-        let decides = !batch.asks || !self.cx.detector.must_abstain(now);
+        let has_authority = !batch.asks || !self.cx.detector.must_abstain(now);
+        // A request that has waited in the link may be from a member that has skipped this one.
+        let is_late =
+            batch.asks && (self.cx.detector).is_overdue(from, self.cx.policy.silence, now);
         let mut abstained = Vec::new();
         for reservation in batch.notices {
             let key = reservation.key;
+            let known = self.setup.table.get(reservation.transaction);
+            let has_open_rival = known.is_some_and(|known| self.setup.is_undecided(known.key));
+            let decides = has_authority && !(is_late && has_open_rival);
             let result = if decides {
                 self.arbitrate(from.member, reservation, now)
             } else if let Some(objection) = self.certain_objection(&reservation) {
