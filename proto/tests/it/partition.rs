@@ -358,3 +358,31 @@ fn copy_of_an_invite_gets_no_481_after_its_transaction() {
     world.send(0, "INVITE", "c", 1, "i", "");
     assert!(!world.advance(SECOND).contains("481"));
 }
+
+#[test]
+fn hang_up_at_a_returning_owner_is_not_billed_until_its_ring_timeout() {
+    let mut site = Site::ringing(2);
+    site.world.split(&[0]);
+    site.answer(1);
+    site.run(60 * SECOND);
+    let bye = Request::from_callee(CALLEE, &site.invite, "BYE", 1).bytes();
+    site.world.packet_from(CALLEE, 0, bye.clone());
+    assert!(!site.run(500 * MS).contains("BYE"));
+    site.world.heal();
+    site.run(SECOND);
+    site.world.packet_from(CALLEE, 0, bye);
+    assert!(site.run(5 * SECOND).contains("200 BYE"));
+    assert_eq!(site.bills(), [(0, 62)]);
+}
+
+#[test]
+fn retransmitted_invite_is_served_by_the_last_of_two_members() {
+    let mut world = World::new(2);
+    world.advance(3 * SECOND);
+    world.send(0, "INVITE", "c", 1, "i", "X-Ring: 1000\n");
+    world.advance(20 * MS);
+    world.kill(0);
+    world.advance(1_500 * MS);
+    world.send(1, "INVITE", "c", 1, "i", "X-Ring: 1000\n");
+    assert!(world.advance(1_500 * MS).contains("200 INVITE"));
+}

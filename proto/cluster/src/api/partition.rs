@@ -143,6 +143,12 @@ impl<H> Cluster<H> {
         owned.is_some_and(|owned| owned.is_kept_for_absent(now))
     }
 
+    /// Returns whether an owned call has steps that are not committed for lack of contact.
+    #[must_use]
+    pub fn is_withheld(&self, key: CallId) -> bool {
+        self.records.owned(key).is_some_and(OwnedCall::is_withheld)
+    }
+
     /// Returns whether a member that was absent may yet report its state of an owned call.
     #[must_use]
     pub fn awaits_report(&self, key: CallId, now: Instant) -> bool {

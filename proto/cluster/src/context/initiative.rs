@@ -55,6 +55,9 @@ pub(crate) struct Initiative {
     resumes_at: Option<Instant>,
     /// When the previous minority ended.
     regained_at: Option<Instant>,
+    /// When the last long time without members and endpoints ended. While the links come back one
+    /// by one, a new minority can begin.
+    replugged_at: Option<Instant>,
     /// The shard polls for probes. Without them, the lack of contact proves nothing.
     can_probe: bool,
 }
@@ -93,6 +96,7 @@ impl Initiative {
             let has_acted = past.has_contact && total == 2;
             if is_healed && now.since(past.since) >= ADOPTION_AFTER && !has_acted {
                 self.resumes_at = Some(now + RECONNECT_TIME);
+                self.replugged_at = Some(now).filter(|_| !past.has_contact && past.responding <= 1);
             }
         }
     }
@@ -158,7 +162,10 @@ impl Initiative {
             return false;
         };
         let first_probe = minority.probes.map_or(now, |(first, _)| first);
-        minority.has_contact = now.since(first_probe) <= PROBE_TIMEOUT;
+        let has_just_returned = self
+            .replugged_at
+            .is_some_and(|at| now.since(at) < RECONNECT_TIME);
+        minority.has_contact = now.since(first_probe) <= PROBE_TIMEOUT && !has_just_returned;
         minority.contact_from = Some(match minority.total {
             _ if minority.has_contact => now,
             ..=2 => now + PROBATION,

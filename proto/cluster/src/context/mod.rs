@@ -424,6 +424,13 @@ impl<H> ClusterContext<H> {
         }
     }
 
+    /// Returns whether this is one of two members, and acts for calls although the other is lost.
+    pub(crate) fn continues_without_other(&mut self, key: CallId, now: Instant) -> bool {
+        let is_lost = |member| self.is_unreachable(member, key);
+        let is_alone = self.majority.total() <= 2 && self.topology.others().all(is_lost);
+        is_alone && !key.is_name() && self.may_act(key, now)
+    }
+
     /// Returns whether this member is in contact with the majority or with endpoints.
     pub(crate) fn is_connected(&mut self, key: CallId, now: Instant) -> bool {
         self.may_act(key, now) || self.initiative.check_contact()

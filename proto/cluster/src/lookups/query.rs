@@ -185,7 +185,11 @@ impl<H> LookupHandler<'_, H> {
     pub(super) fn not_found(&mut self, key: CallId, now: Instant) {
         // A call that was known may be changing owner; or too few members have replied.
         let known = self.lookups.known(key).is_some();
-        let denial = self.denial(key, now);
+        let denial = match self.denial(key, now) {
+            // No third member can deny it, and a caller must not wait until the other is down.
+            Denial::None if self.cx.continues_without_other(key, now) => Denial::ByMost,
+            denial => denial,
+        };
         if known || denial == Denial::None {
             self.forget_unconfirmed_owner(key);
             if denial == Denial::ByAll {

@@ -161,6 +161,10 @@ impl<H> OwnedCall<H> {
         }
     }
 
+    pub(crate) fn is_withheld(&self) -> bool {
+        self.was_unplugged
+    }
+
     /// Returns whether a version that meets the commit condition may be committed. A member that
     /// reaches neither members nor endpoints would only pile up steps that nobody sees (rule 36).
     fn may_commit(&mut self, cx: &mut ClusterContext<H>, alone: bool, now: Instant) -> bool {

@@ -35,7 +35,9 @@ impl<H> OwnedCall<H> {
         let waited = now.since(self.released_at);
         match self.first_record {
             FirstRecord::Settled => false,
-            FirstRecord::Written => waited >= cx.policy.silence && waited >= self.silence(cx),
+            FirstRecord::Written => {
+                waited >= cx.policy.silence && waited >= self.silence(cx).min(T1 / 2)
+            }
             FirstRecord::InDoubt => true,
             // Under overload, every round trip may take longer than `silence`.
             FirstRecord::Granted => waited >= T1,

@@ -41,7 +41,7 @@ impl<H> SetupHandler<'_, H> {
     /// that this one has skipped and that may be serving on the other side of a partition.
     pub(super) fn may_be_served_elsewhere(&self, key: CallId, now: Instant) -> bool {
         let own = self.setup.own.get(&key);
-        let Some(own) = own.filter(|own| own.in_doubt && now.since(own.open_since) >= T1) else {
+        let Some(own) = own.filter(|own| now.since(own.open_since) >= T1) else {
             return false;
         };
         let cx = &*self.cx;

@@ -37,6 +37,8 @@ pub(super) struct OwnReservation {
     pub(super) not_before: Instant,
     /// The decision has been postponed once, to let objections arrive.
     pub(super) postponed: bool,
+    /// A late grant has been discarded. Under overload every grant is late, so that happens once.
+    pub(super) has_asked_again: bool,
     /// Overruled arbiters, each with the competing call that it holds.
     pub(super) disputes: Vec<(MemberId, CallId)>,
     /// Disputes that have been sent. Each is sent only once, because the other owner may insist
@@ -60,6 +62,7 @@ impl OwnReservation {
             rejected: Vec::new(),
             not_before: now,
             postponed: false,
+            has_asked_again: false,
             disputes: Vec::new(),
             disputed: Vec::new(),
         }

@@ -221,6 +221,8 @@ impl<H> SetupHandler<'_, H> {
             // reservation.
             let shard = self.cx.topology.shard_of(from, key);
             let stale = self.cx.detector.is_unconfirmed(shard);
+            let is_overdue = self.cx.detector.is_overdue(shard, T1 / 2, now)
+                && self.cx.witness(from, key).is_none();
             let Some(own) = self.setup.own.get_mut(&key) else {
                 continue;
             };
@@ -236,7 +238,9 @@ impl<H> SetupHandler<'_, H> {
                 self.conclude(key, result, now);
                 continue;
             }
-            if stale {
+            // A grant that has waited in the link may predate the replacement of this call (S3.2).
+            let is_late = result == ReservationResult::First && is_overdue && !own.decided;
+            if stale || (is_late && !std::mem::replace(&mut own.has_asked_again, true)) {
                 own.asked = None;
                 continue;
             }

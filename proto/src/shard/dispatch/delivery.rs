@@ -17,8 +17,21 @@ impl Shard {
     fn is_foreign_leg(&self, key: CallId, request: &Message, now: Instant) -> bool {
         let has_leg = |leg: &Leg| leg.dialog().call_id == request.call_id() && !leg.is_lost();
         let call = self.calls.get(key);
-        call.is_some_and(|call| call.sip.find(has_leg).is_none())
-            && (self.may_run_unseen(key, request) || self.cx.cluster.awaits_report(key, now))
+        call.is_some_and(|call| {
+            call.sip.find(has_leg).is_none() && !call.sip.has_transaction(request)
+        }) && (self.may_run_unseen(key, request) || self.cx.cluster.awaits_report(key, now))
+    }
+
+    /// Returns whether a new request has reached a call that a timer has ended while this member
+    /// was unplugged (PROTOCOL.md rule 36). The others may have answered the call meanwhile.
+    fn has_ended_unseen(&self, key: CallId, request: &Message) -> bool {
+        self.cx.cluster.is_withheld(key)
+            && self.calls.get(key).is_some_and(|call| {
+                let is_timed_out = |leg: &Leg| {
+                    leg.ended() == Some(EndCause::Refused) || leg.has_missed().is_some()
+                };
+                call.sip.find(is_timed_out).is_some() && !call.sip.has_transaction(request)
+            })
     }
 
     /// Delivers a response to an active call. Returns whether that is a served step (PROTOCOL.md
@@ -86,6 +99,8 @@ impl Shard {
         }
         let is_served = if !message.is_request() {
             self.deliver_response(key, (&message, flow), now)
+        } else if !flow.is_stream() && self.has_ended_unseen(key, &message) {
+            return; // The UA retransmits, and the call's next owner will respond.
         } else if self.is_foreign_leg(key, &message, now) {
             return self.cx.sender().respond_unavailable(&message, flow);
         } else if self.calls().on_request(key, message, flow, now) {

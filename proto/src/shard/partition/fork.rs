@@ -166,7 +166,10 @@ impl Branch {
             return own.answered_ms.map(|_| MainLegEnd {
                 outcome: Reason::Hangup.by(remote_party(leg)),
                 status: 200,
-                at_ms: end.map_or(self.written_ms, |end| end.at_ms),
+                // Its own end may be an earlier ring timeout.
+                at_ms: end
+                    .filter(|end| end.outcome.reason == Reason::Hangup)
+                    .map_or(self.written_ms, |end| end.at_ms),
             });
         }
         // A lingering call may continue without its callee, but not without its caller.
@@ -310,12 +313,12 @@ impl Branch {
         })
     }
 
-    /// Drops each pending BYE that an endpoint would reject for its CSeq. The repair replaces it.
+    /// Drops each pending BYE that the repair replaces with one above both leases.
     pub(super) fn drop_overtaken_byes(&mut self, other: &Self) {
         let is_overtaken = |own: &Dialog| {
             other.leg(own).is_some_and(|leg| match leg.ended() {
                 Some(EndCause::OwnBye) => leg.dialog().local_seq > own.local_seq,
-                _ => is_up(leg) && leg.dialog().local_seq >= own.local_seq,
+                _ => is_up(leg),
             })
         };
         let legs = self.call.sip.legs();
