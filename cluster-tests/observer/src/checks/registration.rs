@@ -60,7 +60,11 @@ pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>, bindings: &Bindings<
         let nodes = [register, invite].map(|one| one.outcome().and_then(|it| it.1.times.node));
         let is_on_other_side = judge.faults.affecting(call.began, at).any(|period| {
             let sides = nodes.map(|node| period.side_of(node?));
-            Some(period.began) <= register.succeeded() && sides[0] != sides[1]
+            // The response leaves through the node that has the virtual IP by then.
+            let ingress = invite.request.node.and_then(|node| period.side_of(node));
+            let is_apart =
+                sides[0] != sides[1] || ingress.is_some_and(|side| Some(side) != sides[0]);
+            Some(period.began) <= register.succeeded() && is_apart
         });
         let split = is_on_other_side.then_some(Exemption::BothSidesServed);
         let faults = judge.faults;
