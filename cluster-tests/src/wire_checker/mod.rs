@@ -66,7 +66,8 @@ pub enum Rule {
     NotCopied,
     /// `rport` and `received` give the request's source address (RFC 3581 4).
     RportMissing,
-    /// Every received message belongs to one of our transactions or dialogs.
+    /// Every received message belongs to one of our transactions or dialogs, or is an
+    /// out-of-dialog OPTIONS request.
     Stray,
     /// An established call never receives a 481.
     Lost,

@@ -17,7 +17,13 @@ pub(super) fn check(parsed: &ParsedCapture<'_>, trace: &CallTrace, out: &mut Vec
         if entry.is_request(Sent) {
             sent.entry(entry.transaction()).or_default().push(entry);
         }
-        if entry.is_request(Received) && !trace.entries.iter().any(|entry| entry.is_request(Sent)) {
+        // A node that has lost the others probes for contact (`PROTOCOL.md` rule 36).
+        let is_probe =
+            *entry.message.method() == Method::Options && entry.message.to_tag().is_none();
+        if entry.is_request(Received)
+            && !is_probe
+            && !trace.entries.iter().any(|entry| entry.is_request(Sent))
+        {
             out.push(trace.violation(Rule::Stray, entry, entry.name()));
         }
         let Some(status) = entry.status(Received) else {
