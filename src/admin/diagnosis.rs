@@ -24,6 +24,8 @@ pub(crate) struct Observations<'a> {
     pub(crate) clustered: bool,
     /// All known members.
     pub(crate) members: &'a [Member],
+    /// Members that are down, and that only other members know of.
+    pub(crate) down_elsewhere: &'a [String],
     /// Live members that did not respond.
     pub(crate) unreachable: &'a [String],
     /// Members whose replies to this node's shards are overdue.
@@ -201,7 +203,8 @@ fn check_members(observed: &Observations<'_>, report: &mut Report) {
         let members = all.filter(|member| member.state == state);
         members.map(|member| member.name.as_str()).collect()
     };
-    let down = in_state(State::Down);
+    let mut down = in_state(State::Down);
+    down.extend(observed.down_elsewhere.iter().map(String::as_str));
     if !down.is_empty() {
         let names = down.join(", ");
         let effect = match observed.in_minority {

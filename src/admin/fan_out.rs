@@ -4,7 +4,7 @@
 //! Queries and replies between members are JSON, so that mixed versions interoperate: an unknown
 //! query gets an error reply and does not break the link.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_proto::base::escape::Escaped;
 use callring_proto::base::ids::{CallId, NodeId};
+use callring_proto::cluster::view::MemberState;
 use callring_proto::io::{
     CallDetail, CallFilter, CallSummary, ControlRequest, ControlResponse, SourcesSummary, Summary,
     TraceRules, UserFilter, UserSummary,
@@ -108,6 +109,9 @@ pub(super) struct NodeSummary {
     /// The recent packet loss of its links.
     #[serde(default)]
     pub(super) link_losses: Vec<LinkLoss>,
+    /// The names of the members that are down in its view.
+    #[serde(default)]
+    pub(super) down: Vec<String>,
     /// The reason why its store is failing, if it is.
     #[serde(default)]
     pub(super) store_problem: Option<String>,
@@ -172,6 +176,14 @@ impl Summaries {
             links.extend(heavy.map(|link| (self.view.name(*node).to_string(), link.clone())));
         }
         links
+    }
+
+    /// Returns the members that are down in another member's view and missing from this node's.
+    /// A node that starts learns only of the live ones.
+    pub(super) fn down_elsewhere(&self) -> Vec<String> {
+        let down = self.by_node.values().flat_map(|one| &one.down);
+        let unknown = down.filter(|name| self.view.node(NodeId::of(name)).is_none());
+        Vec::from_iter(BTreeSet::from_iter(unknown.cloned()))
     }
 
     /// Returns the number of audio streams that each member hosts.
@@ -305,6 +317,8 @@ impl FanOut {
         let summaries = Vec::from_iter(summaries.await);
         let links = self.node_api.fabric_stats().links.into_iter();
         let store = self.node_api.node().and_then(Node::store_health);
+        let view = self.node_api.view();
+        let down = (view.members().iter()).filter(|one| one.state == MemberState::Down);
         NodeSummary {
             sent_bytes: links.map(|link| (link.name, link.sent_bytes)).collect(),
             link_losses: self
@@ -312,6 +326,7 @@ impl FanOut {
                 .node()
                 .map(Node::link_losses)
                 .unwrap_or_default(),
+            down: down.map(|one| one.name.to_string()).collect(),
             shards_mute: self.shards.saturating_sub(summaries.len()),
             summary: total(summaries.iter().map(|summary| &**summary)),
             store_problem: store.and_then(Health::problem),

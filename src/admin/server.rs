@@ -192,11 +192,12 @@ async fn forget(handler: Handler, mut params: Params) -> JsonResult<MembersRespo
     let name = name.ok_or_else(|| bad_request("the parameter name is missing"))?;
     params.finish()?;
     let (view, shown) = (handler.fan_out.node_api.view(), Escaped(&name));
-    let Some(member) = view.node(NodeId::of(&name)) else {
+    let member = view.node(NodeId::of(&name));
+    if member.is_none() && !(handler.fan_out.summaries().await.down_elsewhere()).contains(&name) {
         let text = format!("there is no member {shown}; `callring members` lists them");
         return Err(not_found(text));
-    };
-    if member.state.is_live() {
+    }
+    if member.is_some_and(|member| member.state.is_live()) {
         let advice = "stop it with `callring leave`, or wait until it is declared down";
         return Err(conflict(format!("{shown} is not down; {advice}")));
     }

@@ -239,6 +239,7 @@ impl AdminHandler {
             clustered: !self.info.cluster.is_empty(),
             members: &members,
             unreachable: &replies.unreachable,
+            down_elsewhere: &replies.down_elsewhere(),
             silent: &silent,
             lossy_links: &replies.lossy_links(),
             other_users: &names(view, replies.with_other_users(own.summary.users_hash)),

@@ -1,6 +1,7 @@
 //! Tests clusters with too few members: calls work, under-replication is reported, and a joining
-//! member repairs it. Also tests that a restarted node rejoins.
+//! member repairs it. Also tests that a restarted node rejoins, and knows who is down.
 
+use callring::admin::api::MembersResponse;
 use callring::demo::phone::AckRule;
 use callring::proto::sip::Method;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
@@ -83,5 +84,30 @@ fn node_without_seeds_rejoins_after_restart() {
         cluster.rejoin(0);
         cluster.wait_serving();
     }
+    cluster.finish();
+}
+
+#[test]
+fn restarted_node_reports_and_forgets_a_member_that_was_down_before() {
+    let mut cluster = TestCluster::start(NodeSpec::local(2).times(4));
+    cluster.kill(3);
+    let names_it = |at, cluster: &TestCluster| {
+        let advice = cluster.admin(at).status()?.advice;
+        let down = format!("{}: down", cluster.name(3));
+        Some(advice.iter().any(|line| line.starts_with(&down)))
+    };
+    let all_agree = || (0..3).all(|at| names_it(at, &cluster) == Some(true));
+    assert!(eventually(TIMEOUT, all_agree));
+    // A verdict is gossiped a limited number of times, which these restarts use up.
+    let is_known = |cluster: &TestCluster| cluster.admin(2).status().unwrap().members_total == 4;
+    while is_known(&cluster) {
+        cluster.leave(2);
+        cluster.rejoin(2);
+    }
+    assert!(eventually(TIMEOUT, || names_it(2, &cluster) == Some(true)));
+    let path = format!("/v1/members/forget?name={}", cluster.name(3));
+    let _: MembersResponse = cluster.admin(2).post(&path, "");
+    let none_does = || (0..3).all(|at| names_it(at, &cluster) == Some(false));
+    assert!(eventually(TIMEOUT, none_does));
     cluster.finish();
 }

@@ -1,6 +1,7 @@
 //! A member that was cut off does not serve an INVITE that it has held, because the caller may have
 //! been served elsewhere (SIP.md S3.8).
 
+use callring_proto::wire::VERSION;
 use callring_testkit::{MS, SECOND, UaConnection, World, request};
 
 const DIAL: &str = "X-Dial: sip:b@192.0.2.20:5080\n";
@@ -165,4 +166,32 @@ fn ringing_call_that_was_replaced_is_not_answered_after_the_heal() {
         );
         assert_eq!(world.owners().len(), 1, "{away}");
     }
+}
+
+/// The arbiter notices no gap, because it expects no reply while the outcome is lost.
+#[test]
+fn arbiter_that_lost_the_outcome_sends_no_500_for_a_forgotten_call() {
+    let mut world = World::with_metadata(3, |_, meta| meta.wire = VERSION);
+    world.send(1, "INVITE", "c", 1, "i", "X-Ring: 1000\n");
+    assert_eq!(world.advance(900 * MS), "180 INVITE");
+    world.cut(1, 0);
+    assert!((0..30).any(|_| world.advance(10 * MS).contains("200 INVITE")));
+    let tag = world.ack(1, "c", "a");
+    world.advance(100 * MS);
+    world.heal();
+    world.send(1, "BYE", "c", 2, "b", &tag);
+    world.advance(SECOND * 80);
+    world.remove(1);
+    let sent = world.advance(SECOND * 30);
+    assert!(!sent.contains("500"), "{sent}");
+}
+
+#[test]
+fn caller_that_has_rung_for_minutes_gets_500_when_the_owner_fails() {
+    let mut world = World::with_metadata(3, |_, meta| meta.wire = VERSION);
+    world.send(1, "INVITE", "c", 1, "i", "X-Ring: 170000\n");
+    world.advance(SECOND * 150);
+    world.remove(1);
+    let sent = world.advance(SECOND * 5);
+    assert!(sent.contains("500 INVITE"), "{sent}");
 }

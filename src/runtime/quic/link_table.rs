@@ -17,8 +17,8 @@ use super::packet_loss::LossWindow;
 /// The back-off after a first failed dial. It doubles up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The maximum back-off of a node that has lost all its links. The fault may be local, and the node
-/// cannot serve until a link is back.
+/// The maximum back-off of a node that reaches half of the members or fewer. Until a link is back,
+/// it may serve calls from an outdated state.
 const BACKOFF_ISOLATED: Duration = Duration::from_millis(400);
 /// How long the node with the higher ID waits, so that the lower one dials first.
 const TIE_BREAK_DELAY: Duration = Duration::from_millis(400);
@@ -239,18 +239,27 @@ impl LinkTable {
         now: Instant,
         random: u32,
     ) {
+        let is_cut_off = self.is_minority(self.links.len()) && !self.session_floors.is_empty();
         let dial = self.dials.entry(address).or_default();
         dial.in_progress = false;
         if linked {
             dial.failures = 0;
             return;
         }
-        let alone = self.links.is_empty() && !self.session_floors.is_empty();
-        let max = if alone { BACKOFF_ISOLATED } else { BACKOFF_MAX };
+        let max = if is_cut_off {
+            BACKOFF_ISOLATED
+        } else {
+            BACKOFF_MAX
+        };
         let backoff = BACKOFF_MIN.saturating_mul(1 << dial.failures.min(16));
         let backoff = backoff.min(max);
         dial.failures = dial.failures.saturating_add(1);
         dial.not_before = Some(now + with_jitter(backoff, random));
+    }
+
+    /// Returns whether this node and `links` others are half of the members or fewer.
+    fn is_minority(&self, links: usize) -> bool {
+        2 * (links + 1) <= self.member_addresses.len().max(2)
     }
 
     /// Resets all dial back-offs. A new link suggests that the network has recovered.
@@ -346,6 +355,23 @@ mod tests {
         table.set_wanted([(address, NodeId(2))].into(), NodeId(3), now);
         assert!(table.due(now).is_empty());
         assert_eq!(table.due(now + TIE_BREAK_DELAY), [address]);
+    }
+
+    #[test]
+    fn node_in_a_minority_keeps_dialling_quickly() {
+        let addresses = (1..=5).map(|host| SocketAddr::from(([10, 0, 0, host], 7060)));
+        let mut table = LinkTable {
+            incarnation: Some(Incarnation { number: 1, boot: 1 }),
+            member_addresses: addresses.collect(),
+            ..LinkTable::default()
+        };
+        table.raise_floor(NodeId(2), 1);
+        let address = *table.member_addresses.last().unwrap();
+        for _ in 0..12 {
+            table.end_dial(address, false, Instant::START, u32::MAX);
+        }
+        assert!(table.may_dial(address, Instant::START + BACKOFF_ISOLATED));
+        assert!(table.is_minority(1) && !table.is_minority(2));
     }
 
     #[test]

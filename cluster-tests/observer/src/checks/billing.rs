@@ -197,8 +197,10 @@ fn answer_times(judge: &Judge<'_>, call: &Call<'_>) -> Option<(Duration, Duratio
         return Some((answer.sent, answer.received.unwrap_or(answer.sent)));
     }
     let accepted = call.callee().and_then(|callee| callee.answered);
+    // An application can answer before it dials.
+    let accepted = accepted.filter(|at| *at <= answer.sent);
     let earliest = match judge.is_disturbed(call.began, answer.sent) {
-        true => accepted.unwrap_or(call.began).min(answer.sent),
+        true => accepted.unwrap_or(call.began),
         false => answer.sent,
     };
     let received = answer.received.filter(|_| earliest != answer.sent);

@@ -130,7 +130,7 @@ impl<H> Cluster<H> {
         let entry = self.records.entry(key, now);
         entry.seen_epoch = entry.seen_epoch.max(other.ballot.epoch);
         // A member that is alone wins the claim at once, while the shard has the former state.
-        let queue = self.cx.effects.recall(key);
+        let queue = self.cx.effects.recall(key, &mut self.cx.stats.dropped);
         self.owner().yield_to(key, ballot, now);
         self.claimant().start_claim(key, queue, None, now);
         self.run_pending(now);

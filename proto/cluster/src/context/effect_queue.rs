@@ -39,12 +39,14 @@ impl<H> EffectQueue<H> {
         self.effects.push_back((effect, Some(since)));
     }
 
-    /// Takes back the deliveries to a call that have not been polled.
-    pub(crate) fn recall(&mut self, call: CallId) -> MessageQueue {
+    /// Takes back the deliveries to a call that have not been polled. Those that do not fit the
+    /// queue are counted in `dropped`.
+    pub(crate) fn recall(&mut self, call: CallId, dropped: &mut u64) -> MessageQueue {
         let mut recalled = MessageQueue::default();
         self.effects.retain(|effect| match effect {
             (Effect::Deliver { key, message }, Some(since)) if *key == call => {
-                recalled.push(RoutedMessage::local(message.clone(), true, *since));
+                let routed = RoutedMessage::local(message.clone(), true, *since);
+                *dropped += u64::from(!recalled.push(routed));
                 false
             }
             _ => true,

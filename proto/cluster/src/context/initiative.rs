@@ -35,9 +35,9 @@ struct Minority {
     since: Instant,
     /// The number of members that responded at the last update.
     responding: usize,
-    total: usize,
     /// When that number last changed.
     changed_at: Instant,
+    total: usize,
     /// When the first probe was sent, and when the next may be.
     probes: Option<(Instant, Instant)>,
     /// An action has been refused since the last probe.

@@ -76,6 +76,8 @@ pub(super) struct SetupState {
     isolated_at: Option<Instant>,
     /// After a stall of 64*T1, the INVITEs that are read before this time may be as old.
     backlog_until: Option<Instant>,
+    /// When the reservations of ringing calls are next sent again.
+    refresh_due: Option<Instant>,
     /// The time of the next tick.
     due: Option<Instant>,
 }
@@ -100,6 +102,7 @@ impl SetupState {
             minority_since: None,
             isolated_at: None,
             backlog_until: None,
+            refresh_due: None,
             due: None,
         }
     }
@@ -265,6 +268,7 @@ impl<H> SetupHandler<'_, H> {
         }
         self.advance_queries(now);
         self.resubmit_requests(now);
+        self.refresh_reservations(now);
         self.check_owners(now);
         if self.setup.is_idle() {
             (self.setup.ticked_at, self.setup.minority_since) = (None, None);

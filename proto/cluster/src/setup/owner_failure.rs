@@ -37,6 +37,13 @@ const RETRANSMISSION_WAIT: Duration = Duration::from_millis(31_750);
 /// How long the reservations of an owner that is gone are kept: 64*T1, and the time that the
 /// arbiters need for their fallback responses.
 const FORGET_AFTER: Duration = Duration::from_secs(42);
+/// How often an owner sends the reservations of its ringing calls again.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(8);
+/// For how long after a call was known to be unanswered a lookup is conclusive: 64*T1, less the
+/// time that a frame can wait in a link.
+const CONFIRMED_FOR: Duration = Duration::from_secs(24);
+/// The first wire version whose owners refresh their reservations.
+const WIRE_WITH_REFRESH: u8 = 4;
 /// When the fallback response is sent. The schedule is fixed because the ACK may reach any member.
 const SEND_SCHEDULE: [Duration; 3] = [
     Duration::ZERO,
@@ -63,6 +70,43 @@ fn is_takeover_trigger(message: &RelayPayload) -> bool {
 }
 
 impl<H> SetupHandler<'_, H> {
+    /// Sends the reservations of ringing calls to their arbiters again. An outcome is sent only
+    /// once, so an arbiter knows only from this that it has not missed one.
+    pub(super) fn refresh_reservations(&mut self, now: Instant) {
+        if Some(now) < self.setup.refresh_due {
+            return;
+        }
+        self.setup.refresh_due = Some(now + REFRESH_INTERVAL);
+        let mut ringing = Vec::new();
+        for (key, own) in self.setup.own.iter() {
+            let is_old = now.since(own.open_since) >= REFRESH_INTERVAL / 2;
+            if own.decided && is_old && !own.reservation.end.is_empty() {
+                ringing.push((*key, own.arbiters.clone(), own.reservation.clone()));
+            }
+        }
+        ringing.sort_unstable_by_key(|(key, ..)| *key);
+        for (key, arbiters, reservation) in ringing {
+            for member in arbiters {
+                if member != self.cx.me() && self.cx.is_reachable(member, key) {
+                    self.queue_reservation(member, false, reservation.clone());
+                }
+            }
+        }
+    }
+
+    /// Returns whether the call may have been answered, ended and forgotten unnoticed.
+    fn may_have_missed_outcome(&self, entry: &ReservationEntry, now: Instant) -> bool {
+        let hides = |gaps: &ContactGaps| gaps.may_hide_outcome(entry.confirmed_at, now);
+        let owner = self.cx.view().node(entry.owner.member.node);
+        let refreshes = owner.is_none_or(|info| info.meta.wire >= WIRE_WITH_REFRESH);
+        let not_found_at = entry.fallback.as_ref().and_then(|one| one.not_found_at);
+        let unanswered_at =
+            not_found_at.map_or(entry.confirmed_at, |at| at.max(entry.confirmed_at));
+        (refreshes && now.since(unanswered_at) >= CONFIRMED_FOR)
+            || hides(&self.setup.gaps)
+            || self.setup.owner_gaps.get(&entry.owner).is_some_and(hides)
+    }
+
     /// Checks the owners of the reservations held here for failure.
     pub(super) fn check_owners(&mut self, now: Instant) {
         let owners: Vec<MemberShard> = self.setup.table.owners().collect();
@@ -251,19 +295,20 @@ impl<H> SetupHandler<'_, H> {
         if entry.outcome.is_some() || entry.fallback_sent().is_some() {
             return;
         }
-        let hides = |gaps: &ContactGaps| gaps.may_hide_outcome(entry.confirmed_at, now);
-        if hides(&self.setup.gaps) || self.setup.owner_gaps.get(&owner).is_some_and(hides) {
+        if self.may_have_missed_outcome(entry, now) {
             tracing::debug!(
                 ?key,
                 "no fallback response: the call may have been answered"
             );
             return self.setup.table.set_outcome(key, InviteOutcome::Over, now);
         }
-        if now < self.fallback_due(entry) || !self.confirm_absence(owner, key, now) {
-            return;
-        }
+        let is_due = now >= self.fallback_due(entry) && self.confirm_absence(owner, key, now);
         if let Some(entry) = self.setup.table.by_key_mut(key) {
-            entry.fallback.get_or_insert_default().sent = Some((now, 0));
+            let fallback = entry.fallback.get_or_insert_default();
+            (fallback.not_found_at, fallback.sent) = (Some(now), is_due.then_some((now, 0)));
+        }
+        if !is_due {
+            return;
         }
         self.cx.stats.births_ended += 1;
         self.send_fallback(key);

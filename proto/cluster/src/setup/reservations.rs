@@ -42,6 +42,8 @@ pub(super) struct Fallback {
     pub(super) response: Bytes,
     /// When the call's record was last looked up because the owner was absent.
     pub(super) looked_up_at: Option<Instant>,
+    /// When a lookup last showed that the call had not been answered.
+    pub(super) not_found_at: Option<Instant>,
     /// When the response was first sent, and how many times.
     pub(super) sent: Option<(Instant, u8)>,
 }

@@ -66,7 +66,12 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    fn queue_reservation(&mut self, member: MemberId, asks: bool, reservation: Reservation) {
+    pub(super) fn queue_reservation(
+        &mut self,
+        member: MemberId,
+        asks: bool,
+        reservation: Reservation,
+    ) {
         let shard = self.cx.topology.shard_of(member, reservation.key);
         let posting = self.setup.outgoing.entry((shard, asks)).or_default();
         posting.push(reservation);
