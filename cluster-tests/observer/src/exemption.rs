@@ -20,6 +20,8 @@ pub enum Exemption {
     RequestReachedNoNode,
     /// A request arrived late from a node that had sent it before the takeover.
     FencedRetransmission,
+    /// A request was overtaken by the next one on its way to the node that sent both.
+    RequestOvertaken,
     /// Two sides of a partition exchanged messages with the call's endpoints. It applies until
     /// [`MERGE_TIME`](crate::MERGE_TIME) after the heal.
     BothSidesServed,
@@ -41,7 +43,7 @@ pub enum Exemption {
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
@@ -50,6 +52,7 @@ impl Exemption {
         Self::InfoRepeated,
         Self::RequestReachedNoNode,
         Self::FencedRetransmission,
+        Self::RequestOvertaken,
         Self::BothSidesServed,
         Self::ReplyReachedOtherSide,
         Self::NodeReachedNoOwner,
@@ -74,6 +77,9 @@ impl Exemption {
             }
             Self::FencedRetransmission => {
                 "Its retransmissions and packets in flight can still arrive."
+            }
+            Self::RequestOvertaken => {
+                "A request to an endpoint is lost or delayed, and the next one overtakes it."
             }
             Self::BothSidesServed => {
                 "If both serve the same call, the changes of one side are discarded when the \

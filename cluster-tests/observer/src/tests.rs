@@ -361,6 +361,23 @@ fn a_request_that_was_sent_before_the_takeover_may_arrive_late() {
 }
 
 #[test]
+fn a_request_may_be_overtaken_only_by_the_next_one_during_a_fault() {
+    for (is_lossy, earlier, is_excused) in [(true, 3, true), (true, 2, false), (false, 3, false)] {
+        let (mut script, _) = Script::answered();
+        if is_lossy {
+            script.fault(Fault::HeavyLoss);
+        }
+        script.receive(B, "UPDATE", 4);
+        script.now += Duration::from_millis(200);
+        script.receive(B, "UPDATE", earlier);
+        match is_excused {
+            true => script.expect(true, &[], &[Exemption::RequestOvertaken]),
+            false => script.expect(true, &[Check::CSeqNotRising], &[]),
+        }
+    }
+}
+
+#[test]
 fn a_missing_ack_is_found() {
     let (mut script, _) = Script::answered();
     script.receive(A, "INVITE", 2);

@@ -187,11 +187,26 @@ fn arbiter_that_lost_the_outcome_sends_no_500_for_a_forgotten_call() {
 }
 
 #[test]
-fn caller_that_has_rung_for_minutes_gets_500_when_the_owner_fails() {
+fn caller_that_has_rung_for_long_gets_500_when_the_owner_fails() {
     let mut world = World::with_metadata(3, |_, meta| meta.wire = VERSION);
-    world.send(1, "INVITE", "c", 1, "i", "X-Ring: 170000\n");
-    world.advance(SECOND * 150);
+    world.send(1, "INVITE", "c", 1, "i", "X-Ring: 65000\n");
+    let before = world.advance(SECOND * 55);
+    assert!(before.ends_with("180 INVITE"), "{before}");
     world.remove(1);
     let sent = world.advance(SECOND * 5);
     assert!(sent.contains("500 INVITE"), "{sent}");
+}
+
+#[test]
+fn ringing_call_ends_when_its_caller_acknowledges_the_500_of_the_other_side() {
+    let mut world = World::new(2);
+    world.send(0, "INVITE", "c", 1, "i", "X-Ring: 20000\n");
+    assert_eq!(world.advance(SECOND), "180 INVITE");
+    let tag = world.tag_line();
+    world.split(&[0]);
+    world.send(0, "ACK", "c", 1, "i", &tag);
+    world.advance(SECOND);
+    world.heal();
+    world.advance(SECOND * 40);
+    assert!(!sent_by_first(&world).contains(&"200 INVITE".into()));
 }

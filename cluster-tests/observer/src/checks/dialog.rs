@@ -15,6 +15,8 @@ use crate::report::Check;
 const TOLERATED_REJECTIONS: usize = 2;
 /// Requests that leave together can be reordered by this much on their way to an edge.
 const FABRIC_JITTER: Duration = Duration::from_millis(10);
+/// During a fault, a request can be overtaken for this long. Then it is retransmitted.
+const FABRIC_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
     if call.answered().is_some() {
@@ -233,9 +235,14 @@ fn check_cseq(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {
         if is_reordered && request.request.node == previous.request.node {
             continue;
         }
+        let was_delayed = request.cseq + 1 == previous.cseq
+            && request.request.node == previous.request.node
+            && request.request.sent <= previous.request.sent + FABRIC_DELAY
+            && judge.faults.during(at, at).next().is_some();
         let (party, method) = (dialog.party(), &request.method);
         let (cseq, previous) = (request.cseq, previous.cseq);
         let fenced = is_reordered.then_some(Exemption::FencedRetransmission);
+        let fenced = fenced.or(was_delayed.then_some(Exemption::RequestOvertaken));
         let failure = Failure {
             check: Check::CSeqNotRising,
             at,

@@ -27,6 +27,15 @@ impl<H> Cluster<H> {
         self.run_pending(now);
     }
 
+    /// Reports an ACK in the INVITE transaction of an owned call that has had no final response.
+    #[doc(hidden)]
+    pub fn on_early_ack(&mut self, key: CallId, now: Instant) {
+        if self.is_early(key) {
+            self.setup().on_failure_acknowledged(key, now);
+            self.run_pending(now);
+        }
+    }
+
     // ---- reservations held as an arbiter ----
 
     /// Returns whether another member is an arbiter for `position`.

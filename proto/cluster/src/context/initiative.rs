@@ -14,6 +14,9 @@ const PROBE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Durati
 const FIRST_PROBE_AFTER: Duration = Duration::from_secs(3);
 /// Contact that begins later than this after the first probe shows that the network was down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// A member that has met no other since its start must also find them first, so only the first
+/// probe counts for it.
+const PROBE_TIMEOUT_AFTER_START: Duration = PROBE_INTERVAL.0;
 /// Such contact counts only after this long, in which the links to the other members return.
 const PROBATION: Duration = Duration::from_secs(3);
 /// In a larger cluster, the others may have declared this member down and contact it less often.
@@ -58,6 +61,8 @@ pub(crate) struct Initiative {
     /// When the last long time without members and endpoints ended. While the links come back one
     /// by one, a new minority can begin.
     replugged_at: Option<Instant>,
+    /// Another member has responded since the start.
+    has_met_others: bool,
     /// The shard polls for probes. Without them, the lack of contact proves nothing.
     can_probe: bool,
 }
@@ -71,6 +76,7 @@ impl Initiative {
         now: Instant,
     ) {
         self.resumes_at.take_if(|at| *at <= now);
+        self.has_met_others |= responding > 1;
         if is_most == self.minority.is_some() {
             tracing::debug!(responding, total, is_most, "the majority has changed");
         }
@@ -165,7 +171,11 @@ impl Initiative {
         let has_just_returned = self
             .replugged_at
             .is_some_and(|at| now.since(at) < RECONNECT_TIME);
-        minority.has_contact = now.since(first_probe) <= PROBE_TIMEOUT && !has_just_returned;
+        let timeout = match self.has_met_others {
+            true => PROBE_TIMEOUT,
+            false => PROBE_TIMEOUT_AFTER_START,
+        };
+        minority.has_contact = now.since(first_probe) <= timeout && !has_just_returned;
         minority.contact_from = Some(match minority.total {
             _ if minority.has_contact => now,
             ..=2 => now + PROBATION,

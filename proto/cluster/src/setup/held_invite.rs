@@ -91,6 +91,18 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
+    /// Ends a ringing call without a record whose caller has acknowledged a failure response. In a
+    /// partition, that was the fallback response of an arbiter on the other side (SIP.md S3.3).
+    pub(crate) fn on_failure_acknowledged(&mut self, key: CallId, now: Instant) {
+        let is_ringing = |own: &OwnReservation| own.decided && !own.reservation.end.is_empty();
+        if self.cx.initiative.is_in_minority() && self.setup.own.get(&key).is_some_and(is_ringing) {
+            let table = &mut self.setup.table;
+            table.set_outcome(key, InviteOutcome::Refused, now);
+            self.cx.effects.push(Effect::Unsure { key });
+            self.conclude(key, ReservationResult::Ended, now);
+        }
+    }
+
     /// Arbitrates a call again whose first record has been uncommitted `since` (SIP.md S3.9). Its
     /// INVITE counts as held from then.
     pub(crate) fn arbitrate_again(&mut self, key: CallId, since: Instant, now: Instant) {

@@ -49,6 +49,13 @@ impl CallsHandler<'_> {
         if fresh && is_initial && call.accounting.answered_ms.is_some() {
             return false; // A member has forwarded its copy of the INVITE again (SIP.md S3.8).
         }
+        if *request.method() == Method::Ack
+            && call.accounting.answered_ms.is_none()
+            && call.sip.first().dialog().matches(&request)
+            && call.sip.has_transaction(&request)
+        {
+            cx.cluster.on_early_ack(key, now);
+        }
         if fresh && cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
             cx.stats.rejected.count("held_outputs");
             let retry = [("Retry-After", "1")];

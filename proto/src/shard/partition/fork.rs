@@ -189,8 +189,14 @@ impl Branch {
     }
 
     fn has_answered_leg_of(&self, other: &Self) -> bool {
-        self.legs()
-            .any(|leg| is_up(leg) && other.is_ringing(&leg.dialog().call_id))
+        // A successor cancels a callee that was dialled from a lost address, and dials it again.
+        let is_redialled = |call_id: &str| {
+            let mut legs = other.legs().filter(|leg| leg.dialog().call_id == call_id);
+            legs.any(|leg| leg.ended() == Some(EndCause::Lost)) && other.has_dialled_unlike(self)
+        };
+        let answered = self.legs().filter(|leg| is_up(leg));
+        let mut call_ids = answered.map(|leg| &leg.dialog().call_id);
+        call_ids.any(|call_id| other.is_ringing(call_id) || is_redialled(call_id))
     }
 
     /// Ranks the ends of two branches. The first hang-up is the true one.
