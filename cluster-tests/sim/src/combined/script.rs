@@ -5,6 +5,7 @@ use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
 use rand::RngExt as _;
 
+use super::FaultKind;
 use crate::plan::{CALLS_START, Plan};
 use crate::random::random_ms;
 
@@ -34,7 +35,13 @@ pub(crate) fn draw(plan: &Plan, rng: &mut Rng) -> [Script; 2] {
     let first_fault = plan.faults.iter().map(|(at, _)| *at).min();
     let first_fault = CALLS_START + first_fault.unwrap_or_default();
     let last = CALLS_START + plan.faults_end_at + AFTERMATH;
+    let is_kill = (plan.combination).is_some_and(|one| one.fault == FaultKind::Kill);
     let calls_at = match rng.random_range(0..10) {
+        // The INVITE is reserved, but has neither a record nor a response when its node dies.
+        4 | 7 | 9 if is_kill => {
+            let setup = Duration::from_micros(3 * plan.delay_us);
+            between(first_fault - setup, first_fault, rng)
+        }
         0..=4 => between(CALLS_START, first_fault, rng),
         5..=7 => near_transition(plan, rng),
         _ => between(first_fault, last, rng),
