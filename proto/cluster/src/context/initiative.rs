@@ -12,6 +12,8 @@ use super::stall::RECONNECT_TIME;
 const PROBE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
 /// A member that has been alone for this long probes even if no action waits for contact.
 const FIRST_PROBE_AFTER: Duration = Duration::from_secs(3);
+/// A member warns once if its probes have had no response for this long.
+const WARN_AFTER: Duration = Duration::from_secs(10);
 /// Contact that begins later than this after the first probe shows that the network was down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A member that has met no other since its start must also find them first, so only the first
@@ -45,6 +47,7 @@ struct Minority {
     probes: Option<(Instant, Instant)>,
     /// An action has been refused since the last probe.
     wants_probe: bool,
+    has_warned: bool,
     /// From when contact with endpoints counts.
     contact_from: Option<Instant>,
     has_contact: bool,
@@ -88,6 +91,7 @@ impl Initiative {
                 changed_at: now,
                 probes: None,
                 wants_probe: false,
+                has_warned: false,
                 contact_from: None,
                 has_contact: false,
             });
@@ -209,6 +213,13 @@ impl Initiative {
             return false;
         };
         let (first, next) = minority.probes.unwrap_or((now, now));
+        if now.since(first) >= WARN_AFTER && !std::mem::replace(&mut minority.has_warned, true) {
+            tracing::warn!(
+                "calls wait, because most members are lost and no endpoint responds to OPTIONS; \
+                 check this node's network, or run `callring members forget NAME` for each member \
+                 that is switched off"
+            );
+        }
         if now >= next {
             let interval = (now.since(first) / 4).clamp(PROBE_INTERVAL.0, PROBE_INTERVAL.1);
             (minority.probes, minority.wants_probe) = (Some((first, now + interval)), false);
