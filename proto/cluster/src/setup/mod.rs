@@ -259,7 +259,7 @@ impl<H> SetupHandler<'_, H> {
             let from = self.setup.ticked_at.unwrap_or(now);
             self.setup.gaps.add(from, now);
         }
-        self.reopen_after_partition(is_early, now);
+        self.reopen_after_partition(&is_early, now);
         self.setup.table.expire(now);
         self.flush_outcomes();
         let undecided: Vec<CallId> = self.setup.undecided.iter().copied().collect();
@@ -268,7 +268,7 @@ impl<H> SetupHandler<'_, H> {
         }
         self.advance_queries(now);
         self.resubmit_requests(now);
-        self.refresh_reservations(now);
+        self.refresh_reservations(is_early, now);
         self.check_owners(now);
         if self.setup.is_idle() {
             (self.setup.ticked_at, self.setup.minority_since) = (None, None);

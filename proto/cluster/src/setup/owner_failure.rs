@@ -71,8 +71,9 @@ fn is_takeover_trigger(message: &RelayPayload) -> bool {
 
 impl<H> SetupHandler<'_, H> {
     /// Sends the reservations of ringing calls to their arbiters again. An outcome is sent only
-    /// once, so an arbiter knows only from this that it has not missed one.
-    pub(super) fn refresh_reservations(&mut self, now: Instant) {
+    /// once, so an arbiter knows only from this that it has not missed one. Only a call that
+    /// `is_early` needs that, and another member may have answered any other.
+    pub(super) fn refresh_reservations(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) {
         if Some(now) < self.setup.refresh_due {
             return;
         }
@@ -80,7 +81,7 @@ impl<H> SetupHandler<'_, H> {
         let mut ringing = Vec::new();
         for (key, own) in self.setup.own.iter() {
             let is_old = now.since(own.open_since) >= REFRESH_INTERVAL / 2;
-            if own.decided && is_old && !own.reservation.end.is_empty() {
+            if own.decided && is_old && !own.reservation.end.is_empty() && is_early(*key) {
                 ringing.push((*key, own.arbiters.clone(), own.reservation.clone()));
             }
         }
