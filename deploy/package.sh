@@ -11,7 +11,7 @@ say() { printf 'package: %s\n' "$*" >&2; }
 program=${1:-}
 if [ -z "$program" ]; then
     say "building callring, some minutes"
-    cargo build --profile dist --locked --quiet --bin callring
+    SOURCE_COMMIT=${SOURCE_COMMIT:-$(git rev-parse HEAD 2>/dev/null || true)} cargo build --profile dist --locked --quiet --bin callring
     program=${CARGO_TARGET_DIR:-target}/dist/callring
 fi
 version=$("$program" --version | cut -d ' ' -f 2)
@@ -73,8 +73,8 @@ fi
 for builder in podman docker; do
     if "$builder" info >/dev/null 2>&1; then
         cp "$root/usr/bin/callring" "$out/callring"
-        if "$builder" build --quiet --network host -t "callring:$version" -t callring:latest -f deploy/Dockerfile "$out" >/dev/null; then
-            say "image callring:$version"
+        if "$builder" build --quiet --network host -t "callring:${version%+*}" --label "org.opencontainers.image.version=$version" -t callring:latest -f deploy/Dockerfile "$out" >/dev/null; then
+            say "image callring:${version%+*}"
         else
             say "$builder could not build the image, see above; the rest is there"
         fi

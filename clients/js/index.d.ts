@@ -54,7 +54,7 @@ export interface Commands {
   /** Refuses the caller: 486 is busy, 404 no such number. */
   reject(status?: number, options?: { headers?: Headers }): this
   /** Calls one target after the other. Leads to `answered` or `failed`. */
-  dial(to: string | string[], options?: { as?: string, join?: string, keep?: Keep, early_media?: boolean, from?: string, from_name?: string | null, ring_s?: number, on_lost?: 'hangup' | 'redial', headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): this
+  dial(to: string | string[], options?: { as?: string, join?: string, keep?: Keep, early_media?: boolean, cut_prompt?: boolean, from?: string, from_name?: string | null, ring_s?: number, on_lost?: 'hangup' | 'redial', headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): this
   /** Plays files or URLs in the place of what plays. Leads to `played`. */
   play(sounds: string | string[], options?: OfLeg): this
   /** Like `play`, with speech that the application's `tts_url` synthesises. */

@@ -6,7 +6,7 @@ const OPTIONS = {
   ring: 'leg',
   answer: 'leg',
   reject: 'status headers leg',
-  dial: 'to as from from_name ring_s join keep early_media on_lost headers media',
+  dial: 'to as from from_name ring_s join keep early_media cut_prompt on_lost headers media',
   collect: 'max end first_s next_s secret leg',
   play: 'leg',
   say: 'leg',

@@ -6,9 +6,9 @@ type Application<S> = App<S> | ((event: Event<S>) => Answer<S> | Promise<Answer<
 export class FakeCall<S = any> {
   private constructor()
   /** Starts an incoming call. The prompts in `missing` cannot be played. */
-  static incoming<S>(app: Application<S>, fields?: Partial<Events['incoming']> & { missing?: string[] }): Promise<FakeCall<S>>
+  static incoming<S>(app: Application<S>, fields?: Partial<Events['incoming']> & { missing?: string[], cut_prompts?: boolean }): Promise<FakeCall<S>>
   /** It is begun from outside, by this body of `POST /v1/calls`. */
-  static ordered<S>(app: Application<S>, order: { to: string | string[], as?: string, from?: string, state?: S }, options?: { missing?: string[] }): Promise<FakeCall<S>>
+  static ordered<S>(app: Application<S>, order: { to: string | string[], as?: string, from?: string, state?: S }, options?: { missing?: string[], cut_prompts?: boolean }): Promise<FakeCall<S>>
   /** The sounds of each leg. */
   readonly heard: Record<string, string[]>
   readonly dialled: string[]

@@ -24,6 +24,7 @@ class FakeCall {
   #step
   #version
   #missing = []
+  #cutPrompts = false
   #key = randomUUID()
   #now = 0
   #legs = []
@@ -33,17 +34,19 @@ class FakeCall {
 
   constructor(app) { this.#step = app.step ? event => app.step(event) : app }
 
-  static async incoming(app, { from = 'sip:alice@example.com', to = 'sip:app@example.com', missing = [], ...more } = {}) {
+  static async incoming(app, { from = 'sip:alice@example.com', to = 'sip:app@example.com', missing = [], cut_prompts: cutPrompts = false, ...more } = {}) {
     const call = new FakeCall(app)
     call.#missing = missing
+    call.#cutPrompts = cutPrompts
     call.#add('caller', 'ringing', from, to)
     await call.send('incoming', { leg: 'caller', from, from_name: null, to, uri: to, call_id: call.#key, peer: null, user: null, headers: {}, ...more })
     return call
   }
 
-  static async ordered(app, order, { missing = [] } = {}) {
+  static async ordered(app, order, { missing = [], cut_prompts: cutPrompts = false } = {}) {
     const call = new FakeCall(app)
     call.#missing = missing
+    call.#cutPrompts = cutPrompts
     call.state = order.state ?? {}
     call.#dial(order)
     return call
@@ -226,7 +229,7 @@ class FakeCall {
         }
         addressed.set(leg, this.heard[leg.name].length)
       }
-      for (const name of verb === 'join' ? value : verb === 'dial' ? [value.join] : []) joining.add(name)
+      for (const name of verb === 'join' ? value : verb === 'dial' && !(value.cut_prompt ?? this.#cutPrompts) ? [value.join] : []) joining.add(name)
       if (verb === 'join') this.#keep(value, command.keep)
       if (verb === 'hangup') {
         const ending = this.#legs.filter(one => !named || one === leg)

@@ -38,7 +38,7 @@ groups:
           summary: "{{ $labels.instance }} can reach only half of the cluster or less"
           description: "Its call timers are deferred, and it takes a call over only when a SIP message arrives for it. Check the cluster's UDP port between members."
       - alert: CallringShardHangs
-        expr: callring_shards_mute > 0
+        expr: callring_shards_unresponsive > 0
         for: 1m
         labels: { severity: critical }
         annotations:

@@ -458,10 +458,18 @@ pub struct Draining {
     #[serde(default)]
     pub streams_left: usize,
     /// Unresponsive shards, whose calls are not counted.
+    #[serde(flatten, with = "unresponsive_shards")]
     pub shards_mute: usize,
     /// The longest time that the node spends on handover when it leaves, in seconds.
     pub stop_timeout_s: u64,
 }
+
+crate::util::former_key::with_former_key!(
+    unresponsive_shards,
+    usize,
+    shards_unresponsive,
+    shards_mute
+);
 
 /// One row of `callring flows`: a connection from a UA or to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -32,6 +32,8 @@ pub(crate) struct Observations<'a> {
     pub(crate) silent: &'a [String],
     /// Links with heavy packet loss, each with the name of its sending member.
     pub(crate) lossy_links: &'a [(String, LinkLoss)],
+    /// Members whose settings equal this node's, although their build gives another hash.
+    pub(crate) equal_settings: &'a [String],
     /// Members whose users file differs from this node's.
     pub(crate) other_users: &'a [String],
     /// Members whose store fails, and why.
@@ -412,7 +414,9 @@ fn check_consistency(observed: &Observations<'_>, report: &mut Report) {
             .collect();
         names.join(", ")
     };
-    let other_config = names(&|member| member.config_hash != me.config_hash);
+    let other_config = names(&|member| {
+        member.config_hash != me.config_hash && !observed.equal_settings.contains(&member.name)
+    });
     if !other_config.is_empty() {
         report.degraded(format!(
             "{other_config}: configuration differs from {}; `callring members` lists the \

@@ -109,6 +109,9 @@ pub(super) struct NodeSummary {
     /// The recent packet loss of its links.
     #[serde(default)]
     pub(super) link_losses: Vec<LinkLoss>,
+    /// It runs another build, whose hash of the shared settings differs although they are equal.
+    #[serde(skip)]
+    pub(super) has_equal_settings: bool,
     /// The names of the members that are down in its view.
     #[serde(default)]
     pub(super) down: Vec<String>,
@@ -184,6 +187,12 @@ impl Summaries {
         let down = self.by_node.values().flat_map(|one| &one.down);
         let unknown = down.filter(|name| self.view.node(NodeId::of(name)).is_none());
         Vec::from_iter(BTreeSet::from_iter(unknown.cloned()))
+    }
+
+    /// Returns the members whose shared settings are known to equal this node's, despite the hash.
+    pub(super) fn with_equal_settings(&self) -> impl Iterator<Item = NodeId> {
+        let all = self.by_node.iter();
+        all.filter_map(|(node, one)| one.has_equal_settings.then_some(*node))
     }
 
     /// Returns the number of audio streams that each member hosts.
@@ -326,6 +335,7 @@ impl FanOut {
                 .node()
                 .map(Node::link_losses)
                 .unwrap_or_default(),
+            has_equal_settings: false,
             down: down.map(|one| one.name.to_string()).collect(),
             shards_mute: self.shards.saturating_sub(summaries.len()),
             summary: total(summaries.iter().map(|summary| &**summary)),
@@ -489,7 +499,33 @@ impl FanOut {
     /// Returns every member's summary.
     pub(super) async fn summaries(&self) -> Summaries {
         let replies = self.query_all(MemberQuery::Summary).await;
-        replies.select(content_of!(MemberReply::Summary))
+        let mut summaries = replies.select(content_of!(MemberReply::Summary));
+        self.compare_settings(&mut summaries).await;
+        summaries
+    }
+
+    /// Compares the settings of the members that run another build and have another hash.
+    async fn compare_settings(&self, summaries: &mut Summaries) {
+        let view = summaries.view.clone();
+        let Some(own) = view.node(view.me.node).map(|me| &me.meta) else {
+            return;
+        };
+        let mut others = Vec::from_iter(view.live());
+        others.retain(|one| {
+            one.meta.version != own.version && one.meta.config_hash != own.config_hash
+        });
+        if others.is_empty() {
+            return;
+        }
+        let replies = self.query_all(MemberQuery::Settings).await;
+        let settings = replies.select(content_of!(MemberReply::Settings));
+        for node in others.iter().map(|one| one.id.node) {
+            let both = settings.own().zip(settings.by_node.get(&node));
+            if let Some(((ours, theirs), summary)) = both.zip(summaries.by_node.get_mut(&node)) {
+                let members = [("ours", &**ours), ("theirs", &**theirs)];
+                summary.has_equal_settings = crate::config::differing_settings(&members).is_empty();
+            }
+        }
     }
 
     /// Queries one other member.

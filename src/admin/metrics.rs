@@ -47,15 +47,36 @@ pub(crate) struct MetricsSnapshot {
     pub(crate) service_errors: Vec<(&'static str, u64)>,
 }
 
+/// The metrics that are also exported under the name that they had in release 46a28dd8.
+const FORMER_NAMES: [(&str, &str); 10] = [
+    ("shards_unresponsive", "shards_mute"),
+    ("invite_reservations", "births"),
+    ("setups_lost_total", "births_ended_total"),
+    ("disconnected_hangups_total", "hung_up_unheard_total"),
+    ("reconnects_prompted_total", "woken_total"),
+    ("registrations_merged_total", "names_merged_total"),
+    ("handovers_offered_total", "invited_total"),
+    (
+        "fabric_queue_overflows_total",
+        "fabric_lane_overflows_total",
+    ),
+    ("fabric_framing_errors_total", "fabric_garbage_total"),
+    ("app_requests_in_flight", "app_asked"),
+];
+
 /// Returns the exposition text.
 pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
     let mut text = MetricsWriter::default();
-    text.metric("build_info", "The callring version, as a label; always 1.");
-    text.sample(&[("version", &metrics.version)], 1);
+    text.metric(
+        "build_info",
+        "The callring version and commit, as labels; always 1.",
+    );
+    let (version, commit) = (metrics.version.split_once('+')).unwrap_or((&metrics.version, ""));
+    text.sample(&[("version", version), ("commit", commit)], 1);
     let help = "Time since the node started.";
     text.single("uptime_seconds", help, metrics.uptime_s);
     let help = "Shards (worker threads) that did not respond to this scrape.";
-    text.single("shards_mute", help, metrics.unresponsive_shards);
+    text.single("shards_unresponsive", help, metrics.unresponsive_shards);
     let help = "1 while this node is draining: it hands calls over and accepts no new ones.";
     text.single("draining", help, u8::from(metrics.draining));
     let help = "1 while the store (disk or Redis) is failing.";
@@ -77,6 +98,9 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
         &metrics.service_errors,
     );
     remote::metrics::render(&mut text, &metrics.apps);
+    for (name, former) in FORMER_NAMES {
+        text.alias(name, former);
+    }
     text.text
 }
 
@@ -105,7 +129,7 @@ fn render_calls(text: &mut MetricsWriter, summary: &Summary) {
     let help = "Takeovers triggered by the failure of the owner, not by a message.";
     text.single("adopted_total", help, summary.adopted_total);
     let help = "Handovers offered to a successor.";
-    text.single("invited_total", help, summary.invited_total);
+    text.single("handovers_offered_total", help, summary.invited_total);
     let help = "Handovers completed.";
     text.single("handed_over_total", help, summary.handed_over_total);
     let help = "Completed changes of a replica set.";
@@ -168,13 +192,13 @@ fn render_peers(text: &mut MetricsWriter, summary: &Summary) {
 /// Renders the metrics of call setup, before a call has a record (SIP.md S3).
 fn render_setup(text: &mut MetricsWriter, summary: &Summary) {
     let help = "INVITE reservations held to detect duplicates during call setup.";
-    text.single("births", help, summary.births);
+    text.single("invite_reservations", help, summary.births);
     let help = "Initial requests forwarded to the member chosen to serve them.";
     text.single("submitted_total", help, summary.submitted_total);
     let help = "Initial requests forwarded again because the chosen member stopped responding.";
     text.single("resubmitted_total", help, summary.resubmitted_total);
     let help = "Calls rejected because their owner failed before replicating them.";
-    text.single("births_ended_total", help, summary.births_ended_total);
+    text.single("setups_lost_total", help, summary.births_ended_total);
 }
 
 fn render_members(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
@@ -232,9 +256,9 @@ fn render_runtime(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
     let refused = fabric.handshakes_refused;
     text.single("fabric_handshakes_refused_total", help, refused);
     let help = "Cluster links closed because a replication queue was full.";
-    text.single("fabric_lane_overflows_total", help, fabric.lane_overflows);
+    text.single("fabric_queue_overflows_total", help, fabric.lane_overflows);
     let help = "Cluster links closed because of invalid framing.";
-    text.single("fabric_garbage_total", help, fabric.garbage);
+    text.single("fabric_framing_errors_total", help, fabric.garbage);
     text.single("tasks_total", "Durable task runs started.", node.tasks);
     let help = "Durable task runs that ended without a result.";
     text.single("tasks_failed_total", help, node.tasks_failed);
@@ -285,7 +309,7 @@ fn render_streams(text: &mut MetricsWriter, streams: &StreamStats, flows: &FlowS
     let help = "Connections closed, by reason.";
     text.labelled("flows_lost_total", help, "why", &streams.lost);
     let help = "Endpoints prompted to reconnect after the node with their connection failed.";
-    text.single("woken_total", help, streams.woken);
+    text.single("reconnects_prompted_total", help, streams.woken);
     let help = "Time until a SIP certificate expires; negative once it has expired.";
     let expiries = &streams.certificates;
     text.labelled("certificate_expiry_seconds", help, "name", expiries);
@@ -300,7 +324,11 @@ fn render_legs(text: &mut MetricsWriter, flows: &FlowSummary) {
     let help = "Time from detecting a lost connection to resuming the leg.";
     text.histogram("flow_repair_seconds", help, &flows.repair, micros);
     let help = "Endpoints that hung up while their connection was down.";
-    text.single("hung_up_unheard_total", help, flows.hung_up_unheard_total);
+    text.single(
+        "disconnected_hangups_total",
+        help,
+        flows.hung_up_unheard_total,
+    );
 }
 
 #[cfg(test)]

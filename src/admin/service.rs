@@ -240,6 +240,7 @@ impl AdminHandler {
             members: &members,
             unreachable: &replies.unreachable,
             down_elsewhere: &replies.down_elsewhere(),
+            equal_settings: &names(view, replies.with_equal_settings()),
             silent: &silent,
             lossy_links: &replies.lossy_links(),
             other_users: &names(view, replies.with_other_users(own.summary.users_hash)),

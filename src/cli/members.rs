@@ -46,50 +46,40 @@ pub(super) fn run(args: &MembersArgs, env: &Env) -> Outcome {
 fn fetch(query: &Query, env: &Env) -> Result<Page, Failure> {
     let response: MembersResponse = query.get(env, "/v1/members")?;
     let mut page = Page::of(query, &response.members[..], render, &response.unreachable)?;
-    if !query.json && !config_outliers(&response.members).is_empty() {
-        // An error is ignored, because the page already reports that the configurations differ.
-        if let Ok(settings) = query.get::<SettingsResponse>(env, "/v1/config") {
-            page.text += &differences(&settings);
+    let outliers = config_outliers(&response.members);
+    if !query.json && !outliers.is_empty() {
+        // After an error, the page still reports that the configurations differ.
+        let settings = query.get::<SettingsResponse>(env, "/v1/config").ok();
+        let lines = settings.as_ref().map(differences);
+        if lines.as_deref() != Some("") || !is_upgrading(&response.members) {
+            page.text.extend([outliers].into_iter().chain(lines));
         }
     }
     Ok(page)
 }
 
+/// Returns whether the hashes differ only between releases, which compute them differently.
+fn is_upgrading(members: &[Member]) -> bool {
+    let mut hashes = BTreeMap::new();
+    let mut known = members.iter().filter(|one| is_known(one));
+    known.all(|one| *hashes.entry(&one.version).or_insert(&one.config_hash) == &one.config_hash)
+}
+
+/// Returns whether the member is live, and its metadata has arrived.
+fn is_known(member: &Member) -> bool {
+    matches!(member.state, State::Alive | State::Suspect) && !member.version.is_empty()
+}
+
 /// Returns a line for each shared setting that differs between members, with each value and the
 /// members that have it.
 fn differences(response: &SettingsResponse) -> String {
-    const SHARED: [&str; 4] = ["replication", "app", "peer", "route"];
-    let mut values: BTreeMap<String, BTreeMap<String, Vec<&str>>> = BTreeMap::new();
-    for (name, settings) in &response.members {
-        let shared = settings.iter().filter(|one| {
-            SHARED.contains(&one.table.as_str())
-                || (&*one.table, &*one.key) == ("cluster", "membership")
-        });
-        for one in shared {
-            let item = one
-                .item
-                .map_or_else(String::new, |item| format!("[{item}]"));
-            let key = format!("{}{item}.{}", one.table, one.key);
-            let members_by_value = values.entry(key).or_default();
-            members_by_value
-                .entry(one.value.to_string())
-                .or_default()
-                .push(name);
-        }
-    }
+    let members = response.members.iter();
+    let members = Vec::from_iter(members.map(|(name, settings)| (&**name, &**settings)));
     let mut lines = String::new();
-    for (key, members_by_value) in values {
-        let count: usize = members_by_value.values().map(Vec::len).sum();
-        if members_by_value.len() == 1 && count == response.members.len() {
-            continue;
-        }
-        let members_by_value = members_by_value.iter();
-        let members_by_value =
-            members_by_value.map(|(value, names)| format!("{value} on {}", names.join(", ")));
-        lines += &format!(
-            "  {key}: {}\n",
-            members_by_value.collect::<Vec<_>>().join("; ")
-        );
+    for (key, values) in callring::config::differing_settings(&members) {
+        let values = values.iter();
+        let values = values.map(|(value, names)| format!("{value} on {}", names.join(", ")));
+        lines += &format!("  {key}: {}\n", Vec::from_iter(values).join("; "));
     }
     lines
 }
@@ -123,7 +113,7 @@ fn render(members: &[Member]) -> String {
             escape_controls(&one.labels.join(" "))
         )
     };
-    table.render() + &labelled.map(labels).collect::<String>() + &config_outliers(members)
+    table.render() + &labelled.map(labels).collect::<String>()
 }
 
 /// Returns the STATE cell: the membership state, plus any drain or reduced admission weight.
@@ -146,8 +136,7 @@ pub(super) fn number(value: Option<u64>) -> String {
 /// Returns a line naming the live members whose configuration differs from the most common one, or
 /// an empty string.
 fn config_outliers(members: &[Member]) -> String {
-    let live = |member: &&Member| matches!(member.state, State::Alive | State::Suspect);
-    let known = |member: &&Member| live(member) && !member.version.is_empty();
+    let known = |member: &&Member| is_known(member);
     let with = |hash: &str| {
         let same = members.iter().filter(known);
         same.filter(|member| member.config_hash == hash).count()
@@ -189,7 +178,7 @@ mod tests {
             item: None,
             key: key.into(),
             value,
-            from: "default".into(),
+            from: "callring.toml:1".into(),
         };
         let member = |name: &str, copies: u8| {
             let settings = vec![

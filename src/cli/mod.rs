@@ -76,7 +76,7 @@ type Outcome = Result<(), Failure>;
 
 /// A clustered SIP application server whose calls survive the failure of a node
 #[derive(Debug, Parser)]
-#[command(name = "callring", version, disable_help_subcommand = true)]
+#[command(name = "callring", version = env!("BUILD_VERSION"), disable_help_subcommand = true)]
 #[command(help_template = help::template(), after_help = examples::ROOT)]
 pub(crate) struct Cli {
     #[command(subcommand)]

@@ -113,7 +113,8 @@ impl AppConfig {
         self.kind == kind || routes.any(|route| route.app.is_some_and(|name| kind.is_named(name)))
     }
 
-    /// Returns the settings that all members should share, as text for hashing.
+    /// Returns the settings that all members should share, as text for hashing. Nodes of
+    /// 46a28dd8 compare that hash, so the text of their settings must not change.
     pub(super) fn canonical(&self) -> String {
         let mut text = format!("{} {:?}", self.kind.name(), self.session_expires);
         if self.serves(AppKind::Answer) {
@@ -151,6 +152,7 @@ impl AppConfig {
         for remote in &self.remotes {
             // the URL may differ between members
             text += &format!(" {:?}", remote.settings);
+            text.extend(remote.cuts_prompts.then_some(" cut_prompts"));
         }
         for engine in &self.media {
             text += &format!(" {}", engine.name());
@@ -197,7 +199,9 @@ impl AppConfig {
         let b2bua = B2bua::new(routes);
         let relay = Relay(b2bua.clone());
         let router = Arc::new(dial_plan.clone());
-        let remote = |one: &RemoteConfig| Remote::new(one.settings.clone(), router.clone());
+        let remote = |one: &RemoteConfig| {
+            Remote::new(one.settings.clone(), router.clone()).cut_prompts(one.cuts_prompts)
+        };
         let is_first = |one: &&RemoteConfig| one.settings.name == self.kind.name();
         let apps = match self.remotes.iter().find(is_first) {
             Some(first) => Apps::from(remote(first)).with(answer).with(b2bua),
@@ -315,6 +319,12 @@ fn admit_callers(
     if !app.serves(AppKind::B2bua) {
         // Without b2bua, callers cannot cause outgoing calls that cost money.
         app.routes.open = open.unwrap_or(!app.routes.asks);
+        let admits_nobody = !app.routes.open && !app.routes.asks && draft.peers.is_empty();
+        if let Some(open) = draft.open.as_ref().filter(|_| admits_nobody) {
+            let text = "every caller gets 403, because there is no [[peer]] and no user may call; \
+                        add one, or remove `open = false`";
+            check.warnings.push(open.problem(text).to_string());
+        }
         return;
     }
     let exposed = sip.iter().find(|one| !one.listen.ip().is_loopback());

@@ -17,6 +17,7 @@ mod periodic;
 mod placement;
 mod raw;
 mod routing;
+mod shared_settings;
 mod show;
 mod validate;
 
@@ -42,6 +43,8 @@ pub(crate) use self::logging::targets as log_targets;
 pub use self::peer_credentials::PeerLogin;
 pub use self::periodic::TaskConfig;
 use self::raw::RawConfig;
+#[doc(hidden)]
+pub use self::shared_settings::differing_settings;
 pub use crate::cdr::CdrConfig;
 use crate::http_config::HttpConfig;
 use crate::node::{ClusterConfig, MembershipPreset, NodeConfig, Placement, SipLimits, SipListener};
@@ -221,6 +224,7 @@ impl Config {
 
     /// Hashes the settings that all members should share. The hash is only reported, as by
     /// `callring members`. It excludes per-node settings such as name, addresses, zone and weight.
+    /// Releases can compute it differently.
     #[must_use]
     pub fn shared_hash(&self) -> u64 {
         let Replication {

@@ -40,8 +40,16 @@ pub struct MediaEngine {
     /// This cluster's calls on the server.
     pub calls: u64,
     /// Members that get no response from it on `ng` or `ng_tcp`.
+    #[serde(flatten, with = "unreachable_from")]
     pub unheard_by: Vec<String>,
 }
+
+crate::util::former_key::with_former_key!(
+    unreachable_from,
+    Vec<String>,
+    unreachable_from,
+    unheard_by
+);
 
 /// The cluster operations that the routes and the gossip need.
 #[async_trait]

@@ -53,6 +53,8 @@ pub struct RemoteConfig {
     pub ca: Option<PathBuf>,
     /// Whether plain HTTP to other machines is allowed.
     pub allow_plain: bool,
+    /// The default of `cut_prompt` in `dial` commands.
+    pub(crate) cuts_prompts: bool,
     /// The node's settings for outgoing HTTP requests.
     pub(crate) http: Arc<HttpConfig>,
     pub(super) streams: StreamConfig,
@@ -99,6 +101,7 @@ pub(crate) struct RawRemote {
     hold: Option<Sourced<String>>,
     dial_to: Vec<Sourced<String>>,
     allow_plain: Option<Sourced<bool>>,
+    cut_prompts: Option<Sourced<bool>>,
     streams: RawStreams,
 }
 
@@ -115,6 +118,7 @@ impl RawRemote {
             hold: app.string("hold"),
             dial_to: app.strings("dial_to"),
             allow_plain: app.boolean("allow_plain"),
+            cut_prompts: app.boolean("cut_prompts"),
             streams: RawStreams::read(&mut app),
         };
         app.finish();
@@ -125,13 +129,14 @@ impl RawRemote {
     pub(crate) fn defaults(&self) -> impl Iterator<Item = (&'static str, Value)> {
         let numbers = NUMBERS.into_iter().zip(&self.numbers);
         let unset = numbers.filter(|(_, given)| given.is_none());
-        let plain = self
-            .allow_plain
-            .is_none()
-            .then_some(("allow_plain", json!(false)));
+        let flags = [
+            ("allow_plain", &self.allow_plain),
+            ("cut_prompts", &self.cut_prompts),
+        ];
+        let flags = flags.into_iter().filter(|(_, given)| given.is_none());
         unset
             .map(|((key, _, default), _)| (key, json!(default)))
-            .chain(plain)
+            .chain(flags.map(|(key, _)| (key, json!(false))))
             .chain(self.streams.default_max())
     }
 }
@@ -206,6 +211,7 @@ fn remote(check: &mut Validator, draft: &RawRemote, media: bool) -> RemoteConfig
         tts_url,
         ca,
         allow_plain,
+        cuts_prompts: draft.cut_prompts.as_ref().is_some_and(|given| given.value),
         http: Arc::default(),
         streams: draft.streams.validate(check, allow_plain, media),
     };

@@ -11,7 +11,9 @@ pub(crate) fn render(text: &mut MetricsWriter, apps: &[AppStats]) {
         let samples = Vec::from_iter(apps.iter().map(|one| (one.app, value(one))));
         text.labelled(name, help, "app", &samples);
     };
-    gauge("app_asked", "Requests in flight.", |app| app.in_flight);
+    gauge("app_requests_in_flight", "Requests in flight.", |app| {
+        app.in_flight
+    });
     let help = "Events queued for delivery.";
     gauge("app_waiting", help, |app| app.waiting);
     gauge("app_urls_down", "URLs marked as down.", |app| app.urls_down);

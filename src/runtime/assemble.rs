@@ -154,7 +154,7 @@ pub(super) fn own_metadata(
             .iter()
             .map(|one| format!("{}://{}", one.transport.uri_name(), one.advertise).into())
             .collect(),
-        version: env!("CARGO_PKG_VERSION").into(),
+        version: env!("BUILD_VERSION").into(),
         wire: wire_max(config),
         shards: config.shards,
         config_hash: config.config_hash,

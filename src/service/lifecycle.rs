@@ -168,7 +168,7 @@ async fn run_node(
         cluster: cluster.unwrap_or_default(),
         copies: config.replication.copies,
         shards: usize::from(node_config.shards),
-        version: env!("CARGO_PKG_VERSION").into(),
+        version: env!("BUILD_VERSION").into(),
         stop_timeout: config.stop_timeout,
         settings: settings.clone(),
     };

@@ -40,9 +40,21 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
     let mut report = StartupReport::default();
     let mut admin = config.admin.clone();
     let mut api = config.api.clone();
-    match config.cluster.as_ref().filter(|_| will_join(config, env)) {
+    match config
+        .cluster
+        .as_ref()
+        .filter(|_| lacks_certificate(config))
+    {
         // The node's own certificate, which both listeners may use, does not exist yet.
         Some(cluster) => {
+            if env.get("CALLRING_TOKEN").is_none() {
+                report.warnings.push(format!(
+                    "cluster.pki: {} has no {}.pem yet, so the node's certificate and keys were \
+                     not checked; the node needs them, or a join token, to start",
+                    cluster.pki.display(),
+                    config.name
+                ));
+            }
             for listener in api.iter_mut().chain([&mut admin]) {
                 listener
                     .tls
@@ -85,11 +97,11 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
     report
 }
 
-/// Whether the node will obtain its certificate with a join token when it starts.
-fn will_join(config: &Config, env: &Env) -> bool {
+/// Whether the node has yet to obtain its certificate. One that cannot be read is not missing.
+fn lacks_certificate(config: &Config) -> bool {
     let certificate = format!("{}.pem", config.name);
     let mut dirs = config.cluster.iter().map(|cluster| &cluster.pki);
-    env.get("CALLRING_TOKEN").is_some() && !dirs.any(|dir| dir.join(&certificate).exists())
+    dirs.any(|dir| matches!(dir.join(&certificate).try_exists(), Ok(false)))
 }
 
 /// Returns the warnings about files that are usable.

@@ -1,12 +1,13 @@
 //! A store in Redis, with one hash per member.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 
 use percent_encoding::percent_decode_str;
 use redis::{
-    Client, Connection, ConnectionAddr, IntoConnectionInfo as _, Pipeline, RedisConnectionInfo,
-    RedisError, TlsCertificates, Value,
+    Client, Connection, ConnectionAddr, ErrorKind, IntoConnectionInfo as _, Pipeline,
+    RedisConnectionInfo, RedisError, TlsCertificates, Value,
 };
 
 use super::{Archive, EXPIRY, Key, Store, WRITE_TIMEOUT};
@@ -18,13 +19,17 @@ const URL_FORM: &str = "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] is expe
                         for TLS";
 /// Release 3bb3eee expects this field in a hash that Redis has not dropped.
 const MARKER: &str = "whole";
-/// The field that counts the writes. An unexpected count shows that Redis has lost some.
-const WRITES: &str = "writes";
+/// The prefix of the field that numbers the latest write. Each write replaces it, so its absence
+/// shows that Redis has lost some. That needs no command beyond those of release 3bb3eee.
+const LATEST_WRITE: &str = "latest write number ";
 /// Commands per pipeline, so that a large write does not time out.
 const PIPELINE_MAX: usize = 2_000;
 
 /// The fields of a hash, and their values.
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// A user and a password. Either may be empty.
+type Login = (String, String);
 
 /// The address and credentials of a server.
 #[derive(Clone, PartialEq, Eq)]
@@ -32,8 +37,8 @@ struct Server {
     tls: bool,
     host: String,
     port: u16,
-    user: String,
-    password: String,
+    /// The readings of the URL's credentials: with percent-escapes decoded, and as written.
+    logins: Vec<Login>,
     database: u16,
 }
 
@@ -49,6 +54,10 @@ impl Server {
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (user, password) = login.split_once(':').unwrap_or(("", login));
         let decode = |text| Some(percent_decode_str(text).decode_utf8().ok()?.into_owned());
+        let decoded = decode(user).zip(decode(password));
+        let written = (user.to_owned(), password.to_owned());
+        let mut logins = Vec::from_iter(decoded.into_iter().chain([written]));
+        logins.dedup();
         let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
         let (host, port) = match address.rsplit_once(':') {
             Some((host, port)) if !address.ends_with(']') => (host, port.parse().ok()?),
@@ -62,13 +71,25 @@ impl Server {
             tls,
             host: host.trim_matches(['[', ']']).to_owned(),
             port,
-            user: decode(user)?,
-            password: decode(password)?,
+            logins,
             database,
         })
     }
 
     fn connect(&self, ca: Option<&[u8]>) -> Result<Connection, RedisError> {
+        let mut result = Err((ErrorKind::AuthenticationFailed, "no credentials").into());
+        for login in &self.logins {
+            result = self.connect_as(login, ca);
+            let error = result.as_ref().err();
+            if error.is_none_or(|error| error.kind() != ErrorKind::AuthenticationFailed) {
+                break;
+            }
+        }
+        result
+    }
+
+    fn connect_as(&self, login: &Login, ca: Option<&[u8]>) -> Result<Connection, RedisError> {
+        let (user, password) = login;
         let (host, port) = (self.host.clone(), self.port);
         let address = if self.tls {
             // The client uses the process's default provider. An error means that there is one.
@@ -84,11 +105,11 @@ impl Server {
         };
         let mut settings = RedisConnectionInfo::default().set_skip_set_lib_name();
         settings = settings.set_db(self.database.into());
-        if !self.user.is_empty() {
-            settings = settings.set_username(&self.user);
+        if !user.is_empty() {
+            settings = settings.set_username(user);
         }
-        if !self.password.is_empty() {
-            settings = settings.set_password(&self.password);
+        if !password.is_empty() {
+            settings = settings.set_password(password);
         }
         let info = address.into_connection_info()?.set_redis_settings(settings);
         let info = info.set_tcp_settings(redis::io::tcp::TcpSettings::default().set_nodelay(true));
@@ -137,13 +158,16 @@ pub struct Redis {
     ca_file: Option<PathBuf>,
     name: String,
     connection: Option<(Server, Connection)>,
-    /// The expected value of [`WRITES`].
-    writes: i64,
+    /// The numbers of the hash's [`LATEST_WRITE`] fields. A failed write can leave two.
+    latest_writes: BTreeSet<u64>,
+    /// Whether the user may copy keys, once that is known.
+    may_archive: Option<bool>,
 }
 
 impl Redis {
     /// Uses the hash `name` at `redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`. With
     /// `rediss://` the connection uses TLS. The user and the password may have percent-escapes.
+    /// If the server rejects them, they are sent as written.
     ///
     /// # Errors
     /// If the URL has another form.
@@ -155,7 +179,8 @@ impl Redis {
             ca_file: None,
             name: name.to_owned(),
             connection: None,
-            writes: 0,
+            latest_writes: BTreeSet::new(),
+            may_archive: None,
         })
     }
 
@@ -184,17 +209,14 @@ impl Redis {
         self
     }
 
-    /// Writes a short-lived key beside the hash, and returns the address of the server.
+    /// Writes and deletes a field of the hash, and returns the address of the server.
     ///
     /// # Errors
     /// If the server cannot be reached, rejects the credentials, or takes no writes.
     pub fn check(&mut self) -> io::Result<String> {
-        // The key expires at once.
-        self.query::<()>(
-            redis::pipe()
-                .pset_ex(format!("{}:check", self.name), "", 1)
-                .ignore(),
-        )?;
+        let mut commands = redis::pipe();
+        commands.hset(&self.name, "check", "").ignore();
+        self.query::<()>(commands.hdel(&self.name, "check").ignore())?;
         let server = self
             .connection
             .as_ref()
@@ -227,7 +249,10 @@ impl Redis {
         let (ca, password) = self.read_files().map_err(io::Error::other)?;
         let mut server = self.server.clone();
         if let Some(password) = password {
-            server.password = password;
+            for login in &mut server.logins {
+                login.1.clone_from(&password);
+            }
+            server.logins.dedup();
         }
         if self.sentinels.is_empty() {
             let connection = server.connect(ca.as_deref());
@@ -244,6 +269,27 @@ impl Redis {
             }
         }
         Err(io::Error::other(errors.join("; ")))
+    }
+
+    /// Returns whether the user may run the commands of an archive, and warns once if not.
+    fn may_archive(&mut self) -> io::Result<bool> {
+        if let Some(known) = self.may_archive {
+            return Ok(known);
+        }
+        // Neither command changes anything: the key does not exist, and the payload is invalid.
+        let (mut commands, key) = (redis::pipe(), format!("{}:check", self.name));
+        commands.cmd("DUMP").arg(&key);
+        commands.cmd("RESTORE").arg(&key).arg(1).arg("");
+        let replies: Vec<Value> = self.query(commands.ignore_errors())?;
+        let is_denied = |one: &Value| matches!(one, Value::ServerError(e) if e.code() == "NOPERM");
+        let may_archive = !replies.iter().any(is_denied);
+        if !may_archive {
+            tracing::warn!(
+                "the Redis user may not run DUMP and RESTORE, so the store keeps no archive of \
+                 its previous or unreadable contents; allow both commands to get one"
+            );
+        }
+        Ok(*self.may_archive.insert(may_archive))
     }
 
     /// Sends the commands. A connection is not used again after an error.
@@ -289,8 +335,9 @@ fn connect_to_master(
 
 impl Store for Redis {
     fn list(&mut self) -> io::Result<Vec<(Key, Vec<u8>)>> {
-        let (mut cursor, mut entries) = (0_u64, std::collections::BTreeMap::new());
-        self.writes = 0;
+        let (mut cursor, mut entries) = (0_u64, BTreeMap::new());
+        self.may_archive()?;
+        self.latest_writes.clear();
         loop {
             let mut scan = redis::pipe();
             scan.cmd("HSCAN")
@@ -300,8 +347,9 @@ impl Store for Redis {
                 .arg(1_000);
             let ((next, fields),): ((u64, Fields),) = self.query(&scan)?;
             for (field, value) in fields {
-                if field == WRITES.as_bytes() {
-                    self.writes = String::from_utf8_lossy(&value).parse().unwrap_or_default();
+                if let Some(number) = field.strip_prefix(LATEST_WRITE.as_bytes()) {
+                    let number = String::from_utf8_lossy(number).parse::<u64>();
+                    self.latest_writes.extend(number.ok());
                 } else if let Ok(key) = Key::try_from(field) {
                     entries.insert(key, value);
                 }
@@ -324,20 +372,24 @@ impl Store for Redis {
                 }
                 .ignore();
             }
-            commands
-                .cmd("HSETNX")
-                .arg(name)
-                .arg(MARKER)
-                .arg("")
-                .ignore();
-            commands.cmd("HINCRBY").arg(name).arg(WRITES).arg(1);
+            let next = self
+                .latest_writes
+                .last()
+                .map_or(0, |last| last.wrapping_add(1));
+            let field = |number: &u64| format!("{LATEST_WRITE}{number}");
+            commands.hset(name, MARKER, "").ignore();
+            commands.hset(name, field(&next), "").ignore();
+            for earlier in &self.latest_writes {
+                commands.hdel(name, field(earlier));
+            }
             commands
                 .cmd("EXPIRE")
                 .arg(name)
                 .arg(EXPIRY.as_secs())
                 .ignore();
-            let (writes,): (i64,) = self.query(&commands)?;
-            if std::mem::replace(&mut self.writes, writes) + 1 != writes {
+            let deleted: Vec<u8> = self.query(&commands)?;
+            self.latest_writes = BTreeSet::from([next]);
+            if deleted.contains(&0) {
                 return Err(io::Error::other("Redis has lost earlier writes"));
             }
         }
@@ -345,7 +397,7 @@ impl Store for Redis {
     }
 
     fn clear(&mut self) -> io::Result<()> {
-        self.writes = 0;
+        self.latest_writes.clear();
         self.query(redis::pipe().del(&self.name).ignore())
     }
 
@@ -354,6 +406,9 @@ impl Store for Redis {
     }
 
     fn archive(&mut self, kind: Archive) -> io::Result<Option<String>> {
+        if !self.may_archive()? {
+            return Ok(None);
+        }
         // COPY would need Redis 6.2.
         let (dump,): (Option<Vec<u8>>,) = self.query(redis::pipe().cmd("DUMP").arg(&self.name))?;
         let Some(dump) = dump else { return Ok(None) };
@@ -382,16 +437,17 @@ mod tests {
                 "redis://m%65:a%2Bb%2F+100%@db",
                 "false db 6379 me:a+b/+100% 0",
             ),
+            ("redis://:%ff@db", "false db 6379 :%ff 0"),
             ("redis://secret@db", "false db 6379 :secret 0"),
         ] {
             let Server {
                 tls,
                 host,
                 port,
-                user,
-                password,
+                logins,
                 database,
             } = Server::parse(url, 6379).unwrap();
+            let (user, password) = &logins[0];
             assert_eq!(
                 format!("{tls} {host} {port} {user}:{password} {database}"),
                 expected

@@ -48,6 +48,20 @@ impl MetricsWriter {
         }
     }
 
+    /// Repeats the samples of the counter or gauge `name`, if it was written, as `former`.
+    pub(crate) fn alias(&mut self, name: &str, former: &'static str) {
+        if !self.text.contains(&format!("# TYPE callring_{name} ")) {
+            return;
+        }
+        let (name, mut samples) = (format!("callring_{name}"), String::new());
+        let rests = self.text.lines().filter_map(|one| one.strip_prefix(&name));
+        for rest in rests.filter(|rest| rest.starts_with([' ', '{'])) {
+            samples.extend(["callring_", former, rest, "\n"]);
+        }
+        self.metric(former, &format!("The former name of {name}."));
+        self.text += &samples;
+    }
+
     fn head(&mut self, name: &'static str, help: &str, kind: &str) {
         self.name = name;
         self.text += &format!("# HELP callring_{name} {help}\n# TYPE callring_{name} {kind}\n");

@@ -8,6 +8,8 @@ mod dscp;
 pub(crate) mod fd_limit;
 #[cfg(feature = "server")]
 mod finding;
+#[cfg(feature = "server")]
+pub(crate) mod former_key;
 mod lock;
 #[cfg(feature = "server")]
 pub(crate) mod log_queue;

@@ -6,6 +6,7 @@ import hmac
 import json
 import logging
 import time
+import warnings
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, Callable, Iterable, Literal, Mapping, Sequence, get_args
@@ -46,11 +47,14 @@ class App:
     def on(self, event: Event, **fields: Any) -> Callable[[Handler], Handler]:
         """`@app.on("digits", digits="1")`. The first handler whose fields all fit is called.
 
-        Raises ValueError if no such event can have these fields.
+        Warns if no such event can have these fields.
         """
         if event not in get_args(Event):
             raise ValueError(f"no event {event!r}; there are {', '.join(get_args(Event))}")
-        check_filter(event, fields)
+        try:
+            check_filter(event, fields)
+        except ValueError as error:
+            warnings.warn(str(error), stacklevel=2)
 
         def add(handler: Handler) -> Handler:
             self._handlers.append(({"event": event, **fields}, handler))

@@ -74,10 +74,11 @@ class Call:
              headers: Mapping[str, str] | None = None,
              media: Literal["rtp", "srtp", "webrtc"] | None = None, from_name: str | None = None,
              keep: str | Sequence[str] | None = None, early_media: bool | None = None,
-             on_lost: Literal["hangup", "redial"] | None = None) -> None:
+             on_lost: Literal["hangup", "redial"] | None = None, cut_prompt: bool | None = None) -> None:
         """Calls one target after the other. Leads to `answered` or `failed`."""
         self._do("dial", to=to, as_=as_, join=join, from_=from_, ring_s=ring_s, headers=headers,
-                 media=media, from_name=from_name, keep=keep, early_media=early_media, on_lost=on_lost)
+                 media=media, from_name=from_name, keep=keep, early_media=early_media, on_lost=on_lost,
+                 cut_prompt=cut_prompt)
 
     def play(self, sounds: str | Sequence[str], *, leg: str | None = None) -> None:
         """Plays files or URLs in the place of what plays. Leads to `played`."""

@@ -1,4 +1,4 @@
-"""Rejects handler filters that no event can match."""
+"""Finds handler filters that no event can match."""
 
 from __future__ import annotations
 

@@ -57,8 +57,9 @@ class FakeCall:
 
     def __init__(self, app: App | Callable[[Any], Any], from_: str = "sip:alice@example.com",
                  to: str = "sip:app@example.com", *, order: dict[str, Any] | None = None,
-                 missing: Sequence[str] = (), **incoming: Any) -> None:
+                 missing: Sequence[str] = (), cut_prompts: bool = False, **incoming: Any) -> None:
         self._missing = _listed(missing)
+        self._cut_prompts = cut_prompts
         self.heard: dict[str, list[str]] = defaultdict(list)
         self.dialled: list[str] = []
         self.events: list[dict[str, Any]] = []
@@ -271,7 +272,8 @@ class FakeCall:
                                   "never played; to play both, list them in one `play`")
                     del self.heard[name][addressed[name]:]
                 addressed[name] = len(self.heard.get(name, ()))
-            joining.update(value if verb == "join" else [inner.get("join")])
+            if not inner.get("cut_prompt", self._cut_prompts and verb == "dial"):
+                joining.update(value if verb == "join" else [inner.get("join")])
             if verb == "join":
                 self._keep(*value, command.get("keep", ()))
             if verb == "hangup":

@@ -52,7 +52,7 @@ class Library(unittest.TestCase):
                 for value in kind.get("enum", ()) if isinstance(kind, dict) else ():
                     App().on(name, **{field: value})
 
-    def test_filter_that_never_matches_is_rejected(self):
+    def test_filter_that_never_matches_gets_a_warning(self):
         for event, fields, reason in [
             ("digits", {"digits": 1}, "expected a string of DTMF digits"),
             ("digits", {"digits": re.compile("1")}, "never matches"),
@@ -63,7 +63,7 @@ class Library(unittest.TestCase):
             ("timer", {"name": lambda name: True}, "expected a string"),
             ("incoming", {"from": "sip:a@b"}, "from_"),
         ]:
-            self.assertRaisesRegex(ValueError, reason, App().on, event, **fields)
+            self.assertWarnsRegex(UserWarning, reason, App().on, event, **fields)
         App().on("left", digits=None, fallback=False, state={"step": 1})
 
     def test_replaced_prompt_is_not_heard_and_join_waits_for_the_announcement(self):

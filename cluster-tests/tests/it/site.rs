@@ -116,6 +116,7 @@ scenarios! {
     outage_full_disk: "outage-full-disk",
     outage_health: "outage-health",
     outage_late_redis: "outage-late-redis",
+    outage_restricted_redis: "outage-restricted-redis",
     outage_hung_redis: "outage-hung-redis",
     outage_hung_redis_cluster: "outage-hung-redis-cluster",
     outage_sentinel: "outage-sentinel",

@@ -217,6 +217,24 @@ async def late_redis(site):
     await cluster.check(calls)
 
 
+async def restricted_redis(site):
+    """The user has only the commands that 3bb3eee sent, and a password with a literal `%41`."""
+    commands = "+hscan", "+hset", "+hdel", "+hexists", "+expire", "+del", "+select"
+    user = "--user", "u", "on", ">a%41b", "~callring:*", *commands
+    await redis_server("redis", "--protected-mode", "no", *user)
+    cluster = await Cluster(site).begin(1, f'redis = "redis://u:a%41b@{HERE}/3"\nack = "disk"')
+    node = site.nodes[0]
+    calls = await cluster.calls(3)
+    assert "may not run DUMP and RESTORE" in written(node.name)
+    run(f"redis-cli -h {HERE} flushall")
+    await until("it has noticed", lambda: "lost earlier writes" in written(node.name))
+    fields = lambda: int(run(f"redis-cli -h {HERE} -n 3 hlen callring:site:{node.name}"))
+    await until("it has written them again", lambda: fields() > 5 and not site.metric("store_failing"))
+    cluster.cut()
+    await cluster.restart()
+    await cluster.check(calls)
+
+
 async def hung_redis(site):
     """With `ack = "disk"`, requests stop waiting for a Redis that does not respond."""
     server = await redis_server("redis", "--protected-mode", "no")
@@ -419,6 +437,7 @@ SCENES = {
     "outage-full-disk": full_disk,
     "outage-health": health,
     "outage-late-redis": late_redis,
+    "outage-restricted-redis": restricted_redis,
     "outage-hung-redis": hung_redis,
     "outage-hung-redis-cluster": hung_redis_cluster,
     "outage-sentinel": sentinel,

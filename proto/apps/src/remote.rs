@@ -48,6 +48,7 @@ use crate::common::ms;
 #[derive(Clone)]
 pub struct Remote {
     settings: Settings,
+    cuts_prompts: bool,
     router: Arc<dyn Router>,
 }
 
@@ -61,7 +62,20 @@ impl Remote {
     /// Creates the application. `router` only identifies peers and users: its routes are not used.
     #[must_use]
     pub fn new(settings: Settings, router: Arc<dyn Router>) -> Self {
-        Self { settings, router }
+        Self {
+            settings,
+            cuts_prompts: false,
+            router,
+        }
+    }
+
+    /// Sets the default of `cut_prompt` in `dial` commands.
+    #[must_use]
+    pub fn cut_prompts(self, cuts_prompts: bool) -> Self {
+        Self {
+            cuts_prompts,
+            ..self
+        }
     }
 }
 
@@ -119,6 +133,7 @@ impl App for Remote {
             state: std::mem::take(call.state),
             now: ms(call.age()),
             settings: &self.settings,
+            cuts_prompts: self.cuts_prompts,
             router: &*self.router,
             call: call.with_state(stateless),
         };

@@ -71,7 +71,7 @@ fn outcomes() -> OutcomeSummary {
 
 fn snapshot() -> MetricsSnapshot {
     MetricsSnapshot {
-        version: "0.1.0".into(),
+        version: "0.1.1+0123abcd".into(),
         uptime_s: 90,
         store_failing: true,
         log_lines_dropped: 91,

@@ -36,7 +36,7 @@ struct RouteQuery<'a> {
     /// The `[[peer]]` of that address.
     #[serde(skip_serializing_if = "Option::is_none")]
     peer: Option<&'a str>,
-    /// Further header fields, in order.
+    /// Further header fields, in order. One with a compact name is listed under both names.
     headers: Vec<(&'a str, &'a str)>,
 }
 
@@ -64,10 +64,13 @@ pub fn task(
     invite: &Message,
     (source, peer): (IpAddr, Option<&str>),
 ) -> Task {
-    let fields = invite
-        .fields()
-        .map(|field| (field.full_name(), field.value));
-    let headers = fields.filter(|(name, _)| !is_among(name, &OMITTED_HEADERS));
+    let fields = invite.fields();
+    let fields = fields.filter(|field| !is_among(field.full_name(), &OMITTED_HEADERS));
+    let headers = fields.flat_map(|field| {
+        let compact = Some(field.name_text).filter(|name| *name != field.full_name());
+        let names = [field.full_name()].into_iter().chain(compact);
+        names.map(move |name| (name, field.value))
+    });
     let query = RouteQuery {
         method: invite.method().as_str(),
         uri: invite.request_uri(),

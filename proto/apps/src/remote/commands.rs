@@ -125,6 +125,8 @@ pub(super) struct Dial {
     pub(super) keep: StringList,
     #[serde(default)]
     pub(super) early_media: bool,
+    /// Whether the answer cuts a prompt that the joined leg gets in the same response.
+    pub(super) cut_prompt: Option<bool>,
     #[serde(default)]
     pub(super) headers: Headers,
     pub(super) media: Option<MediaProfile>,
@@ -330,7 +332,9 @@ impl Dial {
         ensure(is_name, message)?;
         let needs_join = self.early_media || !self.keep.0.is_empty();
         let message = "keep and early_media require join";
-        ensure(self.join.is_some() || !needs_join, message)
+        ensure(self.join.is_some() || !needs_join, message)?;
+        let is_joined = self.join.is_some() || self.cut_prompt.is_none();
+        ensure(is_joined, "cut_prompt requires join")
     }
 }
 
@@ -342,7 +346,16 @@ pub(super) fn check_keep(keep: &StringList, legs: [&str; 2]) -> Result<(), Strin
 }
 
 impl Verb {
-    /// Returns the existing legs that it joins.
+    /// Returns the legs whose join waits for their prompts. `cuts_prompts` is the default of
+    /// `cut_prompt`.
+    pub(super) fn joined_after_prompt(&self, cuts_prompts: bool) -> &[Name] {
+        match self {
+            Self::Dial(dial) if dial.cut_prompt.unwrap_or(cuts_prompts) => &[],
+            _ => self.joined(),
+        }
+    }
+
+    /// Returns the existing legs that the command joins.
     pub(super) fn joined(&self) -> &[Name] {
         match self {
             Self::Dial(dial) => dial.join.as_slice(),

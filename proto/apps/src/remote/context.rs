@@ -57,6 +57,7 @@ pub(super) struct EventContext<'a> {
     /// Moved out of the call for the duration of the event, so that its parts can be lent out.
     pub(super) state: State,
     pub(super) settings: &'a Settings,
+    pub(super) cuts_prompts: bool,
     pub(super) router: &'a dyn Router,
     pub(super) now: Ms,
 }
@@ -338,6 +339,7 @@ impl EventContext<'_> {
                 dialing.on_timer(&mut legs.call, now);
             }
             legs.ivr().on_timer(at);
+            legs.warn_of_waiting_callee(at);
             legs.complete_requests(at, None, |one| one.until <= now);
         }
         self.on_delivery_timer();
@@ -573,7 +575,8 @@ impl EventContext<'_> {
                 (None, Some(party)) => parties.numbered(party),
                 (None, None) => parties.iter().position(Party::is_present),
             };
-            joining.extend(verb.joined().iter().filter_map(|one| parties.named(&one.0)));
+            let joined = verb.joined_after_prompt(self.cuts_prompts);
+            joining.extend(joined.iter().filter_map(|one| parties.named(&one.0)));
             if let (Verb::Play(_), Some(at)) = (&verb, target) {
                 if prompted.contains(&at) && parties[at].is_prompted() {
                     self.warn_replaced(index, at);

@@ -78,6 +78,20 @@ impl<'a> Legs<'a> {
         self.call.tell(callring_app::Command::Warning(text));
     }
 
+    /// Warns if an answered callee has waited long for the prompt of this party.
+    pub(super) fn warn_of_waiting_callee(&mut self, at: usize) {
+        let party = &mut self.parties[at];
+        let has_waited = crate::common::is_due(&mut party.ext.wait_warning_at, self.now);
+        if has_waited && party.ext.is_announcing && party.is_prompted() && party.partner.is_some() {
+            let reason = format!(
+                "the join waits for the prompt of the leg {:?}; set `cut_prompt` in the `dial` or \
+                 `cut_prompts` in [app.NAME] to end it at the answer",
+                party.name()
+            );
+            self.warn(&reason, "a callee has waited in silence for 5 s");
+        }
+    }
+
     /// Logs a problem that `callring why` already shows as a service error.
     pub(super) fn log_warning(&self, reason: &str, message: &str) {
         let (key, app) = (self.call.id(), self.settings.name);

@@ -108,6 +108,9 @@ pub(super) struct PartyExtension {
     /// Whether its prompt plays to the end, even if a party that is dialled for it answers.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) is_announcing: bool,
+    /// When to warn that a callee is still waiting for that prompt.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) wait_warning_at: Option<Ms>,
     /// A failure that the application has not been sent yet.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) prompt_failure: Option<PromptFailure>,
@@ -193,6 +196,7 @@ impl Party {
             self.ext.redial.as_ref().and_then(|one| one.wait),
             self.sdp.pause,
             self.hidden_until,
+            self.ext.wait_warning_at,
             self.playing.as_ref().and_then(|one| one.until),
             self.collecting.as_ref().and_then(|one| one.until),
         ];

@@ -23,6 +23,9 @@ use crate::media::commands::LineId;
 use crate::media::line_session::LineSession;
 use crate::redial::start_redial_leg;
 
+/// How long an answered callee may wait for its partner's prompt without a warning.
+const WAIT_WARNING_MS: crate::common::Ms = 5_000;
+
 /// The maximum number of bytes of the caller's header fields that the `incoming` event includes.
 const HEADERS_MAX: usize = 4 * 1024;
 
@@ -331,6 +334,8 @@ impl LegSetup<'_> {
             // A prompt from another response than the join only covered the wait.
             let Party { playing, ext, .. } = &mut legs.parties[partner];
             playing.take_if(|one| one.is_prompt() && !ext.is_announcing);
+            let waits = playing.is_some() && ext.is_announcing;
+            ext.wait_warning_at = waits.then_some(legs.now + WAIT_WARNING_MS);
         }
     }
 

@@ -111,3 +111,18 @@ fn failed_prompt_is_reported_once_with_its_cause() {
         app.over();
     }
 }
+
+#[test]
+fn answer_cuts_a_prompt_in_the_same_response_on_request() {
+    let mut dial = dial_for_caller(&[CALLEE]);
+    dial["dial"]["cut_prompt"] = json!(true);
+    let mut app = AppFixture::up(settings(true), json!([{"play": "music"}, dial]));
+    app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+    app.expect_event("answered");
+    app.pass(1);
+    let steps = app.steps();
+    assert!(steps.ends_with("Join(1, 3)"), "{steps}");
+    let unjoined = json!([{"dial": {"to": "sip:a@b", "cut_prompt": true}}]);
+    let error = check_commands(&unjoined.to_string()).unwrap_err();
+    assert!(error.contains("cut_prompt requires join"), "{error}");
+}

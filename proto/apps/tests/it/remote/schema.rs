@@ -16,8 +16,22 @@ judge = jsonschema.Draft202012Validator(schema)
 print(json.dumps([next((e.message for e in judge.iter_errors(v)), None) for v in values]))";
 
 /// Validates each of `values` against a schema definition, and returns its first error, if any.
+/// Unlike the published schema, this rejects fields of events that it does not describe.
 pub(super) fn validation_errors(definition: &str, values: &[Value]) -> Vec<Option<String>> {
     let mut schema: Value = serde_json::from_str(SCHEMA).unwrap();
+    for open in [
+        "event",
+        "cdr",
+        "cdr/properties/legs/items",
+        "prompt_failure",
+    ] {
+        let object = schema.pointer_mut(&format!("/$defs/{open}")).unwrap();
+        object["unevaluatedProperties"] = json!(false);
+    }
+    validate(schema, definition, values)
+}
+
+fn validate(mut schema: Value, definition: &str, values: &[Value]) -> Vec<Option<String>> {
     schema["anyOf"] = json!([{ "$ref": format!("#/$defs/{definition}") }]);
     let mut python = Command::new("/usr/bin/python3");
     python.args(["-c", VALIDATE]);
@@ -99,4 +113,15 @@ fn header_injection_is_rejected() {
     ] {
         assert!(check_commands(&json!([{ "dial": dial }]).to_string()).is_err());
     }
+}
+
+#[test]
+fn published_schema_accepts_new_fields_in_events() {
+    let event = json!({
+        "call": "c", "n": 1, "id": "i", "try": 0, "legs": {}, "state": null,
+        "event": "ringing", "leg": "callee", "status": 180, "added_later": 1,
+    });
+    let (schema, events) = (serde_json::from_str(SCHEMA).unwrap(), [event]);
+    assert_eq!(validate(schema, "event", &events), [None]);
+    assert_ne!(validation_errors("event", &events), [None]);
 }

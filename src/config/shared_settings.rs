@@ -1,0 +1,86 @@
+//! Compares the settings that all members should share, also between releases.
+
+use std::collections::BTreeMap;
+
+use crate::settings::Setting;
+
+/// For each value of a setting, as JSON, the names of the members that have it.
+type MembersByValue<'a> = BTreeMap<String, Vec<&'a str>>;
+
+/// Returns whether all members should have the same value. Paths, addresses of their own and the
+/// URLs of local servers may differ.
+fn is_shared(setting: &Setting) -> bool {
+    let key = &*setting.key;
+    match &*setting.table {
+        "app" | "route" | "task" => true,
+        "replication" => matches!(key, "copies" | "ack" | "when" | "silence_ms" | "alone"),
+        "cluster" => key == "membership",
+        "sip" => matches!(key, "merged" | "session_expires_s"),
+        "limits" => key == "calls_per_position",
+        "peer" => !matches!(key, "identity" | "password_file"),
+        "registrar" => matches!(key, "domains" | "expires_s" | "contacts" | "over"),
+        "media" => matches!(key, "ng" | "dscp"),
+        table => {
+            let keys = [
+                "timeout_ms",
+                "patience_s",
+                "legless_s",
+                "fallback",
+                "hold",
+                "dial_to",
+                "cut_prompts",
+            ];
+            table.starts_with("app.") && keys.contains(&key)
+        }
+    }
+}
+
+/// Returns the shared settings that differ between the named members. A setting that no member has
+/// been given does not count, because each release has its own list of defaults.
+#[must_use]
+pub fn differing_settings<'a>(
+    members: &[(&'a str, &[Setting])],
+) -> BTreeMap<String, MembersByValue<'a>> {
+    let mut all: BTreeMap<String, (bool, MembersByValue<'a>)> = BTreeMap::new();
+    for (name, settings) in members {
+        for one in settings.iter().filter(|one| is_shared(one)) {
+            let item = one.item.map(|item| format!("[{item}]")).unwrap_or_default();
+            let key = format!("{}{item}.{}", one.table, one.key);
+            let (is_given, values) = all.entry(key).or_default();
+            *is_given |= one.from != "default";
+            values.entry(one.value.to_string()).or_default().push(name);
+        }
+    }
+    let differs = |(key, (is_given, values)): (String, (bool, MembersByValue<'a>))| {
+        let is_equal = values.values().any(|names| names.len() == members.len());
+        (is_given && !is_equal).then_some((key, values))
+    };
+    all.into_iter().filter_map(differs).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Config, Env, Flags};
+
+    fn differing(one: &str, other: &str) -> Vec<String> {
+        let show = |text| Config::show(Some(("f", text)), &Env::default(), &Flags::default());
+        let (mut one, other) = (show(one).unwrap(), show(other).unwrap());
+        // An earlier release lacks some defaults.
+        one.retain(|setting| setting.from != "default" || setting.key != "alone");
+        let members = [("a", &*one), ("b", &*other)];
+        differing_settings(&members).into_keys().collect()
+    }
+
+    #[test]
+    fn only_given_shared_settings_count() {
+        let copies = |count| format!("[replication]\ncopies = {count}");
+        assert_eq!(differing("", "[node]\nzone = 'z'"), [""; 0]);
+        assert_eq!(differing("", &copies(3)), [""; 0]);
+        assert_eq!(differing("", &copies(2)), ["replication.copies"]);
+        let alone = "[replication]\nalone = 'refuse'";
+        assert_eq!(differing("", alone), ["replication.alone"]);
+        let route = "[[route]]\nwhen = 'early'";
+        assert_eq!(differing(route, ""), ["route[0].when"]);
+    }
+}
