@@ -24,6 +24,7 @@ fn main() {
             println!("cargo::rerun-if-changed={}", source.display());
         }
     }
+    #[expect(clippy::disallowed_methods, reason = "this is not a setting of a node")]
     let given = std::env::var("SOURCE_COMMIT").ok();
     let commit = given.or_else(checked_out_commit).unwrap_or_default();
     let digits = commit.chars().take_while(char::is_ascii_hexdigit);

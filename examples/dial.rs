@@ -72,7 +72,7 @@ async fn main() -> Result<(), BoxError> {
     let node = Node::start(config).await?;
     println!("ready sip={}", node.sip_addrs()[0].0);
     for target in args {
-        match node.begin(format!("{target} 500")).await {
+        match node.originate(format!("{target} 500")).await {
             Ok(key) => println!("{key} calling {target}"),
             Err(why) => println!("cannot call {target}: {why}"),
         }

@@ -1,5 +1,6 @@
 //! Paths of earlier releases for items that have moved.
 
+mod node_methods;
 mod sdp;
 
 #[doc(hidden)]

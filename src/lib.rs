@@ -18,7 +18,7 @@
 //! | writing an application | [`App`], with [`Event`], [`Call`] and [`Reply`] |
 //! | SIP messages and DTMF | [`Message`], [`Message::digit`] |
 //! | SDP | [`Reply::accept`] answers an offer with the given [`Media`] |
-//! | outgoing calls | [`Dial`], used by [`Call::dial`] within a call or by [`Node::begin`] |
+//! | outgoing calls | [`Dial`], used by [`Call::dial`] within a call or by [`Node::originate`] |
 //! | asynchronous work: databases, HTTP | [`Call::run_task`], with functions in [`Tasks`] |
 //! | values shared by all calls of a cluster | [`Call::shared`] |
 //! | connecting endpoints | [`apps::B2bua`], with routing in code |

@@ -523,6 +523,13 @@ mod tests {
         check(third(|c| c.state = Suspect), Degraded, "c: missed a probe");
         let found = third(|c| c.config_hash = "b".into());
         check(found, Degraded, "c: configuration differs from a");
+        let (mut all, equal) = (
+            ["a", "b", "c"].map(|name| member(name, Alive)),
+            ["c".into()],
+        );
+        all[2].config_hash = "b".into();
+        let (verdict, _) = advise(&all, |seen| seen.equal_settings = &equal);
+        assert_eq!(verdict, Verdict::Ok);
         let found = third(|c| c.version = "2".into());
         check(found, Verdict::Ok, "c: version differs from a (1)");
         check(third(|c| c.intake = Some(5)), Degraded, "c: in back-off");

@@ -604,12 +604,12 @@ mod compat {
     //! Admin requests and responses between members, compared with those of earlier releases.
 
     use super::{MemberQuery, MemberReply};
-    use crate::compat::files::{RELEASES, read};
+    use crate::compat::files::{RELEASES, has_samples, read};
     use crate::compat::json::assert_round_trip;
 
     #[test]
     fn admin_requests_round_trip() {
-        for release in RELEASES {
+        for release in RELEASES.into_iter().filter(|one| has_samples(one)) {
             let name = format!("{release}/members/admin-requests.jsonl");
             assert_round_trip::<MemberQuery>(&name, &read(&name));
         }
@@ -617,7 +617,7 @@ mod compat {
 
     #[test]
     fn admin_responses_round_trip() {
-        for release in RELEASES {
+        for release in RELEASES.into_iter().filter(|one| has_samples(one)) {
             let name = format!("{release}/members/admin-responses.jsonl");
             assert_round_trip::<MemberReply>(&name, &read(&name));
         }

@@ -167,11 +167,11 @@ impl KeyUser for Node {
     }
 
     fn me(&self) -> MemberId {
-        Self::me(self)
+        Self::member_id(self)
     }
 
     async fn renew_identity(&self, identity: Identity) -> Result<(), String> {
-        let renewed = Self::renew_identity(self, identity).await;
+        let renewed = Self::reload_identity(self, identity).await;
         renewed.map_err(|error| error.to_string())
     }
 }

@@ -42,7 +42,7 @@ impl NodeApi for Node {
     }
 
     async fn ask(&self, request: ControlRequest) -> Vec<ControlResponse> {
-        Self::ask(self, request).await
+        Self::query_shards(self, request).await
     }
 
     async fn unregister(&self, user: &str, uri: Option<&str>) -> Result<(), SignalError> {
@@ -50,7 +50,7 @@ impl NodeApi for Node {
     }
 
     async fn ask_member(&self, node: NodeId, request: Bytes) -> Result<Bytes, String> {
-        Self::ask_member(self, node, request)
+        Self::query_member(self, node, request)
             .await
             .map_err(|error| error.to_string())
     }
@@ -60,7 +60,7 @@ impl NodeApi for Node {
     }
 
     fn ask_to_stop(&self) {
-        Self::ask_to_stop(self);
+        Self::request_stop(self);
     }
 
     fn fabric_stats(&self) -> FabricStats {

@@ -234,7 +234,7 @@ impl AdminHandler {
             me: &name,
             engines: &self.fan_out.merge_media_reports(&[]),
             apps: &self.app_stats(),
-            duplicate_names: &node.map(Node::twins).unwrap_or_default(),
+            duplicate_names: &node.map(Node::duplicate_names).unwrap_or_default(),
             revoked: &node.map(Node::revoked).unwrap_or_default(),
             clustered: !self.info.cluster.is_empty(),
             members: &members,

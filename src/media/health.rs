@@ -120,7 +120,7 @@ pub(super) enum CallRole {
 }
 
 pub(super) async fn role_for(node: &Node, key: CallId) -> CallRole {
-    match node.ask(ControlRequest::Call(key)).await.pop() {
+    match node.query_shards(ControlRequest::Call(key)).await.pop() {
         Some(ControlResponse::Call(Some(call))) if call.owned => CallRole::Owner,
         Some(ControlResponse::Call(Some(_))) => CallRole::Replica,
         Some(ControlResponse::Call(None)) => CallRole::Absent,

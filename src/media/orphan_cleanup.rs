@@ -66,14 +66,14 @@ async fn reaches_all_members(node: &Node) -> bool {
     let others: Vec<_> = others.collect();
     for other in &others {
         if node
-            .ask_member(other.node, Bytes::from_static(b"{}"))
+            .query_member(other.node, Bytes::from_static(b"{}"))
             .await
             .is_err()
         {
             return false;
         }
     }
-    let shards = node.ask(ControlRequest::Summary).await;
+    let shards = node.query_shards(ControlRequest::Summary).await;
     let in_majority = |one: &ControlResponse| matches!(one, ControlResponse::Summary(shard) if shard.in_minority == 0);
     // A member that started isolated regards itself as the whole cluster.
     let is_alone = others.is_empty() && node.cluster_addr().is_some();

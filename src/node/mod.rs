@@ -65,7 +65,7 @@ impl Node {
 
     /// The ID of the node's current incarnation.
     #[must_use]
-    pub fn me(&self) -> MemberId {
+    pub fn member_id(&self) -> MemberId {
         self.view().me
     }
 
@@ -111,7 +111,7 @@ impl Node {
     /// any other to all shards. A shard is omitted if it does not respond in time: 1.5 seconds for
     /// a simple query, five for a listing of calls or users, and six for a signal or an originate
     /// request.
-    pub async fn ask(&self, request: ControlRequest) -> Vec<ControlResponse> {
+    pub async fn query_shards(&self, request: ControlRequest) -> Vec<ControlResponse> {
         self.runtime.ask(request).await
     }
 
@@ -123,7 +123,10 @@ impl Node {
     /// [`SignalError`] if the signal was not accepted.
     pub async fn signal(&self, key: CallId, body: impl Into<Bytes>) -> Result<(), SignalError> {
         let body = body.into();
-        signal_result(self.ask(ControlRequest::Signal { key, body }).await)
+        signal_result(
+            self.query_shards(ControlRequest::Signal { key, body })
+                .await,
+        )
     }
 
     /// Removes all bindings of `user` (such as `alice@example.com`), or only the one with the
@@ -134,7 +137,7 @@ impl Node {
     /// removal failed.
     pub async fn unregister(&self, user: &str, uri: Option<&str>) -> Result<(), SignalError> {
         let request = unregister(&self.runtime.sealer.borrow(), user, uri);
-        signal_result(self.ask(request).await)
+        signal_result(self.query_shards(request).await)
     }
 
     /// Returns the key of a dialog's call, given its Call-ID and local tag. Returns `None` if this
@@ -149,7 +152,7 @@ impl Node {
     ///
     /// # Errors
     /// [`FabricError`] if there is no link to the member, or no response within two seconds.
-    pub async fn ask_member(&self, node: NodeId, request: Bytes) -> Result<Bytes, FabricError> {
+    pub async fn query_member(&self, node: NodeId, request: Bytes) -> Result<Bytes, FabricError> {
         let fabric = self.runtime.fabric.as_ref();
         fabric
             .ok_or(FabricError::Standalone)?
@@ -157,7 +160,7 @@ impl Node {
             .await
     }
 
-    /// Installs the handler for other members' [`Node::ask_member`] requests. Until then, they get
+    /// Installs the handler for other members' [`Node::query_member`] requests. Until then, they get
     /// [`FabricError::NoService`].
     pub fn set_admin_service(&self, service: AdminService) {
         if let Some(fabric) = &self.runtime.fabric {
@@ -181,12 +184,12 @@ impl Node {
     }
 
     /// Asks the program that runs the node to stop it, as a termination signal would.
-    pub fn ask_to_stop(&self) {
+    pub fn request_stop(&self) {
         self.runtime.stop_asked.send_replace(true);
     }
 
-    /// Waits until [`Node::ask_to_stop`] has been called.
-    pub async fn stop_asked(&self) {
+    /// Waits until [`Node::request_stop`] has been called.
+    pub async fn stop_requested(&self) {
         let mut asked = self.runtime.stop_asked.subscribe();
         // The sender lives as long as the node.
         let _ = asked.wait_for(|asked| *asked).await;
@@ -280,7 +283,7 @@ impl Node {
     /// Node names that two running nodes currently share, typically after a machine was cloned.
     /// Each of the two keeps displacing the other.
     #[must_use]
-    pub fn twins(&self) -> Vec<DuplicateNodeName> {
+    pub fn duplicate_names(&self) -> Vec<DuplicateNodeName> {
         self.runtime.duplicates.found(self.runtime.clock.now())
     }
 
@@ -290,9 +293,9 @@ impl Node {
     ///
     /// # Errors
     /// [`OriginateError`] if no call was created, or if it is unknown whether one was.
-    pub async fn begin(&self, order: impl Into<Bytes>) -> Result<CallId, OriginateError> {
+    pub async fn originate(&self, order: impl Into<Bytes>) -> Result<CallId, OriginateError> {
         let order = order.into();
-        let responses = self.ask(ControlRequest::Begin { order }).await;
+        let responses = self.query_shards(ControlRequest::Begin { order }).await;
         match responses.into_iter().next() {
             Some(ControlResponse::Begun(result)) => result,
             _ => Err(OriginateError::Mute),
@@ -309,14 +312,14 @@ impl Node {
     /// # Errors
     /// [`OriginateError::Order`] if the application rejects `order`. After any other error the call
     /// may or may not exist, so retry with the same `id`.
-    pub async fn begin_once(
+    pub async fn originate_once(
         &self,
         app: &str,
         id: &str,
         order: impl Into<Bytes>,
     ) -> Result<(CallId, bool), OriginateError> {
         let request = originate_once(&self.runtime.sealer.borrow(), app, id, order.into());
-        match self.ask(request).await.into_iter().next() {
+        match self.query_shards(request).await.into_iter().next() {
             Some(ControlResponse::BegunOnce(result)) => result,
             _ => Err(OriginateError::Mute),
         }
@@ -328,12 +331,12 @@ impl Node {
     /// # Errors
     /// [`StartError::Certificate`] if a certificate is unusable or has expired. The previous ones
     /// then stay in use.
-    pub fn renew_certificates(&self, all: &[SipCertificate]) -> Result<(), StartError> {
+    pub fn reload_certificates(&self, all: &[SipCertificate]) -> Result<(), StartError> {
         self.runtime.certificates.reload(all)
     }
 
     /// Replaces the digest credentials first set with [`Apps::users`]. Established calls continue.
-    pub async fn renew_users(&self, users: Users) {
+    pub async fn reload_users(&self, users: Users) {
         self.runtime.reload_users(users).await;
     }
 
@@ -343,7 +346,7 @@ impl Node {
     ///
     /// # Errors
     /// [`StartError::Pki`] or [`StartError::Keys`]. Nothing is changed.
-    pub async fn renew_identity(&self, identity: Identity) -> Result<(), StartError> {
+    pub async fn reload_identity(&self, identity: Identity) -> Result<(), StartError> {
         self.runtime.reload_identity(identity).await
     }
 
@@ -362,7 +365,7 @@ impl Node {
     }
 
     /// Replaces the connection limits, except for `move_rate`.
-    pub fn renew_limits(&self, limits: SipLimits) {
+    pub fn reload_limits(&self, limits: SipLimits) {
         let context = self.runtime.connection_context.get();
         context.inspect(|context| context.set_limits(limits));
     }
@@ -372,7 +375,7 @@ impl Node {
     ///
     /// Existing calls keep their application, so `apps` must include every previous application
     /// name. Users, the registrar and periodic tasks must be the same as at startup.
-    pub async fn renew_apps(&self, apps: Apps, config_hash: u64) {
+    pub async fn reload_apps(&self, apps: Apps, config_hash: u64) {
         self.runtime.reload_apps(apps, config_hash).await;
     }
 
@@ -421,7 +424,7 @@ impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Node")
             .field("name", &self.name())
-            .field("me", &self.me())
+            .field("me", &self.member_id())
             .finish_non_exhaustive()
     }
 }

@@ -87,7 +87,7 @@ async fn send_batches(node: Node, to: NodeId, mut messages: mpsc::Receiver<Vec<u
         {
             batch.extend(message);
         }
-        if let Err(error) = node.ask_member(to, batch.into()).await {
+        if let Err(error) = node.query_member(to, batch.into()).await {
             tracing::debug!(%error, "cannot send worker updates to a member");
             // The events queued meanwhile have been retried elsewhere.
             while messages.try_recv().is_ok() {}

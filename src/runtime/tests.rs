@@ -236,12 +236,14 @@ async fn standalone_node_serves_and_shuts_down() {
     client.send_to(b"resolve", address).await.unwrap();
     eventually(|| log.count("dns A localhost") == 1).await;
     assert_eq!(node.node_stats().dns_answered, 1);
-    assert_eq!(node.ask(ControlRequest::Summary).await.len(), 2);
+    assert_eq!(node.query_shards(ControlRequest::Summary).await.len(), 2);
     let key = callring_proto::base::ids::CallId {
         position: 3,
         nonce: 0,
     };
-    let [ControlResponse::Summary(answer)] = &node.ask(ControlRequest::Call(key)).await[..] else {
+    let [ControlResponse::Summary(answer)] =
+        &node.query_shards(ControlRequest::Call(key)).await[..]
+    else {
         panic!("one shard answers");
     };
     assert_eq!(answer.calls_owned, 1, "the key's shard");
@@ -367,7 +369,7 @@ async fn five_nodes_find_each_other() {
     let (back, _) = start(member(&ca, "e", &seeds)).await;
     assert_eq!(back.view().me.incarnation.number, 2);
     eventually(|| everywhere(&nodes, |node| live(&node.view()) == 4)).await;
-    let result = nodes[0].0.ask_member(NodeId::of("e"), Bytes::new()).await;
+    let result = nodes[0].0.query_member(NodeId::of("e"), Bytes::new()).await;
     assert_eq!(result, Err(super::FabricError::NoService));
     assert!(nodes.iter().all(|(_, log)| log.count("renamed") == 0));
     for (node, _) in nodes {

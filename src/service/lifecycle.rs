@@ -199,7 +199,7 @@ async fn run_node(
 
     tokio::select! {
         () = stop.wait() => {}
-        () = node.stop_asked() => {}
+        () = node.stop_requested() => {}
         reason = node.failed() => {
             // Exit quickly, so that other members adopt its calls sooner.
             node.shutdown().await;

@@ -106,12 +106,12 @@ impl Reloader {
         self.node.tasks().errors().set_webhook_kinds(kinds);
         if let Some(apps) = apps {
             let apps = apps.cdrs(config.cdr.sinks());
-            let applying = self.node.renew_apps(apps, config.shared_hash());
+            let applying = self.node.reload_apps(apps, config.shared_hash());
             self.runtime.block_on(applying);
         }
         let mut limits = config.limits;
         limits.connections = fd_limit::raise_limit(limits.connections);
-        self.node.renew_limits(limits);
+        self.node.reload_limits(limits);
         source.tracer.configure(config.trace.clone());
         if let Some(level) = &source.level {
             level.set(&config.log_level)?;
@@ -154,7 +154,7 @@ impl Reloader {
             .and_then(|access| self.remotes.read(access))
             .map_err(|why| format!("{why}; the previous tokens and secrets remain in effect"))?;
         let (http, hep_password) = (config.http.load()?, config.trace.read_hep_password()?);
-        let applied = self.node.renew_certificates(&certificates);
+        let applied = self.node.reload_certificates(&certificates);
         applied.map_err(|error| error.to_string())?;
         apply_remotes();
         self.node.tasks().http_settings().replace(http);
@@ -166,7 +166,7 @@ impl Reloader {
             ..ReloadOutcome::default()
         };
         if let Some(users) = users {
-            self.runtime.block_on(self.node.renew_users(users));
+            self.runtime.block_on(self.node.reload_users(users));
         }
         Ok(reloaded)
     }

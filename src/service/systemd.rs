@@ -67,7 +67,7 @@ async fn feed_watchdog(node: Node, timeout: Duration) {
     let mut shards = 0;
     loop {
         ticks.tick().await;
-        let answers = node.ask(ControlRequest::Summary).await.len();
+        let answers = node.query_shards(ControlRequest::Summary).await.len();
         shards = shards.max(answers);
         if answers == shards {
             notify(&[NotifyState::Watchdog]);

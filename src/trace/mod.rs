@@ -165,7 +165,10 @@ impl Tracer {
     /// to `copies`, unless it is full.
     pub async fn run(&self, node: &Node, copies: mpsc::Sender<Entry>) {
         let (to, mut events) = mpsc::channel(QUEUE_MAX);
-        let (member, boot) = (Arc::<str>::from(node.name()), node.me().incarnation.boot);
+        let (member, boot) = (
+            Arc::<str>::from(node.name()),
+            node.member_id().incarnation.boot,
+        );
         let (mut serials, mut batch) = (0.., Vec::new());
         let mut hep = HepExporter::new(node.tasks().errors().clone());
         #[cfg(feature = "otlp")]

@@ -31,6 +31,7 @@ mod registered;
 mod registrar;
 mod registrar_load;
 mod relaying;
+mod released_scenarios;
 mod scanners;
 mod scenarios;
 mod setup;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use callring::admin::api::Verdict;
 use callring::demo::cluster::TempDir;
 use callring::demo::phone::{self, Phone};
 use callring::proto::io::CallState;
@@ -105,12 +106,25 @@ impl Cluster {
         self.install(binary);
         self.nodes.rejoin(at);
         assert_eq!(self.binaries()[&name], *binary);
+        self.wait_until_ok();
         self.short_calls.set_targets(&self.nodes.sip_addrs(&ORDER));
         let placed = self.short_calls.placed().len();
         let more = || (self.short_calls.placed().len() >= placed + 40).then_some(());
         wait_until(TIMEOUT, more).expect("new calls are placed");
         self.request_in_long_calls(&Method::Info);
         crossed
+    }
+
+    /// Waits until the status is ok on every node but those of 3bb3eee, which compare their own
+    /// hash of the settings.
+    fn wait_until_ok(&self) {
+        for (name, binary) in self.binaries() {
+            let admin = self.nodes.admin(self.nodes.by_name(&name).unwrap());
+            let is_ok = || admin.status().filter(|one| one.verdict == Verdict::Ok);
+            let is_exempt = binary.parent().is_some_and(|dir| dir.ends_with("3bb3eee"));
+            let is_ok = is_exempt || wait_until(TIMEOUT, is_ok).is_some();
+            assert!(is_ok, "{:?}", admin.status());
+        }
     }
 
     fn install(&self, binary: &Path) {

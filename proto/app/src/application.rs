@@ -61,7 +61,7 @@ pub trait App: Send + Sync + 'static {
         None
     }
 
-    /// Originates a call for a request passed to `Node::begin`. Returns the initial INVITE and the
+    /// Originates a call for a request passed to `Node::originate`. Returns the initial INVITE and the
     /// call's state. The INVITE's outcome arrives as events on the first leg.
     ///
     /// # Errors
@@ -72,7 +72,7 @@ pub trait App: Send + Sync + 'static {
         Err(format!("application {} cannot originate calls", self.name()).into())
     }
 
-    /// Validates an idempotent originate request (`Node::begin_once`). If it is accepted, a new
+    /// Validates an idempotent originate request (`Node::originate_once`). If it is accepted, a new
     /// call without a leg receives it as [`Event::Ordered`]. Only called for an application that
     /// [lingers](App::LINGERS).
     ///

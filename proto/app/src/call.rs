@@ -134,9 +134,9 @@ pub struct CallContext<'a> {
     pub leg: LegId,
     /// All legs of the call.
     pub legs: &'a SipCall,
-    /// See [`Call::came_back`].
+    /// See [`Call::is_looped_back`].
     pub came_back: bool,
-    /// The peer table. See [`Call::enter`].
+    /// The peer table. See [`Call::count_for_peer`].
     pub books: &'a PeerTable,
     /// The current time, used for the peer table. `Call` does not expose it.
     pub now: Instant,
@@ -144,11 +144,11 @@ pub struct CallContext<'a> {
     pub born: Instant,
     /// Whether the call gets a CDR, so that [`Command::NameRoute`] has an effect.
     pub has_cdr: bool,
-    /// The call's current owner. See [`Call::draw`].
+    /// The call's current owner. See [`Call::random`].
     pub owner: MemberId,
     /// The leg whose remote UA has authenticated, and its user.
     pub user: Option<&'a (LegId, String)>,
-    /// Opens sealed tags. See [`Call::of_dialog`].
+    /// Opens sealed tags. See [`Call::call_of_dialog`].
     pub sealer: &'a Sealer,
 }
 
@@ -183,7 +183,7 @@ impl<'a, S> Call<'a, S> {
     /// the call, its owner, the current time and `salt`. Several events can have the same time, so
     /// vary `salt` to get distinct numbers.
     #[must_use]
-    pub fn draw(&self, salt: u64) -> u64 {
+    pub fn random(&self, salt: u64) -> u64 {
         let CallContext { id, owner, now, .. } = self.context;
         let input = (id, owner, now.since(Instant::START), salt);
         let input = postcard::to_stdvec(&input).unwrap_or_default();
@@ -238,7 +238,7 @@ impl<'a, S> Call<'a, S> {
     /// outgoing leg. It is only set during that request's event. Routing such a request back to its
     /// source creates a loop (RFC 3261 16.3).
     #[must_use]
-    pub fn came_back(&self) -> bool {
+    pub fn is_looped_back(&self) -> bool {
         self.context.came_back
     }
 
@@ -253,7 +253,7 @@ impl<'a, S> Call<'a, S> {
             result = result.and(Err(PeerLimitExceeded::Rate));
         }
         if let Err(exceeded) = result {
-            self.tell(Command::TurnedAway(peer.to_owned(), exceeded));
+            self.push_command(Command::TurnedAway(peer.to_owned(), exceeded));
         }
         result
     }
@@ -263,21 +263,21 @@ impl<'a, S> Call<'a, S> {
     ///
     /// # Errors
     /// The peer has reached its cluster-wide limit on concurrent calls or on call rate.
-    pub fn enter(&mut self, peer: &str) -> Result<(), PeerLimitExceeded> {
+    pub fn count_for_peer(&mut self, peer: &str) -> Result<(), PeerLimitExceeded> {
         self.check_peer_limits(peer)?;
-        self.tell(Command::Enter(peer.to_owned()));
+        self.push_command(Command::Enter(peer.to_owned()));
         Ok(())
     }
 
     /// Starts an outgoing leg that counts as a call of `peer`. Combines [`Call::dial`] and
-    /// [`Call::enter`].
+    /// [`Call::count_for_peer`].
     ///
     /// # Errors
-    /// As for [`Call::enter`]. No leg is started.
+    /// As for [`Call::count_for_peer`]. No leg is started.
     pub fn dial_peer(&mut self, peer: &str, dial: Dial) -> Result<LegId, PeerLimitExceeded> {
         self.check_peer_limits(peer)?;
         let leg = self.dial(dial);
-        self.at(leg).tell(Command::Enter(peer.to_owned()));
+        self.at(leg).push_command(Command::Enter(peer.to_owned()));
         Ok(leg)
     }
 
@@ -296,12 +296,12 @@ impl<'a, S> Call<'a, S> {
     /// Returns the context to pass to [`Call::new`], for an application that runs another one
     /// inside it.
     #[must_use]
-    pub fn scene(&self) -> CallContext<'a> {
+    pub fn context(&self) -> CallContext<'a> {
         self.context
     }
 
     /// Queues a command for the current leg, for example one that a nested application issued.
-    pub fn tell(&mut self, command: Command) {
+    pub fn push_command(&mut self, command: Command) {
         self.commands.push((self.context.leg, command));
     }
 
@@ -317,14 +317,14 @@ impl<'a, S> Call<'a, S> {
 
     /// Responds to a request. Further responses may follow a 1xx.
     pub fn respond(&mut self, id: RequestId, reply: Reply) {
-        self.tell(Command::Respond(id, reply));
+        self.push_command(Command::Respond(id, reply));
     }
 
     /// During [`Event::Adopted`], keeps the pending request `id` so that the application can
     /// respond later. A pending request that is neither responded to nor kept is rejected, so that
     /// the remote UA retries it.
     pub fn keep(&mut self, id: RequestId) {
-        self.tell(Command::Keep(id));
+        self.push_command(Command::Keep(id));
     }
 
     /// Sends an in-dialog request. An INVITE, or an UPDATE with SDP, waits while an offer is
@@ -345,13 +345,13 @@ impl<'a, S> Call<'a, S> {
 
     /// Like [`Call::request`], but the responses carry `mark`, even after a takeover.
     pub fn request_marked(&mut self, mark: u32, request: InDialogRequest) {
-        self.tell(Command::Request(mark, request));
+        self.push_command(Command::Request(mark, request));
     }
 
     /// Cancels the re-INVITE that [`Call::request_marked`] sent with this `mark`. A 2xx may still
     /// arrive if it crosses the CANCEL (RFC 3261 9.1).
-    pub fn take_back(&mut self, mark: u32) {
-        self.tell(Command::TakeBack(mark));
+    pub fn cancel_request(&mut self, mark: u32) {
+        self.push_command(Command::TakeBack(mark));
     }
 
     /// Supplies the SDP answer to an offer that arrived in a response to our offerless INVITE. The
@@ -360,20 +360,20 @@ impl<'a, S> Call<'a, S> {
     /// Call it during that response's event, or later after [`Call::await_answer`]. Otherwise the
     /// last local SDP is sent again.
     pub fn answer(&mut self, sdp: impl Into<Bytes>) {
-        self.tell(Command::Answer(sdp.into()));
+        self.push_command(Command::Answer(sdp.into()));
     }
 
     /// Delays the ACK for this event's 2xx, which carries an offer, until [`Call::answer`] is
     /// called or the leg is hung up. Use it when another party provides the answer.
     pub fn await_answer(&mut self) {
-        self.tell(Command::AwaitAnswer);
+        self.push_command(Command::AwaitAnswer);
     }
 
     /// Reports the progress of a REFER in a NOTIFY (RFC 3515 2.4.5). `refer` is the REFER's CSeq
     /// number, `line` the status line of the referred request (`SIP/2.0 200 OK`), and `last` marks
     /// the final report. callring sends the initial 100 Trying itself when the REFER is accepted.
     pub fn notify(&mut self, refer: u32, line: &str, last: bool) {
-        self.tell(Command::Notify(refer, line.to_owned(), last));
+        self.push_command(Command::Notify(refer, line.to_owned(), last));
     }
 
     /// Sets the state of the subscription that this call represents. callring sends it in a NOTIFY
@@ -381,25 +381,25 @@ impl<'a, S> Call<'a, S> {
     /// Successive states may be coalesced.
     pub fn publish(&mut self, content_type: &str, body: impl Into<Bytes>) {
         let command = Command::Publish(content_type.to_owned(), body.into());
-        self.tell(command);
+        self.push_command(command);
     }
 
     /// Gives the reason why the application is about to reject or hang up the call. The log,
     /// `callring why`, the metrics and the CDR report it. Without this, callring derives a reason
     /// from what happened on the legs.
     pub fn explain_end(&mut self, outcome: Outcome) {
-        self.tell(Command::Explain(None, outcome));
+        self.push_command(Command::Explain(None, outcome));
     }
 
     /// Like [`Call::explain_end`], for an attempt that has failed while others may follow. The
     /// reason applies only if the call is finally rejected with `status`.
     pub fn explain_failure(&mut self, status: u16, outcome: Outcome) {
-        self.tell(Command::Explain(Some(status), outcome));
+        self.push_command(Command::Explain(Some(status), outcome));
     }
 
     /// Ends all legs.
     pub fn hang_up_all(&mut self) {
-        self.tell(Command::HangUpAll);
+        self.push_command(Command::HangUpAll);
     }
 
     /// Ends the current leg with BYE, CANCEL or a failure response, as its state requires.
@@ -409,17 +409,17 @@ impl<'a, S> Call<'a, S> {
 
     /// Ends the current leg, with these options for its BYE or CANCEL.
     pub fn hang_up_with(&mut self, options: HangupOptions) {
-        self.tell(Command::HangUp(options));
+        self.push_command(Command::HangUp(options));
     }
 
     /// Starts or restarts a timer that fires `after` from now, on the call's owner at that time.
     pub fn set_timer(&mut self, id: TimerId, after: Duration) {
-        self.tell(Command::SetTimer(id, after));
+        self.push_command(Command::SetTimer(id, after));
     }
 
     /// Cancels a timer. Does nothing if it is not set.
     pub fn cancel_timer(&mut self, id: TimerId) {
-        self.tell(Command::CancelTimer(id));
+        self.push_command(Command::CancelTimer(id));
     }
 
     /// Runs a function outside the sans-IO core, such as a database lookup or a request to a media
@@ -432,12 +432,12 @@ impl<'a, S> Call<'a, S> {
     /// A task replaces an earlier one with the same `id`, whose outcome is discarded. Tasks end
     /// with the call: one started by the last event runs on this node only.
     pub fn run_task(&mut self, id: TaskId, task: Task) {
-        self.tell(Command::RunTask(id, task));
+        self.push_command(Command::RunTask(id, task));
     }
 
     /// Discards a task's outcome. A run in progress is not interrupted.
     pub fn cancel_task(&mut self, id: TaskId) {
-        self.tell(Command::CancelTask(id));
+        self.push_command(Command::CancelTask(id));
     }
 
     /// Returns the source of the current leg, as of the remote UA's latest request.
@@ -466,7 +466,7 @@ impl<'a, S> Call<'a, S> {
     /// Returns the call that a dialog belongs to, given its Call-ID and our tag, or `None` if this
     /// cluster did not issue the tag. The call may already have ended.
     #[must_use]
-    pub fn of_dialog(&self, call_id: &str, tag: &str) -> Option<CallId> {
+    pub fn call_of_dialog(&self, call_id: &str, tag: &str) -> Option<CallId> {
         let locator = self.context.sealer.open_tag(call_id.as_bytes(), tag)?;
         Some(locator.call)
     }
@@ -474,20 +474,20 @@ impl<'a, S> Call<'a, S> {
     /// Looks up the bindings of a user such as `alice@example.com`. The result arrives as
     /// [`Event::Phones`], which repeats if a UA registers within the next 35
     /// s. To wait longer, call this again.
-    pub fn find_phones(&mut self, user: &str) {
-        self.tell(Command::FindPhones(user.to_owned()));
+    pub fn look_up_bindings(&mut self, user: &str) {
+        self.push_command(Command::FindPhones(user.to_owned()));
     }
 
     /// During [`Event::Signal`], rejects the signal. Its sender receives the
     /// reason.
-    pub fn refuse_signal(&mut self, reason: SignalRejection) {
-        self.tell(Command::RefuseSignal(reason));
+    pub fn reject_signal(&mut self, reason: SignalRejection) {
+        self.push_command(Command::RefuseSignal(reason));
     }
 
     /// Sends a signal to another call or to this one. The target's application receives it as
     /// [`Event::Signal`], on whichever member owns that call. The signal is dropped if the
     /// call does not exist, and may be delivered twice if the owner fails meanwhile.
     pub fn signal(&mut self, call: CallId, body: impl Into<Bytes>) {
-        self.tell(Command::Signal(call, body.into()));
+        self.push_command(Command::Signal(call, body.into()));
     }
 }

@@ -56,7 +56,7 @@ pub enum Event {
         /// The response that carries the new SDP.
         message: Message,
     },
-    /// A user's bindings, as requested with [`Call::find_phones`].
+    /// A user's bindings, as requested with [`Call::look_up_bindings`].
     ///
     /// The event repeats whenever one of the user's UAs registers while the request is in force. It
     /// also arrives unrequested while callring recovers the lost connection of one of the call's

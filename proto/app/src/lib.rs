@@ -8,6 +8,7 @@ mod application;
 mod call;
 mod erased;
 mod event;
+mod legacy;
 mod peer_table;
 mod registry;
 #[doc(hidden)]

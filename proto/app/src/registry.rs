@@ -289,7 +289,7 @@ impl Apps {
     }
 
     /// Enables the registrar, which authenticates against [`Apps::users`].
-    /// [`Call::find_phones`](super::Call::find_phones) looks up the bindings. Every member must
+    /// [`Call::look_up_bindings`](super::Call::find_phones) looks up the bindings. Every member must
     /// have the same rules.
     #[must_use]
     pub fn registrar(mut self, rules: RegistrarRules) -> Self {

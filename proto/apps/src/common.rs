@@ -61,7 +61,7 @@ pub(crate) fn unavailable() -> Reply {
 
 /// Counts the caller's leg against its peer's limits. Returns the rejection if one is exceeded.
 pub(crate) fn check_limits<S>(call: &mut Call<'_, S>, peer: Option<&str>) -> Option<Reply> {
-    match call.enter(peer?).err()? {
+    match call.count_for_peer(peer?).err()? {
         // No Retry-After, since a call may end at any time. Q.850 cause 34 is "no circuit
         // available" (RFC 3326, 6432).
         PeerLimitExceeded::Calls => Some(Reply::new(503).header("Reason", "Q.850;cause=34")),
@@ -93,7 +93,7 @@ pub(crate) fn start_leg<S>(
 /// Returns the target as `registered:USER` if it is a URI of one of the registrar's domains, and
 /// otherwise unchanged.
 pub(crate) fn resolve_local<S>(call: &Call<'_, S>, target: String) -> String {
-    let registered = call.scene().books.registered_target(&target);
+    let registered = call.context().books.registered_target(&target);
     registered.unwrap_or(target)
 }
 

@@ -73,7 +73,7 @@ impl Redial {
     /// the call has had too many.
     pub(crate) fn start<S>(&mut self, call: &mut Call<'_, S>, lost: &str) -> bool {
         if self.number >= REDIALS_MAX {
-            call.tell(Command::Redial(self.number + 1, RedialStage::Failed));
+            call.push_command(Command::Redial(self.number + 1, RedialStage::Failed));
             return false;
         }
         let now = ms(call.age());
@@ -84,7 +84,7 @@ impl Redial {
             attempts: 0,
         });
         self.targets.sort_by_key(|one| one == lost);
-        call.tell(Command::Redial(self.number, RedialStage::Started));
+        call.push_command(Command::Redial(self.number, RedialStage::Started));
         true
     }
 
@@ -94,7 +94,7 @@ impl Redial {
         call: &mut Call<'_, S>,
         peer_of: impl Fn(&str) -> Option<&'r str>,
     ) -> RedialStep {
-        let (context, now) = (call.scene(), ms(call.age()));
+        let (context, now) = (call.context(), ms(call.age()));
         let has_budget = |one: &&mut Progress| now < one.until && one.attempts < ATTEMPTS_MAX;
         let Some(progress) = self.progress.as_mut().filter(has_budget) else {
             self.finish(call, RedialStage::Failed);
@@ -113,7 +113,7 @@ impl Redial {
         });
         let Some(at) = found else {
             if let Some(peer) = limited {
-                call.tell(Command::AwaitPeer(peer.to_owned()));
+                call.push_command(Command::AwaitPeer(peer.to_owned()));
             }
             return RedialStep::WaitUntil(now + WAIT);
         };
@@ -128,7 +128,7 @@ impl Redial {
 
     pub(crate) fn finish<S>(&mut self, call: &mut Call<'_, S>, stage: RedialStage) {
         if self.progress.take().is_some() {
-            call.tell(Command::Redial(self.number, stage));
+            call.push_command(Command::Redial(self.number, stage));
         }
     }
 
@@ -155,13 +155,13 @@ pub(crate) fn start_redial_leg<S>(
     peer: Option<&str>,
     dial: Dial,
 ) -> Option<LegId> {
-    let context = call.scene();
+    let context = call.context();
     if peer.is_some_and(|peer| context.books.room(peer, 0, context.now).is_err()) {
         return None;
     }
     let leg = call.dial(dial);
     if let Some(peer) = peer {
-        call.at(leg).tell(Command::Enter(peer.to_owned()));
+        call.at(leg).push_command(Command::Enter(peer.to_owned()));
     }
     Some(leg)
 }

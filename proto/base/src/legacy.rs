@@ -12,7 +12,7 @@ impl Transport {
     }
 }
 
-/// Lets `?` convert the error of `Node::begin`, which was a `String` in earlier releases.
+/// Lets `?` convert the error of `Node::originate`, which was a `String` in earlier releases.
 #[doc(hidden)]
 impl From<OriginateError> for String {
     fn from(error: OriginateError) -> Self {

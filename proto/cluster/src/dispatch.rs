@@ -235,7 +235,7 @@ impl<H> Cluster<H> {
 
     /// Handles a refused connection to `member`. Its outstanding replies will never arrive, and the
     /// refusal proves that this member is not isolated.
-    pub fn on_refused(&mut self, member: MemberId, now: Instant) {
+    pub fn on_connection_refused(&mut self, member: MemberId, now: Instant) {
         for shard in self.cx.on_port_closed(member, now) {
             self.on_silent(shard, now);
         }
@@ -418,7 +418,7 @@ impl<H> Cluster<H> {
 
     /// Handles a hint that `node` has failed: a client has disconnected to it, or an address
     /// that it may have had has moved.
-    pub fn on_left(&mut self, node: NodeId, now: Instant) {
+    pub fn on_failure_hint(&mut self, node: NodeId, now: Instant) {
         self.cx.initiative.on_address_arrived(now);
         let member = self.cx.view().node(node).map(|info| info.id);
         if let Some(member) = member {
@@ -430,7 +430,7 @@ impl<H> Cluster<H> {
     /// clients are waiting, so the others are notified before `node` is found silent, and all probe
     /// it in parallel.
     pub fn on_address_taken(&mut self, node: NodeId, now: Instant) {
-        self.on_left(node, now);
+        self.on_failure_hint(node, now);
         let member = self.cx.view().node(node).map(|info| info.id);
         if let Some(member) = member.filter(|member| *member != self.cx.me()) {
             self.maintenance().report_abandoned(member, None);

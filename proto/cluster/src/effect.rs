@@ -73,7 +73,7 @@ pub enum Effect<H> {
         ballot: Ballot,
     },
     /// A local record was superseded by one of a higher ballot that may not derive from it (rule
-    /// 29). Emitted only after [`super::Cluster::tell_outbid`] has been called.
+    /// 29). Emitted only after [`super::Cluster::report_superseded`] has been called.
     Outbid {
         /// The superseded record.
         former: Box<Record>,

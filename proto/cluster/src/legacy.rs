@@ -3,6 +3,7 @@
 //! `gate`, `lane` and `liveness` wrap types that are now private, so that those are free to change
 //! their interfaces.
 
+mod cluster_methods;
 #[doc(hidden)]
 pub mod gate;
 #[doc(hidden)]

@@ -92,12 +92,14 @@ impl SipCall {
         Ok(Self::with_first_leg(Leg::outgoing(dial, names, egress)?))
     }
 
-    /// Creates an outgoing call whose next hop must first be resolved; see [`Leg::seeking`].
+    /// Creates an outgoing call whose next hop must first be resolved; see [`Leg::outgoing_unresolved`].
     ///
     /// # Errors
     /// [`CallError::Write`] if the target is invalid.
     pub fn seeking(dial: &Dial, names: [&str; 2], flow: &Flow) -> Result<Self, CallError> {
-        Ok(Self::with_first_leg(Leg::seeking(dial, names, flow)?))
+        Ok(Self::with_first_leg(Leg::outgoing_unresolved(
+            dial, names, flow,
+        )?))
     }
 
     /// Creates a call without legs. An ended placeholder leg stores `flow` as the egress for later
@@ -146,7 +148,7 @@ impl SipCall {
         self.add(id, || Leg::outgoing(dial, names, egress))
     }
 
-    /// Adds an outgoing leg whose next hop must first be resolved; see [`Leg::seeking`].
+    /// Adds an outgoing leg whose next hop must first be resolved; see [`Leg::outgoing_unresolved`].
     ///
     /// # Errors
     /// As for [`SipCall::dial`].
@@ -157,7 +159,7 @@ impl SipCall {
         names: [&str; 2],
         flow: &Flow,
     ) -> Result<(), CallError> {
-        self.add(id, || Leg::seeking(dial, names, flow))
+        self.add(id, || Leg::outgoing_unresolved(dial, names, flow))
     }
 
     fn add(
@@ -172,8 +174,8 @@ impl SipCall {
             // A rejected leg only absorbs retransmissions of the rejection. Evict it so that
             // hunting through many busy targets can continue.
             let mut legs = self.others.iter().map(|one| &one.leg);
-            let refused =
-                legs.position(|leg| leg.is_lost() && !leg.is_cancelled() && leg.is_silent());
+            let refused = legs
+                .position(|leg| leg.has_dial_failed() && !leg.is_cancelled() && leg.is_drained());
             if let Some(at) = refused {
                 self.others.remove(at);
             }
@@ -261,8 +263,10 @@ impl SipCall {
         let key = server_key(request);
         let invite = key.cancelled_invite();
         let known = |one: &&LegEntry| {
-            let cancels = invite.as_ref().is_some_and(|key| one.leg.has(key));
-            one.leg.has(&key) || cancels
+            let cancels = invite
+                .as_ref()
+                .is_some_and(|key| one.leg.has_server_transaction(key));
+            one.leg.has_server_transaction(&key) || cancels
         };
         let inside = |one: &&LegEntry| one.leg.dialog().matches(request);
         let near = |one: &&LegEntry| one.leg.dialog().call_id == request.call_id();
@@ -332,7 +336,7 @@ impl SipCall {
     /// Drains the effects of all legs, in order.
     pub fn take_effects(&mut self) -> Vec<(LegId, Effect)> {
         let mut all = Vec::new();
-        for one in self.all_mut().filter(|one| !one.leg.is_silent()) {
+        for one in self.all_mut().filter(|one| !one.leg.is_drained()) {
             let effects = one.leg.take_effects();
             all.extend(effects.into_iter().map(|effect| (one.id, effect)));
         }
@@ -356,7 +360,7 @@ impl SipCall {
     /// Whether a peer has ended its leg or responded to our BYE.
     #[must_use]
     pub fn is_end_shared(&self) -> bool {
-        self.all().any(|one| one.leg.is_end_shared())
+        self.all().any(|one| one.leg.is_end_confirmed())
     }
 
     /// Whether a 2xx that we have queued or sent is waiting for its ACK.
@@ -382,19 +386,19 @@ impl SipCall {
     /// Whether the call has ended and all its transactions have terminated.
     #[must_use]
     pub fn is_over(&self) -> bool {
-        !self.open && self.all().all(|one| one.leg.is_over())
+        !self.open && self.all().all(|one| one.leg.is_terminated())
     }
 
-    /// See [`Leg::is_at_rest`].
+    /// See [`Leg::is_quiescent`].
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
-        self.all().all(|one| one.leg.is_at_rest())
+        self.all().all(|one| one.leg.is_quiescent())
     }
 
-    /// See [`Leg::is_forgettable`].
+    /// See [`Leg::can_be_dropped`].
     #[must_use]
     pub fn is_forgettable(&self) -> bool {
-        !self.open && self.all().all(|one| one.leg.is_forgettable())
+        !self.open && self.all().all(|one| one.leg.can_be_dropped())
     }
 
     /// Drops the SDP and the client transactions once each leg has completed a BYE. A
@@ -421,7 +425,7 @@ impl SipCall {
     #[must_use]
     pub fn has_transaction(&self, request: &Message) -> bool {
         let key = server_key(request);
-        self.all().any(|one| one.leg.has(&key))
+        self.all().any(|one| one.leg.has_server_transaction(&key))
     }
 
     /// The number of live transactions.
@@ -478,7 +482,7 @@ impl SipCall {
             return;
         }
         self.transfer_dial_timers();
-        let over = |one: &LegEntry| one.leg.is_over() && one.leg.is_silent();
+        let over = |one: &LegEntry| one.leg.is_terminated() && one.leg.is_drained();
         self.others.retain(|one| !over(one));
         if over(&self.first) && !self.others.is_empty() {
             self.first = self.others.remove(0);
@@ -488,7 +492,7 @@ impl SipCall {
     /// Whether the call consists only of its original incoming leg.
     #[must_use]
     pub fn is_plain(&self) -> bool {
-        self.others.is_empty() && self.first.id == LegId(0) && !self.first.leg.is_ours()
+        self.others.is_empty() && self.first.id == LegId(0) && !self.first.leg.is_outgoing()
     }
 
     /// Whether the call is a standalone subscription (RFC 6665).
@@ -500,7 +504,14 @@ impl SipCall {
     /// Takes a snapshot of all legs but the first.
     #[must_use]
     pub fn more_legs(&self, now: Instant) -> OtherLegsSnapshot {
-        let snapshot = |one: &LegEntry| (one.id, one.root, one.leg.image(now), one.leg.more(now));
+        let snapshot = |one: &LegEntry| {
+            (
+                one.id,
+                one.root,
+                one.leg.snapshot(now),
+                one.leg.extra_snapshot(now),
+            )
+        };
         OtherLegsSnapshot {
             first: (self.first.id, self.first.root),
             others: self.others.iter().map(snapshot).collect(),
@@ -551,7 +562,9 @@ impl SipCall {
     }
 
     fn on_other_response(&mut self, response: &Message, now: Instant) -> ResponseDisposition {
-        let receiver = self.all_mut().find(|one| one.leg.awaits(response));
+        let receiver = self
+            .all_mut()
+            .find(|one| one.leg.matches_response(response));
         if let Some(one) = receiver {
             one.leg.on_response(response, now);
             return ResponseDisposition::Taken;
@@ -568,7 +581,7 @@ impl SipCall {
         }
         // A late response from a server that we have already failed over from.
         let invite = *response.method() == Method::Invite;
-        if invite && !is_success(response) && same().any(|one| one.leg.has_gone_on()) {
+        if invite && !is_success(response) && same().any(|one| one.leg.has_failed_over()) {
             return ResponseDisposition::Late;
         }
         // A 2xx in an answered dialog has already been acknowledged. A dialog that was rejected, or
@@ -577,7 +590,7 @@ impl SipCall {
         let known = self.all().find(|one| {
             let dialog = one.leg.dialog();
             let same = dialog.call_id == response.call_id();
-            same && !one.leg.is_lost() && dialog.remote_tag.eq_ignore_ascii_case(tag)
+            same && !one.leg.has_dial_failed() && dialog.remote_tag.eq_ignore_ascii_case(tag)
         });
         let has_dialog = known.is_some();
         let late = known.is_some_and(|one| one.leg.ended().is_some());
@@ -622,9 +635,9 @@ impl SipCall {
             // A 2xx after a rejection (RFC 3261 16.7) belongs to no leg, even if the retry that the
             // rejection triggered has not been sent yet.
             let has_dialog = if decided {
-                one.leg.is_picked_up()
+                one.leg.has_received_2xx()
             } else {
-                dialog.is_established() && !one.leg.is_lost()
+                dialog.is_established() && !one.leg.has_dial_failed()
             };
             same && has_dialog
         };
@@ -671,7 +684,7 @@ impl SipCall {
     fn end_other_forks(&mut self, root: LegId, but: Option<LegId>, cause: EndCause) {
         for one in self.all_mut() {
             if one.root == root && Some(one.id) != but {
-                one.leg.leave(cause);
+                one.leg.end_early_fork(cause);
             }
         }
     }
@@ -681,18 +694,18 @@ impl SipCall {
         let cancelled = |one: &LegEntry| one.leg.is_cancelled().then_some(one.root);
         for root in self.all().filter_map(cancelled).collect::<Vec<_>>() {
             for one in self.all_mut().filter(|one| one.root == root) {
-                one.leg.is_taken_back();
+                one.leg.mark_cancelled();
             }
         }
     }
 
     /// Moves an ended fork's timer to a live fork, so that the INVITE still times out.
     fn transfer_dial_timers(&mut self) {
-        let given = |one: &mut LegEntry| Some((one.root, one.leg.take_dial_clock()?));
+        let given = |one: &mut LegEntry| Some((one.root, one.leg.take_invite_deadline()?));
         let clocks: Vec<_> = self.all_mut().filter_map(given).collect();
         for (root, at) in clocks {
             let mut same = self.all_mut().filter(|one| one.root == root);
-            same.any(|one| one.leg.keep_dial_clock(at));
+            same.any(|one| one.leg.set_invite_deadline(at));
         }
     }
 
@@ -716,7 +729,7 @@ impl SipCall {
         let mut cancelled = Vec::new();
         for one in self.all_mut() {
             if cancelled.contains(&one.root) {
-                one.leg.leave(EndCause::Rejected);
+                one.leg.end_early_fork(EndCause::Rejected);
                 continue;
             }
             let flow = flow(&one.leg);

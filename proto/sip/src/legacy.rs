@@ -1,5 +1,7 @@
 //! Items of earlier releases, kept so that programs written for them still compile.
 
+mod leg_methods;
+
 /// Whether a Content-Type value is `application/sdp`.
 #[doc(hidden)]
 #[deprecated(note = "use `dialog::sdp_of`, which also finds SDP in multipart bodies")]

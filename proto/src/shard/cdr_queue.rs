@@ -121,7 +121,7 @@ impl CdrQueue {
             return;
         }
         if queued.is_some() || !cx.cluster.is_connected(key, now) {
-            cx.cluster.put_off_purge(key, now);
+            cx.cluster.postpone_purge(key, now);
             self.parked.insert(key, cdr);
             self.check_parked_at.get_or_insert(now + PARK_INTERVAL);
             return;
@@ -147,7 +147,7 @@ impl CdrQueue {
         }
         if cdr.pending != 0 {
             self.cdrs.insert(key, cdr);
-            cx.cluster.put_off_purge(key, now);
+            cx.cluster.postpone_purge(key, now);
             self.keeps.push_back((now + KEEP_INTERVAL, key));
             self.start_tasks(cx, now);
         }
@@ -282,7 +282,7 @@ impl CdrQueue {
                 break;
             };
             if self.cdrs.contains_key(&key) {
-                cx.cluster.put_off_purge(key, now);
+                cx.cluster.postpone_purge(key, now);
                 self.keeps.push_back((now + KEEP_INTERVAL, key));
             }
         }
@@ -321,7 +321,7 @@ impl CdrQueue {
     /// Logs the CDRs that no other member has, because this node is about to stop.
     pub(crate) fn log_unreplicated(&self, cx: &ShardContext, now: Instant) {
         for (key, cdr) in self.cdrs.iter().chain(&self.parked) {
-            let (_, replicas) = cx.cluster.witnesses(*key);
+            let (_, replicas) = cx.cluster.acknowledgements(*key);
             if replicas.iter().all(|one| cx.node.view.is_gone(*one)) {
                 cdr.log("the node is stopping", now);
             }

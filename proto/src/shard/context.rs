@@ -67,7 +67,7 @@ impl ShardContext {
         let (node, policy) = (LocalNode::new(&config), config.replication);
         let place = (config.view, config.shard);
         let mut cluster = Cluster::new(place, policy.clone(), kinds, rng::fork(&mut rng));
-        cluster.tell_outbid(config.apps.any_lingers());
+        cluster.report_superseded(config.apps.any_lingers());
         let mut dns = DnsLookups::new(rng::fork(&mut rng), &config.listeners);
         let peers = config.apps.peers();
         let mut transport = TransportLayer::new(node.me().node, config.listeners, peers);
@@ -285,7 +285,7 @@ impl ShardContext {
     pub(crate) fn signal(&mut self, request_id: u64, key: CallId, body: Bytes, now: Instant) {
         let hint = FlowLost::read(&body).map(|lost| lost.hint);
         let message = self.signal_message(request_id, body);
-        self.cluster.bring(key, hint, message, now);
+        self.cluster.route(key, hint, message, now);
     }
 
     /// Notifies a call's owner that a connection of this node was lost. `unsent` is the branch of a

@@ -91,7 +91,7 @@ impl DialogProbes {
         let Some(status) = parsed.status() else {
             self.queue.retain(|(queued, _)| *queued != key);
             self.finish(cx, key, true, now);
-            return cx.cluster.bring(key, None, message, now);
+            return cx.cluster.route(key, None, message, now);
         };
         let Some(probe) = self.running.get_mut(&key).filter(|_| status >= 200) else {
             return;

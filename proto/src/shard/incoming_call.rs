@@ -78,7 +78,7 @@ pub(crate) fn create(
         return None;
     }
     let tag = cx.ids.seal_tag(key, call_id);
-    let end = if cx.cluster.has_other_holders(position) {
+    let end = if cx.cluster.has_other_arbiters(position) {
         encode_fallback(invite, flow, &tag)
     } else {
         Bytes::new()
@@ -87,9 +87,9 @@ pub(crate) fn create(
         let app = selected.app.name().to_owned();
         cx.trace_step(key, Step::Born { app });
     }
-    cx.cluster.born(key, now);
+    cx.cluster.register_call(key, now);
     cx.cluster
-        .post_birth(Reservation { end, ..reservation }, now);
+        .reserve_invite(Reservation { end, ..reservation }, now);
     let setup = PendingSetup {
         invite: Some((flow.clone(), invite.bytes().clone())),
         authenticated,
@@ -226,13 +226,13 @@ fn rejection_reason(
         Some("calls_per_position")
     } else if policy.alone == AlonePolicy::Refuse && cluster.is_alone(reservation.key) {
         Some("alone")
-    } else if cluster.held_in_all() >= HELD_OUTPUTS_MAX {
+    } else if cluster.held_total() >= HELD_OUTPUTS_MAX {
         // Established calls have priority: their requests wait at the gate, while new calls are
         // rejected.
         Some("gate")
     } else {
         let InitialInvite { flow, invite, .. } = initial;
-        let crowded = cluster.held_in_all() >= HELD_OUTPUTS_MAX / 4 * 3;
+        let crowded = cluster.held_total() >= HELD_OUTPUTS_MAX / 4 * 3;
         let counted = calls.counted(source);
         let gate = (crowded && cx.sources.is_heavy(flow)).then_some("gate");
         gate.or(calls.exceeded_setup_limit(source))
@@ -252,11 +252,11 @@ pub(crate) fn forward_to_winner(
             if let (Some(transaction), Some(invite)) = (transaction, setup.invite) {
                 let hash = cx.ids.transaction_hash(&transaction);
                 let cluster = &mut cx.cluster;
-                cluster.bring_invite(hash, (key, owner), invite, now);
+                cluster.route_invite(hash, (key, owner), invite, now);
             }
             for (flow, bytes) in setup.buffered {
                 let message = wire::RelayPayload::Sip { flow, bytes };
-                cx.cluster.bring_towards(key, owner, message, now);
+                cx.cluster.route_towards(key, owner, message, now);
             }
         }
         ReservationResult::Merged => {

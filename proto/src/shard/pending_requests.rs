@@ -56,7 +56,7 @@ impl PendingRequests {
         if let PendingOp::Signal(key) | PendingOp::OriginateOnce(key) = op {
             // Stop resubmitting the signal: a successor would treat it as a new one.
             let requester = (cx.node.me(), cx.node.shard, request_id);
-            cx.cluster.answered(key, |routed| match routed {
+            cx.cluster.drop_answered(key, |routed| match routed {
                 RelayPayload::Signal {
                     asker, shard, ask, ..
                 } => (*asker, *shard, *ask) == requester,

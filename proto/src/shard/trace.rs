@@ -97,7 +97,7 @@ pub(crate) fn released_step(
     output: &GatedOutput,
     held: Duration,
 ) -> Step {
-    let (version, members) = cluster.witnesses(key);
+    let (version, members) = cluster.acknowledgements(key);
     let names = members.iter().map(|one| view.name(one.node).to_string());
     Step::Released {
         what: output.description().to_owned(),

@@ -48,7 +48,7 @@ pub(super) async fn originate(
         return Err(forbidden(reason));
     }
     let id = idempotency_key(&headers)?;
-    match api.node.begin_once(app, &id, payload).await {
+    match api.node.originate_once(app, &id, payload).await {
         Ok((key, new)) => {
             let (remote, by) = (client.remote, client.name());
             tracing::info!(target: "callring::audit", %remote, by, app, ?key, new, "call placed");

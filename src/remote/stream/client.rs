@@ -82,7 +82,7 @@ impl HostMonitor {
         }
         let reply = async {
             loop {
-                match node.ask_member(host, request.clone()).await {
+                match node.query_member(host, request.clone()).await {
                     Ok(reply) => return reply,
                     Err(_) => sleep(INTERVAL).await,
                 }
@@ -127,7 +127,7 @@ impl HostMonitor {
 
 async fn request(apps: &RemoteApps, host: NodeId, request: &HostRequest) -> Option<HostReply> {
     let node = apps.members.node()?;
-    if host == node.me().node {
+    if host == node.member_id().node {
         return Some(apps.streams.handle(apps, request));
     }
     let request = [REQUEST_PREFIX, &serde_json::to_vec(request).ok()?].concat();

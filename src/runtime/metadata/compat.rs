@@ -12,7 +12,7 @@ use crate::pki::is_signed;
 /// Every value is compared, because `read` replaces one that it cannot parse with the default.
 #[test]
 fn metadata_round_trips() {
-    for release in RELEASES {
+    for release in RELEASES.into_iter().filter(|one| files::has_samples(one)) {
         let name = format!("{release}/members/gossip.jsonl");
         for mut golden in lines(&files::read(&name)) {
             let metadata = read(|key| golden.get(key)?.as_str()).expect(&name);

@@ -19,7 +19,7 @@ const CLOSE_INTERVAL: Duration = Duration::from_millis(500);
 const TURNS_MAX: u32 = 120;
 
 impl Fabric {
-    /// See [`crate::Node::renew_identity`].
+    /// See [`crate::Node::reload_identity`].
     pub(crate) fn reload(self: &Arc<Self>, pki: &Pki) -> Result<(), StartError> {
         if (&pki.cluster_id, &pki.key_pem) != (&self.pki.cluster_id, &self.pki.key_pem) {
             let why =

@@ -25,7 +25,7 @@ const RESPONSE: &[u8] = &[1];
 const NO_SERVICE: &[u8] = &[0];
 
 /// A handler for the requests that other members send with
-/// [`Node::ask_member`](crate::Node::ask_member).
+/// [`Node::query_member`](crate::Node::ask_member).
 pub type AdminService =
     Arc<dyn Fn(NodeId, Bytes) -> Pin<Box<dyn Future<Output = Bytes> + Send>> + Send + Sync>;
 

@@ -14,7 +14,10 @@ fn released_command_lines_are_accepted() {
         }
     }
     for flag in ["--version", "-V"] {
-        assert!(stdout(&run(&[flag])).starts_with("callring "), "{flag}");
+        assert!(
+            stdout(&run(&[flag])).starts_with(concat!("callring ", env!("BUILD_VERSION"))),
+            "{flag}"
+        );
     }
 }
 

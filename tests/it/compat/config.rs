@@ -78,3 +78,15 @@ fn other_released_variables_are_read() {
         assert!(error.contains(expected), "{variable}: {error}");
     }
 }
+
+/// Nodes of 46a28dd8 report a member with another hash as misconfigured.
+#[test]
+fn shared_settings_have_the_released_hash() {
+    let file = path("46a28dd8/config/all-keys.toml");
+    let output = crate::harness::run(&["config", "show", "--config", file.to_str().unwrap()]);
+    let (shown, hash) = (
+        crate::harness::stdout(&output),
+        read("46a28dd8/config/hash.txt"),
+    );
+    assert!(shown.trim_end().ends_with(hash.trim_end()), "{shown}");
+}

@@ -9,7 +9,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime};
 
 /// The releases that have golden files.
-pub(crate) const RELEASES: [&str; 2] = ["caf3a55", "3bb3eee"];
+pub(crate) const RELEASES: [&str; 3] = ["caf3a55", "3bb3eee", "46a28dd8"];
+
+/// Returns whether a release has samples that were generated from its type definitions.
+pub(crate) fn has_samples(release: &str) -> bool {
+    path(release).join("members").exists()
+}
 
 pub(crate) fn path(name: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));

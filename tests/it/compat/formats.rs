@@ -6,7 +6,7 @@ use callring::proto::app::Signal;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::files::{RELEASES, read};
+use super::files::{RELEASES, has_samples, read};
 use super::json::{assert_contains, assert_round_trip, lines};
 
 fn round_trip<T: Serialize + DeserializeOwned>(release: &str, name: &str) {
@@ -16,7 +16,7 @@ fn round_trip<T: Serialize + DeserializeOwned>(release: &str, name: &str) {
 
 #[test]
 fn admin_responses_round_trip() {
-    for release in RELEASES {
+    for release in RELEASES.into_iter().filter(|one| has_samples(one)) {
         round_trip::<api::CallResponse>(release, "admin/call");
         round_trip::<api::CallsResponse>(release, "admin/calls");
         round_trip::<api::Draining>(release, "admin/drain");
@@ -37,6 +37,16 @@ fn admin_responses_round_trip() {
     round_trip::<callring::RevocationReport>(release, "admin/revoke");
     round_trip::<api::SourcesResponse>(release, "admin/sources");
     round_trip::<api::TraceResponse>(release, "admin/trace");
+}
+
+#[test]
+fn renamed_keys_are_written_under_both_names() {
+    let engine = r#"{"engine": "e", "state": "up", "draining": false, "calls": 0,
+                     "unheard_by": ["a"]}"#;
+    let engine: api::MediaEngine = serde_json::from_str(engine).unwrap();
+    let written = serde_json::to_value(engine).unwrap();
+    assert_eq!(written["unreachable_from"][0], "a");
+    assert_eq!(written["unheard_by"][0], "a");
 }
 
 #[test]

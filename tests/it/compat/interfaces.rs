@@ -1,4 +1,4 @@
-//! Replays commands and HTTP requests that were recorded against 3bb3eee, in order.
+//! Replays commands and HTTP requests that were recorded against releases, in order.
 //!
 //! Values depend on the run, so only field names and JSON types are compared. `formats` covers the
 //! values, and the fields and variants that one node does not produce.
@@ -17,6 +17,17 @@ use crate::harness::{stderr, wait_for};
 
 /// An engine is listed even if it is down.
 const MEDIA: &str = "\n[[media]]\nng = \"127.47.0.5:2223\"\nng_tcp = \"127.47.0.5:2224\"\n";
+
+/// The releases whose output was recorded.
+const RECORDED: [&str; 2] = ["3bb3eee", "46a28dd8"];
+
+/// Prints the actual output of a case, from which the golden file of a new release is made.
+#[expect(clippy::print_stdout, reason = "`--no-capture` shows it")]
+fn print_output(case: &Value, key: &str, actual: &Value) {
+    let mut case = case.clone();
+    case[key] = actual.clone();
+    println!("output: {case}");
+}
 
 /// Requires the fields and types of `golden`. Null matches any type, and each item of a golden
 /// array must match some item of the actual one.
@@ -42,15 +53,20 @@ fn check_shape(golden: &Value, actual: &Value) -> Result<(), String> {
 
 #[test]
 fn commands_print_the_released_json() {
+    RECORDED.into_iter().for_each(replay_commands);
+}
+
+fn replay_commands(release: &str) {
     let node = RestoredNode::start(MEDIA);
     let _flow = TcpStream::connect(SIP).unwrap();
-    for case in lines(&read("3bb3eee/cli/output.jsonl")) {
+    for case in lines(&read(&format!("{release}/cli/output.jsonl"))) {
         let line = case["command"].as_str().unwrap();
         wait_for(|| {
             let output = node.run(line);
             // `top` and `trace` print several values.
             let values = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
             let values = Value::Array(values.map(Result::unwrap).collect());
+            print_output(&case, "stdout", &values[0]);
             check_shape(&Value::Array(vec![case["stdout"].clone()]), &values)
                 .map_err(|place| format!("{line}: ${place}; {}", stderr(&output)))
         });
@@ -81,9 +97,13 @@ fn request(address: &str, line: &str) -> (u64, BufReader<TcpStream>) {
 /// An unknown query parameter is rejected with 400, so the status covers parameter names.
 #[test]
 fn routes_return_the_released_json() {
+    RECORDED.into_iter().for_each(replay_requests);
+}
+
+fn replay_requests(release: &str) {
     let _node = RestoredNode::start(MEDIA);
     let _flow = TcpStream::connect(SIP).unwrap();
-    for case in lines(&read("3bb3eee/admin/routes.jsonl")) {
+    for case in lines(&read(&format!("{release}/admin/routes.jsonl"))) {
         let line = case["request"].as_str().unwrap();
         let address = if case["listener"] == "api" {
             API
@@ -101,6 +121,7 @@ fn routes_return_the_released_json() {
             // One line of JSON, or the first server-sent event.
             let body = reader.lines().next().unwrap().unwrap();
             let body = serde_json::from_str(body.trim_start_matches("data: ")).unwrap();
+            print_output(&case, "body", &body);
             check_shape(golden, &body).map_err(|place| format!("{line}: ${place}"))
         });
     }

@@ -250,12 +250,11 @@ fn check_fails_exactly_when_the_node_does_not_start() {
 
 /// The systemd unit runs the check before the first start, at which the node joins.
 #[test]
-fn check_needs_no_cluster_certificate_if_there_is_a_join_token() {
+fn check_needs_no_cluster_certificate_before_the_node_has_joined() {
     let site = Site::new();
-    assert_eq!(
-        site.check("node.name = 'a'\ncluster.pki = 'pki'").0,
-        Some(1)
-    );
+    let (status, warning) = site.check("node.name = 'a'\ncluster.pki = 'pki'");
+    assert_eq!(status, Some(0), "{warning}");
+    assert!(warning.contains("has no a.pem yet"), "{warning}");
     let mut check = site.command("config check c.toml");
     assert!(
         check
@@ -331,4 +330,14 @@ fn oversized_files_are_rejected_with_their_limit() {
             "{error}"
         );
     }
+}
+
+#[test]
+fn check_warns_if_nobody_may_call() {
+    let site = Site::new();
+    let (status, warning) = site.check("[app]\nopen = false");
+    assert_eq!(status, Some(0), "{warning}");
+    assert!(warning.contains("every caller gets 403"), "{warning}");
+    let peer = "[app]\nopen = false\n[[peer]]\nname = 'a'\nsources = ['192.0.2.1']";
+    assert_eq!(site.check(peer), (Some(0), String::new()));
 }

@@ -32,10 +32,10 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
     }
     let source = call.source();
     call.state.parties.caller = Party::from_request(router, invite, source);
-    if call.scene().has_cdr
+    if call.context().has_cdr
         && let Some(name) = router.route_name(invite, source)
     {
-        call.tell(Command::NameRoute(name));
+        call.push_command(Command::NameRoute(name));
     }
     let mut plan = match router.route(invite, source) {
         Ok(plan) => plan,
@@ -65,7 +65,7 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
     redial::prepare(call, farm, invite);
     call.state.rules = plan.rules;
     call.state.trail.redirects = plan.redirects;
-    call.state.came_back = call.came_back();
+    call.state.came_back = call.is_looped_back();
     call.state.ring_ms = ms(plan.ring_timeout);
     match plan.ask {
         _ if replaces::start_lookup(router, call, id, invite) => {}
@@ -120,7 +120,7 @@ pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcom
                 "the routing webhook failed; using the route's own targets, if any"
             );
             if has_response {
-                call.tell(Command::InvalidResponse(reason));
+                call.push_command(Command::InvalidResponse(reason));
             }
             if call.state.targets.is_empty() {
                 explain(call, 480, Reason::RouteWebhookFailed);
@@ -302,7 +302,7 @@ pub(super) fn on_ended(
     if leg == call.state.caller {
         call.state.targets.clear();
         forking::stop(call);
-        for (other, _) in call.scene().legs.legs().filter(|(id, _)| *id != leg) {
+        for (other, _) in call.context().legs.legs().filter(|(id, _)| *id != leg) {
             call.at(other).hang_up_with(options.clone());
         }
     } else if call.state.is_fork(leg) {

@@ -23,9 +23,9 @@ pub(super) fn ordered_targets<S>(
     let up: Vec<_> = all
         .filter(|(to, weight)| *weight > 0 && !call.is_target_down(to))
         .collect();
-    let peers = call.scene().books;
+    let peers = call.context().books;
     let first = if farm.balance == Balance::RoundRobin {
-        call.tell(Command::TakeTurn(farm.route));
+        call.push_command(Command::TakeTurn(farm.route));
         in_turn(&up, peers.turn(farm.route).into())
     } else {
         // Ties are broken at random, or all shards would choose the same target.

@@ -14,12 +14,12 @@ use crate::common::{Body, Fields};
 /// Returns the leg that is bridged to the current one, if it still exists.
 pub(super) fn bridged_leg<'a>(call: &Call<'a>) -> Option<(LegId, &'a Leg)> {
     let id = call.state.other_leg(call.leg())?;
-    Some((id, call.scene().legs.leg(id)?))
+    Some((id, call.context().legs.leg(id)?))
 }
 
 /// Returns the caller's INVITE, unless it was cancelled or has its final response.
 pub(super) fn caller_invite(call: &Call<'_>) -> Option<(RequestId, Message)> {
-    call.scene().legs.leg(call.state.caller)?.open_invite()
+    call.context().legs.leg(call.state.caller)?.open_invite()
 }
 
 pub(super) fn respond_to_caller(call: &mut Call<'_>, reply: Reply) {
@@ -30,7 +30,7 @@ pub(super) fn respond_to_caller(call: &mut Call<'_>, reply: Reply) {
 
 /// Returns whether a leg has sent the request with this mark. A queued one is lost in a takeover.
 pub(super) fn was_sent(call: &Call<'_>, mark: u32) -> bool {
-    call.legs().any(|(_, leg)| leg.has_asked(mark))
+    call.legs().any(|(_, leg)| leg.has_labelled_request(mark))
 }
 
 /// Completes an outgoing INVITE with the addresses, header fields and body of the caller's.

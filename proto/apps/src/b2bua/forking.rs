@@ -44,7 +44,7 @@ pub(super) fn begin(call: &mut Call<'_>, user: &str) {
         user: user.to_owned(),
         ..ForkState::default()
     });
-    call.find_phones(user);
+    call.look_up_bindings(user);
     call.set_timer(POLL_TIMER, FIRST_POLL);
     call.set_timer(RING_TIMER, ring);
 }
@@ -225,7 +225,7 @@ fn on_rejected(call: &mut Call<'_>, leg: LegId, rejection: Reply) -> bool {
 /// Looks up the user's bindings again.
 fn look_up(call: &mut Call<'_>) {
     if let Some(ringing) = &call.state.ringing {
-        call.tell(Command::FindPhones(ringing.user.clone()));
+        call.push_command(Command::FindPhones(ringing.user.clone()));
     }
 }
 
@@ -282,7 +282,7 @@ pub(super) fn on_ended(call: &mut Call<'_>, cause: EndCause) {
 /// Returns the forks that have received no provisional response with a To tag.
 fn unresponsive_forks(call: &Call<'_>) -> Vec<Fork> {
     let has_tag = |leg: &Leg| !leg.dialog().remote_tag.is_empty();
-    let is_silent = |one: &&Fork| !call.scene().legs.leg(one.leg).is_some_and(has_tag);
+    let is_silent = |one: &&Fork| !call.context().legs.leg(one.leg).is_some_and(has_tag);
     call.state.forks().filter(is_silent).copied().collect()
 }
 

@@ -171,7 +171,7 @@ pub(super) fn on_cancelled(call: &mut Call<'_>, id: RequestId) {
     if let Some(request) = call.state.take_pending(is_cancelled)
         && let Some(other) = call.state.other_leg(leg)
     {
-        call.at(other).take_back(request.mark);
+        call.at(other).cancel_request(request.mark);
     }
 }
 

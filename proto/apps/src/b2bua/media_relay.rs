@@ -53,7 +53,7 @@ impl Relay {
     /// so.
     fn try_reject(&self, call: &mut Call<'_, Relayed>, invite: Event) -> bool {
         let (mut state, mut commands) = (State::default(), Vec::new());
-        let mut trial = Call::new(call.scene(), &mut state, &mut commands);
+        let mut trial = Call::new(call.context(), &mut state, &mut commands);
         self.0.handle_event(&mut trial, invite);
         let rejected = matches!(commands.last(), Some((_, Command::Respond(..))));
         if rejected {
@@ -63,7 +63,7 @@ impl Relay {
     }
 
     fn handle_event(&self, call: &mut Call<'_, Relayed>, event: Event) {
-        let (leg, looped) = (call.leg(), call.came_back());
+        let (leg, looped) = (call.leg(), call.is_looped_back());
         let session = &call.dialog().session;
         let state = &mut *call.state;
         match &event {
@@ -149,13 +149,13 @@ impl Relay {
         }
         match call.state.waits.take() {
             Some(DeferredEvent::Invite { came_back }) => {
-                let (mut context, mut commands) = (call.scene(), Vec::new());
+                let (mut context, mut commands) = (call.context(), Vec::new());
                 context.came_back = came_back;
                 let mut inner = Call::new(context, &mut call.state.joined, &mut commands);
                 attempt::on_invite(&*self.0.router, &mut inner, id, &invite);
                 relay_queue::intercept(&mut call, commands);
             }
-            Some(DeferredEvent::Phones { user }) => call.find_phones(&user),
+            Some(DeferredEvent::Phones { user }) => call.look_up_bindings(&user),
             None => {}
         }
         Ok(())
@@ -196,7 +196,7 @@ fn resync(call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
         true => (CallSide::Callee, [callee, joined.caller]),
         false => (CallSide::Caller, [joined.caller, callee]),
     };
-    let legs = call.scene().legs;
+    let legs = call.context().legs;
     let [Some(offerer), Some(answerer)] =
         ids.map(|id| legs.leg(id).filter(|leg| leg.ended().is_none()))
     else {
@@ -234,7 +234,7 @@ fn resync(call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
 
 /// Returns the [`RelayContext::hold`] to send if a redial has just started or ended.
 fn next_hold_change(call: &mut Call<'_, Relayed>) -> Option<String> {
-    let caller = call.scene().legs.leg(call.state.joined.caller)?;
+    let caller = call.context().legs.leg(call.state.joined.caller)?;
     let redial = call.state.joined.tail.redial.as_mut()?;
     let file = redial.hold.as_ref()?;
     // The engine cannot play to a caller that receives no audio.
@@ -338,7 +338,7 @@ impl App for Relay {
     }
 
     fn on_event(&self, call: &mut Call<'_, Relayed>, event: Event) {
-        let leg = call.scene().legs.leg(call.leg());
+        let leg = call.context().legs.leg(call.leg());
         if leg.is_some_and(|leg| drops_encryption(leg.dialog(), &event)) {
             tracing::warn!(key = ?call.id(), "an endpoint turned off media encryption on its leg");
         }

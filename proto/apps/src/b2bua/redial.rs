@@ -28,7 +28,7 @@ pub(super) fn prepare(call: &mut Call<'_>, options: FarmOptions, invite: &Messag
     if options.redial && invite.bytes().len() > INVITE_BYTES_MAX {
         let text = "the INVITE is larger than 16 KiB, so the call cannot be redialled";
         tracing::warn!(key = ?call.id(), "{text}");
-        call.tell(Command::Warning(text.to_owned()));
+        call.push_command(Command::Warning(text.to_owned()));
     } else if options.redial {
         call.state.tail.redial = Some(Box::new(RedialState {
             invite: invite.clone(),
@@ -123,7 +123,7 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
 /// Returns whether the callee's leg has ended although no party has hung up. callring sends its own
 /// BYE when the session expires or an ACK is missing.
 fn is_loss(call: &Call<'_>, cause: EndCause) -> bool {
-    let caller = call.scene().legs.leg(call.state.caller);
+    let caller = call.context().legs.leg(call.state.caller);
     matches!(cause, EndCause::Lost | EndCause::OwnBye) && caller.is_some_and(|leg| !leg.is_ending())
 }
 
@@ -149,7 +149,7 @@ fn start(call: &mut Call<'_>) -> bool {
             call.respond(request.id, retry_later());
         }
     }
-    let caller = call.scene().legs.leg(call.leg());
+    let caller = call.context().legs.leg(call.leg());
     if caller.is_some_and(callring_app::Leg::awaits_answer) {
         call.answer(call.dialog().session.local.clone());
     }

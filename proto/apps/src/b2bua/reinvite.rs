@@ -47,7 +47,7 @@ pub(super) fn sync_sdp(call: &mut Call<'_>, is_current: Option<IsCurrent<'_>>) {
     let Some(callee) = callee.filter(|_| call.state.answered && free) else {
         return;
     };
-    let legs = call.scene().legs;
+    let legs = call.context().legs;
     let (Some(one), Some(other)) = (legs.leg(caller), legs.leg(callee)) else {
         return;
     };

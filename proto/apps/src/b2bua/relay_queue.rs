@@ -163,7 +163,7 @@ pub(super) fn is_browser_leg(call: &mut Call<'_, Relayed>, leg: LegId) -> bool {
 
 /// Runs `act` on the inner `B2bua` and intercepts its commands.
 pub(super) fn with_inner(call: &mut Call<'_, Relayed>, act: impl FnOnce(&mut Call<'_, State>)) {
-    let (context, mut commands) = (call.scene(), Vec::new());
+    let (context, mut commands) = (call.context(), Vec::new());
     let state = &mut call.state.joined;
     act(&mut Call::new(context, state, &mut commands));
     intercept(call, commands);
@@ -238,7 +238,7 @@ fn execute_or_queue(
         Command::HangUp(_) => call.state.held.retain(|one| one.to != to),
         _ => {}
     }
-    call.tell(command);
+    call.push_command(command);
     None
 }
 
@@ -246,7 +246,7 @@ fn execute_or_queue(
 pub(super) fn release(call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
     while let Some(QueuedMessage { to, browser, what }) = call.state.held.front().cloned() {
         let at = usize::from(browser);
-        let leg = call.scene().legs.leg(to);
+        let leg = call.context().legs.leg(to);
         if leg.is_some_and(|leg| leg.ended().is_none()) {
             send(&mut call.at(to), at, what).map_err(|op| (at, op))?;
         }
@@ -306,7 +306,7 @@ fn side(call: &Call<'_, Relayed>) -> CallSide {
 /// Returns the SDP that we last sent on the other leg. It is empty while forks ring.
 fn sent_to_other<'a>(call: &Call<'a, Relayed>) -> &'a [u8] {
     let other = call.state.joined.other_leg(call.leg());
-    let other = other.and_then(|id| call.scene().legs.leg(id));
+    let other = other.and_then(|id| call.context().legs.leg(id));
     other.map_or(&[], |leg| &leg.dialog().session.local)
 }
 
@@ -377,7 +377,7 @@ pub(super) fn fail_first(call: &mut Call<'_, Relayed>, rejection: &Reply) -> boo
 
 /// Releases ACKs that wait for an SDP answer, using the previous SDP.
 fn ack_with_previous_sdp(call: &mut Call<'_, Relayed>) {
-    let legs = call.scene().legs.legs();
+    let legs = call.context().legs.legs();
     for (id, leg) in legs.filter(|(_, leg)| leg.awaits_answer()) {
         call.at(id).answer(leg.dialog().session.local.clone());
     }

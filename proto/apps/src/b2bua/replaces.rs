@@ -82,7 +82,7 @@ pub(super) fn start_lookup(
         return false;
     };
     // One of the tags is ours if the dialog belongs to a call of this cluster.
-    let call_of = |tag: &str| call.of_dialog(&name.call_id, tag);
+    let call_of = |tag: &str| call.call_of_dialog(&name.call_id, tag);
     let owner = call_of(&name.to_tag).or_else(|| call_of(&name.from_tag));
     let Some(owner) = owner.filter(|_| call.state.asked.len() < LOOKUPS_MAX) else {
         return false;
@@ -181,7 +181,7 @@ pub(super) fn direct_to_dialog(call: &Call<'_>, mut dial: Dial, invite: &Message
 }
 
 fn locate(call: &Call<'_>, name: DialogRef) -> Option<DialogLocation> {
-    let legs = call.scene().legs;
+    let legs = call.context().legs;
     let with_tag = |tag: &str| {
         legs.find(|leg| {
             leg.dialog().call_id == name.call_id && leg.dialog().local_tag.eq_ignore_ascii_case(tag)
@@ -194,7 +194,7 @@ fn locate(call: &Call<'_>, name: DialogRef) -> Option<DialogLocation> {
     let dialog = legs.leg(id)?.dialog();
     // Only the registrar can reach a UA on a connection. It resolves a GRUU that has no route.
     let is_registered = || {
-        call.scene()
+        call.context()
             .books
             .registered_target(&dialog.remote_target)
             .is_some()

@@ -56,6 +56,17 @@ pub(super) struct RouteResponse {
     pub(super) reason: Option<String>,
 }
 
+fn posted_headers(invite: &Message) -> Vec<(&str, &str)> {
+    let fields = invite.fields();
+    let fields = fields.filter(|field| !is_among(field.full_name(), &OMITTED_HEADERS));
+    let headers = fields.flat_map(|field| {
+        let compact = Some(field.name_text).filter(|name| *name != field.full_name());
+        let names = [field.full_name()].into_iter().chain(compact);
+        names.map(move |name| (name, field.value))
+    });
+    headers.collect()
+}
+
 /// Returns the task that posts `invite` to the routing webhook at `url`.
 #[must_use]
 pub fn task(
@@ -64,13 +75,6 @@ pub fn task(
     invite: &Message,
     (source, peer): (IpAddr, Option<&str>),
 ) -> Task {
-    let fields = invite.fields();
-    let fields = fields.filter(|field| !is_among(field.full_name(), &OMITTED_HEADERS));
-    let headers = fields.flat_map(|field| {
-        let compact = Some(field.name_text).filter(|name| *name != field.full_name());
-        let names = [field.full_name()].into_iter().chain(compact);
-        names.map(move |name| (name, field.value))
-    });
     let query = RouteQuery {
         method: invite.method().as_str(),
         uri: invite.request_uri(),
@@ -79,7 +83,7 @@ pub fn task(
         call_id: invite.call_id(),
         source,
         peer,
-        headers: headers.collect(),
+        headers: posted_headers(invite),
     };
     Task::post(url, &query).timeout(timeout)
 }
@@ -107,6 +111,16 @@ pub(super) fn parse_response(outcome: TaskOutcome) -> Result<RouteResponse, Stri
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn compact_header_is_listed_under_both_names() {
+        let invite = "INVITE sip:b@c SIP/2.0\r\nv: SIP/2.0/UDP a;branch=z9hG4bK1\r\n\
+                      f: <sip:a@a>;tag=1\r\nt: <sip:b@c>\r\ni: 1\r\nCSeq: 1 INVITE\r\n\
+                      Max-Forwards: 70\r\ns: sales\r\nX-A: 1\r\n\r\n";
+        let invite = Message::parse(invite.into()).unwrap();
+        let expected = [("Subject", "sales"), ("s", "sales"), ("X-A", "1")];
+        assert!(posted_headers(&invite).ends_with(&expected));
+    }
 
     #[test]
     fn target_with_an_empty_user_is_invalid() {

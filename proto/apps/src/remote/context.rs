@@ -107,7 +107,7 @@ impl EventContext<'_> {
     }
 
     fn warn_if_unencrypted(&mut self, event: &Event) {
-        let leg = self.call.scene().legs.leg(self.call.leg());
+        let leg = self.call.context().legs.leg(self.call.leg());
         if self.settings.media && leg.is_some_and(|leg| drops_encryption(leg.dialog(), event)) {
             let message = "an endpoint turned off media encryption on its leg";
             self.legs()
@@ -277,11 +277,11 @@ impl EventContext<'_> {
             self.on_media_event(&event);
         } else if let Ok(signal) = serde_json::from_slice(body) {
             if !self.state.streams.on_signal(signal) {
-                self.call.refuse_signal(SignalRejection::Forbidden);
+                self.call.reject_signal(SignalRejection::Forbidden);
             }
         } else if let Ok(signal) = serde_json::from_slice::<RemoteSignal>(body) {
             if signal.app != self.settings.name || signal.signal_id.len() > SIGNAL_ID_MAX {
-                return self.call.refuse_signal(SignalRejection::Forbidden);
+                return self.call.reject_signal(SignalRejection::Forbidden);
             }
             self.queue_signal(Some(&signal.signal_id), &signal.body);
         } else {
@@ -301,7 +301,7 @@ impl EventContext<'_> {
             None => inbox.try_push(entry),
         };
         if !is_queued {
-            self.call.refuse_signal(SignalRejection::Full);
+            self.call.reject_signal(SignalRejection::Full);
         }
     }
 
@@ -479,7 +479,7 @@ impl EventContext<'_> {
     /// Reports an invalid response to the node, which adds the URL and the start of the body.
     fn report_invalid(&mut self, reason: &str) {
         let reason = self.state.events.mask(reason);
-        self.call.tell(CoreCommand::InvalidResponse(reason));
+        self.call.push_command(CoreCommand::InvalidResponse(reason));
     }
 
     fn on_invalid_response(&mut self, reason: &str) {

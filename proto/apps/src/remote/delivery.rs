@@ -137,7 +137,7 @@ impl EventQueue {
         let (salt, now) = (u64::from(cdr.events) * 2, ms(call.age()));
         self.in_flight = Some(InFlightEvent {
             event,
-            id: [salt, salt + 1].map(|salt| call.draw(salt)),
+            id: [salt, salt + 1].map(|salt| call.random(salt)),
 
             slow: Some(now + SLOW_AFTER),
             patience: Some(now + ms(settings.patience)),

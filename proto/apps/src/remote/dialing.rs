@@ -135,7 +135,7 @@ impl Dialing {
         let Some(callee) = Callee::of(&self.target) else {
             return self.add_fork(engine.new_line(), None);
         };
-        call.find_phones(callee.user);
+        call.look_up_bindings(callee.user);
         self.lookup = Some(BindingLookup {
             poll: now + POLL_INTERVAL,
             until: now + self.ring_ms,
@@ -215,7 +215,7 @@ impl Dialing {
             }
             (Some(lookup), Some(callee)) if lookup.poll <= now => {
                 lookup.poll = now + POLL_INTERVAL;
-                call.find_phones(callee.user);
+                call.look_up_bindings(callee.user);
             }
             _ => {}
         }

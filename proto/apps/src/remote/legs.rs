@@ -75,7 +75,7 @@ impl<'a> Legs<'a> {
     pub(super) fn warn(&mut self, reason: &str, message: &str) {
         self.log_warning(reason, message);
         let text = format!("{message}: {}", self.events.mask(reason));
-        self.call.tell(callring_app::Command::Warning(text));
+        self.call.push_command(callring_app::Command::Warning(text));
     }
 
     /// Warns if an answered callee has waited long for the prompt of this party.
@@ -200,8 +200,8 @@ impl<'a> Legs<'a> {
     pub(super) fn reconcile_requests(&mut self) {
         for party in self.parties.iter_mut().filter(|one| one.is_media_ready()) {
             for one in &mut party.pending {
-                let leg = party.leg.and_then(|leg| self.call.scene().legs.leg(leg));
-                let is_sent = leg.is_some_and(|leg| leg.has_asked(one.mark));
+                let leg = party.leg.and_then(|leg| self.call.context().legs.leg(leg));
+                let is_sent = leg.is_some_and(|leg| leg.has_labelled_request(one.mark));
                 one.handed.take_if(|_| is_sent);
                 if let (Some(leg), Some(request)) = (party.leg, one.unsent.take()) {
                     let (method, headers, body) = one.handed.insert(request).clone();
@@ -453,7 +453,7 @@ impl<'a> Legs<'a> {
         {
             // RFC 3261 14.1. A UA that has lost its connection is retried for as long as its leg
             // lasts.
-            negotiation.pause = Some(self.now + 500 + self.call.draw(0) % 1_500);
+            negotiation.pause = Some(self.now + 500 + self.call.random(0) % 1_500);
         } else {
             let message = "cannot set up audio with an endpoint; hanging up its leg";
             self.warn("the endpoint rejected every SDP offer", message);
@@ -470,7 +470,10 @@ impl<'a> Legs<'a> {
             };
             party.sdp.on_adopted(leg);
             for one in &mut party.pending {
-                let lost = one.handed.take().filter(|_| !leg.has_asked(one.mark));
+                let lost = one
+                    .handed
+                    .take()
+                    .filter(|_| !leg.has_labelled_request(one.mark));
                 one.unsent = one.unsent.take().or(lost);
             }
             if let Some(request) = party.sdp.request {
@@ -480,7 +483,7 @@ impl<'a> Legs<'a> {
     }
 
     pub(super) fn leg(&self, at: usize) -> Option<&'a Leg> {
-        self.call.scene().legs.leg(self.parties[at].leg?)
+        self.call.context().legs.leg(self.parties[at].leg?)
     }
 
     pub(super) fn session(&self, at: usize) -> Option<&'a Session> {

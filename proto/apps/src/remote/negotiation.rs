@@ -77,7 +77,7 @@ impl Negotiation {
 
     /// After a takeover, requeues an offer that the previous owner had not sent.
     pub(super) fn on_adopted(&mut self, leg: &Leg) {
-        self.mark.take_if(|mark| !leg.has_asked(*mark));
+        self.mark.take_if(|mark| !leg.has_labelled_request(*mark));
         self.is_unacked &= leg.is_unacked();
     }
 }

@@ -104,7 +104,7 @@ pub(super) fn end(legs: &mut Legs<'_>, at: usize, why: &str, error: Option<&str>
         _ => error.unwrap_or("the application has stopped it"),
     };
     let text = format!("ended the stream of {}: {cause}", party.name());
-    legs.call.tell(Command::StreamChanged(text));
+    legs.call.push_command(Command::StreamChanged(text));
 }
 
 /// A stream that a host has, or will have after the step in progress.
@@ -253,7 +253,7 @@ impl OpenStream {
             };
             let (leg, member, url) = (party.name(), &status.member, &status.url);
             let text = format!("{verb} the stream of {leg} from {member} to {url}{cause}");
-            legs.call.tell(Command::StreamChanged(text));
+            legs.call.push_command(Command::StreamChanged(text));
         }
         match (&status.phase, &mut party.ext.stream) {
             (StreamPhase::Closed, _) => end(legs, at, "closed", None),

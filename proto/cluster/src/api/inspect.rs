@@ -100,7 +100,7 @@ pub struct TableSizes {
 impl<H> Cluster<H> {
     /// Returns the local status of the record of `key`.
     #[must_use]
-    pub fn holding(&self, key: CallId) -> Option<RecordStatus> {
+    pub fn record_status(&self, key: CallId) -> Option<RecordStatus> {
         let entry = self.records.get(key)?;
         let record = entry.record()?;
         let owned = self.records.owned(key);
@@ -126,7 +126,7 @@ impl<H> Cluster<H> {
 
     /// Returns the sizes of the tables.
     #[must_use]
-    pub fn kept(&self) -> TableSizes {
+    pub fn table_sizes(&self) -> TableSizes {
         let all = self.records.iter().count();
         let bare = |(_, entry): &(CallId, &RecordEntry<H>)| matches!(entry.role, Role::None);
         let bare = self.records.iter().filter(bare).count();
@@ -252,13 +252,13 @@ impl<H> Cluster<H> {
 
     /// Returns the number of outputs held for all calls.
     #[must_use]
-    pub fn held_in_all(&self) -> usize {
+    pub fn held_total(&self) -> usize {
         self.cx.held
     }
 
     /// Returns whether a replica's owner is absent and this member is its successor.
     #[must_use]
-    pub fn is_orphan_of_ours(&self, key: CallId) -> bool {
+    pub fn is_successor_of(&self, key: CallId) -> bool {
         self.records.is_successor(key, &self.cx)
     }
 
@@ -272,7 +272,7 @@ impl<H> Cluster<H> {
 
     /// Returns whether another member could replicate this member's calls and take them over.
     #[must_use]
-    pub fn has_heirs(&self) -> bool {
+    pub fn has_successors(&self) -> bool {
         let mut members = self.cx.view().live();
         self.cx.policy.copies > 1
             && members.any(|info| info.id != self.cx.me() && info.takes_calls())
@@ -286,7 +286,7 @@ impl<H> Cluster<H> {
 
     /// Returns whether this member is in the grace period after a stall or isolation.
     #[must_use]
-    pub fn is_in_doubt(&self) -> bool {
+    pub fn is_in_grace_period(&self) -> bool {
         self.cx.detector.is_in_grace_period()
     }
 
@@ -324,7 +324,7 @@ impl<H> Cluster<H> {
     }
 
     /// Pings a member, so that [`Cluster::reachable`] soon reflects a failure.
-    pub fn sound(&mut self, node: NodeId, key: CallId, now: Instant) {
+    pub fn ping(&mut self, node: NodeId, key: CallId, now: Instant) {
         let member = self.reachable(node, Some(key));
         if let Some(member) = member.filter(|member| *member != self.cx.me()) {
             self.cx.probe(member, key, now);

@@ -14,8 +14,8 @@ use callring_base::limits::T1_X64;
 use callring_base::time::{Duration, Instant};
 
 impl<H> Cluster<H> {
-    /// Registers a new local call. It has no replicas until its first [`Cluster::changed`].
-    pub fn born(&mut self, key: CallId, now: Instant) {
+    /// Registers a new local call. It has no replicas until its first [`Cluster::replicate`].
+    pub fn register_call(&mut self, key: CallId, now: Instant) {
         let ballot = Ballot {
             epoch: 1,
             owner: self.cx.me(),
@@ -27,7 +27,7 @@ impl<H> Cluster<H> {
     }
 
     /// Replicates a new `state` of the call. Outputs held afterwards wait for this version.
-    pub fn changed(&mut self, key: CallId, state: Bytes, end: Ending, now: Instant) {
+    pub fn replicate(&mut self, key: CallId, state: Bytes, end: Ending, now: Instant) {
         if let Some(owned) = self.records.owned_mut(key) {
             owned.change(&mut self.cx, state, end, now);
             self.run_pending(now);
@@ -48,21 +48,21 @@ impl<H> Cluster<H> {
 
     /// Replicates the current version without delay. Use it when sending an output that does not
     /// wait at the gate.
-    pub fn tell_soon(&mut self, key: CallId) {
+    pub fn replicate_now(&mut self, key: CallId) {
         if let Some(owned) = self.records.owned(key) {
             owned.expedite(&mut self.cx);
         }
     }
 
     /// Restarts the purge timer of an ended call that still has something to send.
-    pub fn put_off_purge(&mut self, key: CallId, now: Instant) {
+    pub fn postpone_purge(&mut self, key: CallId, now: Instant) {
         if let Some(owned) = self.records.owned_mut(key) {
             owned.ended_at = owned.ended_at.map(|at| at.max(now));
         }
     }
 
     /// Keeps the tombstone of an ended call as if it had ended at `then` (rule 30).
-    pub fn keep_end(&mut self, key: CallId, then: Instant, now: Instant) {
+    pub fn keep_tombstone(&mut self, key: CallId, then: Instant, now: Instant) {
         let owned = self.records.owned_mut(key);
         if let Some(at) = owned.and_then(|owned| owned.ended_at.as_mut()) {
             let purge = ClusterTimer::Purge(key);
@@ -80,7 +80,7 @@ impl<H> Cluster<H> {
     }
 
     /// Enables or disables [`Effect::Outbid`].
-    pub fn tell_outbid(&mut self, wanted: bool) {
+    pub fn report_superseded(&mut self, wanted: bool) {
         self.cx.reports_superseded = wanted;
     }
 
@@ -111,7 +111,7 @@ impl<H> Cluster<H> {
 
     /// Returns the committed version, and the replicas that have acknowledged it.
     #[must_use]
-    pub fn witnesses(&self, key: CallId) -> (Version, Members) {
+    pub fn acknowledgements(&self, key: CallId) -> (Version, Members) {
         let Some(owned) = self.records.owned(key) else {
             return (0, Members::new());
         };
@@ -141,7 +141,7 @@ impl<H> Cluster<H> {
 
     /// Returns whether the call is unreplicated only because no other member was available.
     #[must_use]
-    pub fn is_unshared(&self, key: CallId) -> bool {
+    pub fn is_unreplicated(&self, key: CallId) -> bool {
         self.records.owned(key).is_some_and(OwnedCall::is_unshared)
     }
 
@@ -155,7 +155,7 @@ impl<H> Cluster<H> {
     // ---- calls that are hibernated, or unreplicated because this member is alone ----
 
     /// Stores a new serialisation of an unchanged call, without replicating it.
-    pub fn keep_state(&mut self, key: CallId, state: Bytes, now: Instant) {
+    pub fn store_state(&mut self, key: CallId, state: Bytes, now: Instant) {
         if let Some(owned) = self.records.owned_mut(key) {
             owned.keep_state(state, now);
         }
@@ -171,13 +171,13 @@ impl<H> Cluster<H> {
 
     /// Returns whether there is neither another member nor a store to replicate to.
     #[must_use]
-    pub fn is_lonely(&self) -> bool {
+    pub fn has_no_replica_target(&self) -> bool {
         self.cx.topology.alone_since().is_some() && self.records.unstored.is_none()
     }
 
     /// Notes that the call needs replicas but no member is available. Once one is,
     /// [`Effect::Expose`] requests the record, unless `end` has ended the call.
-    pub fn stands_unshared(&mut self, key: CallId, end: Ending) {
+    pub fn mark_unreplicated(&mut self, key: CallId, end: Ending) {
         if let Some(owned) = self.records.owned_mut(key) {
             owned.mark_unshared(end, self.cx.policy.copies);
         }

@@ -9,7 +9,7 @@ use callring_base::time::{Duration, Instant};
 
 impl<H> Cluster<H> {
     /// Routes `message` to the owner of `key`. `hint` is the owner named in the message's locator.
-    pub fn bring(&mut self, key: CallId, hint: Option<u16>, message: RelayPayload, now: Instant) {
+    pub fn route(&mut self, key: CallId, hint: Option<u16>, message: RelayPayload, now: Instant) {
         let hint = hint.and_then(|hint| self.cx.view().by_hint(hint));
         let routed = RoutedMessage::local(message, true, now);
         if key.is_name() {
@@ -35,7 +35,7 @@ impl<H> Cluster<H> {
     }
 
     /// Routes `message` to the owner of `key`, whose ballot is at least `ballot`.
-    pub fn bring_to(&mut self, key: CallId, ballot: Ballot, message: RelayPayload, now: Instant) {
+    pub fn route_to(&mut self, key: CallId, ballot: Ballot, message: RelayPayload, now: Instant) {
         let routed = RoutedMessage::local(message, true, now);
         self.lookups().route_later(key, vec![routed], ballot, now);
         self.run_pending(now);
@@ -43,7 +43,7 @@ impl<H> Cluster<H> {
 
     /// Drops the queued messages for `key` that match `is_answered`, so that they are not resent if
     /// the owner fails.
-    pub fn answered(&mut self, key: CallId, is_answered: impl Fn(&RelayPayload) -> bool) {
+    pub fn drop_answered(&mut self, key: CallId, is_answered: impl Fn(&RelayPayload) -> bool) {
         self.lookups.drop_messages(key, is_answered);
     }
 
@@ -66,9 +66,9 @@ impl<H> Cluster<H> {
 
     /// Claims an originated call for which the lookup of `order` found nothing. The call starts
     /// here unless a member has its record (rule 30).
-    pub fn claim_ordered(&mut self, key: CallId, order: RelayPayload, now: Instant) {
+    pub fn claim_originated(&mut self, key: CallId, order: RelayPayload, now: Instant) {
         if self.records.has_role(key) {
-            return self.bring(key, None, order, now);
+            return self.route(key, None, order, now);
         }
         let spent = self.records.mark(key).map_or(0, |(ballot, _)| ballot.epoch);
         let entry = self.records.entry(key, now);
@@ -81,7 +81,7 @@ impl<H> Cluster<H> {
 
     /// Returns whether this member is first at the record's ring position and lacks the record.
     #[must_use]
-    pub fn misses(&self, key: CallId) -> bool {
+    pub fn lacks_record(&self, key: CallId) -> bool {
         self.record(key).is_none() && self.cx.first_at(key, &[]) == Some(self.cx.me())
     }
 

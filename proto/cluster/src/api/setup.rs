@@ -16,13 +16,13 @@ impl<H> Cluster<H> {
 
     /// Reserves the INVITE transaction of a new local call. Nothing that carries the call's To tag
     /// may be sent until [`Effect::Judged`] reports the result.
-    pub fn post_birth(&mut self, reservation: Reservation, now: Instant) {
+    pub fn reserve_invite(&mut self, reservation: Reservation, now: Instant) {
         self.setup().reserve(reservation, now);
         self.run_pending(now);
     }
 
     /// Reports the outcome of the INVITE transaction of an owned call to its arbiters.
-    pub fn settle_birth(&mut self, key: CallId, outcome: InviteOutcome, now: Instant) {
+    pub fn report_invite_outcome(&mut self, key: CallId, outcome: InviteOutcome, now: Instant) {
         self.setup().report_outcome(key, outcome, now);
         self.run_pending(now);
     }
@@ -40,20 +40,20 @@ impl<H> Cluster<H> {
 
     /// Returns whether another member is an arbiter for `position`.
     #[must_use]
-    pub fn has_other_holders(&self, position: u64) -> bool {
+    pub fn has_other_arbiters(&self, position: u64) -> bool {
         let holders = self.cx.holders(position);
         holders.iter().any(|member| *member != self.cx.me())
     }
 
     /// Returns the call and owner of a transaction, if they are known locally.
     #[must_use]
-    pub fn birth_of(&self, transaction: u128) -> Option<(CallId, MemberId)> {
+    pub fn reservation_of(&self, transaction: u128) -> Option<(CallId, MemberId)> {
         self.setup.call_of(transaction)
     }
 
     /// Returns the number of reservations held here.
     #[must_use]
-    pub fn births_held(&self) -> u64 {
+    pub fn reservation_count(&self) -> u64 {
         self.setup.table.len() as u64
     }
 
@@ -105,7 +105,7 @@ impl<H> Cluster<H> {
 
     /// Forwards a message that belongs to a request already submitted to `to`, or a response to
     /// a request that `to` sent outside a call.
-    pub fn pass_on(&mut self, position: u64, to: MemberId, submit: Submit) {
+    pub fn forward_submitted(&mut self, position: u64, to: MemberId, submit: Submit) {
         self.cx.send(to, key_at(position), Frame::Submit(submit));
     }
 
@@ -125,7 +125,7 @@ impl<H> Cluster<H> {
     }
 
     /// Routes an INVITE to the owner of its transaction, and keeps it for resubmission.
-    pub fn bring_invite(
+    pub fn route_invite(
         &mut self,
         transaction: u128,
         call: (CallId, MemberId),
@@ -137,13 +137,13 @@ impl<H> Cluster<H> {
     }
 
     /// Drops the kept request of a transaction whose final response has been forwarded.
-    pub fn kept_answered(&mut self, transaction: u128) {
+    pub fn drop_kept_request(&mut self, transaction: u128) {
         self.setup.kept.remove(transaction);
     }
 
-    /// Like [`Cluster::bring`], for a message whose owner is known and which may start a new call
+    /// Like [`Cluster::route`], for a message whose owner is known and which may start a new call
     /// if this one is lost.
-    pub fn bring_towards(
+    pub fn route_towards(
         &mut self,
         key: CallId,
         owner: MemberId,
@@ -156,7 +156,13 @@ impl<H> Cluster<H> {
 
     /// Routes a request to the owner of its INVITE transaction. Emits [`Effect::Nowhere`] if no
     /// arbiter holds a reservation for it.
-    pub fn seek(&mut self, position: u64, transaction: u128, message: RelayPayload, now: Instant) {
+    pub fn route_by_transaction(
+        &mut self,
+        position: u64,
+        transaction: u128,
+        message: RelayPayload,
+        now: Instant,
+    ) {
         self.setup()
             .route_by_transaction(position, transaction, message, now);
         self.run_pending(now);
@@ -164,7 +170,7 @@ impl<H> Cluster<H> {
 
     /// Returns whether this transaction needs a query while more than half of the query budget is
     /// used.
-    pub fn seeks_much(&mut self, transaction: u128, now: Instant) -> bool {
+    pub fn is_lookup_limited(&mut self, transaction: u128, now: Instant) -> bool {
         self.setup.queries.tokens.is_half_spent(now) && self.setup.call_of(transaction).is_none()
     }
 }

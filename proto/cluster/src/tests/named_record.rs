@@ -128,7 +128,7 @@ impl World {
         let mut content = read(&state);
         if content.get(&ua) < Some(&number) {
             content.insert(ua, number);
-            cluster.changed(key, write(&content), Ending::No, now);
+            cluster.replicate(key, write(&content), Ending::No, now);
         }
 
         let steps = content.iter().map(|(ua, nth)| step_of(*ua, *nth));
@@ -262,7 +262,7 @@ fn concurrent_creation_yields_one_record() {
             world.nodes[owner].member, first,
             "the first member at the position owns it"
         );
-        let routes = (0..4).map(|nth| world.cluster(nth).kept().lookups);
+        let routes = (0..4).map(|nth| world.cluster(nth).table_sizes().lookups);
         assert_eq!(routes.sum::<usize>(), 0, "no route is cached: seed {seed}");
     }
 }
@@ -292,7 +292,7 @@ fn claim_retransmissions_back_off_under_load() {
         assert_eq!(cluster.is_congested(), nth >= 512);
         let position = u64::MAX / 10_000 * nth;
         let key = CallId { position, ..NAME };
-        cluster.bring(key, None, message(key, nth, me), now);
+        cluster.route(key, None, message(key, nth, me), now);
     }
     let mut sent = 0;
     for now in (0..100).map(|nth| now + MS * 10 * nth) {

@@ -62,7 +62,9 @@ fn record_ages_on_a_delayed_link() {
 fn record_ages_while_its_owner_is_paused() {
     let (mut world, _) = with_call(2, 2, AckPolicy::One);
     let (written, now) = (world.now, world.node_now(0));
-    world.cluster(0).changed(KEY, "new".into(), Ending::No, now);
+    world
+        .cluster(0)
+        .replicate(KEY, "new".into(), Ending::No, now);
     world.pause(0, SECOND * 3);
     world.run_for(SECOND * 4);
     assert_eq!(record_at(&mut world, 1).state, "new");

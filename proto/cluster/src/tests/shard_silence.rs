@@ -152,7 +152,7 @@ fn calls_of_each_abandoned_shard_are_adopted() {
             }
             if ms == LEFT {
                 assert_eq!(cluster.cx.detector.silent().count(), 0);
-                cluster.on_left(member.node, at(ms));
+                cluster.on_failure_hint(member.node, at(ms));
             }
             cluster.on_timeout(at(ms));
             while cluster.poll_effect(at(ms)).is_some() {}

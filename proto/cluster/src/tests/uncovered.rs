@@ -59,7 +59,7 @@ fn a_call_in_set_up_is_not_uncovered() {
         ..KEY
     };
     let cluster = world.cluster(0);
-    cluster.born(other, Instant::START);
+    cluster.register_call(other, Instant::START);
     let gauges = cluster.gauges();
     assert_eq!((gauges.owned, gauges.in_setup, gauges.uncovered), (2, 1, 0));
 }

@@ -337,7 +337,7 @@ impl World {
             }
             Event::Message(key, step, hint) => {
                 let message = message(key, step, node.member);
-                cluster.bring(key, hint, message, now);
+                cluster.route(key, hint, message, now);
                 self.note(Some(key), || format!("node{nth}: routes step {step:x}"));
             }
         }
@@ -452,7 +452,7 @@ impl World {
             } else {
                 Ending::No
             };
-            cluster.changed(key, log.to_bytes(), end, now);
+            cluster.replicate(key, log.to_bytes(), end, now);
         }
         let ballot = own_ballot(cluster, key);
         let output = TestOutput {
@@ -471,7 +471,7 @@ impl World {
         let Some(cluster) = node.cluster.as_mut().filter(|_| !node.paused) else {
             return;
         };
-        cluster.born(key, now);
+        cluster.register_call(key, now);
         node.logs.insert(key, Log::default());
         self.note(Some(key), || format!("node{nth}: starts the call"));
         self.perform(nth, key, step);

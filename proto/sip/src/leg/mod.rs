@@ -178,12 +178,16 @@ impl Leg {
         Ok(leg)
     }
 
-    /// Like [`Leg::outgoing`], but the INVITE waits until [`Leg::goes`] supplies the resolved
+    /// Like [`Leg::outgoing`], but the INVITE waits until [`Leg::set_targets`] supplies the resolved
     /// targets. `flow` is the flow of the party that requested the leg.
     ///
     /// # Errors
     /// [`CallError::Write`] if the target is invalid.
-    pub fn seeking(dial: &Dial, names: [&str; 2], flow: &Flow) -> Result<Self, CallError> {
+    pub fn outgoing_unresolved(
+        dial: &Dial,
+        names: [&str; 2],
+        flow: &Flow,
+    ) -> Result<Self, CallError> {
         let mut leg = Self::unsent(dial, names, flow)?;
         if let Some(dialing) = leg.origin.dialing_mut() {
             dialing.await_resolution(PendingRequest::first(dial));
@@ -308,7 +312,7 @@ impl Leg {
             self.subscriptions.next_deadline(),
             self.auth_retries.next_deadline(),
             self.caller_deadline(),
-            self.wants_way_back(),
+            self.next_reconnect_at(),
         ];
         all.into_iter().fold(None, earliest)
     }
@@ -316,7 +320,7 @@ impl Leg {
     /// Fires all timers that are due.
     pub fn on_timeout(&mut self, now: Instant) {
         self.servers.on_timeout(now, &mut self.out);
-        let lost_flow = self.dialog.flow.id().filter(|_| self.is_stranded());
+        let lost_flow = self.dialog.flow.id().filter(|_| self.is_disconnected());
         let waiting = (lost_flow, self.ended().is_some());
         for id in self.clients.on_timeout(waiting, now, &mut self.out) {
             self.on_request_done(id, None, now);
@@ -464,7 +468,7 @@ impl Leg {
             self.dialog.on_unknown(&method, response);
         }
         // A timeout without a connection does not end the dialog (FLOWS.md F4.4).
-        let failed = status == 481 || status == 408 && !self.is_stranded();
+        let failed = status == 481 || status == 408 && !self.is_disconnected();
         // The failure of a subscription does not end the call in its dialog (RFC 5057 5.1).
         let is_event = matches!(method, Method::Notify | Method::Subscribe);
         self.out.report(Event::Response {
@@ -576,13 +580,13 @@ impl Leg {
     /// Whether the peer ended the leg or responded to our BYE. Not in the leg's snapshot, because
     /// the record has its own flag.
     #[must_use]
-    pub fn is_end_shared(&self) -> bool {
+    pub fn is_end_confirmed(&self) -> bool {
         matches!(&self.lifecycle, Lifecycle::Ended(end) if end.known_to_peer)
     }
 
     /// Whether the leg has ended and all its transactions and subscriptions have terminated.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn is_terminated(&self) -> bool {
         let quiet = self.servers.is_empty() && self.clients.is_empty();
         self.ended().is_some()
             && quiet
@@ -592,7 +596,7 @@ impl Leg {
 
     /// Whether the leg has no undrained effects or changes.
     #[must_use]
-    pub fn is_silent(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         self.out.is_drained()
     }
 
@@ -620,10 +624,10 @@ impl Leg {
     /// the next message. Retransmissions still find their transactions in the snapshot. The shard
     /// decides when to hibernate a call.
     #[must_use]
-    pub fn is_at_rest(&self) -> bool {
+    pub fn is_quiescent(&self) -> bool {
         self.dialog.stage != DialogState::Early
-            && self.wants_way_back().is_none()
-            && self.is_silent()
+            && self.next_reconnect_at().is_none()
+            && self.is_drained()
             && self.lifecycle.up().is_none_or(ActiveState::is_idle)
             && self.subscriptions.is_quiet()
             && self.origin.is_settled()
@@ -637,17 +641,17 @@ impl Leg {
     /// Whether the leg can be dropped because all retransmissions can be answered statelessly: it
     /// has ended, and only an accepted INVITE or a BYE with a plain 200 remains.
     #[must_use]
-    pub fn is_forgettable(&self) -> bool {
+    pub fn can_be_dropped(&self) -> bool {
         // Every retransmitted response to our INVITE needs an ACK.
         let ours = |one: &ClientTx| one.method != Method::Invite;
         let known = self.servers.only_invite_or_bye() && self.clients.iter().all(ours);
-        self.ended().is_some() && self.is_at_rest() && known && self.subscriptions.is_idle()
+        self.ended().is_some() && self.is_quiescent() && known && self.subscriptions.is_idle()
     }
 
     /// Whether the peer has sent a BYE or responded to ours, and nothing else remains to be sent.
     pub(crate) fn has_completed_bye(&self) -> bool {
         matches!(self.ended(), Some(EndCause::PeerBye | EndCause::OwnBye))
-            && self.is_end_shared()
+            && self.is_end_confirmed()
             && self.subscriptions.is_idle()
             && self.auth_retries.is_empty()
             && !self.clients.has_unsent_ack()
@@ -714,7 +718,7 @@ impl Leg {
 
     /// Whether it has the server transaction `key`.
     #[must_use]
-    pub fn has(&self, key: &TransactionKey) -> bool {
+    pub fn has_server_transaction(&self, key: &TransactionKey) -> bool {
         self.servers.has(key)
     }
 
@@ -810,7 +814,7 @@ impl Leg {
 
     /// Whether a client transaction with this application label exists.
     #[must_use]
-    pub fn has_asked(&self, mark: u32) -> bool {
+    pub fn has_labelled_request(&self, mark: u32) -> bool {
         self.clients.iter().any(|client| client.mark == mark)
     }
 
@@ -822,7 +826,7 @@ impl Leg {
 
     /// Whether a response matches one of this leg's client transactions.
     #[must_use]
-    pub fn awaits(&self, response: &Message) -> bool {
+    pub fn matches_response(&self, response: &Message) -> bool {
         let branch = response.branch().unwrap_or_default();
         let key = ClientKey::new(branch, response.method().as_str());
         let success = matches!(response.status(), Some(200..=299));
@@ -839,13 +843,13 @@ impl Leg {
     ///
     /// # Errors
     /// [`CallError`] if it cannot be built.
-    pub fn again(&mut self, pending: &PendingRequest, egress: Egress) -> Result<(), CallError> {
+    pub fn reissue(&mut self, pending: &PendingRequest, egress: Egress) -> Result<(), CallError> {
         self.writer().reissue(pending, egress)
     }
 
     /// Cancels the re-INVITE labelled `mark` as soon as it has a provisional response (RFC 3261
     /// 9.1).
-    pub fn take_back(&mut self, mark: u32) {
+    pub fn cancel_request(&mut self, mark: u32) {
         self.clients.request_cancel(mark);
         let headers = self.lifecycle.cancel_headers();
         self.clients.cancel_marked(headers, &mut self.out);
@@ -868,13 +872,13 @@ impl Leg {
 
     /// Whether a retry with credentials is due.
     #[must_use]
-    pub fn owes_proof(&self, now: Instant) -> bool {
+    pub fn owes_auth_retry(&self, now: Instant) -> bool {
         let at = self.auth_retries.next_deadline();
         at.is_some_and(|at| at <= now)
     }
 
     /// Postpones the next retry with credentials.
-    pub fn delay_proof(&mut self, until: Instant) {
+    pub fn delay_auth_retry(&mut self, until: Instant) {
         self.auth_retries.delay(until);
     }
 
@@ -883,11 +887,11 @@ impl Leg {
     /// # Errors
     /// [`CallError`] if it cannot be built. The application then gets a response event without a
     /// message.
-    pub fn send_proof(&mut self, egress: Egress) -> Result<(), CallError> {
+    pub fn send_auth_retry(&mut self, egress: Egress) -> Result<(), CallError> {
         let Some(pending) = self.auth_retries.take() else {
             return Ok(());
         };
-        self.again(&pending, egress).inspect_err(|_| {
+        self.reissue(&pending, egress).inspect_err(|_| {
             if let Some((mark, method)) = pending.reported_as() {
                 self.out.report_timeout(mark, method);
             }
@@ -940,7 +944,7 @@ impl Leg {
     /// flow.
     #[must_use]
     pub fn owes_ack(&self) -> bool {
-        !self.answer.is_awaited() && !self.is_turning() && self.clients.owe_ack()
+        !self.answer.is_awaited() && !self.awaits_next_hop() && self.clients.owe_ack()
     }
 
     /// Queues the ACKs that are due, on the given flow or else on that of their INVITEs.
@@ -958,20 +962,20 @@ impl Leg {
 impl Leg {
     /// Whether this is an outgoing leg.
     #[must_use]
-    pub fn is_ours(&self) -> bool {
+    pub fn is_outgoing(&self) -> bool {
         self.origin.dialing().is_some()
     }
 
     /// Whether this is an outgoing leg that has received a 2xx.
     #[must_use]
-    pub fn is_picked_up(&self) -> bool {
+    pub fn has_received_2xx(&self) -> bool {
         self.origin.dialing().is_some_and(|one| one.answered)
     }
 
     /// Whether this is an outgoing leg that ended without a 2xx.
     #[must_use]
-    pub fn is_lost(&self) -> bool {
-        self.ended().is_some() && self.is_ours() && !self.is_picked_up()
+    pub fn has_dial_failed(&self) -> bool {
+        self.ended().is_some() && self.is_outgoing() && !self.has_received_2xx()
     }
 
     /// Whether our initial INVITE has no final response yet.
@@ -989,7 +993,7 @@ impl Leg {
     /// The Via transport and sent-by of the pending initial INVITE, which is where its responses
     /// go.
     #[must_use]
-    pub fn answered_at(&self) -> Option<(String, String)> {
+    pub fn response_address(&self) -> Option<(String, String)> {
         let invite = self.clients.open_dial()?.message()?;
         let (protocol, rest) = invite.header(HeaderName::Via)?.split_once(' ')?;
         let transport = protocol.rsplit('/').next()?;
@@ -1027,7 +1031,7 @@ impl Leg {
 
     /// Whether the unsent INVITE needs a new CSeq number.
     #[must_use]
-    pub fn wants_number(&self) -> bool {
+    pub fn needs_new_cseq(&self) -> bool {
         self.origin.dialing().is_some_and(DialState::needs_new_cseq)
     }
 
@@ -1061,12 +1065,12 @@ impl Leg {
             self.dialog.flow = egress.flow.clone();
         }
         self.clients.retire_dial();
-        let sent = self.again(&pending, egress);
+        let sent = self.reissue(&pending, egress);
         sent.inspect_err(|_| self.end(EndCause::Rejected))
     }
 
     /// Ends an early leg because another fork answered or the INVITE was rejected.
-    pub fn leave(&mut self, cause: EndCause) {
+    pub fn end_early_fork(&mut self, cause: EndCause) {
         if self.dialog.stage == DialogState::Early {
             self.end(cause);
             self.clients.remove_if(ClientTx::is_dial);
@@ -1074,7 +1078,7 @@ impl Leg {
     }
 
     /// Marks this fork as cancelled, because another fork of the INVITE was.
-    pub fn is_taken_back(&mut self) {
+    pub fn mark_cancelled(&mut self) {
         if let Some(dialing) = self.origin.dialing_mut()
             && !dialing.is_cancelled()
         {
@@ -1085,14 +1089,14 @@ impl Leg {
 
     /// Takes the INVITE's deadline from an ended fork. One fork holds the timer for all, so another
     /// must take it over.
-    pub fn take_dial_clock(&mut self) -> Option<Instant> {
+    pub fn take_invite_deadline(&mut self) -> Option<Instant> {
         self.ended()?;
         self.origin.dialing_mut()?.deadline_mut()?.take()
     }
 
-    /// Accepts a deadline from another fork's [`Leg::take_dial_clock`]. Returns false if this leg
+    /// Accepts a deadline from another fork's [`Leg::take_invite_deadline`]. Returns false if this leg
     /// cannot hold it.
-    pub fn keep_dial_clock(&mut self, at: Instant) -> bool {
+    pub fn set_invite_deadline(&mut self, at: Instant) -> bool {
         let waits = self.ended().is_none() && self.is_dialing();
         let clock = self.origin.dialing_mut().and_then(DialState::deadline_mut);
         let Some(clock) = clock.filter(|one| waits && one.is_none()) else {
@@ -1122,7 +1126,7 @@ impl Leg {
 impl Leg {
     /// The URI that must be resolved before the initial INVITE can be sent, if any.
     #[must_use]
-    pub fn sought(&self) -> Option<String> {
+    pub fn uri_to_resolve(&self) -> Option<String> {
         let dialing = self.origin.dialing().filter(|one| one.is_resolving())?;
         self.ended().is_none().then(|| dialing.next_hop())
     }
@@ -1130,18 +1134,18 @@ impl Leg {
     /// The address of the peer. It is `None` until the initial INVITE has been sent to a target.
     #[must_use]
     pub fn remote_address(&self) -> Option<std::net::SocketAddr> {
-        let is_unsent = self.is_ours() && self.dialog.local_seq == 0;
+        let is_unsent = self.is_outgoing() && self.dialog.local_seq == 0;
         Some(self.dialog.flow.remote).filter(|one| !is_unsent && !one.ip().is_unspecified())
     }
 
     /// The host of the initial INVITE's next hop, for an outgoing leg.
     #[must_use]
-    pub fn host_sought(&self) -> Option<String> {
+    pub fn next_hop_host(&self) -> Option<String> {
         self.origin.dialing()?.host()
     }
 
     /// Supplies the resolved targets, which makes the initial INVITE due.
-    pub fn goes(&mut self, targets: TargetSet) {
+    pub fn set_targets(&mut self, targets: TargetSet) {
         if let Some(dialing) = self.origin.dialing_mut() {
             dialing.set_targets(targets);
             self.out.mark_changed();
@@ -1191,7 +1195,7 @@ impl Leg {
     /// Skips the unsent INVITE's current target. The leg ends if that was the last.
     pub fn skip_target(&mut self) {
         if self.targets_mut().and_then(TargetSet::advance).is_none() {
-            self.leave(EndCause::Rejected);
+            self.end_early_fork(EndCause::Rejected);
         }
     }
 
@@ -1215,7 +1219,7 @@ impl Leg {
 
     /// Whether the INVITE has failed over from a server, which may still respond.
     #[must_use]
-    pub fn has_gone_on(&self) -> bool {
+    pub fn has_failed_over(&self) -> bool {
         let dialing = self.origin.dialing();
         let targets = dialing.and_then(|one| one.target_set.as_ref());
         targets.is_some_and(TargetSet::has_advanced)
@@ -1224,7 +1228,7 @@ impl Leg {
     /// For a leg lost with its owner, returns the next-hop URI and target set, so that a new
     /// attempt can continue from the same position.
     #[must_use]
-    pub fn drawn(&self) -> Option<(String, TargetSet)> {
+    pub fn resolved_targets(&self) -> Option<(String, TargetSet)> {
         let lost = self.ended() == Some(EndCause::Lost);
         let dialing = self.origin.dialing().filter(|_| lost)?;
         Some((dialing.next_hop(), dialing.target_set.clone()?))
@@ -1232,29 +1236,29 @@ impl Leg {
 
     /// The target for in-dialog requests, if it needs a different transport from the current flow.
     #[must_use]
-    pub fn turns(&self) -> Option<Target> {
+    pub fn in_dialog_target(&self) -> Option<Target> {
         target_on_other_transport(&self.dialog)
     }
 
     /// The next-hop URI that must be resolved, if any.
     #[must_use]
-    pub fn wants_turn(&self) -> Option<String> {
+    pub fn next_hop_to_resolve(&self) -> Option<String> {
         matches!(self.target_lookup, TargetLookup::Wanted).then(|| hop_uri(&self.dialog))
     }
 
     /// Records that the lookup has started.
-    pub fn seek_turn(&mut self) {
+    pub fn start_next_hop_lookup(&mut self) {
         self.target_lookup = TargetLookup::Resolving;
     }
 
     /// Whether the ACK is waiting for the lookup.
     #[must_use]
-    pub fn is_turning(&self) -> bool {
+    pub fn awaits_next_hop(&self) -> bool {
         self.target_lookup.is_pending()
     }
 
     /// Completes the lookup. `None` keeps the current flow.
-    pub fn turn(&mut self, flow: Option<Flow>) {
+    pub fn set_next_hop(&mut self, flow: Option<Flow>) {
         self.target_lookup.complete(&mut self.dialog, flow);
         self.out.mark_changed();
     }
@@ -1262,25 +1266,25 @@ impl Leg {
     /// Sends requests on the dialog's flow instead of to its remote target, without a lookup.
     pub fn keep_flow(&mut self) {
         self.dialog.go_as_before();
-        self.turn(None);
+        self.set_next_hop(None);
     }
 
     /// The resolved flow, if it replaced the INVITE's.
     #[must_use]
-    pub fn turned(&self) -> Option<&Flow> {
+    pub fn resolved_flow(&self) -> Option<&Flow> {
         matches!(self.target_lookup, TargetLookup::Switched(_)).then_some(&self.dialog.flow)
     }
 
     /// Whether an in-dialog request has been retransmitted so often that a live server would have
     /// responded.
     #[must_use]
-    pub fn is_ignored(&self) -> bool {
+    pub fn is_unresponsive(&self) -> bool {
         self.clients.iter().any(ClientTx::is_unresponsive)
     }
 
     /// Resets the retransmission counts, and returns the next-hop URI to resolve if it is a host
     /// name.
-    pub fn take_ignored(&mut self) -> Option<String> {
+    pub fn take_unresponsive_hop(&mut self) -> Option<String> {
         self.clients.reset_retransmits();
         Some(hop_uri(&self.dialog)).filter(|hop| is_named_hop(&self.dialog, hop, |_| true))
     }
@@ -1503,19 +1507,19 @@ impl Leg {
 impl Leg {
     /// Whether the peer's most recent connection is lost.
     #[must_use]
-    pub fn is_stranded(&self) -> bool {
+    pub fn is_disconnected(&self) -> bool {
         self.flow_lost.is_lost()
     }
 
     /// Whether a BYE waits for the peer's next connection.
     #[must_use]
     pub fn has_waiting_bye(&self) -> bool {
-        self.is_stranded() && self.clients.has_open(&Method::Bye)
+        self.is_disconnected() && self.clients.has_open(&Method::Bye)
     }
 
     /// How long the peer's connection has been known to be lost; zero if it is not.
     #[must_use]
-    pub fn away_for(&self, now: Instant) -> Duration {
+    pub fn disconnected_for(&self, now: Instant) -> Duration {
         let since = self.flow_lost.lost_since();
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
@@ -1531,7 +1535,7 @@ impl Leg {
 
     /// Records that the member holding the peer's connection is reachable, so requests may be
     /// delivered again.
-    pub fn on_in_reach(&mut self) {
+    pub fn on_flow_reachable(&mut self) {
         self.clients.clear_undelivered();
     }
 
@@ -1547,7 +1551,7 @@ impl Leg {
 
     /// Whether an in-dialog request is being retransmitted over UDP directly to the peer.
     #[must_use]
-    pub fn is_unheard(&self) -> bool {
+    pub fn is_retransmitting_directly(&self) -> bool {
         let open = |one: &ClientTx| one.is_open() && one.is_sent() && !one.is_proceeding();
         !self.dialog.flow.is_stream()
             && !self.is_dialing()
@@ -1564,7 +1568,7 @@ impl Leg {
         self.clients.mark_undelivered(undelivered);
         let dial = self.clients.open_dial();
         if dial.is_some_and(|one| one.undelivered && !one.is_proceeding()) {
-            return self.leave(EndCause::Rejected); // the callee was unreachable
+            return self.end_early_fork(EndCause::Rejected); // the callee was unreachable
         }
         if self.dialog.flow.id() != Some(lost) {
             // The peer has already reconnected.
@@ -1589,10 +1593,10 @@ impl Leg {
         let open = open.filter(|one| Some(&*one.key.branch) == undelivered);
         if let Some(id) = open.map(|one| one.id) {
             if !self.dialler().is_some_and(|mut one| one.fail_over(id)) {
-                self.leave(EndCause::Rejected);
+                self.end_early_fork(EndCause::Rejected);
             }
         } else if self.dialog.is_established()
-            && !self.is_stranded()
+            && !self.is_disconnected()
             && self.target_lookup.fall_back(&mut self.dialog, lost)
         {
             let current = self.dialog.flow.clone();
@@ -1605,7 +1609,7 @@ impl Leg {
     /// When to next try to find a flow to a disconnected peer. `None` if the attempts are exhausted
     /// or there is nothing left to send.
     #[must_use]
-    pub fn wants_way_back(&self) -> Option<Instant> {
+    pub fn next_reconnect_at(&self) -> Option<Instant> {
         let at = self.flow_lost.next_attempt()?;
         let pending = self.clients.iter().any(ClientTx::is_open) || !self.servers.are_complete();
         (self.ended().is_none() || pending).then_some(at)
@@ -1613,12 +1617,12 @@ impl Leg {
 
     /// The outbound connection that replaces the lost one, if any.
     #[must_use]
-    pub fn way_back(&self) -> Option<&Flow> {
+    pub fn replacement_flow(&self) -> Option<&Flow> {
         self.flow_lost.outbound()
     }
 
     /// Records the result of an attempt to find a flow, and re-sends pending requests on it.
-    pub fn goes_back_by(&mut self, outbound: Option<Flow>, now: Instant) {
+    pub fn set_replacement_flow(&mut self, outbound: Option<Flow>, now: Instant) {
         self.flow_lost.on_attempt(outbound, now);
         self.resend_on_outbound(now);
     }
@@ -1641,7 +1645,7 @@ impl Leg {
 
     fn resend_on_outbound(&mut self, now: Instant) {
         let lost = self.dialog.flow.id();
-        if let Some(outbound) = self.way_back().cloned() {
+        if let Some(outbound) = self.replacement_flow().cloned() {
             self.move_to_flow(&outbound, |one| one.flow.id() == lost, now);
         }
         if let (Some(flow), Some(up)) = (self.flow_lost.response_flow(), self.lifecycle.up_mut()) {
@@ -1655,7 +1659,7 @@ impl Leg {
             return;
         }
         let flow = self.dialog.flow.clone();
-        if let Some(lost) = before.filter(|_| self.is_stranded() && flow.is_stream()) {
+        if let Some(lost) = before.filter(|_| self.is_disconnected() && flow.is_stream()) {
             self.servers.replace_connection(lost, &flow);
             self.servers.replace_flow(&flow, &flow); // those on a connection that we opened
         }
@@ -1667,7 +1671,7 @@ impl Leg {
     }
 
     /// Moves the leg to the flow on which the peer has re-registered.
-    pub fn comes_by(&mut self, flow: &Flow, now: Instant) {
+    pub fn move_to_registered_flow(&mut self, flow: &Flow, now: Instant) {
         if self.dialog.flow == *flow {
             return;
         }
@@ -1704,7 +1708,7 @@ impl Leg {
 
     /// Adopts the connection on which the callee responded, in place of the lost one that carried
     /// the INVITE.
-    pub fn answers_by(&mut self, flow: &Flow) {
+    pub fn adopt_response_flow(&mut self, flow: &Flow) {
         let current = &self.dialog.flow;
         let inbound = |one: &Flow| one.is_stream() && !one.is_ours();
         if inbound(current) && inbound(flow) && current.id() != flow.id() {
@@ -1742,13 +1746,13 @@ impl Leg {
     /// Takes a snapshot of the unsent INVITE and target set, which is stored beside the leg's
     /// snapshot.
     #[must_use]
-    pub fn course(&self) -> Option<PendingInviteSnapshot> {
+    pub fn dial_snapshot(&self) -> Option<PendingInviteSnapshot> {
         let dialing = self.origin.dialing().filter(|_| self.ended().is_none())?;
         dialing.pending_snapshot()
     }
 
     /// Restores the unsent INVITE and target set.
-    pub fn keep_course(&mut self, course: PendingInviteSnapshot, now: Instant) {
+    pub fn restore_dial(&mut self, course: PendingInviteSnapshot, now: Instant) {
         if let LegOrigin::Outgoing(dialing) = &mut self.origin {
             dialing.restore_pending(course, now);
         }
@@ -1800,7 +1804,7 @@ impl Leg {
     /// Removes and returns the requests that a successor must re-issue with a new CSeq, because
     /// their responses would go to a dead member (SIP.md S4).
     ///
-    /// An INVITE stays, since a 2xx may still need an ACK. A BYE stays for [`Leg::repeat_bye`]. A
+    /// An INVITE stays, since a 2xx may still need an ACK. A BYE stays for [`Leg::retransmit_bye`]. A
     /// refresh is dropped, since the successor schedules its own.
     pub fn take_unanswered(&mut self) -> Vec<PendingRequest> {
         // A standalone subscription drops its pending NOTIFY and schedules a new one.
@@ -1825,7 +1829,7 @@ impl Leg {
     /// Retransmits our last ACK for a 2xx after a takeover. Normally a retransmitted 2xx triggers
     /// this, but the peer may be sending it to a dead address, and the recorded ACK may never have
     /// been sent.
-    pub fn repeat_ack(&mut self) {
+    pub fn retransmit_ack(&mut self) {
         self.clients.retransmit_last_ack(&mut self.out);
     }
 
@@ -1834,7 +1838,7 @@ impl Leg {
     /// (18.2.1). A response that still goes to the dead owner does not matter, as the call is over.
     ///
     /// A BYE that may never have been sent goes through the gate.
-    pub fn repeat_bye(&mut self, egress: &Flow) {
+    pub fn retransmit_bye(&mut self, egress: &Flow) {
         let hop = next_hop(&self.dialog);
         let remote = hop.address().unwrap_or(self.dialog.flow.remote);
         self.clients
@@ -1844,7 +1848,7 @@ impl Leg {
     /// Gives up on a previous owner's pending re-INVITEs, and returns whether there were any. The
     /// successor resynchronises with its own offer. While such a transaction lives, it is
     /// retransmitted and its 2xx is acknowledged.
-    pub fn give_up_invites(&mut self) -> bool {
+    pub fn abandon_reinvites(&mut self) -> bool {
         let lost = self.clients.give_up_invites(&mut self.out);
         for &(purpose, mark) in &lost {
             self.negotiation.forget_ours();
@@ -1913,7 +1917,7 @@ impl Leg {
 
     /// Returns "ACK" or "refresh" if a BYE is wanted because that message did not arrive.
     #[must_use]
-    pub fn has_missed(&self) -> Option<&'static str> {
+    pub fn missed_message(&self) -> Option<&'static str> {
         self.lifecycle.up()?.teardown.missed()
     }
 

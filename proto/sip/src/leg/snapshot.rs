@@ -90,7 +90,7 @@ impl LegSnapshot {
 impl Leg {
     /// Takes a snapshot of the leg's core state.
     #[must_use]
-    pub fn image(&self, now: Instant) -> LegSnapshot {
+    pub fn snapshot(&self, now: Instant) -> LegSnapshot {
         let up = self.lifecycle.up();
         let others = self.clients.iter().filter(|one| one.invite().is_none());
         LegSnapshot {
@@ -105,7 +105,7 @@ impl Leg {
 
     /// Takes a snapshot of the leg's additional state.
     #[must_use]
-    pub fn more(&self, now: Instant) -> LegSnapshotExt {
+    pub fn extra_snapshot(&self, now: Instant) -> LegSnapshotExt {
         let invites = self.clients.iter().filter(|one| one.invite().is_some());
         let others = self.clients.iter().filter(|one| one.invite().is_none());
         // In the order in which they are restored.

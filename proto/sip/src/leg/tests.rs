@@ -76,7 +76,7 @@ fn ended_leg_has_no_pending_work() {
     assert_eq!(leg.ended(), Some(EndCause::PeerBye));
     respond(&mut leg, &refer, 202, now);
     sent(&mut leg, now);
-    assert!(leg.take_changed() && leg.is_at_rest(), "{leg:?}");
+    assert!(leg.take_changed() && leg.is_quiescent(), "{leg:?}");
 }
 
 #[test]
@@ -91,9 +91,9 @@ fn cancelled_reinvite_leaves_leg_established() {
     assert!(result.is_ok(), "{result:?}");
     let reinvite = sent(&mut leg, now).remove(0);
     respond(&mut leg, &reinvite, 180, now);
-    leg.take_back(7);
+    leg.cancel_request(7);
     assert_eq!(*sent(&mut leg, now).remove(0).method(), Method::Cancel);
-    assert!(leg.is_picked_up() && !leg.is_cancelled());
+    assert!(leg.has_received_2xx() && !leg.is_cancelled());
 }
 
 // The subscriber rejects a NOTIFY, and then the granted duration passes.
@@ -138,7 +138,7 @@ fn each_2xx_needs_its_own_ack() {
         !leg.is_unacked() && !leg.owes_bye(),
         "the UA has the session"
     );
-    assert!(leg.take_changed() && leg.is_at_rest(), "{leg:?}");
+    assert!(leg.take_changed() && leg.is_quiescent(), "{leg:?}");
     leg.on_request(request("INVITE", 2, ";tag=us", ""), &flow(), now);
     let (id, _) = leg.open_requests().remove(0);
     assert_eq!(leg.respond(id, &Reply::new(200)), Ok(()));

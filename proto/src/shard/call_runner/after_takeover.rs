@@ -29,7 +29,7 @@ impl PendingLeg {
             pending.push(Self {
                 id,
                 unanswered: leg.take_unanswered(),
-                unsettled: leg.give_up_invites(),
+                unsettled: leg.abandon_reinvites(),
                 is_early: leg.dialog().stage == DialogState::Early,
                 open: leg.open_requests(),
             });

@@ -326,7 +326,7 @@ fn execute_on_leg(leg: &mut Leg, command: Command) -> Result<(), CallError> {
             return done;
         }
         Command::Publish(content_type, body) => return leg.publish(&content_type, body),
-        Command::TakeBack(mark) => leg.take_back(mark),
+        Command::TakeBack(mark) => leg.cancel_request(mark),
         Command::Notify(refer, line, last) => leg.notify(refer, &line, last),
         Command::AwaitAnswer => leg.await_answer(),
         Command::Answer(sdp) => leg.answer_offer(sdp),

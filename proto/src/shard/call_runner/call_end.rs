@@ -30,7 +30,11 @@ impl CallRunner<'_> {
 
     /// Notes the missing ACK or session refresh because of which a BYE is due.
     pub(super) fn note_missed_message(&mut self) {
-        let missed = self.call.sip.legs().find_map(|(_, leg)| leg.has_missed());
+        let missed = self
+            .call
+            .sip
+            .legs()
+            .find_map(|(_, leg)| leg.missed_message());
         let reason = match missed {
             Some("ACK") => Reason::NoAck,
             Some(_) => Reason::SessionExpired,

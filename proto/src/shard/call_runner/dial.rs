@@ -68,7 +68,7 @@ impl Dialer<'_> {
         self.sip.seek(id, dial, [&call_id, &tag], &flow)?;
         let (transport, address) = (Transport::Udp, remote);
         if let Some(leg) = self.sip.leg_mut(id) {
-            leg.goes(TargetSet::to(Target { transport, address }));
+            leg.set_targets(TargetSet::to(Target { transport, address }));
         }
         Ok(())
     }
@@ -122,12 +122,13 @@ impl Dialer<'_> {
     /// for the same URI.
     fn resolve_target(&mut self, id: LegId, now: Instant) {
         let leg = self.sip.leg_mut(id);
-        let Some((leg, hop)) = leg.and_then(|leg| leg.sought().map(|hop| (leg, hop))) else {
+        let Some((leg, hop)) = leg.and_then(|leg| leg.uri_to_resolve().map(|hop| (leg, hop)))
+        else {
             return;
         };
         let inherited = &mut *self.inherited_targets;
         match inherited.iter().position(|(other, _)| *other == hop) {
-            Some(at) => leg.goes(inherited.remove(at).1),
+            Some(at) => leg.set_targets(inherited.remove(at).1),
             None => {
                 let requester = DnsRequester::Leg(self.key, id);
                 self.cx.dns.begin(&hop, requester, None, now);
@@ -140,12 +141,12 @@ impl Dialer<'_> {
     pub(super) fn on_target_resolved(&mut self, id: LegId, found: DnsResult) -> bool {
         let key = self.key;
         let leg = self.sip.leg_mut(id);
-        let Some(leg) = leg.filter(|leg| leg.sought().is_some()) else {
+        let Some(leg) = leg.filter(|leg| leg.uri_to_resolve().is_some()) else {
             return false; // the leg was cancelled
         };
         match found {
             Ok(targets) => {
-                leg.goes(usable_first(&targets, &self.cx.peers));
+                leg.set_targets(usable_first(&targets, &self.cx.peers));
                 false
             }
             Err(why) => {
@@ -154,10 +155,10 @@ impl Dialer<'_> {
                     %why,
                     "cannot resolve the target of an outgoing leg; the leg ends"
                 );
-                let hop = leg.sought().unwrap_or_default();
+                let hop = leg.uri_to_resolve().unwrap_or_default();
                 self.cx
                     .explain(key, format!("it cannot resolve {hop}: {why}"));
-                leg.leave(EndCause::Rejected);
+                leg.end_early_fork(EndCause::Rejected);
                 true
             }
         }
@@ -185,7 +186,10 @@ impl Dialer<'_> {
 
     /// Saves the target sets of lost legs, in case the application dials the same URIs again.
     fn save_targets(&mut self) {
-        let inherited = self.sip.legs().filter_map(|(_, leg)| leg.drawn());
+        let inherited = self
+            .sip
+            .legs()
+            .filter_map(|(_, leg)| leg.resolved_targets());
         *self.inherited_targets = inherited.collect();
     }
 }
@@ -212,7 +216,7 @@ pub(crate) fn note_overload(
 ) {
     let address = sip.legs().find_map(|(_, leg)| {
         let address = leg.dial_flow_of(response)?.remote;
-        let peer = cx.flows(None).peer_at(&leg.host_sought()?, address);
+        let peer = cx.flows(None).peer_at(&leg.next_hop_host()?, address);
         peer.map(|_| address)
     });
     if let (Some(address), Some(wait)) = (address, retry_after(response)) {

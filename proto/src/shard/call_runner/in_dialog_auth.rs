@@ -89,7 +89,7 @@ impl InDialogAuth<'_> {
         let named = next_hop_of(&dialog.remote_target, &dialog.route_set).address();
         let named =
             named.is_some_and(|one| one.ip().to_canonical() == flow.remote.ip().to_canonical());
-        let gone = leg.is_stranded()
+        let gone = leg.is_disconnected()
             || leg.ended().is_some()
             || self.cx.node.is_connection_lost(&dialog.flow);
         if gone || named && !is_downgrade(&dialog.flow, flow) {

@@ -130,7 +130,7 @@ impl CallRunner<'_> {
         let faulty = self.write_record(touched, now);
         if let Some(expiry) = self.call.sip.refer_expiry() {
             // The record of an ended call is kept for as long as a NOTIFY may arrive.
-            self.cx.cluster.put_off_purge(self.key, expiry - T1_X64);
+            self.cx.cluster.postpone_purge(self.key, expiry - T1_X64);
         }
         if !self.call.tasks.is_empty() {
             let tasks = self.call.tasks.take_new();
@@ -166,7 +166,7 @@ impl CallRunner<'_> {
     /// so a successor must know of the request.
     pub(crate) fn send_trying(&mut self, flow: Flow, bytes: Bytes, now: Instant) {
         let cluster = &mut self.cx.cluster;
-        if cluster.is_in_doubt() {
+        if cluster.is_in_grace_period() {
             return; // another member may have the call
         }
         if cluster.is_committed(self.key) {
@@ -243,7 +243,7 @@ impl CallRunner<'_> {
         self.call.sip.on_timeout(now);
         self.repair().resolve_alternatives(now);
         if self.call.sip.find(Leg::has_waiting_bye).is_some() {
-            self.cx.cluster.put_off_purge(self.key, now);
+            self.cx.cluster.postpone_purge(self.key, now);
         }
         let ends = self.call.has_due(now) || self.call.sip.owes_bye();
         let postponed = ends && !self.cx.cluster.may_act(self.key, now);
@@ -289,7 +289,7 @@ impl CallRunner<'_> {
             return false;
         };
         lingering.note_ended_legs(&call.sip);
-        let is_gone = |id: LegId| call.sip.leg(id).is_none_or(Leg::is_over);
+        let is_gone = |id: LegId| call.sip.leg(id).is_none_or(Leg::is_terminated);
         call.ended_peers.retain(|(id, _)| !is_gone(*id));
         if is_gone(LegId::FIRST) {
             call.send_budget = None;

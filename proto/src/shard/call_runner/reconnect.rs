@@ -34,7 +34,7 @@ impl FlowRepair<'_> {
         let id = flow.is_stream().then(|| sip.leg_of(&request));
         let leg = id.and_then(|id| sip.leg(id));
         let moves = leg.filter(|leg| leg.dialog().flow.is_stream() && leg.dialog().flow != *flow);
-        let downtime = moves.map(|leg| leg.away_for(now));
+        let downtime = moves.map(|leg| leg.disconnected_for(now));
         sip.on_request(request, flow, now);
         let leg = id.and_then(|id| sip.leg(id));
         let moved = leg.is_some_and(|leg| leg.dialog().flow == *flow);
@@ -45,9 +45,9 @@ impl FlowRepair<'_> {
 
     /// Starts DNS lookups for alternatives to servers that do not respond.
     pub(super) fn resolve_alternatives(&mut self, now: Instant) {
-        while let Some(id) = self.sip.find(Leg::is_ignored) {
+        while let Some(id) = self.sip.find(Leg::is_unresponsive) {
             let leg = self.sip.leg_mut(id);
-            if let Some(hop) = leg.and_then(Leg::take_ignored) {
+            if let Some(hop) = leg.and_then(Leg::take_unresponsive_hop) {
                 self.cx.dns.begin_next_hop(self.key, id, &hop, now);
             }
         }
@@ -96,7 +96,7 @@ impl FlowRepair<'_> {
     /// back to the cluster.
     pub(super) fn reconnect_legs(&mut self, now: Instant) {
         self.ignore_own_contacts();
-        let wants = |leg: &Leg| leg.wants_way_back().is_some_and(|at| at <= now);
+        let wants = |leg: &Leg| leg.next_reconnect_at().is_some_and(|at| at <= now);
         while let Some(id) = self.sip.find(wants) {
             let Some(leg) = self.sip.leg_mut(id) else {
                 return;
@@ -127,7 +127,7 @@ impl FlowRepair<'_> {
             {
                 leg.respond_over(&flow);
             }
-            leg.goes_back_by(back, now);
+            leg.set_replacement_flow(back, now);
             // A UA often does not listen at its Contact. Its next REGISTER is more reliable.
             self.watch_registration(id, now);
         }
@@ -135,12 +135,12 @@ impl FlowRepair<'_> {
 
     /// Resolves the next hops that callees have just given as host names.
     pub(super) fn resolve_next_hops(&mut self, now: Instant) {
-        while let Some(id) = self.sip.find(|leg| leg.wants_turn().is_some()) {
+        while let Some(id) = self.sip.find(|leg| leg.next_hop_to_resolve().is_some()) {
             let Some(leg) = self.sip.leg_mut(id) else {
                 return;
             };
-            if let Some(hop) = leg.wants_turn() {
-                leg.seek_turn();
+            if let Some(hop) = leg.next_hop_to_resolve() {
+                leg.start_next_hop_lookup();
                 self.cx.dns.begin_next_hop(self.key, id, &hop, now);
             }
         }
@@ -158,8 +158,8 @@ impl FlowRepair<'_> {
         let Some(leg) = self.sip.leg(id) else {
             return;
         };
-        let (new_hop, like) = (leg.is_turning(), leg.dialog().flow.clone());
-        if !new_hop && !leg.is_stranded() {
+        let (new_hop, like) = (leg.awaits_next_hop(), leg.dialog().flow.clone());
+        if !new_hop && !leg.is_disconnected() {
             if let (Ok(targets), false) = (found, like.is_stream()) {
                 self.try_next_server(id, &like, &targets);
             }
@@ -177,9 +177,9 @@ impl FlowRepair<'_> {
         }
         if let Some(leg) = self.sip.leg_mut(id) {
             if new_hop {
-                leg.turn(out_flow);
+                leg.set_next_hop(out_flow);
             } else {
-                leg.goes_back_by(out_flow, now);
+                leg.set_replacement_flow(out_flow, now);
             }
         }
     }
@@ -227,7 +227,7 @@ impl FlowRepair<'_> {
         let mut connected = Vec::new();
         for (id, leg) in self.sip.legs() {
             let flow = &leg.dialog().flow;
-            if flow.is_stream() && !flow.is_ours() && !leg.is_stranded() {
+            if flow.is_stream() && !flow.is_ours() && !leg.is_disconnected() {
                 connected.push((id, self.cx.flows(self.key).is_connection_unusable(flow)));
             }
         }
@@ -235,7 +235,7 @@ impl FlowRepair<'_> {
             if is_silent {
                 self.watch_registration(id, now);
             } else if let Some(leg) = self.sip.leg_mut(id) {
-                leg.on_in_reach();
+                leg.on_flow_reachable();
             }
         }
     }
@@ -256,7 +256,7 @@ impl FlowRepair<'_> {
             let from = &self.sip.first().dialog().remote_uri;
             binding.wake = push_task(cx, (user, binding), PushReason::Call(key, from));
             // Probe the binding's member, which does not respond to the messages that it forwards.
-            cx.cluster.sound(binding.flow.ingress, key, now);
+            cx.cluster.ping(binding.flow.ingress, key, now);
         }
     }
 
@@ -270,8 +270,9 @@ impl FlowRepair<'_> {
             // F4.5: another UA with the same instance ID would also send 481, so the original gets
             // time to return first.
             let wait = self.cx.apps.flow_wait_time();
-            let given_up =
-                |leg: &Leg| leg.is_stranded() && !leg.is_dialing() && leg.away_for(now) >= wait;
+            let given_up = |leg: &Leg| {
+                leg.is_disconnected() && !leg.is_dialing() && leg.disconnected_for(now) >= wait
+            };
             let matches = |leg: &Leg| {
                 let flow = &leg.dialog().flow;
                 own(leg) && (binding.came_by(flow) || given_up(leg) && binding.succeeds(flow))
@@ -282,8 +283,8 @@ impl FlowRepair<'_> {
                 let (Some(out_flow), Some(leg)) = (out_flow, leg) else {
                     break;
                 };
-                self.cx.stats.repair("register", leg.away_for(now));
-                leg.comes_by(&out_flow, now);
+                self.cx.stats.repair("register", leg.disconnected_for(now));
+                leg.move_to_registered_flow(&out_flow, now);
                 returned.push(id);
             }
         }
@@ -312,7 +313,10 @@ impl FlowRepair<'_> {
     /// Watches the registrations of unresponsive UAs. Over UDP, only silence and the next REGISTER
     /// reveal a change of network.
     pub(super) fn watch_unresponsive(&mut self, now: Instant) {
-        let unresponsive = self.sip.legs().filter(|(_, leg)| leg.is_unheard());
+        let unresponsive = self
+            .sip
+            .legs()
+            .filter(|(_, leg)| leg.is_retransmitting_directly());
         for id in unresponsive.map(|(id, _)| id).collect::<Vec<_>>() {
             self.watch_registration(id, now);
         }
@@ -350,7 +354,7 @@ impl FlowRepair<'_> {
         if let Some(leg) = self.sip.leg_mut(id)
             && let Some(out_flow) = self.cx.flows(self.key).reply_path(&leg.dialog().flow)
         {
-            leg.repeat_bye(&out_flow);
+            leg.retransmit_bye(&out_flow);
         }
     }
 }

@@ -35,7 +35,7 @@ impl CallRunner<'_> {
         // written (SIP.md S4).
         let by_policy = self.cx.policy.when == ReplicateFrom::Early;
         let early = call.early.unwrap_or(by_policy);
-        let recorded = early || !unknown || self.cx.cluster.is_unshared(self.key);
+        let recorded = early || !unknown || self.cx.cluster.is_unreplicated(self.key);
         // A successor that responds to the caller must know of the ringing outgoing legs.
         let answered = call.sip.is_confirmed() || !call.sip.is_plain() || !call.tasks.is_empty();
         // A successor must be able to deliver the CDR, also that of a rejected call.
@@ -43,10 +43,10 @@ impl CallRunner<'_> {
         if !changed || !(recorded || answered || force || call.sip.is_open()) {
             return false;
         }
-        if unknown && self.cx.cluster.is_lonely() {
+        if unknown && self.cx.cluster.has_no_replica_target() {
             // Encoding is deferred until another member could read it.
             let end = ending(call);
-            self.cx.cluster.stands_unshared(self.key, end);
+            self.cx.cluster.mark_unreplicated(self.key, end);
             return false;
         }
         // An answer that a timer or a task has caused is written before the call has run.
@@ -55,7 +55,7 @@ impl CallRunner<'_> {
         let (app_state, faulty) = self.app_state();
         let end = ending(self.call);
         let state = self.call.encode(wire, app_state, now);
-        self.cx.cluster.changed(self.key, state, end, now);
+        self.cx.cluster.replicate(self.key, state, end, now);
         let is_rejected = self.call.sip.first().ended() == Some(EndCause::Refused);
         if self.call.accounting.is_answer_held || is_rejected {
             self.cx.cluster.note_final_response(self.key);
@@ -127,7 +127,7 @@ impl CallRunner<'_> {
         if cluster.is_active(self.key) && !cluster.is_early(self.key) {
             let wire = self.cx.node.common_wire();
             let state = self.call.encode(wire, self.call.app_state(), now);
-            cluster.changed(self.key, state, ending(self.call), now);
+            cluster.replicate(self.key, state, ending(self.call), now);
         }
     }
 
@@ -139,7 +139,7 @@ impl CallRunner<'_> {
         let wire = self.cx.node.common_wire();
         let state = self.call.encode(wire, self.call.app_state(), now);
         let cluster = &mut self.cx.cluster;
-        cluster.changed(self.key, state, ending(self.call), now);
+        cluster.replicate(self.key, state, ending(self.call), now);
     }
 }
 

@@ -44,7 +44,7 @@ impl RequestSender<'_> {
         {
             let flows = self.cx.flows(self.key);
             let out_flow = flows.flow_for_other_transport(leg.dialog());
-            let out_flow = out_flow.or_else(|| leg.turned().cloned());
+            let out_flow = out_flow.or_else(|| leg.resolved_flow().cloned());
             leg.send_acks(out_flow.as_ref());
             return true;
         }
@@ -75,7 +75,7 @@ impl RequestSender<'_> {
 
     /// Resends a challenged request with credentials. It precedes other requests.
     fn send_auth_retry(&mut self, now: Instant) -> bool {
-        let Some(id) = self.sip.find(|leg| leg.owes_proof(now)) else {
+        let Some(id) = self.sip.find(|leg| leg.owes_auth_retry(now)) else {
             return false;
         };
         let ended = |leg: &Leg| leg.ended().is_some();
@@ -83,14 +83,14 @@ impl RequestSender<'_> {
         let bye = self.sip.leg(id).is_some_and(ended);
         if !bye && !self.lease_allows(id) {
             if let Some(leg) = self.sip.leg_mut(id) {
-                leg.delay_proof(now + LEASE_WAIT);
+                leg.delay_auth_retry(now + LEASE_WAIT);
             }
             return false;
         }
         let Some(egress) = self.invite_egress(id) else {
             return false;
         };
-        let sent = self.sip.leg_mut(id).map(|leg| leg.send_proof(egress));
+        let sent = self.sip.leg_mut(id).map(|leg| leg.send_auth_retry(egress));
         if let Some(Err(error)) = sent {
             let key = self.key;
             tracing::warn!(?key, %error, "cannot resend a request with credentials");
@@ -159,7 +159,7 @@ impl RequestSender<'_> {
     /// Sends an INVITE that waited for its target, or retries one after a recoverable failure.
     fn send_invite(&mut self, now: Instant) -> bool {
         let later = now + LEASE_WAIT;
-        let numbered = |leg: &Leg| leg.owes_invite(now) && !leg.wants_number();
+        let numbered = |leg: &Leg| leg.owes_invite(now) && !leg.needs_new_cseq();
         let next = self.sip.find(numbered);
         let next = next.or_else(|| {
             self.next_sendable(|leg| leg.owes_invite(now), |leg| leg.delay_invite(later))
@@ -168,7 +168,7 @@ impl RequestSender<'_> {
             return false;
         };
         // A retry, as after a challenge, continues an attempt that the server has admitted.
-        if let Some(leg) = self.sip.leg_mut(id).filter(|leg| !leg.wants_number())
+        if let Some(leg) = self.sip.leg_mut(id).filter(|leg| !leg.needs_new_cseq())
             && let Some(target) = leg.target()
             && self.cx.peers.is_overloaded(target.address)
         {
@@ -187,7 +187,7 @@ impl RequestSender<'_> {
         let sent = match egress {
             Some(egress) => leg.send_invite(egress),
             None => {
-                leg.leave(EndCause::Rejected);
+                leg.end_early_fork(EndCause::Rejected);
                 Err(CallError::NoAddress(leg.dialog().remote_target.clone()))
             }
         };
@@ -207,7 +207,7 @@ impl RequestSender<'_> {
         let Some(leg) = self.sip.leg_mut(id) else {
             return false;
         };
-        if let Some(what) = leg.has_missed().map(str::to_owned) {
+        if let Some(what) = leg.missed_message().map(str::to_owned) {
             let remote = leg.dialog().flow.remote;
             self.cx.trace_step(self.key, Step::Missed { remote, what });
         }
@@ -287,7 +287,7 @@ impl RequestSender<'_> {
             let known = self.cx.apps.login(self.cx.peers.source(to)).is_some();
             let bare = known.then(|| request.without_credentials());
             if let Some(leg) = self.sip.leg_mut(pending.id)
-                && let Err(error) = leg.again(bare.as_ref().unwrap_or(request), egress)
+                && let Err(error) = leg.reissue(bare.as_ref().unwrap_or(request), egress)
             {
                 tracing::warn!(
                     key = ?self.key,
@@ -318,8 +318,8 @@ impl RequestSender<'_> {
         let leg = self.sip.leg(id)?;
         let dialog = leg.dialog();
         let flows = self.cx.flows(self.key);
-        let lost = leg.is_stranded() || self.cx.node.is_connection_lost(&dialog.flow);
-        let back = match leg.way_back() {
+        let lost = leg.is_disconnected() || self.cx.node.is_connection_lost(&dialog.flow);
+        let back = match leg.replacement_flow() {
             None if lost => flows.reconnect_to(dialog).flow(),
             back => back.cloned(),
         };
@@ -350,7 +350,7 @@ impl RequestSender<'_> {
         };
         let (flows, name) = (
             self.cx.flows(self.key),
-            leg.host_sought().unwrap_or_default(),
+            leg.next_hop_host().unwrap_or_default(),
         );
         let peer = peer_of_leg(self.cx, self.peers, id, &name, target.address);
         let identity = peer.and_then(|peer| peer.identity.as_deref());

@@ -117,19 +117,19 @@ fn read_dialog(parties: &mut CdrLeg, leg: &Leg) {
     parties.call_id = bounded(&dialog.call_id);
     (parties.from, parties.to) = (bounded(&uri_of(from)), bounded(&uri_of(to)));
     let address = leg.remote_address();
-    parties.address = parties.address.filter(|_| !leg.is_ours()).or(address);
+    parties.address = parties.address.filter(|_| !leg.is_outgoing()).or(address);
 }
 
 /// Returns the party at the remote end of a leg.
 pub(crate) fn remote_party(leg: &Leg) -> EndedBy {
-    match leg.is_ours() {
+    match leg.is_outgoing() {
         true => EndedBy::Callee,
         false => EndedBy::Caller,
     }
 }
 
 fn is_answered(leg: &Leg) -> bool {
-    leg.is_picked_up() || leg.status().is_some_and(|status| status < 300)
+    leg.has_received_2xx() || leg.status().is_some_and(|status| status < 300)
 }
 
 /// Returns the status and the outcome of an outgoing INVITE that failed. Without a `response`, it
@@ -197,7 +197,7 @@ impl Accounting {
     /// none.
     pub(crate) fn new(sip: &SipCall, with_cdr: bool, is_new: bool) -> Self {
         let first = sip.first();
-        let is_incoming = !first.is_ours() && !first.dialog().call_id.is_empty();
+        let is_incoming = !first.is_outgoing() && !first.dialog().call_id.is_empty();
         let answered = sip.legs().find(|(_, leg)| is_answered(leg));
         let incoming = is_incoming.then(|| sip.first_name());
         let main = incoming.or(answered.map(|(id, _)| id));
@@ -212,7 +212,7 @@ impl Accounting {
             for (id, leg) in sip.legs() {
                 let mut parties = CdrLeg::default();
                 read_dialog(&mut parties, leg);
-                if leg.is_ours() {
+                if leg.is_outgoing() {
                     parties.uri = is_new.then(|| bounded(&leg.dialog().remote_target));
                     cdr.add_outgoing(id, parties);
                 } else if Some(id) == incoming {
@@ -221,7 +221,7 @@ impl Accounting {
                     cdr.incoming = Some(parties);
                 }
             }
-            if let Some(id) = sip.find(Leg::is_picked_up) {
+            if let Some(id) = sip.find(Leg::has_received_2xx) {
                 cdr.settle(sip, id, true);
             }
             accounting.cdr = Some(cdr);
@@ -333,8 +333,8 @@ impl Accounting {
                 mark: 0,
                 method: Method::Invite,
                 message,
-            } if leg.is_some_and(Leg::is_ours) => {
-                if !leg.is_some_and(Leg::is_picked_up) {
+            } if leg.is_some_and(Leg::is_outgoing) => {
+                if !leg.is_some_and(Leg::has_received_2xx) {
                     let (status, outcome) = dial_failure(leg, message.as_ref());
                     return self.note(Some(status), outcome);
                 }
@@ -397,7 +397,7 @@ impl Accounting {
         let leg = self.main.and_then(|id| sip.leg(id));
         if self.answered_ms.is_none() && self.end.is_none() && leg.is_some_and(is_answered) {
             self.answered_ms = Some(age_ms);
-            self.is_answer_held = leg.is_some_and(|leg| !leg.is_ours());
+            self.is_answer_held = leg.is_some_and(|leg| !leg.is_outgoing());
             self.causes.retain(|(status, _)| status.is_none());
         }
     }

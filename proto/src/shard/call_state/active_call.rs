@@ -277,7 +277,7 @@ impl ActiveCall {
     pub(crate) fn encode(&self, wire: u8, app_state: Vec<u8>, now: Instant) -> Bytes {
         let left = |(id, at): &(TimerId, Instant)| (*id, millis(at.since(now)));
         let base = StateV1 {
-            sip: self.sip.first().image(now),
+            sip: self.sip.first().snapshot(now),
             app: self.app.name().to_owned(),
             app_state,
             timers: self.timers.iter().map(left).collect(),
@@ -304,7 +304,7 @@ impl ActiveCall {
             postcard::to_extend(&base, out)
         } else {
             let whole = StateV2 {
-                more: self.sip.first().more(now),
+                more: self.sip.first().extra_snapshot(now),
                 legs: self.sip.more_legs(now),
                 app_version,
                 tasks: self.tasks.snapshot(),
@@ -325,7 +325,7 @@ impl ActiveCall {
     /// Appends the sections that follow [`StateV2`], up to the last one that is not empty.
     fn encode_tail(&self, out: Vec<u8>) -> postcard::Result<Vec<u8>> {
         let invites = self.sip.legs();
-        let invites = invites.filter_map(|(id, leg)| Some((id, leg.course()?)));
+        let invites = invites.filter_map(|(id, leg)| Some((id, leg.dial_snapshot()?)));
         let invites: PendingInvites = invites.collect();
         match (&self.user, &self.lingering) {
             (None, None) if invites.is_empty() => Ok(out),
@@ -388,7 +388,7 @@ impl ActiveCall {
         sip.keep_open(lingering.as_ref().is_some_and(|one| !one.over));
         for (id, invite) in pending_invites {
             if let Some(leg) = sip.leg_mut(id) {
-                leg.keep_course(invite, now);
+                leg.restore_dial(invite, now);
             }
         }
         let span = |ms: u32| Duration::from_millis(u64::from(ms));

@@ -48,7 +48,7 @@ impl Lingering {
 
     /// Records the ended legs whose UAs know that they ended.
     pub(crate) fn note_ended_legs(&mut self, sip: &SipCall) {
-        for (_, leg) in sip.legs().filter(|(_, leg)| leg.is_end_shared()) {
+        for (_, leg) in sip.legs().filter(|(_, leg)| leg.is_end_confirmed()) {
             let signalled = matches!(
                 leg.ended(),
                 Some(EndCause::PeerBye | EndCause::OwnBye | EndCause::Cancelled)

@@ -84,7 +84,9 @@ impl CallsHandler<'_> {
         if call.is_some_and(|call| call.index.invite.is_some()) {
             // The INVITE may still be retransmitted, so the reservation's holders must know that it
             // is over.
-            self.cx.cluster.settle_birth(key, InviteOutcome::Over, now);
+            self.cx
+                .cluster
+                .report_invite_outcome(key, InviteOutcome::Over, now);
         }
         if self.cx.cluster.is_early(key) {
             self.cx.cluster.forget(key);
@@ -106,7 +108,7 @@ impl CallsHandler<'_> {
         let is_home = |(_, leg): (_, &Leg)| cx.transport.is_local_dialog(leg.dialog());
         let at_home = call.sip.legs().all(is_home);
         let state = call.encode(cx.node.common_wire(), app_state, now);
-        cx.cluster.keep_state(key, state, now);
+        cx.cluster.store_state(key, state, now);
         self.calls.hibernate(key, at_home);
         Hibernation::Inactive
     }
@@ -151,7 +153,9 @@ impl CallsHandler<'_> {
                 self.cx.peers.end(peer, now);
             }
         } else if hibernated.invite.is_some() {
-            self.cx.cluster.settle_birth(key, InviteOutcome::Over, now);
+            self.cx
+                .cluster
+                .report_invite_outcome(key, InviteOutcome::Over, now);
         }
         self.calls.servers.forget(&mut self.cx.peers, key, now);
         self.calls.drop_hibernated(key, hibernated);
@@ -166,9 +170,9 @@ impl CallsHandler<'_> {
         if tombstones.len() >= IDEMPOTENCY_KEYS_MAX
             && let Some((oldest, _)) = tombstones.pop_front()
         {
-            cluster.keep_end(oldest, now, now);
+            cluster.keep_tombstone(oldest, now, now);
         }
         tombstones.push_back((key, ended + IDEMPOTENCY_WINDOW));
-        cluster.keep_end(key, ended + IDEMPOTENCY_WINDOW, now);
+        cluster.keep_tombstone(key, ended + IDEMPOTENCY_WINDOW, now);
     }
 }

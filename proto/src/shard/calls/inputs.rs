@@ -113,7 +113,7 @@ impl CallsHandler<'_> {
             let branch = response.branch().unwrap_or_default();
             let legs = call.sip.legs_mut();
             legs.filter(|leg| leg.dialled_with(branch))
-                .for_each(|leg| leg.answers_by(flow));
+                .for_each(|leg| leg.adopt_response_flow(flow));
             if call.sip.find(|leg| leg.has_hung_up(response)).is_some() {
                 self.cx.stats.missed_hangups += 1;
             }

@@ -188,7 +188,7 @@ impl CallsHandler<'_> {
 
     /// Reports the INVITE transaction's progress to the holders of its reservation.
     fn report_outcome(&mut self, key: CallId, outcome: InviteOutcome, now: Instant) {
-        self.cx.cluster.settle_birth(key, outcome, now);
+        self.cx.cluster.report_invite_outcome(key, outcome, now);
         if outcome == InviteOutcome::Over {
             self.calls.close_invite(key);
         }

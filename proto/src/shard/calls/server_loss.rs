@@ -134,9 +134,9 @@ impl CallsHandler<'_> {
             .into_iter()
             .flat_map(|call| call.sip.legs());
         let missed = legs.map(|(_, leg)| leg).filter(|leg| {
-            let is_unconfirmed = leg.ended() == Some(EndCause::OwnBye) && !leg.is_end_shared();
+            let is_unconfirmed = leg.ended() == Some(EndCause::OwnBye) && !leg.is_end_confirmed();
             is_unconfirmed
-                && leg.is_picked_up()
+                && leg.has_received_2xx()
                 && self.cx.peers.fails_pings(leg.dialog().flow.remote)
         });
         for dialog in Vec::from_iter(missed.map(|leg| leg.dialog().clone())) {

@@ -212,7 +212,7 @@ impl ServerMonitor {
         }
         for (id, leg) in call.sip.legs() {
             let known = self.legs.get(&(key, id)).copied();
-            if !leg.is_ours()
+            if !leg.is_outgoing()
                 || leg.ended().is_some()
                 || known.is_some_and(|one| one.rank.is_some())
             {

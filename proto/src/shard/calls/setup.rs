@@ -90,7 +90,7 @@ impl CallsHandler<'_> {
         let ringing: Vec<_> = legs.filter_map(|(_, leg)| leg.ringing()).collect();
         for (flow, bytes) in ringing {
             let message = wire::RelayPayload::Sip { flow, bytes };
-            self.cx.cluster.bring(key, None, message, now);
+            self.cx.cluster.route(key, None, message, now);
         }
         self.drop_call(key, now);
     }

@@ -53,7 +53,7 @@ impl CallsHandler<'_> {
         for leg in &pending {
             let call = self.calls.get_mut(key);
             if let Some(leg) = call.and_then(|call| call.sip.leg_mut(leg.id)) {
-                leg.repeat_ack(); // the UA may not have received it
+                leg.retransmit_ack(); // the UA may not have received it
             }
             let reason = if leg.unsettled {
                 RefreshReason::Unsettled
@@ -139,7 +139,7 @@ impl CallsHandler<'_> {
             return;
         }
         runner.repair().detect_lost_flows(now);
-        let flow_lost = runner.call.sip.legs().any(|(_, leg)| leg.is_stranded());
+        let flow_lost = runner.call.sip.legs().any(|(_, leg)| leg.is_disconnected());
         let legs = runner.repair().legs_with_lost_address();
         if legs.is_empty() {
             if flow_lost {

@@ -168,7 +168,7 @@ impl TargetRefreshes {
     /// UA is refreshed when it returns.
     pub(super) fn schedule_second(&mut self, id: (CallId, LegId), leg: &mut Leg, now: Instant) {
         let confirmed = leg.dialog().stage == DialogState::Confirmed;
-        if confirmed && !has_pending_refresh(leg) && !leg.is_stranded() {
+        if confirmed && !has_pending_refresh(leg) && !leg.is_disconnected() {
             self.enqueue(id, leg, now + DELAY);
         }
     }

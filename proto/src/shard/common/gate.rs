@@ -68,7 +68,7 @@ impl GatedOutput {
         };
         match self {
             Self::Sip(leg, outgoing) if waits == Wait::InOrder && !cluster.is_holding(key) => {
-                cluster.tell_soon(key);
+                cluster.replicate_now(key);
                 Some((leg, outgoing))
             }
             held => {

@@ -70,7 +70,7 @@ impl Shard {
             Effect::EndedHere { key, ballot } => {
                 let body = Signal::ENDED_ELSEWHERE.into();
                 let message = self.cx.signal_message(NO_REPLY, body);
-                self.cx.cluster.bring_to(key, ballot, message, now);
+                self.cx.cluster.route_to(key, ballot, message, now);
             }
             Effect::NotFound {
                 key,
@@ -264,7 +264,7 @@ impl Shard {
         // Several inputs may be handled before their effects. If a later one fenced the call, its
         // new owner must respond.
         if self.calls.contains(key) && !self.cx.cluster.is_active(key) {
-            return self.cx.cluster.bring(key, None, message, now);
+            return self.cx.cluster.route(key, None, message, now);
         }
         match message {
             RelayPayload::Sip { flow, bytes } => {
@@ -383,7 +383,7 @@ impl Shard {
             registrar::respond_not_registered(&mut self.cx, body, now);
         } else if body.starts_with(RelayPayload::ORDER) {
             let Err(error) = originate::check_can_claim(&self.cx, &self.calls, key, body) else {
-                return self.cx.cluster.claim_ordered(key, message, now);
+                return self.cx.cluster.claim_originated(key, message, now);
             };
             let refusal = Some(error.to_string());
             return self.requests.reply(&mut self.cx, requester, refusal);

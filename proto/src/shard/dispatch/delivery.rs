@@ -15,7 +15,8 @@ impl Shard {
     /// Returns whether a request belongs to a leg that the other side of a partition may have
     /// dialled. A 481 would end it.
     fn is_foreign_leg(&self, key: CallId, request: &Message, now: Instant) -> bool {
-        let has_leg = |leg: &Leg| leg.dialog().call_id == request.call_id() && !leg.is_lost();
+        let has_leg =
+            |leg: &Leg| leg.dialog().call_id == request.call_id() && !leg.has_dial_failed();
         let call = self.calls.get(key);
         call.is_some_and(|call| {
             call.sip.find(has_leg).is_none() && !call.sip.has_transaction(request)
@@ -28,7 +29,7 @@ impl Shard {
         self.cx.cluster.is_withheld(key)
             && self.calls.get(key).is_some_and(|call| {
                 let is_timed_out = |leg: &Leg| {
-                    leg.ended() == Some(EndCause::Refused) || leg.has_missed().is_some()
+                    leg.ended() == Some(EndCause::Refused) || leg.missed_message().is_some()
                 };
                 call.sip.find(is_timed_out).is_some() && !call.sip.has_transaction(request)
             })
@@ -48,7 +49,10 @@ impl Shard {
         if response.status() == Some(503) {
             note_overload(&mut self.cx, &call.sip, response, now);
         }
-        let leg = call.sip.legs().find(|(_, leg)| leg.awaits(response));
+        let leg = call
+            .sip
+            .legs()
+            .find(|(_, leg)| leg.matches_response(response));
         let leg = leg.map(|(_, leg)| leg);
         // The response to a refresh changes nothing that another owner would have to keep.
         let is_served = leg.is_some_and(|leg| !leg.is_refreshing());

@@ -348,7 +348,7 @@ impl Shard {
             Input::LinkDown { member, session } => {
                 self.cx.cluster.on_link_down(member, session, now);
             }
-            Input::Refused(member) => self.cx.cluster.on_refused(member, now),
+            Input::Refused(member) => self.cx.cluster.on_connection_refused(member, now),
             Input::Peers(news) => {
                 self.cx.peers.on_news(&news);
                 self.calls.servers.wake(now);

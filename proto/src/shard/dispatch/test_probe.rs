@@ -68,7 +68,7 @@ impl Shard {
         key: CallId,
         wanted: impl Fn(&&Dialog) -> bool,
     ) -> Option<(Probe, bool)> {
-        let holding = self.cx.cluster.holding(key)?;
+        let holding = self.cx.cluster.record_status(key)?;
         let (record, _) = self.cx.cluster.record(key)?;
         let probe = |dialog: &Dialog| {
             let probe = Probe {
@@ -81,7 +81,7 @@ impl Shard {
             (probe, dialog.stage == DialogState::Ended)
         };
         // A call that no other member could know has no encoded state yet.
-        let is_unshared = record.bare_state().is_empty() && self.cx.cluster.is_unshared(key);
+        let is_unshared = record.bare_state().is_empty() && self.cx.cluster.is_unreplicated(key);
         if let Some(call) = self.calls.get(key).filter(|_| is_unshared) {
             let mut dialogs = call.sip.legs().map(|(_, leg)| leg.dialog());
             return dialogs.find(wanted).map(probe);
@@ -94,13 +94,13 @@ impl Shard {
     /// Like [`Shard::probe`], but without decoding the state.
     #[must_use]
     pub fn holding(&self, key: CallId) -> Option<RecordStatus> {
-        self.cx.cluster.holding(key)
+        self.cx.cluster.record_status(key)
     }
 
     /// Returns every local record.
     pub fn holdings(&self) -> impl Iterator<Item = (CallId, RecordStatus)> + '_ {
         let keys = self.cx.cluster.records().map(|(key, ..)| key);
-        keys.filter_map(|key| Some((key, self.cx.cluster.holding(key)?)))
+        keys.filter_map(|key| Some((key, self.cx.cluster.record_status(key)?)))
     }
 
     /// Returns the current table sizes.
@@ -114,7 +114,7 @@ impl Shard {
             setups,
             asks: self.requests.len(),
             farewells: self.orphans.len(),
-            cluster: self.cx.cluster.kept(),
+            cluster: self.cx.cluster.table_sizes(),
         }
     }
 }

@@ -29,7 +29,7 @@ pub(super) fn forward(
                 flow: flow.clone(),
                 bytes: [RESPONSE_MARK, response.bytes()].concat().into(),
             };
-            cx.cluster.pass_on(position, member, submit);
+            cx.cluster.forward_submitted(position, member, submit);
             is_forwarded = true;
         }
     }

@@ -294,7 +294,7 @@ impl IngressHandler<'_> {
         } else {
             let message = wire::RelayPayload::Sip { flow, bytes };
             let cluster = &mut self.cx.cluster;
-            cluster.bring(key, Some(locator.hint), message, now);
+            cluster.route(key, Some(locator.hint), message, now);
         }
         None
     }

@@ -72,9 +72,9 @@ impl IngressHandler<'_> {
             method if method.may_begin() => {
                 let hash = self.cx.ids.transaction_hash(&invite);
                 let cluster = &mut self.cx.cluster;
-                if let Some((key, owner)) = cluster.birth_of(hash) {
+                if let Some((key, owner)) = cluster.reservation_of(hash) {
                     let message = (inbound.flow, inbound.bytes);
-                    cluster.bring_invite(hash, (key, owner), message, now);
+                    cluster.route_invite(hash, (key, owner), message, now);
                     return None;
                 }
             }
@@ -95,14 +95,14 @@ impl IngressHandler<'_> {
         let (flow, bytes, hops) = (inbound.flow, inbound.bytes, inbound.hops);
         let cluster = &mut self.cx.cluster;
         if let Some(member) = cluster.submitted_to(hash, position) {
-            cluster.pass_on(position, member, Submit { hops, flow, bytes });
-        } else if self.cx.sources.is_heavy(&flow) && cluster.seeks_much(hash, now) {
+            cluster.forward_submitted(position, member, Submit { hops, flow, bytes });
+        } else if self.cx.sources.is_heavy(&flow) && cluster.is_lookup_limited(hash, now) {
             // leave lookup capacity for other sources' CANCELs
             self.cx.admission().log_drop("over_share", &flow);
         } else {
             self.cx.sources.charge_lookup(&flow);
             let message = wire::RelayPayload::Sip { flow, bytes };
-            cluster.seek(position, hash, message, now);
+            cluster.route_by_transaction(position, hash, message, now);
         }
     }
 

@@ -28,7 +28,7 @@ impl Inspector<'_> {
     pub(crate) fn owner(&self, key: CallId) -> Option<NodeId> {
         let cluster = &self.cx.cluster;
         let (record, owned) = cluster.record(key)?;
-        (owned || cluster.is_orphan_of_ours(key)).then_some(record.ballot.owner.node)
+        (owned || cluster.is_successor_of(key)).then_some(record.ballot.owner.node)
     }
 
     /// Returns a call's entry for a listing.
@@ -73,7 +73,7 @@ impl Inspector<'_> {
                 primary_dialog(dialogs, call.sip.is_open(), call.sip.is_unacked())?;
             let age_s = now.since(call.started).as_secs();
             let mut line = line(dialog, state, call.app.name(), legs, age_s, &call.peers);
-            line.flow_lost |= call.sip.first().is_stranded();
+            line.flow_lost |= call.sip.first().is_disconnected();
             line.app_version = version(&*call.app, call.state.as_ref());
             return Some(line);
         }

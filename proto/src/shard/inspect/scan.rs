@@ -232,7 +232,7 @@ impl TotalsScan {
             for call in inspector.calls.active_in(self.next) {
                 self.totals.transactions += call.sip.transactions() as u64;
                 let legs = call.sip.legs();
-                let legs = legs.filter(|(_, leg)| leg.is_stranded() && leg.ended().is_none());
+                let legs = legs.filter(|(_, leg)| leg.is_disconnected() && leg.ended().is_none());
                 self.totals.unreachable += legs.count() as u64;
             }
             self.next += 1;

@@ -53,7 +53,7 @@ pub(crate) fn create(
     let key = key.traced(cx.tracer.matches_trace_rules(key.position, &[&dial.target]));
     check_replica(cx, key)?;
     let sip = first_leg(cx, key, &dial, &call_id, remote)?;
-    cx.cluster.born(key, now);
+    cx.cluster.register_call(key, now);
     let mut call = Box::new(ActiveCall::new(sip, app, &cx.apps, now));
     call.state = state;
     call.index = IndexEntry::new(None, source);
@@ -69,7 +69,7 @@ pub(super) fn check_capacity(cx: &ShardContext) -> Result<(), OriginateError> {
     if !cx.node.takes_calls() {
         return Err(OriginateError::NoCalls);
     }
-    if cx.sources.is_exhausted() || cx.cluster.held_in_all() >= HELD_OUTPUTS_MAX {
+    if cx.sources.is_exhausted() || cx.cluster.held_total() >= HELD_OUTPUTS_MAX {
         return Err(OriginateError::Overloaded);
     }
     Ok(())

@@ -113,7 +113,7 @@ impl DiscardedRecords {
             let body = postcard::to_extend(&discarded, PREFIX.to_vec());
             let body = Bytes::from(body.expect("writing to a Vec cannot fail"));
             let message = cx.signal_message(request, body);
-            cx.cluster.bring_to(key, one.winner, message, now);
+            cx.cluster.route_to(key, one.winner, message, now);
             self.sent.push_back((now + RETRY_INTERVAL, request));
         }
     }

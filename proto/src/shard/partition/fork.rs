@@ -102,7 +102,7 @@ impl Branch {
 
     /// Returns whether a BYE is due because an ACK or a session refresh is missing.
     fn is_timing_out(&self) -> bool {
-        self.legs().any(|leg| leg.has_missed().is_some())
+        self.legs().any(|leg| leg.missed_message().is_some())
     }
 
     /// Returns whether the caller was sent this branch's rejection before the answer of `other`.
@@ -174,7 +174,7 @@ impl Branch {
         }
         // A lingering call may continue without its callee, but not without its caller.
         let first = kept.call.sip.first();
-        let has_caller_left = !first.is_ours() && self.has_parted(first.dialog());
+        let has_caller_left = !first.is_outgoing() && self.has_parted(first.dialog());
         end.filter(|end| match (end.outcome.reason, end.outcome.ended_by) {
             _ if has_caller_left => true,
             (_, EndedBy::Caller) if own.end.is_none() => kept.call.lingering.is_some(),
@@ -224,7 +224,7 @@ impl Branch {
                 .any(|own| own.dialog().call_id == leg.dialog().call_id)
         };
         self.legs()
-            .any(|leg| leg.is_ours() && !is_up(leg) && leg.ended().is_none() && !is_known(leg))
+            .any(|leg| leg.is_outgoing() && !is_up(leg) && leg.ended().is_none() && !is_known(leg))
     }
 
     /// Returns whether the call continues from this branch instead of the owner's.

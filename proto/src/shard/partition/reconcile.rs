@@ -94,7 +94,7 @@ impl Reconciler<'_> {
     fn send_repair(&mut self, key: CallId, repair: &DialogRepair, now: Instant) {
         if let Some(body) = repair.body() {
             let message = self.calls.cx.signal_message(NO_REPLY, body);
-            self.calls.cx.cluster.bring(key, None, message, now);
+            self.calls.cx.cluster.route(key, None, message, now);
         }
     }
 

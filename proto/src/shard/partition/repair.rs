@@ -61,7 +61,8 @@ impl DialogRepair {
             let is_over = leg.is_none() && dialog.stage == DialogState::Confirmed;
             dialog.orientation == DialogRole::Uas
                 || is_over
-                || leg.is_some_and(|leg| leg.is_picked_up() || dialog.stage == DialogState::Early)
+                || leg
+                    .is_some_and(|leg| leg.has_received_2xx() || dialog.stage == DialogState::Early)
         })
     }
 
@@ -77,9 +78,9 @@ impl DialogRepair {
             .extend(hung_up.map(|leg| dialog_hash(leg.dialog())));
         // The BYE of such a leg is retransmitted only by the state that has it.
         let needs_bye = |leg: &&Leg| match kept.leg(leg.dialog()) {
-            None => leg.is_picked_up() && leg.awaits_bye_response(),
+            None => leg.has_received_2xx() && leg.awaits_bye_response(),
             // The kept state has not seen the answer, and the UA may have rejected the BYE.
-            Some(own) if leg.is_picked_up() && !own.is_picked_up() => true,
+            Some(own) if leg.has_received_2xx() && !own.has_received_2xx() => true,
             Some(own) => {
                 let is_dropped = own.ended() == Some(EndCause::OwnBye)
                     && own.dialog().local_seq < leg.dialog().local_seq;

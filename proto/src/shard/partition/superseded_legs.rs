@@ -40,9 +40,13 @@ impl SupersededLegs {
         let state = read_state(&record.state).ok()?;
         let ended = state.lingering?.parted;
         let sip = SipCall::restore(state.base.sip, state.more, state.legs, now);
-        let ours = || sip.legs().map(|(_, leg)| leg).filter(|leg| leg.is_ours());
+        let ours = || {
+            sip.legs()
+                .map(|(_, leg)| leg)
+                .filter(|leg| leg.is_outgoing())
+        };
         // A BYE without a response may never have been sent.
-        let established = ours().filter(|leg| leg.is_picked_up()).map(Leg::dialog);
+        let established = ours().filter(|leg| leg.has_received_2xx()).map(Leg::dialog);
         let established = established.filter(|dialog| !ended.contains(&dialog_hash(dialog)));
         let bare = |dialog: &Dialog| Dialog {
             session: Session::default(),
@@ -76,7 +80,7 @@ impl SupersededLegs {
         let body = Self::of(former, now).and_then(|one| postcard::to_extend(&one, head).ok());
         if let Some(body) = body {
             let message = cx.signal_message(NO_REPLY, body.into());
-            cx.cluster.bring_to(former.key, winner, message, now);
+            cx.cluster.route_to(former.key, winner, message, now);
         }
     }
 
@@ -100,7 +104,7 @@ impl SupersededLegs {
         let call = calls.calls.get(key);
         let has = |call_id: &str| {
             let mut legs = call.into_iter().flat_map(|call| call.sip.legs());
-            legs.any(|(_, leg)| leg.dialog().call_id == call_id && !leg.is_lost())
+            legs.any(|(_, leg)| leg.dialog().call_id == call_id && !leg.has_dial_failed())
         };
         let lingering = call.and_then(|call| call.lingering.as_ref());
         for dialog in self.standing.iter().take(LEGS_PER_CALL_MAX) {

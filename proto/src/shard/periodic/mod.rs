@@ -115,7 +115,7 @@ impl Schedule {
     fn check(&mut self, cx: &mut ShardContext, now: Instant) {
         self.due = now + CHECK_INTERVAL;
         let has_majority = cx.cluster.holds_majority(self.key);
-        let missing = has_majority && cx.cluster.misses(self.key);
+        let missing = has_majority && cx.cluster.lacks_record(self.key);
         self.missed = if missing { self.missed + 1 } else { 0 };
         if self.missed == MISSED_MAX {
             self.missed = 0;
@@ -154,7 +154,7 @@ impl Schedule {
         (progress.ended, progress.since_ms) = (false, 0);
         self.state = RunState::Held((progress.number, epoch));
         let cluster = &mut cx.cluster;
-        cluster.changed(self.key, progress.write(), Ending::No, now);
+        cluster.replicate(self.key, progress.write(), Ending::No, now);
         cluster.hold(self.key, GatedOutput::Task(progress.number), true, now);
     }
 
@@ -211,7 +211,7 @@ impl Schedule {
         }
         (progress.ended, progress.error) = (true, error);
         let cluster = &mut cx.cluster;
-        cluster.changed(self.key, progress.write(), Ending::No, now);
+        cluster.replicate(self.key, progress.write(), Ending::No, now);
     }
 
     fn describe(&self, cx: &ShardContext, now: Instant) -> DutySummary {

@@ -72,7 +72,7 @@ fn authorize_register(
     let bytes = with_binding_limit(request, account.and_then(|account| account.contacts));
     let flow = flow.clone();
     let message = wire::RelayPayload::Sip { flow, bytes };
-    cx.cluster.bring(key, None, message, now);
+    cx.cluster.route(key, None, message, now);
 }
 
 /// Returns the counter label of a REGISTER response.

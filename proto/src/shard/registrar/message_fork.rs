@@ -146,7 +146,7 @@ impl Fork {
             };
             if try_hold(cx, key, GatedOutput::Stateless(out_flow, bytes), now) {
                 branch.sent_by = Some(binding.id);
-                cx.cluster.sound(binding.flow.ingress, key, now);
+                cx.cluster.ping(binding.flow.ingress, key, now);
             }
         }
         self.branches.values().any(|branch| !branch.done)

@@ -70,7 +70,7 @@ impl Registrar {
             }
             RegistrarRequest::Gone { flow } => {
                 if bindings.lose(flow) {
-                    cx.cluster.keep_state(key, bindings.write(), now);
+                    cx.cluster.store_state(key, bindings.write(), now);
                 }
             }
             RegistrarRequest::Unbind { uri } => {
@@ -146,7 +146,7 @@ impl Registrar {
         }
         match change {
             BindingChange::None => {}
-            BindingChange::Quiet => cx.cluster.keep_state(key, bindings.write(), now),
+            BindingChange::Quiet => cx.cluster.store_state(key, bindings.write(), now),
             BindingChange::Fresh => store_bindings(cx, key, &bindings, now),
         }
         if let Some(phones) = phones.filter(|_| change == BindingChange::Fresh) {

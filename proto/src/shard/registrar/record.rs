@@ -29,7 +29,7 @@ pub(super) fn store_bindings(
     bindings: &Bindings,
     now: Instant,
 ) {
-    cx.cluster.changed(key, bindings.write(), Ending::No, now);
+    cx.cluster.replicate(key, bindings.write(), Ending::No, now);
 }
 
 /// Holds an output until the record is replicated. Returns false if too many outputs are already

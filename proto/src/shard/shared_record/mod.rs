@@ -167,7 +167,7 @@ pub(crate) fn serve(
     } else if adds && !before.written && cx.sources.is_out_of_memory() {
         Err(TaskError::Failed(NO_MEMORY.to_owned()))
     } else if change.is_some_and(|change| value.change(hash, change)) {
-        cx.cluster.changed(key, value.write(), Ending::No, now);
+        cx.cluster.replicate(key, value.write(), Ending::No, now);
         Ok(value.result_for(hash))
     } else {
         Ok(before)

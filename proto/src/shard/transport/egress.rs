@@ -27,12 +27,12 @@ pub(crate) fn note_final_response(
     }
     if response.cseq().method.may_begin() {
         let hash = ids.transaction_hash(&transaction_of(&response));
-        cluster.kept_answered(hash);
+        cluster.drop_kept_request(hash);
     }
     let Some(key) = served_by(&ids.sealer, users, &response) else {
         return;
     };
-    cluster.answered(key, |routed| match routed {
+    cluster.drop_answered(key, |routed| match routed {
         wire::RelayPayload::Sip { bytes, .. } => {
             Message::parse(bytes.clone()).is_ok_and(|request| {
                 request.is_request()

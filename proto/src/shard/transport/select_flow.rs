@@ -568,7 +568,7 @@ impl<'a> FlowSelector<'a> {
     /// Returns the status of the address that the UA sends responses to. While our INVITE is
     /// pending that is its sent-by, even if the UA has been given another address since.
     pub(crate) fn response_address_status(&self, leg: &Leg) -> AddressStatus {
-        match leg.answered_at() {
+        match leg.response_address() {
             Some((by, at)) => self.best_address_status(|transport, advertise| {
                 (by.as_str(), at.as_str()) == (transport, advertise)
             }),

@@ -171,7 +171,7 @@ impl Sender<'_> {
             // RFC 3261 9.2: the request existed and already has its final response.
             Method::Bye | Method::Cancel => self.respond(message, flow, 200),
             _ if message.to_tag().is_none() => {} // RFC 6026 7.1: absorbed
-            _ if self.cluster.is_in_doubt() => {} // the UA will retransmit
+            _ if self.cluster.is_in_grace_period() => {} // the UA will retransmit
             _ => self.respond(message, flow, 481),
         }
     }
@@ -226,7 +226,7 @@ impl Sender<'_> {
             // Every shard gets this input, but only one notifies the other members.
             match self.node.shard {
                 0 => self.cluster.on_address_taken(member, now),
-                _ => self.cluster.on_left(member, now),
+                _ => self.cluster.on_failure_hint(member, now),
             }
         }
     }
@@ -273,7 +273,7 @@ impl Sender<'_> {
                 && !flow.is_ours()
                 && !self.node.is_connection_lost(&flow)
             {
-                self.cluster.on_left(flow.ingress, now);
+                self.cluster.on_failure_hint(flow.ingress, now);
                 self.report_dead_flow(flow.ingress, flow, Some(key));
             }
         }

@@ -284,7 +284,11 @@ impl<'a> OutgoingCallDriver<'a> {
 
     fn snapshots(call: &SipCall, now: Instant) -> (LegSnapshot, LegSnapshotExt, OtherLegsSnapshot) {
         let first = call.first();
-        (first.image(now), first.more(now), call.more_legs(now))
+        (
+            first.snapshot(now),
+            first.extra_snapshot(now),
+            call.more_legs(now),
+        )
     }
 
     fn round_trip(&self) -> SipCall {

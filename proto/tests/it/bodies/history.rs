@@ -274,14 +274,17 @@ impl<'a> IncomingLegDriver<'a> {
 
     /// Checks that the snapshot survives encoding and restoring, and returns it.
     pub(crate) fn round_trip(&self) -> (LegSnapshot, LegSnapshotExt) {
-        let snapshots = (self.call.image(self.now), self.call.more(self.now));
+        let snapshots = (
+            self.call.snapshot(self.now),
+            self.call.extra_snapshot(self.now),
+        );
         let bytes = postcard::to_stdvec(&snapshots).expect("plain data");
         let read: (LegSnapshot, LegSnapshotExt) =
             postcard::from_bytes(&bytes).expect("the snapshot decodes");
         assert_eq!(read, snapshots, "after {:?}", self.log);
         let (snapshot, more) = read.clone();
         let back = Leg::restore(snapshot, more, self.now);
-        let again = (back.image(self.now), back.more(self.now));
+        let again = (back.snapshot(self.now), back.extra_snapshot(self.now));
         assert_eq!(again, snapshots, "after {:?}", self.log);
         read
     }
@@ -312,7 +315,12 @@ impl<'a> IncomingLegDriver<'a> {
             self.now = self.now.max(next);
             self.call.on_timeout(self.now);
         }
-        assert!(self.call.is_over(), "{:?} after {:?}", self.call, self.log);
+        assert!(
+            self.call.is_terminated(),
+            "{:?} after {:?}",
+            self.call,
+            self.log
+        );
     }
 
     /// CSeq numbers only increase here, so every 500 must be temporary (Retry-After).

@@ -25,8 +25,8 @@ fn execute(call: &mut Call<'_, Vec<String>>, command: &str) {
         "dial" => drop(call.dial(Dial::new("sip:b@192.0.2.9:5070", "<sip:us@192.0.2.1>"))),
         "task" => call.run_task(60, Task::of_state("large")),
         "huge" => call.run_task(70, Task::of_state("too large")),
-        "full" => call.refuse_signal(SignalRejection::Full),
-        "draw" => call.state.push(call.draw(1).to_string()),
+        "full" => call.reject_signal(SignalRejection::Full),
+        "draw" => call.state.push(call.random(1).to_string()),
         "age" => call.state.push(format!("{} s", call.age().as_secs())),
         _ => {
             if let (Ok(status), Some((id, _))) = (command.parse(), call.open_invite()) {

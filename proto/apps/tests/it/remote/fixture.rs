@@ -86,6 +86,11 @@ impl AppFixture {
         Self::running(Remote::new(settings, Arc::new(route)).into())
     }
 
+    pub(super) fn cutting_prompts(settings: Settings) -> Self {
+        let app = Remote::new(settings, Arc::new(route)).cut_prompts(true);
+        Self::running(app.into())
+    }
+
     pub(super) fn with_cdrs(settings: Settings) -> Self {
         Self::running(Apps::from(Remote::new(settings, Arc::new(route))).cdrs([CdrSink::File]))
     }

@@ -126,3 +126,20 @@ fn answer_cuts_a_prompt_in_the_same_response_on_request() {
     let error = check_commands(&unjoined.to_string()).unwrap_err();
     assert!(error.contains("cut_prompt requires join"), "{error}");
 }
+
+#[test]
+fn application_setting_cuts_prompts_unless_the_command_overrides_it() {
+    for (option, is_cut) in [(None, true), (Some(false), false)] {
+        let mut dial = dial_for_caller(&[CALLEE]);
+        if let Some(option) = option {
+            dial["dial"]["cut_prompt"] = json!(option);
+        }
+        let mut app = AppFixture::cutting_prompts(settings(true));
+        app.shard.caller("INVITE", 1, "", OFFER);
+        app.on("incoming", json!([{"play": "music"}, dial]));
+        app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+        app.expect_event("answered");
+        let steps = app.steps();
+        assert_eq!(steps.contains("Join(1, 3)"), is_cut, "{steps}");
+    }
+}
