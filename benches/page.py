@@ -22,13 +22,10 @@ def git(*words):
     return subprocess.run(["git", "-C", ROOT, *words], capture_output=True, text=True).stdout.strip()
 
 
-def commit():
-    return git("rev-parse", "--short", "HEAD")
-
-
 def machine_line():
     cpus = Path("/proc/cpuinfo").read_text().split("model name")[1].split(":")[1].split("\n")[0]
     size = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
+    version = (ROOT / "Cargo.toml").read_text().split('\nversion = "')[1].split('"')[0]
     changed = " with changes" if git("status", "--porcelain", "-uno", "--", "*.rs", "*.toml") else ""
     return f"{os.cpu_count()} x{cpus}, {size:.0f} GB; " \
-           f"commit {commit()}{changed}; {time.strftime('%Y-%m-%d')}"
+           f"version {version}{changed}; {time.strftime('%Y-%m-%d')}"

@@ -71,6 +71,15 @@ test('a replaced prompt is not heard, and a join waits for the announcement', as
   assert.match((await warning).message, /replaced in the same response/)
 })
 
+test('the answer cuts a prompt on request', async () => {
+  for (const [option, setting, count] of [[true, false, 2], [undefined, true, 2], [false, true, 0]]) {
+    const app = new App().on('incoming', call => call.play('music').dial('sip:b@c', { join: 'caller', cut_prompt: option }))
+    const call = await FakeCall.incoming(app, { cut_prompts: setting })
+    await call.pickUp()
+    assert.equal(call.joined.length, count)
+  }
+})
+
 test('an unknown option fails, as it does on a node', async () => {
   const app = new App().on('incoming', call => call.dial('sip:b@c', { earlyMedia: true }))
   await assert.rejects(FakeCall.incoming(app), /dial has no option 'earlyMedia'/)

@@ -66,6 +66,19 @@ class Library(unittest.TestCase):
             self.assertWarnsRegex(UserWarning, reason, App().on, event, **fields)
         App().on("left", digits=None, fallback=False, state={"step": 1})
 
+    def test_answer_cuts_a_prompt_on_request(self):
+        for option, setting, is_cut in [(True, False, True), (None, True, True), (False, True, False)]:
+            app = App()
+
+            @app.on("incoming")
+            def queue(call, option=option):
+                call.play("music")
+                call.dial("sip:b@c", join="caller", cut_prompt=option)
+
+            call = FakeCall(app, cut_prompts=setting)
+            call.pick_up()
+            self.assertEqual(bool(call.joined), is_cut)
+
     def test_replaced_prompt_is_not_heard_and_join_waits_for_the_announcement(self):
         app = App()
 

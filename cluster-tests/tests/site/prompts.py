@@ -88,6 +88,22 @@ async def digits(studio, app, user, **manner):
     await call.end()
 
 
+async def before_join(site, studio, app):
+    """A callee waits for a prompt from the same response, with a warning, unless it is cut."""
+    for user, options in (("waits", {}), ("cut", {"cut_prompt": True})):
+        far = await studio.phone(hz=600)
+        dial = {"dial": {"to": f"sip:far@{far.place}", "join": "caller", **options}}
+        call = await call_with(studio, app, user, {"play": ["a.wav"] * 4}, dial)
+        if options:
+            await call.gets(600)
+        else:
+            await until(
+                "a warning is logged",
+                lambda: any("a callee has waited" in written(node.name) for node in site.nodes),
+            )
+        await call.end()
+
+
 async def prompts(site):
     app = Puppet()
     table = app.table + ', tts_url = "http://127.0.0.1:9100/"'
@@ -99,6 +115,7 @@ async def prompts(site):
     await studio.whole()
     await formats(studio, app)
     await speech(site, studio, app)
+    await before_join(site, studio, app)
     app.orders["soft"] = [[{"dtmf": "12#"}]]
     softphone = await Softphone(1).start("soft", 0, port=5100)
     softphone.call("soft")
