@@ -228,8 +228,9 @@ async def restricted_redis(site):
     assert "may not run DUMP and RESTORE" in written(node.name)
     run(f"redis-cli -h {HERE} flushall")
     await until("it has noticed", lambda: "lost earlier writes" in written(node.name))
-    fields = lambda: int(run(f"redis-cli -h {HERE} -n 3 hlen callring:site:{node.name}"))
-    await until("it has written them again", lambda: fields() > 5 and not site.metric("store_failing"))
+    count = f"redis-cli -h {HERE} -n 3 hlen callring:site:{node.name}"
+    await until("it has written them again", lambda: int(run(count)) > 5)
+    await until("the store works", lambda: not site.metric("store_failing"))
     cluster.cut()
     await cluster.restart()
     await cluster.check(calls)
