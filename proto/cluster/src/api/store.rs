@@ -1,6 +1,7 @@
 //! The shard's API for its store: writing changes, and loading records (PROTOCOL.md rule 31).
 
 use crate::dispatch::Cluster;
+use crate::owner::OwnedCall;
 use crate::records::StoreTracker;
 use crate::recovery::{AssessedRecord, ProbeEvent, RecoveryCounts};
 use crate::wire::{Address, Frame, Ping, Record};
@@ -50,9 +51,10 @@ impl<H> Cluster<H> {
         let mut changes = Vec::new();
         for _ in 0..most {
             let Some(key) = unstored.pop() else { break };
-            // After a restart, nothing would show that it needs a new verdict (SIP.md S3.9).
+            // After a restart, nothing would show that a first record needs a new verdict of the
+            // arbiters (SIP.md S3.9).
             let owned = self.records.owned(key);
-            let is_in_doubt = owned.is_some_and(|owned| owned.is_overdue(&self.cx, now));
+            let is_in_doubt = owned.is_some_and(OwnedCall::is_tentative);
             let entry = self.records.get(key).filter(|_| !is_in_doubt);
             let record = entry.and_then(|entry| entry.stored(now));
             if record.is_none() && self.pending.contains(key) {
