@@ -67,7 +67,7 @@ mod tests {
         let show = |text| Config::show(Some(("f", text)), &Env::default(), &Flags::default());
         let (mut one, other) = (show(one).unwrap(), show(other).unwrap());
         // An earlier release lacks some defaults.
-        one.retain(|setting| setting.from != "default" || setting.key != "alone");
+        one.retain(|setting| setting.from != "default" || setting.key != "silence_ms");
         let members = [("a", &*one), ("b", &*other)];
         differing_settings(&members).into_keys().collect()
     }
@@ -78,8 +78,8 @@ mod tests {
         assert_eq!(differing("", "[node]\nzone = 'z'"), [""; 0]);
         assert_eq!(differing("", &copies(3)), [""; 0]);
         assert_eq!(differing("", &copies(2)), ["replication.copies"]);
-        let alone = "[replication]\nalone = 'refuse'";
-        assert_eq!(differing("", alone), ["replication.alone"]);
+        let silence = "[replication]\nsilence_ms = 70";
+        assert_eq!(differing("", silence), ["replication.silence_ms"]);
         let route = "[[route]]\nwhen = 'early'";
         assert_eq!(differing(route, ""), ["route[0].when"]);
     }

@@ -43,7 +43,7 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
     match config
         .cluster
         .as_ref()
-        .filter(|_| lacks_certificate(config))
+        .filter(|_| has_yet_to_join(config, env))
     {
         // The node's own certificate, which both listeners may use, does not exist yet.
         Some(cluster) => {
@@ -97,11 +97,14 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
     report
 }
 
-/// Whether the node has yet to obtain its certificate. One that cannot be read is not missing.
-fn lacks_certificate(config: &Config) -> bool {
-    let certificate = format!("{}.pem", config.name);
-    let mut dirs = config.cluster.iter().map(|cluster| &cluster.pki);
-    dirs.any(|dir| matches!(dir.join(&certificate).try_exists(), Ok(false)))
+/// Whether the node has yet to obtain its certificate. Without a join token, a directory that has
+/// the CA's certificate lacks the node's by mistake. A file that cannot be read is not missing.
+fn has_yet_to_join(config: &Config, env: &Env) -> bool {
+    config.cluster.as_ref().is_some_and(|cluster| {
+        let lacks = |file: &str| matches!(cluster.pki.join(file).try_exists(), Ok(false));
+        lacks(&format!("{}.pem", config.name))
+            && (env.get("CALLRING_TOKEN").is_some() || lacks("ca.pem"))
+    })
 }
 
 /// Returns the warnings about files that are usable.

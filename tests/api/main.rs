@@ -16,3 +16,8 @@ mod release_3bb3eee;
 #[allow(warnings, clippy::all, clippy::pedantic, clippy::restriction)]
 #[path = "caf3a55/mod.rs"]
 mod release_caf3a55;
+
+#[rustfmt::skip]
+#[allow(warnings, clippy::all, clippy::pedantic, clippy::restriction)]
+#[path = "46a28dd8/mod.rs"]
+mod release_46a28dd8;

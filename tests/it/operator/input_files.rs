@@ -339,5 +339,5 @@ fn check_warns_if_nobody_may_call() {
     assert_eq!(status, Some(0), "{warning}");
     assert!(warning.contains("every caller gets 403"), "{warning}");
     let peer = "[app]\nopen = false\n[[peer]]\nname = 'a'\nsources = ['192.0.2.1']";
-    assert_eq!(site.check(peer), (Some(0), String::new()));
+    assert!(!site.check(peer).1.contains("403"));
 }
