@@ -16,5 +16,9 @@ pub(crate) fn render(text: &mut MetricsWriter, summary: &Summary) {
     let help = "REGISTER responses, by status code.";
     text.labelled("registers_total", help, "code", &summary.registers);
     let help = "Users whose diverged bindings were merged, for example after a partition.";
-    text.single("names_merged_total", help, summary.names_merged_total);
+    text.single(
+        "registrations_merged_total",
+        help,
+        summary.names_merged_total,
+    );
 }
