@@ -160,8 +160,8 @@ impl Node {
             .await
     }
 
-    /// Installs the handler for other members' [`Node::query_member`] requests. Until then, they get
-    /// [`FabricError::NoService`].
+    /// Installs the handler for other members' [`Node::query_member`] requests. Until then, they
+    /// get [`FabricError::NoService`].
     pub fn set_admin_service(&self, service: AdminService) {
         if let Some(fabric) = &self.runtime.fabric {
             fabric.set_admin_service(service);

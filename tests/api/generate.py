@@ -53,6 +53,7 @@ FOREIGN_MODULES = {
     "serde_core::de": "serde::de",
     "serde_core::ser": "serde::ser",
     "serde_json": "serde_json",
+    "serde_json::raw": "serde_json::value",
     "siphasher::sip": "siphasher::sip",
     "std::sync::mpsc": "std::sync::mpsc",
     "tokio::net": "tokio::net",

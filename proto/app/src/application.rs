@@ -61,8 +61,8 @@ pub trait App: Send + Sync + 'static {
         None
     }
 
-    /// Originates a call for a request passed to `Node::originate`. Returns the initial INVITE and the
-    /// call's state. The INVITE's outcome arrives as events on the first leg.
+    /// Originates a call for a request passed to `Node::originate`. Returns the initial INVITE and
+    /// the call's state. The INVITE's outcome arrives as events on the first leg.
     ///
     /// # Errors
     /// The reason for rejecting the request. The requester receives it as

@@ -289,8 +289,8 @@ impl Apps {
     }
 
     /// Enables the registrar, which authenticates against [`Apps::users`].
-    /// [`Call::look_up_bindings`](super::Call::find_phones) looks up the bindings. Every member must
-    /// have the same rules.
+    /// [`Call::look_up_bindings`](super::Call::find_phones) looks up the bindings. Every member
+    /// must have the same rules.
     #[must_use]
     pub fn registrar(mut self, rules: RegistrarRules) -> Self {
         self.registrar = Some(rules);

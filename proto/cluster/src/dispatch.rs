@@ -214,8 +214,7 @@ impl<H> Cluster<H> {
     pub fn on_link_up(&mut self, member: MemberId, session: u64, shards: u16, now: Instant) {
         self.cx.link_up(member, session, shards, now);
         for shard in 0..shards {
-            self.setup()
-                .resend_reservations(MemberShard { member, shard }, now);
+            self.resend_reservations(MemberShard { member, shard }, now);
         }
         self.maintenance().start_resend(member, now);
         self.maintenance().compare_soon(now);
@@ -380,7 +379,7 @@ impl<H> Cluster<H> {
         tracing::debug!(?shard, "member is responding again");
         self.maintenance().clear_abandoned(shard.member);
         self.wake_waiters(shard, now);
-        self.setup().resend_reservations(shard, now);
+        self.resend_reservations(shard, now);
         // It can hold replicas of under-replicated calls again.
         self.maintenance().start_sweep(now);
     }
@@ -491,6 +490,12 @@ impl<H> Cluster<H> {
             }
             self.run_pending(now);
         }
+    }
+
+    fn resend_reservations(&mut self, to: MemberShard, now: Instant) {
+        let is_ours = |key| self.records.owned(key).is_some();
+        let (cx, setup) = (&mut self.cx, &mut self.setup);
+        SetupHandler { cx, setup }.resend_reservations(to, is_ours, now);
     }
 
     fn tick_setup(&mut self, now: Instant) {

@@ -92,7 +92,8 @@ impl SipCall {
         Ok(Self::with_first_leg(Leg::outgoing(dial, names, egress)?))
     }
 
-    /// Creates an outgoing call whose next hop must first be resolved; see [`Leg::outgoing_unresolved`].
+    /// Creates an outgoing call whose next hop must first be resolved; see
+    /// [`Leg::outgoing_unresolved`].
     ///
     /// # Errors
     /// [`CallError::Write`] if the target is invalid.
@@ -148,7 +149,8 @@ impl SipCall {
         self.add(id, || Leg::outgoing(dial, names, egress))
     }
 
-    /// Adds an outgoing leg whose next hop must first be resolved; see [`Leg::outgoing_unresolved`].
+    /// Adds an outgoing leg whose next hop must first be resolved; see
+    /// [`Leg::outgoing_unresolved`].
     ///
     /// # Errors
     /// As for [`SipCall::dial`].

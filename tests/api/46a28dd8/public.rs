@@ -520,7 +520,7 @@ use callring::apps::remote::CallSnapshot as _;
 const _: () = { fn f() where callring::apps::remote::CallSnapshot: Send + Sync + Unpin {} };
 const _: () = { trait Is<'de>: serde::de::Deserialize<'de> {} impl<'de> Is<'de> for callring::apps::remote::CallSnapshot {} };
 const _: () = { fn f() where callring::apps::remote::CallSnapshot: serde::ser::Serialize + std::fmt::Debug {} };
-const _: () = { fn f(x: callring::apps::remote::CallSnapshot) { let _: Option<Box<serde_json::RawValue>> = x.state; } };
+const _: () = { fn f(x: callring::apps::remote::CallSnapshot) { let _: Option<Box<serde_json::value::RawValue>> = x.state; } };
 use callring::apps::remote::task_payloads as _;
 use callring::apps::remote::task_payloads::CallToCallSignal as _;
 const _: () = { fn f(x: callring::apps::remote::task_payloads::CallToCallSignal) { match x { callring::apps::remote::task_payloads::CallToCallSignal { to: _, word: _ } => {} } } };

@@ -32,10 +32,19 @@ impl<H> SetupHandler<'_, H> {
 
     /// Resends this member's reservations to an arbiter that is responding again. Otherwise that
     /// arbiter could grant the same INVITE to a member that had stalled.
-    pub(crate) fn resend_reservations(&mut self, to: MemberShard, now: Instant) {
+    /// `is_ours` returns whether this member owns a call. The next owner may have answered any
+    /// other.
+    pub(crate) fn resend_reservations(
+        &mut self,
+        to: MemberShard,
+        is_ours: impl Fn(CallId) -> bool,
+        now: Instant,
+    ) {
         let MemberShard { member, .. } = to;
         let lacks = |(key, own): (&CallId, &OwnReservation)| {
-            (own.arbiters.contains(&member) && self.cx.topology.shard_of(member, *key) == to)
+            ((!own.decided || is_ours(*key))
+                && own.arbiters.contains(&member)
+                && self.cx.topology.shard_of(member, *key) == to)
                 .then_some(*key)
         };
         let lacking: Vec<CallId> = self.setup.own.iter().filter_map(lacks).collect();

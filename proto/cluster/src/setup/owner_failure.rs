@@ -42,8 +42,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(8);
 /// For how long after a call was known to be unanswered a lookup is conclusive: 64*T1, less the
 /// time that a frame can wait in a link.
 const CONFIRMED_FOR: Duration = Duration::from_secs(24);
-/// The first wire version whose owners refresh their reservations.
-const WIRE_WITH_REFRESH: u8 = 4;
+/// The highest wire versions of the releases that do not refresh their reservations. A member whose
+/// metadata has not arrived yet shows version 1.
+const WIRE_WITHOUT_REFRESH: [u8; 2] = [2, 3];
 /// When the fallback response is sent. The schedule is fixed because the ACK may reach any member.
 const SEND_SCHEDULE: [Duration; 3] = [
     Duration::ZERO,
@@ -99,7 +100,7 @@ impl<H> SetupHandler<'_, H> {
     fn may_have_missed_outcome(&self, entry: &ReservationEntry, now: Instant) -> bool {
         let hides = |gaps: &ContactGaps| gaps.may_hide_outcome(entry.confirmed_at, now);
         let owner = self.cx.view().node(entry.owner.member.node);
-        let refreshes = owner.is_none_or(|info| info.meta.wire >= WIRE_WITH_REFRESH);
+        let refreshes = owner.is_none_or(|info| !WIRE_WITHOUT_REFRESH.contains(&info.meta.wire));
         let not_found_at = entry.fallback.as_ref().and_then(|one| one.not_found_at);
         let unanswered_at =
             not_found_at.map_or(entry.confirmed_at, |at| at.max(entry.confirmed_at));

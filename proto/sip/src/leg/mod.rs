@@ -178,8 +178,8 @@ impl Leg {
         Ok(leg)
     }
 
-    /// Like [`Leg::outgoing`], but the INVITE waits until [`Leg::set_targets`] supplies the resolved
-    /// targets. `flow` is the flow of the party that requested the leg.
+    /// Like [`Leg::outgoing`], but the INVITE waits until [`Leg::set_targets`] supplies the
+    /// resolved targets. `flow` is the flow of the party that requested the leg.
     ///
     /// # Errors
     /// [`CallError::Write`] if the target is invalid.
@@ -1094,8 +1094,8 @@ impl Leg {
         self.origin.dialing_mut()?.deadline_mut()?.take()
     }
 
-    /// Accepts a deadline from another fork's [`Leg::take_invite_deadline`]. Returns false if this leg
-    /// cannot hold it.
+    /// Accepts a deadline from another fork's [`Leg::take_invite_deadline`]. Returns false if this
+    /// leg cannot hold it.
     pub fn set_invite_deadline(&mut self, at: Instant) -> bool {
         let waits = self.ended().is_none() && self.is_dialing();
         let clock = self.origin.dialing_mut().and_then(DialState::deadline_mut);
@@ -1804,8 +1804,8 @@ impl Leg {
     /// Removes and returns the requests that a successor must re-issue with a new CSeq, because
     /// their responses would go to a dead member (SIP.md S4).
     ///
-    /// An INVITE stays, since a 2xx may still need an ACK. A BYE stays for [`Leg::retransmit_bye`]. A
-    /// refresh is dropped, since the successor schedules its own.
+    /// An INVITE stays, since a 2xx may still need an ACK. A BYE stays for [`Leg::retransmit_bye`].
+    /// A refresh is dropped, since the successor schedules its own.
     pub fn take_unanswered(&mut self) -> Vec<PendingRequest> {
         // A standalone subscription drops its pending NOTIFY and schedules a new one.
         if let Some(notifier) = self.origin.notifier_mut()
