@@ -10,7 +10,7 @@ pub const RECOVERY_TIME: Duration = Duration::from_secs(40);
 /// The time after the end of a fault in which members reconnect and merge their calls.
 pub const MERGE_TIME: Duration = Duration::from_secs(10);
 /// The time after the end of a partition in which its sides reconnect.
-const RECONNECT_TIME: Duration = Duration::from_secs(2);
+pub(crate) const RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// The time after which the status must report a fault.
 pub const DETECTION_TIME: Duration = Duration::from_secs(20);
 

@@ -294,6 +294,28 @@ fn retransmitting_caller_is_served_however_late_the_address_moves() {
     }
 }
 
+/// The owner runs, but has sent nothing because its reservation awaits the first arbiter.
+#[test]
+fn caller_without_a_response_gets_no_500_from_an_owner_that_ran_for_long() {
+    let mut policy = Replication::default();
+    policy.silence = SECOND * 4;
+    let mut unanswered = 0;
+    for call in ["c1", "c2", "c3", "c4", "c5", "c6"] {
+        let mut world = World::with_policy(4, &policy);
+        world.establish("");
+        world.sent.clear();
+        world.cut(1, 0);
+        world.send(0, "INVITE", call, 1, "j", RING);
+        if world.advance(3_500 * MS).is_empty() {
+            unanswered += 1;
+            world.remove(0);
+            let sent = world.advance(15 * SECOND);
+            assert!(!sent.contains("500"), "{call}: {sent}");
+        }
+    }
+    assert!(unanswered > 0);
+}
+
 /// The owner gives the call up when it resumes, and relies on the arbiters' response.
 #[test]
 fn ringing_caller_gets_500_before_a_stalled_owner_gives_up() {

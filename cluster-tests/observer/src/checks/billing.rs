@@ -11,12 +11,11 @@ use crate::call::{Call, Dialog, EndCause};
 use crate::event::{Cdr, Fault};
 use crate::exemption::Exemption;
 use crate::faults::Period;
+use crate::faults::RECONNECT_TIME;
 use crate::report::Check;
 
 /// How far the billed time may be from the observed time.
 const TOLERANCE: Duration = Duration::from_secs(1);
-/// After a heal, an owner can hold its response to a BYE for this long.
-const RESUME_TIME: Duration = Duration::from_secs(2);
 
 pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
     let latest = latest_revisions(judge, call);
@@ -187,7 +186,7 @@ fn has_delayed_bye(judge: &Judge<'_>, call: &Call<'_>, billed: Duration) -> bool
                 || (period.cuts_off(node) && at <= period.reconnected())
                 || (period.fault == Fault::PowerCut && at <= period.ended)
         }) && until_response.is_some_and(|span| {
-            billed <= span + TOLERANCE && span <= billed + TOLERANCE + RESUME_TIME
+            billed <= span + TOLERANCE && span <= billed + TOLERANCE + RECONNECT_TIME
         })
     })
 }

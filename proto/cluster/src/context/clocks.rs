@@ -73,11 +73,6 @@ impl RemoteClocks {
         (round_trip.unwrap_or_default() / 2).min(LATENCY_MAX)
     }
 
-    /// Returns the latest local stamp that `shard` has echoed. It was running after that time.
-    pub(crate) fn last_echo(&self, shard: MemberShard) -> Option<Instant> {
-        self.clocks.get(&shard)?.echo
-    }
-
     /// Returns whether a shard without calls must send stamps now.
     pub(super) fn take_idle_turn(&mut self, now: Instant) -> bool {
         let is_due = now.since(*self.stamped_at.get_or_insert(now)) >= IDLE_STAMP_INTERVAL;

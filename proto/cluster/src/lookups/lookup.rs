@@ -71,6 +71,8 @@ pub(super) struct Lookup {
     pub(super) asked: MemberList,
     pub(super) asked_at: Instant,
     pub(super) answered: MemberList,
+    /// One of them has the record.
+    pub(super) has_holder: bool,
     pub(super) known: Option<KnownOwner>,
     /// The ballot whose owner a replica has reported as silent.
     pub(super) reported: Option<Ballot>,
@@ -91,6 +93,7 @@ impl Lookup {
             asked: SmallVec::new(),
             asked_at: now,
             answered: SmallVec::new(),
+            has_holder: false,
             known: None,
             reported: None,
             excluded: SmallVec::new(),
@@ -124,5 +127,6 @@ impl Lookup {
         self.phase = LookupPhase::Idle;
         self.asked.clear();
         self.answered.clear();
+        self.has_holder = false;
     }
 }

@@ -73,9 +73,12 @@ impl<H> LookupHandler<'_, H> {
         self.cx.work.claim_for(key, queue);
     }
 
-    /// Handles a lookup in which none of the members at the position had the record.
+    /// Handles a lookup that has found neither an owner nor a successor. The record still exists if
+    /// any member has it, even under a lower ballot or without being listed (N9).
     pub(super) fn on_named_not_found(&mut self, key: CallId) {
-        if self.creates(key) {
+        let is_held = self.lookups.open.get(&key).is_some_and(|it| it.has_holder)
+            || self.records.replica(key).is_some();
+        if is_held || self.creates(key) {
             return self.create(key);
         }
         self.cx.work.not_found(key, self.lookups.close(key).take());

@@ -259,6 +259,7 @@ impl<H> LookupHandler<'_, H> {
         if !lookup.answered.contains(&from) {
             lookup.answered.push(from);
         }
+        lookup.has_holder |= !matches!(located.standing, LocateResult::Unknown { .. });
         match located.standing {
             LocateResult::Owner { ballot } => {
                 lookup.excluded.retain(|member| *member != from);

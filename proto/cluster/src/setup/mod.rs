@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::confirm_silence::Absence;
 use self::contact_gaps::ContactGaps;
+use self::owner_failure::Refreshes;
 use self::pending::OwnReservation;
 use self::placement::KeptRequests;
 pub use self::placement::PlacementConstraint;
@@ -63,8 +64,6 @@ pub(super) struct SetupState {
     pub(super) kept: KeptRequests,
     /// Owners of reservations that are silent or gone.
     absent: BTreeMap<MemberShard, Absence>,
-    /// For each owner of reservations, the latest time at which it is known to have run.
-    ran_at: BTreeMap<MemberShard, Instant>,
     /// When this member was out of contact with the cluster, and with each owner that has returned.
     gaps: ContactGaps,
     owner_gaps: BTreeMap<MemberShard, ContactGaps>,
@@ -76,8 +75,7 @@ pub(super) struct SetupState {
     isolated_at: Option<Instant>,
     /// After a stall of 64*T1, the INVITEs that are read before this time may be as old.
     backlog_until: Option<Instant>,
-    /// When the reservations of ringing calls are next sent again.
-    refresh_due: Option<Instant>,
+    refreshes: Refreshes,
     /// The time of the next tick.
     due: Option<Instant>,
 }
@@ -95,14 +93,13 @@ impl SetupState {
             queries: TransactionLookups::new(hasher),
             kept: KeptRequests::new(hasher),
             absent: BTreeMap::new(),
-            ran_at: BTreeMap::new(),
             gaps: ContactGaps::default(),
             owner_gaps: BTreeMap::new(),
             ticked_at: None,
             minority_since: None,
             isolated_at: None,
             backlog_until: None,
-            refresh_due: None,
+            refreshes: Refreshes::default(),
             due: None,
         }
     }

@@ -4,18 +4,21 @@
 //! that the caller does not wait for ever. Otherwise the lookup makes the successor take over.
 //!
 //! A caller without any response retransmits, and a retransmission starts the call again on another
-//! member. The fallback response waits for that unless the owner must have sent 100 Trying.
+//! member. The fallback response waits for that unless the owner has refreshed the reservation,
+//! which it does only after a provisional response.
+
+use std::collections::VecDeque;
 
 use super::SetupHandler;
 use super::confirm_silence::{Absence, MIN_ABSENCE};
 use super::contact_gaps::ContactGaps;
-use super::pending::Arbiters;
+use super::pending::{Arbiters, OwnReservation};
 use super::reservations::{Fallback, ReservationEntry};
 use crate::context::MemberShard;
 use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
 use crate::sabotage::Revert;
-use crate::wire::{Frame, InviteOutcome, OutcomeBatch, RelayPayload};
+use crate::wire::{Frame, InviteOutcome, OutcomeBatch, RelayPayload, Reservation};
 use crate::work_queue::Work;
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId, NodeId};
@@ -28,7 +31,7 @@ const RANK_DELAY: Duration = Duration::from_secs(1);
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(4);
 /// The maximum number of lookups started per owner and tick.
 const LOOKUPS_PER_TICK: usize = 64;
-/// An owner that ran for this long after a reservation has sent a provisional response, at the
+/// This long after its grant, a call without a record has sent a provisional response, at the
 /// latest its 100 Trying after 200 ms (SIP.md S3.5).
 const PROVISIONAL_WITHIN: Duration = Duration::from_millis(250);
 /// How long a caller without a response gets to reach another member. Its last retransmission is
@@ -70,41 +73,63 @@ fn is_takeover_trigger(message: &RelayPayload) -> bool {
     matches!(message, RelayPayload::Sip { bytes, .. } if bytes.is_empty())
 }
 
+/// The granted reservations that may need a refresh, each with its due time, earliest first.
+#[derive(Debug, Default)]
+pub(super) struct Refreshes {
+    first: VecDeque<(Instant, CallId)>,
+    later: VecDeque<(Instant, CallId)>,
+}
+
+impl Refreshes {
+    pub(super) fn on_granted(&mut self, key: CallId, now: Instant) {
+        self.first.push_back((now + PROVISIONAL_WITHIN, key));
+    }
+
+    fn pop_due(&mut self, now: Instant) -> Option<CallId> {
+        let mut queues = [&mut self.first, &mut self.later].into_iter();
+        let queue = queues.find(|queue| queue.front().is_some_and(|(at, _)| *at <= now))?;
+        queue.pop_front().map(|(_, key)| key)
+    }
+}
+
 impl<H> SetupHandler<'_, H> {
-    /// Sends the reservations of ringing calls to their arbiters again. An outcome is sent only
-    /// once, so an arbiter knows only from this that it has not missed one. Only a call that
-    /// `is_early` needs that, and another member may have answered any other.
+    /// Sends the reservations of ringing calls to their arbiters again. An arbiter knows only from
+    /// this that the caller has had a response, and that it has not missed the outcome. Only a call
+    /// that `is_early` needs that, and another member may have answered any other.
     pub(super) fn refresh_reservations(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) {
-        if Some(now) < self.setup.refresh_due {
-            return;
-        }
-        self.setup.refresh_due = Some(now + REFRESH_INTERVAL);
-        let mut ringing = Vec::new();
-        for (key, own) in self.setup.own.iter() {
-            let is_old = now.since(own.open_since) >= REFRESH_INTERVAL / 2;
-            if own.decided && is_old && !own.reservation.end.is_empty() && is_early(*key) {
-                ringing.push((*key, own.arbiters.clone(), own.reservation.clone()));
-            }
-        }
-        ringing.sort_unstable_by_key(|(key, ..)| *key);
-        for (key, arbiters, reservation) in ringing {
-            for member in arbiters {
+        while let Some(key) = self.setup.refreshes.pop_due(now) {
+            let is_ringing = |own: &&OwnReservation| own.decided && !own.reservation.end.is_empty();
+            let own = self.setup.own.get(&key).filter(is_ringing);
+            let Some(own) = own.filter(|_| is_early(key)) else {
+                continue;
+            };
+            let refresh = Reservation {
+                instead: Some(key),
+                ..own.reservation.clone()
+            };
+            for member in own.arbiters.clone() {
                 if member != self.cx.me() && self.cx.is_reachable(member, key) {
-                    self.queue_reservation(member, false, reservation.clone());
+                    self.queue_reservation(member, false, refresh.clone());
                 }
             }
+            let later = &mut self.setup.refreshes.later;
+            later.push_back((now + REFRESH_INTERVAL, key));
         }
+    }
+
+    /// Returns whether the owner's release refreshes its reservations.
+    fn is_refreshed(&self, entry: &ReservationEntry) -> bool {
+        let owner = self.cx.view().node(entry.owner.member.node);
+        owner.is_none_or(|info| !WIRE_WITHOUT_REFRESH.contains(&info.meta.wire))
     }
 
     /// Returns whether the call may have been answered, ended and forgotten unnoticed.
     fn may_have_missed_outcome(&self, entry: &ReservationEntry, now: Instant) -> bool {
         let hides = |gaps: &ContactGaps| gaps.may_hide_outcome(entry.confirmed_at, now);
-        let owner = self.cx.view().node(entry.owner.member.node);
-        let refreshes = owner.is_none_or(|info| !WIRE_WITHOUT_REFRESH.contains(&info.meta.wire));
         let not_found_at = entry.fallback.as_ref().and_then(|one| one.not_found_at);
         let unanswered_at =
             not_found_at.map_or(entry.confirmed_at, |at| at.max(entry.confirmed_at));
-        (refreshes && now.since(unanswered_at) >= CONFIRMED_FOR)
+        (self.is_refreshed(entry) && now.since(unanswered_at) >= CONFIRMED_FOR)
             || hides(&self.setup.gaps)
             || self.setup.owner_gaps.get(&entry.owner).is_some_and(hides)
     }
@@ -113,14 +138,10 @@ impl<H> SetupHandler<'_, H> {
     pub(super) fn check_owners(&mut self, now: Instant) {
         let owners: Vec<MemberShard> = self.setup.table.owners().collect();
         self.setup.absent.retain(|shard, _| owners.contains(shard));
-        self.setup.ran_at.retain(|shard, _| owners.contains(shard));
         let gaps = &mut self.setup.owner_gaps;
         gaps.retain(|shard, _| owners.contains(shard));
         let me = self.cx.me();
         for owner in owners.into_iter().filter(|owner| owner.member != me) {
-            if let Some(echo) = self.cx.streams.clocks.last_echo(owner) {
-                self.setup.ran_at.insert(owner, echo);
-            }
             let gone = self.cx.is_gone_for_good(owner);
             if !gone && !self.cx.is_cut_off(owner) {
                 if let Some(absence) = self.setup.absent.remove(&owner) {
@@ -227,8 +248,7 @@ impl<H> SetupHandler<'_, H> {
     /// Returns from when the fallback response may be sent. Until then the caller may still be
     /// retransmitting.
     fn fallback_due(&self, entry: &ReservationEntry) -> Instant {
-        let ran_at = self.setup.ran_at.get(&entry.owner);
-        let has_responded = ran_at.is_some_and(|at| *at >= entry.since + PROVISIONAL_WITHIN);
+        let has_responded = entry.has_responded || !self.is_refreshed(entry);
         if has_responded || self.cx.sabotage.reverts(Revert::FallbackAtOnce) {
             return entry.since;
         }

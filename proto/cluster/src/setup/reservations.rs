@@ -29,6 +29,8 @@ pub(crate) struct ReservationEntry {
     pub(super) since: Instant,
     /// When its owner last sent it.
     pub(super) confirmed_at: Instant,
+    /// The owner has refreshed it, so the caller has had a provisional response.
+    pub(super) has_responded: bool,
     /// The transaction has ended. The entry stops a duplicate of the request, in flight or queued
     /// at another member, from starting a new call.
     pub(super) terminated: bool,
@@ -155,6 +157,7 @@ impl ReservationTable {
     /// table is full.
     pub(super) fn insert(&mut self, owner: MemberShard, reservation: Reservation, now: Instant) {
         let transaction = reservation.transaction;
+        let is_refresh = reservation.instead == Some(reservation.key);
         let (attempt, end) = ((reservation.attempt, reservation.target), reservation.end);
         if let Some(known) = self.entries.get_mut(&transaction)
             && known.key == reservation.key
@@ -162,6 +165,7 @@ impl ReservationTable {
             if known.outcome.is_none() {
                 known.set_fallback(end);
                 known.confirmed_at = now;
+                known.has_responded |= is_refresh;
             }
             return;
         }
@@ -185,6 +189,7 @@ impl ReservationTable {
             outcome: None,
             since: now,
             confirmed_at: now,
+            has_responded: is_refresh,
             terminated: false,
             number,
         };

@@ -185,6 +185,7 @@ impl<H> SetupHandler<'_, H> {
         tracing::debug!(?key, judgement = ?result, asked = ?own.asked, "INVITE reservation decided");
         if result == ReservationResult::First {
             own.decided = true;
+            self.setup.refreshes.on_granted(key, now);
             if std::mem::take(&mut own.is_tentative) {
                 self.cx.work.add(Work::Granted(key));
             }

@@ -16,9 +16,9 @@ use crate::effect::Effect;
 use crate::named_record::{AgedState, NamedRecordMerge};
 use crate::policy::AckPolicy;
 use crate::view::MemberState;
-use crate::wire::{Ending, Frame, RelayPayload};
+use crate::wire::{Ending, Frame, LocateResult, Located, RelayPayload};
 use callring_base::flow::Flow;
-use callring_base::ids::{CallId, MemberId};
+use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::time::Duration;
 
 const NAME: CallId = CallId {
@@ -113,11 +113,15 @@ pub(super) fn message(key: CallId, step: u64, member: MemberId) -> RelayPayload 
 }
 
 impl World {
-    /// Handles a REGISTER on the record's owner.
+    /// Handles a REGISTER or a read on the record's owner.
     pub(super) fn register(&mut self, nth: usize, key: CallId, message: RelayPayload) {
         let now = self.node_now(nth);
-        let RelayPayload::Sip { bytes, .. } = message else {
-            unreachable!("named records get only SIP messages");
+        let bytes = match message {
+            RelayPayload::Sip { bytes, .. } => bytes,
+            RelayPayload::Signal { ask, .. } => {
+                self.responses.insert(ask, (Response::Served, self.now));
+                return;
+            }
         };
         let step = u64::from_be_bytes(bytes[..].try_into().unwrap());
         let (ua, number) = split(step);
@@ -278,6 +282,52 @@ fn expired_record_is_removed_and_can_be_recreated() {
         assert_eq!(world.holders(BRIEF), 0, "{}", world.describe(BRIEF));
         world.registrations.confirmed.clear();
     }
+}
+
+/// A replica reports the ballot that it has promised, and that claim may have been aborted. The
+/// reader's route then outranks every record.
+#[test]
+fn read_finds_the_last_replica_despite_a_route_with_a_higher_ballot() {
+    let mut world = World::new(5, policy(3, AckPolicy::All), 1, Sabotage::default());
+    world.event(0, MS, Event::Message(NAME, step_of(0, 1), None));
+    world.run_for(MS * 500);
+    world.check(NAME).unwrap();
+    let owner = world.owners(NAME)[0];
+    let others = (0..5).filter(|nth| *nth != owner);
+    let (replicas, readers): (Vec<_>, Vec<_>) =
+        others.partition(|nth| world.cluster(*nth).record(NAME).is_some());
+    let reader = readers[0];
+    let read = |world: &mut World, ask| {
+        let now = world.node_now(reader);
+        let signal = message(
+            CallId {
+                nonce: 1_000,
+                ..NAME
+            },
+            ask,
+            world.nodes[reader].member,
+        );
+        world.cluster(reader).route(NAME, None, signal, now);
+        world.drain(reader);
+    };
+    read(&mut world, 1);
+    let ballot = Ballot {
+        epoch: 9,
+        owner: world.nodes[owner].member,
+    };
+    let located = Frame::Located(Located {
+        key: NAME,
+        standing: LocateResult::Owner { ballot },
+    });
+    let session = world.nodes[reader].sessions[&ballot.owner];
+    world.inject(reader, ballot.owner, session, &located);
+    world.run_for(MS * 500);
+    for nth in [owner, replicas[0]] {
+        world.crash(nth, MS * 5_000);
+    }
+    read(&mut world, 2);
+    world.run_for(MS * 2_000);
+    assert_eq!(world.responses[&2].0, Response::Served);
 }
 
 /// A member that is behind with thousands of claims must not be flooded with retransmissions.

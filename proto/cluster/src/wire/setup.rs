@@ -29,7 +29,8 @@ pub struct Reservation {
     pub attempt: u64,
     /// A keyed hash of the Request-URI, or 0 for an authenticated request.
     pub target: u64,
-    /// The call whose reservation of this transaction is to be replaced.
+    /// The call whose reservation of this transaction is to be replaced. It is the call itself in
+    /// a refresh (S3.3).
     pub instead: Option<CallId>,
     /// The fallback response, sent if the owner dies before the call has a record (S3.3).
     pub end: Bytes,
