@@ -351,6 +351,40 @@ fn majority_repeats_a_bye_that_the_other_side_has_overtaken() {
 }
 
 #[test]
+fn first_owner_repeats_a_bye_that_an_absent_replica_has_overtaken() {
+    let mut site = Site::answered(3);
+    let replica = (1..3).find(|node| site.world.shards(*node)[0].residue().cluster.records > 0);
+    site.world.split(&[replica.unwrap()]);
+    site.run(12 * SECOND);
+    site.caller_sends(0, "BYE", 2, "");
+    let first = site.world.latest("BYE");
+    site.world.respond_on_flow(&first, 500, "", "");
+    assert_eq!(site.run(100 * MS), "BYE");
+    let second = site.world.latest("BYE");
+    assert!(second.message.cseq_number() > first.message.cseq_number() + 4_096);
+}
+
+#[test]
+fn relayed_request_does_not_overtake_a_report_that_was_lost() {
+    let mut site = Site::ringing(3);
+    site.cut_off_owner();
+    site.answer(0);
+    site.world.heal();
+    while site.world.owners().contains(&0) {
+        site.world.advance(MS / 10);
+    }
+    for _ in 0..1_000 {
+        site.world.lose(0);
+        site.world.advance(MS / 10);
+    }
+    site.hang_up(0, 2);
+    assert_eq!(
+        site.cdrs[0].aged.cdr.outcome,
+        Reason::Hangup.by(EndedBy::Caller)
+    );
+}
+
+#[test]
 fn copy_of_an_invite_gets_no_481_after_its_transaction() {
     let mut world = World::new(3);
     world.establish("");

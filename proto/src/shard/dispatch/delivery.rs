@@ -58,7 +58,9 @@ impl Shard {
         let is_served = leg.is_some_and(|leg| !leg.is_refreshing());
         let is_stray = leg.is_none();
         // A member in a minority leaves the dialog to the owner that has overtaken it.
-        let may_have_rival = !self.cx.cluster.may_be_split() && call.cseq_floor > 0;
+        let cluster = &self.cx.cluster;
+        let may_have_rival =
+            !cluster.may_be_split() && (call.cseq_floor > 0 || cluster.awaits_report(key, now));
         if let Some(dialog) = leg.map(Leg::dialog)
             && (may_have_rival || dialog.local_seq > response.cseq_number())
         {

@@ -280,6 +280,7 @@ impl Shard {
             response_paths: &mut self.response_paths,
             calls: &self.calls,
             logins: &self.connections.logins,
+            discarded: &self.discarded,
         }
     }
 

@@ -17,6 +17,7 @@ use super::common::label;
 use super::context::ShardContext;
 use super::incoming_call::InitialInvite;
 use super::orphan_dialogs::OrphanDialogs;
+use super::partition::DiscardedRecords;
 use super::registrar::RegisterQueue;
 use super::startup_hold::StartupHold;
 use super::transport::{InboundRequest, NO_FIELDS};
@@ -70,6 +71,7 @@ pub(crate) struct IngressHandler<'a> {
     pub(crate) response_paths: &'a mut ResponsePaths,
     pub(crate) calls: &'a CallTable,
     pub(crate) logins: &'a ConnectionLogins,
+    pub(crate) discarded: &'a DiscardedRecords,
 }
 
 impl IngressHandler<'_> {
@@ -292,6 +294,7 @@ impl IngressHandler<'_> {
         } else if self.calls.ended.contains(key) {
             self.on_ended_call(key, &message, &flow, now);
         } else {
+            self.discarded.resend(self.cx, key, now);
             let message = wire::RelayPayload::Sip { flow, bytes };
             let cluster = &mut self.cx.cluster;
             cluster.route(key, Some(locator.hint), message, now);

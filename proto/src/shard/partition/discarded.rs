@@ -1,7 +1,7 @@
 //! Sends each record that this member has given up to the call's next owner, until that owner
 //! confirms that it has been reconciled (PROTOCOL.md rule 22).
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -35,10 +35,25 @@ impl DiscardedRecord {
     }
 }
 
+type Rank = (Ballot, Version);
+
 struct Unconfirmed {
     discarded: DiscardedRecord,
     winner: Ballot,
     since: Instant,
+}
+
+impl Unconfirmed {
+    fn send(&self, cx: &mut ShardContext, request: u64, now: Instant) {
+        let mut discarded = self.discarded.clone();
+        let record = &mut discarded.record;
+        record.age_ms = record.age_ms.saturating_add(millis(now.since(self.since)));
+        let key = record.key;
+        let body = postcard::to_extend(&discarded, PREFIX.to_vec());
+        let body = Bytes::from(body.expect("writing to a Vec cannot fail"));
+        let message = cx.signal_message(request, body);
+        cx.cluster.route_to(key, self.winner, message, now);
+    }
 }
 
 /// The records that no owner has confirmed yet. There is at most one for each ballot of a call
@@ -46,7 +61,8 @@ struct Unconfirmed {
 #[derive(Default)]
 pub(crate) struct DiscardedRecords {
     by_request: BTreeMap<u64, Unconfirmed>,
-    ranks: BTreeSet<(CallId, Ballot, Version)>,
+    /// The request that carries each record, by call and rank.
+    by_call: BTreeMap<CallId, Vec<(Rank, u64)>>,
     count: u64,
     waiting: VecDeque<u64>,
     /// The requests in flight, each with the time of its retry, earliest first.
@@ -62,12 +78,11 @@ impl DiscardedRecords {
         now: Instant,
     ) {
         let record = &discarded.record;
-        if self
-            .ranks
-            .insert((record.key, record.ballot, record.version))
-        {
+        if !self.contains(record) {
             let request = FIRST_REQUEST - self.count;
             self.count += 1;
+            let requests = self.by_call.entry(record.key).or_default();
+            requests.push(((record.ballot, record.version), request));
             let unconfirmed = Unconfirmed {
                 discarded,
                 winner,
@@ -81,15 +96,26 @@ impl DiscardedRecords {
 
     /// Returns whether this record is on its way to the next owner.
     pub(crate) fn contains(&self, record: &Record) -> bool {
-        self.ranks
-            .contains(&(record.key, record.ballot, record.version))
+        let mut requests = self.by_call.get(&record.key).into_iter().flatten();
+        requests.any(|(rank, _)| *rank == (record.ballot, record.version))
+    }
+
+    /// Sends the unconfirmed records of a call at once. A message that is routed to the owner
+    /// afterwards then finds the reconciled state, even if an earlier copy of a record was lost.
+    pub(crate) fn resend(&self, cx: &mut ShardContext, key: CallId, now: Instant) {
+        for (_, request) in self.by_call.get(&key).into_iter().flatten() {
+            self.by_request[request].send(cx, *request, now);
+        }
     }
 
     fn remove(&mut self, request: u64) -> Option<CallId> {
-        let record = self.by_request.remove(&request)?.discarded.record;
-        self.ranks
-            .remove(&(record.key, record.ballot, record.version));
-        Some(record.key)
+        let key = self.by_request.remove(&request)?.discarded.record.key;
+        let requests = self.by_call.get_mut(&key)?;
+        requests.retain(|(_, other)| *other != request);
+        if requests.is_empty() {
+            self.by_call.remove(&key);
+        }
+        Some(key)
     }
 
     fn send(&mut self, cx: &mut ShardContext, now: Instant) {
@@ -99,21 +125,15 @@ impl DiscardedRecords {
             let Some(one) = self.by_request.get(&request) else {
                 continue;
             };
-            let mut discarded = one.discarded.clone();
-            let (key, waited) = (discarded.record.key, now.since(one.since));
-            if waited >= LIFETIME {
+            if now.since(one.since) >= LIFETIME {
                 tracing::warn!(
-                    ?key,
+                    key = ?one.discarded.record.key,
                     "no owner has accepted the state of a call; dropping it"
                 );
                 self.remove(request);
                 continue;
             }
-            discarded.record.age_ms = discarded.record.age_ms.saturating_add(millis(waited));
-            let body = postcard::to_extend(&discarded, PREFIX.to_vec());
-            let body = Bytes::from(body.expect("writing to a Vec cannot fail"));
-            let message = cx.signal_message(request, body);
-            cx.cluster.route_to(key, one.winner, message, now);
+            one.send(cx, request, now);
             self.sent.push_back((now + RETRY_INTERVAL, request));
         }
     }
