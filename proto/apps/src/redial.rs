@@ -19,7 +19,8 @@ const RING_LIMIT: Ms = 10_000;
 const WAIT: Ms = 250;
 const ROUND_PAUSE: Ms = 2_000;
 
-const HEADERS: [&str; 3] = [
+/// The header fields by which a server resumes a call. The first names the call.
+pub(crate) const HEADERS: [&str; 3] = [
     "X-Callring-Call",
     "X-Callring-Resumed",
     "X-Callring-Elapsed",

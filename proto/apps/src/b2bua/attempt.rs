@@ -62,8 +62,8 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
     }
     let farm = router.farm_options(invite, source);
     call.state.targets = balance::ordered_targets(&farm, call, &mut plan);
-    redial::prepare(call, farm, invite);
     call.state.rules = plan.rules;
+    redial::prepare(call, farm, invite);
     call.state.trail.redirects = plan.redirects;
     call.state.came_back = call.is_looped_back();
     call.state.ring_ms = ms(plan.ring_timeout);

@@ -161,9 +161,13 @@ impl HeaderPolicy {
 
     /// Returns whether a field with this name is forwarded.
     pub(super) fn forwards(&self, field: (HeaderName, &str)) -> bool {
-        let matches = |rules: &[String]| rules.iter().any(|rule| matches_rule(rule, field));
-        let wanted = self.pass.is_empty() || matches(&self.pass);
-        !is_per_leg(field.0) && wanted && !matches(&self.drop)
+        let wanted = self.pass.is_empty() || self.pass.iter().any(|rule| matches_rule(rule, field));
+        !is_per_leg(field.0) && wanted && !self.drops(field)
+    }
+
+    /// Returns whether `drop` lists a field with this name.
+    pub(super) fn drops(&self, field: (HeaderName, &str)) -> bool {
+        self.drop.iter().any(|rule| matches_rule(rule, field))
     }
 
     /// Returns the fields of `message` that are forwarded, in order.
@@ -171,8 +175,7 @@ impl HeaderPolicy {
     pub fn passed(&self, message: &Message) -> Vec<(String, String)> {
         copy_fields(message, |one| {
             let field = (one.name, one.name_text);
-            let is_dropped = || self.drop.iter().any(|rule| matches_rule(rule, field));
-            self.forwards(field) || is_essential(message.method(), one.name) && !is_dropped()
+            self.forwards(field) || is_essential(message.method(), one.name) && !self.drops(field)
         })
     }
 

@@ -17,6 +17,7 @@ use super::router::Router;
 use crate::common::{Fields, is_among};
 
 const ASSERTED: &str = "P-Asserted-Identity";
+const PRIVACY: &str = "Privacy";
 /// Fields that assert a party's identity.
 const IDENTITY_FIELDS: [&str; 2] = [ASSERTED, "Remote-Party-ID"];
 /// Fields that record where a call was diverted.
@@ -203,7 +204,42 @@ impl IdentityFilter {
         // applies.
         let mut fields = rules.with_added(fields, request);
         fields.retain(|(name, value)| !self.is_private(name, value));
+        if self.from.hides_name || has_anonymous_from(request) {
+            self.withhold(&mut fields, rules, request);
+        }
         fields
+    }
+
+    /// Keeps the identity of a caller that withholds it from the callee. A trusted peer still gets
+    /// it, but may pass it on unless the request has `Privacy: id` (RFC 3325 7).
+    fn withhold(self, fields: &mut Fields, rules: &HeaderPolicy, request: &Message) {
+        let requests = |fields: &Fields, wanted: &str| {
+            let privacy = fields.iter().filter(|(name, _)| is_among(name, &[PRIVACY]));
+            let mut values = privacy.flat_map(|(_, value)| value.split([';', ',']));
+            values.any(|value| is_among(value.trim(), &[wanted]))
+        };
+        if requests(fields, "none") {
+            return;
+        }
+        let is_identity = |name: &str| is_among(name, &IDENTITY_FIELDS);
+        if self.to.trust != Trust::Trusted {
+            return fields.retain(|(name, _)| !is_identity(name));
+        }
+        let identifies = fields.iter().any(|(name, _)| is_identity(name))
+            || self.replaced_from(rules, request).is_some();
+        // A route for emergency calls drops Privacy, so that the number is shown.
+        let is_dropped = rules.drops((HeaderName::Privacy, PRIVACY));
+        let has_privacy = fields.iter().any(|(name, _)| is_among(name, &[PRIVACY]));
+        let is_missing = !has_privacy || !self.from.hides_name;
+        if identifies && is_missing && !is_dropped {
+            match fields
+                .iter_mut()
+                .find(|(name, _)| is_among(name, &[PRIVACY]))
+            {
+                Some((_, value)) => value.push_str(";id"),
+                None => fields.push((PRIVACY.to_owned(), "id".to_owned())),
+            }
+        }
     }
 
     fn passes(self, name: &str, value: &str) -> bool {
@@ -235,7 +271,7 @@ impl IdentityFilter {
         let is_withheld = match self.from.hides_name {
             true => self.to.trust != Trust::Trusted,
             // Without a Privacy header, not even a trusted peer would hide the new address.
-            false => request.from().is_ok_and(|from| is_anonymous(&from.uri)),
+            false => has_anonymous_from(request),
         };
         (!is_withheld).then_some(from)
     }
@@ -252,9 +288,13 @@ impl IdentityFilter {
         let [from, to] = self.addresses(received, target, ours);
         // The address-of-record selects the account on a UA with several.
         let to = callee.map_or(to, |callee| user_address(callee.user));
+        // If the route sets From, a caller can only withhold it, and not choose another.
+        let replaced = self.replaced_from(rules, request);
+        let replaced = rules
+            .address(AddressField::From)
+            .map(|_| replaced.unwrap_or(ANONYMOUS));
         [
-            self.replaced_from(rules, request)
-                .map_or(from, str::to_owned),
+            replaced.map_or(from, str::to_owned),
             rules.address(AddressField::To).map_or(to, str::to_owned),
         ]
     }
@@ -290,10 +330,12 @@ impl IdentityFilter {
     }
 }
 
-/// Returns whether a URI is a placeholder for a withheld identity (RFC 3323 4.1.1.3).
-fn is_anonymous(uri: &Uri<'_>) -> bool {
-    let user = uri.user.unwrap_or_default();
-    is_among(user, &["anonymous"]) || is_among(uri.host.as_str(), &["anonymous.invalid"])
+/// Returns whether From is a placeholder for a withheld identity (RFC 3323 4.1.1.3).
+fn has_anonymous_from(request: &Message) -> bool {
+    request.from().is_ok_and(|from| {
+        is_among(from.uri.user.unwrap_or_default(), &["anonymous"])
+            || is_among(from.uri.host.as_str(), &["anonymous.invalid"])
+    })
 }
 
 /// Removes identity headers from a Refer-To URI. A PBX would copy them into its INVITE, where they

@@ -16,20 +16,27 @@ use super::peers;
 use super::router::{FarmOptions, Router};
 use super::state::{Call, RedialState};
 use crate::common::{ms, retry_later};
-use crate::redial::{Redial, RedialStep, server_lost, start_redial_leg};
+use crate::redial::{HEADERS, Redial, RedialStep, server_lost, start_redial_leg};
 
 /// Fires when the next attempt is due.
 const REDIAL_TIMER: TimerId = 7;
 /// The largest INVITE that is kept in the call's state.
 const INVITE_BYTES_MAX: usize = 16 * 1024;
 
-/// Keeps what a redial needs of a new call whose targets are set.
+/// Keeps what a redial needs of a new call whose targets and header policy are set.
 pub(super) fn prepare(call: &mut Call<'_>, options: FarmOptions, invite: &Message) {
-    if options.redial && invite.bytes().len() > INVITE_BYTES_MAX {
+    if !options.redial {
+        return;
+    }
+    // Every forwarded message passes the policy, so no caller can resume another's session.
+    call.state.rules.drop.extend(HEADERS.map(str::to_owned));
+    if invite.bytes().len() > INVITE_BYTES_MAX {
         let text = "the INVITE is larger than 16 KiB, so the call cannot be redialled";
         tracing::warn!(key = ?call.id(), "{text}");
         call.push_command(Command::Warning(text.to_owned()));
-    } else if options.redial {
+        let key = (HEADERS[0].to_owned(), call.id().to_string());
+        call.state.rules.add.push(key);
+    } else {
         call.state.tail.redial = Some(Box::new(RedialState {
             invite: invite.clone(),
             hold: options.hold,

@@ -2,7 +2,7 @@
 //! honoured. Each pairing of trust levels is tested with every kind of forwarded message.
 
 use callring_apps::b2bua::routes::{Peer, Routes};
-use callring_apps::b2bua::{B2bua, State};
+use callring_apps::b2bua::{AddressField, B2bua, State};
 use callring_proto::app::{App as _, Choose as _, Message, Method, PeerRules, Source};
 use callring_proto::sip::stateless_proxy::forward_response;
 use callring_testkit::{
@@ -128,6 +128,49 @@ fn privacy_is_applied_per_target() {
                 "{privacy}"
             );
         }
+    }
+}
+
+#[test]
+fn anonymous_from_neither_evades_the_route_nor_reveals_the_number() {
+    let anonymous = "\"Anonymous\" <sip:anonymous@anonymous.invalid>";
+    let (chosen, own) = (
+        "Bank <sip:+4989@anonymous.invalid>",
+        "<sip:+4930@example.com>",
+    );
+    let rpid = "Remote-Party-ID: <sip:1@h>;privacy=full\r\n";
+    for (trusted, sender, extra, drop, expected) in [
+        (true, chosen, "", "", (anonymous, 1, Some("id"))),
+        (
+            true,
+            chosen,
+            "Privacy: none\r\n",
+            "",
+            (anonymous, 1, Some("none")),
+        ),
+        (
+            true,
+            chosen,
+            "Privacy: history\r\n",
+            "",
+            (anonymous, 1, Some("history;id")),
+        ),
+        (true, chosen, "", "Privacy", (anonymous, 1, None)),
+        (false, chosen, "", "", (anonymous, 0, None)),
+        (true, "<sip:a@h>", rpid, "", (own, 1, Some("id"))),
+        (true, "<sip:a@h>", "", "", (own, 1, None)),
+    ] {
+        let mut routes = routes([false, trusted], vec![format!("sip:ivr@{CALLEE}")]);
+        let rules = &mut routes.routes[0].rules;
+        rules.add.push(("P-Asserted-Identity".into(), BOSS.into()));
+        rules.drop.push(drop.into());
+        rules.set_address(AddressField::From, own);
+        let mut shard = B2buaFixture::with(routes);
+        let invite = request("INVITE", "c", 1, "1", extra).from(sender).tag("a");
+        shard.receive(CALLER, invite.bytes());
+        let sent = shard.last_request(CALLEE, &Method::Invite);
+        let found = (from(&sent), count(&sent), sent.header_named("Privacy"));
+        assert_eq!(found, expected, "{trusted} {sender} {extra}");
     }
 }
 

@@ -7,7 +7,7 @@ mod faults;
 use callring_apps::b2bua::Balance;
 use callring_proto::app::Method;
 use callring_proto::base::peer::DrainMode;
-use callring_testkit::{CALLEE, MS, Request, SECOND};
+use callring_testkit::{CALLEE, CALLER, MS, Request, SECOND, request};
 
 use self::endpoint::Health;
 use self::farm::{Farm, Setup};
@@ -42,6 +42,22 @@ fn lost_server_is_replaced() {
             farm.run(SECOND * 80);
             assert_eq!((farm.calls(), farm.world.owners()), ([0; 3], vec![]));
         }
+    }
+}
+
+#[test]
+fn caller_cannot_send_resume_headers_in_an_invite_of_any_size() {
+    for notes in [0, 3] {
+        let mut farm = Farm::new(Setup::default());
+        let note = format!("X-Note: {}\n", "a".repeat(6_000)).repeat(notes);
+        let extra = format!("X-Callring-Call: 1\nx-callring-resumed: 1\n{note}");
+        let invite = request("INVITE", "c", 1, "c", &extra).sdp(&sdp(farm.caller.host(), ""));
+        farm.world.packet_from(CALLER, 0, invite.bytes());
+        farm.run(SECOND);
+        let fields = farm.servers[0].invites[0].fields();
+        let own = fields.filter(|one| one.name_text.to_lowercase().starts_with("x-callring"));
+        let key = farm.world.key_of("c").to_string();
+        assert_eq!(Vec::from_iter(own.map(|one| one.value)), [key], "{notes}");
     }
 }
 
