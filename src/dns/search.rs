@@ -2,7 +2,7 @@
 //!
 //! A host with fewer dots than `ndots` is tried in each search domain, and then as written. Unlike
 //! the system resolver, this one never completes a longer name, so a mistyped carrier cannot match
-//! a wildcard record in a search domain.
+//! a wildcard record in a search domain. An absolute name is never completed.
 
 use std::time::Duration;
 
@@ -88,7 +88,7 @@ impl SearchList {
 
     /// Returns the names to try before `name` itself.
     fn completions(&self, name: &Name) -> Vec<Name> {
-        if host_of(name).matches('.').count() >= self.ndots {
+        if name.is_absolute() || host_of(name).matches('.').count() >= self.ndots {
             return Vec::new();
         }
         let complete = |domain: &Name| Name::read(&format!("{name}.{domain}"));
@@ -211,6 +211,8 @@ mod tests {
             ("options rotate ndots:2\nsearch a", "b.c", "b.c.a"),
             ("options ndots:2 ndots:x\nsearch a", "b.c.d", ""),
             (POD, &long, ""),
+            (POD, "carrier.example.", ""),
+            (POD, "_sip._udp.carrier.example.", ""),
         ] {
             let names = SearchList::parse(conf).completions(&name(host));
             let names: Vec<&str> = names.iter().map(Name::as_str).collect();

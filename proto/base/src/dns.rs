@@ -1,27 +1,76 @@
 //! DNS names, queries and records as plain data, independent of the wire format.
 
+use std::cmp::Ordering;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// A lower-case domain name without the trailing dot. The root is the empty name.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// Implements equality, order and hashing by the result of the type's method `identity`.
+macro_rules! compare_by_identity {
+    ($type:ty) => {
+        impl PartialEq for $type {
+            fn eq(&self, other: &Self) -> bool {
+                self.identity() == other.identity()
+            }
+        }
+        impl Eq for $type {}
+        impl PartialOrd for $type {
+            fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+                Some(self.cmp(other))
+            }
+        }
+        impl Ord for $type {
+            fn cmp(&self, other: &Self) -> Ordering {
+                self.identity().cmp(&other.identity())
+            }
+        }
+        impl Hash for $type {
+            fn hash<H: Hasher>(&self, state: &mut H) {
+                self.identity().hash(state);
+            }
+        }
+    };
+}
+compare_by_identity!(Name);
+compare_by_identity!(Question);
+
+/// A lower-case domain name. The root is the empty name. A trailing dot makes it absolute (RFC 1034
+/// 3.1), but is neither shown nor compared.
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Name(Arc<str>);
 
 impl Name {
     /// Parses a host or service name made of letters, digits, `-` and `_`. Returns `None` if it has
     /// any other character or exceeds the lengths of RFC 1035 2.3.4.
     #[must_use]
-    pub fn read(text: &str) -> Option<Self> {
-        let text = text.strip_suffix('.').unwrap_or(text);
+    pub fn read(written: &str) -> Option<Self> {
+        let text = written.strip_suffix('.').unwrap_or(written);
         let is_good = |label: &str| {
             let known = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
             (1..=63).contains(&label.len()) && label.bytes().all(known)
         };
         let good = text.is_empty() || text.len() <= 253 && text.split('.').all(is_good);
-        good.then(|| Self(Arc::from(text.to_ascii_lowercase())))
+        good.then(|| Self(Arc::from(written.to_ascii_lowercase())))
+    }
+
+    fn identity(&self) -> &str {
+        self.as_str()
+    }
+
+    /// Whether no search domain may be appended to this name.
+    #[must_use]
+    pub fn is_absolute(&self) -> bool {
+        self.0.ends_with('.')
+    }
+
+    /// Returns this name as an absolute one, which every name in a DNS record is.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_absolute(&self) -> Self {
+        Self(format!("{}.", self.as_str()).into())
     }
 
     /// Prepends service labels to this name: `_sip._udp` and `example.com` give
@@ -34,20 +83,20 @@ impl Name {
     /// The name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
-        &self.0
+        self.0.strip_suffix('.').unwrap_or(&self.0)
     }
 
     /// Whether this is the root. As an SRV target, it means that the service is unavailable (RFC
     /// 2782).
     #[must_use]
     pub fn is_root(&self) -> bool {
-        self.0.is_empty()
+        self.as_str().is_empty()
     }
 }
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.is_root() { "." } else { &self.0 })
+        f.write_str(if self.is_root() { "." } else { self.as_str() })
     }
 }
 
@@ -83,13 +132,20 @@ impl RecordType {
     }
 }
 
-/// The question section of a DNS query.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// The question section of a DNS query. Questions for a relative and an absolute name differ,
+/// because a search domain may answer only the first.
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Question {
     /// The name to look up.
     pub name: Name,
     /// The record type to look up.
     pub kind: RecordType,
+}
+
+impl Question {
+    fn identity(&self) -> (&str, RecordType) {
+        (&self.name.0, self.kind)
+    }
 }
 
 impl fmt::Display for Question {

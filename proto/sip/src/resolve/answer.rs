@@ -181,7 +181,7 @@ impl Records {
             if !indirect && !named.contains(&&record.owner) {
                 continue;
             }
-            let name = record.owner.clone();
+            let name = record.owner.to_absolute();
             let records = found.entry(Question { name, kind }).or_insert(none);
             if records.add(kind, &record.data) {
                 *ttl = record.ttl.min(*ttl);

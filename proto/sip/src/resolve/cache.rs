@@ -141,6 +141,15 @@ mod tests {
         }
     }
 
+    /// A search domain may have answered for the relative name.
+    #[test]
+    fn absolute_name_has_its_own_entry() {
+        let mut cache = Cache::default();
+        cache.put(&question("a.example"), answer(60), Instant::START);
+        assert!(cache.get(&question("a.example."), Instant::START).is_none());
+        assert_eq!(question("a.example.").name, question("a.example").name);
+    }
+
     fn answer(ttl_s: u64) -> Arc<DnsAnswer> {
         Arc::new(DnsAnswer {
             records: Arc::new(Records::Addresses(vec![[192, 0, 2, 1].into()])),

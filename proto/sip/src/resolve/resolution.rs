@@ -264,7 +264,7 @@ impl<'a> Walk<'a> {
                 order: naptr.order,
                 preference: naptr.preference,
             };
-            (naptr.transport, by, naptr.replacement.clone())
+            (naptr.transport, by, naptr.replacement.to_absolute())
         });
         Ok(service.take(TARGETS_MAX).collect())
     }
@@ -301,7 +301,7 @@ impl<'a> Walk<'a> {
             let ordered = srv_order::order_servers(records, &mut self.rng).into_iter();
             let ordered = ordered.filter(|srv| !srv.target.is_root());
             let servers = ordered.take(TARGETS_MAX).map(|srv| Server {
-                host: srv.target,
+                host: srv.target.to_absolute(),
                 port: srv.port,
                 port_by: PortSource::Srv {
                     service: service.clone(),
