@@ -17,6 +17,26 @@ pub(super) fn append(path: &Path, lines: &[u8]) -> Result<(), String> {
     try_append(path, lines).map_err(|error| describe(path, &error))
 }
 
+/// Creates the file unless it exists. A full disk is no error here, because CDRs are retried.
+pub(super) fn create(path: &Path) -> Result<(), String> {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    match open(path) {
+        Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
+            tracing::warn!("{}", describe(path, &error));
+            Ok(())
+        }
+        opened => opened.map(drop).map_err(|error| describe(path, &error)),
+    }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new()
+        .append(true)
+        .create(true)
+        .mode(MODE)
+        .open(path)
+}
+
 /// Checks that the file can be written or created, and changes nothing.
 pub(super) fn check(path: &Path) -> Result<(), String> {
     let checked = match path.exists() {
@@ -41,8 +61,7 @@ fn directory(path: &Path) -> &Path {
 }
 
 fn try_append(path: &Path, lines: &[u8]) -> io::Result<()> {
-    let mut options = OpenOptions::new();
-    let mut file = options.append(true).create(true).mode(MODE).open(path)?;
+    let mut file = open(path)?;
     let metadata = file.metadata()?;
     if !metadata.is_file() {
         return file.write_all(lines); // a pipe or a terminal, such as /dev/stdout
@@ -80,6 +99,9 @@ mod tests {
     fn half_a_line_does_not_spoil_the_next_and_errors_name_the_file() {
         let path = std::env::temp_dir().join(format!("callring-cdr-{}", std::process::id()));
         std::fs::write(&path, "{}\n{\"id").unwrap();
+        // A start writes nothing, so it succeeds on a full disk.
+        create(&path).unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"{}\n{\"id");
         append(&path, b"{\"a\":1}\n").unwrap();
         append(&path, b"{\"b\":2}\n").unwrap();
         let text = std::fs::read_to_string(&path).unwrap();

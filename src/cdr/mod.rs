@@ -51,7 +51,7 @@ impl CdrWriter {
     /// function that switches to `config`.
     pub(crate) fn prepare(&self, config: &CdrConfig) -> Result<impl FnOnce() + use<>, String> {
         if let Some(path) = &config.file {
-            file::append(path, b"")?;
+            file::create(path)?;
         }
         let (current, config) = (self.config.clone(), config.clone());
         Ok(move || *locked(&current) = config)

@@ -76,6 +76,12 @@ impl Url {
         Some(format!("http{}", rest?).parse())
     }
 
+    /// Returns `HOST:PORT`.
+    #[cfg(feature = "server")]
+    pub(crate) fn host_and_port(&self) -> String {
+        self.origin.host_and_port()
+    }
+
     /// Returns whether the scheme is `https`.
     #[must_use]
     pub const fn is_secure(&self) -> bool {

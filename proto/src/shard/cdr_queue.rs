@@ -79,7 +79,13 @@ impl QueuedCdr {
 /// The delivery state of one sink.
 #[derive(Default)]
 struct SinkQueue {
+    /// The CDRs that have not been tried.
     waiting: VecDeque<CallId>,
+    /// The CDRs whose delivery has failed, and when they are tried again.
+    failed: VecDeque<CallId>,
+    retry_at: Option<Instant>,
+    /// The running task includes some of them.
+    is_retrying: bool,
     /// The CDRs of the running task.
     running: Vec<CallId>,
     /// The number of the latest task.
@@ -90,6 +96,32 @@ struct SinkQueue {
     failure: Option<(Duration, String)>,
     delivered: u64,
     dropped: u64,
+}
+
+impl SinkQueue {
+    /// Returns the number of CDRs that are not in the running task.
+    fn len(&self) -> usize {
+        self.waiting.len() + self.failed.len()
+    }
+
+    /// Selects the CDRs of the next task. Retries take at most half of it from the others.
+    fn select(&mut self, most: usize, now: Instant) {
+        let room = most - self.waiting.len().min(most / 2);
+        let is_due = self.retry_at <= Some(now);
+        let retries = if is_due {
+            self.failed.len().min(room)
+        } else {
+            0
+        };
+        let others = self.waiting.len().min(most - retries);
+        self.is_retrying = retries > 0;
+        self.running.extend(self.failed.drain(..retries));
+        self.running.extend(self.waiting.drain(..others));
+    }
+
+    fn next_deadline(&self) -> Option<Instant> {
+        self.deadline.or(self.retry_at)
+    }
 }
 
 /// A shard's undelivered CDRs.
@@ -133,7 +165,7 @@ impl CdrQueue {
             }
             if !cx.apps.cdr_sinks().contains(&sink) {
                 cdr.log(&format!("this node has no [cdr] `{}`", sink.name()), now);
-            } else if queue.waiting.len() >= CDRS_PENDING_MAX {
+            } else if queue.len() >= CDRS_PENDING_MAX {
                 cdr.log(&format!("the queue of `{}` is full", sink.name()), now);
             } else {
                 queue.waiting.push_back(key);
@@ -171,11 +203,13 @@ impl CdrQueue {
 
     fn start_tasks(&mut self, cx: &mut ShardContext, now: Instant) {
         for (sink, queue) in CdrSink::ALL.into_iter().zip(&mut self.sinks) {
-            if queue.deadline.is_some() || queue.waiting.is_empty() {
+            if queue.deadline.is_some() || queue.len() == 0 {
                 continue;
             }
-            let count = queue.waiting.len().min(batch_max(sink));
-            queue.running.extend(queue.waiting.drain(..count));
+            queue.select(batch_max(sink), now);
+            if queue.running.is_empty() {
+                continue;
+            }
             let cdrs = queue.running.iter().map(|key| self.cdrs[key].aged(now));
             let payload = serde_json::to_vec(&cdrs.collect::<Vec<_>>()).unwrap_or_default();
             queue.number = queue.number.wrapping_add(1);
@@ -208,14 +242,15 @@ impl CdrQueue {
         self.start_tasks(cx, now);
     }
 
-    /// Ends the running task of a sink. Failed CDRs go to the back, so that one that the sink
-    /// always rejects does not block the others.
+    /// Ends the running task of a sink. Only the failed CDRs wait for the next attempt, unless the
+    /// task has failed as a whole. One that the sink always rejects thus delays no other.
     fn finish(&mut self, sink: CdrSink, receipt: Result<CdrReceipt, String>, now: Instant) {
         let others = CdrSink::ALL.into_iter().zip(&self.sinks);
         let mut others = others.filter(|(other, _)| *other != sink);
         let other_fails = others.any(|(_, queue)| queue.failure.is_some());
         let queue = &mut self.sinks[sink as usize];
         let running = std::mem::take(&mut queue.running);
+        let is_outage = receipt.is_err();
         let CdrReceipt { failed, error } = receipt.unwrap_or_else(|error| CdrReceipt {
             failed: (0..running.len()).collect(),
             error: Some(error),
@@ -223,7 +258,7 @@ impl CdrQueue {
         let delivered_before = queue.delivered;
         for (index, key) in running.into_iter().enumerate() {
             let Some(cdr) = self.cdrs.get_mut(&key).filter(|_| !failed.contains(&index)) else {
-                queue.waiting.push_back(key);
+                queue.failed.push_back(key);
                 continue;
             };
             queue.delivered += 1;
@@ -237,8 +272,12 @@ impl CdrQueue {
             }
         }
         queue.deadline = None;
+        if failed.is_empty() && !queue.failed.is_empty() {
+            return;
+        }
         let (name, before) = (sink.name(), queue.failure.take());
         if failed.is_empty() {
+            queue.retry_at = None;
             if before.is_some() {
                 tracing::info!(target: "callring::cdr", sink = name, "CDRs are delivered again");
             }
@@ -253,16 +292,21 @@ impl CdrQueue {
             let pending = self.cdrs.iter().map(|(key, cdr)| (*key, cdr.pending));
             self.confirmed.extend(pending);
         }
-        let pause = match before.filter(|_| queue.delivered == delivered_before) {
-            Some((pause, _)) => (pause * 2).min(RETRY.1),
-            None => RETRY.0,
+        let pause = match before {
+            Some((pause, _)) if !queue.is_retrying => pause,
+            Some((pause, _)) if queue.delivered == delivered_before => (pause * 2).min(RETRY.1),
+            _ => RETRY.0,
         };
-        (queue.deadline, queue.failure) = (Some(now + pause), Some((pause, why)));
+        if queue.is_retrying || queue.retry_at.is_none() {
+            queue.retry_at = Some(now + pause);
+        }
+        (queue.deadline, queue.failure) =
+            (queue.retry_at.filter(|_| is_outage), Some((pause, why)));
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let keep = self.keeps.front().map(|(at, _)| *at);
-        let sinks = self.sinks.iter().filter_map(|queue| queue.deadline);
+        let sinks = self.sinks.iter().filter_map(SinkQueue::next_deadline);
         sinks.chain(keep).chain(self.check_parked_at).min()
     }
 
@@ -300,6 +344,7 @@ impl CdrQueue {
         for (sink, queue) in CdrSink::ALL.into_iter().zip(&mut self.sinks) {
             if !cx.apps.cdr_sinks().contains(&sink) {
                 queue.failure = None;
+                queue.waiting.append(&mut queue.failed);
                 for key in queue.running.drain(..).chain(queue.waiting.drain(..)) {
                     let Some(cdr) = self.cdrs.get_mut(&key) else {
                         continue;
@@ -310,6 +355,7 @@ impl CdrQueue {
                     self.confirmed.push((key, cdr.pending));
                 }
             }
+            queue.retry_at = (!queue.failed.is_empty()).then_some(now);
             if queue.running.is_empty() {
                 queue.deadline = None;
             }
@@ -334,7 +380,7 @@ impl CdrQueue {
             let queue = &self.sinks[*sink as usize];
             CdrSinkSummary {
                 sink: sink.name().to_owned(),
-                pending: (queue.waiting.len() + queue.running.len() + self.parked.len()) as u64,
+                pending: (queue.len() + queue.running.len() + self.parked.len()) as u64,
                 delivered_total: queue.delivered,
                 dropped_total: queue.dropped,
                 error: queue.failure.as_ref().map(|(_, why)| why.clone()),

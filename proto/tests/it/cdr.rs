@@ -176,6 +176,18 @@ fn cdr_that_the_sink_always_rejects_does_not_block_others() {
         (accepted, world.summary(0).outcomes.cdr_sinks[0].pending),
         (199, 1)
     );
+    // Its retries have backed off, but a new CDR is delivered at once.
+    for name in ["d1", "d2", "d3"] {
+        world.send(0, "INVITE", name, 1, name, "X-Refuse: 403\n");
+        world.ack(0, name, name);
+        world.advance(SECOND);
+        let task = world.tasks.pop().expect("a delivery");
+        let cdrs: Vec<AgedCdr> = serde_json::from_slice(&task.1.task.payload).unwrap();
+        let failed = Vec::from_iter((cdrs.len() > 1).then_some(0));
+        let error = None;
+        let receipt = serde_json::to_vec(&CdrReceipt { failed, error }).unwrap();
+        world.task_done(&task, Ok(receipt.into()));
+    }
 }
 
 /// Returns the billed milliseconds of the only CDR.

@@ -20,6 +20,8 @@ use crate::media::pcm::RATE;
 const RATES: RangeInclusive<u32> = 4_000..=384_000;
 /// Two hours.
 const SAMPLES_MAX: usize = 2 * 3_600 * RATE as usize;
+/// Concatenated MP3 files may differ in their sample rate. Each change needs a new filter.
+const RATE_CHANGES_MAX: usize = 1_000;
 /// The number of frames that are converted at a time.
 const BLOCK: usize = 4_096;
 /// The header of an AU file, with an empty annotation.
@@ -35,10 +37,11 @@ pub(super) struct AudioFile {
 }
 
 impl AudioFile {
-    /// Converts a file, which is CPU-intensive. The error is a human-readable message.
-    pub(super) fn convert(file: &Bytes) -> Result<Self, String> {
+    /// Converts a file, which is CPU-intensive. An MP3 file is given up once `is_wanted` returns
+    /// false. The error is a human-readable message.
+    pub(super) fn convert(file: &Bytes, is_wanted: &dyn Fn() -> bool) -> Result<Self, String> {
         if file.starts_with(b"ID3") || matches!(file[..], [0xff, 0xe0..=0xff, ..]) {
-            return Self::from_mp3(file);
+            return Self::from_mp3(file, is_wanted);
         }
         if !file.starts_with(b"RIFF") || file.get(8..12) != Some(b"WAVE") {
             let start = file[..file.len().min(32)].escape_ascii();
@@ -48,7 +51,7 @@ impl AudioFile {
         }
         let wav = Wav::parse(file).ok_or("the WAV file has no valid `fmt` and `data` chunks")?;
         match (wav.format, wav.channels, wav.rate) {
-            (wav::MP3, ..) => Self::from_mp3(&file.slice_ref(wav.data)),
+            (wav::MP3, ..) => Self::from_mp3(&file.slice_ref(wav.data), is_wanted),
             (wav::PCMA, 1, RATE) => Self::from_g711(AU_PCMA, wav.data),
             _ => Self::from_wav(&wav),
         }
@@ -84,7 +87,7 @@ impl AudioFile {
     }
 
     /// Skips frames that cannot be decoded, as players do.
-    fn from_mp3(file: &Bytes) -> Result<Self, String> {
+    fn from_mp3(file: &Bytes, is_wanted: &dyn Fn() -> bool) -> Result<Self, String> {
         const INVALID: &str = "not a valid MP3 (layer III) file";
         let frames = Cursor::new(file.slice(id3_length(file).min(file.len())..));
         let stream = MediaSourceStream::new(Box::new(frames), MediaSourceStreamOptions::default());
@@ -97,8 +100,11 @@ impl AudioFile {
         let new_decoder = || MpaDecoder::try_new(&params, &options).or(Err(INVALID));
         let (mut decoder, mut block) = (new_decoder()?, Vec::new());
         let mut encoder = PcmuEncoder::new(params.sample_rate.ok_or(INVALID)?);
-        let mut samples = Vec::new();
+        let (mut samples, mut rate_changes) = (Vec::new(), 0);
         while let Ok(Some(packet)) = reader.next_packet() {
+            if !is_wanted() {
+                return Err("the conversion was cancelled".to_owned());
+            }
             // A decoder supports one sample rate and one number of channels.
             if decoder.decode(&packet).is_err() {
                 decoder = new_decoder()?;
@@ -108,6 +114,12 @@ impl AudioFile {
             }
             let audio = decoder.last_decoded();
             if audio.spec().rate() != encoder.rate() {
+                rate_changes += 1;
+                if rate_changes > RATE_CHANGES_MAX {
+                    return Err(format!(
+                        "the sample rate changes more than {RATE_CHANGES_MAX} times"
+                    ));
+                }
                 let next = PcmuEncoder::new(audio.spec().rate());
                 samples.extend(std::mem::replace(&mut encoder, next).finish());
             }
@@ -158,7 +170,7 @@ mod tests {
     }
 
     fn convert(file: Vec<u8>) -> Result<AudioFile, String> {
-        AudioFile::convert(&file.into())
+        AudioFile::convert(&file.into(), &|| true)
     }
 
     /// Returns the samples, relative to half scale.
@@ -250,6 +262,23 @@ mod tests {
             assert!(size <= 2 * whole.len());
             assert!(convert(whole[..at].to_vec()).is_err());
         }
+    }
+
+    #[test]
+    fn mp3_conversion_is_bounded() {
+        let frame = |header: [u8; 4], size: usize| [&header[..], &vec![0; size - 4]].concat();
+        let (one, other) = (
+            frame([0xff, 0xf3, 0x14, 0xc0], 24),
+            frame([0xff, 0xf3, 0x10, 0xc0], 26),
+        );
+        let file = [one.repeat(3), [other, one].concat().repeat(600)].concat();
+        let cancelled = AudioFile::convert(&file.clone().into(), &|| false);
+        assert!(cancelled.unwrap_err().contains("cancelled"));
+        assert!(
+            convert(file)
+                .unwrap_err()
+                .contains("the sample rate changes")
+        );
     }
 
     /// The files hold half a second of 600 Hz at half scale, encoded by LAME.

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use callring_apps::media_commands::SAY_PREFIX;
 use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::{OnceCell, Semaphore, oneshot};
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::audio_file::AudioFile;
 use super::server::{PromptServer, ServedPrompt};
-use super::source::{display_name, load, load_file};
+use super::source::{RequestLimits, display_name, load, load_file};
 use crate::media::{EngineConfig, locked};
 use crate::remote::RemoteApp;
 
@@ -25,8 +25,14 @@ const ENTRIES_MAX: usize = 1_024;
 const FILE_TTL: Duration = Duration::from_secs(10);
 /// The same for synthesised speech.
 const SPEECH_TTL: Duration = Duration::from_hours(1);
-/// Limits the concurrent conversions, each of which occupies a core.
+/// Limits the concurrent conversions, each of which occupies a core. Files from `LARGE_BYTES` take
+/// seconds, and have their own limit.
 static CONVERSIONS: Semaphore = Semaphore::const_new(4);
+static LARGE_CONVERSIONS: Semaphore = Semaphore::const_new(2);
+const LARGE_BYTES: usize = 1 << 20;
+/// The time for loading and converting a prompt. It is below the 15 s of a media step, so that the
+/// step fails with the cause and is not repeated.
+const TIME_LIMIT: Duration = Duration::from_secs(13);
 
 /// A converted prompt.
 #[derive(Clone, Debug)]
@@ -38,13 +44,34 @@ struct Prompt {
 
 impl Prompt {
     /// Converts a file, unless it is the one from which `previous` was converted.
-    fn convert(file: &Bytes, previous: Option<Self>) -> Result<Self, String> {
+    fn convert(
+        file: &Bytes,
+        previous: Option<Self>,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<Self, String> {
         let digest = HEXLOWER.encode(&digest(&SHA256, file).as_ref()[..16]);
         match previous {
             Some(previous) if previous.digest == digest => Ok(previous),
-            _ => AudioFile::convert(file).map(|audio| Self { digest, audio }),
+            _ => AudioFile::convert(file, is_wanted).map(|audio| Self { digest, audio }),
         }
     }
+}
+
+/// Converts a file on another thread, which stops if the future is dropped.
+async fn convert_in_background(file: Bytes, previous: Option<Prompt>) -> Result<Prompt, String> {
+    let limit = if file.len() < LARGE_BYTES {
+        &CONVERSIONS
+    } else {
+        &LARGE_CONVERSIONS
+    };
+    let permit = limit.acquire().await;
+    let (sender, receiver) = oneshot::channel();
+    spawn_blocking(move || {
+        let _permit = permit;
+        let converted = Prompt::convert(&file, previous, &|| !sender.is_closed());
+        let _ = sender.send(converted);
+    });
+    receiver.await.map_err(|_| "the conversion has failed")?
 }
 
 /// The result of one load, which concurrent requests share.
@@ -67,6 +94,7 @@ pub(in crate::media) struct PromptCache {
     /// By application, and its name for the prompt.
     entries: Mutex<HashMap<(&'static str, String), Entry>>,
     server: PromptServer,
+    requests: RequestLimits,
 }
 
 impl PromptCache {
@@ -79,7 +107,7 @@ impl PromptCache {
     ) -> Result<ServedPrompt, String> {
         let (key, file) = (
             (app.config.settings.name, name),
-            load(&app.config, &app.outlet, name),
+            load(&app.config, (&app.outlet, &self.requests), name),
         );
         self.serve(key, &display_name(&app.config, name), file, engine)
             .await
@@ -103,10 +131,14 @@ impl PromptCache {
     ) -> Result<ServedPrompt, String> {
         let (current, previous) = self.entry(app, name, Instant::now());
         let init = || async move {
-            let file = file.await?;
-            let _permit = CONVERSIONS.acquire().await;
-            let converted = spawn_blocking(move || Prompt::convert(&file, previous)).await;
-            let converted = converted.map_err(|error| error.to_string()).flatten();
+            let deadline = Instant::now() + TIME_LIMIT;
+            let converting = convert_in_background(file.await?, previous);
+            let converted = timeout_at(deadline, converting).await.unwrap_or_else(|_| {
+                let limit_s = TIME_LIMIT.as_secs();
+                Err(format!(
+                    "not converted within {limit_s} s; use a shorter file, or G.711 in WAV"
+                ))
+            });
             converted.map_err(|error| format!("{shown}: {error}"))
         };
         let prompt = current.get_or_init(init).await.clone();
@@ -176,7 +208,7 @@ mod tests {
     fn expired_file_is_loaded_again_but_converted_only_if_it_changed() {
         let (cache, start) = (PromptCache::default(), Instant::now());
         let file = Bytes::from(wav(&[1; 80]));
-        let first = Prompt::convert(&file, None).unwrap();
+        let first = Prompt::convert(&file, None, &|| true).unwrap();
         for name in ["a.wav", "say:a"] {
             cache
                 .entry("a", name, start)
@@ -187,9 +219,9 @@ mod tests {
         assert!(cache.entry("a", "say:a", start + FILE_TTL).0.initialized());
         let (load, previous) = cache.entry("a", "a.wav", start + FILE_TTL);
         assert!(!load.initialized());
-        let same = Prompt::convert(&file, previous.clone()).unwrap();
+        let same = Prompt::convert(&file, previous.clone(), &|| true).unwrap();
         assert_eq!(same.audio.bytes.as_ptr(), first.audio.bytes.as_ptr());
-        let changed = Prompt::convert(&wav(&[1; 160]).into(), previous).unwrap();
+        let changed = Prompt::convert(&wav(&[1; 160]).into(), previous, &|| true).unwrap();
         assert_ne!(changed.digest, first.digest);
         assert_eq!(changed.audio.duration_ms(), 20);
     }

@@ -11,6 +11,17 @@ const HALF_WIDTH: u32 = 16;
 /// The number of phases of the polyphase filter.
 const PHASES: u32 = 64;
 
+/// Keeps eight partial sums, because the compiler may not reorder one sum to vectorise it.
+fn dot_product(one: &[f32], other: &[f32]) -> f32 {
+    let ((ones, rest), (others, other_rest)) = (one.as_chunks::<8>(), other.as_chunks::<8>());
+    let mut sums = [0.0; 8];
+    for (one, other) in ones.iter().zip(others) {
+        sums = std::array::from_fn(|at| sums[at] + one[at] * other[at]);
+    }
+    let rest = rest.iter().zip(other_rest).map(|(a, b)| a * b);
+    rest.chain(sums).sum()
+}
+
 /// Resamples with a Hann-windowed sinc filter. Call `push` for each block, and then `finish`.
 pub(super) struct PcmuEncoder {
     rate: u32,
@@ -72,7 +83,7 @@ impl PcmuEncoder {
                 self.discarded += start as u64;
                 return;
             };
-            let sample: f32 = window.iter().zip(taps).map(|(a, b)| a * b).sum();
+            let sample = dot_product(window, taps);
             self.output.push(to_ulaw((sample * 32_768.0) as i16));
         }
     }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::task::spawn_blocking;
 
 use super::audio_file::AudioFile;
-use super::source::{display_name, load};
+use super::source::{RequestLimits, display_name, load};
 use crate::remote::WebhookClient;
 use crate::remote::config::RemoteConfig;
 use crate::util::{Finding, Level};
@@ -55,8 +55,8 @@ pub(crate) async fn check(what: &str, app: &RemoteConfig, client: &WebhookClient
 }
 
 async fn convert(app: &RemoteConfig, client: &WebhookClient, name: &str) -> Result<(), String> {
-    let file = load(app, client, name).await?;
-    let converted = spawn_blocking(move || AudioFile::convert(&file).map(drop)).await;
+    let file = load(app, (client, &RequestLimits::default()), name).await?;
+    let converted = spawn_blocking(move || AudioFile::convert(&file, &|| true).map(drop)).await;
     let converted = converted.map_err(|error| error.to_string()).flatten();
     converted.map_err(|error| format!("{}: {error}", display_name(app, name)))
 }

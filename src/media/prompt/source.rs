@@ -1,8 +1,10 @@
 //! Loads the unconverted audio of a prompt: a built-in tone, a file in `sounds`, a URL, or speech
 //! from `tts_url`.
 
+use std::collections::HashMap;
 use std::io::Read as _;
 use std::path::{Component, Path};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,14 +16,33 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::http::{Url, describe_response};
+use crate::media::locked;
 use crate::media::pcm::{RATE, tone, wav};
 use crate::remote::WebhookClient;
 use crate::remote::config::RemoteConfig;
 
 pub(super) const PROMPT_MAX: usize = 16 << 20;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limits the concurrent HTTP requests of all applications.
-static REQUESTS: Semaphore = Semaphore::const_new(32);
+/// The limit on the concurrent requests of one application to one server.
+const REQUESTS_MAX: usize = 32;
+
+/// Limits the concurrent requests separately for each application and server, so that a server that
+/// hangs delays only its own prompts.
+#[derive(Default)]
+pub(super) struct RequestLimits(Mutex<HashMap<(&'static str, String), Weak<Semaphore>>>);
+
+impl RequestLimits {
+    fn of(&self, app: &'static str, server: String) -> Arc<Semaphore> {
+        let (mut all, key) = (locked(&self.0), (app, server));
+        if let Some(limit) = all.get(&key).and_then(Weak::upgrade) {
+            return limit;
+        }
+        all.retain(|_, limit| limit.strong_count() > 0);
+        let limit = Arc::new(Semaphore::new(REQUESTS_MAX));
+        all.insert(key, Arc::downgrade(&limit));
+        limit
+    }
+}
 
 /// Returns the name of a prompt for messages. It has neither the text of `say` nor a URL's query,
 /// because both may be private.
@@ -39,7 +60,7 @@ pub(in crate::media) fn display_name(app: &RemoteConfig, name: &str) -> String {
 /// Loads a prompt. The error begins with its [`display_name`].
 pub(super) async fn load(
     app: &RemoteConfig,
-    client: &WebhookClient,
+    client: (&WebhookClient, &RequestLimits),
     name: &str,
 ) -> Result<Bytes, String> {
     let error = match timeout(LOAD_TIMEOUT, fetch(app, client, name)).await {
@@ -61,7 +82,11 @@ pub(super) async fn load_file(path: &str) -> Result<Bytes, String> {
     read.await.map_err(|error| format!("{path}: {error}"))
 }
 
-async fn fetch(app: &RemoteConfig, client: &WebhookClient, name: &str) -> Result<Bytes, BoxError> {
+async fn fetch(
+    app: &RemoteConfig,
+    (client, limits): (&WebhookClient, &RequestLimits),
+    name: &str,
+) -> Result<Bytes, BoxError> {
     if name == RINGING {
         return Ok(ringing());
     }
@@ -72,7 +97,12 @@ async fn fetch(app: &RemoteConfig, client: &WebhookClient, name: &str) -> Result
         let name = name.to_owned();
         return spawn_blocking(move || read(&dir, &name)).await?;
     }
-    let _permit = REQUESTS.acquire().await;
+    let server = match text {
+        Some(_) => SAY_PREFIX.to_owned(),
+        None => name.parse::<Url>()?.host_and_port(),
+    };
+    let limit = limits.of(app.settings.name, server);
+    let _permit = limit.acquire().await;
     let (url, response) = if let Some(text) = text {
         let url = app.tts_url.clone();
         let url = url.ok_or("the application has no `tts_url`")?;
@@ -132,6 +162,19 @@ fn read_file(path: &Path) -> Result<Bytes, BoxError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn busy_server_leaves_the_permits_of_others() {
+        let limits = RequestLimits::default();
+        let busy = limits.of("a", "s".into());
+        busy.forget_permits(REQUESTS_MAX);
+        let left = |app, server: &str| limits.of(app, server.into()).available_permits();
+        assert_eq!(
+            [left("a", "s"), left("a", "t"), left("b", "s")],
+            [0, 32, 32]
+        );
+        assert!(locked(&limits.0).len() <= 2);
+    }
 
     #[test]
     fn prompt_names_cannot_escape_the_directory() {
