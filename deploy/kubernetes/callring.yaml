@@ -1,13 +1,49 @@
-# Three nodes on Kubernetes. Run these commands once, on the machine that will keep ca.key:
+# Three nodes on Kubernetes, each on a machine of its own. First edit the configuration below, and
+# set the image. Then run these commands once, on the machine that will keep ca.key:
 #   callring pki init --dir pki --cluster k8s
-#   for n in 0 1 2; do callring pki issue --dir pki --name callring-$n; done
+#   for n in 0 1 2; do callring pki issue --dir pki --name callring-$n --san callring; done
 #   kubectl create secret generic callring-pki $(ls pki | grep -v ca.key | sed 's,.*,--from-file=pki/&,')
+#   kubectl create secret tls callring-tls --cert fullchain.pem --key privkey.pem
+#   echo "prometheus $(openssl rand -hex 24) read" > admin.tokens
+#   kubectl create secret generic callring-secrets --from-file admin.tokens
 #   kubectl apply -f callring.yaml
 #
+# Add further secret files, such as `users` or a trunk's password, to callring-secrets. After a change
+# of the configuration has reached the pods, run: kubectl exec callring-0 -- callring reload --all
+#
 # Pods use the host's network, because an endpoint sends in-dialog requests to the address that a
-# node advertises, and a Service's address translation would hide that address. Each machine runs one
-# pod, on UDP 5060 and 7060. Endpoints find the machines as they would without Kubernetes: through
-# DNS SRV, a SIP load balancer or edge nodes. See docs/topology.md.
+# node advertises, and a Service's address translation would hide that address. Each machine needs
+# UDP 5060 and 7060, and TCP 5061 and 8060. Endpoints find the machines as they would without
+# Kubernetes: through DNS SRV, a SIP load balancer or edge nodes. See docs/topology.md.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: callring
+  labels: {app: callring}
+data:
+  # The node's name and its addresses come from the pod's environment.
+  callring.toml: |
+    [sip]
+    certificates = [{ cert = "/etc/callring/tls/tls.crt", key = "/etc/callring/tls/tls.key" }]
+
+    [replication]
+    disk = "/var/lib/callring/store"
+
+    [admin]
+    token_file = "/etc/callring/secrets/admin.tokens"
+
+    [app]
+    kind = "b2bua"
+
+    # Only these sources may call. Replace the addresses and the route with your own.
+    [[peer]]
+    name = "carrier"
+    sources = ["192.0.2.0/24"]
+
+    [[route]]
+    match = { peer = "carrier", uri = '^sip:([^@]+)@' }
+    to = ["sip:$1@pbx.example.com."]
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -21,6 +57,8 @@ spec:
   ports:
     - {name: cluster, port: 7060, protocol: UDP}
     - {name: sip, port: 5060, protocol: UDP}
+    - {name: sips, port: 5061, protocol: TCP}
+    - {name: admin, port: 8060, protocol: TCP}
 ---
 # Evict one pod at a time, so that the cluster can restore its replicas in between.
 apiVersion: policy/v1
@@ -50,6 +88,12 @@ spec:
     spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
+      # Public names with two dots or more are not tried in the search domains.
+      dnsConfig:
+        options: [{name: ndots, value: "2"}]
+      automountServiceAccountToken: false
+      # Otherwise a Service whose name begins with callring would set CALLRING_ variables.
+      enableServiceLinks: false
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -63,6 +107,7 @@ spec:
         runAsUser: 65534
         runAsGroup: 65534
         fsGroup: 65534
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: callring
           image: callring:latest
@@ -73,8 +118,9 @@ spec:
             - -c
             - |
               case $HOST in *:*) HOST="[$HOST]" ;; esac
-              export CALLRING_SIP="${CALLRING_SIP:-udp://$HOST:5060}"
+              export CALLRING_SIP="${CALLRING_SIP:-udp://$HOST:5060,tls://$HOST:5061}"
               export CALLRING_CLUSTER_LISTEN="${CALLRING_CLUSTER_LISTEN:-$HOST:7060}"
+              export CALLRING_ADMIN_LISTEN="${CALLRING_ADMIN_LISTEN:-$HOST:8060}"
               exec callring node
           env:
             # The pod's name is also the name of the node and of its certificate.
@@ -83,11 +129,15 @@ spec:
             - name: HOST
               valueFrom: {fieldRef: {fieldPath: status.hostIP}}
             - {name: CALLRING_SEED, value: "callring:7060"}
-            - {name: CALLRING_PKI, value: /pki}
+            - {name: CALLRING_PKI, value: /etc/callring/pki}
+            - {name: CALLRING_CONFIG, value: /etc/callring/config/callring.toml}
+            - {name: CALLRING_STATE, value: /var/lib/callring}
           ports:
             - {name: sip, containerPort: 5060, hostPort: 5060, protocol: UDP}
             - {name: cluster, containerPort: 7060, hostPort: 7060, protocol: UDP}
-          # The admin interface listens on the host's loopback, which the kubelet can reach.
+            - {name: sips, containerPort: 5061, hostPort: 5061, protocol: TCP}
+            - {name: admin, containerPort: 8060, hostPort: 8060, protocol: TCP}
+          # The admin interface also listens on the host's loopback, which the kubelet can reach.
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 8060, path: /readyz}
             periodSeconds: 2
@@ -109,8 +159,20 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           volumeMounts:
-            - {name: pki, mountPath: /pki, readOnly: true}
+            - {name: config, mountPath: /etc/callring/config, readOnly: true}
+            - {name: pki, mountPath: /etc/callring/pki, readOnly: true}
+            - {name: tls, mountPath: /etc/callring/tls, readOnly: true}
+            - {name: secrets, mountPath: /etc/callring/secrets, readOnly: true}
+            - {name: state, mountPath: /var/lib/callring}
+      # The files of the secrets are owned by root and readable by the pod's group.
       volumes:
-        - name: pki
-          # Owned by root and readable by the pod's group.
-          secret: {secretName: callring-pki, defaultMode: 0440}
+        - {name: config, configMap: {name: callring}}
+        - {name: pki, secret: {secretName: callring-pki, defaultMode: 0440}}
+        - {name: tls, secret: {secretName: callring-tls, defaultMode: 0440}}
+        - {name: secrets, secret: {secretName: callring-secrets, defaultMode: 0440}}
+  # Holds the store, with which calls survive a restart of all pods, and the revocations.
+  volumeClaimTemplates:
+    - metadata: {name: state}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: 2Gi}}
