@@ -2,8 +2,39 @@
 groups:
   - name: callring
     rules:
+      # These three report the problems of `callring status` that have no rule of their own below.
+      - alert: CallringCritical
+        expr: >-
+          max by (job, problem, subject)
+          (callring_problem{severity="critical", problem!~"minority|shard_unresponsive"})
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The cluster is critical: {{ $labels.problem }} {{ $labels.subject }}"
+          description: "`callring status` has the advice."
+      - alert: CallringDegraded
+        expr: >-
+          max by (job, problem, subject) (callring_problem{severity="degraded",
+          problem!~"application_failing|calls_uncovered|calls_under_replicated|cdr_sink_failing|engine_down|member_down|packet_loss|peer_down|sip_certificate_expires|store_failing"})
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster is degraded: {{ $labels.problem }} {{ $labels.subject }}"
+          description: "`callring status` has the advice."
+      - alert: CallringRestartPending
+        expr: max by (job, subject) (callring_problem{problem="restart_pending"})
+        for: 1d
+        labels: { severity: info }
+        annotations:
+          summary: "{{ $labels.subject }} has changed settings that await a restart"
+          description: "`callring status` lists them."
       - alert: CallringNodeDown
-        expr: max_over_time(callring_uptime_seconds[30m]) unless callring_uptime_seconds
+        # The second line keeps the alert for as long as the target exists and is down. The third
+        # covers a node that has never been scraped.
+        expr: >-
+          (max_over_time(callring_uptime_seconds[30m]) unless callring_uptime_seconds)
+          or (up == 0 and on (job, instance) ALERTS{alertname="CallringNodeDown"})
+          or (up == 0 and on (job) callring_uptime_seconds)
         for: 2m
         labels: { severity: warning }
         annotations:

@@ -1,5 +1,7 @@
 //! Sums the summaries of shards or members.
 
+use std::collections::HashMap;
+
 use callring_proto::base::ids::MemberId;
 use callring_proto::io::{FlowSummary, Histogram, OutcomeSummary, PeerSummary, Summary};
 
@@ -115,7 +117,7 @@ fn add(sum: &mut Summary, part: &Summary) {
     by! { add_outcomes, sum; outcomes }
     by! { add_histogram, sum; gate_hold takeover batch_records }
     by! { add_to_set, sum; silent servers }
-    peers.iter().for_each(|peer| add_peer(&mut sum.peers, peer));
+    add_peers(&mut sum.peers, peers);
     sum.duties.extend_from_slice(duties);
     add_round_trips(&mut sum.rtt_us, rtt_us);
 }
@@ -136,11 +138,22 @@ fn add_round_trips(sum: &mut Vec<(MemberId, u64)>, part: &[(MemberId, u64)]) {
     }
 }
 
+fn add_peers(sum: &mut Vec<PeerSummary>, part: &[PeerSummary]) {
+    let mut part_by_name = HashMap::<_, _>::from_iter(part.iter().map(|one| (&*one.name, one)));
+    for known in &mut *sum {
+        if let Some(one) = part_by_name.remove(&*known.name) {
+            add_peer(known, one);
+        }
+    }
+    sum.extend(
+        part.iter()
+            .filter(|one| part_by_name.contains_key(&*one.name))
+            .cloned(),
+    );
+}
+
 /// Adds a peer's counts. The address status comes from the shard that sends the OPTIONS pings.
-fn add_peer(peers: &mut Vec<PeerSummary>, part: &PeerSummary) {
-    let Some(sum) = peers.iter_mut().find(|known| known.name == part.name) else {
-        return peers.push(part.clone());
-    };
+fn add_peer(sum: &mut PeerSummary, part: &PeerSummary) {
     sum.calls += part.calls;
     if part.asks && !sum.asks {
         sum.asks = true;

@@ -580,6 +580,42 @@ pub struct Reloaded {
     pub restart: Vec<String>,
 }
 
+/// The response to `POST /v1/members/reload`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ClusterReloaded {
+    /// The members that have reloaded, sorted by name.
+    pub reloaded: Vec<Reloaded>,
+    /// The members that keep their configuration, each with the error.
+    pub failed: BTreeMap<String, String>,
+    /// Live members that did not confirm in time.
+    pub unreachable: Vec<String>,
+}
+
+/// A status, with the fields that `GET /v1/status` has beyond [`Status`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DetailedStatus {
+    /// The status.
+    #[serde(flatten)]
+    pub status: Status,
+    /// For each virtual IP, the names of the members whose hosts have it.
+    #[serde(default)]
+    pub virtual_ips: BTreeMap<String, Vec<String>>,
+}
+
+/// A peer, with the fields that `GET /v1/peers` has beyond [`Peer`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DetailedPeer {
+    /// The peer.
+    #[serde(flatten)]
+    pub peer: Peer,
+    /// `registered`, `registering` or `failed`; null if callring does not register with it.
+    #[serde(default)]
+    pub registration: Option<String>,
+}
+
 /// The response to `GET /v1/sources`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourcesResponse {

@@ -3,7 +3,8 @@
 //! Browsers are not trusted, even on loopback. The `Host` must be one of the node's names (DNS
 //! rebinding), and cross-origin requests are rejected. A mutating request needs a JSON content type
 //! or an `X-Callring` header, neither of which a foreign page can send without a CORS preflight. If
-//! tokens are configured, everything except the probes and the web UI's files requires one.
+//! tokens are configured, everything except the probes and the web UI's files requires one,
+//! unless it is a local client's.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use crate::http::server::guard::{
     ANONYMOUS, ClientAddr, SkipAudit, bearer, check_origin, no_token, run_with_timeout,
     single_header,
 };
+use crate::http::server::listeners::LocalClient;
 use crate::http::server::{ErrorReason, HttpError, forbidden};
 
 /// Middleware that authorises a request, or responds with the reason for rejecting it.
@@ -96,7 +98,8 @@ fn authorize<'a>(access: &'a Access, request: &Request) -> Result<&'a str, HttpE
 fn authenticate<'a>(access: &'a Access, request: &Request) -> Result<&'a str, HttpError> {
     // Probes carry no credentials, and reveal only one bit.
     let open = matches!(request.uri().path(), "/healthz" | "/readyz");
-    if access.tokens.is_empty() || open && is_read_only(request.method()) {
+    let is_local = request.extensions().get::<LocalClient>().is_some();
+    if access.tokens.is_empty() || is_local || open && is_read_only(request.method()) {
         return Ok(ANONYMOUS);
     }
     let token = bearer(request.headers()).and_then(|presented| access.tokens.find(presented));

@@ -1,9 +1,11 @@
 //! Converts the shards' and the view's summaries of calls, peers and members to `api` types.
 
-use callring_proto::cluster::view::{MemberState, View};
-use callring_proto::io::{CallSummary, PeerSummary};
+use std::collections::BTreeMap;
 
-use super::api::{Call, Peer, PeerState, State, StreamRow};
+use callring_proto::cluster::view::{MemberState, View};
+use callring_proto::io::{CallSummary, DutyKind, DutyState, DutySummary, PeerSummary};
+
+use super::api::{Call, DetailedPeer, Peer, PeerState, State, StreamRow};
 
 pub(super) fn peer_row(peer: PeerSummary) -> Peer {
     let (up, down): (Vec<_>, Vec<_>) = peer.addresses.into_iter().partition(|(_, up)| *up);
@@ -23,6 +25,33 @@ pub(super) fn peer_row(peer: PeerSummary) -> Peer {
         up: names(up).collect(),
         down: names(down).collect(),
     }
+}
+
+/// Returns whether the registration that this duty maintains is valid.
+pub(super) fn is_registered(duty: &DutySummary) -> bool {
+    duty.left_s.is_some_and(|left| left > 0)
+}
+
+/// Adds the state of its registration to each peer.
+pub(super) fn with_registrations(peers: Vec<Peer>, duties: &[DutySummary]) -> Vec<DetailedPeer> {
+    let mut states = BTreeMap::new();
+    for duty in duties.iter().filter(|one| one.kind == DutyKind::Register) {
+        let state = match duty.state {
+            _ if is_registered(duty) => "registered",
+            DutyState::Failed => "failed",
+            _ => "registering",
+        };
+        // Two members run the duty while it moves.
+        let known = states.entry(&duty.name).or_insert(state);
+        if is_registered(duty) {
+            *known = state;
+        }
+    }
+    let add = |peer: Peer| DetailedPeer {
+        registration: states.get(&peer.name).map(|state| (*state).to_owned()),
+        peer,
+    };
+    peers.into_iter().map(add).collect()
 }
 
 pub(super) fn call_row(view: &View, call: &CallSummary, streams: Option<Vec<StreamRow>>) -> Call {

@@ -1,11 +1,16 @@
-//! Derives the health verdict and advice of `callring status` from the cluster's state.
+//! Derives the problems that `callring status` and the metrics report from the cluster's state.
 
+mod nodes;
+mod report;
 mod services;
 mod trunks;
 
 use callring_proto::io::DutySummary;
 
+pub(crate) use self::report::Finding;
+use self::report::Report;
 use super::api::{Member, Peer, State, Verdict};
+use super::fan_out::NodeSummary;
 use crate::media::{Capacity, EngineReport};
 use crate::remote::AppStats;
 use crate::runtime::{BACK_OFF_PERCENT, DuplicateNodeName, LinkLoss};
@@ -13,7 +18,7 @@ use crate::service_errors::FailingService;
 
 /// The observations on which the diagnosis is based.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Observations<'a> {
+pub(super) struct Observations<'a> {
     /// The name of the local member.
     pub(crate) me: &'a str,
     /// Names that two running nodes share.
@@ -44,10 +49,8 @@ pub(crate) struct Observations<'a> {
     pub(crate) keys: &'a [(String, String)],
     /// Members that cannot deliver CDRs, and why.
     pub(crate) cdrs: &'a [(String, String)],
-    /// Members whose last reload failed, and what they rejected.
-    pub(crate) failed_reloads: &'a [(String, String)],
-    /// The addresses of SIP listeners that no member's host has.
-    pub(crate) unassigned: &'a [std::net::IpAddr],
+    /// The summary of each member that has responded, by name.
+    pub(crate) nodes: &'a [(String, &'a NodeSummary)],
     /// The failing services of each member.
     pub(crate) services: &'a [(String, Vec<FailingService>)],
     /// The issuer and what it waits for, if a key rotation is in progress.
@@ -78,60 +81,36 @@ pub(crate) struct Observations<'a> {
     pub(crate) apps: &'a [AppStats],
 }
 
-/// The findings so far, each with its advice.
-#[derive(Default)]
-struct Report(Vec<(Verdict, String)>);
-
-impl Report {
-    fn add(&mut self, verdict: Verdict, text: String) {
-        self.0.push((verdict, text));
-    }
-
-    fn ok(&mut self, text: String) {
-        self.add(Verdict::Ok, text);
-    }
-
-    fn degraded(&mut self, text: String) {
-        self.add(Verdict::Degraded, text);
-    }
-
-    fn critical(&mut self, text: String) {
-        self.add(Verdict::Critical, text);
-    }
-}
-
-/// Returns the worst verdict among all findings, and their advice, worst first.
-pub(crate) fn diagnose(observed: &Observations<'_>) -> (Verdict, Vec<String>) {
+/// Returns the findings, worst first.
+pub(super) fn diagnose(observed: &Observations<'_>) -> Vec<Finding> {
     let mut report = Report::default();
     if observed.unresponsive_shards > 0 {
         let (count, me) = (observed.unresponsive_shards, observed.me);
-        report.critical(format!(
-            "unresponsive shards (worker threads) on {me}: {count}; their calls are stalled. \
+        report.critical(
+            "shard_unresponsive",
+            me,
+            format!(
+                "unresponsive shards (worker threads) on {me}: {count}; their calls are stalled. \
              Run `systemctl restart callring` on {me}; other members take over its calls"
-        ));
+            ),
+        );
     }
     if observed.out_of_memory {
         let text = "rejects new calls because it has reached its memory limit; `callring sources` \
                     shows the busiest sources. Raise [limits] `memory_mb`, or add a node";
-        report.critical(format!("{} {text}", observed.me));
+        report.critical(
+            "memory_full",
+            observed.me,
+            format!("{} {text}", observed.me),
+        );
     }
-    for address in observed.unassigned {
-        report.degraded(format!(
-            "no member's host has the SIP address {address}, so nothing arrives there; check \
-             keepalived, or whatever assigns it"
-        ));
-    }
-    for (member, what) in observed.failed_reloads {
-        report.degraded(format!(
-            "{member} could not reload {what}, and may fail to restart; run `callring reload` \
-             there to see the error"
-        ));
-    }
+    nodes::check_nodes(observed, &mut report);
     trunks::check_trunks(observed, &mut report);
     check_external_services(observed, &mut report);
     services::check_services(observed, &mut report);
     if observed.clustered {
         check_members(observed, &mut report);
+        check_responsiveness(observed, &mut report);
         check_packet_loss(observed, &mut report);
         check_stores_and_keys(observed, &mut report);
         check_revoked(observed, &mut report);
@@ -140,14 +119,22 @@ pub(crate) fn diagnose(observed: &Observations<'_>) -> (Verdict, Vec<String>) {
         check_replication(observed, &mut report);
         check_consistency(observed, &mut report);
     } else {
-        report.ok("standalone: calls are not replicated and end with this node".into());
+        report.ok(
+            "standalone",
+            "",
+            "standalone: calls are not replicated and end with this node".into(),
+        );
     }
-    let mut findings = report.0;
-    // The sort is stable, so findings of equal severity stay in the order of the checks.
-    findings.sort_by_key(|finding| std::cmp::Reverse(finding.0));
-    let verdict = findings.first().map_or(Verdict::Ok, |worst| worst.0);
-    let advice = findings.into_iter().map(|(_, text)| text);
-    (verdict, advice.collect())
+    report.finish()
+}
+
+/// Returns the verdict and the advice of findings that are ordered worst first.
+pub(super) fn summarize(findings: Vec<Finding>) -> (Verdict, Vec<String>) {
+    let verdict = findings.first().map_or(Verdict::Ok, |worst| worst.verdict);
+    (
+        verdict,
+        findings.into_iter().map(|one| one.advice).collect(),
+    )
 }
 
 fn check_external_services(observed: &Observations<'_>, report: &mut Report) {
@@ -160,7 +147,7 @@ fn check_external_services(observed: &Observations<'_>, report: &mut Report) {
         let text = "check that rtpengine is running; `callring media` shows which members can \
                     reach it";
         let text = format!("media engine {engine} does not respond to {me}: {text}");
-        report.add(verdict, text);
+        report.add(verdict, "engine_down", engine, text);
     }
     let live = || engines.iter().filter(|one| one.up);
     let has_capacity = live().any(|one| one.capacity == Capacity::Available);
@@ -171,16 +158,18 @@ fn check_external_services(observed: &Observations<'_>, report: &mut Report) {
             (true, _) => continue,
         };
         let text = format!("media engine {} is full: {advice}", one.engine);
-        report.add(verdict, text);
+        report.add(verdict, "engine_full", &one.engine, text);
     }
     for (member, problem) in observed.cdrs {
-        report.degraded(format!("{member}: {problem}"));
+        report.degraded("cdr_sink_failing", member, format!("{member}: {problem}"));
     }
     for AppStats { app, .. } in observed.apps.iter().filter(|one| one.urls_down > 0) {
         let text = "see `journalctl -u callring` on that node";
-        report.degraded(format!(
-            "requests from {me} to a URL of application {app} are failing: {text}"
-        ));
+        report.degraded(
+            "application_failing",
+            app,
+            format!("requests from {me} to a URL of application {app} are failing: {text}"),
+        );
     }
 }
 
@@ -190,11 +179,15 @@ fn check_duplicate_names(duplicates: &[DuplicateNodeName], report: &mut Report) 
     for DuplicateNodeName { name, addresses } in duplicates {
         let at: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         let at = at.join(" and ");
-        report.critical(format!(
-            "two nodes run under the name {name} (seen at {at}) and disconnect each other: \
+        report.critical(
+            "duplicate_name",
+            name,
+            format!(
+                "two nodes run under the name {name} (seen at {at}) and disconnect each other: \
              stop one, or give it a unique name and a matching certificate (`callring pki \
              issue`)"
-        ));
+            ),
+        );
     }
 }
 
@@ -213,42 +206,65 @@ fn check_members(observed: &Observations<'_>, report: &mut Report) {
             true => "",
             false => ", other members take over its calls",
         };
-        report.degraded(format!(
-            "{names}: down{effect}; run `systemctl start callring` there, or `callring members \
+        report.degraded(
+            "member_down",
+            &names,
+            format!(
+                "{names}: down{effect}; run `systemctl start callring` there, or `callring members \
              forget NAME` if it is permanently gone"
-        ));
+            ),
+        );
     }
     let suspect = in_state(State::Suspect);
     if !suspect.is_empty() {
         let names = suspect.join(", ");
-        report.degraded(format!(
-            "{names}: missed a probe, and may be down or overloaded; follow its state with \
+        report.degraded(
+            "member_suspect",
+            &names,
+            format!(
+                "{names}: missed a probe, and may be down or overloaded; follow its state with \
              `callring members --watch`"
-        ));
+            ),
+        );
     }
     if observed.in_minority {
         let me = observed.me;
-        report.critical(format!(
-            "{me} can reach only half of the cluster or less: calls of the missing members \
+        report.critical(
+            "minority",
+            me,
+            format!(
+                "{me} can reach only half of the cluster or less: calls of the missing members \
              fail over only on their next SIP message, and timers do not end calls. `callring \
              members` lists the missing members: start them, repair the network, or run \
              `callring members forget NAME` for each machine that is switched off"
-        ));
+            ),
+        );
     }
+}
+
+fn check_responsiveness(observed: &Observations<'_>, report: &mut Report) {
     if !observed.unreachable.is_empty() {
         let names = observed.unreachable.join(", ");
-        report.degraded(format!(
-            "{names}: alive but did not respond within 1 s, so the totals are incomplete; run \
+        report.degraded(
+            "member_unresponsive",
+            &names,
+            format!(
+                "{names}: alive but did not respond within 1 s, so the totals are incomplete; run \
              `callring status` there"
-        ));
+            ),
+        );
     }
     if !observed.silent.is_empty() {
         let names = observed.silent.join(", ");
         let me = observed.me;
-        report.degraded(format!(
-            "{names}: not replying to {me}; its calls fail over on their next SIP message. If \
+        report.degraded(
+            "member_silent",
+            &names,
+            format!(
+                "{names}: not replying to {me}; its calls fail over on their next SIP message. If \
              this persists, run `callring preflight` there"
-        ));
+            ),
+        );
     }
 }
 
@@ -267,10 +283,14 @@ fn check_packet_loss(observed: &Observations<'_>, report: &mut Report) {
     if links.len() > LINKS_NAMED_MAX {
         named = format!("{named} and {} more", links.len() - LINKS_NAMED_MAX);
     }
-    report.degraded(format!(
-        "heavy packet loss from {named}: responses are delayed, and calls may fail over \
+    report.degraded(
+        "packet_loss",
+        "",
+        format!(
+            "heavy packet loss from {named}: responses are delayed, and calls may fail over \
          needlessly; check the network between these nodes, and their CPU load"
-    ));
+        ),
+    );
 }
 
 fn check_stores_and_keys(observed: &Observations<'_>, report: &mut Report) {
@@ -285,7 +305,7 @@ fn check_stores_and_keys(observed: &Observations<'_>, report: &mut Report) {
     };
     for (name, reason) in observed.stores {
         let text = format!("the store of {name} is failing, so {effect}: {reason}");
-        report.add(verdict, text);
+        report.add(verdict, "store_failing", name, text);
     }
     if observed.store_pending > 0 {
         let records = pluralize(observed.store_pending, "record is", "records are");
@@ -293,13 +313,13 @@ fn check_stores_and_keys(observed: &Observations<'_>, report: &mut Report) {
             "recovery from the stores is in progress: {records} not restored or dropped yet, so \
              some calls and registrations may not be listed"
         );
-        report.ok(text);
+        report.ok("store_recovering", "", text);
     }
     for (name, reason) in observed.keys {
-        report.critical(format!("{name}: {reason}"));
+        report.critical("keys_rejected", name, format!("{name}: {reason}"));
     }
     for (issuer, waits_for) in observed.rotations {
-        report.ok(format!(
+        report.ok("key_rotation", issuer, format!(
             "a key rotation is in progress, and waits for {waits_for}; `callring pki rotate` on \
              {issuer} follows it"
         ));
@@ -314,13 +334,19 @@ fn check_revoked(observed: &Observations<'_>, report: &mut Report) {
         if !observed.members.iter().any(is_back) {
             let text = "certificate revoked; to rejoin, it needs a new one from `callring pki \
                         issue`";
-            report.ok(format!("{name}: {text}"));
+            report.ok("certificate_revoked", name, format!("{name}: {text}"));
         }
     }
 }
 
 fn check_draining(observed: &Observations<'_>, report: &mut Report) {
     let draining = |member: &&Member| is_live(member) && member.draining;
+    let is_owner = |member: &&Member| is_live(member) && member.role == "member";
+    let mut owners = observed.members.iter().filter(is_owner).peekable();
+    if owners.peek().is_some() && owners.all(|member| member.draining) {
+        let text = "every member is draining, so no new call is accepted; run `callring undrain` on one of them";
+        report.critical("all_draining", "", text.into());
+    }
     for member in observed.members.iter().filter(draining) {
         let (name, calls) = (&member.name, member.calls_owned);
         let hosted = observed
@@ -336,10 +362,14 @@ fn check_draining(observed: &Observations<'_>, report: &mut Report) {
         let left = calls.map_or_else(String::new, |calls| {
             format!(" ({}{streams} left)", pluralize(calls, "call", "calls"))
         });
-        report.ok(format!(
-            "{name}: draining{left}, handing its calls over to other members; to cancel, run \
+        report.ok(
+            "draining",
+            name,
+            format!(
+                "{name}: draining{left}, handing its calls over to other members; to cancel, run \
              `callring undrain` there"
-        ));
+            ),
+        );
     }
 }
 
@@ -348,14 +378,20 @@ fn check_intake(observed: &Observations<'_>, report: &mut Report) {
     for member in observed.members.iter().filter(|one| is_live(one)) {
         let name = &member.name;
         match member.intake {
-            Some(BACK_OFF_PERCENT) => report.degraded(format!(
-                "{name}: in back-off, because it rejected most new calls with 5xx; it gets \
+            Some(BACK_OFF_PERCENT) => report.degraded(
+                "member_in_back_off",
+                name,
+                format!(
+                    "{name}: in back-off, because it rejected most new calls with 5xx; it gets \
                  {BACK_OFF_PERCENT}% of its share of forwarded calls. `callring why` shows the \
                  reasons"
-            )),
-            Some(percent @ 1..100) => report.ok(format!(
-                "{name}: ramping up, and gets {percent}% of its share of forwarded calls"
-            )),
+                ),
+            ),
+            Some(percent @ 1..100) => report.ok(
+                "ramping_up",
+                name,
+                format!("{name}: ramping up, and gets {percent}% of its share of forwarded calls"),
+            ),
             _ => {}
         }
     }
@@ -370,33 +406,47 @@ fn check_replication(observed: &Observations<'_>, report: &mut Report) {
         let text = "no other member is available: new calls have no replica and end with this \
                     node; start another member (if it does not join, run `callring preflight` \
                     there)";
-        report.critical(text.into());
+        report.critical("no_other_member", "", text.into());
     } else if holders < observed.copies {
         let copies = observed.copies;
-        report.degraded(format!(
-            "`copies` is {copies}, but only {holders} members can hold calls; start another \
+        report.degraded(
+            "too_few_members",
+            "",
+            format!(
+                "`copies` is {copies}, but only {holders} members can hold calls; start another \
              member or lower `copies`"
-        ));
+            ),
+        );
     }
     if observed.under_replicated > 0 {
         let calls = pluralize(observed.under_replicated, "call has", "calls have");
-        report.degraded(format!(
-            "{calls} fewer replicas than configured; do not stop a member until `callring \
+        report.degraded(
+            "calls_under_replicated",
+            "",
+            format!(
+                "{calls} fewer replicas than configured; do not stop a member until `callring \
              status --watch` shows no under-replicated calls"
-        ));
+            ),
+        );
     }
     if observed.uncovered > 0 {
         let calls = pluralize(observed.uncovered, "call has", "calls have");
-        report.degraded(format!(
-            "{calls} no up-to-date replica; run `callring safe-to-stop` before you stop a \
+        report.degraded(
+            "calls_uncovered",
+            "",
+            format!(
+                "{calls} no up-to-date replica; run `callring safe-to-stop` before you stop a \
              member"
-        ));
+            ),
+        );
     }
     if observed.degraded > 0 {
         let messages = pluralize(observed.degraded, "message", "messages");
-        report.ok(format!(
-            "{messages} sent without a replica since the members started"
-        ));
+        report.ok(
+            "sent_unreplicated",
+            "",
+            format!("{messages} sent without a replica since the members started"),
+        );
     }
 }
 
@@ -418,26 +468,38 @@ fn check_consistency(observed: &Observations<'_>, report: &mut Report) {
         member.config_hash != me.config_hash && !observed.equal_settings.contains(&member.name)
     });
     if !other_config.is_empty() {
-        report.degraded(format!(
-            "{other_config}: configuration differs from {}; `callring members` lists the \
+        report.degraded(
+            "config_differs",
+            "",
+            format!(
+                "{other_config}: configuration differs from {}; `callring members` lists the \
              settings that differ",
-            me.name
-        ));
+                me.name
+            ),
+        );
     }
     if !observed.other_users.is_empty() {
         let (others, me) = (observed.other_users.join(", "), observed.me);
-        report.degraded(format!(
-            "{others}: users or passwords differ from {me}, so authentication depends on the \
+        report.degraded(
+            "users_differ",
+            "",
+            format!(
+                "{others}: users or passwords differ from {me}, so authentication depends on the \
              node; install the same `users` file on all nodes, then run `callring reload` on \
              each"
-        ));
+            ),
+        );
     }
     let other_version = names(&|member| member.version != me.version);
     if !other_version.is_empty() {
-        report.ok(format!(
-            "{other_version}: version differs from {} ({}); finish the upgrade",
-            me.name, me.version
-        ));
+        report.ok(
+            "version_differs",
+            "",
+            format!(
+                "{other_version}: version differs from {} ({}); finish the upgrade",
+                me.name, me.version
+            ),
+        );
     }
 }
 
@@ -500,7 +562,7 @@ mod tests {
             ..Observations::default()
         };
         change(&mut observed);
-        diagnose(&observed)
+        summarize(diagnose(&observed))
     }
 
     type Diagnosis = (Verdict, Vec<String>);
@@ -599,6 +661,15 @@ mod tests {
         let (verdict, advice) = advise(&all, |seen| seen.uncovered = 2);
         assert_eq!(verdict, Degraded);
         assert_starts_with(&advice[0], "2 calls have no up-to-date replica");
+    }
+
+    #[test]
+    fn cluster_that_accepts_no_call_is_critical() {
+        let mut all = three(|c| c.state = Left);
+        (all[0].draining, all[1].draining) = (true, true);
+        let (verdict, advice) = advise(&all, |_| {});
+        assert_eq!(verdict, Critical);
+        assert_starts_with(&advice[0], "every member is draining");
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! query gets an error reply and does not break the link.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -21,10 +21,11 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::aggregate::total;
-use super::api::{Flow, Peer};
+use super::api::{Flow, Peer, Reloaded};
 use super::convert::peer_row;
 use super::flows::FlowFilter;
 use super::node_api::NodeApi;
+use super::reload::SharedReloadState;
 use crate::capture::{self, Batch, CaptureSlot, Poll};
 use crate::media::{EngineReport, Engines};
 use crate::node::Node;
@@ -42,7 +43,7 @@ use crate::util::locked;
 
 /// The default time limit for a member's reply.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time limit for queries that may scan a million calls.
+/// The time limit for queries that may scan a million calls, or read files.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(6);
 /// The time limit for capture polls. It is short because a slow member delays the next poll of the
 /// others, whose buffered events are lost if they crash.
@@ -72,6 +73,9 @@ pub(super) enum MemberQuery {
     /// The service errors of the calls at these ring positions.
     CallErrors(Vec<u64>),
     Streams,
+    Reload,
+    /// Registers with this peer now, if the member is responsible for that.
+    Register(String),
 }
 
 /// The reply to a [`MemberQuery`].
@@ -94,6 +98,9 @@ pub(super) enum MemberReply {
     Streams(Vec<(CallId, StreamRow)>),
     Batch(Batch),
     ClusterKey(SecretFile),
+    Reloaded(Result<Reloaded, String>),
+    /// Whether the member has started to register.
+    Registering(bool),
     Done,
     Error(String),
 }
@@ -142,6 +149,31 @@ pub(super) struct NodeSummary {
     /// The address of each SIP listener, and whether its host has it. Earlier releases omit this.
     #[serde(default)]
     pub(super) sip_addresses: Option<Vec<(IpAddr, bool)>>,
+    /// Those of them whose listeners have the cluster's scope.
+    #[serde(default)]
+    pub(super) virtual_ips: Vec<IpAddr>,
+    /// The changed settings that take effect only after its restart.
+    #[serde(default)]
+    pub(super) restart_pending: Vec<String>,
+    /// A keyed hash of its password for each peer.
+    #[serde(default)]
+    pub(super) passwords: BTreeMap<String, u64>,
+    /// The seconds until each SIP certificate expires, by file name.
+    #[serde(default)]
+    pub(super) sip_certificates: Vec<(String, i64)>,
+    /// The same for its own certificate and the CA's, named `node` and `ca`.
+    #[serde(default)]
+    pub(super) cluster_certificates: Vec<(String, i64)>,
+}
+
+impl NodeSummary {
+    /// Returns each of its virtual IPs, and whether its host has it.
+    pub(super) fn virtual_ips(&self) -> BTreeMap<IpAddr, bool> {
+        let addresses = self.sip_addresses.iter().flatten().copied();
+        addresses
+            .filter(|(ip, _)| self.virtual_ips.contains(ip))
+            .collect()
+    }
 }
 
 /// Every member's summary.
@@ -203,27 +235,33 @@ impl Summaries {
             .collect()
     }
 
-    /// The addresses that members listen on and that no member's host has, if all have reported.
-    pub(super) fn unassigned_addresses(&self) -> Option<Vec<IpAddr>> {
-        let mut all = BTreeMap::<_, bool>::new();
-        for summary in self.by_node.values() {
-            for (address, is_assigned) in summary.sip_addresses.as_ref()? {
-                *all.entry(*address).or_default() |= is_assigned;
+    /// Returns each member's name and summary, sorted by name.
+    pub(super) fn named(&self) -> Vec<(String, &NodeSummary)> {
+        let all = self.by_node.iter();
+        let mut all =
+            Vec::from_iter(all.map(|(node, one)| (self.view.name(*node).to_string(), &**one)));
+        all.sort_by(|one, other| one.0.cmp(&other.0));
+        all
+    }
+
+    /// Returns the names of the members whose hosts have each virtual IP.
+    pub(super) fn virtual_ips(&self) -> BTreeMap<String, Vec<String>> {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for (name, node) in self.named() {
+            for (address, is_held) in node.virtual_ips() {
+                all.entry(address.to_string())
+                    .or_default()
+                    .extend(is_held.then(|| name.clone()));
             }
         }
-        all.retain(|_, is_assigned| !*is_assigned);
-        self.unreachable
-            .is_empty()
-            .then(|| all.into_keys().collect())
+        all
     }
 
     /// The failing services of each member, by name.
     pub(super) fn failing_services(&self) -> Vec<(String, Vec<FailingService>)> {
-        let (all, name) = (self.by_node.iter(), |node| self.view.name(node).to_string());
-        let mut all =
-            Vec::from_iter(all.map(|(node, one)| (name(*node), one.failing_services.clone())));
-        all.sort_by(|one, other| one.0.cmp(&other.0));
-        all
+        let all = self.named().into_iter();
+        all.map(|(name, one)| (name, one.failing_services.clone()))
+            .collect()
     }
 
     /// The members that report a problem, by name, and their problems.
@@ -231,11 +269,9 @@ impl Summaries {
         &self,
         of: fn(&NodeSummary) -> Option<&String>,
     ) -> Vec<(String, String)> {
-        let (all, name) = (self.by_node.iter(), |node| self.view.name(node).to_string());
-        let problems = all.filter_map(|(node, one)| Some((name(*node), of(one)?.clone())));
-        let mut problems = Vec::from_iter(problems);
-        problems.sort();
-        problems
+        let all = self.named().into_iter();
+        all.filter_map(|(name, one)| Some((name, of(one)?.clone())))
+            .collect()
     }
 
     /// Returns the members whose users or passwords differ from those with the hash `own`.
@@ -267,8 +303,24 @@ pub(super) struct FanOut {
     pub(super) capture: Arc<CaptureSlot>,
     shards: usize,
     pub(super) settings: Arc<Mutex<Vec<Setting>>>,
-    /// What the last reload has rejected.
-    pub(super) failed_reload: Arc<Mutex<Option<&'static str>>>,
+    pub(super) reloads: SharedReloadState,
+    /// The addresses of the SIP listeners that have the cluster's scope.
+    virtual_ips: Arc<[IpAddr]>,
+}
+
+fn virtual_ips(settings: &[Setting]) -> impl Iterator<Item = IpAddr> {
+    let listeners =
+        settings.chunk_by(|one, next| (&one.table, one.item) == (&next.table, next.item));
+    listeners.filter_map(|listener| {
+        let value = |key| listener.iter().find(|one| one.key == key)?.value.as_str();
+        value("scope").filter(|scope| *scope == "cluster")?;
+        let address = value("listen")?
+            .split('/')
+            .nth(2)?
+            .parse::<SocketAddr>()
+            .ok()?;
+        Some(address.ip()).filter(|ip| !ip.is_unspecified())
+    })
 }
 
 impl FanOut {
@@ -276,7 +328,8 @@ impl FanOut {
     pub(super) fn new(node_api: Arc<dyn NodeApi>, shards: usize, settings: &[Setting]) -> Self {
         Self {
             node_api,
-            failed_reload: Arc::default(),
+            reloads: Arc::default(),
+            virtual_ips: virtual_ips(settings).collect(),
             media: Arc::default(),
             remote_apps: None,
             tracer: Arc::default(),
@@ -328,6 +381,8 @@ impl FanOut {
         let store = self.node_api.node().and_then(Node::store_health);
         let view = self.node_api.view();
         let down = (view.members().iter()).filter(|one| one.state == MemberState::Down);
+        let streams = self.node_api.node().map(Node::stream_stats);
+        let reloads = locked(&self.reloads);
         NodeSummary {
             sent_bytes: links.map(|link| (link.name, link.sent_bytes)).collect(),
             link_losses: self
@@ -349,7 +404,16 @@ impl FanOut {
             keys_problem: self.keyring.get().and_then(|keyring| keyring.problem()),
             rotation_waits_for: self.keyring.get().and_then(|one| one.rotation_waits_for()),
             failing_services: self.service_errors().failing(),
-            failed_reload: locked(&self.failed_reload).map(str::to_owned),
+            failed_reload: reloads.failed.map(str::to_owned),
+            restart_pending: reloads.restart_pending.clone(),
+            passwords: reloads.passwords.clone(),
+            virtual_ips: self.virtual_ips.to_vec(),
+            sip_certificates: streams.unwrap_or_default().certificates,
+            cluster_certificates: self
+                .keyring
+                .get()
+                .map(|keyring| keyring.expiries())
+                .unwrap_or_default(),
             sip_addresses: self.node_api.node().map(|node| {
                 let bound = node.sip_addrs().iter().map(|(address, _)| address.ip());
                 bound
@@ -428,6 +492,8 @@ impl FanOut {
                 MemberReply::CallErrors(self.service_errors().of_calls(&calls))
             }
             MemberQuery::Streams => MemberReply::Streams(self.local_streams()),
+            MemberQuery::Reload => MemberReply::Reloaded(self.reload_in_background().await),
+            MemberQuery::Register(peer) => self.register(&peer).await,
             MemberQuery::Forget(name) => self.forget(&name).await,
             MemberQuery::Capture(poll) => self.capture_batch(&poll).await,
             MemberQuery::Settings => MemberReply::Settings(locked(&self.settings).clone()),
@@ -485,6 +551,13 @@ impl FanOut {
         let busy = || MemberReply::Error(capture::admin::BUSY.into());
         let batch = self.capture.poll((node, settings), poll).await;
         batch.map_or_else(busy, MemberReply::Batch)
+    }
+
+    async fn register(&self, peer: &str) -> MemberReply {
+        MemberReply::Registering(match self.node_api.node() {
+            Some(node) => node.register_now(peer).await,
+            None => false,
+        })
     }
 
     async fn forget(&self, name: &str) -> MemberReply {
@@ -546,7 +619,7 @@ impl FanOut {
         let mut pending = JoinSet::new();
         let time_limit = match &query {
             MemberQuery::Calls(filter) if filter.reads_calls() => SEARCH_TIMEOUT,
-            MemberQuery::Users(_) => SEARCH_TIMEOUT,
+            MemberQuery::Users(_) | MemberQuery::Reload => SEARCH_TIMEOUT,
             MemberQuery::Capture(_) => CAPTURE_TIMEOUT,
             _ => MEMBER_TIMEOUT,
         };

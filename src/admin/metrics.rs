@@ -1,9 +1,14 @@
 //! Renders this node's `/metrics` in the Prometheus exposition format 0.0.4. Values use base units,
 //! and counter names end in `_total`.
 
-use callring_proto::io::{FlowSummary, Summary};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use super::api::State;
+use callring_proto::io::{DutyKind, FlowSummary, Summary};
+
+use super::api::{State, Verdict};
+use super::convert::is_registered;
+use super::diagnosis::Finding;
 use crate::runtime::{FabricTotals, LinkLoss, NodeStats, StreamStats};
 use crate::util::metrics::{MetricsWriter, micros};
 use crate::{cdr, registrar, remote};
@@ -45,6 +50,12 @@ pub(crate) struct MetricsSnapshot {
     pub(crate) apps: Vec<remote::AppStats>,
     /// The number of errors of each kind of service.
     pub(crate) service_errors: Vec<(&'static str, u64)>,
+    /// The cluster's problems as `callring status` on this node lists them, worst first.
+    pub(crate) problems: Vec<Finding>,
+    /// Whether this node's host has each virtual IP.
+    pub(crate) virtual_ips: BTreeMap<IpAddr, bool>,
+    /// The seconds until the certificates of this node and of the CA expire.
+    pub(crate) cluster_certificates: Vec<(String, i64)>,
 }
 
 /// The metrics that are also exported under the name that they had in release 46a28dd8.
@@ -83,6 +94,7 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
     text.single("store_failing", help, u8::from(metrics.store_failing));
     let help = "Log lines dropped because stderr was not read fast enough.";
     text.single("log_lines_dropped_total", help, metrics.log_lines_dropped);
+    render_health(&mut text, metrics);
     render_calls(&mut text, &metrics.summary);
     render_summary(&mut text, &metrics.summary);
     render_setup(&mut text, &metrics.summary);
@@ -102,6 +114,39 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
         text.alias(name, former);
     }
     text.text
+}
+
+fn render_health(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
+    let help = "The verdict of `callring status` on this node: 0 ok, 1 degraded, 2 critical.";
+    let worst = metrics.problems.first();
+    text.single("verdict", help, worst.map_or(0, |one| one.verdict as u8));
+    let help = "1 for each problem that `callring status` on this node reports.";
+    text.metric("problem", help);
+    let labels = metrics.problems.iter().map(|one| {
+        let severity = match one.verdict {
+            Verdict::Ok => "info",
+            verdict => verdict.as_str(),
+        };
+        [
+            ("problem", one.problem),
+            ("subject", &*one.subject),
+            ("severity", severity),
+        ]
+    });
+    for labels in BTreeSet::from_iter(labels) {
+        text.sample(&labels, 1);
+    }
+    text.metric(
+        "virtual_ip_held",
+        "1 if this node's host has the virtual IP.",
+    );
+    for (address, is_held) in &metrics.virtual_ips {
+        text.sample(&[("address", &address.to_string())], u8::from(*is_held));
+    }
+    let help =
+        "Time until this node's or the CA's certificate expires; negative once it has expired.";
+    let expiries = &metrics.cluster_certificates;
+    text.labelled("cluster_certificate_expiry_seconds", help, "name", expiries);
 }
 
 fn render_calls(text: &mut MetricsWriter, summary: &Summary) {
@@ -186,6 +231,21 @@ fn render_peers(text: &mut MetricsWriter, summary: &Summary) {
             let up = peer.addresses.iter().any(|(_, up)| *up);
             text.sample(&[("peer", &peer.name)], u8::from(up));
         }
+    }
+    let help = "Addresses of the peer that do not respond to OPTIONS pings.";
+    text.metric("peer_addresses_down", help);
+    for peer in summary.peers.iter().filter(|one| !one.addresses.is_empty()) {
+        let down = peer.addresses.iter().filter(|(_, up)| !up);
+        text.sample(&[("peer", &peer.name)], down.count());
+    }
+    let help = "1 if callring is registered with the peer, on the node that sends the REGISTER.";
+    text.metric("peer_registered", help);
+    for duty in summary
+        .duties
+        .iter()
+        .filter(|one| one.kind == DutyKind::Register)
+    {
+        text.sample(&[("peer", &duty.name)], u8::from(is_registered(duty)));
     }
 }
 

@@ -17,6 +17,7 @@ mod features;
 mod flows;
 mod metrics;
 mod node_api;
+mod reload;
 mod safe_to_stop;
 mod server;
 mod servers;
@@ -30,7 +31,9 @@ mod watchers;
 mod web_ui;
 
 pub use self::client::{Client, ClientError, Credentials};
+pub(crate) use self::reload::SharedReloadState;
 pub use self::server::serve;
+pub(crate) use self::server::serve_on;
 pub use self::service::{AdminHandler, NodeInfo, Reload, ReloadOutcome};
 pub(crate) use self::starting::Starting;
 pub use crate::http::server::access::Access;

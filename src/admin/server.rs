@@ -16,23 +16,26 @@ use callring_apps::b2bua::routes::{DryRun, TestCall};
 use callring_proto::base::escape::Escaped;
 use callring_proto::base::ids::NodeId;
 use callring_proto::io::CallFilter;
+use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::api::{
-    CallResponse, CallsResponse, Draining, Flow, FlowsResponse, MembersResponse, PeersResponse,
-    Reloaded, RingResponse, SafeToStop, SettingsResponse, StatusResponse,
+    CallResponse, CallsResponse, DetailedPeer, DetailedStatus, Draining, Flow, FlowsResponse,
+    MembersResponse, RingResponse, SafeToStop, SettingsResponse, StatusResponse,
 };
 use super::auth::guard;
+use super::convert::with_registrations;
 use super::fan_out::{MemberQuery, MemberReply, content_of};
 use super::flows::{FLOWS_MAX, FlowFilter};
 use super::service::{AdminHandler, CALLS_MAX};
-use super::{duties, metrics, servers, sources, watch};
+use super::{duties, metrics, reload, servers, sources, watch};
 use crate::http::server::access::Access;
 use crate::http::server::listen::{accept, has_member_at};
+use crate::http::server::listeners::Listeners;
 use crate::http::server::{
-    HttpError, JsonResult, Params, PathParam, bad_request, conflict, not_found, parse_path_key,
-    sse, with_fallbacks,
+    HttpError, JsonResult, NoParams, Params, PathParam, bad_request, conflict, not_found,
+    parse_path_key, sse, with_fallbacks,
 };
 use crate::node::{Node, RevocationReport, RevokeError};
 use crate::util::blocking;
@@ -49,6 +52,16 @@ type Handler = State<AdminHandler>;
 /// If the listener is not on loopback, and `access` lacks TLS or tokens.
 pub async fn serve(
     listener: TcpListener,
+    handler: AdminHandler,
+    access: Access,
+    stop: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    serve_on(listener.into(), handler, access, stop).await
+}
+
+/// Like [`serve`], and also for the local clients that `listener` admits.
+pub(crate) async fn serve_on(
+    listener: Listeners,
     handler: AdminHandler,
     access: Access,
     stop: impl Future<Output = ()> + Send + 'static,
@@ -98,7 +111,9 @@ pub(super) fn router(handler: AdminHandler, access: Arc<Access>) -> Router {
         .route("/v1/drain", get(drain_state).post(set_draining::<true>))
         .route("/v1/undrain", post(set_draining::<false>))
         .route("/v1/leave", post(leave))
-        .route("/v1/reload", post(reload))
+        .route("/v1/reload", post(reload::this_node))
+        .route("/v1/members/reload", post(reload::all_members))
+        .route("/v1/peers/register", post(servers::register))
         .route("/v1/revoke", post(revoke))
         .route("/v1/safe-to-stop", get(safe_to_stop))
         .route("/v1/routes/test", get(test_route))
@@ -147,16 +162,44 @@ async fn watch(handler: Handler) -> Result<Response, HttpError> {
     stream.ok_or_else(|| HttpError(StatusCode::TOO_MANY_REQUESTS, text.into()))
 }
 
-async fn status(handler: Handler) -> Json<StatusResponse> {
-    Json(handler.status().await)
+async fn status(handler: Handler) -> Response {
+    #[derive(Serialize)]
+    struct Body {
+        #[serde(flatten)]
+        status: DetailedStatus,
+        unreachable: Vec<String>,
+    }
+    let replies = handler.fan_out.summaries().await;
+    let StatusResponse {
+        status,
+        unreachable,
+    } = handler.status_of(&replies);
+    let virtual_ips = replies.virtual_ips();
+    let status = DetailedStatus {
+        status,
+        virtual_ips,
+    };
+    Json(Body {
+        status,
+        unreachable,
+    })
+    .into_response()
 }
 
 async fn members(handler: Handler) -> Json<MembersResponse> {
     Json(handler.members().await)
 }
 
-async fn peers(handler: Handler) -> Json<PeersResponse> {
-    Json(handler.peers().await)
+async fn peers(handler: Handler) -> Response {
+    #[derive(Serialize)]
+    struct Body {
+        peers: Vec<DetailedPeer>,
+        unreachable: Vec<String>,
+    }
+    let replies = handler.fan_out.summaries().await;
+    let peers = with_registrations(replies.peers(), &replies.total().duties);
+    let unreachable = replies.unreachable;
+    Json(Body { peers, unreachable }).into_response()
 }
 
 async fn settings(handler: Handler) -> Json<SettingsResponse> {
@@ -171,13 +214,15 @@ async fn drain_state(handler: Handler) -> Json<Draining> {
     Json(handler.drain_state().await)
 }
 
-async fn set_draining<const DRAINS: bool>(handler: Handler) -> Json<Draining> {
+async fn set_draining<const DRAINS: bool>(handler: Handler, _: NoParams) -> Json<Draining> {
     Json(handler.set_draining(DRAINS).await)
 }
 
 async fn leave(handler: Handler, mut params: Params) -> JsonResult<Draining> {
+    let hang_up = params.take("hang_up");
+    params.finish()?;
     let node = handler.fan_out.node_api.node();
-    match params.take("hang_up").as_deref() {
+    match hang_up.as_deref() {
         Some("true") => node.into_iter().for_each(Node::hang_up_at_stop),
         Some("false") | None => {}
         Some(_) => return Err(bad_request("hang_up must be true or false")),
@@ -205,12 +250,6 @@ async fn forget(handler: Handler, mut params: Params) -> JsonResult<MembersRespo
     let mut members = handler.members().await;
     members.unreachable = replies.unreachable;
     Ok(Json(members))
-}
-
-async fn reload(handler: Handler) -> JsonResult<Reloaded> {
-    // A reload reads files, so it blocks.
-    let reloaded = blocking(move || handler.reload()).await;
-    reloaded.map(Json).map_err(conflict)
 }
 
 async fn revoke(handler: Handler, mut params: Params) -> JsonResult<RevocationReport> {
@@ -270,13 +309,20 @@ async fn call(handler: Handler, key: PathParam) -> JsonResult<CallResponse> {
     call.map(Json).map_err(not_found)
 }
 
-async fn hangup(handler: Handler, key: PathParam) -> JsonResult<Value> {
-    signal(handler, key, Ok(Bytes::from_static(b"{\"hangup\":{}}"))).await
+async fn hangup(handler: Handler, key: PathParam, none: NoParams) -> JsonResult<Value> {
+    signal(
+        handler,
+        key,
+        none,
+        Ok(Bytes::from_static(b"{\"hangup\":{}}")),
+    )
+    .await
 }
 
 async fn signal(
     handler: Handler,
     key: PathParam,
+    _: NoParams,
     body: Result<Bytes, BytesRejection>,
 ) -> JsonResult<Value> {
     let body = body.map_err(|error| HttpError(error.status(), error.body_text()))?;

@@ -1,12 +1,16 @@
-//! Lists and drains the individual servers of peers. The drain settings spread by gossip.
+//! Lists and drains the individual servers of peers, and retries a registration with a peer. The
+//! drain settings spread by gossip.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use axum::Json;
 use axum::extract::State;
 use callring_proto::base::peer::{DrainMode, DrainSetting, calls_report};
+use serde_json::{Value, json};
 
 use super::api::{PeerServer, PeerServersResponse};
+use super::fan_out::{MemberQuery, MemberReply, content_of};
 use super::service::AdminHandler;
 use crate::http::server::{JsonResult, Params, bad_request, not_found};
 
@@ -18,12 +22,11 @@ pub(super) async fn list(State(handler): State<AdminHandler>) -> Json<PeerServer
     );
     let reports = node.map(|node| node.runtime.peer_reports.of_cluster());
     let (reports, total, mut servers) = (reports.unwrap_or_default(), response.total(), Vec::new());
+    let pinged = total.peers.iter().map(|one| (&*one.name, &one.addresses));
+    let pinged = BTreeMap::from_iter(pinged);
+    let drains = BTreeMap::from_iter(DrainSetting::all(&reports));
     for (peer, address) in total.servers {
-        let mut pinged = total
-            .peers
-            .iter()
-            .filter(|one| one.name == peer)
-            .flat_map(|one| &one.addresses);
+        let mut pinged = pinged.get(&*peer).copied().into_iter().flatten();
         // A pinged address may begin with its transport.
         let state =
             match pinged.find(|(text, _)| text.rsplit('/').next() == Some(&address.to_string())) {
@@ -31,8 +34,7 @@ pub(super) async fn list(State(handler): State<AdminHandler>) -> Json<PeerServer
                 Some((_, false)) => "down",
                 None => "unmonitored",
             };
-        let setting = DrainSetting::all(&reports).find(|(one, _)| *one == address);
-        let mode = setting.map(|(_, one)| one.mode).unwrap_or_default();
+        let mode = drains.get(&address).map(|one| one.mode).unwrap_or_default();
         servers.push(PeerServer {
             peer,
             address,
@@ -89,4 +91,31 @@ pub(super) async fn drain<const DRAINS: bool>(
         node.runtime.peer_reports.set_drain(address, mode);
     }
     Ok(list(handler).await)
+}
+
+/// `POST /v1/peers/register`
+pub(super) async fn register(
+    handler: State<AdminHandler>,
+    mut params: Params,
+) -> JsonResult<Value> {
+    let name = params.require("name", "the name of a peer that has `register`")?;
+    params.finish()?;
+    let replies = handler
+        .fan_out
+        .query_all(MemberQuery::Register(name.clone()))
+        .await;
+    let replies = replies.select(content_of!(MemberReply::Registering));
+    let Some((node, _)) = replies.by_node.iter().find(|(_, has_begun)| **has_begun) else {
+        let missing = match &replies.unreachable[..] {
+            [] => String::new(),
+            names => format!(". Unreachable or not upgraded: {}", names.join(", ")),
+        };
+        return Err(not_found(format!(
+            "no member registers with a peer named {name:?}; `callring duties` lists the \
+             registrations{missing}"
+        )));
+    };
+    Ok(Json(
+        json!({"peer": name, "member": replies.view.name(*node)}),
+    ))
 }

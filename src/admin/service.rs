@@ -10,18 +10,18 @@ use callring_apps::b2bua::routes::{DryRun, TestCall};
 use callring_proto::app::SignalError;
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::cluster::view::{MemberState, Role, View};
-use callring_proto::io::{CallFilter, ControlRequest, ControlResponse};
+use callring_proto::io::{CallFilter, ControlRequest, ControlResponse, Summary};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time;
 
 use super::api::{
-    CallCopy, CallResponse, CallsResponse, Certificate, Draining, Member, MembersResponse,
-    PeersResponse, Reloaded, RingKey, RingResponse, SafeToStop, SettingsResponse, Share, State,
-    Status, StatusResponse, Task, Timer,
+    CallCopy, CallResponse, CallsResponse, Draining, Member, MembersResponse, PeersResponse,
+    Reloaded, RingKey, RingResponse, SafeToStop, SettingsResponse, Share, State, Status,
+    StatusResponse, Task, Timer,
 };
 use super::convert::{call_row, state_of};
-use super::diagnosis::{Observations, diagnose};
+use super::diagnosis::{Finding, Observations, diagnose, summarize};
 use super::fan_out::{FanOut, MemberQuery, MemberReply, Summaries, content_of};
 use super::metrics::MetricsSnapshot;
 use super::node_api::NodeApi;
@@ -93,7 +93,6 @@ pub struct AdminHandler {
     /// The time of the last health check, and the number of unresponsive shards that it found.
     health: Arc<Mutex<Option<(time::Instant, usize)>>>,
     pub(super) watchers: Arc<Watchers>,
-    reload: Option<Reload>,
     pub(super) route_tester: Option<RouteTester>,
 }
 
@@ -115,7 +114,6 @@ impl AdminHandler {
             started: Instant::now(),
             health: Arc::default(),
             watchers: Arc::default(),
-            reload: None,
             route_tester: None,
         }
     }
@@ -149,8 +147,8 @@ impl AdminHandler {
 
     /// Returns the handler with reloading enabled.
     #[must_use]
-    pub fn reloading(mut self, reload: Reload) -> Self {
-        self.reload = Some(reload);
+    pub fn reloading(self, reload: Reload) -> Self {
+        locked(&self.fan_out.reloads).reload = Some(reload);
         self
     }
 
@@ -166,32 +164,17 @@ impl AdminHandler {
     /// # Errors
     /// If a file is invalid. Nothing changes in that case.
     pub fn reload(&self) -> Result<Reloaded, String> {
-        let reload = self.reload.as_ref();
-        let outcome = reload.ok_or_else(|| "this node does not support reloading".to_owned())?();
-        *locked(&self.fan_out.failed_reload) = outcome.is_err().then_some("its configuration");
-        let outcome = outcome?;
-        if let Some(settings) = outcome.settings {
-            *locked(&self.fan_out.settings) = settings;
-        }
-        let node_api = &self.fan_out.node_api;
-        let view = node_api.view();
-        let streams = node_api.node().map(Node::stream_stats);
-        let certificates = streams.unwrap_or_default().certificates.into_iter();
-        let to_row = |(name, expires_in_s)| Certificate { name, expires_in_s };
-        Ok(Reloaded {
-            name: view.name(view.me.node).to_string(),
-            certificates: certificates.map(to_row).collect(),
-            users: outcome.users,
-            files: outcome.files,
-            changed: outcome.changed,
-            restart: outcome.restart,
-        })
+        self.fan_out.reload()
+    }
+
+    pub(crate) fn reload_state(&self) -> super::SharedReloadState {
+        self.fan_out.reloads.clone()
     }
 
     /// Records the result of an automatic reload, which does not read the configuration file.
     pub(crate) fn on_files_reloaded(&self, has_failed: bool) {
         const FILES: &str = "its certificates, secrets or users";
-        let mut failed = locked(&self.fan_out.failed_reload);
+        let failed = &mut locked(&self.fan_out.reloads).failed;
         if failed.is_none_or(|what| what == FILES) {
             *failed = has_failed.then_some(FILES);
         }
@@ -221,23 +204,22 @@ impl AdminHandler {
 
     /// Returns the cluster's status and health verdict.
     pub async fn status(&self) -> StatusResponse {
-        self.status_of(self.fan_out.summaries().await)
+        self.status_of(&self.fan_out.summaries().await)
     }
 
-    pub(super) fn status_of(&self, replies: Summaries) -> StatusResponse {
-        let (view, members) = (&*replies.view, self.members_of(&replies));
-        let (node, sum) = (self.fan_out.node_api.node(), replies.total());
+    /// Returns the cluster's problems, worst first. `sum` is the total of `replies`.
+    fn problems(&self, replies: &Summaries, members: &[Member], sum: &Summary) -> Vec<Finding> {
+        let (view, node) = (&*replies.view, self.fan_out.node_api.node());
         let own = replies.own().cloned().unwrap_or_default();
         let silent = names(view, own.summary.silent.iter().map(|member| member.node));
-        let name = view.name(view.me.node).to_string();
-        let (verdict, advice) = diagnose(&Observations {
-            me: &name,
+        diagnose(&Observations {
+            me: &view.name(view.me.node),
             engines: &self.fan_out.merge_media_reports(&[]),
             apps: &self.app_stats(),
             duplicate_names: &node.map(Node::duplicate_names).unwrap_or_default(),
             revoked: &node.map(Node::revoked).unwrap_or_default(),
             clustered: !self.info.cluster.is_empty(),
-            members: &members,
+            members,
             unreachable: &replies.unreachable,
             down_elsewhere: &replies.down_elsewhere(),
             equal_settings: &names(view, replies.with_equal_settings()),
@@ -248,8 +230,7 @@ impl AdminHandler {
             store_pending: replies.by_node.values().map(|one| one.store_pending).sum(),
             streams: &replies.streams(),
             keys: &replies.problems(|node| node.keys_problem.as_ref()),
-            failed_reloads: &replies.problems(|node| node.failed_reload.as_ref()),
-            unassigned: &replies.unassigned_addresses().unwrap_or_default(),
+            nodes: &replies.named(),
             cdrs: &replies.cdr_problems(),
             services: &replies.failing_services(),
             rotations: &replies.problems(|node| node.rotation_waits_for.as_ref()),
@@ -262,7 +243,13 @@ impl AdminHandler {
             in_minority: own.summary.in_minority > 0,
             out_of_memory: own.summary.out_of_memory > 0,
             degraded: sum.degraded_total,
-        });
+        })
+    }
+
+    pub(super) fn status_of(&self, replies: &Summaries) -> StatusResponse {
+        let (view, members, sum) = (&*replies.view, self.members_of(replies), replies.total());
+        let (verdict, advice) = summarize(self.problems(replies, &members, &sum));
+        let name = view.name(view.me.node).to_string();
         let states = members.iter().map(|member| member.state);
         let in_state = |wanted: &[State]| states.clone().filter(|one| wanted.contains(one)).count();
         StatusResponse {
@@ -292,7 +279,7 @@ impl AdminHandler {
                 verdict,
                 advice,
             },
-            unreachable: replies.unreachable,
+            unreachable: replies.unreachable.clone(),
         }
     }
 
@@ -520,8 +507,9 @@ impl AdminHandler {
 
     /// Collects this node's values for `/metrics`.
     pub(crate) async fn metrics(&self) -> MetricsSnapshot {
-        let view = self.fan_out.node_api.view();
-        let own = self.fan_out.local_summary().await;
+        let replies = self.fan_out.summaries().await;
+        let problems = self.problems(&replies, &self.members_of(&replies), &replies.total());
+        let (view, own) = (&replies.view, *replies.own().cloned().unwrap_or_default());
         let node = self.fan_out.node_api.node();
         let fabric = self.fan_out.node_api.fabric_stats();
         let states = [State::Alive, State::Suspect, State::Down, State::Left];
@@ -537,7 +525,10 @@ impl AdminHandler {
             unresponsive_shards: own.shards_mute,
             draining: self.is_draining(),
             members: states.map(|state| (state, count(state))).into(),
-            silent: names(&view, own.summary.silent.iter().map(|member| member.node)),
+            problems,
+            virtual_ips: own.virtual_ips(),
+            cluster_certificates: own.cluster_certificates,
+            silent: names(view, own.summary.silent.iter().map(|member| member.node)),
             rtt_us: links.map(|link| (link.name, link.rtt_us)).collect(),
             link_losses: own.link_losses,
             fabric: fabric.totals,

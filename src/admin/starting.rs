@@ -10,7 +10,6 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -20,6 +19,7 @@ use crate::http::server::HttpError;
 use crate::http::server::access::Access;
 use crate::http::server::guard::ClientAddr;
 use crate::http::server::listen::accept;
+use crate::http::server::listeners::Listeners;
 use crate::store::Health;
 use crate::util::spawn;
 
@@ -35,12 +35,11 @@ pub(crate) struct Starting {
 impl Starting {
     /// Accepts connections on a duplicate of `listener`, until this is finished or dropped.
     pub(crate) fn serve(
-        listener: &TcpListener,
+        listener: &Listeners,
         access: &Access,
         store: Option<Arc<Health>>,
     ) -> io::Result<Self> {
-        let duplicate = std::os::fd::AsFd::as_fd(listener).try_clone_to_owned()?;
-        let listener = TcpListener::from_std(duplicate.into())?;
+        let listener = listener.try_clone()?;
         let (started, mut receiver) = watch::channel(None);
         let (waiting, tls_source) = (receiver.clone(), access.clone());
         let app = Router::new().fallback(move |request| respond(waiting, store, request));

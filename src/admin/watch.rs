@@ -101,7 +101,8 @@ async fn snapshot(handler: &AdminHandler, timeline: &Timeline) -> Bytes {
         "engines": media.engines,
         "timeline": timeline.changes,
         "peers": replies.peers(),
-        "status": handler.status_of(replies),
+        "status": handler.status_of(&replies),
+        "virtual_ips": replies.virtual_ips(),
     });
     format!("data: {snapshot}\n\n").into()
 }

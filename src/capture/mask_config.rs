@@ -20,7 +20,7 @@ const DROPPED_KEYS: &str = "ca disk events_url origins recording_dir redis redis
                             redis_password_file redis_sentinels seeds store_wait_s stream \
                             stream_parameters tts_url";
 const URLS: &str = "cdr hangup_url push_url recordings url";
-const PATHS: &str = "certificates clients pki secret_file sounds";
+const PATHS: &str = "cert certificates clients key pki secret_file sounds";
 /// The arrays of tables.
 const REPEATED: &str = "media peer route sip.listener";
 
@@ -118,6 +118,7 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
             .for_each(|(key, one)| mask_setting(mask, key, one)),
         Value::String(_) if is(URLS) => *value = json!("http://127.0.0.1/"),
         Value::String(_) if is(PATHS) => *value = json!("masked"),
+        Value::String(_) if is("file") => *value = json!("/dev/null"),
         Value::String(_) if is("hold") => *value = json!("masked.wav"),
         Value::String(_) if is("users") => *value = json!(USERS_FILE),
         Value::String(_) if is("password_file") => *value = json!(PASSWORD_FILE),
@@ -129,6 +130,11 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
             if is("to register address add from to_header") && text.contains(':') =>
         {
             edit(text, |text| template(mask, text, key));
+        }
+        // A new setting with a path or URL is hidden even if the lists above lack it.
+        Value::String(text) if text.starts_with('/') => *value = json!("masked"),
+        Value::String(text) if text.starts_with("http") && text.contains("://") => {
+            *value = json!("http://127.0.0.1/");
         }
         _ => {}
     }
@@ -170,5 +176,26 @@ fn toml(value: &Value) -> String {
             )
         }
         plain => plain.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_and_urls_are_hidden() {
+        let mut mask = Mask::new([1; 16], Patterns::default());
+        for (key, mut value) in [
+            ("file", json!("customer.jsonl")),
+            (
+                "certificates",
+                json!([{"cert": "customer.pem", "key": "customer.key"}]),
+            ),
+            ("new", json!(["/customer", "https://customer.example"])),
+        ] {
+            mask_setting(&mut mask, key, &mut value);
+            assert!(!value.to_string().contains("customer"), "{value}");
+        }
     }
 }

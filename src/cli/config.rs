@@ -44,6 +44,16 @@ pub(super) fn run(command: &ConfigCommand, env: &Env) -> Outcome {
     }
 }
 
+/// Returns the first 20 lines. If there are more, the last one says how many.
+fn first_of(mut lines: Vec<String>) -> Vec<String> {
+    const SHOWN_MAX: usize = 20;
+    if let Some(more @ 1..) = lines.len().checked_sub(SHOWN_MAX) {
+        lines.truncate(SHOWN_MAX);
+        lines[SHOWN_MAX - 1] += &format!("; and {more} more");
+    }
+    lines
+}
+
 fn check(file: &str, syntax_only: bool, env: &Env) -> Outcome {
     let text = read(file)?;
     let loaded = Config::load(Some((file, &text)), &Env::default(), &Flags::default());
@@ -58,6 +68,7 @@ fn check(file: &str, syntax_only: bool, env: &Env) -> Outcome {
             problems.0.iter().map(ToString::to_string).collect(),
         ),
     };
+    let (warnings, errors) = (first_of(warnings), first_of(errors));
     for warning in warnings {
         output::remark(&format!("{file}: warning: {warning}"));
     }

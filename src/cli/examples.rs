@@ -99,6 +99,7 @@ Examples:
 pub(super) const RELOAD: &str = "\
 Examples:
   callring reload                                  # after routes or certificates have changed
+  callring reload --all                            # the same on every member
   callring reload --json | jq '.certificates[].expires_in_s'
 
 SIGHUP does the same. Certificates, users, secrets and tokens are also reloaded automatically
@@ -122,9 +123,10 @@ Examples:
   callring peers
   callring peers servers
   callring peers drain 10.0.0.10 --move
+  callring peers register carrier
   callring peers --json | jq -r '.[] | select(.state == \"down\").name'
 
-STATE comes from OPTIONS pings. For the state of a trunk registration, see `callring duties`.";
+STATE comes from OPTIONS pings. `callring duties` has the details of a REGISTRATION.";
 
 pub(super) const RING: &str = "\
 Examples:

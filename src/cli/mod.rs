@@ -159,7 +159,7 @@ enum Command {
     Leave(drain::LeaveArgs),
     /// Reload a node's configuration, certificates, users, secrets and tokens
     #[command(after_help = examples::RELOAD)]
-    Reload(Query),
+    Reload(reload::ReloadArgs),
     /// Remove the bindings of a registered user
     #[command(after_help = examples::UNREGISTER)]
     Unregister(registrations::UnregisterArgs),
@@ -332,7 +332,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Drain(args) => drain::drain(&args, &env),
         Command::Undrain(query) => drain::undrain(&query, &env),
         Command::Leave(args) => drain::leave(&args, &env),
-        Command::Reload(query) => reload::run(&query, &env),
+        Command::Reload(args) => reload::run(&args, &env),
         Command::SafeToStop(query) => safe_to_stop::run(&query, &env),
         Command::Top(args) => top::run(&args, &env),
         Command::Completions { shell } => completions::run(shell),

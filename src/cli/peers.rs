@@ -2,20 +2,20 @@
 //! drains their servers.
 
 use callring::admin::Client;
-use callring::admin::api::{Peer, PeerServer, PeerServersResponse, PeerState, PeersResponse};
+use callring::admin::api::{DetailedPeer, PeerServer, PeerServersResponse, PeerState};
 use callring::config::Env;
 
-use super::Outcome;
 use super::table::{Table, age};
 use super::watch::{Page, WatchArgs};
+use super::{Outcome, output};
 
 /// `callring peers`
 #[derive(Debug, clap::Args)]
 pub(super) struct PeersArgs {
     /// Without an action, the peers are listed
     action: Option<Action>,
-    /// The server's IP address, with or without its port
-    #[arg(required_if_eq_any = [("action", "drain"), ("action", "undrain")])]
+    /// The server's IP address, with or without its port; with register, the peer's name
+    #[arg(required_if_eq_any = [("action", "drain"), ("action", "undrain"), ("action", "register")])]
     address: Option<String>,
     /// With drain: also redial the server's calls elsewhere, if they have `on_lost = "redial"`
     #[arg(long = "move", requires = "address")]
@@ -32,10 +32,35 @@ enum Action {
     Drain,
     /// Give a server new calls again
     Undrain,
+    /// Register with a peer now, instead of waiting for the next attempt
+    Register,
+}
+
+#[derive(serde::Deserialize)]
+struct PeersResponse {
+    peers: Vec<DetailedPeer>,
+    unreachable: Vec<String>,
+}
+
+fn register(args: &PeersArgs, env: &Env) -> Outcome {
+    if args.moves {
+        return Err("--move applies only to `peers drain`".to_owned().into());
+    }
+    let (query, name) = (&args.watched.query, args.address.as_deref());
+    let path = Client::path("/v1/peers/register", &[("name", name)]);
+    let response: serde_json::Value = query.client(env)?.post(&path, "{}".into())?;
+    if query.json {
+        return output::json(&response);
+    }
+    let member = response["member"].as_str().unwrap_or_default();
+    output::result(&format!(
+        "{member} is registering; `callring peers` shows the result"
+    ))
 }
 
 pub(super) fn run(args: &PeersArgs, env: &Env) -> Outcome {
     let path = match args.action {
+        Some(Action::Register) => return register(args, env),
         Some(Action::Drain) => Some("/v1/peers/drain"),
         Some(Action::Undrain) => Some("/v1/peers/undrain"),
         Some(Action::Servers) if args.address.is_some() => {
@@ -100,11 +125,14 @@ fn render_servers(servers: &[PeerServer]) -> String {
     table.render()
 }
 
-fn render(peers: &[Peer]) -> String {
-    let headings = "NAME STATE CALLS MAX-CALLS MAX-CPS LAST-REPLY DOWN".split(' ');
+fn render(peers: &[DetailedPeer]) -> String {
+    let headings = "NAME STATE CALLS MAX-CALLS MAX-CPS LAST-REPLY DOWN REGISTRATION".split(' ');
     let mut table = Table::new(headings, &[2, 3, 4, 5]);
     let number = |value: Option<u32>| value.map_or_else(String::new, |value| value.to_string());
-    for peer in peers {
+    for DetailedPeer {
+        peer, registration, ..
+    } in peers
+    {
         let answered = peer.answered_ms.map(|span| age(span / 1_000));
         table.row([
             peer.name.clone(),
@@ -117,6 +145,7 @@ fn render(peers: &[Peer]) -> String {
             number(peer.max_cps),
             answered.unwrap_or_default(),
             peer.down.join(","),
+            registration.clone().unwrap_or_default(),
         ]);
     }
     table.render()
@@ -128,30 +157,16 @@ mod tests {
 
     #[test]
     fn row_shows_peer_state_and_limits() {
-        let carrier = Peer {
-            name: "carrier".to_owned(),
-            state: PeerState::Partly,
-            calls: 7,
-            max_calls: Some(30),
-            max_cps: None,
-            answered_ms: Some(4_900),
-            up: vec!["192.0.2.1:5060".to_owned()],
-            down: vec!["192.0.2.2:5060".to_owned()],
-        };
-        let office = Peer {
-            name: "office".to_owned(),
-            state: PeerState::Unasked,
-            max_calls: None,
-            answered_ms: None,
-            up: Vec::new(),
-            down: Vec::new(),
-            ..carrier.clone()
-        };
+        let peers = serde_json::json!([
+            {"name": "carrier", "state": "partly", "calls": 7, "max_calls": 30, "answered_ms": 4900,
+             "up": ["192.0.2.1:5060"], "down": ["192.0.2.2:5060"], "registration": "failed"},
+            {"name": "office", "state": "unasked", "calls": 7, "up": [], "down": []},
+        ]);
         assert_eq!(
-            render(&[carrier, office]),
-            "NAME     STATE        CALLS  MAX-CALLS  MAX-CPS  LAST-REPLY  DOWN\n\
-             carrier  partly           7         30        -          4s  192.0.2.2:5060\n\
-             office   unmonitored      7          -        -           -  -\n"
+            render(&serde_json::from_value::<Vec<_>>(peers).unwrap()),
+            "NAME     STATE        CALLS  MAX-CALLS  MAX-CPS  LAST-REPLY  DOWN            REGISTRATION\n\
+             carrier  partly           7         30        -          4s  192.0.2.2:5060  failed\n\
+             office   unmonitored      7          -        -           -  -               -\n"
         );
     }
 }

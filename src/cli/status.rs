@@ -1,29 +1,45 @@
 //! `callring status`: shows the cluster's health. The last lines list any problems and the commands
 //! that fix them.
 
-use callring::admin::api::{Status, StatusResponse};
+use callring::admin::api::{DetailedStatus, Status};
 use callring::config::Env;
 
 use super::Outcome;
 use super::table::paragraph;
 use super::watch::{Page, WatchArgs};
 
+#[derive(serde::Deserialize)]
+struct Response {
+    #[serde(flatten)]
+    status: DetailedStatus,
+    unreachable: Vec<String>,
+}
+
 pub(super) fn run(args: &WatchArgs, env: &Env) -> Outcome {
     args.show(env, |query| {
-        let response: StatusResponse = query.get(env, "/v1/status")?;
+        let response: Response = query.get(env, "/v1/status")?;
         Page::of(query, &response.status, render, &response.unreachable)
     })
 }
 
-fn render(status: &Status) -> String {
+fn render(detailed: &DetailedStatus) -> String {
+    let status = &detailed.status;
     let of = match status.cluster.as_str() {
         "" => "none (standalone node)".to_owned(),
         cluster => format!("{cluster}, queried {}", status.name),
     };
     let members = format!("{} of {} alive", status.members_alive, status.members_total);
+    let virtual_ips = detailed
+        .virtual_ips
+        .iter()
+        .map(|(address, holders)| match &holders[..] {
+            [] => ("virtual IP", format!("{address} on no host")),
+            _ => ("virtual IP", format!("{address} on {}", holders.join(", "))),
+        });
+    let head = [("cluster", of), ("members", members)]
+        .into_iter()
+        .chain(virtual_ips);
     let lines = [
-        ("cluster", of),
-        ("members", members),
         ("calls owned", status.calls_owned.to_string()),
         ("  in setup", status.in_setup.to_string()),
         ("  under-replicated", status.under_replicated.to_string()),
@@ -37,7 +53,7 @@ fn render(status: &Status) -> String {
         ("  fenced", status.fenced.to_string()),
     ];
     let mut text = String::new();
-    for (name, value) in lines {
+    for (name, value) in head.chain(lines) {
         text.push_str(format!("{name:<22} {value}").trim_end());
         text.push('\n');
     }

@@ -80,6 +80,7 @@ pub(super) struct RawAdmin {
     pub(super) listen: Option<Sourced<String>>,
     tls: Option<RawTlsFiles>,
     token_file: Option<Sourced<String>>,
+    loopback: Option<Sourced<bool>>,
 }
 
 fn path(given: &Sourced<String>) -> PathBuf {
@@ -87,6 +88,24 @@ fn path(given: &Sourced<String>) -> PathBuf {
 }
 
 impl RawAdmin {
+    /// Reads `[admin]`.
+    pub(super) fn read_admin(mut admin: Section<'_, '_>) -> Self {
+        let loopback = admin.boolean("loopback");
+        Self {
+            loopback,
+            ..Self::read(admin)
+        }
+    }
+
+    /// Returns the default address if it must be served beside that of `admin`.
+    pub(super) fn loopback(&self, admin: &Admin) -> Option<SocketAddr> {
+        let is_wanted = self.loopback.as_ref().is_none_or(|given| given.value);
+        // No local client relies on a node whose port the system chooses.
+        let is_needed = !admin.listen.ip().is_loopback() && admin.listen.port() != 0;
+        (is_wanted && is_needed).then(|| LISTEN_DEFAULT.into())
+    }
+
+    /// Reads the keys that both tables have.
     pub(super) fn read(mut admin: Section<'_, '_>) -> Self {
         let listen = admin.string("listen");
         let tls = admin.table("tls").map(RawTlsFiles::read);
@@ -96,6 +115,7 @@ impl RawAdmin {
             listen,
             tls,
             token_file,
+            loopback: None,
         }
     }
 

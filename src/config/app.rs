@@ -316,8 +316,9 @@ fn admit_callers(
     app: &mut AppConfig,
 ) {
     let open = draft.open.as_ref().map(|open| open.value);
+    let exposed = sip.iter().find(|one| !one.listen.ip().is_loopback());
+    let exposed = exposed.map(|one| one.listen.to_string());
     if !app.serves(AppKind::B2bua) {
-        // Without b2bua, callers cannot cause outgoing calls that cost money.
         app.routes.open = open.unwrap_or(!app.routes.asks);
         let admits_nobody = !app.routes.open && !app.routes.asks && draft.peers.is_empty();
         if let Some(open) = draft.open.as_ref().filter(|_| admits_nobody) {
@@ -325,10 +326,17 @@ fn admit_callers(
                         add one, or remove `open = false`";
             check.warnings.push(open.problem(text).to_string());
         }
+        let peer = draft.peers.first().and_then(|peer| peer.name.as_ref());
+        let is_open_by_default = app.routes.open && open.is_none();
+        if let Some((peer, listen)) = peer.zip(exposed).filter(|_| is_open_by_default) {
+            let text = format!(
+                "the node answers any caller on {listen}, not only its peers; set `open = false` \
+                 in [app] to reject the others, or `open = true` if that is intended"
+            );
+            check.warnings.push(peer.problem(text).to_string());
+        }
         return;
     }
-    let exposed = sip.iter().find(|one| !one.listen.ip().is_loopback());
-    let exposed = exposed.map(|one| one.listen.to_string());
     // With only loopback listeners, every caller is local.
     let alone = exposed.is_none() && draft.peers.is_empty() && !app.routes.asks;
     app.routes.open = open.unwrap_or_default() || alone;

@@ -145,6 +145,17 @@ mod tests {
         assert_eq!(zone.unwrap().value, "");
     }
 
+    #[test]
+    fn change_of_a_secret_is_noticed() {
+        let load = |code| {
+            let text = format!("{RUNNING}[cdr]\nurl = 'https://c/?code={code}'");
+            Config::load_listed(Some(("f", &text)), &Env::default(), &Flags::default()).unwrap()
+        };
+        let (config, settings) = load(1);
+        let change = ConfigDiff::between((&config, &settings), load(2), true);
+        assert_eq!(change.changed, ["[cdr] url"]);
+    }
+
     /// Loopback-only listeners would allow all callers, but the node still listens on its public
     /// address.
     #[test]

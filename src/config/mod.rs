@@ -45,6 +45,7 @@ pub use self::periodic::TaskConfig;
 use self::raw::RawConfig;
 #[doc(hidden)]
 pub use self::shared_settings::differing_settings;
+pub(crate) use self::show::without_secrets;
 pub use crate::cdr::CdrConfig;
 use crate::http_config::HttpConfig;
 use crate::node::{ClusterConfig, MembershipPreset, NodeConfig, Placement, SipLimits, SipListener};
@@ -148,6 +149,8 @@ pub struct Config {
     /// The listener for workers, and for clients that originate, signal and watch calls; `None`
     /// disables it.
     pub api: Option<Admin>,
+    /// The address on which an admin interface on a network also serves local clients.
+    pub(crate) admin_loopback: Option<SocketAddr>,
     /// The applications.
     pub app: AppConfig,
     /// One line for each setting that is valid but probably unintended.
@@ -190,11 +193,11 @@ impl Config {
         env: &Env,
         flags: &Flags,
     ) -> Result<Vec<Setting>, Problems> {
-        Self::load_shown(file, env, flags).map(|(_, settings)| settings)
+        Self::load_listed(file, env, flags).map(|(_, settings)| without_secrets(settings))
     }
 
-    /// Returns the results of both `load` and `show`.
-    pub(crate) fn load_shown(
+    /// Returns the results of both `load` and `show`, but with the secrets.
+    pub(crate) fn load_listed(
         file: Option<(&str, &str)>,
         env: &Env,
         flags: &Flags,

@@ -1,7 +1,7 @@
 //! Parses and validates the `[[peer]]` tables, and derives the addresses that each peer is called
 //! and pinged at.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -343,9 +343,19 @@ pub(super) fn find_addresses(
         .filter_map(|target| parse_target(&target).ok())
         .filter(|target| seen.insert(target.to_string()))
         .collect();
+    let index = TargetIndex::new(&targets);
     for (draft, peer) in drafts.iter().zip(peers) {
         if draft.address.is_empty() {
-            add_targets_in_sources(peer, &targets);
+            for at in index.of_sources(peer) {
+                let PeerRules {
+                    addresses, names, ..
+                } = &mut peer.rules;
+                match &targets[at] {
+                    PeerTarget::Address(one) if !addresses.contains(one) => addresses.push(*one),
+                    PeerTarget::Name(one) if !names.contains(one) => names.push(one.clone()),
+                    _ => {}
+                }
+            }
         }
         let Some(interval) = &draft.options_interval_s else {
             continue;
@@ -369,26 +379,48 @@ pub(super) fn find_addresses(
     }
 }
 
-/// Adds the route targets that lie within a peer's `sources` to its addresses. `targets` has no
-/// duplicates.
-fn add_targets_in_sources(peer: &mut Peer, targets: &[PeerTarget]) {
-    let (addresses, names) = (peer.rules.addresses.clone(), peer.rules.names.clone());
-    let contains = |ip: IpAddr| peer.sources.iter().any(|net| net.contains(&ip));
-    for target in targets {
-        match target {
-            PeerTarget::Address(target) => {
-                if contains(target.ip()) && !addresses.contains(target) {
-                    peer.rules.addresses.push(*target);
+/// The indexes of the routes' targets, by IP address and by lower-case host name.
+#[derive(Default)]
+struct TargetIndex {
+    by_ip: BTreeSet<(IpAddr, usize)>,
+    by_host: HashMap<String, Vec<usize>>,
+}
+
+impl TargetIndex {
+    fn new(targets: &[PeerTarget]) -> Self {
+        let mut index = Self::default();
+        for (at, target) in targets.iter().enumerate() {
+            let ip = match target {
+                PeerTarget::Address(address) => Some(address.ip()),
+                PeerTarget::Name(name) => {
+                    let host = name.host().to_ascii_lowercase();
+                    index.by_host.entry(host).or_default().push(at);
+                    name.host().parse().ok()
                 }
-            }
-            PeerTarget::Name(target) => {
-                let own = names.iter().any(|name| name.is_of(target.host()))
-                    || target.host().parse().is_ok_and(contains);
-                if own && !names.contains(target) {
-                    peer.rules.names.push(target.clone());
-                }
-            }
+            };
+            index.by_ip.extend(ip.map(|ip| (ip, at)));
         }
+        index
+    }
+
+    /// Returns the targets that are in the peer's networks or have one of its host names.
+    fn of_sources(&self, peer: &Peer) -> BTreeSet<usize> {
+        let within = |net: &IpNet| {
+            let (first, last) = ((net.network(), 0), (net.broadcast(), usize::MAX));
+            self.by_ip.range(first..=last).map(|(_, at)| at)
+        };
+        let hosts = peer
+            .rules
+            .names
+            .iter()
+            .map(|name| name.host().to_ascii_lowercase());
+        let named = hosts.filter_map(|host| self.by_host.get(&host)).flatten();
+        peer.sources
+            .iter()
+            .flat_map(within)
+            .chain(named)
+            .copied()
+            .collect()
     }
 }
 

@@ -121,7 +121,7 @@ impl RawConfig {
             draft.read_replication(replication);
         }
         if let Some(admin) = top.table("admin") {
-            draft.admin = RawAdmin::read(admin);
+            draft.admin = RawAdmin::read_admin(admin);
         }
         if let Some(api) = top.table("api") {
             draft.api = RawAdmin::read(api);

@@ -3,6 +3,7 @@
 
 mod pattern_lint;
 
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use callring_apps::b2bua::routes::{
@@ -118,17 +119,21 @@ pub(super) fn validate(
 ) -> Routes {
     let drafts = peers;
     let mut peers = validate_peers(drafts, problems);
-    let names: Vec<&str> = peers.iter().map(|peer| peer.rules.name.as_str()).collect();
+    let names: HashSet<&str> = peers.iter().map(|peer| peer.rules.name.as_str()).collect();
     let targets = routes.iter().flat_map(|route| &route.to);
     let routes: Vec<Route> = routes
         .iter()
         .map(|one| validate_route(one, &names, defaults, problems))
         .collect();
     find_addresses((drafts, &mut peers), &routes, problems);
+    let by_name: HashMap<_, _> = peers.iter().map(|one| (&*one.rules.name, one)).collect();
     for target in targets {
         let plain = without_groups(&target.value);
-        let found = accounts::peer_for_target(&peers, &plain).map(|peer| peer.rules.name.as_str());
-        if let Some(name) = accounts::split(&plain).1.filter(|name| found != Some(name)) {
+        let is_foreign = |name: &&str| {
+            let named = by_name.get(name).map(|peer| std::slice::from_ref(*peer));
+            named.is_none_or(|named| accounts::peer_for_target(named, &plain).is_none())
+        };
+        if let Some(name) = accounts::split(&plain).1.filter(is_foreign) {
             let text = format!(
                 "the target's host does not belong to a [[peer]] named \"{}\"",
                 name.escape_debug()
@@ -147,7 +152,7 @@ pub(super) fn validate(
 
 fn validate_route(
     draft: &RawRoute,
-    peers: &[&str],
+    peers: &HashSet<&str>,
     defaults: RouteDefaults<'_>,
     problems: &mut Vec<Problem>,
 ) -> Route {
@@ -161,7 +166,7 @@ fn validate_route(
     let early =
         when.or((!defaults.when && app.is_some_and(|app| app != defaults.app)).then_some(bridges));
     if let Some(peer) = &draft.peer
-        && !peers.contains(&peer.value.as_str())
+        && !peers.contains(peer.value.as_str())
     {
         let text = format!("no [[peer]] is named \"{}\"", peer.value.escape_debug());
         problems.push(peer.problem(text));

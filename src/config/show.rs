@@ -32,10 +32,19 @@ const TABLES: &[&str] = &[
     "task",
     "media",
 ];
-/// A key whose name contains one of these holds a secret, unless the name ends in `_file`.
-const SECRET_KEYWORDS: [&str; 5] = ["password", "secret", "token", "credential", "passphrase"];
+/// A key or header whose name contains one of these holds a secret, unless the name ends in `_file`.
+/// Case, `-` and `_` do not count.
+const SECRET_KEYWORDS: [&str; 7] = [
+    "password",
+    "secret",
+    "token",
+    "credential",
+    "passphrase",
+    "apikey",
+    "authorization",
+];
 
-/// Lists the effective settings. `written` holds the keys of the file named `file`.
+/// Lists the effective settings, with their secrets. `written` holds the keys of the file named `file`.
 pub(super) fn list(
     draft: &RawConfig,
     config: &Config,
@@ -62,10 +71,15 @@ pub(super) fn list(
     }
     // The sort is stable, so the order within a table is kept.
     list.all.sort_by_key(sort_key);
-    for setting in &mut list.all {
+    list.all
+}
+
+/// Replaces the secrets in `settings`. Every list passes here before it is shown.
+pub(crate) fn without_secrets(mut settings: Vec<Setting>) -> Vec<Setting> {
+    for setting in &mut settings {
         setting.value = redact(&setting.key, std::mem::take(&mut setting.value));
     }
-    list.all
+    settings
 }
 
 /// Returns the sort key of a setting.
@@ -242,27 +256,37 @@ fn app(list: &mut SettingList, draft: &RawConfig, config: &Config) {
     }
 }
 
+fn is_secret(name: &str) -> bool {
+    let plain = name.replace(['-', '_'], "").to_ascii_lowercase();
+    !name.ends_with("_file") && SECRET_KEYWORDS.iter().any(|word| plain.contains(word))
+}
+
+/// Replaces the user information and the query of a URL.
+fn redact_url(scheme: &str, rest: &str) -> String {
+    let login_end = match scheme {
+        // The password of a Redis URL may have an unescaped `/` or `@`.
+        "redis" | "rediss" => rest.rfind('@'),
+        _ => rest.split(['/', '?']).next().and_then(|one| one.rfind('@')),
+    };
+    let (login, location) = login_end.map_or(("", rest), |at| ("(secret)", &rest[at..]));
+    match location.split_once('?') {
+        Some((location, _)) => format!("{scheme}://{login}{location}?(secret)"),
+        None => format!("{scheme}://{login}{location}"),
+    }
+}
+
 /// Returns the value with its secrets replaced.
 pub(super) fn redact(key: &str, value: Value) -> Value {
-    let hidden = || json!("(secret)");
+    let is_scheme = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphabetic());
     match value {
         Value::Null => Value::Null,
-        _ if !key.ends_with("_file") && SECRET_KEYWORDS.iter().any(|word| key.contains(word)) => {
-            hidden()
-        }
-        Value::String(text) => match text.split_once("://") {
-            // The password of a Redis URL may have an unescaped `/` or `@`.
-            Some((scheme @ ("redis" | "rediss"), rest)) if rest.contains('@') => {
-                let location = rest.rsplit('@').next().unwrap_or_default();
-                json!(format!("{scheme}://(secret)@{location}"))
-            }
-            // A URL with a user may have a password.
-            Some((scheme, rest)) if rest.split('/').next().is_some_and(|at| at.contains('@')) => {
-                let location = rest.split_once('@').map_or("", |(_, location)| location);
-                json!(format!("{scheme}://(secret)@{location}"))
-            }
-            _ => Value::String(text),
-        },
+        _ if is_secret(key) => json!("(secret)"),
+        Value::String(text) => json!(match (text.split_once(':'), text.split_once("://")) {
+            (Some((name, _)), _) if key == "add" && is_secret(name) => format!("{name}: (secret)"),
+            (_, Some((scheme, rest))) if key == "add" || is_scheme(scheme) =>
+                redact_url(scheme, rest),
+            _ => text,
+        }),
         Value::Array(items) => items.into_iter().map(|item| redact(key, item)).collect(),
         Value::Object(fields) => {
             let fields = fields.into_iter().map(|(key, value)| {

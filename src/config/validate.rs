@@ -82,6 +82,7 @@ pub(super) fn validate(
     let certificates = certificates.filter_map(|one| one.validate(&mut check.problems));
     let (certificates, certificate_keys) = certificates.unzip();
     let config = Config {
+        admin_loopback: draft.admin.loopback(&admin),
         api: draft.api.api(&name, pki, &mut check.problems),
         name,
         zone: placement::short_name(check, "zone", draft.zone.as_ref()),

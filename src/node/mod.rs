@@ -140,6 +140,19 @@ impl Node {
         signal_result(self.query_shards(request).await)
     }
 
+    /// Registers with `peer` at once. Returns false if this node is not responsible for that.
+    #[cfg(feature = "server")]
+    pub(crate) async fn register_now(&self, peer: &str) -> bool {
+        let request = callring_proto::shard::register_now(&self.runtime.sealer.borrow(), peer);
+        signal_result(self.query_shards(request).await).is_ok()
+    }
+
+    /// Returns a hash that all members compute alike, and that reveals nothing without their key.
+    #[cfg(feature = "server")]
+    pub(crate) fn keyed_hash(&self, bytes: &[u8]) -> u64 {
+        self.runtime.sealer.borrow().position(bytes)
+    }
+
     /// Returns the key of a dialog's call, given its Call-ID and local tag. Returns `None` if this
     /// cluster did not generate the tag. The call may have ended.
     #[must_use]

@@ -84,7 +84,14 @@ pub(super) async fn serve(
     let current = || server_tls_config(dir, name).or_else(|| Some(first.clone()));
     let is_member = |ip| has_member_at(&view(), ip);
     let never = Box::pin(std::future::pending());
-    accept(("issuer's", listener), app, &is_member, &current, never).await;
+    accept(
+        ("issuer's", listener.into()),
+        app,
+        &is_member,
+        &current,
+        never,
+    )
+    .await;
 }
 
 /// Builds a TLS configuration from the node's certificate, followed by the CA certificates.

@@ -23,7 +23,8 @@ use super::generation::read_cluster_key;
 use super::rotation::{Rotation, Stage};
 use super::tokens::TOKENS;
 use super::{Authority, CA_KEY, CredentialBundle, Identity, OUTDATED, PkiError, enroll};
-use crate::util::{JoinSetExt as _, blocking, locked};
+use crate::util::validity::expiry;
+use crate::util::{JoinSetExt as _, blocking, locked, pem};
 
 /// The interval between the issuer's maintenance rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,6 +67,21 @@ pub(crate) struct Keyring {
     last_rejection: std::sync::Mutex<Option<(Instant, String)>>,
     /// What the rotation in progress waited for in the issuer's latest round.
     rotation_waits_for: std::sync::Mutex<Option<String>>,
+    /// When the certificates in use expire: see [`expiries`].
+    expiries: std::sync::Mutex<Vec<(&'static str, SystemTime)>>,
+}
+
+/// Returns when the node's certificate expires, and the latest of the CA's. There are two CAs
+/// during a rotation.
+fn expiries(identity: &Identity) -> Vec<(&'static str, SystemTime)> {
+    let chain = |pem: &[u8]| pem::certificates(pem).unwrap_or_default();
+    let own = expiry(&chain(&identity.pki.cert_pem));
+    let ca = chain(&identity.pki.ca_pem)
+        .chunks(1)
+        .filter_map(expiry)
+        .max();
+    let both = [("node", own), ("ca", ca)].into_iter();
+    both.filter_map(|(name, at)| Some((name, at?))).collect()
 }
 
 /// The contents of `cluster.key`, redacted in `Debug` output.
@@ -83,11 +99,25 @@ impl Keyring {
         Self {
             node,
             dir: dir.into(),
+            expiries: read().map(|one| expiries(&one)).unwrap_or_default().into(),
             read,
             install_lock: Mutex::default(),
             last_rejection: std::sync::Mutex::default(),
             rotation_waits_for: std::sync::Mutex::default(),
         }
+    }
+
+    /// Returns the seconds until the certificates of this node and of the CA expire.
+    pub(crate) fn expiries(&self) -> Vec<(String, i64)> {
+        let seconds = |at: SystemTime| {
+            let since = at
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default();
+            i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
+        };
+        let now = seconds(SystemTime::now());
+        let left = |(name, at): &(&str, SystemTime)| ((*name).to_owned(), seconds(*at) - now);
+        locked(&self.expiries).iter().map(left).collect()
     }
 
     /// Returns the reason if this member has recently rejected the issuer's keys.
@@ -126,7 +156,11 @@ impl Keyring {
             warn!(why = reason, "rejected keys from the issuer");
         }
         *locked(&self.last_rejection) = outdated.map(|reason| (Instant::now(), reason.clone()));
-        self.node.renew_identity(identity?).await
+        let identity = identity?;
+        let renewed = expiries(&identity);
+        self.node.renew_identity(identity).await?;
+        *locked(&self.expiries) = renewed;
+        Ok(())
     }
 }
 

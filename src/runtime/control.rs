@@ -333,7 +333,7 @@ impl ControlTask {
         let mut members = Vec::new();
         if let Some(gossip) = &mut self.gossip {
             if let Some(own) = self.rounds.own(&self.board) {
-                gossip.publish_peers(own).await;
+                gossip.publish_peers(&own).await;
                 gossip.mark_changed(now);
             }
             members = gossip.read_peers();

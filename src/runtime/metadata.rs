@@ -235,7 +235,9 @@ impl MetadataGossip {
     pub(crate) fn read_peers(&self) -> Vec<(MemberId, PeerReportMap)> {
         let all = self.said.all().map(|(id, keys)| {
             let reports = keys.iter().filter_map(|(key, value)| {
-                Some((key.strip_prefix(PEER)?.to_owned(), peer_gossip::read(value)))
+                let name = key.strip_prefix(PEER)?;
+                let is_idle = value == peer_gossip::IDLE && peer_gossip::is_of_peer(name);
+                (!is_idle).then(|| (name.to_owned(), peer_gossip::read(value)))
             });
             (id, reports.collect::<PeerReportMap>())
         });

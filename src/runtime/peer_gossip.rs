@@ -17,6 +17,14 @@ use crate::util::locked;
 /// The maximum number of addresses, and of per-shard rates, parsed from one report.
 const ITEMS_MAX: usize = 256;
 
+/// The encoded report on a peer without calls or pings.
+pub(super) const IDLE: &str = "0 - -";
+
+/// Returns whether this is the name of a peer. The names of other reports begin with a tab.
+pub(super) fn is_of_peer(name: &str) -> bool {
+    !name.starts_with('\t')
+}
+
 /// The latest peer reports of each local shard.
 #[derive(Debug, Default)]
 pub(crate) struct PeerReports {
@@ -61,8 +69,9 @@ impl PeerReports {
         merged
     }
 
-    /// Replaces a shard's report.
-    pub(crate) fn put(&self, shard: u16, report: PeerReportMap) {
+    /// Replaces a shard's report. Idle peers are left out, so that they cost nothing at each tick.
+    pub(crate) fn put(&self, shard: u16, mut report: PeerReportMap) {
+        report.retain(|name, one| !is_of_peer(name) || *one != PeerReport::default());
         let shard = usize::from(shard);
         let mut reports = locked(&self.reports);
         if reports.len() <= shard {
@@ -86,11 +95,17 @@ pub(crate) struct ReportTracker {
 
 impl ReportTracker {
     /// Returns this node's aggregate if it has changed since it was last published.
-    pub(crate) fn own(&mut self, board: &PeerReports) -> Option<&PeerReportMap> {
-        let own = board.of_node();
-        let new = own != self.published;
-        self.published = own;
-        new.then_some(&self.published)
+    /// A peer that has become idle has an empty report, which replaces the published one.
+    pub(crate) fn own(&mut self, board: &PeerReports) -> Option<PeerReportMap> {
+        let mut own = board.of_node();
+        if own == self.published {
+            return None;
+        }
+        let before = std::mem::replace(&mut self.published, own.clone());
+        for name in before.into_keys().filter(|name| is_of_peer(name)) {
+            own.entry(name).or_default();
+        }
+        Some(own)
     }
 
     /// Forgets what was published, because a new incarnation starts with empty metadata.
@@ -165,6 +180,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn idle_peer_is_published_only_to_replace_its_report() {
+        let (board, mut tracker) = (PeerReports::default(), ReportTracker::default());
+        let mut publish = |calls| {
+            let reports = [("a", calls), ("b", 0)];
+            board.put(
+                0,
+                reports
+                    .map(|(name, calls)| (name.into(), PeerReport::counter(calls)))
+                    .into(),
+            );
+            let own = tracker.own(&board).unwrap_or_default();
+            Vec::from_iter(
+                own.iter()
+                    .map(|(name, one)| format!("{name} {}", write(one))),
+            )
+        };
+        assert_eq!(publish(0), [""; 0]);
+        assert_eq!(publish(1), ["a 1 - -"]);
+        assert_eq!(publish(0), [format!("a {IDLE}")]);
+        assert_eq!(publish(0), [""; 0]);
+    }
+
+    #[test]
     fn report_round_trips_through_text() {
         let down = |addresses: &[&str]| {
             let addresses = addresses.iter().map(|one| one.parse().unwrap());
@@ -221,7 +259,7 @@ mod tests {
         assert!(tracker.own(&board).is_none());
         board.put(1, calls(2));
         board.put(0, calls(1));
-        assert_eq!(tracker.own(&board), Some(&calls(3)));
+        assert_eq!(tracker.own(&board), Some(calls(3)));
         assert_eq!(tracker.own(&board), None);
         let members = [(member("b"), calls(10)), (member("c"), calls(100))];
         let mut received = |dead: Option<MemberId>| {

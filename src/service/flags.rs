@@ -96,8 +96,14 @@ impl Settings {
     /// # Errors
     /// As [`Settings::load`].
     pub fn load_shown(&self, env: &Env) -> Result<(Config, Vec<Setting>), String> {
+        let (config, settings) = self.load_listed(env)?;
+        Ok((config, crate::config::without_secrets(settings)))
+    }
+
+    /// Like `load_shown`, but with the secrets, so that a reload notices their changes.
+    pub(super) fn load_listed(&self, env: &Env) -> Result<(Config, Vec<Setting>), String> {
         let (file, text) = self.file(env)?;
-        let both = Config::load_shown(file.zip(text.as_deref()), env, &self.flags());
+        let both = Config::load_listed(file.zip(text.as_deref()), env, &self.flags());
         both.map_err(|problems| problems.to_string())
     }
 

@@ -13,9 +13,10 @@ use tracing::{info, warn};
 use super::flags::Settings;
 use super::reload::{self, ConfigSource};
 use super::{EmbeddedApps, credentials, log, startup_check, systemd};
-use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve};
+use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve_on};
 use crate::cdr::CdrWriter;
-use crate::config::{Config, Env, Setting, TaskConfig};
+use crate::config::{Config, Env, Setting, TaskConfig, without_secrets};
+use crate::http::server::listeners::Listeners;
 use crate::media::{self, Engines};
 use crate::node::{Node, NodeConfig};
 use crate::pki::Identity;
@@ -64,7 +65,7 @@ fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -
     let token = token.map_err(|why| format!("--token: {why}"))?;
     let mut given = args.settings.clone();
     given.issuer = token.as_ref().map(|token| token.address.clone());
-    let (config, settings) = given.load_shown(env)?;
+    let (config, settings) = given.load_listed(env)?;
     if embedded.is_some() {
         reject_app_settings(&settings)?;
     }
@@ -170,7 +171,7 @@ async fn run_node(
         shards: usize::from(node_config.shards),
         version: env!("BUILD_VERSION").into(),
         stop_timeout: config.stop_timeout,
-        settings: settings.clone(),
+        settings: without_secrets(settings.clone()),
     };
     let store = node_config.store.as_ref().map(|store| store.health.clone());
     let starting = Starting::serve(&admin, &access, store.clone());
@@ -193,7 +194,7 @@ async fn run_node(
     let _watching = admin_handler.watch_media(engines, &node);
     let (stopping, stopped) = watch::channel(());
     starting.finish(&admin_handler);
-    let serving = spawn(serve(admin, admin_handler, access, ended(stopped)));
+    let serving = spawn(serve_on(admin, admin_handler, access, ended(stopped)));
     print_ready(ready_line(&node, &admin_url, api_url)).await?;
     systemd::ready(&node);
 
@@ -238,11 +239,23 @@ async fn engines(config: &Config, cluster: Option<&str>) -> Result<Engines, Stri
 }
 
 /// Binds the admin listener and returns it with its URL.
-async fn admin_listener(config: &Config, access: &Access) -> Result<(TcpListener, String), String> {
+async fn admin_listener(config: &Config, access: &Access) -> Result<(Listeners, String), String> {
     let listen = config.admin.listen;
     let admin = TcpListener::bind(listen).await;
     let admin = admin.map_err(|error| format!("cannot listen on {listen} (admin): {error}"))?;
     let admin_address = admin.local_addr().map_err(|error| error.to_string())?;
+    let mut admin = Listeners::from(admin);
+    // Another node on this machine may have the address.
+    if let Some(address) = config.admin_loopback
+        && let Err(error) = admin.add_loopback(address).await
+    {
+        warn!(
+            %address,
+            %error,
+            "cannot listen on the admin interface's loopback address; local commands and health \
+             checks must use [admin] `listen`"
+        );
+    }
     Ok((admin, format!("{}://{admin_address}", access.scheme())))
 }
 

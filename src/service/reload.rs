@@ -16,9 +16,9 @@ use tracing::{info, warn};
 
 use super::flags::Settings;
 use super::log::LevelHandle;
-use crate::admin::{AdminHandler, ReloadOutcome};
+use crate::admin::{AdminHandler, ReloadOutcome, SharedReloadState};
 use crate::cdr::CdrWriter;
-use crate::config::{Config, ConfigDiff, Env, Setting, UsersFile};
+use crate::config::{Config, ConfigDiff, Env, Setting, UsersFile, without_secrets};
 use crate::node::Node;
 use crate::remote::service::Remotes;
 use crate::trace::Tracer;
@@ -44,6 +44,7 @@ struct Reloader {
     source: ConfigSource,
     remotes: Remotes,
     runtime: Handle,
+    state: SharedReloadState,
     /// The configuration in effect. The lock is held for a whole reload, which serialises reloads.
     running: Mutex<(Config, Vec<Setting>)>,
 }
@@ -61,8 +62,10 @@ pub(super) fn start(
         source,
         remotes,
         runtime: Handle::current(),
+        state: admin_handler.reload_state(),
         running: Mutex::new(running),
     });
+    reloader.record_passwords(&locked(&reloader.running).0);
     let all = reloader.clone();
     let admin_handler = admin_handler.reloading(Arc::new(move || all.reload_all()));
     let current = reloader.clone();
@@ -82,7 +85,7 @@ impl Reloader {
     fn reload_all(&self) -> Result<ReloadOutcome, String> {
         let (source, mut running) = (&self.source, locked(&self.running));
         let read = match source.settings.is_rereadable(&source.env) {
-            true => source.settings.load_shown(&source.env)?,
+            true => source.settings.load_listed(&source.env)?,
             false => running.clone(),
         };
         if read.0.name != running.0.name {
@@ -108,6 +111,7 @@ impl Reloader {
             let apps = apps.cdrs(config.cdr.sinks());
             let applying = self.node.reload_apps(apps, config.shared_hash());
             self.runtime.block_on(applying);
+            self.record_passwords(config);
         }
         let mut limits = config.limits;
         limits.connections = fd_limit::raise_limit(limits.connections);
@@ -128,9 +132,21 @@ impl Reloader {
         Ok(ReloadOutcome {
             changed: change.changed,
             restart: change.restart,
-            settings: Some(running.1.clone()),
+            settings: Some(without_secrets(running.1.clone())),
             ..reloaded
         })
+    }
+
+    /// Records the trunks' passwords, so that the status can compare them between members.
+    fn record_passwords(&self, config: &Config) {
+        let hashes = config.app.logins.iter().filter_map(|login| {
+            let password = crate::pki::secret(&login.password_file).ok()?;
+            // No Call-ID has a line break, so no caller can learn this hash from a tag.
+            let text = format!("password\n{}", password.trim());
+            Some((login.peer.clone(), self.node.keyed_hash(text.as_bytes())))
+        });
+        let hashes = hashes.collect();
+        locked(&self.state).passwords = hashes;
     }
 
     /// Reloads certificates, users, secrets and tokens.

@@ -39,6 +39,8 @@ struct Server {
     port: u16,
     /// The readings of the URL's credentials: with percent-escapes decoded, and as written.
     logins: Vec<Login>,
+    /// The credentials have no colon. They are a password, or the user for a password file.
+    is_one_word: bool,
     database: u16,
 }
 
@@ -72,6 +74,7 @@ impl Server {
             host: host.trim_matches(['[', ']']).to_owned(),
             port,
             logins,
+            is_one_word: !login.is_empty() && !login.contains(':'),
             database,
         })
     }
@@ -209,14 +212,22 @@ impl Redis {
         self
     }
 
-    /// Writes and deletes a field of the hash, and returns the address of the server.
+    /// Runs each command that the store needs on a separate hash, and returns the address of the
+    /// server.
     ///
     /// # Errors
-    /// If the server cannot be reached, rejects the credentials, or takes no writes.
+    /// If the server cannot be reached, or rejects the credentials or a command.
     pub fn check(&mut self) -> io::Result<String> {
-        let mut commands = redis::pipe();
-        commands.hset(&self.name, "check", "").ignore();
-        self.query::<()>(commands.hdel(&self.name, "check").ignore())?;
+        let scratch = format!("{}:check", self.name);
+        let name = std::mem::replace(&mut self.name, scratch);
+        let latest_writes = std::mem::take(&mut self.latest_writes);
+        let checked = self.list().and_then(|_| {
+            self.write(&[])?;
+            self.write(&[])?; // Only a second write deletes a field.
+            self.clear()
+        });
+        (self.name, self.latest_writes) = (name, latest_writes);
+        checked?;
         let server = self
             .connection
             .as_ref()
@@ -249,6 +260,13 @@ impl Redis {
         let (ca, password) = self.read_files().map_err(io::Error::other)?;
         let mut server = self.server.clone();
         if let Some(password) = password {
+            if server.is_one_word {
+                // The default user is tried last, because the word may be an outdated password.
+                let as_user = |(_, word): &Login| (word.clone(), String::new());
+                server
+                    .logins
+                    .splice(..0, self.server.logins.iter().map(as_user));
+            }
             for login in &mut server.logins {
                 login.1.clone_from(&password);
             }
@@ -446,6 +464,7 @@ mod tests {
                 port,
                 logins,
                 database,
+                ..
             } = Server::parse(url, 6379).unwrap();
             let (user, password) = &logins[0];
             assert_eq!(

@@ -8,6 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use callring_proto::base::ids::{CallId, NodeId};
@@ -18,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::failures::{self, Failure, FailuresResponse};
-use super::{Entry, EntryKind, EntryQuery, TraceFilter, Tracer, latest, now_us};
+use super::{Entry, EntryKind, EntryQuery, TraceFilter, Tracer, latest, now_us, pcap};
 use crate::http::server::{HttpError, JsonResult, Params, bad_request};
 use crate::node::Node;
 use crate::node::replies::Replies;
@@ -116,8 +118,13 @@ fn parse_selection(params: &mut Params) -> Result<(Option<CallId>, TraceFilter),
 async fn show<C: TraceCluster, const MESSAGES: bool>(
     State(cluster): State<C>,
     mut params: Params,
-) -> JsonResult<TraceResponse> {
+) -> Result<Response, HttpError> {
     let (key, filter) = parse_selection(&mut params)?;
+    let is_pcap = match MESSAGES.then(|| params.take("format")).flatten().as_deref() {
+        Some("pcap") => true,
+        Some("json") | None => false,
+        Some(_) => return Err(bad_request("format must be json or pcap")),
+    };
     let last_s = params.take("last_s").map(|text| text.parse::<u32>());
     let last_s = last_s
         .transpose()
@@ -133,7 +140,13 @@ async fn show<C: TraceCluster, const MESSAGES: bool>(
         let is_shown = |entry: &Entry| MESSAGES || !matches!(entry.what, EntryKind::Message(_));
         call.entries.retain(is_shown);
     }
-    Ok(Json(response))
+    if !is_pcap {
+        return Ok(Json(response).into_response());
+    }
+    let entries = response.calls.iter().flat_map(|call| &call.entries);
+    let mut file = pcap::head();
+    file.extend(entries.flat_map(pcap::record));
+    Ok(([(CONTENT_TYPE, "application/vnd.tcpdump.pcap")], file).into_response())
 }
 
 async fn list_failures<C: TraceCluster>(

@@ -23,6 +23,7 @@ mod stream;
 pub(crate) mod testing;
 pub mod text_file;
 pub(crate) mod tls;
+pub(crate) mod validity;
 
 pub(crate) use self::buffer_io::BufferIo;
 pub(crate) use self::checksum::{checksum, octets};

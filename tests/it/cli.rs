@@ -85,6 +85,10 @@ fn example_passes_its_own_check() {
         "callring: -:2: unknown setting `naem` in [node]; did you mean `name`?\n\
          callring: -:4: replication.copies: 99 is out of range: 1 to 7\n"
     );
+    let many: Vec<_> = (0..50).map(|at| format!("unknown{at} = 1\n")).collect();
+    let errors = stderr(&check(format!("[node]\n{}", many.concat()).as_bytes()));
+    assert_eq!(errors.lines().count(), 20, "{errors}");
+    assert!(errors.ends_with("; and 30 more\n"), "{errors}");
 }
 
 #[test]

@@ -141,6 +141,8 @@ scenarios! {
     capture_application: "capture-application",
     capture_bounded: "capture-bounded",
     example_site: "example-site",
+    site_alert_rules: "site-alert-rules",
+    site_monitoring: "site-monitoring",
     deploy_unit: "deploy-unit",
     deploy_ca_certificates: "deploy-ca-certificates",
     deploy_recordings: "deploy-recordings",

@@ -40,12 +40,28 @@ async def unit(site):
         return "4321" in await machine.run("callring config show")
 
     await until("the node has reloaded", is_reloaded)
+    machine.configure(config + "mistake\n")
+    code, output = await machine.attempt("systemctl reload callring")
+    assert code != 0 and "callring.toml" in await machine.run("callring config show"), output
 
 
 async def ca_certificates(_):
     """The package and the image install CA certificates. deploy/try-*.sh test the built ones."""
     assert re.search(r"(?m)^Depends:.* ca-certificates", (DEPLOY / "debian/control").read_text())
     assert re.search(r"apt-get install .* ca-certificates", (DEPLOY / "Dockerfile").read_text())
+
+
+async def start_engine(machine):
+    """Runs rtpengine with the command line of docs/media.md."""
+    # These are the owner and mode in Debian's package.
+    await machine.run("install -d -o rtpengine -g rtpengine -m 770 /var/spool/rtpengine")
+    line = re.search(r"(?ms)^rtpengine .*?(?=```)", (TOP / "docs/media.md").read_text())[0]
+    line = line.replace("\\", "").replace("10.0.0.5", machine.address)
+    as_user = ["setpriv", "--reuid=rtpengine", "--regid=rtpengine", "--keep-groups"]
+    spawn("rtpengine", *machine.prefix, *as_user, *line.split())
+    await until(
+        "rtpengine listens", lambda: ":2224" in run(f"ip netns exec {machine.name} ss -ltn")
+    )
 
 
 async def recordings(site):
@@ -69,13 +85,7 @@ async def recordings(site):
         writer.close()
 
     await asyncio.start_server(application, HERE, 9000)
-    # These are the owner and mode in Debian's package.
-    await machine.run("install -d -o rtpengine -g rtpengine -m 770 /var/spool/rtpengine")
-    line = re.search(r"(?ms)^rtpengine .*?(?=```)", (TOP / "docs/media.md").read_text())[0]
-    line = line.replace("\\", "").replace("10.0.0.5", machine.address)
-    as_user = ["setpriv", "--reuid=rtpengine", "--regid=rtpengine", "--keep-groups"]
-    spawn("rtpengine", *machine.prefix, *as_user, *line.split())
-    await until("rtpengine listens", lambda: ":2224" in run("ip netns exec sip-1 ss -ltn"))
+    await start_engine(machine)
     machine.configure(f"""{LOCAL}[app]\nkind = "menu"
         [app.menu]\nallow_plain = true\nurl = "http://{HERE}:9000/"
         recordings = "http://{HERE}:9000/recordings"
@@ -146,32 +156,42 @@ async def rolling_restart(site):
     assert code == 1 and "this machine: no node responds" in output, output
 
 
-def kubernetes_container():
+def kubernetes_objects():
     convert = "import json, sys, yaml; json.dump(list(yaml.safe_load_all(sys.stdin)), sys.stdout)"
     documents = json.loads(
         run(f"/usr/bin/python3 -c '{convert}' < {DEPLOY}/kubernetes/callring.yaml")
     )
-    (stateful_set,) = (one for one in documents if one["kind"] == "StatefulSet")
-    return stateful_set["spec"]["template"]["spec"]["containers"][0]
+    return {one["kind"]: one for one in documents}
 
 
 async def kubernetes(site):
-    """The manifest's command starts a node on IPv4 and IPv6 hosts."""
-    container = kubernetes_container()
+    """The manifest's command and configuration start a node on IPv4 and IPv6 hosts."""
+    objects = kubernetes_objects()
+    container = objects["StatefulSet"]["spec"]["template"]["spec"]["containers"][0]
     assert container["resources"]["limits"]["memory"]
-    hosts = {"10.9.0.201": "udp://10.9.0.201:5060", "fd00::201": "udp://[fd00::201]:5060"}
+    volumes = {one["mountPath"]: Path(one["name"]).absolute() for one in container["volumeMounts"]}
+
+    def mounted(text):
+        return re.sub("|".join(volumes), lambda found: str(volumes[found[0]]), text)
+
     run("ip address add 10.9.0.201 dev lo; ip address add fd00::201 dev lo nodad")
+    issue_certificate()
     run(f"""{site.binary} pki init --dir pki --cluster k8s
-        {site.binary} pki issue --dir pki --name callring-0
-        mkdir bin; ln -s {site.binary} bin/callring""")
+        {site.binary} pki issue --dir pki --name callring-0 --san callring
+        mkdir bin config tls secrets state; ln -s {site.binary} bin/callring; umask 077
+        cat fullchain.pem > tls/tls.crt; cat privkey.pem > tls/tls.key
+        echo prometheus 0123456789abcdef read > secrets/admin.tokens""")
+    Path("config/callring.toml").write_text(mounted(objects["ConfigMap"]["data"]["callring.toml"]))
     await site.dns()
-    for host, listener in hosts.items():
-        fields = {"metadata.name": "callring-0", "status.hostIP": host}
+    for address, host in ("10.9.0.201", "10.9.0.201"), ("fd00::201", "[fd00::201]"):
+        fields = {"metadata.name": "callring-0", "status.hostIP": address}
         environment = {
-            one["name"]: one.get("value") or fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
+            one["name"]: mounted(
+                one.get("value") or fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
+            )
             for one in container["env"]
         }
-        environment.update(CALLRING_PKI="pki", PATH=f"bin:{os.environ['PATH']}")
+        environment.update(PATH=f"bin:{os.environ['PATH']}")
         pod = spawn("pod", *container["command"], **environment)
 
         async def members(pod=pod):
@@ -179,9 +199,15 @@ async def kubernetes(site):
             code, output = await shell(f"{site.binary} members --json")
             return code == 0 and json.loads(output)
 
-        assert (await until("the pod responds", members))[0]["sip"] == [listener]
-        pod.terminate()
+        listeners = (await until("the pod responds", members))[0]["sip"]
+        assert listeners == [f"udp://{host}:5060", f"tls://{host}:5061"], listeners
+        scrape = f"curl -sg --noproxy '*' --cacert pki/ca.pem --connect-to '::{host}:'"
+        scrape += " https://callring:8060/metrics"
+        assert "callring_" not in run(scrape)
+        assert "callring_verdict" in run(f"{scrape} --oauth2-bearer 0123456789abcdef")
+        run(f"{site.binary} leave")
         await until("the pod has stopped", lambda pod=pod: pod.poll() is not None)
+    assert Path("state/store/records").exists()
 
 
 async def dns_search(site):
@@ -192,8 +218,13 @@ async def dns_search(site):
         f"host-record=pbx.voice.svc.cluster.local,{HERE}",
         "srv-host=_sip._udp.sbc.voice.svc.cluster.local,pbx.voice.svc.cluster.local,5080",
         f"host-record=sip.carrier.example,{HERE}",
+        # These would capture an absolute name, and the target of an SRV record.
+        f"host-record=sip.other.example,{HERE}",
+        "host-record=sip.other.example.svc.cluster.local,192.0.2.66",
+        "srv-host=_sip._udp.other.example,sip.other.example,5080",
     )
     targets = ["pbx:5080", "pbx.voice:5080", "sbc", "sbc.voice", "sip.carrier.example:5080"]
+    targets += ["sip.other.example.:5080", "other.example."]
     machine = await Machine(1).boot(site)
     routes = "".join(
         f'[[route]]\nmatch = {{ uri = "^sip:{user}@" }}\nto = ["sip:{user}@{target}"]\n'

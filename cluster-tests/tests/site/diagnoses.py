@@ -27,7 +27,7 @@ async def status(site):
     n1.process.send_signal(signal.SIGHUP)
     await expect("ok")
     run(f"ip -n n1 address del {VIRTUAL}/32 dev eth0")
-    await expect("degraded", f"has the SIP address {VIRTUAL}")
+    await expect("critical", f"has the SIP address {VIRTUAL}")
     run(f"ip -n n1 address add {VIRTUAL}/32 dev eth0")
     await expect("ok")
 

@@ -310,6 +310,13 @@ async def sentinel(site):
     await cluster.check(calls)
     assert f"Redis at {HERE}:6380 responds" in output(node, "preflight", "--config", "n1.toml")
 
+    user = "ACL SETUSER callring on >sesame ~* +@all"
+    for rules, expected in ("", "responds"), ("-expire", "NOPERM"):
+        run(f"echo '{user} {rules}' | redis-cli --tls --insecure -h {HERE} -p 6380 -a sesame")
+        settings = Path("n1.toml").read_text().replace("rediss://calls", "rediss://callring@calls")
+        Path("user.toml").write_text(settings)
+        assert expected in output(node, "preflight", "--config", "user.toml")
+
     certificate("other", "example.com")
     Path("wrong.toml").write_text(Path("n1.toml").read_text().replace("redis.pem", "other.pem"))
     assert "invalid peer certificate" in output(node, "preflight", "--config", "wrong.toml")

@@ -34,6 +34,7 @@ import diagnoses
 import documented_apps
 import example_site
 import joins
+import monitoring
 import outages
 import places
 import prompts
@@ -57,6 +58,7 @@ SCENES.update(prompts.SCENES)
 SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)
 SCENES.update(diagnoses.SCENES)
+SCENES.update(monitoring.SCENES)
 SCENES.update(screens.SCENES)
 SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)

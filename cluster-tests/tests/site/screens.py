@@ -167,6 +167,10 @@ async def overview(page):
     await until("a refresh", lambda: "outdated" not in page.value("document.querySelector('#call').textContent"))
     assert page.value("document.querySelectorAll('#ladder [open]').length") == 1
     page.picture("ladder")
+    page.order("Page.setDownloadBehavior", behavior="allow", downloadPath=os.path.abspath("downloads"))
+    page.click("#pcap")
+    (pcap,) = await until("the pcap file is saved", lambda: list(Path().glob("downloads/*.pcap")))
+    assert b"INVITE sip:" in pcap.read_bytes()
     page.fits_narrow_screen("ladder-narrow")
 
     page.type("0")
@@ -264,7 +268,8 @@ async def prometheus(site):
         except (OSError, ValueError):  # it is starting
             return []
 
-    for panel in json.loads((MONITORING / "grafana.json").read_text())["panels"]:
+    # The scenario site-monitoring has the trunk and the failed calls of the later panels.
+    for panel in json.loads((MONITORING / "grafana.json").read_text())["panels"][:15]:
         for target in panel["targets"]:
             query = target["expr"].replace("$job", "sip").replace("$__rate_interval", "1m")
             labels = await until(query, lambda: series(query))

@@ -49,6 +49,8 @@ pub enum PeerLimitExceeded {
 #[derive(Clone, Debug)]
 pub struct PeerTable {
     peers: Vec<PeerEntry>,
+    /// The index of each peer in `peers`, by name.
+    indexes: BTreeMap<String, usize>,
     /// Call counts of peers that are not currently configured. A reload may add them.
     unlisted: BTreeMap<String, u32>,
     /// The servers that have responded with 503 and Retry-After (RFC 3261 21.5.4).
@@ -146,7 +148,23 @@ fn has_egress_rules(rules: &PeerRules) -> bool {
     rules.identity.is_some() || rules.udp_max.is_some() || rules.outbound_proxy().is_some()
 }
 
+/// If several peers have one name, the first counts.
+fn index_by_name(rules: &[PeerRules]) -> BTreeMap<String, usize> {
+    let all = rules.iter().enumerate().rev();
+    all.map(|(index, one)| (one.name.clone(), index)).collect()
+}
+
 impl PeerEntry {
+    fn status(&self) -> PeerStatus<'_> {
+        PeerStatus {
+            rules: &self.rules,
+            calls: self.calls,
+            down: &self.down,
+            pings: self.pings,
+            addresses: self.addresses(),
+        }
+    }
+
     fn new(rules: PeerRules) -> Self {
         Self {
             resolved: vec![ResolvedAddresses::default(); rules.names.len()],
@@ -288,6 +306,7 @@ impl PeerTable {
     pub fn new(rules: Vec<PeerRules>) -> Self {
         Self {
             has_egress_rules: rules.iter().any(has_egress_rules),
+            indexes: index_by_name(&rules),
             overloaded: TimedAddresses::default(),
             servers: Servers::default(),
             local_domains: Vec::new(),
@@ -301,13 +320,18 @@ impl PeerTable {
 
     /// Returns the status of each peer, in configuration order.
     pub fn all(&self) -> impl Iterator<Item = PeerStatus<'_>> {
-        self.peers.iter().map(|entry| PeerStatus {
-            rules: &entry.rules,
-            calls: entry.calls,
-            down: &entry.down,
-            pings: entry.pings,
-            addresses: entry.addresses(),
-        })
+        self.peers.iter().map(PeerEntry::status)
+    }
+
+    /// Returns the status of the peer at this index of [`PeerTable::all`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn at(&self, index: usize) -> Option<PeerStatus<'_>> {
+        self.peers.get(index).map(PeerEntry::status)
+    }
+
+    fn entry(&self, peer: &str) -> Option<&PeerEntry> {
+        self.peers.get(*self.indexes.get(peer)?)
     }
 
     /// Checks whether one more call with `peer` may start, in addition to `pending` calls that are
@@ -316,8 +340,8 @@ impl PeerTable {
     /// # Errors
     /// The limit that the call would exceed.
     pub fn room(&self, peer: &str, pending: u32, now: Instant) -> Result<(), PeerLimitExceeded> {
-        let found = self.peers.iter().find(|entry| entry.rules.name == peer);
-        found.map_or(Ok(()), |entry| entry.check_limits(pending, now))
+        self.entry(peer)
+            .map_or(Ok(()), |entry| entry.check_limits(pending, now))
     }
 
     /// Returns whether `address` is a peer's address that does not respond to OPTIONS, is
@@ -363,8 +387,7 @@ impl PeerTable {
     /// Returns the peer with this name.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<&PeerRules> {
-        let mut rules = self.peers.iter().map(|entry| &entry.rules);
-        rules.find(|rules| rules.name == name)
+        self.entry(name).map(|entry| &entry.rules)
     }
 
     /// Returns whether every known address of the SIP URI `target` is down.
@@ -437,7 +460,7 @@ impl PeerTable {
     /// peers share the address, `peer` is preferred.
     #[must_use]
     pub fn source_as<'b>(&'b self, peer: Option<&'b str>, address: IpAddr) -> Source<'b> {
-        let named = self.peers.iter().find(|one| Some(&*one.rules.name) == peer);
+        let named = peer.and_then(|peer| self.entry(peer));
         let there = |one: &PeerTarget| one.target.address.ip() == address.to_canonical();
         let mut source = self.source(address);
         if named.is_some_and(|entry| entry.addresses().iter().any(there)) {
@@ -506,7 +529,7 @@ impl PeerTable {
 
     fn entry_mut(&mut self, peer: &str, now: Instant) -> Option<&mut PeerEntry> {
         self.changed(now);
-        self.peers.iter_mut().find(|entry| entry.rules.name == peer)
+        self.peers.get_mut(*self.indexes.get(peer)?)
     }
 
     /// Counts a call with `peer` that this shard has started to run.
@@ -532,17 +555,18 @@ impl PeerTable {
     /// them until [`PeerTable::set_asks`] is called again.
     pub fn renew(&mut self, rules: Vec<PeerRules>, now: Instant) {
         self.has_egress_rules = rules.iter().any(has_egress_rules);
-        let mut before = std::mem::take(&mut self.peers);
+        let indexes = std::mem::replace(&mut self.indexes, index_by_name(&rules));
+        let mut before = Vec::from_iter(self.peers.drain(..).map(Some));
         for rules in rules {
-            let known = before.iter().position(|one| one.rules.name == rules.name);
+            let known = indexes.get(&rules.name).and_then(|at| before[*at].take());
             let mut entry = PeerEntry::new(rules);
             match known {
-                Some(index) => entry.inherit(before.swap_remove(index)),
+                Some(known) => entry.inherit(known),
                 None => entry.calls = self.unlisted.remove(&entry.rules.name).unwrap_or_default(),
             }
             self.peers.push(entry);
         }
-        let gone = before.into_iter().filter(|entry| entry.calls > 0);
+        let gone = before.into_iter().flatten().filter(|entry| entry.calls > 0);
         self.unlisted
             .extend(gone.map(|entry| (entry.rules.name, entry.calls)));
         self.changed(now);

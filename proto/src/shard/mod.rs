@@ -58,6 +58,8 @@ pub use config::{Listener, Scope, ShardConfig};
 pub use dispatch::Shard;
 pub use dispatch::test_probe::{Probe, Residue};
 pub use originate::originate_once;
+#[doc(hidden)]
+pub use peers::register_now;
 pub use registrar::unregister;
 
 // The names of earlier releases.

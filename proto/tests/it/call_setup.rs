@@ -297,8 +297,10 @@ fn retransmitting_caller_is_served_however_late_the_address_moves() {
 /// The owner runs, but has sent nothing because its reservation awaits the first arbiter.
 #[test]
 fn caller_without_a_response_gets_no_500_from_an_owner_that_ran_for_long() {
-    let mut policy = Replication::default();
-    policy.silence = SECOND * 4;
+    let policy = Replication {
+        silence: SECOND * 4,
+        ..Replication::default()
+    };
     let mut unanswered = 0;
     for call in ["c1", "c2", "c3", "c4", "c5", "c6"] {
         let mut world = World::with_policy(4, &policy);

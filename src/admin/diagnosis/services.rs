@@ -26,11 +26,16 @@ pub(super) fn check_services(observed: &Observations<'_>, report: &mut Report) {
             let errors = pluralize(service.errors, "error", "errors");
             let (text, ago_s) = (&service.text, service.ago_s);
             let text = format!("{member}: {text} ({errors}, the last {ago_s} s ago)");
-            report.add(verdict(service), text);
+            let subject = format!("{} on {member}", service.service);
+            report.add(verdict(service), "service_failing", &subject, text);
         }
         if let Some(more @ 1..) = services.len().checked_sub(LISTED_MAX) {
             let more = pluralize(more, "more service has", "more services have");
-            report.ok(format!("{member}: {more} failed; see its log"));
+            report.ok(
+                "service_failing",
+                member,
+                format!("{member}: {more} failed; see its log"),
+            );
         }
     }
 }
@@ -52,7 +57,8 @@ mod tests {
         };
         let mut report = Report::default();
         check_services(&observed, &mut report);
-        report.0
+        let found = report.finish().into_iter();
+        found.map(|one| (one.verdict, one.advice)).collect()
     }
 
     #[test]

@@ -14,9 +14,14 @@ use crate::admin::api::{Peer, PeerState};
 const FIRST_RESPONSE_S: u64 = 2;
 
 pub(super) fn check_trunks(observed: &Observations<'_>, report: &mut Report) {
+    let pings = observed.duties.iter();
+    let failed =
+        pings.filter(|one| (one.kind, one.state) == (DutyKind::Options, DutyState::Failed));
+    let errors =
+        BTreeMap::from_iter(failed.filter_map(|one| Some((&one.name, one.error.as_ref()?))));
     for peer in observed.peers {
-        if let Some(text) = reachability(peer, observed.duties) {
-            report.degraded(format!("trunk {} {text}", peer.name));
+        if let Some((problem, text)) = reachability(peer, errors.get(&peer.name).copied()) {
+            report.degraded(problem, &peer.name, format!("trunk {} {text}", peer.name));
         }
     }
     // Two members may run a duty for a moment, and each trunk is reported once.
@@ -31,34 +36,40 @@ pub(super) fn check_trunks(observed: &Observations<'_>, report: &mut Report) {
             true => "its `register`, `login` and `password_file`",
             false => "its `register` and the network",
         };
-        report.degraded(format!(
-            "trunk {name} is not registered, so it may deliver no calls: {reason}. Check \
-             {suspects}; `callring duties` shows the next attempt"
-        ));
+        report.degraded(
+            "trunk_unregistered",
+            name,
+            format!(
+                "trunk {name} is not registered, so it may deliver no calls: {reason}. Check \
+             {suspects}; `callring peers register` tries again now"
+            ),
+        );
     }
 }
 
 /// Describes why a monitored peer cannot be called at some or all of its addresses.
-fn reachability(peer: &Peer, duties: &[DutySummary]) -> Option<String> {
+fn reachability(peer: &Peer, error: Option<&String>) -> Option<(&'static str, String)> {
     let down = peer.down.join(", ");
     match peer.state {
         PeerState::Up => None,
-        PeerState::Down => Some(format!(
-            "is down: OPTIONS to {down} gets no response or 503, or a call got 503 with \
+        PeerState::Down => Some((
+            "peer_down",
+            format!(
+                "is down: OPTIONS to {down} gets no response or 503, or a call got 503 with \
              Retry-After. Its calls go to the next target or fail with 503; the log has the cause"
+            ),
         )),
-        PeerState::Partly => Some(format!(
-            "is partly down: OPTIONS to {down} gets no response or 503, or a call got 503 with \
+        PeerState::Partly => Some((
+            "server_down",
+            format!(
+                "is partly down: OPTIONS to {down} gets no response or 503, or a call got 503 with \
              Retry-After. Its calls use the other addresses"
+            ),
         )),
         // A peer whose host name does not resolve has no address to ping.
         PeerState::Unasked => {
-            let is_own = |duty: &&DutySummary| {
-                (duty.kind, &duty.name, duty.state)
-                    == (DutyKind::Options, &peer.name, DutyState::Failed)
-            };
-            let reason = duties.iter().find(is_own)?.error.as_ref()?;
-            Some(format!("is unreachable: {reason}; check its `address`"))
+            let text = format!("is unreachable: {}; check its `address`", error?);
+            Some(("peer_unresolved", text))
         }
     }
 }
@@ -103,10 +114,14 @@ mod tests {
         };
         let mut report = Report::default();
         check_trunks(&observed, &mut report);
-        assert_eq!(report.0.len(), usize::from(!prefix.is_empty()));
-        for (verdict, text) in report.0 {
-            assert_eq!(verdict, Verdict::Degraded);
-            assert_starts_with(&text, prefix);
+        let found = report.finish();
+        assert_eq!(found.len(), usize::from(!prefix.is_empty()));
+        for finding in found {
+            assert_eq!(
+                (finding.verdict, &*finding.subject),
+                (Verdict::Degraded, "t")
+            );
+            assert_starts_with(&finding.advice, prefix);
         }
     }
 

@@ -91,6 +91,14 @@ fn snapshot() -> MetricsSnapshot {
         fabric: FabricTotals::default(),
         node: NodeStats::default(),
         streams: streams(),
+        problems: vec![Finding {
+            verdict: Verdict::Degraded,
+            problem: "member_down",
+            subject: "sip-3".into(),
+            advice: String::new(),
+        }],
+        virtual_ips: [([192, 0, 2, 1].into(), true)].into(),
+        cluster_certificates: vec![("node".into(), 98)],
     }
 }
 

@@ -1,6 +1,6 @@
 // The details of one call or rejected request: its outcome or its current state, and its ladder.
 
-import { get, getReasons, nullOn } from './api.js'
+import { SILENCE_MS, ask, get, getReasons, nullOn } from './api.js'
 import { badge, duration, faint, h, localTime, missingMembers, number, prose, span } from './dom.js'
 import { ladder } from './ladder.js'
 import { finalEntry, outcome } from './outcomes.js'
@@ -95,6 +95,27 @@ function howToTrace(key, end) {
   return `${inferred}No SIP messages were recorded. To record them, run ${live}, or select calls in advance with \`[trace]\` in the configuration.`
 }
 
+/**
+ * Returns a button that saves a call's SIP messages. A plain link could not send the token.
+ * @param {string} key
+ */
+function pcapButton(key) {
+  const button = h('button', { id: 'pcap', type: 'button' }, 'Download as pcap')
+  button.addEventListener('click', async () => {
+    try {
+      const response = await ask(`trace?${new URLSearchParams({ key, format: 'pcap' })}`, AbortSignal.timeout(SILENCE_MS))
+      const link = document.createElement('a')
+      link.href = URL.createObjectURL(await response.blob())
+      link.download = `${key}.pcap`
+      link.click()
+      setTimeout(() => URL.revokeObjectURL(link.href), SILENCE_MS)
+    } catch (error) {
+      button.textContent = `The download failed: ${error}`
+    }
+  })
+  return button
+}
+
 /** @param {{ key?: string }} query */
 export async function callDetail({ key }) {
   if (!key) return []
@@ -110,8 +131,10 @@ export async function callDetail({ key }) {
   }
   const facts = active ? activeFacts(active) : ended ? endedFacts(ended, reasons) : {}
   const internals = active && h('details', { id: 'internals' }, h('summary', {}, 'Dialogs and application state'), factList(internalFacts(active)))
-  const hint = entries.some(one => one.message) ? 'Click a message to read it.' : howToTrace(key, ended?.end)
+  const hasMessages = entries.some(one => one.message)
+  const hint = hasMessages ? 'Click a message to read it.' : howToTrace(key, ended?.end)
   const callId = active?.call_id || ended?.end.call_id
   return [title, h('div', { class: 'facts' }, factList(facts)), h('div', { class: 'flow' }, ladder(entries, callId, active), faint(prose(hint)),
+    hasMessages ? pcapButton(key) : null,
     trace.more ? faint('The trace is too large, so its oldest messages are missing.') : null, missingMembers(trace.unreachable)), internals]
 }

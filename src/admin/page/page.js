@@ -178,7 +178,8 @@ const gaps = answers => faint([
 async function callList({ number: wanted, key: _, ...filter }) {
   const ends = wanted ? [{ from: wanted }, { to: wanted }] : [{}]
   const answers = await Promise.all(ends.map(end => get('calls', { ...filter, ...end })))
-  const found = new Map(answers.flatMap(one => one.calls).map(call => [call.key, call]))
+  const found = new Map(answers.flatMap(one => one.calls)
+    .filter(call => filter.state || call.state !== 'ending').map(call => [call.key, call]))
   const only = Object.entries(filter).map(([name, value]) => faint(`Filter: ${name} is ${value}.`))
   return [...only, table([...found.values()].sort((a, b) => a.age_s - b.age_s), 'No calls.', {
     From: one => link(one.from || one.key, { ...place().query, key: one.key }), To: one => one.to,

@@ -24,17 +24,31 @@ function registrationState({ owner, state, left_s, next_s, error }) {
   return [label, faint(details.filter(Boolean).join(' · '))]
 }
 
+/**
+ * @template T
+ * @param {T[]} items
+ * @param {(item: T) => string} keyOf
+ */
+function groupBy(items, keyOf) {
+  /** @type {Map<string, T[]>} */
+  const groups = new Map()
+  for (const item of items) groups.set(keyOf(item), [...groups.get(keyOf(item)) ?? [], item])
+  return groups
+}
+
 export async function trunkList() {
   /** @type {[{ peers: Peer[], unreachable: string[] }, { duties: Duty[] }, { servers: Server[] }]} */
   const [{ peers, unreachable }, { duties }, { servers }] = await Promise.all([get('peers'), get('duties'), get('peers/servers')])
+  const dutiesByName = groupBy(duties, one => one.name)
+  const drained = groupBy(servers.filter(one => one.draining), one => one.peer)
   /** @param {Peer} peer */
-  const registrations = peer => duties.filter(one => one.name === `register:${peer.name}`)
+  const registrations = peer => dutiesByName.get(`register:${peer.name}`) ?? []
   /** @param {Peer} peer */
   const isFailing = peer => peer.down.length > 0 || registrations(peer).some(one => one.state === 'failed')
   peers.sort((a, b) => Number(isFailing(b)) - Number(isFailing(a)))
   return [table(peers, 'No [[peer]] is configured.', {
     Peer: one => link(one.name, { peer: one.name }),
-    OPTIONS: one => [optionsState(one), servers.filter(server => server.peer === one.name && server.draining)
+    OPTIONS: one => [optionsState(one), (drained.get(one.name) ?? [])
       .map(server => faint(`draining: ${server.address}, with ${number(server.calls)} calls`))].flat(),
     Registration: one => registrations(one).length ? registrations(one).flatMap(registrationState) : '–',
     Calls: one => one.max_calls === null ? number(one.calls) : `${number(one.calls)} of ${number(one.max_calls)}`

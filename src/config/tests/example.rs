@@ -184,6 +184,33 @@ fn secrets_stay_secret() {
     );
     let url = show::redact("url", serde_json::json!("http://a:b@c:1/d"));
     assert_eq!(url, "http://(secret)@c:1/d");
+    for (key, value, shown) in [
+        ("stream", "wss://c/ws?token=a@b", "wss://c/ws?(secret)"),
+        ("url", "http://c?code=a@b", "http://c?(secret)"),
+        ("redis", "redis://u:a/?@b@c/0", "redis://(secret)@c/0"),
+        ("add", "X-Api-Key: a", "X-Api-Key: (secret)"),
+        ("add", "X-Account: a", "X-Account: a"),
+        ("to", "sip:a@c", "sip:a@c"),
+    ] {
+        assert_eq!(show::redact(key, serde_json::json!(value)), shown);
+    }
+}
+
+#[test]
+fn node_with_peers_warns_if_it_answers_any_caller() {
+    let peer = "[[peer]]\nname = 'p'\nsources = ['192.0.2.7']\n";
+    for (host, rest, warns) in [
+        ("192.0.2.1", peer.to_owned(), true),
+        ("192.0.2.1", format!("[app]\nopen = true\n{peer}"), false),
+        ("192.0.2.1", format!("[app]\nopen = false\n{peer}"), false),
+        ("192.0.2.1", String::new(), false),
+        ("127.0.0.1", peer.to_owned(), false),
+    ] {
+        let text = format!("[[sip.listener]]\nlisten = 'udp://{host}:5060'\n{rest}");
+        let config = Config::load(Some(("c", &text)), &Env::default(), &Flags::default());
+        let warnings = config.unwrap().warnings.concat();
+        assert_eq!(warnings.contains("answers any caller"), warns, "{text}");
+    }
 }
 
 #[test]

@@ -127,7 +127,7 @@ fn syntax_errors_suggest_a_fix() {
 fn certificate_files_may_be_named_and_reloaded() {
     let load = |list: &str| {
         let text = format!("[sip]\ncertificates = {list}");
-        Config::load_shown(Some(("c", &text)), &Env::default(), &Flags::default()).unwrap()
+        Config::load_listed(Some(("c", &text)), &Env::default(), &Flags::default()).unwrap()
     };
     let files = |config: &Config| -> Vec<String> {
         let all = config.certificate_files().into_iter();

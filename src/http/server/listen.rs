@@ -18,7 +18,7 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -26,6 +26,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::connection_slots::{ConnectionPermit, ConnectionSlots};
 use super::guard::ClientAddr;
+use super::listeners::{Listeners, LocalClient, is_plain};
 use crate::util::{JoinSetExt as _, Stream};
 
 /// The time limit for the TLS handshake, and then for the headers of each request.
@@ -46,7 +47,7 @@ pub(crate) fn has_member_at(view: &View, ip: IpAddr) -> bool {
 
 /// Serves `app` on the listener. `what` names the listener in logs.
 pub(crate) async fn accept(
-    (what, listener): (&'static str, TcpListener),
+    (what, listener): (&'static str, Listeners),
     app: Router,
     is_member: &(dyn Fn(IpAddr) -> bool + Sync),
     tls: &(dyn Fn() -> Option<Arc<ServerConfig>> + Sync),
@@ -62,7 +63,7 @@ pub(crate) async fn accept(
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, remote)) => {
+            Ok((stream, remote, is_local)) => {
                 let ip = remote.ip().to_canonical();
                 let Some(permit) = slots.acquire(ip, is_member(ip)) else {
                     tracing::warn!(%remote, "{what} connection refused: too many are open");
@@ -74,7 +75,7 @@ pub(crate) async fn accept(
                 let _ = stream.set_nodelay(true); // a failure only adds latency
                 connections.spawn_boxed(async move {
                     tokio::select! {
-                        () = connection((what, stream, remote), tls, app, ended, &permit) => {}
+                        () = connection((what, stream, remote), (tls, is_local), app, ended, &permit) => {}
                         () = permit.evicted() => {}
                     }
                 });
@@ -93,11 +94,21 @@ pub(crate) async fn accept(
 
 async fn connection(
     (what, stream, remote): (&str, TcpStream, SocketAddr),
-    tls: Option<TlsAcceptor>,
+    (tls, is_local): (Option<TlsAcceptor>, bool),
     app: Router,
     ended: watch::Receiver<()>,
     permit: &ConnectionPermit,
 ) {
+    if is_local {
+        match timeout(HEAD_TIMEOUT, is_plain(&stream)).await {
+            Ok(true) => {
+                let app = app.layer(Extension(LocalClient));
+                return serve_http(Box::new(stream), app, ended, Some(permit)).await;
+            }
+            Ok(false) => {}
+            Err(_) => return,
+        }
+    }
     let Some(tls) = tls else {
         return serve_http(Box::new(stream), app, ended, Some(permit)).await;
     };

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequestParts, Path, Query};
+use axum::http::Method;
 use axum::http::request::Parts;
 use callring_proto::base::ids::CallId;
 
@@ -19,8 +20,30 @@ impl<S: Sync> FromRequestParts<S> for Params {
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
-        let query = Query::try_from_uri(&parts.uri);
-        Ok(Self(query.map_err(|why| bad_request(why.body_text()))?.0))
+        let query = Query::<Vec<(String, String)>>::try_from_uri(&parts.uri);
+        let mut params = HashMap::new();
+        for (name, value) in query.map_err(|why| bad_request(why.body_text()))?.0 {
+            let is_changed = params.get(&name).is_some_and(|first| *first != value);
+            if is_changed && parts.method == Method::POST {
+                let name = name.escape_debug();
+                return Err(bad_request(format!("the parameter {name} has two values")));
+            }
+            params.insert(name, value);
+        }
+        Ok(Self(params))
+    }
+}
+
+/// Rejects a request with any query parameter. A route that changes state takes this or [`Params`],
+/// so that a mistyped parameter is never ignored.
+pub(crate) struct NoParams;
+
+impl<S: Sync> FromRequestParts<S> for NoParams {
+    type Rejection = HttpError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, HttpError> {
+        Params::from_request_parts(parts, state).await?.finish()?;
+        Ok(Self)
     }
 }
 

@@ -66,7 +66,7 @@ pub(super) async fn serve(
         });
     let tls = move || access.borrow().tls();
     accept(
-        ("API", listener),
+        ("API", listener.into()),
         router,
         &|ip| has_member_at(&node.view(), ip),
         &tls,

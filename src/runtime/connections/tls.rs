@@ -10,18 +10,18 @@ use std::time::{Duration, SystemTime};
 use callring_proto::sip::locator::Sealer;
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoClientAuth, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ServerConfig, SignatureScheme};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-use webpki::KeyUsage;
 
 use super::tickets::SessionTickets;
 use crate::runtime::config::{SipCertificate, StartError};
-use crate::util::{pem, read_locked, wall, write_locked};
+use crate::util::validity::{expiry, out_of_date};
+use crate::util::{pem, read_locked, write_locked};
 
 /// The maximum number of names read from a client certificate.
 const NAMES_MAX: usize = 16;
@@ -118,37 +118,6 @@ fn find_by_name<'a>(all: &'a [LoadedCertificate], name: &str) -> Option<&'a Load
         })
     };
     all.iter().find(is_good)
-}
-
-/// Returns a certificate's expiry time, from the error for verifying it in the far future.
-fn expiry(chain: &[CertificateDer<'_>]) -> Option<SystemTime> {
-    match verification_error(chain, Duration::from_secs(u64::MAX))? {
-        webpki::Error::CertExpired { not_after, .. } => {
-            SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(not_after.as_secs()))
-        }
-        _ => None,
-    }
-}
-
-/// Describes why a certificate is outside its validity period, or returns `None` if it is within
-/// it.
-fn out_of_date(chain: &[CertificateDer<'_>]) -> Option<&'static str> {
-    match verification_error(chain, wall())? {
-        webpki::Error::CertExpired { .. } => Some("has expired"),
-        webpki::Error::CertNotValidYet { .. } => Some("is not yet valid"),
-        _ => None,
-    }
-}
-
-/// Returns the error for verifying a certificate at Unix time `at` without trust anchors. webpki
-/// checks the dates first.
-fn verification_error(chain: &[CertificateDer<'_>], at: Duration) -> Option<webpki::Error> {
-    let leaf = webpki::EndEntityCert::try_from(chain.first()?).ok()?;
-    let at = UnixTime::since_unix_epoch(at);
-    let algorithms = ring::default_provider().signature_verification_algorithms;
-    let usage = KeyUsage::server_auth();
-    let result = leaf.verify_for_usage(algorithms.all, &[], &[], at, usage, None, None);
-    result.err()
 }
 
 fn certified(one: &SipCertificate) -> Result<CertifiedKey, String> {

@@ -70,8 +70,7 @@ fn turn_report(route: usize) -> String {
 
 impl PeerTable {
     fn addresses_of(&self, peer: &str) -> impl Iterator<Item = SocketAddr> + Clone {
-        let named = self.peers.iter().filter(move |one| one.rules.name == peer);
-        named.flat_map(|entry| {
+        self.entry(peer).into_iter().flat_map(|entry| {
             let resolved = entry.resolved.iter().flat_map(|found| &found.targets);
             let configured = entry.rules.addresses.iter().copied();
             configured.chain(resolved.map(|one| one.address))

@@ -64,10 +64,16 @@ impl Shard {
                     Err(error) => ControlResponse::BegunOnce(Err(error)),
                 }
             }
-            ControlRequest::Signal { key, body } => match self.send_signal(id, key, body, now) {
-                Ok(()) => return,
-                error => ControlResponse::Signal(error),
-            },
+            ControlRequest::Signal { key, body } => {
+                let trunks = &mut self.duties.trunks;
+                match trunks.on_signal(&mut self.cx, (key, &body), now) {
+                    Some(result) => ControlResponse::Signal(result),
+                    None => match self.send_signal(id, key, body, now) {
+                        Ok(()) => return,
+                        error => ControlResponse::Signal(error),
+                    },
+                }
+            }
             ControlRequest::Begin { order } => {
                 match originate::create(&mut self.cx, &self.calls, &order, now) {
                     Ok((key, call)) => {

@@ -194,7 +194,15 @@ impl Shard {
             peers.map(|rules| account(apps, rules)).collect()
         };
         let (before, after) = (accounts(&self.cx.apps), accounts(&apps));
-        let new_index = |old: usize| after.iter().position(|one| before.get(old) == Some(one));
+        let indexes = after.iter().enumerate().map(|(at, one)| (&one.0, at));
+        let indexes = std::collections::BTreeMap::from_iter(indexes.rev());
+        let new_index = |old: usize| {
+            let account = before.get(old)?;
+            indexes
+                .get(&account.0)
+                .copied()
+                .filter(|at| after[*at] == *account)
+        };
         let node_counts = NodeCounts::new(&apps, self.cx.node.shard, self.cx.node.shards);
         self.calls.set_node_counts(node_counts);
         self.cx.peers.renew(apps.peers(), now);
@@ -384,7 +392,9 @@ impl Shard {
         self.cx.dns.on_timeout(now);
         self.duties.on_timeout(&mut self.cx, now);
         self.connections.close_reassigned(&mut self.cx, now);
-        self.peer_resolver.on_timeout(&mut self.cx, now);
+        if self.peer_resolver.on_timeout(&mut self.cx, now) {
+            self.apply_peer_addresses(now);
+        }
         self.calls.begin_poll(now);
         // The remainder stays due, and is processed after the inputs that have arrived meanwhile.
         for _ in 0..DUE_MAX {
@@ -595,6 +605,12 @@ impl Shard {
         }
     }
 
+    /// Applies the resolved addresses of the peer table to the transport and the duties.
+    fn apply_peer_addresses(&mut self, now: Instant) {
+        self.cx.transport.update_single_peers(&self.cx.peers);
+        self.duties.reassign(&mut self.cx, now);
+    }
+
     /// Passes a DNS result to its requester.
     fn on_resolved(&mut self, requester: DnsRequester, found: DnsResult, now: Instant) {
         match requester {
@@ -604,10 +620,10 @@ impl Shard {
                     .on_next_hop_resolved(key, (leg, &hop), found, now);
             }
             DnsRequester::Peers(index) => {
-                self.peer_resolver
-                    .on_resolved(&mut self.cx.peers, index, found, now);
-                self.cx.transport.update_single_peers(&self.cx.peers);
-                self.duties.reassign(&mut self.cx, now);
+                let resolver = &mut self.peer_resolver;
+                if resolver.on_resolved(&mut self.cx.peers, index, found, now) {
+                    self.apply_peer_addresses(now);
+                }
             }
             DnsRequester::Message(message) => self
                 .ingress()

@@ -8,3 +8,4 @@ mod trunk_registration;
 pub(crate) use self::options_ping::{OptionsPings, build_ping};
 pub(crate) use self::resolver::PeerResolver;
 pub(crate) use self::trunk_registration::Trunks;
+pub use self::trunk_registration::register_now;

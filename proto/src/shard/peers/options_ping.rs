@@ -6,12 +6,14 @@
 //! A ping belongs to no call, so the key in its branch has the nonce 0. Ingress routes the response
 //! to the member that sent it.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
 
 use super::request::{PeerRequest, RESPONSE_TIMEOUT, peer_flow};
 use crate::io::{DutyKind, DutyState, DutySummary};
+use crate::shard::common::Deadlines;
 use crate::shard::context::ShardContext;
 use callring_app::{PeerRules, PeerTarget};
 use callring_base::flow::Flow;
@@ -48,22 +50,30 @@ struct PingTarget {
 
 /// The OPTIONS pings of one shard.
 #[derive(Default)]
-pub(crate) struct OptionsPings(Vec<PingTarget>);
+pub(crate) struct OptionsPings {
+    /// Ordered by peer.
+    targets: Vec<PingTarget>,
+    /// The next deadline of each target, by its index.
+    deadlines: Deadlines<usize>,
+    /// The index of the target of each pending ping, by the position that identifies its response.
+    pending: BTreeMap<u64, usize>,
+}
 
 impl OptionsPings {
-    /// Adds the peer addresses that are not monitored yet.
-    fn add(&mut self, cx: &ShardContext) {
+    /// Updates the monitored addresses from the peer table.
+    pub(crate) fn update(&mut self, cx: &mut ShardContext, now: Instant) {
+        let mut before = std::mem::take(self).targets.into_iter().peekable();
         for (peer, status) in cx.peers.all().enumerate() {
-            let rules = status.rules;
-            let Some(interval) = rules.options_interval else {
+            let own = std::iter::from_fn(|| before.next_if(|ping| ping.peer == peer));
+            let mut known = Vec::from_iter(own);
+            let Some(interval) = status.rules.options_interval else {
                 continue;
             };
-            let position = cx.ids.position(&rules.name);
+            let position = cx.ids.position(&status.rules.name);
+            known.retain(|ping| status.addresses.contains(&ping.destination));
             for destination in status.addresses {
-                let same =
-                    |ping: &PingTarget| (ping.peer, &ping.destination) == (peer, &destination);
-                if !self.0.iter().any(same) {
-                    self.0.push(PingTarget {
+                if known.iter().all(|ping| ping.destination != destination) {
+                    known.push(PingTarget {
                         peer,
                         position,
                         destination,
@@ -76,25 +86,41 @@ impl OptionsPings {
                     });
                 }
             }
+            self.targets.append(&mut known);
         }
+        self.reassign(cx, now);
+        (0..self.targets.len()).for_each(|index| self.schedule(index));
     }
 
-    /// Updates the monitored addresses from the peer table.
-    pub(crate) fn update(&mut self, cx: &mut ShardContext, now: Instant) {
-        let addresses: Vec<_> = cx.peers.all().map(|status| status.addresses).collect();
-        let is_current = |ping: &PingTarget| {
-            let own = addresses.get(ping.peer);
-            own.is_some_and(|own| own.contains(&ping.destination))
-        };
-        self.0.retain(is_current);
-        self.add(cx);
-        self.reassign(cx, now);
+    /// Indexes a target by its deadline and its pending ping.
+    fn schedule(&mut self, index: usize) {
+        let ping = &self.targets[index];
+        self.deadlines.set(index, ping.next_deadline());
+        let pending = ping.pending.iter().map(|one| (one.position, index));
+        self.pending.extend(pending);
+    }
+
+    /// Changes a target, and keeps the indexes current.
+    fn change<T>(&mut self, index: usize, change: impl FnOnce(&mut PingTarget) -> T) -> T {
+        let ping = &mut self.targets[index];
+        if let Some(pending) = &ping.pending {
+            self.pending.remove(&pending.position);
+        }
+        let result = change(ping);
+        self.schedule(index);
+        result
+    }
+
+    fn of_peer(&self, peer: usize) -> impl Iterator<Item = &PingTarget> {
+        let first = self.targets.partition_point(|ping| ping.peer < peer);
+        let rest = self.targets[first..].iter();
+        rest.take_while(move |ping| ping.peer == peer)
     }
 
     /// Determines which peers this shard pings.
     fn reassign(&mut self, cx: &mut ShardContext, now: Instant) {
-        let count = u32::try_from(self.0.len()).unwrap_or(u32::MAX);
-        for (index, ping) in (0..count).zip(&mut self.0) {
+        let count = u32::try_from(self.targets.len()).unwrap_or(u32::MAX);
+        for (index, ping) in (0..count).zip(&mut self.targets) {
             let mine = cx.node.is_first_at(ping.position);
             if mine && ping.due.is_none() {
                 // Stagger the pings.
@@ -109,13 +135,14 @@ impl OptionsPings {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.0.iter().filter_map(PingTarget::next_deadline).min()
+        self.deadlines.next()
     }
 
     /// Returns when any address of this peer last responded to this shard.
     pub(crate) fn last_response(&self, peer: usize) -> Option<Instant> {
-        let of_peer = self.0.iter().filter(|ping| ping.peer == peer);
-        of_peer.filter_map(|ping| ping.last_response).max()
+        self.of_peer(peer)
+            .filter_map(|ping| ping.last_response)
+            .max()
     }
 
     /// Fills in the duty status of a peer whose addresses in `down` do not respond.
@@ -125,7 +152,7 @@ impl OptionsPings {
         line: DutySummary,
         now: Instant,
     ) -> DutySummary {
-        let own = || self.0.iter().filter(|ping| ping.peer == peer);
+        let own = || self.of_peer(peer);
         let last = own().filter_map(|ping| ping.last_sent).max();
         let next = own().filter_map(|ping| ping.due).min();
         let down: Vec<String> = down.iter().map(SocketAddr::to_string).collect();
@@ -140,8 +167,8 @@ impl OptionsPings {
 
     /// Sends the pings that are due, and times out unanswered ones.
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
-        for ping in &mut self.0 {
-            ping.on_timeout(cx, now);
+        for index in Vec::from_iter(std::iter::from_fn(|| self.deadlines.pop(now))) {
+            self.change(index, |ping| ping.on_timeout(cx, now));
         }
     }
 
@@ -154,35 +181,41 @@ impl OptionsPings {
         response: &Message,
         now: Instant,
     ) -> Option<usize> {
-        let status = response.status().unwrap_or_default();
         // `None` if the ping has already completed or timed out.
-        let ping = self.0.iter_mut().find(|ping| {
-            let pending = ping.pending.as_ref();
-            pending.is_some_and(|pending| pending.position == position)
-        })?;
-        if status < 200 {
-            ping.pending.as_mut()?.on_provisional(status, now);
-            return None;
-        }
-        ping.pending = None;
-        let down = status == 503;
-        let address = ping.destination.target.address;
-        let was_down = cx.peers.fails_pings(address) || cx.peers.is_overloaded(address);
-        let recovered = !down && (ping.missed > 0 || was_down);
-        // Only a retransmission was answered, so the server may have restarted in between.
-        if ping.last_sent.is_some_and(|at| now.since(at) >= T1) {
-            cx.peers.set_missed(address, now);
-        }
-        cx.stats.duty(DutyKind::Options, !down);
-        ping.missed = if down { MISSED_MAX } else { 0 };
-        ping.last_response = Some(now);
-        cx.peers.set_down(ping.peer, address, down, now);
-        ping.hurry_if_down(cx, now);
-        recovered.then_some(ping.peer)
+        let index = *self.pending.get(&position)?;
+        self.change(index, |ping| ping.on_response(cx, response, now))
     }
 }
 
 impl PingTarget {
+    fn on_response(
+        &mut self,
+        cx: &mut ShardContext,
+        response: &Message,
+        now: Instant,
+    ) -> Option<usize> {
+        let status = response.status().unwrap_or_default();
+        if status < 200 {
+            self.pending.as_mut()?.on_provisional(status, now);
+            return None;
+        }
+        self.pending = None;
+        let down = status == 503;
+        let address = self.destination.target.address;
+        let was_down = self.is_down(cx) || cx.peers.is_overloaded(address);
+        let recovered = !down && (self.missed > 0 || was_down);
+        // Only a retransmission was answered, so the server may have restarted in between.
+        if self.last_sent.is_some_and(|at| now.since(at) >= T1) {
+            cx.peers.set_missed(address, now);
+        }
+        cx.stats.duty(DutyKind::Options, !down);
+        self.missed = if down { MISSED_MAX } else { 0 };
+        self.last_response = Some(now);
+        cx.peers.set_down(self.peer, address, down, now);
+        self.hurry_if_down(cx, now);
+        recovered.then_some(self.peer)
+    }
+
     fn next_deadline(&self) -> Option<Instant> {
         let pending = self.pending.as_ref();
         pending.map(PeerRequest::next_deadline).or(self.due)
@@ -207,13 +240,14 @@ impl PingTarget {
         }
     }
 
+    fn is_down(&self, cx: &ShardContext) -> bool {
+        let peer = cx.peers.at(self.peer);
+        peer.is_some_and(|peer| peer.down.contains(&self.destination.target.address))
+    }
+
     /// Brings the next ping forward if the address is down.
     fn hurry_if_down(&mut self, cx: &ShardContext, now: Instant) {
-        let (peer, address) = (
-            cx.peers.all().nth(self.peer),
-            self.destination.target.address,
-        );
-        if peer.is_some_and(|peer| peer.down.contains(&address)) {
+        if self.is_down(cx) {
             let latest = self.last_sent.unwrap_or(now) + DOWN_INTERVAL_MAX;
             self.due = self.due.map(|due| due.min(latest.max(now)));
         }
@@ -222,7 +256,7 @@ impl PingTarget {
     /// Sends a ping, if there is a flow for it.
     fn begin(&mut self, cx: &mut ShardContext, now: Instant) -> Option<PeerRequest> {
         (self.last_sent, self.due) = (Some(now), Some(now + self.interval));
-        let peer = cx.peers.all().nth(self.peer)?.rules;
+        let peer = cx.peers.at(self.peer)?.rules;
         let flow = peer_flow(cx, peer, &self.destination)?;
         let to = ping_uri(peer, &flow, self.destination.host.as_deref());
         let route = peer.route_to(&to);

@@ -2,6 +2,7 @@
 //! itself, because each must identify the source of its calls. The resolver caches results for
 //! their TTL.
 
+use crate::shard::common::earliest;
 use crate::shard::context::ShardContext;
 use crate::shard::transport::{DnsRequester, DnsResult};
 use callring_app::PeerTable;
@@ -9,6 +10,12 @@ use callring_base::time::{Duration, Instant};
 
 /// The interval between lookups. A cached result causes no DNS query.
 const INTERVAL: Duration = Duration::from_secs(30);
+/// The lookups that start together, and the time until the next ones. They leave most of the
+/// resolver's capacity to calls.
+const BATCH: usize = 64;
+const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// Applying results visits every peer. With more than one batch, it happens this often at most.
+const APPLY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One host name of a peer.
 struct PeerHost {
@@ -17,7 +24,6 @@ struct PeerHost {
     /// The index among the peer's host names.
     index: usize,
     uri: String,
-    due: Instant,
     /// Whether the lookup is failing. That is logged once.
     failing: bool,
 }
@@ -28,6 +34,12 @@ pub(crate) struct PeerResolver {
     /// The lookup number of the first name. It grows on reload, so that stale results match no
     /// name.
     first: usize,
+    /// The index of the next name to look up, when that is due, and when the current round began.
+    next: usize,
+    due: Instant,
+    round_began: Instant,
+    /// When the results that have arrived are applied.
+    apply_at: Option<Instant>,
 }
 
 impl PeerResolver {
@@ -42,45 +54,63 @@ impl PeerResolver {
                 peer,
                 index,
                 uri: name.uri.clone(),
-                due: Instant::START,
                 failing: false,
             }));
         }
-        Self { names, first: 0 }
+        Self {
+            names,
+            first: 0,
+            next: 0,
+            due: Instant::START,
+            round_began: Instant::START,
+            apply_at: None,
+        }
     }
 
     /// Applies a reloaded peer table.
     pub(crate) fn reload(&mut self, peers: &PeerTable) {
-        self.first += self.names.len();
-        self.names = Self::new(peers).names;
+        let first = self.first + self.names.len();
+        *self = Self {
+            first,
+            ..Self::new(peers)
+        };
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.names.iter().map(|name| name.due).min()
+        earliest([(!self.names.is_empty()).then_some(self.due), self.apply_at])
     }
 
-    /// Starts the lookups that are due.
-    pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
-        for (at, name) in (self.first..).zip(&mut self.names) {
-            if name.due <= now {
-                name.due = now + INTERVAL;
-                let requester = DnsRequester::Peers(at);
-                cx.dns.begin(&name.uri, requester, None, now);
+    /// Starts the lookups that are due. Returns whether earlier results must now be applied.
+    pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) -> bool {
+        if !self.names.is_empty() && self.due <= now {
+            if self.next == 0 {
+                self.round_began = now;
+            }
+            let end = self.names.len().min(self.next + BATCH);
+            for at in self.next..end {
+                let requester = DnsRequester::Peers(self.first + at);
+                cx.dns.begin(&self.names[at].uri, requester, None, now);
+            }
+            (self.next, self.due) = (end % self.names.len(), now + BATCH_INTERVAL);
+            if self.next == 0 {
+                self.due = self.due.max(self.round_began + INTERVAL);
             }
         }
+        self.apply_at.take_if(|at| *at <= now).is_some()
     }
 
-    /// Stores a DNS result. After a failure, the previous addresses stay in use.
+    /// Stores a DNS result. After a failure, the previous addresses stay in use. Returns whether
+    /// the result must be applied at once.
     pub(crate) fn on_resolved(
         &mut self,
         peers: &mut PeerTable,
         at: usize,
         found: DnsResult,
         now: Instant,
-    ) {
+    ) -> bool {
         let index = at.checked_sub(self.first);
         let Some(name) = index.and_then(|index| self.names.get_mut(index)) else {
-            return;
+            return false;
         };
         let uri = &name.uri;
         match found {
@@ -95,5 +125,10 @@ impl PeerResolver {
             }
             Err(_) => {}
         }
+        let is_large = self.names.len() > BATCH;
+        if is_large {
+            self.apply_at.get_or_insert(now + APPLY_INTERVAL);
+        }
+        !is_large
     }
 }

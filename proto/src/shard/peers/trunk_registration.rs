@@ -5,19 +5,36 @@
 //! from the registrar's responses.
 
 use super::request::{PeerRequest, RESPONSE_TIMEOUT, peer_flow};
-use crate::io::{DutyKind, DutyState, DutySummary};
+use crate::io::{ControlRequest, DutyKind, DutyState, DutySummary};
 use crate::shard::context::ShardContext;
 use callring_app::Source;
+use callring_base::error::SignalError;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::T1_X64;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::view::MemberState;
+use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 use callring_sip::register_client::{RegisterAction, RegisterClient, RegistrationState};
 
 /// How long our Contact stays registered beside the next member's.
 const HANDOVER: Duration = Duration::from_secs(3);
+
+/// The body of the signal that restarts a registration. Its key has the nonce 0, as no call's has.
+const REGISTER_NOW: &[u8] = b"register";
+
+/// Builds the control request that makes a node register with `peer` at once, if it is responsible
+/// for that. Otherwise the result is [`SignalError::NoCall`].
+#[doc(hidden)]
+#[must_use]
+pub fn register_now(sealer: &Sealer, peer: &str) -> ControlRequest {
+    let position = sealer.position(peer.as_bytes());
+    ControlRequest::Signal {
+        key: CallId { position, nonce: 0 },
+        body: REGISTER_NOW.into(),
+    }
+}
 
 /// The registration with one peer.
 #[derive(Debug)]
@@ -41,7 +58,7 @@ struct Trunk {
     failures: usize,
 }
 
-/// The outbound registrations of one shard.
+/// The outbound registrations of one shard, ordered by peer.
 #[derive(Debug)]
 pub(crate) struct Trunks(Vec<Trunk>);
 
@@ -85,12 +102,37 @@ impl Trunks {
     /// unchanged. Other peers are registered again, or their registration expires.
     pub(crate) fn reload(&mut self, cx: &ShardContext, new_index: impl Fn(usize) -> Option<usize>) {
         for before in std::mem::replace(self, Self::new(cx)).0 {
-            let peer = new_index(before.peer);
-            if let Some(trunk) = self.0.iter_mut().find(|one| Some(one.peer) == peer) {
-                let peer = trunk.peer;
-                *trunk = Trunk { peer, ..before };
+            if let Some(at) = new_index(before.peer).and_then(|peer| self.index_of(peer)) {
+                let peer = self.0[at].peer;
+                self.0[at] = Trunk { peer, ..before };
             }
         }
+    }
+
+    fn index_of(&self, peer: usize) -> Option<usize> {
+        self.0.binary_search_by_key(&peer, |one| one.peer).ok()
+    }
+
+    /// Handles a control signal if it comes from [`register_now`], and returns its result.
+    pub(crate) fn on_signal(
+        &mut self,
+        cx: &mut ShardContext,
+        (key, body): (CallId, &[u8]),
+        now: Instant,
+    ) -> Option<Result<(), SignalError>> {
+        if key.nonce != 0 || body != REGISTER_NOW {
+            return None;
+        }
+        let is_meant = |trunk: &&mut Trunk| {
+            let registrant = trunk.registrant.as_ref();
+            trunk.position == key.position && registrant.is_some_and(|one| !one.is_leaving())
+        };
+        let begun = self
+            .0
+            .iter_mut()
+            .find(is_meant)
+            .map(|one| one.begin(cx, now));
+        Some(begun.ok_or(SignalError::NoCall))
     }
 
     /// Determines which peers this shard registers with.
@@ -147,7 +189,7 @@ impl Trunks {
 
     /// Handles a peer that responds to OPTIONS again.
     pub(crate) fn on_peer_recovered(&mut self, peer: usize, now: Instant) {
-        let trunk = self.0.iter_mut().find(|trunk| trunk.peer == peer);
+        let trunk = self.index_of(peer).map(|at| &mut self.0[at]);
         if let Some(registrant) = trunk.and_then(|trunk| trunk.registrant.as_mut()) {
             registrant.on_return(now);
         }
@@ -155,7 +197,7 @@ impl Trunks {
 
     /// Fills in the duty status of a peer's registration.
     pub(crate) fn describe(&self, peer: usize, line: DutySummary, now: Instant) -> DutySummary {
-        let trunk = self.0.iter().find(|trunk| trunk.peer == peer);
+        let trunk = self.index_of(peer).map(|at| &self.0[at]);
         let Some(registrant) = trunk.and_then(|trunk| trunk.registrant.as_ref()) else {
             return line;
         };
@@ -195,7 +237,7 @@ impl Trunk {
 
     /// Starts registering, and removes the Contacts of all other members.
     fn begin(&mut self, cx: &mut ShardContext, now: Instant) {
-        let Some(status) = cx.peers.all().nth(self.peer) else {
+        let Some(status) = cx.peers.at(self.peer) else {
             return;
         };
         let Some(registration) = &status.rules.register else {
@@ -277,7 +319,7 @@ impl Trunk {
             Some(RegisterAction::Elsewhere) => {
                 self.address_index = self.address_index.wrapping_add(1);
                 self.failures = self.failures.saturating_add(1);
-                let peer = cx.peers.all().nth(self.peer);
+                let peer = cx.peers.at(self.peer);
                 if peer.is_some_and(|peer| self.failures < peer.addresses.len()) {
                     self.send_register(cx, None, now);
                 }
@@ -290,7 +332,7 @@ impl Trunk {
 
     /// Logs a failed registration.
     fn log_failure(&self, cx: &ShardContext) {
-        let status = cx.peers.all().nth(self.peer);
+        let status = cx.peers.at(self.peer);
         let name = status.map_or("", |status| status.rules.name.as_str());
         match self.registrant.as_ref().map(RegisterClient::standing) {
             Some(RegistrationState::Refused(0, _)) if self.pending.is_none() => {
@@ -313,7 +355,7 @@ impl Trunk {
         let Some(registrant) = &mut self.registrant else {
             return;
         };
-        let status = cx.peers.all().nth(self.peer);
+        let status = cx.peers.at(self.peer);
         let peer = status.as_ref().map(|status| status.rules);
         let route = peer.and_then(|peer| peer.route_to(""));
         let addresses = status.map_or_else(Vec::new, |status| status.addresses);

@@ -1,0 +1,206 @@
+//! The findings about each node's own files and addresses: certificates, reloads, passwords and
+//! SIP addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::{Observations, Report, Verdict, pluralize};
+use crate::admin::fan_out::NodeSummary;
+
+const DAY_S: i64 = 24 * 60 * 60;
+/// From when the expiry of a SIP certificate is reported. It degrades the verdict only once it has
+/// happened, because some issuers renew a certificate days before.
+const SIP_NOTICE_S: i64 = 14 * DAY_S;
+/// From when the expiry of a node's or the CA's certificate is reported, and degrades the verdict.
+const CLUSTER_NOTICE_S: i64 = 30 * DAY_S;
+const CLUSTER_DEGRADED_S: i64 = 14 * DAY_S;
+
+pub(super) fn check_nodes(observed: &Observations<'_>, report: &mut Report) {
+    if observed.unreachable.is_empty() {
+        check_addresses(observed.nodes, report);
+    }
+    for (name, node) in observed.nodes {
+        if let Some(what) = &node.failed_reload {
+            let text = format!(
+                "{name} could not reload {what}, and may fail to restart; run `callring reload` \
+                 there to see the error"
+            );
+            report.degraded("reload_failed", name, text);
+        }
+        if !node.restart_pending.is_empty() {
+            let settings = node.restart_pending.join(", ");
+            let text = format!("{name}: a restart is needed to apply the changes of {settings}");
+            report.ok("restart_pending", name, text);
+        }
+        check_certificates(name, node, report);
+    }
+    check_passwords(observed.nodes, report);
+}
+
+/// Reports the addresses that members listen on and that no member's host has.
+fn check_addresses(nodes: &[(String, &NodeSummary)], report: &mut Report) {
+    let mut all = BTreeMap::<IpAddr, bool>::new();
+    for (_, node) in nodes {
+        let Some(addresses) = &node.sip_addresses else {
+            return; // An earlier release does not report them.
+        };
+        for (address, is_assigned) in addresses {
+            *all.entry(*address).or_default() |= is_assigned;
+        }
+    }
+    let is_reachable = all
+        .iter()
+        .any(|(address, is_assigned)| *is_assigned && !address.is_loopback());
+    let (verdict, effect) = match is_reachable {
+        true => (Verdict::Degraded, "nothing arrives there"),
+        false => (Verdict::Critical, "no call can arrive"),
+    };
+    for (address, _) in all.iter().filter(|(_, is_assigned)| !**is_assigned) {
+        let text = format!(
+            "no member's host has the SIP address {address}, so {effect}; check keepalived, or \
+             whatever assigns it"
+        );
+        report.add(verdict, "address_unassigned", &address.to_string(), text);
+    }
+}
+
+fn describe_expiry(left_s: i64) -> String {
+    match left_s {
+        ..=0 => "has expired".to_owned(),
+        1..DAY_S => "expires within a day".to_owned(),
+        _ => format!("expires in {}", pluralize(left_s / DAY_S, "day", "days")),
+    }
+}
+
+fn check_certificates(name: &str, node: &NodeSummary, report: &mut Report) {
+    for (file, left_s) in node
+        .sip_certificates
+        .iter()
+        .filter(|one| one.1 < SIP_NOTICE_S)
+    {
+        let verdict = if *left_s > 0 {
+            Verdict::Ok
+        } else {
+            Verdict::Degraded
+        };
+        let expiry = describe_expiry(*left_s);
+        let text = format!("{name}: the SIP certificate {file} {expiry}; replace its files");
+        report.add(verdict, "sip_certificate_expires", name, text);
+    }
+    for (whose, left_s) in &node.cluster_certificates {
+        let verdict = match *left_s {
+            ..=0 => Verdict::Critical,
+            1..CLUSTER_DEGRADED_S => Verdict::Degraded,
+            CLUSTER_DEGRADED_S..CLUSTER_NOTICE_S => Verdict::Ok,
+            _ => continue,
+        };
+        let (whose, remedy) = match &**whose {
+            "ca" => (
+                "the CA's certificate",
+                "replace the CA as docs/joining.md describes",
+            ),
+            _ => (
+                "its cluster certificate",
+                "install a new one from `callring pki issue`, and restart it",
+            ),
+        };
+        let expiry = describe_expiry(*left_s);
+        let text = format!(
+            "{name}: {whose} {expiry}, after which it can neither start nor reconnect; {remedy}"
+        );
+        report.add(verdict, "cluster_certificate_expires", name, text);
+    }
+}
+
+fn check_passwords(nodes: &[(String, &NodeSummary)], report: &mut Report) {
+    let mut by_peer = BTreeMap::<&str, BTreeMap<u64, BTreeSet<&str>>>::new();
+    for (name, node) in nodes {
+        for (peer, hash) in &node.passwords {
+            by_peer
+                .entry(peer)
+                .or_default()
+                .entry(*hash)
+                .or_default()
+                .insert(name);
+        }
+    }
+    for (peer, groups) in by_peer.into_iter().filter(|(_, groups)| groups.len() > 1) {
+        let mut groups = Vec::from_iter(
+            groups
+                .into_values()
+                .map(|names| Vec::from_iter(names).join(", ")),
+        );
+        groups.sort();
+        let text = format!(
+            "the password of trunk {peer} differs between {}, so its calls depend on the node; \
+             install the same `password_file` on all nodes, then run `callring reload --all`",
+            groups.join(" and ")
+        );
+        report.degraded("password_differs", peer, text);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict::{Critical, Degraded};
+    use super::*;
+
+    /// Returns the findings for the nodes `a` and `b`, of which `change` alters the second.
+    fn check(change: impl FnOnce(&mut NodeSummary)) -> Vec<(Verdict, &'static str, String)> {
+        let mut both = [(); 2].map(|()| NodeSummary {
+            sip_addresses: Some(Vec::new()),
+            passwords: [("t".to_owned(), 1)].into(),
+            ..NodeSummary::default()
+        });
+        change(&mut both[1]);
+        let observed = Observations {
+            nodes: &[("a".into(), &both[0]), ("b".into(), &both[1])],
+            ..Observations::default()
+        };
+        let mut report = Report::default();
+        check_nodes(&observed, &mut report);
+        let found = report.finish().into_iter();
+        found
+            .map(|one| (one.verdict, one.problem, one.subject))
+            .collect()
+    }
+
+    #[test]
+    fn missing_address_is_critical_if_no_other_is_reachable() {
+        for (other, verdict) in [("192.0.2.2", Degraded), ("127.0.0.1", Critical)] {
+            let addresses = [("192.0.2.1", false), (other, true)];
+            let addresses = addresses.map(|(ip, is_assigned)| (ip.parse().unwrap(), is_assigned));
+            let found = check(|node| node.sip_addresses = Some(addresses.into()));
+            assert_eq!(found, [(verdict, "address_unassigned", "192.0.2.1".into())]);
+        }
+    }
+
+    #[test]
+    fn expiry_gets_more_severe() {
+        let verdict = |found: Vec<(Verdict, _, _)>| found.first().map(|one| one.0);
+        let ok = Some(Verdict::Ok);
+        for (days, sip, cluster) in [
+            (30, None, None),
+            (20, None, ok),
+            (5, ok, Some(Degraded)),
+            (-1, Some(Degraded), Some(Critical)),
+        ] {
+            let expiry = || vec![("node".to_owned(), days * DAY_S)];
+            assert_eq!(verdict(check(|node| node.sip_certificates = expiry())), sip);
+            assert_eq!(
+                verdict(check(|node| node.cluster_certificates = expiry())),
+                cluster
+            );
+        }
+    }
+
+    #[test]
+    fn pending_restart_is_advice_but_another_password_degrades() {
+        assert_eq!(check(|_| {}), []);
+        let found = check(|node| node.restart_pending = vec!["[[media]]".into()]);
+        assert_eq!(found, [(Verdict::Ok, "restart_pending", "b".into())]);
+        let found = check(|node| node.passwords = [("t".to_owned(), 2)].into());
+        assert_eq!(found, [(Degraded, "password_differs", "t".into())]);
+        assert_eq!(check(|node| node.passwords.clear()), []);
+    }
+}

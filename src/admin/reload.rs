@@ -1,0 +1,94 @@
+//! Reloads this node or all members, and keeps what the status needs to know of the reloads.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use axum::Json;
+use axum::extract::State;
+
+use super::api::{Certificate, ClusterReloaded, Reloaded};
+use super::fan_out::{FanOut, MemberQuery, MemberReply, content_of};
+use super::service::{AdminHandler, Reload};
+use crate::http::server::{JsonResult, NoParams, conflict};
+use crate::node::Node;
+use crate::util::{blocking, locked};
+
+/// How this node reloads, and the results of its reloads.
+#[derive(Default)]
+pub(crate) struct ReloadState {
+    pub(super) reload: Option<Reload>,
+    /// What the last reload has rejected.
+    pub(super) failed: Option<&'static str>,
+    /// The changed settings that take effect only after a restart.
+    pub(super) restart_pending: Vec<String>,
+    /// A keyed hash of the password in use for each peer.
+    pub(crate) passwords: BTreeMap<String, u64>,
+}
+
+pub(crate) type SharedReloadState = Arc<Mutex<ReloadState>>;
+
+impl FanOut {
+    /// See [`AdminHandler::reload`].
+    pub(super) fn reload(&self) -> Result<Reloaded, String> {
+        let reload = locked(&self.reloads).reload.clone();
+        let outcome = reload.ok_or_else(|| "this node does not support reloading".to_owned())?();
+        locked(&self.reloads).failed = outcome.is_err().then_some("its configuration");
+        let outcome = outcome?;
+        locked(&self.reloads)
+            .restart_pending
+            .clone_from(&outcome.restart);
+        if let Some(settings) = outcome.settings {
+            *locked(&self.settings) = settings;
+        }
+        let view = self.node_api.view();
+        let streams = self.node_api.node().map(Node::stream_stats);
+        let certificates = streams.unwrap_or_default().certificates.into_iter();
+        let to_row = |(name, expires_in_s)| Certificate { name, expires_in_s };
+        Ok(Reloaded {
+            name: view.name(view.me.node).to_string(),
+            certificates: certificates.map(to_row).collect(),
+            users: outcome.users,
+            files: outcome.files,
+            changed: outcome.changed,
+            restart: outcome.restart,
+        })
+    }
+
+    pub(super) async fn reload_in_background(&self) -> Result<Reloaded, String> {
+        let fan_out = self.clone();
+        blocking(move || fan_out.reload()).await
+    }
+}
+
+/// `POST /v1/reload`
+pub(super) async fn this_node(handler: State<AdminHandler>, _: NoParams) -> JsonResult<Reloaded> {
+    let reloaded = handler.fan_out.reload_in_background().await;
+    reloaded.map(Json).map_err(conflict)
+}
+
+/// `POST /v1/members/reload`
+pub(super) async fn all_members(
+    handler: State<AdminHandler>,
+    _: NoParams,
+) -> Json<ClusterReloaded> {
+    let replies = handler.fan_out.query_all(MemberQuery::Reload).await;
+    let replies = replies.select(content_of!(MemberReply::Reloaded));
+    let mut response = ClusterReloaded {
+        unreachable: replies.unreachable,
+        ..ClusterReloaded::default()
+    };
+    for (node, result) in replies.by_node {
+        match result {
+            Ok(reloaded) => response.reloaded.push(reloaded),
+            Err(why) => drop(
+                response
+                    .failed
+                    .insert(replies.view.name(node).to_string(), why),
+            ),
+        }
+    }
+    response
+        .reloaded
+        .sort_by(|one, other| one.name.cmp(&other.name));
+    Json(response)
+}

@@ -1,0 +1,40 @@
+//! Reads the validity period of a certificate.
+
+use std::time::{Duration, SystemTime};
+
+use rustls::crypto::ring;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use webpki::KeyUsage;
+
+use super::wall;
+
+/// Returns a certificate's expiry time, from the error for verifying it in the far future.
+pub(crate) fn expiry(chain: &[CertificateDer<'_>]) -> Option<SystemTime> {
+    match verification_error(chain, Duration::from_secs(u64::MAX))? {
+        webpki::Error::CertExpired { not_after, .. } => {
+            SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(not_after.as_secs()))
+        }
+        _ => None,
+    }
+}
+
+/// Describes why a certificate is outside its validity period, or returns `None` if it is within
+/// it.
+pub(crate) fn out_of_date(chain: &[CertificateDer<'_>]) -> Option<&'static str> {
+    match verification_error(chain, wall())? {
+        webpki::Error::CertExpired { .. } => Some("has expired"),
+        webpki::Error::CertNotValidYet { .. } => Some("is not yet valid"),
+        _ => None,
+    }
+}
+
+/// Returns the error for verifying a certificate at Unix time `at` without trust anchors. webpki
+/// checks the dates first.
+fn verification_error(chain: &[CertificateDer<'_>], at: Duration) -> Option<webpki::Error> {
+    let leaf = webpki::EndEntityCert::try_from(chain.first()?).ok()?;
+    let at = UnixTime::since_unix_epoch(at);
+    let algorithms = ring::default_provider().signature_verification_algorithms;
+    let usage = KeyUsage::server_auth();
+    let result = leaf.verify_for_usage(algorithms.all, &[], &[], at, usage, None, None);
+    result.err()
+}
