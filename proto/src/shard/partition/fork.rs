@@ -309,7 +309,8 @@ impl Branch {
     /// Returns whether this branch has used a CSeq number that makes an endpoint reject a request
     /// of `own`: its BYE, or its next one, which is above `floor`.
     pub(super) fn has_overtaken(&self, own: &Self, floor: u32) -> bool {
-        self.legs().filter(|leg| is_up(leg)).any(|leg| {
+        // A request in an early dialog uses a number as well.
+        self.legs().filter(|leg| leg.ended().is_none()).any(|leg| {
             let used = leg.dialog().local_seq;
             own.leg(leg.dialog()).is_some_and(|own| match own.ended() {
                 None => used > own.dialog().local_seq.max(floor),
@@ -317,6 +318,17 @@ impl Branch {
                 Some(_) => false,
             })
         })
+    }
+
+    /// Returns whether this branch, which has not seen the answer, has overtaken the BYE that
+    /// another branch has sent on its leg `own`.
+    pub(super) fn has_overtaken_in_early_dialog(&self, own: &Leg) -> bool {
+        own.ended() == Some(EndCause::OwnBye)
+            && self.leg(own.dialog()).is_some_and(|leg| {
+                !is_up(leg)
+                    && !matches!(leg.ended(), Some(EndCause::OwnBye | EndCause::PeerBye))
+                    && leg.dialog().local_seq >= own.dialog().local_seq
+            })
     }
 
     /// Drops each pending BYE that the repair replaces with one above both leases.
@@ -328,7 +340,9 @@ impl Branch {
             })
         };
         let legs = self.call.sip.legs();
-        let legs = legs.filter(|(_, leg)| is_overtaken(leg.dialog()));
+        let legs = legs.filter(|(_, leg)| {
+            is_overtaken(leg.dialog()) || other.has_overtaken_in_early_dialog(leg)
+        });
         for id in legs.map(|(id, _)| id).collect::<Vec<_>>() {
             if let Some(leg) = self.call.sip.leg_mut(id) {
                 leg.drop_bye();

@@ -93,6 +93,10 @@ impl DialogRepair {
         repair
             .answered
             .extend(ended.filter(needs_bye).map(Leg::dialog).cloned());
+        let overtaken = kept
+            .legs()
+            .filter(|own| lost.has_overtaken_in_early_dialog(own));
+        repair.answered.extend(overtaken.map(Leg::dialog).cloned());
         for leg in lost.legs().filter(|leg| leg.ended().is_none()) {
             let dialog = leg.dialog();
             if let Some((_, invite)) = leg.open_invite().filter(|_| is_up(leg))
