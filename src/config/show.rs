@@ -32,8 +32,8 @@ const TABLES: &[&str] = &[
     "task",
     "media",
 ];
-/// A key or header whose name contains one of these holds a secret, unless the name ends in `_file`.
-/// Case, `-` and `_` do not count.
+/// A key or header whose name contains one of these holds a secret, unless the name ends in
+/// `_file`. Case, `-` and `_` do not count.
 const SECRET_KEYWORDS: [&str; 7] = [
     "password",
     "secret",
@@ -44,7 +44,8 @@ const SECRET_KEYWORDS: [&str; 7] = [
     "authorization",
 ];
 
-/// Lists the effective settings, with their secrets. `written` holds the keys of the file named `file`.
+/// Lists the effective settings, with their secrets. `written` holds the keys of the file named
+/// `file`.
 pub(super) fn list(
     draft: &RawConfig,
     config: &Config,

@@ -49,8 +49,8 @@ fn node_and_unknown_key_errors_give_line_and_remedy() {
         ),
         (
             "\n[admin]\nzzzzzzzzz = 1",
-            "c.toml:3: unknown setting `zzzzzzzzz` in [admin]; valid settings: listen, tls, \
-             token_file",
+            "c.toml:3: unknown setting `zzzzzzzzz` in [admin]; valid settings: loopback, \
+             listen, tls, token_file",
         ),
         (
             "[node]\nname = 7",

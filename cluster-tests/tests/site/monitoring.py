@@ -113,7 +113,7 @@ async def monitoring(site):
     engine = await add_relay(office)
     for machine in office.machines:
         await machine.run("systemctl restart callring")
-        await office.wait_healthy()
+    await office.wait_healthy()
     holder = await office.holder()
     assert (await first.query("status"))["virtual_ips"] == {VIP: [holder.name]}
 

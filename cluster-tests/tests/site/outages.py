@@ -311,7 +311,7 @@ async def sentinel(site):
     assert f"Redis at {HERE}:6380 responds" in output(node, "preflight", "--config", "n1.toml")
 
     user = "ACL SETUSER callring on >sesame ~* +@all"
-    for rules, expected in ("", "responds"), ("-expire", "NOPERM"):
+    for rules, expected in ("", "responds"), ("-expire", "no permissions"):
         run(f"echo '{user} {rules}' | redis-cli --tls --insecure -h {HERE} -p 6380 -a sesame")
         settings = Path("n1.toml").read_text().replace("rediss://calls", "rediss://callring@calls")
         Path("user.toml").write_text(settings)

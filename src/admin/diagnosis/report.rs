@@ -1,4 +1,4 @@
-//! The list of problems, from which the status, the metric `callring_problem` and its alerts derive.
+//! The list of problems, from which the status, `callring_problem` and its alerts derive.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

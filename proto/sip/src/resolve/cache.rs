@@ -28,7 +28,12 @@ pub(super) struct Cache {
 #[derive(Debug, Default)]
 struct Entry {
     last_used: u64,
-    slots: BTreeMap<RecordType, Slot>,
+    slots: BTreeMap<(RecordType, bool), Slot>,
+}
+
+/// The absolute and the relative form of a name have separate answers, because of search domains.
+fn slot_key(question: &Question) -> (RecordType, bool) {
+    (question.kind, question.name.is_absolute())
 }
 
 #[derive(Debug)]
@@ -77,7 +82,7 @@ impl Cache {
     /// Records a failed query. Returns the stale answer to use instead, if any.
     pub(super) fn fail(&mut self, question: &Question, now: Instant) -> QueryResult {
         let entry = self.names.get_mut(&question.name);
-        if let Some(old) = entry.and_then(|entry| entry.slots.get_mut(&question.kind)) {
+        if let Some(old) = entry.and_then(|entry| entry.slots.get_mut(&slot_key(question))) {
             old.fresh_until = after(now, DNS_FAILURE_TTL);
             old.failed = true;
             return old.result(now);
@@ -99,12 +104,15 @@ impl Cache {
     }
 
     fn slot(&self, question: &Question) -> Option<&Slot> {
-        self.names.get(&question.name)?.slots.get(&question.kind)
+        self.names
+            .get(&question.name)?
+            .slots
+            .get(&slot_key(question))
     }
 
     fn set(&mut self, question: &Question, new: Slot) {
         let entry = self.names.entry(question.name.clone()).or_default();
-        let old = entry.slots.insert(question.kind, new);
+        let old = entry.slots.insert(slot_key(question), new);
         self.bytes = self.bytes.saturating_sub(old.map_or(0, |old| old.size()));
         self.touch(&question.name);
         while self.names.len() > DNS_CACHE_ENTRIES_MAX || self.bytes > DNS_CACHE_BYTES_MAX {
