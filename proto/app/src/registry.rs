@@ -1,6 +1,7 @@
 //! The registry of a node's applications. It selects the application for a new call and looks one
 //! up by name at a takeover. A call keeps its application when its owner changes.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -410,13 +411,9 @@ impl Apps {
     /// Returns the peers of all applications. If several have the same name, the first wins.
     #[must_use]
     pub fn peers(&self) -> Vec<PeerRules> {
-        let mut peers: Vec<PeerRules> = Vec::new();
-        for rules in self.all().flat_map(|app| app.peers()) {
-            if peers.iter().all(|one| one.name != rules.name) {
-                peers.push(rules);
-            }
-        }
-        peers
+        let mut names = BTreeSet::new();
+        let all = self.all().flat_map(|app| app.peers());
+        all.filter(|one| names.insert(one.name.clone())).collect()
     }
 
     fn all(&self) -> impl Iterator<Item = &Arc<dyn AnyApp>> {
