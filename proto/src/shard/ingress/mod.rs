@@ -294,7 +294,7 @@ impl IngressHandler<'_> {
         } else if self.calls.ended.contains(key) {
             self.on_ended_call(key, &message, &flow, now);
         } else {
-            self.discarded.resend(self.cx, key, now);
+            self.discarded.resend(self.cx, key, locator.hint, now);
             let message = wire::RelayPayload::Sip { flow, bytes };
             let cluster = &mut self.cx.cluster;
             cluster.route(key, Some(locator.hint), message, now);

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::shard::context::ShardContext;
 use callring_base::ids::{Ballot, CallId, Version};
 use callring_base::time::{Duration, Instant, millis};
-use callring_cluster::wire::Record;
+use callring_cluster::wire::{Record, RelayPayload};
 
 /// The prefix of the signal. A member of an earlier release reads it as an empty report of rule 29.
 const PREFIX: &[u8] = b"\0outbid\0\0\0\0\0\0\0record";
@@ -44,15 +44,13 @@ struct Unconfirmed {
 }
 
 impl Unconfirmed {
-    fn send(&self, cx: &mut ShardContext, request: u64, now: Instant) {
+    fn message(&self, cx: &mut ShardContext, request: u64, now: Instant) -> RelayPayload {
         let mut discarded = self.discarded.clone();
         let record = &mut discarded.record;
         record.age_ms = record.age_ms.saturating_add(millis(now.since(self.since)));
-        let key = record.key;
         let body = postcard::to_extend(&discarded, PREFIX.to_vec());
         let body = Bytes::from(body.expect("writing to a Vec cannot fail"));
-        let message = cx.signal_message(request, body);
-        cx.cluster.route_to(key, self.winner, message, now);
+        cx.signal_message(request, body)
     }
 }
 
@@ -100,11 +98,12 @@ impl DiscardedRecords {
         requests.any(|(rank, _)| *rank == (record.ballot, record.version))
     }
 
-    /// Sends the unconfirmed records of a call at once. A message that is routed to the owner
-    /// afterwards then finds the reconciled state, even if an earlier copy of a record was lost.
-    pub(crate) fn resend(&self, cx: &mut ShardContext, key: CallId, now: Instant) {
+    /// Sends the unconfirmed records of a call at once, on the route of a message with this `hint`.
+    /// That message then finds the reconciled state, even if an earlier copy of a record was lost.
+    pub(crate) fn resend(&self, cx: &mut ShardContext, key: CallId, hint: u16, now: Instant) {
         for (_, request) in self.by_call.get(&key).into_iter().flatten() {
-            self.by_request[request].send(cx, *request, now);
+            let message = self.by_request[request].message(cx, *request, now);
+            cx.cluster.route(key, Some(hint), message, now);
         }
     }
 
@@ -133,7 +132,9 @@ impl DiscardedRecords {
                 self.remove(request);
                 continue;
             }
-            one.send(cx, request, now);
+            let message = one.message(cx, request, now);
+            let key = one.discarded.record.key;
+            cx.cluster.route_to(key, one.winner, message, now);
             self.sent.push_back((now + RETRY_INTERVAL, request));
         }
     }
