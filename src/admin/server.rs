@@ -4,11 +4,14 @@ use std::io;
 use std::sync::Arc;
 
 use axum::body::Bytes;
+use axum::body::to_bytes;
+use axum::extract::Request;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, State};
+use axum::http::Method;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -129,8 +132,26 @@ pub(super) fn router(handler: AdminHandler, access: Arc<Access>) -> Router {
         .route("/v1/calls/{key}/signal", post(signal));
     with_fallbacks(router)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .layer(from_fn(reject_body_parameters))
         .layer(from_fn_with_state(access, guard))
         .with_state(handler)
+}
+
+/// Rejects a POST with named values in its body, unless its route reads the body.
+async fn reject_body_parameters(request: Request, next: Next) -> Response {
+    let path = request.uri().path();
+    if request.method() != Method::POST || path == "/v1/capture" || path.ends_with("/signal") {
+        return next.run(request).await;
+    }
+    let (parts, body) = request.into_parts();
+    let body = to_bytes(body, BODY_BYTES_MAX).await.unwrap_or_default();
+    let fields: serde_json::Map<_, _> = serde_json::from_slice(&body).unwrap_or_default();
+    if let Some(name) = fields.keys().next() {
+        let name = name.escape_debug();
+        let text = format!("the body has the field {name}; parameters go in the query string");
+        return bad_request(text).into_response();
+    }
+    next.run(Request::from_parts(parts, body.into())).await
 }
 
 async fn healthz(handler: Handler) -> Response {

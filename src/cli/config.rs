@@ -1,7 +1,7 @@
 //! `callring config check FILE`, `callring config show` and `callring config example`.
 
 use callring::admin::api::SettingsResponse;
-use callring::config::{Config, EXAMPLE, Env, Flags, Setting};
+use callring::config::{Config, EXAMPLE, Env, Flags, Setting, first_of};
 use callring::service::{Settings, check_startup, read};
 use serde_json::Value;
 
@@ -42,16 +42,6 @@ pub(super) fn run(command: &ConfigCommand, env: &Env) -> Outcome {
         ConfigCommand::Example => output::result(EXAMPLE),
         ConfigCommand::Check { file, syntax_only } => check(file, *syntax_only, env),
     }
-}
-
-/// Returns the first 20 lines. If there are more, the last one says how many.
-fn first_of(mut lines: Vec<String>) -> Vec<String> {
-    const SHOWN_MAX: usize = 20;
-    if let Some(more @ 1..) = lines.len().checked_sub(SHOWN_MAX) {
-        lines.truncate(SHOWN_MAX);
-        lines[SHOWN_MAX - 1] += &format!("; and {more} more");
-    }
-    lines
 }
 
 fn check(file: &str, syntax_only: bool, env: &Env) -> Outcome {

@@ -53,6 +53,8 @@ use crate::pki::Identity;
 pub use crate::registrar::config::UsersFile;
 pub use crate::remote::config::RemoteConfig;
 pub use crate::settings::address::is_dns_label;
+#[doc(hidden)]
+pub use crate::settings::first_of;
 use crate::settings::toml_reader;
 pub use crate::settings::{Place, Problem, Problems, Setting};
 pub use crate::store::config::StoreConfig;

@@ -43,6 +43,8 @@ const SECRET_KEYWORDS: [&str; 7] = [
     "apikey",
     "authorization",
 ];
+/// A header also holds a secret if one of the words of its name is among these.
+const SECRET_HEADER_WORDS: [&str; 6] = ["auth", "cookie", "key", "pin", "pwd", "signature"];
 
 /// Lists the effective settings, with their secrets. `written` holds the keys of the file named
 /// `file`.
@@ -267,13 +269,38 @@ fn redact_url(scheme: &str, rest: &str) -> String {
     let login_end = match scheme {
         // The password of a Redis URL may have an unescaped `/` or `@`.
         "redis" | "rediss" => rest.rfind('@'),
-        _ => rest.split(['/', '?']).next().and_then(|one| one.rfind('@')),
+        _ => rest
+            .split(['/', '?', '#'])
+            .next()
+            .and_then(|one| one.rfind('@')),
     };
     let (login, location) = login_end.map_or(("", rest), |at| ("(secret)", &rest[at..]));
-    match location.split_once('?') {
-        Some((location, _)) => format!("{scheme}://{login}{location}?(secret)"),
+    let end = if location.ends_with('>') { ">" } else { "" };
+    match location.find(['?', '#']) {
+        Some(at) => format!("{scheme}://{login}{}(secret){end}", &location[..=at]),
         None => format!("{scheme}://{login}{location}"),
     }
+}
+
+fn is_secret_header(name: &str) -> bool {
+    let mut words = name.split('-').map(str::to_ascii_lowercase);
+    is_secret(name) || words.any(|word| SECRET_HEADER_WORDS.contains(&word.as_str()))
+}
+
+/// Hides the password of a SIP URI, and the parameters that are named like secrets.
+fn redact_sip_uri(scheme: &str, rest: &str) -> String {
+    let login = rest.split_once('@');
+    let login = login.and_then(|(login, host)| Some((login.split_once(':')?.0, host)));
+    let uri = match login {
+        // A regular expression has a colon in `(?:`.
+        Some((user, host)) if !user.contains(['(', '[']) => format!("{user}:(secret)@{host}"),
+        _ => rest.to_owned(),
+    };
+    let parts = uri.split(';').map(|part| match part.split_once('=') {
+        Some((name, _)) if is_secret(name) => format!("{name}=(secret)"),
+        _ => part.to_owned(),
+    });
+    format!("{scheme}:{}", Vec::from_iter(parts).join(";"))
 }
 
 /// Returns the value with its secrets replaced.
@@ -283,7 +310,10 @@ pub(super) fn redact(key: &str, value: Value) -> Value {
         Value::Null => Value::Null,
         _ if is_secret(key) => json!("(secret)"),
         Value::String(text) => json!(match (text.split_once(':'), text.split_once("://")) {
-            (Some((name, _)), _) if key == "add" && is_secret(name) => format!("{name}: (secret)"),
+            (Some((name, _)), _) if key == "add" && is_secret_header(name) => {
+                format!("{name}: (secret)")
+            }
+            (Some((scheme @ ("sip" | "sips"), rest)), _) => redact_sip_uri(scheme, rest),
             (_, Some((scheme, rest))) if key == "add" || is_scheme(scheme) =>
                 redact_url(scheme, rest),
             _ => text,

@@ -11,14 +11,15 @@ mod resolve;
 
 use std::time::SystemTime;
 
-use crate::config::{AppKind, Config};
+use crate::config::{AppKind, Config, Env, first_of};
+use crate::service::check_startup;
 pub use crate::util::{Finding, Level};
 use crate::{media, pki, remote, store};
 
 /// Runs all checks that `config` calls for, on this machine and on the hosts that it uses.
 pub async fn run_checks(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for warning in &config.warnings {
+    for warning in first_of(config.warnings.clone()) {
         findings.push(Finding::warn("configuration", warning));
     }
     findings.extend(ports::check(config).await);
@@ -58,6 +59,11 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
     let exposed = config.sip.iter().any(|one| !one.listen.ip().is_loopback());
     findings.extend(remote::preflight::check(&app.remotes, exposed && app.routes.open).await);
     findings.extend(host::check(config));
+    // The checks above describe some of the same errors, with a remedy.
+    if findings.iter().all(|one| one.level != Level::Fail) {
+        let errors = first_of(check_startup(config, &Env::default()).errors);
+        findings.extend(errors.into_iter().map(|one| Finding::fail("startup", one)));
+    }
     findings
 }
 
@@ -80,13 +86,15 @@ fn check_callers(config: &Config) -> Option<Finding> {
         ),
         _ if routes.open => Finding::ok("callers", "any endpoint on this machine"),
         _ => {
-            let names: Vec<&str> = routes
-                .peers
-                .iter()
-                .map(|peer| peer.rules.name.as_str())
-                .collect();
-            let users = config.app.users.is_some().then_some("authenticated users");
-            let all: Vec<&str> = names.into_iter().chain(users).collect();
+            let names = routes.peers.iter().map(|peer| peer.rules.name.clone());
+            let mut all = first_of(names.collect());
+            all.extend(
+                config
+                    .app
+                    .users
+                    .iter()
+                    .map(|_| "authenticated users".into()),
+            );
             Finding::ok("callers", format!("restricted to: {}", all.join(", ")))
         }
     })

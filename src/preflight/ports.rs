@@ -43,6 +43,14 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
             config,
         ));
     }
+    if let Some(address) = config.admin_loopback.filter(|_| !running)
+        && let Err(error) = TcpListener::bind(address)
+    {
+        let text = format!(
+            "tcp {address}: {error}; local commands and health checks will not reach the node there"
+        );
+        findings.push(Finding::warn("admin port", text));
+    }
     findings
 }
 

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 
 use super::*;
-use crate::config::{Env, Flags};
+use crate::config::Flags;
 use crate::util::testing::assert_contains;
 
 async fn found(text: &str) -> Vec<Finding> {
@@ -14,6 +14,16 @@ async fn found(text: &str) -> Vec<Finding> {
 fn of<'a>(findings: &'a [Finding], what: &str) -> &'a Finding {
     let finding = findings.iter().find(|finding| finding.what == what);
     finding.unwrap_or_else(|| panic!("{what}: {findings:#?}"))
+}
+
+#[tokio::test]
+async fn missing_password_file_fails() {
+    let text = "[[sip.listener]]\nlisten = 'udp://127.0.0.1:0'\n[admin]\nlisten = '127.0.0.1:0'\n\
+                [[peer]]\nname = 'p'\nsources = ['127.0.0.9']\nlogin = 'a'\n\
+                password_file = '/nonexistent'";
+    let findings = found(text).await;
+    assert_eq!(of(&findings, "startup").level, Level::Fail);
+    assert_contains(&of(&findings, "startup").text, "/nonexistent");
 }
 
 #[tokio::test]

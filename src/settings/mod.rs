@@ -12,7 +12,7 @@ mod validator;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::origin::{Place, Problem, Problems};
+pub use self::origin::{Place, Problem, Problems, first_of};
 pub(crate) use self::origin::{Sourced, nearest};
 pub(crate) use self::toml_reader::Section;
 pub(crate) use self::validator::{Validator, allowed_url, choice, in_range, pattern, url};

@@ -105,6 +105,18 @@ impl fmt::Display for Problems {
     }
 }
 
+/// Returns the first 20 lines. If there are more, the last one says how many.
+#[doc(hidden)]
+#[must_use]
+pub fn first_of(mut lines: Vec<String>) -> Vec<String> {
+    const SHOWN_MAX: usize = 20;
+    if let Some(more @ 1..) = lines.len().checked_sub(SHOWN_MAX) {
+        lines.truncate(SHOWN_MAX);
+        lines[SHOWN_MAX - 1] += &format!("; and {more} more");
+    }
+    lines
+}
+
 /// Returns the entry of `known` that `word` is probably a misspelling of.
 pub(crate) fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     known

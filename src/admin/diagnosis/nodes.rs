@@ -128,7 +128,7 @@ fn check_passwords(nodes: &[(String, &NodeSummary)], report: &mut Report) {
         let mut groups = Vec::from_iter(
             groups
                 .into_values()
-                .map(|names| Vec::from_iter(names).join(", ")),
+                .map(|names| format!("({})", Vec::from_iter(names).join(", "))),
         );
         groups.sort();
         let text = format!(

@@ -176,6 +176,8 @@ async fn no_route_that_changes_state_ignores_a_parameter() {
         let route = format!("{}?mistyped=true", path.replace("{key}", "KEY"));
         assert_eq!(status("POST", &route, &[], "{}").await, 400, "{route}");
     }
+    let body = r#"{"hang_up":true}"#;
+    assert_eq!(status("POST", "/v1/leave", &[], body).await, 400);
     let twice = "/v1/leave?hang_up=true&hang_up=false";
     assert_eq!(status("POST", twice, &[], "{}").await, 400);
 }

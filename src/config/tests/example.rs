@@ -190,7 +190,13 @@ fn secrets_stay_secret() {
         ("redis", "redis://u:a/?@b@c/0", "redis://(secret)@c/0"),
         ("add", "X-Api-Key: a", "X-Api-Key: (secret)"),
         ("add", "X-Account: a", "X-Account: a"),
-        ("to", "sip:a@c", "sip:a@c"),
+        ("add", "Cookie: s=a", "Cookie: (secret)"),
+        ("add", "X-Mapping: a", "X-Mapping: a"),
+        ("add", "X: <http://c/x?a>", "X: <http://c/x?(secret)>"),
+        ("url", "http://c/b#a", "http://c/b#(secret)"),
+        ("to", "sip:a@c:5060;lr", "sip:a@c:5060;lr"),
+        ("to", "sip:(?:a|b)@c", "sip:(?:a|b)@c"),
+        ("to", "sip:u:a@c;token=a", "sip:u:(secret)@c;token=(secret)"),
     ] {
         assert_eq!(show::redact(key, serde_json::json!(value)), shown);
     }
