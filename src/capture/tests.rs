@@ -40,7 +40,7 @@ match = { uri = '^sip:\+49[1-4](\d+)@', header = "X-Team: ^sales-" }
 to = ["sip:$1@192.0.2.10", "sip:8675309@192.0.2.11"]
 from = '"Jenny ${from.name}" <sip:8675309@carrier.example>'
 to_header = "Jenny <sip:$1@carrier.example>"
-headers = { add = ["X-Key: hunter $1 ${source}"] }
+headers = { add = ["X-Desk: hunter $1 ${source}"] }
 [[route]]
 app = "menu"
 match = { uri = '^sip:menu@', header = "X-Key: ^hunter-42$" }
