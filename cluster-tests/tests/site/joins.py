@@ -75,11 +75,15 @@ class Traffic:
         await call.does("BYE")
 
     async def make(self, rate):
-        self.begun = time.monotonic()
+        # The agents read one datagram per turn of the loop. Without a limit on the open calls, a
+        # busy machine would leave them with more retransmissions than they can ever read.
+        self.begun, unfinished = time.monotonic(), set()
         while True:
             await asyncio.sleep(0.02)
-            while len(self.calls) < rate * (time.monotonic() - self.begun):
+            while len(self.calls) < rate * (time.monotonic() - self.begun) and len(unfinished) < 1.25 * rate:
                 self.calls.append(beside(self.one(f"far{len(self.calls)}")))
+                unfinished.add(self.calls[-1])
+                self.calls[-1].add_done_callback(unfinished.discard)
 
     async def end(self):
         self.making.cancel()
