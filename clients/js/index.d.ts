@@ -72,7 +72,7 @@ export interface Commands {
   /** Sends a SIP request to the phone. Leads to `done`. */
   request(body?: string, options?: OfLeg & { type?: string, method?: 'INFO' | 'MESSAGE' | 'OPTIONS', headers?: Headers }): this
   /** Asks the phone to call somebody else. Leads to `done`. */
-  transfer(to: string, options?: OfLeg): this
+  transfer(to: string, options?: OfLeg & { headers?: Headers }): this
   /** Sets a timer, or stops it with null. Leads to `timer`. */
   timer(name: string, seconds: number | null): this
   /** Another call of this application hears `signal`. */

@@ -15,7 +15,7 @@ const OPTIONS = {
   stream: 'url listen parameters leg',
   stop: 'what leg',
   request: 'method type body headers leg',
-  transfer: 'to leg',
+  transfer: 'to headers leg',
   tell: 'call body',
   join: 'keep',
   hold: 'leg',

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use callring_proto::app::{EndedBy, Reason};
-use callring_proto::base::cdr::RevisedCdr;
+use callring_proto::base::cdr::{RevisedCdr, TransferKind};
 use serde::Serialize;
 use time::OffsetDateTime;
 
@@ -38,6 +38,7 @@ pub(super) struct CdrRecord<'a> {
     node: &'a str,
     takeovers: u32,
     lost_legs: Vec<LostLeg<'a>>,
+    transfers: Vec<Transfer<'a>>,
     partial: bool,
     revision: u32,
 }
@@ -48,6 +49,20 @@ struct LostLeg<'a> {
     out_uri: Option<&'a str>,
     out_call_id: &'a str,
     destination: Option<SocketAddr>,
+}
+
+/// A transfer or a forwarding that callring has executed or rejected.
+#[derive(Debug, Serialize)]
+struct Transfer<'a> {
+    kind: TransferKind,
+    by: &'a str,
+    to: &'a str,
+    status: u16,
+    time: String,
+    out_uri: Option<&'a str>,
+    out_call_id: Option<&'a str>,
+    destination: Option<SocketAddr>,
+    destination_peer: Option<&'a str>,
 }
 
 /// Formats a time as RFC 3339, in UTC with milliseconds.
@@ -79,6 +94,20 @@ impl<'a> CdrRecord<'a> {
             out_call_id: &leg.call_id,
             destination: leg.address,
         });
+        let transfers = revised.transfers.iter().map(|one| {
+            let leg = one.leg.as_ref();
+            Transfer {
+                kind: one.kind,
+                by: &one.by,
+                to: &one.to,
+                status: one.status,
+                time: after(one.at_ms),
+                out_uri: leg.and_then(|leg| leg.uri.as_deref()),
+                out_call_id: leg.and_then(|leg| known(&leg.call_id)),
+                destination: leg.and_then(|leg| leg.address),
+                destination_peer: leg.and_then(|leg| leg.peer.as_deref()),
+            }
+        });
         Self {
             id: &cdr.id,
             start_time: after(0),
@@ -107,6 +136,7 @@ impl<'a> CdrRecord<'a> {
             node: &cdr.node,
             takeovers: cdr.takeovers,
             lost_legs: lost_legs.collect(),
+            transfers: transfers.collect(),
             partial: cdr.partial,
             revision: revised.revision,
         }

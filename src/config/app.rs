@@ -3,15 +3,15 @@
 //! Every node runs all applications, because it may take over calls from a member with different
 //! routes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_apps::b2bua::FarmOptions;
 use callring_apps::b2bua::Router as _;
 use callring_apps::b2bua::media_relay::Relay;
 use callring_apps::b2bua::routes::Routes;
+use callring_apps::b2bua::{FarmOptions, RouteOptions};
 use callring_apps::remote::Remote;
 use callring_apps::{Answer, AnswerOptions, B2bua};
 use callring_proto::app::Apps;
@@ -69,6 +69,10 @@ pub struct AppConfig {
     pub(super) route_names: Vec<Option<String>>,
     /// The routes that set `balance` or `on_lost`.
     pub(super) farms: Vec<FarmOptions>,
+    /// The failover and transfer options of the routes that have any, by position.
+    pub(super) route_options: BTreeMap<usize, RouteOptions>,
+    /// The peers with `transfers = "execute"`.
+    pub(super) transferring_peers: BTreeSet<String>,
     /// The cluster-wide periodic tasks.
     pub tasks: Vec<TaskConfig>,
     /// The media servers.
@@ -135,6 +139,9 @@ impl AppConfig {
         }
         if !self.farms.is_empty() {
             text += &format!(" {:?}", self.farms);
+        }
+        if !self.route_options.is_empty() || !self.transferring_peers.is_empty() {
+            text += &format!(" {:?} {:?}", self.route_options, self.transferring_peers);
         }
         if let Some(users) = &self.users {
             text += &format!(" {:?} {:?}", users.domains, users.rules);
@@ -272,6 +279,8 @@ pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListe
         remotes,
         answer: answer(check, draft),
         farms: super::farm::validate(check, &draft.routes, (&routes, kind)),
+        route_options: super::route_options::validate(check, &draft.routes, (&routes, kind)),
+        transferring_peers: super::peer::transferring(check, &draft.peers),
         routes,
         route_names: draft.routes.iter().map(RawRoute::name).collect(),
         tasks: periodic::validate(&draft.tasks, &mut check.problems),

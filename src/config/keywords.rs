@@ -17,6 +17,9 @@ pub(super) const WHEN: [(&str, ReplicateFrom); 2] = [
     ("confirmed", ReplicateFrom::Confirmed),
     ("early", ReplicateFrom::Early),
 ];
+/// `transfers` of a route or a peer: whether they are executed.
+pub(super) const TRANSFERS: [(&str, bool); 2] = [("pass", false), ("execute", true)];
+
 /// `redirects` of a route.
 pub(super) const REDIRECTS: [(&str, Redirects); 2] =
     [("pass", Redirects::Pass), ("follow", Redirects::Follow)];

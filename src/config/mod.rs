@@ -16,6 +16,7 @@ mod peer_credentials;
 mod periodic;
 mod placement;
 mod raw;
+mod route_options;
 mod routing;
 mod shared_settings;
 mod show;

@@ -17,7 +17,7 @@ use ipnet::IpNet;
 
 use super::peer_credentials::registration;
 use crate::settings::address::is_host;
-use crate::settings::{NOT_YET, Place, Problem, Section, Sourced, in_range, networks};
+use crate::settings::{NOT_YET, Place, Problem, Section, Sourced, Validator, in_range, networks};
 
 /// The longest peer name in characters. The name is replicated with every change.
 const NAME_MAX: usize = 64;
@@ -56,6 +56,7 @@ pub(super) struct RawPeer {
     udp_max: Option<Sourced<u64>>,
     accept: Vec<Sourced<String>>,
     advertise_refer: Option<Sourced<bool>>,
+    transfers: Option<Sourced<String>>,
     trusted: Option<Sourced<bool>>,
     pub(super) pin: Option<Sourced<String>>,
     pub(super) connect: Option<Sourced<String>>,
@@ -109,6 +110,7 @@ pub(super) fn read_peer(mut peer: Section<'_, '_>) -> RawPeer {
         udp_max: peer.number("udp_max"),
         accept: peer.strings("accept"),
         advertise_refer: peer.boolean("advertise_refer"),
+        transfers: peer.string("transfers"),
         pin: peer.string("pin"),
         connect: peer.string("connect"),
     };
@@ -148,6 +150,15 @@ pub(super) fn refer_hidden(drafts: &[RawPeer], problems: &mut Vec<Problem>) -> V
         names.extend(text(draft.name.as_ref()));
     }
     names
+}
+
+/// Returns the names of the peers with `transfers = "execute"`.
+pub(super) fn transferring(check: &mut Validator, drafts: &[RawPeer]) -> BTreeSet<String> {
+    let executes = |draft: &&RawPeer| {
+        check.choice(draft.transfers.as_ref(), &super::keywords::TRANSFERS, false)
+    };
+    let drafts = drafts.iter().filter(executes);
+    drafts.filter_map(|one| text(one.name.as_ref())).collect()
 }
 
 /// Validates `sources`, and splits it into networks and host names.

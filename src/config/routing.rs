@@ -17,6 +17,7 @@ use callring_proto::sip::{HeaderName, Uri};
 
 use super::app::{AppConfig, AppKind};
 use super::peer::{RawPeer, check_reachable, find_addresses, validate_peers};
+use super::route_options::{self, RawRouteOptions};
 use super::{Config, keywords};
 use crate::settings::{Place, Problem, Section, Sourced, in_range, pattern, url};
 
@@ -62,9 +63,18 @@ pub(super) struct RawRoute {
     redirects: Option<Sourced<String>>,
     /// `label`, `affinity`.
     pub(super) placement: [Option<Sourced<String>>; 2],
+    pub(super) options: RawRouteOptions,
 }
 
 impl RawRoute {
+    /// Returns a problem of the route as a whole.
+    pub(super) fn problem(&self, text: &str) -> Problem {
+        Problem {
+            place: self.place.clone(),
+            text: text.to_owned(),
+        }
+    }
+
     pub(super) fn name(&self) -> Option<String> {
         self.name.as_ref().map(|name| name.value.clone())
     }
@@ -94,6 +104,7 @@ pub(super) fn read_route(mut route: Section<'_, '_>) -> RawRoute {
         media: route.string("media"),
         when: route.string("when"),
         redirects: route.string("redirects"),
+        options: route_options::read(&mut route),
     };
     route.finish();
     draft
@@ -435,10 +446,7 @@ pub(super) fn missing_targets(drafts: &[RawRoute], app: &AppConfig) -> Vec<Probl
     let bridged = bridged.filter(|(_, route)| is_bridged(route, app.kind));
     bridged
         .filter(|(draft, _)| draft.to.is_empty() && draft.url.is_none())
-        .map(|(draft, _)| Problem {
-            place: draft.place.clone(),
-            text: "`to` is missing, e.g. to = [\"sip:ivr@192.0.2.10\"]".to_owned(),
-        })
+        .map(|(draft, _)| draft.problem("`to` is missing, e.g. to = [\"sip:ivr@192.0.2.10\"]"))
         .collect()
 }
 
@@ -531,6 +539,8 @@ impl AppConfig {
         DialPlan::new(self.routes.clone())
             .with_names(&self.route_names)
             .with_farms(self.farms.clone())
+            .with_route_options(self.route_options.clone())
+            .with_transferring_peers(self.transferring_peers.clone())
     }
 }
 

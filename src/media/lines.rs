@@ -346,7 +346,7 @@ impl Lines<'_> {
     pub(super) async fn offer(
         &mut self,
         line: LineId,
-        media_profile: MediaProfile,
+        (media_profile, is_v6): (MediaProfile, bool),
     ) -> Result<String, MediaError> {
         if self.line_mut(line).is_ok()
             && let Some(current) = self.connect_inner(line).await?["sdp"].as_str()
@@ -359,7 +359,8 @@ impl Lines<'_> {
             MediaProfile::Webrtc => "UDP/TLS/RTP/SAVPF",
         };
         let params = OfferParams::default_for(profile, self.table.law() as u8);
-        self.first_offer(line, params).await
+        self.first_offer(line, OfferParams { is_v6, ..params })
+            .await
     }
 
     pub(super) async fn first_offer(

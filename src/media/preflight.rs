@@ -121,7 +121,7 @@ async fn set_up(lines: &mut Lines<'_>) -> Result<(), MediaError> {
     let play = json!({"from-tag": ua_tag(1), "blob": prompt});
     lines.session.ask("play media", play).await?;
     lines.stop(1).await?;
-    lines.offer(2, MediaProfile::Rtp).await?;
+    lines.offer(2, (MediaProfile::Rtp, false)).await?;
     lines.accept(2, sdp(Law::Pcma)?).await?;
     lines.join([1, 2], true).await?;
     lines.hide(1, true).await

@@ -285,14 +285,18 @@ fn fields(sdp: &RelayedSdp, memo: Memo, caller_offers: bool) -> Value {
     if !caller_offers {
         tags.reverse();
     }
+    let (description, to_ipv6) = sdp.for_engine();
     let mut fields = json!({
-        "sdp": sdp.description,
+        "sdp": description,
         "from-tag": tags[0],
         "replace": ["origin", "session-connection"],
         // Keep the ports, so that one UA's address change does not affect the other.
         "flags": ["port-latching"],
         "ICE": if sdp.to_browser { "force" } else { "remove" },
     });
+    if let Some(to_ipv6) = to_ipv6 {
+        fields["address-family"] = if to_ipv6 { "IP6" } else { "IP4" }.into();
+    }
     // As in SIP, an initial offer has a branch and no To tag, and its answer has both.
     let is_initial = caller_offers && memo.lacks_callee_tag();
     if is_initial {

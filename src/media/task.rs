@@ -108,7 +108,7 @@ pub fn with_media_tasks(tasks: Tasks, engines: &Engines, exchange: &Arc<RemoteAp
 
 impl MediaRunner {
     async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
-        let request: MediaRequest = postcard::from_bytes(&run.task.payload)?;
+        let (request, to_ipv6) = MediaRequest::decode(&run.task.payload)?;
         let mut before = Memo::decode(&request.memo)?;
         // A step that loses its engine is undone, but its streams remain at their hosts.
         let mut stored = std::mem::take(&mut before.streams);
@@ -122,6 +122,7 @@ impl MediaRunner {
             runner: &self,
             run: &run,
             request: &request,
+            to_ipv6,
             memo: before.clone(),
         };
         let (result, mut memo) = match job.step(&mut streams).await {
@@ -157,6 +158,8 @@ struct StepRun<'a> {
     runner: &'a MediaRunner,
     run: &'a TaskRun,
     request: &'a MediaRequest,
+    /// Whether an offer is for an IPv6 endpoint.
+    to_ipv6: bool,
     memo: Memo,
 }
 
@@ -223,8 +226,8 @@ impl<'a> StepRun<'a> {
                     StepResult::Described(self.checked_lines().await?.answer(line, sdp).await?);
             }
             MediaStep::Offer(line, style) => {
-                result =
-                    StepResult::Described(self.checked_lines().await?.offer(line, style).await?);
+                let to = (style, self.to_ipv6);
+                result = StepResult::Described(self.checked_lines().await?.offer(line, to).await?);
             }
             MediaStep::Accept(line, ref answer) => {
                 let sdp = self

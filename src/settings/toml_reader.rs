@@ -311,6 +311,14 @@ impl<'t, 'a> Section<'t, 'a> {
         self.array(key, expected, non_negative).unwrap_or_default()
     }
 
+    /// Reads an array of non-negative integers and strings, each as text.
+    pub(crate) fn numbers_or_strings(&mut self, key: &'static str) -> Option<Vec<Sourced<String>>> {
+        let expected = ["an array of numbers or strings", "a number or a string"];
+        let read =
+            |value: &DeValue<'_>| string(value).or_else(|| Some(non_negative(value)?.to_string()));
+        self.array(key, expected, read)
+    }
+
     /// Reads a boolean.
     pub(crate) fn boolean(&mut self, key: &'static str) -> Option<Sourced<bool>> {
         self.scalar(key, "true or false", boolean)

@@ -121,9 +121,10 @@ class Call:
         """Sends a SIP request to the phone. Leads to `done`."""
         self._do("request", leg, body=body, type=type, method=method, headers=headers)
 
-    def transfer(self, to: str, *, leg: str | None = None) -> None:
+    def transfer(self, to: str, *, headers: Mapping[str, str] | None = None,
+                 leg: str | None = None) -> None:
         """Asks the phone to call somebody else. Leads to `done`."""
-        self._do("transfer", leg, to=to)
+        self._do("transfer", leg, to=to, headers=headers)
 
     def timer(self, name: str, seconds: float | None) -> None:
         """Sets a timer, or stops it with None. Leads to `timer`."""

@@ -156,6 +156,7 @@ mod long {
         #[ignore = "long suite: ./test.sh --long"]
         asterisk_pbx: "asterisk-pbx",
         asterisk_carrier: "asterisk-carrier",
+        asterisk_transfers: "asterisk-transfers",
         asterisk_lost_bye: "asterisk-lost-bye",
         asterisk_reinvite_vip: "asterisk-reinvite-vip",
         asterisk_reinvite_edge: "asterisk-reinvite-edge",

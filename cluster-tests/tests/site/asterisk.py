@@ -14,7 +14,7 @@ MODULES = """
     res_pjsip_endpoint_identifier_ip res_pjsip_authenticator_digest res_pjsip_registrar
     res_pjsip_caller_id res_pjsip_dlg_options res_rtp_asterisk chan_pjsip codec_ulaw codec_alaw
     bridge_simple bridge_native_rtp pbx_config app_dial app_playtones func_channel
-    func_env func_sha1 res_pjsip_header_funcs
+    func_env func_sha1 res_pjsip_header_funcs res_pjsip_refer
 """.split()
 DIALPLAN = f"""
 [from-callring]

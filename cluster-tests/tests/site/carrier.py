@@ -65,6 +65,8 @@ class Pstn(Agent):
 
 
 class Carrier:
+    address = PROXY
+
     async def start(self, site, call_type):
         site.has(PROXY, PSTN)
         options = ["-DD", "-E", "-m", "256", "-w", ".", "-Y", ".", "-A", f'PSTN="{PSTN}"']

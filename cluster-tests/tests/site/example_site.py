@@ -111,11 +111,15 @@ class PhoneCall:
             assert self.did in cdr["to" if self.inbound else "out_from"], cdr
 
 
-async def example_site(site):
-    office = await Office().start(site, EchoCall)
+def write_silence():
     with wave.open("silence.wav", "w") as sound:
         sound.setparams((1, 2, 8000, 0, "NONE", ""))
         sound.writeframes(bytes(16_000 * 600))
+
+
+async def example_site(site):
+    office = await Office().start(site, EchoCall)
+    write_silence()
     phones = [DeskPhone(200), DeskPhone(201), Softphone(202), Softphone(203)]
     for phone in phones:
         await phone.start()

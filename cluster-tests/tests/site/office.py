@@ -8,7 +8,7 @@ from pathlib import Path
 
 from agent import Agent, Call
 from carrier import DOMAIN as CARRIER_DOMAIN
-from carrier import PROXY, Carrier, TimedCall
+from carrier import Carrier, TimedCall
 from hosts import HERE, PASSWORD, run, until
 from machine import DEPLOY, HAS_USERS, TOP, Machine
 
@@ -63,13 +63,15 @@ class Extension(Agent):
 
 
 class Office:
-    async def start(self, site, call_type, edit=""):
-        """`edit` is a sed script for the installed configuration."""
+    async def start(self, site, call_type, edit="", carrier=None):
+        """`edit` is a sed script for the installed configuration. The carrier is Kamailio."""
+        carrier = carrier or Carrier()
         assert HAS_USERS, "run as root: keepalived cannot run its check in a user namespace"
         self.machines = [await Machine(number).boot(site) for number in (1, 2, 3)]
         run(f"ip route replace 203.0.113.0/24 dev switch src {HERE}")
-        await site.dns(f"host-record={DOMAIN},{VIP}", f"host-record={CARRIER_DOMAIN},{PROXY}")
-        self.carrier = await Carrier().start(site, call_type)
+        addresses = {DOMAIN: VIP, CARRIER_DOMAIN: carrier.address}
+        await site.dns(*(f"host-record={name},{address}" for name, address in addresses.items()))
+        self.carrier = await carrier.start(site, call_type)
         issue_certificate()
         keys, users, password = guide("Create the keys and passwords")
         await self.machines[0].run(keys)

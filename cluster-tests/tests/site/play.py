@@ -49,11 +49,13 @@ import streams
 import targets
 import torture
 import traces
+import transfers
 from hosts import Site
 
 SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
 SCENES.update(apps.SCENES)
 SCENES.update(asterisk_calls.SCENES)
+SCENES.update(transfers.SCENES)
 SCENES.update(prompts.SCENES)
 SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)

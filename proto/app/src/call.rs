@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_base::cdr::CdrTransfer;
 use callring_base::error::SignalRejection;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::reason::Outcome;
@@ -96,6 +97,10 @@ pub enum Command {
     AwaitPeer(String),
     /// Counts a call of this round-robin route.
     TakeTurn(usize),
+    /// Makes the end of this leg the end of the call in its CDR, whichever other legs have ended.
+    ContinueCall,
+    /// Adds the outcome of a transfer to the CDR.
+    Transfer(Box<CdrTransfer>),
 }
 
 /// The progress of replacing a leg whose server was lost.

@@ -51,9 +51,10 @@ pub enum Event {
     },
     /// The remote UA cancelled this re-INVITE. callring has already responded with 487.
     Cancelled(RequestId),
-    /// The remote UA changed its SDP in the response to a target refresh that callring sent.
+    /// The remote UA changed its SDP in the response to a target refresh that callring sent, or
+    /// answered in a PRACK the offer in our reliable provisional response.
     Redescribed {
-        /// The response that carries the new SDP.
+        /// The message that carries the new SDP.
         message: Message,
     },
     /// A user's bindings, as requested with [`Call::look_up_bindings`].

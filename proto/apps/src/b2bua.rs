@@ -1,14 +1,17 @@
 //! The back-to-back user agent (B2BUA): bridges an incoming leg to an outgoing one.
 //!
 //! It gets targets from a `Router` and tries them in order. It forwards responses, re-INVITEs,
-//! UPDATEs, INFOs and REFERs between the legs, and ends each leg when the other ends. Both legs are
-//! stored in one record.
+//! UPDATEs, INFOs and REFERs between the legs, or executes a REFER itself, and ends each leg when
+//! the other ends. Both legs are stored in one record.
 
 mod attempt;
 mod balance;
 mod bridge;
-mod dialog_id;
+mod delayed_offer;
+pub(crate) mod dialog_id;
+pub(crate) mod dialog_lookup;
 mod forking;
+mod forwarding;
 mod header_policy;
 pub(crate) mod identity;
 mod in_dialog;
@@ -18,6 +21,7 @@ mod offer_answer;
 #[doc(hidden)]
 pub mod peers;
 pub mod placement;
+mod plan;
 mod redial;
 mod redirect;
 mod refer;
@@ -31,20 +35,24 @@ mod state;
 mod state_migration;
 #[doc(hidden)]
 pub mod template;
+mod transfer;
 
 use std::fmt;
 use std::sync::Arc;
 
-use callring_app::{App, Call, Event, LegId, Method, PeerRules, TimerId};
+use callring_app::{App, Call, Event, LegId, Method, PeerRules, TaskId, TaskOutcome, TimerId};
 pub use header_policy::{AddressField, HeaderPolicy};
 use replaces::LookupResult;
-pub use router::{Balance, FarmOptions, Plan, Redirects, Router};
+pub use router::{Balance, FarmOptions, Plan, Redirects, RouteOptions, Router};
 pub use state::State;
 #[doc(hidden)]
 pub use {header_policy::is_reserved, legacy::IntoRouter};
 
+pub use crate::dialler::FailoverPolicy;
+use crate::dialler::forking::log_push_failure;
+
 /// The timer IDs that the submodules use.
-const TIMERS: std::ops::RangeInclusive<TimerId> = reinvite::RETRY_TIMER..=replaces::REFERRAL_TIMER;
+const TIMERS: std::ops::RangeInclusive<TimerId> = reinvite::RETRY_TIMER..=transfer::RELEASE_TIMER;
 
 /// A back-to-back user agent that routes each incoming call and bridges the two legs.
 #[derive(Clone)]
@@ -80,9 +88,10 @@ impl B2bua {
                 initial: true,
             } => attempt::on_invite(router, call, id, &message),
             Event::Request { id, message, .. } => {
-                let is_refer = *message.method() == Method::Refer;
-                if !(is_refer && replaces::start_lookup(router, call, id, &message)) {
+                if *message.method() != Method::Refer {
                     in_dialog::forward(call, id, &message, None);
+                } else if !replaces::start_lookup(router, call, id, &message) {
+                    on_dialog_found(router, call, (call.leg(), id, None));
                 }
             }
             Event::Progress { mark: 0, message } => attempt::on_progress(call, &message),
@@ -108,14 +117,7 @@ impl B2bua {
                 replaces::on_adopted(router, call);
             }
             Event::Ack { message } => in_dialog::on_ack(call, &message),
-            Event::Task {
-                id: attempt::ROUTE_TASK,
-                outcome,
-            } => attempt::on_route_response(router, call, outcome),
-            Event::Task {
-                id: id @ forking::PUSH_TASK..,
-                outcome: Err(reason),
-            } => forking::on_push_failed(call, id, &reason),
+            Event::Task { id, outcome } => on_task(router, call, id, outcome),
             Event::Cancelled(id) => in_dialog::on_cancelled(call, id),
             Event::Signal(body) => match replaces::on_signal(call, &body) {
                 Some(found) => on_dialog_found(router, call, found),
@@ -132,9 +134,27 @@ impl B2bua {
                 }
             }
             Event::Timer(id) => on_timer(router, call, id),
-            Event::Redescribed { .. } => call.state.conversation.reset(),
+            Event::Redescribed { message } => {
+                call.state.conversation.reset();
+                if *message.method() == Method::Prack {
+                    delayed_offer::on_caller_answered(call);
+                }
+            }
             _ => {}
         }
+    }
+}
+
+fn on_task(router: &dyn Router, call: &mut Call<'_, State>, id: TaskId, outcome: TaskOutcome) {
+    match (id, outcome) {
+        (plan::ROUTE_TASK, outcome) => attempt::on_route_response(router, call, outcome),
+        (forking::PUSH_TASK.., Err(reason)) => {
+            log_push_failure(call.id(), &reason);
+            if let Some(forking) = &mut call.state.ringing {
+                forking.on_push_failed(id - forking::PUSH_TASK);
+            }
+        }
+        _ => {}
     }
 }
 
@@ -146,14 +166,11 @@ fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
             }
         }
         replaces::REFERRAL_TIMER => call.state.tail.expects = false,
-        forking::PROBE_TIMER => forking::on_probe_timer(call),
-        forking::POLL_TIMER => forking::on_poll(call),
-        forking::RING_TIMER if call.state.ringing.is_some() => {
-            forking::on_ring_timeout(call);
-            attempt::try_next(router, call);
-        }
+        attempt::PROGRESS_TIMER => attempt::on_progress_timeout(router, call),
+        transfer::RELEASE_TIMER => transfer::on_release_timer(call),
         in_dialog::OVERDUE => in_dialog::on_overdue(call),
         reinvite::RETRY_TIMER => reinvite::on_retry(call),
+        _ if forking::on_timer(call, id) => attempt::try_next(router, call),
         _ => {}
     }
 }
@@ -165,6 +182,10 @@ fn on_dialog_found(router: &dyn Router, call: &mut Call<'_, State>, found: Looku
     let Some(message) = call.open_request(id) else {
         return; // The request was cancelled.
     };
+    if *message.method() == Method::Refer && transfer::executes_refer(router, &call) {
+        return transfer::on_refer(router, &mut call, (id, &message), dialog);
+    }
+    let dialog = dialog.map(|one| one.location);
     match message.method() {
         Method::Refer => in_dialog::forward(&mut call, id, &message, dialog.as_ref()),
         _ => attempt::dial_dialog(router, &mut call, (id, &message), dialog),
@@ -203,6 +224,7 @@ impl App for B2bua {
 
     fn on_event(&self, call: &mut Call<'_, State>, event: Event) {
         self.handle_event(call, event);
+        attempt::dial_transfer(&*self.router, call);
         reinvite::sync_sdp(call, None);
     }
 }

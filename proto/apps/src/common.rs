@@ -1,13 +1,16 @@
 //! Helpers that several applications use: deadlines, SIP messages, peer limits and peer health.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use callring_app::{
     Call, Dial, EndedBy, InDialogRequest, LegId, Message, Method, PeerLimitExceeded, Reason, Reply,
 };
-use callring_sip::NameAddr;
-use callring_sip::dialog::next_hop_uri;
+use callring_base::flow::Flow;
+use callring_sip::dialog::{next_hop_of, next_hop_uri};
+use callring_sip::{HeaderName, NameAddr};
+use serde::Deserialize;
 
 /// A duration in milliseconds, or an instant counted from the start of the call.
 pub(crate) type Ms = u64;
@@ -36,10 +39,77 @@ pub(crate) fn header_uri<'m>(message: &'m Message, name: &str) -> &'m str {
     uri_of(message.header_named(name).unwrap_or_default())
 }
 
+/// Returns whether a UA is reached over IPv6: on the flow `way`, or else at the address in `uri`.
+/// Returns `None` for a host name.
+pub(crate) fn is_ipv6_target(way: Option<&Flow>, uri: &str) -> Option<bool> {
+    let address = way.map(|flow| flow.remote);
+    let address = address.or_else(|| next_hop_of(uri, &[]).address())?;
+    Some(address.ip().to_canonical().is_ipv6())
+}
+
 /// A Content-Type and a body.
 pub(crate) type Body = Option<(String, Bytes)>;
 /// Header fields, as names and values.
 pub(crate) type Fields = Vec<(String, String)>;
+
+/// Returns whether a field is specific to one leg: the core writes it, or it has meaning only
+/// there.
+pub(crate) const fn is_per_leg(name: HeaderName) -> bool {
+    matches!(
+        name,
+        HeaderName::Via
+            | HeaderName::MaxForwards
+            | HeaderName::Route
+            | HeaderName::RecordRoute
+            | HeaderName::From
+            | HeaderName::To
+            | HeaderName::CallId
+            | HeaderName::CSeq
+            | HeaderName::Contact
+            | HeaderName::Allow
+            | HeaderName::Supported
+            | HeaderName::Require
+            | HeaderName::ProxyRequire
+            | HeaderName::Unsupported
+            | HeaderName::ContentType
+            | HeaderName::ContentLength
+            | HeaderName::SessionExpires
+            | HeaderName::MinSe
+            | HeaderName::RSeq
+            | HeaderName::RAck
+            | HeaderName::RetryAfter
+            | HeaderName::WwwAuthenticate
+            | HeaderName::ProxyAuthenticate
+    )
+}
+
+/// Header fields that an outside program has supplied as a JSON object, validated.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "BTreeMap<String, String>")]
+pub(crate) struct Headers(pub(crate) Fields);
+
+impl TryFrom<BTreeMap<String, String>> for Headers {
+    type Error = String;
+
+    fn try_from(fields: BTreeMap<String, String>) -> Result<Self, String> {
+        for (name, value) in &fields {
+            let is_token = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+            if name.is_empty() || !name.chars().all(is_token) || value.contains(char::is_control) {
+                return Err(format!(
+                    "headers: {name:?} has an invalid name, or a control character in its value"
+                ));
+            }
+            if is_per_leg(HeaderName::from_bytes(name.as_bytes()))
+                && !name.eq_ignore_ascii_case("Retry-After")
+            {
+                return Err(format!(
+                    "headers: {name} is set by callring and cannot be overridden"
+                ));
+            }
+        }
+        Ok(Self(fields.into_iter().collect()))
+    }
+}
 
 pub(crate) fn in_dialog_request(method: Method, headers: Fields, body: Body) -> InDialogRequest {
     InDialogRequest {
@@ -88,17 +158,4 @@ pub(crate) fn start_leg<S>(
         }
         None => Some(call.dial(dial)),
     }
-}
-
-/// Returns the target as `registered:USER` if it is a URI of one of the registrar's domains, and
-/// otherwise unchanged.
-pub(crate) fn resolve_local<S>(call: &Call<'_, S>, target: String) -> String {
-    let registered = call.context().books.registered_target(&target);
-    registered.unwrap_or(target)
-}
-
-/// Returns the index of the first target that is not down, or 0 if all are down.
-pub(crate) fn best_target<S>(call: &Call<'_, S>, targets: &[String]) -> usize {
-    let is_up = |target: &String| !call.is_target_down(target);
-    targets.iter().position(is_up).unwrap_or(0)
 }

@@ -4,6 +4,7 @@
 pub mod answer;
 pub mod b2bua;
 mod common;
+mod dialler;
 mod media;
 mod redial;
 pub mod remote;

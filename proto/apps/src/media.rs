@@ -4,7 +4,7 @@
 
 mod bundle;
 pub mod commands;
-mod description;
+pub(crate) mod description;
 pub(crate) mod interworking;
 pub(crate) mod ivr;
 pub(crate) mod line_session;

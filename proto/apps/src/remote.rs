@@ -6,6 +6,7 @@
 //! compares it with the actual state and takes the next step, so a successor needs no history.
 //! HTTP, the media engine and the wall clock are reached only through tasks.
 
+mod caller_identity;
 mod commands;
 mod context;
 mod delivery;
@@ -22,6 +23,7 @@ mod negotiation;
 mod outbox;
 mod party;
 mod redial;
+mod referral;
 mod settings;
 mod setup;
 mod state;

@@ -58,6 +58,52 @@ pub struct CdrLeg {
     pub peer: Option<String>,
 }
 
+/// How a party has passed a call on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum TransferKind {
+    /// By a REFER.
+    Blind,
+    /// By a REFER with Replaces.
+    Attended,
+    /// By a 3xx response.
+    Forward,
+}
+
+/// A transfer or a forwarding that callring has executed or rejected.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CdrTransfer {
+    /// How it was requested.
+    pub kind: TransferKind,
+    /// The URI of the party that requested it.
+    pub by: String,
+    /// The URI that this party named.
+    pub to: String,
+    /// 200 if the target has answered, 302 if the call was forwarded, or else the failure.
+    pub status: u16,
+    /// Milliseconds from the start of the call to that outcome.
+    pub at_ms: u32,
+    /// The leg that has answered.
+    pub leg: Option<CdrLeg>,
+}
+
+impl CdrTransfer {
+    /// Creates an entry. The core adds its time and its leg.
+    #[must_use]
+    pub fn new(kind: TransferKind, by: &str, to: &str, status: u16) -> Self {
+        Self {
+            kind,
+            by: by.to_owned(),
+            to: to.to_owned(),
+            status,
+            at_ms: 0,
+            leg: None,
+        }
+    }
+}
+
 /// The CDR of an ended call. The core has no wall clock, so all times are durations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cdr {
@@ -109,6 +155,9 @@ pub struct RevisedCdr {
     /// 0, or more if this CDR corrects one that the other side of a partition has delivered.
     #[serde(default)]
     pub revision: u32,
+    /// The call's transfers, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub transfers: Vec<CdrTransfer>,
     /// The CDR.
     #[serde(flatten)]
     pub aged: AgedCdr,

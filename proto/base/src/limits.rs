@@ -80,7 +80,7 @@ pub const PEERS_PER_CALL_MAX: usize = 8;
 pub const CDRS_PENDING_MAX: usize = 100_000;
 
 /// The maximum number of concurrent legs per call. Further legs are not created (SIP.md S2.4).
-pub const LEGS_PER_CALL_MAX: usize = 24;
+pub const LEGS_PER_CALL_MAX: usize = 64;
 
 /// The maximum size of a call's serialised application state in bytes, since every change sends it
 /// to each replica. A call that exceeds it is ended and an error is logged.

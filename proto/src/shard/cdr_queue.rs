@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::context::ShardContext;
 use crate::io::{CdrSinkSummary, Output};
-use callring_base::cdr::{AgedCdr, Cdr, CdrReceipt, CdrSink, RevisedCdr};
+use callring_base::cdr::{AgedCdr, Cdr, CdrReceipt, CdrSink, CdrTransfer, RevisedCdr};
 use callring_base::ids::CallId;
 use callring_base::limits::CDRS_PENDING_MAX;
 use callring_base::task::{Task, TaskOutcome, TaskRun};
@@ -51,6 +51,7 @@ pub(crate) fn sink_bits(sinks: &[CdrSink]) -> u8 {
 /// A CDR that a sink has not confirmed.
 pub(crate) struct QueuedCdr {
     pub(crate) cdr: Cdr,
+    pub(crate) transfers: Vec<CdrTransfer>,
     /// When the call started.
     pub(crate) started: Instant,
     /// The sinks that have not confirmed it: see [`sink_bits`].
@@ -65,8 +66,11 @@ impl QueuedCdr {
             age_ms: u64::try_from(now.since(self.started).as_millis()).unwrap_or(u64::MAX),
             cdr: self.cdr.clone(),
         };
-        let revision = self.revision;
-        RevisedCdr { revision, aged }
+        RevisedCdr {
+            revision: self.revision,
+            transfers: self.transfers.clone(),
+            aged,
+        }
     }
 
     /// Writes the CDR to the log, which is then the only place that has it.

@@ -115,6 +115,12 @@ impl Request {
         self
     }
 
+    /// Adds header lines.
+    pub fn headers(mut self, lines: &str) -> Self {
+        self.extra += &crlf(lines);
+        self
+    }
+
     /// Sets a body whose Content-Type is among the additional headers.
     pub fn body(mut self, body: &str) -> Self {
         self.body = body.to_owned();

@@ -34,6 +34,31 @@ fn farm_options_are_validated() {
 }
 
 #[test]
+fn failover_and_transfer_options_reach_the_dial_plan() {
+    let config = |keys: &str| {
+        let peer = "[[peer]]\nname = 'p'\nsources = '192.0.2.1'\ntransfers = 'execute'";
+        format!("[app]\nkind = 'b2bua'\n{peer}\n[[route]]\nto = 'sip:a@192.0.2.9'\n{keys}")
+    };
+    for (keys, expected) in [
+        ("retry_on = [200]", "300 to 699"),
+        ("retry_on = ['7xx']", "300 to 699"),
+        ("retry_on = [true]", "a number or a string"),
+        ("progress_timeout_s = 0", "1 to 3600"),
+        ("transfers = 'yes'", "execute"),
+        ("transfers = 'execute'\napp = 'answer'", "only b2bua routes"),
+    ] {
+        let error = first_error(&config(keys));
+        assert!(error.contains(expected), "{error}");
+    }
+    let text = config("retry_on = [408, '5xx']\nretry_after_ringing = false");
+    let loaded = Config::load(Some(("c", &text)), &Env::default(), &Flags::default());
+    let app = loaded.unwrap().app;
+    let failover = &app.route_options[&0].failover;
+    assert_eq!(failover.retry_on, Some(vec![408..=408, 500..=599]));
+    assert!(failover.stops_after_ringing && app.transferring_peers.contains("p"));
+}
+
+#[test]
 fn weights_targets_and_headers_are_validated() {
     let cases = [
         (

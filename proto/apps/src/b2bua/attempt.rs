@@ -3,25 +3,28 @@
 
 use callring_app::{
     Callee, Command, Dial, EndCause, HangupOptions, Message, Reason, Reliability, Reply, RequestId,
-    TaskId, TaskOutcome,
+    Task, TaskOutcome, TimerId,
 };
 use callring_sip::dialog::body::combine_with_sdp;
 use callring_sip::dialog::has_sdp;
 
 use super::bridge::{
-    body_of, caller_invite, complete_invite, forwarded_headers, forwarded_reply, respond_to_caller,
+    body_of, complete_invite, forwarded_headers, forwarded_reply, respond_to_caller, setup_invite,
 };
 use super::dialog_id::DialogLocation;
 use super::identity::{Party, Trust};
+use super::plan::{self, ROUTE_TASK};
 use super::router::Router;
 use super::state::{Call, explain};
-use super::{balance, forking, peers, redial, replaces, route_webhook};
-use crate::common::{best_target, check_limits, ms, resolve_local, start_leg, uri_of};
+use super::transfer::{self, TransferStage};
+use super::{delayed_offer, forking, forwarding, peers, redial, replaces, route_webhook};
+use crate::common::{check_limits, is_among, start_leg, uri_of};
+use crate::dialler::{FailoverPolicy, resolve_local, take_target};
 
 /// How often a target is redialled because the call's owner failed while it was ringing.
 const REDIALS_MAX: u8 = 3;
-/// The task that queries the routing webhook.
-pub(super) const ROUTE_TASK: TaskId = 1;
+/// Fires when the current server has sent no response but 100 for the route's progress timeout.
+pub(super) const PROGRESS_TIMER: TimerId = 10;
 
 pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId, invite: &Message) {
     call.state.caller = call.leg();
@@ -37,7 +40,7 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
     {
         call.push_command(Command::NameRoute(name));
     }
-    let mut plan = match router.route(invite, source) {
+    let plan = match router.route(invite, source) {
         Ok(plan) => plan,
         Err(rejection) => {
             // An INVITE with Replaces or Join needs no route: it follows the call that it names.
@@ -60,17 +63,30 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
     if let Some(rejection) = check_limits(call, router.caller(invite, source)) {
         return call.respond(id, rejection);
     }
-    let farm = router.farm_options(invite, source);
-    call.state.targets = balance::ordered_targets(&farm, call, &mut plan);
-    call.state.rules = plan.rules;
-    redial::prepare(call, farm, invite);
-    call.state.trail.redirects = plan.redirects;
+    let task = plan::adopt(router, call, plan, (invite, source), invite);
     call.state.came_back = call.is_looped_back();
-    call.state.ring_ms = ms(plan.ring_timeout);
-    match plan.ask {
-        _ if replaces::start_lookup(router, call, id, invite) => {}
+    if !replaces::start_lookup(router, call, id, invite) {
+        start_route(router, call, invite, task);
+    }
+}
+
+/// Queries the route's webhook if it has this `task`, and otherwise dials its first target.
+fn start_route(router: &dyn Router, call: &mut Call<'_>, invite: &Message, task: Option<Task>) {
+    match task {
         Some(task) => call.run_task(ROUTE_TASK, task),
         None => dial_next(router, call, invite),
+    }
+}
+
+/// Starts to dial the target of a transfer that has been accepted.
+pub(super) fn dial_transfer(router: &dyn Router, call: &mut Call<'_>) {
+    let transfer = call.state.transfer();
+    if let Some(transfer) = transfer.filter(|one| one.stage != TransferStage::Dialling) {
+        let awaits_route = transfer.awaits_route;
+        transfer::update(call.state, |one| one.stage = TransferStage::Dialling);
+        if !awaits_route {
+            try_next(router, call);
+        }
     }
 }
 
@@ -85,26 +101,28 @@ pub(super) fn dial_dialog(
         explain(call, 481, Reason::UnknownDialog);
         return call.respond(id, Reply::new(481)); // RFC 3891 3
     };
-    call.state.targets = vec![dialog.target.clone()];
-    call.state.replaces = Some(dialog);
-    call.state.tail.redial = None; // No other server has the dialog that is replaced.
+    call.state.replace_dialog(dialog);
     call.state.ring_ms = call.state.ring_ms.max(1_000);
     dial_next(router, call, invite);
 }
 
 /// Applies the routing webhook's response and starts dialling.
 pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcome: TaskOutcome) {
-    let Some((id, invite)) = caller_invite(call) else {
+    let Some(invite) = setup_invite(call) else {
         return; // The INVITE was cancelled.
     };
+    transfer::update(call.state, |one| one.awaits_route = false);
     let has_response = outcome.is_ok();
     match route_webhook::parse_response(outcome) {
         Ok(response) => {
             if let Some(status) = response.refuse {
                 let mut rejection = Reply::new(status);
                 rejection.reason = response.reason;
-                return call.at(call.state.caller).respond(id, rejection);
+                return respond_to_caller(call, rejection);
             }
+            let (added, headers) = (&mut call.state.rules.add, response.headers.0);
+            added.retain(|(name, _)| headers.iter().all(|(new, _)| !is_among(name, &[new])));
+            added.extend(headers);
             if let Some(seconds) = response.ring_timeout_s {
                 call.state.ring_ms = seconds.saturating_mul(1_000);
             }
@@ -127,21 +145,32 @@ pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcom
             }
         }
     }
-    dial_next(router, call, &invite);
+    let transfer = call.state.transfer();
+    if transfer.is_none_or(|one| one.stage == TransferStage::Dialling) {
+        dial_next(router, call, &invite);
+    }
 }
 
 /// Dials the next target, unless the caller's INVITE was cancelled.
 pub(super) fn try_next(router: &dyn Router, call: &mut Call<'_>) {
-    if let Some((_, invite)) = caller_invite(call) {
+    if let Some(invite) = setup_invite(call) {
         dial_next(router, call, &invite);
     }
 }
 
 /// Dials the next target. If none is left, sends the caller the best failure response.
 fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
-    while !call.state.targets.is_empty() {
-        let best = best_target(call, &call.state.targets);
-        let mut target = call.state.targets.remove(best);
+    stop_progress_timer(call);
+    if call.state.tail.extension().has_rung {
+        call.state.targets.clear();
+    }
+    loop {
+        let mut targets = std::mem::take(&mut call.state.targets);
+        let target = take_target(call, &mut targets);
+        call.state.targets = targets;
+        let Some(mut target) = target else {
+            break;
+        };
         if call.state.replaces.iter().all(|one| one.routes.is_empty()) {
             target = resolve_local(call, target);
         }
@@ -185,7 +214,34 @@ fn try_target(router: &dyn Router, call: &mut Call<'_>, invite: &Message, target
     }
     let leg = start_leg(call, router.peer_of(target), dial);
     call.state.callee = leg.or(call.state.callee);
+    let timeout = call.state.tail.extension().failover.progress_timeout;
+    if let Some(timeout) = timeout.filter(|_| leg.is_some() && !call.state.targets.is_empty()) {
+        call.set_timer(PROGRESS_TIMER, timeout);
+    }
     leg.is_some()
+}
+
+fn stop_progress_timer(call: &mut Call<'_>) {
+    if call
+        .state
+        .tail
+        .extension()
+        .failover
+        .progress_timeout
+        .is_some()
+    {
+        call.cancel_timer(PROGRESS_TIMER);
+    }
+}
+
+/// Leaves a server that has made no progress.
+pub(super) fn on_progress_timeout(router: &dyn Router, call: &mut Call<'_>) {
+    if let Some(leg) = call.state.callee.take_if(|_| !call.state.answered) {
+        call.at(leg).hang_up();
+        explain(call, 408, Reason::NoResponse);
+        call.state.record_failure(Reply::new(408));
+        try_next(router, call);
+    }
 }
 
 /// Returns whether the event belongs to a current, unanswered INVITE, in any of its early dialogs.
@@ -198,11 +254,15 @@ pub(super) fn on_progress(call: &mut Call<'_>, message: &Message) {
     if !is_current_attempt(call) {
         return;
     }
+    stop_progress_timer(call);
+    if call.state.tail.extension().failover.stops_after_ringing {
+        call.state.tail.update(|one| one.has_rung = true);
+    }
     let mut reply = forwarded_reply(call, message);
     if has_sdp(message) {
-        // Of several forks, the first with early media wins.
+        delayed_offer::on_provisional(call, message);
         let (leg, ringing) = (call.dialled(), call.state.ringing.as_mut());
-        match ringing.is_none_or(|one| *one.heard.get_or_insert(leg) == leg) {
+        match ringing.is_none_or(|one| one.claim_early_media(leg)) {
             // Send early media reliably if the caller supports PRACK.
             true => reply.reliability = Reliability::Wanted,
             false => reply.body = None,
@@ -222,17 +282,12 @@ pub(super) fn on_final_response(
         && status < 300
     {
         call.state.answered = true;
-        forking::on_answered(call, call.dialled());
-        // Delayed offer: the caller's INVITE had no SDP, so the caller answers the callee's offer.
-        if has_sdp(message) && caller_invite(call).is_some_and(|(_, invite)| !has_sdp(&invite)) {
-            // A caller that has already answered in a PRACK sends no SDP in its ACK.
-            let caller_sdp = call.at(call.state.caller).dialog().session.remote.clone();
-            if caller_sdp.is_empty() {
-                call.await_answer();
-            } else {
-                call.answer(caller_sdp);
-            }
-        }
+        forking::on_answered(call);
+        stop_progress_timer(call);
+        call.state.tail.update(|one| {
+            (one.failover, one.has_rung, one.forwards) = (FailoverPolicy::default(), false, 0);
+        });
+        delayed_offer::on_answered(call, message);
         call.state.callee = Some(call.leg());
         call.state.targets.clear();
         let mut reply = forwarded_reply(call, message);
@@ -246,28 +301,36 @@ pub(super) fn on_final_response(
         return respond_to_caller(call, reply);
     }
     let leg = call.dialled();
+    call.state.callee = None;
+    let Some(invite) = setup_invite(call) else {
+        return; // The INVITE was cancelled.
+    };
+    let forwarded = message.and_then(|one| forwarding::on_redirect(router, call, one, &invite));
+    let is_executed = forwarded.is_some();
+    let failure = match forwarded {
+        Some(Ok(task)) => return start_route(router, call, &invite, task),
+        Some(Err(failure)) => Some(failure),
+        None => message.map(|message| forwarded_failure(call, message)),
+    };
     if call.state.is_fork(leg) {
-        let failure = message.map(|message| forwarded_failure(call, message));
-        if forking::on_failed(call, leg, failure) {
-            try_next(router, call);
+        if forking::step(call, |one, driver| one.on_failed(driver, leg, failure)) {
+            dial_next(router, call, &invite);
         }
         return;
     }
-    call.state.callee = None;
-    let Some((_, invite)) = caller_invite(call) else {
-        return; // The INVITE was cancelled.
-    };
-    let redirects = message.map(|message| call.state.trail.redirect_targets(router, message));
+    let redirects = message.filter(|_| !is_executed);
+    let redirects = redirects.map(|message| call.state.trail.redirect_targets(router, message));
     let redirects = redirects.unwrap_or_default();
     // RFC 3261 16.7: a 3xx that is followed is not a candidate for the final response.
     if redirects.is_empty() {
-        let failure = message.map(|message| forwarded_failure(call, message));
+        if let Some(failure) = &failure {
+            call.state.on_rejected(failure.status, false);
+        }
         let failure = failure.unwrap_or_else(|| Reply::new(status));
         call.state.record_failure(failure);
-    }
-    call.state.targets.splice(..0, redirects);
-    if !matches!(status, 300..=399 | 408 | 430 | 480 | 500..=599) {
-        call.state.targets.clear();
+    } else {
+        call.state.tail.update(|one| one.has_rung = false);
+        call.state.targets.splice(..0, redirects);
     }
     dial_next(router, call, &invite);
 }
@@ -302,11 +365,15 @@ pub(super) fn on_ended(
     if leg == call.state.caller {
         call.state.targets.clear();
         forking::stop(call);
+        transfer::on_response(call, 487);
         for (other, _) in call.context().legs.legs().filter(|(id, _)| *id != leg) {
             call.at(other).hang_up_with(options.clone());
         }
     } else if call.state.is_fork(leg) {
-        forking::on_ended(call, cause);
+        forking::step(call, |forking, driver| {
+            forking.on_ended(driver, leg, cause);
+            None
+        });
     } else if call.state.callee == Some(leg) {
         if call.state.answered && cause == EndCause::Lost {
             call.at(call.state.caller)
@@ -318,16 +385,19 @@ pub(super) fn on_ended(
             call.state.again += 1;
             let target = std::mem::take(&mut call.state.trying);
             call.state.targets.insert(0, target);
+            call.state.tail.update(|one| one.has_rung = false);
             try_next(router, call);
         } else if cause == EndCause::Rejected {
             // RFC 3261 8.1.3.1: a transport failure counts as a 503.
             call.state.callee = None;
-            if let Some((_, invite)) = caller_invite(call) {
+            if let Some(invite) = setup_invite(call) {
                 call.state.record_failure(Reply::new(503));
                 dial_next(router, call, &invite);
             }
         } else if cause != EndCause::Elsewhere {
             on_final_response(router, call, None); // The callee hung up before answering.
         }
+    } else {
+        transfer::on_other_leg_ended(call);
     }
 }

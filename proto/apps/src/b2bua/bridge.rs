@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use callring_app::{Callee, Dial, Leg, LegId, Message, Reply, RequestId};
+use callring_sip::HeaderName;
+use callring_sip::dialog::has_sdp;
 
-use super::header_policy;
 use super::identity::IdentityFilter;
 use super::state::Call;
+use super::{header_policy, transfer};
 use crate::common::{Body, Fields};
 
 /// Returns the leg that is bridged to the current one, if it still exists.
@@ -22,8 +24,19 @@ pub(super) fn caller_invite(call: &Call<'_>) -> Option<(RequestId, Message)> {
     call.context().legs.leg(call.state.caller)?.open_invite()
 }
 
+/// Returns the INVITE for which targets are being dialled: the caller's, or that of a transfer.
+pub(super) fn setup_invite(call: &Call<'_>) -> Option<Message> {
+    match call.state.transfer() {
+        Some(transfer) => Some(transfer.invite.clone()),
+        None => caller_invite(call).map(|(_, invite)| invite),
+    }
+}
+
+/// Responds to the INVITE of [`setup_invite`].
 pub(super) fn respond_to_caller(call: &mut Call<'_>, reply: Reply) {
-    if let Some((id, _)) = caller_invite(call) {
+    if call.state.transfer().is_some() {
+        transfer::on_response(call, reply.status);
+    } else if let Some((id, _)) = caller_invite(call) {
         call.at(call.state.caller).respond(id, reply);
     }
 }
@@ -37,14 +50,26 @@ pub(super) fn was_sent(call: &Call<'_>, mark: u32) -> bool {
 pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message) -> Dial {
     let caller = call.state.caller;
     let call = call.at(caller);
-    let (dialog, user) = (call.dialog(), call.source().user);
+    let (dialog, user) = (call.dialog(), transfer::user_of(&call, caller));
+    // The dialog of a transferee has the address under which it knew the transferor.
+    let to = invite
+        .header_named("To")
+        .filter(|_| call.state.transfer().is_some());
     let filter = call.state.parties.filter_for(true, invite);
     let (rules, ours) = (&call.state.rules, &dialog.flow.advertise);
-    let received = [dial.from, dialog.local_uri.clone()];
+    let received = [dial.from, to.unwrap_or(&dialog.local_uri).to_owned()];
     let target = (dial.target.as_str(), Callee::of(&call.state.trying));
     let [from, to] = filter.routed_addresses((rules, invite), received, target, ours);
-    let mut headers = filter.initial_headers(rules, invite, user);
+    let mut headers = filter.initial_headers(rules, invite, user.as_deref());
     headers.extend(header_policy::required(invite));
+    // The core offers 100rel without SDP only on request, because an offer in a reliable
+    // provisional response must be answered in the PRACK (RFC 3262 5).
+    let lists_100rel = |name| invite.lists(name, "100rel");
+    if !has_sdp(invite)
+        && (lists_100rel(HeaderName::Supported) || lists_100rel(HeaderName::Require))
+    {
+        headers.insert(0, ("Supported".to_owned(), "100rel, timer".to_owned()));
+    }
     Dial {
         from,
         to,

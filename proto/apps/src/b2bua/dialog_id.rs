@@ -14,23 +14,23 @@ const HNV_UNRESERVED: &[u8] = b"-_.!~*'()[]/?:+$";
 
 /// A dialog ID in the syntax of `Replaces` (RFC 3891 6.1).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct DialogRef {
-    pub(super) call_id: String,
-    pub(super) to_tag: String,
-    pub(super) from_tag: String,
+pub(crate) struct DialogRef {
+    pub(crate) call_id: String,
+    pub(crate) to_tag: String,
+    pub(crate) from_tag: String,
     /// Other parameters, each with its leading semicolon.
     #[serde(default)]
-    pub(super) rest: String,
+    pub(crate) rest: String,
 }
 
 /// A dialog's ID as its remote UA knows it, and the route to that UA.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct DialogLocation {
-    pub(super) name: DialogRef,
+pub(crate) struct DialogLocation {
+    pub(crate) name: DialogRef,
     /// Request-URI.
-    pub(super) target: String,
+    pub(crate) target: String,
     /// Route values.
-    pub(super) routes: Vec<String>,
+    pub(crate) routes: Vec<String>,
 }
 
 impl DialogRef {
@@ -54,13 +54,13 @@ impl DialogRef {
         Some(name)
     }
 
-    fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let (to, from) = (&self.to_tag, &self.from_tag);
         format!("{};to-tag={to};from-tag={from}{}", self.call_id, self.rest)
     }
 
     /// Returns the dialog ID in the request's Replaces, Join or Refer-To, if any.
-    pub(super) fn named_by(request: &Message) -> Option<Self> {
+    pub(crate) fn named_by(request: &Message) -> Option<Self> {
         match FIELDS.iter().find_map(|name| request.header_named(name)) {
             Some(value) => Self::parse(value),
             None => Some(dialog_in_refer_to(request.header_named("Refer-To")?)?.1),

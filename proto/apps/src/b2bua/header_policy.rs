@@ -6,38 +6,7 @@ use callring_sip::screening::unsupported;
 use callring_sip::{Field, HeaderName};
 use serde::{Deserialize, Serialize};
 
-use crate::common::Fields;
-
-/// Returns whether a field is specific to one leg: the core writes it, or it has meaning only
-/// there.
-const fn is_per_leg(name: HeaderName) -> bool {
-    matches!(
-        name,
-        HeaderName::Via
-            | HeaderName::MaxForwards
-            | HeaderName::Route
-            | HeaderName::RecordRoute
-            | HeaderName::From
-            | HeaderName::To
-            | HeaderName::CallId
-            | HeaderName::CSeq
-            | HeaderName::Contact
-            | HeaderName::Allow
-            | HeaderName::Supported
-            | HeaderName::Require
-            | HeaderName::ProxyRequire
-            | HeaderName::Unsupported
-            | HeaderName::ContentType
-            | HeaderName::ContentLength
-            | HeaderName::SessionExpires
-            | HeaderName::MinSe
-            | HeaderName::RSeq
-            | HeaderName::RAck
-            | HeaderName::RetryAfter
-            | HeaderName::WwwAuthenticate
-            | HeaderName::ProxyAuthenticate
-    )
-}
+use crate::common::{Fields, is_per_leg};
 
 /// Returns the per-leg fields that are forwarded anyway, because a response with this status is
 /// useless without them (RFC 3261 21).

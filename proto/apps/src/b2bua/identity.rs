@@ -59,7 +59,7 @@ const INTERNAL_LABELS: [&str; 9] = [
     "private",
 ];
 /// RFC 3323 4.1.1.3.
-const ANONYMOUS: &str = "\"Anonymous\" <sip:anonymous@anonymous.invalid>";
+pub(crate) const ANONYMOUS: &str = "\"Anonymous\" <sip:anonymous@anonymous.invalid>";
 
 /// The trust level of a party.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -105,6 +105,10 @@ impl Party {
             trust,
             ..Self::default()
         }
+    }
+
+    pub(crate) const fn hides_name(self) -> bool {
+        self.hides_name
     }
 
     /// Classifies the sender of an initial request.
@@ -179,7 +183,7 @@ impl IdentityFilter {
     }
 
     /// Returns the fields to forward from an initial request whose sender authenticated as `user`.
-    pub(super) fn initial_headers(
+    pub(crate) fn initial_headers(
         self,
         rules: &HeaderPolicy,
         request: &Message,
@@ -253,7 +257,7 @@ impl IdentityFilter {
         allowed && !self.is_private(name, value)
     }
 
-    fn is_private(self, name: &str, value: &str) -> bool {
+    pub(crate) fn is_private(self, name: &str, value: &str) -> bool {
         if self.to.trust == Trust::Trusted {
             return false;
         }
@@ -331,7 +335,7 @@ impl IdentityFilter {
 }
 
 /// Returns whether From is a placeholder for a withheld identity (RFC 3323 4.1.1.3).
-fn has_anonymous_from(request: &Message) -> bool {
+pub(crate) fn has_anonymous_from(request: &Message) -> bool {
     request.from().is_ok_and(|from| {
         is_among(from.uri.user.unwrap_or_default(), &["anonymous"])
             || is_among(from.uri.host.as_str(), &["anonymous.invalid"])

@@ -43,8 +43,8 @@ fn forwarding_method(leg: &Leg, request: &Message) -> Option<Method> {
         _ if leg.allows(method) => Some(method.clone()),
         // A subscriber need not list NOTIFY in Allow.
         Method::Notify => Some(Method::Notify),
-        // As an INVITE it would solicit an offer that could not be answered.
-        Method::Update if !has_sdp(request) => Some(Method::Update),
+        // A re-INVITE would need SDP beside this body.
+        Method::Update if !has_sdp(request) && !request.body().is_empty() => Some(Method::Update),
         Method::Update => Some(Method::Invite), // Every UA supports INVITE.
         _ => None,
     }
@@ -53,13 +53,15 @@ fn forwarding_method(leg: &Leg, request: &Message) -> Option<Method> {
 /// Returns whether an UPDATE carries a connected identity (RFC 3325, 4916) that can be forwarded.
 fn updates_identity(call: &mut Call<'_>, update: &Message) -> bool {
     let reveals = identity_filter(call, update).reveals_identity(update);
-    reveals && bridged_leg(call).is_some_and(|(_, leg)| leg.allows(&Method::Update))
+    let has_method = |(_, leg): (_, &Leg)| call.state.answered || leg.allows(&Method::Update);
+    reveals && bridged_leg(call).is_some_and(has_method)
 }
 
-/// Answers an early-dialog offer that cannot be forwarded, from the last known SDP. The other side
-/// is updated once the call is answered.
+/// Answers an offer that cannot be forwarded, in an early dialog or during a transfer, from the last
+/// known SDP. The other side is updated once the call is answered.
 fn answer_early(call: &mut Call<'_>, id: RequestId, offer: &Message) {
     let reply = match answer_for(&call.dialog().session.local, &sdp_of(offer)) {
+        _ if !has_sdp(offer) => Reply::new(200),
         Some(answer) => Reply::new(200).body(SDP, answer),
         None => Reply::new(500).header("Retry-After", "2"),
     };
@@ -102,8 +104,20 @@ pub(super) fn forward(
         return;
     }
     let bridged = bridged_leg(call);
-    let is_free = |(_, leg): (_, &Leg)| leg.allows(method) && leg.may_request(method, true);
-    if *method == Method::Update && !call.state.answered && !bridged.is_some_and(is_free) {
+    // Of several forks, only one may change the caller's session.
+    let is_free = |(other, leg): (_, &Leg)| {
+        let is_mutual = call.state.other_leg(other) == Some(call.leg());
+        is_mutual && leg.allows(method) && leg.may_request(method, true)
+    };
+    let is_early = *method == Method::Update && !call.state.answered;
+    let is_offer = matches!(method, Method::Invite | Method::Update);
+    let has_transfer = call.state.transfer().is_some() || call.state.answered;
+    if is_early && !bridged.is_some_and(is_free)
+        || is_offer
+            && has_transfer
+            && bridged.is_none()
+            && call.state.tail.extension().transfers > 0
+    {
         return answer_early(call, id, message);
     }
     let Some((other, leg)) = bridged else {
@@ -133,7 +147,7 @@ pub(super) fn forward(
         id,
         refer,
         invite,
-        delayed: method == Method::Invite && !has_sdp(message),
+        delayed: invite && !has_sdp(message),
         early: None,
     });
     let mut headers = forwarded_headers(call, message);
@@ -141,7 +155,13 @@ pub(super) fn forward(
     if let Some(dialog) = dialog {
         headers = rewrite_dialog_ids(headers, dialog);
     }
-    let request = in_dialog_request(method, headers, body_of(message));
+    // An UPDATE without SDP becomes a re-INVITE that changes nothing. Without SDP, that would
+    // solicit an offer that could not be answered.
+    let body = match method == Method::Invite && !invite && !has_sdp(message) {
+        true => Some((SDP.to_owned(), call.dialog().session.remote.clone())),
+        false => body_of(message),
+    };
+    let request = in_dialog_request(method, headers, body);
     call.at(other).request_marked(mark, request);
 }
 
@@ -204,12 +224,21 @@ pub(super) fn on_response(
     if request.delayed && accepted.is_some_and(has_sdp) {
         call.await_answer();
     }
-    let reply = match message {
+    let mut reply = match message {
         Some(message) => forwarded_reply(call, message),
         // Let the sender retry. A 408 would end its dialog (RFC 3261 12.2.1.2).
         None if *method == Method::Invite => Reply::new(491),
         None => retry_later(),
     };
+    let is_converted = *method == Method::Invite && !request.invite;
+    if is_converted
+        && call
+            .at(from)
+            .open_request(id)
+            .is_some_and(|one| !has_sdp(&one))
+    {
+        reply.body = None;
+    }
     call.at(from).respond(id, reply);
 }
 

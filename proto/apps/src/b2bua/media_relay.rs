@@ -9,23 +9,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use callring_app::{
-    App, Call, Command, Event, LegId, Method, Reply, Task, TaskId, TaskOutcome, TimerId,
+    App, Call, Command, Event, LegId, Message, Method, Reply, Task, TaskId, TaskOutcome, TimerId,
 };
 use callring_base::ids::CallId;
 use callring_sip::dialog::{Session, has_sdp, sdp_of};
 
+use super::plan::ROUTE_TASK;
 pub use super::relay_queue::Relayed;
-use super::relay_queue::{self, DeferredEvent, NeededOp, with_inner};
-use super::{B2bua, State, attempt, reinvite};
+use super::relay_queue::{self, CalleeKind, DeferredEvent, NeededOp, with_inner};
+use super::transfer::{self, TransferStage};
+use super::{B2bua, State, attempt, reinvite, route_webhook};
 use crate::common::unavailable;
 use crate::media::commands::STEPS_SKIPPED;
 use crate::media::commands::{MediaEvent, MediaResponse, StepResult};
 use crate::media::interworking::{self, Offerer};
-use crate::media::profile::{drops_encryption, is_websocket};
+use crate::media::profile::drops_encryption;
 use crate::media::relay_session::RelaySession;
 use crate::media::relay_session::RelayStep;
 pub use crate::media::relay_session::{CallSide, RelayOp, RelayRequest, RelayedSdp, TASK};
-use crate::media::sdp::is_equivalent;
+use crate::media::sdp::{is_equivalent, is_ipv6};
 #[doc(hidden)]
 pub use crate::media::{
     profile::{KeyExchange, LegProfile},
@@ -87,15 +89,25 @@ impl Relay {
                 }
                 return;
             }
-            Event::Phones { user, phones, .. }
-                if state.joined.ringing.is_some()
-                    && matches!(state.offers, [Some(_), None])
-                    && phones
-                        .iter()
-                        .any(|phone| is_websocket(Some(&phone.flow), &phone.uri)) =>
-            {
-                state.waits = Some(DeferredEvent::Phones { user: user.clone() });
-                return;
+            Event::Phones { user, phones, .. } if state.joined.ringing.is_some() => {
+                let kinds = phones
+                    .iter()
+                    .map(|one| CalleeKind::of(Some(&one.flow), &one.uri));
+                if let [Some(first), None] = &state.offers {
+                    let user = user.clone();
+                    if kinds.clone().any(|one| one.is_browser) {
+                        return state.waits = Some(DeferredEvent::Phones { user });
+                    } else if kinds.clone().any(|one| one.differs_from(first.as_bytes())) {
+                        return state.waits = Some(DeferredEvent::OtherFamily { user });
+                    }
+                }
+            }
+            // The webhook's targets are not known when the offers are prepared.
+            Event::Task {
+                id: ROUTE_TASK,
+                outcome: Ok(response),
+            } if needs_other_family(&state.offers, &route_webhook::targets_in(response)) => {
+                return state.waits = Some(DeferredEvent::Route(response.clone()));
             }
             Event::Task {
                 id: ENGINE_TASK,
@@ -126,38 +138,77 @@ impl Relay {
         with_inner(call, |call| self.0.handle_event(call, event));
     }
 
+    /// Returns the targets that the B2BUA would try for this INVITE.
+    fn targets_of(&self, call: &Call<'_, Relayed>, invite: &Message) -> Vec<String> {
+        let plan = self.0.router.route(invite, call.source());
+        plan.map(|plan| plan.targets).unwrap_or_default()
+    }
+
     /// Delivers the deferred event once the rewritten offer is ready, so that dialling can start.
     fn deliver_deferred(&self, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
         let mut call = call.at(call.state.joined.caller);
-        let Some((id, invite)) = call.state.waits.as_ref().and_then(|_| call.open_invite()) else {
+        let transfer = call.state.joined.transfer().map(|one| one.invite.clone());
+        let open = || transfer.or_else(|| Some(call.open_invite()?.1));
+        let Some((waits, invite)) = call
+            .state
+            .waits
+            .as_ref()
+            .and_then(|one| Some((one, open()?)))
+        else {
             call.state.waits = None;
             return Ok(());
         };
-        let browser = matches!(call.state.waits, Some(DeferredEvent::Phones { .. }));
-        let index = usize::from(browser);
-        let session = &call.state.sessions[index];
-        if has_sdp(&invite) {
-            let from = Offerer {
-                side: CallSide::Caller,
-                offer: &sdp_of(&invite),
-                local: &[],
-            };
-            let rewritten = interworking::offer(session, from, &Session::default(), browser);
-            call.state.offers[index] = Some(rewritten.map_err(|op| (index, op))?);
-        } else if session.memo.is_empty() {
-            return Err((index, RelayOp::Attend.into()));
+        match waits {
+            DeferredEvent::Invite { .. } if !has_sdp(&invite) => {
+                if call.state.sessions[0].memo.is_empty() {
+                    return Err((0, RelayOp::Attend.into()));
+                }
+            }
+            DeferredEvent::Invite { .. } => {
+                let targets = self.targets_of(&call, &invite);
+                prepare_offers(call.state, &invite, &targets)?;
+            }
+            DeferredEvent::Phones { .. } => prepare_offer(call.state, &invite, 1, true)?,
+            _ => prepare_offer(call.state, &invite, 1, false)?,
         }
-        match call.state.waits.take() {
-            Some(DeferredEvent::Invite { came_back }) => {
+        match (call.state.waits.take(), call.open_invite()) {
+            (Some(DeferredEvent::Invite { came_back }), Some((id, _))) => {
                 let (mut context, mut commands) = (call.context(), Vec::new());
                 context.came_back = came_back;
                 let mut inner = Call::new(context, &mut call.state.joined, &mut commands);
                 attempt::on_invite(&*self.0.router, &mut inner, id, &invite);
                 relay_queue::intercept(&mut call, commands);
             }
-            Some(DeferredEvent::Phones { user }) => call.look_up_bindings(&user),
-            None => {}
+            (Some(DeferredEvent::Phones { user } | DeferredEvent::OtherFamily { user }), _) => {
+                call.look_up_bindings(&user);
+            }
+            (Some(DeferredEvent::Route(response)), _) => with_inner(&mut call, |call| {
+                attempt::on_route_response(&*self.0.router, call, Ok(response));
+            }),
+            _ => {}
         }
+        Ok(())
+    }
+
+    /// Moves the transferee to new sessions, in which it is the caller, and then dials the target.
+    /// The old ones carry the transferor's hold music until the transfer has ended.
+    fn start_transfer(&self, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
+        let transfer = call.state.joined.transfer();
+        let Some(transfer) = transfer.filter(|one| one.stage != TransferStage::Dialling) else {
+            return Ok(());
+        };
+        let invite = transfer.invite.clone();
+        if transfer.stage == TransferStage::Accepted {
+            relay_queue::abandon(call);
+            let state = &mut *call.state;
+            state.retire_session(0);
+            state.retire_session(1);
+            (state.offers, state.callee_offered) = ([None, None], false);
+            transfer::update(&mut state.joined, |one| one.stage = TransferStage::Offering);
+        }
+        let targets = call.state.joined.targets.clone();
+        prepare_offers(call.state, &invite, &targets)?;
+        with_inner(call, |call| attempt::dial_transfer(&*self.0.router, call));
         Ok(())
     }
 
@@ -177,9 +228,55 @@ impl Relay {
         if let Some(index) = call.state.sessions.iter().position(|one| one.doubted) {
             return Err((index, RelayOp::Attend.into()));
         }
+        self.start_transfer(call)?;
         self.deliver_deferred(call)?;
         relay_queue::release(call)?;
         resync(call)
+    }
+}
+
+/// Returns whether one of the targets has another address family than the only offer.
+fn needs_other_family(offers: &[Option<String>; 2], targets: &[String]) -> bool {
+    let [Some(first), None] = offers else {
+        return false;
+    };
+    let mut kinds = targets.iter().map(|one| CalleeKind::of(None, one));
+    kinds.any(|one| one.differs_from(first.as_bytes()))
+}
+
+/// Stores the offer of a session. That of the second is for browsers or the other address family.
+fn prepare_offer(
+    state: &mut Relayed,
+    invite: &Message,
+    index: usize,
+    to_browser: bool,
+) -> Result<(), NeededOp> {
+    let offer = sdp_of(invite);
+    let from = Offerer {
+        side: CallSide::Caller,
+        offer: &offer,
+        local: &[],
+    };
+    let first = state.offers[0].as_ref().filter(|_| index == 1);
+    let family = first
+        .and_then(|one| is_ipv6(one.as_bytes()))
+        .map(|one| !one);
+    let to = (to_browser, family);
+    let rewritten = interworking::offer(&state.sessions[index], from, &Session::default(), to);
+    state.offers[index] = Some(rewritten.map_err(|op| (index, op))?);
+    Ok(())
+}
+
+/// Stores the offers that these targets need.
+fn prepare_offers(
+    state: &mut Relayed,
+    invite: &Message,
+    targets: &[String],
+) -> Result<(), NeededOp> {
+    prepare_offer(state, invite, 0, false)?;
+    match needs_other_family(&state.offers, targets) {
+        true => prepare_offer(state, invite, 1, false),
+        false => Ok(()),
     }
 }
 

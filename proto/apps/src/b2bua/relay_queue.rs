@@ -6,20 +6,24 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use callring_app::{Call, Command, EndedBy, LegId, Message, Method, Reason, Reply, RequestId};
 use callring_base::extension::last_section;
+use callring_base::flow::Flow;
 use callring_sip::dialog::body::{find_sdp, map_sdp};
 use callring_sip::dialog::{has_sdp, sdp_of};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::bridge::respond_to_caller;
 use super::state::State;
+use super::transfer::TransferStage;
 use super::{forking, in_dialog};
-use crate::common::{Body, Fields, in_dialog_request};
+use crate::common::{Body, Fields, in_dialog_request, is_ipv6_target, retry_later};
 use crate::media::commands::MediaProfile;
+use crate::media::description::Description;
 use crate::media::interworking::{self, Offerer};
-use crate::media::profile::{is_websocket, profile_of};
+use crate::media::profile::{is_webrtc, is_websocket, profile_of};
 use crate::media::relay_session::{
     CallSide, RelayContext, RelayOp, RelayRequest, RelaySession, RelayStep,
 };
+use crate::media::sdp::is_ipv6;
 
 /// The queue length at which provisional responses are dropped. Outstanding offers bound the rest.
 const PROVISIONALS_MAX: usize = 4;
@@ -28,11 +32,12 @@ const PROVISIONALS_MAX: usize = 4;
 #[derive(Default, Serialize, Deserialize)]
 pub struct Relayed {
     pub(super) joined: State,
-    /// One session for ordinary callees and one for WebRTC callees, since no offer suits both.
+    /// One session for ordinary callees, and one for WebRTC callees or else for those of the other
+    /// address family, since no offer suits both.
     pub(super) sessions: [RelaySession; 2],
     /// The rewritten offer for each kind of callee, until the call is answered.
     pub(super) offers: [Option<String>; 2],
-    /// The legs that were dialled to WebRTC clients.
+    /// The legs that were dialled with the offer of the second session.
     browsers: Vec<LegId>,
     /// The event to deliver to the inner `B2bua` once the rewritten offer is ready.
     pub(super) waits: Option<DeferredEvent>,
@@ -102,8 +107,49 @@ impl Relayed {
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum DeferredEvent {
-    Invite { came_back: bool },
-    Phones { user: String },
+    Invite {
+        came_back: bool,
+    },
+    Phones {
+        user: String,
+    },
+    /// Bindings of which one has the other address family.
+    OtherFamily {
+        user: String,
+    },
+    /// The response of a routing webhook, which names a target of the other address family.
+    Route(Bytes),
+}
+
+/// What a callee requires of an offer.
+#[derive(Clone, Copy)]
+pub(super) struct CalleeKind {
+    pub(super) is_browser: bool,
+    pub(super) is_ipv6: Option<bool>,
+}
+
+impl CalleeKind {
+    pub(super) fn of(way: Option<&Flow>, uri: &str) -> Self {
+        Self {
+            is_browser: is_websocket(way, uri),
+            is_ipv6: is_ipv6_target(way, uri),
+        }
+    }
+
+    /// Returns whether the callee has another address family than this SDP.
+    pub(super) fn differs_from(self, sdp: &[u8]) -> bool {
+        self.is_ipv6
+            .zip(is_ipv6(sdp))
+            .is_some_and(|(own, other)| own != other)
+    }
+
+    /// Returns whether the callee gets the `second` offer instead of the `first`.
+    fn needs(self, [first, second]: [&[u8]; 2]) -> bool {
+        match is_ipv6(first) == is_ipv6(second) || is_webrtc(&Description::parse(second)) {
+            true => self.is_browser,
+            false => self.differs_from(first),
+        }
+    }
 }
 
 /// A session's index and the engine operation that it needs.
@@ -113,7 +159,7 @@ pub(super) type NeededOp = (usize, RelayStep);
 #[derive(Clone, Serialize, Deserialize)]
 struct QueuedMessage {
     to: LegId,
-    /// Whether the callee that it goes to or comes from was dialled as a WebRTC client.
+    /// Whether the callee that it goes to or comes from uses the second session.
     browser: bool,
     what: QueuedContent,
 }
@@ -155,7 +201,7 @@ fn replace_sdp(body: &mut Body, rewritten: String) {
     }
 }
 
-/// Returns whether this leg was dialled to a WebRTC client.
+/// Returns whether this leg uses the second session.
 pub(super) fn is_browser_leg(call: &mut Call<'_, Relayed>, leg: LegId) -> bool {
     let dialled = call.at(leg).dialled();
     call.state.browsers.contains(&dialled)
@@ -194,7 +240,9 @@ fn execute_or_queue(
     match &mut command {
         Command::Dial(dial) => {
             let offers = &call.state.offers;
-            let browser = is_websocket(dial.way.as_deref(), &dial.target) && offers[1].is_some();
+            let way = dial.way.as_deref();
+            let kind = CalleeKind::of(way, &dial.target);
+            let browser = matches!(offers, [Some(first), Some(second)] if kind.needs([first, second].map(String::as_bytes)));
             if let Some(offer) = offers[usize::from(browser)].clone() {
                 replace_sdp(&mut dial.body, offer);
             }
@@ -315,7 +363,12 @@ fn offer(call: &Call<'_, Relayed>, at: usize, offer: &[u8]) -> Result<String, Re
     let (side, local, dialog) = (side(call).opposite(), sent_to_other(call), call.dialog());
     let browser = profile_of(dialog) == MediaProfile::Webrtc;
     let from = Offerer { side, offer, local };
-    interworking::offer(&call.state.sessions[at], from, &dialog.session, browser)
+    interworking::offer(
+        &call.state.sessions[at],
+        from,
+        &dialog.session,
+        (browser, None),
+    )
 }
 
 /// Returns the other UA's answer to this leg's offer, rewritten for this leg.
@@ -347,6 +400,18 @@ pub(super) fn exchange(
 /// Fails the first waiting message because the engine cannot serve it. Returns false if none
 /// waited.
 pub(super) fn fail_first(call: &mut Call<'_, Relayed>, rejection: &Reply) -> bool {
+    if let Some(transfer) = call.state.joined.transfer()
+        && (transfer.stage != TransferStage::Dialling || call.state.waits.take().is_some())
+    {
+        with_inner(call, |call| {
+            for fork in Vec::from_iter(call.state.forks()) {
+                call.at(fork).hang_up();
+            }
+            forking::stop(call);
+            respond_to_caller(call, rejection.clone());
+        });
+        return true;
+    }
     if call.state.waits.take().is_some() {
         fail_call(call, rejection);
         return true;
@@ -373,6 +438,16 @@ pub(super) fn fail_first(call: &mut Call<'_, Relayed>, rejection: &Reply) -> boo
         QueuedContent::Response(..) | QueuedContent::Answer(_) => fail_call(call, rejection),
     }
     true
+}
+
+/// Drops the messages between two legs that a transfer has separated.
+pub(super) fn abandon(call: &mut Call<'_, Relayed>) {
+    for QueuedMessage { to, what, .. } in std::mem::take(&mut call.state.held) {
+        if let QueuedContent::Response(id, _) = what {
+            call.at(to).respond(id, retry_later());
+        }
+    }
+    ack_with_previous_sdp(call);
 }
 
 /// Releases ACKs that wait for an SDP answer, using the previous SDP.

@@ -3,11 +3,15 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use bytes::Bytes;
 use callring_app::{Message, Task, TaskOutcome};
 use callring_sip::Uri;
 use serde::{Deserialize, Serialize};
 
-use crate::common::{header_uri, is_among};
+use crate::common::{Headers, header_uri, is_among};
+
+/// The size limit for the names and values of the header fields in a response.
+const HEADERS_BYTES_MAX: usize = 8 * 1024;
 
 /// Header fields left out of `headers`. They are irrelevant to routing or have their own JSON
 /// field.
@@ -54,6 +58,9 @@ pub(super) struct RouteResponse {
     pub(super) refuse: Option<u16>,
     /// The reason phrase of that rejection.
     pub(super) reason: Option<String>,
+    /// Header fields for the INVITE to every target. They replace those of the same name.
+    #[serde(default)]
+    pub(super) headers: Headers,
 }
 
 fn posted_headers(invite: &Message) -> Vec<(&str, &str)> {
@@ -88,6 +95,11 @@ pub fn task(
     Task::post(url, &query).timeout(timeout)
 }
 
+/// Returns the targets in a webhook's response, if it is valid.
+pub(super) fn targets_in(response: &Bytes) -> Vec<String> {
+    parse_response(Ok(response.clone())).unwrap_or_default().to
+}
+
 /// Parses the webhook's response.
 ///
 /// # Errors
@@ -99,6 +111,14 @@ pub(super) fn parse_response(outcome: TaskOutcome) -> Result<RouteResponse, Stri
     let has_empty_user = |to: &&String| Uri::parse(to).is_ok_and(|uri| uri.user == Some(""));
     if let Some(to) = response.to.iter().find(has_empty_user) {
         return Err(format!("the target {to} has an empty user part"));
+    }
+    let sizes = response.headers.0.iter();
+    if sizes
+        .map(|(name, value)| name.len() + value.len())
+        .sum::<usize>()
+        > HEADERS_BYTES_MAX
+    {
+        return Err("headers: more than 8 KiB".to_owned());
     }
     match response.refuse {
         Some(status) if !(300..=699).contains(&status) => Err(format!(

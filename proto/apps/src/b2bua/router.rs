@@ -9,6 +9,7 @@ use callring_sip::dialog::next_hop_of;
 use serde::{Deserialize, Serialize};
 
 use super::header_policy::HeaderPolicy;
+use crate::dialler::FailoverPolicy;
 
 /// How 3xx responses are handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +45,16 @@ pub struct FarmOptions {
     pub redial: bool,
     /// The audio file that a relayed caller hears during a redial.
     pub hold: Option<String>,
+}
+
+/// The options of a route for failover and transfers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RouteOptions {
+    /// When the next target is tried.
+    pub failover: FailoverPolicy,
+    /// Whether the REFERs and redirects of both parties are executed, and not forwarded.
+    pub executes_transfers: bool,
 }
 
 /// The routing decision for a call.
@@ -137,6 +148,19 @@ pub trait Router: Send + Sync + 'static {
     fn farm_options(&self, invite: &Message, source: Source<'_>) -> FarmOptions {
         let _ = (invite, source);
         FarmOptions::default()
+    }
+
+    /// Returns the failover and transfer options of the route that matches `invite`.
+    fn route_options(&self, invite: &Message, source: Source<'_>) -> RouteOptions {
+        let _ = (invite, source);
+        RouteOptions::default()
+    }
+
+    /// Returns whether the REFERs and redirects of the UA at `source` are executed, and not
+    /// forwarded. Their targets are then routed as if that UA had dialled them.
+    fn executes_transfers(&self, source: Source<'_>) -> bool {
+        let _ = source;
+        false
     }
 
     /// Returns the peers whose calls are counted. See [`callring_app::App::peers`].

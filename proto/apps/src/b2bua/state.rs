@@ -1,14 +1,21 @@
 //! The replicated state of a B2BUA call. Records hold it in postcard, so a change to the fields
 //! needs a new `STATE_VERSION` and a conversion in `state_migration`.
 
+use std::sync::LazyLock;
+
 use callring_app::{EndedBy, LegId, Message, Reason, Reply, RequestId};
+use callring_base::extension::{ExtensionError, Extensions};
 use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 
 use super::dialog_id::DialogLocation;
 use super::header_policy::HeaderPolicy;
 use super::identity::Parties;
 use super::offer_answer::SdpSync;
 use super::redirect::RedirectHistory;
+use super::transfer::Transfer;
+use crate::dialler::forking::Forking;
+use crate::dialler::{FailoverPolicy, is_better};
 use crate::redial::Redial;
 
 /// The handle on a B2BUA call.
@@ -62,7 +69,7 @@ pub struct State {
     /// The dialog that this call replaces or joins.
     pub(super) replaces: Option<DialogLocation>,
     /// The forking state while a registered user's contacts ring.
-    pub(super) ringing: Option<ForkState>,
+    pub(super) ringing: Option<Forking<LegId>>,
     /// The trust level and privacy requests of each side.
     pub(super) parties: Parties,
     pub(super) tail: StateTail,
@@ -70,13 +77,75 @@ pub struct State {
 
 /// The last fields of [`State`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "EncodedTail", into = "EncodedTail")]
+#[serde(try_from = "EncodedTail", into = "EncodedTail")]
 pub(super) struct StateTail {
     /// Whether a UA of this call has just referred a third party to it.
     pub(super) expects: bool,
     /// Set if the route redials a lost server.
     pub(super) redial: Option<Box<RedialState>>,
+    /// `None` while all its fields have their default, so that earlier releases can read the state.
+    extension: Option<Box<StateExtension>>,
 }
+
+/// The fields that only calls with transfers or a failover policy need.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct StateExtension {
+    /// The route's policy, until the call is answered.
+    pub(super) failover: FailoverPolicy,
+    /// Whether the current target has rung. It is set only if the policy needs it.
+    pub(super) has_rung: bool,
+    /// Whether the route executes the REFERs and redirects of both parties.
+    pub(super) executes_transfers: bool,
+    /// The number of REFERs that were executed or rejected.
+    pub(super) transfers: u8,
+    /// How often the call or its current transfer was forwarded, until it is answered.
+    pub(super) forwards: u8,
+    /// The users of legs that neither have authenticated nor are the current target.
+    pub(super) users: Vec<(LegId, String)>,
+    /// The user whose dialog the current transfer replaces.
+    pub(super) replaced_user: Option<String>,
+    pub(super) transfer: Option<Box<Transfer>>,
+}
+
+static NO_EXTENSION: LazyLock<StateExtension> = LazyLock::new(StateExtension::default);
+
+impl StateTail {
+    pub(super) fn extension(&self) -> &StateExtension {
+        self.extension.as_deref().unwrap_or(&NO_EXTENSION)
+    }
+
+    pub(super) fn update<T>(&mut self, change: impl FnOnce(&mut StateExtension) -> T) -> T {
+        let mut extension = self.extension.take().map(|one| *one).unwrap_or_default();
+        let result = change(&mut extension);
+        self.extension = (extension != *NO_EXTENSION).then(|| Box::new(extension));
+        result
+    }
+}
+
+/// Defines the encoding of [`StateExtension`], with the permanent tag of each field.
+macro_rules! extension_fields {
+    ($($tag:literal => $field:ident),*) => {
+        impl StateExtension {
+            fn encode(&self) -> Vec<u8> {
+                let mut fields = Extensions::default();
+                $(if self.$field != NO_EXTENSION.$field {
+                    fields.set($tag, &self.$field);
+                })*
+                fields.encode()
+            }
+
+            fn decode(bytes: &[u8]) -> Result<Self, ExtensionError> {
+                let fields = Extensions::decode(bytes)?;
+                Ok(Self { $($field: fields.get($tag)?.unwrap_or_default()),* })
+            }
+        }
+    };
+}
+
+extension_fields!(
+    1 => failover, 2 => has_rung, 3 => executes_transfers, 4 => transfers, 5 => forwards,
+    6 => users, 7 => replaced_user, 8 => transfer
+);
 
 /// The first two variants have the encoding of a `bool`, which release 3bb3eee reads here.
 #[derive(Serialize, Deserialize)]
@@ -84,25 +153,36 @@ enum EncodedTail {
     False,
     True,
     WithRedial(bool, Box<RedialState>),
+    Extended(bool, Option<Box<RedialState>>, ByteBuf),
 }
 
-impl From<EncodedTail> for StateTail {
-    fn from(encoded: EncodedTail) -> Self {
-        let (expects, redial) = match encoded {
-            EncodedTail::False => (false, None),
-            EncodedTail::True => (true, None),
-            EncodedTail::WithRedial(expects, redial) => (expects, Some(redial)),
+impl TryFrom<EncodedTail> for StateTail {
+    type Error = ExtensionError;
+
+    fn try_from(encoded: EncodedTail) -> Result<Self, ExtensionError> {
+        let (expects, redial, extension) = match encoded {
+            EncodedTail::False => (false, None, None),
+            EncodedTail::True => (true, None, None),
+            EncodedTail::WithRedial(expects, redial) => (expects, Some(redial), None),
+            EncodedTail::Extended(expects, redial, bytes) => {
+                (expects, redial, Some(StateExtension::decode(&bytes)?))
+            }
         };
-        Self { expects, redial }
+        Ok(Self {
+            expects,
+            redial,
+            extension: extension.map(Box::new),
+        })
     }
 }
 
 impl From<StateTail> for EncodedTail {
     fn from(tail: StateTail) -> Self {
-        match tail.redial {
-            Some(redial) => Self::WithRedial(tail.expects, redial),
-            None if tail.expects => Self::True,
-            None => Self::False,
+        match (tail.redial, tail.extension) {
+            (redial, Some(one)) => Self::Extended(tail.expects, redial, one.encode().into()),
+            (Some(redial), None) => Self::WithRedial(tail.expects, redial),
+            (None, None) if tail.expects => Self::True,
+            (None, None) => Self::False,
         }
     }
 }
@@ -127,30 +207,51 @@ impl State {
         self.mark
     }
 
-    /// Keeps the best failure (RFC 3261 16.7): a 6xx, or else the latest of the lowest class.
+    /// Keeps a failure if it is the best so far.
     pub(super) fn record_failure(&mut self, failure: Reply) {
-        let (status, best) = (failure.status, self.refusal.as_ref());
-        if best.is_none_or(|best| status / 100 <= best.status / 100 || status >= 600) {
+        if is_better(failure.status, self.refusal.as_ref().map(|one| one.status)) {
             self.refusal = Some(failure);
         }
     }
 
-    /// Returns the leg that is bridged to `leg`, if there is one.
+    /// Drops the remaining targets unless this response leads to the next one.
+    pub(super) fn on_rejected(&mut self, status: u16, is_user: bool) {
+        if !self.tail.extension().failover.retries(status, is_user) {
+            self.targets.clear();
+        }
+    }
+
+    /// Makes the UA of this dialog the only target.
+    pub(super) fn replace_dialog(&mut self, dialog: DialogLocation) {
+        self.targets = vec![dialog.target.clone()];
+        self.replaces = Some(dialog);
+        self.tail.redial = None; // No other server has the dialog that is replaced.
+    }
+
+    pub(super) fn transfer(&self) -> Option<&Transfer> {
+        self.tail.extension().transfer.as_deref()
+    }
+
+    /// Returns the leg that is bridged to `leg`, if there is one. While forks ring, that is the
+    /// caller for each of them, and for the caller the one that its early dialog stands for.
     pub(super) fn other_leg(&self, leg: LegId) -> Option<LegId> {
-        let callee = self.callee?;
+        if self.transfer().is_some() {
+            return None; // The transferee has no early dialog with the target.
+        }
+        let forking = self.ringing.as_ref();
         match leg == self.caller {
-            true => Some(callee),
-            false => (leg == callee).then_some(self.caller),
+            true => self.callee.or_else(|| forking?.early_fork()),
+            false => (Some(leg) == self.callee || self.is_fork(leg)).then_some(self.caller),
         }
     }
 
     /// Returns whether `leg` is a ringing fork.
     pub(super) fn is_fork(&self, leg: LegId) -> bool {
-        self.forks().any(|one| one.leg == leg)
+        self.forks().any(|one| one == leg)
     }
 
-    pub(super) fn forks(&self) -> impl Iterator<Item = &Fork> {
-        self.ringing.iter().flat_map(|ringing| &ringing.legs)
+    pub(super) fn forks(&self) -> impl Iterator<Item = LegId> {
+        self.ringing.iter().flat_map(Forking::forks)
     }
 
     /// Removes and returns the first forwarded request that matches.
@@ -214,38 +315,4 @@ pub(super) struct PendingLookup {
     pub(super) leg: LegId,
     pub(super) id: RequestId,
     pub(super) mark: u32,
-}
-
-/// The state of a call that is forked to a registered user's bindings.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ForkState {
-    pub(super) user: String,
-    pub(super) legs: Vec<Fork>,
-    /// The bindings that have been dialled.
-    pub(super) called: Vec<u64>,
-    /// The dialled bindings that were unreachable. The call waits for them to register again.
-    pub(super) gone: Vec<u64>,
-    /// Whether a UA has rejected the call. If so, the call does not wait for unreachable ones.
-    pub(super) refused: bool,
-    /// The lowest weight (q-value) that currently rings.
-    pub(super) level: u16,
-    /// The number of polls since `level` last changed.
-    pub(super) asked: u8,
-    /// The leg whose early media the caller receives.
-    pub(super) heard: Option<LegId>,
-    /// The dialled devices that support push notifications.
-    pub(super) sleepers: Vec<u64>,
-    /// The devices for which a push notification was sent.
-    pub(super) woken: Vec<u64>,
-    /// Legs sent directly to the Contact of a binding whose flow is lost, including ended ones.
-    pub(super) sought: Vec<(LegId, u64)>,
-}
-
-/// One ringing leg of a forked call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Fork {
-    pub(super) leg: LegId,
-    /// The binding that it was dialled for.
-    pub(super) by: u64,
-    pub(super) phone: u64,
 }

@@ -69,7 +69,7 @@ pub(super) fn decode_v1(state: &[u8]) -> Option<State> {
 }
 
 /// Decodes versions 2 to 4 by appending zeros for the missing fields. Version 2 lacks the last
-/// three lists of `ForkState`. Versions 2 and 3 lack the six bytes of `parties`, which become
+/// three lists of `Forking`. Versions 2 and 3 lack the six bytes of `parties`, which become
 /// untrusted. All three lack `expects`.
 pub(super) fn decode_v2_to_v4(state: &[u8]) -> Option<State> {
     postcard::from_bytes(&[state, &[0; 10]].concat()).ok()

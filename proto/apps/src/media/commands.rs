@@ -6,7 +6,7 @@ mod legacy;
 mod stream;
 
 use callring_app::Signal;
-use callring_base::extension::Suffix;
+use callring_base::extension::{Extensions, Suffix, Tag};
 use serde::{Deserialize, Serialize};
 
 pub use self::stream::{
@@ -51,6 +51,27 @@ pub struct MediaRequest {
     pub memo: Vec<u8>,
     /// The operation.
     pub step: MediaStep,
+}
+
+/// The extension field of a [`MediaRequest`] whose [`MediaStep::Offer`] is for an IPv6 endpoint.
+const TO_IPV6: Tag = 1;
+
+impl MediaRequest {
+    pub(crate) fn encode(&self, to_ipv6: bool) -> Vec<u8> {
+        let mut fields = Extensions::default();
+        if to_ipv6 {
+            fields.set(TO_IPV6, &true);
+        }
+        let request = postcard::to_stdvec(self).unwrap_or_default(); // Cannot fail.
+        [request, fields.encode()].concat()
+    }
+
+    /// Decodes a task's payload. The flag is true if an offer is for an IPv6 endpoint.
+    #[doc(hidden)]
+    pub fn decode(payload: &[u8]) -> postcard::Result<(Self, bool)> {
+        let (request, suffix) = Suffix::split(payload)?;
+        Ok((request, suffix.finish()?.get(TO_IPV6)?.unwrap_or(false)))
+    }
 }
 
 /// The media profile that is offered to a dialled UA.

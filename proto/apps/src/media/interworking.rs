@@ -7,6 +7,7 @@ use callring_sip::dialog::Session;
 use super::description::{Description, Stream};
 use super::profile::{KeyExchange, LegProfile, is_webrtc, requires_srtp};
 use super::relay_session::{CallSide, RelaySession, RelayStep, RelayedSdp, Rewrite};
+use super::sdp::is_ipv6;
 use super::{bundle, payload_types};
 
 /// The UA that made an offer.
@@ -65,11 +66,12 @@ fn complete(offer: &Description, previous: &Description) -> Description {
 }
 
 /// Returns the offer for a leg with this `session`, or the step that the engine must perform first.
+/// `to_ipv6` is the leg's address family, which applies until it has sent SDP.
 pub(crate) fn offer(
     relay: &RelaySession,
     from: Offerer<'_>,
     session: &Session,
-    to_browser: bool,
+    (to_browser, to_ipv6): (bool, Option<bool>),
 ) -> Result<String, RelayStep> {
     let [offer, remote, local] =
         [from.offer, &session.remote, &session.local].map(Description::parse);
@@ -80,7 +82,11 @@ pub(crate) fn offer(
         && !requires_srtp(&Description::parse(from.local));
     let profile = LegProfile::required(&offer, &remote, &local);
     let profile = profile.filter(|one| !is_upgrade || one.keys != KeyExchange::None);
-    let rewritten = relay.offer(rewrite(from.side, offer.clone(), to_browser, profile))?;
+    let mut input = rewrite(from.side, offer.clone(), to_browser, profile);
+    input
+        .sdp
+        .set_recipient_family(is_ipv6(&session.remote).or(to_ipv6));
+    let rewritten = relay.offer(input)?;
     let mut rewritten = Description::parse(rewritten);
     for (stream, original) in rewritten.streams.iter_mut().zip(&offer.streams) {
         stream.set_mid(original.mid());
@@ -126,6 +132,7 @@ pub(crate) fn exchange(
     sent: &[u8],
     answer: &[u8],
 ) -> Result<[String; 2], RelayStep> {
+    let to_ipv6 = is_ipv6(answer);
     let [original, local, sent, answer] =
         [from.offer, from.local, sent, answer].map(Description::parse);
     let offer = complete(&original, &sent);
@@ -141,8 +148,10 @@ pub(crate) fn exchange(
     }
     let answerer = LegProfile::required(&offer, &answer, &answer);
     let offerer = LegProfile::negotiated(&original, &local);
+    let mut input = rewrite(from.side, engine_offer, is_webrtc(&answer), answerer);
+    input.sdp.set_recipient_family(to_ipv6);
     let [offered, answered] = relay.offer_and_answer(
-        rewrite(from.side, engine_offer, is_webrtc(&answer), answerer),
+        input,
         rewrite(
             from.side.opposite(),
             engine_answer,

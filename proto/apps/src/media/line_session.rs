@@ -170,7 +170,13 @@ impl LineSession {
     }
 
     /// Returns the task that executes a step. `before` is the engine's state without that step.
-    pub(crate) fn start(&mut self, app: &str, next: NextStep, before: EngineState) -> Option<Task> {
+    pub(crate) fn start(
+        &mut self,
+        app: &str,
+        next: NextStep,
+        before: EngineState,
+        to_ipv6: bool,
+    ) -> Option<Task> {
         let (step, purpose) = next?;
         self.steps += 1;
         self.running = Some((purpose, before));
@@ -180,8 +186,7 @@ impl LineSession {
             memo: self.memo.clone(),
             step,
         };
-        let payload = postcard::to_stdvec(&request).unwrap_or_default(); // Cannot fail.
-        Some(Task::new(MEDIA_STEP, payload).timeout(STEP_TIMEOUT))
+        Some(Task::new(MEDIA_STEP, request.encode(to_ipv6)).timeout(STEP_TIMEOUT))
     }
 
     /// Ends the step in progress. Returns its purpose, its result and the state before it.

@@ -99,6 +99,15 @@ pub struct RelayedSdp {
     pub to_browser: bool,
 }
 
+/// The layout of [`RelayedSdp`] is frozen, so the recipient's address family is the last line of its
+/// description. An earlier release passes it on as an unknown attribute.
+const fn family_line(is_ipv6: bool) -> &'static str {
+    match is_ipv6 {
+        true => "a=callring-recipient:IP6\r\n",
+        false => "a=callring-recipient:IP4\r\n",
+    }
+}
+
 impl RelayedSdp {
     /// Returns whether this SDP itself uses DTLS-SRTP and ICE.
     #[must_use]
@@ -106,12 +115,35 @@ impl RelayedSdp {
         is_webrtc(&Description::parse(&self.description))
     }
 
+    /// Returns the description for the engine, and whether its recipient needs IPv6 if it needs
+    /// another address family than the description has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_engine(&self) -> (&str, Option<bool>) {
+        let marked = |is_ipv6| {
+            Some((
+                self.description.strip_suffix(family_line(is_ipv6))?,
+                is_ipv6,
+            ))
+        };
+        let found = marked(false).or_else(|| marked(true));
+        found.map_or((&self.description, None), |(text, one)| (text, Some(one)))
+    }
+
+    /// Notes the address family of the recipient, if it is known and differs.
+    pub(crate) fn set_recipient_family(&mut self, is_ipv6: Option<bool>) {
+        let own = super::sdp::is_ipv6(self.description.as_bytes());
+        if let Some(is_ipv6) = is_ipv6.filter(|one| own != Some(*one) && !self.to_browser) {
+            self.description += family_line(is_ipv6);
+        }
+    }
+
     /// Returns a hash that ignores the `o=` line. It differs from that of release 3bb3eee, which
     /// names forks differently on the engine and so must repeat the offer after a takeover.
     fn fingerprint(&self) -> u64 {
         let mut hasher = siphasher::sip::SipHasher13::new();
         hasher.write_u8(2 + u8::from(self.by == CallSide::Caller));
-        let lines = self.description.split_inclusive('\n');
+        let lines = self.for_engine().0.split_inclusive('\n');
         lines
             .filter(|line| !line.starts_with("o="))
             .for_each(|line| hasher.write(line.as_bytes()));

@@ -70,6 +70,27 @@ pub(crate) fn is_hold(offer: &[u8]) -> bool {
     audio.is_some_and(|one| matches!(one.direction, "a=sendonly" | "a=inactive"))
 }
 
+/// Returns a UA's SDP with every stream in both directions, as it was before a hold.
+pub(crate) fn without_hold(sdp: &[u8]) -> Vec<u8> {
+    let line = |line: &[u8]| match DIRECTIONS
+        .iter()
+        .any(|one| line.starts_with(one.as_bytes()))
+    {
+        true => b"a=sendrecv\r\n".to_vec(),
+        false => line.to_vec(),
+    };
+    sdp.split_inclusive(|byte| *byte == b'\n')
+        .flat_map(line)
+        .collect()
+}
+
+/// Returns whether the SDP's first media address is IPv6, or `None` if it has none.
+pub(crate) fn is_ipv6(sdp: &[u8]) -> Option<bool> {
+    let mut lines = sdp.split(|byte| *byte == b'\n');
+    let family = lines.find_map(|line| line.strip_prefix(b"c=IN IP"))?;
+    Some(family.starts_with(b"6"))
+}
+
 pub(super) const DIRECTIONS: [&str; 4] = ["a=sendrecv", "a=sendonly", "a=recvonly", "a=inactive"];
 
 /// One media section of an SDP body.

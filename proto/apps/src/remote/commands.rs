@@ -14,8 +14,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::display_name::display_name;
-use crate::b2bua::is_reserved;
-use crate::common::Ms;
+use crate::common::{Headers, Ms, is_among};
 use crate::media::commands::{DTMF_PREFIX, MediaProfile, SAY_PREFIX, SAY_TEXT_MAX, Tracks};
 use crate::media::ivr::DIGIT_PAUSE;
 
@@ -23,7 +22,9 @@ use crate::media::ivr::DIGIT_PAUSE;
 const BYTES_MAX: usize = 16 * 1024;
 /// The size limit for the body of a signal or request.
 pub(super) const BODY_MAX: usize = 4 * 1024;
-/// The maximum number of commands in a response, and the most targets or prompts in a command.
+/// The maximum number of commands in a response.
+const COMMANDS_MAX: usize = 64;
+/// The maximum number of targets or prompts in a command.
 const LIST_MAX: usize = 32;
 const NAME_MAX: usize = 64;
 const DISPLAY_NAME_MAX: usize = 256;
@@ -81,32 +82,6 @@ impl<'de> Deserialize<'de> for StringList {
         let reason = || format!("expected a string, or a list of 1 to {LIST_MAX} strings");
         let list = fits.then_some(Self(texts));
         list.ok_or_else(|| D::Error::custom(reason()))
-    }
-}
-
-/// Additional header fields, validated.
-#[derive(Debug, Default, Deserialize)]
-#[serde(try_from = "BTreeMap<String, String>")]
-pub(super) struct Headers(pub(super) Vec<(String, String)>);
-
-impl TryFrom<BTreeMap<String, String>> for Headers {
-    type Error = String;
-
-    fn try_from(fields: BTreeMap<String, String>) -> Result<Self, String> {
-        for (name, value) in &fields {
-            let is_token = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-            if name.is_empty() || !name.chars().all(is_token) || value.contains(char::is_control) {
-                return Err(format!(
-                    "headers: {name:?} has an invalid name, or a control character in its value"
-                ));
-            }
-            if is_reserved(name) && !name.eq_ignore_ascii_case("Retry-After") {
-                return Err(format!(
-                    "headers: {name} is set by callring and cannot be overridden"
-                ));
-            }
-        }
-        Ok(Self(fields.into_iter().collect()))
     }
 }
 
@@ -252,6 +227,8 @@ pub(super) enum Verb {
     Request(Request),
     Transfer {
         to: String,
+        #[serde(default)]
+        headers: Headers,
     },
     Timer(BTreeMap<Name, Option<Seconds>>),
     Tell {
@@ -412,7 +389,12 @@ impl Verb {
                 ensure(is_valid, "type: expected a media type such as text/plain")?;
                 small(request.body.as_ref().map_or(0, String::len))
             }
-            Self::Transfer { to } => ensure(is_uri(to), "to: expected sip:USER@HOST"),
+            Self::Transfer { to, headers } => {
+                let mut names = headers.0.iter().map(|(name, _)| name);
+                let has_target = names.any(|name| is_among(name, &["Refer-To", "r"]));
+                ensure(!has_target, "headers: Refer-To is set from `to`")?;
+                ensure(is_uri(to), "to: expected sip:USER@HOST")
+            }
             Self::Tell { body, .. } => small(body.to_string().len()),
             Self::Join(Join { legs, keep }) => {
                 ensure(legs[0] != legs[1], "expected two different legs")?;
@@ -486,7 +468,7 @@ impl Command {
 pub(super) fn parse_commands(json: &str) -> Result<Vec<Command>, String> {
     ensure(json.len() <= BYTES_MAX, "do: more than 16 KiB")?;
     let list: Vec<Value> = serde_json::from_str(json).map_err(|_| "do: expected a list")?;
-    ensure(list.len() <= LIST_MAX, "do: more than 32 commands")?;
+    ensure(list.len() <= COMMANDS_MAX, "do: more than 64 commands")?;
     let read = |(at, one)| Command::parse(one).map_err(|reason| format!("do[{at}]: {reason}"));
     list.into_iter().enumerate().map(read).collect()
 }

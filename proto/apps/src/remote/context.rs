@@ -8,22 +8,22 @@ use std::time::Duration;
 
 use callring_app::{
     Call, Command as CoreCommand, EndCause, EndedBy, Event, Message, Method, Outcome, Reason,
-    Reply, RequestId, Signal, SignalRejection, Task, TaskOutcome, TimerId,
+    Reply, RequestId, Signal, SignalRejection, Task, TaskId, TaskOutcome, TimerId,
 };
 use callring_base::ids::CallId;
 use callring_sip::leg::ALLOW;
 use serde_json::Value;
 
 use super::commands::{
-    Activity, AppResponse, BODY_MAX, Command, Dial, Name, OriginateRequest, Record, StringList,
-    Verb, is_uri, parse_commands,
+    Activity, AppResponse, BODY_MAX, Command, Name, OriginateRequest, Record, Verb, parse_commands,
 };
 use super::delivery::{InFlightEvent, start_delivery};
-use super::events::{AppEvent, StoredEvent, truncate};
+use super::dialing::Dialing;
+use super::events::{AppEvent, StoredEvent};
 use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::media_control::MediaControl;
-use super::party::{Party, Referrer};
+use super::party::Party;
 use super::redial;
 use super::settings::Settings;
 use super::setup::LegSetup;
@@ -31,11 +31,12 @@ use super::state::State;
 use super::streams::{self, OpenStreams};
 use super::task_payloads::{
     CallToCallSignal, DeliveryOutcome, EVENT_TASK, MEDIA_TASK, RECORDING_TASK, RemoteSignal,
-    SEND_SIGNAL, SIGNAL_TASK,
+    SEND_SIGNAL, SIGNAL_TASK, push_task,
 };
 use super::uploads::Uploads;
 use crate::b2bua::Router;
-use crate::common::{Ms, header_uri, is_due, ms, retry_later, unavailable};
+use crate::common::{Ms, is_due, ms, unavailable};
+use crate::dialler::forking::log_push_failure;
 use crate::media::commands::{DELIVER_RECORDING, MediaEvent};
 use crate::media::profile::drops_encryption;
 
@@ -92,7 +93,7 @@ impl EventContext<'_> {
         self.parts().0
     }
 
-    fn legs(&mut self) -> Legs<'_> {
+    pub(super) fn legs(&mut self) -> Legs<'_> {
         self.setup().legs
     }
 
@@ -169,7 +170,7 @@ impl EventContext<'_> {
                 }
                 SIGNAL_TASK => self.state.signals.on_outcome(&outcome, self.now),
                 RECORDING_TASK => self.state.uploads.on_outcome(&outcome, self.now),
-                _ => {}
+                _ => self.on_push_result(id, outcome),
             },
             Event::Timer(_) => self.on_timer(),
             Event::Signal(body) => self.on_signal(&body),
@@ -185,9 +186,23 @@ impl EventContext<'_> {
         }
     }
 
+    fn on_push_result(&mut self, id: TaskId, outcome: TaskOutcome) {
+        let Err(reason) = outcome else {
+            return;
+        };
+        log_push_failure(self.call.id(), &reason);
+        for party in self.state.parties.iter_mut() {
+            let number = id.checked_sub(push_task(party.number));
+            if let Some((dialing, number)) = party.dialing.as_mut().zip(number) {
+                dialing.on_push_failed(number);
+            }
+        }
+    }
+
     /// The application gets no event for a takeover, and the core restarts the tasks.
     fn on_adopted(&mut self) {
         self.legs().on_adopted();
+        self.repeat_lookups();
         if let Some(in_flight) = &mut self.state.events.in_flight {
             in_flight.on_adopted();
         }
@@ -221,53 +236,10 @@ impl EventContext<'_> {
             Method::Options => Reply::new(200),
             Method::Info | Method::Message => self.legs().on_info_or_message(at, request),
             Method::Notify => self.legs().on_notify(at, request),
-            Method::Refer => self.on_refer(at, request),
+            Method::Refer => return self.on_refer(at, id, request),
             _ => Reply::new(405).header("Allow", ALLOW),
         };
         self.call.respond(id, reply);
-    }
-
-    /// Handles a blind transfer by a bridged UA (RFC 3515). Its partner is separated from it, and
-    /// the target is dialled for the partner. If that fails, the two are bridged again.
-    fn on_refer(&mut self, at: usize, refer: &Message) -> Reply {
-        let to = header_uri(refer, "Refer-To");
-        // The UA chooses the target and the operator pays, so `dial_to` must be configured.
-        let is_allowed = !self.settings.dial_to.is_empty() && self.settings.may_dial(to);
-        let is_blind = is_uri(to) && !to.contains('?') && truncate(to) == to;
-        let partner = self.state.parties.partner_of(at);
-        let Some(partner) = partner.filter(|_| is_allowed && is_blind) else {
-            let reason =
-                "a transfer requires a bridged leg, a target that matches dial_to, and no Replaces";
-            self.legs().warn(reason, "REFER declined");
-            return Reply::new(603);
-        };
-        let (referrer, partner) = (self.state.parties[at].number, &self.state.parties[partner]);
-        // A partner that would survive the referrer also survives the target.
-        let is_kept = partner.ext.survives.contains(&referrer);
-        let verb = Verb::Dial(Dial {
-            to: StringList(vec![to.to_owned()]),
-            join: Some(Name(partner.name().to_owned())),
-            keep: StringList(Vec::from_iter(is_kept.then(|| partner.name().to_owned()))),
-            ..Dial::default()
-        });
-        let mut commands = vec![Command { verb, leg: None }];
-        let event = self.state.parties[at].event(&AppEvent::Request {
-            method: "REFER",
-            kind: None,
-            body: to,
-        });
-        if self.state.check(&mut commands).is_err()
-            || !self.state.events.inbox.try_push(InboxEntry::Event(event))
-        {
-            return retry_later();
-        }
-        self.state.parties.unjoin(at);
-        self.execute(commands, None);
-        let (party, cseq) = (self.state.parties[at].number, refer.cseq_number());
-        if let Some(dialled) = self.state.parties.iter_mut().next_back() {
-            dialled.referrer = Some(Referrer { party, cseq });
-        }
-        Reply::new(202)
     }
 
     fn on_signal(&mut self, body: &[u8]) {
@@ -279,6 +251,8 @@ impl EventContext<'_> {
             if !self.state.streams.on_signal(signal) {
                 self.call.reject_signal(SignalRejection::Forbidden);
             }
+        } else if let Ok(signal) = serde_json::from_slice(body) {
+            self.on_lookup_signal(signal);
         } else if let Ok(signal) = serde_json::from_slice::<RemoteSignal>(body) {
             if signal.app != self.settings.name || signal.signal_id.len() > SIGNAL_ID_MAX {
                 return self.call.reject_signal(SignalRejection::Forbidden);
@@ -335,13 +309,12 @@ impl EventContext<'_> {
         let mut legs = self.legs();
         for at in legs.parties.indexes() {
             is_due(&mut legs.parties[at].sdp.pause, now);
-            if let Some(dialing) = &mut legs.parties[at].dialing {
-                dialing.on_timer(&mut legs.call, now);
-            }
+            legs.with_dialing(at, Dialing::on_timer);
             legs.ivr().on_timer(at);
             legs.warn_of_waiting_callee(at);
             legs.complete_requests(at, None, |one| one.until <= now);
         }
+        self.on_referral_timer();
         self.on_delivery_timer();
         let life = &mut self.state.life;
         match is_due(&mut life.until, now) {
@@ -565,7 +538,7 @@ impl EventContext<'_> {
     }
 
     /// Executes commands. Those that name no leg apply to `party`, or else to the oldest party.
-    fn execute(&mut self, commands: Vec<Command>, party: Option<u32>) {
+    pub(super) fn execute(&mut self, commands: Vec<Command>, party: Option<u32>) {
         // A leg that gets `play` in this list is hung up or joined only after the prompt.
         let (mut prompted, mut joining) = (Vec::new(), Vec::new());
         for (index, Command { verb, leg }) in commands.into_iter().enumerate() {
@@ -594,7 +567,10 @@ impl EventContext<'_> {
                 self.state.parties[at].is_leaving = true;
             }
             for at in now {
-                self.legs().hang_up(at);
+                match leg {
+                    Some(_) => self.legs().hang_up_on_command(at),
+                    None => self.legs().hang_up(at),
+                }
             }
         }
         for at in prompted.into_iter().filter(|at| joining.contains(at)) {
@@ -663,7 +639,7 @@ impl EventContext<'_> {
             }
             (Verb::Stream(stream), Some(at)) => streams::start(&mut legs, at, stream),
             (Verb::Request(request), Some(at)) => legs.request(at, request),
-            (Verb::Transfer { to }, Some(at)) => legs.transfer(at, &to),
+            (Verb::Transfer { to, headers }, Some(at)) => legs.transfer(at, &to, headers.0),
             (Verb::Hold {}, Some(at)) => {
                 legs.answer_call(at);
                 legs.parties.unjoin(at);

@@ -4,24 +4,22 @@
 
 use std::time::Duration;
 
-use callring_app::{Binding, Call, Callee, Dial, EndCause, HangupOptions, LegId};
+use callring_app::{
+    Binding, Call, Callee, Dial, EndCause, HangupOptions, Leg, LegId, Reply, Task, TaskId,
+};
 use serde::{Deserialize, Serialize};
 
 use super::commands;
-use super::task_payloads::PUSH_TASK;
-use crate::common::{Ms, best_target, resolve_local};
+use crate::common::{Ms, is_due, ms};
+use crate::dialler::forking::{ForkDialler, ForkDriver, ForkTimer, Forking, ForkingEnd};
+use crate::dialler::{is_better, resolve_local, take_target};
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::line_session::LineSession;
 use crate::media::profile::is_websocket;
 use crate::redial::Redial;
 
 const RING_DEFAULT: Ms = 60_000;
-/// The interval at which a user's bindings are polled. The member that held a query may have
-/// failed.
-const POLL_INTERVAL: Ms = 2_000;
-/// The maximum number of bindings of one user that are dialled.
-const BINDINGS_MAX: usize = 8;
-/// How often a target is redialled because an owner or a connection failed while it was ringing.
+/// How often a server is redialled because the call's owner failed while it was ringing.
 const REDIALS_MAX: u8 = 8;
 
 /// One outgoing INVITE.
@@ -34,7 +32,7 @@ pub(super) struct Fork {
     pub(super) binding: Option<Binding>,
 }
 
-/// The lookup of a registered user's bindings while the user is dialled.
+/// The deadlines while a registered user is dialled. Only earlier releases read the lists.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct BindingLookup {
     /// The devices that were dialled, and those that were sent a push notification.
@@ -44,6 +42,84 @@ struct BindingLookup {
     gone: Vec<u64>,
     poll: Ms,
     until: Ms,
+}
+
+/// The fields of [`Dialing`] that are stored after the original layout of the call's state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct DialingExtension {
+    /// Set while a registered user is dialled.
+    forking: Option<Forking<LineId>>,
+    probe: Option<Ms>,
+    /// Whether `status` is the response of one of the user's phones.
+    has_failure: bool,
+}
+
+/// What a [`Dialing`] needs of its call during one event.
+pub(super) struct DialContext<'c, 'a> {
+    pub(super) call: &'c mut Call<'a, ()>,
+    pub(super) now: Ms,
+    /// The first of the party's task IDs for push notifications.
+    pub(super) push_task: TaskId,
+}
+
+/// Drives [`Forking`] for one party. Each fork is a media line, whose leg is started later.
+struct Driver<'d, 'c, 'a, Lines> {
+    dialing: &'d mut Dialing,
+    cx: &'d mut DialContext<'c, 'a>,
+    /// Issues the lines, if forks can be added.
+    lines: Lines,
+}
+
+impl<Lines> ForkDriver<LineId> for Driver<'_, '_, '_, Lines> {
+    fn leg(&self, fork: LineId) -> Option<&Leg> {
+        let fork = self.dialing.forks.iter().find(|one| one.line == fork)?;
+        self.cx.call.context().legs.leg(fork.leg?)
+    }
+
+    fn cancel(&mut self, fork: LineId, options: HangupOptions) {
+        if let Some(leg) = self.dialing.take_fork(fork).and_then(|one| one.leg) {
+            self.cx.call.at(leg).hang_up_with(options);
+        }
+    }
+
+    fn look_up(&mut self, user: &str) {
+        self.cx.call.look_up_bindings(user);
+    }
+
+    fn push(&mut self, number: TaskId, task: Task) {
+        self.cx.call.run_task(self.cx.push_task + number, task);
+    }
+
+    fn set_timer(&mut self, timer: ForkTimer, after: Duration) {
+        let (at, lookup) = (self.cx.now + ms(after), &mut self.dialing.lookup);
+        match timer {
+            ForkTimer::Probe => self.dialing.ext.probe = Some(at),
+            ForkTimer::Poll => lookup.get_or_insert_default().poll = at,
+            ForkTimer::Ring => lookup.get_or_insert_default().until = at,
+        }
+    }
+
+    fn best_failure(&self) -> Option<u16> {
+        self.dialing.ext.has_failure.then_some(self.dialing.status)
+    }
+
+    fn record_failure(&mut self, failure: Reply) {
+        if is_better(failure.status, self.best_failure()) {
+            (self.dialing.status, self.dialing.ext.has_failure) = (failure.status, true);
+        }
+    }
+}
+
+impl ForkDialler<LineId> for Driver<'_, '_, '_, &mut LineSession> {
+    fn dial(&mut self, binding: &Binding, _: bool) -> LineId {
+        let line = self.lines.new_line();
+        self.dialing.add_fork(line, Some(binding));
+        let lookup = self.dialing.lookup.get_or_insert_default();
+        lookup.called.retain(|one| *one != binding.phone);
+        lookup.called.push(binding.phone);
+        line
+    }
 }
 
 /// The state of a party that is being dialled.
@@ -57,9 +133,11 @@ pub(super) struct Dialing {
     ring_ms: Ms,
     pub(super) forks: Vec<Fork>,
     lookup: Option<BindingLookup>,
-    /// The status code of the last failure.
+    /// The status code with which the current target has failed.
     pub(super) status: u16,
     redials: u8,
+    #[serde(skip)]
+    pub(super) ext: DialingExtension,
 }
 
 /// What is kept of a `dial` command whose party is redialled if its server is lost.
@@ -121,40 +199,83 @@ impl Dialing {
 
     /// Makes the next target the current one. Returns false if none is left.
     pub(super) fn next_target(&mut self, call: &Call<'_, ()>) -> bool {
-        if self.untried.is_empty() {
+        let Some(target) = take_target(call, &mut self.untried) else {
             return false;
-        }
-        let target = self.untried.remove(best_target(call, &self.untried));
+        };
         self.target = resolve_local(call, target);
         (self.status, self.redials) = (480, 0);
         true
     }
 
-    /// Adds a fork for the current target, or looks up its bindings if it is a registered user.
-    pub(super) fn start(&mut self, call: &mut Call<'_, ()>, engine: &mut LineSession, now: Ms) {
-        let Some(callee) = Callee::of(&self.target) else {
-            return self.add_fork(engine.new_line(), None);
-        };
-        call.look_up_bindings(callee.user);
-        self.lookup = Some(BindingLookup {
-            poll: now + POLL_INTERVAL,
-            until: now + self.ring_ms,
-            ..BindingLookup::default()
-        });
+    /// Sets the extension of a decoded state. An earlier release writes none, and has dialled all
+    /// bindings at once.
+    pub(super) fn restore(&mut self, extension: Option<DialingExtension>) {
+        self.ext = extension.unwrap_or_default();
+        let callee = Callee::of(&self.target).filter(|_| self.lookup.is_some());
+        if let Some(callee) = callee.filter(|_| self.ext.forking.is_none()) {
+            let forks = self.forks.iter();
+            let forks = forks.filter_map(|one| Some((one.line, one.binding.as_ref()?)));
+            self.ext.forking = Some(Forking::resume(callee.user, forks));
+        }
     }
 
-    /// Adds the options of the `dial` command to an INVITE.
-    pub(super) fn complete(&self, dial: Dial) -> Dial {
+    /// Adds a fork for the current target, or looks up its bindings if it is a registered user.
+    pub(super) fn start(&mut self, cx: &mut DialContext<'_, '_>, engine: &mut LineSession) {
+        let Some(user) = Callee::of(&self.target).map(|one| one.user.to_owned()) else {
+            return self.add_fork(engine.new_line(), None);
+        };
+        let ring = Duration::from_millis(self.ring_ms);
+        let (dialing, lines) = (&mut *self, ());
+        self.ext.forking = Some(Forking::start(
+            &mut Driver { dialing, cx, lines },
+            &user,
+            ring,
+        ));
+    }
+
+    /// Runs a step of the forking, if a registered user is being dialled.
+    fn step<'c, 'a, Lines>(
+        &mut self,
+        cx: &mut DialContext<'c, 'a>,
+        lines: Lines,
+        step: impl FnOnce(&mut Forking<LineId>, &mut Driver<'_, 'c, 'a, Lines>) -> Option<ForkingEnd>,
+    ) {
+        let Some(mut forking) = self.ext.forking.take() else {
+            return;
+        };
+        let dialing = &mut *self;
+        match step(&mut forking, &mut Driver { dialing, cx, lines }) {
+            Some(_) => (self.lookup, self.ext) = Default::default(),
+            None => self.ext.forking = Some(forking),
+        }
+    }
+
+    /// Returns a fork's INVITE, with the options of the `dial` command and without addresses.
+    pub(super) fn invite(&self, fork: &Fork, server: &str) -> Dial {
+        let is_direct = self.ext.forking.iter().any(|one| one.is_direct(fork.line));
+        let dial = match &fork.binding {
+            Some(binding) if is_direct => Dial::new(&binding.uri, ""),
+            Some(binding) => Dial::to_phone(binding, ""),
+            None => Dial::new(server, ""),
+        };
+        // Waking takes longer than the failover timeout.
+        let sleeps = fork.binding.iter().any(|one| one.wake.is_some());
         Dial {
             headers: self.headers.clone(),
             ring_timeout: Duration::from_millis(self.ring_ms),
-            others: !self.untried.is_empty(),
+            others: !self.untried.is_empty() && !sleeps,
             ..dial
         }
     }
 
     pub(super) fn deadline(&self) -> Option<Ms> {
-        self.lookup.as_ref().map(|one| one.poll.min(one.until))
+        let lookup = self.lookup.as_ref()?;
+        Some(
+            lookup
+                .poll
+                .min(lookup.until)
+                .min(self.ext.probe.unwrap_or(Ms::MAX)),
+        )
     }
 
     fn add_fork(&mut self, line: LineId, binding: Option<&Binding>) {
@@ -168,96 +289,79 @@ impl Dialing {
         });
     }
 
-    /// Dials the reachable bindings. Unreachable ones get a push notification and are waited for.
+    pub(super) fn take_fork(&mut self, line: LineId) -> Option<Fork> {
+        let at = self.forks.iter().position(|fork| fork.line == line)?;
+        Some(self.forks.remove(at))
+    }
+
     pub(super) fn on_bindings(
         &mut self,
-        call: &mut Call<'_, ()>,
+        cx: &mut DialContext<'_, '_>,
         engine: &mut LineSession,
-        (user, is_user): (&str, bool),
+        user: (&str, bool),
         bindings: &[Binding],
     ) {
         let target = self.target.clone();
-        let Some(callee) = Callee::of(&target).filter(|one| one.user == user) else {
-            return;
-        };
-        let Some(mut lookup) = self.lookup.take() else {
-            return;
-        };
-        let mut waits = bindings.is_empty() && !lookup.woken.is_empty();
-        for (task, binding) in (PUSH_TASK..).zip(bindings).take(BINDINGS_MAX) {
-            if !callee.means(binding) || lookup.called.contains(&binding.phone) {
-                continue;
-            }
-            let is_reachable = binding.is_there && !lookup.gone.contains(&binding.id);
-            waits |= !is_reachable;
-            if is_reachable && lookup.called.len() < BINDINGS_MAX {
-                lookup.called.push(binding.phone);
-                self.add_fork(engine.new_line(), Some(binding));
-            } else if let Some(push) = &binding.wake
-                && !lookup.woken.contains(&binding.phone)
-                && lookup.woken.len() < BINDINGS_MAX
-            {
-                lookup.woken.push(binding.phone);
-                call.run_task(task, push.clone());
-            }
-        }
-        if bindings.is_empty() && !is_user {
-            self.status = 404;
-        }
-        self.lookup = (waits || !self.forks.is_empty()).then_some(lookup);
+        self.step(cx, engine, |one, driver| {
+            one.on_bindings(driver, &target, user, bindings)
+        });
     }
 
-    pub(super) fn on_timer(&mut self, call: &mut Call<'_, ()>, now: Ms) {
-        match (&mut self.lookup, Callee::of(&self.target)) {
-            (Some(lookup), _) if lookup.until <= now => {
-                self.status = if self.forks.is_empty() { 480 } else { 408 };
-                self.cancel(call, &HangupOptions::default());
-            }
-            (Some(lookup), Some(callee)) if lookup.poll <= now => {
-                lookup.poll = now + POLL_INTERVAL;
-                call.look_up_bindings(callee.user);
-            }
-            _ => {}
+    pub(super) fn on_timer(&mut self, cx: &mut DialContext<'_, '_>) {
+        let timer = match &self.lookup {
+            Some(lookup) if lookup.until <= cx.now => ForkTimer::Ring,
+            Some(lookup) if lookup.poll <= cx.now => ForkTimer::Poll,
+            _ if is_due(&mut self.ext.probe, cx.now) => ForkTimer::Probe,
+            _ => return,
+        };
+        self.step(cx, (), |forking, driver| forking.on_timer(driver, timer));
+    }
+
+    pub(super) fn on_push_failed(&mut self, number: TaskId) {
+        if let Some(forking) = &mut self.ext.forking {
+            forking.on_push_failed(number);
         }
     }
 
     pub(super) fn cancel(&mut self, call: &mut Call<'_, ()>, options: &HangupOptions) {
-        self.lookup = None;
+        (self.lookup, self.ext) = Default::default();
         for leg in self.forks.drain(..).filter_map(|fork| fork.leg) {
             call.at(leg).hang_up_with(options.clone());
         }
     }
 
-    pub(super) fn on_fork_failed(&mut self, line: LineId, status: u16) {
-        if let Some(at) = self.forks.iter().position(|fork| fork.line == line) {
-            self.forks.remove(at);
-            self.status = status;
-            self.lookup.take_if(|_| self.forks.is_empty());
+    /// Handles a fork that was rejected or, without a `status`, has timed out.
+    pub(super) fn on_fork_failed(
+        &mut self,
+        cx: &mut DialContext<'_, '_>,
+        line: LineId,
+        status: Option<u16>,
+    ) {
+        if self.take_fork(line).is_some() && self.ext.forking.is_none() {
+            self.status = status.unwrap_or(408);
         }
+        self.step(cx, (), |one, driver| {
+            one.on_failed(driver, line, status.map(Reply::new))
+        });
     }
 
     /// Handles a fork that ended without a final response.
     pub(super) fn on_fork_ended(
         &mut self,
-        fork: Fork,
-        cause: EndCause,
+        cx: &mut DialContext<'_, '_>,
+        (line, cause): (LineId, EndCause),
         engine: &mut LineSession,
-        now: Ms,
     ) {
-        let is_lost = cause == EndCause::Lost;
-        self.redials = self.redials.saturating_add(1);
-        match (&mut self.lookup, fork.binding) {
-            _ if self.redials > REDIALS_MAX => {}
-            // Redial the device over its current or next flow.
-            (Some(lookup), Some(binding)) => {
-                lookup.called.retain(|one| *one != binding.phone);
-                lookup.gone.extend((!is_lost).then_some(binding.id));
-                lookup.poll = now;
-                return self.forks.retain(|one| one.line != fork.line);
-            }
-            _ if is_lost => self.add_fork(engine.new_line(), None),
-            _ => {}
+        self.take_fork(line);
+        if self.ext.forking.is_some() {
+            return self.step(cx, (), |forking, driver| {
+                forking.on_ended(driver, line, cause);
+                None
+            });
         }
-        self.on_fork_failed(fork.line, 503); // RFC 3261 8.1.3.1
+        (self.status, self.redials) = (503, self.redials.saturating_add(1)); // RFC 3261 8.1.3.1
+        if cause == EndCause::Lost && self.redials <= REDIALS_MAX {
+            self.add_fork(engine.new_line(), None);
+        }
     }
 }

@@ -10,6 +10,8 @@ use callring_base::extension::last_section;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_bytes::ByteBuf;
 
+use super::caller_identity::CallerIdentity;
+use super::dialing::DialingExtension;
 use super::party::PartyExtension;
 use super::state::State;
 use super::streams::OpenStreams;
@@ -32,12 +34,24 @@ struct StateExtension {
     open_recording: Option<OpenRecording>,
     #[serde(skip_serializing_if = "is_default")]
     streams: OpenStreams,
+    /// By party number.
+    #[serde(skip_serializing_if = "is_default")]
+    dialing: BTreeMap<u32, DialingExtension>,
+    #[serde(skip_serializing_if = "is_default")]
+    identity: CallerIdentity,
 }
 
 impl StateExtension {
     fn of(state: &State) -> Self {
         let parties = state.parties.iter().filter(|one| !is_default(&one.ext));
+        let dialing = state.parties.iter().filter_map(|party| {
+            let dialing = party.dialing.as_ref().filter(|one| !is_default(&one.ext))?;
+            Some((party.number, dialing.ext.clone()))
+        });
+        let origin = state.origin.as_ref();
         Self {
+            dialing: dialing.collect(),
+            identity: origin.map(|one| one.identity.clone()).unwrap_or_default(),
             parties: parties.map(|one| (one.number, one.ext.clone())).collect(),
             recording: state.recording.as_ref().map(|one| one.ext.clone()),
             open_recording: state.open_recording.clone(),
@@ -61,6 +75,12 @@ impl StateExtension {
     fn apply(mut self, state: &mut State) {
         for party in state.parties.iter_mut() {
             party.ext = self.parties.remove(&party.number).unwrap_or_default();
+            if let Some(dialing) = &mut party.dialing {
+                dialing.restore(self.dialing.remove(&party.number));
+            }
+        }
+        if let Some(origin) = &mut state.origin {
+            origin.identity = self.identity;
         }
         if let Some(recording) = &mut state.recording {
             recording.ext = self.recording.unwrap_or_default();

@@ -17,6 +17,7 @@ use serde_json::Value;
 
 use super::commands::{BODY_MAX, Request};
 use super::delivery::EventQueue;
+use super::dialing::{DialContext, Dialing};
 use super::events::{AppEvent, Cdr, truncate};
 use super::inbox::InboxEntry;
 use super::ivr::Ivr;
@@ -24,7 +25,9 @@ use super::negotiation::Negotiation;
 use super::party::{Counter, Parties, Party, PartyStage, PendingRequest, Referrer, UnsentRequest};
 use super::settings::Settings;
 use super::streams;
-use crate::common::{Ms, in_dialog_request, retry_later};
+use super::task_payloads::push_task;
+use crate::common::{Fields, Ms, in_dialog_request, retry_later};
+use crate::media::commands::LineId;
 use crate::media::ivr::Recording;
 use crate::media::payload_types::renumbered_offer;
 use crate::media::sdp::{SDP, answer_for};
@@ -173,8 +176,8 @@ impl<'a> Legs<'a> {
         self.send(at, (method, request.headers.0, body), true);
     }
 
-    pub(super) fn transfer(&mut self, at: usize, to: &str) {
-        let headers = vec![("Refer-To".to_owned(), format!("<{to}>"))];
+    pub(super) fn transfer(&mut self, at: usize, to: &str, mut headers: Fields) {
+        headers.push(("Refer-To".to_owned(), format!("<{to}>")));
         let is_allowed = self.settings.may_dial(to);
         self.send(at, (Method::Refer, headers, None), is_allowed);
     }
@@ -266,6 +269,41 @@ impl<'a> Legs<'a> {
         self.end_party(at, "hangup");
     }
 
+    /// Runs `action` if the party is being dialled.
+    pub(super) fn with_dialing(
+        &mut self,
+        at: usize,
+        action: impl FnOnce(&mut Dialing, &mut DialContext<'_, '_>),
+    ) {
+        let party = &mut self.parties[at];
+        let mut cx = DialContext {
+            call: &mut self.call,
+            now: self.now,
+            push_task: push_task(party.number),
+        };
+        if let Some(dialing) = &mut party.dialing {
+            action(dialing, &mut cx);
+        }
+    }
+
+    /// Handles a fork that was rejected or, without a `status`, has timed out.
+    pub(super) fn on_fork_failed(&mut self, line: LineId, status: Option<u16>) {
+        if let Some((at, _)) = self.parties.find_fork(|fork| fork.line == line) {
+            self.with_dialing(at, |dialing, cx| dialing.on_fork_failed(cx, line, status));
+        }
+    }
+
+    /// Hangs up a party on the application's command. If it still rings, and a party that rang with
+    /// it has answered, its CANCEL has the Reason that suppresses a missed call (RFC 3326).
+    pub(super) fn hang_up_on_command(&mut self, at: usize) {
+        let began = Some(self.parties[at].cdr.began_ms);
+        let mut dialled = self.parties.iter().filter(|one| !one.cdr.incoming);
+        if dialled.any(|one| one.is_up() && one.cdr.answered_ms > began) {
+            self.cancel_forks(at, &HangupOptions::elsewhere());
+        }
+        self.hang_up(at);
+    }
+
     pub(super) fn cancel_forks(&mut self, at: usize, options: &HangupOptions) {
         if let Some(dialing) = &mut self.parties[at].dialing {
             dialing.cancel(&mut self.call, options);
@@ -288,7 +326,7 @@ impl<'a> Legs<'a> {
         let party = &mut self.parties[at];
         (party.stage, party.leg, party.playing) = (PartyStage::Gone, None, None);
         (party.sdp, party.dialing) = (Negotiation::default(), None);
-        party.ext.early_answer = None;
+        (party.ext.early_answer, party.ext.referral) = (None, None);
         if let Some(mut redial) = party.ext.redial.take() {
             redial
                 .schedule
@@ -350,9 +388,13 @@ impl<'a> Legs<'a> {
             if self.parties[at].two_way_stream().is_some() {
                 streams::end(self, at, "joined", None);
             }
-            let partner = self.parties[partner].number;
+            // Hold music continues while the partner gets a prompt.
+            let (number, waits) = (
+                self.parties[partner].number,
+                self.parties[partner].is_prompted(),
+            );
             let party = &mut self.parties[at];
-            (party.partner, party.is_held) = (Some(partner), false);
+            (party.partner, party.is_held) = (Some(number), party.is_held && waits);
             party.sdp.mark_stale();
         }
     }
@@ -475,6 +517,9 @@ impl<'a> Legs<'a> {
                     .take()
                     .filter(|_| !leg.has_labelled_request(one.mark));
                 one.unsent = one.unsent.take().or(lost);
+            }
+            if let Some(referral) = party.ext.referral {
+                self.call.at(id).keep(referral.id);
             }
             if let Some(request) = party.sdp.request {
                 self.call.at(id).keep(request);

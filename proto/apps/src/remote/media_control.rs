@@ -3,18 +3,19 @@
 
 use std::collections::BTreeSet;
 
-use callring_app::{EndedBy, Reason, Reply, RequestId, TaskOutcome};
+use callring_app::{EndedBy, Leg, Reason, Reply, RequestId, TaskOutcome};
 
 use super::legs::Legs;
 use super::party::{Party, PartyStage};
 use super::streams::OpenStreams;
 use super::task_payloads::MEDIA_TASK;
 use super::uploads::Uploads;
-use crate::common::unavailable;
+use crate::common::{is_ipv6_target, unavailable};
 use crate::media::commands::{LineId, MediaProfile, MediaStep, RINGING, StepResult};
 use crate::media::ivr::{DIGIT_PAUSE, DIGIT_PERIOD, DIGIT_TONE_MS, Playback, SilencePoll};
 use crate::media::line_session::{Joins, LineSession, NextStep, StepPurpose, upkeep};
 use crate::media::profile::profile_of;
+use crate::media::sdp::is_ipv6;
 
 /// Connects the call's legs to its session on a media engine.
 pub(super) struct MediaControl<'a> {
@@ -66,9 +67,28 @@ impl MediaControl<'_> {
         if matches!(next, Some((MediaStep::Record(_), _))) {
             self.uploads.on_part_starting(&mut self.legs);
         }
-        if let Some(task) = self.engine.start(self.legs.settings.name, next, before) {
+        let (app, to_ipv6) = (self.legs.settings.name, self.is_for_ipv6(&next));
+        if let Some(task) = self.engine.start(app, next, before, to_ipv6) {
             self.legs.call.run_task(MEDIA_TASK, task);
         }
+    }
+
+    /// Returns whether the step creates an offer for a UA that is reached over IPv6.
+    fn is_for_ipv6(&self, next: &NextStep) -> bool {
+        let Some((MediaStep::Offer(line, _), _)) = next else {
+            return false;
+        };
+        let parties = &*self.legs.parties;
+        if let Some((at, fork)) = parties.find_fork(|fork| fork.line == *line) {
+            let way = fork.binding.as_ref().map(|one| &one.flow);
+            let target = parties[at].dialing.as_ref().map_or("", |one| &one.target);
+            return is_ipv6_target(way, target) == Some(true);
+        }
+        let leg = parties.on_line(*line).and_then(|at| self.legs.leg(at));
+        leg.map(Leg::dialog).is_some_and(|dialog| {
+            let signalling = || is_ipv6_target(Some(&dialog.flow), "");
+            is_ipv6(&dialog.session.remote).or_else(signalling) == Some(true)
+        })
     }
 
     fn wanted_lines(&self) -> BTreeSet<LineId> {
@@ -283,7 +303,7 @@ impl MediaControl<'_> {
                 self.on_described(at, id, result);
             }
             (StepPurpose::Ring(line), StepResult::Described(sdp)) => return Some((line, sdp)),
-            (StepPurpose::Ring(line), _) => legs.parties.on_fork_failed(line, 503),
+            (StepPurpose::Ring(line), _) => legs.on_fork_failed(line, Some(503)),
             (StepPurpose::Reoffer(line), StepResult::Described(sdp)) => {
                 let at = legs.parties.on_line(line)?;
                 legs.parties[at].sdp.reoffer(sdp);
@@ -341,7 +361,7 @@ impl MediaControl<'_> {
             legs.reply_to_offer(at, unavailable());
             let unsent = legs.parties[at].forks().filter(|fork| fork.leg.is_none());
             for line in unsent.map(|fork| fork.line).collect::<Vec<_>>() {
-                legs.parties.on_fork_failed(line, 503);
+                legs.on_fork_failed(line, Some(503));
             }
             if legs.parties[at].is_leaving {
                 legs.hang_up(at);
@@ -362,7 +382,10 @@ impl MediaControl<'_> {
         }
         let bound = legs.parties.bound_to(at);
         let bound = || bound.iter().map(|at| &legs.parties[*at]);
-        let is_audible = |one: &Party| one.is_up() && !one.sdp.holds || one.has_early_media();
+        let is_audible = |one: &Party| {
+            let is_briefed = party.is_held && one.is_prompted();
+            one.is_up() && !one.sdp.holds && !is_briefed || one.has_early_media()
+        };
         let has_audio = party.is_up() || party.ext.early_answer.is_some();
         if !legs.settings.media || !has_audio || bound().any(is_audible) {
             return None;
@@ -384,6 +407,13 @@ impl MediaControl<'_> {
             if !legs.settings.media && party.is_media_ready() && party.is_prompted() {
                 legs.warn(reason, "cannot play a prompt");
                 legs.ivr().fail_playing(at, reason);
+            }
+            let partner = legs
+                .parties
+                .partner_of(at)
+                .filter(|_| legs.parties[at].is_up());
+            if partner.is_some_and(|one| !legs.parties[one].is_prompted()) {
+                legs.parties[at].is_held = false;
             }
             let party = &mut legs.parties[at];
             let is_audible = party.is_media_ready() && !party.sdp.holds;

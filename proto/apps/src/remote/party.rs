@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut, Range};
 
-use callring_app::{LegId, Method};
+use callring_app::{LegId, Method, RequestId};
 use serde::{Deserialize, Serialize};
 
 use super::dialing::{Dialing, Fork, PartyRedial};
@@ -13,12 +13,13 @@ use super::extension::is_default;
 use super::inbox::{Inbox, InboxEntry};
 use super::negotiation::Negotiation;
 use super::streams::Stream;
+use crate::b2bua::dialog_id::DialogLocation;
 use crate::common::{Body, Fields, Ms};
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::ivr::{DigitCollector, Playback};
 
 /// How many leg names are remembered after the legs have ended.
-const NAMES_MAX: usize = 32;
+const NAMES_MAX: usize = 64;
 /// The end cause of a dialled leg that was never answered.
 pub(super) const FAILED: &str = "failed";
 
@@ -65,6 +66,14 @@ pub(super) struct PendingRequest {
 pub(super) struct Referrer {
     pub(super) party: u32,
     pub(super) cseq: u32,
+}
+
+/// A REFER whose Replaces is being looked up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PendingReferral {
+    pub(super) id: RequestId,
+    pub(super) mark: u32,
+    pub(super) until: Ms,
 }
 
 /// A named leg of a webhook application's call.
@@ -128,6 +137,12 @@ pub(super) struct PartyExtension {
     pub(super) redial: Option<PartyRedial>,
     #[serde(skip_serializing_if = "is_default")]
     pub(super) stream: Option<Stream>,
+    /// The dialog that it is dialled to replace, in an attended transfer.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) replaces: Option<DialogLocation>,
+    /// Its REFER that waits for the lookup of a dialog.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) referral: Option<PendingReferral>,
 }
 
 impl Party {
@@ -197,6 +212,7 @@ impl Party {
             self.sdp.pause,
             self.hidden_until,
             self.ext.wait_warning_at,
+            self.ext.referral.map(|one| one.until),
             self.playing.as_ref().and_then(|one| one.until),
             self.collecting.as_ref().and_then(|one| one.until),
         ];
@@ -329,11 +345,5 @@ impl Parties {
     pub(super) fn find_fork(&self, matches: impl Fn(&&Fork) -> bool) -> Option<(usize, Fork)> {
         let find = |at| Some((at, self[at].forks().find(&matches)?.clone()));
         self.indexes().find_map(find)
-    }
-
-    pub(super) fn on_fork_failed(&mut self, line: LineId, status: u16) {
-        for dialing in self.iter_mut().filter_map(|one| one.dialing.as_mut()) {
-            dialing.on_fork_failed(line, status);
-        }
     }
 }

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use callring_app::{
-    Binding, Callee, Dial, EndCause, HangupOptions, Message, RedialStage, Reply, RequestId,
+    Binding, Callee, Dial, EndCause, HangupOptions, LegId, Message, RedialStage, Reply, RequestId,
 };
 use serde::{Deserialize, Serialize};
 
+use super::caller_identity::CallerIdentity;
 use super::commands::{self, is_uri};
 use super::dialing::{Dialing, PartyRedial};
 use super::display_name::{display_name, with_display_name};
@@ -51,6 +52,8 @@ pub(super) struct CallOrigin {
     /// The URI that the caller dialled. It is our From when we call back.
     called: String,
     hops: u8,
+    #[serde(skip)]
+    pub(super) identity: CallerIdentity,
 }
 
 impl CallOrigin {
@@ -101,8 +104,10 @@ impl LegSetup<'_> {
             },
             ..Party::default()
         });
+        let caller = identity::Party::from_request(self.router, invite, source);
         let origin = self.origin.insert(CallOrigin {
-            caller: identity::Party::from_request(self.router, invite, source),
+            caller,
+            identity: CallerIdentity::of(invite, caller, source.user),
             called: to.to_owned(),
             hops: invite.max_forwards().unwrap_or(70).saturating_sub(1),
         });
@@ -182,13 +187,13 @@ impl LegSetup<'_> {
             return legs.end_party(at, FAILED);
         }
         party.cdr.to = truncate(&dialing.target).to_owned();
-        let may_dial = legs.settings.may_dial(&dialing.target);
+        let may_dial = party.ext.replaces.is_some() || legs.settings.may_dial(&dialing.target);
         // This lets a callback to the caller's From URI reach a registered user as well.
         if let Some(user) = self.router.user_at(&dialing.target) {
             dialing.target = format!("registered:{user}");
         }
         if may_dial {
-            dialing.start(&mut legs.call, self.engine, legs.now);
+            legs.with_dialing(at, |dialing, cx| dialing.start(cx, self.engine));
         } else {
             dialing.status = 403;
             let reason = format!("{} matches no pattern of dial_to", party.cdr.to);
@@ -197,10 +202,29 @@ impl LegSetup<'_> {
     }
 
     pub(super) fn on_bindings(&mut self, user: (&str, bool), bindings: &[Binding]) {
-        let parties = self.legs.parties.iter_mut();
-        for dialing in parties.filter_map(|one| one.dialing.as_mut()) {
-            dialing.on_bindings(&mut self.legs.call, self.engine, user, bindings);
+        for at in self.legs.parties.indexes() {
+            let legs = &mut self.legs;
+            legs.with_dialing(at, |one, cx| {
+                one.on_bindings(cx, self.engine, user, bindings);
+            });
         }
+    }
+
+    /// Returns the trust level of the first hop towards the party's current target.
+    fn trust_of(&self, at: usize, dialing: &Dialing) -> Trust {
+        let dialog = self.legs.parties[at].ext.replaces.as_ref();
+        let route = dialog.and_then(|dialog| dialog.routes.first());
+        Trust::of_target(
+            self.router,
+            route.map_or(&dialing.target, |one| uri_of(one)),
+        )
+    }
+
+    /// Returns the caller's leg, if the party is dialled for it.
+    fn caller_of(&self, at: usize) -> Option<LegId> {
+        let parties = &*self.legs.parties;
+        let partner = &parties[parties.partner_of(at)?];
+        partner.leg.filter(|_| partner.cdr.incoming)
     }
 
     /// Returns From and To. A party dialled for the caller sees the caller's identity, unless it is
@@ -210,14 +234,12 @@ impl LegSetup<'_> {
             Some(callee) => callring_sip::uri::user_address(callee.user),
             None => format!("<{uri}>"),
         };
-        let parties = &*self.legs.parties;
-        let partner = parties.partner_of(at).map(|at| &parties[at]);
-        let caller = partner.and_then(|one| one.leg.filter(|_| one.cdr.incoming));
-        let from = match (&dialing.from, &*self.origin, caller) {
+        let trust = self.trust_of(at, dialing);
+        let from = match (&dialing.from, &*self.origin, self.caller_of(at)) {
             (Some(from), ..) => format!("<{from}>"),
             (None, Some(origin), Some(caller)) => {
                 let dialog = self.legs.call.at(caller).dialog();
-                let filter = origin.filter_towards(Trust::of_target(self.router, &dialing.target));
+                let filter = origin.filter_towards(trust);
                 let addresses = [dialog.remote_uri.clone(), to];
                 return filter.addresses(addresses, uri, &dialog.flow.advertise);
             }
@@ -235,25 +257,40 @@ impl LegSetup<'_> {
         let Some(mut dialing) = self.legs.parties[at].dialing.take() else {
             return;
         };
-        let dial = match &fork.binding {
-            Some(binding) => Dial::to_phone(binding, ""),
-            None => Dial::new(peers::split(&dialing.target).0, ""),
-        };
+        let dial = dialing.invite(&fork, peers::split(&dialing.target).0);
         let [from, to] = self.addresses(at, &dialing, &dial.target);
         let peer = self.router.peer_of(&dialing.target);
-        let party = &mut self.legs.parties[at];
-        let from = match &party.ext.from_name {
-            Some(name) => with_display_name(&from, name),
-            None => from,
-        };
-        party.cdr.from = truncate(uri_of(&from)).to_owned();
-        party.cdr.peer = peer.map(str::to_owned);
-        let mut dial = dialing.complete(Dial {
-            from,
+        let mut dial = Dial {
+            from: match &self.legs.parties[at].ext.from_name {
+                Some(name) => with_display_name(&from, name),
+                None => from,
+            },
             to,
             max_forwards: self.origin.as_ref().map_or(70, |origin| origin.hops),
             ..dial.offer(offer)
-        });
+        };
+        if let Some(origin) = &*self.origin {
+            let presents_caller = match &dialing.from {
+                Some(from) => origin.identity.withholds(from),
+                None => self.caller_of(at).is_some(),
+            };
+            if presents_caller {
+                let trust = self.trust_of(at, &dialing);
+                let filter = origin.filter_towards(trust);
+                origin.identity.complete(&mut dial, filter, trust);
+            }
+        }
+        let party = &mut self.legs.parties[at];
+        party.cdr.from = truncate(uri_of(&dial.from)).to_owned();
+        party.cdr.peer = peer.map(str::to_owned);
+        if let Some(dialog) = party
+            .ext
+            .replaces
+            .as_ref()
+            .filter(|one| !one.routes.is_empty())
+        {
+            dial.routes.clone_from(&dialog.routes);
+        }
         let (call, redial) = (&mut self.legs.call, party.ext.redial.as_ref());
         if let Some(redial) = redial {
             redial.schedule.complete(call, &mut dial);
@@ -267,7 +304,7 @@ impl LegSetup<'_> {
         }
         party.dialing = Some(dialing);
         if leg.is_none() {
-            self.legs.parties.on_fork_failed(line, 503); // The peer is down or at its limit.
+            self.legs.on_fork_failed(line, Some(503)); // The peer is down or at its limit.
         }
     }
 
@@ -294,18 +331,22 @@ impl LegSetup<'_> {
         let Some((at, fork)) = legs.parties.find_fork(|fork| fork.leg == leg) else {
             return;
         };
-        let status = response.and_then(Message::status).unwrap_or(408);
-        legs.parties.on_fork_failed(fork.line, status);
-        if status >= 300 {
-            return;
-        }
+        let status = response.and_then(Message::status);
+        let Some(status) = status.filter(|status| *status < 300) else {
+            return legs.on_fork_failed(fork.line, status);
+        };
+        legs.with_dialing(at, |dialing, _| drop(dialing.take_fork(fork.line)));
         legs.cancel_forks(at, &HangupOptions::elsewhere());
         let (dialog, partner) = (legs.call.dialog(), legs.parties.partner_of(at));
         let party = &mut legs.parties[at];
         (party.stage, party.leg) = (PartyStage::Up, Some(legs.call.leg()));
         (party.line, party.profile) = (fork.line, fork.profile);
         (party.dialing, party.partner) = (None, None);
-        (party.ext.from_name, party.ext.early_media) = (None, false);
+        (
+            party.ext.from_name,
+            party.ext.early_media,
+            party.ext.replaces,
+        ) = (None, false, None);
         (party.cdr.status, party.cdr.answered_ms) = (status, Some(legs.now));
         party.cdr.call_id = Some(dialog.call_id.clone());
         let to = &party.cdr.to.clone();
@@ -343,10 +384,10 @@ impl LegSetup<'_> {
     pub(super) fn on_fork_ended(&mut self, cause: EndCause) {
         let leg = Some(self.legs.call.leg());
         if let Some((at, fork)) = self.legs.parties.find_fork(|fork| fork.leg == leg)
-            && let Some(dialing) = &mut self.legs.parties[at].dialing
             && cause != EndCause::Elsewhere
         {
-            dialing.on_fork_ended(fork, cause, self.engine, self.legs.now);
+            let (legs, ended) = (&mut self.legs, (fork.line, cause));
+            legs.with_dialing(at, |one, cx| one.on_fork_ended(cx, ended, self.engine));
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::media::ivr::Recording;
 use crate::media::line_session::LineSession;
 
 /// The maximum number of legs and timers that a call may have at once.
-const LEGS_MAX: usize = 8;
+const LEGS_MAX: usize = 33;
 const TIMERS_MAX: usize = 32;
 
 /// `callee`, or the first of `callee2`, `callee3` and so on that is not taken.

@@ -5,6 +5,8 @@ use callring_app::TaskId;
 use callring_base::ids::CallId;
 use serde::{Deserialize, Serialize};
 
+use crate::dialler::forking::FORKS_MAX;
+
 /// The call's task IDs. One task of each kind runs at a time. IDs from `PUSH_TASK` up send push
 /// notifications.
 pub(super) const EVENT_TASK: TaskId = 1;
@@ -12,6 +14,11 @@ pub(super) const MEDIA_TASK: TaskId = 2;
 pub(super) const SIGNAL_TASK: TaskId = 3;
 pub(super) const RECORDING_TASK: TaskId = 4;
 pub(super) const PUSH_TASK: TaskId = 5;
+
+/// Returns the first of the task IDs for the push notifications of the party with this number.
+pub(super) fn push_task(party: u32) -> TaskId {
+    PUSH_TASK + TaskId::try_from(party as usize % 2_048 * FORKS_MAX).unwrap_or_default()
+}
 
 /// The task that sends an [`EventDelivery`] and returns a [`DeliveryResult`], both in postcard.
 pub const DELIVER_EVENT: &str = "app-ask";

@@ -2,8 +2,12 @@
 //! targets are tried in order. They run one shard without sockets and play both UAs.
 
 mod credentials;
+mod delayed_offer;
 mod early;
+mod endpoint;
 mod events;
+mod executed_transfers;
+mod failover;
 mod identity;
 mod interop;
 mod peers;

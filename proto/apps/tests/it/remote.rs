@@ -4,6 +4,7 @@
 mod cdr;
 mod clients;
 mod dial_options;
+mod dialler;
 mod fixture;
 mod legs;
 mod media;

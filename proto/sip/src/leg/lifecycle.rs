@@ -161,12 +161,13 @@ impl ActiveState {
             && !self.teardown.is_wanted()
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
+    /// A PRACK is not due while it `awaits_answer`.
+    pub(super) fn next_deadline(&self, awaits_answer: bool) -> Option<Instant> {
         let refresh = self.refresher.next_deadline(self.teardown.is_wanted());
         let all = [
             self.unacked.next_deadline(),
             refresh,
-            self.pracks.next_deadline(),
+            self.pracks.next_deadline().filter(|_| !awaits_answer),
         ];
         all.into_iter().fold(None, earliest)
     }

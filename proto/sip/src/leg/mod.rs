@@ -306,7 +306,7 @@ impl Leg {
             self.servers.next_deadline(),
             self.clients.next_deadline(),
             self.provisionals.next_deadline(),
-            up.and_then(ActiveState::next_deadline),
+            up.and_then(|up| up.next_deadline(self.answer.is_awaited())),
             up.and(self.origin.notifier()).and_then(Notifier::deadline),
             dialing.and_then(|one| one.next_deadline(&self.clients)),
             self.subscriptions.next_deadline(),
@@ -901,7 +901,8 @@ impl Leg {
     /// Whether a PRACK of ours is due.
     #[must_use]
     pub fn owes_prack(&self, now: Instant) -> bool {
-        self.lifecycle.up().is_some_and(|up| up.pracks.is_due(now))
+        let is_due = |up: &ActiveState| up.pracks.is_due(now);
+        !self.answer.is_awaited() && self.lifecycle.up().is_some_and(is_due)
     }
 
     /// Postpones the owed PRACKs.
@@ -926,15 +927,16 @@ impl Leg {
         self.answer.set(sdp, &mut self.out);
     }
 
-    /// Delays the ACK for the 2xx just received until the application answers its offer. Has no
-    /// effect once the leg has ended.
+    /// Delays the ACK or PRACK for the response just received until the application answers its
+    /// offer. Has no effect once the leg has ended.
     pub fn await_answer(&mut self) {
-        if self.lifecycle.up().is_some() && self.owes_ack() {
+        let up = self.lifecycle.up();
+        if up.is_some_and(|up| self.owes_ack() || !up.pracks.is_empty()) {
             self.answer.wait(&mut self.out);
         }
     }
 
-    /// Whether our ACK is waiting for the application's SDP answer.
+    /// Whether our ACK or PRACK is waiting for the application's SDP answer.
     #[must_use]
     pub fn awaits_answer(&self) -> bool {
         self.answer.is_awaited()

@@ -104,6 +104,29 @@ impl ServerTransactions {
         self.list.len()
     }
 
+    /// Gives the key of an ACK or CANCEL the sent-by of the INVITE with its branch and CSeq. A UA
+    /// behind NAT may write the public address there that it has learnt from our response.
+    pub(super) fn adopt_sent_by(&self, key: &mut TransactionKey, cseq: u32) {
+        let TransactionKey::Rfc3261 {
+            branch, sent_by, ..
+        } = key
+        else {
+            return;
+        };
+        for one in self.list.iter().filter(|one| one.cseq == cseq) {
+            if let TransactionKey::Rfc3261 {
+                branch: known,
+                sent_by: original,
+                method: Method::Invite,
+            } = &one.key
+                && known == branch
+                && original != sent_by
+            {
+                sent_by.clone_from(original);
+            }
+        }
+    }
+
     fn find(&self, key: &TransactionKey) -> Option<&ServerTx> {
         self.list.iter().find(|one| one.key == *key)
     }

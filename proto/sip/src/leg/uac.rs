@@ -179,13 +179,18 @@ impl RequestWriter<'_> {
             builder = builder.contact(dialog.contact.as_str());
         }
         if is_session_refresh(&method) {
-            // An offer in a reliable 1xx needs an answer in the PRACK (RFC 3262 5), but an
-            // offerless caller has none before the 200.
+            // An offer in a reliable 1xx needs an answer in the PRACK (RFC 3262 5), so without SDP
+            // only the application can list 100rel.
             let offerless = purpose == RequestPurpose::Dial && body.is_none();
-            let supported = if offerless { "timer" } else { SUPPORTED_VALUE };
-            builder = builder
-                .header("Allow", ALLOW)
-                .header("Supported", supported);
+            let lists_both = |(name, value): &(String, String)| {
+                name == "Supported" && value.contains("100rel") && value.contains("timer")
+            };
+            builder = builder.header("Allow", ALLOW);
+            if !offerless {
+                builder = builder.header("Supported", SUPPORTED_VALUE);
+            } else if !headers.iter().any(lists_both) {
+                builder = builder.header("Supported", "timer");
+            }
         }
         builder = builder.headers(headers.iter().chain(credentials.iter().flatten()));
         if let Some((kind, body)) = body {

@@ -47,7 +47,15 @@ pub(super) struct Handled {
 
 impl RequestHandler<'_> {
     pub(super) fn handle(mut self, request: Message) -> Handled {
-        let key = server_key(&request);
+        let mut key = server_key(&request);
+        if matches!(request.method(), Method::Ack | Method::Cancel)
+            && self.flow.remote == self.uas.dialog.flow.remote
+            && request.call_id() == self.uas.dialog.call_id
+        {
+            self.uas
+                .servers
+                .adopt_sent_by(&mut key, request.cseq_number());
+        }
         let ended = self.uas.lifecycle.end_cause();
         let mut handled = Handled::default();
         match request.method() {
@@ -262,6 +270,11 @@ impl RequestHandler<'_> {
         uas.dialog.on_request(&request, self.flow);
         uas.out.mark_changed();
         let answered = uas.negotiation.on_their_ack(rack.cseq.number);
+        if answered && has_sdp(&request) {
+            uas.dialog.take_remote_session(&request);
+            let message = request.clone();
+            uas.out.report(Event::Redescribed { message });
+        }
         if answered || !has_sdp(&request) {
             self.auto_respond(request, &Reply::new(200));
         } else if uas.negotiation.admits() == OfferAdmission::Take {

@@ -192,6 +192,8 @@ impl CallRunner<'_> {
                     cdr.route = Some(bounded(&name));
                 }
             }
+            Command::ContinueCall => call.accounting.continue_on(id),
+            Command::Transfer(one) => call.accounting.on_transfer(*one, now.since(call.started)),
             Command::InvalidResponse(error) => {
                 self.cx
                     .trace_step(self.key, Step::InvalidResponse { error });

@@ -81,10 +81,11 @@ impl CallRunner<'_> {
         if std::mem::replace(&mut state.submitted, true) {
             return None;
         }
+        let transfers = call.accounting.transfers.clone().unwrap_or_default();
         let cdr = Cdr {
             id: self.key.to_string(),
             incoming: state.incoming.clone(),
-            outgoing: state.outgoing().cloned(),
+            outgoing: transfers.original.or_else(|| state.outgoing().cloned()),
             lost_legs: call.accounting.lost_legs.clone(),
             user: call.user.as_deref().map(|(_, user)| user.clone()),
             route: state.route.clone(),
@@ -99,6 +100,7 @@ impl CallRunner<'_> {
         };
         Some(Box::new(QueuedCdr {
             cdr,
+            transfers: transfers.list,
             started: call.started,
             pending: delivery.pending,
             revision: self.cx.cluster.cdr_revision(self.key),

@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{from_and_to, uri_of};
 use callring_app::{Dial, Event};
-use callring_base::cdr::CdrLeg;
-use callring_base::extension::{ExtensionError, Suffix};
+use callring_base::cdr::{CdrLeg, CdrTransfer};
+use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
 use callring_base::limits::LEGS_PER_CALL_MAX;
 use callring_base::reason::{EndedBy, Outcome, Reason};
+use callring_base::time::{Duration, millis};
 use callring_sip::call::SipCall;
 use callring_sip::effect::{EndCause, LegId};
 use callring_sip::leg::Leg;
@@ -25,6 +26,9 @@ const CARRIER: LegId = LegId::NONE;
 
 /// The maximum number of causes that are remembered.
 const CAUSES_MAX: usize = 8;
+/// The maximum number of transfers in a CDR, and the tag of their extension field.
+const TRANSFERS_MAX: usize = 32;
+const TRANSFERS: Tag = 1;
 /// The maximum length of a text in a CDR, in bytes.
 const TEXT_BYTES_MAX: usize = 512;
 
@@ -59,6 +63,16 @@ pub(crate) struct Accounting {
     /// The legs that were lost and redialled, if CDRs are enabled. This is an optional section.
     #[serde(skip_serializing_if = "Vec::is_empty", skip_deserializing)]
     pub(crate) lost_legs: Vec<CdrLeg>,
+    /// Set if CDRs are enabled and the call was transferred. This is an extension field.
+    #[serde(skip)]
+    pub(crate) transfers: Option<Box<Transfers>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Transfers {
+    /// The outgoing leg before the first transfer, which the CDR keeps reporting.
+    pub(crate) original: Option<CdrLeg>,
+    pub(crate) list: Vec<CdrTransfer>,
 }
 
 /// How and when the main leg ended.
@@ -234,7 +248,14 @@ impl Accounting {
     pub(super) fn encode(&self, has_ended: bool) -> Option<(LegId, String)> {
         let is_open = !has_ended && (self.end.is_some() || !self.causes.is_empty());
         (self.cdr.is_some() || is_open).then(|| {
-            let bytes = postcard::to_stdvec(self).expect("writing to a Vec cannot fail");
+            let mut bytes = postcard::to_stdvec(self).expect("writing to a Vec cannot fail");
+            if let Some(transfers) = &self.transfers {
+                // Extension fields follow the last section, also if that is an empty list.
+                bytes.extend(self.lost_legs.is_empty().then_some(0));
+                let mut fields = Extensions::default();
+                fields.set(TRANSFERS, transfers);
+                bytes.extend(fields.encode());
+            }
             (CARRIER, BASE64_NOPAD.encode(&bytes))
         })
     }
@@ -250,7 +271,7 @@ impl Accounting {
         let bytes = bytes.map_err(|_| postcard::Error::DeserializeBadEncoding)?;
         let (mut accounting, mut suffix) = Suffix::split::<Self>(&bytes)?;
         accounting.lost_legs = suffix.section()?.unwrap_or_default();
-        suffix.finish()?;
+        accounting.transfers = suffix.finish()?.get(TRANSFERS)?;
         Ok(Some(accounting))
     }
 
@@ -301,6 +322,33 @@ impl Accounting {
         if self.lost_legs.len() < LEGS_PER_CALL_MAX {
             let lost = outgoing.find(|leg| leg.id == id);
             self.lost_legs.extend(lost.map(|leg| leg.parties.clone()));
+        }
+    }
+
+    /// Makes `id` the main leg, because a transfer continues the call without another leg.
+    pub(crate) fn continue_on(&mut self, id: LegId) {
+        if self.end.is_some() {
+            return;
+        }
+        self.main = Some(id);
+        self.causes.clear();
+        if let Some(cdr) = &self.cdr {
+            let original = &mut self.transfers.get_or_insert_default().original;
+            *original = original.take().or_else(|| cdr.outgoing().cloned());
+        }
+    }
+
+    /// Notes the outcome of a transfer.
+    pub(crate) fn on_transfer(&mut self, mut transfer: CdrTransfer, age: Duration) {
+        let Some(cdr) = &self.cdr else {
+            return;
+        };
+        (transfer.by, transfer.to) = (bounded(&transfer.by), bounded(&transfer.to));
+        transfer.at_ms = millis(age);
+        transfer.leg = cdr.outgoing().filter(|_| transfer.status < 300).cloned();
+        let list = &mut self.transfers.get_or_insert_default().list;
+        if list.len() < TRANSFERS_MAX {
+            list.push(transfer);
         }
     }
 

@@ -2,7 +2,7 @@
 //! sources, setups and deadlines.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::counts::{Counts, NodeCounts};
 use super::ended::EndedCalls;
@@ -58,6 +58,8 @@ pub(crate) struct CallTable {
     pub(crate) abandoned: AbandonedDialogs,
     /// Finds the call of a retransmitted INVITE or a CANCEL, which have no To tag.
     invites: Map<TransactionKey, CallId>,
+    /// The INVITEs whose Via does not name their source, by their key without sent-by.
+    invites_behind_nat: Map<TransactionKey, CallId>,
     /// The number of live calls at each ring position.
     positions: Counts,
     /// The number of live calls without a leg.
@@ -76,6 +78,27 @@ pub(crate) struct CallTable {
     /// When deadlines were last processed. Deadlines left over from then are reported as due at
     /// that time, so that they are not mistaken for a stall.
     last_poll: Instant,
+}
+
+/// Returns whether the sent-by of a request's Via has another address than its source.
+fn is_behind_nat(key: &TransactionKey, source: SocketAddr) -> bool {
+    let TransactionKey::Rfc3261 { sent_by, .. } = key else {
+        return false;
+    };
+    let address = sent_by.parse::<SocketAddr>().map(|one| one.ip());
+    let address = address.or_else(|_| sent_by.trim_matches(['[', ']']).parse());
+    address != Ok(source.ip().to_canonical())
+}
+
+fn without_sent_by(key: &TransactionKey) -> Option<TransactionKey> {
+    let TransactionKey::Rfc3261 { branch, method, .. } = key else {
+        return None;
+    };
+    Some(TransactionKey::Rfc3261 {
+        branch: branch.clone(),
+        sent_by: Box::default(),
+        method: method.clone(),
+    })
 }
 
 impl CallTable {
@@ -99,6 +122,7 @@ impl CallTable {
             servers: ServerMonitor::default(),
             abandoned: AbandonedDialogs::default(),
             invites: Map::with_hasher(hasher),
+            invites_behind_nat: Map::with_hasher(hasher),
             positions: Counts::new(hasher),
             legless: 0,
             tombstones: VecDeque::new(),
@@ -151,6 +175,20 @@ impl CallTable {
     /// Returns the call that an INVITE transaction belongs to.
     pub(crate) fn of_invite(&self, transaction: &TransactionKey) -> Option<CallId> {
         self.invites.get(transaction).copied()
+    }
+
+    /// Returns the call of an INVITE from behind NAT, for a CANCEL from the same source that differs
+    /// from it only in the sent-by of its Via.
+    pub(crate) fn of_invite_behind_nat(
+        &self,
+        transaction: &TransactionKey,
+        (call_id, source): (&str, SocketAddr),
+    ) -> Option<CallId> {
+        let key = *self
+            .invites_behind_nat
+            .get(&without_sent_by(transaction)?)?;
+        let dialog = self.active.get(&key)?.sip.first().dialog();
+        (dialog.call_id == call_id && dialog.flow.remote == source).then_some(key)
     }
 
     /// Returns the number of live calls at a ring position.
@@ -222,7 +260,8 @@ impl CallTable {
     pub(crate) fn sizes(&self) -> [usize; 4] {
         let calls = self.active.len().saturating_add(self.hibernated.len());
         let setups = usize::try_from(self.setups.total()).unwrap_or(usize::MAX);
-        [calls, self.invites.len(), self.deadlines.len(), setups]
+        let invites = self.invites.len() + self.invites_behind_nat.len();
+        [calls, invites, self.deadlines.len(), setups]
     }
 
     // ---- insertion and removal ----
@@ -231,6 +270,11 @@ impl CallTable {
     pub(super) fn insert(&mut self, key: CallId, mut call: Box<ActiveCall>) {
         if let Some(invite) = &call.index.invite {
             self.invites.insert(invite.clone(), key);
+            if is_behind_nat(invite, call.sip.first().dialog().flow.remote)
+                && let Some(alias) = without_sent_by(invite)
+            {
+                self.invites_behind_nat.insert(alias, key);
+            }
         }
         let dialog = call.sip.first().dialog();
         let source = call.index.source;
@@ -323,6 +367,12 @@ impl CallTable {
         // Another call may have replaced this one.
         if self.invites.get(&transaction) == Some(&key) {
             self.invites.remove(&transaction);
+        }
+        if !self.invites_behind_nat.is_empty()
+            && let Some(alias) = without_sent_by(&transaction)
+            && self.invites_behind_nat.get(&alias) == Some(&key)
+        {
+            self.invites_behind_nat.remove(&alias);
         }
     }
 

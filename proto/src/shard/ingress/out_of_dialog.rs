@@ -61,7 +61,12 @@ impl IngressHandler<'_> {
         }
         let own = server_key(&inbound.request);
         let invite = own.cancelled_invite().unwrap_or(own);
-        if let Some(key) = self.calls.of_invite(&invite) {
+        let behind_nat = || {
+            let sender = (inbound.request.call_id(), inbound.flow.remote);
+            let is_cancel = *inbound.request.method() == Method::Cancel;
+            is_cancel.then(|| self.calls.of_invite_behind_nat(&invite, sender))?
+        };
+        if let Some(key) = self.calls.of_invite(&invite).or_else(behind_nat) {
             return Some(IngressRoute::Call(key, inbound.request, inbound.flow));
         }
         match inbound.request.method() {

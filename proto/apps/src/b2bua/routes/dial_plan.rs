@@ -1,5 +1,6 @@
 //! A routing table that is ready for calls: indexed, with the names of its routes, and shared.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use super::dry_run::{self, DryRun};
 use super::index::RouteIndex;
 use super::lookup::Lookup;
 use super::{Routes, TestCall};
-use crate::b2bua::router::{FarmOptions, Plan, Router};
+use crate::b2bua::router::{FarmOptions, Plan, RouteOptions, Router};
 
 /// An immutable [`Routes`] with an index, so that the cost of a call does not grow with the number
 /// of routes. It makes the same decisions as the table itself. Clones share the table.
@@ -25,6 +26,8 @@ pub struct DialPlan {
     names: Arc<[Option<String>]>,
     /// Ordered by route.
     farms: Arc<[FarmOptions]>,
+    options: Arc<BTreeMap<usize, RouteOptions>>,
+    transferring_peers: Arc<BTreeSet<String>>,
 }
 
 impl DialPlan {
@@ -36,6 +39,8 @@ impl DialPlan {
             table: Arc::new(table),
             names: Arc::default(),
             farms: Arc::default(),
+            options: Arc::default(),
+            transferring_peers: Arc::default(),
         }
     }
 
@@ -52,6 +57,20 @@ impl DialPlan {
     pub fn with_farms(mut self, mut farms: Vec<FarmOptions>) -> Self {
         farms.sort_by_key(|one| one.route);
         self.farms = farms.into();
+        self
+    }
+
+    /// Sets the options of the routes that have any, by their position in the table.
+    #[must_use]
+    pub fn with_route_options(mut self, options: BTreeMap<usize, RouteOptions>) -> Self {
+        self.options = options.into();
+        self
+    }
+
+    /// Sets the peers whose REFERs and redirects are executed.
+    #[must_use]
+    pub fn with_transferring_peers(mut self, names: BTreeSet<String>) -> Self {
+        self.transferring_peers = names.into();
         self
     }
 
@@ -131,6 +150,17 @@ impl Router for DialPlan {
             self.farms.get(at.ok()?).cloned()
         };
         self.farms.first().and_then(find).unwrap_or_default()
+    }
+
+    fn route_options(&self, invite: &Message, source: Source<'_>) -> RouteOptions {
+        let find = |_| self.options.get(&self.lookup().position(invite, source)?);
+        let options = self.options.first_key_value().and_then(find);
+        options.cloned().unwrap_or_default()
+    }
+
+    fn executes_transfers(&self, source: Source<'_>) -> bool {
+        let peer = self.peer_from(source);
+        peer.is_some_and(|name| self.transferring_peers.contains(name))
     }
 
     fn may_call(&self, _: &str, address: SocketAddr) -> bool {

@@ -1,6 +1,5 @@
 //! Routes to a farm of servers: loss detection, redials, balancing and draining (SIP.md S11).
 
-mod endpoint;
 mod farm;
 mod faults;
 
@@ -9,8 +8,8 @@ use callring_proto::app::Method;
 use callring_proto::base::peer::DrainMode;
 use callring_testkit::{CALLEE, CALLER, MS, Request, SECOND, request};
 
-use self::endpoint::Health;
 use self::farm::{Farm, Setup};
+use super::endpoint::Health;
 use super::relayed::sdp;
 
 #[test]

@@ -38,7 +38,7 @@ fn setup_for(gr: &'static str) -> B2buaFixture {
     setup_with(gr, Apps::from)
 }
 
-pub(super) fn setup_with(gr: &'static str, apps: fn(B2bua) -> Apps) -> B2buaFixture {
+pub(crate) fn setup_with(gr: &'static str, apps: fn(B2bua) -> Apps) -> B2buaFixture {
     let route = move |_: &Message, _: Source<'_>| {
         Ok(Plan {
             targets: vec![format!("registered:b@{REALM}{gr}")],
@@ -99,7 +99,7 @@ pub(crate) fn register(shard: &mut B2buaFixture, flow: &Flow, cseq: u32) {
 }
 
 /// Like `register`, with `change` applied to each REGISTER.
-pub(super) fn register_with(
+pub(crate) fn register_with(
     shard: &mut B2buaFixture,
     flow: &Flow,
     mut cseq: u32,

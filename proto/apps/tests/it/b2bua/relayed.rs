@@ -123,6 +123,22 @@ fn transfer_outcome_is_forwarded_after_the_session_is_freed() {
 }
 
 #[test]
+fn callee_of_the_other_address_family_gets_its_own_offer() {
+    let mut rig = RelayFixture::new();
+    let offer = sdp("fd00::9", "").replace("c=IN IP4", "c=IN IP6");
+    rig.shard.caller("INVITE", 1, "", &offer);
+    assert_eq!(rig.run_engine(), "INVITE to callee");
+    let families = rig.shard.tasks.iter().map(|run| {
+        let request: RelayRequest = postcard::from_bytes(&run.task.payload).unwrap();
+        match request.deed {
+            RelayOp::Offer(sdp) => sdp.for_engine().1,
+            other => panic!("{other:?}"),
+        }
+    });
+    assert_eq!(Vec::from_iter(families), [None, Some(false)]);
+}
+
+#[test]
 fn early_media_and_next_target_share_one_port() {
     let mut rig = RelayFixture::new();
     rig.shard.caller("INVITE", 1, "", &sdp("a", ""));

@@ -95,7 +95,7 @@ impl AppFixture {
         Self::running(Apps::from(Remote::new(settings, Arc::new(route))).cdrs([CdrSink::File]))
     }
 
-    fn running(apps: Apps) -> Self {
+    pub(super) fn running(apps: Apps) -> Self {
         Self {
             shard: with_registrar(apps),
             engines: MediaEngines::default(),

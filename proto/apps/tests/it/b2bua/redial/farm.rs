@@ -15,7 +15,7 @@ use callring_proto::cluster::policy::Replication;
 use callring_proto::io::Input;
 use callring_testkit::{CALLEE, CALLER, MS, MediaEngines, OTHER, SECOND, Sent, World, request};
 
-use super::endpoint::{Endpoint, Health};
+use crate::b2bua::endpoint::{Endpoint, Health};
 use crate::b2bua::peers::route_to;
 use crate::b2bua::relayed::{execute, host, sdp};
 

@@ -7,8 +7,8 @@ use callring_proto::base::rng;
 use callring_testkit::{MS, SECOND};
 use rand::RngExt as _;
 
-use super::endpoint::Health;
 use super::farm::{Farm, Setup};
+use crate::b2bua::endpoint::Health;
 use crate::b2bua::relayed::LOST;
 
 /// A relayed redial whose server answers at once takes fewer steps than this.

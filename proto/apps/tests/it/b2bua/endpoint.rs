@@ -33,6 +33,8 @@ pub(super) struct Endpoint {
     pub(super) answer_delay: Duration,
     /// The status with which it rejects calls.
     pub(super) rejects: Option<u16>,
+    /// The Contact of its rejections.
+    pub(super) forwards_to: Option<&'static str>,
     /// The host that it sends media to, by Call-ID.
     pub(super) dialogs: BTreeMap<String, String>,
     /// The initial INVITEs, without retransmissions.
@@ -72,7 +74,9 @@ impl Endpoint {
         } else {
             ""
         };
-        let extra = format!("{tag}Contact: <sip:b@{}>\n", self.address);
+        let own = format!("sip:b@{}", self.address);
+        let contact = self.forwards_to.filter(|_| status >= 300).unwrap_or(&own);
+        let extra = format!("{tag}Contact: <{contact}>\n");
         self.outbox.push((
             to.node,
             response(request, status, &extra, &body.unwrap_or_default()),
@@ -81,6 +85,10 @@ impl Endpoint {
 
     pub(super) fn on_request(&mut self, sent: &Sent, now: Instant) {
         let (request, call) = (&sent.message, sent.message.call_id());
+        if *request.method() == Method::Notify {
+            self.requests.push(request.clone());
+            return self.respond(sent, 200); // The subscription outlives the call.
+        }
         if let Some(remote) = self
             .dialogs
             .get_mut(call)

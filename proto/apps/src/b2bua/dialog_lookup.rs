@@ -1,0 +1,166 @@
+//! The signals by which a call finds a dialog of another call, on whichever member owns that
+//! (SIP.md S7). B2BUA calls and those of webhook applications both send and answer them.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use callring_app::{Call, LegId};
+use callring_base::ids::CallId;
+use callring_sip::dialog::DialogState;
+use serde::{Deserialize, Serialize};
+
+use super::dialog_id::{DialogLocation, DialogRef};
+use crate::common::uri_of;
+
+/// The timeout of a lookup. It is longer than a takeover of the queried call.
+pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A dialog ID and the source that referred to it. Earlier builds write and read only the ID.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DialogQuery {
+    #[serde(flatten)]
+    pub(crate) name: DialogRef,
+    pub(crate) by: Option<Requester>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Requester {
+    /// A source that finds the call only if it is one of its UAs, or was referred to it.
+    Stranger(IpAddr),
+    /// The sender of a REFER that directs a third party to the call.
+    Referrer(IpAddr),
+}
+
+/// The result of a lookup. Earlier builds write and read only the location.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct FoundDialog {
+    #[serde(flatten)]
+    pub(crate) location: DialogLocation,
+    /// The URI under which the UA of the named dialog knows the party of this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) party: Option<String>,
+    /// The user at the end of this dialog.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) user: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_early: bool,
+}
+
+/// The JSON signals that calls exchange for a dialog lookup.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub(crate) enum LookupSignal {
+    /// Requests the location of a dialog.
+    WhoHas {
+        dialog: DialogQuery,
+        asker: String,
+        mark: u32,
+    },
+    /// The response. `place` is `None` if the dialog is unknown or access is denied.
+    Has {
+        place: Option<FoundDialog>,
+        mark: u32,
+    },
+}
+
+fn send<S>(call: &mut Call<'_, S>, to: CallId, signal: &LookupSignal) {
+    if let Ok(body) = serde_json::to_vec(signal) {
+        call.signal(to, body);
+    }
+}
+
+/// Returns the call of this cluster that has the dialog. One of the tags is then ours.
+pub(crate) fn owner_of<S>(call: &Call<'_, S>, name: &DialogRef) -> Option<CallId> {
+    let call_of = |tag: &str| call.call_of_dialog(&name.call_id, tag);
+    call_of(&name.to_tag).or_else(|| call_of(&name.from_tag))
+}
+
+/// Queries the call `owner`. The response has the same `mark`.
+pub(crate) fn request<S>(call: &mut Call<'_, S>, owner: CallId, dialog: DialogQuery, mark: u32) {
+    let asker = call.id().to_string();
+    let signal = LookupSignal::WhoHas {
+        dialog,
+        asker,
+        mark,
+    };
+    send(call, owner, &signal);
+}
+
+pub(crate) fn respond<S>(
+    call: &mut Call<'_, S>,
+    (asker, mark): (&str, u32),
+    place: Option<FoundDialog>,
+) {
+    if let Ok(asker) = asker.parse() {
+        send(call, asker, &LookupSignal::Has { place, mark });
+    }
+}
+
+/// Returns whether one of the call's UAs has this address.
+pub(crate) fn is_participant<S>(call: &Call<'_, S>, address: IpAddr) -> bool {
+    let mut ends = call.legs().map(|(_, leg)| leg.dialog().flow.remote.ip());
+    ends.any(|end| end.to_canonical() == address.to_canonical())
+}
+
+/// Finds the dialog that `name` is meant for, and its leg. `other_leg` returns a leg's partner.
+pub(crate) fn locate<S>(
+    call: &Call<'_, S>,
+    name: DialogRef,
+    other_leg: impl FnOnce(LegId) -> Option<LegId>,
+) -> Option<(LegId, FoundDialog)> {
+    let legs = call.context().legs;
+    let with_tag = |tag: &str| {
+        legs.find(|leg| {
+            leg.dialog().call_id == name.call_id && leg.dialog().local_tag.eq_ignore_ascii_case(tag)
+        })
+    };
+    let (id, party) = match with_tag(&name.to_tag) {
+        Some(leg) => (other_leg(leg)?, Some(&legs.leg(leg)?.dialog().local_uri)),
+        None => (with_tag(&name.from_tag)?, None),
+    };
+    let dialog = legs.leg(id)?.dialog();
+    // Only the registrar can reach a UA on a connection. It resolves a GRUU that has no route.
+    let is_registered = || {
+        let peers = call.context().books;
+        peers.registered_target(&dialog.remote_target).is_some()
+    };
+    let routes = if !dialog.is_behind_nat() {
+        dialog.route_set.clone()
+    } else if dialog.flow.is_stream() && is_registered() {
+        Vec::new()
+    } else {
+        vec![format!("<sip:{};lr>", dialog.flow.remote)]
+    };
+    let found = FoundDialog {
+        location: DialogLocation {
+            name: DialogRef {
+                call_id: dialog.call_id.clone(),
+                to_tag: dialog.remote_tag.clone(),
+                from_tag: dialog.local_tag.clone(),
+                rest: name.rest,
+            },
+            target: dialog.remote_target.clone(),
+            routes,
+        },
+        party: party.map(|one| uri_of(one).to_owned()),
+        user: None,
+        is_early: dialog.stage == DialogState::Early,
+    };
+    Some((id, found))
+}
+
+#[cfg(test)]
+mod tests {
+    /// The signals must equal those of release 3bb3eee exactly: the type rejects unknown fields, so
+    /// an addition breaks older members.
+    #[test]
+    fn dialog_lookup_signals_round_trip() {
+        let golden = include_str!("../../../../tests/golden/3bb3eee/signals/dialog-lookup.jsonl");
+        for line in golden.lines() {
+            let signal: super::LookupSignal = serde_json::from_str(line).unwrap();
+            let expected: serde_json::Value = serde_json::from_str(line).unwrap();
+            assert_eq!(serde_json::json!(signal), expected);
+        }
+    }
+}

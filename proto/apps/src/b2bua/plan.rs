@@ -1,0 +1,70 @@
+//! Routes a request through the dial plan, and applies the route to the call's state. A new call,
+//! a forwarded one and a transfer all pass here.
+
+use bytes::Bytes;
+use callring_app::{Message, Reply, Source, Task, TaskId};
+
+use super::router::{Plan, Router};
+use super::state::Call;
+use super::{balance, redial};
+use crate::common::{Fields, ms};
+use crate::media::sdp::SDP;
+
+/// The task that queries the routing webhook.
+pub(super) const ROUTE_TASK: TaskId = 1;
+
+/// Routes `request`, which came from `source`. `invite` is what the targets are sent. Returns the
+/// task of the route's webhook, if it has one.
+///
+/// # Errors
+/// The rejection, if the request has no route. The state is then unchanged.
+pub(super) fn apply(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    (request, source): (&Message, Source<'_>),
+    invite: &Message,
+) -> Result<Option<Task>, Reply> {
+    let plan = router.route(request, source)?;
+    Ok(adopt(router, call, plan, (request, source), invite))
+}
+
+/// Like [`apply`], with the plan that the router has returned.
+pub(super) fn adopt(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    mut plan: Plan,
+    (request, source): (&Message, Source<'_>),
+    invite: &Message,
+) -> Option<Task> {
+    let farm = router.farm_options(request, source);
+    call.state.targets = balance::ordered_targets(&farm, call, &mut plan);
+    call.state.rules = plan.rules;
+    call.state.tail.redial = None;
+    redial::prepare(call, farm, invite);
+    call.state.trail.redirects = plan.redirects;
+    call.state.ring_ms = ms(plan.ring_timeout);
+    let options = router.route_options(request, source);
+    call.state.tail.update(|extension| {
+        extension.failover = options.failover;
+        extension.executes_transfers |= options.executes_transfers;
+    });
+    plan.ask
+}
+
+/// Builds the INVITE that a UA with the address `from` would send to `uri`. Returns `None` if the
+/// result is not a valid message.
+pub(super) fn invite_for(uri: &str, from: &str, fields: &Fields, sdp: &[u8]) -> Option<Message> {
+    let mut text = format!(
+        "INVITE {uri} SIP/2.0\r\nVia: SIP/2.0/UDP callring.invalid;branch=z9hG4bK0\r\n\
+         Max-Forwards: 70\r\nFrom: {from};tag=0\r\nTo: <{uri}>\r\nCall-ID: 0\r\nCSeq: 1 INVITE\r\n"
+    );
+    let kind = (!sdp.is_empty()).then(|| ("Content-Type".to_owned(), SDP.to_owned()));
+    for (name, value) in fields.iter().chain(&kind) {
+        if value.contains(['\r', '\n']) {
+            return None;
+        }
+        text += &format!("{name}: {value}\r\n");
+    }
+    text += &format!("Content-Length: {}\r\n\r\n", sdp.len());
+    Message::parse(Bytes::from([text.as_bytes(), sdp].concat())).ok()
+}

@@ -1,0 +1,321 @@
+//! A transfer that the B2BUA executes itself (SIP.md S13; RFC 3515, RFC 5589).
+//!
+//! The transferee takes the caller's place in a new [`State`], which dials the target as a new call
+//! would. The previous state is kept, and is restored if the transfer fails. Once the target has
+//! answered, `sync_sdp` sends the transferee its SDP.
+
+use std::time::Duration;
+
+use callring_app::{Callee, Command, Leg, LegId, Message, Reply, RequestId, Source, Task, TimerId};
+use callring_base::cdr::{CdrTransfer, TransferKind};
+use callring_sip::uri::user_address;
+use callring_sip::{NameAddr, status};
+use serde::{Deserialize, Serialize};
+
+use super::dialog_id::DialogRef;
+use super::dialog_lookup::{self, FoundDialog};
+use super::identity::Parties;
+use super::plan;
+use super::router::Router;
+use super::state::{Call, State};
+use crate::common::{retry_later, uri_of};
+use crate::media::sdp::without_hold;
+
+/// The maximum number of REFERs of one call that are executed or rejected by the dial plan.
+const TRANSFERS_MAX: u8 = 16;
+/// Fires when the transferor has had time to hang up after a completed transfer.
+pub(super) const RELEASE_TIMER: TimerId = 11;
+const RELEASE_DELAY: Duration = Duration::from_secs(4);
+
+/// A transfer whose target has not answered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Transfer {
+    pub(super) stage: TransferStage,
+    /// The INVITE that each attempt repeats. It has the transferee's SDP.
+    pub(super) invite: Message,
+    /// Whether the route's webhook has yet to respond.
+    pub(super) awaits_route: bool,
+    /// The transferor's leg, and the CSeq number of its REFER.
+    transferor: (LegId, u32),
+    is_ringing: bool,
+    record: CdrTransfer,
+    previous: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum TransferStage {
+    Accepted,
+    /// The media engine is rewriting the transferee's SDP.
+    Offering,
+    Dialling,
+}
+
+/// Returns whether callring executes the REFERs and redirects of the UA at `source`.
+pub(super) fn is_executed(router: &dyn Router, call: &Call<'_>, source: Source<'_>) -> bool {
+    call.state.tail.extension().executes_transfers || router.executes_transfers(source)
+}
+
+/// Returns the user at the end of `leg`: the one that has authenticated, or that was dialled.
+pub(super) fn user_of(call: &Call<'_>, leg: LegId) -> Option<String> {
+    let authenticated = call.context().user.filter(|(one, _)| *one == leg);
+    let mut known = call.state.tail.extension().users.iter();
+    let known = authenticated.or_else(|| known.find(|(one, _)| *one == leg));
+    let is_dialled = call.state.callee == Some(leg) || call.state.is_fork(leg);
+    let dialled = Callee::of(&call.state.trying).filter(|_| is_dialled);
+    let dialled = dialled.map(|one| one.user.to_owned());
+    known.map(|(_, user)| user.clone()).or(dialled)
+}
+
+/// Returns whether callring executes a REFER from the current leg.
+pub(super) fn executes_refer(router: &dyn Router, call: &Call<'_>) -> bool {
+    let user = user_of(call, call.leg());
+    let source = Source {
+        user: user.as_deref(),
+        ..call.source()
+    };
+    is_executed(router, call, source)
+}
+
+pub(super) fn warn(call: &mut Call<'_>, text: &str) {
+    tracing::info!(key = ?call.id(), why = text, "a transfer has failed");
+    call.push_command(Command::Warning(text.to_owned()));
+}
+
+fn is_present(call: &Call<'_>, leg: LegId) -> bool {
+    let leg = call.context().legs.leg(leg);
+    leg.is_some_and(|leg| leg.ended().is_none() && !leg.is_ending())
+}
+
+/// Responds to the current leg's REFER, and prepares the transfer. `found` is the dialog that its
+/// Replaces names.
+pub(super) fn on_refer(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    (id, refer): (RequestId, &Message),
+    found: Option<FoundDialog>,
+) {
+    let is_bridged = |leg: &LegId| call.state.answered && is_present(call, *leg);
+    let is_set_up = call
+        .legs()
+        .all(|(_, leg)| leg.open_invite().is_none_or(is_in_dialog));
+    let transferee = call.state.other_leg(call.leg()).filter(is_bridged);
+    let Some(transferee) = transferee.filter(|_| is_set_up) else {
+        return call.respond(id, retry_later());
+    };
+    if call.state.tail.extension().transfers >= TRANSFERS_MAX {
+        warn(call, &format!("the call has had {TRANSFERS_MAX} transfers"));
+        return call.respond(id, Reply::new(403));
+    }
+    call.state.tail.update(|extension| extension.transfers += 1);
+    let refer_to = NameAddr::parse(refer.header_named("Refer-To").unwrap_or_default());
+    let refer_to = refer_to
+        .as_ref()
+        .map_or("", |one| one.uri.without_headers());
+    let consulted = found.as_ref().and_then(|one| one.party.as_deref());
+    let to = consulted.unwrap_or(refer_to).to_owned();
+    let user = user_of(call, call.leg());
+    let by = user.as_deref().map(user_address);
+    let by = by.unwrap_or_else(|| format!("<{}>", uri_of(&call.dialog().remote_uri)));
+    let kind = match DialogRef::named_by(refer) {
+        Some(_) => TransferKind::Attended,
+        None => TransferKind::Blind,
+    };
+    let mut record = CdrTransfer::new(kind, uri_of(&by), &to, 0);
+    let mut next = successor(call, transferee);
+    let routed = route(
+        router,
+        &mut call.with_state(&mut next),
+        refer,
+        [&by, &to],
+        user,
+        found,
+    );
+    match routed {
+        Ok((invite, task)) => {
+            call.respond(id, Reply::new(202));
+            detach(call);
+            let transfer = Transfer {
+                stage: TransferStage::Accepted,
+                invite,
+                awaits_route: task.is_some(),
+                transferor: (call.leg(), refer.cseq_number()),
+                is_ringing: false,
+                record,
+                previous: std::mem::replace(call.state, next),
+            };
+            let transfer = Some(Box::new(transfer));
+            call.state.tail.update(|one| one.transfer = transfer);
+            call.at(transferee).push_command(Command::ContinueCall);
+            if let Some(task) = task {
+                call.run_task(plan::ROUTE_TASK, task);
+            }
+        }
+        Err(rejection) => {
+            // The UA has no credentials to add to a REFER.
+            let is_challenge = matches!(rejection.status, 401 | 407);
+            record.status = if is_challenge { 403 } else { rejection.status };
+            let status = record.status;
+            warn(
+                call,
+                &format!("{by} cannot transfer the call to {to}: {status}"),
+            );
+            call.push_command(Command::Transfer(Box::new(record)));
+            call.respond(id, Reply::new(status));
+        }
+    }
+}
+
+fn is_in_dialog((_, request): (RequestId, Message)) -> bool {
+    request.to_tag().is_some()
+}
+
+/// Returns the state of a call in which the transferee is the caller, and no target is set.
+fn successor(call: &Call<'_>, transferee: LegId) -> State {
+    let state = &*call.state;
+    let caller = match transferee == state.caller {
+        true => state.parties.caller,
+        false => state.parties.callee,
+    };
+    let mut next = State {
+        caller: transferee,
+        mark: state.mark,
+        adoptions: state.adoptions,
+        parties: Parties {
+            caller,
+            ..Parties::default()
+        },
+        ..State::default()
+    };
+    next.tail.update(|extension| {
+        extension.executes_transfers = state.tail.extension().executes_transfers;
+        extension.transfers = state.tail.extension().transfers;
+        extension.users = Vec::from_iter(user_of(call, transferee).map(|one| (transferee, one)));
+    });
+    next
+}
+
+/// Gives the successor's state its targets. The request is routed as if the current leg's UA, whose
+/// address is `by`, had dialled `to`. Returns the INVITE for the targets, and the webhook's task.
+fn route(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    refer: &Message,
+    [by, to]: [&str; 2],
+    user: Option<String>,
+    found: Option<FoundDialog>,
+) -> Result<(Message, Option<Task>), Reply> {
+    // A UA does not let anyone replace an early dialog that it has not initiated (RFC 3891 3).
+    let found = found.filter(|one| !one.is_early);
+    let named = DialogRef::named_by(refer);
+    let is_foreign = |name: &DialogRef| dialog_lookup::owner_of(call, name).is_none();
+    let replaces = found.as_ref().map(|one| one.location.name.clone());
+    let replaces = replaces.or(named.filter(is_foreign));
+    let mut fields = vec![("Referred-By".to_owned(), by.to_owned())];
+    fields.extend(replaces.map(|name| ("Replaces".to_owned(), name.text())));
+    let request = plan::invite_for(to, by, &fields, &[]);
+    if call.state.parties.caller.hides_name() {
+        fields.push(("Privacy".to_owned(), "id".to_owned()));
+    }
+    let dialog = call.at(call.state.caller).dialog();
+    let offer = without_hold(&dialog.session.remote);
+    let invite = plan::invite_for(to, &dialog.remote_uri, &fields, &offer);
+    let (request, invite) = request.zip(invite).ok_or_else(|| Reply::new(400))?;
+    let source = Source {
+        user: user.as_deref(),
+        ..call.source()
+    };
+    let routed = plan::apply(router, call, (&request, source), &invite);
+    let Some(found) = found else {
+        let task = routed?;
+        let has_target = task.is_some() || !call.state.targets.is_empty();
+        return has_target
+            .then_some((invite, task))
+            .ok_or_else(|| Reply::new(480));
+    };
+    // The transferor is connected to that party, so it needs no route to it.
+    call.state.ring_ms = call.state.ring_ms.max(10_000);
+    call.state.tail.update(|one| one.replaced_user = found.user);
+    call.state.replace_dialog(found.location);
+    Ok((invite, None))
+}
+
+pub(super) fn update(state: &mut State, change: impl FnOnce(&mut Transfer)) {
+    state
+        .tail
+        .update(|one| one.transfer.as_deref_mut().map(change));
+}
+
+/// Ends the exchanges between the two legs that are in progress.
+fn detach(call: &mut Call<'_>) {
+    for request in std::mem::take(&mut call.state.pending) {
+        call.at(request.from).respond(request.id, retry_later());
+    }
+    let legs = call.context().legs.legs();
+    for (id, leg) in legs.filter(|(_, leg)| leg.awaits_answer()) {
+        call.at(id).answer(leg.dialog().session.local.clone());
+    }
+    (call.state.renewal, call.state.conversation) = Default::default();
+}
+
+/// Reports what the transferee would get as a caller to the transferor, and ends the transfer if
+/// that is a final response.
+pub(super) fn on_response(call: &mut Call<'_>, status: u16) {
+    let Some(mut transfer) = call.state.tail.update(|one| one.transfer.take()) else {
+        return;
+    };
+    let (transferor, cseq) = transfer.transferor;
+    let line = format!("SIP/2.0 {status} {}", status::reason(status));
+    if status >= 200 || !std::mem::replace(&mut transfer.is_ringing, true) {
+        call.at(transferor).notify(cseq, &line, status >= 200);
+    }
+    if status < 200 {
+        return call.state.tail.update(|one| one.transfer = Some(transfer));
+    }
+    call.cancel_task(plan::ROUTE_TASK);
+    transfer.record.status = status;
+    let CdrTransfer { by, to, .. } = &transfer.record;
+    let failure = format!("the transfer by {by} to {to} has failed with {status}");
+    call.push_command(Command::Transfer(Box::new(transfer.record)));
+    if status < 300 {
+        let callee = call.state.callee;
+        call.state.tail.update(|one| {
+            one.users.extend(callee.zip(one.replaced_user.take()));
+        });
+        return call.set_timer(RELEASE_TIMER, RELEASE_DELAY);
+    }
+    warn(call, &failure);
+    if !is_present(call, transferor) || !is_present(call, call.state.caller) {
+        return call.hang_up_all();
+    }
+    *call.state = State {
+        mark: call.state.mark,
+        adoptions: call.state.adoptions,
+        ..transfer.previous
+    };
+    call.at(call.state.caller)
+        .push_command(Command::ContinueCall);
+}
+
+/// Handles the end of a leg that is neither the caller's nor one of a current attempt. If that is a
+/// transferor's, it is not the reason for the call's end.
+pub(super) fn on_other_leg_ended(call: &mut Call<'_>) {
+    let is_up = call.state.callee.is_none_or(|leg| is_present(call, leg));
+    if call.state.tail.extension().transfers > 0 && is_up && is_present(call, call.state.caller) {
+        call.at(call.state.caller)
+            .push_command(Command::ContinueCall);
+    }
+}
+
+/// Hangs up the transferors of completed transfers.
+pub(super) fn on_release_timer(call: &mut Call<'_>) {
+    let transfer = call.state.tail.extension().transfer.as_ref();
+    let waiting = transfer.map(|one| one.transferor.0);
+    let needed = [Some(call.state.caller), call.state.callee, waiting];
+    let is_spare = |(id, leg): &(LegId, &Leg)| {
+        let is_answered = leg.has_received_2xx() || !leg.is_outgoing();
+        is_answered && !needed.contains(&Some(*id))
+    };
+    for (id, _) in call.context().legs.legs().filter(is_spare) {
+        call.at(id).hang_up();
+    }
+}

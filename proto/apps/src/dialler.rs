@@ -1,0 +1,59 @@
+//! What routes and webhook applications share for placing a call: the order of the targets, when
+//! the next one is tried, the best response, and forking to a user's bindings.
+
+pub(crate) mod forking;
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use callring_app::Call;
+use serde::{Deserialize, Serialize};
+
+/// The responses of a server that lead to the next target by default.
+const RETRY_ON: [RangeInclusive<u16>; 5] = [300..=399, 408..=408, 430..=430, 480..=480, 500..=599];
+
+/// When a call moves on to its next target.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FailoverPolicy {
+    /// The responses that lead to the next target. By default these are 3xx, 408, 430, 480 and 5xx
+    /// from a server, and all but 6xx from a user's phones. A timeout always does.
+    pub retry_on: Option<Vec<RangeInclusive<u16>>>,
+    /// If true, a target that has sent a provisional response other than 100 is the last.
+    pub stops_after_ringing: bool,
+    /// How long a server that is not the last target may take to send a response other than 100.
+    pub progress_timeout: Option<Duration>,
+}
+
+impl FailoverPolicy {
+    /// Returns whether this response of a server, or else of a user's phones, leads to the next
+    /// target.
+    pub(crate) fn retries(&self, status: u16, is_user: bool) -> bool {
+        let lists = |all: &[RangeInclusive<u16>]| all.iter().any(|one| one.contains(&status));
+        match &self.retry_on {
+            Some(listed) => lists(listed),
+            None if is_user => status < 600,
+            None => lists(&RETRY_ON),
+        }
+    }
+}
+
+/// Removes and returns the first target that is not down, or the first one if all are down.
+pub(crate) fn take_target<S>(call: &Call<'_, S>, targets: &mut Vec<String>) -> Option<String> {
+    let is_up = |target: &String| !call.is_target_down(target);
+    let best = targets.iter().position(is_up).unwrap_or(0);
+    (!targets.is_empty()).then(|| targets.remove(best))
+}
+
+/// Returns the target as `registered:USER` if it is a URI of one of the registrar's domains, and
+/// otherwise unchanged.
+pub(crate) fn resolve_local<S>(call: &Call<'_, S>, target: String) -> String {
+    let registered = call.context().books.registered_target(&target);
+    registered.unwrap_or(target)
+}
+
+/// Returns whether a failure replaces the best one so far (RFC 3261 16.7): the best is a 6xx, or
+/// else the latest of the lowest class.
+pub(crate) fn is_better(status: u16, best: Option<u16>) -> bool {
+    best.is_none_or(|best| status / 100 <= best / 100 || status >= 600)
+}

@@ -1,0 +1,428 @@
+//! Forks a call to a registered user's contacts, highest q-value first. The first to answer gets
+//! the call (NAMES.md N16 to N18; RFC 3261 16.7).
+//!
+//! If a contact's flow is lost, the call waits and rings it as soon as it registers again.
+//! Meanwhile it tries the Contact address directly, if the UA listens there, and sends a push
+//! notification, if the UA requested them.
+//!
+//! The core reports the bindings whenever a UA registers. This module also polls while the call
+//! waits, because the member that held the query may have failed.
+
+use std::time::Duration;
+
+use callring_app::{Binding, Callee, EndCause, HangupOptions, Leg, Reason, Reply, Task, TaskId};
+use serde::{Deserialize, Serialize};
+
+const PROBE_DELAY: Duration = Duration::from_millis(250);
+/// The interval between polls. The first interval is shorter.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+const FIRST_POLL: Duration = Duration::from_secs(1);
+/// The number of unanswered polls (16 s) after which the next lower q-value rings as well.
+const POLLS_PER_LEVEL: u8 = 6;
+/// The maximum number of bindings of one user that are dialled.
+pub(crate) const FORKS_MAX: usize = 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ForkTimer {
+    /// Fires once it is known whether the member that holds a dialled flow is alive.
+    Probe,
+    /// Fires when the bindings are to be polled again.
+    Poll,
+    /// Fires when the ring timeout expires.
+    Ring,
+}
+
+/// The application's part in forking. `Id` identifies one INVITE.
+pub(crate) trait ForkDriver<Id> {
+    /// Returns the fork's leg, or `None` while its INVITE is not sent.
+    fn leg(&self, fork: Id) -> Option<&Leg>;
+    fn cancel(&mut self, fork: Id, options: HangupOptions);
+    fn look_up(&mut self, user: &str);
+    /// Runs the task of a push notification. `number` is below [`FORKS_MAX`].
+    fn push(&mut self, number: TaskId, task: Task);
+    fn set_timer(&mut self, timer: ForkTimer, after: Duration);
+    /// Returns the status of the best failure so far.
+    fn best_failure(&self) -> Option<u16>;
+    /// Keeps a failure if it [is better](super::is_better) than the best so far.
+    fn record_failure(&mut self, failure: Reply);
+}
+
+/// A driver that can start INVITEs.
+pub(crate) trait ForkDialler<Id>: ForkDriver<Id> {
+    /// Dials a binding over the flow on which it registered or, if `is_direct`, at its Contact.
+    fn dial(&mut self, binding: &Binding, is_direct: bool) -> Id;
+}
+
+/// Why forking has ended without an answer. No fork is left, and the failure has been recorded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ForkingEnd {
+    /// The phones have rejected the call, or an earlier target has given a better response.
+    Rejected,
+    /// No phone has rejected the call, so it fails with this status of callring's own.
+    Unanswered(u16, Reason),
+}
+
+/// The state of a call that is forked to a registered user's bindings. Records hold it in postcard,
+/// so its layout is frozen.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Forking<Id> {
+    user: String,
+    legs: Vec<Fork<Id>>,
+    /// The bindings that have been dialled.
+    called: Vec<u64>,
+    /// The dialled bindings that were unreachable. The call waits for them to register again.
+    gone: Vec<u64>,
+    /// Whether a UA has rejected the call. If so, the call does not wait for unreachable ones.
+    refused: bool,
+    /// The lowest weight (q-value) that currently rings.
+    level: u16,
+    /// The number of polls since `level` last changed.
+    asked: u8,
+    /// The fork whose early media the caller receives.
+    heard: Option<Id>,
+    /// The dialled devices that support push notifications.
+    sleepers: Vec<u64>,
+    /// The devices for which a push notification was sent.
+    woken: Vec<u64>,
+    /// Forks sent directly to the Contact of a binding whose flow is lost, including ended ones.
+    sought: Vec<(Id, u64)>,
+}
+
+/// One ringing INVITE of a forked call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Fork<Id> {
+    leg: Id,
+    /// The binding that it was dialled for.
+    by: u64,
+    phone: u64,
+}
+
+fn unanswered<Id>(driver: &mut impl ForkDriver<Id>, status: u16, reason: Reason) -> ForkingEnd {
+    driver.record_failure(Reply::new(status));
+    ForkingEnd::Unanswered(status, reason)
+}
+
+impl<Id: Copy + Default + Eq> Forking<Id> {
+    /// Starts forking to the bindings of `user`, for at most `ring`.
+    pub(crate) fn start(driver: &mut impl ForkDriver<Id>, user: &str, ring: Duration) -> Self {
+        driver.look_up(user);
+        driver.set_timer(ForkTimer::Poll, FIRST_POLL);
+        driver.set_timer(ForkTimer::Ring, ring);
+        Self::resume(user, [])
+    }
+
+    /// Creates the state of a call for which these bindings are ringing already.
+    pub(crate) fn resume<'b>(
+        user: &str,
+        forks: impl IntoIterator<Item = (Id, &'b Binding)>,
+    ) -> Self {
+        let mut forking = Self {
+            user: user.to_owned(),
+            ..Self::default()
+        };
+        for (leg, binding) in forks {
+            forking.add(leg, binding);
+            forking.called.push(binding.id);
+        }
+        forking
+    }
+
+    fn add(&mut self, leg: Id, binding: &Binding) {
+        let (by, phone) = (binding.id, binding.phone);
+        self.legs.push(Fork { leg, by, phone });
+    }
+
+    fn remove(&mut self, leg: Id) -> Option<Fork<Id>> {
+        self.heard.take_if(|heard| *heard == leg);
+        let at = self.legs.iter().position(|one| one.leg == leg)?;
+        Some(self.legs.remove(at))
+    }
+
+    pub(crate) fn forks(&self) -> impl Iterator<Item = Id> {
+        self.legs.iter().map(|one| one.leg)
+    }
+
+    pub(crate) const fn is_refused(&self) -> bool {
+        self.refused
+    }
+
+    /// Returns whether the fork goes to its binding's Contact, and not over its flow.
+    pub(crate) fn is_direct(&self, fork: Id) -> bool {
+        self.sought.iter().any(|(leg, _)| *leg == fork)
+    }
+
+    /// Returns whether the caller receives this fork's early media. The first to send any wins.
+    pub(crate) fn claim_early_media(&mut self, fork: Id) -> bool {
+        *self.heard.get_or_insert(fork) == fork
+    }
+
+    /// Returns the fork that the caller's early dialog stands for: that with early media, or else
+    /// the only one.
+    pub(crate) fn early_fork(&self) -> Option<Id> {
+        let only = self.legs.first().filter(|_| self.legs.len() == 1);
+        self.heard.or(only.map(|one| one.leg))
+    }
+
+    /// Handles the result of a location lookup: dials the bindings that have not been dialled yet.
+    /// `target` is the `registered:` target, which may select one device.
+    pub(crate) fn on_bindings(
+        &mut self,
+        driver: &mut impl ForkDialler<Id>,
+        target: &str,
+        (user, is_user): (&str, bool),
+        bindings: &[Binding],
+    ) -> Option<ForkingEnd> {
+        let callee = Callee::of(target).filter(|one| one.user == user && self.user == user)?;
+        let selected = bindings.iter().filter(|binding| callee.means(binding));
+        let bindings: &[Binding] = &selected.cloned().collect::<Vec<_>>();
+        self.update_unresponsive(driver, bindings);
+        let mut silent = self.unresponsive(driver);
+        silent.retain(|_| self.asked > 0); // Allow one poll interval for a response.
+        self.follow_rebinding(bindings);
+        let fresh = |binding: &&Binding| !self.called.contains(&binding.id);
+        let is_new = |one: &&Binding| fresh(one) && one.is_there;
+        let reachable: Vec<&Binding> = bindings.iter().filter(is_new).collect();
+        let gone = |one: &Binding| self.gone.contains(&one.id);
+        let absent = |one: &&Binding| !self.refused && (gone(one) || fresh(one) && !one.is_there);
+        let unreachable: Vec<&Binding> = bindings.iter().filter(absent).collect();
+        // A UA that wakes up may remove its old binding before it registers the new one.
+        let waking = bindings.is_empty() && !self.woken.is_empty() && !self.refused;
+        let waits = waking || !unreachable.is_empty();
+        let level = self.next_level(&reachable);
+        let capacity = FORKS_MAX.saturating_sub(self.called.len());
+        let next = reachable.into_iter().filter(|one| one.weight >= level);
+        for binding in next.take(capacity) {
+            self.ring(driver, binding);
+        }
+        for binding in unreachable.into_iter().filter(|one| one.weight >= level) {
+            self.dial_contact(driver, binding);
+            self.send_push(driver, binding);
+        }
+        // A suspended UA leaves its connection open.
+        let is_silent = |one: &&Binding| silent.iter().any(|leg| leg.by == one.id);
+        for binding in bindings.iter().filter(is_silent) {
+            self.send_push(driver, binding);
+        }
+        // NAMES.md N17: 480 if the user has no bindings, 404 if the user is unknown.
+        match bindings {
+            _ if waits || !self.legs.is_empty() => None,
+            [] if !is_user => Some(unanswered(driver, 404, Reason::UnknownUser)),
+            [_, ..] if driver.best_failure().is_some() => Some(ForkingEnd::Rejected),
+            _ => Some(unanswered(driver, 480, Reason::NotRegistered)),
+        }
+    }
+
+    /// Updates and returns the lowest weight that rings. `reachable` has the bindings not yet
+    /// dialled.
+    fn next_level(&mut self, reachable: &[&Binding]) -> u16 {
+        let best = reachable.iter().map(|one| one.weight).max().unwrap_or(0);
+        if self.legs.is_empty() {
+            (self.level, self.asked) = (best, 0);
+        } else if self.asked >= POLLS_PER_LEVEL {
+            (self.level, self.asked) = (best.min(self.level), 0);
+        }
+        self.level
+    }
+
+    /// Moves a ringing fork to its device's new binding if the device has registered over another
+    /// flow. A second fork would appear as a second call.
+    fn follow_rebinding(&mut self, bindings: &[Binding]) {
+        for binding in bindings.iter().filter(|one| one.is_there) {
+            let mut legs = self.legs.iter_mut();
+            let same = legs.find(|one| one.phone == binding.phone && one.by != binding.id);
+            if let Some(fork) = same.filter(|_| !self.called.contains(&binding.id)) {
+                fork.by = binding.id;
+                self.called.push(binding.id);
+            }
+        }
+    }
+
+    /// Dials a binding over the flow on which it registered.
+    fn ring(&mut self, driver: &mut impl ForkDialler<Id>, binding: &Binding) {
+        self.add(driver.dial(binding, false), binding);
+        driver.set_timer(ForkTimer::Probe, PROBE_DELAY);
+        self.called.push(binding.id);
+        if binding.wake.is_some() && !self.sleepers.contains(&binding.phone) {
+            self.sleepers.push(binding.phone);
+        }
+    }
+
+    /// Dials the Contact of a binding whose flow is lost, once, if the UA listens there.
+    fn dial_contact(&mut self, driver: &mut impl ForkDialler<Id>, binding: &Binding) {
+        if binding.listens()
+            && self.sought.len() < FORKS_MAX
+            && self.sought.iter().all(|(_, id)| *id != binding.id)
+            && self.legs.iter().all(|one| one.phone != binding.phone)
+        {
+            let leg = driver.dial(binding, true);
+            self.add(leg, binding);
+            self.sought.push((leg, binding.id));
+        }
+    }
+
+    /// Cancels all forks.
+    pub(crate) fn cancel(&mut self, driver: &mut impl ForkDriver<Id>, options: &HangupOptions) {
+        for fork in self.legs.drain(..) {
+            driver.cancel(fork.leg, options.clone());
+        }
+    }
+
+    /// Cancels the other forks once one has answered, with a Reason that suppresses the missed call
+    /// (RFC 3326).
+    pub(crate) fn on_answered(&mut self, driver: &mut impl ForkDriver<Id>, winner: Id) {
+        self.remove(winner);
+        self.cancel(driver, &HangupOptions::elsewhere());
+    }
+
+    /// Handles a fork whose INVITE was rejected or, without a `rejection`, timed out. Other forks
+    /// keep ringing or are dialled next.
+    pub(crate) fn on_failed(
+        &mut self,
+        driver: &mut impl ForkDriver<Id>,
+        leg: Id,
+        rejection: Option<Reply>,
+    ) -> Option<ForkingEnd> {
+        let fork = self.legs.iter().find(|one| one.leg == leg)?;
+        let has_push = self.sleepers.contains(&fork.phone);
+        let cause = match &rejection {
+            None => has_push.then_some(EndCause::Lost),
+            Some(one) => Binding::is_unreached(one.status, has_push).then_some(EndCause::Rejected),
+        };
+        if let Some(cause) = cause {
+            self.on_ended(driver, leg, cause);
+            return None;
+        }
+        self.remove(leg);
+        self.refused = true;
+        let rejection = rejection.unwrap_or_else(|| Reply::new(408));
+        let is_global = rejection.status >= 600;
+        // 486 is the most informative response, so only a 6xx replaces it.
+        if is_global || driver.best_failure() != Some(486) {
+            driver.record_failure(rejection);
+        }
+        if is_global {
+            // RFC 3261 21.6: a global failure ends all forks.
+            self.cancel(driver, &HangupOptions::default());
+        } else if self.legs.is_empty() {
+            driver.look_up(&self.user); // Finds the next q-value.
+        }
+        is_global.then_some(ForkingEnd::Rejected)
+    }
+
+    /// Removes a fork whose UA was unreachable, or which a failed member had dialled.
+    pub(crate) fn on_ended(&mut self, driver: &mut impl ForkDriver<Id>, leg: Id, cause: EndCause) {
+        let Some(Fork { by, .. }) = self.remove(leg) else {
+            return;
+        };
+        if cause == EndCause::Lost {
+            self.called.retain(|one| *one != by); // It will be redialled.
+        } else {
+            self.gone.push(by);
+        }
+        driver.look_up(&self.user); // Finds a new flow or the next q-value.
+    }
+
+    pub(crate) fn on_timer(
+        &mut self,
+        driver: &mut impl ForkDriver<Id>,
+        timer: ForkTimer,
+    ) -> Option<ForkingEnd> {
+        let silent = self.unresponsive(driver).len();
+        match timer {
+            // A UA that has not responded may have another flow.
+            ForkTimer::Probe if silent > 0 => driver.look_up(&self.user),
+            ForkTimer::Probe => {}
+            // A UA may have registered without the call's owner being notified.
+            ForkTimer::Poll => {
+                self.asked = self.asked.saturating_add(1);
+                driver.look_up(&self.user);
+                driver.set_timer(ForkTimer::Poll, POLL_INTERVAL);
+            }
+            ForkTimer::Ring => {
+                let (status, reason) = match self.legs.len() {
+                    0 => (480, Reason::NotRegistered),
+                    all if silent < all => (408, Reason::NoAnswer),
+                    _ => (408, Reason::NoResponse),
+                };
+                self.cancel(driver, &HangupOptions::default());
+                return Some(unanswered(driver, status, reason));
+            }
+        }
+        None
+    }
+
+    /// Returns the forks that have received no provisional response with a To tag.
+    fn unresponsive(&self, driver: &impl ForkDriver<Id>) -> Vec<Fork<Id>> {
+        let has_no_tag = |leg: &Leg| leg.dialog().remote_tag.is_empty();
+        let is_silent = |one: &&Fork<Id>| driver.leg(one.leg).is_some_and(has_no_tag);
+        self.legs.iter().filter(is_silent).copied().collect()
+    }
+
+    /// Handles unresponsive forks whose UA has registered again or lost its flow. The UA must ring
+    /// once, without waiting on a path that may be dead: a connection that we opened, or a proxy's
+    /// old one.
+    fn update_unresponsive(&mut self, driver: &mut impl ForkDriver<Id>, bindings: &[Binding]) {
+        for Fork { leg, by, phone } in self.unresponsive(driver) {
+            let Some(flow) = driver.leg(leg).map(|one| one.dialog().flow.clone()) else {
+                continue;
+            };
+            let replaced = bindings.iter().all(|one| one.id != by);
+            let direct = self.sought.contains(&(leg, by));
+            // The member with the flow had failed undetected.
+            let is_lost = |one: &Binding| one.id == by && !one.is_there && one.listens();
+            if !direct && bindings.iter().any(is_lost) {
+                self.called.retain(|one| *one != by);
+                self.replace(driver, leg);
+                continue;
+            }
+            let is_new =
+                |one: &&Binding| one.is_there && replaced && !self.called.contains(&one.id);
+            let mut fresh = bindings.iter().filter(is_new);
+            let same_port = |one: &&Binding| {
+                !flow.is_stream() && one.routes.is_empty() && one.flow.remote == flow.remote
+            };
+            if let Some(restarted) = fresh.clone().find(same_port) {
+                // Our INVITE is still being retransmitted to that port.
+                let own = self.legs.iter_mut().filter(|one| one.leg == leg);
+                own.for_each(|one| one.phone = restarted.phone);
+            } else if fresh.any(|one| one.phone == phone && (direct || !one.routes.is_empty())) {
+                self.replace(driver, leg);
+            }
+        }
+    }
+
+    /// Cancels a fork whose UA is dialled over another flow, without causing a missed call.
+    fn replace(&mut self, driver: &mut impl ForkDriver<Id>, leg: Id) {
+        self.remove(leg);
+        driver.cancel(leg, HangupOptions::elsewhere());
+    }
+
+    /// Sends one push notification to a UA that requested them (RFC 8599 5.6.2).
+    fn send_push(&mut self, driver: &mut impl ForkDriver<Id>, binding: &Binding) {
+        let is_fresh = self.woken.len() < FORKS_MAX && !self.woken.contains(&binding.phone);
+        if let Some(task) = binding.wake.as_ref().filter(|_| is_fresh) {
+            let number = TaskId::try_from(self.woken.len()).unwrap_or_default();
+            self.woken.push(binding.phone);
+            driver.push(number, task.clone());
+        }
+    }
+
+    /// Handles a failed push request. It is retried at the next lookup of the bindings.
+    pub(crate) fn on_push_failed(&mut self, number: TaskId) {
+        let failures = self.woken.iter().filter(|phone| **phone == 0).count();
+        if let Some(phone) = self.woken.get_mut(usize::from(number))
+            && failures < 2
+        {
+            *phone = 0; // It is not removed, because the indexes are the numbers of the tasks.
+        }
+    }
+}
+
+/// Logs a failed push request.
+pub(crate) fn log_push_failure(key: callring_base::ids::CallId, reason: &callring_app::TaskError) {
+    tracing::warn!(
+        ?key,
+        why = %reason,
+        "request to `push_url` failed; a call makes up to three attempts"
+    );
+}

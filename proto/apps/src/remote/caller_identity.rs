@@ -1,0 +1,108 @@
+//! The caller's identity in the INVITEs that present it: the same header fields and privacy as on a
+//! route (RFC 3323, RFC 3325). They are kept, because a `dial` may come long after the INVITE.
+
+use callring_app::{Dial, Message};
+use callring_sip::Uri;
+use serde::{Deserialize, Serialize};
+
+use crate::b2bua::HeaderPolicy;
+use crate::b2bua::identity::{ANONYMOUS, IdentityFilter, Party, Trust, has_anonymous_from};
+use crate::common::{Fields, header_uri, is_among};
+
+/// The header fields that are inherited, the most important first.
+const FIELDS: [&str; 7] = [
+    "Privacy",
+    "P-Asserted-Identity",
+    "Remote-Party-ID",
+    "Diversion",
+    "History-Info",
+    "Identity",
+    "Identity-Info",
+];
+/// The size limit for the fields that one trust level receives.
+const BYTES_MAX: usize = 3 * 1024;
+/// Two numbers are the same if this many of their last digits are, whatever their prefixes.
+const SIGNIFICANT_DIGITS: usize = 7;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct CallerIdentity {
+    /// The fields for a stranger, a user and a trusted peer.
+    fields: [Fields; 3],
+    /// The caller's numbers or user names, if it withholds them.
+    withheld: Vec<String>,
+}
+
+/// Returns the user of a URI, or the last digits if that is a telephone number.
+fn number_of(uri: &str) -> Option<String> {
+    let user = match uri.strip_prefix("tel:") {
+        Some(number) => number,
+        None => Uri::parse(uri).ok()?.user?,
+    };
+    let user = user.split(';').next()?;
+    let digits: String = user.chars().filter(char::is_ascii_digit).collect();
+    let start = digits.len().checked_sub(SIGNIFICANT_DIGITS);
+    let number = start.map_or(user, |start| &digits[start..]);
+    Some(super::events::truncate(number).to_owned())
+}
+
+impl CallerIdentity {
+    /// Reads the INVITE of `caller`, which has authenticated as `user`.
+    pub(super) fn of(invite: &Message, caller: Party, user: Option<&str>) -> Self {
+        let policy = HeaderPolicy {
+            pass: FIELDS.map(str::to_owned).into(),
+            ..HeaderPolicy::default()
+        };
+        let rank = |name: &str| FIELDS.iter().position(|one| is_among(name, &[one]));
+        let fields = [Trust::Stranger, Trust::User, Trust::Trusted].map(|trust| {
+            let (from, to) = (caller, Party::new(trust));
+            let mut fields = IdentityFilter { from, to }.initial_headers(&policy, invite, user);
+            fields.retain(|(name, _)| rank(name).is_some());
+            fields.sort_by_key(|(name, _)| rank(name));
+            let mut bytes = 0;
+            fields.retain(|(name, value)| {
+                bytes += name.len() + value.len();
+                bytes <= BYTES_MAX
+            });
+            fields
+        });
+        let is_withheld = caller.hides_name() || has_anonymous_from(invite);
+        let names = ["From", "P-Asserted-Identity", "Remote-Party-ID"].into_iter();
+        let names = names.filter(|_| is_withheld);
+        let withheld = names.filter_map(|name| number_of(header_uri(invite, name)));
+        let withheld = withheld.filter(|one| !is_among(one, &["anonymous"]));
+        Self {
+            fields,
+            withheld: withheld.collect(),
+        }
+    }
+
+    /// Returns whether this URI has a number that the caller withholds.
+    pub(super) fn withholds(&self, uri: &str) -> bool {
+        number_of(uri).is_some_and(|number| self.withheld.contains(&number))
+    }
+
+    /// Adds the caller's fields to an INVITE that presents the caller. Those of the application
+    /// replace them, unless they reveal what the caller withholds.
+    pub(super) fn complete(&self, dial: &mut Dial, filter: IdentityFilter, trust: Trust) {
+        let own = |name: &str| dial.headers.iter().any(|(one, _)| is_among(one, &[name]));
+        let inherited = self.fields[trust as usize].iter();
+        let inherited: Fields = inherited.filter(|(name, _)| !own(name)).cloned().collect();
+        dial.headers.extend(inherited);
+        let is_private =
+            |name: &str, value: &str| is_among(name, &FIELDS) && filter.is_private(name, value);
+        dial.headers
+            .retain(|(name, value)| !is_private(name, value));
+        if self.withholds(crate::common::uri_of(&dial.from)) {
+            if trust != Trust::Trusted {
+                ANONYMOUS.clone_into(&mut dial.from);
+            } else if !dial
+                .headers
+                .iter()
+                .any(|(name, _)| is_among(name, &["Privacy"]))
+            {
+                dial.headers.push(("Privacy".to_owned(), "id".to_owned()));
+            }
+        }
+    }
+}

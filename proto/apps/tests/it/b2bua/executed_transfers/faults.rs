@@ -1,0 +1,100 @@
+//! A seeded simulation that kills the owner, and fails the media engine, at any step of
+//! a transfer. The transferee must end up connected to the party that the NOTIFY reports.
+
+use std::ops::Range;
+
+use callring_proto::base::rng;
+use callring_testkit::{MS, SECOND};
+use rand::RngExt as _;
+
+use super::office::{CARRIER, COLLEAGUE, DESK, Office, Setup, THIRD};
+use crate::b2bua::relayed::LOST;
+
+/// A relayed transfer whose target answers at once takes fewer steps than this.
+const STEPS: u32 = 40;
+
+fn simulate(seed: u32) {
+    let mut rng = rng::from_seed(std::array::from_fn(|at| seed.to_le_bytes()[at % 4]));
+    let (relays, virtual_ip, is_outbound, loses_frames) = rng.random();
+    let mut office = Office::new(Setup {
+        relays,
+        virtual_ip,
+        ..Setup::default()
+    });
+    let [carrier, desk] = office.connect(is_outbound);
+    let key = office
+        .world
+        .key_of(&[&carrier, &desk][usize::from(is_outbound)].call_id);
+    let owner = office.world.owners()[0];
+    let (mut consultation, mut target) = (None, COLLEAGUE);
+    match rng.random_range(0..5) {
+        0 => consultation = Some(office.dial(DESK, "201", "")),
+        1 => (office.uas[COLLEAGUE].rejects, target) = (Some(486), DESK),
+        2 => {
+            let colleague = &mut office.uas[COLLEAGUE];
+            (colleague.rejects, colleague.forwards_to) = (Some(302), Some("sip:202@192.0.2.1"));
+            target = THIRD;
+        }
+        _ => office.uas[COLLEAGUE].answer_delay = MS * [0, 200, 2_000][rng.random_range(0..3)],
+    }
+    let hangs_up = rng.random_ratio(1, 3);
+    office.refer(&desk, "201", consultation.as_ref());
+    let steps = [2, 4].map(|span| rng.random_range(0..STEPS * span / 4));
+    let mut has_hung_up = false;
+    for step in 0..STEPS {
+        if step == steps[0] {
+            office.world.kill(owner);
+            if loses_frames {
+                office.world.lose(owner);
+            }
+        }
+        if step == steps[1] && relays && consultation.is_none() {
+            office.engines.live += 1;
+            office.world.signal_call((owner + 1) % 3, key, LOST);
+        }
+        office.step();
+        if hangs_up && !has_hung_up && office.refer_status() == Some(202) {
+            office.send(&desk, "BYE", "", "");
+            has_hung_up = true;
+        }
+    }
+    office.run(MS * rng.random_range(0..4_000));
+    office.world.declare_down(owner);
+    // A target may have to time out a 200 that it has sent to the dead owner.
+    office.run(SECOND * 70);
+    // The new owner rejects a REFER that the old one had received and not accepted.
+    if office.refer_status() == Some(500) {
+        office.refer(&desk, "201", consultation.as_ref());
+        office.run(SECOND * 10);
+    }
+    let is_over = has_hung_up && target == DESK;
+    assert_eq!(office.connected(), (!is_over).then_some([CARRIER, target]));
+    let outcome = if target == DESK { 486 } else { 200 };
+    assert_eq!(office.notified(DESK).last(), Some(&outcome));
+    if !is_over {
+        office.send(&carrier, "BYE", "", "");
+    }
+    office.run(SECOND * 40);
+    assert_eq!(office.connected(), None);
+    let cdr = office
+        .cdrs
+        .iter()
+        .rfind(|one| one.aged.cdr.id == key.to_string());
+    assert_eq!(cdr.unwrap().transfers.last().unwrap().status, outcome);
+}
+
+fn simulate_all(seeds: Range<u32>) {
+    let fails = |seed: &u32| std::panic::catch_unwind(|| simulate(*seed)).is_err();
+    assert_eq!(Vec::from_iter(seeds.filter(fails)), [0; 0]);
+}
+
+#[test]
+fn transfer_survives_faults() {
+    simulate_all(0..200);
+}
+
+#[test]
+#[ignore = "long suite: ./test.sh --long"]
+fn transfer_survives_faults_with_10000_seeds() {
+    simulate_all(0..10_000);
+}

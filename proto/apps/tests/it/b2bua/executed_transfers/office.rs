@@ -1,0 +1,349 @@
+//! Three nodes between a carrier and three extensions. Only the extensions may dial the carrier.
+
+use std::time::Duration;
+
+use callring_apps::b2bua::B2bua;
+use callring_apps::b2bua::media_relay::Relay;
+use callring_apps::b2bua::routes::{DialPlan, Peer, Routes};
+use callring_proto::app::{Apps, CdrSink, Message, Method};
+use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
+use callring_proto::cluster::policy::Replication;
+use callring_testkit::{
+    CALLEE, CALLER, MS, MediaEngines, OTHER, Request, SECOND, Sent, World, request,
+};
+
+use crate::b2bua::endpoint::Endpoint;
+use crate::b2bua::peers::route_to;
+use crate::b2bua::relayed::{execute, host, sdp};
+
+/// The indexes of the UAs. Extension 20N has the index N + 1.
+pub(super) const CARRIER: usize = 0;
+pub(super) const DESK: usize = 1;
+pub(super) const COLLEAGUE: usize = 2;
+pub(super) const THIRD: usize = 3;
+const ADDRESSES: [&str; 4] = [CALLER, CALLEE, OTHER, "192.0.2.40:5060"];
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Setup {
+    pub(super) relays: bool,
+    /// Whether a dead node's address moves to another node.
+    pub(super) virtual_ip: bool,
+    /// Whether the carrier's transfers are executed too.
+    pub(super) carrier_transfers: bool,
+}
+
+impl Setup {
+    fn apps(self) -> Apps {
+        let peer = |name: &str, addresses: &[&'static str]| {
+            let mut peer = Peer::default();
+            peer.rules.name = name.to_owned();
+            let network =
+                |one: &&'static str| format!("{}/32", Endpoint::new(one).host()).parse().unwrap();
+            peer.sources = addresses.iter().map(network).collect();
+            peer
+        };
+        let routes = ADDRESSES.iter().enumerate().map(|(at, address)| {
+            let mut route = route_to(vec![format!("sip:ua@{address}")]);
+            let user = at
+                .checked_sub(1)
+                .map_or("0".to_owned(), |one| format!("20{one}"));
+            route.matches.uri = Some(format!("^sip:{user}").parse().unwrap());
+            route.matches.peer = (at == CARRIER).then(|| "phones".to_owned());
+            route
+        });
+        let table = Routes {
+            routes: routes.collect(),
+            peers: vec![peer("carrier", &[CALLER]), peer("phones", &ADDRESSES[1..])],
+            ..Routes::default()
+        };
+        let names = ["phones", "carrier"].map(str::to_owned).into_iter();
+        let names = names.take(1 + usize::from(self.carrier_transfers));
+        let app = B2bua::new(DialPlan::new(table).with_transferring_peers(names.collect()));
+        let apps = match self.relays {
+            true => Apps::from(Relay(app.clone())).with(app),
+            false => app.into(),
+        };
+        apps.cdrs([CdrSink::File])
+    }
+}
+
+/// One UA's dialog with the cluster.
+#[derive(Clone, Debug)]
+pub(super) struct Dialog {
+    ua: usize,
+    pub(super) call_id: String,
+    /// The INVITE, if the UA has received it.
+    invite: Option<Message>,
+}
+
+pub(super) struct Office {
+    pub(super) world: World,
+    pub(super) uas: [Endpoint; 4],
+    pub(super) engines: MediaEngines,
+    pub(super) cdrs: Vec<RevisedCdr>,
+    setup: Setup,
+    delivered: usize,
+    cseq: u32,
+    /// The UAs' requests that are retransmitted until they have a final response.
+    open: Vec<(usize, Message)>,
+    next_retransmission: Duration,
+    elapsed: Duration,
+}
+
+impl Office {
+    pub(super) fn new(setup: Setup) -> Self {
+        let mut world = World::with_apps(3, |_| setup.apps());
+        if setup.virtual_ip {
+            world.change(0, |_| {});
+        } else {
+            world.start_with(&setup.apps(), &Replication::default());
+        }
+        let mut office = Self {
+            delivered: world.sent.len(),
+            world,
+            uas: ADDRESSES.map(Endpoint::new),
+            engines: MediaEngines::default(),
+            cdrs: Vec::new(),
+            setup,
+            cseq: 1,
+            open: Vec::new(),
+            next_retransmission: Duration::ZERO,
+            elapsed: Duration::ZERO,
+        };
+        office.run(SECOND * 5);
+        office
+    }
+
+    fn transmit(&mut self, ua: usize, request: &Request) {
+        let node = self.world.live()[0];
+        self.world.packet_from(ADDRESSES[ua], node, request.bytes());
+        self.open.push((ua, request.parsed()));
+    }
+
+    /// Places a call, and runs for a second.
+    pub(super) fn dial(&mut self, ua: usize, user: &str, extra: &str) -> Dialog {
+        self.cseq += 1;
+        let call_id = format!("call{}", self.cseq);
+        let (uri, own) = (format!("sip:{user}@192.0.2.1"), self.uas[ua].host());
+        let invite = request("INVITE", &call_id, 1, &call_id, extra).sent_by(ADDRESSES[ua]);
+        let invite = invite.uri(&uri).to(&format!("<{uri}>"));
+        self.transmit(
+            ua,
+            &invite
+                .from(&format!("<sip:ua{ua}@{own}>"))
+                .sdp(&sdp(own, "")),
+        );
+        self.run(SECOND);
+        let invite = None;
+        Dialog {
+            ua,
+            call_id,
+            invite,
+        }
+    }
+
+    /// Returns the dialog of the last INVITE that a UA has received.
+    pub(super) fn incoming(&self, ua: usize) -> Dialog {
+        let invite = self.uas[ua].invites.last().expect("it was called").clone();
+        let (call_id, invite) = (invite.call_id().to_owned(), Some(invite));
+        Dialog {
+            ua,
+            call_id,
+            invite,
+        }
+    }
+
+    /// Connects the carrier with the desk, and returns their dialogs.
+    pub(super) fn connect(&mut self, is_outbound: bool) -> [Dialog; 2] {
+        if is_outbound {
+            let desk = self.dial(DESK, "030123", "");
+            [self.incoming(CARRIER), desk]
+        } else {
+            [self.dial(CARRIER, "200", ""), self.incoming(DESK)]
+        }
+    }
+
+    /// Returns the dialog's ID as Replaces has it for the cluster.
+    pub(super) fn replaces(&self, dialog: &Dialog) -> String {
+        let id = &dialog.call_id;
+        match &dialog.invite {
+            Some(invite) => format!("{id};to-tag={};from-tag=b", invite.from_tag().unwrap()),
+            None => format!("{id};to-tag={};from-tag=f{id}", self.world.tag_of(id)),
+        }
+    }
+
+    pub(super) fn send(&mut self, dialog: &Dialog, method: &str, extra: &str, body: &str) {
+        self.cseq += 1;
+        let (address, id, cseq) = (ADDRESSES[dialog.ua], &dialog.call_id, self.cseq);
+        let request = match &dialog.invite {
+            Some(invite) => Request::from_callee(address, invite, method, cseq),
+            None => request(method, id, cseq, &format!("r{cseq}"), "")
+                .sent_by(address)
+                .to_tag(self.world.tag_of(id)),
+        };
+        self.transmit(dialog.ua, &request.headers(extra).sdp(body));
+        if method == "BYE" {
+            self.uas[dialog.ua].dialogs.remove(id);
+        }
+    }
+
+    /// Sends a REFER to `user`, or with `replaced` to the party of that dialog.
+    pub(super) fn refer(&mut self, dialog: &Dialog, user: &str, replaced: Option<&Dialog>) {
+        let name = replaced.map(|one| self.replaces(one).replace(';', "%3B").replace('=', "%3D"));
+        let headers = name
+            .map(|one| format!("?Replaces={one}"))
+            .unwrap_or_default();
+        let refer_to = format!("Refer-To: <sip:{user}@192.0.2.1{headers}>\n");
+        self.send(dialog, "REFER", &refer_to, "");
+    }
+
+    /// Returns the final status of the last REFER.
+    pub(super) fn refer_status(&self) -> Option<u16> {
+        let mut responses = self.world.sent.iter().map(|one| &one.message);
+        let is_final = |one: &&Message| *one.method() == Method::Refer && one.status() >= Some(200);
+        responses.rfind(is_final)?.status()
+    }
+
+    /// Returns the status codes in the NOTIFYs that a UA has received.
+    pub(super) fn notified(&self, ua: usize) -> Vec<u16> {
+        let notifies = self.uas[ua]
+            .requests
+            .iter()
+            .filter(|one| *one.method() == Method::Notify);
+        let status = |one: &Message| str::from_utf8(&one.body()[8..11]).unwrap().parse().unwrap();
+        let mut all: Vec<u16> = notifies.map(status).collect();
+        all.dedup();
+        all
+    }
+
+    /// Returns the two UAs that have a call, if any do. Asserts that they exchange media, and that
+    /// no other dialog is left.
+    #[track_caller]
+    pub(super) fn connected(&self) -> Option<[usize; 2]> {
+        let dialogs = self.uas.iter().enumerate();
+        let dialogs: Vec<_> = dialogs
+            .flat_map(|(at, ua)| ua.dialogs.values().map(move |to| (at, to)))
+            .collect();
+        let [(one, one_to), (other, other_to)] = dialogs[..] else {
+            assert_eq!(dialogs, [], "{:#?}", self.history());
+            return None;
+        };
+        let mut hosts = [one, other].map(|at| self.uas[at].host());
+        if self.setup.relays {
+            let engine = format!("e{}", self.engines.live);
+            assert_eq!([one_to, other_to], [&engine; 2], "{:#?}", self.history());
+            let mut relayed = *self.engines.relayed_hosts().last().unwrap();
+            relayed.sort_unstable();
+            hosts.sort_unstable();
+            assert_eq!(relayed, hosts, "{:#?}", self.history());
+        } else {
+            assert_eq!([other_to, one_to], hosts, "{:#?}", self.history());
+        }
+        Some([one, other])
+    }
+
+    fn history(&self) -> Vec<String> {
+        let line = |one: &Sent| format!("n{} {} to {}", one.node, one.label(), one.to.ip());
+        let mut lines: Vec<_> = self.world.sent.iter().map(line).collect();
+        lines.dedup();
+        lines
+    }
+
+    pub(super) fn run(&mut self, span: Duration) {
+        let until = self.world.now + span;
+        while self.world.now < until {
+            self.step();
+        }
+    }
+
+    /// Delivers what the nodes have sent, and advances to their next event.
+    pub(super) fn step(&mut self) {
+        let sent = self.world.sent[self.delivered..].to_vec();
+        self.delivered += sent.len();
+        sent.iter().for_each(|one| self.deliver(one));
+        let live = self.world.live();
+        if self.elapsed >= self.next_retransmission {
+            self.next_retransmission = self.elapsed + SECOND;
+            for (ua, request) in &self.open {
+                self.uas[*ua]
+                    .outbox
+                    .push((live[0], request.bytes().clone()));
+            }
+        }
+        for one in &mut self.uas {
+            one.on_time(self.world.now);
+            for (node, bytes) in one.outbox.drain(..) {
+                let has_moved = self.setup.virtual_ip && !live.contains(&node);
+                let node = if has_moved { live[0] } else { node };
+                self.world.packet_from(one.address, node, bytes);
+            }
+        }
+        for task in std::mem::take(&mut self.world.tasks) {
+            let outcome = if task.1.task.name == CdrSink::File.function() {
+                let cdrs: Vec<RevisedCdr> = serde_json::from_slice(&task.1.task.payload).unwrap();
+                self.cdrs.extend(cdrs);
+                Ok(serde_json::to_vec(&CdrReceipt::default()).unwrap().into())
+            } else {
+                execute(&mut self.engines, &task.1)
+            };
+            self.world.task_done(&task, outcome);
+        }
+        let is_idle = self.delivered == self.world.sent.len() && self.world.tasks.is_empty();
+        let next = self.world.next_event().filter(|_| is_idle);
+        let span = next.map_or(MS, |at| at.since(self.world.now).clamp(MS, MS * 100));
+        self.elapsed += span;
+        self.world.advance(span);
+    }
+
+    fn deliver(&mut self, sent: &Sent) {
+        let (message, call) = (&sent.message, sent.message.call_id());
+        let Some(ua) = self
+            .uas
+            .iter_mut()
+            .find(|one| one.address.parse() == Ok(sent.to))
+        else {
+            return;
+        };
+        if message.is_request() {
+            // A UA hangs up the dialog that an INVITE replaces (RFC 3891 3).
+            let replaced = message
+                .header_named("Replaces")
+                .and_then(|one| one.split(';').next());
+            let replaced = ua
+                .invites
+                .iter()
+                .find(|one| Some(one.call_id()) == replaced)
+                .cloned();
+            ua.on_request(sent, self.world.now);
+            if let Some(invite) = replaced.filter(|one| ua.dialogs.contains_key(one.call_id())) {
+                let at = ADDRESSES.iter().position(|one| *one == ua.address).unwrap();
+                let (call_id, invite) = (invite.call_id().to_owned(), Some(invite));
+                self.send(
+                    &Dialog {
+                        ua: at,
+                        call_id,
+                        invite,
+                    },
+                    "BYE",
+                    "",
+                    "",
+                );
+            }
+            return;
+        }
+        let is_answered = |one: &(usize, Message)| one.1.branch() == message.branch();
+        let was_open = self.open.iter().any(is_answered);
+        self.open
+            .retain(|one| message.status() < Some(200) || !is_answered(one));
+        if (message.method(), message.status()) == (&Method::Invite, Some(200)) {
+            if was_open {
+                ua.dialogs.insert(call.to_owned(), host(message.body()));
+            }
+            let ack = request("ACK", call, message.cseq_number(), "ack", "").sent_by(ua.address);
+            let ack = ack
+                .tag(message.from_tag().unwrap())
+                .to_tag(message.to_tag().unwrap());
+            ua.outbox.push((sent.node, ack.bytes()));
+        }
+    }
+}
