@@ -202,6 +202,7 @@ fn try_target(router: &dyn Router, call: &mut Call<'_>, invite: &Message, target
     let route = dialog.and_then(|dialog| dialog.routes.first());
     let hop = route.map_or(target, |route| uri_of(route));
     call.state.parties.callee = Party::new(Trust::of_target(router, hop));
+    transfer::advertise_to_target(router, call, target, invite);
     if let Some(callee) = Callee::of(target) {
         forking::begin(call, callee.user);
         return true;
@@ -291,6 +292,7 @@ pub(super) fn on_final_response(
         call.state.callee = Some(call.leg());
         call.state.targets.clear();
         let mut reply = forwarded_reply(call, message);
+        transfer::advertise_to_caller(router, call, &mut reply);
         let callee_sdp = call.dialog().session.remote.clone();
         if !has_sdp(message) && !callee_sdp.is_empty() {
             // RFC 6337 3.1.1: the callee sent its SDP in a reliable provisional response, but the
@@ -305,6 +307,9 @@ pub(super) fn on_final_response(
     let Some(invite) = setup_invite(call) else {
         return; // The INVITE was cancelled.
     };
+    if !call.state.is_fork(leg) && transfer::retries_without_replaces(call.state, status) {
+        return dial_next(router, call, &invite);
+    }
     let forwarded = message.and_then(|one| forwarding::on_redirect(router, call, one, &invite));
     let is_executed = forwarded.is_some();
     let failure = match forwarded {
@@ -365,7 +370,7 @@ pub(super) fn on_ended(
     if leg == call.state.caller {
         call.state.targets.clear();
         forking::stop(call);
-        transfer::on_response(call, 487);
+        transfer::report(call, 487);
         for (other, _) in call.context().legs.legs().filter(|(id, _)| *id != leg) {
             call.at(other).hang_up_with(options.clone());
         }

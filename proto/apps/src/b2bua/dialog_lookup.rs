@@ -76,6 +76,12 @@ pub(crate) fn owner_of<S>(call: &Call<'_, S>, name: &DialogRef) -> Option<CallId
     call_of(&name.to_tag).or_else(|| call_of(&name.from_tag))
 }
 
+/// Returns whether the ID is that of another system's dialog. Some UAs omit the tags, and no UA
+/// would accept such an ID.
+pub(crate) fn is_foreign<S>(call: &Call<'_, S>, name: &DialogRef) -> bool {
+    !name.to_tag.is_empty() && !name.from_tag.is_empty() && owner_of(call, name).is_none()
+}
+
 /// Queries the call `owner`. The response has the same `mark`.
 pub(crate) fn request<S>(call: &mut Call<'_, S>, owner: CallId, dialog: DialogQuery, mark: u32) {
     let asker = call.id().to_string();

@@ -1,5 +1,6 @@
-//! Executes the 3xx response of a callee whose transfers callring executes (SIP.md S13). The Contact
-//! is routed as if that callee had dialled it, so the caller gets no address that it cannot use.
+//! Executes the 3xx response of a callee whose transfers callring executes (SIP.md S13). The
+//! Contact is routed as if that callee had dialled it, so the caller gets no address that it cannot
+//! use.
 
 use callring_app::{Callee, Command, Message, Reply, Source, Task};
 use callring_base::cdr::{CdrTransfer, TransferKind};

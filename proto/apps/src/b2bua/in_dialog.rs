@@ -57,8 +57,8 @@ fn updates_identity(call: &mut Call<'_>, update: &Message) -> bool {
     reveals && bridged_leg(call).is_some_and(has_method)
 }
 
-/// Answers an offer that cannot be forwarded, in an early dialog or during a transfer, from the last
-/// known SDP. The other side is updated once the call is answered.
+/// Answers an offer that cannot be forwarded, in an early dialog or during a transfer, from the
+/// last known SDP. The other side is updated once the call is answered.
 fn answer_early(call: &mut Call<'_>, id: RequestId, offer: &Message) {
     let reply = match answer_for(&call.dialog().session.local, &sdp_of(offer)) {
         _ if !has_sdp(offer) => Reply::new(200),

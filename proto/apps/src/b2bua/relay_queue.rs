@@ -242,7 +242,10 @@ fn execute_or_queue(
             let offers = &call.state.offers;
             let way = dial.way.as_deref();
             let kind = CalleeKind::of(way, &dial.target);
-            let browser = matches!(offers, [Some(first), Some(second)] if kind.needs([first, second].map(String::as_bytes)));
+            let browser = match offers {
+                [Some(first), Some(second)] => kind.needs([first, second].map(String::as_bytes)),
+                _ => false,
+            };
             if let Some(offer) = offers[usize::from(browser)].clone() {
                 replace_sdp(&mut dial.body, offer);
             }

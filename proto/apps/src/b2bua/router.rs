@@ -163,6 +163,12 @@ pub trait Router: Send + Sync + 'static {
         false
     }
 
+    /// Like `executes_transfers`, for the UA at `target` before it has responded.
+    fn executes_transfers_of_target(&self, target: &str) -> bool {
+        let _ = target;
+        false
+    }
+
     /// Returns the peers whose calls are counted. See [`callring_app::App::peers`].
     fn peers(&self) -> Vec<PeerRules> {
         Vec::new()

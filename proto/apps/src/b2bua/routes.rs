@@ -105,6 +105,14 @@ impl Routes {
         targets.filter_map(|to| next_hop_of(to, &[]).address())
     }
 
+    /// Returns the peer of a target, which may be a registered user.
+    fn target_peer(&self, target: &str) -> Option<&Peer> {
+        match Callee::of(target) {
+            Some(callee) => peers::peer_for_user(&self.peers, callee.user),
+            None => peers::peer_for_target(&self.peers, target),
+        }
+    }
+
     fn lookup(&self) -> Lookup<'_> {
         Lookup {
             table: self,
@@ -186,11 +194,7 @@ impl Router for Routes {
     }
 
     fn trusts_target(&self, target: &str) -> bool {
-        let peer = match Callee::of(target) {
-            Some(callee) => peers::peer_for_user(&self.peers, callee.user),
-            None => peers::peer_for_target(&self.peers, target),
-        };
-        peer.is_some_and(|peer| peer.trusted)
+        self.target_peer(target).is_some_and(|peer| peer.trusted)
     }
 
     fn peer_of(&self, target: &str) -> Option<&str> {

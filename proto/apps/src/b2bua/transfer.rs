@@ -9,7 +9,7 @@ use std::time::Duration;
 use callring_app::{Callee, Command, Leg, LegId, Message, Reply, RequestId, Source, Task, TimerId};
 use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::uri::user_address;
-use callring_sip::{NameAddr, status};
+use callring_sip::{HeaderName, NameAddr, status};
 use serde::{Deserialize, Serialize};
 
 use super::dialog_id::DialogRef;
@@ -23,7 +23,8 @@ use crate::media::sdp::without_hold;
 
 /// The maximum number of REFERs of one call that are executed or rejected by the dial plan.
 const TRANSFERS_MAX: u8 = 16;
-/// Fires when the transferor has had time to hang up after a completed transfer.
+/// Fires when the transferor has had time to hang up after a completed transfer, and at once
+/// after a failed one.
 pub(super) const RELEASE_TIMER: TimerId = 11;
 const RELEASE_DELAY: Duration = Duration::from_secs(4);
 
@@ -38,6 +39,8 @@ pub(super) struct Transfer {
     /// The transferor's leg, and the CSeq number of its REFER.
     transferor: (LegId, u32),
     is_ringing: bool,
+    /// The status with which the last target has failed.
+    failure: Option<u16>,
     record: CdrTransfer,
     previous: State,
 }
@@ -74,6 +77,34 @@ pub(super) fn executes_refer(router: &dyn Router, call: &Call<'_>) -> bool {
         ..call.source()
     };
     is_executed(router, call, source)
+}
+
+/// The header field without which some UAs offer no attended transfer (RFC 5589 7.3). A UA whose
+/// transfers are executed gets it whatever the other party supports.
+fn supports_replaces() -> (String, String) {
+    ("Supported".to_owned(), "replaces".to_owned())
+}
+
+pub(super) fn advertise_to_caller(router: &dyn Router, call: &mut Call<'_>, reply: &mut Reply) {
+    let is_executed = executes_refer(router, &call.at(call.state.caller));
+    if is_executed && !reply.headers.contains(&supports_replaces()) {
+        reply.headers.push(supports_replaces());
+    }
+}
+
+pub(super) fn advertise_to_target(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    target: &str,
+    invite: &Message,
+) {
+    call.state.rules.add.retain(|(name, _)| name != "Supported");
+    let is_executed = call.state.tail.extension().executes_transfers;
+    if (is_executed || router.executes_transfers_of_target(target))
+        && !invite.lists(HeaderName::Supported, "replaces")
+    {
+        call.state.rules.add.push(supports_replaces());
+    }
 }
 
 pub(super) fn warn(call: &mut Call<'_>, text: &str) {
@@ -140,6 +171,7 @@ pub(super) fn on_refer(
                 awaits_route: task.is_some(),
                 transferor: (call.leg(), refer.cseq_number()),
                 is_ringing: false,
+                failure: None,
                 record,
                 previous: std::mem::replace(call.state, next),
             };
@@ -207,9 +239,8 @@ fn route(
     // A UA does not let anyone replace an early dialog that it has not initiated (RFC 3891 3).
     let found = found.filter(|one| !one.is_early);
     let named = DialogRef::named_by(refer);
-    let is_foreign = |name: &DialogRef| dialog_lookup::owner_of(call, name).is_none();
     let replaces = found.as_ref().map(|one| one.location.name.clone());
-    let replaces = replaces.or(named.filter(is_foreign));
+    let replaces = replaces.or(named.filter(|name| dialog_lookup::is_foreign(call, name)));
     let mut fields = vec![("Referred-By".to_owned(), by.to_owned())];
     fields.extend(replaces.map(|name| ("Replaces".to_owned(), name.text())));
     let request = plan::invite_for(to, by, &fields, &[]);
@@ -257,9 +288,23 @@ fn detach(call: &mut Call<'_>) {
     (call.state.renewal, call.state.conversation) = Default::default();
 }
 
-/// Reports what the transferee would get as a caller to the transferor, and ends the transfer if
-/// that is a final response.
+/// Handles the response that the transferee would get as a caller.
+///
+/// A failure takes effect through a timer, which a member without a majority postpones. The other
+/// side of a partition may have caused it, and have completed the transfer with its own attempt.
 pub(super) fn on_response(call: &mut Call<'_>, status: u16) {
+    if status < 300 {
+        return report(call, status);
+    }
+    call.cancel_task(plan::ROUTE_TASK);
+    call.set_timer(RELEASE_TIMER, Duration::ZERO);
+    update(call.state, |one| {
+        (one.stage, one.failure) = (TransferStage::Dialling, Some(status));
+    });
+}
+
+/// Notifies the transferor of this status, and ends the transfer if it is final.
+pub(super) fn report(call: &mut Call<'_>, status: u16) {
     let Some(mut transfer) = call.state.tail.update(|one| one.transfer.take()) else {
         return;
     };
@@ -271,7 +316,6 @@ pub(super) fn on_response(call: &mut Call<'_>, status: u16) {
     if status < 200 {
         return call.state.tail.update(|one| one.transfer = Some(transfer));
     }
-    call.cancel_task(plan::ROUTE_TASK);
     transfer.record.status = status;
     let CdrTransfer { by, to, .. } = &transfer.record;
     let failure = format!("the transfer by {by} to {to} has failed with {status}");
@@ -306,8 +350,24 @@ pub(super) fn on_other_leg_ended(call: &mut Call<'_>) {
     }
 }
 
-/// Hangs up the transferors of completed transfers.
+/// Dials the consulted party again without Replaces, if the INVITE of a failed owner has already
+/// replaced its dialog. Returns whether `status` calls for that.
+pub(super) fn retries_without_replaces(state: &mut State, status: u16) -> bool {
+    let is_redial = state.transfer().is_some() && state.replaces.is_some() && state.again > 0;
+    let retries =
+        is_redial && status == 481 && !state.rules.drop.iter().any(|one| one == "Replaces");
+    if retries {
+        state.rules.drop.push("Replaces".to_owned());
+        state.targets.insert(0, state.trying.clone());
+    }
+    retries
+}
+
+/// Ends a failed transfer, and hangs up the transferors of completed ones.
 pub(super) fn on_release_timer(call: &mut Call<'_>) {
+    if let Some(status) = call.state.transfer().and_then(|one| one.failure) {
+        report(call, status);
+    }
     let transfer = call.state.tail.extension().transfer.as_ref();
     let waiting = transfer.map(|one| one.transferor.0);
     let needed = [Some(call.state.caller), call.state.callee, waiting];

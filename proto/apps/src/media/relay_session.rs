@@ -99,8 +99,8 @@ pub struct RelayedSdp {
     pub to_browser: bool,
 }
 
-/// The layout of [`RelayedSdp`] is frozen, so the recipient's address family is the last line of its
-/// description. An earlier release passes it on as an unknown attribute.
+/// The layout of [`RelayedSdp`] is frozen, so the recipient's address family is the last line of
+/// its description. An earlier release passes it on as an unknown attribute.
 const fn family_line(is_ipv6: bool) -> &'static str {
     match is_ipv6 {
         true => "a=callring-recipient:IP6\r\n",

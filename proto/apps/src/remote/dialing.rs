@@ -234,11 +234,11 @@ impl Dialing {
     }
 
     /// Runs a step of the forking, if a registered user is being dialled.
-    fn step<'c, 'a, Lines>(
+    fn step<'c, 'a, L>(
         &mut self,
         cx: &mut DialContext<'c, 'a>,
-        lines: Lines,
-        step: impl FnOnce(&mut Forking<LineId>, &mut Driver<'_, 'c, 'a, Lines>) -> Option<ForkingEnd>,
+        lines: L,
+        step: impl FnOnce(&mut Forking<LineId>, &mut Driver<'_, 'c, 'a, L>) -> Option<ForkingEnd>,
     ) {
         let Some(mut forking) = self.ext.forking.take() else {
             return;

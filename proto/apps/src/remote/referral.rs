@@ -1,5 +1,5 @@
-//! A transfer by a bridged UA (RFC 3515, RFC 5589). Its partner is separated from it, and the target
-//! is dialled for the partner. If that fails, the two are bridged again.
+//! A transfer by a bridged UA (RFC 3515, RFC 5589). Its partner is separated from it, and the
+//! target is dialled for the partner. If that fails, the two are bridged again.
 //!
 //! In an attended transfer, the target is the UA of the dialog that Replaces names. That dialog is
 //! looked up first, in whichever call of the cluster has it.
@@ -110,7 +110,7 @@ impl EventContext<'_> {
         let to = to.unwrap_or_default();
         // A UA does not let anyone replace an early dialog that it has not initiated.
         let dialog = found.filter(|one| !one.is_early).map(|one| one.location);
-        let is_foreign = |name: &DialogRef| dialog_lookup::owner_of(&self.call, name).is_none();
+        let is_foreign = |name: &DialogRef| dialog_lookup::is_foreign(&self.call, name);
         let replaces = dialog.as_ref().map(|one| one.name.clone());
         let replaces = replaces.or(named.filter(is_foreign)).map(|one| one.text());
         // The UA chooses the target and the operator pays, so `dial_to` must be configured.

@@ -177,8 +177,8 @@ impl CallTable {
         self.invites.get(transaction).copied()
     }
 
-    /// Returns the call of an INVITE from behind NAT, for a CANCEL from the same source that differs
-    /// from it only in the sent-by of its Via.
+    /// Returns the call of an INVITE from behind NAT, for a CANCEL from the same source that
+    /// differs from it only in the sent-by of its Via.
     pub(crate) fn of_invite_behind_nat(
         &self,
         transaction: &TransactionKey,

@@ -11,7 +11,7 @@ use callring_app::{
 use super::dry_run::{self, DryRun};
 use super::index::RouteIndex;
 use super::lookup::Lookup;
-use super::{Routes, TestCall};
+use super::{Peer, Routes, TestCall};
 use crate::b2bua::router::{FarmOptions, Plan, RouteOptions, Router};
 
 /// An immutable [`Routes`] with an index, so that the cost of a call does not grow with the number
@@ -159,8 +159,17 @@ impl Router for DialPlan {
     }
 
     fn executes_transfers(&self, source: Source<'_>) -> bool {
-        let peer = self.peer_from(source);
-        peer.is_some_and(|name| self.transferring_peers.contains(name))
+        let names = &self.transferring_peers;
+        !names.is_empty()
+            && self
+                .peer_from(source)
+                .is_some_and(|one| names.contains(one))
+    }
+
+    fn executes_transfers_of_target(&self, target: &str) -> bool {
+        let names = &self.transferring_peers;
+        let is_listed = |peer: &Peer| names.contains(&peer.rules.name);
+        !names.is_empty() && self.table.target_peer(target).is_some_and(is_listed)
     }
 
     fn may_call(&self, _: &str, address: SocketAddr) -> bool {

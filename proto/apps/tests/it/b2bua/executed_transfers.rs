@@ -3,8 +3,9 @@
 mod faults;
 mod office;
 
-use callring_proto::app::{EndedBy, Method};
+use callring_proto::app::{EndedBy, Message, Method};
 use callring_proto::base::cdr::TransferKind;
+use callring_proto::sip::HeaderName;
 use callring_testkit::SECOND;
 
 use self::office::{CARRIER, COLLEAGUE, DESK, Office, Setup, THIRD};
@@ -179,6 +180,65 @@ fn withheld_number_stays_withheld_in_a_transfer() {
     office.run(SECOND);
     let from = office.uas[COLLEAGUE].invites[0].from().unwrap();
     assert_eq!(from.uri.user, Some("anonymous"));
+}
+
+#[test]
+fn transferor_is_told_that_replaces_is_supported() {
+    let lists = |one: &Message| one.lists(HeaderName::Supported, "replaces");
+    let mut office = Office::new(Setup::default());
+    office.connect(false);
+    assert!(lists(&office.uas[DESK].invites[0]));
+    assert!(!lists(&office.world.latest("200 INVITE").message));
+    office.connect(true);
+    assert!(!lists(&office.uas[CARRIER].invites[0]));
+    assert!(lists(&office.world.latest("200 INVITE").message));
+}
+
+#[test]
+fn replaces_without_tags_leads_to_a_blind_transfer() {
+    let mut office = Office::new(Setup::default());
+    let [_, desk] = office.connect(false);
+    office.send(
+        &desk,
+        "REFER",
+        "Refer-To: <sip:201@192.0.2.1?Replaces=abc>\n",
+        "",
+    );
+    office.run(SECOND * 10);
+    assert_eq!(
+        office.uas[COLLEAGUE].invites[0].header_named("Replaces"),
+        None
+    );
+    assert_eq!(office.connected(), Some([CARRIER, COLLEAGUE]));
+}
+
+#[test]
+fn attended_transfer_reaches_the_party_to_which_the_consultation_was_forwarded() {
+    let mut office = Office::new(Setup::default());
+    let [_, desk] = office.connect(false);
+    forward(&mut office, COLLEAGUE, "sip:202@192.0.2.1");
+    let consultation = office.dial(DESK, "201", "");
+    office.refer(&desk, "201", Some(&consultation));
+    office.run(SECOND * 10);
+    assert_eq!(office.connected(), Some([CARRIER, THIRD]));
+}
+
+#[test]
+fn refer_may_cross_a_hold_and_suppress_its_subscription() {
+    in_each_office(|mut office, is_outbound| {
+        let [_, desk] = office.connect(is_outbound);
+        let hold = sdp(office.uas[DESK].host(), "a=sendonly\r\n");
+        office.send(&desk, "INVITE", "", &hold.replace("- 1 1", "- 1 2"));
+        office.send(
+            &desk,
+            "REFER",
+            "Refer-To: <sip:201@192.0.2.1>\nRefer-Sub: false\n",
+            "",
+        );
+        office.run(SECOND * 10);
+        assert_eq!(office.connected(), Some([CARRIER, COLLEAGUE]));
+        assert_eq!(office.notified(DESK), [0; 0]);
+    });
 }
 
 fn forward(office: &mut Office, ua: usize, to: &'static str) {

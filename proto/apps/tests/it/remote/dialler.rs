@@ -6,7 +6,7 @@ use callring_apps::B2bua;
 use callring_apps::b2bua::{Plan, Router};
 use callring_apps::media_commands::{MEDIA_STEP, MediaRequest};
 use callring_apps::remote::{Remote, Settings};
-use callring_proto::app::Method::{Cancel, Invite, Refer};
+use callring_proto::app::Method::{Bye, Cancel, Invite, Refer};
 use callring_proto::app::{Message, Reply, Source};
 use callring_proto::base::flow::{Flow, Transport};
 use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER, OTHER, SECOND};
@@ -163,6 +163,16 @@ fn answer_or_603_cancels_the_other_phone() {
             assert_eq!(reason.contains("cause=200"), status == 200);
         });
     }
+}
+
+#[test]
+fn phone_that_answers_second_is_hung_up() {
+    with_both(USER, |mut dialler| {
+        dialler.ring(["1"; 2]);
+        dialler.respond(0, 200);
+        dialler.respond(1, 200);
+        assert!(dialler.has(1, &Bye) && !dialler.has(0, &Bye));
+    });
 }
 
 #[test]

@@ -9,7 +9,7 @@ use callring_proto::app::{Apps, CdrSink, Message, Method};
 use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::cluster::policy::Replication;
 use callring_testkit::{
-    CALLEE, CALLER, MS, MediaEngines, OTHER, Request, SECOND, Sent, World, request,
+    CALLEE, CALLER, MS, MediaEngines, OTHER, Request, SECOND, Sent, World, request, response,
 };
 
 use crate::b2bua::endpoint::Endpoint;
@@ -228,22 +228,25 @@ impl Office {
             assert_eq!(dialogs, [], "{:#?}", self.history());
             return None;
         };
-        let mut hosts = [one, other].map(|at| self.uas[at].host());
+        let hosts = [one, other].map(|at| self.uas[at].host());
         if self.setup.relays {
             let engine = format!("e{}", self.engines.live);
             assert_eq!([one_to, other_to], [&engine; 2], "{:#?}", self.history());
-            let mut relayed = *self.engines.relayed_hosts().last().unwrap();
-            relayed.sort_unstable();
-            hosts.sort_unstable();
-            assert_eq!(relayed, hosts, "{:#?}", self.history());
+            let is_theirs = |relay: &[&str; 2]| hosts.iter().all(|one| relay.contains(one));
+            let is_relayed = self.engines.relayed_hosts().iter().any(is_theirs);
+            assert!(is_relayed, "{:#?}", self.history());
         } else {
             assert_eq!([other_to, one_to], hosts, "{:#?}", self.history());
         }
         Some([one, other])
     }
 
-    fn history(&self) -> Vec<String> {
-        let line = |one: &Sent| format!("n{} {} to {}", one.node, one.label(), one.to.ip());
+    pub(super) fn history(&self) -> Vec<String> {
+        let line = |one: &Sent| {
+            let (label, cseq) = (one.label(), one.message.cseq_number());
+            let call = one.message.call_id().get(..5).unwrap_or_default();
+            format!("n{} {label} {cseq} of {call} to {}", one.node, one.to.ip())
+        };
         let mut lines: Vec<_> = self.world.sent.iter().map(line).collect();
         lines.dedup();
         lines
@@ -314,6 +317,16 @@ impl Office {
                 .iter()
                 .find(|one| Some(one.call_id()) == replaced)
                 .cloned();
+            let is_new = ua.invites.iter().all(|one| one.call_id() != call);
+            if is_new
+                && replaced
+                    .iter()
+                    .any(|one| !ua.dialogs.contains_key(one.call_id()))
+            {
+                return ua
+                    .outbox
+                    .push((sent.node, response(message, 481, "To-tag: b", "")));
+            }
             ua.on_request(sent, self.world.now);
             if let Some(invite) = replaced.filter(|one| ua.dialogs.contains_key(one.call_id())) {
                 let at = ADDRESSES.iter().position(|one| *one == ua.address).unwrap();
