@@ -2,12 +2,14 @@
 
 import re
 
-from asterisk import Asterisk
+from asterisk import DIALPLAN, Asterisk
 from example_site import DeskPhone, Softphone, write_silence
 from hosts import PASSWORD, run, until, written
 from office import DOMAIN, Extension, Office
 
 ASTERISK = "10.9.0.30"
+# Asterisk looks up the user of an INVITE with Replaces too, which is that of its Contact.
+OWN_CONTACT = "exten => asterisk,1,Hangup()\n"
 ACCOUNT = f"""
 [49305550]
 type = endpoint
@@ -16,7 +18,10 @@ allow = !all,ulaw
 aors = 49305550
 auth = 49305550
 direct_media = no
-identify_by = auth_username,username
+[49305550]
+type = identify
+endpoint = 49305550
+match = 203.0.113.0/24
 [49305550]
 type = aor
 max_contacts = 1
@@ -33,6 +38,7 @@ class AsteriskCarrier(Asterisk):
     async def start(self, site, _):
         await super().start(site, ASTERISK, ACCOUNT)
         run(f"ip -n {self.name} route add 203.0.113.0/24 dev eth0")
+        run("echo 1 > /proc/sys/net/ipv4/ip_forward")
         return self
 
     def is_registered(self):
@@ -104,14 +110,19 @@ async def blind(office, phones):
     await office.kill(victim, power_cut=False)
     await answer(phones[201], 1)
     await office.carrier.wait_audio_from(phones[201])
-    await phones[200].says("over")
-    await hang_up(office, phones[201])
+    await until("the reception is released", lambda: "\nBYE " in written(phones[200].log))
     await office.revive(victim, "callring")
+    await hang_up(office, phones[201])
 
 
 async def attended(office, phones):
     await office.carrier.call(202)
     await answer(phones[202], 1)
+    await until("the call is stable", lambda: "\nACK sip" in written(phones[202].log))
+    phones[202].order("hold")
+    await until(
+        "it is on hold", lambda: re.search(r"Call 1 with .* paused", written(phones[202].log))
+    )
     phones[202].order("call", f"sip:203@{DOMAIN}")
     await answer(phones[203], 1)
     await phones[202].says("talks", 2)
@@ -143,14 +154,21 @@ async def pickup(office, phones):
     call = picker.dial_number(200)
     await call.does("INVITE")
     picker.replaces = None
-    await phones[200].says("over", 2)
+    await until("the reception stops ringing", lambda: "\nCANCEL " in written(phones[200].log))
+
+    async def has_one_channel():
+        return len(await office.carrier.channels()) == 1
+
+    await until("Asterisk has connected the caller", has_one_channel)
     await call.does("BYE")
     await office.carrier.wait_idle()
 
 
 async def transfers(site):
     edit = f"s,192.0.2.0/24,{ASTERISK},"
-    office = await Office().start(site, None, edit, AsteriskCarrier())
+    office = await Office().start(
+        site, None, edit, AsteriskCarrier(dialplan=DIALPLAN + OWN_CONTACT)
+    )
     write_silence()
     phones = {200: DeskPhone(200), 201: DeskPhone(201), 202: Softphone(202), 203: Softphone(203)}
     for phone in phones.values():
