@@ -238,7 +238,7 @@ async fn execute(
         .map(StepResult::Described)
 }
 
-/// Deletes the call on the engine, or only this branch if one of the `others` continues there.
+/// Deletes the call on the engine, or only this session if one of the `others` continues there.
 async fn free(
     mut session: EngineSession<'_>,
     memo: Memo,
@@ -249,15 +249,18 @@ async fn free(
         .filter_map(|one| Memo::decode(one).transpose());
     let others = others.collect::<Result<Vec<_>, _>>();
     let others = others.map_err(|error| MediaError::Refused(format!("damaged memo: {error}")))?;
-    match others.iter().find(|one| one.engine == memo.engine) {
-        None => session.free(0).await,
+    let here = Vec::from_iter(others.iter().filter(|one| one.engine == memo.engine));
+    if here.is_empty() {
+        session.free(0).await;
+    } else if here.iter().any(|one| one.caller_tag() == memo.caller_tag()) {
         // The branch's ports would otherwise still forward to the caller.
-        Some(other) if other.caller_tag() == memo.caller_tag() => {
-            let tag = memo.callee_tag();
-            let branch = json!({"from-tag": tag, "via-branch": tag, "delete-delay": 0});
-            session.ask("delete", branch).await?;
-        }
-        Some(_) => {}
+        let tag = memo.callee_tag();
+        let branch = json!({"from-tag": tag, "via-branch": tag, "delete-delay": 0});
+        session.ask("delete", branch).await?;
+    } else if memo.branch.is_some() {
+        // After a transfer, the transferee would otherwise still get the transferor's audio.
+        let pair = json!({"from-tag": memo.caller_tag(), "delete-delay": 0});
+        session.ask("delete", pair).await?;
     }
     Ok(())
 }

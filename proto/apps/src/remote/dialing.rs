@@ -365,3 +365,24 @@ impl Dialing {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lookup_of_an_earlier_release_becomes_a_forking() {
+        let mut dialing = Dialing {
+            target: "registered:b@example.com".to_owned(),
+            ..Dialing::default()
+        };
+        dialing.restore(None);
+        assert_eq!(dialing.ext.forking, None);
+        dialing.lookup = Some(BindingLookup::default());
+        dialing.restore(None);
+        assert_eq!(
+            dialing.ext.forking,
+            Some(Forking::resume("b@example.com", []))
+        );
+    }
+}

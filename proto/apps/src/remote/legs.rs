@@ -10,6 +10,7 @@ use bytes::Bytes;
 use callring_app::{
     Call, EndCause, HangupOptions, Leg, Message, Method, RedialStage, Reply, RequestId,
 };
+use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::dialog::Session;
 use callring_sip::dialog::origin::same_except_origin;
 use callring_sip::sdp::Media;
@@ -350,18 +351,34 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// Notifies the referrer that this party has answered or failed.
+    /// Notifies the referrer that this party has answered or failed, and adds that to the CDR.
     pub(super) fn end_referral(&mut self, at: usize) {
         let party = &mut self.parties[at];
-        let is_up = party.is_up();
-        if let Some(Referrer { party, cseq }) = party.referrer.take()
-            && let Some(referrer) = self.parties.numbered(party)
+        let status = match party.cdr.status {
+            _ if party.is_up() => 200,
+            ..300 => 487,
+            status => status,
+        };
+        let kind = match party.ext.replaces.take() {
+            Some(_) => TransferKind::Attended,
+            None => TransferKind::Blind,
+        };
+        let Some(Referrer {
+            party: number,
+            cseq,
+        }) = party.referrer.take()
+        else {
+            return;
+        };
+        let [by, to] = party.ext.referral_uris.take().unwrap_or_default();
+        let record = CdrTransfer::new(kind, &by, &to, status);
+        self.call
+            .push_command(callring_app::Command::Transfer(Box::new(record)));
+        if let Some(referrer) = self.parties.numbered(number)
             && let Some(leg) = self.parties[referrer].leg
         {
-            // RFC 3515 2.4.5: these two status lines are sufficient.
-            let lines = ["SIP/2.0 503 Service Unavailable", "SIP/2.0 200 OK"];
-            let line = lines[usize::from(is_up)];
-            self.call.at(leg).notify(cseq, line, true);
+            let line = format!("SIP/2.0 {status} {}", callring_sip::status::reason(status));
+            self.call.at(leg).notify(cseq, &line, true);
             let is_free = |one: &usize| self.parties[*one].partner.is_none();
             if let Some(waiting) = self.parties.partner_of(at).filter(is_free) {
                 self.join(referrer, waiting);

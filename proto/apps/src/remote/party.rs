@@ -140,6 +140,9 @@ pub(super) struct PartyExtension {
     /// The dialog that it is dialled to replace, in an attended transfer.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) replaces: Option<DialogLocation>,
+    /// The URIs of the party that has transferred a call to it, and of that REFER's target.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) referral_uris: Option<[String; 2]>,
     /// Its REFER that waits for the lookup of a dialog.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) referral: Option<PendingReferral>,

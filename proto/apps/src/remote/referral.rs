@@ -151,7 +151,9 @@ impl EventContext<'_> {
         self.state.parties.unjoin(at);
         self.execute(commands, None);
         let (party, cseq) = (self.state.parties[at].number, refer.cseq_number());
+        let by = truncate(header_uri(refer, "From"));
         if let Some(dialled) = self.state.parties.iter_mut().next_back() {
+            dialled.ext.referral_uris = Some([by, to].map(str::to_owned));
             (dialled.referrer, dialled.ext.replaces) = (Some(Referrer { party, cseq }), dialog);
         }
         Reply::new(202)

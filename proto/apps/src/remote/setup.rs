@@ -342,11 +342,7 @@ impl LegSetup<'_> {
         (party.stage, party.leg) = (PartyStage::Up, Some(legs.call.leg()));
         (party.line, party.profile) = (fork.line, fork.profile);
         (party.dialing, party.partner) = (None, None);
-        (
-            party.ext.from_name,
-            party.ext.early_media,
-            party.ext.replaces,
-        ) = (None, false, None);
+        (party.ext.from_name, party.ext.early_media) = (None, false);
         (party.cdr.status, party.cdr.answered_ms) = (status, Some(legs.now));
         party.cdr.call_id = Some(dialog.call_id.clone());
         let to = &party.cdr.to.clone();

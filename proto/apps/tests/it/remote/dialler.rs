@@ -6,8 +6,8 @@ use callring_apps::B2bua;
 use callring_apps::b2bua::{Plan, Router};
 use callring_apps::media_commands::{MEDIA_STEP, MediaRequest};
 use callring_apps::remote::{Remote, Settings};
-use callring_proto::app::Method::{Bye, Cancel, Invite, Refer};
-use callring_proto::app::{Message, Reply, Source};
+use callring_proto::app::Method::{Bye, Cancel, Invite, Notify, Refer};
+use callring_proto::app::{CdrSink, Message, Reply, Source};
 use callring_proto::base::flow::{Flow, Transport};
 use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER, OTHER, SECOND};
 use serde_json::{Value, json};
@@ -324,6 +324,40 @@ fn attended_transfer_dials_the_party_of_the_other_dialog() {
             .header_named("Replaces")
             .unwrap()
             .starts_with(consulted.call_id())
+    );
+}
+
+#[test]
+fn transferor_and_cdr_get_the_status_of_a_failed_transfer() {
+    let dial_to = vec!["^sip:b@".parse().unwrap()];
+    let mut app = AppFixture::with_cdrs(Settings {
+        dial_to,
+        ..settings(false)
+    });
+    app.shard.caller("INVITE", 1, "", OFFER);
+    app.on(
+        "incoming",
+        json!([{"dial": {"to": format!("sip:b@{CALLEE}"), "join": "caller"}}]),
+    );
+    app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+    app.shard.caller("ACK", 1, "", "");
+    app.caller("REFER", &format!("Refer-To: <sip:b@{OTHER}>\r\n"), "");
+    app.ua_responds(CALLER, &Notify, 200, "");
+    app.ua_responds(OTHER, &Invite, 486, "");
+    let notify = app.shard.last_request(CALLER, &Notify);
+    assert!(notify.body().starts_with(b"SIP/2.0 486"));
+    app.bye();
+    app.shard.advance(SECOND * 40);
+    while !app.event().is_null() {
+        app.app_responds("{}");
+    }
+    app.shard.advance(SECOND);
+    let run = app.take(CdrSink::File.function()).unwrap();
+    let cdrs: Value = serde_json::from_slice(&run.task.payload).unwrap();
+    let transfer = &cdrs[0]["transfers"][0];
+    assert_eq!(
+        [&transfer["by"], &transfer["status"]],
+        [&json!("sip:a@192.0.2.9"), &json!(486)]
     );
 }
 
