@@ -8,8 +8,12 @@ from hosts import PASSWORD, run, until, written
 from office import DOMAIN, Extension, Office
 
 ASTERISK = "10.9.0.30"
-# Asterisk looks up the user of an INVITE with Replaces too, which is that of its Contact.
-OWN_CONTACT = "exten => asterisk,1,Hangup()\n"
+# Asterisk looks up the user of an INVITE with Replaces too, which is that of its Contact. Only the
+# application Dial lets that INVITE answer a ringing call.
+ROUTES = """
+exten => asterisk,1,Hangup()
+exten => _2XX,1,Dial(PJSIP/+4930555${EXTEN}@49305550)
+"""
 ACCOUNT = f"""
 [49305550]
 type = endpoint
@@ -48,7 +52,7 @@ class AsteriskCarrier(Asterisk):
         pass
 
     async def call(self, extension):
-        target = f"PJSIP/+4930555{extension}@49305550"
+        target = f"Local/{extension}@from-callring/n"
         answer = {"Context": "from-callring", "Exten": "tone", "Priority": 1, "Async": "true"}
         await self.action("Originate", Channel=target, CallerID="+4940123", **answer)
 
@@ -155,20 +159,17 @@ async def pickup(office, phones):
     await call.does("INVITE")
     picker.replaces = None
     await until("the reception stops ringing", lambda: "\nCANCEL " in written(phones[200].log))
-
-    async def has_one_channel():
-        return len(await office.carrier.channels()) == 1
-
-    await until("Asterisk has connected the caller", has_one_channel)
+    await until(
+        "Asterisk connects the caller",
+        lambda: len(re.findall("(?i)Playtones\\(", written("asterisk"))) == 4,
+    )
     await call.does("BYE")
     await office.carrier.wait_idle()
 
 
 async def transfers(site):
     edit = f"s,192.0.2.0/24,{ASTERISK},"
-    office = await Office().start(
-        site, None, edit, AsteriskCarrier(dialplan=DIALPLAN + OWN_CONTACT)
-    )
+    office = await Office().start(site, None, edit, AsteriskCarrier(dialplan=DIALPLAN + ROUTES))
     write_silence()
     phones = {200: DeskPhone(200), 201: DeskPhone(201), 202: Softphone(202), 203: Softphone(203)}
     for phone in phones.values():
