@@ -7,7 +7,7 @@ use callring_proto::base::rng;
 use callring_testkit::{MS, SECOND};
 use rand::RngExt as _;
 
-use super::office::{CARRIER, COLLEAGUE, DESK, Office, Setup, THIRD};
+use super::office::{CARRIER, COLLEAGUE, DESK, Dialog, Office, Setup, THIRD};
 use crate::b2bua::relayed::LOST;
 
 /// A relayed transfer whose target answers at once takes fewer steps than this.
@@ -46,6 +46,23 @@ impl Fault {
     }
 }
 
+/// Prepares one of six kinds of transfer. Returns the consultation, if there is one, and the UA
+/// that ends up with the call.
+fn prepare(office: &mut Office, kind: u8) -> (Option<Dialog>, usize) {
+    let (mut consultation, mut target) = (None, COLLEAGUE);
+    match kind {
+        0 => consultation = Some(office.dial(DESK, "201", "")),
+        1 => (office.uas[COLLEAGUE].rejects, target) = (Some(486), DESK),
+        2 => {
+            let colleague = &mut office.uas[COLLEAGUE];
+            (colleague.rejects, colleague.forwards_to) = (Some(302), Some("sip:202@192.0.2.1"));
+            target = THIRD;
+        }
+        _ => office.uas[COLLEAGUE].answer_delay = MS * [0, 200, 2_000][usize::from(kind) - 3],
+    }
+    (consultation, target)
+}
+
 fn simulate(seed: u32) {
     let mut rng = rng::from_seed(std::array::from_fn(|at| seed.to_le_bytes()[at % 4]));
     let (relays, virtual_ip, is_outbound, loses_frames) = rng.random();
@@ -59,17 +76,7 @@ fn simulate(seed: u32) {
         .world
         .key_of(&[&carrier, &desk][usize::from(is_outbound)].call_id);
     let owner = office.world.owners()[0];
-    let (mut consultation, mut target) = (None, COLLEAGUE);
-    match rng.random_range(0..5) {
-        0 => consultation = Some(office.dial(DESK, "201", "")),
-        1 => (office.uas[COLLEAGUE].rejects, target) = (Some(486), DESK),
-        2 => {
-            let colleague = &mut office.uas[COLLEAGUE];
-            (colleague.rejects, colleague.forwards_to) = (Some(302), Some("sip:202@192.0.2.1"));
-            target = THIRD;
-        }
-        _ => office.uas[COLLEAGUE].answer_delay = MS * [0, 200, 2_000][rng.random_range(0..3)],
-    }
+    let (consultation, target) = prepare(&mut office, rng.random_range(0..6));
     let kill = Fault::Kill { loses_frames };
     let fault = [kill, kill, Fault::Pause, Fault::Partition][seed as usize % 4];
     let hangs_up = rng.random_ratio(1, 3);
