@@ -308,6 +308,12 @@ impl Office {
             return;
         };
         if message.is_request() {
+            // RFC 3261 12.2.2: a former owner's retransmission must not change the session.
+            let is_later =
+                |one: &Message| one.call_id() == call && one.cseq_number() > message.cseq_number();
+            if *message.method() == Method::Invite && ua.requests.iter().any(is_later) {
+                return ua.outbox.push((sent.node, response(message, 500, "", "")));
+            }
             // A UA hangs up the dialog that an INVITE replaces (RFC 3891 3).
             let replaced = message
                 .header_named("Replaces")
