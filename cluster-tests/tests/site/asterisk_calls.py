@@ -150,6 +150,8 @@ async def hold_and_resume(caller, callee):
 async def pbx(site):
     """Calls in both directions survive their owner, and new calls avoid the dead node."""
     trunk = await Trunk().start(site)
+    # Asterisk also calls a contact that it has not qualified yet, which is not listed as Avail.
+    await trunk.wait_qualified()
     call = await trunk.dial("tone")
     dead = await trunk.fail_over(call)
     await trunk.hang_up_phone(call)
