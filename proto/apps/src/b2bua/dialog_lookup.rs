@@ -27,7 +27,8 @@ pub(crate) struct DialogQuery {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Requester {
     /// A source that finds the call only if it is one of its UAs, or was referred to it.
-    Stranger(IpAddr),
+    #[serde(rename = "stranger")]
+    Restricted(IpAddr),
     /// The sender of a REFER that directs a third party to the call.
     Referrer(IpAddr),
 }

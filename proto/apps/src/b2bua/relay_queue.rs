@@ -454,7 +454,7 @@ pub(super) fn abandon(call: &mut Call<'_, Relayed>) {
 }
 
 /// Releases ACKs that wait for an SDP answer, using the previous SDP.
-fn ack_with_previous_sdp(call: &mut Call<'_, Relayed>) {
+pub(super) fn ack_with_previous_sdp<S>(call: &mut Call<'_, S>) {
     let legs = call.context().legs.legs();
     for (id, leg) in legs.filter(|(_, leg)| leg.awaits_answer()) {
         call.at(id).answer(leg.dialog().session.local.clone());

@@ -56,12 +56,12 @@ pub(super) fn start_lookup(
     let by = match request.method() {
         // A transferor can hand over only a call of its own.
         Method::Refer if transfer::executes_refer(router, call) => {
-            Some(Requester::Stranger(source.address))
+            Some(Requester::Restricted(source.address))
         }
         Method::Refer => Some(Requester::Referrer(source.address)),
         _ if source.user.is_some() || router.peer_from(source).is_some() => None,
         _ if router.trusts_caller(request, source) => None,
-        _ => Some(Requester::Stranger(source.address)),
+        _ => Some(Requester::Restricted(source.address)),
     };
     dialog_lookup::request(call, owner, DialogQuery { name, by }, mark);
     true
@@ -95,7 +95,7 @@ pub(super) fn on_signal(call: &mut Call<'_>, body: &[u8]) -> Option<LookupResult
 /// unauthenticated sources for a short time.
 fn admits(call: &mut Call<'_>, by: Option<Requester>) -> bool {
     match by {
-        Some(Requester::Stranger(address)) => {
+        Some(Requester::Restricted(address)) => {
             call.state.tail.expects || is_participant(call, address)
         }
         Some(Requester::Referrer(address)) if is_participant(call, address) => {

@@ -16,6 +16,7 @@ use super::dialog_id::DialogRef;
 use super::dialog_lookup::{self, FoundDialog};
 use super::identity::Parties;
 use super::plan;
+use super::relay_queue::ack_with_previous_sdp;
 use super::router::Router;
 use super::state::{Call, State};
 use crate::common::{retry_later, uri_of};
@@ -281,10 +282,7 @@ fn detach(call: &mut Call<'_>) {
     for request in std::mem::take(&mut call.state.pending) {
         call.at(request.from).respond(request.id, retry_later());
     }
-    let legs = call.context().legs.legs();
-    for (id, leg) in legs.filter(|(_, leg)| leg.awaits_answer()) {
-        call.at(id).answer(leg.dialog().session.local.clone());
-    }
+    ack_with_previous_sdp(call);
     (call.state.renewal, call.state.conversation) = Default::default();
 }
 

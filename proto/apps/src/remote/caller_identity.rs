@@ -27,7 +27,7 @@ const SIGNIFICANT_DIGITS: usize = 7;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct CallerIdentity {
-    /// The fields for a stranger, a user and a trusted peer.
+    /// The fields for an untrusted UA, a user and a trusted peer.
     fields: [Fields; 3],
     /// The caller's numbers or user names, if it withholds them.
     withheld: Vec<String>,

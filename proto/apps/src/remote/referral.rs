@@ -39,7 +39,7 @@ impl EventContext<'_> {
         let (mark, until) = (self.state.numbers.next(), self.now + ms(LOOKUP_TIMEOUT));
         self.state.parties[at].ext.referral = Some(PendingReferral { id, mark, until });
         // A transferor can hand over only a call of its own.
-        let by = Some(Requester::Stranger(self.call.at(leg).source().address));
+        let by = Some(Requester::Restricted(self.call.at(leg).source().address));
         dialog_lookup::request(&mut self.call, owner, DialogQuery { name, by }, mark);
         true
     }
@@ -89,7 +89,7 @@ impl EventContext<'_> {
                 let found = dialog_lookup::locate(&self.call, dialog.name, partner);
                 // Only a UA of this call may take a party out of the application's control.
                 let found = found.filter(|_| match dialog.by {
-                    Some(Requester::Stranger(address)) => is_participant(&self.call, address),
+                    Some(Requester::Restricted(address)) => is_participant(&self.call, address),
                     _ => false,
                 });
                 let found = found.map(|(_, found)| found);
