@@ -57,7 +57,10 @@ struct MonitoredLeg {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     lacks_redial: bool,
+    /// For an inherited leg this is the start of its call, because the answer's time is unknown.
     confirmed_at: Instant,
+    /// Whether another owner has confirmed the leg, and it has not responded to a probe since.
+    is_inherited: bool,
     leg: CallLeg,
 }
 
@@ -204,6 +207,9 @@ impl ServerMonitor {
         }
         for (id, has_dialog) in std::mem::take(&mut call.probe_results) {
             self.on_probe_result((key, id), has_dialog, now);
+            if has_dialog {
+                self.confirm_inherited((key, id), now);
+            }
         }
         for id in self.legs_of(key) {
             if call.sip.leg(id).is_none_or(|leg| leg.ended().is_some()) {
@@ -235,7 +241,8 @@ impl ServerMonitor {
             let is_ready = leg.dialog().stage == DialogState::Confirmed && may_probe;
             let rank = is_ready.then_some(Rank {
                 lacks_redial,
-                confirmed_at: now,
+                confirmed_at: if known.is_some() { now } else { call.started },
+                is_inherited: known.is_none(),
                 leg: (key, id),
             });
             let server = self.servers.entry(address).or_default();
@@ -292,6 +299,22 @@ impl ServerMonitor {
         {
             server.probe_all(sent, now);
         }
+    }
+
+    /// Ranks an inherited leg as new once it has responded. It may have been redialled after the
+    /// server's restart, and would then hide older legs for ever.
+    fn confirm_inherited(&mut self, leg: CallLeg, now: Instant) {
+        let Some((old, server)) = self.confirmed(leg).filter(|(rank, _)| rank.is_inherited) else {
+            return;
+        };
+        let new = Rank {
+            confirmed_at: now,
+            is_inherited: false,
+            ..old
+        };
+        server.confirmed.remove(&old);
+        server.confirmed.insert(new);
+        self.legs.entry(leg).and_modify(|one| one.rank = Some(new));
     }
 
     /// Probes the legs of a call whose media has stopped.

@@ -95,6 +95,23 @@ fn request_to_a_restarted_server_does_not_end_the_call() {
 }
 
 #[test]
+fn successor_detects_a_restart_that_precedes_its_own_calls() {
+    let mut farm = Farm::with_call(Setup {
+        ping_interval: Some(SECOND * 10),
+        ..Setup::default()
+    });
+    farm.drain(1, DrainMode::Drain);
+    farm.drain(2, DrainMode::Drain);
+    farm.servers[0].crash(Health::Up);
+    farm.call("d", 1);
+    farm.call("e", 2);
+    assert_eq!(farm.calls(), [2, 0, 0]);
+    farm.world.crash(0);
+    farm.run(SECOND * 30);
+    assert_eq!(farm.calls(), [3, 0, 0]);
+}
+
+#[test]
 fn bye_from_the_server_causes_no_redial() {
     let mut farm = Farm::with_call(Setup::default());
     let bye = Request::from_callee(CALLEE, &farm.servers[0].invites[0], "BYE", 1);
