@@ -387,6 +387,23 @@ fn a_missing_ack_is_found() {
 }
 
 #[test]
+fn an_ack_may_be_missing_only_if_its_node_has_not_reconnected() {
+    for (heals_after, is_excused) in [(31, true), (20, false)] {
+        let (mut script, _) = Script::answered();
+        let invite = script.request(A, false, "INVITE", 2);
+        script.split();
+        script.tap(Tap::EndpointSent, &invite, Some(200));
+        script.wait(heals_after);
+        script.heal();
+        script.respond(&invite, 200);
+        match is_excused {
+            true => script.expect(true, &[], &[Exemption::NodeReachedNoOwner]),
+            false => script.expect(true, &[Check::AckMissing], &[]),
+        }
+    }
+}
+
+#[test]
 fn a_lost_or_repeated_info_is_found() {
     let (mut script, _) = Script::answered();
     script.send(A, "INFO", 2, 200);
@@ -411,6 +428,26 @@ fn one_kill_may_fail_an_invite_only_after_a_provisional_response() {
         match has_provisional {
             true => script.expect(false, &[], &[Exemption::OwnerFailedBeforeAnswer]),
             false => script.expect(false, &[Check::SetupFailed], &[]),
+        }
+    }
+}
+
+#[test]
+fn one_kill_may_fail_an_invite_if_no_retransmission_arrives() {
+    for arrives in [false, true] {
+        let mut script = Script::new();
+        let invite = script.invite(A);
+        script.fault(Fault::Kill);
+        script.now = Duration::from_millis(31_500);
+        match arrives {
+            true => script.deliver(&invite, None),
+            false => script.tap(Tap::EndpointSent, &invite, None),
+        }
+        script.now = Duration::from_millis(31_750);
+        script.respond(&invite, 500);
+        match arrives {
+            true => script.expect(false, &[Check::SetupFailed], &[]),
+            false => script.expect(false, &[], &[Exemption::OwnerFailedBeforeAnswer]),
         }
     }
 }

@@ -280,12 +280,21 @@ fn check_acks(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {
         let (party, cseq) = (dialog.party(), invite.cseq);
         let mut responses = invite.responses.iter();
         let is_lost = judge.taps_nodes && responses.all(|one| one.times.received.is_none());
+        // The first copy to arrive has reached a node that was cut off until the timeout.
+        let waits_for_heal = invite.responses.iter().any(|one| {
+            let arrival = one.times.received.zip(one.times.node);
+            arrival.is_some_and(|(arrival, node)| {
+                let mut periods = judge.faults.affecting(sent, sent);
+                periods.any(|it| it.cuts_off(node) && it.ended <= arrival && at <= it.reconnected())
+            })
+        });
         let failure = Failure {
             check: Check::AckMissing,
             at,
             text: format!("the {party}'s 2xx to INVITE {cseq} got no ACK"),
             exemption: is_lost
                 .then_some(Exemption::RequestReachedNoNode)
+                .or(waits_for_heal.then_some(Exemption::NodeReachedNoOwner))
                 .or_else(|| judge.misrouted(call, sent, sent)),
         };
         judge.fail_and_end(call, failure);

@@ -12,6 +12,9 @@ use crate::exemption::Exemption;
 use crate::leg::Transaction;
 use crate::report::Check;
 
+/// When a caller without any response sends its INVITE for the last time (RFC 3261 17.1.1.2).
+const LAST_RETRANSMISSION: Duration = Duration::from_millis(31_500);
+
 pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
     if let Some(invite) = call.caller().and_then(|caller| caller.invite) {
         check_failure(judge, call, invite);
@@ -52,7 +55,11 @@ fn check_failure(judge: &mut Judge<'_>, call: &Call<'_>, invite: &Transaction) {
     }
     let faults: Vec<_> = judge.faults.affecting(call.began, at).collect();
     let is_one_kill = matches!(faults[..], [period] if period.fault == Fault::Kill);
-    let is_retransmitting = invite.provisional.is_none_or(|first| first > at);
+    let last_copy = invite.request.sent + LAST_RETRANSMISSION;
+    let has_sent_all_in_vain =
+        judge.taps_nodes && at > last_copy && invite.last_received <= invite.request.received;
+    let is_retransmitting =
+        invite.provisional.is_none_or(|first| first > at) && !has_sent_all_in_vain;
     let mut invites = call
         .callees()
         .filter_map(|callee| callee.invite?.request.received);
