@@ -9,6 +9,7 @@ it listens on loopback only: run it on every node.
 
 import argparse
 import json
+import re
 import subprocess
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -19,6 +20,8 @@ TIMEOUT_S = 8
 
 def synthesise(text: str, voice: str) -> bytes:
     """Returns a WAV file. The text goes through stdin, so it cannot be taken for an option."""
+    if not re.fullmatch(r"[\w+-]+", voice):  # espeak-ng would open any other name as a path.
+        raise ValueError(voice)
     # espeak-ng would read [[...]] as phonemes.
     plain = text.replace("[", "[ ")
     command = ["espeak-ng", "-v", voice, "-b", "1", "--stdin", "--stdout"]
@@ -31,7 +34,7 @@ def synthesise(text: str, voice: str) -> bytes:
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Responds to a POST of {"text": TEXT} with the speech."""
+    """Responds to a POST of {"text": TEXT}, which may have a voice or a language."""
 
     timeout = TIMEOUT_S
     voice = "en"
@@ -40,7 +43,8 @@ class Handler(BaseHTTPRequestHandler):
         try:
             length = int(self.headers.get("Content-Length", ""))
             body = self.rfile.read(max(0, min(length, REQUEST_BYTES_MAX)))
-            audio = synthesise(str(json.loads(body)["text"]), self.voice)
+            request = {"language": self.voice, **json.loads(body)}
+            audio = synthesise(str(request["text"]), request.get("voice", request["language"]))
         except (ValueError, KeyError, TypeError):
             self.respond(HTTPStatus.BAD_REQUEST, "text/plain", b'expected {"text": TEXT}')
         except (OSError, subprocess.TimeoutExpired) as error:

@@ -51,6 +51,11 @@ class Api {
     }
   }
 
+  /** @param {string} [app] */
+  listCalls(app) {
+    return this.#request(app ? `?app=${encodeURIComponent(app)}` : '')
+  }
+
   /** @param {string} path @param {string} [body] @param {string} [idempotencyKey] */
   async #request(path, body, idempotencyKey) {
     const headers = {

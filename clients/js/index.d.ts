@@ -34,6 +34,7 @@ export interface Events {
   done: { leg: string, command: 'request' | 'transfer', status: number | 'unknown' }
   timer: { name: string }
   signal: { signal_id: string | null, body: any }
+  shared: { name: string, value: any, version: string | null, written: boolean, error?: string }
   left: { leg: string, cause: Cause, digits?: string, prompt_failed?: PromptFailure }
   over: { cdr: Cdr }
 }
@@ -41,7 +42,7 @@ export interface Events {
 /** Change `state`, or replace it: the next event brings it back. */
 export type Event<S = any, E extends keyof Events = keyof Events> = { [K in E]: Events[K] & { event: K } }[E] & {
   call: string, n: number, id: string, try: number, legs: Legs, state: S
-  state_version?: string, refused?: string, fallback?: true
+  bridged?: Record<string, string>, state_version?: string, refused?: string, fallback?: true
 }
 export interface Answer<S = any> { state?: S, do?: object[], version?: string }
 
@@ -56,19 +57,19 @@ export interface Commands {
   /** Calls one target after the other. Leads to `answered` or `failed`. */
   dial(to: string | string[], options?: { as?: string, join?: string, keep?: Keep, early_media?: boolean, cut_prompt?: boolean, from?: string, from_name?: string | null, ring_s?: number, on_lost?: 'hangup' | 'redial', headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): this
   /** Plays files or URLs in the place of what plays. Leads to `played`. */
-  play(sounds: string | string[], options?: OfLeg): this
+  play(sounds: string | string[], options?: OfLeg & { voice?: string, language?: string }): this
   /** Like `play`, with speech that the application's `tts_url` synthesises. */
-  say(texts: string | string[], options?: OfLeg): this
+  say(texts: string | string[], options?: OfLeg & { voice?: string, language?: string }): this
   /** Like `play`, with DTMF digits. `w` is a pause of half a second. */
   dtmf(digits: string, options?: OfLeg): this
   /** Takes keys. Leads to `digits`. */
   collect(max?: number, options?: OfLeg & { end?: string, first_s?: number, next_s?: number, secret?: boolean }): this
-  /** Records the call. Leads to `recorded`. */
-  record(name?: string, options?: OfLeg & { max_s?: number, silence_s?: number, end?: string }): this
+  /** Records the call, or one leg. Leads to `recorded`. */
+  record(name?: string, options?: OfLeg & { max_s?: number, silence_s?: number, end?: string, scope?: 'call' | 'leg', channels?: 1 | 2 }): this
   /** Connects the leg's audio to a bot, two-way unless `listen` is set. Leads to `streamed`. */
-  stream(url?: string | string[] | null, options?: OfLeg & { listen?: 'inbound' | 'outbound' | 'both', parameters?: Record<string, string> }): this
-  /** Stops one of these, or all. */
-  stop(what?: 'play' | 'collect' | 'record' | 'stream', options?: OfLeg): this
+  stream(url?: string | string[] | null, options?: OfLeg & { listen?: 'inbound' | 'outbound' | 'both', parameters?: Record<string, string>, connect_first?: boolean }): this
+  /** Stops one of these, or all. `name` selects one recording. */
+  stop(what?: 'play' | 'collect' | 'record' | 'stream', options?: OfLeg & { name?: string }): this
   /** Sends a SIP request to the phone. Leads to `done`. */
   request(body?: string, options?: OfLeg & { type?: string, method?: 'INFO' | 'MESSAGE' | 'OPTIONS', headers?: Headers }): this
   /** Asks the phone to call somebody else. Leads to `done`. */
@@ -77,6 +78,8 @@ export interface Commands {
   timer(name: string, seconds: number | null): this
   /** Another call of this application hears `signal`. */
   tell(call: string, body: unknown): this
+  /** Reads a shared record, or writes `value`. null removes it. Leads to `shared`. */
+  shared(name: string, options?: { value?: unknown, if_version?: string | null, ttl_s?: number }): this
   /** Bridges two legs. When one ends, the other is hung up unless `keep` names it. */
   join(one: string, other: string, options?: { keep?: Keep }): this
   /** The leg is joined to nobody, and hears the `hold` sound. */
@@ -116,7 +119,7 @@ export class App<S = any> {
 export interface CallStatus<S = any> {
   call: string, app: string, from: string, to: string, age_s: number
   status: 'early' | 'answered' | 'confirmed' | 'legless' | 'ending'
-  legs?: Legs, timers?: string[], events?: number, queued?: number
+  legs?: Legs, bridged?: Record<string, string>, timers?: string[], events?: number, queued?: number
   pending?: { event: string, tries: number } | null, state_version?: string | null, state?: S
 }
 
@@ -137,4 +140,6 @@ export class Api {
   signal(call: string, body: unknown, options?: Idempotent): Promise<void>
   /** Returns the current state of a call, or null if it does not exist any more. */
   getCall<S = any>(call: string): Promise<CallStatus<S> | null>
+  /** Returns the application's calls, oldest first. */
+  listCalls(app?: string): Promise<{ calls: CallStatus[], more: boolean }>
 }

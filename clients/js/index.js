@@ -7,7 +7,7 @@ const { Api, ApiError } = require('./api.js')
 const { work } = require('./worker.js')
 
 const EVENTS = ['incoming', 'ringing', 'answered', 'redialled', 'failed', 'digits', 'played', 'recorded',
-  'streamed', 'request', 'done', 'timer', 'signal', 'left', 'over']
+  'streamed', 'request', 'done', 'timer', 'signal', 'shared', 'left', 'over']
 const QUESTION_MAX = 1 << 17
 const SIGNATURE_AGE_S = 300
 
@@ -15,6 +15,7 @@ class UnreadableVersion extends Error {}
 
 class Call {
   commands = []
+  bridged = {}
 
   constructor(event) { Object.assign(this, event) }
 
@@ -41,6 +42,7 @@ class Call {
   transfer(to, options) { return this.#do({ transfer: { to, ...options } }) }
   timer(name, seconds) { return this.#do({ timer: { [name]: seconds } }) }
   tell(call, body) { return this.#do({ tell: { call, body } }) }
+  shared(name, options) { return this.#do({ shared: { name, ...options } }) }
   join(one, other, options) { return this.#do({ join: [one, other], ...options }) }
   hold(leg) { return this.#do({ hold: { leg } }) }
   hangup(leg) { return this.#do({ hangup: { leg } }) }

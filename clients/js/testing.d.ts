@@ -5,16 +5,17 @@ type Application<S> = App<S> | ((event: Event<S>) => Answer<S> | Promise<Answer<
 /** A call without a server. The test is the phones and the clock; each sound takes one second. */
 export class FakeCall<S = any> {
   private constructor()
-  /** Starts an incoming call. The prompts in `missing` cannot be played. */
-  static incoming<S>(app: Application<S>, fields?: Partial<Events['incoming']> & { missing?: string[], cut_prompts?: boolean }): Promise<FakeCall<S>>
+  /** Starts an incoming call. The prompts in `missing` cannot be played. Calls with the same object as `shared` share records. */
+  static incoming<S>(app: Application<S>, fields?: Partial<Events['incoming']> & { missing?: string[], cut_prompts?: boolean, shared?: object }): Promise<FakeCall<S>>
   /** It is begun from outside, by this body of `POST /v1/calls`. */
-  static ordered<S>(app: Application<S>, order: { to: string | string[], as?: string, from?: string, state?: S }, options?: { missing?: string[], cut_prompts?: boolean }): Promise<FakeCall<S>>
+  static ordered<S>(app: Application<S>, order: { to: string | string[], as?: string, from?: string, state?: S }, options?: { missing?: string[], cut_prompts?: boolean, shared?: object }): Promise<FakeCall<S>>
   /** The sounds of each leg. */
   readonly heard: Record<string, string[]>
   readonly dialled: string[]
   readonly legs: Legs
   /** The legs that talk to another. */
   readonly joined: string[]
+  readonly shared: Record<string, { value: any, version: string }>
   readonly state: S
   readonly events: Event<S>[]
   readonly commands: object[]

@@ -21,6 +21,9 @@ class FakeCall {
   commands = []
   state = {}
   over = false
+  shared = {}
+  #operations = []
+  #unanswered // An answer is sent only after the whole response.
   #step
   #version
   #missing = []
@@ -34,19 +37,21 @@ class FakeCall {
 
   constructor(app) { this.#step = app.step ? event => app.step(event) : app }
 
-  static async incoming(app, { from = 'sip:alice@example.com', to = 'sip:app@example.com', missing = [], cut_prompts: cutPrompts = false, ...more } = {}) {
+  static async incoming(app, { from = 'sip:alice@example.com', to = 'sip:app@example.com', missing = [], cut_prompts: cutPrompts = false, shared = {}, ...more } = {}) {
     const call = new FakeCall(app)
     call.#missing = missing
     call.#cutPrompts = cutPrompts
+    call.shared = shared
     call.#add('caller', 'ringing', from, to)
     await call.send('incoming', { leg: 'caller', from, from_name: null, to, uri: to, call_id: call.#key, peer: null, user: null, headers: {}, ...more })
     return call
   }
 
-  static async ordered(app, order, { missing = [], cut_prompts: cutPrompts = false } = {}) {
+  static async ordered(app, order, { missing = [], cut_prompts: cutPrompts = false, shared = {} } = {}) {
     const call = new FakeCall(app)
     call.#missing = missing
     call.#cutPrompts = cutPrompts
+    call.shared = shared
     call.state = order.state ?? {}
     call.#dial(order)
     return call
@@ -72,8 +77,11 @@ class FakeCall {
   async press(keys, name = 'caller') {
     const leg = this.#in('up', name)
     for (const key of keys) {
-      if (leg.record?.end?.includes(key)) this.#recorded(leg, 'key')
-      else if (leg.collect) {
+      const ends = record => record.end?.includes(key)
+      if (leg.records.some(ends)) {
+        this.#drop(leg, 'play')
+        this.#recorded(leg, 'key', ends)
+      } else if (leg.collect) {
         const { max = 64, end = max === 1 ? '' : '#' } = leg.collect
         this.#drop(leg, 'play')
         this.#clocks.delete(`collect ${name}`)
@@ -123,19 +131,20 @@ class FakeCall {
       this.#clocks.delete(name)
       this.#now = clock.at
       clock.act()
-      await this.#run()
+      if ([...this.#clocks.values()].every(one => one.at > this.#now)) await this.#run()
     }
     this.#now = until
   }
 
   async staySilent(seconds) {
-    for (const leg of this.#legs.filter(one => one.record?.silence_s)) {
-      const starts = 'began' in leg.record ? this.#now : this.#clocks.get(`play ${leg.name}`)?.at ?? this.#now
-      const limit = (starts - this.#now) / 1000 + leg.record.silence_s
-      this.#after(limit, `silence ${leg.name}`, () => this.#recorded(leg, 'silence'))
+    const all = this.#legs.flatMap(leg => leg.records.filter(one => one.silence_s).map(one => [leg, one]))
+    for (const [leg, record] of all) {
+      const starts = 'began' in record ? this.#now : this.#clocks.get(`play ${leg.name}`)?.at ?? this.#now
+      const limit = (starts - this.#now) / 1000 + record.silence_s
+      this.#after(limit, `silence ${record.name}`, () => this.#recorded(leg, 'silence', one => one === record))
     }
     await this.wait(seconds)
-    for (const leg of this.#legs) this.#drop(leg, 'silence')
+    for (const [, record] of all) this.#clocks.delete(`silence ${record.name}`)
   }
 
   #in(stage, name) {
@@ -172,9 +181,10 @@ class FakeCall {
   async #run() {
     while (!this.over) {
       for (const leg of this.#legs) if (leg.stage === 'up') this.#settle(leg)
+      if (this.#operations.length && this.#waiting.every(one => one.event !== 'shared')) this.#share(this.#operations.shift())
       if (!this.#waiting.length && !this.#legs.length && !this.#clocks.size) {
         this.over = true
-        const recordings = this.events.filter(one => one.event === 'recorded').map(one => one.name)
+        const recordings = [...new Set(this.events.filter(one => one.event === 'recorded').map(one => one.name))]
         const counts = { events: this.events.length + 1, fallbacks: 0, digits_dropped: 0, legs_omitted: 0 }
         const ms = Math.max(...this.#charges.map(charge => charge.ended_ms))
         this.#tell('over', undefined, { cdr: { started_ms: 0, ms, legs: this.#charges, recordings, ...counts } })
@@ -184,8 +194,16 @@ class FakeCall {
     }
   }
 
+  #share(command) {
+    const { name, value } = command, read = () => Object.hasOwn(this.shared, name) ? this.shared[name] : { value: null, version: null }
+    const written = 'value' in command && [undefined, read().version].includes(command.if_version)
+    if (written && value === null) delete this.shared[name]
+    else if (written) this.shared[name] = { value, version: randomUUID().replaceAll('-', '').slice(0, 16) }
+    this.#tell('shared', undefined, { name, written, ...read() })
+  }
+
   #settle(leg) {
-    const { name, play, collect, record } = leg
+    const { name, play, collect } = leg
     if (play) {
       const span = this.#length(play), why = this.#missing.includes(play.at(-1)) ? 'failed' : 'end'
       if (span) return this.#after(span / 1000, `play ${name}`, () => this.#played(leg, why))
@@ -197,15 +215,17 @@ class FakeCall {
       const span = collect.digits ? collect.next_s ?? 5 : collect.first_s ?? 10
       this.#after(span, `collect ${name}`, () => this.#collected(leg, 'time'))
     }
-    if (record) {
+    for (const record of leg.records) {
       record.began ??= this.#now
-      this.#after(record.max_s ?? 3600, `record ${name}`, () => this.#recorded(leg, 'time'))
+      this.#after(record.max_s ?? 3600, `record ${record.name}`, () => this.#recorded(leg, 'time', one => one === record))
     }
   }
 
   async #ask(fields) {
     const head = { call: this.#key, n: this.events.length + 1, id: randomUUID(), try: 0 }
-    const event = carried({ ...head, ...fields, legs: this.legs, state: this.state, state_version: this.#version })
+    const pairs = this.#legs.filter(leg => leg.partner?.partner === leg && [leg, leg.partner].every(one => one.stage === 'up'))
+    const bridged = pairs.length ? Object.fromEntries(pairs.map(leg => [leg.name, leg.partner.name])) : undefined
+    const event = carried({ ...head, ...fields, legs: this.legs, bridged, state: this.state, state_version: this.#version })
     this.events.push(event)
     const answer = carried(await this.#step(carried(event)))
     if (this.over) return
@@ -215,10 +235,11 @@ class FakeCall {
     const usual = ['ringing', 'failed', 'left'].includes(event.event) ? undefined : event.leg
     const addressed = new Map() // the length of `heard` before each leg's prompt
     const joining = new Set()
+    this.#unanswered = this.#legs.find(one => one.stage === 'ringing')
     for (const command of answer.do ?? []) {
       checkOptions(command)
       this.commands.push(command)
-      let [verb, value] = Object.entries(command).find(([word]) => word !== 'leg' && word !== 'keep')
+      let [verb, value] = Object.entries(command).find(([word]) => !['leg', 'keep', 'voice', 'language'].includes(word))
       if (verb === 'say' || verb === 'dtmf') [verb, value] = ['play', [value].flat().map(one => `${verb}:${one}`)]
       const named = verb === 'timer' ? undefined : value.leg ?? command.leg
       const leg = named ?? usual ? this.#named(named ?? usual) : this.#legs[0]
@@ -237,6 +258,7 @@ class FakeCall {
         for (const one of ending) if (!one.leaving) this.#leave(one, 'hangup')
       } else this.#obey(verb, value, leg)
     }
+    this.#unanswered = undefined
     for (const leg of addressed.keys()) leg.announcing = joining.has(leg.name)
   }
 
@@ -252,16 +274,18 @@ class FakeCall {
     const caller = this.#legs.find(one => one.stage === 'ringing')
     switch (verb) {
       case 'answer': return caller && this.#up(caller)
-      case 'reject': return this.#leave(caller, 'rejected', value.status ?? 603)
+      case 'reject': return this.#leave(this.#unanswered, 'rejected', value.status ?? 603)
       case 'dial': return this.#dial(value)
       case 'join': return this.#join(...value.map(name => this.#named(name)))
       case 'timer': return Object.entries(value).forEach(([name, seconds]) => {
         this.#clocks.delete(`timer ${name}`)
+        this.#waiting = this.#waiting.filter(one => one.event !== 'timer' || one.name !== name)
         if (seconds !== null) this.#after(seconds, `timer ${name}`, () => this.#tell('timer', undefined, { name }))
       })
+      case 'shared': return this.#operations.push(value)
       case 'play': case 'collect': case 'record': case 'hold': return leg && this.#prompt(verb, value, leg)
       case 'stream': return leg && this.#stream(leg, value)
-      case 'stop': return leg && this.#stop(leg, kind => (value.what ?? kind) === kind)
+      case 'stop': return value.name ? this.#stopRecords(one => one.name === value.name) : leg && this.#stop(leg, kind => (value.what ?? kind) === kind)
       default: assert(['ring', 'request', 'transfer', 'tell'].includes(verb), `there is no command '${verb}'`)
     }
   }
@@ -269,7 +293,7 @@ class FakeCall {
   #prompt(verb, value, leg) {
     if (leg.stage === 'ringing') this.#up(leg)
     if (verb === 'hold') return this.#part(leg)
-    if (verb === 'record') this.#recorded(leg, 'stopped')
+    if (verb === 'record') return this.#record(leg, { name: 'call', ...value })
     this.#drop(leg, verb)
     leg[verb] = verb === 'play' ? [value].flat() : { ...value, digits: '' }
     if (verb !== 'play') return
@@ -278,6 +302,15 @@ class FakeCall {
     this.heard[leg.name].push(...leg.play.filter(one => !this.#missing.includes(one)))
     this.#clocks.delete(`collect ${leg.name}`)
   }
+
+  #record(leg, record) {
+    assert(record.channels !== 2 || record.scope === 'leg', 'record: channels: 2 requires "scope": "leg"')
+    this.#stopRecords(one => one.name === record.name || ![one.scope, record.scope].includes('leg'))
+    leg.records[record.scope === 'leg' ? 'push' : 'unshift'](record)
+    if (this.#legs.flatMap(one => one.records).length > 8) this.#recorded(leg, 'failed', one => one === record)
+  }
+
+  #stopRecords(matches) { for (const leg of this.#legs) this.#recorded(leg, 'stopped', matches) }
 
   #stop(leg, means) {
     if (means('play')) this.#played(leg, 'stopped')
@@ -302,7 +335,7 @@ class FakeCall {
 
   #played(leg, why) {
     const sounds = this.#drop(leg, 'play')
-    const leads = leg.collect || leg.leaving || leg.record && !('began' in leg.record)
+    const leads = leg.collect || leg.leaving || leg.records.some(one => !('began' in one))
     if (!sounds) return
     const name = eventName(sounds.at(-1))
     if (why === 'failed') leg.failure = { name, error: 'the prompt is missing' }
@@ -311,18 +344,20 @@ class FakeCall {
 
   #collected(leg, why) { this.#tell('digits', leg, { digits: this.#drop(leg, 'collect').digits, why }) }
 
-  #recorded(leg, why) {
-    if (!leg.record) return
-    this.#drop(leg, 'silence')
-    const { name = 'call', began = this.#now } = this.#drop(leg, 'record')
-    this.#tell('recorded', leg, { name, ms: this.#now - began, why })
+  #recorded(leg, why, matches = () => true) {
+    for (const record of leg.records.filter(matches)) {
+      const { name, began = this.#now } = record
+      leg.records = leg.records.filter(one => one !== record)
+      for (const kind of ['record', 'silence']) this.#clocks.delete(`${kind} ${name}`)
+      this.#tell('recorded', leg, { name, ms: this.#now - began, why })
+    }
   }
 
   #add(name, stage, from, to) {
     assert(!this.legs[name], `dial: the call has a leg '${name}' already`)
     const charge = { leg: name, incoming: stage === 'ringing', from, to, call_id: null, peer: null, began_ms: this.#now, answered_ms: null }
     this.#charges.push(charge)
-    this.#legs.push({ name, stage, charge, survives: new Set() })
+    this.#legs.push({ name, stage, charge, records: [], survives: new Set() })
     this.heard[name] ??= []
     return this.#legs.at(-1)
   }
@@ -333,7 +368,7 @@ class FakeCall {
   }
 
   #dial({ to, as, from = '', join, keep, early_media: early, ring_s: ring = 60 }) {
-    const free = ['', ...'23456789'].map(count => `callee${count}`).find(name => !this.legs[name])
+    const free = Array.from({ length: 33 }, (_, at) => `callee${at ? at + 1 : ''}`).find(name => !this.legs[name])
     const partner = join && this.#named(join), targets = [to].flat()
     assert(targets.every(target => target.includes(':')), 'dial: to: expected sip:USER@HOST')
     const leg = Object.assign(this.#add(as ?? free, 'dialing', from, ''), { partner, targets, patience: ring })
@@ -369,6 +404,7 @@ class FakeCall {
 
   #leave(leg, cause, status = 487) {
     if (!this.#legs.includes(leg)) return
+    if (leg === this.#unanswered) Object.assign(Object.assign(leg, { stage: 'ringing' }).charge, { answered_ms: null, status: undefined })
     if (leg.stage === 'ringing' && cause === 'hangup') return this.#leave(leg, 'rejected', 480)
     this.#recorded(leg, 'left')
     this.#streamed(leg, 'left')

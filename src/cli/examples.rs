@@ -13,6 +13,12 @@ Examples:
 Flags override environment variables (CALLRING_NAME, CALLRING_SIP, ...), which override the file.
 Without --pki and --seed the node is standalone.";
 
+pub(super) const DEV: &str = "\
+Examples:
+  callring dev http://127.0.0.1:9000/              # a webhook application
+  callring dev ws://127.0.0.1:8765/ws              # a voice agent
+  callring dev http://127.0.0.1:9000/ --sip 192.168.1.20:5060 --set patience_s=600";
+
 pub(super) const PKI_INIT: &str = "\
 Example:
   callring pki init --dir pki --cluster lab";

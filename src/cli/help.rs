@@ -4,7 +4,7 @@ use clap::Subcommand as _;
 
 /// The heading and the commands of each group. `docs/cli.md` has the same groups.
 const GROUPS: [(&str, &str); 6] = [
-    ("Run", "node config preflight init"),
+    ("Run", "node dev config preflight init"),
     (
         "Inspect",
         "status members top peers duties registrations flows media ring",

@@ -184,6 +184,9 @@ enum Command {
     /// Resolve a SIP URI to transports and addresses (NAPTR, SRV, A, AAAA)
     #[command(after_help = examples::RESOLVE)]
     Resolve(resolve::ResolveArgs),
+    /// Run a node, a media engine and speech for one application or bot
+    #[command(after_help = examples::DEV)]
+    Dev(callring::demo::DevArgs),
     /// Start a local cluster, kill a node during calls, and show the failover
     #[command(after_help = examples::DEMO)]
     Demo(callring::demo::DemoArgs),
@@ -337,6 +340,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Top(args) => top::run(&args, &env),
         Command::Completions { shell } => completions::run(shell),
         Command::Man { dir } => completions::manual(&dir),
+        Command::Dev(args) => return callring::demo::dev(&args),
         Command::Demo(args) => return callring::demo::run(&args),
         Command::Rehearse(args) => return callring::demo::rehearse(&args),
         Command::Store(command) => store::run(&command),

@@ -207,7 +207,9 @@ impl AppConfig {
         let relay = Relay(b2bua.clone());
         let router = Arc::new(dial_plan.clone());
         let remote = |one: &RemoteConfig| {
-            Remote::new(one.settings.clone(), router.clone()).cut_prompts(one.cuts_prompts)
+            Remote::new(one.settings.clone(), router.clone())
+                .cut_prompts(one.cuts_prompts)
+                .connect_first(one.streams.connects_first)
         };
         let is_first = |one: &&RemoteConfig| one.settings.name == self.kind.name();
         let apps = match self.remotes.iter().find(is_first) {

@@ -379,6 +379,11 @@ pub struct EmergencyStop {
 }
 
 impl EmergencyStop {
+    pub(super) fn new(processes: ProcessSet, dir: &Path) -> Self {
+        let dir = dir.to_owned();
+        Self { processes, dir }
+    }
+
     /// Kills all processes and removes the directory.
     pub fn end(&self) {
         self.processes.end();

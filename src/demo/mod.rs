@@ -7,6 +7,7 @@ mod agent;
 mod balancer;
 pub mod capture;
 pub mod cluster;
+mod dev;
 mod echo_bot;
 mod failover;
 mod live_cluster;
@@ -32,6 +33,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use cluster::{Cluster, EmergencyStop, Plan};
+#[doc(hidden)]
+pub use dev::DevArgs;
 pub use live_cluster::RehearseArgs;
 use local_cluster::LocalCluster;
 use output::Printer;
@@ -108,6 +111,13 @@ impl<E: std::error::Error> From<E> for DemoError {
 #[must_use]
 pub fn run(args: &DemoArgs) -> ExitCode {
     exit_code(run_scenario(args))
+}
+
+/// Runs `callring dev`.
+#[doc(hidden)]
+#[must_use]
+pub fn dev(args: &DevArgs) -> ExitCode {
+    exit_code(dev::run(args))
 }
 
 /// Runs a rehearsal, which succeeds only if every caller received the expected audio after each
@@ -197,16 +207,17 @@ fn run_scenario(args: &DemoArgs) -> Result<bool, DemoError> {
     failover::run(args, cluster, &Printer::new())
 }
 
-/// On Ctrl-C or SIGTERM, kills the processes, removes the directory and exits.
+/// On Ctrl-C, SIGTERM or SIGHUP, kills the processes, removes the directory and exits.
 fn watch_signals(emergency: EmergencyStop) -> io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let (mut interrupt, mut terminate) = {
+    let (mut interrupt, mut terminate, mut hangup) = {
         let _inside = runtime.enter();
         let interrupt = signal(SignalKind::interrupt())?;
-        (interrupt, signal(SignalKind::terminate())?)
+        let hangup = signal(SignalKind::hangup())?;
+        (interrupt, signal(SignalKind::terminate())?, hangup)
     };
     std::thread::Builder::new()
         .name("signals".into())
@@ -215,6 +226,7 @@ fn watch_signals(emergency: EmergencyStop) -> io::Result<()> {
                 tokio::select! {
                     _ = interrupt.recv() => {}
                     _ = terminate.recv() => {}
+                    _ = hangup.recv() => {}
                 }
             });
             emergency.end();

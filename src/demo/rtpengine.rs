@@ -1,7 +1,7 @@
 //! Runs rtpengine as a child process, on loopback and without its kernel module.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -44,13 +44,23 @@ impl Engine {
     /// # Errors
     /// If rtpengine is not installed or does not start.
     pub fn start_with(processes: &ProcessSet, dir: &Path, options: &[&str]) -> io::Result<Self> {
+        Self::start_on(processes, dir, None, options)
+    }
+
+    /// Like [`Engine::start_with`], with RTP on `interface` if that is set.
+    pub(super) fn start_on(
+        processes: &ProcessSet,
+        dir: &Path,
+        interface: Option<IpAddr>,
+        options: &[&str],
+    ) -> io::Result<Self> {
         let address = free_address(PORT)?;
         let mut command = Command::new("rtpengine");
         command
             .args(["--config-file=none", "--foreground", "--log-stderr"])
             .args(["--table=-1", "--num-threads=2", "--dtmf-log-ng-tcp"])
             .args(["--port-min=20000", "--port-max=29999"])
-            .arg(format!("--interface={}", address.ip()))
+            .arg(format!("--interface={}", interface.unwrap_or(address.ip())))
             .arg(format!("--listen-ng={address}"))
             .arg(format!("--listen-tcp-ng={address}"))
             .args(options);

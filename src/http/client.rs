@@ -261,19 +261,25 @@ impl Client {
 
     /// Opens a connection for a WebSocket, with TLS if the URL needs it.
     #[cfg(feature = "server")]
-    pub(crate) async fn open_stream(&self, url: &Url) -> Result<Box<dyn Stream>, HttpError> {
+    pub(crate) async fn open_stream(
+        &self,
+        url: &Url,
+        ack_limit: Duration,
+    ) -> Result<Box<dyn Stream>, HttpError> {
         let settings = self.settings();
-        let stream: Box<dyn Stream> = match self.proxy(url, &settings).await? {
+        let wrap = |one: super::connect::QuickAckStream| -> Box<dyn Stream> {
+            Box::new(super::ack_timeout::AckTimeout::new(one.stream, ack_limit))
+        };
+        let stream = match self.proxy(url, &settings).await? {
             // A WebSocket always needs a tunnel (RFC 6455 4.1).
             Some(proxy) => {
-                proxy
-                    .connect(&Origin {
-                        secure: true,
-                        ..url.origin.clone()
-                    })
-                    .await?
+                let origin = Origin {
+                    secure: true,
+                    ..url.origin.clone()
+                };
+                proxy.connect(&origin, wrap).await?
             }
-            None => Box::new(connect(&url.origin, self.0.allow_plain).await?.stream),
+            None => wrap(connect(&url.origin, self.0.allow_plain).await?),
         };
         self.secure(stream, url, &settings).await
     }
@@ -316,7 +322,7 @@ impl Client {
         let (origin, own_tls) = (&url.origin, settings.tls(url));
         let proxy = self.proxy(url, settings).await?;
         let stream: Box<dyn Stream> = match proxy {
-            Some(proxy) => proxy.connect(origin).await?,
+            Some(proxy) => proxy.connect(origin, |one| Box::new(one)).await?,
             None => Box::new(connect(origin, self.0.allow_plain).await?),
         };
         let stream = self.secure(stream, url, settings).await?;

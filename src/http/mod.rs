@@ -1,5 +1,7 @@
 //! HTTP/1.1 clients and servers, over plain TCP or TLS.
 
+#[cfg(feature = "server")]
+mod ack_timeout;
 mod body;
 mod client;
 mod connect;

@@ -14,7 +14,7 @@ use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use super::client::HttpError;
-use super::connect::connect;
+use super::connect::{QuickAckStream, connect};
 use super::url::{Origin, Url, check_address};
 use crate::util::{Stream, spawn};
 
@@ -100,9 +100,13 @@ impl ProxyRule {
 
 impl Proxy {
     /// Connects to the proxy. For an `https` origin, returns a tunnel to it (RFC 9110 9.3.6).
-    pub(super) async fn connect(&self, to: &Origin) -> Result<Box<dyn Stream>, HttpError> {
+    pub(super) async fn connect(
+        &self,
+        to: &Origin,
+        wrap: impl FnOnce(QuickAckStream) -> Box<dyn Stream>,
+    ) -> Result<Box<dyn Stream>, HttpError> {
         let stream = connect(&self.origin, true).await;
-        let stream: Box<dyn Stream> = Box::new(stream.map_err(|error| self.error(&error))?);
+        let stream = wrap(stream.map_err(|error| self.error(&error))?);
         if !to.secure {
             return Ok(stream);
         }

@@ -170,7 +170,11 @@ impl LineTable {
             ],
         };
         let partner = end.partner.and_then(|one| self.ends.get(&one));
-        route.muted = [end.hides, partner.is_some_and(|one| one.hides)];
+        let receives_nothing = !end.manner.is_some_and(|mode| mode.listens);
+        route.muted = match stream.listen {
+            Some(_) => [end.hides, partner.is_some_and(|one| one.hides)],
+            None => [end.hides, receives_nothing],
+        };
         route
     }
 }

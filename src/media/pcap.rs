@@ -8,9 +8,31 @@ use super::pcm::{self, RATE};
 const FILE_HEADER: usize = 24;
 const RECORD_HEADER: usize = 16;
 
+/// The packets that belong to a recording.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Selection {
+    /// Those from these addresses.
+    Sources(Vec<SocketAddr>),
+    /// Those from and to the inner end with this address.
+    Line(SocketAddr),
+}
+
+impl Selection {
+    /// Returns `None` if the packet is not selected, and otherwise whether it goes to the line.
+    fn is_to_line(&self, [source, destination]: [SocketAddr; 2]) -> Option<bool> {
+        match self {
+            Self::Sources(all) => all.contains(&source).then_some(false),
+            Self::Line(inner) if *inner == source => Some(false),
+            Self::Line(inner) => (*inner == destination).then_some(true),
+        }
+    }
+}
+
 /// One RTP packet with G.711.
 pub(super) struct AudioPacket {
     pub(super) source: SocketAddr,
+    /// Whether the endpoint of the selected line receives it.
+    pub(super) is_to_line: bool,
     /// When the engine received it, in samples since 1970.
     pub(super) time: i64,
     pub(super) timestamp: u32,
@@ -38,8 +60,8 @@ impl<R: Read> PcapReader<R> {
         })
     }
 
-    /// Returns the next packet from one of these sources, or `None` at the end.
-    pub(super) fn next_from(&mut self, sources: &[SocketAddr]) -> io::Result<Option<AudioPacket>> {
+    /// Returns the next packet that is selected, or `None` at the end.
+    pub(super) fn next_from(&mut self, selection: &Selection) -> io::Result<Option<AudioPacket>> {
         let mut head = [0; RECORD_HEADER];
         while fill(&mut self.file, &mut head)? && word(&head, 8) <= u16::MAX.into() {
             self.record.resize(word(&head, 8) as usize, 0);
@@ -48,12 +70,13 @@ impl<R: Read> PcapReader<R> {
             }
             self.offset += (RECORD_HEADER + self.record.len()) as u64;
             let packet = self.record.get(self.link..).and_then(decode_packet);
-            if let Some((source, timestamp, samples)) = packet
-                && sources.contains(&source)
+            if let Some((addresses, timestamp, samples)) = packet
+                && let Some(is_to_line) = selection.is_to_line(addresses)
             {
                 let (seconds, micros) = (word(&head, 0), word(&head, 4));
                 return Ok(Some(AudioPacket {
-                    source,
+                    source: addresses[0],
+                    is_to_line,
                     time: i64::from(seconds) * i64::from(RATE) + i64::from(micros / 125),
                     timestamp,
                     samples: samples.collect(),
@@ -81,13 +104,20 @@ fn at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..)?.first_chunk().copied()
 }
 
-/// Extracts the source address, RTP timestamp and samples from an IP packet with G.711.
-fn decode_packet(ip: &[u8]) -> Option<(SocketAddr, u32, impl Iterator<Item = i16>)> {
-    let (host, udp): (IpAddr, _) = match ip.first()? >> 4 {
-        4 => (at::<4>(ip, 12)?.into(), ip.get(20..)?),
-        _ => (at::<16>(ip, 8)?.into(), ip.get(40..)?),
+/// Extracts the source and destination, RTP timestamp and samples from an IP packet with G.711.
+fn decode_packet(ip: &[u8]) -> Option<([SocketAddr; 2], u32, impl Iterator<Item = i16>)> {
+    let (hosts, udp): ([IpAddr; 2], _) = match ip.first()? >> 4 {
+        4 => (
+            [at::<4>(ip, 12)?, at(ip, 16)?].map(From::from),
+            ip.get(20..)?,
+        ),
+        _ => (
+            [at::<16>(ip, 8)?, at(ip, 24)?].map(From::from),
+            ip.get(40..)?,
+        ),
     };
-    let (port, rtp) = (u16::from_be_bytes(at(udp, 0)?), udp.get(8..)?);
+    let (ports, rtp) = ([at(udp, 0)?, at(udp, 2)?], udp.get(8..)?);
+    let addresses = [0, 1].map(|end| (hosts[end], u16::from_be_bytes(ports[end])).into());
     let [flags, kind] = at(rtp, 0)?;
     let law = match kind & 0x7f {
         0 => pcm::from_ulaw,
@@ -101,14 +131,15 @@ fn decode_packet(ip: &[u8]) -> Option<(SocketAddr, u32, impl Iterator<Item = i16
     let padding = if flags & 0x20 == 0 { 0 } else { *rtp.last()? };
     let samples = rtp.get(start..rtp.len().checked_sub(padding.into())?)?;
     let stamp = u32::from_be_bytes(at(rtp, 4)?);
-    Some(((host, port).into(), stamp, samples.iter().copied().map(law)))
+    Some((addresses, stamp, samples.iter().copied().map(law)))
 }
 
-/// Returns a record with one sample, from this port of 0.0.0.0.
+/// Returns a record with one sample, from this port of 0.0.0.0 to the next.
 #[cfg(test)]
 pub(super) fn test_record(micros: u32, port: u8, timestamp: u32, kind: u8, sample: u8) -> Vec<u8> {
     let mut ip = [0; 41];
     (ip[0], ip[21], ip[29], ip[40]) = (0x45, port, kind, sample);
+    ip[23] = port + 1;
     ip[32..36].copy_from_slice(&timestamp.to_be_bytes());
     [&[7, micros, 41, 41].map(u32::to_le_bytes).concat(), &ip[..]].concat()
 }

@@ -1,7 +1,7 @@
-//! Delivers recordings: mixes the engine's pcap from `recording_dir` into a WAV, posts it to the
-//! application, and deletes it.
+//! Delivers recordings: mixes the engine's pcaps from `recording_dir` into a WAV, posts it to the
+//! application, and deletes those that no other recording needs.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, Read, Write as _};
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use callring_apps::b2bua::template::percent_encode;
-use callring_apps::media_commands::RecordingDelivery;
+use callring_apps::media_commands::{LineId, RecordingDelivery};
 use callring_proto::app::{BoxError, TaskRun};
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 use super::lines::Lines;
-use super::pcap::PcapReader;
+use super::pcap::{PcapReader, Selection};
 use super::pcm::{self, RATE};
 use super::{Engine, EngineId, Engines, MediaError};
 use crate::http::describe_response;
@@ -42,10 +42,42 @@ pub(super) struct RecordingFile {
     /// Its path on the engine's host.
     file: String,
     /// The addresses of the inner ends, which send their UAs' audio.
-    pub(super) voices: Vec<SocketAddr>,
+    voices: Vec<SocketAddr>,
+    /// The inner end of each line when the file was started. The frozen layout lacks it.
+    #[serde(skip)]
+    pub(super) lines: BTreeMap<LineId, SocketAddr>,
+}
+
+/// The JSON of [`RecordingDelivery::place`].
+#[derive(Serialize, Deserialize)]
+struct Place {
+    #[serde(flatten)]
+    file: RecordingFile,
+    #[serde(default)]
+    lines: Vec<(LineId, SocketAddr)>,
 }
 
 impl RecordingFile {
+    pub(super) fn into_place(self) -> String {
+        let lines = self.lines.clone().into_iter().collect();
+        json!(Place { file: self, lines }).to_string()
+    }
+
+    fn from_place(place: &str) -> serde_json::Result<Self> {
+        let Place { file, lines } = serde_json::from_str(place)?;
+        let lines = lines.into_iter().collect();
+        Ok(Self { lines, ..file })
+    }
+
+    /// Selects the audio of one line, or of the whole call.
+    pub(super) fn selection(&self, line: Option<LineId>) -> Selection {
+        match line.map(|line| self.lines.get(&line)) {
+            None => Selection::Sources(self.voices.clone()),
+            Some(Some(inner)) => Selection::Line(*inner),
+            Some(None) => Selection::Sources(Vec::new()),
+        }
+    }
+
     /// Starts a recording, and checks that this node can read its file.
     pub(super) async fn start(lines: &mut Lines<'_>) -> Result<Self, MediaError> {
         let engine = lines.session.engine;
@@ -53,6 +85,9 @@ impl RecordingFile {
             engine: engine.id(),
             file: lines.record().await?,
             voices: Vec::new(),
+            lines: (lines.table.ends.iter())
+                .map(|(line, end)| (*line, end.inner))
+                .collect(),
         };
         let pcap = recording.path(engine);
         let shown = pcap.clone().unwrap_or_else(|| (&recording.file).into());
@@ -118,30 +153,39 @@ impl RecordingUploader {
     }
 
     pub(super) async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
-        let delivery = RecordingDelivery::decode(&run.task.payload)?;
-        if delivery.place.is_empty() {
-            self.post(&run, &delivery, pcm::wav(&[]).into(), None)
-                .await?;
-            return Ok(postcard::to_stdvec(&0_u32)?);
+        let (delivery, source) = RecordingDelivery::decode_with_source(&run.task.payload)?;
+        let line = source.leg.map(|leg| leg.line);
+        let channels = 1 + u8::from(source.leg.is_some_and(|leg| leg.is_stereo));
+        let places = source.earlier.iter().chain([&delivery.place]);
+        let (mut pcaps, mut files, mut total_mb) = (Vec::new(), Vec::new(), 0_u32);
+        for place in places.filter(|place| !place.is_empty()) {
+            let recording = RecordingFile::from_place(place)?;
+            let engine = self.engines.by_id(recording.engine);
+            let pcap = engine.and_then(|engine| recording.path(engine));
+            let pcap = pcap.ok_or("the recording's engine is not in this node's [[media]]")?;
+            let path = pcap.clone();
+            let opened = spawn_blocking(move || open(&path)).await?;
+            let opened = opened.map_err(|error| format!("cannot read {}: {error}", pcap.display()));
+            let Some((file, mb)) = opened? else {
+                let file = pcap.display();
+                tracing::warn!(key = %run.key, %file, "the recording was already delivered or deleted");
+                return Ok(postcard::to_stdvec(&0_u32)?);
+            };
+            total_mb = total_mb.saturating_add(mb);
+            files.push((BufReader::new(file), recording.selection(line)));
+            pcaps.push(pcap);
         }
-        let recording: RecordingFile = serde_json::from_slice(delivery.place.as_bytes())?;
-        let engine = self.engines.by_id(recording.engine);
-        let pcap = engine.and_then(|engine| recording.path(engine));
-        let pcap = pcap.ok_or("the recording's engine is not in this node's [[media]]")?;
-        let unreadable = |error: io::Error| format!("cannot read {}: {error}", pcap.display());
-        let path = pcap.clone();
-        let opened = spawn_blocking(move || open(&path)).await?;
-        let Some((file, mb)) = opened.map_err(unreadable)? else {
-            let file = pcap.display();
-            tracing::warn!(key = %run.key, %file, "the recording was already delivered or deleted");
-            return Ok(postcard::to_stdvec(&0_u32)?);
-        };
-        let _permit = self.memory.acquire_many(mb.clamp(1, MEMORY_MB)).await;
-        let mixed = move || mix(BufReader::new(file), &recording.voices).map(|all| pcm::wav(&all));
-        let wav = spawn_blocking(mixed).await?.map_err(unreadable)?;
-        let ms = u32::try_from(wav.len() / 2 / (RATE as usize / 1_000))?;
-        self.post(&run, &delivery, wav.into(), Some(&pcap)).await?;
-        if let Err(error) = spawn_blocking(move || remove(&pcap)).await? {
+        let _permit = self.memory.acquire_many(total_mb.clamp(1, MEMORY_MB)).await;
+        let mixed =
+            move || mix(files, channels.into()).map(|all| pcm::interleaved_wav(&all, channels));
+        let wav = spawn_blocking(mixed).await?;
+        let wav = wav.map_err(|error| format!("cannot read {pcaps:?}: {error}"))?;
+        let ms = u32::try_from(wav.len() / 2 / usize::from(channels) / (RATE as usize / 1_000))?;
+        let last = pcaps.last().map(PathBuf::as_path);
+        self.post(&run, &delivery, wav.into(), last).await?;
+        pcaps.truncate(pcaps.len().saturating_sub(source.kept));
+        let removed = spawn_blocking(move || pcaps.iter().try_for_each(|one| remove(one)));
+        if let Err(error) = removed.await? {
             tracing::warn!(%error, "cannot delete a delivered recording");
         }
         Ok(postcard::to_stdvec(&ms)?)
@@ -214,21 +258,26 @@ fn open(pcap: &Path) -> io::Result<Option<(File, u32)>> {
     }
 }
 
-/// Mixes the audio from these sources into one channel.
-fn mix(pcap: impl Read, sources: &[SocketAddr]) -> io::Result<Vec<i16>> {
-    let mut pcap = PcapReader::new(pcap)?;
+/// Mixes the selected audio of consecutive files. With two channels, the samples alternate, and the
+/// second has the audio that goes to the selected line.
+fn mix(files: Vec<(impl Read, Selection)>, channels: usize) -> io::Result<Vec<i16>> {
     let (mut mixed, mut first, mut shifts) = (Vec::<i16>::new(), None, HashMap::new());
-    while let Some(packet) = pcap.next_from(sources)? {
-        let timestamp = i64::from(packet.timestamp);
-        let now = packet.time - *first.get_or_insert(packet.time) - timestamp;
-        let shift: &mut i64 = shifts.entry(packet.source).or_insert(now);
-        if shift.abs_diff(now) > DRIFT_MAX {
-            *shift = now;
-        }
-        let start = usize::try_from(timestamp + *shift).unwrap_or(SAMPLES_MAX);
-        for (index, sample) in (start..SAMPLES_MAX).zip(packet.samples) {
-            mixed.resize(mixed.len().max(index + 1), 0);
-            mixed[index] = mixed[index].saturating_add(sample);
+    for (file, selection) in files {
+        let mut pcap = PcapReader::new(file)?;
+        while let Some(packet) = pcap.next_from(&selection)? {
+            let timestamp = i64::from(packet.timestamp);
+            let now = packet.time - *first.get_or_insert(packet.time) - timestamp;
+            let shift: &mut i64 = shifts.entry(packet.source).or_insert(now);
+            if shift.abs_diff(now) > DRIFT_MAX {
+                *shift = now;
+            }
+            let start = usize::try_from(timestamp + *shift).unwrap_or(SAMPLES_MAX);
+            let channel = usize::from(packet.is_to_line) % channels;
+            for (index, sample) in (start..SAMPLES_MAX).zip(packet.samples) {
+                mixed.resize(mixed.len().max((index + 1) * channels), 0);
+                let sum = &mut mixed[index * channels + channel];
+                *sum = sum.saturating_add(sample);
+            }
         }
     }
     Ok(mixed)
@@ -250,10 +299,21 @@ mod tests {
             packet(375, 2, 1 << 30, 8, 0xaa),
         ];
         let (pcap, sources) = (pcap.concat(), [1, 2].map(|port| ([0; 4], port).into()));
-        assert_eq!(
-            mix(&pcap[..], &sources).unwrap(),
-            [32_116, 0, -32_124, 32_256]
-        );
-        assert!((0..pcap.len()).all(|cut| mix(&pcap[..cut], &sources).unwrap().len() < 4));
+        let mix = |pcap| mix(vec![(pcap, Selection::Sources(sources.into()))], 1).unwrap();
+        assert_eq!(mix(&pcap[..]), [32_116, 0, -32_124, 32_256]);
+        assert!((0..pcap.len()).all(|cut| mix(&pcap[..cut]).len() < 4));
+    }
+
+    #[test]
+    fn line_has_only_what_it_sends_and_receives() {
+        let file = |micros, timestamp| {
+            let samples = [(1, 0x00), (2, 0x80), (3, 0x80)];
+            let packets = samples.map(|(port, sample)| packet(micros, port, timestamp, 0, sample));
+            io::Cursor::new([vec![0; 24], packets.concat()].concat())
+        };
+        let files =
+            || [file(0, 7), file(125, 8)].map(|one| (one, Selection::Line(([0; 4], 2).into())));
+        assert_eq!(mix(files().into(), 2).unwrap(), [32_124, -32_124].repeat(2));
+        assert_eq!(mix(files().into(), 1).unwrap(), [0, 0]);
     }
 }

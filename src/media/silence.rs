@@ -3,13 +3,12 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, BufReader, Seek as _, SeekFrom};
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::locked;
-use super::pcap::PcapReader;
+use super::pcap::{PcapReader, Selection};
 use super::pcm::RATE;
 
 /// A packet is sound if its mean amplitude is above this, which is about -42 dBFS.
@@ -20,7 +19,7 @@ const IDLE_MAX: Duration = Duration::from_mins(2);
 /// The state of each recording after its latest measurement. A successor starts without it, so it
 /// ignores a time without packets before the takeover.
 #[derive(Clone, Default)]
-pub(super) struct SilenceDetector(Arc<Mutex<HashMap<PathBuf, Measurement>>>);
+pub(super) struct SilenceDetector(Arc<Mutex<HashMap<(PathBuf, Selection), Measurement>>>);
 
 #[derive(Clone, Copy)]
 struct Measurement {
@@ -35,10 +34,11 @@ impl SilenceDetector {
     pub(super) fn measure(
         &self,
         pcap: &Path,
-        sources: &[SocketAddr],
+        sources: &Selection,
         now: Instant,
     ) -> io::Result<Duration> {
-        let previous = locked(&self.0).get(pcap).copied();
+        let key = (pcap.to_owned(), sources.clone());
+        let previous = locked(&self.0).get(&key).copied();
         let mut reader = PcapReader::new(BufReader::new(File::open(pcap)?))?;
         if let Some(previous) = previous {
             reader.offset = reader.file.seek(SeekFrom::Start(previous.offset))?;
@@ -62,7 +62,7 @@ impl SilenceDetector {
         let mut recordings = locked(&self.0);
         recordings.retain(|_, one| now - one.at < IDLE_MAX);
         recordings.insert(
-            pcap.to_owned(),
+            key,
             Measurement {
                 at,
                 offset,
@@ -88,7 +88,8 @@ mod tests {
             pcap.extend(added);
             std::fs::write(&path, &pcap).unwrap();
             let now = start + Duration::from_millis(ms);
-            let silence = detector.measure(&path, &[([0; 4], 1).into()], now);
+            let silence =
+                detector.measure(&path, &Selection::Sources(vec![([0; 4], 1).into()]), now);
             silence.unwrap().as_millis()
         };
         let first = [

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use callring_apps::media_commands::{
-    LineId, MediaRequest, StreamPhase, StreamRequest, StreamStatus,
+    LineId, MediaRequest, StreamPhase, StreamReport, StreamRequest, StreamStatus,
 };
 use callring_proto::app::TaskRun;
 use callring_stream::Route;
@@ -15,7 +15,7 @@ use super::MediaError;
 use super::line_table::{LineTable, StreamEnd};
 use super::lines::Lines;
 use crate::remote::RemoteApps;
-use crate::remote::stream::{NewStream, StreamHandle, StreamUpdate};
+use crate::remote::stream::{HostStatus, NewStream, StreamHandle, StreamUpdate};
 
 /// The most bytes of a URL that are stored.
 const URL_MAX: usize = 256;
@@ -41,19 +41,24 @@ pub(super) struct StreamSteps<'a> {
 }
 
 impl StreamSteps<'_> {
-    /// Opens or resumes the line's stream if no host has it, and attaches it to the line.
+    /// Opens or resumes the line's stream if no host has it, and attaches it to the line. One that
+    /// `has_ended` is not resumed.
     pub(super) async fn ensure(
         &mut self,
         mut lines: Lines<'_>,
         line: LineId,
-        wanted: &StreamRequest,
-    ) -> Result<StreamStatus, MediaError> {
+        (wanted, has_ended): (&StreamRequest, bool),
+    ) -> Result<HostStatus, MediaError> {
         let (engine, known) = (lines.inner_address(line)?, self.streams.get(&line));
         let (handle, address) = if let Some(known) = known
             && !(wanted.reclaims && lines.replacement(line).await?.is_some())
             && let Some(address) = known.handle.locate(self.apps, engine).await
         {
             (known.handle, address)
+        } else if has_ended {
+            let mut closed = HostStatus::default();
+            closed.status.phase = StreamPhase::Closed;
+            return Ok(closed);
         } else {
             let new = NewStream {
                 app: self.request.app.clone(),
@@ -78,18 +83,25 @@ impl StreamSteps<'_> {
             .set_stream(line, Some(StreamEnd { address, listen }))
             .await?;
         let route = lines.table.route(line, wanted.is_paused);
-        let mut status = self.send(line, route, &wanted.digits).await;
+        let Some(mut reply) = self.send(line, route, &wanted.digits).await else {
+            let status = StreamStatus {
+                token: handle.token(),
+                ..StreamStatus::default()
+            };
+            let report = StreamReport::default();
+            return Ok(HostStatus { status, report });
+        };
         // The conversation may continue on the other side of a partition.
-        if let Some(StreamStatus { phase, .. }) = &mut status
-            && !matches!(phase, StreamPhase::Connecting | StreamPhase::Connected)
-            && lines.replacement(line).await?.is_some()
+        let HostStatus { status, report } = &mut reply;
+        let is_open = matches!(
+            status.phase,
+            StreamPhase::Connecting | StreamPhase::Connected
+        );
+        if (!is_open || report.has_ended) && !has_ended && lines.replacement(line).await?.is_some()
         {
-            *phase = StreamPhase::Connecting;
+            (status.phase, report.has_ended) = (StreamPhase::Connecting, false);
         }
-        Ok(status.unwrap_or_else(|| StreamStatus {
-            token: handle.token(),
-            ..StreamStatus::default()
-        }))
+        Ok(reply)
     }
 
     pub(super) fn close(&mut self, line: LineId) {
@@ -108,7 +120,7 @@ impl StreamSteps<'_> {
         }
     }
 
-    async fn send(&mut self, line: LineId, route: Route, digits: &str) -> Option<StreamStatus> {
+    async fn send(&mut self, line: LineId, route: Route, digits: &str) -> Option<HostStatus> {
         let stream = self.streams.get_mut(&line)?;
         stream.route = route.clone();
         let update = StreamUpdate {
@@ -116,14 +128,15 @@ impl StreamSteps<'_> {
             route,
             digits: digits.to_owned(),
         };
-        let mut status = stream
+        let mut reply = stream
             .handle
             .update(self.apps, (self.run.key, line), update)
             .await?;
+        let status = &mut reply.status;
         status.url.truncate(status.url.floor_char_boundary(URL_MAX));
         if status.connections > 0 {
             stream.url.clone_from(&status.url);
         }
-        Some(status)
+        Some(reply)
     }
 }

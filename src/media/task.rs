@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use callring_apps::media_commands::{
-    DELIVER_RECORDING, LineId, MEDIA_STEP, MediaRequest, MediaResponse, MediaStep, StepResult,
+    DELIVER_RECORDING, LOAD_PROMPT, LineId, MEDIA_STEP, MediaRequest, MediaResponse, MediaStep,
+    StepOptions, StepResult, StreamReport,
 };
 use callring_proto::app::{BoxError, TaskRun};
-use callring_proto::base::extension::Suffix;
+use callring_proto::base::extension::{Extensions, Suffix, Tag};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::task::spawn_blocking;
@@ -17,17 +18,20 @@ use tokio::task::spawn_blocking;
 use super::hop::Hops;
 use super::line_table::{LineTable, StreamEnd};
 use super::lines::{Lines, ua_tag};
-use super::prompt::{PromptCache, display_name};
+use super::prompt::{PromptCache, ServedPrompt, display_name, loading};
 use super::recording::{RecordingFile, RecordingUploader};
 use super::sdp::EndpointSdp;
 use super::silence::SilenceDetector;
 use super::stream_steps::{StoredStreams, StreamSteps};
 use super::{Engine, EngineId, EngineSession, Engines, MediaError};
-use crate::remote::{RemoteApp, RemoteApps};
+use crate::remote::RemoteApps;
 use crate::tasks::Tasks;
 
 /// How long a draining engine keeps a moved call, so that its UAs have time to follow.
 const OVERLAP_S: u32 = 2;
+
+/// The extension field of a [`Memo`] with [`RecordingFile::lines`].
+const RECORDED_LINES: Tag = 1;
 
 /// The session state that is stored in [`MediaRequest::memo`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -66,7 +70,10 @@ impl Memo {
             memo.digit_sequences = extension.digit_sequences;
             (memo.streams, memo.standing.streams) = (extension.streams, extension.stream_ends);
         }
-        suffix.finish()?;
+        let lines = suffix.finish()?.get(RECORDED_LINES)?;
+        if let Some((recording, lines)) = memo.tape.as_mut().zip(lines) {
+            recording.lines = lines;
+        }
         memo.standing.is_recording = memo.tape.is_some();
         Ok(memo)
     }
@@ -79,7 +86,11 @@ impl Memo {
             streams: std::mem::take(&mut self.streams),
             stream_ends: std::mem::take(&mut self.standing.streams),
         };
-        postcard::to_stdvec(&(self, extension))
+        let mut fields = Extensions::default();
+        if let Some(recording) = &self.tape {
+            fields.set(RECORDED_LINES, &recording.lines);
+        }
+        Ok([postcard::to_stdvec(&(self, extension))?, fields.encode()].concat())
     }
 }
 
@@ -101,14 +112,18 @@ pub fn with_media_tasks(tasks: Tasks, engines: &Engines, exchange: &Arc<RemoteAp
         prompts: prompts.clone(),
         silence: SilenceDetector::default(),
     });
-    let tasks = super::relay::add(tasks, engines, prompts);
+    let tasks = super::relay::add(tasks, engines, prompts.clone());
+    let apps = exchange.clone();
+    let tasks = tasks.with(LOAD_PROMPT, move |run| {
+        loading::await_any(prompts.clone(), apps.clone(), run)
+    });
     let tasks = tasks.with(MEDIA_STEP, move |run| runner.clone().run(run));
     tasks.with(DELIVER_RECORDING, move |run| uploader.clone().run(run))
 }
 
 impl MediaRunner {
     async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
-        let (request, to_ipv6) = MediaRequest::decode(&run.task.payload)?;
+        let (request, options) = MediaRequest::decode(&run.task.payload)?;
         let mut before = Memo::decode(&request.memo)?;
         // A step that loses its engine is undone, but its streams remain at their hosts.
         let mut stored = std::mem::take(&mut before.streams);
@@ -122,10 +137,12 @@ impl MediaRunner {
             runner: &self,
             run: &run,
             request: &request,
-            to_ipv6,
+            options,
+            report: StreamReport::default(),
             memo: before.clone(),
         };
-        let (result, mut memo) = match job.step(&mut streams).await {
+        let (result, report) = (job.step(&mut streams).await, job.report);
+        let (result, mut memo) = match result {
             Ok(result) => (result, job.memo),
             Err(MediaError::Refused(reason)) => (StepResult::Refused(reason), job.memo),
             Err(MediaError::Lost) => {
@@ -145,7 +162,7 @@ impl MediaRunner {
         streams.update_routes(&memo.standing).await;
         memo.streams = stored;
         let memo = memo.encode()?;
-        Ok(postcard::to_stdvec(&MediaResponse { memo, done: result })?)
+        Ok(MediaResponse { memo, done: result }.encode(report))
     }
 
     fn check_targets(&self, sdp: EndpointSdp) -> Result<EndpointSdp, MediaError> {
@@ -158,8 +175,8 @@ struct StepRun<'a> {
     runner: &'a MediaRunner,
     run: &'a TaskRun,
     request: &'a MediaRequest,
-    /// Whether an offer is for an IPv6 endpoint.
-    to_ipv6: bool,
+    options: StepOptions,
+    report: StreamReport,
     memo: Memo,
 }
 
@@ -226,7 +243,7 @@ impl<'a> StepRun<'a> {
                     StepResult::Described(self.checked_lines().await?.answer(line, sdp).await?);
             }
             MediaStep::Offer(line, style) => {
-                let to = (style, self.to_ipv6);
+                let to = (style, self.options.to_ipv6);
                 result = StepResult::Described(self.checked_lines().await?.offer(line, to).await?);
             }
             MediaStep::Accept(line, ref answer) => {
@@ -265,8 +282,11 @@ impl<'a> StepRun<'a> {
             }
             MediaStep::Move(ref sdp) => result = self.move_engine(sdp).await?,
             MediaStep::Stream(line, ref wanted) => {
-                let lines = self.checked_lines().await?;
-                result = StepResult::Stream(streams.ensure(lines, line, wanted).await?);
+                let wanted = (wanted, self.options.has_ended);
+                let reply = streams
+                    .ensure(self.checked_lines().await?, line, wanted)
+                    .await?;
+                (result, self.report) = (StepResult::Stream(reply.status), reply.report);
             }
             MediaStep::CloseStream(line) => {
                 streams.close(line);
@@ -303,7 +323,14 @@ impl<'a> StepRun<'a> {
         let app = self.runner.exchange.app(&self.request.app);
         let app =
             app.ok_or_else(|| MediaError::Refused("no such application on this node".into()))?;
-        let result = self.start_prompt(app, line, name).await;
+        let engine = self.engine().ok_or(MediaError::Lost)?;
+        let (prompts, options) = (&self.runner.prompts, &self.options);
+        let served = loading::serve(prompts, app, name, options, engine.resolved_config()).await;
+        let result = match served {
+            Ok(None) => return Ok(StepResult::Nothing),
+            Ok(Some(prompt)) => Self::start_prompt(self.session(engine), line, &prompt).await,
+            Err(reason) => Err(MediaError::Refused(reason)),
+        };
         let name = display_name(&app.config, name);
         match &result {
             Ok(_) => app.prompt_started(&name),
@@ -315,15 +342,10 @@ impl<'a> StepRun<'a> {
 
     /// Returns the prompt's duration in ms.
     async fn start_prompt(
-        &self,
-        app: &RemoteApp,
+        mut session: EngineSession<'_>,
         line: LineId,
-        name: &str,
+        prompt: &ServedPrompt,
     ) -> Result<u32, MediaError> {
-        let mut session = self.session(self.engine().ok_or(MediaError::Lost)?);
-        let engine = session.engine.resolved_config();
-        let prompt = self.runner.prompts.publish(app, name, &engine).await;
-        let prompt = prompt.map_err(MediaError::Refused)?;
         let play = json!({"from-tag": ua_tag(line), "file": prompt.url});
         let response = match session.ask("play media", play.clone()).await {
             // The error may be a cached response to a previous owner that failed while serving the
@@ -355,7 +377,8 @@ impl<'a> StepRun<'a> {
             return Err(MediaError::Lost);
         }
         let recording = self.memo.tape.as_ref();
-        let found = recording.and_then(|one| Some((one.path(engine)?, one.voices.clone())));
+        let line = self.options.line;
+        let found = recording.and_then(|one| Some((one.path(engine)?, one.selection(line))));
         let (pcap, sources) =
             found.ok_or_else(|| MediaError::Refused("no recording is active".into()))?;
         let detector = self.runner.silence.clone();
@@ -390,7 +413,7 @@ impl<'a> StepRun<'a> {
         if let Some(engine) = self.runner.engines.by_id(recording.engine) {
             let _ = self.session(engine).ask("stop recording", json!({})).await;
         }
-        Ok(StepResult::Recorded(json!(recording).to_string()))
+        Ok(StepResult::Recorded(recording.into_place()))
     }
 
     async fn move_engine(

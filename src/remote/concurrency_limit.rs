@@ -2,7 +2,7 @@
 //! starve the others. An event that is not admitted waits in its call's record.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub(super) struct ConcurrencyLimit {
 #[derive(Default)]
 struct LimitState {
     /// Dropping a run's sender cancels the run.
-    runs: HashMap<CallId, (oneshot::Sender<()>, NextTry)>,
+    runs: HashMap<CallId, (oneshot::Sender<()>, NextTry, Arc<AtomicBool>)>,
     /// The retry histories of events between two runs, by event `id`. Losing one only costs a few
     /// extra attempts.
     histories: HashMap<String, RetryHistory>,
@@ -63,6 +63,8 @@ pub(super) struct RunPermit<'a> {
     /// Resolves when the call starts another run. This run must then send nothing more.
     pub(super) replaced: oneshot::Receiver<()>,
     pub(super) next_try: NextTry,
+    /// Set when the legs in the run's event have changed.
+    pub(super) is_outdated: Arc<AtomicBool>,
     _capacity: SemaphorePermit<'a>,
 }
 
@@ -83,19 +85,21 @@ impl ConcurrencyLimit {
         capacity: &'a Semaphore,
     ) -> Result<RunPermit<'a>, DeliveryOutcome> {
         let mut state = locked(&self.state);
-        let next_try = state.runs.remove(&call).map(|(_, next_try)| next_try);
+        let next_try = state.runs.remove(&call).map(|(_, next_try, _)| next_try);
         let (count, free) = (state.runs.len(), capacity.available_permits());
         let fits = count < free && !(is_new && count >= 2 * self.max_in_flight);
         match capacity.try_acquire() {
             Ok(_capacity) if fits => {
                 let (end, replaced) = oneshot::channel();
                 let next_try = next_try.unwrap_or_default();
-                state.runs.insert(call, (end, next_try.clone()));
+                let is_outdated = Arc::<AtomicBool>::default();
+                (state.runs).insert(call, (end, next_try.clone(), is_outdated.clone()));
                 Ok(RunPermit {
                     limit: self,
                     call,
                     replaced,
                     next_try,
+                    is_outdated,
                     _capacity,
                 })
             }
@@ -107,6 +111,12 @@ impl ConcurrencyLimit {
                 state.last_retry = Some(now + pause);
                 Err(DeliveryOutcome::Later(millis(pause)))
             }
+        }
+    }
+
+    pub(super) fn mark_outdated(&self, call: CallId) {
+        if let Some((.., is_outdated)) = locked(&self.state).runs.get(&call) {
+            is_outdated.store(true, Ordering::Relaxed);
         }
     }
 
@@ -136,7 +146,10 @@ impl Drop for RunPermit<'_> {
     fn drop(&mut self) {
         self.replaced.close();
         let runs = &mut locked(&self.limit.state).runs;
-        if runs.get(&self.call).is_some_and(|(end, _)| end.is_closed()) {
+        if runs
+            .get(&self.call)
+            .is_some_and(|(end, ..)| end.is_closed())
+        {
             runs.remove(&self.call);
         }
     }

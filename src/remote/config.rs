@@ -57,7 +57,7 @@ pub struct RemoteConfig {
     pub(crate) cuts_prompts: bool,
     /// The node's settings for outgoing HTTP requests.
     pub(crate) http: Arc<HttpConfig>,
-    pub(super) streams: StreamConfig,
+    pub(crate) streams: StreamConfig,
 }
 
 impl RemoteConfig {
@@ -137,7 +137,7 @@ impl RawRemote {
         unset
             .map(|((key, _, default), _)| (key, json!(default)))
             .chain(flags.map(|(key, _)| (key, json!(false))))
-            .chain(self.streams.default_max())
+            .chain(self.streams.defaults())
     }
 }
 
@@ -200,6 +200,7 @@ fn remote(check: &mut Validator, draft: &RawRemote, media: bool) -> RemoteConfig
         recordings: recordings.is_some(),
     };
     let max_asked = usize::try_from(max_asked).unwrap_or(usize::MAX);
+    let explicit_timeout = draft.numbers[0].as_ref().map(|_| settings.timeout);
     let mut config = RemoteConfig {
         settings,
         urls,
@@ -213,7 +214,9 @@ fn remote(check: &mut Validator, draft: &RawRemote, media: bool) -> RemoteConfig
         allow_plain,
         cuts_prompts: draft.cut_prompts.as_ref().is_some_and(|given| given.value),
         http: Arc::default(),
-        streams: draft.streams.validate(check, allow_plain, media),
+        streams: draft
+            .streams
+            .validate(check, allow_plain, media, explicit_timeout),
     };
     if config.is_agent() {
         config
@@ -268,6 +271,7 @@ mod tests {
                 "expected a string",
             ),
             ("[app.a]\nstream_parameters.callring_a = 1", "reserved"),
+            ("[app.a]\non_disconnect = 'stop'", "resume_once"),
             ("[app.a]\nmax_asked = 0", "out of range"),
             ("[app.menu]\n[[route]]\napp = 'meno'", "mean \"menu\""),
             ("[api]\nlisten = '10.0.0.1:8443'", "[api] needs tls"),

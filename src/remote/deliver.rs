@@ -3,6 +3,7 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use callring_apps::remote::task_payloads::{
@@ -11,7 +12,7 @@ use callring_apps::remote::task_payloads::{
 use callring_proto::app::{BoxError, SignalError, SignalRejection, TaskRun};
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::millis;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::concurrency_limit::NextTry;
 use super::health::{AttemptOutcome, FailureKind, RetryHistory, STRIKES};
@@ -22,6 +23,10 @@ use crate::util::wall;
 
 /// How much of a response is searched for credentials. An error quotes less than that.
 const QUOTED_BYTES: usize = 256;
+/// A signal to a call whose queue is full is sent this often by one task, about 100 ms apart.
+const SIGNAL_TRIES: u64 = 50;
+/// The log target of events and responses, at the level `trace`.
+pub(crate) const EXCHANGE_TARGET: &str = "callring::exchange";
 
 /// One run of the delivery task for one event.
 pub(super) struct DeliveryRun<'a> {
@@ -33,6 +38,7 @@ pub(super) struct DeliveryRun<'a> {
     pub(super) history: RetryHistory,
     pub(super) tries: u32,
     next_try: NextTry,
+    is_outdated: Arc<AtomicBool>,
     began: Instant,
 }
 
@@ -62,6 +68,7 @@ pub(super) async fn deliver_event(
                 history: destination.lane.take_history(&delivery.id),
                 tries: permit.next_try.raise(delivery.n, delivery.tries),
                 next_try: permit.next_try.clone(),
+                is_outdated: permit.is_outdated.clone(),
                 began: Instant::now(),
             };
             let outcome = tokio::select! {
@@ -83,6 +90,7 @@ pub(super) async fn deliver_event(
         );
     }
     locked(&app.tally).record_outcome(&outcome);
+    log_exchange(call, &delivery, &outcome);
     exchange.publish(app, call, &delivery, &outcome);
     let clock_ms = u64::try_from(wall().as_millis()).unwrap_or_default();
     Ok(postcard::to_stdvec(&DeliveryResult {
@@ -92,7 +100,35 @@ pub(super) async fn deliver_event(
     })?)
 }
 
+/// Logs an event and its response, or only the event's kind once the call has secret digits.
+fn log_exchange(call: CallId, delivery: &EventDelivery, outcome: &DeliveryOutcome) {
+    let response = match outcome {
+        DeliveryOutcome::Answered(text) => Some(&**text),
+        DeliveryOutcome::Bug(_) => None,
+        DeliveryOutcome::Later(_) | DeliveryOutcome::Overloaded => return,
+    };
+    let (body, response) = match delivery.secret {
+        true => (None, None),
+        false => (Some(&*delivery.body), response),
+    };
+    let event = &delivery.event;
+    tracing::trace!(target: EXCHANGE_TARGET, key = %call, event, body, response, "event delivered");
+}
+
+/// Runs the task [`REFRESH_EVENT`](callring_apps::remote::task_payloads::REFRESH_EVENT).
+pub(super) fn refresh_event(apps: &RemoteApps, task: &TaskRun) -> Result<Vec<u8>, BoxError> {
+    let app = apps.app(str::from_utf8(&task.task.payload)?);
+    let app = app.ok_or("no such application")?;
+    app.events.lane.mark_outdated(task.key);
+    Ok(Vec::new())
+}
+
 impl DeliveryRun<'_> {
+    /// Returns `None` if no further attempt may be made with this body.
+    fn check_current(&self) -> Option<()> {
+        (!self.is_outdated.load(Relaxed)).then_some(())
+    }
+
     /// Returns the request body for the next attempt.
     pub(super) fn body(&self) -> String {
         self.next_try
@@ -139,6 +175,9 @@ impl DeliveryRun<'_> {
         let end = self.began + Duration::from_millis(self.delivery.span_ms.into());
         let urls = self.destination.endpoints.count();
         loop {
+            if self.check_current().is_none() {
+                return DeliveryOutcome::Later(0);
+            }
             let pauses = (0..urls.max(1)).map(|endpoint| self.history.at(endpoint).1);
             let now = Instant::now();
             let next = pauses.min().flatten().unwrap_or(now).max(now);
@@ -179,6 +218,7 @@ impl DeliveryRun<'_> {
         } = self.destination;
         let acquire = endpoints.acquire(&self.history, &limit.permits);
         let (endpoint, _permit) = timeout_at(end, acquire).await.ok()??;
+        self.check_current()?;
         let began = Instant::now();
         Some((endpoints.send(endpoint, self).await, began))
     }
@@ -206,6 +246,7 @@ impl DeliveryRun<'_> {
         };
         let (lease, permits) = (lease?, &self.destination.lane.permits);
         let _permit = timeout_at(end, permits.acquire()).await.ok()?;
+        self.check_current()?;
         let began = Instant::now();
         let job = WorkerJob {
             key: (self.call, self.delivery.id.clone()),
@@ -238,7 +279,19 @@ pub(super) async fn send_signal(
     let node = exchange.members.node().ok_or("this node is starting")?;
     let permit = exchange.signals.admit(task.key, false, &exchange.capacity);
     let _permit = permit.map_err(|_| "too many `tell` messages are in flight")?;
-    match node.signal(to, signal).await {
+    let mut result = Ok(());
+    for attempt in 0..SIGNAL_TRIES {
+        result = node.signal(to, signal.clone()).await;
+        if result != Err(SignalError::Refused(SignalRejection::Full)) {
+            break;
+        }
+        // The senders of a burst must not all retry at the same time.
+        sleep(Duration::from_millis(
+            50 + task.key.nonce.rotate_left(attempt as u32) % 100,
+        ))
+        .await;
+    }
+    match result {
         Ok(()) | Err(SignalError::NoCall | SignalError::Ended) => {}
         Err(SignalError::Refused(SignalRejection::Forbidden)) => {
             tracing::warn!(

@@ -25,8 +25,8 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
-use callring_apps::media_commands::DELIVER_RECORDING;
-use callring_apps::remote::task_payloads::{DELIVER_EVENT, SEND_SIGNAL};
+use callring_apps::media_commands::{CONNECT_BOT, DELIVER_RECORDING};
+use callring_apps::remote::task_payloads::{DELIVER_EVENT, REFRESH_EVENT, SEND_SIGNAL};
 use callring_proto::base::ids::CallId;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -46,6 +46,7 @@ use crate::service_errors::{Service, ServiceErrors, ServiceKind};
 use crate::tasks::Tasks;
 use crate::util::locked;
 
+pub(crate) use self::deliver::EXCHANGE_TARGET;
 pub(crate) use self::stats::AppStats;
 pub use self::webhook_client::WebhookClient;
 
@@ -190,8 +191,16 @@ impl RemoteApps {
     #[must_use]
     pub fn tasks(self: &Arc<Self>, tasks: Tasks) -> Tasks {
         let (for_events, for_signals, for_uploads) = (self.clone(), self.clone(), self.clone());
+        let (for_refreshes, for_bots) = (self.clone(), self.clone());
         tasks
             .with_service(DELIVER_EVENT, |_| None)
+            .with_service(CONNECT_BOT, |_| None)
+            .with(CONNECT_BOT, move |run| {
+                Box::pin(stream::connect_early(for_bots.clone(), run))
+            })
+            .with(REFRESH_EVENT, move |run| {
+                std::future::ready(deliver::refresh_event(&for_refreshes, &run))
+            })
             .with_service(DELIVER_RECORDING, move |run| {
                 Some(for_uploads.recording_service(&run.task.payload))
             })

@@ -1,6 +1,7 @@
 //! Parses and validates the stream settings in `[app.NAME]`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use callring_apps::remote::check_commands;
 use serde_json::{Value, json};
@@ -11,6 +12,30 @@ use crate::settings::{Section, Sourced, Validator};
 const URLS_MAX: usize = 16;
 const STREAMS_DEFAULT: u64 = 1_000;
 const STREAMS_MAX: u64 = 20_000;
+/// For how long a bot may send nothing, unless `timeout_ms` is set.
+const QUIET_DEFAULT: Duration = Duration::from_secs(60);
+
+/// What happens when a connection ends without a close frame, and its server keeps accepting.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum OnDisconnect {
+    Resume,
+    ResumeOnce,
+    End,
+}
+
+impl OnDisconnect {
+    fn validate(given: Option<&Sourced<String>>, check: &mut Validator) -> Self {
+        match given.map(|one| (one, &*one.value)) {
+            Some((_, "resume")) => Self::Resume,
+            Some((_, "end")) => Self::End,
+            None | Some((_, "resume_once")) => Self::ResumeOnce,
+            Some((given, _)) => {
+                check.error(given, r#"expected "resume", "resume_once" or "end""#);
+                Self::ResumeOnce
+            }
+        }
+    }
+}
 
 /// An application's stream settings, validated.
 #[derive(Clone, Debug)]
@@ -19,6 +44,11 @@ pub(crate) struct StreamConfig {
     pub(super) parameters: BTreeMap<String, String>,
     /// The most streams that one member hosts.
     pub(super) max: usize,
+    pub(super) on_disconnect: OnDisconnect,
+    /// The default of `connect_first` in `stream` commands.
+    pub(crate) connects_first: bool,
+    /// For how long a bot may send neither a message nor a pong.
+    pub(super) quiet_max: Duration,
 }
 
 /// The same settings as written.
@@ -27,6 +57,8 @@ pub(super) struct RawStreams {
     pub(super) urls: Vec<Sourced<String>>,
     parameters: Option<Sourced<Value>>,
     max: Option<Sourced<u64>>,
+    on_disconnect: Option<Sourced<String>>,
+    connect_first: Option<Sourced<bool>>,
 }
 
 fn parameters(given: &Value) -> Result<BTreeMap<String, String>, String> {
@@ -54,20 +86,32 @@ impl RawStreams {
             urls: app.one_or_more("stream"),
             parameters: app.json("stream_parameters"),
             max: app.number("max_streams"),
+            on_disconnect: app.string("on_disconnect"),
+            connect_first: app.boolean("connect_first"),
         }
     }
 
-    pub(super) fn default_max(&self) -> Option<(&'static str, Value)> {
-        self.max
-            .is_none()
-            .then(|| ("max_streams", json!(STREAMS_DEFAULT)))
+    /// Returns the defaults of the keys that are not set.
+    pub(super) fn defaults(&self) -> impl Iterator<Item = (&'static str, Value)> {
+        let all = [
+            (self.max.is_none(), "max_streams", json!(STREAMS_DEFAULT)),
+            (
+                self.on_disconnect.is_none(),
+                "on_disconnect",
+                json!("resume_once"),
+            ),
+            (self.connect_first.is_none(), "connect_first", json!(false)),
+        ];
+        (all.into_iter()).filter_map(|(is_unset, key, value)| is_unset.then_some((key, value)))
     }
 
+    /// `timeout` is `timeout_ms`, if that is set.
     pub(super) fn validate(
         &self,
         check: &mut Validator,
         allow_plain: bool,
         has_media: bool,
+        timeout: Option<Duration>,
     ) -> StreamConfig {
         if let Some(over) = self.urls.get(URLS_MAX) {
             check.error(over, format!("too many URLs; the limit is {URLS_MAX}"));
@@ -93,6 +137,9 @@ impl RawStreams {
             urls,
             parameters: self.parameters.as_ref().and_then(read).unwrap_or_default(),
             max: check.number(self.max.as_ref(), 1, STREAMS_MAX, STREAMS_DEFAULT),
+            on_disconnect: OnDisconnect::validate(self.on_disconnect.as_ref(), check),
+            connects_first: self.connect_first.as_ref().is_some_and(|given| given.value),
+            quiet_max: timeout.unwrap_or(QUIET_DEFAULT),
         }
     }
 }

@@ -93,8 +93,8 @@ fn redacted_event(delivery: &EventDelivery, outcome: &DeliveryOutcome) -> Option
     event.remove("state");
     if delivery.secret {
         // Command arguments may contain the secret digits too.
-        const SAFE_FIELDS: [&str; 9] = [
-            "call", "n", "id", "event", "leg", "legs", "why", "status", "cause",
+        const SAFE_FIELDS: [&str; 10] = [
+            "call", "n", "id", "event", "leg", "legs", "bridged", "why", "status", "cause",
         ];
         event.retain(|name, _| SAFE_FIELDS.contains(&name.as_str()));
         for command in &mut commands {

@@ -16,7 +16,8 @@ test('readme', () => {
   execFileSync(process.execPath, ['--input-type=module'], { input, cwd: __dirname })
 })
 
-for (const [name, story] of Object.entries(require('../../stories.json'))) {
+const complete = require('../../stories.json'), more = process.env.MORE_STORIES && require(process.env.MORE_STORIES)
+for (const [name, story] of Object.entries({ ...complete, ...more })) {
   test(name, async () => {
     const heard = [...story.filter(one => one.hear), { hear: { event: 'over' } }]
     const call = await FakeCall.incoming(event => {
@@ -27,7 +28,7 @@ for (const [name, story] of Object.entries(require('../../stories.json'))) {
     for (const [[act, what]] of story.filter(one => !one.hear).map(Object.entries)) {
       await call[act.replace(/_(.)/, (_, letter) => letter.toUpperCase())](what)
     }
-    assert(call.over)
+    assert(name in complete ? call.over : call.events.length === heard.length - 1)
   })
 }
 

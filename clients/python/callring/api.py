@@ -52,6 +52,10 @@ class Api:
                 return None
             raise
 
+    def list_calls(self, app: str | None = None) -> dict[str, Any]:
+        """Returns the application's `calls`, oldest first, and whether there are `more`."""
+        return self._request(f"?app={urllib.parse.quote(app, safe='')}" if app else "", None, None)
+
     def _request(self, path: str, body: str | None, idempotency_key: str | None) -> dict[str, Any]:
         data = None if body is None else body.encode()
         request = urllib.request.Request(f"{self._url}/v1/calls{path}", data)

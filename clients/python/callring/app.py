@@ -16,7 +16,7 @@ from .call import Call
 from .filters import check_filter
 
 Event = Literal["incoming", "ringing", "answered", "failed", "digits", "played", "recorded",
-                "request", "done", "timer", "signal", "redialled", "streamed", "left", "over"]
+                "request", "done", "timer", "signal", "redialled", "streamed", "shared", "left", "over"]
 Handler = Callable[[Call], None]
 
 QUESTION_MAX = 1 << 17

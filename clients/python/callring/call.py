@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import MappingProxyType
 from typing import Any, Literal, Mapping, Sequence
 
 
@@ -17,6 +18,7 @@ class Call:
     id: str
     event: str
     legs: dict[str, Literal["ringing", "dialing", "up"]]
+    bridged: Mapping[str, str] = MappingProxyType({})
     state: Any
     state_version: str | None = None
     leg: str | None = None
@@ -41,6 +43,9 @@ class Call:
     body: Any
     command: str
     signal_id: str | None
+    value: Any
+    version: str | None
+    written: bool
     cause: str
     error: str | None = None
     cdr: dict[str, Any]
@@ -54,8 +59,9 @@ class Call:
         given = {name.rstrip("_"): value for name, value in arguments.items() if value is not None}
         self._add(verb, given, leg)
 
-    def _add(self, verb: str, value: Any, leg: str | None = None) -> None:
-        self.commands.append({verb: value} if leg is None else {verb: value, "leg": leg})
+    def _add(self, verb: str, value: Any, leg: str | None = None, **options: Any) -> None:
+        given = {name: one for name, one in {"leg": leg, **options}.items() if one is not None}
+        self.commands.append({verb: value, **given})
 
     def ring(self) -> None:
         """The caller hears that it rings."""
@@ -80,13 +86,15 @@ class Call:
                  media=media, from_name=from_name, keep=keep, early_media=early_media, on_lost=on_lost,
                  cut_prompt=cut_prompt)
 
-    def play(self, sounds: str | Sequence[str], *, leg: str | None = None) -> None:
+    def play(self, sounds: str | Sequence[str], *, leg: str | None = None,
+             voice: str | None = None, language: str | None = None) -> None:
         """Plays files or URLs in the place of what plays. Leads to `played`."""
-        self._add("play", sounds, leg)
+        self._add("play", sounds, leg, voice=voice, language=language)
 
-    def say(self, texts: str | Sequence[str], *, leg: str | None = None) -> None:
+    def say(self, texts: str | Sequence[str], *, leg: str | None = None,
+            voice: str | None = None, language: str | None = None) -> None:
         """Like `play`, with speech that the application's `tts_url` synthesises."""
-        self._add("say", texts, leg)
+        self._add("say", texts, leg, voice=voice, language=language)
 
     def dtmf(self, digits: str, *, leg: str | None = None) -> None:
         """Like `play`, with DTMF digits. `w` is a pause of half a second."""
@@ -100,20 +108,24 @@ class Call:
 
     def record(self, name: str | None = None, *, max_s: float | None = None,
                end: str | None = None, silence_s: float | None = None,
+               scope: Literal["call", "leg"] | None = None, channels: Literal[1, 2] | None = None,
                leg: str | None = None) -> None:
-        """Records the call. Leads to `recorded`."""
-        self._do("record", leg, name=name, max_s=max_s, end=end, silence_s=silence_s)
+        """Records the call, or one leg. Leads to `recorded`."""
+        self._do("record", leg, name=name, max_s=max_s, end=end, silence_s=silence_s, scope=scope,
+                 channels=channels)
 
     def stream(self, url: str | Sequence[str] | None = None, *,
                listen: Literal["inbound", "outbound", "both"] | None = None,
-               parameters: Mapping[str, str] | None = None, leg: str | None = None) -> None:
+               parameters: Mapping[str, str] | None = None, connect_first: bool | None = None,
+               leg: str | None = None) -> None:
         """Connects the leg's audio to a bot, two-way unless `listen` is set. Leads to `streamed`."""
-        self._do("stream", leg, url=url, listen=listen, parameters=parameters)
+        self._do("stream", leg, url=url, listen=listen, parameters=parameters,
+                 connect_first=connect_first)
 
     def stop(self, what: Literal["play", "collect", "record", "stream"] | None = None, *,
-             leg: str | None = None) -> None:
-        """Stops one of these, or all."""
-        self._do("stop", leg, what=what)
+             name: str | None = None, leg: str | None = None) -> None:
+        """Stops one of these, or all. `name` selects one recording."""
+        self._do("stop", leg, what=what, name=name)
 
     def request(self, body: str | None = None, *, type: str | None = None,
                 method: Literal["INFO", "MESSAGE", "OPTIONS"] | None = None,
@@ -133,6 +145,12 @@ class Call:
     def tell(self, call: str, body: Any) -> None:
         """Another call of this application hears `signal`."""
         self._do("tell", call=call, body=body)
+
+    def shared(self, name: str, value: Any = ..., *, if_version: Any = ...,
+               ttl_s: float | None = None) -> None:
+        """Reads a shared record, or writes `value`. None removes it. Leads to `shared`."""
+        given = {"value": value, "if_version": if_version, "ttl_s": ... if ttl_s is None else ttl_s}
+        self._add("shared", {"name": name, **{key: one for key, one in given.items() if one is not ...}})
 
     def join(self, one: str, other: str, *, keep: str | Sequence[str] | None = None) -> None:
         """Bridges two legs. When one ends, the other is hung up unless `keep` names it."""

@@ -46,6 +46,7 @@ _COMMON_FIELDS = {
     "id": _TEXT,
     "try_": _NUMBER,
     "legs": _OBJECT,
+    "bridged": _OBJECT,
     "state": _ANY,
     "state_version": _optional(_TEXT),
     "refused": _optional(_TEXT),
@@ -97,6 +98,13 @@ FIELDS: dict[str, dict[str, _Values]] = {
     },
     "timer": {"name": _TEXT},
     "signal": {"signal_id": _optional(_TEXT), "body": _ANY},
+    "shared": {
+        "name": _TEXT,
+        "value": _ANY,
+        "version": _optional(_TEXT),
+        "written": _one_of(True, False),
+        "error": _optional(_TEXT),
+    },
     "left": {
         **_AFTER_PROMPT,
         "cause": _one_of("bye", "hangup", "cancelled", "rejected", "lost"),

@@ -22,7 +22,7 @@ class _Leg:
     collect: dict[str, Any] | None = None
     digits: str = ""
     playing: list[str] | None = None
-    record: dict[str, Any] | None = None
+    records: list[dict[str, Any]] = field(default_factory=list)
     stream: dict[str, Any] | None = None
     stream_began: int | None = None
     leaving: bool = False
@@ -50,15 +50,19 @@ class FakeCall:
 
     The test is the phones and the clock. Each sound takes one second. With `order`, the body of
     `POST /v1/calls`, the call is begun from outside. Further arguments are fields of `incoming`.
-    The prompts in `missing` cannot be played.
+    The prompts in `missing` cannot be played. Calls with the same dict as `shared` share records.
 
     Look at `heard[leg]`, `dialled`, `legs`, `joined`, `state`, `events`, `commands` and `over`.
     """
 
     def __init__(self, app: App | Callable[[Any], Any], from_: str = "sip:alice@example.com",
                  to: str = "sip:app@example.com", *, order: dict[str, Any] | None = None,
-                 missing: Sequence[str] = (), cut_prompts: bool = False, **incoming: Any) -> None:
+                 missing: Sequence[str] = (), cut_prompts: bool = False,
+                 shared: dict[str, Any] | None = None, **incoming: Any) -> None:
+        self.shared = {} if shared is None else shared
+        self._operations: deque[dict[str, Any]] = deque()
         self._missing = _listed(missing)
+        self._was_ringing = False  # An answer is sent only after the whole response.
         self._cut_prompts = cut_prompts
         self.heard: dict[str, list[str]] = defaultdict(list)
         self.dialled: list[str] = []
@@ -114,8 +118,10 @@ class FakeCall:
         """Presses keys, one after the other."""
         own = self._in("up", leg)
         for key in keys:
-            if own.record is not None and key in own.record.get("end", ""):
-                self._recorded(leg, "key")
+            if ended := [one for one in own.records if key in one.get("end", "")]:
+                own.playing = None
+                self._stop_clocks(leg, "play")
+                self._recorded(leg, "key", ended)
             elif own.collect is not None:
                 own.playing = None
                 self._stop_clocks(leg, "play", "collect")
@@ -156,14 +162,14 @@ class FakeCall:
     def stay_silent(self, seconds: float) -> None:
         """Like `wait`, but nobody speaks, so a recording with `silence_s` ends."""
         for name, leg in self._legs.items():
-            if leg.record and leg.record.get("silence_s"):
+            for record in filter(lambda one: one.get("silence_s"), leg.records):
                 prompt_ends = self._clocks.get(("play", name), (self._now,))[0]
-                starts_in = 0 if "began" in leg.record else (prompt_ends - self._now) / 1000
-                limit = starts_in + leg.record["silence_s"]
-                self._after(limit, "silence", name, self._recorded, "silence")
+                starts_in = 0 if "began" in record else (prompt_ends - self._now) / 1000
+                limit, kind = starts_in + record["silence_s"], f"silence {record['name']}"
+                self._after(limit, kind, name, self._recorded, "silence", [record])
         self.wait(seconds)
-        for name in self._legs:
-            self._stop_clocks(name, "silence")
+        for name, leg in self._legs.items():
+            self._stop_clocks(name, *(f"silence {one['name']}" for one in leg.records))
 
     def signal(self, body: Any) -> None:
         """Something is said from outside."""
@@ -180,7 +186,8 @@ class FakeCall:
         while due := [name for name, (at, _) in self._clocks.items() if at <= until]:
             self._now, act = self._clocks.pop(min(due, key=lambda name: self._clocks[name][0]))
             act()
-            self._run()
+            if all(at > self._now for at, _ in self._clocks.values()):
+                self._run()
         self._now = until
 
     def _in(self, stage: str, name: str) -> _Leg:
@@ -205,9 +212,11 @@ class FakeCall:
         while not self.over:
             for name in list(self._legs):
                 self._settle(name)
+            if self._operations and all(one["event"] != "shared" for one in self._waiting):
+                self._share(self._operations.popleft())
             if not (self._waiting or self._legs or self._clocks):
                 self.over = True
-                recordings = [one["name"] for one in self.events if one["event"] == "recorded"]
+                recordings = [*{one["name"]: 0 for one in self.events if one["event"] == "recorded"}]
                 self._tell("over", cdr={
                     "started_ms": 0, "ms": max(charge["ended_ms"] for charge in self._charges),
                     "events": len(self.events) + 1, "fallbacks": 0,
@@ -216,6 +225,17 @@ class FakeCall:
             if not self._waiting:
                 return
             self._ask(self._waiting.popleft())
+
+    def _share(self, command: dict[str, Any]) -> None:
+        name = command["name"]
+        version = self.shared.get(name, {}).get("version")
+        written = "value" in command and command.get("if_version", version) == version
+        if written and command["value"] is None:
+            self.shared.pop(name, None)
+        elif written:
+            self.shared[name] = {"value": command["value"], "version": uuid.uuid4().hex[:16]}
+        record = self.shared.get(name, {"value": None, "version": None})
+        self._tell("shared", name=name, written=written, **record)
 
     def _settle(self, name: str) -> None:
         leg = self._legs.get(name)
@@ -233,14 +253,19 @@ class FakeCall:
         if leg.collect is not None:
             span = leg.collect.get("next_s", 5) if leg.digits else leg.collect.get("first_s", 10)
             self._after(span, "collect", name, self._collected, "time")
-        if leg.record is not None:
-            leg.record.setdefault("began", self._now)
-            self._after(leg.record.get("max_s", 3600), "record", name, self._recorded, "time")
+        for record in leg.records:
+            record.setdefault("began", self._now)
+            kind = f"record {record['name']}"
+            self._after(record.get("max_s", 3600), kind, name, self._recorded, "time", [record])
 
     def _length(self, prompts: list[str]) -> int:
         return sum(_milliseconds(one) for one in prompts if one not in self._missing)
 
     def _ask(self, event: dict[str, Any]) -> None:
+        bridged = {name: leg.partner for name, leg in self._legs.items()
+                   if leg.stage == "up" and leg.partner in self._bound_to(name)
+                   and self._legs[leg.partner].stage == "up"}
+        event = {**event, "bridged": bridged} if bridged else event
         event = {"call": self._key, "n": len(self.events) + 1, "id": uuid.uuid4().hex, "try": 0,
                  **event, "legs": self.legs, "state": self.state, **self._version}
         self.events.append(event)
@@ -255,9 +280,10 @@ class FakeCall:
         default = None if event["event"] in ("ringing", "failed", "left") else event.get("leg")
         addressed: dict[str, int] = {}  # the length of `heard` before each leg's prompt
         joining = set()
+        self._was_ringing = self.legs.get("caller") == "ringing"
         for command in answer.get("do") or []:
             self.commands.append(command)
-            (verb, value), = (item for item in command.items() if item[0] not in ("leg", "keep"))
+            (verb, value), = (item for item in command.items() if item[0] not in ("leg", "keep", "voice", "language"))
             if verb in ("say", "dtmf"):
                 verb, value = "play", [f"{verb}:{one}" for one in _listed(value)]
             inner = value if isinstance(value, dict) and verb != "timer" else {}
@@ -285,6 +311,7 @@ class FakeCall:
                         self._leave(one, "hangup")
             else:
                 self._obey(verb, value, name)
+        self._was_ringing = False
         for name in addressed.keys() & joining & self._legs.keys():
             self._legs[name].announcing = True
 
@@ -299,15 +326,20 @@ class FakeCall:
         rings = self.legs.get("caller") == "ringing"
         if verb == "answer" and rings:
             self._up("caller")
-        elif verb == "reject" and rings:
+        elif verb == "reject" and self._was_ringing:
             self._leave("caller", "rejected", value.get("status", 603))
         elif verb == "dial":
             self._dial(value)
         elif verb == "join":
             self._join(*value)
+        elif verb == "shared":
+            self._operations.append(value)
+        elif verb == "stop" and value.get("name"):
+            self._stop_records(lambda one: one["name"] == value["name"])
         elif verb == "timer":
             for timer, seconds in value.items():
                 self._stop_clocks(timer, "timer")
+                self._waiting = deque(one for one in self._waiting if one != {"event": "timer", "name": timer})
                 if seconds is not None:
                     self._after(seconds, "timer", timer, lambda it: self._tell("timer", name=it))
         elif verb in ("play", "collect", "record", "stream", "hold", "stop"):
@@ -332,8 +364,12 @@ class FakeCall:
             leg.collect, leg.digits = value, ""
             self._stop_clocks(name, "collect")
         elif verb == "record":
-            self._recorded(name, "stopped")
-            leg.record = dict(value)
+            new = {"name": "call", **value}
+            assert new.get("channels", 1) == 1 or new.get("scope") == "leg", 'record: channels: 2 requires "scope": "leg"'
+            self._stop_records(lambda one: one["name"] == new["name"] or "leg" not in (one.get("scope"), new.get("scope")))
+            leg.records.insert(len(leg.records) * (new.get("scope") == "leg"), new)
+            if sum(len(one.records) for one in self._legs.values()) > 8:
+                self._recorded(name, "failed", [new])
         elif verb == "stream":
             self._streamed(name, "stopped")
             leg.stream = dict(value)
@@ -361,7 +397,7 @@ class FakeCall:
 
     def _played(self, name: str, why: str) -> None:
         leg = self._legs[name]
-        leads = leg.collect is not None or leg.record is not None and "began" not in leg.record
+        leads = leg.collect is not None or any("began" not in one for one in leg.records)
         if leg.playing and why == "failed":
             leg.failure = {"name": _event_name(leg.playing[-1]), "error": "the prompt is missing"}
         if leg.playing and not leads and not leg.leaving:
@@ -374,12 +410,17 @@ class FakeCall:
         self._tell("digits", name, digits=leg.digits, why=why)
         leg.collect, leg.digits = None, ""
 
-    def _recorded(self, name: str, why: str) -> None:
-        record, self._legs[name].record = self._legs[name].record, None
-        self._stop_clocks(name, "record", "silence")
-        if record is not None:
+    def _stop_records(self, matches: Callable[[dict[str, Any]], bool]) -> None:
+        for name, leg in self._legs.items():
+            self._recorded(name, "stopped", [one for one in leg.records if matches(one)])
+
+    def _recorded(self, name: str, why: str, records: list[dict[str, Any]] | None = None) -> None:
+        leg = self._legs[name]
+        for record in list(leg.records if records is None else records):
+            leg.records.remove(record)
+            self._stop_clocks(name, f"record {record['name']}", f"silence {record['name']}")
             ms = self._now - record.get("began", self._now)
-            self._tell("recorded", name, name=record.get("name", "call"), ms=ms, why=why)
+            self._tell("recorded", name, name=record["name"], ms=ms, why=why)
 
     def _add(self, name: str, stage: str, from_: str, to: str) -> _Leg:
         assert name not in self._legs, f"dial: the call has a leg {name!r} already"
@@ -393,7 +434,7 @@ class FakeCall:
         self._legs[name].charge.update(answered_ms=self._now, status=200)
 
     def _dial(self, dial: dict[str, Any]) -> None:
-        names = ["callee", *(f"callee{count}" for count in range(2, 10))]
+        names = ["callee", *(f"callee{count}" for count in range(2, 34))]
         name = dial.get("as") or next(one for one in names if one not in self._legs)
         leg = self._add(name, "dialing", dial.get("from", ""), "")
         leg.targets, leg.partner = _listed(dial["to"]), dial.get("join")
@@ -444,6 +485,9 @@ class FakeCall:
         self._streamed(name, "left")
         self._stop_clocks(name, "play", "collect", "ring")
         leg = self._legs.pop(name)
+        if name == "caller" and self._was_ringing:
+            leg.stage, leg.charge["answered_ms"] = "ringing", None
+            leg.charge.pop("status", None)
         if leg.stage == "ringing" and cause == "hangup":
             cause, status = "rejected", 480
         leg.collect = None

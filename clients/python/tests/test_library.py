@@ -2,6 +2,7 @@
 
 import hmac
 import json
+import os
 import re
 import time
 import unittest
@@ -19,7 +20,9 @@ class Library(unittest.TestCase):
         exec("".join(re.findall(r"```python\n(.*?)```", (HERE / "README.md").read_text(), re.S)), {})
 
     def test_stories(self):
-        for name, story in json.loads((HERE / "../stories.json").read_text()).items():
+        complete = json.loads((HERE / "../stories.json").read_text())
+        more = json.loads(Path(file).read_text()) if (file := os.environ.get("MORE_STORIES")) else {}
+        for name, story in {**complete, **more}.items():
             heard = [one for one in story if "hear" in one] + [{"hear": {"event": "over"}}]
 
             def step(event):
@@ -30,7 +33,7 @@ class Library(unittest.TestCase):
             call = FakeCall(step, missing=["missing"])
             for (act, what), in (one.items() for one in story if "hear" not in one):
                 getattr(call, act)(what)
-            self.assertTrue(call.over, name)
+            self.assertTrue(call.over if name in complete else len(call.events) == len(heard) - 1, name)
 
     def test_vocabulary(self):
         schema = json.loads((HERE / "../../docs/api/exchange.schema.json").read_text())["$defs"]

@@ -1,7 +1,8 @@
 //! A model of which audio stream a call uses, across takeovers and a partition (SIP.md S12).
 //!
 //! Both sides of the partition serve the call and reach the engine, and either may win. The bot
-//! never ends the conversation, but may close a connection that a newer one has replaced.
+//! may close a connection that a newer one has replaced. Without a partition it may also end the
+//! conversation, and its last audio then plays for some time.
 
 use std::collections::HashSet;
 
@@ -23,11 +24,15 @@ pub(crate) struct Rules {
     pub(crate) only_then: bool,
     /// A host signals the call even while it receives RTP.
     pub(crate) periodic: bool,
+    /// The record has the end of a conversation before its last audio has played.
+    pub(crate) early_end: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Phase {
     Open,
+    /// The bot has ended the conversation.
+    Ending,
     Closed,
     Dropped,
 }
@@ -36,6 +41,7 @@ enum Phase {
 struct Record {
     stream: usize,
     reclaims: bool,
+    has_ended: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -47,6 +53,8 @@ struct State {
     may_split: bool,
     may_crash: bool,
     has_hung_up: bool,
+    /// The number of streams when an owner first got the status of an ending stream.
+    streams_at_end: Option<usize>,
 }
 
 impl State {
@@ -75,6 +83,7 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
     let record = Record {
         stream: 0,
         reclaims: false,
+        has_ended: false,
     };
     let mut open = Vec::from([0, 1].map(|host| State {
         streams: vec![(host, Phase::Open)],
@@ -82,11 +91,17 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
         may_split: true,
         may_crash: true,
         has_hung_up: false,
+        streams_at_end: None,
     }));
     let (mut seen, mut violated) = (HashSet::new(), Invariants::NONE);
     while let Some(state) = open.pop() {
         if state.has_hung_up {
             violated.add(Invariants::STALE_HANG_UP);
+        } else if state
+            .streams_at_end
+            .is_some_and(|count| count < state.streams.len())
+        {
+            violated.add(Invariants::RESURRECTION);
         } else if state.streams.len() > STREAMS_MAX {
             violated.add(Invariants::STREAM_UNSETTLED);
         } else if seen.insert(state.clone()) {
@@ -96,7 +111,7 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
                 record.stream == last
                     && (0..=last).all(|at| state.reaches(side, at) == (at == last))
             });
-            if is_at_rest && !is_settled {
+            if is_at_rest && !is_settled && state.streams_at_end.is_none() {
                 violated.add(Invariants::STREAM_UNSETTLED);
             }
             open.extend(steps.into_iter().chain(rules.faults(&state)));
@@ -132,18 +147,24 @@ impl Rules {
         Record {
             mut stream,
             reclaims,
+            mut has_ended,
         }: Record,
     ) {
         let is_attached = stream == state.streams.len() - 1;
-        if !state.reaches(side, stream) || !is_attached && (reclaims || !self.only_then) {
+        if has_ended {
+            return;
+        } else if !state.reaches(side, stream) || !is_attached && (reclaims || !self.only_then) {
             stream = state.streams.len();
             state.streams.push((side, Phase::Open));
         } else if state.streams[stream].1 == Phase::Closed {
             state.has_hung_up = is_attached || !self.verify_end;
+        } else if state.streams[stream].1 == Phase::Ending && is_attached {
+            (has_ended, state.streams_at_end) = (self.early_end, Some(state.streams.len()));
         }
         state.records[side] = Some(Record {
             stream,
             reclaims: false,
+            has_ended,
         });
     }
 
@@ -162,6 +183,17 @@ impl Rules {
                 next.push(state.with(|state| state.records[side] = None));
                 continue;
             }
+            let last = state.streams.len() - 1;
+            if state.may_split && state.streams[last].1 == Phase::Open {
+                next.push(state.with(|state| {
+                    (state.may_split, state.streams[last].1) = (false, Phase::Ending);
+                }));
+            }
+            if state.may_crash && state.streams[last].1 == Phase::Ending {
+                next.push(state.with(|state| {
+                    (state.may_crash, state.streams[last].1) = (false, Phase::Dropped);
+                }));
+            }
             if state.may_split {
                 // A step may be unfinished at that moment.
                 next.extend([Some(record), adopted].map(|record| {
@@ -170,7 +202,7 @@ impl Rules {
                     })
                 }));
             }
-            if state.may_crash {
+            if state.may_crash && state.streams[last].1 != Phase::Ending {
                 // The owner resumes the stream at itself, and dies before it commits the result.
                 next.push(state.with(|state| {
                     state.streams.push((side, Phase::Dropped));

@@ -32,11 +32,11 @@ def programs(heading):
     return re.findall(r"```python\n(.*?)```", section, re.S)
 
 
-async def serve_speech(reader, writer):
+async def serve_speech(words, reader, writer):
     head = (await reader.readuntil(b"\r\n\r\n")).decode()
     body = await reader.readexactly(sum(map(int, re.findall(r"(?i)content-length: (\d+)", head))))
     text = unquote_plus(head.splitlines()[0]) + body.decode()
-    [word] = [word for word in SPEECH if word in text]
+    [word] = [word for word in words if word in text]
     audio = Path(f"sounds/{word}.wav").read_bytes()
     writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: audio/wav\r\n")
     writer.write(b"Content-Length: %d\r\n\r\n%b" % (len(audio), audio))
@@ -47,19 +47,26 @@ async def serve_speech(reader, writer):
 class Deployment:
     """Three nodes, each with its own instance of the application, and two engines."""
 
-    def __init__(self, site, is_thorough):
+    def __init__(
+        self, site, is_thorough, speech=SPEECH, archive="http://127.0.0.1:9000/recordings"
+    ):
+        self.speech, self.archive, self.arguments = speech, archive, ()
         self.site, self.is_thorough, self.applications = site, is_thorough, []
         self.dead_nodes, self.dead_engines = [], []
 
     async def start(self, heading):
-        Path("application.py").write_text(programs(heading)[0])
+        return await self.run(programs(heading)[0])
+
+    async def run(self, program, *arguments):
+        Path("application.py").write_text(program)
+        self.arguments = arguments
         self.site.has("10.0.0.20", "10.0.0.21")
         self.site.api = 'listen = "127.0.0.1:8443"'
-        await asyncio.start_server(serve_speech, HERE, 9100)
+        await asyncio.start_server(partial(serve_speech, self.speech), HERE, 9100)
         settings = f"""url = ["http://127.0.0.1:9000/"], tts_url = "http://{HERE}:9100/", \
-            recordings = "http://127.0.0.1:9000/recordings", allow_plain = true, \
+            recordings = "{self.archive}", allow_plain = true, \
             hold = "hold.wav", patience_s = 120"""
-        self.studio = await Studio(self.site).open(settings, SPEECH)
+        self.studio = await Studio(self.site).open(settings, self.speech)
         sound("sounds/hold.wav", HOLD, 10)
         await self.start_application()
         return self
@@ -78,7 +85,9 @@ class Deployment:
 
     async def start_application(self):
         nodes = self.site.nodes
-        self.applications = [self.python("application", one, "application.py") for one in nodes]
+        self.applications = [
+            self.python("application", one, "application.py", *self.arguments) for one in nodes
+        ]
         for node in nodes:
             sockets = partial(run, " ".join(node.on_host) + " ss -ltn")
             await until("the application listens", lambda sockets=sockets: ":9000" in sockets())
@@ -99,7 +108,7 @@ class Deployment:
     async def kill(self, victims, phones):
         """Kills these at once, restarts the application, and waits until the phones have moved."""
         await self.restore()
-        [call] = await self.site.holder.rows("calls")
+        *_, call = await self.site.holder.rows("calls")
         engine = next(one for one in self.studio.engines if one.host == phones[0].engine()[0])
         if "application" in victims:
             self.kill_application()

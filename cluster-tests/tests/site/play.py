@@ -23,13 +23,16 @@ sys.dont_write_bytecode = True
 import apps
 import asterisk_calls
 import billing
+import call_queue
 import captures
+import consultation
 import corners
 import crowds
 import dark
 import deaths
 import delays
 import deployment
+import development
 import diagnoses
 import documented_apps
 import example_site
@@ -45,6 +48,7 @@ import reloads
 import screens
 import sounds
 import srtp
+import stream_ends
 import streams
 import targets
 import torture
@@ -59,6 +63,7 @@ SCENES.update(transfers.SCENES)
 SCENES.update(prompts.SCENES)
 SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)
+SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES, **stream_ends.SCENES})
 SCENES.update(diagnoses.SCENES)
 SCENES.update(monitoring.SCENES)
 SCENES.update(screens.SCENES)

@@ -1,6 +1,7 @@
 """A Media Streams bot: stream_bot.py HOST PORT [CERTIFICATE]. It echoes audio on the path /echo,
 prints what it receives as JSON Lines, and sends each input line on its latest connection. With the
-query ?replace, a new connection closes the previous one normally."""
+query ?replace, a new connection closes the previous one normally. A number closes the latest
+connection with that code, and 0 without a close frame."""
 
 import asyncio
 import contextlib
@@ -42,6 +43,9 @@ async def main(host, port, certificate=None):
         print("listening", flush=True)
         while line := (await asyncio.to_thread(sys.stdin.readline)).strip():
             socket = connections[-1]
+            if line == "0":
+                socket.transport.close()
+                continue
             with contextlib.suppress(websockets.ConnectionClosed):
                 await (socket.close(int(line)) if line.isdigit() else socket.send(line))
 

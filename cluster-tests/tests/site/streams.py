@@ -302,7 +302,7 @@ async def limits(site):
     """Full nodes, an oversized message, a frozen bot, and the fallback."""
     first, second = await Bot(8765).start(), await Bot(8766).start()
     fallback = f'fallback = [{{ dial.to = "sip:desk@{HERE}:5070" }}]'
-    settings = f"max_streams = 1, patience_s = 4, {fallback}"
+    settings = f"max_streams = 1, patience_s = 4, timeout_ms = 3000, {fallback}"
     studio = await start_agent(site, [first.url, second.url], settings)
     await studio.phone((HERE, 5070), hz=DESK)
     calls = []

@@ -14,6 +14,7 @@ mod dialing;
 mod display_name;
 mod early_media;
 mod events;
+mod execution;
 mod extension;
 mod inbox;
 mod ivr;
@@ -22,10 +23,13 @@ mod media_control;
 mod negotiation;
 mod outbox;
 mod party;
+mod prompt_loads;
 mod redial;
 mod referral;
 mod settings;
 mod setup;
+mod shared;
+mod signal_ids;
 mod state;
 mod streams;
 pub mod task_payloads;
@@ -51,6 +55,7 @@ use crate::common::ms;
 pub struct Remote {
     settings: Settings,
     cuts_prompts: bool,
+    connects_first: bool,
     router: Arc<dyn Router>,
 }
 
@@ -67,6 +72,7 @@ impl Remote {
         Self {
             settings,
             cuts_prompts: false,
+            connects_first: false,
             router,
         }
     }
@@ -76,6 +82,15 @@ impl Remote {
     pub fn cut_prompts(self, cuts_prompts: bool) -> Self {
         Self {
             cuts_prompts,
+            ..self
+        }
+    }
+
+    /// Sets the default of `connect_first` in `stream` commands.
+    #[must_use]
+    pub fn connect_first(self, connects_first: bool) -> Self {
+        Self {
+            connects_first,
             ..self
         }
     }
@@ -136,11 +151,11 @@ impl App for Remote {
             now: ms(call.age()),
             settings: &self.settings,
             cuts_prompts: self.cuts_prompts,
+            connects_first: self.connects_first,
             router: &*self.router,
             call: call.with_state(stateless),
         };
-        context.handle_event(event);
-        context.reconcile();
+        context.run(event);
         *call.state = context.state;
     }
 }

@@ -5,10 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use data_encoding::BASE64;
 use serde_json::json;
 
+use crate::timeline::is_quiet;
 use crate::{FRAME_MS, Frame, TRACKS};
-
-/// A track's timestamp jumps to the clock when it is this many ms behind.
-const DRIFT_MAX: u64 = 100;
 
 /// The contents of the `start` message.
 #[derive(Clone, Debug, Default)]
@@ -26,14 +24,15 @@ pub struct Start {
 pub(crate) struct Encoder {
     pub(crate) start: Start,
     pub(crate) messages: VecDeque<String>,
+    /// The time at which its audio begins.
     started_at: u64,
     sequence: u64,
-    /// The last chunk number and the next timestamp of each track.
-    positions: [(u64, u64); 2],
+    /// The last chunk number of each track.
+    chunks: [u64; 2],
 }
 
 impl Encoder {
-    pub(crate) fn new(start: Start, tracks: [bool; 2], now: u64) -> Self {
+    pub(crate) fn new(start: Start, tracks: [bool; 2], started_at: u64) -> Self {
         let names = TRACKS
             .into_iter()
             .zip(tracks)
@@ -48,9 +47,9 @@ impl Encoder {
         let mut encoder = Self {
             start,
             messages: [connected.to_owned()].into(),
-            started_at: now,
+            started_at,
             sequence: 0,
-            positions: Default::default(),
+            chunks: [0; 2],
         };
         encoder.push("start", &body.to_string());
         encoder
@@ -64,17 +63,13 @@ impl Encoder {
         ));
     }
 
-    pub(crate) fn media(&mut self, track: usize, frame: &Frame, now: u64) {
-        let ((last, next), elapsed) = (self.positions[track], now - self.started_at);
-        let (chunk, time) = (
-            last + 1,
-            if elapsed > next + DRIFT_MAX {
-                elapsed
-            } else {
-                next
-            },
-        );
-        self.positions[track] = (chunk, time + FRAME_MS);
+    /// Queues a frame that begins at `time`, unless it is silence from before the connection.
+    pub(crate) fn media(&mut self, track: usize, frame: &Frame, time: u64) {
+        if time + FRAME_MS < self.started_at && self.chunks[track] == 0 && is_quiet(frame) {
+            return;
+        }
+        self.chunks[track] += 1;
+        let (chunk, time) = (self.chunks[track], time.saturating_sub(self.started_at));
         let (name, audio) = (TRACKS[track], BASE64.encode(frame));
         let body = format!(
             r#"{{"track":"{name}","chunk":"{chunk}","timestamp":"{time}","payload":"{audio}"}}"#

@@ -7,12 +7,14 @@ mod parser;
 mod playout;
 mod receiver;
 mod session;
+mod timeline;
 
 pub use encoder::Start;
 pub use session::{Route, Session};
 
 /// The duration of one frame of audio, in ms.
 pub const FRAME_MS: u64 = 20;
+const SAMPLES_PER_MS: u64 = 8;
 /// The size of one frame of G.711.
 const FRAME_BYTES: usize = 160;
 /// A silent sample in PCMU.

@@ -9,6 +9,8 @@ use crate::{FRAME_BYTES, Frame, SILENCE};
 
 /// The number of slots for which a late frame is awaited.
 const WAIT_SLOTS: u8 = 3;
+/// The slots after which an endpoint has played a frame: its own, and a jitter buffer of 100 ms.
+const PLAYED_AFTER: u64 = 6;
 /// The most frames that are sent at once after the node has stalled.
 const BURST_MAX: u64 = 10;
 /// The memory of a mark, in addition to its name.
@@ -19,8 +21,12 @@ const IDLE_CAPACITY: usize = 4_096;
 #[derive(Default)]
 pub(crate) struct Playout {
     audio: VecDeque<u8>,
-    /// The number of samples that have been played or cleared.
+    /// The number of samples that have been sent or cleared.
     position: u64,
+    /// The number of those that the endpoint has had time to play.
+    played: u64,
+    /// For each frame since then, the slot by which it is played, and the position after it.
+    in_flight: VecDeque<(u64, u64)>,
     /// Each mark, with the position at which it is returned.
     marks: VecDeque<(u64, String)>,
     mark_bytes: usize,
@@ -38,7 +44,7 @@ impl Playout {
     }
 
     pub(crate) fn has_audio(&self) -> bool {
-        !self.audio.is_empty()
+        !self.audio.is_empty() || !self.in_flight.is_empty()
     }
 
     pub(crate) fn push_audio(&mut self, audio: &[u8]) {
@@ -54,11 +60,18 @@ impl Playout {
     /// Discards the audio, which makes all marks due.
     pub(crate) fn clear(&mut self) {
         self.position += std::mem::take(&mut self.audio).len() as u64;
-        self.is_active = false;
+        (self.played, self.is_active) = (self.position, false);
+        self.in_flight.clear();
+    }
+
+    pub(crate) fn on_slot(&mut self, slot: u64) {
+        while let Some((_, position)) = self.in_flight.pop_front_if(|(at, _)| *at <= slot) {
+            self.played = position;
+        }
     }
 
     pub(crate) fn pop_mark(&mut self) -> Option<String> {
-        let (_, name) = self.marks.pop_front_if(|(at, _)| *at <= self.position)?;
+        let (_, name) = self.marks.pop_front_if(|(at, _)| *at <= self.played)?;
         self.mark_bytes -= MARK_BYTES + name.len();
         if self.marks.is_empty() {
             self.marks.shrink_to(IDLE_CAPACITY / MARK_BYTES);
@@ -93,6 +106,10 @@ impl Playout {
             self.audio.shrink_to(IDLE_CAPACITY);
         }
         self.position += length as u64;
+        if length > 0 {
+            self.in_flight
+                .push_back((slot + PLAYED_AFTER, self.position));
+        }
         (self.next_slot, self.is_active, self.waited) = (own + 1, length == FRAME_BYTES, (0, None));
         Some((own, frame))
     }

@@ -1,5 +1,6 @@
 //! The audio of one stream, across all its connections to bots.
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -9,11 +10,21 @@ use crate::g711::{PCMA, PCMU, from_ulaw, to_alaw};
 use crate::parser::{BotMessage, parse};
 use crate::playout::Playout;
 use crate::receiver::Receiver;
-use crate::{FRAME_BYTES, FRAME_MS, SILENCE};
+use crate::timeline::is_quiet;
+use crate::{FRAME_BYTES, FRAME_MS, Frame, SILENCE};
 
 const HEADER_BYTES: usize = 12;
 /// The most marks that are returned per tick, which limits the output after a `clear`.
 const MARKS_PER_TICK: usize = 64;
+/// The most frames and digits that are kept for the first bot: 10 s of one track.
+const BACKLOG_MAX: usize = 500;
+
+/// What an endpoint has sent.
+enum Input {
+    /// A track, and the time of one of its frames.
+    Audio(usize, u64, Frame),
+    Digit(char),
+}
 
 /// How a stream exchanges RTP with the call's media engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +32,8 @@ pub struct Route {
     /// The addresses from which the inbound and the outbound track arrive. A two-way stream sends
     /// to the first.
     pub sources: [Option<SocketAddr>; 2],
-    /// Whether each track is replaced with silence.
+    /// Whether each track is replaced with silence. For a two-way stream, the second is whether the
+    /// endpoint receives no audio. The bot's audio then stays queued.
     pub muted: [bool; 2],
     /// Whether the engine expects PCMA rather than PCMU.
     pub is_alaw: bool,
@@ -44,6 +56,8 @@ pub struct Session {
     receivers: [Receiver; 2],
     playout: Playout,
     encoder: Option<Encoder>,
+    /// What has arrived since the first sound, until the first bot can receive it.
+    backlog: Option<VecDeque<Input>>,
     ssrc: u32,
     sequence: u16,
     last_slot: Option<u64>,
@@ -56,6 +70,7 @@ impl Session {
         Self {
             listens_to,
             ssrc,
+            backlog: Some(VecDeque::new()),
             ..Self::default()
         }
     }
@@ -71,12 +86,41 @@ impl Session {
             (self.ssrc, self.last_slot) = (self.ssrc.wrapping_add(1), None);
         }
         self.route = route;
+        self.pass_backlog();
+    }
+
+    fn pass_backlog(&mut self) {
+        let is_ready = self.encoder.is_some() && !self.route.is_paused;
+        for input in self.backlog.take_if(|_| is_ready).unwrap_or_default() {
+            self.pass(input);
+        }
+    }
+
+    fn pass(&mut self, input: Input) {
+        match (&mut self.backlog, &mut self.encoder, input) {
+            (Some(backlog), _, Input::Audio(_, _, frame))
+                if backlog.is_empty() && is_quiet(&frame) => {}
+            (Some(backlog), _, input) => {
+                backlog.drain(..(backlog.len() + 1).saturating_sub(BACKLOG_MAX));
+                backlog.push_back(input);
+            }
+            (None, Some(encoder), Input::Digit(digit)) => encoder.dtmf(digit),
+            (None, Some(encoder), Input::Audio(track, time, frame)) if !self.route.is_paused => {
+                encoder.media(track, &frame, time);
+            }
+            (None, ..) => {}
+        }
     }
 
     /// Starts a connection, and queues its `connected` and `start` messages.
     pub fn on_connected(&mut self, start: Start, now: u64) {
-        self.encoder = Some(Encoder::new(start, self.tracks(), now));
-        self.receivers = [now; 2].map(Receiver::new);
+        let mut kept = self.backlog.iter().flatten();
+        let first = kept.find_map(|input| match input {
+            Input::Audio(_, time, _) => Some(*time),
+            Input::Digit(_) => None,
+        });
+        self.encoder = Some(Encoder::new(start, self.tracks(), first.unwrap_or(now)));
+        self.pass_backlog();
     }
 
     /// Ends the connection. The queued audio is played only if the bot has closed it normally.
@@ -107,25 +151,28 @@ impl Session {
         if let Some(digit) = digit.filter(|_| !self.route.muted[track]) {
             self.on_digit(digit);
         }
-        self.forward(track, now);
+        self.forward(track);
         true
     }
 
     /// Sends a digit to the bot of a two-way stream.
     pub fn on_digit(&mut self, digit: char) {
-        if let (Some(encoder), None) = (&mut self.encoder, self.listens_to) {
-            encoder.dtmf(digit);
+        if self.listens_to.is_none() {
+            match &mut self.encoder {
+                // The application's prompt interrupts only the audio.
+                Some(encoder) => encoder.dtmf(digit),
+                None => self.pass(Input::Digit(digit)),
+            }
         }
     }
 
-    fn forward(&mut self, track: usize, now: u64) {
-        let is_wanted = self.tracks()[track] && !self.route.is_paused;
-        while let Some(mut frame) = self.receivers[track].pop_frame() {
-            if let Some(encoder) = self.encoder.as_mut().filter(|_| is_wanted) {
-                if self.route.muted[track] {
-                    frame.fill(SILENCE);
-                }
-                encoder.media(track, &frame, now);
+    fn forward(&mut self, track: usize) {
+        while let Some((time, mut frame)) = self.receivers[track].timeline.pop_frame() {
+            if self.route.muted[track] {
+                frame.fill(SILENCE);
+            }
+            if self.tracks()[track] {
+                self.pass(Input::Audio(track, time, frame));
             }
         }
     }
@@ -161,9 +208,10 @@ impl Session {
     /// Fills the tracks that have no packets, and returns the marks that are due to the bot.
     pub fn on_tick(&mut self, now: u64) {
         for track in 0..self.receivers.len() {
-            self.receivers[track].fill_gap(now);
-            self.forward(track, now);
+            self.receivers[track].on_tick(now);
+            self.forward(track);
         }
+        self.playout.on_slot(now / FRAME_MS);
         if let Some(encoder) = &mut self.encoder {
             let due = std::iter::from_fn(|| self.playout.pop_mark());
             due.take(MARKS_PER_TICK)
@@ -171,13 +219,23 @@ impl Session {
         }
     }
 
+    const fn is_sending(&self) -> bool {
+        self.listens_to.is_none() && !self.route.is_paused && !self.route.muted[1]
+    }
+
+    /// Returns when the endpoint's latest packet arrived, if the stream gets its packets.
+    #[must_use]
+    pub fn last_packet_at(&self) -> Option<u64> {
+        let source = self.route.sources[0].filter(|_| self.tracks()[0]);
+        source.map(|_| self.receivers[0].arrived_at)
+    }
+
     /// Returns the next RTP packet that is due, and its destination.
     pub fn poll_packet(
         &mut self,
         now: u64,
     ) -> Option<(SocketAddr, [u8; HEADER_BYTES + FRAME_BYTES])> {
-        let sends = self.listens_to.is_none() && !self.route.is_paused;
-        let Some(destination) = self.route.sources[0].filter(|_| sends) else {
+        let Some(destination) = self.route.sources[0].filter(|_| self.is_sending()) else {
             self.playout.skip(now / FRAME_MS);
             return None;
         };
@@ -211,9 +269,9 @@ impl Session {
         self.playout.bytes()
     }
 
-    /// Returns whether the bot's audio is being played.
+    /// Returns whether the bot's audio is being sent, or the endpoint may still be playing it.
     #[must_use]
     pub fn is_playing(&self) -> bool {
-        self.playout.has_audio() && !self.route.is_paused
+        self.playout.has_audio() && self.is_sending()
     }
 }

@@ -61,6 +61,15 @@ impl AudioFile {
         (self.bytes.len() as u32 - HEADER).div_ceil(RATE / 1_000)
     }
 
+    /// Returns the header and the samples of the file from `offset_ms`, which wraps at its end.
+    pub(super) fn tail(&self, offset_ms: u32) -> [Bytes; 2] {
+        let skipped = offset_ms % self.duration_ms() * (RATE / 1_000);
+        let samples = self.bytes.slice((HEADER + skipped) as usize..);
+        let mut header = self.bytes[..HEADER as usize].to_vec();
+        header[8..12].copy_from_slice(&(samples.len() as u32).to_be_bytes());
+        [header.into(), samples]
+    }
+
     fn from_g711(encoding: u32, samples: &[u8]) -> Result<Self, String> {
         if samples.is_empty() {
             return Err("the file contains no audio".to_owned());

@@ -36,7 +36,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(13);
 
 /// A converted prompt.
 #[derive(Clone, Debug)]
-struct Prompt {
+pub(super) struct Prompt {
     /// Identifies the file from which it was converted.
     digest: String,
     audio: AudioFile,
@@ -81,6 +81,8 @@ struct Entry {
     load: Load,
     expires_at: Instant,
     used_at: Instant,
+    /// Whether it has been served to an engine.
+    is_played: bool,
 }
 
 impl Entry {
@@ -98,37 +100,76 @@ pub(in crate::media) struct PromptCache {
 }
 
 impl PromptCache {
-    /// Loads a prompt and serves it to `engine`. The error is a human-readable message.
-    pub(in crate::media) async fn publish(
-        &self,
-        app: &RemoteApp,
-        name: &str,
-        engine: &EngineConfig,
-    ) -> Result<ServedPrompt, String> {
-        let (key, file) = (
-            (app.config.settings.name, name),
-            load(&app.config, (&app.outlet, &self.requests), name),
-        );
-        self.serve(key, &display_name(&app.config, name), file, engine)
+    /// Returns a prompt, and loads it if needed. The error is a human-readable message.
+    pub(super) async fn load(&self, app: &RemoteApp, name: &str) -> Result<Prompt, String> {
+        let file = load(&app.config, (&app.outlet, &self.requests), name);
+        let key = (app.config.settings.name, name);
+        self.get_or_load(key, &display_name(&app.config, name), file)
             .await
     }
 
-    /// Like [`PromptCache::publish`], for a file that the configuration names.
+    /// Returns a prompt if it is loaded and has not expired.
+    pub(super) fn get(&self, app: &RemoteApp, name: &str) -> Option<Prompt> {
+        let mut entries = locked(&self.entries);
+        let entry = entries.get_mut(&(app.config.settings.name, name.to_owned()))?;
+        entry.used_at = Instant::now();
+        entry
+            .prompt()
+            .filter(|_| entry.used_at < entry.expires_at)
+            .cloned()
+    }
+
+    /// Creates the entry of a prompt that is about to be loaded.
+    pub(super) fn reserve(&self, app: &RemoteApp, name: &str) {
+        self.entry(app.config.settings.name, name, Instant::now());
+    }
+
+    /// Keeps the `upcoming` prompts that have not been played until `name`, which lasts for
+    /// `duration`, has ended.
+    pub(super) fn on_playing(
+        &self,
+        (app, name): (&'static str, &str),
+        duration: Duration,
+        upcoming: &[String],
+    ) {
+        let (mut entries, until) = (locked(&self.entries), Instant::now() + duration + FILE_TTL);
+        (entries.entry((app, name.to_owned()))).and_modify(|entry| entry.is_played = true);
+        for name in upcoming {
+            if let Some(entry) = entries.get_mut(&(app, name.clone()))
+                && !entry.is_played
+            {
+                entry.expires_at = entry.expires_at.max(until);
+            }
+        }
+    }
+
+    /// Serves a prompt from `offset_ms` to `engine`.
+    pub(super) async fn publish(
+        &self,
+        Prompt { digest, audio }: &Prompt,
+        offset_ms: u32,
+        engine: &EngineConfig,
+    ) -> Result<ServedPrompt, String> {
+        let served = self.server.publish(digest, (audio, offset_ms), engine);
+        (served.await).map_err(|error| format!("cannot listen on `sounds_port`: {error}"))
+    }
+
+    /// Loads a file that the configuration names, and serves it to `engine`.
     pub(in crate::media) async fn publish_file(
         &self,
         path: &str,
         engine: &EngineConfig,
     ) -> Result<ServedPrompt, String> {
-        self.serve(("", path), path, load_file(path), engine).await
+        let prompt = self.get_or_load(("", path), path, load_file(path)).await?;
+        self.publish(&prompt, 0, engine).await
     }
 
-    async fn serve(
+    async fn get_or_load(
         &self,
         (app, name): (&'static str, &str),
         shown: &str,
         file: impl Future<Output = Result<Bytes, String>>,
-        engine: &EngineConfig,
-    ) -> Result<ServedPrompt, String> {
+    ) -> Result<Prompt, String> {
         let (current, previous) = self.entry(app, name, Instant::now());
         let init = || async move {
             let deadline = Instant::now() + TIME_LIMIT;
@@ -139,13 +180,15 @@ impl PromptCache {
                     "not converted within {limit_s} s; use a shorter file, or G.711 in WAV"
                 ))
             });
+            // However long it took, the call that waits for it must find it.
+            if let Some(entry) = locked(&self.entries).get_mut(&(app, name.to_owned())) {
+                entry.expires_at = entry.expires_at.max(Instant::now() + FILE_TTL);
+            }
             converted.map_err(|error| format!("{shown}: {error}"))
         };
         let prompt = current.get_or_init(init).await.clone();
         self.evict();
-        let Prompt { digest, audio } = prompt?;
-        let served = self.server.publish(&digest, &audio, engine).await;
-        served.map_err(|error| format!("cannot listen on `sounds_port`: {error}"))
+        prompt
     }
 
     /// Returns the prompt's current load, and the expired version if that load is new.
@@ -155,6 +198,7 @@ impl PromptCache {
             load: Load::default(),
             expires_at: now + if is_speech { SPEECH_TTL } else { FILE_TTL },
             used_at: now,
+            is_played: false,
         };
         let mut entries = locked(&self.entries);
         let entry = entries.entry((app, name.to_owned())).or_insert_with(new);

@@ -3,6 +3,7 @@
 
 mod audio_file;
 mod cache;
+pub(super) mod loading;
 mod pcmu_encoder;
 pub(crate) mod preflight;
 mod server;
@@ -10,4 +11,5 @@ mod source;
 mod wav;
 
 pub(super) use self::cache::PromptCache;
+pub(super) use self::server::ServedPrompt;
 pub(super) use self::source::display_name;

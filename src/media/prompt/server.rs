@@ -28,7 +28,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The prompts that are currently served, by URL path, each with the number of its handles.
-type ServedFiles = Arc<Mutex<HashMap<String, (Bytes, usize)>>>;
+type ServedFiles = Arc<Mutex<HashMap<String, ([Bytes; 2], usize)>>>;
 
 #[derive(Default)]
 pub(super) struct PromptServer {
@@ -56,22 +56,26 @@ impl Drop for ServedPrompt {
 }
 
 impl PromptServer {
-    /// Serves `audio` to `engine`, under the name `digest`.
+    /// Serves `audio` from `offset_ms` to `engine`, under the name `digest`.
     pub(super) async fn publish(
         &self,
         digest: &str,
-        audio: &AudioFile,
+        (audio, offset_ms): (&AudioFile, u32),
         engine: &EngineConfig,
     ) -> io::Result<ServedPrompt> {
         let address = self.listener_for(engine).await?;
-        let path = format!("/{digest}.au");
+        let offset_ms = offset_ms % audio.duration_ms();
+        let path = match offset_ms {
+            0 => format!("/{digest}.au"),
+            _ => format!("/{digest}-{offset_ms}.au"),
+        };
         let is_long = audio.bytes.len() > READ_AHEAD_ABOVE;
         let read_ahead = if is_long { "async:" } else { "" };
-        let first = (audio.bytes.clone(), 0);
+        let first = (audio.tail(offset_ms), 0);
         locked(&self.served).entry(path.clone()).or_insert(first).1 += 1;
         Ok(ServedPrompt {
             url: format!("{read_ahead}http://{address}{path}"),
-            duration_ms: audio.duration_ms(),
+            duration_ms: audio.duration_ms() - offset_ms,
             path,
             served: self.served.clone(),
         })
@@ -123,12 +127,12 @@ async fn serve(mut stream: TcpStream, served: ServedFiles) -> Option<()> {
     };
     timeout(REQUEST_TIMEOUT, whole).await.ok()??;
     let path = std::str::from_utf8(&request).ok()?.split(' ').nth(1)?;
-    let audio = locked(&served).get(path)?.0.clone();
-    let length = audio.len();
+    let [header, samples] = locked(&served).get(path)?.0.clone();
+    let length = header.len() + samples.len();
     let head = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
     // Write without pacing: `stop media` blocks an engine thread for up to 100 ms while the
     // prompt's reader waits for more data.
-    let mut response = Bytes::from(head).chain(audio);
+    let mut response = Bytes::from([head.as_bytes(), &header].concat()).chain(samples);
     timeout(RESPONSE_TIMEOUT, stream.write_all_buf(&mut response))
         .await
         .ok()?

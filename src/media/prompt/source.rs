@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_apps::media_commands::{RINGING, SAY_PREFIX};
+use callring_apps::media_commands::{RINGING, SAY_PREFIX, Speech};
 use callring_proto::app::BoxError;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -90,7 +90,7 @@ async fn fetch(
     if name == RINGING {
         return Ok(ringing());
     }
-    let text = name.strip_prefix(SAY_PREFIX);
+    let text = Speech::parse(name);
     if text.is_none() && !name.contains("://") {
         let dir = app.sounds.clone();
         let dir = dir.ok_or("the application has no `sounds` directory")?;
@@ -110,7 +110,7 @@ async fn fetch(
             ("content-type", "application/json"),
             ("accept", "audio/wav, audio/mpeg"),
         ];
-        let body = json!({"text": text}).to_string().into();
+        let body = json!(text).to_string().into();
         let response = client.post(&url, &headers, body, PROMPT_MAX).await?;
         (url, response)
     } else {

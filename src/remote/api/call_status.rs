@@ -14,22 +14,37 @@ use serde::Serialize;
 use super::Api;
 use super::auth::ApiClient;
 use super::calls::retry_later;
+use crate::admin::api::Call;
 use crate::admin::{AdminHandler, NodeInfo};
 use crate::http::server::tokens::Right;
 use crate::http::server::{HttpError, PathParam, not_found, parse_path_key};
 use crate::node::Node;
 
 #[derive(Serialize)]
-struct CallStatus {
+pub(super) struct CallStatus {
     call: String,
     app: String,
     status: CallState,
     from: String,
     to: String,
     age_s: u64,
-    /// `None` if the member that reported the call runs an earlier release.
+    /// `None` in a list, and if the member that reported the call runs an earlier release.
     #[serde(flatten)]
     snapshot: Option<CallSnapshot>,
+}
+
+impl CallStatus {
+    pub(super) fn new(call: Call, snapshot: Option<CallSnapshot>) -> Self {
+        Self {
+            call: call.key,
+            app: call.app,
+            status: call.state,
+            from: call.from,
+            to: call.to,
+            age_s: call.age_s,
+            snapshot,
+        }
+    }
 }
 
 /// Returns a handler that only looks up calls, for which it needs no information about this node.
@@ -66,15 +81,5 @@ pub(super) async fn get(
     if let Some(snapshot) = snapshot.as_mut().filter(|_| !client.has(Right::Work)) {
         snapshot.state = None;
     }
-    let call = found.call;
-    let status = CallStatus {
-        call: key.to_string(),
-        app: call.app,
-        status: call.state,
-        from: call.from,
-        to: call.to,
-        age_s: call.age_s,
-        snapshot,
-    };
-    Ok(Json(status).into_response())
+    Ok(Json(CallStatus::new(found.call, snapshot)).into_response())
 }

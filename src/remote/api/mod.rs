@@ -2,6 +2,7 @@
 //! the admin interface's connection handling, but none of its routes or tokens.
 
 mod auth;
+mod call_list;
 mod call_status;
 mod calls;
 mod streaming;
@@ -35,8 +36,9 @@ struct Api {
     is_exposed: bool,
 }
 
-fn routes() -> [(Method, &'static str, MethodRouter<Api>); 5] {
+fn routes() -> [(Method, &'static str, MethodRouter<Api>); 6] {
     [
+        (Method::GET, "/v1/calls", get(call_list::get)),
         (Method::POST, "/v1/calls", post(calls::originate)),
         (Method::GET, "/v1/calls/{key}", get(call_status::get)),
         (Method::POST, "/v1/calls/{key}/signal", post(calls::signal)),

@@ -7,14 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_apps::media_commands::{LineId, StreamSignal, StreamStatus, signal_body};
+use callring_apps::media_commands::{LineId, StreamSignal, signal_body};
 use callring_proto::app::{SignalError, SignalRejection};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::cluster::view::MemberState;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::host::{HostReply, HostRequest, NewStream, REQUEST_PREFIX, StreamUpdate};
+use super::host::{HostReply, HostRequest, HostStatus, NewStream, REQUEST_PREFIX, StreamUpdate};
 use crate::node::Node;
 use crate::remote::{RemoteApp, RemoteApps};
 use crate::runtime::is_port_closed;
@@ -256,7 +256,7 @@ impl StreamHandle {
         apps: &Arc<RemoteApps>,
         line: (CallId, LineId),
         update: StreamUpdate,
-    ) -> Option<StreamStatus> {
+    ) -> Option<HostStatus> {
         let start = || {
             spawn(monitor(apps.clone(), self.host));
             Monitored::new()

@@ -1,6 +1,7 @@
 //! One WebSocket connection to a bot: the upgrade, pings, and the limits on both directions.
 
 use std::future::poll_fn;
+use std::io::ErrorKind;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use tungstenite::protocol::{CloseFrame, Message, WebSocket, WebSocketConfig};
 use tungstenite::{Error, HandshakeError};
 
 use super::BotUrl;
-use crate::remote::WebhookClient;
+use crate::remote::{RemoteApp, WebhookClient};
 use crate::util::{BufferIo, Stream};
 
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
@@ -24,15 +25,21 @@ const READ_BYTES: usize = 2_048;
 const BYTES_PER_TICK: usize = 8_000;
 /// A message counts at least this much against that rate.
 const MESSAGE_COST: usize = 128;
-/// The connection fails if this much is waiting for the socket.
-const UNSENT_BYTES_MAX: usize = 256 << 10;
+/// The connection fails if this much is waiting for the socket. It is a minute of one track.
+const UNSENT_BYTES_MAX: usize = 1 << 20;
+/// The close codes of a restart or an error (RFC 6455 7.4). The others end the stream.
+const FAILURE_CODES: [u16; 11] = [
+    1001, 1002, 1003, 1006, 1007, 1009, 1010, 1011, 1012, 1013, 1014,
+];
 const STOP_DELAY: Duration = Duration::from_millis(250);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a connection has ended.
 pub(super) enum Disconnect {
-    /// The bot has closed it with the code 1000, or without a code.
+    /// The bot has closed it on purpose.
     Normal,
+    /// It was closed without a close frame, by a handler that has returned or by a crash.
+    Dropped,
     Failed(String),
 }
 
@@ -51,11 +58,14 @@ pub(super) struct Connection {
     has_input: bool,
     /// The ticks since the last input, and their limit. A stall of this node adds only one.
     idle_ticks: (u64, u64),
+    /// The idle ticks between two pings.
+    ping_ticks: u64,
 }
 
 async fn upgrade(
     client: &WebhookClient,
     url: &BotUrl,
+    limit: Duration,
 ) -> Result<(Box<dyn Stream>, WebSocket<BufferIo>), Box<dyn std::error::Error + Send + Sync>> {
     let mut request = url.text.as_str().into_client_request()?;
     for (name, value) in client.upgrade_headers(&url.http, &url.text) {
@@ -63,7 +73,7 @@ async fn upgrade(
             .headers_mut()
             .insert(HeaderName::try_from(name)?, HeaderValue::try_from(value)?);
     }
-    let mut stream = client.client.open_stream(&url.http).await?;
+    let mut stream = client.client.open_stream(&url.http, limit).await?;
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BYTES)
         .write_buffer_size(0)
@@ -98,21 +108,33 @@ pub(in crate::remote) async fn check(
     url: &BotUrl,
     limit: Duration,
 ) -> Result<(), String> {
-    Connection::open(client, url, limit)
-        .await?
-        .close(CloseCode::Normal)
-        .await;
+    let connection = Connection::with_limits(client, url, [limit; 2]).await?;
+    connection.close(CloseCode::Normal).await;
     Ok(())
 }
 
+/// Returns whether the bot's server accepts a connection. It sends no request.
+pub(super) async fn is_accepting(app: &RemoteApp, url: &BotUrl) -> bool {
+    let limit = app.config.settings.timeout;
+    let opened = timeout(limit, app.outlet.client.open_stream(&url.http, limit)).await;
+    matches!(opened, Ok(Ok(_)))
+}
+
 impl Connection {
-    /// Connects to a bot. `limit` applies to the upgrade, and later to the response to a ping.
-    pub(super) async fn open(
+    pub(super) async fn open(app: &RemoteApp, url: &BotUrl) -> Result<Self, String> {
+        let limits = [app.config.settings.timeout, app.config.streams.quiet_max];
+        Self::with_limits(&app.outlet, url, limits).await
+    }
+
+    /// Connects to a bot. `limit` applies to the upgrade and to TCP acknowledgements, and
+    /// `quiet_max` to a bot that sends nothing.
+    async fn with_limits(
         client: &WebhookClient,
         url: &BotUrl,
-        limit: Duration,
+        [limit, quiet_max]: [Duration; 2],
     ) -> Result<Self, String> {
-        let upgraded = timeout(limit, upgrade(client, url)).await;
+        let ticks = |span: Duration| (span.as_millis() as u64 / FRAME_MS).max(4);
+        let upgraded = timeout(limit, upgrade(client, url, limit)).await;
         let upgraded = upgraded.map_err(|_| "no connection within timeout_ms")?;
         let (stream, socket) = upgraded.map_err(|error| error.to_string())?;
         Ok(Self {
@@ -120,7 +142,8 @@ impl Connection {
             socket,
             budget: MESSAGE_BYTES_MAX,
             has_input: true,
-            idle_ticks: (0, (limit.as_millis() as u64 / FRAME_MS).max(4)),
+            idle_ticks: (0, ticks(quiet_max)),
+            ping_ticks: ticks(limit) / 4,
         })
     }
 
@@ -133,13 +156,14 @@ impl Connection {
         self.budget = (self.budget + BYTES_PER_TICK).min(MESSAGE_BYTES_MAX);
         self.idle_ticks.0 += 1;
         let (idle, limit) = self.idle_ticks;
-        if idle == limit / 4 {
+        if idle.is_multiple_of(self.ping_ticks) {
             self.send(Message::Ping(Vec::new().into()));
         }
         match self.socket.get_ref().outgoing.len() {
-            _ if idle > limit => Err(Disconnect::Failed(
-                "no message and no pong within timeout_ms".into(),
-            )),
+            _ if idle > limit => Err(Disconnect::Failed(format!(
+                "no message and no pong within {} ms",
+                limit * FRAME_MS
+            ))),
             UNSENT_BYTES_MAX.. => Err(Disconnect::Failed(
                 "the bot does not read its socket".into(),
             )),
@@ -151,7 +175,7 @@ impl Connection {
         let outgoing = &mut self.socket.get_mut().outgoing;
         while !outgoing.is_empty() {
             match ready!(Pin::new(&mut self.stream).poll_write(context, outgoing))? {
-                0 => return Poll::Ready(Err(std::io::ErrorKind::WriteZero.into())),
+                0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
                 count => drop(outgoing.drain(..count)),
             }
         }
@@ -165,9 +189,14 @@ impl Connection {
                 let incoming = &mut self.socket.get_mut().incoming;
                 incoming.reserve(READ_BYTES);
                 let count = ready!(pin!(self.stream.read_buf(incoming)).poll(context));
-                let lost =
-                    || Disconnect::Failed("the connection was lost without a close frame".into());
-                let count = count.ok().filter(|count| *count > 0).ok_or_else(lost)?;
+                let count = match count {
+                    Ok(count @ 1..) => count,
+                    Err(error) if error.kind() == ErrorKind::TimedOut => {
+                        let error = "no TCP acknowledgement within timeout_ms";
+                        return Poll::Ready(Err(Disconnect::Failed(error.into())));
+                    }
+                    _ => return Poll::Ready(Err(Disconnect::Dropped)),
+                };
                 (self.has_input, self.budget) = (true, self.budget.saturating_sub(count));
             }
             self.idle_ticks.0 = 0;
@@ -194,7 +223,7 @@ impl Connection {
             self.poll_read(context)
         });
         match exchange.await? {
-            Message::Close(Some(frame)) if frame.code != CloseCode::Normal => {
+            Message::Close(Some(frame)) if FAILURE_CODES.contains(&frame.code.into()) => {
                 let text = format!(
                     "the bot closed the connection with code {} {}",
                     frame.code, frame.reason

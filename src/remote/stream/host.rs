@@ -7,13 +7,16 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use callring_apps::media_commands::{LineId, StreamPhase, StreamSpec, StreamStatus, Tracks};
+use callring_apps::media_commands::{
+    LineId, StreamPhase, StreamReport, StreamSpec, StreamStatus, Tracks,
+};
 use callring_proto::base::ids::CallId;
 use callring_stream::Route;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::BotUrl;
+use super::connect::EarlyConnections;
 use super::reporter::Reporter;
 use super::task::StreamTask;
 use super::threads::Threads;
@@ -60,11 +63,20 @@ pub(super) enum HostRequest {
     Capacity(String),
 }
 
+/// All that a host knows of a stream. An earlier release sends and reads only `status`.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct HostStatus {
+    #[serde(flatten)]
+    pub(crate) status: StreamStatus,
+    #[serde(default)]
+    pub(crate) report: StreamReport,
+}
+
 #[derive(Serialize, Deserialize)]
 pub(super) enum HostReply {
     /// The address at which the engine reaches the stream.
     Address(SocketAddr),
-    Status(StreamStatus),
+    Status(HostStatus),
     /// The requested streams that the host does not have.
     Missing(Vec<u64>),
     Capacity(usize),
@@ -102,6 +114,7 @@ pub(crate) struct StreamCounters {
 pub(in crate::remote) struct AppStreams {
     pub(in crate::remote) counters: Mutex<StreamCounters>,
     failures: Mutex<BTreeMap<String, Instant>>,
+    pub(super) early: EarlyConnections,
 }
 
 impl AppStreams {
@@ -124,6 +137,7 @@ impl AppStreams {
 #[derive(Default)]
 pub(super) struct SharedState {
     pub(super) status: StreamStatus,
+    pub(super) report: StreamReport,
     pub(super) route: Option<Route>,
     pub(super) digits: String,
     pub(super) is_closed: bool,
@@ -165,7 +179,7 @@ fn address_towards(engine: SocketAddr, port: u16) -> io::Result<SocketAddr> {
 }
 
 impl HostedStream {
-    fn update(&self, update: &StreamUpdate) -> StreamStatus {
+    fn update(&self, update: &StreamUpdate) -> HostStatus {
         let mut state = locked(&self.state);
         if Some(update.version) >= state.version {
             // A successor repeats a step under the same number.
@@ -177,7 +191,10 @@ impl HostedStream {
             }
             (state.version, state.route) = (Some(update.version), Some(update.route.clone()));
         }
-        state.status.clone()
+        HostStatus {
+            status: state.status.clone(),
+            report: state.report,
+        }
     }
 
     fn row(&self) -> StreamRow {

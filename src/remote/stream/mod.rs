@@ -5,6 +5,7 @@
 //! the host, which may be another member, and to detect its failure.
 
 mod client;
+mod connect;
 mod connection;
 mod host;
 mod reporter;
@@ -14,9 +15,10 @@ mod url;
 
 pub(super) use self::client::HostMonitor;
 pub(crate) use self::client::StreamHandle;
+pub(super) use self::connect::connect_early;
 pub(super) use self::connection::check;
 pub use self::host::StreamRow;
 pub(super) use self::host::{AppStreams, Host};
-pub(crate) use self::host::{NewStream, StreamCounters, StreamUpdate};
+pub(crate) use self::host::{HostStatus, NewStream, StreamCounters, StreamUpdate};
 pub(crate) use self::url::BotUrl;
 pub(super) use client::check_capacity;

@@ -16,16 +16,20 @@ use tungstenite::Message;
 use tungstenite::protocol::frame::coding::CloseCode;
 
 use super::BotUrl;
-use super::connection::{Connection, Disconnect};
+use super::connect::{RETRY_DELAY, connect, report_failure};
+use super::connection::{Connection, Disconnect, is_accepting};
 use super::host::HostedStream;
 use super::reporter::Reporter;
+use crate::remote::stream_config::OnDisconnect;
 use crate::service_errors::{Service, ServiceKind};
 use crate::util::{locked, spawn};
 
 /// The time without a bot after which the `hold` prompt starts.
 const HOLD_AFTER: Duration = Duration::from_millis(300);
-/// The pause after all URLs have failed.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The time in which a process that has died closes its listening socket.
+const EXIT_TIME: Duration = Duration::from_millis(100);
+/// The call probes its endpoint after each period of this many ms without RTP.
+const RTP_TIMEOUT: u64 = 30_000;
 /// A stream fails when this many connections in a row were lost before `STABLE_AFTER`.
 const LOSSES_MAX: u32 = 10;
 const STABLE_AFTER: Duration = Duration::from_secs(60);
@@ -46,46 +50,8 @@ pub(super) struct StreamTask {
     /// This stream's part of the node's queued bytes.
     queued: usize,
     errors: Vec<String>,
-}
-
-fn report_failure(stream: &HostedStream, url: &BotUrl, error: &str) {
-    stream.app.streams.on_failure(url);
-    stream.app.errors.report(
-        &Service::new(ServiceKind::Stream, url),
-        Some(stream.new.call),
-        &error,
-    );
-}
-
-/// Tries the URLs in turn, from the one at `first`, until `patience_s` has passed. Returns the
-/// connection and the index of its URL.
-async fn connect(stream: &HostedStream, first: usize) -> Result<(Connection, usize), String> {
-    let (app, urls) = (&stream.app, &stream.urls);
-    let end = Instant::now() + app.config.settings.patience;
-    loop {
-        let mut order = Vec::from_iter((first..).map(|at| at % urls.len()).take(urls.len()));
-        order.sort_by_cached_key(|at| app.streams.is_avoided(&urls[*at]));
-        for at in order {
-            let (url, began) = (&urls[at], Instant::now());
-            let error = match Connection::open(&app.outlet, url, app.config.settings.timeout).await
-            {
-                Ok(connection) => {
-                    let service = Service::new(ServiceKind::Stream, url);
-                    app.errors.succeeded(&service, began);
-                    app.errors.succeeded(&service.invalid_responses(), began);
-                    return Ok((connection, at));
-                }
-                Err(error) => error,
-            };
-            report_failure(stream, url, &error);
-            if Instant::now() >= end {
-                return Err(format!(
-                    "no bot was reachable within patience_s; {url}: {error}"
-                ));
-            }
-        }
-        sleep(RETRY_DELAY).await;
-    }
+    /// When the call was last notified that no RTP arrives.
+    rtp_timeout_at: u64,
 }
 
 impl StreamTask {
@@ -106,6 +72,7 @@ impl StreamTask {
             started,
             queued: 0,
             errors: Vec::new(),
+            rtp_timeout_at: 0,
         }
     }
 
@@ -116,6 +83,11 @@ impl StreamTask {
             self.next_input().await?;
         }
         let end = self.serve_bots().await?;
+        if end == StreamPhase::Closed && self.session.is_playing() {
+            // The call must store the end now, or the next host would resume the stream.
+            locked(&self.stream.state).report.has_ended = true;
+            self.reporter.state.on_report();
+        }
         while self.session.is_playing() {
             self.next_input().await?;
         }
@@ -137,7 +109,7 @@ impl StreamTask {
 
     /// Serves one bot after the other, and returns the stream's last phase.
     async fn serve_bots(&mut self) -> Result<StreamPhase, Release> {
-        let (stream, mut losses) = (self.stream.clone(), 0);
+        let (stream, mut losses, mut was_dropped) = (self.stream.clone(), 0, false);
         // The previous host's bot may still have the conversation.
         let is_previous = |url: &BotUrl| stream.new.resumes == Some(url.to_string());
         let mut first = stream.urls.iter().position(is_previous).unwrap_or(0);
@@ -153,17 +125,28 @@ impl StreamTask {
                 self.session.stop();
                 self.pass_messages(&mut connection);
             }
-            let is_normal = matches!(end, Ok(Disconnect::Normal) | Err(Release::Ended));
             match end {
                 Err(Release::Ended) => drop(spawn(connection.close_after_stop())),
                 Ok(Disconnect::Normal) => drop(spawn(connection.close(CloseCode::Normal))),
                 _ => drop(spawn(connection.close(CloseCode::Away))),
             }
-            self.session.on_disconnected(is_normal);
-            let Disconnect::Failed(error) = end? else {
-                return Ok(StreamPhase::Closed);
+            self.session.on_disconnected(true);
+            let error = match end? {
+                Disconnect::Normal => return Ok(StreamPhase::Closed),
+                Disconnect::Dropped if self.has_bot_returned(url, was_dropped).await? => {
+                    return Ok(StreamPhase::Closed);
+                }
+                Disconnect::Dropped => {
+                    was_dropped = true;
+                    "the connection was lost without a close frame".to_owned()
+                }
+                Disconnect::Failed(error) => {
+                    was_dropped = false;
+                    error
+                }
             };
-            report_failure(&stream, url, &error);
+            self.session.on_disconnected(false);
+            report_failure(&stream.app, stream.new.call, url, &error);
             losses = if began.elapsed() < STABLE_AFTER {
                 losses + 1
             } else {
@@ -177,6 +160,27 @@ impl StreamTask {
             self.wait_for(sleep(RETRY_DELAY * losses.saturating_sub(2)))
                 .await?;
             first = at + 1;
+        }
+    }
+
+    /// Returns whether a connection without a close frame counts as ended on purpose. `was_dropped`
+    /// is whether the previous one had none either.
+    async fn has_bot_returned(&mut self, url: &BotUrl, was_dropped: bool) -> Result<bool, Release> {
+        let app = self.stream.app.clone();
+        match app.config.streams.on_disconnect {
+            OnDisconnect::End => {}
+            OnDisconnect::ResumeOnce if was_dropped => {}
+            OnDisconnect::ResumeOnce | OnDisconnect::Resume => return Ok(false),
+        }
+        let mut check = pin!(async {
+            sleep(EXIT_TIME).await;
+            Box::pin(is_accepting(&app, url)).await
+        });
+        loop {
+            tokio::select! {
+                is_accepting = &mut check => return Ok(is_accepting),
+                input = self.next_input() => input?,
+            };
         }
     }
 
@@ -305,6 +309,12 @@ impl StreamTask {
             .digits
             .drain(..)
             .for_each(|digit| self.session.on_digit(digit));
+        let last_packet = self.session.last_packet_at();
+        if last_packet.is_some_and(|at| now >= at.max(self.rtp_timeout_at) + RTP_TIMEOUT) {
+            self.rtp_timeout_at = now;
+            state.report.rtp_timeouts += 1;
+            self.reporter.state.on_report();
+        }
         drop(state);
         self.session.on_tick(now);
         self.send_packets();

@@ -107,6 +107,7 @@ const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("V -after_rejection", Invariants::STREAM_UNSETTLED, 100_000),
     ("V -only_then", Invariants::STREAM_UNSETTLED, 100_000),
     ("V -periodic", Invariants::STREAM_UNSETTLED, 100_000),
+    ("V -early_end", Invariants::RESURRECTION, 100_000),
     ("P -initiative", Invariants::FALSE_CDR, 200_000),
     ("P -contact", Invariants::FALSE_CDR, 200_000),
     ("P -lineage", Invariants::ROLLED_BACK, 200_000),

@@ -185,6 +185,7 @@ pub(super) fn stream_hosts(table: &mut Table) {
         after_rejection: true,
         only_then: true,
         periodic: true,
+        early_end: true,
     };
     for (name, rules) in [
         ("V kept", kept),
@@ -193,8 +194,10 @@ pub(super) fn stream_hosts(table: &mut Table) {
         ("V -after_rejection", with!(kept, after_rejection: false)),
         ("V -only_then", with!(kept, only_then: false)),
         ("V -periodic", with!(kept, periodic: false)),
+        ("V -early_end", with!(kept, early_end: false)),
     ] {
         let wanted = Invariants::STALE_HANG_UP.and(Invariants::STREAM_UNSETTLED);
+        let wanted = wanted.and(Invariants::RESURRECTION);
         table.add(name, Method::StreamHost(rules), Rules::kept(), wanted);
     }
 }

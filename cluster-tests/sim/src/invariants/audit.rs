@@ -73,7 +73,8 @@ impl Audit {
     pub(crate) fn check_gauges(&self) -> Vec<String> {
         let mut violations = Vec::new();
         let live: BTreeSet<_> = self.live().collect();
-        let owned = self.total(|gauges| gauges.calls_owned + gauges.registrations);
+        let owned =
+            self.total(|gauges| gauges.calls_owned + gauges.registrations + gauges.shared_records);
         if owned != live.len() as u64 {
             let live = live.len();
             violations.push(format!(

@@ -11,16 +11,22 @@ pub(super) const fn is_bridged(call: usize) -> bool {
 }
 
 /// Plays a menu in a loop, or dials the callee after a prompt. A request of a phone causes another
-/// prompt, which interrupts the bridge.
+/// prompt, which interrupts the bridge and may be slow to load. Menus and callees are recorded, and
+/// each call writes a shared record.
 pub(super) fn menu(delivery: &Delivery<'_>) -> Value {
     let (event, call) = (delivery.body, index_of(delivery.phone()));
     let to = format!("sip:call{call}@{}", Host::Callees.address(call));
     let dial = json!([{"dial": {"to": to, "as": "desk", "join": "caller", "ring_s": 30}}]);
+    let record = json!({"record": {"name": event["leg"], "scope": "leg"}});
     let has_leg = |name: &str| event["legs"].get(name).is_some();
     let may_dial = is_bridged(call) && has_leg("caller") && !has_leg("desk");
     match event["event"].as_str().unwrap_or_default() {
-        "incoming" | "digits" | "request" => json!([{"play": "prompt"}]),
-        "played" if !is_bridged(call) => json!([{"collect": {"max": 1, "first_s": 6}}]),
+        "incoming" => {
+            json!([{"play": "prompt"}, {"shared": {"name": "last", "value": call, "ttl_s": 5}}])
+        }
+        "answered" => json!([record]),
+        "digits" | "request" => json!([{"play": format!("slow{}", delivery.nonce % 50)}]),
+        "played" if !is_bridged(call) => json!([{"collect": {"max": 1, "first_s": 6}}, record]),
         "played" if may_dial => dial,
         "failed" if may_dial && event["status"] != 486 => json!([{"play": "prompt"}]),
         _ => json!([]),
@@ -32,7 +38,9 @@ pub(super) fn menu(delivery: &Delivery<'_>) -> Value {
 pub(super) fn agent(delivery: &Delivery<'_>) -> Value {
     let timer = json!({"timer": {"prompt": 5 + delivery.nonce % 40}});
     match delivery.body["event"].as_str().unwrap_or_default() {
-        "incoming" => json!([{"stream": {}}, timer]),
+        "incoming" => {
+            json!([{"stream": {"connect_first": delivery.nonce.is_multiple_of(2)}}, timer])
+        }
         "timer" => json!([{"play": "prompt"}, timer]),
         "streamed" | "left" => json!([{"hangup": {}}, {"timer": {"prompt": null}}]),
         _ => json!([]),

@@ -166,6 +166,7 @@ impl Workload for MediaCalls {
     fn on_task(&mut self, env: &mut Env, (node, _): (usize, MemberId), run: &TaskRun) {
         match (MediaEngines::executes(run), self.has_streams) {
             (true, _) => self.tasks.on_task(env, node, run),
+            _ if self.tasks.on_side_task(env, node, run) => {}
             (false, true) => self.webhook.on_task(env, node, run, application::agent),
             (false, false) => self.webhook.on_task(env, node, run, application::menu),
         }

@@ -4,7 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use callring_apps::b2bua::media_relay::RelayRequest;
-use callring_apps::media_commands::{MEDIA_STEP, MediaRequest, MediaResponse, StepResult};
+use callring_apps::media_commands::{
+    CONNECT_BOT, DELIVER_RECORDING, LOAD_PROMPT, MEDIA_STEP, MediaRequest, MediaResponse,
+    PromptLoad, StepResult,
+};
 use callring_proto::app::TaskRun;
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::Instant;
@@ -55,6 +58,26 @@ impl MediaTasks {
         let at = env.after_us(100..4_000);
         self.queued.push((at, process, run.clone()));
         env.push(at, Event::UaTimer(TASK_TIMER));
+    }
+
+    /// Runs a task that needs no engine, which succeeds within a second. Returns false for any other.
+    pub(super) fn on_side_task(&mut self, env: &mut Env, node: usize, run: &TaskRun) -> bool {
+        let success = Ok::<(), String>(());
+        let result = match &*run.task.name {
+            LOAD_PROMPT => {
+                let (_, prompts): PromptLoad =
+                    postcard::from_bytes(&run.task.payload).expect("a load");
+                self.engines.loaded.insert(prompts[0].clone());
+                postcard::to_stdvec(&(0_usize, success))
+            }
+            CONNECT_BOT => postcard::to_stdvec(&success),
+            DELIVER_RECORDING => postcard::to_stdvec(&0_u32),
+            _ => return false,
+        };
+        let process = Process::at(env, node).expect("the node has an output");
+        let at = env.after_us(100..1_000_000);
+        process.finish_task(env, at, run, Ok(result.expect("plain data").into()));
+        true
     }
 
     pub(crate) fn on_tick(&mut self, env: &mut Env) {

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use callring_apps::b2bua::Plan as Route;
-use callring_apps::remote::task_payloads::{DeliveryOutcome, DeliveryResult, EventDelivery};
+use callring_apps::remote::task_payloads::{
+    DeliveryOutcome, DeliveryResult, EventDelivery, REFRESH_EVENT,
+};
 use callring_apps::remote::{Remote, Settings};
 use callring_proto::app::{Apps, Reply, Source, TaskError, TaskRun};
 use callring_proto::base::ids::CallId;
@@ -81,7 +83,7 @@ impl Webhook {
             legless: Duration::from_mins(10),
             dial_to: Vec::new(),
             media,
-            recordings: false,
+            recordings: media,
         };
         let router = |_: &Message, _: Source<'_>| Err::<Route, _>(Reply::new(404));
         Remote::new(settings, Arc::new(router)).into()
@@ -100,6 +102,9 @@ impl Webhook {
         run: &TaskRun,
         script: fn(&Delivery<'_>) -> Value,
     ) {
+        if run.task.name == REFRESH_EVENT {
+            return; // A run makes only one attempt here.
+        }
         let delivery: EventDelivery = postcard::from_bytes(&run.task.payload).expect("an event");
         let (verdict, delay) = if env.reaches_endpoints(node) {
             let verdict = self.receive(env, node, (run, &delivery), script);

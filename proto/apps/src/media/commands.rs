@@ -3,12 +3,17 @@
 //! signalling.
 
 mod legacy;
+mod options;
 mod stream;
 
 use callring_app::Signal;
-use callring_base::extension::{Extensions, Suffix, Tag};
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use self::options::{
+    CONNECT_BOT, LOAD_PROMPT, LegAudio, PromptLoad, RecordingSource, Speech, StepOptions,
+    StreamReport,
+};
 pub use self::stream::{
     StreamPhase, StreamRequest, StreamSignal, StreamSpec, StreamStatus, Tracks,
 };
@@ -51,27 +56,6 @@ pub struct MediaRequest {
     pub memo: Vec<u8>,
     /// The operation.
     pub step: MediaStep,
-}
-
-/// The extension field of a [`MediaRequest`] whose [`MediaStep::Offer`] is for an IPv6 endpoint.
-const TO_IPV6: Tag = 1;
-
-impl MediaRequest {
-    pub(crate) fn encode(&self, to_ipv6: bool) -> Vec<u8> {
-        let mut fields = Extensions::default();
-        if to_ipv6 {
-            fields.set(TO_IPV6, &true);
-        }
-        let request = postcard::to_stdvec(self).unwrap_or_default(); // Cannot fail.
-        [request, fields.encode()].concat()
-    }
-
-    /// Decodes a task's payload. The flag is true if an offer is for an IPv6 endpoint.
-    #[doc(hidden)]
-    pub fn decode(payload: &[u8]) -> postcard::Result<(Self, bool)> {
-        let (request, suffix) = Suffix::split(payload)?;
-        Ok((request, suffix.finish()?.get(TO_IPV6)?.unwrap_or(false)))
-    }
 }
 
 /// The media profile that is offered to a dialled UA.
@@ -194,16 +178,7 @@ impl RecordingDelivery {
     /// # Errors
     /// If the payload is in neither format.
     pub fn decode(payload: &[u8]) -> postcard::Result<Self> {
-        let (part, mut suffix) = Suffix::split::<Delivery>(payload)?;
-        let is_last = suffix.section()?.unwrap_or(true);
-        suffix.finish()?;
-        Ok(Self {
-            app: part.app,
-            name: part.name,
-            number: part.number,
-            place: part.place,
-            is_last,
-        })
+        Ok(Self::decode_with_source(payload)?.0)
     }
 }
 

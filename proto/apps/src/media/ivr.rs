@@ -3,13 +3,17 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::commands::DTMF_PREFIX;
+use super::commands::{DTMF_PREFIX, LegAudio, Speech};
 use crate::common::{Ms, is_due};
 
 /// The minimum interval at which the `hold` prompt restarts.
 const HOLD_MIN: Ms = 300;
 /// The retry delay after the `hold` prompt could not be played.
 const HOLD_RETRY: Ms = 10_000;
+/// The `hold` prompt resumes at a multiple of this. An engine may cache each position separately.
+const RESUME_STEP: Ms = 500;
+/// The number of prompts of a list that are loaded ahead.
+const UPCOMING_MAX: usize = 4;
 /// The length of a DTMF digit that is sent, and the time from its start to the next.
 pub(crate) const DIGIT_TONE_MS: u16 = 160;
 pub(crate) const DIGIT_PERIOD: Ms = 300;
@@ -20,14 +24,14 @@ const DIGIT_PAUSE_LENGTH: Ms = 500;
 const SILENCE_POLL_MIN: Ms = 500;
 
 /// A list of prompts that is played to one line.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Playback {
-    number: u32,
+    pub(crate) number: u32,
     /// The remaining prompts. The first is playing or about to.
     prompts: Vec<String>,
     /// When the current prompt ends, once it has started.
     pub(crate) until: Option<Ms>,
-    /// The total length of the prompts that have started.
+    /// The total length of the prompts that have started, less what an interruption has cut off.
     ms: Ms,
     is_hold: bool,
 }
@@ -54,6 +58,26 @@ impl Playback {
         Some((self.number, prompt.clone()))
     }
 
+    /// Returns whether a part of it has been played, or is playing.
+    pub(crate) const fn has_started(&self) -> bool {
+        self.ms > 0
+    }
+
+    /// Returns the next few audio prompts after the current one.
+    pub(crate) fn upcoming(&self) -> Vec<String> {
+        let rest = self.prompts.iter().skip(1);
+        let audio = rest.filter(|one| !one.starts_with(DTMF_PREFIX));
+        audio.take(UPCOMING_MAX).cloned().collect()
+    }
+
+    /// Returns the position at which the prompt that is due starts.
+    pub(crate) const fn offset(&self) -> Ms {
+        match self.is_hold {
+            true => self.ms - self.ms % RESUME_STEP,
+            false => 0,
+        }
+    }
+
     /// Returns the digit or pause that is being sent or is due, if the current prompt is DTMF.
     pub(crate) fn digit(&self) -> Option<char> {
         let digits = self.prompts.first()?.strip_prefix(DTMF_PREFIX)?;
@@ -71,7 +95,7 @@ impl Playback {
     pub(crate) fn name(&self) -> &str {
         match self.digit() {
             Some(_) => "dtmf",
-            None => self.prompts.first().map_or("", |one| one),
+            None => self.prompts.first().map_or("", |one| Speech::strip(one)),
         }
     }
 
@@ -80,7 +104,10 @@ impl Playback {
     pub(crate) fn on_started(&mut self, number: u32, ms: Option<Ms>, now: Ms) -> bool {
         match ms {
             _ if number != self.number => {}
-            _ if self.is_hold => self.until = Some(now + ms.unwrap_or(HOLD_RETRY).max(HOLD_MIN)),
+            _ if self.is_hold => {
+                self.ms = self.offset() + ms.unwrap_or_default();
+                self.until = Some(now + ms.unwrap_or(HOLD_RETRY).max(HOLD_MIN));
+            }
             // A digit is sent during its step, and `ms` is what remains of its period.
             Some(ms) if self.digit().is_some_and(|one| one != DIGIT_PAUSE) => {
                 (self.ms, self.until) = (self.ms + DIGIT_PERIOD, Some(now + ms));
@@ -92,7 +119,7 @@ impl Playback {
     }
 
     /// Advances to the next digit or prompt if the current one has ended. Returns true if it was
-    /// the last.
+    /// the last. The `hold` prompt starts again.
     pub(crate) fn on_timer(&mut self, now: Ms) -> bool {
         if !is_due(&mut self.until, now) {
             return false;
@@ -102,6 +129,7 @@ impl Playback {
                 self.prompts[0].remove(DTMF_PREFIX.len());
             }
             _ if self.prompts.len() > 1 => drop(self.prompts.remove(0)),
+            _ if self.is_hold => self.ms = 0,
             _ => return true,
         }
         false
@@ -160,8 +188,8 @@ impl DigitCollector {
     }
 }
 
-/// The call's recording.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// A recording of the whole call, or of one leg.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Recording {
     pub(crate) name: String,
     /// Identifies the segment recorded on one engine. `None` until it is due to start there.
@@ -182,6 +210,9 @@ pub(crate) struct RecordingExtension {
     /// Whether an engine has been asked to record a part of it.
     pub(crate) is_started: bool,
     pub(crate) silence: Option<SilenceLimit>,
+    /// `None` if it records the whole call.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) leg: Option<LegAudio>,
 }
 
 /// Ends a recording that has been silent for too long. The silence is measured only when it could
@@ -233,6 +264,12 @@ impl SilenceLimit {
 impl Recording {
     pub(crate) fn deadline(&self) -> Option<Ms> {
         self.began.map(|began| began + self.max)
+    }
+
+    /// Returns the time limit and the time of the next measurement of silence.
+    pub(crate) fn deadlines(&self) -> impl Iterator<Item = Ms> {
+        let silence = self.ext.silence.as_ref().and_then(SilenceLimit::deadline);
+        self.deadline().into_iter().chain(silence)
     }
 
     /// Returns the silence limit, if its measurement is at this stage.

@@ -9,12 +9,13 @@ use callring_app::{RequestId, Task, TaskError, TaskOutcome};
 use serde::{Deserialize, Serialize};
 
 use super::commands::{
-    LineId, MEDIA_STEP, MediaRequest, MediaResponse, MediaStep, STEPS_SKIPPED, StepResult,
+    LineId, MEDIA_STEP, MediaRequest, MediaResponse, MediaStep, STEPS_SKIPPED, StepOptions,
+    StepResult, StreamReport,
 };
 use super::ivr::{Playback, Recording};
 use crate::common::Ms;
 
-/// Long enough for a step that has to fetch a prompt.
+/// Long enough for a step that has to fetch a prompt, as it does at a member of an earlier release.
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The delay after a step that made no progress.
 const RETRY_DELAY: Ms = 250;
@@ -59,16 +60,16 @@ pub(crate) struct EngineState {
 }
 
 impl EngineState {
-    /// Removes a recording, bridge or line that is not among these, or a prompt on a `quiet` line.
+    /// Finishes the recording's file unless it `keeps_file`. Otherwise removes a bridge or line that
+    /// is not among these, or a prompt on a `quiet` line.
     pub(crate) fn remove_unwanted(
         &mut self,
-        recording: Option<&Recording>,
+        keeps_file: bool,
         joins: &Joins,
         lines: &BTreeSet<LineId>,
         mut quiet: impl Iterator<Item = LineId>,
     ) -> NextStep {
-        let wanted = recording.and_then(|one| one.take);
-        if let Some((take, name)) = self.recording.take_if(|one| Some(one.0) != wanted) {
+        if let Some((take, name)) = self.recording.take_if(|_| !keeps_file) {
             return Some((MediaStep::Recorded(take), StepPurpose::Deliver(take, name)));
         }
         if !self.lines.is_empty() && self.lines.is_disjoint(lines) {
@@ -105,9 +106,13 @@ impl EngineState {
         Some((step, StepPurpose::Play(line, number)))
     }
 
-    pub(crate) fn record(&mut self, recording: &Recording) -> NextStep {
-        let take = recording.take.filter(|_| self.recording.is_none())?;
-        self.recording = Some((take, recording.name.clone()));
+    /// Starts a file for the recordings that are due, unless the engine has one.
+    pub(crate) fn record(&mut self, recordings: &[Recording]) -> NextStep {
+        let due = recordings
+            .iter()
+            .filter_map(|one| Some((one.take?, &one.name)));
+        let (take, name) = due.max().filter(|_| self.recording.is_none())?;
+        self.recording = Some((take, name.clone()));
         Some((MediaStep::Record(take), StepPurpose::Record))
     }
 
@@ -116,6 +121,15 @@ impl EngineState {
         self.joined.insert((one, other));
         upkeep(MediaStep::Join(one, other))
     }
+}
+
+/// A step that has ended.
+pub(crate) struct FinishedStep {
+    pub(crate) purpose: StepPurpose,
+    pub(crate) result: StepResult,
+    pub(crate) report: StreamReport,
+    /// The engine's state without the step.
+    pub(crate) before: EngineState,
 }
 
 /// The call's session on a media engine, and the step in progress.
@@ -156,6 +170,14 @@ impl LineSession {
         self.actual.lines.is_empty() && self.running.is_none()
     }
 
+    /// Returns the number of the file that the engine is writing or finishing.
+    pub(crate) fn recording_take(&self) -> Option<u32> {
+        match &self.running {
+            Some((StepPurpose::Deliver(take, _), _)) => Some(*take),
+            _ => self.actual.recording.as_ref().map(|(take, _)| *take),
+        }
+    }
+
     pub(crate) const fn may_step(&self) -> bool {
         self.running.is_none() && self.pause.is_none()
     }
@@ -175,7 +197,7 @@ impl LineSession {
         app: &str,
         next: NextStep,
         before: EngineState,
-        to_ipv6: bool,
+        options: &StepOptions,
     ) -> Option<Task> {
         let (step, purpose) = next?;
         self.steps += 1;
@@ -186,18 +208,16 @@ impl LineSession {
             memo: self.memo.clone(),
             step,
         };
-        Some(Task::new(MEDIA_STEP, request.encode(to_ipv6)).timeout(STEP_TIMEOUT))
+        Some(Task::new(MEDIA_STEP, request.encode(options)).timeout(STEP_TIMEOUT))
     }
 
-    /// Ends the step in progress. Returns its purpose, its result and the state before it.
-    pub(crate) fn finish(
-        &mut self,
-        outcome: TaskOutcome,
-    ) -> Option<(StepPurpose, StepResult, EngineState)> {
+    /// Ends the step in progress.
+    pub(crate) fn finish(&mut self, outcome: TaskOutcome) -> Option<FinishedStep> {
         let (purpose, before) = self.running.take()?;
-        let result = match outcome.map(|bytes| postcard::from_bytes::<MediaResponse>(&bytes)) {
-            Ok(Ok(response)) => {
-                self.memo = response.memo;
+        let mut report = StreamReport::default();
+        let result = match outcome.map(|bytes| MediaResponse::decode(&bytes)) {
+            Ok(Ok((response, reported))) => {
+                (self.memo, report) = (response.memo, reported);
                 response.done
             }
             Ok(Err(error)) => StepResult::Refused(error.to_string()),
@@ -207,7 +227,12 @@ impl LineSession {
         if let (StepPurpose::Record, StepResult::Refused(_)) = (&purpose, &result) {
             self.actual.recording = None;
         }
-        Some((purpose, result, before))
+        Some(FinishedStep {
+            purpose,
+            result,
+            report,
+            before,
+        })
     }
 
     /// Undoes a step that found the engine lost. If no line `is_needed`, the session is dropped,

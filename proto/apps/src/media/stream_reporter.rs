@@ -82,6 +82,11 @@ impl StreamReporter {
         self.has_changed |= *phase != StreamPhase::Connecting;
     }
 
+    /// Notes that the stream's [`StreamReport`](super::commands::StreamReport) has changed.
+    pub const fn on_report(&mut self) {
+        self.has_changed = true;
+    }
+
     /// Notes an RTP packet from the engine.
     pub const fn on_rtp(&mut self, now: u64) {
         if now > self.rtp_at + CONFIRMED_FOR {

@@ -14,8 +14,9 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::display_name::display_name;
+use super::shared::SharedCommand;
 use crate::common::{Headers, Ms, is_among};
-use crate::media::commands::{DTMF_PREFIX, MediaProfile, SAY_PREFIX, SAY_TEXT_MAX, Tracks};
+use crate::media::commands::{DTMF_PREFIX, MediaProfile, SAY_PREFIX, SAY_TEXT_MAX, Speech, Tracks};
 use crate::media::ivr::DIGIT_PAUSE;
 
 /// The size limit for an application's state, and for the commands of one response.
@@ -134,6 +135,36 @@ pub(super) struct Record {
     pub(super) max_s: Option<Seconds>,
     pub(super) silence_s: Option<Seconds>,
     pub(super) end: Option<String>,
+    scope: Option<Scope>,
+    pub(super) channels: Option<u8>,
+}
+
+/// Whose audio a recording has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Scope {
+    Call,
+    Leg,
+}
+
+impl Record {
+    pub(super) fn name(&self) -> &str {
+        self.name.as_ref().map_or("call", |name| &name.0)
+    }
+
+    pub(super) fn is_of_leg(&self) -> bool {
+        self.scope == Some(Scope::Leg)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let fits = (self.silence_s).is_none_or(|limit| SILENCE_RANGE.contains(&limit.0));
+        ensure(fits, "silence_s: expected 1 to 60")?;
+        match self.channels {
+            None | Some(1) => Ok(()),
+            Some(2) => ensure(self.is_of_leg(), r#"channels: 2 requires "scope": "leg""#),
+            _ => Err("channels: expected 1 or 2".to_owned()),
+        }
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -155,6 +186,7 @@ pub(super) struct Stream {
     pub(super) listen: Option<Tracks>,
     #[serde(default)]
     pub(super) parameters: BTreeMap<String, String>,
+    pub(super) connect_first: Option<bool>,
 }
 
 impl Stream {
@@ -223,6 +255,8 @@ pub(super) enum Verb {
     Stream(Stream),
     Stop {
         what: Option<Activity>,
+        /// Selects one recording.
+        name: Option<Name>,
     },
     Request(Request),
     Transfer {
@@ -237,6 +271,7 @@ pub(super) enum Verb {
         #[serde(default)]
         body: Value,
     },
+    Shared(SharedCommand),
     Join(Join),
     Hold {},
     Hangup {},
@@ -356,6 +391,25 @@ impl Verb {
         Ok(Self::Play(StringList(prompts)))
     }
 
+    /// Applies the `voice` and `language` beside the verb to its spoken prompts.
+    fn spoken_with(mut self, manner: [(&str, Option<Value>); 2]) -> Result<Self, String> {
+        let [voice, language] = manner.map(|(key, value)| {
+            let name = serde_json::from_value::<Option<Name>>(value.unwrap_or_default());
+            let name = name.map_err(|error| format!("{key}: {error}"))?;
+            Ok::<_, String>(name.map(|name| name.0).unwrap_or_default())
+        });
+        let (voice, language) = (voice?, language?);
+        if let Self::Play(prompts) = &mut self
+            && !(voice.is_empty() && language.is_empty())
+        {
+            let spoken = prompts.0.iter_mut();
+            for prompt in spoken.filter(|one| one.starts_with(SAY_PREFIX)) {
+                Speech::append(prompt, &voice, &language);
+            }
+        }
+        Ok(self)
+    }
+
     /// Checks the constraints that the types do not express.
     fn check(&self) -> Result<(), String> {
         let keys = |end: &Option<String>| {
@@ -376,10 +430,12 @@ impl Verb {
                 ensure(fits, "max: expected 1 to 64").and(keys(end))
             }
             Self::Play(prompts) => prompts.0.iter().try_for_each(|one| check_prompt(one)),
-            Self::Record(Record { silence_s, end, .. }) => {
-                let fits = silence_s.is_none_or(|limit| SILENCE_RANGE.contains(&limit.0));
-                ensure(fits, "silence_s: expected 1 to 60").and(keys(end))
+            Self::Record(record) => record.check().and(keys(&record.end)),
+            Self::Stop { what, name } => {
+                let is_valid = name.is_none() || *what == Some(Activity::Record);
+                ensure(is_valid, r#"name requires "what": "record""#)
             }
+            Self::Shared(shared) => shared.check(),
             Self::Request(request) => {
                 let method = request.method.as_deref();
                 let known = matches!(method, None | Some("INFO" | "MESSAGE" | "OPTIONS"));
@@ -437,11 +493,14 @@ impl Command {
         let mut leg = command.remove("leg");
         let has_join = command.contains_key("join");
         let keep = has_join.then(|| command.remove("keep")).flatten();
+        let speaks = command.contains_key("say") || command.contains_key("play");
+        let manner =
+            ["voice", "language"].map(|key| (key, speaks.then(|| command.remove(key)).flatten()));
         let alone = command.len() == 1;
         let first = command.iter_mut().next();
         let (verb, arguments) = first.filter(|_| alone).ok_or_else(shape)?;
         let name = verb.clone();
-        if matches!(&*name, "dial" | "timer" | "tell" | "join") {
+        if matches!(&*name, "dial" | "timer" | "tell" | "shared" | "join") {
             ensure(leg.is_none(), &format!("{name} takes no leg"))?;
         } else if let Value::Object(arguments) = arguments {
             leg = arguments.remove("leg").or(leg);
@@ -459,6 +518,7 @@ impl Command {
             join.keep = keep.map_err(|error| format!("join: keep: {error}"))?;
         }
         let verb = verb.normalize().and_then(|one| one.check().map(|()| one));
+        let verb = verb.and_then(|one| one.spoken_with(manner));
         let verb = verb.map_err(|reason| format!("{name}: {reason}"))?;
         Ok(Self { verb, leg })
     }

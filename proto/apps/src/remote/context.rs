@@ -1,5 +1,5 @@
 //! Handles one event of a webhook application's call: dispatches it to the part that it concerns,
-//! executes the application's responses or the fallback, and then reconciles every part.
+//! accepts or rejects the application's responses, and then reconciles every part.
 //!
 //! The core keeps a call without legs alive while it has a timer or a task. This module ensures
 //! that it has one exactly as long as work is outstanding.
@@ -7,41 +7,36 @@
 use std::time::Duration;
 
 use callring_app::{
-    Call, Command as CoreCommand, EndCause, EndedBy, Event, Message, Method, Outcome, Reason,
-    Reply, RequestId, Signal, SignalRejection, Task, TaskId, TaskOutcome, TimerId,
+    Call, Command as CoreCommand, EndCause, Event, Message, Method, Reply, RequestId, Signal,
+    SignalRejection, Task, TaskId, TaskOutcome, TimerId,
 };
-use callring_base::ids::CallId;
 use callring_sip::leg::ALLOW;
 use serde_json::Value;
 
-use super::commands::{
-    Activity, AppResponse, BODY_MAX, Command, Name, OriginateRequest, Record, Verb, parse_commands,
-};
+use super::commands::{AppResponse, BODY_MAX, OriginateRequest, Verb};
 use super::delivery::{InFlightEvent, start_delivery};
 use super::dialing::Dialing;
 use super::events::{AppEvent, StoredEvent};
+use super::execution::APP_FAILED;
 use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::media_control::MediaControl;
-use super::party::Party;
-use super::redial;
+use super::party::{Outline, Party};
 use super::settings::Settings;
 use super::setup::LegSetup;
 use super::state::State;
 use super::streams::{self, OpenStreams};
 use super::task_payloads::{
-    CallToCallSignal, DeliveryOutcome, EVENT_TASK, MEDIA_TASK, RECORDING_TASK, RemoteSignal,
-    SEND_SIGNAL, SIGNAL_TASK, push_task,
+    CONNECT_TASK, DeliveryOutcome, EVENT_TASK, LOAD_TASK, MEDIA_TASK, RECORDING_TASK,
+    REFRESH_EVENT, REFRESH_TASK, RemoteSignal, SEND_SIGNAL, SIGNAL_TASK, push_task,
 };
 use super::uploads::Uploads;
+use super::{prompt_loads, redial};
 use crate::b2bua::Router;
 use crate::common::{Ms, is_due, ms, unavailable};
 use crate::dialler::forking::log_push_failure;
 use crate::media::commands::{DELIVER_RECORDING, MediaEvent};
 use crate::media::profile::drops_encryption;
-
-/// The outcome of a call that ends because its application did not handle an event.
-const APP_FAILED: Outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
 
 /// Fires at the earliest deadline in the state.
 const DEADLINE_TIMER: TimerId = 1;
@@ -59,6 +54,7 @@ pub(super) struct EventContext<'a> {
     pub(super) state: State,
     pub(super) settings: &'a Settings,
     pub(super) cuts_prompts: bool,
+    pub(super) connects_first: bool,
     pub(super) router: &'a dyn Router,
     pub(super) now: Ms,
 }
@@ -70,7 +66,7 @@ impl EventContext<'_> {
             call: self.call.at(self.call.leg()),
             parties: &mut state.parties,
             events: &mut state.events,
-            recording: &mut state.recording,
+            recordings: &mut state.recordings,
             cdr: &mut state.cdr,
             numbers: &mut state.numbers,
             settings: self.settings,
@@ -84,12 +80,12 @@ impl EventContext<'_> {
         };
         let uploads = Uploads {
             outbox: &mut state.uploads,
-            open: &mut state.open_recording,
+            open: &mut state.open_recordings,
         };
         (setup, uploads, &mut state.streams)
     }
 
-    fn setup(&mut self) -> LegSetup<'_> {
+    pub(super) fn setup(&mut self) -> LegSetup<'_> {
         self.parts().0
     }
 
@@ -116,7 +112,26 @@ impl EventContext<'_> {
         }
     }
 
-    pub(super) fn handle_event(&mut self, event: Event) {
+    /// Returns the number of the event that is being sent, and the state of the legs.
+    fn legs_in_delivery(&self) -> Option<(u32, Outline)> {
+        let state = &self.state;
+        let is_delivering = state.events.is_delivering();
+        is_delivering.then(|| (state.cdr.events, state.parties.outline()))
+    }
+
+    pub(super) fn run(&mut self, event: Event) {
+        let before = self.legs_in_delivery();
+        self.handle_event(event);
+        self.reconcile();
+        if let Some((n, legs)) = before
+            && (self.legs_in_delivery()).is_some_and(|after| after.0 == n && after.1 != legs)
+        {
+            let task = Task::new(REFRESH_EVENT, self.settings.name);
+            self.call.run_task(REFRESH_TASK, task);
+        }
+    }
+
+    fn handle_event(&mut self, event: Event) {
         self.warn_if_unencrypted(&event);
         let party = self.state.parties.on_leg(self.call.leg());
         match event {
@@ -161,17 +176,12 @@ impl EventContext<'_> {
                 phones,
                 is_user,
             } => self.setup().on_bindings((&user, is_user), &phones),
-            Event::Task { id, outcome } => match id {
-                EVENT_TASK => self.on_delivery_result(outcome),
-                MEDIA_TASK => {
-                    if let Some((line, offer)) = self.media().on_response(outcome) {
-                        self.setup().invite(line, offer.into());
-                    }
+            Event::Task { id, outcome } => self.on_task(id, outcome),
+            Event::Shared { outcome, .. } => {
+                if let Some(event) = self.state.shared.finish(outcome) {
+                    self.state.events.inbox.push(InboxEntry::Event(event));
                 }
-                SIGNAL_TASK => self.state.signals.on_outcome(&outcome, self.now),
-                RECORDING_TASK => self.state.uploads.on_outcome(&outcome, self.now),
-                _ => self.on_push_result(id, outcome),
-            },
+            }
             Event::Timer(_) => self.on_timer(),
             Event::Signal(body) => self.on_signal(&body),
             // The request was validated before the call was created.
@@ -183,6 +193,26 @@ impl EventContext<'_> {
             }
             Event::Adopted => self.on_adopted(),
             _ => {}
+        }
+    }
+
+    fn on_task(&mut self, id: TaskId, outcome: TaskOutcome) {
+        match id {
+            EVENT_TASK => self.on_delivery_result(outcome),
+            MEDIA_TASK => {
+                if let Some((line, offer)) = self.media().on_response(outcome) {
+                    self.setup().invite(line, offer.into());
+                }
+            }
+            SIGNAL_TASK => self.state.signals.on_outcome(&outcome, self.now),
+            RECORDING_TASK => self.state.uploads.on_outcome(&outcome, self.now),
+            LOAD_TASK => {
+                let loads = std::mem::take(&mut self.state.loads);
+                prompt_loads::on_outcome(&mut self.legs(), &loads, outcome);
+            }
+            CONNECT_TASK => streams::on_connected(&mut self.legs(), outcome),
+            REFRESH_TASK => {}
+            _ => self.on_push_result(id, outcome),
         }
     }
 
@@ -206,12 +236,13 @@ impl EventContext<'_> {
         if let Some(in_flight) = &mut self.state.events.in_flight {
             in_flight.on_adopted();
         }
+        self.state.parties.on_legs_sent();
         self.state.streams.invalidate();
         self.state.engine.is_unattended = !self.state.engine.is_idle();
     }
 
     /// Takes the next steps towards the desired state.
-    pub(super) fn reconcile(&mut self) {
+    fn reconcile(&mut self) {
         // End whatever the application starts in a closed call, before any SIP message is sent.
         if self.state.life.is_closed {
             self.state.timers.clear();
@@ -225,6 +256,8 @@ impl EventContext<'_> {
         self.deliver_next();
         self.media().reconcile_prompts();
         self.media().reconcile();
+        let loads = std::mem::take(&mut self.state.loads);
+        self.state.loads = prompt_loads::reconcile(&mut self.legs(), &loads);
         self.deliver_next();
         self.reconcile_lifecycle();
     }
@@ -342,14 +375,20 @@ impl EventContext<'_> {
     /// Discards the state and cancels all tasks, so that the call ends.
     fn discard(&mut self) {
         self.state = State::default();
-        for task in [EVENT_TASK, MEDIA_TASK, SIGNAL_TASK, RECORDING_TASK] {
+        for task in EVENT_TASK..=CONNECT_TASK {
             self.call.cancel_task(task);
         }
     }
 
     fn reconcile_lifecycle(&mut self) {
-        let state = &self.state;
-        let is_busy = state.events.in_flight.is_some() || !state.engine.is_idle();
+        let state = &mut self.state;
+        state.events.inbox.older_ids.expire(self.now);
+        // At most one value waits in the inbox, because each may be large.
+        if !state.shared.is_empty() && !state.events.inbox.has_event("shared") {
+            state.shared.start(&mut self.call, self.settings.name);
+        }
+        let is_busy =
+            state.events.in_flight.is_some() || !state.engine.is_idle() || !state.shared.is_empty();
         let is_empty = state.parties.indexes().is_empty() && state.timers.is_empty();
         if !is_busy && is_empty && !state.life.is_over {
             // The application has never seen a call that was rejected on arrival.
@@ -399,10 +438,12 @@ impl EventContext<'_> {
 
     fn deliver(&mut self, event: StoredEvent) {
         let State { events, cdr, .. } = &mut self.state;
-        events.deliver(event, &mut self.call, cdr, self.settings);
+        events.put_in_flight(event, &self.call, cdr, self.settings);
+        start_delivery(&mut self.call, &mut self.state.parties, self.settings);
     }
 
     fn on_delivery_result(&mut self, outcome: TaskOutcome) {
+        self.call.cancel_task(REFRESH_TASK);
         let (is_last, state) = (self.state.life.is_over, &mut self.state);
         let is_ringing = state.parties.iter().all(Party::is_ringing);
         let events = &mut state.events;
@@ -438,14 +479,19 @@ impl EventContext<'_> {
             // The fallback has changed the legs, so only commands that do not concern them still
             // apply.
             let commands = &mut response.commands;
-            commands.retain(|one| matches!(one.verb, Verb::Timer(_) | Verb::Tell { .. }));
+            commands.retain(|one| {
+                matches!(
+                    one.verb,
+                    Verb::Timer(_) | Verb::Tell { .. } | Verb::Shared(_)
+                )
+            });
         }
         let party = in_flight.event.party;
         if let Err(reason) = self.state.check(&mut response.commands) {
             return self.on_invalid_response(&reason);
         }
         self.state.app.apply(response.update);
-        self.execute(response.commands, party);
+        self.execute_response(response.commands, party);
         (self.state.events.in_flight, self.state.events.in_fallback) = (None, false);
     }
 
@@ -498,179 +544,7 @@ impl EventContext<'_> {
             expired.resend |= in_flight.is_some_and(InFlightEvent::overtake);
         }
         if expired.resend {
-            start_delivery(&mut self.call, self.settings);
+            start_delivery(&mut self.call, &mut self.state.parties, self.settings);
         }
-    }
-
-    /// Runs the fallback for the first waiting party. Returns whether it did anything.
-    fn fall_back(&mut self) -> bool {
-        let Some(at) = self.state.first_waiting() else {
-            return false;
-        };
-        let party = &self.state.parties[at];
-        let (number, is_ringing) = (party.number, party.is_ringing());
-        let fallback = self.settings.fallback.as_deref();
-        let is_first = !self.state.events.in_fallback;
-        let commands = fallback.filter(|_| is_first).map(|json| {
-            let mut commands = parse_commands(json)?;
-            for command in &mut commands {
-                if let Verb::Dial(dial) = &mut command.verb {
-                    dial.join.get_or_insert(Name(party.name().to_owned()));
-                }
-            }
-            self.state.check(&mut commands).map(|()| commands)
-        });
-        if let Some(Err(reason)) = &commands {
-            let message = "the `fallback` commands are not valid for this call";
-            self.legs().warn(reason, message);
-        }
-        self.call.explain_end(APP_FAILED);
-        match commands {
-            Some(Ok(commands)) => self.execute(commands, Some(number)),
-            _ if is_ringing => self.legs().reject(unavailable()),
-            // The fallback has already run.
-            _ if fallback.is_some() => self.legs().hang_up(at),
-            _ => return false,
-        }
-        self.state.events.in_fallback = true;
-        self.state.cdr.fallbacks += 1;
-        true
-    }
-
-    /// Executes commands. Those that name no leg apply to `party`, or else to the oldest party.
-    pub(super) fn execute(&mut self, commands: Vec<Command>, party: Option<u32>) {
-        // A leg that gets `play` in this list is hung up or joined only after the prompt.
-        let (mut prompted, mut joining) = (Vec::new(), Vec::new());
-        for (index, Command { verb, leg }) in commands.into_iter().enumerate() {
-            let parties = &self.state.parties;
-            let target = match (&leg, party) {
-                (Some(name), _) => parties.named(&name.0),
-                (None, Some(party)) => parties.numbered(party),
-                (None, None) => parties.iter().position(Party::is_present),
-            };
-            let joined = verb.joined_after_prompt(self.cuts_prompts);
-            joining.extend(joined.iter().filter_map(|one| parties.named(&one.0)));
-            if let (Verb::Play(_), Some(at)) = (&verb, target) {
-                if prompted.contains(&at) && parties[at].is_prompted() {
-                    self.warn_replaced(index, at);
-                }
-                prompted.push(at);
-            }
-            if !matches!(verb, Verb::Hangup {}) {
-                self.execute_verb(verb, target);
-                continue;
-            }
-            let ends = |at: &usize| leg.is_none() || target == Some(*at);
-            let ending = self.state.parties.indexes().filter(ends);
-            let (later, now): (Vec<_>, Vec<_>) = ending.partition(|at| prompted.contains(at));
-            for at in later {
-                self.state.parties[at].is_leaving = true;
-            }
-            for at in now {
-                match leg {
-                    Some(_) => self.legs().hang_up_on_command(at),
-                    None => self.legs().hang_up(at),
-                }
-            }
-        }
-        for at in prompted.into_iter().filter(|at| joining.contains(at)) {
-            self.state.parties[at].ext.is_announcing = true;
-        }
-    }
-
-    fn warn_replaced(&mut self, index: usize, at: usize) {
-        let leg = self.state.parties[at].name();
-        let reason = format!(
-            "do[{index}] replaces an earlier prompt for the leg {leg:?}; to play both, list them \
-             in one `play`"
-        );
-        let message = "a prompt is replaced in the same response and is never played";
-        self.legs().warn(&reason, message);
-    }
-
-    fn execute_verb(&mut self, verb: Verb, target: Option<usize>) {
-        let present = target.filter(|at| self.state.parties[*at].is_present());
-        let mut legs = self.legs();
-        match (verb, present) {
-            (Verb::Ring {}, _) => legs.ring(),
-            (Verb::Answer {}, _) => legs.parties.indexes().for_each(|at| legs.answer_call(at)),
-            (Verb::Reject { status, headers }, _) => legs.reject(Reply {
-                headers: headers.0,
-                ..Reply::new(status.unwrap_or(603))
-            }),
-            (Verb::Dial(dial), _) => self.setup().dial(dial),
-            (Verb::Timer(changes), _) => {
-                for (Name(name), after) in changes {
-                    // The timer may have fired while the application was handling the event.
-                    let fired = InboxEntry::Timer(name.clone());
-                    self.state.events.inbox.withdraw(&fired);
-                    match after {
-                        Some(after) => self.state.timers.insert(name, self.now + after.0),
-                        None => self.state.timers.remove(&name),
-                    };
-                }
-            }
-            (Verb::Tell { call, body }, _) => self.signal_call(call, body),
-            (Verb::Join(join), _) => {
-                let both = join.legs.map(|name| legs.parties.named(&name.0));
-                if let [Some(one), Some(other)] = both {
-                    legs.parties.set_kept([one, other], &join.keep.0);
-                    legs.join(one, other);
-                }
-            }
-            // Digits of an ended leg may still be queued.
-            (Verb::Collect(collect), _) => {
-                if let Some(at) = target {
-                    legs.answer_call(at);
-                    legs.events.has_secret |= collect.secret;
-                    legs.ivr().collect(at, collect);
-                }
-            }
-            (Verb::Play(prompts), Some(at)) => {
-                legs.answer_call(at);
-                legs.ivr().play(at, prompts.0);
-            }
-            (Verb::Record(record), Some(at)) => self.record(at, record),
-            (Verb::Stop { what }, Some(at)) => {
-                legs.ivr().stop(at, what);
-                if what.is_none_or(|what| what == Activity::Stream) {
-                    streams::end(&mut legs, at, "stopped", None);
-                }
-            }
-            (Verb::Stream(stream), Some(at)) => streams::start(&mut legs, at, stream),
-            (Verb::Request(request), Some(at)) => legs.request(at, request),
-            (Verb::Transfer { to, headers }, Some(at)) => legs.transfer(at, &to, headers.0),
-            (Verb::Hold {}, Some(at)) => {
-                legs.answer_call(at);
-                legs.parties.unjoin(at);
-                legs.parties[at].is_held = true;
-            }
-            (Verb::Hangup {} | Verb::Say(_) | Verb::Dtmf(_), _) | (_, None) => {}
-        }
-    }
-
-    fn record(&mut self, at: usize, record: Record) {
-        self.legs().answer_call(at);
-        self.legs().ivr().record(at, record);
-        let reason = match self.settings.media && self.settings.recordings {
-            true if !self.state.uploads.is_full() => return,
-            true => "too many recordings of this call are still undelivered",
-            false => "recording requires [[media]], and `recordings` in [app.NAME]",
-        };
-        self.legs().warn(reason, "cannot record the call");
-        self.legs().ivr().end_recording(at, "failed");
-    }
-
-    fn signal_call(&mut self, to: CallId, body: Value) {
-        let event = self.state.events.in_flight.as_ref().map(InFlightEvent::id);
-        let (event, number) = (event.unwrap_or_default(), self.state.numbers.next());
-        let signal = RemoteSignal {
-            app: self.settings.name.to_owned(),
-            signal_id: format!("{event}-{number}"),
-            body,
-        };
-        // Cannot fail: all keys are strings.
-        let word = serde_json::to_string(&signal).unwrap_or_default();
-        self.state.signals.push(&CallToCallSignal { to, word });
     }
 }

@@ -113,8 +113,9 @@ pub(super) struct EventQueue {
     pub(super) has_secret: bool,
 }
 
-/// Starts a run of the task that delivers the event in flight.
-pub(super) fn start_delivery(call: &mut Call<'_, ()>, settings: &Settings) {
+/// Starts a run of the task that delivers the event in flight, with the current legs.
+pub(super) fn start_delivery(call: &mut Call<'_, ()>, parties: &mut Parties, settings: &Settings) {
+    parties.on_legs_sent();
     let span = Duration::from_millis(Ms::from(SPAN_MS) + SLOW_AFTER) + settings.timeout;
     call.run_task(EVENT_TASK, Task::of_state(DELIVER_EVENT).timeout(span));
 }
@@ -126,10 +127,10 @@ impl EventQueue {
     }
 
     /// Puts `event` in flight, and counts it in the CDR.
-    pub(super) fn deliver(
+    pub(super) fn put_in_flight(
         &mut self,
         event: StoredEvent,
-        call: &mut Call<'_, ()>,
+        call: &Call<'_, ()>,
         cdr: &mut Cdr,
         settings: &Settings,
     ) {
@@ -138,12 +139,15 @@ impl EventQueue {
         self.in_flight = Some(InFlightEvent {
             event,
             id: [salt, salt + 1].map(|salt| call.random(salt)),
-
             slow: Some(now + SLOW_AFTER),
             patience: Some(now + ms(settings.patience)),
             ..InFlightEvent::default()
         });
-        start_delivery(call, settings);
+    }
+
+    /// Returns whether the delivery task is running.
+    pub(super) fn is_delivering(&self) -> bool {
+        self.in_flight.iter().any(|one| one.pause.is_none())
     }
 
     /// Builds the delivery task's payload, at the start of each run. `n` is the event's number.
@@ -158,6 +162,10 @@ impl EventQueue {
         let (id, fields) = (in_flight.id(), &in_flight.event.fields);
         let legs = serde_json::to_string(&parties.stages()).ok()?;
         let mut body = format!(r#"{{"call":"{key}","n":{n},"id":"{id}",{fields},"legs":{legs}"#);
+        let bridged = parties.bridged();
+        if !bridged.is_empty() {
+            body += &format!(r#","bridged":{}"#, serde_json::to_string(&bridged).ok()?);
+        }
         let version = ("state_version", &state.version);
         for (name, text) in [version, ("refused", &in_flight.refused)] {
             if text.is_some() {

@@ -73,6 +73,14 @@ pub(super) enum AppEvent<'a> {
         signal_id: Option<&'a str>,
         body: &'a Value,
     },
+    Shared {
+        name: &'a str,
+        value: Value,
+        version: Option<String>,
+        written: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        error: Option<String>,
+    },
     Left {
         cause: &'a str,
         #[serde(skip_serializing_if = "str::is_empty")]

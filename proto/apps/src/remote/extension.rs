@@ -13,10 +13,12 @@ use serde_bytes::ByteBuf;
 use super::caller_identity::CallerIdentity;
 use super::dialing::DialingExtension;
 use super::party::PartyExtension;
+use super::shared::SharedQueue;
+use super::signal_ids::SignalHashes;
 use super::state::State;
 use super::streams::OpenStreams;
 use super::uploads::OpenRecording;
-use crate::media::ivr::RecordingExtension;
+use crate::media::ivr::{Recording, RecordingExtension};
 
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -39,6 +41,23 @@ struct StateExtension {
     dialing: BTreeMap<u32, DialingExtension>,
     #[serde(skip_serializing_if = "is_default")]
     identity: CallerIdentity,
+    #[serde(skip_serializing_if = "is_default")]
+    leg_recordings: Vec<(Recording, RecordingExtension)>,
+    #[serde(skip_serializing_if = "is_default")]
+    open_leg_recordings: Vec<OpenRecording>,
+    #[serde(skip_serializing_if = "is_default")]
+    recorded_files: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    loads: Vec<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    shared: SharedQueue,
+    #[serde(skip_serializing_if = "is_default")]
+    signal_ids: SignalHashes,
+}
+
+/// Returns the recording of the whole call, which is the only one in the original layout.
+fn call_recording(state: &State) -> Option<&Recording> {
+    state.recordings.iter().find(|one| one.ext.leg.is_none())
 }
 
 impl StateExtension {
@@ -49,23 +68,33 @@ impl StateExtension {
             Some((party.number, dialing.ext.clone()))
         });
         let origin = state.origin.as_ref();
+        let of_legs = state.recordings.iter().filter(|one| one.ext.leg.is_some());
+        let open = state.open_recordings.all.iter().cloned();
+        let (mut of_call, open_leg_recordings): (Vec<_>, _) =
+            open.partition(|one| one.leg.is_none());
         Self {
             dialing: dialing.collect(),
             identity: origin.map(|one| one.identity.clone()).unwrap_or_default(),
             parties: parties.map(|one| (one.number, one.ext.clone())).collect(),
-            recording: state.recording.as_ref().map(|one| one.ext.clone()),
-            open_recording: state.open_recording.clone(),
+            recording: call_recording(state).map(|one| one.ext.clone()),
+            open_recording: of_call.pop(),
+            leg_recordings: of_legs.map(|one| (one.clone(), one.ext.clone())).collect(),
+            open_leg_recordings,
+            recorded_files: state.open_recordings.files.clone(),
+            loads: state.loads.clone(),
+            shared: state.shared.clone(),
+            signal_ids: state.events.inbox.older_ids.clone(),
             streams: state.streams.clone(),
         }
     }
 
     /// Derives the extension of a state that an earlier release wrote.
     fn for_earlier_release(state: &State) -> Self {
-        let recording = state.recording.as_ref().filter(|one| one.began.is_some());
+        let recording = call_recording(state).filter(|one| one.began.is_some());
         Self {
             recording: recording.map(|_| RecordingExtension {
                 is_started: true,
-                silence: None,
+                ..RecordingExtension::default()
             }),
             open_recording: recording.map(|one| OpenRecording::new(&one.name)),
             ..Self::default()
@@ -82,10 +111,22 @@ impl StateExtension {
         if let Some(origin) = &mut state.origin {
             origin.identity = self.identity;
         }
-        if let Some(recording) = &mut state.recording {
+        if let Some(recording) = state.recordings.first_mut() {
             recording.ext = self.recording.unwrap_or_default();
         }
-        state.open_recording = self.open_recording;
+        let of_legs = self.leg_recordings.into_iter();
+        (state.recordings).extend(of_legs.map(|(one, ext)| Recording { ext, ..one }));
+        // An earlier release does not store which part the engine's file belongs to.
+        if let Some(open) = &mut self.open_recording
+            && self.open_leg_recordings.is_empty()
+        {
+            open.take = open.take.or(state.engine.recording_take());
+        }
+        let open = self.open_recording.into_iter();
+        state.open_recordings.all = open.chain(self.open_leg_recordings).collect();
+        state.open_recordings.files = self.recorded_files;
+        (state.loads, state.shared) = (self.loads, self.shared);
+        state.events.inbox.older_ids = self.signal_ids;
         state.streams = self.streams;
     }
 }
@@ -117,7 +158,7 @@ impl Serialize for State {
             &self.origin,
             &self.timers,
             &self.engine,
-            &self.recording,
+            call_recording(self),
             &self.signals,
             &self.uploads,
             &self.cdr,
@@ -130,7 +171,7 @@ impl Serialize for State {
 
 impl<'de> Deserialize<'de> for State {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let (mut state, trailer): (_, Trailer);
+        let (mut state, recording, trailer): (_, Option<Recording>, Trailer);
         state = Self::default();
         (
             state.app,
@@ -140,13 +181,14 @@ impl<'de> Deserialize<'de> for State {
             state.origin,
             state.timers,
             state.engine,
-            state.recording,
+            recording,
             state.signals,
             state.uploads,
             state.cdr,
             state.numbers,
             trailer,
         ) = Deserialize::deserialize(from)?;
+        state.recordings.extend(recording);
         let extension = match trailer.0 {
             None => StateExtension::for_earlier_release(&state),
             Some(json) if json.is_empty() => StateExtension::default(),
@@ -175,12 +217,12 @@ mod tests {
         assert_eq!(to_stdvec(&loaded).unwrap(), plain);
 
         state.parties[0].ext.survives.insert(7);
-        state.open_recording = Some(OpenRecording::new("message"));
+        state.open_recordings.all = vec![OpenRecording::new("message")];
         let extended = to_stdvec(&state).unwrap();
         assert!(extended.starts_with(original));
         let loaded: State = from_bytes(&extended).unwrap();
         assert_eq!(loaded.parties[0].ext, state.parties[0].ext);
-        assert_eq!(loaded.open_recording, state.open_recording);
+        assert_eq!(loaded.open_recordings.all, state.open_recordings.all);
     }
 
     #[test]
@@ -190,7 +232,7 @@ mod tests {
         state.parties.add(Party::default());
         let original = to_stdvec(&state).unwrap().len() - 1;
         state.parties[0].ext.survives.insert(7);
-        state.open_recording = Some(OpenRecording::new("message"));
+        state.open_recordings.all = vec![OpenRecording::new("message")];
         assert_eq!(to_stdvec(&state).unwrap(), golden);
         let loaded: State = from_bytes(golden).unwrap();
         assert_eq!(to_stdvec(&loaded).unwrap(), golden);

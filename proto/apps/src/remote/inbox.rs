@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 use super::events::StoredEvent;
+use super::signal_ids::{ID_TTL, SignalHashes};
 use crate::common::Ms;
 use crate::media::commands::DigitMark;
 
@@ -20,9 +21,8 @@ const BYTES_MAX: usize = 16 * 1024;
 /// The queue length at which the application's commands are rejected, as they could add more
 /// events.
 const FLOOD: usize = 96;
-/// How many signal IDs are remembered, and for how long.
+/// How many signal IDs are remembered in full.
 const IDS_MAX: usize = 32;
-const ID_TTL: Ms = 60_000;
 const MARKS_MAX: usize = 64;
 
 /// A queued item. The numbers identify parties.
@@ -42,6 +42,9 @@ pub(super) struct Inbox {
     waiting: VecDeque<InboxEntry>,
     ids: Vec<(String, Ms)>,
     marks: VecDeque<DigitMark>,
+    /// The IDs before those in `ids`. This is an extension field.
+    #[serde(skip)]
+    pub(super) older_ids: SignalHashes,
 }
 
 impl InboxEntry {
@@ -79,16 +82,29 @@ impl Inbox {
     /// Like [`Inbox::try_push`], but a repeated `id` is accepted without being queued again.
     pub(super) fn try_push_once(&mut self, id: &str, entry: InboxEntry, now: Ms) -> bool {
         self.ids.retain(|(_, at)| now < at + ID_TTL);
+        self.older_ids.expire(now);
         if self.has_seen(id) {
             return true;
         }
-        let has_space = self.ids.len() < IDS_MAX && self.try_push(entry);
-        self.ids.extend(has_space.then(|| (id.to_owned(), now)));
-        has_space
+        if !self.older_ids.has_room(now) || !self.try_push(entry) {
+            return false;
+        }
+        self.ids.push((id.to_owned(), now));
+        if self.ids.len() > IDS_MAX {
+            let (oldest, at) = self.ids.remove(0);
+            self.older_ids.push(&oldest, at);
+        }
+        true
     }
 
     pub(super) fn has_seen(&self, id: &str) -> bool {
-        self.ids.iter().any(|(known, _)| known == id)
+        self.ids.iter().any(|(known, _)| known == id) || self.older_ids.contains(id)
+    }
+
+    /// Returns whether an event of this kind is queued.
+    pub(super) fn has_event(&self, kind: &str) -> bool {
+        let mut waiting = self.waiting.iter();
+        waiting.any(|one| matches!(one, InboxEntry::Event(event) if event.kind() == kind))
     }
 
     pub(super) fn pop(&mut self) -> Option<InboxEntry> {

@@ -4,8 +4,9 @@
 use super::commands::{Activity, Collect, DIGITS_MAX, Record};
 use super::events::{AppEvent, PromptFailure, StoredEvent};
 use super::inbox::{Inbox, InboxEntry};
-use super::party::{Counter, Parties};
+use super::party::{Counter, Parties, Party};
 use crate::common::{Ms, is_due};
+use crate::media::commands::LegAudio;
 use crate::media::ivr::{DigitCollector, Playback, Recording, RecordingExtension, SilenceLimit};
 
 const FIRST_DIGIT_TIMEOUT: Ms = 10_000;
@@ -13,6 +14,8 @@ const INTER_DIGIT_TIMEOUT: Ms = 5_000;
 /// A UA retransmits the end of a digit (RFC 4733 2.5.1.4), and another secret may follow at once.
 const HIDDEN_AFTER: Ms = 1_000;
 const RECORDING_MAX: Ms = 3_600_000;
+/// An endpoint discards its jitter buffer at a BYE, so that follows a prompt by at least this time.
+const PLAYOUT_DELAY: Ms = 100;
 /// The size limit for the cause of a prompt's failure.
 const ERROR_MAX: usize = 300;
 
@@ -20,7 +23,7 @@ const ERROR_MAX: usize = 300;
 pub(super) struct Ivr<'a> {
     pub(super) parties: &'a mut Parties,
     pub(super) inbox: &'a mut Inbox,
-    pub(super) recording: &'a mut Option<Recording>,
+    pub(super) recordings: &'a mut Vec<Recording>,
     pub(super) numbers: &'a mut Counter,
     pub(super) now: Ms,
 }
@@ -28,7 +31,11 @@ pub(super) struct Ivr<'a> {
 impl Ivr<'_> {
     pub(super) fn play(&mut self, at: usize, prompts: Vec<String>) {
         let party = &mut self.parties[at];
-        party.playing = Some(Playback::new(self.numbers.next(), prompts, false));
+        let playback = Playback::new(self.numbers.next(), prompts, false);
+        let replaced = party.playing.replace(playback);
+        if let Some(music) = replaced.filter(|one| !one.is_prompt()) {
+            party.ext.music = Some(music);
+        }
         party.ext.is_announcing = false;
         if let Some(collector) = &mut party.collecting {
             collector.stop_timer();
@@ -40,12 +47,40 @@ impl Ivr<'_> {
     pub(super) fn end_playing(&mut self, at: usize, why: &str) {
         let party = &mut self.parties[at];
         let follows = |one: &Recording| one.party == party.number && one.began.is_none();
-        let leads = party.collecting.is_some() || self.recording.iter().any(follows);
+        let leads = party.collecting.is_some() || self.recordings.iter().any(follows);
         let playing = party.playing.take().filter(Playback::is_prompt);
         if let Some(mut playing) = playing.filter(|_| !leads && !party.is_leaving) {
             let (name, ms) = playing.interrupt(self.now);
             let event = party.closing_event(&AppEvent::Played { name, ms, why });
             self.inbox.push(InboxEntry::Event(event));
+        }
+    }
+
+    /// Handles the start of a prompt of the playback with this number, with its length or the cause
+    /// of its failure.
+    pub(super) fn on_prompt_started(&mut self, at: usize, number: u32, length: Result<Ms, &str>) {
+        let Party { playing, ext, .. } = &mut self.parties[at];
+        if let Some(music) = &mut ext.music {
+            music.on_started(number, length.ok(), self.now);
+            if music.number != number && length.is_ok() {
+                music.interrupt(self.now);
+            }
+        }
+        if let Some(playing) = playing
+            && playing.on_started(number, length.ok(), self.now)
+            && let Err(reason) = length
+        {
+            self.fail_playing(at, reason);
+        }
+    }
+
+    /// Handles a prompt of the playback with this number that has not started, because it is slow
+    /// to load.
+    pub(super) fn on_prompt_loading(&mut self, at: usize, number: u32) {
+        let ext = &mut self.parties[at].ext;
+        match ext.music.as_mut().filter(|one| one.number == number) {
+            Some(music) => drop(music.on_started(number, Some(0), self.now)),
+            None => ext.loading = Some(number),
         }
     }
 
@@ -79,9 +114,9 @@ impl Ivr<'_> {
         let party = &mut self.parties[at];
         let number = party.number;
         let ends = |one: &Recording| one.party == number && one.end.contains(digit);
-        if self.recording.iter().any(ends) {
+        if self.recordings.iter().any(ends) {
             party.playing = None;
-            self.end_recording(at, "key");
+            self.end_recordings(at, "key", ends);
             return true;
         }
         if party.collecting.is_some() {
@@ -122,32 +157,53 @@ impl Ivr<'_> {
         Some(party.closing_event(&AppEvent::Digits { digits, why }))
     }
 
+    /// Adds a recording, in place of one with the same name. There is only one of the whole call.
     pub(super) fn record(&mut self, at: usize, record: Record) {
-        self.end_any_recording("stopped");
-        *self.recording = Some(Recording {
-            name: record.name.map_or_else(|| "call".to_owned(), |name| name.0),
-            take: None,
-            party: self.parties[at].number,
-            end: record.end.unwrap_or_default(),
-            max: record.max_s.map_or(RECORDING_MAX, |span| span.0),
-            began: None,
-            ext: RecordingExtension {
-                is_started: false,
-                silence: record.silence_s.map(|limit| SilenceLimit::new(limit.0)),
-            },
+        let leg = record.is_of_leg().then_some(LegAudio {
+            line: self.parties[at].line,
+            is_stereo: record.channels == Some(2),
         });
+        let name = record.name().to_owned();
+        let is_replaced = |one: &Recording| one.name == name || one.ext.leg.or(leg).is_none();
+        self.end_any_recordings("stopped", is_replaced);
+        // A decoded state has the recording of the whole call first.
+        let position = leg.map_or(0, |_| self.recordings.len());
+        self.recordings.insert(
+            position,
+            Recording {
+                name,
+                take: None,
+                party: self.parties[at].number,
+                end: record.end.unwrap_or_default(),
+                max: record.max_s.map_or(RECORDING_MAX, |span| span.0),
+                began: None,
+                ext: RecordingExtension {
+                    is_started: false,
+                    silence: record.silence_s.map(|limit| SilenceLimit::new(limit.0)),
+                    leg,
+                },
+            },
+        );
     }
 
-    pub(super) fn end_any_recording(&mut self, why: &str) {
+    /// Ends the recordings that match, whichever party they belong to.
+    pub(super) fn end_any_recordings(&mut self, why: &str, matches: impl Fn(&Recording) -> bool) {
         for at in self.parties.indexes() {
-            self.end_recording(at, why);
+            self.end_recordings(at, why, &matches);
         }
     }
 
-    /// Ends the recording if it belongs to this party.
-    pub(super) fn end_recording(&mut self, at: usize, why: &str) {
+    /// Ends the recordings of this party that match.
+    pub(super) fn end_recordings(
+        &mut self,
+        at: usize,
+        why: &str,
+        matches: impl Fn(&Recording) -> bool,
+    ) {
         let party = &mut self.parties[at];
-        if let Some(ended) = self.recording.take_if(|one| one.party == party.number) {
+        let number = party.number;
+        let ends = |one: &mut Recording| one.party == number && matches(one);
+        for ended in self.recordings.extract_if(.., ends) {
             let ms = ended.began.map_or(0, |at| self.now.saturating_sub(at));
             let name = &ended.name;
             let event = party.closing_event(&AppEvent::Recorded { name, ms, why });
@@ -165,21 +221,21 @@ impl Ivr<'_> {
             self.parties[at].collecting = None;
         }
         if stops(Activity::Record) {
-            self.end_recording(at, "stopped");
+            self.end_recordings(at, "stopped", |_| true);
         }
     }
 
-    /// Restarts prompts, digit timers and the recording after a move to another engine.
+    /// Restarts prompts, digit timers and recordings after a move to another engine.
     pub(super) fn restart(&mut self) {
         for party in self.parties.iter_mut() {
-            if let Some(playing) = &mut party.playing {
+            for playing in party.playing.iter_mut().chain(&mut party.ext.music) {
                 playing.interrupt(self.now);
             }
             if let Some(collector) = &mut party.collecting {
                 collector.stop_timer();
             }
         }
-        if let Some(recording) = self.recording {
+        for recording in self.recordings.iter_mut() {
             recording.take = None;
         }
     }
@@ -190,24 +246,32 @@ impl Ivr<'_> {
         if party.collecting.iter_mut().any(|one| one.on_timer(now)) {
             self.inbox.push(InboxEntry::Late(party.number));
         }
+        if let Some(music) = &mut party.ext.music {
+            music.on_timer(now);
+        }
         if party.playing.iter_mut().any(|one| one.on_timer(now)) {
+            party.ext.audible_until = Some(now + PLAYOUT_DELAY);
             self.end_playing(at, "end");
         }
-        if let Some(silence) = (self.recording.as_mut()).and_then(|one| one.ext.silence.as_mut()) {
+        let limits = self.recordings.iter_mut();
+        for silence in limits.filter_map(|one| one.ext.silence.as_mut()) {
             silence.on_timer(now);
         }
-        let end = self.recording.as_ref().and_then(Recording::deadline);
-        if end.is_some_and(|end| end <= now) {
-            self.end_recording(at, "time");
-        }
+        self.end_recordings(at, "time", |one| {
+            one.deadline().is_some_and(|end| end <= now)
+        });
     }
 
     /// Plays `filler` to a party whose prompts have ended, and starts its digit timer and
     /// recording.
     pub(super) fn after_prompts(&mut self, at: usize, filler: Option<String>) {
         let party = &mut self.parties[at];
+        let music = party.ext.music.take();
         if filler.is_none() || party.playing.is_none() {
-            party.playing = filler.map(|one| Playback::new(self.numbers.next(), vec![one], true));
+            party.playing = filler.map(|name| {
+                let music = music.filter(|one| one.name() == name);
+                music.unwrap_or_else(|| Playback::new(self.numbers.next(), vec![name], true))
+            });
         }
         if !party.is_media_ready() {
             return;
@@ -216,7 +280,7 @@ impl Ivr<'_> {
             collector.start_timer(self.now);
         }
         let is_due = |one: &&mut Recording| one.party == party.number && one.take.is_none();
-        if let Some(recording) = self.recording.as_mut().filter(is_due) {
+        for recording in self.recordings.iter_mut().filter(is_due) {
             recording.take = Some(self.numbers.next());
             recording.began.get_or_insert(self.now);
             if let Some(silence) = &mut recording.ext.silence {

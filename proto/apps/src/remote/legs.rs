@@ -52,8 +52,8 @@ pub(super) struct Legs<'a> {
     pub(super) call: Call<'a, ()>,
     pub(super) parties: &'a mut Parties,
     pub(super) events: &'a mut EventQueue,
-    /// It ends with the party that it belongs to.
-    pub(super) recording: &'a mut Option<Recording>,
+    /// Each ends with the party that it belongs to.
+    pub(super) recordings: &'a mut Vec<Recording>,
     pub(super) cdr: &'a mut Cdr,
     pub(super) numbers: &'a mut Counter,
     pub(super) settings: &'a Settings,
@@ -65,7 +65,7 @@ impl<'a> Legs<'a> {
         Ivr {
             parties: self.parties,
             inbox: &mut self.events.inbox,
-            recording: self.recording,
+            recordings: self.recordings,
             numbers: self.numbers,
             now: self.now,
         }
@@ -216,6 +216,19 @@ impl<'a> Legs<'a> {
         }
     }
 
+    /// Sends a request that ends the leg if its endpoint has vanished (RFC 3261 12.2.1.2).
+    pub(super) fn probe(&mut self, at: usize) {
+        let Some((id, leg)) = self.parties[at].leg.zip(self.leg(at)) else {
+            return;
+        };
+        if leg.allows(&Method::Options) {
+            self.call.at(id).request(Method::Options, Vec::new(), None);
+        } else if self.parties[at].is_media_ready() {
+            let sdp = String::from_utf8_lossy(&leg.dialog().session.local);
+            self.parties[at].sdp.reoffer(sdp.into_owned());
+        }
+    }
+
     pub(super) fn on_response(&mut self, at: usize, mark: u32, response: Option<&Message>) {
         self.on_reinvited(at, mark, response);
         for one in &mut self.parties[at].pending {
@@ -319,7 +332,7 @@ impl<'a> Legs<'a> {
         }
         self.cancel_forks(at, &HangupOptions::default());
         self.end_referral(at);
-        self.ivr().end_recording(at, "left");
+        self.ivr().end_recordings(at, "left", |_| true);
         streams::end(self, at, "left", None);
         self.complete_requests(at, None, |_| true);
         let bound = self.parties.bound_to(at);
@@ -328,6 +341,7 @@ impl<'a> Legs<'a> {
         (party.stage, party.leg, party.playing) = (PartyStage::Gone, None, None);
         (party.sdp, party.dialing) = (Negotiation::default(), None);
         (party.ext.early_answer, party.ext.referral) = (None, None);
+        (party.ext.music, party.ext.audible_until) = (None, None);
         if let Some(mut redial) = party.ext.redial.take() {
             redial
                 .schedule

@@ -10,10 +10,10 @@ use super::party::{Party, PartyStage};
 use super::streams::OpenStreams;
 use super::task_payloads::MEDIA_TASK;
 use super::uploads::Uploads;
-use crate::common::{is_ipv6_target, unavailable};
-use crate::media::commands::{LineId, MediaProfile, MediaStep, RINGING, StepResult};
-use crate::media::ivr::{DIGIT_PAUSE, DIGIT_PERIOD, DIGIT_TONE_MS, Playback, SilencePoll};
-use crate::media::line_session::{Joins, LineSession, NextStep, StepPurpose, upkeep};
+use crate::common::{is_due, is_ipv6_target, unavailable};
+use crate::media::commands::{LineId, MediaProfile, MediaStep, RINGING, StepOptions, StepResult};
+use crate::media::ivr::{DIGIT_PAUSE, DIGIT_TONE_MS, Playback, Recording, SilencePoll};
+use crate::media::line_session::{FinishedStep, Joins, LineSession, NextStep, StepPurpose, upkeep};
 use crate::media::profile::profile_of;
 use crate::media::sdp::is_ipv6;
 
@@ -52,7 +52,7 @@ impl MediaControl<'_> {
         let next = next.or_else(|| {
             let removal = self.next_removal(&joins);
             if !matches!(removal, Some((MediaStep::Recorded(_), _))) {
-                self.uploads.close_if_ended(&mut self.legs);
+                self.uploads.queue_parts(&mut self.legs);
             }
             removal
         });
@@ -65,26 +65,48 @@ impl MediaControl<'_> {
             .or_else(|| self.next_addition(&joins))
             .or_else(|| self.next_measurement());
         if matches!(next, Some((MediaStep::Record(_), _))) {
-            self.uploads.on_part_starting(&mut self.legs);
+            self.uploads.on_file_starting(self.legs.recordings);
         }
-        let (app, to_ipv6) = (self.legs.settings.name, self.is_for_ipv6(&next));
-        if let Some(task) = self.engine.start(app, next, before, to_ipv6) {
+        let (app, options) = (self.legs.settings.name, self.options_of(&next));
+        if let Some(task) = self.engine.start(app, next, before, &options) {
             self.legs.call.run_task(MEDIA_TASK, task);
         }
     }
 
-    /// Returns whether the step creates an offer for a UA that is reached over IPv6.
-    fn is_for_ipv6(&self, next: &NextStep) -> bool {
-        let Some((MediaStep::Offer(line, _), _)) = next else {
-            return false;
-        };
+    fn options_of(&self, next: &NextStep) -> StepOptions {
+        let party = |line| Some(&self.legs.parties[self.legs.parties.on_line(line)?]);
+        let mut options = StepOptions::default();
+        match next.as_ref().map(|(step, _)| step) {
+            Some(&MediaStep::Offer(line, _)) => options.to_ipv6 = self.is_for_ipv6(line),
+            Some(&MediaStep::Play(line, _)) => {
+                let playback = party(line).and_then(Party::audible_playback);
+                options.upcoming = playback.map(Playback::upcoming);
+                let offset = playback.map_or(0, Playback::offset);
+                options.offset_ms = offset.try_into().unwrap_or_default();
+            }
+            Some(&MediaStep::Silence(take)) => {
+                let mut recordings = self.legs.recordings.iter();
+                let recording = recordings.find(|one| one.take == Some(take));
+                options.line = recording.and_then(|one| Some(one.ext.leg?.line));
+            }
+            Some(&MediaStep::Stream(line, _)) => {
+                let stream = party(line).and_then(|one| one.ext.stream.as_ref());
+                options.has_ended = stream.is_some_and(|one| one.has_ended);
+            }
+            _ => {}
+        }
+        options
+    }
+
+    /// Returns whether the line's UA is reached over IPv6.
+    fn is_for_ipv6(&self, line: LineId) -> bool {
         let parties = &*self.legs.parties;
-        if let Some((at, fork)) = parties.find_fork(|fork| fork.line == *line) {
+        if let Some((at, fork)) = parties.find_fork(|fork| fork.line == line) {
             let way = fork.binding.as_ref().map(|one| &one.flow);
             let target = parties[at].dialing.as_ref().map_or("", |one| &one.target);
             return is_ipv6_target(way, target) == Some(true);
         }
-        let leg = parties.on_line(*line).and_then(|at| self.legs.leg(at));
+        let leg = parties.on_line(line).and_then(|at| self.legs.leg(at));
         leg.map(Leg::dialog).is_some_and(|dialog| {
             let signalling = || is_ipv6_target(Some(&dialog.flow), "");
             is_ipv6(&dialog.session.remote).or_else(signalling) == Some(true)
@@ -104,7 +126,7 @@ impl MediaControl<'_> {
         let (parties, lines) = (&*self.legs.parties, &self.engine.actual.lines);
         let is_free = |one: &Party| {
             let has_audio = one.is_up() || one.has_early_media() || one.ext.early_answer.is_some();
-            let is_busy = one.playing.is_some() || one.two_way_stream().is_some();
+            let is_busy = one.is_line_occupied() || one.two_way_stream().is_some();
             has_audio && !is_busy && lines.contains(&one.line)
         };
         for (at, one) in parties.iter().enumerate() {
@@ -142,10 +164,11 @@ impl MediaControl<'_> {
     fn next_removal(&mut self, joins: &Joins) -> NextStep {
         let (lines, actual) = (self.wanted_lines(), &mut self.engine.actual);
         // Digits do not replace a prompt on the engine, so it has to be stopped for them.
-        let is_quiet = |one: &&Party| one.playing.as_ref().is_none_or(|one| one.digit().is_some());
+        let sends_digit = |one: &Party| one.playing.iter().any(|one| one.digit().is_some());
+        let is_quiet = |one: &&Party| !one.is_line_occupied() || sends_digit(one);
         let quiet = self.legs.parties.iter().filter(is_quiet);
-        let recording = self.legs.recording.as_ref();
-        actual.remove_unwanted(recording, joins, &lines, quiet.map(|one| one.line))
+        let keeps_file = self.uploads.is_file_current(self.legs.recordings);
+        actual.remove_unwanted(keeps_file, joins, &lines, quiet.map(|one| one.line))
     }
 
     /// Returns the step that produces the SDP a party waits for, or gives the engine the party's
@@ -205,47 +228,53 @@ impl MediaControl<'_> {
                 return None;
             }
             let is_audible = is_early || party.is_media_ready() && !party.sdp.holds;
-            let playing = party.playing.as_ref().filter(|_| is_audible);
+            let playing = party.audible_playback().filter(|_| is_audible);
             let step = actual.hide_digits(line, hides);
             step.or_else(|| match playing?.digit() {
                 Some(digit) => send_digit(line, digit, playing?),
                 None => actual.play(line, playing?),
             })
         });
-        step.or_else(|| actual.record(self.legs.recording.as_ref()?))
+        step.or_else(|| actual.record(self.legs.recordings))
             .or_else(|| actual.join(joins))
     }
 
-    /// Returns the step that measures the recording's silence, if that is due.
+    /// Returns the step that measures a recording's silence, if that is due.
     fn next_measurement(&mut self) -> NextStep {
-        let recording = self.legs.recording.as_mut()?;
-        let take = recording.take?;
-        recording.silence_in(SilencePoll::Due)?.poll = SilencePoll::Running;
-        upkeep(MediaStep::Silence(take))
+        self.legs.recordings.iter_mut().find_map(|recording| {
+            let take = recording.take?;
+            recording.silence_in(SilencePoll::Due)?.poll = SilencePoll::Running;
+            upkeep(MediaStep::Silence(take))
+        })
     }
 
-    /// Applies the result of a step to the recording, if the step measured its silence.
+    /// Applies the result of a step to the recording whose silence it has measured, if any.
     fn on_measured(&mut self, result: &StepResult) {
-        let Some(recording) = self.legs.recording else {
-            return;
-        };
-        let Some(silence) = recording.silence_in(SilencePoll::Running) else {
-            return;
-        };
-        match *result {
-            StepResult::Silent(ms) => {
-                if silence.on_measured(ms.into(), self.legs.now) {
-                    self.legs.ivr().end_any_recording("silence");
+        let (now, mut silent) = (self.legs.now, None);
+        for recording in self.legs.recordings.iter_mut() {
+            let name = recording.name.clone();
+            match (recording.silence_in(SilencePoll::Running), result) {
+                (None, _) => {}
+                (Some(silence), &StepResult::Silent(ms)) => {
+                    silent = silence.on_measured(ms.into(), now).then_some(name);
                 }
+                (Some(silence), StepResult::Lost) => silence.poll = SilencePoll::Due,
+                _ => recording.ext.silence = None,
             }
-            StepResult::Lost => silence.poll = SilencePoll::Due,
-            _ => recording.ext.silence = None,
+        }
+        if let Some(name) = silent {
+            (self.legs.ivr()).end_any_recordings("silence", |one| one.name == name);
         }
     }
 
     /// Handles the end of a step. Returns the offer for a fork, if the step created one.
     pub(super) fn on_response(&mut self, outcome: TaskOutcome) -> Option<ForkOffer> {
-        let (purpose, result, before) = self.engine.finish(outcome)?;
+        let FinishedStep {
+            purpose,
+            result,
+            report,
+            before,
+        } = self.engine.finish(outcome)?;
         if let StepResult::Refused(reason) = &result {
             let message = "a media operation failed";
             match purpose {
@@ -257,7 +286,8 @@ impl MediaControl<'_> {
         }
         self.on_measured(&result);
         let has_lines = !self.wanted_lines().is_empty();
-        self.streams.on_result(&mut self.legs, &result, has_lines);
+        self.streams
+            .on_result(&mut self.legs, (&result, report), has_lines);
         match (purpose, result) {
             (StepPurpose::Move, StepResult::Moved(offers)) => self.on_moved(offers),
             (StepPurpose::Move, StepResult::Nothing) => self.engine.on_stayed(self.legs.now),
@@ -265,13 +295,19 @@ impl MediaControl<'_> {
             (purpose, StepResult::Lost) => {
                 // What a failed engine has recorded is still uploaded.
                 let is_stopping = matches!(purpose, StepPurpose::Deliver(..));
-                let has_part = self.uploads.open.is_some() && !is_stopping;
+                let has_part = !self.uploads.open.all.is_empty() && !is_stopping;
                 self.engine.undo(before, has_part || has_lines);
                 // The engine may turn out to be alive, so keep the answer.
                 if let StepPurpose::Accept(line) = purpose {
                     let at = self.legs.parties.on_line(line)?;
                     self.legs.on_sdp_answer(at, &self.legs.session(at)?.remote);
                 }
+            }
+            (StepPurpose::Play(line, number), StepResult::Nothing) => {
+                // The prompt is still loading, and the line is unchanged.
+                self.engine.actual = before;
+                let at = self.legs.parties.on_line(line)?;
+                self.legs.ivr().on_prompt_loading(at, number);
             }
             (purpose, result) => return self.on_step_done(purpose, result),
         }
@@ -314,25 +350,23 @@ impl MediaControl<'_> {
             }
             (StepPurpose::Play(line, number), result) => {
                 let at = legs.parties.on_line(line)?;
-                let length = match result {
+                let length = match &result {
                     StepResult::Plays(ms) => {
                         self.engine.prompted_at = legs.now;
-                        Ok(ms.into())
+                        Ok((*ms).into())
                     }
-                    StepResult::Refused(reason) => Err(reason),
-                    _ => Ok(DIGIT_PERIOD),
+                    StepResult::Refused(reason) => Err(&**reason),
+                    _ => Err("the media step has an unexpected result"),
                 };
-                let playing = legs.parties[at].playing.as_mut()?;
-                if playing.on_started(number, length.as_ref().ok().copied(), legs.now) {
-                    legs.ivr().fail_playing(at, &length.err()?);
-                }
+                legs.ivr().on_prompt_started(at, number, length);
             }
             (StepPurpose::Record, StepResult::Refused(_)) => {
-                self.uploads.on_part_refused();
-                legs.ivr().end_any_recording("failed");
+                self.uploads.on_file_refused();
+                let is_due = |one: &Recording| one.take.is_some();
+                legs.ivr().end_any_recordings("failed", is_due);
             }
-            (StepPurpose::Deliver(number, name), StepResult::Recorded(place)) => {
-                self.uploads.add_part(legs, (number, name), place);
+            (StepPurpose::Deliver(..), StepResult::Recorded(place)) => {
+                self.uploads.on_file_finished(legs, place);
             }
             _ => {}
         }
@@ -394,7 +428,8 @@ impl MediaControl<'_> {
         if bound().any(|one| one.stage == PartyStage::Dialing && one.has_rung) {
             return hold.or_else(|| Some(RINGING.to_owned()));
         }
-        let is_busy = party.collecting.is_some() || legs.recording.is_some();
+        let is_recorded = legs.recordings.iter().any(|one| one.party == party.number);
+        let is_busy = party.collecting.is_some() || is_recorded;
         let waits = legs.events.is_slow() && !is_busy;
         hold.filter(|_| party.is_held || waits || bound().any(|one| one.sdp.holds))
     }
@@ -420,8 +455,9 @@ impl MediaControl<'_> {
             if let Some(playing) = party.playing.as_mut().filter(|_| is_audible) {
                 playing.start_pause(legs.now);
             }
-            let party = &legs.parties[at];
-            if party.is_prompted() && !(party.is_leaving && party.sdp.holds) {
+            is_due(&mut party.ext.audible_until, legs.now);
+            let is_ending = party.is_leaving && party.ext.audible_until.is_some();
+            if is_ending || party.is_prompted() && !(party.is_leaving && party.sdp.holds) {
                 continue;
             }
             if party.is_leaving {

@@ -35,8 +35,11 @@ impl Outbox {
     }
 
     pub(super) fn push(&mut self, payload: &impl Serialize) {
-        let payload = postcard::to_stdvec(payload).map(Bytes::from);
-        self.waiting.extend(payload);
+        self.push_encoded(postcard::to_stdvec(payload).unwrap_or_default()); // Cannot fail.
+    }
+
+    pub(super) fn push_encoded(&mut self, payload: Vec<u8>) {
+        self.waiting.push_back(payload.into());
     }
 
     pub(super) fn first(&self) -> Bytes {

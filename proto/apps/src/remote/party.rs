@@ -46,6 +46,9 @@ pub(super) enum PartyStage {
     Gone,
 }
 
+/// The stage and the bridge of each party, which are what events show of them.
+pub(super) type Outline = Vec<(PartyStage, Option<usize>)>;
+
 pub(super) type UnsentRequest = (Method, Fields, Body);
 
 /// A `request` or `transfer` command whose outcome has not been reported.
@@ -146,6 +149,18 @@ pub(super) struct PartyExtension {
     /// Its REFER that waits for the lookup of a dialog.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) referral: Option<PendingReferral>,
+    /// Whether its answer has made a bridge that the event in flight does not show.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) is_answer_unseen: bool,
+    /// The number of its playback, while the prompt that is due is slow to load.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) loading: Option<u32>,
+    /// The hold music that a prompt replaces. It plays until the prompt starts, and resumes after.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) music: Option<Playback>,
+    /// Until when its endpoint may still be playing the end of the last prompt.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) audible_until: Option<Ms>,
 }
 
 impl Party {
@@ -173,6 +188,29 @@ impl Party {
     /// Returns whether a prompt that the application requested is playing.
     pub(super) fn is_prompted(&self) -> bool {
         self.playing.as_ref().is_some_and(Playback::is_prompt)
+    }
+
+    pub(super) fn is_loading(&self) -> bool {
+        let mut playing = self.playing.iter();
+        playing.any(|one| Some(one.number) == self.ext.loading)
+    }
+
+    /// Returns whether a playback needs its line. A bridge continues while the first prompt loads,
+    /// unless the bridge has to wait for that prompt.
+    pub(super) fn is_line_occupied(&self) -> bool {
+        let must_wait = self.ext.is_announcing || self.is_leaving || self.ext.music.is_some();
+        let mut playing = self.playing.iter();
+        playing.any(|one| !self.is_loading() || !one.is_prompt() || one.has_started() || must_wait)
+    }
+
+    /// Returns the playback that is to be audible: the music while the first prompt loads.
+    pub(super) fn audible_playback(&self) -> Option<&Playback> {
+        let playing = self.playing.as_ref()?;
+        match self.is_loading() {
+            true => (self.ext.music.as_ref())
+                .filter(|music| !playing.has_started() && !music.has_started()),
+            false => Some(playing),
+        }
     }
 
     pub(super) fn is_secret(&self) -> bool {
@@ -217,6 +255,8 @@ impl Party {
             self.ext.wait_warning_at,
             self.ext.referral.map(|one| one.until),
             self.playing.as_ref().and_then(|one| one.until),
+            self.ext.music.as_ref().and_then(|one| one.until),
+            self.ext.audible_until.filter(|_| self.is_leaving),
             self.collecting.as_ref().and_then(|one| one.until),
         ];
         let pending = self.pending.iter().map(|one| one.until);
@@ -290,6 +330,37 @@ impl Parties {
     pub(super) fn stages(&self) -> BTreeMap<&str, PartyStage> {
         let present = self.iter().filter(|one| one.is_present());
         present.map(|one| (one.name(), one.stage)).collect()
+    }
+
+    /// Returns the party that this one is bridged to, or will be when a prompt has ended.
+    pub(super) fn bridged_to(&self, at: usize) -> Option<usize> {
+        let is_mutual = |other: &usize| self[*other].partner == Some(self[at].number);
+        let is_dialled = |at: usize| self[at].stage == PartyStage::Dialing;
+        let partner = self.partner_of(at).filter(is_mutual);
+        partner.filter(|other| !is_dialled(at) && !is_dialled(*other))
+    }
+
+    /// Returns the name of each bridged party, with that of its partner.
+    pub(super) fn bridged(&self) -> BTreeMap<&str, &str> {
+        let pair = |at| Some((self[at].name(), self[self.bridged_to(at)?].name()));
+        self.indexes().filter_map(pair).collect()
+    }
+
+    pub(super) fn outline(&self) -> Outline {
+        let describe = |at: usize| (self[at].stage, self.bridged_to(at));
+        self.indexes().map(describe).collect()
+    }
+
+    /// Notes that the application is sent the current legs.
+    pub(super) fn on_legs_sent(&mut self) {
+        for party in &mut self.all {
+            party.ext.is_answer_unseen = false;
+        }
+    }
+
+    /// Returns whether the party is joined to another, is dialled for one or has one dialled for it.
+    pub(super) fn is_bound(&self, at: usize) -> bool {
+        self[at].partner.is_some() || !self.bound_to(at).is_empty()
     }
 
     pub(super) fn has_had(&self, name: &str) -> bool {

@@ -25,7 +25,7 @@ pub(super) fn start(legs: &mut Legs<'_>, at: usize) -> bool {
     legs.cdr.add_leg(lost);
     let cdr = &mut party.cdr;
     (cdr.began_ms, cdr.answered_ms, cdr.status, cdr.call_id) = (legs.now, None, 0, None);
-    legs.ivr().end_recording(at, "left");
+    legs.ivr().end_recordings(at, "left", |_| true);
     legs.complete_requests(at, None, |_| true);
     let party = &mut legs.parties[at];
     // The application gets no `ringing` event, and the partner hears the hold prompt at once.

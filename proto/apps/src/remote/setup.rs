@@ -361,6 +361,7 @@ impl LegSetup<'_> {
         legs.end_referral(at);
         if let Some(partner) = partner {
             legs.join(at, partner);
+            legs.parties[at].ext.is_answer_unseen = legs.events.is_delivering();
             // If several parties were dialled for one partner, the first to answer wins.
             for rival in legs.parties.bound_to(partner) {
                 if rival != at {

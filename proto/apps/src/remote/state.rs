@@ -15,8 +15,9 @@ use super::events::Cdr;
 use super::outbox::Outbox;
 use super::party::{Counter, Parties, Party, PartyStage};
 use super::setup::CallOrigin;
+use super::shared::SharedQueue;
 use super::streams::OpenStreams;
-use super::uploads::OpenRecording;
+use super::uploads::OpenRecordings;
 use crate::common::Ms;
 use crate::media::ivr::Recording;
 use crate::media::line_session::LineSession;
@@ -54,15 +55,18 @@ pub struct State {
     pub(super) origin: Option<CallOrigin>,
     pub(super) timers: BTreeMap<String, Ms>,
     pub(super) engine: LineSession,
-    pub(super) recording: Option<Recording>,
+    pub(super) recordings: Vec<Recording>,
     /// Signals to other calls.
     pub(super) signals: Outbox,
     /// Finished recordings.
     pub(super) uploads: Outbox,
     pub(super) cdr: Cdr,
     pub(super) numbers: Counter,
-    pub(super) open_recording: Option<OpenRecording>,
+    pub(super) open_recordings: OpenRecordings,
     pub(super) streams: OpenStreams,
+    /// The numbers of the playbacks for which a task is loading prompts.
+    pub(super) loads: Vec<u32>,
+    pub(super) shared: SharedQueue,
 }
 
 /// A call's state as `callring call` and `GET /v1/calls/KEY` show it. Its JSON is the `Debug`
@@ -71,6 +75,8 @@ pub struct State {
 #[non_exhaustive]
 pub struct CallSnapshot {
     legs: BTreeMap<String, PartyStage>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    bridged: BTreeMap<String, String>,
     timers: Vec<String>,
     /// The number of events so far.
     events: u32,
@@ -93,9 +99,13 @@ struct PendingEvent {
 impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let legs = self.parties.stages().into_iter();
+        let bridged = self.parties.bridged().into_iter();
         let state = (!self.events.has_secret).then(|| self.app.json().to_owned());
         let snapshot = CallSnapshot {
             legs: legs.map(|(name, stage)| (name.to_owned(), stage)).collect(),
+            bridged: bridged
+                .map(|(one, other)| (one.into(), other.into()))
+                .collect(),
             timers: self.timers.keys().cloned().collect(),
             events: self.cdr.events,
             pending: self.events.in_flight.as_ref().map(|one| PendingEvent {
@@ -117,6 +127,7 @@ impl State {
         let present = self.parties.iter().filter(staying);
         let mut present: BTreeSet<String> = present.map(|one| one.name().to_owned()).collect();
         let mut timers: BTreeSet<String> = self.timers.keys().cloned().collect();
+        let (mut shared, mut shared_bytes) = (0, 0);
         for (at, Command { verb, leg }) in commands.iter_mut().enumerate() {
             let invalid = |reason: &str| Err(format!("do[{at}]: {reason}"));
             let mut named = verb.joined().iter().chain(leg.as_ref());
@@ -151,6 +162,12 @@ impl State {
                 Verb::Tell { .. } if self.signals.is_full() => {
                     return invalid("tell: too many earlier messages are still undelivered");
                 }
+                Verb::Shared(command) => {
+                    (shared, shared_bytes) = (shared + 1, shared_bytes + command.bytes());
+                    if !self.shared.has_room(shared, shared_bytes) {
+                        return invalid("shared: more than 16 commands or 16 KiB are waiting");
+                    }
+                }
                 _ => {}
             }
             if present.len() > LEGS_MAX || timers.len() > TIMERS_MAX {
@@ -180,18 +197,17 @@ impl State {
     }
 
     pub(super) fn deadline(&self) -> Option<Ms> {
-        let (in_flight, recording) = (self.events.in_flight.as_ref(), self.recording.as_ref());
+        let in_flight = self.events.in_flight.as_ref();
         let own = [
             self.life.until,
             in_flight.and_then(InFlightEvent::deadline),
             self.engine.pause,
-            recording.and_then(Recording::deadline),
-            recording.and_then(|one| one.ext.silence.as_ref()?.deadline()),
             self.signals.pause,
             self.uploads.pause,
         ];
         let parties = self.parties.iter().flat_map(Party::deadlines);
-        let all = own.into_iter().flatten().chain(parties);
+        let recordings = self.recordings.iter().flat_map(Recording::deadlines);
+        let all = own.into_iter().flatten().chain(parties).chain(recordings);
         all.chain(self.timers.values().copied()).min()
     }
 }

@@ -3,19 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use callring_app::Command;
+use callring_app::{Command, Task, TaskOutcome};
 use callring_sip::uri::{Uri, unescape};
 use serde::{Deserialize, Serialize};
 
 use super::commands::{self, DIGITS_MAX};
 use super::events::{AppEvent, truncate};
+use super::extension::is_default;
 use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::party::{Parties, Party};
+use super::task_payloads::CONNECT_TASK;
 use crate::common::Ms;
 use crate::media::commands::{
-    LineId, MediaStep, StepResult, StreamPhase, StreamRequest, StreamSignal, StreamSpec,
-    StreamStatus,
+    CONNECT_BOT, LineId, MediaStep, StepResult, StreamPhase, StreamReport, StreamRequest,
+    StreamSignal, StreamSpec, StreamStatus,
 };
 use crate::media::line_session::{NextStep, upkeep};
 
@@ -29,6 +31,12 @@ pub(super) struct Stream {
     pub(super) is_waiting: bool,
     /// The digits from INFO requests that have not been passed on.
     digits: String,
+    /// Whether the call is answered when [`CONNECT_BOT`] succeeds.
+    #[serde(default, skip_serializing_if = "is_default")]
+    is_connecting: bool,
+    /// Whether the bot has ended it, and only its last audio is left to play.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) has_ended: bool,
 }
 
 impl Stream {
@@ -60,8 +68,18 @@ pub(super) fn start(legs: &mut Legs<'_>, at: usize, command: commands::Stream) {
         listen: command.listen,
         parameters: command.parameters,
     };
-    if spec.listen.is_none() && legs.settings.media {
+    let is_two_way = spec.listen.is_none() && legs.settings.media;
+    let is_unanswered = legs.parties[at].is_ringing() && legs.parties[at].sdp.request.is_none();
+    let is_connecting = is_two_way && is_unanswered && command.connect_first == Some(true);
+    if is_connecting {
+        let payload = postcard::to_stdvec(&(legs.settings.name, &spec.urls)).unwrap_or_default();
+        let limit = legs.settings.patience + 2 * legs.settings.timeout;
+        let task = Task::new(CONNECT_BOT, payload).timeout(limit);
+        legs.call.run_task(CONNECT_TASK, task);
+    } else if is_two_way {
         legs.answer_call(at);
+    }
+    if is_two_way {
         legs.parties.unjoin(at);
         legs.parties[at].is_held = false;
     }
@@ -74,6 +92,8 @@ pub(super) fn start(legs: &mut Legs<'_>, at: usize, command: commands::Stream) {
         began: None,
         is_waiting: false,
         digits: String::new(),
+        is_connecting,
+        has_ended: false,
     });
     if !legs.settings.media {
         end(
@@ -85,12 +105,34 @@ pub(super) fn start(legs: &mut Legs<'_>, at: usize, command: commands::Stream) {
     }
 }
 
+/// Handles the outcome of connecting to a bot before the call is answered.
+pub(super) fn on_connected(legs: &mut Legs<'_>, outcome: TaskOutcome) {
+    let takes = |one: &mut Stream| std::mem::take(&mut one.is_connecting);
+    let mut parties = legs.parties.iter_mut();
+    let Some(at) = parties.position(|one| one.ext.stream.iter_mut().any(takes)) else {
+        return;
+    };
+    let result = outcome
+        .map_err(|error| error.to_string())
+        .and_then(|bytes| {
+            postcard::from_bytes::<Result<(), String>>(&bytes).map_err(|error| error.to_string())?
+        });
+    match result {
+        // Another command may have answered the call, and the stream then keeps trying.
+        Err(reason) if legs.parties[at].is_ringing() => end(legs, at, "failed", Some(&reason)),
+        _ => legs.answer_call(at),
+    }
+}
+
 /// Ends the party's stream, if it has one, and queues the `streamed` event.
 pub(super) fn end(legs: &mut Legs<'_>, at: usize, why: &str, error: Option<&str>) {
     let party = &mut legs.parties[at];
     let Some(stream) = party.ext.stream.take() else {
         return;
     };
+    if stream.is_connecting {
+        legs.call.cancel_task(CONNECT_TASK);
+    }
     let ms = stream
         .began
         .map_or(0, |began| legs.now.saturating_sub(began));
@@ -119,6 +161,9 @@ struct OpenStream {
     is_current: bool,
     /// Whether another owner may have attached another stream since the last step.
     reclaims: bool,
+    /// The last [`StreamReport::rtp_timeouts`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    rtp_timeouts: u32,
 }
 
 /// The call's streams at their hosts, by line.
@@ -222,7 +267,7 @@ impl OpenStreams {
     pub(super) fn on_result(
         &mut self,
         legs: &mut Legs<'_>,
-        result: &StepResult,
+        (result, report): (&StepResult, StreamReport),
         has_lines: bool,
     ) -> Option<()> {
         let (line, is_closing) = self.running.take()?;
@@ -231,7 +276,10 @@ impl OpenStreams {
         match result {
             StepResult::Lost if has_lines || !is_closing => open.is_current = false,
             _ if is_closing => drop(self.open.remove(&line)),
-            StepResult::Stream(status) => open.on_status(legs, party?, status),
+            StepResult::Stream(status) => {
+                open.on_report(legs, party?, report);
+                open.on_status(legs, party?, status);
+            }
             StepResult::Refused(reason) => end(legs, party?, "failed", Some(reason)),
             _ => {}
         }
@@ -240,6 +288,16 @@ impl OpenStreams {
 }
 
 impl OpenStream {
+    fn on_report(&mut self, legs: &mut Legs<'_>, at: usize, report: StreamReport) {
+        if let Some(stream) = &mut legs.parties[at].ext.stream {
+            stream.has_ended |= report.has_ended;
+        }
+        let before = std::mem::replace(&mut self.rtp_timeouts, report.rtp_timeouts);
+        if report.rtp_timeouts > before {
+            legs.probe(at);
+        }
+    }
+
     fn on_status(&mut self, legs: &mut Legs<'_>, at: usize, status: &StreamStatus) {
         let (party, connection) = (&mut legs.parties[at], (status.token, status.connections));
         self.token = status.token;

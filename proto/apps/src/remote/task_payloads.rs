@@ -7,21 +7,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::dialler::forking::FORKS_MAX;
 
-/// The call's task IDs. One task of each kind runs at a time. IDs from `PUSH_TASK` up send push
-/// notifications.
+/// The call's task IDs. One task of each kind runs at a time. Higher IDs send push notifications.
 pub(super) const EVENT_TASK: TaskId = 1;
 pub(super) const MEDIA_TASK: TaskId = 2;
 pub(super) const SIGNAL_TASK: TaskId = 3;
 pub(super) const RECORDING_TASK: TaskId = 4;
-pub(super) const PUSH_TASK: TaskId = 5;
+pub(super) const LOAD_TASK: TaskId = 5;
+pub(super) const REFRESH_TASK: TaskId = 6;
+pub(super) const SHARED_TASK: TaskId = 7;
+pub(super) const CONNECT_TASK: TaskId = 8;
 
 /// Returns the first of the task IDs for the push notifications of the party with this number.
 pub(super) fn push_task(party: u32) -> TaskId {
-    PUSH_TASK + TaskId::try_from(party as usize % 2_048 * FORKS_MAX).unwrap_or_default()
+    let slot = (party as usize + 2_047) % 2_048 + 1;
+    TaskId::try_from(5 + slot * FORKS_MAX).unwrap_or(TaskId::MAX)
 }
 
 /// The task that sends an [`EventDelivery`] and returns a [`DeliveryResult`], both in postcard.
 pub const DELIVER_EVENT: &str = "app-ask";
+/// The task that makes a run of [`DELIVER_EVENT`] end before its next attempt, because the legs have
+/// changed. Its payload is the application's name.
+#[doc(hidden)]
+pub const REFRESH_EVENT: &str = "app-refresh";
 /// The task that sends a [`CallToCallSignal`], in postcard, to another call. It succeeds once that
 /// call has the signal or is known to have ended, and is restarted after an error.
 pub const SEND_SIGNAL: &str = "app-tell";

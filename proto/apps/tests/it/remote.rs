@@ -3,12 +3,16 @@
 
 mod cdr;
 mod clients;
+mod conversations;
 mod dial_options;
 mod dialler;
 mod fixture;
 mod legs;
+mod loading;
 mod media;
 mod prompts;
+mod queues;
+mod random_stories;
 mod randomized;
 mod recordings;
 mod schema;

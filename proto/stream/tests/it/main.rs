@@ -1,6 +1,7 @@
 //! Tests a session in virtual time, from the side of the engine and of the bot.
 
 mod fuzz_target;
+mod network;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -15,6 +16,8 @@ const SILENCE: u8 = 0xff;
 struct Fixture {
     session: Session,
     now: u64,
+    /// Whether the bot connects only after 2 s.
+    is_late: bool,
 }
 
 fn route() -> Route {
@@ -38,7 +41,11 @@ impl Fixture {
         let mut session = Session::new(None, 7);
         session.set_route(route());
         session.on_connected(Start::default(), 0);
-        Self { session, now: 0 }
+        Self {
+            session,
+            now: 0,
+            is_late: false,
+        }
     }
 
     fn send(&mut self, message: &Value) {
@@ -90,8 +97,9 @@ fn audio_is_paced_and_a_mark_returns_after_it() {
         test.send(&message);
     }
     assert_eq!([test.ticks(1), test.ticks(1)], [[(0, 1)], [(1, 2)]]);
-    assert!(test.received("mark", "name").is_empty());
     assert_eq!(test.ticks(5), [(5, SILENCE), (6, SILENCE)]);
+    assert!(test.received("mark", "name").is_empty() && test.session.is_playing());
+    test.ticks(1);
     assert_eq!(test.received("mark", "name"), ["\"a\""]);
 }
 
@@ -114,7 +122,7 @@ fn late_frames_and_stalls_add_no_lasting_delay() {
 fn incomplete_frame_is_played() {
     let mut test = Fixture::new();
     test.send(&media(&[1; 10]));
-    assert_eq!(test.ticks(4)[0], (0, 1));
+    assert_eq!(test.ticks(10)[0], (0, 1));
     assert!(!test.session.is_playing());
 }
 
@@ -149,7 +157,23 @@ fn pause_keeps_the_queue_and_withholds_the_caller() {
 }
 
 #[test]
-fn packets_are_reframed_and_gaps_become_silence() {
+fn audio_and_marks_wait_while_the_endpoint_receives_nothing() {
+    let mut test = Fixture::new();
+    test.session.set_route(Route {
+        muted: [false, true],
+        ..route()
+    });
+    test.send(&media(&[1; 160]));
+    test.send(&mark("a"));
+    assert_eq!(test.ticks(20), []);
+    assert!(test.received("mark", "name").is_empty());
+    test.session.set_route(route());
+    assert_eq!(test.ticks(7)[0], (20, 1));
+    assert_eq!(test.received("mark", "name"), ["a"]);
+}
+
+#[test]
+fn packets_are_reframed() {
     let mut test = Fixture::new();
     for (sequence, sample) in [(2, 5), (2, 6), (1, 6), (3, 5)] {
         test.rtp(0, [sequence, 0], &[sample; 240]);
@@ -163,8 +187,6 @@ fn packets_are_reframed_and_gaps_become_silence() {
         test.received("media", "payload"),
         vec![BASE64.encode(&[5; 160]); 3]
     );
-    test.ticks(12);
-    assert_eq!(test.received("media", "timestamp"), ["200", "220"]);
 }
 
 #[test]

@@ -1,11 +1,11 @@
-//! Executes the media steps of webhook applications. Each prompt lasts two seconds, except that
-//! the prompt `missing` fails.
+//! Executes the media steps of webhook applications. The prompt `missing` fails, and a prompt that
+//! begins with `slow` plays only once it is in [`MediaEngines::loaded`].
 
 use std::collections::BTreeMap;
 
 use callring_apps::media_commands::{
-    LineId, MediaRequest, MediaResponse, MediaStep, StepResult, StreamPhase, StreamRequest,
-    StreamStatus,
+    LineId, MediaRequest, MediaResponse, MediaStep, StepOptions, StepResult, StreamPhase,
+    StreamRequest, StreamStatus,
 };
 use callring_proto::app::TaskRun;
 use callring_proto::base::ids::CallId;
@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{MediaAddress, MediaEngines, StreamHosts, host_name};
 
-const PROMPT_MS: u32 = 2_000;
+/// The time from one digit to the next.
+const DIGIT_MS: u32 = 300;
 
 /// Where the engine sends the audio of a line's endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +59,7 @@ struct Memo {
 impl MediaEngines {
     /// Executes a [`MediaRequest`].
     pub fn step(&mut self, run: &TaskRun, hosts: &mut dyn StreamHosts) -> MediaResponse {
-        let request: MediaRequest = postcard::from_bytes(&run.task.payload).expect("a request");
+        let (request, options) = MediaRequest::decode(&run.task.payload).expect("a request");
         let memo = match &request.memo[..] {
             [] => Memo::default(),
             bytes => postcard::from_bytes(bytes).expect("the memo of an earlier step"),
@@ -67,6 +68,7 @@ impl MediaEngines {
             engines: self,
             call: run.key,
             memo,
+            options,
             hosts,
         };
         // Queries are never cached, and streams are not on the engine.
@@ -96,6 +98,7 @@ struct StepRun<'a> {
     engines: &'a mut MediaEngines,
     call: CallId,
     memo: Memo,
+    options: StepOptions,
     hosts: &'a mut dyn StreamHosts,
 }
 
@@ -150,7 +153,13 @@ impl StepRun<'_> {
             MediaStep::Play(_, ref name) if name == "missing" => {
                 return Some(StepResult::Refused("no such file".into()));
             }
-            MediaStep::Play(id, _) => return self.line(id).map(|_| StepResult::Plays(PROMPT_MS)),
+            MediaStep::Play(_, ref name)
+                if name.starts_with("slow") && !self.engines.loaded.contains(name) => {}
+            MediaStep::Play(id, _) => {
+                let ms = self.engines.prompt_ms - self.options.offset_ms % self.engines.prompt_ms;
+                return self.line(id).map(|_| StepResult::Plays(ms));
+            }
+            MediaStep::SendDigit(..) => return Some(StepResult::Plays(DIGIT_MS)),
             MediaStep::Silence(_) => return Some(StepResult::Silent(self.engines.silent_ms)),
             MediaStep::Drop(id) => {
                 self.memo.lines.remove(&id);
@@ -263,6 +272,12 @@ impl StepRun<'_> {
         let reclaims = wanted.reclaims && self.is_replaced(id);
         let token = match self.memo.streams.get(&id) {
             Some(&token) if !reclaims && self.hosts.has(token) => token,
+            _ if self.options.has_ended => {
+                return Some(StreamStatus {
+                    phase: StreamPhase::Closed,
+                    ..StreamStatus::default()
+                });
+            }
             _ => self.hosts.open(id),
         };
         self.memo.streams.insert(id, token);

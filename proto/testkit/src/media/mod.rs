@@ -6,7 +6,7 @@
 mod lines;
 mod relay;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -79,6 +79,10 @@ pub struct MediaEngines {
     pub live: u8,
     /// The result of measuring the silence of a recording.
     pub silent_ms: u32,
+    /// The length of every prompt.
+    pub prompt_ms: u32,
+    /// The slow prompts that have been loaded.
+    pub loaded: BTreeSet<String>,
     sessions: BTreeMap<(u8, CallId), Session>,
     last_port: u16,
     now: Instant,
@@ -91,6 +95,8 @@ impl Default for MediaEngines {
         Self {
             live: 1,
             silent_ms: 0,
+            prompt_ms: 2_000,
+            loaded: BTreeSet::new(),
             sessions: BTreeMap::new(),
             last_port: 30_000,
             now: Instant::START,

@@ -1,5 +1,6 @@
 //! Runs the client libraries' own tests, which play `clients/stories.json` against test doubles.
-//! The same scenarios then run on a shard, to show that the doubles behave like callring.
+//! The same scenarios then run on a shard, to show that the doubles behave like callring. The doubles
+//! also play random scenarios that a shard has produced.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -9,16 +10,26 @@ use callring_proto::app::Method::Invite;
 use serde_json::{Map, Value, json};
 
 use super::fixture::{AppFixture, settings};
+use super::random_stories::story;
 use callring_testkit::{ANSWER, CALLEE};
 
 #[test]
-fn the_libraries_pass_their_own_tests() {
+fn the_libraries_pass_their_own_tests_and_play_random_stories() {
+    let stories = (0..300).map(|seed| (format!("random {seed}"), story(seed)));
+    let file = format!("{}/random-stories.json", env!("CARGO_TARGET_TMPDIR"));
+    std::fs::write(&file, Value::from_iter(stories).to_string()).unwrap();
     let python = "python3 -B -m unittest discover -s tests";
     for (library, line) in [("python", python), ("js", "node --test")] {
         let dir = format!("{}/../../clients/{library}", env!("CARGO_MANIFEST_DIR"));
         let mut shell = Command::new("sh");
-        let done = shell.args(["-c", line]).current_dir(dir).output().unwrap();
-        assert!(done.status.success(), "{done:?}");
+        shell.args(["-c", line]).env("MORE_STORIES", &file);
+        let done = shell.current_dir(dir).output().unwrap();
+        let output = [done.stdout, done.stderr].concat();
+        assert!(
+            done.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output)
+        );
     }
 }
 
@@ -62,7 +73,7 @@ fn test_double_scenarios_match_the_shard() {
                 app.shard.caller("ACK", 1, "", "");
             }
         }
-        if let Some(run) = app.take(DELIVER_RECORDING) {
+        while let Some(run) = app.take(DELIVER_RECORDING) {
             app.finish(&run, &0);
         }
         app.over();

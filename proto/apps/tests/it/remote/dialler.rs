@@ -373,7 +373,7 @@ fn engine_is_asked_for_the_address_family_of_the_target() {
         );
         let step = app.take(MEDIA_STEP).unwrap();
         assert_eq!(
-            MediaRequest::decode(&step.task.payload).unwrap().1,
+            MediaRequest::decode(&step.task.payload).unwrap().1.to_ipv6,
             expected
         );
     }

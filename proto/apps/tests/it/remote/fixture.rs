@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use callring_apps::media_commands::{
-    LineId, MEDIA_STEP, MediaEvent, MediaRequest, MediaStep, StepResult, StreamPhase, StreamSignal,
-    StreamStatus,
+    LineId, MEDIA_STEP, MediaEvent, MediaRequest, MediaStep, StepResult, StreamPhase, StreamReport,
+    StreamSignal, StreamStatus,
 };
 use callring_apps::remote::task_payloads::{
-    DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EventDelivery,
+    DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EventDelivery, REFRESH_EVENT,
 };
 use callring_apps::remote::{Remote, Settings};
 use callring_proto::app::{Apps, CdrSink, Method, TaskRun};
-use callring_proto::io::Input;
+use callring_proto::base::ids::CallId;
+use callring_proto::io::{ControlRequest, ControlResponse, Input};
 use callring_testkit::{B2buaFixture, CALLER, MediaEngines, OFFER, SECOND, StreamHosts, route};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -34,17 +35,18 @@ pub(super) fn settings(media: bool) -> Settings {
     }
 }
 
-/// A host whose streams all have the same status.
+/// A host whose streams all have the same status, and whether it has lost them.
 #[derive(Default)]
-struct OneStream(StreamStatus);
+struct OneStream(StreamStatus, bool);
 
 impl StreamHosts for OneStream {
     fn open(&mut self, _: LineId) -> u64 {
+        self.1 = false;
         self.0.token
     }
 
     fn has(&self, _: u64) -> bool {
-        true
+        !self.1
     }
 
     fn update(&mut self, _: u64) -> Option<StreamStatus> {
@@ -64,6 +66,8 @@ pub(super) struct AppFixture {
     /// For how long the recorded audio has been silent. `None` while somebody speaks.
     pub(super) silent_ms: Option<u32>,
     stream: OneStream,
+    /// What the host reports with each status.
+    pub(super) report: StreamReport,
     steps: Vec<String>,
     /// Every delivered event, for validation against the schema.
     pub(super) events: Vec<Value>,
@@ -102,6 +106,7 @@ impl AppFixture {
             is_slow: false,
             silent_ms: None,
             stream: OneStream::default(),
+            report: StreamReport::default(),
             steps: Vec::new(),
             events: Vec::new(),
             cseq: 1,
@@ -124,11 +129,15 @@ impl AppFixture {
     }
 
     pub(super) fn finish(&mut self, run: &TaskRun, outcome: &impl Serialize) -> String {
+        self.finish_with(run, postcard::to_stdvec(outcome).unwrap())
+    }
+
+    fn finish_with(&mut self, run: &TaskRun, outcome: Vec<u8>) -> String {
         self.shard.input(Input::TaskDone {
             key: run.key,
             number: run.number,
             epoch: run.epoch,
-            outcome: Ok(postcard::to_stdvec(outcome).unwrap().into()),
+            outcome: Ok(outcome.into()),
         })
     }
 
@@ -152,6 +161,7 @@ impl AppFixture {
     /// Completes the delivery with this outcome. Returns a summary of the SIP messages sent.
     pub(super) fn complete_delivery(&mut self, outcome: DeliveryOutcome) -> String {
         let run = self.take(DELIVER_EVENT).expect("a pending delivery");
+        self.take(REFRESH_EVENT);
         let result = DeliveryResult {
             tries: u32::from(outcome != DeliveryOutcome::Overloaded),
             clock_ms: 1_000_000,
@@ -186,7 +196,8 @@ impl AppFixture {
         while !self.is_slow
             && let Some(run) = self.take(MEDIA_STEP)
         {
-            let MediaRequest { step, .. } = postcard::from_bytes(&run.task.payload).unwrap();
+            let (MediaRequest { step, .. }, options) =
+                MediaRequest::decode(&run.task.payload).unwrap();
             self.engines.silent_ms = self.silent_ms.unwrap_or(0);
             let response = self.engines.step(&run, &mut self.stream);
             if response.done != StepResult::Lost {
@@ -194,13 +205,16 @@ impl AppFixture {
                     MediaStep::Answer(line, _) => format!("Answer({line})"),
                     MediaStep::Accept(line, _) => format!("Accept({line})"),
                     MediaStep::Move(_) => "Move".to_owned(),
+                    MediaStep::Play(line, name) if options.offset_ms > 0 => {
+                        format!("Play({line}, {name}@{})", options.offset_ms)
+                    }
                     MediaStep::Stream(line, one) if one.is_paused => format!("Pause({line})"),
                     MediaStep::Stream(line, one) if one.reclaims => format!("Reclaim({line})"),
                     MediaStep::Stream(line, one) => format!("Stream({line}){}", one.digits),
                     other => format!("{other:?}").replace('"', ""),
                 });
             }
-            sent += &self.finish(&run, &response);
+            sent += &self.finish_with(&run, response.encode(self.report));
         }
         sent
     }
@@ -221,6 +235,12 @@ impl AppFixture {
         self.signal_stream(self.stream.0.token)
     }
 
+    /// Makes the stream's host lose it, and signals that as the owner's monitor would.
+    pub(super) fn lose_stream(&mut self) -> String {
+        self.stream.1 = true;
+        self.signal_stream(self.stream.0.token)
+    }
+
     pub(super) fn signal_stream(&mut self, token: u64) -> String {
         let signal = StreamSignal {
             media_stream: (1, token),
@@ -235,6 +255,35 @@ impl AppFixture {
             self.shard.advance(Duration::from_millis(100)) + &self.run_engine()
         };
         (0..=seconds * 10).map(tenth).collect()
+    }
+
+    pub(super) fn pass_ms(&mut self, ms: u64) -> String {
+        self.shard.advance(Duration::from_millis(ms)) + &self.run_engine()
+    }
+
+    /// Sends a signal, even before the caller has had a response.
+    pub(super) fn signal(&mut self, body: &str) -> String {
+        let key = self.key();
+        self.shard.world.signal_call(0, key, body);
+        self.pass_ms(1)
+    }
+
+    fn key(&self) -> CallId {
+        self.events[0]["call"].as_str().unwrap().parse().unwrap()
+    }
+
+    /// Returns the call as the API shows it, or null.
+    pub(super) fn snapshot(&mut self) -> Value {
+        let key = self.key();
+        match self.shard.world.control(0, ControlRequest::Call(key)) {
+            ControlResponse::Call(Some(call)) => call.app_state.parse().unwrap_or_default(),
+            _ => Value::Null,
+        }
+    }
+
+    /// Reports a digit of the caller as the engine would. `mark` tells it from the others.
+    pub(super) fn press_rtp(&mut self, digit: char, mark: u64) -> String {
+        self.media_event(&MediaEvent::Key(1, digit, mark))
     }
 
     /// Sends the caller's next in-dialog request.

@@ -99,3 +99,55 @@ fn replaced_recording_has_its_own_last_part() {
     app.bye();
     assert_eq!(uploads(&mut app), [part(true, true), part(true, true)]);
 }
+
+/// Accepts the uploads. Returns each one's name, line, number of files, and number of those kept.
+fn sources(app: &mut AppFixture) -> Vec<String> {
+    let mut parts = Vec::new();
+    while let Some(run) = app.take(DELIVER_RECORDING) {
+        let (part, source) = RecordingDelivery::decode_with_source(&run.task.payload).unwrap();
+        let (line, files) = (source.leg.map(|leg| leg.line), source.earlier.len() + 1);
+        let (name, kept, is_last) = (part.name, source.kept, part.is_last);
+        parts.push(format!("{name} {line:?} {files} {kept} {is_last}"));
+        app.finish(&run, &0);
+    }
+    parts
+}
+
+fn record_briefly(app: &mut AppFixture) {
+    app.shard.signal("1");
+    let record = json!({"name": "short", "scope": "leg", "max_s": 1});
+    app.on("signal", json!([{ "record": record }]));
+    app.pass(1);
+    app.expect_event("recorded name=short why=time");
+}
+
+#[test]
+fn recordings_of_a_leg_share_files_with_the_others() {
+    let mut app = recording();
+    record_briefly(&mut app);
+    assert_eq!(sources(&mut app), ["short Some(1) 1 1 true"]);
+    app.bye();
+    assert_eq!(sources(&mut app), ["message None 3 0 true"]);
+}
+
+#[test]
+fn recording_with_many_files_is_uploaded_in_parts() {
+    let mut app = recording();
+    (0..4).for_each(|_| record_briefly(&mut app));
+    app.bye();
+    let mut parts = sources(&mut app);
+    parts.retain(|one| one.starts_with("message"));
+    assert_eq!(parts, ["message None 8 0 false", "message None 1 0 true"]);
+}
+
+#[test]
+fn each_recording_continues_on_another_engine() {
+    let record = |name| json!({"record": {"name": name, "scope": "leg", "channels": 2}});
+    let mut app = AppFixture::up(settings(true), json!([record("a"), record("b")]));
+    fail_over(&mut app);
+    app.ua_responds(CALLER, &Invite, 200, OFFER);
+    app.bye();
+    let parts = ["b Some(1) 1 1", "a Some(1) 1 0"];
+    let expected = [false, true].map(|is_last| parts.map(|one| format!("{one} {is_last}")));
+    assert_eq!(sources(&mut app), expected.concat());
+}

@@ -78,6 +78,9 @@ fn schema_and_parser_accept_the_same_input() {
         {"join": ["a", "b"], "keep": "a"}, {"dial": {"to": "sip:a@b", "from_name": null}},
         {"dial": {"to": "sip:a@b", "join": "a", "keep": ["a"], "early_media": true}},
         {"stream": {}}, {"stream": {"url": ["ws://a"], "listen": "both", "parameters": {"a": ""}}},
+        {"say": "a", "voice": "v", "language": "de"}, {"record": {"scope": "leg", "channels": 2}},
+        {"stop": {"what": "record", "name": "a"}}, {"shared": {"name": "a"}},
+        {"shared": {"name": "a", "value": null, "if_version": "0f", "ttl_s": 5}},
     ]);
     let bad = json!([
         "answer", {}, {"answer": {}, "ring": {}}, {"answer": true}, {"reject": {"status": 200}},
@@ -90,6 +93,9 @@ fn schema_and_parser_accept_the_same_input() {
         {"join": ["a", "b"], "keep": true}, {"dial": {"to": "sip:a@b", "keep": "a"}},
         {"stream": {"url": "https://a"}}, {"stream": {"url": ["a"]}}, {"stream": {"listen": true}},
         {"stream": {"parameters": {"a": 1}}}, {"stream": {"parameters": {"callring_leg": "a"}}},
+        {"say": "a", "voice": ""}, {"dtmf": "1", "voice": "v"}, {"record": {"channels": 2}},
+        {"stop": {"name": "a"}}, {"shared": {}}, {"shared": {"name": "a", "ttl_s": 5}},
+        {"shared": {"name": "a", "value": 1, "if_version": 1}},
     ]);
     for (commands, is_good) in [(good, true), (bad, false)] {
         let commands = commands.as_array().unwrap();

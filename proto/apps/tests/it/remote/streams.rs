@@ -1,7 +1,7 @@
 //! A stream gets exactly the steps that commands, signals and failures require.
 
-use callring_apps::media_commands::{MediaEvent, StreamPhase};
-use callring_proto::app::Method::Invite;
+use callring_apps::media_commands::{CONNECT_BOT, MediaEvent, StreamPhase};
+use callring_proto::app::Method::{Invite, Options};
 use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER};
 use serde_json::{Value, json};
 
@@ -116,4 +116,49 @@ fn stream_fails_without_an_engine() {
     let mut app = AppFixture::called(settings(false));
     app.on("incoming", json!([{"stream": {}}]));
     app.expect_event("streamed why=failed");
+}
+
+#[test]
+fn stream_that_its_bot_has_ended_is_not_resumed() {
+    for has_ended in [false, true] {
+        let mut app = streaming();
+        app.report.has_ended = has_ended;
+        app.stream_enters(StreamPhase::Connected);
+        assert_eq!(app.event(), Value::Null);
+        app.lose_stream();
+        assert_eq!(app.event()["why"] == "closed", has_ended);
+    }
+}
+
+#[test]
+fn caller_without_rtp_is_probed_and_its_leg_ends_without_a_response() {
+    let mut app = streaming();
+    app.report.rtp_timeouts = 1;
+    assert_eq!(
+        app.stream_enters(StreamPhase::Connected),
+        "OPTIONS to caller"
+    );
+    app.ua_responds(CALLER, &Options, 200, "");
+    assert_eq!(app.stream_enters(StreamPhase::Connected), "");
+    app.report.rtp_timeouts = 2;
+    app.stream_enters(StreamPhase::Connected);
+    app.pass(33);
+    app.expect_event("streamed why=left");
+    app.expect_event("left cause=lost");
+}
+
+#[test]
+fn call_is_answered_only_if_a_bot_accepts() {
+    for (result, sent) in [(Ok(()), "200 INVITE to caller"), (Err("refused"), "")] {
+        let mut app = AppFixture::called(settings(true));
+        assert_eq!(
+            app.on("incoming", json!([{"stream": {"connect_first": true}}])),
+            ""
+        );
+        let run = app.take(CONNECT_BOT).unwrap();
+        assert_eq!(app.finish(&run, &result) + &app.run_engine(), sent);
+        if result.is_err() {
+            app.expect_event(r#"streamed why=failed error=refused legs={"caller":"ringing"}"#);
+        }
+    }
 }

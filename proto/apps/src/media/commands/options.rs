@@ -1,0 +1,205 @@
+//! The fields that follow the frozen layouts of media requests, responses and uploads. An earlier
+//! release ignores them.
+
+use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{Delivery, LineId, MediaRequest, MediaResponse, RecordingDelivery, SAY_PREFIX};
+
+/// The task that waits until one of several prompts is loaded. It takes a [`PromptLoad`], and
+/// returns that prompt's index and a `Result<(), String>`, both in postcard.
+pub const LOAD_PROMPT: &str = "media-load";
+/// The task that connects to a bot for a stream that is about to be opened. It takes the
+/// application's name and the stream's URLs, and returns a `Result<(), String>`, both in postcard.
+pub const CONNECT_BOT: &str = "media-connect";
+
+/// The application's name, and the prompts.
+pub type PromptLoad = (String, Vec<String>);
+
+/// Separates the text of a spoken prompt from its voice and language. No text contains it.
+const SPEECH_SEPARATOR: char = '\u{1f}';
+
+/// A spoken prompt, as the speech server receives it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Speech<'a> {
+    text: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    voice: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    language: &'a str,
+}
+
+impl<'a> Speech<'a> {
+    /// Returns `None` for another kind of prompt.
+    #[must_use]
+    pub fn parse(prompt: &'a str) -> Option<Self> {
+        let mut parts = prompt.strip_prefix(SAY_PREFIX)?.split(SPEECH_SEPARATOR);
+        let [text, voice, language] = [(); 3].map(|()| parts.next().unwrap_or_default());
+        Some(Self {
+            text,
+            voice,
+            language,
+        })
+    }
+
+    /// Adds a voice and a language to a spoken prompt.
+    pub(crate) fn append(prompt: &mut String, voice: &str, language: &str) {
+        for part in [voice, language] {
+            prompt.push(SPEECH_SEPARATOR);
+            prompt.push_str(part);
+        }
+    }
+
+    /// Returns a prompt without its voice and language.
+    pub(crate) fn strip(prompt: &str) -> &str {
+        match prompt.split_once(SPEECH_SEPARATOR) {
+            Some((name, _)) if name.starts_with(SAY_PREFIX) => name,
+            _ => prompt,
+        }
+    }
+}
+
+fn set<T: Serialize + Default + PartialEq>(fields: &mut Extensions, tag: Tag, value: &T) {
+    if *value != T::default() {
+        fields.set(tag, value);
+    }
+}
+
+fn get<T: DeserializeOwned + Default>(fields: &Extensions, tag: Tag) -> Result<T, ExtensionError> {
+    Ok(fields.get(tag)?.unwrap_or_default())
+}
+
+fn encode(layout: &impl Serialize, fields: &Extensions) -> Vec<u8> {
+    let layout = postcard::to_stdvec(layout).unwrap_or_default(); // Cannot fail.
+    [layout, fields.encode()].concat()
+}
+
+/// The further arguments of a step.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StepOptions {
+    /// For `Offer`: whether the endpoint is reached over IPv6.
+    pub to_ipv6: bool,
+    /// For `Play`: the prompts that follow. If it is set, the step does not wait for a prompt that
+    /// is slow to load. It returns `Nothing`, and the call runs [`LOAD_PROMPT`].
+    pub upcoming: Option<Vec<String>>,
+    /// For `Play`: where the prompt starts.
+    pub offset_ms: u32,
+    /// For `Silence`: the line whose recording is measured, unless it is that of the whole call.
+    pub line: Option<LineId>,
+    /// For `Stream`: whether the bot has ended the stream, which is then not resumed.
+    pub has_ended: bool,
+}
+
+impl MediaRequest {
+    pub(crate) fn encode(&self, options: &StepOptions) -> Vec<u8> {
+        let mut fields = Extensions::default();
+        set(&mut fields, 1, &options.to_ipv6);
+        set(&mut fields, 2, &options.upcoming);
+        set(&mut fields, 3, &options.offset_ms);
+        set(&mut fields, 4, &options.line);
+        set(&mut fields, 5, &options.has_ended);
+        encode(self, &fields)
+    }
+
+    /// Decodes a task's payload.
+    #[doc(hidden)]
+    pub fn decode(payload: &[u8]) -> Result<(Self, StepOptions), ExtensionError> {
+        let (request, suffix) = Suffix::split(payload)?;
+        let fields = suffix.finish()?;
+        let options = StepOptions {
+            to_ipv6: get(&fields, 1)?,
+            upcoming: get(&fields, 2)?,
+            offset_ms: get(&fields, 3)?,
+            line: get(&fields, 4)?,
+            has_ended: get(&fields, 5)?,
+        };
+        Ok((request, options))
+    }
+}
+
+/// What a stream's host reports besides the status.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StreamReport {
+    /// Whether the bot has ended the stream. Its last audio may still be playing.
+    pub has_ended: bool,
+    /// How often the endpoint has been found to send no RTP.
+    pub rtp_timeouts: u32,
+}
+
+impl MediaResponse {
+    /// Encodes a task's result.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn encode(&self, report: StreamReport) -> Vec<u8> {
+        let mut fields = Extensions::default();
+        set(&mut fields, 1, &report.has_ended);
+        set(&mut fields, 2, &report.rtp_timeouts);
+        encode(self, &fields)
+    }
+
+    pub(crate) fn decode(result: &[u8]) -> Result<(Self, StreamReport), ExtensionError> {
+        let (response, suffix) = Suffix::split(result)?;
+        let fields = suffix.finish()?;
+        let report = StreamReport {
+            has_ended: get(&fields, 1)?,
+            rtp_timeouts: get(&fields, 2)?,
+        };
+        Ok((response, report))
+    }
+}
+
+/// Selects what one leg sends and receives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LegAudio {
+    /// The leg's line.
+    pub line: LineId,
+    /// Whether each direction has its own channel.
+    pub is_stereo: bool,
+}
+
+/// The audio of a [`RecordingDelivery`]. Recordings that run at the same time share their files.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordingSource {
+    /// The locations of the files before that in `place`, oldest first.
+    pub earlier: Vec<String>,
+    /// The number of files, from the last, that later uploads need.
+    pub kept: usize,
+    /// `None` selects the whole call.
+    pub leg: Option<LegAudio>,
+}
+
+impl RecordingDelivery {
+    pub(crate) fn encode(&self, source: &RecordingSource) -> Vec<u8> {
+        let mut fields = Extensions::default();
+        set(&mut fields, 1, &source.earlier);
+        set(&mut fields, 2, &source.kept);
+        set(&mut fields, 3, &source.leg);
+        encode(self, &fields)
+    }
+
+    /// Like [`RecordingDelivery::decode`], and also returns the source.
+    #[doc(hidden)]
+    pub fn decode_with_source(payload: &[u8]) -> Result<(Self, RecordingSource), ExtensionError> {
+        let (part, mut suffix) = Suffix::split::<Delivery>(payload)?;
+        let delivery = Self {
+            app: part.app,
+            name: part.name,
+            number: part.number,
+            place: part.place,
+            is_last: suffix.section()?.unwrap_or(true),
+        };
+        let fields = suffix.finish()?;
+        let source = RecordingSource {
+            earlier: get(&fields, 1)?,
+            kept: get(&fields, 2)?,
+            leg: get(&fields, 3)?,
+        };
+        Ok((delivery, source))
+    }
+}

@@ -1,0 +1,150 @@
+//! Executes the `shared` commands of a call one at a time, and reports each in a `shared` event.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use callring_app::{Call, SharedRecord, SharedVersion, TaskError};
+use serde::{Deserialize, Deserializer, Serialize, de};
+use serde_json::Value;
+
+use super::commands::{Name, Seconds};
+use super::events::{AppEvent, StoredEvent};
+use super::task_payloads::SHARED_TASK;
+use crate::common::Ms;
+
+const VALUE_BYTES_MAX: usize = 8 * 1024;
+/// The limits of the commands that wait. They are in the call's record.
+const WAITING_MAX: usize = 16;
+const WAITING_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
+const TTL_DEFAULT: Ms = 86_400_000;
+
+/// Tells a field that is null from one that is absent.
+fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Value>, D::Error> {
+    Value::deserialize(from).map(Some)
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Condition {
+    #[default]
+    None,
+    IsAbsent,
+    HasVersion(u64),
+}
+
+fn condition<'de, D: Deserializer<'de>>(from: D) -> Result<Condition, D::Error> {
+    let parse = |text: &str| u64::from_str_radix(text, 16).ok();
+    let message = "expected the `version` of a `shared` event, or null";
+    match Value::deserialize(from)? {
+        Value::Null => Ok(Condition::IsAbsent),
+        other => (other.as_str().and_then(parse).map(Condition::HasVersion))
+            .ok_or_else(|| de::Error::custom(message)),
+    }
+}
+
+/// The arguments of the command.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SharedCommand {
+    name: Name,
+    #[serde(default, deserialize_with = "present")]
+    value: Option<Value>,
+    #[serde(default, deserialize_with = "condition")]
+    if_version: Condition,
+    ttl_s: Option<Seconds>,
+}
+
+impl SharedCommand {
+    pub(super) fn bytes(&self) -> usize {
+        self.value.as_ref().map_or(0, |one| one.to_string().len())
+    }
+
+    pub(super) fn check(&self) -> Result<(), String> {
+        let has_options = self.if_version != Condition::None || self.ttl_s.is_some();
+        match self.value {
+            None if has_options => Err("if_version and ttl_s require value".to_owned()),
+            _ if self.bytes() > VALUE_BYTES_MAX => Err("value: more than 8 KiB".to_owned()),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Operation {
+    name: String,
+    /// The JSON to write. `null` removes the value, and a read has none.
+    value: Option<String>,
+    condition: Condition,
+    ttl: Ms,
+}
+
+/// The operations whose events are not queued yet, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SharedQueue {
+    waiting: VecDeque<Operation>,
+    is_running: bool,
+}
+
+impl SharedQueue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Returns whether `count` more operations with values of `bytes` in total fit.
+    pub(super) fn has_room(&self, count: usize, bytes: usize) -> bool {
+        let values = self.waiting.iter().flat_map(|one| &one.value);
+        let bytes = bytes + values.map(String::len).sum::<usize>();
+        self.waiting.len() + count <= WAITING_MAX && bytes <= WAITING_BYTES_MAX
+    }
+
+    pub(super) fn push(&mut self, command: SharedCommand) {
+        self.waiting.push_back(Operation {
+            name: command.name.0,
+            value: command.value.as_ref().map(Value::to_string),
+            condition: command.if_version,
+            ttl: command.ttl_s.map_or(TTL_DEFAULT, |ttl| ttl.0),
+        });
+    }
+
+    /// Starts the oldest operation, unless it is running. Each application has its own names.
+    pub(super) fn start(&mut self, call: &mut Call<'_, ()>, app: &str) {
+        let Some(next) = self.waiting.front().filter(|_| !self.is_running) else {
+            return;
+        };
+        self.is_running = true;
+        let name = format!("app/{app}/{}", next.name);
+        let (record, ttl) = (call.shared(&name), Duration::from_millis(next.ttl));
+        let seen = match next.condition {
+            Condition::HasVersion(version) => Some(SharedVersion(version)),
+            Condition::None | Condition::IsAbsent => None,
+        };
+        match (next.value.as_deref(), next.condition, seen) {
+            (None, ..) | (Some("null"), Condition::IsAbsent, _) => record.get(SHARED_TASK),
+            (Some("null"), _, Some(seen)) => record.remove_if(SHARED_TASK, seen),
+            (Some("null"), ..) => record.remove(SHARED_TASK),
+            (Some(value), Condition::None, _) => record.put(SHARED_TASK, value.to_owned(), ttl),
+            (Some(value), ..) => record.put_if(SHARED_TASK, seen, value.to_owned(), ttl),
+        }
+    }
+
+    /// Ends the running operation, and returns its event.
+    pub(super) fn finish(
+        &mut self,
+        outcome: Result<SharedRecord, TaskError>,
+    ) -> Option<StoredEvent> {
+        self.is_running = false;
+        let operation = self.waiting.pop_front()?;
+        let error = outcome.as_ref().err().map(ToString::to_string);
+        let record = outcome.unwrap_or_default();
+        let bytes = record.value.unwrap_or_default();
+        // Removing a value on the condition that there is none needs no write.
+        let was_absent = operation.condition == Condition::IsAbsent && record.version.is_none();
+        let event = AppEvent::Shared {
+            name: &operation.name,
+            value: serde_json::from_slice(&bytes).unwrap_or_default(),
+            version: record.version.map(|one| format!("{:016x}", one.0)),
+            written: record.written || was_absent && error.is_none(),
+            error,
+        };
+        Some(event.to_stored(None))
+    }
+}

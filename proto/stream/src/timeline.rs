@@ -1,0 +1,141 @@
+//! Places the audio of one track in time, by its RTP timestamps, and cuts it into frames.
+//!
+//! A gap in the timestamps becomes silence. If no packet arrives, the sender either suppresses
+//! silence or its network has stalled. Silence is generated soon in the first case, because a bot
+//! detects the end of speech by it. In the second, the audio is still to come.
+//!
+//! Speech that arrives after its time has been filled is still passed on. Later silence is omitted
+//! in its place. All times are in samples since the session was created.
+
+use std::collections::VecDeque;
+
+use crate::g711::from_ulaw;
+use crate::{FRAME_BYTES, Frame, SAMPLES_PER_MS, SILENCE};
+
+const MS: i64 = SAMPLES_PER_MS as i64;
+/// Silence is generated after this long without a packet, if the sender may be suppressing it.
+const SILENCE_AFTER: i64 = 200 * MS;
+/// The same if its speech has broken off, and it has never suppressed silence.
+const STALL_MAX: i64 = 1_000 * MS;
+/// Generated silence stays this far behind the clock, to leave room for a packet in flight.
+const JITTER: i64 = 60 * MS;
+/// If all packets are later than `SILENCE_AFTER` for this long, the sender's clock has slipped.
+const SLIP_AFTER: i64 = 300 * MS;
+/// A longer gap is skipped. It follows a stall of this node.
+const GAP_MAX: i64 = 2_000 * MS;
+/// Audio is quiet if its mean amplitude is at most this, which is about -42 dBFS.
+const QUIET_MAX: usize = 256;
+
+pub(crate) fn is_quiet(samples: &[u8]) -> bool {
+    let levels = samples.iter().map(|one| from_ulaw(*one).unsigned_abs());
+    levels.map(usize::from).sum::<usize>() <= QUIET_MAX * samples.len()
+}
+
+/// The end of the latest packet.
+#[derive(Clone, Copy)]
+struct Anchor {
+    timestamp: u32,
+    time: i64,
+}
+
+#[derive(Default)]
+pub(crate) struct Timeline {
+    samples: VecDeque<u8>,
+    /// The time that all samples so far would fill.
+    length: i64,
+    /// The time up to which there is audio or silence. It is below `length` after late speech.
+    end: i64,
+    /// The time of the latest frame.
+    last_frame: i64,
+    anchor: Option<Anchor>,
+    arrived_at: i64,
+    /// Since when all packets have been late.
+    late_since: Option<i64>,
+    /// Whether the latest packet was speech.
+    is_speaking: bool,
+    /// Whether the sender has ever omitted packets.
+    suppresses_silence: bool,
+}
+
+impl Timeline {
+    /// Notes that the timestamps of the next packet are unrelated to the previous ones.
+    pub(crate) const fn restart(&mut self) {
+        self.anchor = None;
+    }
+
+    /// Notes a packet that replaces audio, such as a digit or comfort noise.
+    pub(crate) const fn on_pause(&mut self) {
+        self.is_speaking = false;
+    }
+
+    fn fill_until(&mut self, time: i64) {
+        let count = (time - self.length).clamp(0, GAP_MAX);
+        self.samples
+            .extend(std::iter::repeat_n(SILENCE, count as usize));
+        (self.length, self.end) = (self.length.max(time), self.end.max(time));
+    }
+
+    /// Returns the time at which a packet of this length begins.
+    fn locate(&mut self, timestamp: u32, length: i64, now: i64) -> i64 {
+        let gap = |anchor: Anchor| i64::from(timestamp.wrapping_sub(anchor.timestamp) as i32);
+        let Some(anchor) = self.anchor.filter(|one| gap(*one) >= 0) else {
+            let is_continuous = now - length <= self.end + JITTER;
+            return if is_continuous {
+                self.end
+            } else {
+                now - length
+            };
+        };
+        let start = (anchor.time + gap(anchor)).min(now.max(anchor.time));
+        let is_late = start + length + SILENCE_AFTER < now;
+        self.late_since = self.late_since.or(Some(now)).filter(|_| is_late);
+        match self.late_since.take_if(|since| now - *since >= SLIP_AFTER) {
+            Some(_) => now - length,
+            None => start,
+        }
+    }
+
+    /// Adds the audio of a packet. It `is_next` if no packet before it is missing.
+    pub(crate) fn push(&mut self, timestamp: u32, audio: &[u8], is_next: bool, now: u64) {
+        let (now, length) = (now as i64 * MS, audio.len() as i64);
+        let has_gap = self.anchor.is_some_and(|one| one.timestamp != timestamp);
+        self.suppresses_silence |= is_next && has_gap && self.is_speaking;
+        let start = self.locate(timestamp, length, now);
+        self.anchor = Some(Anchor {
+            timestamp: timestamp.wrapping_add(length as u32),
+            time: start + length,
+        });
+        (self.arrived_at, self.is_speaking) = (now, !is_quiet(audio));
+        self.fill_until(start);
+        if self.is_speaking || self.length <= start + JITTER {
+            self.samples.extend(audio);
+            self.length += length;
+        }
+        self.end = self.end.max(start + length);
+    }
+
+    /// Generates silence if no packet has arrived for long enough.
+    pub(crate) fn on_tick(&mut self, now: u64) {
+        let now = now as i64 * MS;
+        let may_be_stalled = self.is_speaking && !self.suppresses_silence;
+        let wait = if may_be_stalled {
+            STALL_MAX
+        } else {
+            SILENCE_AFTER
+        };
+        if now >= self.arrived_at + wait {
+            self.fill_until(now - JITTER);
+        }
+    }
+
+    /// Returns the next frame, and its time in ms. Late speech has the time of the frame before it.
+    pub(crate) fn pop_frame(&mut self) -> Option<(u64, Frame)> {
+        let queued = Some(self.samples.len()).filter(|count| *count >= FRAME_BYTES)?;
+        self.last_frame = self.last_frame.max(self.end - queued as i64);
+        let mut frame = [SILENCE; FRAME_BYTES];
+        for (to, from) in frame.iter_mut().zip(self.samples.drain(..FRAME_BYTES)) {
+            *to = from;
+        }
+        Some(((self.last_frame / MS) as u64, frame))
+    }
+}

@@ -1,0 +1,145 @@
+//! `callring dev`: runs a node, a media engine and a speech server for one application.
+
+mod services;
+mod transcript;
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use serde_json::json;
+
+use super::cluster::{EmergencyStop, TempDir};
+use super::output::Printer;
+use super::process::{NodeProcess, ProcessSet, READY_TIMEOUT, callring_node};
+use super::rtpengine::Engine;
+use super::{DemoError, watch_signals};
+use crate::remote::EXCHANGE_TARGET;
+
+const SIP_PORT: u16 = 5060;
+const ADMIN_PORT: u16 = 8060;
+const API_PORT: u16 = 8443;
+
+/// The arguments of `callring dev`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct DevArgs {
+    /// The URL of a webhook application (http, https), or of a voice agent's bot (ws, wss)
+    url: String,
+    /// The address for SIP and audio [default: 127.0.0.1:5060, or the next free port]
+    #[arg(long, value_name = "IP:PORT")]
+    sip: Option<SocketAddr>,
+    /// The directory of the prompts [default: sounds if it exists, or else the current one]
+    #[arg(long, value_name = "DIR")]
+    sounds: Option<PathBuf>,
+    /// The directory in which recordings are saved
+    #[arg(long, value_name = "DIR", default_value = "recordings")]
+    recordings: PathBuf,
+    /// A setting of [app.NAME] in TOML, such as 'hold = "music.wav"'; may be repeated
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    settings: Vec<String>,
+}
+
+/// Returns the first loopback address from `port` on that is free for UDP and TCP.
+fn free_port(port: u16) -> io::Result<SocketAddr> {
+    let mut all = (port..port + 100).step_by(10);
+    let is_free = |at: &SocketAddr| UdpSocket::bind(at).is_ok() && TcpListener::bind(at).is_ok();
+    let free = all.find_map(|port| Some((Ipv4Addr::LOCALHOST, port).into()).filter(is_free));
+    free.ok_or_else(|| io::Error::other(format!("port {port} and those after it are in use")))
+}
+
+fn is_installed(program: &str) -> bool {
+    let mut command = Command::new(program);
+    let command = command.arg("--version").stdin(Stdio::null());
+    command.output().is_ok()
+}
+
+impl DevArgs {
+    fn is_agent(&self) -> Result<bool, DemoError> {
+        match self.url.split_once("://") {
+            Some(("ws" | "wss", _)) => Ok(true),
+            Some(("http" | "https", _)) => Ok(false),
+            _ => Err(DemoError(format!(
+                "{:?}: expected a URL such as http://127.0.0.1:9000/ or ws://127.0.0.1:8765/ws",
+                self.url
+            ))),
+        }
+    }
+
+    fn sounds(&self) -> Result<PathBuf, DemoError> {
+        let default = Some(Path::new("sounds")).filter(|dir| dir.is_dir());
+        let dir = self.sounds.as_deref().or(default).unwrap_or(Path::new("."));
+        let found = dir.canonicalize();
+        found.map_err(|error| DemoError(format!("--sounds {}: {error}", dir.display())))
+    }
+
+    /// Returns the lines of `[app.dev]`. Those of `--set` replace the others.
+    fn settings(&self, services: SocketAddr) -> Result<Vec<String>, DemoError> {
+        let mut keys = Vec::new();
+        for line in &self.settings {
+            let message = || format!("--set {line:?}: expected KEY=VALUE");
+            keys.push(
+                line.split_once('=')
+                    .ok_or_else(|| DemoError(message()))?
+                    .0
+                    .trim(),
+            );
+        }
+        let defaults = [
+            (
+                ["url", "stream"][usize::from(self.is_agent()?)],
+                json!(self.url),
+            ),
+            ("sounds", json!(self.sounds()?.to_string_lossy())),
+            ("tts_url", json!(format!("http://{services}/speech"))),
+            ("recordings", json!(format!("http://{services}/recordings"))),
+            ("allow_plain", json!(true)),
+            ("connect_first", json!(self.is_agent()?)),
+        ];
+        let defaults = defaults.iter().filter(|(key, _)| !keys.contains(key));
+        let defaults = defaults.map(|(key, value)| format!("{key} = {value}"));
+        Ok(defaults.chain(self.settings.iter().cloned()).collect())
+    }
+}
+
+/// Runs until a signal ends the process, or the node exits.
+pub(super) fn run(args: &DevArgs) -> Result<bool, DemoError> {
+    let (printer, processes, dir) = (Printer::new(), ProcessSet::default(), TempDir::new()?);
+    watch_signals(EmergencyStop::new(processes.clone(), dir.path()))?;
+    let sip = args.sip.map_or_else(|| free_port(SIP_PORT), Ok)?;
+    if sip.ip().is_unspecified() || sip.is_ipv6() {
+        let message = "--sip: expected the IPv4 address at which the phone reaches this machine";
+        return Err(DemoError(message.to_owned()));
+    }
+    let settings = args.settings(services::start(args.recordings.clone())?)?;
+    if !args.is_agent()? && !is_installed("espeak-ng") {
+        printer.print("warning", services::ESPEAK_MISSING);
+    }
+    let spool = format!("--recording-dir={}", dir.path().join("spool").display());
+    let options = [&*spool, "--recording-method=pcap"];
+    let engine = Engine::start_on(&processes, dir.path(), Some(sip.ip()), &options)?;
+    let (admin, api) = (free_port(ADMIN_PORT)?, free_port(API_PORT)?);
+    let (config, log) = (dir.path().join("dev.toml"), dir.path().join("node.log"));
+    let text = format!(
+        "[app]\nkind = \"dev\"\n[app.dev]\n{}\n[admin]\nlisten = \"{admin}\"\n\
+         [api]\nlisten = \"{api}\"\n{}",
+        settings.join("\n"),
+        engine.table()
+    );
+    let env = crate::config::Env::default();
+    crate::config::Config::load(Some(("[app.dev]", &text)), &env, &Default::default())
+        .map_err(|problems| DemoError(problems.to_string()))?;
+    std::fs::write(&config, text)?;
+    let mut command = callring_node(&std::env::current_exe()?);
+    command.args(["--name", "dev", "--log-format", "json", "--sip"]);
+    command.arg(format!("udp://{sip}"));
+    let level = format!("warn,callring::refused=info,{EXCHANGE_TARGET}=trace");
+    let node = NodeProcess::start(&processes, command, &config, &level, &log, READY_TIMEOUT)?;
+    printer.print("call", &format!("sip:dev@{}", node.sip()));
+    printer.print("serves", &args.url);
+    printer.print("admin", &node.ready().admin);
+    printer.print("api", &format!("http://{api}"));
+    printer.print("", "Press Ctrl-C to stop.");
+    transcript::follow(&log, &printer, || node.is_running())?;
+    Err(DemoError("the node has exited".to_owned()))
+}

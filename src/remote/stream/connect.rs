@@ -1,0 +1,118 @@
+//! Connects to the first of a stream's bots that accepts, also before the stream is opened.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use callring_proto::app::{BoxError, TaskRun};
+use callring_proto::base::ids::CallId;
+use tokio::time::{Instant, sleep};
+use tungstenite::protocol::frame::coding::CloseCode;
+
+use super::BotUrl;
+use super::connection::Connection;
+use super::host::HostedStream;
+use crate::remote::{RemoteApp, RemoteApps};
+use crate::service_errors::{Service, ServiceKind};
+use crate::util::{locked, spawn};
+
+/// The pause after all URLs have failed.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// An early connection is closed if no stream takes it within this time.
+const EARLY_MAX: Duration = Duration::from_secs(10);
+
+/// The connections that were made before their calls were answered, each with its URL.
+#[derive(Default)]
+pub(super) struct EarlyConnections(Mutex<HashMap<CallId, (Connection, String)>>);
+
+pub(super) fn report_failure(app: &RemoteApp, call: CallId, url: &BotUrl, error: &str) {
+    app.streams.on_failure(url);
+    let service = Service::new(ServiceKind::Stream, url);
+    app.errors.report(&service, Some(call), &error);
+}
+
+/// Tries each URL once, from the one at `first`, but none after `end`. Returns the connection and
+/// the index of its URL.
+async fn try_each(
+    (app, call): (&RemoteApp, CallId),
+    urls: &[BotUrl],
+    first: usize,
+    end: Instant,
+) -> Result<(Connection, usize), String> {
+    let mut order = Vec::from_iter((first..).map(|at| at % urls.len()).take(urls.len()));
+    order.sort_by_cached_key(|at| app.streams.is_avoided(&urls[*at]));
+    let mut last_error = String::new();
+    for at in order {
+        let (url, began) = (&urls[at], Instant::now());
+        match Connection::open(app, url).await {
+            Ok(connection) => {
+                let service = Service::new(ServiceKind::Stream, url);
+                app.errors.succeeded(&service, began);
+                app.errors.succeeded(&service.invalid_responses(), began);
+                return Ok((connection, at));
+            }
+            Err(error) => {
+                report_failure(app, call, url, &error);
+                last_error = format!("{url}: {error}");
+            }
+        }
+        if Instant::now() >= end {
+            break;
+        }
+    }
+    Err(last_error)
+}
+
+/// Takes the call's early connection, or tries the URLs in turn until `patience_s` has passed.
+pub(super) async fn connect(
+    stream: &HostedStream,
+    first: usize,
+) -> Result<(Connection, usize), String> {
+    let (app, call) = (&*stream.app, stream.new.call);
+    let early = locked(&app.streams.early.0).remove(&call);
+    if let Some((connection, url)) = early
+        && let Some(at) = stream.urls.iter().position(|one| one.text == url)
+    {
+        return Ok((connection, at));
+    }
+    let end = Instant::now() + app.config.settings.patience;
+    loop {
+        match try_each((app, call), &stream.urls, first, end).await {
+            Err(_) if Instant::now() < end => sleep(RETRY_DELAY).await,
+            result => {
+                return result
+                    .map_err(|error| format!("no bot was reachable within patience_s; {error}"));
+            }
+        }
+    }
+}
+
+/// Runs the task [`CONNECT_BOT`](callring_apps::media_commands::CONNECT_BOT).
+pub(in crate::remote) async fn connect_early(
+    apps: Arc<RemoteApps>,
+    run: TaskRun,
+) -> Result<Vec<u8>, BoxError> {
+    let (name, urls): (String, Vec<String>) = postcard::from_bytes(&run.task.payload)?;
+    let (app, call) = (apps.app(&name).ok_or("no such application")?, run.key);
+    let end = Instant::now() + app.config.settings.patience;
+    let connect = async {
+        let urls = app.config.stream_urls(&urls)?;
+        let (connection, at) = try_each((app, call), &urls, 0, end)
+            .await
+            .map_err(|error| {
+                locked(&app.streams.counters).failed += 1;
+                format!("no bot was reachable; {error}")
+            })?;
+        locked(&app.streams.early.0).insert(call, (connection, urls[at].text.clone()));
+        let app = app.clone();
+        spawn(async move {
+            sleep(EARLY_MAX).await;
+            let unused = locked(&app.streams.early.0).remove(&call);
+            if let Some((connection, _)) = unused {
+                connection.close(CloseCode::Away).await;
+            }
+        });
+        Ok::<(), String>(())
+    };
+    Ok(postcard::to_stdvec(&connect.await)?)
+}
