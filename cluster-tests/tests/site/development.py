@@ -1,14 +1,16 @@
 """`callring dev` serves a webhook application and a bot, and leaves nothing behind."""
 
+import re
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 from agent import Agent
 from hosts import HERE, PASSWORD, run, secret, spawn, until, written
 from prompts import samples_of
 from streams import Bot, echoes
-from studio import Puppet, Voice
+from studio import TOP, Puppet, Voice
 
 
 async def start(site, log, *arguments):
@@ -28,6 +30,20 @@ async def stop(process):
     await until("it exits", lambda: process.poll() is not None)
     assert not list(Path("tmp").iterdir()) and ":5060" not in run("ss -lun")
     assert ":2223" not in run("ss -lun")
+
+
+async def quick_start(site):
+    """Runs the first program of docs/applications.md as it is printed."""
+    page = (TOP / "docs/applications.md").read_text()
+    Path("ivr.py").write_text(re.findall(r"```python\n(.*?)```", page, re.S)[0])
+    spawn("ivr", sys.executable, "ivr.py", PYTHONPATH=str(TOP / "clients/python"))
+    process = await start(site, "quick", "http://127.0.0.1:9000/")
+    call = await place_call(6002)
+    await until("the menu plays", lambda: "For sales" in written("quick"))
+    await call.press(2)
+    await until("the hours play", lambda: "nine to five" in written("quick"))
+    await call.end()
+    await stop(process)
 
 
 async def development(site):
@@ -53,6 +69,8 @@ async def development(site):
     await until("the recording is saved", lambda: list(Path("recordings").glob("*-call.wav")))
     assert "→ digits {" in written("menu") and '{"record":{}}' in written("menu")
     await stop(process)
+
+    await quick_start(site)
 
     process = await start(site, "agent", (await Bot(8765).start()).url)
     await echoes(await place_call(6001))

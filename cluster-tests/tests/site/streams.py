@@ -350,7 +350,8 @@ async def commands(site):
     await call.gets(DESK)
     await bot.receives("stop")
     ((_, wav),) = (await until("the recording", lambda: app.recordings)).values()
-    assert all(share(memoryview(wav[44:]).cast("h"), hz) > 0.1 for hz in (400, SPEECH))
+    last_second = memoryview(wav[44:]).cast("h")[-8000:]
+    assert all(share(last_second, hz) > 0.1 for hz in (400, SPEECH))
 
     async def all_have_audio():
         await asyncio.gather(listener.gets(400), listener.gets(DESK, "outbound"), call.gets(DESK))

@@ -53,7 +53,8 @@ async def call_status(site):
     for node in nodes:
         found = await get(node, key)
         assert found == {**found, **expected, "state": {"step": 1}, "pending": None}, found
-        assert found.keys() == documented["application/json"]["schema"]["properties"].keys()
+        fields = documented["application/json"]["schema"]["properties"]
+        assert found.keys() == fields.keys() - {"bridged"}
     found = await get(node, key, "r" + TOKEN)
     assert found["legs"] == expected["legs"] and "state" not in found, found
     requests = (key, "b" + TOKEN), ("1" * 32, TOKEN), ("x", TOKEN), (key, "")

@@ -86,7 +86,7 @@ async def signals(site):
         assert "47*11*" not in text and "unseen" not in text
     assert (await insist(node, path, {}, None, "b" + TOKEN))[0] == 403
     assert (await insist(node, f"/v1/calls/{'1' * 32}/signal", {}))[0] == 404
-    assert [(await insist(node, path, {}, f"k{at}"))[0] for at in range(32)] == [202] * 31 + [429]
+    assert [(await insist(node, path, {}, f"k{at}"))[0] for at in range(100)] == [202] * 100
     secret("tokens", f"all {TOKEN} a read")
     assert await node.command("reload")
     await soon(watching)

@@ -4,33 +4,46 @@ use std::collections::VecDeque;
 
 use callring_base::ids::CallId;
 use callring_base::limits::T1_X64;
-use callring_base::map::{KeyedState, Map};
+use callring_base::map::{KeyedState, Map, Set};
 use callring_base::time::{Duration, Instant};
 use callring_sip::call::SipCall;
 use callring_sip::leg::branch_hash;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 
-/// The hashes of the remote tags of an ended call's first and last dialogs.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RemoteTags([u32; 2]);
-
-impl RemoteTags {
-    pub(super) fn of(call: &SipCall) -> Self {
-        let last = call.legs().last().map_or(call.first(), |(_, leg)| leg);
-        Self([call.first(), last].map(|leg| tag_hash(&leg.dialog().remote_tag)))
-    }
+/// Returns the hashes of the remote tags of a call's dialogs.
+pub(super) fn remote_tags(call: &SipCall) -> Vec<u32> {
+    Vec::from_iter(
+        call.legs()
+            .map(|(_, leg)| tag_hash(&leg.dialog().remote_tag)),
+    )
 }
 
 fn tag_hash(tag: &str) -> u32 {
     u32::try_from(branch_hash(tag) >> 32).unwrap_or(0)
 }
 
+/// The calls that ended within `BUCKET_WIDTH`.
+struct Bucket {
+    since: Instant,
+    /// Each call with the tags of its first two dialogs.
+    calls: Map<CallId, [u32; 2]>,
+    /// The tags of further dialogs, which few calls have.
+    further_tags: Set<(CallId, u32)>,
+}
+
+impl Bucket {
+    fn has_dialog(&self, key: CallId, tag: u32) -> bool {
+        self.calls.get(&key).is_some_and(|tags| tags.contains(&tag))
+            || self.further_tags.contains(&(key, tag))
+    }
+}
+
 /// The keys of ended calls, in time buckets that expire as a whole.
 pub(crate) struct EndedCalls {
     hasher: KeyedState,
-    /// Each bucket with its start time, oldest first.
-    buckets: VecDeque<(Instant, Map<CallId, RemoteTags>)>,
+    /// Oldest first.
+    buckets: VecDeque<Bucket>,
 }
 
 /// The time that one bucket covers.
@@ -44,50 +57,51 @@ impl EndedCalls {
 
     /// Returns whether the call ended here recently and only its key remains.
     pub(crate) fn contains(&self, key: CallId) -> bool {
-        self.buckets.iter().any(|(_, keys)| keys.contains_key(&key))
+        self.buckets.iter().any(|one| one.calls.contains_key(&key))
     }
 
     /// Returns whether `message` is a 2xx that creates another dialog of an ended call, as that of
     /// a second fork does (RFC 3261 13.2.2.4).
     pub(crate) fn is_new_dialog(&self, key: CallId, message: &Message) -> bool {
-        let mut known = self.buckets.iter().filter_map(|(_, keys)| keys.get(&key));
-        let tag = message.to_tag().unwrap_or_default();
+        let tag = tag_hash(message.to_tag().unwrap_or_default());
         matches!(message.status(), Some(200..300))
             && *message.method() == Method::Invite
-            && !known.any(|tags| tags.0.contains(&tag_hash(tag)))
+            && !self.buckets.iter().any(|one| one.has_dialog(key, tag))
     }
 
     /// Returns when [`EndedCalls::expire`] should next be called.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let (since, _) = self.buckets.front()?;
-        Some(*since + T1_X64 + BUCKET_WIDTH)
+        Some(self.buckets.front()?.since + T1_X64 + BUCKET_WIDTH)
     }
 
     /// Remembers the key of an ended call for 64*T1.
-    pub(super) fn add(&mut self, key: CallId, tags: RemoteTags, now: Instant) {
+    pub(super) fn add(&mut self, key: CallId, tags: &[u32], now: Instant) {
         self.expire(now);
-        let present = |(since, _): &&mut (Instant, _)| now.since(*since) < BUCKET_WIDTH;
-        if let Some((_, keys)) = self.buckets.back_mut().filter(present) {
-            keys.insert(key, tags);
-        } else {
-            let mut keys = Map::with_hasher(self.hasher);
-            keys.insert(key, tags);
-            self.buckets.push_back((now, keys));
-        }
+        let is_current = |one: &mut Bucket| now.since(one.since) < BUCKET_WIDTH;
+        let current = self.buckets.pop_back_if(is_current);
+        let mut bucket = current.unwrap_or_else(|| Bucket {
+            since: now,
+            calls: Map::with_hasher(self.hasher),
+            further_tags: Set::with_hasher(self.hasher),
+        });
+        let first = [tags.first(), tags.get(1).or(tags.first())];
+        let first = first.map(|tag| tag.copied().unwrap_or_default());
+        bucket.calls.insert(key, first);
+        let further = tags.iter().skip(first.len()).map(|tag| (key, *tag));
+        bucket.further_tags.extend(further);
+        self.buckets.push_back(bucket);
     }
 
     /// Forgets a call that may still be running at another owner.
     pub(crate) fn remove(&mut self, key: CallId) {
-        for (_, keys) in &mut self.buckets {
-            keys.remove(&key);
+        for bucket in &mut self.buckets {
+            bucket.calls.remove(&key);
         }
     }
 
     /// Forgets ended calls for which no retransmission can still arrive.
     pub(crate) fn expire(&mut self, now: Instant) {
-        let old = |(since, _): &mut (Instant, _)| {
-            now.since(*since) >= T1_X64.saturating_add(BUCKET_WIDTH)
-        };
+        let old = |one: &mut Bucket| now.since(one.since) >= T1_X64.saturating_add(BUCKET_WIDTH);
         while self.buckets.pop_front_if(old).is_some() {}
     }
 }
@@ -96,6 +110,25 @@ impl EndedCalls {
 mod tests {
     use super::*;
 
+    #[test]
+    fn duplicate_2xx_of_any_leg_is_no_new_dialog() {
+        let mut calls = EndedCalls::new(KeyedState::new(1, 2));
+        let key = CallId {
+            position: 7,
+            nonce: 1,
+        };
+        calls.add(key, &["a", "b", "c", "d"].map(tag_hash), Instant::START);
+        for tag in ["a", "b", "c", "d", "new"] {
+            let text = format!(
+                "SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK1\r\n\
+                 From: <sip:a@192.0.2.1>;tag=1\r\nTo: <sip:b@192.0.2.9>;tag={tag}\r\n\
+                 Call-ID: c\r\nCSeq: 1 INVITE\r\nContent-Length: 0\r\n\r\n"
+            );
+            let response = Message::parse(text.into()).unwrap();
+            assert_eq!(calls.is_new_dialog(key, &response), tag == "new");
+        }
+    }
+
     // One call ends every second.
     #[test]
     fn ended_call_is_remembered_for_64_t1() {
@@ -103,7 +136,7 @@ mod tests {
         let at = |second: u64| Instant::START + Duration::from_secs(second);
         let key = |nonce: u64| CallId { position: 7, nonce };
         for second in 0..200 {
-            calls.add(key(second), RemoteTags::default(), at(second));
+            calls.add(key(second), &[], at(second));
             for age in 0..=second {
                 let known = calls.contains(key(second - age));
                 assert!(known || age >= 32, "{second} {age}");

@@ -98,17 +98,20 @@ fn request_to_a_restarted_server_does_not_end_the_call() {
 fn successor_detects_a_restart_that_precedes_its_own_calls() {
     let mut farm = Farm::with_call(Setup {
         ping_interval: Some(SECOND * 10),
+        virtual_ip: true,
         ..Setup::default()
     });
     farm.drain(1, DrainMode::Drain);
     farm.drain(2, DrainMode::Drain);
+    let owners = farm.world.owners();
     farm.servers[0].crash(Health::Up);
-    farm.call("d", 1);
-    farm.call("e", 2);
-    assert_eq!(farm.calls(), [2, 0, 0]);
-    farm.world.crash(0);
+    for number in 0..8 {
+        farm.call(&format!("d{number}"), 1 + number % 2);
+    }
+    assert_eq!(farm.calls(), [8, 0, 0]);
+    farm.world.crash(owners[0]);
     farm.run(SECOND * 30);
-    assert_eq!(farm.calls(), [3, 0, 0]);
+    assert_eq!(farm.calls(), [9, 0, 0]);
 }
 
 #[test]
