@@ -223,7 +223,7 @@ class FakeCall {
 
   async #ask(fields) {
     const head = { call: this.#key, n: this.events.length + 1, id: randomUUID(), try: 0 }
-    const pairs = this.#legs.filter(leg => leg.partner?.partner === leg && [leg, leg.partner].every(one => one.stage === 'up'))
+    const pairs = this.#legs.filter(leg => leg.partner?.partner === leg && [leg, leg.partner].every(one => one.stage === 'up' && this.#legs.includes(one)))
     const bridged = pairs.length ? Object.fromEntries(pairs.map(leg => [leg.name, leg.partner.name])) : undefined
     const event = carried({ ...head, ...fields, legs: this.legs, bridged, state: this.state, state_version: this.#version })
     this.events.push(event)

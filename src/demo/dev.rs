@@ -7,6 +7,9 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use serde_json::json;
 
@@ -20,6 +23,8 @@ use crate::remote::EXCHANGE_TARGET;
 const SIP_PORT: u16 = 5060;
 const ADMIN_PORT: u16 = 8060;
 const API_PORT: u16 = 8443;
+/// How long the node has to hang up its calls before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The arguments of `callring dev`.
 #[derive(Clone, Debug, clap::Args)]
@@ -77,13 +82,14 @@ impl DevArgs {
     fn settings(&self, services: SocketAddr) -> Result<Vec<String>, DemoError> {
         let mut keys = Vec::new();
         for line in &self.settings {
-            let message = || format!("--set {line:?}: expected KEY=VALUE");
-            keys.push(
-                line.split_once('=')
-                    .ok_or_else(|| DemoError(message()))?
-                    .0
-                    .trim(),
-            );
+            let is_toml = toml::de::DeTable::parse(line).is_ok();
+            let Some((key, _)) = line.split_once('=').filter(|_| is_toml) else {
+                return Err(DemoError(format!(
+                    "--set {line}: expected KEY=VALUE in TOML, with quotes around a text, such \
+                     as --set 'hold = \"music.wav\"'"
+                )));
+            };
+            keys.push(key.trim());
         }
         let defaults = [
             (
@@ -105,7 +111,14 @@ impl DevArgs {
 /// Runs until a signal ends the process, or the node exits.
 pub(super) fn run(args: &DevArgs) -> Result<bool, DemoError> {
     let (printer, processes, dir) = (Printer::new(), ProcessSet::default(), TempDir::new()?);
-    watch_signals(EmergencyStop::new(processes.clone(), dir.path()))?;
+    let emergency = EmergencyStop::new(processes.clone(), dir.path());
+    let must_stop = Arc::new(AtomicBool::new(false));
+    let flag = must_stop.clone();
+    watch_signals(move || {
+        flag.store(true, Ordering::Relaxed);
+        std::thread::sleep(STOP_TIMEOUT);
+        emergency.end();
+    })?;
     let sip = args.sip.map_or_else(|| free_port(SIP_PORT), Ok)?;
     if sip.ip().is_unspecified() || sip.is_ipv6() {
         let message = "--sip: expected the IPv4 address at which the phone reaches this machine";
@@ -121,8 +134,8 @@ pub(super) fn run(args: &DevArgs) -> Result<bool, DemoError> {
     let (admin, api) = (free_port(ADMIN_PORT)?, free_port(API_PORT)?);
     let (config, log) = (dir.path().join("dev.toml"), dir.path().join("node.log"));
     let text = format!(
-        "[app]\nkind = \"dev\"\n[app.dev]\n{}\n[admin]\nlisten = \"{admin}\"\n\
-         [api]\nlisten = \"{api}\"\n{}",
+        "[node]\nstop_timeout_s = 1\n[app]\nkind = \"dev\"\n[app.dev]\n{}\n\
+         [admin]\nlisten = \"{admin}\"\n[api]\nlisten = \"{api}\"\n{}",
         settings.join("\n"),
         engine.table()
     );
@@ -140,6 +153,15 @@ pub(super) fn run(args: &DevArgs) -> Result<bool, DemoError> {
     printer.print("admin", &node.ready().admin);
     printer.print("api", &format!("http://{api}"));
     printer.print("", "Press Ctrl-C to stop.");
-    transcript::follow(&log, &printer, || node.is_running())?;
-    Err(DemoError("the node has exited".to_owned()))
+    let mut is_stopping = false;
+    transcript::follow(&log, &printer, || {
+        if !is_stopping && (must_stop.load(Ordering::Relaxed) || Printer::is_closed()) {
+            is_stopping = node.terminate().is_ok();
+        }
+        node.is_running()
+    })?;
+    match is_stopping {
+        true => Ok(true),
+        false => Err(DemoError("the node has exited".to_owned())),
+    }
 }

@@ -32,7 +32,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use cluster::{Cluster, EmergencyStop, Plan};
+use cluster::{Cluster, Plan};
 #[doc(hidden)]
 pub use dev::DevArgs;
 pub use live_cluster::RehearseArgs;
@@ -142,7 +142,8 @@ fn rehearse_locally<'a>(
     let mut plan = Plan::new(std::env::current_exe()?);
     plan.copies = 3; // see `run_scenario`
     let (cluster, printer) = (Cluster::new(plan)?, Printer::new());
-    watch_signals(cluster.emergency())?;
+    let emergency = cluster.emergency();
+    watch_signals(move || emergency.end())?;
     let mut target = LocalCluster::start(cluster, &printer)?;
     let via = target.nodes();
     rehearsal::run(
@@ -191,7 +192,8 @@ fn run_scenario(args: &DemoArgs) -> Result<bool, DemoError> {
         plan.copies = 3;
     }
     let cluster = Cluster::new(plan)?;
-    watch_signals(cluster.emergency())?;
+    let emergency = cluster.emergency();
+    watch_signals(move || emergency.end())?;
     if args.agent {
         return agent::run(cluster, &Printer::new());
     }
@@ -207,29 +209,33 @@ fn run_scenario(args: &DemoArgs) -> Result<bool, DemoError> {
     failover::run(args, cluster, &Printer::new())
 }
 
-/// On Ctrl-C, SIGTERM or SIGHUP, kills the processes, removes the directory and exits.
-fn watch_signals(emergency: EmergencyStop) -> io::Result<()> {
+/// On Ctrl-C, SIGTERM, SIGHUP or SIGQUIT, calls `stop` and exits.
+fn watch_signals(stop: impl FnOnce() + Send + 'static) -> io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let (mut interrupt, mut terminate, mut hangup) = {
+    let (mut interrupt, mut terminate, mut hangup, mut quit) = {
         let _inside = runtime.enter();
-        let interrupt = signal(SignalKind::interrupt())?;
+        let (interrupt, quit) = (
+            signal(SignalKind::interrupt())?,
+            signal(SignalKind::quit())?,
+        );
         let hangup = signal(SignalKind::hangup())?;
-        (interrupt, signal(SignalKind::terminate())?, hangup)
+        (interrupt, signal(SignalKind::terminate())?, hangup, quit)
     };
     std::thread::Builder::new()
         .name("signals".into())
         .spawn(move || {
             runtime.block_on(async {
                 tokio::select! {
-                    _ = interrupt.recv() => {}
-                    _ = terminate.recv() => {}
-                    _ = hangup.recv() => {}
-                }
+                                    _ = interrupt.recv() => {}
+                                    _ = terminate.recv() => {}
+                                    _ = hangup.recv() => {}
+                _ = quit.recv() => {}
+                                }
             });
-            emergency.end();
+            stop();
             std::process::exit(130);
         })?;
     Ok(())

@@ -36,6 +36,15 @@ impl Printer {
         let _ = writeln!(out, "{}", line.trim_end()).and_then(|()| out.flush());
     }
 
+    /// Returns whether stdout is a pipe that has lost its reader.
+    pub(super) fn is_closed() -> bool {
+        use rustix::event::{PollFd, PollFlags, Timespec, poll};
+        let stdout = io::stdout();
+        let mut all = [PollFd::new(&stdout, PollFlags::empty())];
+        let _ = poll(&mut all, Some(&Timespec::default()));
+        all[0].revents().contains(PollFlags::ERR)
+    }
+
     /// Shows the progress of a long step, if stderr is a terminal.
     pub(super) fn progress(&self, text: &str) {
         if self.shows_progress {

@@ -244,6 +244,16 @@ impl NodeProcess {
         Ok(at)
     }
 
+    /// Sends SIGTERM, unless the process has exited.
+    pub(super) fn terminate(&self) -> io::Result<()> {
+        use rustix::process::{Pid, Signal, kill_process};
+        let mut child = locked(&self.child);
+        if child.try_wait()?.is_none() {
+            kill_process(Pid::from_child(&child), Signal::TERM)?;
+        }
+        Ok(())
+    }
+
     /// Waits for the process to exit. Returns `None` if it still runs after `timeout`.
     ///
     /// # Errors

@@ -42,8 +42,14 @@ async def quick_start(site):
     await until("the menu plays", lambda: "For sales" in written("quick"))
     await call.press(2)
     await until("the hours play", lambda: "nine to five" in written("quick"))
-    await call.end()
     await stop(process)
+    await until("the caller gets a BYE", lambda: call.count("BYE"))
+
+    command = [site.binary, "dev", "http://127.0.0.1:9000/"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        process.stdout.close()
+        await until("it exits without a reader", lambda: process.poll() is not None)
 
 
 async def development(site):
@@ -80,6 +86,7 @@ async def development(site):
         ([url], "apt install --no-install-recommends rtpengine-daemon"),
         ([url], "apt install espeak-ng"),
         (["localhost:9000"], "expected a URL"),
+        ([url, "--set", "hold=music.wav"], "with quotes around a text"),
     ):
         command = [site.binary, "dev", *arguments]
         done = subprocess.run(

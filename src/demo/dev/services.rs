@@ -38,7 +38,9 @@ fn synthesise(speech: &Speech) -> io::Result<Vec<u8>> {
     let voice = voice.map_or("en", String::as_str);
     // espeak-ng would open any other name as a path.
     if !is_plain(voice, "-_+") {
-        return Err(io::Error::other("expected a voice of `espeak-ng --voices`"));
+        return Err(io::Error::other(
+            "expected a language of `espeak-ng --voices`, such as en-us",
+        ));
     }
     let mut command = Command::new("espeak-ng");
     command.args(["-v", voice, "-b", "1", "--stdin", "--stdout"]);

@@ -56,7 +56,7 @@ fn print_line(line: &str, printer: &Printer) {
 pub(super) fn follow(
     log: &Path,
     printer: &Printer,
-    is_running: impl Fn() -> bool,
+    mut is_running: impl FnMut() -> bool,
 ) -> io::Result<()> {
     let (mut log, mut line) = (BufReader::new(File::open(log)?), Vec::new());
     loop {

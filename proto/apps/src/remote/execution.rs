@@ -74,8 +74,8 @@ impl Spared {
             .iter()
             .flatten()
             .any(|at| self.parties.contains(at));
-        // What follows a prompt or a hang-up depends on it, as the recording of a message does.
-        self.is_strict |= is_spared && matches!(verb, Verb::Play(_) | Verb::Hangup {});
+        // What follows a prompt depends on it, as the recording of a message does.
+        self.is_strict |= is_spared && matches!(verb, Verb::Play(_));
         is_spared && (interrupts || self.is_strict)
     }
 }
@@ -83,7 +83,16 @@ impl Spared {
 impl EventContext<'_> {
     /// Executes the commands of a response to an event of `party`.
     pub(super) fn execute_response(&mut self, commands: Vec<Command>, party: Option<u32>) {
-        let spared = Spared::by_response(&self.state.parties);
+        let mut spared = Spared::by_response(&self.state.parties);
+        // A list that ends one of these legs was written for a call without their bridge.
+        spared.is_strict = commands.iter().any(|one| {
+            let named = one
+                .leg
+                .as_ref()
+                .and_then(|name| self.state.parties.named(&name.0));
+            let is_spared = named.is_some_and(|at| spared.parties.contains(&at));
+            matches!(one.verb, Verb::Hangup {}) && (one.leg.is_none() || is_spared)
+        });
         let skipped = self.execute_sparing(commands, party, spared);
         if !skipped.is_empty() {
             let reason =

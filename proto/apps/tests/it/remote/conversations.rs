@@ -50,6 +50,7 @@ fn response_that_crosses_an_answer_keeps_the_bridge() {
         json!([{"hold": {}}, {"hangup": {"leg": "callee"}}, {"play": "a"}, {"record": {}}]),
         json!([{"say": "Goodbye."}, {"hangup": {}}]),
         json!([{"reject": {}}, {"stream": {}}, {"transfer": {"to": "sip:a@b"}}]),
+        json!([{"record": {}}, {"hangup": {"leg": "callee"}}]),
         json!([{"dial": other}]),
     ] {
         let mut app = crossed();
