@@ -13,6 +13,7 @@ import asterisk
 import servers
 from load import Callers, Crowd, measure
 from machine import Broken, Machine, cpu, memory, wait_for
+from pbx import pbx
 from servers import ROOT, Nodes, Server
 from voice_agents import streams, streams_soak
 
@@ -187,7 +188,7 @@ def turns(_quick: bool) -> Figures:
 
 
 # The parts that run by default. Each has a table in docs/performance.md.
-DOCUMENTED = (rates, overload, held, recovery, redials, deaths, scaling)
+DOCUMENTED = (rates, overload, held, recovery, redials, deaths, scaling, pbx)
 PARTS: dict[str, Callable[[bool], Figures]] = {
     part.__name__: part for part in (*DOCUMENTED, baselines, routes, streams, streams_soak, turns)
 }

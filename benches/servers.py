@@ -44,12 +44,12 @@ def floor(machine):
     return Server(machine, host, [program])
 
 
-def kamailio(machine, number, *defines):
+def kamailio(machine, number, *defines, config="kamailio.cfg"):
     host = machine.host(number)
     defines = [f"LISTEN={host}:5060", f'UAS="sip:{machine.host(200)}:5060"', *defines]
     defines = [word for define in defines for word in ("-A", define)]
     program = machine.start(f"kamailio{number}", "kamailio", "-DD", "-E", "-m", 1024, "-M", 32,
-                            "-f", HERE / "kamailio.cfg", "-Y", machine.folder, "-w", machine.folder,
+                            "-f", HERE / config, "-Y", machine.folder, "-w", machine.folder,
                             *defines)
     wait_for("Kamailio answers", lambda: bound(host, 5060), program=program)
     return program
@@ -111,6 +111,8 @@ class Nodes(Server):
         if self.joins:
             to = f"sip:called@{self.machine.host(200)}:5060"
             text += f'[app]\nkind = "b2bua"\n{self.routes}[[route]]\nto = ["{to}"]\n'
+        else:
+            text += self.routes
         config = self.machine.folder / f"n{number}.toml"
         config.write_text(text)
         program = self.machine.start(f"n{number}", BUILT / "callring", "node", "--config", config)

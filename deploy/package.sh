@@ -38,6 +38,7 @@ done
 for file in deploy/site/*; do
     put 644 "$file" "usr/share/doc/callring/site/$(basename "$file")"
 done
+put 644 deploy/pbx/callring.toml usr/share/doc/callring/pbx/callring.toml
 put 755 deploy/rolling-restart.sh usr/bin/callring-rolling-restart
 put 644 deploy/callring.logrotate etc/logrotate.d/callring
 put 644 deploy/callring.tmpfiles usr/lib/tmpfiles.d/callring.conf

@@ -3,6 +3,7 @@ SIP message among it. Reliable provisionals are required (RFC 3262), and session
 
 With a password it registers as NAME of example.com over TCP, with whichever member the DNS server at
 127.0.0.1 names; unless PHONE_UNREGISTERED is set. PHONE_ADDRESS is its own, if not 127.0.0.1.
+With PHONE_VOICEMAIL it subscribes to its mailbox, and uses example.com as its outbound proxy.
 
 usage: pjsip.py PORT NAME FIRST_RTP LAST_RTP [PASSWORD]        (0 0: any RTP port)
 """
@@ -50,6 +51,12 @@ class Call(pj.Call):
         account.call = prm.newCall = Call(account, prm.newCallId)
 
 
+class Buddy(pj.Buddy):
+    def onBuddyState(self):
+        info = self.getInfo()  # Its fields are freed with it.
+        print(f"buddy: {info.presStatus.statusText}\n", end="", flush=True)
+
+
 class Account(pj.Account):
     call = None
     # The one before, which is on hold.
@@ -77,6 +84,11 @@ def obey(order, of):
         account.call.makeCall(of, pj.CallOpParam(True))
     elif order == "transfer":
         account.first.xferReplaces(account.call, pj.CallOpParam(True))
+    elif order == "watch":
+        watched = pj.BuddyConfig()
+        watched.uri, watched.subscribe = of, True
+        account.buddy = Buddy()
+        account.buddy.create(account, watched)
     elif order == "answer":
         answer(pj.PJSIP_SC_OK)
     elif order == "hold":
@@ -134,6 +146,9 @@ media = config.mediaConfig.transportConfig
 media.boundAddress, media.port, media.portRange = address, rtp, last_rtp - rtp
 if password:
     config.idUri = f"sip:{name}@example.com"
+    if "PHONE_VOICEMAIL" in os.environ:
+        config.mwiConfig.enabled = True
+        config.sipConfig.proxies.append("sip:example.com;transport=tcp;lr")
     registration = config.regConfig
     registration.registrarUri = "sip:example.com;transport=tcp"
     registration.registerOnAdd = "PHONE_UNREGISTERED" not in os.environ

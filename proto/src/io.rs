@@ -50,7 +50,7 @@ pub use control::{
     ControlResponse, FlowSummary, Histogram, OutcomeSummary, PeerSummary, SEARCH_TIMEOUT, Summary,
 };
 pub use duties::{DutyKind, DutyState, DutySummary};
-pub use registrations::{PhoneSummary, UserFilter, UserSummary};
+pub use registrations::{PhoneSummary, SubscriptionSummary, UserFilter, UserSummary};
 pub use sources::{CallCounts, SourceSummary, SourcesSummary};
 pub use trace::{RejectedRequest, Step, TraceRules};
 

@@ -63,6 +63,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         registrations_uncovered,
         shared_records,
         shared_uncovered,
+        subscriptions,
         has_heirs,
         names_merged_total,
         registers,
@@ -103,13 +104,12 @@ fn add(sum: &mut Summary, part: &Summary) {
         duty_runs,
     } = part;
     plain! { sum;
-        calls_owned calls_replica under_replicated in_setup uncovered in_minority births held
-        transactions connections_left registrations registrations_uncovered names_merged_total
-        degraded_total takeovers_total claimed_total adopted_total invited_total
-        handed_over_total repaired_total gaps_total claims_refused_total relayed_total
-        submitted_total resubmitted_total births_ended_total fenced_total frames_bad_total
-        gate_released_total out_of_memory shared_records shared_uncovered
-    }
+    calls_owned calls_replica under_replicated in_setup uncovered in_minority births held
+    transactions connections_left registrations registrations_uncovered names_merged_total
+    degraded_total takeovers_total claimed_total adopted_total invited_total
+    handed_over_total repaired_total gaps_total claims_refused_total relayed_total
+    submitted_total resubmitted_total births_ended_total fenced_total frames_bad_total
+    gate_released_total out_of_memory shared_records shared_uncovered subscriptions }
     sum.has_heirs |= has_heirs;
     by! { add_labelled, sum; sip_in sip_out sip_rejected auth registers duty_runs }
     add_flows(&mut sum.flows, flows);

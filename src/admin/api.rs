@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::http::server::ErrorResponse;
 pub use crate::media::admin::{MediaEngine, MediaEnginesResponse};
 pub use crate::registrar::admin::{Contact, Registration, RegistrationsResponse};
+pub use crate::registrar::subscriptions::{Subscription, SubscriptionsResponse};
 pub use crate::remote::stream::StreamRow;
 pub use crate::service_errors::CallError;
 use crate::settings::Setting;
@@ -602,6 +603,12 @@ pub struct DetailedStatus {
     /// For each virtual IP, the names of the members whose hosts have it.
     #[serde(default)]
     pub virtual_ips: BTreeMap<String, Vec<String>>,
+    /// The users that are registered at callring, or through it at a PBX.
+    #[serde(default)]
+    pub registrations: u64,
+    /// The subscriptions that endpoints have at a PBX through callring.
+    #[serde(default)]
+    pub subscriptions: u64,
 }
 
 /// A peer, with the fields that `GET /v1/peers` has beyond [`Peer`].

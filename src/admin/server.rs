@@ -195,10 +195,12 @@ async fn status(handler: Handler) -> Response {
         status,
         unreachable,
     } = handler.status_of(&replies);
-    let virtual_ips = replies.virtual_ips();
+    let total = replies.total();
     let status = DetailedStatus {
         status,
-        virtual_ips,
+        virtual_ips: replies.virtual_ips(),
+        registrations: total.registrations,
+        subscriptions: total.subscriptions,
     };
     Json(Body {
         status,

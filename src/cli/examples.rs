@@ -72,6 +72,7 @@ pub(super) const REGISTRATIONS: &str = "\
 Examples:
   callring registrations
   callring registrations alice                     # the contacts of one user
+  callring registrations --subscriptions           # the lamps of the phones of a PBX
   callring registrations --json | jq -r '.[] | select(.contacts | any(.reachable | not)).aor'
 
 For callring's own registrations with trunks, see `callring duties`.";

@@ -1,7 +1,9 @@
 //! `callring registrations` and `unregister`: list and remove the registrar's bindings.
 
 use callring::admin::Client;
-use callring::admin::api::{Registration, RegistrationsResponse};
+use callring::admin::api::{
+    Registration, RegistrationsResponse, Subscription, SubscriptionsResponse,
+};
 use callring::config::Env;
 use serde_json::Value;
 
@@ -19,6 +21,9 @@ pub(super) struct RegistrationsArgs {
     /// Only contacts that registered with this member
     #[arg(long, value_name = "NAME")]
     member: Option<String>,
+    /// List the subscriptions that endpoints have at a PBX instead
+    #[arg(long, conflicts_with = "member")]
+    subscriptions: bool,
     #[command(flatten)]
     watched: WatchArgs,
 }
@@ -49,6 +54,13 @@ pub(super) fn run(args: &RegistrationsArgs, env: &Env) -> Outcome {
             ("user", args.aor.as_deref().map(strip_scheme)),
             ("member", args.member.as_deref()),
         ];
+        if args.subscriptions {
+            let path = Client::path("/v1/subscriptions", &parameters);
+            let response: SubscriptionsResponse = query.search(env, &path)?;
+            let rows = &response.subscriptions[..];
+            let page = Page::of(query, rows, render_subscriptions, &response.unreachable)?;
+            return Ok(page.note_truncation(&limit, response.more));
+        }
         let path = Client::path("/v1/registrations", &parameters);
         let response: RegistrationsResponse = query.search(env, &path)?;
         let page = Page::of(
@@ -97,6 +109,20 @@ fn render(users: &[Registration]) -> String {
                 contact.user_agent.clone(),
             ]);
         }
+    }
+    table.render()
+}
+
+fn render_subscriptions(subscriptions: &[Subscription]) -> String {
+    let mut table = Table::new("USER WATCHES EVENT SERVER EXPIRES".split(' '), &[4]);
+    for one in subscriptions {
+        table.row([
+            strip_scheme(&one.aor).to_owned(),
+            strip_scheme(&one.resource).to_owned(),
+            one.event.clone(),
+            one.server.clone(),
+            age(one.expires_s.into()),
+        ]);
     }
     table.render()
 }

@@ -36,9 +36,16 @@ fn render(detailed: &DetailedStatus) -> String {
             [] => ("virtual IP", format!("{address} on no host")),
             _ => ("virtual IP", format!("{address} on {}", holders.join(", "))),
         });
+    let phones = [
+        ("registered users", detailed.registrations),
+        ("subscriptions", detailed.subscriptions),
+    ];
+    let phones = phones.into_iter().filter(|(_, count)| *count > 0);
+    let phones = phones.map(|(name, count)| (name, count.to_string()));
     let head = [("cluster", of), ("members", members)]
         .into_iter()
-        .chain(virtual_ips);
+        .chain(virtual_ips)
+        .chain(phones);
     let lines = [
         ("calls owned", status.calls_owned.to_string()),
         ("  in setup", status.in_setup.to_string()),

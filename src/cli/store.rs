@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use callring::proto::base::ids::{SHARED, USER};
+use callring::proto::base::ids::{SHARED, SUBSCRIPTION, USER};
 use callring::proto::cluster::recovery::{Contents, StoredRecord};
 use callring::store::DiskContents;
 use serde::Serialize;
@@ -48,17 +48,18 @@ struct Record {
     bytes: usize,
 }
 
-const KINDS: [&str; 5] = [
+const KINDS: [&str; 6] = [
     "call",
     "ended call",
     "registration",
     "shared record",
     "periodic task",
+    "subscription",
 ];
 
 impl From<&StoredRecord> for Record {
     fn from(StoredRecord { record, .. }: &StoredRecord) -> Self {
-        let [call, ended, registration, shared, periodic] = KINDS;
+        let [call, ended, registration, shared, periodic, subscription] = KINDS;
         Self {
             key: record.key.to_string(),
             kind: match record.key.kind() {
@@ -66,6 +67,7 @@ impl From<&StoredRecord> for Record {
                 None => call,
                 Some(USER) => registration,
                 Some(SHARED) => shared,
+                Some(SUBSCRIPTION) => subscription,
                 Some(_) => periodic,
             },
             epoch: record.ballot.epoch,

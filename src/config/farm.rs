@@ -10,10 +10,13 @@ use super::app::AppKind;
 use super::routing::{RawRoute, is_bridged, is_registered, without_groups};
 use crate::settings::{Sourced, Validator};
 
-const BALANCE: [(&str, Balance); 3] = [
+/// The value of `balance` that the route's options implement, because `Balance` is exhaustive.
+pub(super) const HASH: &str = "hash";
+const BALANCE: [(&str, Balance); 4] = [
     ("order", Balance::Order),
     ("round_robin", Balance::RoundRobin),
     ("least_calls", Balance::LeastCalls),
+    (HASH, Balance::Order),
 ];
 const ON_LOST: [(&str, bool); 2] = [("hangup", false), ("redial", true)];
 

@@ -9,13 +9,14 @@ use super::raw::RawConfig;
 use crate::settings::{Sourced, Validator};
 
 /// The keys, each with its minimum and maximum.
-pub(super) const KEYS: [(&str, u64, u64); 6] = [
+pub(super) const KEYS: [(&str, u64, u64); 7] = [
     ("calls", 1, 100_000_000),
     ("calls_per_source", 1, 100_000_000),
     ("legless_calls", 1, 100_000_000),
     ("sdp_bytes", 256, SIP_MESSAGE_BYTES_MAX as u64),
     ("memory_mb", 32, 16_000_000),
     ("ban_s", 0, 86_400),
+    ("unverified_per_s", 1, 1_000_000),
 ];
 
 /// Returns a key's default, if it has one.
@@ -26,20 +27,29 @@ pub(super) fn default_of(key: &str) -> Option<u64> {
         "sdp_bytes" => Some(Quotas::default().sdp_bytes as u64),
         "memory_mb" => Some(crate::util::memory_limit::default_budget() >> 20),
         "ban_s" => Some(Quotas::BAN.as_secs()),
+        "unverified_per_s" => Some(Quotas::default().unverified_per_s.into()),
         _ => None,
     }
 }
 
 pub(super) fn quotas(check: &mut Validator, draft: &RawConfig) -> Quotas {
-    let [calls, per_source, legless, sdp_bytes, memory_mb, ban_s] =
-        std::array::from_fn(|at| -> Option<u32> {
-            let (given, (_, min, max)) = (draft.quotas[at].as_ref()?, KEYS[at]);
-            Some(check.number(Some(given), min, max, min))
-        });
+    let [
+        calls,
+        per_source,
+        legless,
+        sdp_bytes,
+        memory_mb,
+        ban_s,
+        unverified,
+    ] = std::array::from_fn(|at| -> Option<u32> {
+        let (given, (_, min, max)) = (draft.quotas[at].as_ref()?, KEYS[at]);
+        Some(check.number(Some(given), min, max, min))
+    });
     let mut quotas = Quotas::default();
     (quotas.calls, quotas.calls_per_source, quotas.memory_mb) = (calls, per_source, memory_mb);
     quotas.sdp_bytes = sdp_bytes.map_or(quotas.sdp_bytes, |bytes| bytes as usize);
     quotas.legless_calls = legless.unwrap_or(quotas.legless_calls);
+    quotas.unverified_per_s = unverified.unwrap_or(quotas.unverified_per_s);
     quotas.ban = ban_s.map(|seconds| Duration::from_secs(seconds.into()));
     for name in &draft.scanners {
         if name.value.len() < 3 {

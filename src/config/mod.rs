@@ -11,6 +11,7 @@ mod keywords;
 mod legacy;
 mod limits;
 mod logging;
+mod pbx_route;
 mod peer;
 mod peer_credentials;
 mod periodic;

@@ -73,7 +73,7 @@ pub(crate) struct RawConfig {
     pub(crate) move_rate: Option<Sourced<u64>>,
     pub(crate) calls_per_position: Option<Sourced<u64>>,
     /// In the order of [`super::limits::KEYS`].
-    pub(crate) quotas: [Option<Sourced<u64>>; 6],
+    pub(crate) quotas: [Option<Sourced<u64>>; 7],
     pub(super) admin: RawAdmin,
     pub(super) api: RawAdmin,
     pub(super) remotes: Vec<RawRemote>,

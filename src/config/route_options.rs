@@ -1,5 +1,5 @@
-//! Reads and validates the keys of a `[[route]]` for failover between its targets and for
-//! transfers.
+//! Reads and validates the keys of a `[[route]]` for failover between its targets, for transfers
+//! and for the phones of a PBX.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -23,6 +23,8 @@ pub(super) struct RawRouteOptions {
     retry_after_ringing: Option<Sourced<bool>>,
     progress_timeout_s: Option<Sourced<u64>>,
     transfers: Option<Sourced<String>>,
+    pub(super) auth: Option<Sourced<String>>,
+    pub(super) hash_on: Option<Sourced<String>>,
 }
 
 pub(super) fn read(route: &mut Section<'_, '_>) -> RawRouteOptions {
@@ -31,6 +33,8 @@ pub(super) fn read(route: &mut Section<'_, '_>) -> RawRouteOptions {
         retry_after_ringing: route.boolean("retry_after_ringing"),
         progress_timeout_s: route.number("progress_timeout_s"),
         transfers: route.string("transfers"),
+        auth: route.string("auth"),
+        hash_on: route.string("hash_on"),
     }
 }
 
@@ -83,13 +87,16 @@ pub(super) fn validate(
         }
         options.executes_transfers =
             check.choice(raw.transfers.as_ref(), &keywords::TRANSFERS, false);
+        if is_bridged(route, kind) {
+            super::pbx_route::validate(check, (draft, route), routes, &mut options);
+        } else if options != RouteOptions::default() || raw.auth.is_some() || raw.hash_on.is_some()
+        {
+            let text = "only b2bua routes have `retry_on`, `retry_after_ringing`, \
+                        `progress_timeout_s`, `transfers`, `auth` and `hash_on`";
+            check.problems.push(draft.problem(text));
+        }
         if options == RouteOptions::default() {
             continue;
-        }
-        if !is_bridged(route, kind) {
-            let text = "only b2bua routes have `retry_on`, `retry_after_ringing`, \
-                        `progress_timeout_s` and `transfers`";
-            check.problems.push(draft.problem(text));
         }
         all.insert(at, options);
     }

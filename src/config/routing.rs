@@ -1,6 +1,7 @@
 //! Parses and validates the `[[route]]` tables, and builds the routing table from them and the
 //! peers.
 
+mod methods;
 mod pattern_lint;
 
 use std::collections::{HashMap, HashSet};
@@ -44,7 +45,7 @@ pub(super) struct RawRoute {
     /// `uri`, `to`, `from`.
     patterns: [Option<Sourced<String>>; 3],
     header: Option<Sourced<String>>,
-    method: Option<Sourced<String>>,
+    pub(super) methods: Vec<Sourced<String>>,
     peer: Option<Sourced<String>>,
     pub(super) to: Vec<Sourced<String>>,
     /// `balance`, `on_lost`, `hold`.
@@ -55,7 +56,7 @@ pub(super) struct RawRoute {
     /// `pass`, `drop`, `add`.
     headers: [Vec<Sourced<String>>; 3],
     ring_timeout_s: Option<Sourced<u64>>,
-    url: Option<Sourced<String>>,
+    pub(super) url: Option<Sourced<String>>,
     url_timeout_ms: Option<Sourced<u64>>,
     pub(super) app: Option<Sourced<String>>,
     pub(super) media: Option<Sourced<String>>,
@@ -83,14 +84,19 @@ impl RawRoute {
 pub(super) fn read_route(mut route: Section<'_, '_>) -> RawRoute {
     let placement = ["label", "affinity"].map(|key| route.string(key));
     let matches = ["uri", "to", "from", "header", "method", "peer"];
-    let [uri, to, from, header, method, peer] = route.nested("match", matches, Section::string);
+    let [uri, to, from, header, methods, peer] =
+        route.nested("match", matches, |table, key| match key {
+            "method" => table.one_or_more(key),
+            _ => Vec::from_iter(table.string(key)),
+        });
+    let [uri, to, from, header, peer] = [uri, to, from, header, peer].map(|mut one| one.pop());
     let draft = RawRoute {
         place: route.place(),
         name: route.string("name"),
         placement,
         patterns: [uri, to, from],
         header,
-        method,
+        methods,
         peer,
         to: route.strings("to"),
         addresses: ["from", "to_header"].map(|key| route.string(key)),
@@ -196,7 +202,7 @@ fn validate_route(
         from: pattern(from.as_ref(), problems),
         header,
         peer: draft.peer.as_ref().map(|peer| peer.value.clone()),
-        methods: methods(draft.method.as_ref(), kind, problems),
+        methods: methods::validate(&draft.methods, kind, problems),
     };
     problems.extend(draft.name.as_ref().and_then(invalid_name));
     problems.extend(invalid_templates(draft, &matches));
@@ -258,52 +264,6 @@ fn choice<T: Copy>(
 ) -> Option<T> {
     let chosen = crate::settings::choice(given?, choices);
     chosen.map_err(|problem| problems.push(problem)).ok()
-}
-
-/// Returns the methods that a route matches: the one in `match`, or else all that its application
-/// handles.
-fn methods(
-    given: Option<&Sourced<String>>,
-    kind: AppKind,
-    problems: &mut Vec<Problem>,
-) -> Vec<Method> {
-    if let AppKind::Remote(name) = kind {
-        let other = given.filter(|given| given.value != "INVITE");
-        problems.extend(
-            other.map(|given| given.problem(format!("the application {name} handles only INVITE"))),
-        );
-        return vec![Method::Invite];
-    }
-    let bridges = kind == AppKind::B2bua;
-    let known = [
-        ("INVITE", Method::Invite),
-        ("SUBSCRIBE", Method::Subscribe),
-        ("MESSAGE", Method::Message),
-    ];
-    let Some(given) = given else {
-        let also = if bridges {
-            Method::Message
-        } else {
-            Method::Subscribe
-        };
-        return vec![Method::Invite, also];
-    };
-    let found = known.into_iter().find(|(name, _)| *name == given.value);
-    let text = match found {
-        None => Some(format!(
-            "\"{}\" cannot be routed; expected INVITE, MESSAGE or SUBSCRIBE",
-            given.value.escape_debug()
-        )),
-        Some((_, Method::Subscribe)) if bridges => {
-            Some("b2bua does not handle SUBSCRIBE; set app = \"answer\" on this route".to_owned())
-        }
-        Some((_, Method::Message)) if !bridges => {
-            Some("answer does not handle MESSAGE; set app = \"b2bua\" on this route".to_owned())
-        }
-        Some(_) => None,
-    };
-    problems.extend(text.map(|text| given.problem(text)));
-    found.into_iter().map(|(_, method)| method).collect()
 }
 
 fn weights(draft: &RawRoute, problems: &mut Vec<Problem>) -> Vec<u16> {
@@ -453,7 +413,11 @@ pub(super) fn missing_targets(drafts: &[RawRoute], app: &AppConfig) -> Vec<Probl
 /// Returns an error for each `registered:` target that the registrar cannot serve.
 pub(super) fn invalid_registered_targets(drafts: &[RawRoute], app: &AppConfig) -> Vec<Problem> {
     let targets = drafts.iter().flat_map(|draft| &draft.to);
+    // The plain target also stands for the phones that have registered at a PBX.
+    let registers = |route: &Route| route.matches.methods.contains(&Method::Register);
+    let has_pbx = app.routes.routes.iter().any(registers);
     let targets = targets.filter(|to| is_registered(&to.value));
+    let targets = targets.filter(|to| !(has_pbx && to.value == REGISTERED));
     let errors = targets.filter_map(|to| {
         let Some(users) = &app.users else {
             let text = "the registrar is not enabled; set users = \"FILE\" or `url` in \

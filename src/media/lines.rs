@@ -82,7 +82,7 @@ impl Lines<'_> {
         true
     }
 
-    /// Checks the lines after a takeover, and restores their bridges. The other side of a partition
+    /// Checks the lines after a takeover, and reconnects them. The other side of a partition
     /// may have rebuilt the session or connected a line elsewhere.
     pub(super) async fn restore(&mut self) -> Result<(), MediaError> {
         if !self.exist().await {
@@ -90,11 +90,14 @@ impl Lines<'_> {
         }
         for (line, end) in self.table.ends.clone() {
             let expected = self.table.destination(line);
-            if end.partner.is_some()
-                && self.table.streams.is_empty()
-                && expected != DISCARD_ADDR
-                && self.session.remote_address(&inner_tag(line)).await? != Some(expected)
-            {
+            let is_unconnected = |to: SocketAddr| to == end.inner || to == DISCARD_ADDR;
+            if is_unconnected(expected) {
+                continue;
+            }
+            let actual = self.session.remote_address(&inner_tag(line)).await?;
+            // With streams, any other address may be that of a replacement (SIP.md S12).
+            let is_bridged = end.partner.is_some() && self.table.streams.is_empty();
+            if actual != Some(expected) && (is_bridged || actual.is_some_and(is_unconnected)) {
                 self.connect_inner(line).await?;
                 // The state of its filters is unknown too, so each is set again.
                 self.line_mut(line)?.open = end.open.map(|is_open| !is_open);

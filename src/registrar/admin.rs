@@ -1,6 +1,5 @@
 //! The admin routes that list the registered users of the whole cluster, and remove bindings.
 
-use async_trait::async_trait;
 use axum::extract::State;
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -11,11 +10,10 @@ use callring_proto::io::{UserFilter, UserSummary};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub(crate) use super::listing::RegistrarCluster;
+use super::listing::{USERS_MAX, merge};
+use super::subscriptions;
 use crate::http::server::{JsonResult, Params, conflict, not_found};
-use crate::node::replies::{Replies, newest};
-
-/// The maximum number of users in one list.
-const USERS_MAX: usize = 10_000;
 
 /// A registered contact (a binding, RFC 3261 10).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -72,18 +70,10 @@ pub struct RegistrationsResponse {
     pub unreachable: Vec<String>,
 }
 
-/// The cluster operations that the routes need.
-#[async_trait]
-pub(crate) trait RegistrarCluster: Clone + Send + Sync + 'static {
-    /// Returns each member's matching users.
-    async fn users(&self, filter: UserFilter) -> Replies<Vec<UserSummary>>;
-    /// Removes a user's binding for `uri`, or all of the user's bindings.
-    async fn unregister(&self, user: &str, uri: Option<&str>) -> Result<(), SignalError>;
-}
-
 pub(crate) fn routes<C: RegistrarCluster>() -> Router<C> {
     Router::new()
         .route("/v1/registrations", get(registrations::<C>))
+        .route("/v1/subscriptions", get(subscriptions::list::<C>))
         .route("/v1/unregister", post(unregister::<C>))
 }
 
@@ -120,14 +110,10 @@ pub(crate) async fn list(
     filter: UserFilter,
 ) -> RegistrationsResponse {
     let (limit, replies) = (filter.limit, cluster.users(filter).await);
-    let truncated = replies.by_node.values().any(|users| users.len() >= limit);
-    let recency = |user: &UserSummary| (user.key, (user.epoch, user.version));
-    let mut users = newest(replies.by_node.into_values().flatten(), recency);
-    users.sort_by(|one, other| one.user.cmp(&other.user));
-    let more = truncated && users.len() >= limit || users.len() > limit;
+    let (users, more) = merge(replies.by_node.into_values(), limit);
     let row = |user| registration_row(&replies.view, user);
     RegistrationsResponse {
-        registrations: users.into_iter().take(limit).map(row).collect(),
+        registrations: users.into_iter().map(row).collect(),
         more,
         unreachable: replies.unreachable,
     }
@@ -141,6 +127,7 @@ async fn registrations<C: RegistrarCluster>(
         limit: params.limit(USERS_MAX)?,
         user: params.take("user"),
         member: params.take("member").map(|name| NodeId::of(&name)),
+        ..UserFilter::default()
     };
     params.finish()?;
     Ok(Json(list(&cluster, filter).await))

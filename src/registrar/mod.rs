@@ -2,4 +2,6 @@
 
 pub(crate) mod admin;
 pub(crate) mod config;
+mod listing;
 pub(crate) mod metrics;
+pub(crate) mod subscriptions;

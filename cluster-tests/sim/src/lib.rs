@@ -27,6 +27,7 @@ mod net;
 mod node;
 mod offer_answer;
 pub mod outage;
+mod pbx;
 mod plan;
 mod queue;
 mod random;

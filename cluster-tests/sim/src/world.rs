@@ -23,6 +23,7 @@ use crate::log;
 use crate::media::MediaCalls;
 use crate::node::name;
 use crate::offer_answer::Negotiations;
+use crate::pbx::PbxSite;
 use crate::plan::{CALLS_START, Kind, Plan};
 use crate::redial::Farm;
 use crate::remote::Customers;
@@ -83,6 +84,7 @@ impl World {
                 Box::new(MediaCalls::new(kind))
             }
             Some(WorkloadKind::Redial) => Box::new(Farm::new()),
+            Some(WorkloadKind::Pbx) => Box::<PbxSite>::default(),
             None if plan.offer_answer.is_some() => Box::<Negotiations>::default(),
             None if plan.trunk => Box::<Carrier>::default(),
             None if plan.customers > 0 => Box::<Customers>::default(),
@@ -99,7 +101,8 @@ impl World {
         verbose: bool,
     ) -> Self {
         let mut env = Env::new(plan, sabotage, verbose);
-        if env.plan.combination.is_some() {
+        // The endpoint checker knows only the dialogs that callring terminates.
+        if (env.plan.combination).is_some_and(|one| one.workload != WorkloadKind::Pbx) {
             env.observation.begin(workload.observer_settings());
         }
         Self {

@@ -160,6 +160,7 @@ mod long {
     scenarios! {
         #[ignore = "long suite: ./test.sh --long"]
         asterisk_pbx: "asterisk-pbx",
+        asterisk_site: "asterisk-site",
         asterisk_carrier: "asterisk-carrier",
         asterisk_transfers: "asterisk-transfers",
         asterisk_lost_bye: "asterisk-lost-bye",

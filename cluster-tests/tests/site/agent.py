@@ -103,6 +103,7 @@ class Call:
             return final
         said = dict(username=self.agent.user, realm=asked["realm"], nonce=asked["nonce"], uri=self.target)
         said.update(nc="00000001", cnonce="c", qop="auth")
+        said.update({"opaque": asked["opaque"]} if "opaque" in asked else {})
         said["response"] = digest(said, method, PASSWORD)
         self.proof = ["Authorization: Digest " + ", ".join(f'{name}="{value}"' for name, value in said.items())]
         return await self.ask(method, direction, self.proof)

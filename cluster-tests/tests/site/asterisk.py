@@ -28,23 +28,30 @@ exten => bridge,1,Dial(PJSIP/far@callring)
 class Asterisk:
     """Its extension `tone` plays TONE, and `bridge` calls the user `far` through the cluster."""
 
-    def __init__(self, name="asterisk", dialplan=DIALPLAN):
+    def __init__(self, name="asterisk", dialplan=DIALPLAN, modules=(), files=()):
         self.name, self.dialplan = name, dialplan
+        self.modules, self.files, self.starts = [*MODULES, *modules], dict(files), 0
 
     async def start(self, site, address, pjsip):
         home = site.libraries / "asterisk"
         assert (home / "bin/asterisk").exists(), f"run cluster-tests/fetch-asterisk.sh {home}"
         host(self.name, address)
         config = write_configuration(self, home / "root", address, pjsip)
-        command = ["ip", "netns", "exec", self.name, home / "bin/asterisk", "-f", "-C", config]
-        self.process = spawn(self.name, *command, HOME=config.parent)
+        self.command = ["ip", "netns", "exec", self.name, home / "bin/asterisk", "-f", "-C", config]
+        self.address = address
+        return await self.run()
+
+    async def run(self):
+        """Starts the process, also after it has been killed."""
+        self.process = spawn(self.name, *self.command, HOME=Path(self.name).absolute())
+        self.starts += 1
 
         def is_ready():
             assert self.process.poll() is None, f"Asterisk has exited: see {self.name}.log"
-            return "Asterisk Ready" in written(self.name)
+            return written(self.name).count("Asterisk Ready") == self.starts
 
         await until("Asterisk is ready", is_ready)
-        self.reader, self.writer = await asyncio.open_connection(address, 5038)
+        self.reader, self.writer = await asyncio.open_connection(self.address, 5038)
         await self.action("Login", Username="test", Secret=PASSWORD, Events="off")
         return self
 
@@ -117,7 +124,7 @@ def write_configuration(server, root, address, pjsip):
     directories = "".join(f"ast{name}dir = {path}\n" for name, path in paths.items())
     files = {
         "asterisk": f"[directories]\n{directories}[options]\nverbose = 3\nnocolor = yes",
-        "modules": "[modules]\n" + "".join(f"load = {name}.so\n" for name in MODULES),
+        "modules": "[modules]\n" + "".join(f"load = {name}.so\n" for name in server.modules),
         "logger": "[logfiles]\nconsole = notice,warning,error,verbose",
         "manager": f"[general]\nenabled = yes\nbindaddr = {address}\n"
         f"[test]\nsecret = {PASSWORD}\nwrite = all",
@@ -128,6 +135,6 @@ def write_configuration(server, root, address, pjsip):
         "pjsip": "[global]\ntype = global\ndebug = yes\n"
         f"[udp]\ntype = transport\nbind = {address}\n{pjsip}",
     }
-    for name, text in files.items():
+    for name, text in {**files, **server.files}.items():
         (directory / f"{name}.conf").write_text(text + "\n")
     return directory / "asterisk.conf"

@@ -142,6 +142,8 @@ class Site:
         # The keys of [api], if the nodes have that listener.
         self.api = ""
         self.shards = 2
+        # Returns a node's configuration.
+        self.configuration = configuration
         self.libraries = Path(binary).parent.parent
         Path("resolv.conf").write_text(f"nameserver {HERE}\n")
         run(f"""mount --bind resolv.conf /etc/resolv.conf; mount -t tmpfs none /run
@@ -184,7 +186,7 @@ class Site:
             host(name, address)
             if self.six is not None:
                 run(f"ip -n {name} address add fd00::{number}/64 dev eth0 nodad")
-            Node(self, name, configuration(self, name, role, address, addresses, virtual), address)
+            Node(self, name, self.configuration(self, name, role, address, addresses, virtual), address)
         if virtual:
             self.move_to(self.nodes[0])
         await self.meet()
@@ -196,6 +198,8 @@ class Site:
             run(f"ip -n {self.holder.name} address del {VIRTUAL}/32 dev eth0")
         self.holder, since = node, time.monotonic()
         run(f"ip -n {node.name} address add {VIRTUAL}/32 dev eth0; ip neighbour flush to {VIRTUAL}")
+        # As after a gratuitous ARP.
+        run(f"ip -all netns exec ip neighbour flush to {VIRTUAL}")
         return since
 
     def living(self):

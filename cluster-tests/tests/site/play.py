@@ -39,6 +39,7 @@ import example_site
 import joins
 import monitoring
 import outages
+import pbx_site
 import places
 import prompts
 import recipes
@@ -59,7 +60,7 @@ from hosts import Site
 SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
 SCENES.update(apps.SCENES)
 SCENES.update(asterisk_calls.SCENES)
-SCENES.update(transfers.SCENES)
+SCENES.update({**transfers.SCENES, **pbx_site.SCENES})
 SCENES.update(prompts.SCENES)
 SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)

@@ -101,6 +101,12 @@ pub enum Command {
     ContinueCall,
     /// Adds the outcome of a transfer to the CDR.
     Transfer(Box<CdrTransfer>),
+    /// Reports whether a server has rejected this login of the leg's endpoint.
+    #[doc(hidden)]
+    ServerLogin(u64, bool),
+    /// Adds a key and a server to the shard's recent challenges.
+    #[doc(hidden)]
+    ServerChallenge(u64, u32),
 }
 
 /// The progress of replacing a leg whose server was lost.

@@ -21,6 +21,8 @@ pub use call::{Call, CallContext, Command, InDialogRequest, RedialStage, TimerId
 pub use erased::{AnyApp, AppStateError};
 pub use event::Event;
 pub use peer_table::{PeerLimitExceeded, PeerTable, PeerTarget};
+#[doc(hidden)]
+pub use registry::ProxyRoute;
 pub use registry::{AppSelection, Apps, Choose, OutOfDialogRoute, PlacementHint, RegistrarUrls};
 pub use shared_record::{SharedName, SharedRecord, SharedVersion};
 pub use signal::{FlowLost, Phones, Signal};

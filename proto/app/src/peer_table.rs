@@ -15,6 +15,7 @@ use callring_base::flow::{Flow, Transport};
 use callring_base::peer::{OVERLOAD_REPORT, PeerName, PeerReport, PeerReportMap, PeerRules};
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
+use callring_sip::digest::relay::RecentChallenges;
 use callring_sip::resolve::Target;
 use callring_sip::uri::Uri;
 
@@ -56,6 +57,9 @@ pub struct PeerTable {
     /// The servers that have responded with 503 and Retry-After (RFC 3261 21.5.4).
     overloaded: TimedAddresses,
     servers: Servers,
+    /// The challenges of servers that the shard has passed on.
+    #[doc(hidden)]
+    pub challenges: RecentChallenges,
     /// The registrar's domains, in lower case.
     local_domains: Vec<String>,
     /// See [`PeerTable::has_egress_rules`].
@@ -309,6 +313,7 @@ impl PeerTable {
             indexes: index_by_name(&rules),
             overloaded: TimedAddresses::default(),
             servers: Servers::default(),
+            challenges: RecentChallenges::default(),
             local_domains: Vec::new(),
             peers: rules.into_iter().map(PeerEntry::new).collect(),
             unlisted: BTreeMap::new(),

@@ -12,6 +12,8 @@ use callring_sip::{Message, digest::Login, htdigest::Users};
 
 use crate::{application::App, call::Command, erased::AnyApp, source::Source};
 
+use callring_sip::method::Method;
+
 /// Looks up our digest credentials for a remote party.
 type Logins = dyn Fn(Source<'_>) -> Option<Arc<Login>> + Send + Sync;
 
@@ -75,6 +77,32 @@ pub trait Choose: Send + Sync + 'static {
         let _ = (request, source);
         Err(405)
     }
+
+    /// Returns whether [`Choose::proxy_route`] may return a route for this method.
+    #[doc(hidden)]
+    fn proxies(&self, method: &Method) -> bool {
+        let _ = method;
+        false
+    }
+
+    /// Routes a request that a route passes on by its method, or returns the status with which to
+    /// reject it. `None` leaves the request to callring itself.
+    #[doc(hidden)]
+    fn proxy_route(
+        &self,
+        request: &Message,
+        source: Source<'_>,
+    ) -> Option<Result<ProxyRoute, u16>> {
+        let _ = (request, source);
+        None
+    }
+
+    /// Returns whether only the server that gets this request authenticates its sender.
+    #[doc(hidden)]
+    fn is_unverified(&self, request: &Message, source: Source<'_>) -> bool {
+        let _ = (request, source);
+        false
+    }
 }
 
 /// The route of an out-of-dialog request that does not start a call.
@@ -84,6 +112,20 @@ pub struct OutOfDialogRoute {
     pub targets: Vec<String>,
     /// The header fields to forward.
     pub headers: Vec<(String, String)>,
+}
+
+/// The route of a request that is proxied.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProxyRoute {
+    /// The targets, most preferred first.
+    pub targets: Vec<String>,
+    /// The header fields to forward.
+    pub headers: Vec<(String, String)>,
+    /// The peer of the targets.
+    pub peer: Option<String>,
+    /// See [`Choose::is_unverified`].
+    pub is_unverified: bool,
 }
 
 impl<F: Fn(&Message, Source<'_>) -> Result<AppSelection, u16> + Send + Sync + 'static> Choose
@@ -406,6 +448,26 @@ impl Apps {
     pub fn pass(&self, request: &Message, source: Source<'_>) -> Result<OutOfDialogRoute, u16> {
         let choose = self.choose.as_ref().ok_or(405_u16)?;
         choose.pass(request, source)
+    }
+
+    /// Returns the router if it [proxies](Choose::proxies) this method.
+    #[doc(hidden)]
+    pub fn proxying(&self, method: &Method) -> Option<&dyn Choose> {
+        self.choose.as_deref().filter(|one| one.proxies(method))
+    }
+
+    /// Returns whether endpoints register with callring, or through it at a server.
+    #[doc(hidden)]
+    pub fn has_bindings(&self) -> bool {
+        self.registers().is_some() || self.proxying(&Method::Register).is_some()
+    }
+
+    /// As [`Choose::is_unverified`].
+    #[doc(hidden)]
+    pub fn is_unverified(&self, request: &Message, source: Source<'_>) -> bool {
+        self.choose
+            .iter()
+            .any(|one| one.is_unverified(request, source))
     }
 
     /// Returns the peers of all applications. If several have the same name, the first wins.

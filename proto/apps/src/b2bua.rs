@@ -7,6 +7,7 @@
 mod attempt;
 mod balance;
 mod bridge;
+mod challenges;
 mod delayed_offer;
 pub(crate) mod dialog_id;
 pub(crate) mod dialog_lookup;
@@ -213,8 +214,8 @@ impl App for B2bua {
         self.router.peers()
     }
 
-    fn redial_targets<'s>(&self, state: &'s State, _: LegId) -> Option<&'s [String]> {
-        let redial = state.tail.redial.as_ref();
+    fn redial_targets<'s>(&self, state: &'s State, leg: LegId) -> Option<&'s [String]> {
+        let redial = state.tail.redial.as_ref().filter(|_| leg != state.caller);
         redial.map(|one| one.schedule.remaining_targets())
     }
 

@@ -18,6 +18,10 @@ const RING_LIMIT: Ms = 10_000;
 /// The pause while no target is available, and after every target has been tried.
 const WAIT: Ms = 250;
 const ROUND_PAUSE: Ms = 2_000;
+/// How long a redial waits for the end of the calls that the lost server has placed, and how often
+/// it checks. Their endpoints would be busy when the next server calls them.
+const RELEASE_LIMIT: Ms = 3_000;
+const RELEASE_CHECK: Ms = 100;
 
 /// The header fields by which a server resumes a call. The first names the call.
 pub(crate) const HEADERS: [&str; 3] = [
@@ -104,6 +108,11 @@ impl Redial {
         if now < progress.not_before {
             return RedialStep::WaitUntil(progress.not_before);
         }
+        let is_early = progress.attempts == 0 && now + TIME_LIMIT < progress.until + RELEASE_LIMIT;
+        let lost = self.targets.last().filter(|_| is_early);
+        if lost.is_some_and(|lost| context.books.has_placed_calls(lost)) {
+            return RedialStep::WaitUntil(now + RELEASE_CHECK);
+        }
         let is_full = |peer: &&str| context.books.room(peer, 0, context.now).is_err();
         let mut limited = None;
         let found = self.targets.iter().position(|target| {
@@ -125,6 +134,28 @@ impl Redial {
         let target = self.targets.remove(at);
         self.targets.push(target.clone());
         RedialStep::Dial(target)
+    }
+
+    /// Drops the latest target, which has asked for credentials that callring lacks. The redial
+    /// ends unless another target is up.
+    pub(crate) fn on_challenge<S>(&mut self, call: &mut Call<'_, S>, status: u16) {
+        let target = self.targets.pop().unwrap_or_default();
+        let text = format!(
+            "{target} responded to the redial with {status}, and callring has no credentials for \
+             it; set `login` of its peer, or let it accept callring's address"
+        );
+        tracing::warn!(key = ?call.id(), "{text}");
+        call.push_command(Command::Warning(text));
+        // The last of the others is the lost server, or one that has just failed.
+        let has_other = self
+            .targets
+            .iter()
+            .rev()
+            .skip(1)
+            .any(|one| !call.is_target_down(one));
+        if let Some(progress) = self.progress.as_mut().filter(|_| !has_other) {
+            progress.until = 0;
+        }
     }
 
     pub(crate) fn finish<S>(&mut self, call: &mut Call<'_, S>, stage: RedialStage) {

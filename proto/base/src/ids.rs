@@ -108,6 +108,9 @@ pub const USER: u8 = 1;
 pub const TASK: u8 = 2;
 /// The kind of named record that applications share.
 pub const SHARED: u8 = 3;
+/// The kind of named record that holds a proxied subscription.
+#[doc(hidden)]
+pub const SUBSCRIPTION: u8 = 4;
 
 /// The highest bits of a traced call's nonce.
 const TRACED: u64 = 0x7ace;

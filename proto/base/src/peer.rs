@@ -152,6 +152,13 @@ pub fn calls_report(server: SocketAddr) -> String {
     format!("\tcalls {server}")
 }
 
+/// The name of the report that counts the calls that a server has placed.
+#[doc(hidden)]
+#[must_use]
+pub fn placed_report(server: SocketAddr) -> String {
+    format!("\tplaced {server}")
+}
+
 /// Whether the operator has taken a server out of service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DrainMode {

@@ -45,6 +45,8 @@ pub struct Quotas {
     pub unpinned: Vec<usize>,
     /// The [`SourcePinning`] of peers, by name. Other peers may send from any of their addresses.
     pub pins: Vec<(String, SourcePinning)>,
+    /// The requests per second that an unknown source may send to servers that authenticate it.
+    pub unverified_per_s: u32,
 }
 
 impl Quotas {
@@ -68,6 +70,7 @@ impl Default for Quotas {
             scanners: Vec::new(),
             unpinned: Vec::new(),
             pins: Vec::new(),
+            unverified_per_s: 100,
         }
     }
 }

@@ -83,6 +83,7 @@ reasons! {
     Limit = "limit", "a limit on calls, memory or message size was reached";
     Overloaded = "overloaded", "the node is overloaded";
     NoMember = "no_member", "no member can serve or replicate the call";
+    Challenged = "challenged", "the server asked the caller for credentials";
     Other = "other", "the reason was recorded by another version of callring";
 }
 
@@ -95,12 +96,17 @@ impl Reason {
     }
 
     /// Returns whether an operator may have to act on it. Hanging up, cancelling, being busy,
-    /// declining and not answering are what people normally do.
+    /// declining and not answering are what people normally do, and a challenge precedes a call.
     #[must_use]
     pub const fn is_failure(self) -> bool {
         !matches!(
             self,
-            Self::Hangup | Self::Cancelled | Self::Busy | Self::Declined | Self::NoAnswer
+            Self::Hangup
+                | Self::Cancelled
+                | Self::Busy
+                | Self::Declined
+                | Self::NoAnswer
+                | Self::Challenged
         )
     }
 }

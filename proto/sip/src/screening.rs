@@ -98,7 +98,9 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
 }
 
 /// Whether a NOTIFY only keeps a NAT mapping open. Some phones register again if it fails.
-fn is_keep_alive(notify: &Message) -> bool {
+#[doc(hidden)]
+#[must_use]
+pub fn is_keep_alive(notify: &Message) -> bool {
     let event = package(notify.header(HeaderName::Event).unwrap_or_default());
     event.eq_ignore_ascii_case("keep-alive") || event.eq_ignore_ascii_case("keepalive")
 }

@@ -1,12 +1,13 @@
 //! Stateless proxying of out-of-dialog requests and their responses (RFC 3261 16.6, 16.7, 16.11).
 //! Routing and authorisation are left to the caller.
 
+use std::borrow::Cow;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
 
 use super::header::{HeaderName, Via};
-use super::message::Message;
+use super::message::{Field, Message};
 use super::write::{BuildError, RequestBuilder, ResponseBuilder, response_target};
 use callring_base::flow::Flow;
 
@@ -90,6 +91,15 @@ pub fn upstream_via(response: &Message) -> Option<Via<'_>> {
 /// Removes our Via from `response`. Returns the upstream address and the response to forward.
 #[must_use]
 pub fn forward_response(response: &Message) -> Option<(SocketAddr, Bytes)> {
+    forward_response_with(response, |field| field.value.into())
+}
+
+/// Like [`forward_response`], with the values that `rewrite` returns for the header fields.
+#[doc(hidden)]
+pub fn forward_response_with<'m>(
+    response: &'m Message,
+    rewrite: impl Fn(&Field<'m>) -> Cow<'m, str>,
+) -> Option<(SocketAddr, Bytes)> {
     let via = upstream_via(response)?;
     let port = via.port.unwrap_or(5060);
     let host = via.received_ip().or_else(|| via.host.ip())?;
@@ -103,7 +113,7 @@ pub fn forward_response(response: &Message) -> Option<(SocketAddr, Bytes)> {
         // Always strip trust-domain headers: no state records whether both ends are trusted.
         let own = matches!(field.name, HeaderName::Via | HeaderName::ContentLength);
         if !own && !is_trust_domain_header(field.name_text) {
-            text += &format!("{}: {}\r\n", field.name_text, field.value);
+            text += &format!("{}: {}\r\n", field.name_text, rewrite(&field));
         }
     }
     text += &format!("Content-Length: {}\r\n\r\n", response.body().len());

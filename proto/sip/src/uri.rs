@@ -388,6 +388,7 @@ pub const USER_UNRESERVED: &[u8] = b"-_.!~*'()&=+$,;?/";
 /// The name-addr `<sip:name@domain>` of a user, given as `name@domain` with a decoded name.
 #[must_use]
 pub fn user_address(user: &str) -> String {
+    let user = crate::registrar::proxied::bare_user(user);
     match user.rsplit_once('@') {
         Some((name, domain)) => format!("<sip:{}@{domain}>", escape(name, USER_UNRESERVED)),
         None => format!("<sip:{}>", escape(user, USER_UNRESERVED)),

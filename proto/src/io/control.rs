@@ -262,6 +262,8 @@ pub struct Summary {
     pub shared_records: u64,
     /// Gauge: shared records that no other live member has.
     pub shared_uncovered: u64,
+    /// Gauge: proxied subscriptions whose records it owns.
+    pub subscriptions: u64,
     /// Whether another member could take over the owned records.
     pub has_heirs: bool,
     /// Named records that gained entries in a merge, because two members had accepted REGISTERs for

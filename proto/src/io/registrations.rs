@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use callring_base::ids::{CallId, MemberId, NodeId, Version};
+use callring_sip::registrar::proxied::bare_user;
 
 /// Selects the users to list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +16,9 @@ pub struct UserFilter {
     pub user: Option<String>,
     /// Only bindings that were registered through this node.
     pub member: Option<NodeId>,
+    /// Lists the proxied subscriptions instead, one in each entry.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub subscriptions: bool,
 }
 
 impl UserFilter {
@@ -23,7 +27,7 @@ impl UserFilter {
     pub fn takes(&self, user: &str) -> bool {
         let name = user.rsplit_once('@').map_or(user, |(name, _)| name);
         let wanted = self.user.as_ref();
-        wanted.is_none_or(|wanted| *wanted == user || *wanted == name)
+        wanted.is_none_or(|wanted| [user, bare_user(user), name].contains(&wanted.as_str()))
     }
 }
 
@@ -44,6 +48,22 @@ pub struct UserSummary {
     pub version: Version,
     /// The bindings, most preferred first.
     pub phones: Vec<PhoneSummary>,
+    /// The user's subscription, if the filter asks for those.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subscription: Option<SubscriptionSummary>,
+}
+
+/// A subscription that an endpoint has at a server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SubscriptionSummary {
+    /// The address in To.
+    pub resource: String,
+    /// The Event header field.
+    pub event: String,
+    /// The server that has accepted it.
+    pub server: SocketAddr,
+    /// Seconds until it expires.
+    pub expires_s: u32,
 }
 
 /// One binding of a registered user.

@@ -219,7 +219,7 @@ impl ShardContext {
         self.dns.set_transports(transports);
         self.transport.on_view(&view);
         self.cluster.on_view(Arc::clone(&view), now);
-        let before = self.node.set_view(view);
+        let before = self.node.set_view(view, now);
         self.on_wire_change();
         before
     }

@@ -56,6 +56,12 @@ pub(crate) fn create(
 ) -> Option<(CallId, Box<ActiveCall>)> {
     let (invite, flow) = (&initial.invite, &initial.flow);
     let selected = select_app(cx, invite, flow)?;
+    let is_unverified =
+        selected.user.is_none() && cx.apps.is_unverified(invite, cx.peers.source_of(flow));
+    if is_unverified && !cx.admission().admit_unverified(flow, now) {
+        cx.reject_unavailable(invite, flow, "unverified_per_s");
+        return None;
+    }
     let authenticated = selected.nonce_hash.is_some();
     cx.stats.offered += 1;
     let call_id = invite.call_id();

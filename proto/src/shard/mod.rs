@@ -49,6 +49,7 @@ mod periodic;
 mod registrar;
 mod shared_record;
 mod startup_hold;
+mod subscriptions;
 mod trace;
 mod transport;
 

@@ -198,6 +198,13 @@ async function phoneList(query) {
   }), gaps([answer])]
 }
 
+async function subscriptionList({ member: _, ...query }) {
+  const answer = await get('subscriptions', query)
+  return [table(answer.subscriptions, 'No subscriptions.', {
+    User: one => one.aor, Watches: one => one.resource, Event: one => one.event, Server: one => one.server, Expires: one => span(one.expires_s)
+  }), gaps([answer])]
+}
+
 function place() {
   const [hash, query] = location.hash.split('?')
   const panel = PANELS.find(one => one.hash === hash) ?? PANELS[0]
@@ -209,7 +216,8 @@ async function list(isAsked) {
   const { name, query } = place(), turn = ++listed, began = performance.now()
   const lists = {
     overview: { '#trunks': trunkList, '#failures': failureList }, peers: { '#peer-list': trunkList },
-    calls: { '#call': callDetail, '#call-list': callList, '#past-calls': pastCallList }, registrations: { '#phones': phoneList }
+    calls: { '#call': callDetail, '#call-list': callList, '#past-calls': pastCallList },
+    registrations: { '#phones': phoneList, '#subscriptions': subscriptionList }
   }[name]
   const isWanted = !$('main').hidden && (isAsked || !paused && !document.hidden)
   clearTimeout(nextList)

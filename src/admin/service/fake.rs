@@ -109,6 +109,7 @@ fn user(name: &str, owner: &str, epoch: u32) -> UserSummary {
         epoch,
         version: 1,
         phones: vec![phone],
+        subscription: None,
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests that each mistake in a route is reported with its line and a remedy.
 
+use super::load_file;
 use crate::config::{Config, Env, Flags};
 use crate::util::testing::assert_starts_with;
 
@@ -187,13 +188,12 @@ fn route_must_suit_its_application() {
         ),
         (
             "[[route]]\nmatch = { method = \"BYE\" }",
-            "2: route.match.method: \"BYE\" cannot be routed; expected INVITE, MESSAGE or \
-             SUBSCRIBE",
+            "2: route.match.method: \"BYE\" cannot be routed; expected one of INVITE, MESSAGE, \
+             NOTIFY, OPTIONS, PUBLISH, REGISTER, SUBSCRIBE, or a list of them",
         ),
         (
-            "[[route]]\napp = \"b2bua\"\nmatch = { method = \"SUBSCRIBE\" }\n\
-             to = [\"sip:a@192.0.2.9\"]",
-            "3: route.match.method: b2bua does not handle SUBSCRIBE; set app = \"answer\" on \
+            "[[route]]\nmatch = { method = [\"INVITE\", \"REGISTER\"] }",
+            "2: route.match.method: answer does not handle REGISTER; set app = \"b2bua\" on \
              this route",
         ),
         (
@@ -335,5 +335,48 @@ fn settings_without_effect_cause_a_warning() {
             warnings.contains(&format!("c.toml:2: route.{expected}")),
             "{warnings}"
         );
+    }
+}
+
+#[test]
+fn route_to_a_pbx_is_checked() {
+    let file = |keys: &str| {
+        format!(
+            "[app]\nkind = \"b2bua\"\n\
+             [[peer]]\nname = \"a\"\naddress = [\"192.0.2.1\", \"192.0.2.2\"]\n\
+             [[peer]]\nname = \"b\"\naddress = [\"192.0.2.3\"]\n\
+             [[route]]\nmatch = {{ method = [\"INVITE\", \"REGISTER\"] }}\n{keys}"
+        )
+    };
+    let farm = "to = [\"sip:192.0.2.1\", \"sip:192.0.2.2\"]\n";
+    let valid = file(&format!("{farm}auth = \"server\"\nbalance = \"hash\""));
+    let options = &load_file(&valid).unwrap().app.route_options[&0];
+    assert!(options.is_proxy && options.server_authenticates);
+    assert_eq!(options.hash_on.as_deref(), Some(""));
+    let with = |keys: &str| format!("{farm}{keys}");
+    for (keys, error) in [
+        ("to = [\"sip:192.0.2.9\"]".to_owned(), "add it to `address`"),
+        (
+            "to = [\"sip:192.0.2.1\", \"sip:192.0.2.3\"]".to_owned(),
+            "the same [[peer]]",
+        ),
+        ("to = [\"registered\"]".to_owned(), "must lead to servers"),
+        ("url = \"http://127.0.0.1/\"".to_owned(), "remove `url`"),
+        (
+            with("auth = \"server\"\ntransfers = \"execute\""),
+            "remove `transfers`",
+        ),
+        (with("hash_on = \"${from.user}\""), "needs balance"),
+        (
+            with("balance = \"hash\"\nhash_on = \"user\""),
+            "the same for every request",
+        ),
+        (
+            with("balance = \"hash\"\nhash_on = \"$1\""),
+            "route.hash_on",
+        ),
+    ] {
+        let found = format!("{:?}", load_file(&file(&keys)).err());
+        assert!(found.contains(error), "{keys}: {found}");
     }
 }

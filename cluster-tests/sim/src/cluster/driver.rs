@@ -289,6 +289,12 @@ impl<'a> Driver<'a> {
     /// Delivers an input to a node, or defers it if the node is paused or slow.
     pub(crate) fn deliver(&mut self, node: usize, member: MemberId, inbound: Inbound) {
         let now = self.env.now;
+        // A task belongs to the process, and outlives a change of incarnation.
+        let is_task = matches!(inbound, Inbound::Shard(_, Input::TaskDone { .. }));
+        let current = self.env.nodes.member(node);
+        let current =
+            current.filter(|me| is_task && me.incarnation.boot == member.incarnation.boot);
+        let member = current.unwrap_or(member);
         if let Inbound::Shard(_, Input::Frame { from, .. }) = &inbound
             && !self.env.net.reaches(*from, node, now)
         {

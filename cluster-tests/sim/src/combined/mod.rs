@@ -20,6 +20,9 @@ use crate::virtual_ip::Addressing;
 /// The time from the last heal to the audit. Both legs of a call must agree after 40 s.
 const RECOVERY_TIME: Duration = Duration::from_secs(42);
 
+/// The PBX workload has one of this many seeds. A frequency would change the plans of the others.
+const PBX_EVERY: u64 = 12;
+
 /// One dimension of a [`Combination`].
 pub trait Dimension: Copy + PartialEq + 'static {
     /// Each value, with its name on the command line and its relative frequency.
@@ -72,6 +75,8 @@ pub enum WorkloadKind {
     Streams,
     /// Calls through `b2bua` to a farm whose servers fail.
     Redial,
+    /// Registrations and subscriptions at two servers, of which one fails.
+    Pbx,
 }
 
 impl Dimension for WorkloadKind {
@@ -82,6 +87,8 @@ impl Dimension for WorkloadKind {
         (Self::Media, "media", 2),
         (Self::Streams, "streams", 1),
         (Self::Redial, "redial", 1),
+        // It has every seed that `PBX_EVERY` selects.
+        (Self::Pbx, "pbx", 0),
     ];
 }
 
@@ -251,7 +258,10 @@ impl Combination {
 /// runs detect failures faster.
 pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
     let rng = &mut seeded(seed, 68, 68);
-    let combination = Combination::draw(fixed, rng);
+    let mut combination = Combination::draw(fixed, rng);
+    if fixed.workload.is_none() && seed % PBX_EVERY == PBX_EVERY - 2 {
+        combination.workload = WorkloadKind::Pbx;
+    }
     let (nodes, west, edges) = match combination.topology {
         Topology::Two => (2, 0, 0),
         Topology::Three => (3, 0, 0),
@@ -288,13 +298,16 @@ pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
         recovery_time: RECOVERY_TIME,
         // Registrations outlast the run.
         check_residue: rng.random_range(0..25) == 0
-            && combination.workload != WorkloadKind::Registrar,
+            && !matches!(
+                combination.workload,
+                WorkloadKind::Registrar | WorkloadKind::Pbx
+            ),
         ..Plan::calm(seed)
     };
     match combination.workload {
         WorkloadKind::Answer => plan.when = ReplicateFrom::Confirmed,
         WorkloadKind::B2bua | WorkloadKind::Registrar => plan.b2bua = true,
-        WorkloadKind::Media | WorkloadKind::Streams | WorkloadKind::Redial => {}
+        WorkloadKind::Media | WorkloadKind::Streams | WorkloadKind::Redial | WorkloadKind::Pbx => {}
     }
     let needs_stores = matches!(combination.fault, FaultKind::Store | FaultKind::PowerCut);
     plan.stores = (rng.random_range(0..5) == 0 || needs_stores).then(|| StorePlan {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use callring_proto::base::ids::{CallId, MemberId};
+use callring_proto::base::ids::{CallId, MemberId, SUBSCRIPTION};
 use callring_proto::cluster::RecordStatus;
 use callring_proto::io::Summary;
 
@@ -72,7 +72,9 @@ impl Audit {
     /// Checks that the gauges match a recount of the live calls and their replicas.
     pub(crate) fn check_gauges(&self) -> Vec<String> {
         let mut violations = Vec::new();
-        let live: BTreeSet<_> = self.live().collect();
+        // The record of a subscription outlasts it, so its workload checks that gauge.
+        let live = self.live().filter(|key| key.kind() != Some(SUBSCRIPTION));
+        let live = BTreeSet::from_iter(live);
         let owned =
             self.total(|gauges| gauges.calls_owned + gauges.registrations + gauges.shared_records);
         if owned != live.len() as u64 {

@@ -39,6 +39,8 @@ pub enum Invariant {
     SameMedia,
     /// An acknowledged binding is visible on every node until the UA changes it.
     BindingsKept,
+    /// A phone gets the notifications of a running server.
+    SubscriptionsKept,
     /// One member keeps the trunk registered and monitored, and receives the responses.
     TrunkKept,
     /// The application responses that a call applied form one history, in the order of its events.

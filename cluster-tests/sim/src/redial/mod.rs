@@ -2,7 +2,7 @@
 //! direct media or, in odd seeds, relayed media. One server is always healthy and none hangs up, so
 //! each caller must stay connected to exactly one.
 
-mod peer_reports;
+pub(crate) mod peer_reports;
 mod servers;
 
 use std::net::SocketAddr;

@@ -14,7 +14,7 @@ use crate::node::Inbound;
 type ShardId = (Process, u16);
 
 #[derive(Default)]
-pub(super) struct PeerReports {
+pub(crate) struct PeerReports {
     published: BTreeMap<ShardId, Arc<PeerReportMap>>,
     /// For each shard, the latest report that has reached it from each other one.
     received: BTreeMap<ShardId, BTreeMap<ShardId, (MemberId, Arc<PeerReportMap>)>>,
@@ -23,7 +23,7 @@ pub(super) struct PeerReports {
 }
 
 impl PeerReports {
-    pub(super) fn publish(
+    pub(crate) fn publish(
         &mut self,
         env: &Env,
         (node, shard): (usize, u16),
@@ -35,7 +35,7 @@ impl PeerReports {
 
     /// Gives each shard the sum of the reports of the other shards whose members are live in its
     /// view.
-    pub(super) fn on_tick(&mut self, env: &mut Env) {
+    pub(crate) fn on_tick(&mut self, env: &mut Env) {
         let running = (0..env.plan.nodes).filter_map(|node| Process::at(env, node));
         let running = Vec::from_iter(running.filter(|process| process.is_running(env)));
         let shards = env.plan.shards;

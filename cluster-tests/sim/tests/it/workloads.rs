@@ -1,4 +1,4 @@
-//! Runs a few combined seeds of the workloads with media, streams and redials.
+//! Runs a few combined seeds of the workloads with media, streams, redials and a PBX.
 
 use std::ops::Range;
 
@@ -24,7 +24,10 @@ fn run_clean(workload: WorkloadKind, more: &[(FaultKind, Range<u64>)]) -> Exerci
             total.add(&outcome.exercise);
         }
     }
-    assert!(total.audio_paths > 60 && total.takeovers > 20, "{total}");
+    assert!(
+        total.audio_paths > 60 && total.takeovers > 20 || workload == WorkloadKind::Pbx,
+        "{total}"
+    );
     total
 }
 
@@ -50,4 +53,30 @@ fn bot_has_one_stream_of_each_call() {
 fn caller_of_a_farm_stays_connected_to_one_server() {
     let total = run_clean(WorkloadKind::Redial, &[]);
     assert!(total.redials > 20 && total.media_steps > 100, "{total}");
+}
+
+#[test]
+fn phones_keep_their_registrations_and_subscriptions_at_a_pbx() {
+    let more = [(FaultKind::Partition, 0..6), (FaultKind::Restart, 0..4)];
+    let total = run_clean(WorkloadKind::Pbx, &more);
+    assert!(
+        total.pbx_registrations > 800 && total.pbx_resubscriptions > 50,
+        "{total}"
+    );
+}
+
+#[test]
+fn rare_histories_pass() {
+    for (seed, history) in [
+        (
+            4_072,
+            "both sides of a partition start a call from its first record",
+        ),
+        (5_397, "the losing side disconnects a stream in the engine"),
+        (9_244, "a callee of an ended call retransmits its 2xx"),
+    ] {
+        let scenario = Scenario::Combined(Selection::default());
+        let violations = run_scenario(scenario, seed, Sabotage::default(), false).violations;
+        assert!(violations.is_empty(), "{history}: {violations:?}");
+    }
 }

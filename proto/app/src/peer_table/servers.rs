@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use callring_base::peer::{
-    DrainMode, DrainSetting, MISSED_REPORT, PeerReport, PeerReportMap, REDIALS_REPORT, calls_report,
+    DrainMode, DrainSetting, MISSED_REPORT, PeerReport, PeerReportMap, REDIALS_REPORT,
+    calls_report, placed_report,
 };
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
@@ -97,16 +98,35 @@ impl PeerTable {
         same_host.min_by_key(|one| *one != remote)
     }
 
-    /// Sets the number of this shard's outgoing legs to a server.
+    /// Sets the number of this shard's legs with a server.
     pub fn set_server_calls(&mut self, server: SocketAddr, calls: u32, now: Instant) {
         self.servers.counters.insert(calls_report(server), calls);
         self.changed(now);
     }
 
-    /// Returns the cluster's outgoing legs to the servers of the SIP URI `target`.
+    /// Sets how many of those legs the server has placed.
+    #[doc(hidden)]
+    pub fn set_placed_calls(&mut self, server: SocketAddr, calls: u32, now: Instant) {
+        self.servers.counters.insert(placed_report(server), calls);
+        self.changed(now);
+    }
+
+    /// Returns whether a server at the SIP URI `target` has placed calls and is not drained.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_placed_calls(&self, target: &str) -> bool {
+        let count =
+            |one| self.servers.count(&placed_report(one)) * u32::from(!self.is_drained(one));
+        self.sum_over(target, count) > 0
+    }
+
+    /// Returns the cluster's legs with the servers of the SIP URI `target`.
     #[must_use]
     pub fn calls_to(&self, target: &str) -> u32 {
-        let count = |address| self.servers.count(&calls_report(address));
+        self.sum_over(target, |address| self.servers.count(&calls_report(address)))
+    }
+
+    fn sum_over(&self, target: &str, count: impl Fn(SocketAddr) -> u32) -> u32 {
         if let Some(address) = next_hop_of(target, &[]).address() {
             return count(address);
         }
@@ -155,6 +175,21 @@ impl PeerTable {
     #[must_use]
     pub fn has_missed(&self, server: SocketAddr) -> bool {
         self.servers.missed.contains(server)
+    }
+
+    /// Returns whether a server at the SIP URI `target` has just missed a ping.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_target_missed(&self, target: &str) -> bool {
+        self.sum_over(target, |one| self.has_missed(one).into()) > 0
+    }
+
+    /// Returns whether no server of `peer` responds to its pings.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_silent(&self, peer: &str) -> bool {
+        self.addresses_of(peer)
+            .all(|one| self.has_missed(one) || self.fails_pings(one))
     }
 
     /// Returns whether the OPTIONS pings have found a server down.

@@ -7,9 +7,11 @@ use callring_app::{
 };
 use callring_sip::dialog::body::combine_with_sdp;
 use callring_sip::dialog::has_sdp;
+use callring_sip::digest::relay::server_id;
 
 use super::bridge::{
-    body_of, complete_invite, forwarded_headers, forwarded_reply, respond_to_caller, setup_invite,
+    body_of, caller_invite, complete_invite, forwarded_headers, forwarded_reply, respond_to_caller,
+    setup_invite,
 };
 use super::dialog_id::DialogLocation;
 use super::identity::{Party, Trust};
@@ -17,7 +19,9 @@ use super::plan::{self, ROUTE_TASK};
 use super::router::Router;
 use super::state::{Call, explain};
 use super::transfer::{self, TransferStage};
-use super::{delayed_offer, forking, forwarding, peers, redial, replaces, route_webhook};
+use super::{
+    challenges, delayed_offer, forking, forwarding, peers, redial, replaces, route_webhook,
+};
 use crate::common::{check_limits, is_among, start_leg, uri_of};
 use crate::dialler::{FailoverPolicy, resolve_local, take_target};
 
@@ -97,6 +101,15 @@ pub(super) fn dial_dialog(
     (id, invite): (RequestId, &Message),
     dialog: Option<DialogLocation>,
 ) {
+    // A caller that only the route's servers authenticate must reach nothing else.
+    let targets = &call.state.targets;
+    let is_server = |one: &DialogLocation| {
+        let id = server_id(&one.target);
+        one.routes.is_empty() && targets.iter().any(|target| server_id(target) == id)
+    };
+    if !dialog.as_ref().is_some_and(is_server) && challenges::is_unverified(router, call, invite) {
+        return dial_next(router, call, invite);
+    }
     let Some(dialog) = dialog else {
         explain(call, 481, Reason::UnknownDialog);
         return call.respond(id, Reply::new(481)); // RFC 3891 3
@@ -210,6 +223,7 @@ fn try_target(router: &dyn Router, call: &mut Call<'_>, invite: &Message, target
     let dial = Dial::new(uri, &call.at(call.state.caller).dialog().remote_uri);
     let dial = complete_invite(call, dial, invite);
     let mut dial = replaces::direct_to_dialog(call, dial, invite);
+    challenges::select_credentials(router, call, invite, &mut dial);
     if let Some(redial) = &call.state.tail.redial {
         redial.schedule.complete(call, &mut dial);
     }
@@ -293,6 +307,9 @@ pub(super) fn on_final_response(
         call.state.targets.clear();
         let mut reply = forwarded_reply(call, message);
         transfer::advertise_to_caller(router, call, &mut reply);
+        if let Some((_, invite)) = caller_invite(call) {
+            challenges::on_response(router, call, (&invite, message), &mut reply);
+        }
         let callee_sdp = call.dialog().session.remote.clone();
         if !has_sdp(message) && !callee_sdp.is_empty() {
             // RFC 6337 3.1.1: the callee sent its SDP in a reliable provisional response, but the
@@ -315,7 +332,7 @@ pub(super) fn on_final_response(
     let failure = match forwarded {
         Some(Ok(task)) => return start_route(router, call, &invite, task),
         Some(Err(failure)) => Some(failure),
-        None => message.map(|message| forwarded_failure(call, message)),
+        None => message.map(|message| forwarded_failure(router, call, (&invite, message))),
     };
     if call.state.is_fork(leg) {
         if forking::step(call, |one, driver| one.on_failed(driver, leg, failure)) {
@@ -342,8 +359,13 @@ pub(super) fn on_final_response(
 
 /// Builds the caller's copy of a failure response. The Retry-After of a 503 applies to one target,
 /// but would stop the caller from using any of our routes (RFC 3261 16.7, 21.5.4).
-fn forwarded_failure(call: &mut Call<'_>, message: &Message) -> Reply {
+fn forwarded_failure(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    (invite, message): (&Message, &Message),
+) -> Reply {
     let mut reply = forwarded_reply(call, message);
+    challenges::on_response(router, call, (invite, message), &mut reply);
     if reply.status == 503 {
         reply
             .headers

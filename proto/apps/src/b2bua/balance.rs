@@ -1,8 +1,37 @@
 //! Orders the targets of a call as its route's `balance` requires.
 
-use callring_app::{Call, Command};
+use std::cmp::Reverse;
+use std::hash::Hasher as _;
 
-use super::router::{Balance, FarmOptions, Plan};
+use callring_app::{Call, Command};
+use callring_sip::digest::relay::server_id;
+use siphasher::sip::SipHasher13;
+
+use super::router::{Balance, FarmOptions, Plan, splitmix64};
+
+/// Orders a plan's targets for `key` by rendezvous hashing, so that the loss of a server moves only
+/// its own keys. A target draws as many numbers as its weight, and its highest counts.
+pub(super) fn order_by_hash(plan: &mut Plan, key: &str) {
+    let weights = std::mem::take(&mut plan.weights).into_iter();
+    let mut weights = weights.chain(std::iter::repeat(1));
+    let mut hasher = SipHasher13::new();
+    hasher.write(key.as_bytes());
+    let score = |target: String| {
+        let seed = splitmix64(hasher.finish() ^ u64::from(server_id(&target)));
+        let draws = std::iter::successors(Some(seed), |last| Some(splitmix64(*last)));
+        let weight = weights.next().unwrap_or_default();
+        (Reverse(draws.take(weight.into()).max()), target)
+    };
+    let mut scored = Vec::from_iter(plan.targets.drain(..).map(score));
+    scored.sort_by_key(|(score, _)| *score);
+    plan.targets
+        .extend(scored.into_iter().map(|(_, target)| target));
+}
+
+/// Returns whether two calls with the same addresses may try different targets first.
+pub(super) fn is_spread(farm: &FarmOptions, plan: &Plan) -> bool {
+    plan.targets.len() > 1 && (farm.balance != Balance::Order || !plan.weights.is_empty())
+}
 
 /// Returns the targets of a new call in the order in which to try them. Those after the first
 /// are drawn by weight, so that the calls of a lost server spread over the others.

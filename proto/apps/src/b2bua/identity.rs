@@ -114,7 +114,8 @@ impl Party {
     /// Classifies the sender of an initial request.
     pub(crate) fn from_request(router: &dyn Router, request: &Message, source: Source<'_>) -> Self {
         let trusted = router.trusts_caller(request, source);
-        let mut party = Self::new(Trust::of(trusted, source.user.is_some()));
+        let is_user = source.user.is_some() || router.is_caller_unverified(request, source);
+        let mut party = Self::new(Trust::of(trusted, is_user));
         party.record_privacy(request);
         party
     }

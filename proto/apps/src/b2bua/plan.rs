@@ -6,7 +6,7 @@ use callring_app::{Message, Reply, Source, Task, TaskId};
 
 use super::router::{Plan, Router};
 use super::state::Call;
-use super::{balance, redial};
+use super::{balance, challenges, redial};
 use crate::common::{Fields, ms};
 use crate::media::sdp::SDP;
 
@@ -37,7 +37,8 @@ pub(super) fn adopt(
     invite: &Message,
 ) -> Option<Task> {
     let farm = router.farm_options(request, source);
-    call.state.targets = balance::ordered_targets(&farm, call, &mut plan);
+    let retry = challenges::targets_of_retry(call, request, (&farm, &plan));
+    call.state.targets = retry.unwrap_or_else(|| balance::ordered_targets(&farm, call, &mut plan));
     call.state.rules = plan.rules;
     call.state.tail.redial = None;
     redial::prepare(call, farm, invite);

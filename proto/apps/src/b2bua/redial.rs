@@ -112,6 +112,10 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
                 if is_answered {
                     call.state.callee = Some(call.leg());
                     redial.schedule.finish(call, RedialStage::Connected);
+                } else if let Some(status @ (401 | 407)) =
+                    message.as_ref().and_then(Message::status)
+                {
+                    redial.schedule.on_challenge(call, status);
                 }
             });
         }
@@ -177,6 +181,7 @@ fn advance(router: &dyn Router, call: &mut Call<'_>, redial: &mut RedialState) {
             let dial = Dial::new(peers::split(&target).0, &dialog.remote_uri);
             let mut dial = complete_invite(call, dial, &redial.invite).offer(dialog.session.remote);
             redial.schedule.complete(call, &mut dial);
+            super::challenges::select_credentials(router, call, &redial.invite, &mut dial);
             redial.leg = start_redial_leg(call, router.peer_of(&target), dial);
         }
         RedialStep::WaitUntil(at) => {

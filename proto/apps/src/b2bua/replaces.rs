@@ -61,6 +61,8 @@ pub(super) fn start_lookup(
         Method::Refer => Some(Requester::Referrer(source.address)),
         _ if source.user.is_some() || router.peer_from(source).is_some() => None,
         _ if router.trusts_caller(request, source) => None,
+        // The result only selects one of the route's servers, which authenticates the request.
+        _ if router.is_caller_unverified(request, source) => None,
         _ => Some(Requester::Restricted(source.address)),
     };
     dialog_lookup::request(call, owner, DialogQuery { name, by }, mark);

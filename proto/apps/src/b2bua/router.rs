@@ -47,7 +47,7 @@ pub struct FarmOptions {
     pub hold: Option<String>,
 }
 
-/// The options of a route for failover and transfers.
+/// The options of a route for failover, transfers and the servers of a PBX site.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RouteOptions {
@@ -55,6 +55,13 @@ pub struct RouteOptions {
     pub failover: FailoverPolicy,
     /// Whether the REFERs and redirects of both parties are executed, and not forwarded.
     pub executes_transfers: bool,
+    /// If set, requests with the same value of this template go to the same target. An empty
+    /// template stands for the host in To.
+    pub hash_on: Option<String>,
+    /// Whether any source may use the route, because its targets authenticate the requests.
+    pub server_authenticates: bool,
+    /// Whether the requests other than INVITE that the route names are passed to its targets.
+    pub is_proxy: bool,
 }
 
 /// The routing decision for a call.
@@ -122,7 +129,7 @@ impl Plan {
 }
 
 /// Returns the next pseudo-random number (one SplitMix64 step).
-const fn splitmix64(number: u64) -> u64 {
+pub(super) const fn splitmix64(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -154,6 +161,13 @@ pub trait Router: Send + Sync + 'static {
     fn route_options(&self, invite: &Message, source: Source<'_>) -> RouteOptions {
         let _ = (invite, source);
         RouteOptions::default()
+    }
+
+    /// Returns whether only the server that gets `invite` authenticates its sender.
+    #[doc(hidden)]
+    fn is_caller_unverified(&self, invite: &Message, source: Source<'_>) -> bool {
+        let _ = (invite, source);
+        false
     }
 
     /// Returns whether the REFERs and redirects of the UA at `source` are executed, and not

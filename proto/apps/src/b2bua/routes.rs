@@ -7,6 +7,7 @@ mod index;
 mod literals;
 mod lookup;
 mod matching;
+mod proxy;
 mod test_call;
 mod variables;
 
@@ -117,6 +118,7 @@ impl Routes {
         Lookup {
             table: self,
             index: None,
+            site: None,
         }
     }
 }

@@ -10,6 +10,7 @@ mod executed_transfers;
 mod failover;
 mod identity;
 mod interop;
+mod pbx;
 mod peers;
 mod reasons;
 mod redial;

@@ -7,7 +7,7 @@ use crate::owner::OwnedCall;
 use crate::records::{RecordEntry, Role};
 use crate::stats::Stats;
 use crate::wire::{Members, Record};
-use callring_base::ids::{Ballot, CallId, MemberId, NodeId, SHARED, USER, Version};
+use callring_base::ids::{Ballot, CallId, MemberId, NodeId, SHARED, SUBSCRIPTION, USER, Version};
 use callring_base::time::{Duration, Instant};
 
 /// The current gauges of one shard.
@@ -29,7 +29,8 @@ pub struct Gauges {
     pub held: u64,
     /// Owned user records (registrations).
     pub names: u64,
-    /// User records, owned or replicated, that would be lost if this member failed.
+    /// User and subscription records, owned or replicated, that would be lost if this member
+    /// failed.
     pub names_uncovered: u64,
     /// Owned shared records.
     pub shared: u64,
@@ -155,11 +156,12 @@ impl<H> Cluster<H> {
             visited += 1;
             if !key.is_name() {
                 self.gauge(&entry.role, &mut gauges);
-            } else if let Some(kind @ (USER | SHARED)) = key.kind() {
+            } else if let Some(kind @ (USER | SHARED | SUBSCRIPTION)) = key.kind() {
                 let mut name = Gauges::default();
                 self.gauge(&entry.role, &mut name);
                 let (owned, uncovered) = match kind {
                     USER => (&mut gauges.names, &mut gauges.names_uncovered),
+                    SUBSCRIPTION => (&mut 0, &mut gauges.names_uncovered),
                     _ => (&mut gauges.shared, &mut gauges.shared_uncovered),
                 };
                 *owned += name.owned;

@@ -27,6 +27,12 @@ impl<H> Cluster<H> {
         self.run_pending(now);
     }
 
+    /// Reports a retransmission of the initial INVITE of an owned call.
+    #[doc(hidden)]
+    pub fn on_invite_retransmitted(&mut self, key: CallId, now: Instant) {
+        self.setup().on_invite_retransmitted(key, now);
+    }
+
     /// Reports an ACK in the INVITE transaction of an owned call that has had no final response.
     #[doc(hidden)]
     pub fn on_early_ack(&mut self, key: CallId, now: Instant) {

@@ -14,7 +14,10 @@ pub(super) fn creates(key: CallId, message: &RelayPayload) -> bool {
     if key.is_name() {
         match message {
             RelayPayload::Sip { .. } => true,
-            RelayPayload::Signal { body, .. } => body.starts_with(RelayPayload::SHARED_CHANGE),
+            RelayPayload::Signal { body, .. } => {
+                body.starts_with(RelayPayload::SHARED_CHANGE)
+                    || body.starts_with(RelayPayload::CREATE)
+            }
         }
     } else {
         message.order().is_some()

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::SetupHandler;
 use super::pending::OwnReservation;
 use super::placement::KeptRequest;
+use super::reserve::RETRY_DELAY;
 use crate::effect::Effect;
 use crate::sabotage::Revert;
 use crate::wire::{InviteOutcome, ReservationResult};
@@ -117,6 +118,28 @@ impl<H> SetupHandler<'_, H> {
         self.cx.effects.push(Effect::Unsure { key });
         self.advance_reservation(key, now);
         self.start_ticking(now);
+    }
+
+    /// Leaves the INVITE to the caller's next retransmission. A call that has a record is kept for
+    /// it: the other side may take the record over, and a heal merges only calls with one key.
+    pub(super) fn await_retransmission(&mut self, key: CallId, now: Instant) {
+        match self.setup.own.get_mut(&key).filter(|own| own.is_tentative) {
+            Some(own) if now.since(own.open_since) < HOLD_MAX => {
+                own.not_before = now + RETRY_DELAY;
+                self.tick_by(now + RETRY_DELAY);
+            }
+            _ => self.give_up(key, now),
+        }
+    }
+
+    /// Counts the INVITE of a call with an overdue first record as newly arrived.
+    pub(crate) fn on_invite_retransmitted(&mut self, key: CallId, now: Instant) {
+        if let Some(own) = self.setup.own.get_mut(&key)
+            && own.is_tentative
+            && now.since(own.open_since) < HOLD_MAX
+        {
+            own.open_since = now;
+        }
     }
 
     /// Withdraws an undecided reservation, and ends its call.

@@ -17,7 +17,7 @@ const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay before a reservation is arbitrated again. It applies to an apparent merged request,
 /// because the rejection of the earlier attempt may be in flight. It also applies if all arbiters
 /// abstained, and after a stall.
-const RETRY_DELAY: Duration = Duration::from_millis(60);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(60);
 
 impl<H> SetupHandler<'_, H> {
     /// Reserves the INVITE transaction of a new local call.
@@ -163,10 +163,13 @@ impl<H> SetupHandler<'_, H> {
     }
 
     pub(super) fn conclude(&mut self, key: CallId, result: ReservationResult, now: Instant) {
-        if result == ReservationResult::First
-            && (self.is_held_too_long(key, now) || self.may_be_served_elsewhere(key, now))
-        {
-            return self.give_up(key, now);
+        if result == ReservationResult::First {
+            if self.is_held_too_long(key, now) {
+                return self.give_up(key, now);
+            }
+            if self.may_be_served_elsewhere(key, now) {
+                return self.await_retransmission(key, now);
+            }
         }
         let in_grace = self.cx.detector.is_in_grace_period();
         let Some(own) = self.setup.own.get_mut(&key) else {

@@ -6,6 +6,8 @@ mod challenge;
 mod client;
 mod hash;
 mod params;
+#[doc(hidden)]
+pub mod relay;
 mod server;
 mod users;
 

@@ -114,6 +114,11 @@ impl Binding {
         self.before.contains(&!flow_hash(flow)) && flow_hash(flow) != flow_hash(&self.flow)
     }
 
+    /// Whether [`Binding::came_by`] or [`Binding::succeeds`] holds for the flow with this hash.
+    pub(super) fn has_replaced(&self, hash: u64) -> bool {
+        self.before.iter().any(|one| *one == hash || *one == !hash) && flow_hash(&self.flow) != hash
+    }
+
     /// Whether the user agent previously registered on `flow` and has since moved to another flow.
     #[must_use]
     pub fn came_by(&self, flow: &Flow) -> bool {

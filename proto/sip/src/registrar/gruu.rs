@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use super::Binding;
+use super::{Binding, proxied};
 use crate::uri::{escape, unescape};
 
 /// The prefix of a target that refers to a registered user.
@@ -38,7 +38,8 @@ impl<'a> Callee<'a> {
     pub fn means(&self, binding: &Binding) -> bool {
         let own = binding.instance.as_deref().map(urn);
         let is = |wanted| own.is_some_and(|own| own.eq_ignore_ascii_case(&unescape(wanted)));
-        self.instance.is_none_or(is)
+        self.instance
+            .is_none_or(|one| proxied::selects(one, binding).unwrap_or_else(|| is(one)))
     }
 }
 
@@ -57,5 +58,5 @@ fn urn(instance: &str) -> &str {
 pub(super) fn public(aor: &str, instance: &str) -> Option<String> {
     let (user, domain) = aor.strip_prefix("sip:")?.rsplit_once('@')?;
     let (user, gr) = (escape(user, b"-_.+*"), escape(urn(instance), b"-_.:"));
-    (!gr.is_empty()).then(|| format!("sip:{user}@{domain};gr={gr}"))
+    (!gr.is_empty() && !proxied::is_proxied(aor)).then(|| format!("sip:{user}@{domain};gr={gr}"))
 }

@@ -4,6 +4,8 @@
 mod bindings;
 mod entry;
 mod gruu;
+#[doc(hidden)]
+pub mod proxied;
 mod push;
 mod request;
 mod sequence;

@@ -83,6 +83,15 @@ impl SecondCounts {
     }
 }
 
+/// The requests and logins of a source that only a server authenticates.
+#[derive(Clone, Debug, Default)]
+pub(super) struct UnverifiedUse {
+    /// The time in µs at which its requests so far would end at the allowed rate.
+    pub(super) used_until_us: u64,
+    /// The login and the tick of each recent failure.
+    pub(super) failures: Vec<(u64, u64)>,
+}
+
 /// The load and counts of one source.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SourceEntry {
@@ -100,6 +109,7 @@ pub(super) struct SourceEntry {
     pub(super) strikes: u8,
     /// The estimated memory of its recent calls.
     pub(super) bytes: u64,
+    pub(super) unverified: UnverifiedUse,
     pub(super) messages: u64,
     pub(super) rejected: u64,
 }

@@ -8,6 +8,7 @@ mod heavy_hitters;
 mod reasons;
 mod rejections;
 mod shedding;
+mod unverified;
 
 use bytes::Bytes;
 
@@ -395,6 +396,12 @@ impl AdmissionControl<'_> {
 
     /// Bans a source that keeps sending despite rejections.
     fn ban_flood(&mut self, flow: &Flow, now: Instant) {
+        let why = "it keeps sending despite rejections; if you trust it, add it as a [[peer]]";
+        self.ban_source(flow, why, now);
+    }
+
+    /// Bans a source for `ban_s`, unless it is a peer.
+    fn ban_source(&mut self, flow: &Flow, why: &str, now: Instant) {
         let address = flow.remote.ip();
         let net = Net::source(address);
         let configured = self.apps.granted().and_then(|one| one.ban);
@@ -415,7 +422,7 @@ impl AdmissionControl<'_> {
                 target: "callring::refused",
                 source = %flow.remote,
                 seconds = span.as_secs(),
-                why = "it keeps sending despite rejections; if you trust it, add it as a [[peer]]",
+                why,
                 "source banned"
             );
         }

@@ -5,6 +5,8 @@ use callring_base::reason::Reason;
 /// Returns the reason code of a request that was rejected with `status` under a counter label.
 pub(super) fn reason_of(label: &str, status: u16) -> Reason {
     match (label, status) {
+        ("no_server", _) => Reason::UnknownDomain,
+        ("not_server", _) => Reason::Forbidden,
         ("not_served" | "no_route", 401 | 403) => Reason::UnknownSource,
         ("not_served" | "no_route", 404) => Reason::NoRoute,
         ("not_served" | "no_route", 484) => Reason::IncompleteAddress,
@@ -31,11 +33,14 @@ pub(super) fn explain(why: &str, status: u16) -> Option<&'static str> {
         }
         ("not_served", _) => "no application accepted the request",
         ("screened", _) => screening_reason(status),
-        ("no_route", 403) => "the source is not a known [[peer]]",
+        ("no_route", 403) => "the source is not a known [[peer]], or may not use this Contact",
         ("no_route", 404) => "no route matches, or the user or domain does not exist",
         ("no_route", 405) => "MESSAGE is not supported outside a call",
         ("no_route", 480) => "the route has no target that can be resolved",
         ("no_route", _) => "the request cannot be routed",
+        ("no_server", _) => "no route passes this source's REGISTER for the domain in To",
+        ("not_server", _) => "it is for a subscription, but does not come from its server",
+        ("unverified_per_s", _) => "this source has reached [limits] `unverified_per_s`",
         ("no_way_out", _) => "no SIP listener can reach the target",
         ("loop", _) => "routing loop detected",
         ("merged", _) => "the same request already arrived by another path",

@@ -70,7 +70,7 @@ impl AdmissionControl<'_> {
         if status != 503
             || matches!(
                 label,
-                "over_share" | "calls_per_source" | "setups_per_source"
+                "over_share" | "calls_per_source" | "setups_per_source" | "unverified_per_s"
             )
         {
             self.sources.count_rejection(flow);

@@ -12,6 +12,7 @@ use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 use callring_sip::registrar::aor_among;
+use callring_sip::registrar::proxied::is_proxied;
 
 /// The header fields that carry challenges or credentials.
 const AUTH_HEADERS: [HeaderName; 4] = [
@@ -41,10 +42,11 @@ impl AuthState {
     }
 
     /// Returns whether a user such as `alice@example.com` exists. Only such users can register or
-    /// keep bindings (NAMES.md N11). With an HTTP directory, any user may exist.
+    /// keep bindings (NAMES.md N11). With an HTTP directory, or at a server, any user may exist.
     pub(crate) fn has_user(&self, user: &str) -> bool {
         let known = self.users.as_ref().zip(user.rsplit_once('@'));
         self.directory.is_some()
+            || is_proxied(user)
             || known.is_some_and(|(users, (name, domain))| users.get(name, domain).is_some())
     }
 

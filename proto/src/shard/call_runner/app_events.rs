@@ -203,6 +203,8 @@ impl CallRunner<'_> {
             Command::Redial(number, stage) => self.on_redial(id, number, stage),
             Command::AwaitPeer(peer) => self.cx.peers.reserve_for_redials(&peer, now),
             Command::TakeTurn(route) => self.cx.peers.take_turn(route, now),
+            Command::ServerLogin(login, failed) => self.on_server_login(id, (login, failed), now),
+            Command::ServerChallenge(key, server) => self.cx.peers.challenges.insert(key, server),
             Command::SetTimer(id, after) => call.set_timer(id, now + after),
             Command::CancelTimer(id) => call.timers.retain(|(other, _)| *other != id),
             Command::RunTask(id, task) => call.tasks.add(id, task),
@@ -213,10 +215,8 @@ impl CallRunner<'_> {
             Command::Enter(peer) => self.count_for_peer(id, peer, now),
             Command::TurnedAway(peer, exceeded) => self.on_peer_limit(&peer, exceeded, now),
             Command::Request(mark, draft) => {
-                let until = now + DEFER_TIMEOUT;
-                outcome = self
-                    .requests()
-                    .send_app_request(id, (mark, draft), until, now);
+                let (until, request) = (now + DEFER_TIMEOUT, (mark, draft));
+                outcome = self.requests().send_app_request(id, request, until, now);
             }
             Command::TakeBack(_)
             | Command::Respond(..)
@@ -235,6 +235,12 @@ impl CallRunner<'_> {
             tracing::debug!(key = ?self.key, %error, "application command rejected");
         }
         None
+    }
+
+    fn on_server_login(&mut self, leg: LegId, outcome: (u64, bool), now: Instant) {
+        if let Some(flow) = self.call.sip.leg(leg).map(|leg| &leg.dialog().flow) {
+            self.cx.admission().on_server_login(flow, outcome, now);
+        }
     }
 
     /// Counts a leg as a call of `peer`. The record lists each leg's peer, so a successor counts

@@ -14,7 +14,8 @@ use callring_sip::effect::LegId;
 use callring_sip::header::NameAddr;
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
-use callring_sip::registrar::aor_among;
+use callring_sip::method::Method;
+use callring_sip::registrar::{aor_among, aor_of, proxied};
 use callring_sip::resolve::{Target, Targets};
 use callring_sip::uri::Uri;
 
@@ -291,9 +292,23 @@ impl FlowRepair<'_> {
         returned
     }
 
+    /// Returns the user as which a leg's endpoint would be registered at the call's server.
+    fn proxied_user(&self, id: LegId) -> Option<String> {
+        self.cx.apps.proxying(&Method::Register)?;
+        let others = self.sip.legs().filter(|(other, _)| *other != id);
+        let peer = others
+            .filter_map(|(_, leg)| self.cx.peer_of(&leg.dialog().flow))
+            .last()?;
+        let address = NameAddr::parse(&self.sip.leg(id)?.dialog().remote_uri).ok()?;
+        Some(proxied::user_at(&aor_of(&address.uri)?, peer))
+    }
+
     /// Subscribes to the bindings of an unreachable leg's user, to learn when it registers again
     /// (FLOWS.md F4.2).
     fn watch_registration(&mut self, id: LegId, now: Instant) {
+        if let Some(user) = self.proxied_user(id) {
+            request_bindings(self.cx, self.key, &user, now);
+        }
         let Some(users) = &self.cx.auth.users else {
             return;
         };

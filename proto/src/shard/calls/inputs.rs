@@ -49,6 +49,9 @@ impl CallsHandler<'_> {
         if fresh && is_initial && call.accounting.answered_ms.is_some() {
             return false; // A member has forwarded its copy of the INVITE again (SIP.md S3.8).
         }
+        if is_initial && !fresh {
+            cx.cluster.on_invite_retransmitted(key, now);
+        }
         if *request.method() == Method::Ack
             && call.accounting.answered_ms.is_none()
             && call.sip.first().dialog().matches(&request)
@@ -218,7 +221,7 @@ impl CallsHandler<'_> {
         now: Instant,
     ) -> Result<(), SignalError> {
         let signal = Signal::read(body);
-        let registers = self.cx.apps.registers().is_some();
+        let registers = self.cx.apps.has_bindings();
         if matches!(signal, Signal::FlowLost(_)) && self.calls.is_hibernated(key) && !registers {
             // no transaction is pending, and no registrar would report the UA's return
             return Ok(());

@@ -7,10 +7,12 @@ use std::net::SocketAddr;
 use super::CallsHandler;
 use super::server_monitor::{CallLeg, LossCause, MonitorAction, PROBE_TIMEOUT};
 use crate::io::Output;
+use crate::shard::config::Scope;
 use crate::shard::context::ShardContext;
 use crate::shard::orphan_dialogs::OrphanDialogs;
+use callring_base::flow::Flow;
 use callring_base::ids::CallId;
-use callring_base::limits::T1;
+use callring_base::limits::{T1, T1_X64};
 use callring_base::peer::PORT_CHECK_TASK;
 use callring_base::task::{Task, TaskRun};
 use callring_base::time::{Duration, Instant};
@@ -99,6 +101,17 @@ impl AbandonedDialogs {
     }
 }
 
+/// Returns whether the servers on this flow may be silent only because its virtual IP has not moved
+/// from a failed member yet.
+fn may_lack_address(cx: &ShardContext, flow: &Flow, now: Instant) -> bool {
+    let listener = cx.transport.listener(flow.listener);
+    listener.is_some_and(|one| one.scope == Scope::Cluster)
+        && (cx.node.member_failed_at).is_some_and(|at| now.since(at) < T1_X64)
+        && cx
+            .peer_of(flow)
+            .is_some_and(|peer| cx.peers.is_silent(peer))
+}
+
 impl CallsHandler<'_> {
     /// Probes and gives up legs, as far as that is due.
     pub(crate) fn monitor_servers(&mut self, now: Instant) {
@@ -165,6 +178,8 @@ impl CallsHandler<'_> {
             .into_iter()
             .flatten();
         let has_target = targets.any(|one| !self.cx.peers.is_target_down(one));
+        let flow = call.sip.leg(id).map(|leg| &leg.dialog().flow);
+        let lacks_address = flow.is_some_and(|flow| may_lack_address(self.cx, flow, now));
         let cluster = &mut self.cx.cluster;
         // The probe may have waited at the gate. During a partition, the responses of all servers
         // may be reaching the other side.
@@ -173,7 +188,7 @@ impl CallsHandler<'_> {
             || call
                 .probe_left_at
                 .is_some_and(|at| cluster.has_returned_since(at))
-            || (!has_target && cluster.may_be_split());
+            || (!has_target && (lacks_address || cluster.may_be_split()));
         if !cluster.may_act(key, now) || (cause == LossCause::NoResponse && is_in_doubt) {
             return self.calls.servers.on_probe_result((key, id), true, now);
         }
@@ -189,6 +204,10 @@ impl CallsHandler<'_> {
             tracing::info!(?key, %server, why, "giving up a call's leg to a server");
             let text = format!("the server {server} cannot keep the call, because {why}");
             self.cx.explain(key, text);
+            if cause != LossCause::Drained {
+                // The other shards then probe the calls that they do not sample.
+                self.cx.peers.set_missed(server, now);
+            }
             if cause == LossCause::NoResponse {
                 let dialog = leg.dialog().clone();
                 self.calls.abandoned.push(key, server, dialog, now);

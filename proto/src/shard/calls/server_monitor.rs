@@ -1,4 +1,4 @@
-//! Tracks a shard's outgoing legs by server, and decides which to probe or give up (SIP.md S11).
+//! Tracks a shard's legs by server, and decides which to probe or give up (SIP.md S11).
 //!
 //! A probe is an in-dialog OPTIONS. One leg of a server is probed periodically, as a sample. Only
 //! if that probe fails are the others probed. None of this state is replicated.
@@ -48,6 +48,8 @@ pub(super) enum LossCause {
 #[derive(Clone, Copy, Debug)]
 struct MonitoredLeg {
     server: SocketAddr,
+    /// Whether the server is the caller.
+    is_placed: bool,
     /// Set once the leg is confirmed.
     rank: Option<Rank>,
 }
@@ -67,6 +69,7 @@ struct Rank {
 #[derive(Debug, Default)]
 struct Server {
     calls: u32,
+    placed: u32,
     peer: String,
     is_udp: bool,
     confirmed: BTreeSet<Rank>,
@@ -167,7 +170,7 @@ impl Server {
     }
 }
 
-/// The outgoing legs of one shard that lead to an address of a peer.
+/// The legs of one shard with an address of a peer.
 ///
 /// Call `update` whenever a call has run, and `wake` when the peers' state has changed. At
 /// `next_deadline`, execute the actions that `poll` returns.
@@ -218,10 +221,7 @@ impl ServerMonitor {
         }
         for (id, leg) in call.sip.legs() {
             let known = self.legs.get(&(key, id)).copied();
-            if !leg.is_outgoing()
-                || leg.ended().is_some()
-                || known.is_some_and(|one| one.rank.is_some())
-            {
+            if leg.ended().is_some() || known.is_some_and(|one| one.rank.is_some()) {
                 continue;
             }
             let peer = call
@@ -247,6 +247,11 @@ impl ServerMonitor {
             });
             let server = self.servers.entry(address).or_default();
             server.calls += 1;
+            let is_placed = !leg.is_outgoing();
+            if is_placed {
+                server.placed += 1;
+                peers.set_placed_calls(address, server.placed, now);
+            }
             server.peer.clone_from(peer);
             server.is_udp = !leg.dialog().flow.is_stream();
             server.confirmed.extend(rank);
@@ -255,6 +260,7 @@ impl ServerMonitor {
                 (key, id),
                 MonitoredLeg {
                     server: address,
+                    is_placed,
                     rank,
                 },
             );
@@ -272,11 +278,16 @@ impl ServerMonitor {
     fn remove(&mut self, peers: &mut PeerTable, leg: CallLeg, now: Instant) {
         if let Some(MonitoredLeg {
             server: address,
+            is_placed,
             rank,
         }) = self.legs.remove(&leg)
             && let Some(server) = self.servers.get_mut(&address)
         {
             server.calls -= 1;
+            if is_placed {
+                server.placed -= 1;
+                peers.set_placed_calls(address, server.placed, now);
+            }
             peers.set_server_calls(address, server.calls, now);
             if server.calls == 0 {
                 self.servers.remove(&address);

@@ -25,13 +25,20 @@ pub(crate) fn key_of_user(sealer: &Sealer, user: &str) -> CallId {
     }
 }
 
-/// Returns the record key of the user that a REGISTER, or its response, is for.
+/// The header field with the user's record key in the response to a proxied REGISTER. The member
+/// that has the endpoint's connection could not derive it from To.
+pub(crate) const RECORD_HEADER: &str = "Callring-Record";
+
+/// Returns the record key of the user that a response to a REGISTER is for.
 pub(crate) fn key_of_registration(
     sealer: &Sealer,
-    users: &Users,
-    message: &Message,
+    users: Option<&Users>,
+    response: &Message,
 ) -> Option<CallId> {
-    let aor = aor_in(message, users.domains())?;
+    if let Some(key) = response.header_named(RECORD_HEADER) {
+        return key.parse().ok().filter(|key| is_user(*key));
+    }
+    let aor = aor_in(response, users?.domains())?;
     Some(key_of_user(sealer, aor.trim_start_matches("sip:")))
 }
 

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use crate::shard::config::ShardConfig;
 use callring_base::flow::Flow;
 use callring_base::ids::{MemberId, shard_of};
-use callring_cluster::view::{MemberInfo, View};
+use callring_base::time::Instant;
+use callring_cluster::view::{MemberInfo, MemberState, View};
 use callring_cluster::wire;
 
 /// This shard's place in its node, and the node's place in the cluster.
@@ -17,6 +18,8 @@ pub(crate) struct LocalNode {
     /// The node's number of shards.
     pub(crate) shards: u16,
     pub(crate) view: Arc<View>,
+    /// When another member last ceased to be alive.
+    pub(crate) member_failed_at: Option<Instant>,
     pub(crate) wire_max: u8,
     /// The wire version to use with each linked member.
     wires: BTreeMap<MemberId, u8>,
@@ -30,6 +33,7 @@ impl LocalNode {
             shard: config.shard,
             shards: config.shards.max(1),
             view: Arc::clone(&config.view),
+            member_failed_at: None,
             wire_max: config.wire_max,
             wires: BTreeMap::new(),
             common_wire: config.wire_max,
@@ -80,7 +84,12 @@ impl LocalNode {
     }
 
     /// Installs a new membership view. Returns the previous one.
-    pub(crate) fn set_view(&mut self, view: Arc<View>) -> Arc<View> {
+    pub(crate) fn set_view(&mut self, view: Arc<View>, now: Instant) -> Arc<View> {
+        let is_alive = |one: &&MemberInfo| one.state == MemberState::Alive;
+        let mut before = self.view.members().iter().filter(is_alive);
+        if before.any(|one| view.member(one.id).filter(is_alive).is_none()) {
+            self.member_failed_at = Some(now);
+        }
         self.wires
             .retain(|member, _| !view.is_finally_gone(*member));
         self.update_common_wire();

@@ -321,8 +321,7 @@ impl ConnectionTable {
         if *response.method() != Method::Register || response.status() != Some(200) {
             return;
         }
-        let users = cx.auth.users.as_ref();
-        let user = users.and_then(|users| key_of_registration(&cx.ids.sealer, users, response));
+        let user = key_of_registration(&cx.ids.sealer, cx.auth.users.as_deref(), response);
         if let (Some(user), Some(state)) = (user, self.state_of(flow)) {
             state.on_registered(user);
             state.shared |= response.values(HeaderName::Via).nth(1).is_some();
@@ -467,6 +466,7 @@ impl ConnectionTable {
         let is_bulk = match message.method() {
             _ if !message.is_request() => false,
             Method::Message => true,
+            Method::Notify if message.to_tag().is_none() => true,
             Method::Ack => false, // an ACK has no retransmission timer
             _ => message.bytes().len() > SMALL,
         };

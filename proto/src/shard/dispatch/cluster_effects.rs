@@ -14,6 +14,7 @@ use crate::shard::originate::{self, OriginateRequest};
 use crate::shard::orphan_dialogs::OrphanDialogs;
 use crate::shard::partition::{DialogRepair, DiscardedRecord, Reconciler, SupersededLegs};
 use crate::shard::shared_record::{self, SharedMessage};
+use crate::shard::subscriptions::is_subscription;
 use crate::shard::trace::released_step;
 use crate::shard::{incoming_call, registrar};
 use callring_app::Signal;
@@ -43,7 +44,11 @@ impl Shard {
             Effect::Activated { key, .. } if is_user(key) => {
                 self.registrar.on_owned(&self.cx, key, now);
             }
-            // A named record has no state outside the cluster layer.
+            Effect::Activated { key, .. } | Effect::Grown { key } if is_subscription(key) => {
+                self.subscriptions.on_changed(&self.cx, key, now);
+            }
+            Effect::Yielded { key } if is_subscription(key) => self.subscriptions.forget(key),
+            // The other named records have no state outside the cluster layer.
             Effect::Activated { key, .. } | Effect::Yielded { key } if key.is_name() => {}
             Effect::Grown { key } if is_user(key) => {
                 self.registrar.on_merged(&mut self.cx, key, now);
@@ -301,6 +306,8 @@ impl Shard {
         let (.., request_id) = requester;
         let result = if is_user(key) {
             self.registrar.on_request(&mut self.cx, key, &body, now)
+        } else if is_subscription(key) {
+            return self.subscriptions.on_report(&mut self.cx, key, &body, now);
         } else if let Some(shared) = SharedMessage::read(&body) {
             return self.on_shared(key, shared, now);
         } else if let Some(order) = OriginateRequest::read(&body) {
@@ -379,6 +386,8 @@ impl Shard {
             return;
         } else if let Some(SharedMessage::Get(run)) = SharedMessage::read(body) {
             shared_record::respond_not_found(&mut self.cx, run, cut_off, now);
+        } else if is_subscription(key) {
+            return self.subscriptions.on_undelivered(key, body, now);
         } else if key.is_name() {
             registrar::respond_not_registered(&mut self.cx, body, now);
         } else if body.starts_with(RelayPayload::ORDER) {

@@ -13,13 +13,17 @@ use callring_base::error::{SignalError, SignalRejection};
 use callring_base::ids::CallId;
 use callring_base::time::Instant;
 use callring_cluster::wire::RelayPayload;
+use callring_sip::method::Method;
 
 /// Returns whether a signal body is reserved for members, or for shards (which await no response).
 /// It must not be accepted from outside.
 fn is_internal(id: u64, body: &[u8]) -> bool {
     body.starts_with(RelayPayload::ORDER)
         || body.starts_with(RelayPayload::OUTBID)
-        || (id != NO_REPLY && body.starts_with(RelayPayload::SHARED))
+        || (id != NO_REPLY
+            && [RelayPayload::SHARED, RelayPayload::CREATE]
+                .iter()
+                .any(|one| body.starts_with(one)))
 }
 
 impl Shard {
@@ -37,7 +41,13 @@ impl Shard {
                 return self.advance_scans(now);
             }
             ControlRequest::Users(filter) => {
-                let full = filter.user.as_ref().filter(|user| user.contains('@'));
+                // The key of a subscription, or of a user at a server, needs more than the address.
+                let is_direct =
+                    !filter.subscriptions && self.cx.apps.proxying(&Method::Register).is_none();
+                let full = filter
+                    .user
+                    .as_ref()
+                    .filter(|user| is_direct && user.contains('@'));
                 let at = full.map(|user| key_of_user(&self.cx.ids.sealer, user).position);
                 self.scans.search_users(id, *filter, at, now);
                 return self.advance_scans(now);
@@ -121,13 +131,14 @@ impl Shard {
             match found {
                 ScanResult::Totals(requesters, totals) => {
                     let connections = self.connections.remaining();
-                    let summary = inspect::summary(
+                    let mut summary = inspect::summary(
                         &self.cx,
                         (&self.duties, &self.cdrs),
                         &totals,
                         connections,
                         now,
                     );
+                    summary.subscriptions = self.subscriptions.len() as u64;
                     for id in requesters {
                         let response = ControlResponse::Summary(Box::new(summary.clone()));
                         self.cx.outbox.answer(id, response);

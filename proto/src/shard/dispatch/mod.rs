@@ -27,7 +27,7 @@ use super::context::ShardContext;
 use super::dialog_probes::DialogProbes;
 use super::duties::Duties;
 use super::incoming_call;
-use super::ingress::{IngressHandler, IngressRoute, ResponsePaths};
+use super::ingress::{IngressHandler, IngressRoute, ProxyState};
 use super::inspect::Scans;
 use super::orphan_dialogs::OrphanDialogs;
 use super::partition::{ContactProbes, DiscardedRecords};
@@ -36,6 +36,7 @@ use super::pending_requests::PendingRequests;
 use super::registrar::{RegisterQueue, Registrar, report_connection_lost};
 use super::shared_record::SharedOps;
 use super::startup_hold::StartupHold;
+use super::subscriptions::Subscriptions;
 use super::transport::{DnsRequester, DnsResult, UNSPECIFIED};
 use crate::io::{FlowEnd, Input, Output};
 use callring_app::{Apps, PeerRules, Source, shared_record};
@@ -75,7 +76,8 @@ pub struct Shard {
     peer_resolver: PeerResolver,
     startup: StartupHold,
     register_queue: RegisterQueue,
-    response_paths: ResponsePaths,
+    proxy_state: ProxyState,
+    subscriptions: Subscriptions,
     scans: Scans,
 }
 
@@ -118,7 +120,8 @@ impl Shard {
             discarded: DiscardedRecords::default(),
             startup,
             register_queue: RegisterQueue::new(hasher),
-            response_paths: ResponsePaths::default(),
+            proxy_state: ProxyState::default(),
+            subscriptions: Subscriptions::default(),
             scans: Scans::default(),
         }
     }
@@ -206,7 +209,7 @@ impl Shard {
         let node_counts = NodeCounts::new(&apps, self.cx.node.shard, self.cx.node.shards);
         self.calls.set_node_counts(node_counts);
         self.cx.peers.renew(apps.peers(), now);
-        self.calls.servers.wake(now);
+        self.on_peers_changed(now);
         self.cx.apps = apps;
         self.cdrs.reload(&mut self.cx, now);
         self.cx.transport.update_single_peers(&self.cx.peers);
@@ -285,7 +288,7 @@ impl Shard {
             orphans: &mut self.orphans,
             startup: &mut self.startup,
             register_queue: &mut self.register_queue,
-            response_paths: &mut self.response_paths,
+            proxy_state: &mut self.proxy_state,
             calls: &self.calls,
             logins: &self.connections.logins,
             discarded: &self.discarded,
@@ -360,7 +363,7 @@ impl Shard {
             Input::Refused(member) => self.cx.cluster.on_connection_refused(member, now),
             Input::Peers(news) => {
                 self.cx.peers.on_news(&news);
-                self.calls.servers.wake(now);
+                self.on_peers_changed(now);
             }
             Input::Users(users) => self.cx.set_users(users),
             Input::Era(era) => self.cx.auth.set_nonce_epoch(era),
@@ -412,6 +415,7 @@ impl Shard {
             .on_timeout(&mut self.cx, &mut self.orphans, now);
         let mut messages = self.connections.take_due(now);
         messages.extend(self.pins.on_timeout(&mut self.cx.sender(), now));
+        messages.extend(self.subscriptions.on_timeout(&mut self.cx, now));
         self.redeliver(messages, now);
         for closed in self.connections.close_due(now) {
             self.close(closed, now);
@@ -473,9 +477,14 @@ impl Shard {
         }
     }
 
+    fn on_peers_changed(&mut self, now: Instant) {
+        self.calls.servers.wake(now);
+        self.subscriptions.wake(now);
+    }
+
     fn poll_peer_reports(&mut self, now: Instant) -> Option<Output> {
         let reports = self.cx.peers.tell(now)?;
-        self.calls.servers.wake(now); // This shard's own pings may have failed.
+        self.on_peers_changed(now); // This shard's own pings may have failed.
         Some(Output::Peers(reports))
     }
 
@@ -493,6 +502,7 @@ impl Shard {
             self.requests.next_deadline(),
             self.registrar.next_deadline(),
             self.shared_ops.next_deadline(),
+            self.subscriptions.next_deadline(),
             self.orphans.next_deadline(),
             self.probes.next_deadline(),
             self.discarded.next_deadline(),

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use crate::shard::periodic::ProgressMerge;
 use crate::shard::registrar::BindingsMerge;
 use crate::shard::shared_record::SharedValueMerge;
-use callring_base::ids::{SHARED, TASK};
+use crate::shard::subscriptions::SubscriptionMerge;
+use callring_base::ids::{SHARED, SUBSCRIPTION, TASK};
 use callring_cluster::named_record::{AgedState, NamedRecordMerge};
 
 /// The merge rules of all kinds of named record.
@@ -17,6 +18,7 @@ fn rules_for(kind: u8) -> &'static dyn NamedRecordMerge {
     match kind {
         TASK => &ProgressMerge,
         SHARED => &SharedValueMerge,
+        SUBSCRIPTION => &SubscriptionMerge,
         _ => &BindingsMerge,
     }
 }

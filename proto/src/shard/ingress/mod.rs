@@ -4,13 +4,13 @@
 //! constant cost. Ingress runs no call; it returns such messages to the dispatcher.
 
 mod forwarded_response;
-mod message_proxy;
 mod out_of_dialog;
+mod proxy;
 
 use bytes::Bytes;
 
-use self::message_proxy::MessageProxy;
-pub(crate) use self::message_proxy::ResponsePaths;
+use self::proxy::Proxy;
+pub(crate) use self::proxy::ProxyState;
 use super::auth::ConnectionLogins;
 use super::calls::CallTable;
 use super::common::label;
@@ -68,18 +68,18 @@ pub(crate) struct IngressHandler<'a> {
     pub(crate) orphans: &'a mut OrphanDialogs,
     pub(crate) register_queue: &'a mut RegisterQueue,
     pub(crate) startup: &'a mut StartupHold,
-    pub(crate) response_paths: &'a mut ResponsePaths,
+    pub(crate) proxy_state: &'a mut ProxyState,
     pub(crate) calls: &'a CallTable,
     pub(crate) logins: &'a ConnectionLogins,
     pub(crate) discarded: &'a DiscardedRecords,
 }
 
 impl IngressHandler<'_> {
-    /// Proxies MESSAGEs.
-    pub(crate) fn proxy(&mut self) -> MessageProxy<'_> {
-        MessageProxy {
+    /// Proxies the requests that start no call.
+    pub(crate) fn proxy(&mut self) -> Proxy<'_> {
+        Proxy {
             cx: self.cx,
-            response_paths: self.response_paths,
+            state: self.proxy_state,
         }
     }
 
@@ -140,6 +140,7 @@ impl IngressHandler<'_> {
         let call_id = message.call_id().as_bytes();
         match self.cx.ids.sealer.open_tag(call_id, tag) {
             Some(locator) => self.on_located(locator, flow, bytes, message, now),
+            None if self.proxy().on_in_dialog(&message, &flow, now) => None,
             None => {
                 self.on_foreign_tag(&message, &flow);
                 None
@@ -218,7 +219,7 @@ impl IngressHandler<'_> {
         let call_id = response.call_id().as_bytes();
         match self.cx.ids.sealer.open_branch(call_id, branch) {
             Some(locator) => return self.on_located(locator, flow, bytes, response, now),
-            None if self.proxy().on_response(&flow, &response, false) => {}
+            None if self.proxy().on_response(&flow, &response, false, now) => {}
             None => self.cx.admission().log_drop("stray_response", &flow),
         }
         None
@@ -250,7 +251,7 @@ impl IngressHandler<'_> {
         if let Some(locator) = self.cx.ids.sealer.open_branch(call_id, branch) {
             return self.on_own_response(locator.call.position, response, now);
         }
-        self.proxy().on_response(flow, &response, true);
+        self.proxy().on_response(flow, &response, true, now);
         None
     }
 

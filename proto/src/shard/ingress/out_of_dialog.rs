@@ -46,7 +46,12 @@ impl IngressHandler<'_> {
             return None;
         }
         let is_register = *inbound.request.method() == Method::Register;
-        if is_register && self.register_queue.on_register(self.cx, &inbound, now) {
+        if is_register
+            && (self
+                .proxy()
+                .on_request(&inbound.request, &inbound.flow, now)
+                || self.register_queue.on_register(self.cx, &inbound, now))
+        {
             return None;
         }
         let position = self.cx.ids.position(inbound.request.call_id());
@@ -120,8 +125,7 @@ impl IngressHandler<'_> {
         now: Instant,
     ) -> Option<IngressRoute> {
         let (request, flow) = (&inbound.request, &inbound.flow);
-        if *request.method() == Method::Message {
-            self.proxy().on_request(request, flow, now);
+        if *request.method() != Method::Register && self.proxy().on_request(request, flow, now) {
             return None;
         }
         let mut events: &[&str] = &[];

@@ -11,6 +11,7 @@ use crate::io::{
 };
 use crate::shard::common::is_user;
 use crate::shard::registrar;
+use crate::shard::subscriptions::{self, is_subscription};
 use callring_base::ids::CallId;
 use callring_base::map::RING_SEGMENTS;
 use callring_base::time::Instant;
@@ -81,10 +82,19 @@ impl ScanFilter for UserFilter {
     }
 
     fn shows(&self, inspector: &Inspector<'_>, key: CallId) -> bool {
-        is_user(key) && inspector.owner(key).is_some()
+        let is_kind = if self.subscriptions {
+            is_subscription(key)
+        } else {
+            is_user(key)
+        };
+        is_kind && inspector.owner(key).is_some()
     }
 
     fn read(&self, inspector: &Inspector<'_>, key: CallId, now: Instant) -> Option<UserSummary> {
+        if self.subscriptions {
+            return subscriptions::describe(inspector.cx, key, now)
+                .filter(|line| self.takes(&line.user));
+        }
         let mut line = registrar::describe(inspector.cx, key, now)?;
         let here = |node| self.member.is_none_or(|wanted| wanted == node);
         line.phones.retain(|phone| here(phone.member));

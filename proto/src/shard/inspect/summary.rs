@@ -37,6 +37,7 @@ pub(crate) fn summary(
         registrations_uncovered: gauges.names_uncovered,
         shared_records: gauges.shared,
         shared_uncovered: gauges.shared_uncovered,
+        subscriptions: 0,
         has_heirs: cx.cluster.has_successors(),
         names_merged_total: stats.names_merged,
         users_hash: cx.auth.users.as_ref().map(|users| users.fingerprint()),

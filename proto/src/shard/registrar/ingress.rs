@@ -76,10 +76,11 @@ fn authorize_register(
 }
 
 /// Returns the counter label of a REGISTER response.
-pub(super) fn status_label(status: u16) -> &'static str {
+pub(crate) fn status_label(status: u16) -> &'static str {
     match status {
         200 => "200",
         400 => "400",
+        401 => "401",
         403 => "403",
         404 => "404",
         420 => "420",

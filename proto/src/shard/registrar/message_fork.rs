@@ -1,4 +1,5 @@
 //! Forks a MESSAGE (RFC 3428) to all bindings of a user, and returns the first 2xx (RFC 3261 16.7).
+//! The other proxied requests for a user take the same path.
 //!
 //! The owner of the user's record does this. Nothing is replicated, because only a UA can cause
 //! a 200. If this member fails, the sender retransmits and the next owner derives the same
@@ -13,6 +14,7 @@ use super::pushes::{self, PushReason, push_task};
 use super::record::{DUE_MAX, keep_best_flows, load_bindings, try_hold, try_run_task, user_of};
 use crate::shard::common::{Deadlines, GatedOutput};
 use crate::shard::context::ShardContext;
+use crate::shard::transport::DialogRoute;
 use callring_base::flow::{Flow, Transport};
 use callring_base::ids::CallId;
 use callring_base::limits::{T1, T2};
@@ -25,6 +27,7 @@ use callring_sip::header::{HeaderName, Via};
 use callring_sip::leg::reply_flow;
 use callring_sip::locator::Locator;
 use callring_sip::message::Message;
+use callring_sip::method::Method;
 use callring_sip::registrar::{Binding, Bindings, Callee};
 use callring_sip::stateless_proxy::{Forwarding, forward_request, forward_response, upstream_via};
 
@@ -123,7 +126,9 @@ impl Fork {
                 branch.id = branch_of(cx, (fork_id, binding.id), &self.request);
                 branch.unreached = false;
             }
-            let task = push_task(cx, (callee.user, binding), PushReason::Message(from));
+            let is_message = *self.request.method() == Method::Message;
+            let task = push_task(cx, (callee.user, binding), PushReason::Message(from))
+                .filter(|_| is_message);
             branch.needs_push = task.is_some();
             if let Some(task) = task.filter(|_| !branch.pushed && (again || !binding.is_there)) {
                 branch.pushed = try_run_task(cx, (key, pushes::TASK_NUMBER), task, now);
@@ -132,12 +137,19 @@ impl Fork {
             let Some(out_flow) = flow_to_binding(cx, key, binding).filter(|_| due) else {
                 continue;
             };
+            let mut headers = self.message.headers.clone();
+            if *self.request.method() == Method::Subscribe && self.request.to_tag().is_none() {
+                let route = DialogRoute::for_server(&self.request, &self.message.flow, &out_flow);
+                let flows = [&out_flow, &self.message.flow];
+                route.record(&cx.ids.sealer, &self.request, flows, &mut headers);
+            }
+            let in_dialog = self.request.to_tag().map(|_| self.request.request_uri());
             let onwards = Forwarding {
-                target: &binding.uri,
+                target: in_dialog.unwrap_or(&binding.uri),
                 routes: &binding.routes,
                 flow: &out_flow,
                 branch: &branch.id,
-                headers: &self.message.headers,
+                headers: &headers,
             };
             let Ok(bytes) = forward_request(&self.request, self.message.flow.remote, &onwards)
             else {
@@ -165,6 +177,8 @@ impl Fork {
                 let flow = reply_flow(request, flow);
                 return cx.sender().send_sip(Some(key), flow, bytes);
             }
+            // An in-dialog request is also sent over its own flow, and its sender retransmits it.
+            (_, None) if request.to_tag().is_some() => return,
             (_, None) => 480,
         };
         let reason = match status {
@@ -175,6 +189,13 @@ impl Fork {
         cx.admission()
             .report_rejection(request, flow, status, reason);
         cx.sender().respond(request, flow, status);
+    }
+}
+
+/// A rejected NOTIFY would end its subscription (RFC 6665 4.2.2), so it is left to be retransmitted.
+fn reject_unavailable(cx: &mut ShardContext, request: &Message, flow: &Flow) {
+    if request.to_tag().is_none() {
+        cx.sender().respond_unavailable(request, flow);
     }
 }
 
@@ -258,7 +279,7 @@ impl MessageForks {
         }
         if !self.make_room(key) && !self.displace(cx, key, &forwarded.flow) {
             cx.stats.rejected.count("too_many_messages");
-            return cx.sender().respond_unavailable(&request, &forwarded.flow);
+            return reject_unavailable(cx, &request, &forwarded.flow);
         }
         let fork = Fork {
             message: forwarded,
@@ -308,7 +329,7 @@ impl MessageForks {
             return false;
         };
         let flow = &fork.message.flow;
-        cx.sender().respond_unavailable(&fork.request, flow);
+        reject_unavailable(cx, &fork.request, flow);
         self.bytes < BYTES_MAX
     }
 

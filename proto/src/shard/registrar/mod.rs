@@ -14,7 +14,7 @@ mod stale_bindings;
 mod waiting_calls;
 mod webhook;
 
-use self::ingress::status_label;
+pub(crate) use self::ingress::status_label;
 use self::message_fork::MessageForks;
 use self::pushes::Reminders;
 pub(crate) use self::pushes::{PushReason, push_task};
@@ -22,14 +22,15 @@ pub(crate) use self::queue::RegisterQueue;
 pub(crate) use self::record::{BindingsMerge, describe, keep_best_flows, try_hold};
 use self::record::{DUE_MAX, load_bindings, store_bindings, user_of};
 pub use self::requests::unregister;
-use self::requests::{LIMIT_HEADER, RegistrarRequest};
 pub(crate) use self::requests::{
-    report_connection_lost, request_bindings, respond_not_registered, send_message,
+    AcceptedRegister, report_connection_lost, request_bindings, respond_not_registered,
+    send_message, store_accepted,
 };
+use self::requests::{LIMIT_HEADER, RegistrarRequest};
 use self::stale_bindings::StaleBindings;
 use self::waiting_calls::WaitingCalls;
 use self::webhook::Webhook;
-use super::common::{GatedOutput, earliest};
+use super::common::{GatedOutput, RECORD_HEADER, earliest};
 use super::context::ShardContext;
 use super::transport::build_stateless;
 use callring_app::Phones;
@@ -40,6 +41,7 @@ use callring_base::limits::{CONTACTS_MAX, HELD_OUTPUTS_PER_CALL_MAX};
 use callring_base::reason::Reason;
 use callring_base::task::TaskOutcome;
 use callring_base::time::Instant;
+use callring_cluster::wire::RelayPayload;
 use callring_sip::message::Message;
 use callring_sip::registrar::{BindingChange, Bindings, RegisterPolicy, aor_in, flow_to_bind};
 
@@ -62,18 +64,33 @@ impl Registrar {
         body: &[u8],
         now: Instant,
     ) -> Result<(), SignalError> {
-        let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
+        let load = |cx: &ShardContext| load_bindings(cx, key, now).unwrap_or_default();
+        let body = body.strip_prefix(RelayPayload::CREATE).unwrap_or(body);
         match postcard::from_bytes(body).map_err(|_| SignalError::NoCall)? {
             RegistrarRequest::Phones { call, user } => {
                 self.waiting.add(key, call, now);
-                send_bindings(cx, (key, &bindings), call, user, now);
+                send_bindings(cx, (key, &load(cx)), call, user, now);
+            }
+            RegistrarRequest::Accepted(accepted) => {
+                let request = Message::parse(accepted.bytes).map_err(|_| SignalError::NoCall)?;
+                let flow = &accepted.flow;
+                self.stale
+                    .on_message(key, &request, &flow_to_bind(&request, flow));
+                let mut policy = policy_for(cx, flow, Some(CONTACTS_MAX));
+                let rules = &mut policy.rules;
+                (rules.default_s, rules.max_s, rules.replaces) =
+                    (accepted.max_s, accepted.max_s, true);
+                rules.min_s = rules.min_s.min(accepted.max_s).min(accepted.requested_s);
+                self.register(cx, key, (&request, flow, policy), Some(&accepted.user), now);
             }
             RegistrarRequest::Gone { flow } => {
+                let mut bindings = load(cx);
                 if bindings.lose(flow) {
                     cx.cluster.store_state(key, bindings.write(), now);
                 }
             }
             RegistrarRequest::Unbind { uri } => {
+                let mut bindings = load(cx);
                 if bindings.unbind(uri.as_deref()) == 0 {
                     return Err(SignalError::NoCall);
                 }
@@ -83,11 +100,11 @@ impl Registrar {
             }
             RegistrarRequest::Refresh { flow, bytes } => {
                 let request = Message::parse(bytes).map_err(|_| SignalError::NoCall)?;
-                if bindings.is_refreshed_by(&request, &flow) {
+                if load(cx).is_refreshed_by(&request, &flow) {
                     // A refresh adds no binding, so the user's limit does not matter.
                     let mut policy = policy_for(cx, &flow, Some(CONTACTS_MAX));
                     policy.proven = false;
-                    self.register(cx, key, (&request, &flow, policy), now);
+                    self.register(cx, key, (&request, &flow, policy), None, now);
                 } else {
                     cx.authenticator().reject_unverifiable(&request, &flow);
                 }
@@ -115,15 +132,17 @@ impl Registrar {
             .on_message(key, message, &flow_to_bind(message, flow));
         let limit = message.header_named(LIMIT_HEADER);
         let policy = policy_for(cx, flow, limit.and_then(|max| max.parse().ok()));
-        self.register(cx, key, (message, flow, policy), now);
+        self.register(cx, key, (message, flow, policy), None, now);
     }
 
-    /// Applies a REGISTER to the user's bindings, and responds through the gate.
+    /// Applies a REGISTER to the user's bindings, and responds through the gate. `proxied` is the
+    /// user if a server has accepted the request.
     fn register(
         &mut self,
         cx: &mut ShardContext,
         key: CallId,
         (request, flow, policy): (&Message, &Flow, RegisterPolicy),
+        proxied: Option<&str>,
         now: Instant,
     ) {
         if cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
@@ -131,15 +150,18 @@ impl Registrar {
             return cx.stats.rejected.count("held_outputs");
         }
         let users = cx.auth.users.as_ref();
-        let aor = users.and_then(|users| aor_in(request, users.domains()));
-        let aor = aor.unwrap_or_default();
+        let aor = proxied.map(|user| format!("sip:{user}"));
+        let aor = aor
+            .or_else(|| aor_in(request, users?.domains()))
+            .unwrap_or_default();
         let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
         bindings.belongs_to(&aor);
         let before = webhook::is_enabled(cx).then(|| (bindings.sweep(), bindings.print()));
         let phones = flow.is_stream().then(|| bindings.phones());
         let is_lost = |flow: &Flow| cx.node.is_connection_lost(flow);
         let response = bindings.take(request, flow, policy, is_lost);
-        let (status, reason, fields) = (response.status, response.reason, response.fields);
+        let (status, reason, mut fields) = (response.status, response.reason, response.fields);
+        fields.extend(proxied.map(|_| (RECORD_HEADER, key.to_string())));
         let mut change = response.change;
         if before.is_some_and(|(swept, hash)| swept || hash != bindings.print()) {
             (bindings.untold, change) = (true, BindingChange::Fresh);

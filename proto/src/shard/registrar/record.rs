@@ -146,5 +146,6 @@ pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<U
         epoch: record.ballot.epoch,
         version: record.version,
         phones: phones.collect(),
+        subscription: None,
     })
 }

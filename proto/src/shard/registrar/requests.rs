@@ -12,6 +12,7 @@ use callring_base::flow::{Flow, FlowId};
 use callring_base::ids::CallId;
 use callring_base::reason::Reason;
 use callring_base::time::Instant;
+use callring_cluster::wire::RelayPayload;
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 use callring_sip::registrar::Callee;
@@ -32,8 +33,29 @@ pub(super) enum RegistrarRequest {
     Unbind { uri: Option<String> },
     /// A REGISTER whose credentials could not be checked.
     Refresh { flow: Flow, bytes: Bytes },
-    /// A MESSAGE for the user's UAs.
+    /// A MESSAGE, or another proxied request, for the user's UAs.
     Message(ForwardedMessage),
+    /// A REGISTER that a server has accepted.
+    Accepted(AcceptedRegister),
+}
+
+/// A proxied REGISTER that a server has accepted (NAMES.md N25).
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct AcceptedRegister {
+    pub(crate) user: String,
+    pub(crate) flow: Flow,
+    pub(crate) bytes: Bytes,
+    /// The longest expiry to grant, and the shortest that the request has.
+    pub(crate) max_s: u32,
+    pub(crate) requested_s: u32,
+}
+
+/// Routes the request to the owner of the user's bindings, which responds to it.
+pub(crate) fn store_accepted(cx: &mut ShardContext, accepted: AcceptedRegister, now: Instant) {
+    let key = key_of_user(&cx.ids.sealer, &accepted.user);
+    let request = RegistrarRequest::Accepted(accepted);
+    let body = postcard::to_extend(&request, RelayPayload::CREATE.to_vec());
+    cx.send_signal(key, body.unwrap_or_default().into(), now);
 }
 
 impl RegistrarRequest {
@@ -91,7 +113,7 @@ pub(super) fn request_unverified_refresh(
     cx.send_signal(key, RegistrarRequest::Refresh { flow, bytes }.body(), now);
 }
 
-/// Routes a MESSAGE to the owner of the user's bindings, with the header fields to forward.
+/// Routes a request to the owner of the user's bindings, with the header fields to forward.
 pub(crate) fn send_message(
     cx: &mut ShardContext,
     callee: Callee<'_>,
@@ -122,12 +144,15 @@ pub(crate) fn respond_not_registered(cx: &mut ShardContext, request_body: &[u8],
             }
         }
         Ok(RegistrarRequest::Message(ForwardedMessage { flow, bytes, .. })) => {
-            if let Ok(request) = Message::parse(bytes) {
+            // An in-dialog request is also sent over its own flow.
+            if let Ok(request) = Message::parse(bytes)
+                && request.to_tag().is_none()
+            {
                 let mut admission = cx.admission();
                 admission.report_rejection(&request, &flow, 480, Reason::NotRegistered);
                 cx.sender().respond(&request, &flow, 480);
             }
         }
-        Ok(RegistrarRequest::Gone { .. } | RegistrarRequest::Unbind { .. }) | Err(_) => {}
+        Ok(_) | Err(_) => {}
     }
 }

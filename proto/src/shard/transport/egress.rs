@@ -47,7 +47,7 @@ pub(crate) fn note_final_response(
 /// Returns the call or registration record that a response belongs to.
 fn served_by(sealer: &Sealer, users: Option<&Users>, response: &Message) -> Option<CallId> {
     if response.cseq().method == Method::Register {
-        return key_of_registration(sealer, users?, response);
+        return key_of_registration(sealer, users, response);
     }
     let tag = response.to_tag().unwrap_or_default();
     let locator = sealer.open_tag(response.call_id().as_bytes(), tag);

@@ -68,7 +68,7 @@ impl TransportLayer {
     }
 
     /// Returns the listener that a flow of this node refers to.
-    pub(super) fn listener(&self, index: u16) -> Option<&Listener> {
+    pub(crate) fn listener(&self, index: u16) -> Option<&Listener> {
         let index = usize::from(index).checked_rem(self.listeners.len())?;
         self.listeners.get(index)
     }

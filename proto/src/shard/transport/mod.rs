@@ -1,5 +1,6 @@
 //! The SIP transport layer: selects the member and flow for a message, and sends it.
 
+mod dialog_route;
 mod egress;
 mod inbound;
 mod layer;
@@ -9,6 +10,7 @@ mod select_flow;
 mod sender;
 mod stateless_response;
 
+pub(crate) use self::dialog_route::DialogRoute;
 pub(crate) use self::egress::note_final_response;
 pub(crate) use self::inbound::InboundRequest;
 pub(crate) use self::layer::{TransportLayer, UNSPECIFIED};

@@ -24,7 +24,7 @@ pub(crate) enum DnsRequester {
     NextHop(CallId, LegId, String),
     /// The peer resolver, with the number of the host name.
     Peers(usize),
-    /// A proxied MESSAGE, its source flow and its target.
+    /// A proxied request, its source flow and its target.
     Message(Box<(Message, Flow, String)>),
 }
 

@@ -165,10 +165,12 @@ impl StepRun<'_> {
                 self.memo.lines.remove(&id);
                 self.lines()?.remove(&id);
             }
-            MediaStep::Attend(_) if self.memo.streams.is_empty() => {
-                let lines = self.memo.lines.clone().into_iter();
-                for (id, _) in lines.filter(|(_, line)| line.partner.is_some()) {
-                    self.connect(id)?;
+            MediaStep::Attend(_) => {
+                for (id, stored) in self.memo.lines.clone() {
+                    let is_bridged = stored.partner.is_some() && self.memo.streams.is_empty();
+                    if is_bridged || self.line(id)?.destination == Destination::None {
+                        self.connect(id)?;
+                    }
                 }
             }
             MediaStep::Free => self.free(),

@@ -5,12 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use callring_app::{
-    AppSelection, Choose, Message, OutOfDialogRoute, PeerRules, PlacementHint, Reply, Source,
+    AppSelection, Choose, Message, Method, OutOfDialogRoute, PeerRules, PlacementHint, ProxyRoute,
+    Reply, Source,
 };
 
 use super::dry_run::{self, DryRun};
 use super::index::RouteIndex;
-use super::lookup::Lookup;
+use super::lookup::{Lookup, OptionTable};
 use super::{Peer, Routes, TestCall};
 use crate::b2bua::router::{FarmOptions, Plan, RouteOptions, Router};
 
@@ -26,7 +27,7 @@ pub struct DialPlan {
     names: Arc<[Option<String>]>,
     /// Ordered by route.
     farms: Arc<[FarmOptions]>,
-    options: Arc<BTreeMap<usize, RouteOptions>>,
+    options: Arc<OptionTable>,
     transferring_peers: Arc<BTreeSet<String>>,
 }
 
@@ -63,7 +64,7 @@ impl DialPlan {
     /// Sets the options of the routes that have any, by their position in the table.
     #[must_use]
     pub fn with_route_options(mut self, options: BTreeMap<usize, RouteOptions>) -> Self {
-        self.options = options.into();
+        self.options = OptionTable::new(options, &self.table).into();
         self
     }
 
@@ -99,10 +100,16 @@ impl DialPlan {
         self.names.get(position)?.clone()
     }
 
+    pub(super) fn farm(&self, position: usize) -> Option<&FarmOptions> {
+        let at = self.farms.binary_search_by_key(&position, |one| one.route);
+        self.farms.get(at.ok()?)
+    }
+
     pub(super) fn lookup(&self) -> Lookup<'_> {
         Lookup {
             table: &self.table,
             index: Some(&self.index),
+            site: Some(&self.options),
         }
     }
 }
@@ -120,6 +127,22 @@ impl Choose for DialPlan {
 
     fn pass(&self, request: &Message, source: Source<'_>) -> Result<OutOfDialogRoute, u16> {
         self.lookup().message_route(request, source)
+    }
+
+    fn proxies(&self, method: &Method) -> bool {
+        self.options.proxied.contains(method)
+    }
+
+    fn proxy_route(
+        &self,
+        request: &Message,
+        source: Source<'_>,
+    ) -> Option<Result<ProxyRoute, u16>> {
+        super::proxy::route(self, request, source)
+    }
+
+    fn is_unverified(&self, request: &Message, source: Source<'_>) -> bool {
+        self.is_caller_unverified(request, source)
     }
 
     fn peer<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
@@ -144,17 +167,30 @@ impl Router for DialPlan {
     }
 
     fn farm_options(&self, invite: &Message, source: Source<'_>) -> FarmOptions {
-        let find = |_| {
-            let route = self.lookup().position(invite, source)?;
-            let at = self.farms.binary_search_by_key(&route, |one| one.route);
-            self.farms.get(at.ok()?).cloned()
-        };
+        let find = |_| self.farm(self.lookup().position(invite, source)?).cloned();
         self.farms.first().and_then(find).unwrap_or_default()
     }
 
+    fn is_caller_unverified(&self, invite: &Message, source: Source<'_>) -> bool {
+        let lookup = self.lookup();
+        let has_option = |at| {
+            lookup
+                .options(at)
+                .is_some_and(|one| one.server_authenticates)
+        };
+        self.options.has_open_route
+            && source.user.is_none()
+            && self.peer_from(source).is_none()
+            && lookup.position(invite, source).is_some_and(has_option)
+    }
+
     fn route_options(&self, invite: &Message, source: Source<'_>) -> RouteOptions {
-        let find = |_| self.options.get(&self.lookup().position(invite, source)?);
-        let options = self.options.first_key_value().and_then(find);
+        let find = |_| {
+            self.options
+                .by_route
+                .get(&self.lookup().position(invite, source)?)
+        };
+        let options = self.options.by_route.first_key_value().and_then(find);
         options.cloned().unwrap_or_default()
     }
 

@@ -220,8 +220,14 @@ mod tests {
                 );
                 let invite = Message::parse(invite.into()).unwrap();
                 let source = std::net::IpAddr::from([192, 0, 2, 1]).into();
-                let [indexed, scanned] = [Some(&index), None]
-                    .map(|index| Lookup { table, index }.position(&invite, source));
+                let [indexed, scanned] = [Some(&index), None].map(|index| {
+                    Lookup {
+                        table,
+                        index,
+                        site: None,
+                    }
+                    .position(&invite, source)
+                });
                 assert_eq!(indexed, scanned, "{user} {patterns:?}");
             }
         }

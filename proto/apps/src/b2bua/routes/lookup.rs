@@ -1,9 +1,12 @@
 //! Finds the first route that matches a request, and derives the routing decision from it.
 
+use std::collections::BTreeMap;
+
 use callring_app::{
     AppSelection, Callee, Message, Method, OutOfDialogRoute, PlacementHint, Reply, Source,
 };
 use callring_sip::Uri;
+use callring_sip::registrar::proxied;
 use serde::{Deserialize, Serialize};
 
 use super::index::RouteIndex;
@@ -13,9 +16,9 @@ use super::{REGISTERED, Route, Routes};
 use crate::b2bua::header_policy::{AddressField, HeaderPolicy};
 use crate::b2bua::identity::{IdentityFilter, Party, Trust};
 use crate::b2bua::placement::PlacementRule;
-use crate::b2bua::router::{Plan, Router as _};
+use crate::b2bua::router::{Plan, RouteOptions, Router as _};
 use crate::b2bua::template::{self, AddressTemplate};
-use crate::b2bua::{peers, route_webhook};
+use crate::b2bua::{balance, peers, route_webhook};
 
 /// Why the routing table rejects a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,18 +60,61 @@ impl Route {
     }
 }
 
-/// A routing table, with its index if it has one.
+/// The options of the routes that have any, and what they imply for the whole table.
+#[derive(Debug, Default)]
+pub(super) struct OptionTable {
+    pub(super) by_route: BTreeMap<usize, RouteOptions>,
+    /// Whether the servers of some route authenticate unknown sources.
+    pub(super) has_open_route: bool,
+    /// The methods that some route passes on.
+    pub(super) proxied: Vec<Method>,
+}
+
+impl OptionTable {
+    pub(super) fn new(by_route: BTreeMap<usize, RouteOptions>, table: &Routes) -> Self {
+        let mut proxied = Vec::new();
+        for (at, _) in by_route.iter().filter(|(_, one)| one.is_proxy) {
+            for method in table
+                .routes
+                .get(*at)
+                .iter()
+                .flat_map(|one| &one.matches.methods)
+            {
+                if !proxied.contains(method) {
+                    proxied.push(method.clone());
+                }
+            }
+        }
+        Self {
+            has_open_route: by_route.values().any(|one| one.server_authenticates),
+            by_route,
+            proxied,
+        }
+    }
+}
+
+/// A routing table, with its index and its options if it has them.
 #[derive(Clone, Copy)]
 pub(super) struct Lookup<'t> {
     pub(super) table: &'t Routes,
     pub(super) index: Option<&'t RouteIndex>,
+    pub(super) site: Option<&'t OptionTable>,
 }
 
 impl<'t> Lookup<'t> {
+    pub(super) fn options(self, position: usize) -> Option<&'t RouteOptions> {
+        self.site?.by_route.get(&position)
+    }
+
     /// Returns the first matching route, with its position and its captures.
     fn find<'m>(self, input: &'m MatchInput<'m>) -> Option<(usize, &'t Route, Groups<'m>)> {
         let test = |at: usize| {
-            let route = self.table.routes.get(at)?;
+            let is_open = || self.options(at).is_some_and(|one| one.server_authenticates);
+            let route = self
+                .table
+                .routes
+                .get(at)
+                .filter(|_| !input.is_restricted || is_open())?;
             Some((at, route, route.matches.test(input).ok()?))
         };
         match self.index {
@@ -88,6 +134,13 @@ impl<'t> Lookup<'t> {
     {
         let reason = "the caller is neither a peer nor an authenticated user";
         let peer = self.table.admit(source);
+        if peer.is_err() && self.site.is_some_and(|site| site.has_open_route) {
+            let mut input = MatchInput::new(request, None);
+            input.is_restricted = true;
+            if self.find(&input).is_some() {
+                return Ok(input);
+            }
+        }
         let peer = peer.map_err(|status| RouteRejection::new(status, reason))?;
         let peer = peer.and_then(|_| self.table.caller(request, source));
         Ok(MatchInput::new(request, peer))
@@ -116,7 +169,10 @@ impl<'t> Lookup<'t> {
         request: &Message,
         source: Source<'_>,
     ) -> Result<AppSelection, u16> {
-        self.table.admit(source)?;
+        if self.table.admit(source).is_err() {
+            self.admit(request, source)
+                .map_err(|rejection| rejection.status)?;
+        }
         let scan = || self.table.routes.iter().any(Route::has_selection);
         if !self.index.map_or_else(scan, |index| index.has_selection) {
             return Ok(AppSelection::default());
@@ -137,15 +193,28 @@ impl<'t> Lookup<'t> {
         // Seed with the Call-ID, so that every member orders a MESSAGE's targets alike.
         let hash = |sum: u64, byte: u8| sum.wrapping_mul(31).wrapping_add(byte.into());
         let targets = plan.ordered_targets(request.call_id().bytes().fold(7, hash));
+        let from = Party::from_request(self.table, request, source);
+        Ok(self.proxied(&Plan { targets, ..plan }, (request, source), from))
+    }
+
+    /// Returns the targets of a plan as they are sent, and the header fields that they get.
+    pub(super) fn proxied(
+        self,
+        plan: &Plan,
+        (request, source): (&Message, Source<'_>),
+        from: Party,
+    ) -> OutOfDialogRoute {
         let sent = |target: &String| peers::split(target).0.to_owned();
         // Any target may receive it, so apply the lowest trust level.
-        let trusts = targets.iter().map(|to| Trust::of_target(self.table, to));
+        let trusts = plan
+            .targets
+            .iter()
+            .map(|to| Trust::of_target(self.table, to));
         let to = Party::new(trusts.min().unwrap_or_default());
-        let from = Party::from_request(self.table, request, source);
-        Ok(OutOfDialogRoute {
-            targets: targets.iter().map(sent).collect(),
+        OutOfDialogRoute {
+            targets: plan.targets.iter().map(sent).collect(),
             headers: IdentityFilter { from, to }.initial_headers(&plan.rules, request, source.user),
-        })
+        }
     }
 
     pub(super) fn plan(
@@ -153,9 +222,18 @@ impl<'t> Lookup<'t> {
         request: &Message,
         source: Source<'_>,
     ) -> Result<Plan, RouteRejection> {
+        Ok(self.placed_plan(request, source)?.1)
+    }
+
+    /// Returns the position of the matching route, and its plan.
+    pub(super) fn placed_plan(
+        self,
+        request: &Message,
+        source: Source<'_>,
+    ) -> Result<(usize, Plan), RouteRejection> {
         let input = self.admit(request, source)?;
         let no_route = || RouteRejection::new(404, "no route matches");
-        let (_, route, groups) = self.find(&input).ok_or_else(no_route)?;
+        let (at, route, groups) = self.find(&input).ok_or_else(no_route)?;
         let variables = Variables {
             matches: &route.matches,
             groups,
@@ -165,14 +243,24 @@ impl<'t> Lookup<'t> {
         let targets = route.to.iter().map(|to| self.target(to, &variables));
         let caller = (source.address, input.peer);
         let hook = route.ask.as_ref();
-        Ok(Plan {
+        let mut plan = Plan {
             targets: targets.collect::<Result<_, _>>()?,
             ring_timeout: route.ring_timeout,
             weights: route.weights.clone(),
             rules: expand_policy(&route.rules, &variables)?,
             redirects: route.redirects,
             ask: hook.map(|hook| route_webhook::task(&hook.url, hook.timeout, request, caller)),
-        })
+        };
+        if let Some(template) = self.options(at).and_then(|one| one.hash_on.as_deref()) {
+            let domain = || request.to().map_or("", |to| to.uri.host.as_str());
+            let key = match template {
+                "" => Ok(domain().to_ascii_lowercase()),
+                _ => template::value(template, &|name| variables.get(name)),
+            };
+            let key = key.map_err(|reason| RouteRejection::incomplete("hash_on", &reason))?;
+            balance::order_by_hash(&mut plan, &key);
+        }
+        Ok((at, plan))
     }
 
     fn target(self, to: &str, variables: &Variables<'_>) -> Result<String, RouteRejection> {
@@ -180,16 +268,43 @@ impl<'t> Lookup<'t> {
             let target = template::target(to, &|name| variables.get(name));
             target.map_err(|reason| RouteRejection::incomplete("to", &reason))
         };
-        let Some(user) = to.strip_prefix(REGISTERED) else {
-            return expand(to);
-        };
         let request = variables.input.request;
+        let Some(user) = to.strip_prefix(REGISTERED) else {
+            // The Request-URI of a REGISTER has no user (RFC 3261 10.2).
+            let registers = *request.method() == Method::Register;
+            return match to
+                .split_once(':')
+                .zip(to.rsplit_once('@'))
+                .filter(|_| registers)
+            {
+                Some(((scheme, _), (_, host))) => expand(&format!("{scheme}:{host}")),
+                None => expand(to),
+            };
+        };
+        if let Some(target) = self
+            .token_target(variables.input)
+            .filter(|_| user.is_empty())
+        {
+            return target;
+        }
         let named = match user.strip_prefix(':') {
             Some(user) if user.contains('@') => expand(&format!("sip:{user}"))?,
             Some(user) => expand(&format!("sip:{user}@0.0.0.0"))?,
             None => request.request_uri().to_owned(),
         };
         self.registered_target(&named, request)
+    }
+
+    /// Returns the target of a request to a Contact that a server got from a proxied REGISTER.
+    fn token_target(self, input: &MatchInput<'_>) -> Option<Result<String, RouteRejection>> {
+        self.site
+            .filter(|site| site.proxied.contains(&Method::Register))?;
+        let token = input.request.uri().ok()?.user_text()?;
+        let (user, instance) = proxied::read_token(&token, input.peer.unwrap_or_default())?;
+        let (user, instance) = (user.as_str(), Some(instance.as_str()));
+        let target = input.peer.map(|_| Callee { user, instance }.to_string());
+        let reason = "only the servers at which an endpoint has registered may use its Contact";
+        Some(target.ok_or_else(|| RouteRejection::new(403, reason)))
     }
 
     /// Returns the target for the registered user in the URI `named`. Many UAs address the server
@@ -225,8 +340,8 @@ fn expand_policy(
         let expanded = template::value(value, &values);
         *value = expanded.map_err(|reason| RouteRejection::incomplete("headers.add", &reason))?;
     }
-    // A MESSAGE is proxied, so it keeps its addresses (RFC 3261 16.6).
-    if *variables.input.request.method() == Method::Message {
+    // The other methods are proxied, so they keep their addresses (RFC 3261 16.6).
+    if *variables.input.request.method() != Method::Invite {
         return Ok(policy);
     }
     for (key, field) in [

@@ -49,6 +49,8 @@ pub(super) struct MatchInput<'m> {
     pub(super) uris: [String; 3],
     /// The calling peer.
     pub(super) peer: Option<&'m str>,
+    /// Whether the sender may use only the routes whose servers authenticate it.
+    pub(super) is_restricted: bool,
 }
 
 impl<'m> MatchInput<'m> {
@@ -59,6 +61,7 @@ impl<'m> MatchInput<'m> {
             request,
             uris,
             peer,
+            is_restricted: false,
         }
     }
 }

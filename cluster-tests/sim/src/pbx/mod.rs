@@ -1,0 +1,233 @@
+//! The PBX workload (SIP.md S14): phones register and subscribe at two servers, of which the first
+//! dies in every other run. After the faults, each running server must reach each phone at its
+//! Contact, and each phone must get the NOTIFY of a running server.
+
+mod endpoint;
+mod phone;
+mod server;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use callring_apps::b2bua::placement::PlacementRule;
+use callring_apps::b2bua::routes::{DialPlan, Matches, Peer, REGISTERED, Route, Routes};
+use callring_apps::b2bua::{B2bua, HeaderPolicy, Redirects, RouteOptions};
+use callring_proto::app::{Apps, PeerRules};
+use callring_proto::base::peer::PeerReportMap;
+use callring_proto::base::time::{Duration, Instant};
+use callring_proto::sip::{HeaderName, Message, Method};
+use callring_test_ua::{Outcome, TransactionNo};
+use rand::RngExt as _;
+
+use self::endpoint::Dialog;
+use self::phone::Phone;
+use self::server::Server;
+use crate::cluster::driver::Workload;
+use crate::cluster::env::{Env, Event};
+use crate::combined::script::fault_time;
+use crate::invariants::Invariant;
+use crate::media::{TICK, TICK_TIMER};
+use crate::plan::{CALLS_START, Plan};
+use crate::random::random_ms;
+use crate::redial::peer_reports::PeerReports;
+use crate::ua::{Host, index_of};
+
+const DOMAIN: &str = "pbx.example.com";
+const EXPIRES: &str = "3600";
+/// The state that the servers notify at the audit.
+const LAST_STATE: &str = "last";
+/// The time from the audit to the checks. It outlasts a transaction.
+const CHECK_TIME: Duration = Duration::from_secs(33);
+
+#[derive(Default)]
+pub(crate) struct PbxSite {
+    phones: Vec<Phone>,
+    servers: Vec<Server>,
+    reports: PeerReports,
+    dies_at: Option<Instant>,
+    audited_at: Option<Instant>,
+    /// The OPTIONS requests of the audit, each with its server and user.
+    qualified: Vec<(usize, String, TransactionNo)>,
+}
+
+fn dial_plan() -> DialPlan {
+    let addresses = vec![Host::Servers.address(0), Host::Servers.address(1)];
+    let route = |peer: Option<&str>, methods, to| Route {
+        redirects: Redirects::Pass,
+        matches: Matches {
+            peer: peer.map(str::to_owned),
+            methods,
+            ..Matches::default()
+        },
+        to,
+        ring_timeout: Duration::from_secs(20),
+        weights: Vec::new(),
+        rules: HeaderPolicy::default(),
+        ask: None,
+        app: None,
+        early: None,
+        wish: PlacementRule::default(),
+    };
+    let servers = addresses.iter().map(|one| format!("sip:{one}")).collect();
+    let routes = Routes {
+        routes: vec![
+            route(Some("pbx"), vec![Method::Options], vec![REGISTERED.into()]),
+            route(None, vec![Method::Register, Method::Subscribe], servers),
+        ],
+        peers: vec![Peer {
+            sources: vec![addresses[0].ip().into()],
+            rules: PeerRules {
+                name: "pbx".to_owned(),
+                addresses,
+                options_interval: Some(Duration::from_secs(1)),
+                ..PeerRules::default()
+            },
+            ..Peer::default()
+        }],
+        ..Routes::default()
+    };
+    let options = [0, 1].map(|at| {
+        let mut options = RouteOptions::default();
+        (options.is_proxy, options.server_authenticates) = (true, at == 1);
+        (at, options)
+    });
+    DialPlan::new(routes).with_route_options(BTreeMap::from(options))
+}
+
+/// Whether a running node has the address of the dialog's next hop. docs/guarantees.md excludes a
+/// request to a failed node's own address.
+fn is_reachable(env: &Env, dialog: &Dialog) -> bool {
+    let mut nodes = env.nodes.live();
+    nodes.any(|(node, _)| Some(env.plan.addressing.address(node)) == dialog.next_hop())
+}
+
+impl PbxSite {
+    fn check_bindings(&self, env: &mut Env) {
+        for (server, user, number) in &self.qualified {
+            let endpoint = &self.servers[*server].endpoint;
+            let response = match endpoint.outcome(*number) {
+                Some(Outcome::Answered(response)) => Some(&response.message),
+                _ => None,
+            };
+            if response.and_then(|one| one.header(HeaderName::Subject)) != Some(user) {
+                let status = response.and_then(Message::status);
+                let what = format!("{} gets {status:?} from {user}", endpoint.label);
+                env.report(Invariant::BindingsKept, what);
+            }
+        }
+    }
+
+    fn check_lamps(&self, env: &mut Env) {
+        for phone in self.phones.iter().filter(|one| one.lamp != LAST_STATE) {
+            let call_id = &phone.subscription.call_id;
+            let mut servers = self.servers.iter();
+            let dialog = servers.find_map(|one| one.subscriptions.get(call_id));
+            if dialog.is_none_or(|one| is_reachable(env, one)) {
+                let what = format!(
+                    "{call_id}, accepted at {:?}, is silent",
+                    phone.subscribed_at
+                );
+                env.report(Invariant::SubscriptionsKept, what);
+            }
+        }
+    }
+}
+
+impl Workload for PbxSite {
+    fn apps(&self, _: &Plan) -> Apps {
+        Apps::from(B2bua::new(dial_plan())).chosen_by(dial_plan())
+    }
+
+    fn start(&mut self, env: &mut Env) {
+        for index in 0..env.plan.calls {
+            let starts_at = match env.rng.random() {
+                true => fault_time(&env.plan, &mut env.rng),
+                false => CALLS_START + random_ms(&mut env.rng, 0..1_000),
+            };
+            self.phones.push(Phone::new(index, starts_at));
+        }
+        self.servers = vec![Server::new(0), Server::new(1)];
+        let at = fault_time(&env.plan, &mut env.rng);
+        self.dies_at = env.rng.random_bool(0.5).then_some(at);
+        env.push(env.now, Event::UaTimer(TICK_TIMER));
+    }
+
+    fn on_timer(&mut self, env: &mut Env, _: usize) {
+        env.push(env.now + TICK, Event::UaTimer(TICK_TIMER));
+        if self.dies_at.take_if(|at| *at <= env.now).is_some() {
+            env.log(|| "server0 dies".to_owned());
+            env.exercise.server_failures += 1;
+            self.servers[0].is_up = false;
+        }
+        self.reports.on_tick(env);
+        self.phones.iter_mut().for_each(|one| one.run(env));
+        for server in self.servers.iter_mut().filter(|one| one.is_up) {
+            server.endpoint.run(env);
+        }
+    }
+
+    fn deliver(&mut self, env: &mut Env, from: usize, to: SocketAddr, message: Message) {
+        if Host::Servers.has(to) {
+            let server = &mut self.servers[index_of(to)];
+            if server.is_up && server.endpoint.receive(env, from, &message) {
+                server.on_request(env, from, &message);
+            }
+        } else {
+            let phone = &mut self.phones[index_of(to)];
+            if phone.endpoint.receive(env, from, &message) {
+                phone.on_request(env, from, &message);
+            }
+            phone.run(env);
+        }
+    }
+
+    fn on_peer_reports(&mut self, env: &mut Env, node: usize, shard: u16, reports: PeerReportMap) {
+        self.reports.publish(env, (node, shard), reports);
+    }
+
+    fn on_audit(&mut self, env: &mut Env) {
+        self.audited_at = Some(env.now);
+        for (at, server) in self.servers.iter_mut().enumerate() {
+            if !server.is_up {
+                continue;
+            }
+            for dialog in server.subscriptions.clone().values() {
+                server.notify(env, dialog, LAST_STATE);
+            }
+            for user in self.phones.iter().map(|one| &one.endpoint.label) {
+                let Some(target) = server.bindings.get(user).cloned() else {
+                    env.report(Invariant::BindingsKept, format!("server{at} lacks {user}"));
+                    continue;
+                };
+                let contact = Dialog {
+                    target,
+                    ..Dialog::default()
+                };
+                if is_reachable(env, &contact) {
+                    let number = server.qualify(env, user, contact.target);
+                    self.qualified.push((at, user.clone(), number));
+                }
+            }
+        }
+    }
+
+    fn is_done(&self, env: &Env) -> bool {
+        env.is_due(self.audited_at.map(|at| at + CHECK_TIME))
+    }
+
+    fn finish(&mut self, env: &mut Env) {
+        self.check_bindings(env);
+        self.check_lamps(env);
+        let (now, nodes) = (env.now, env.nodes.all.iter_mut());
+        let shards = nodes
+            .flat_map(|one| &mut one.instance)
+            .flat_map(|one| one.summaries(now));
+        let counted: u64 = shards.map(|one| one.subscriptions).sum();
+        // A server may have accepted a SUBSCRIBE that its phone has given up.
+        let accepted: usize = self.servers.iter().map(|one| one.subscriptions.len()).sum();
+        if !(1..=accepted as u64).contains(&counted) {
+            let what = format!("gauges report {counted} of {accepted} subscriptions");
+            env.report(Invariant::CountersTrue, what);
+        }
+    }
+}

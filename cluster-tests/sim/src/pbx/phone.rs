@@ -1,0 +1,132 @@
+//! A phone that registers at a PBX and keeps one subscription. It asks for expiries that outlast the
+//! run, so its own refreshes repair nothing that the cluster has lost.
+
+use callring_proto::base::time::{Duration, Instant};
+use callring_proto::sip::{HeaderName, Message, Method};
+use callring_test_ua::{Outcome, TransactionNo};
+
+use super::endpoint::{Dialog, Endpoint};
+use super::{DOMAIN, EXPIRES};
+use crate::cluster::env::Env;
+use crate::ua::Host;
+
+/// The time after which a failed request is sent again.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// A request that is repeated until it succeeds.
+struct Attempt {
+    due: Option<Instant>,
+    pending: Option<TransactionNo>,
+    /// The credentials for the latest challenge, which are reused as real phones do.
+    credentials: String,
+}
+
+pub(super) struct Phone {
+    pub(super) endpoint: Endpoint,
+    register: Attempt,
+    subscribe: Attempt,
+    pub(super) subscription: Dialog,
+    subscriptions: u32,
+    /// When the latest subscription was accepted.
+    pub(super) subscribed_at: Instant,
+    /// The state in the latest NOTIFY.
+    pub(super) lamp: String,
+}
+
+impl Attempt {
+    const fn at(due: Instant) -> Self {
+        Self {
+            due: Some(due),
+            pending: None,
+            credentials: String::new(),
+        }
+    }
+
+    /// Returns the 2xx if it has arrived, and schedules a retry after any other outcome.
+    fn poll(&mut self, endpoint: &Endpoint, now: Instant) -> Option<Message> {
+        let outcome = endpoint.outcome(self.pending?)?;
+        (self.pending, self.due) = (None, Some(now + RETRY));
+        let Outcome::Answered(response) = outcome else {
+            return None;
+        };
+        if let Some(challenge) = response.message.header(HeaderName::WwwAuthenticate) {
+            self.credentials = format!("{challenge}, username=\"{}\"", endpoint.label);
+            self.due = Some(now);
+        }
+        self.due.take_if(|_| response.status < 300)?;
+        Some(response.message.clone())
+    }
+
+    fn send(&mut self, env: &mut Env, endpoint: &mut Endpoint, request: (Method, &Dialog)) {
+        let mut headers = vec![("Expires", EXPIRES), ("Event", "dialog")];
+        headers.extend(Some(("Authorization", &*self.credentials)).filter(|one| !one.1.is_empty()));
+        (self.due, self.pending) = (None, Some(endpoint.request(env, request, &headers)));
+    }
+}
+
+impl Phone {
+    pub(super) fn new(index: usize, starts_at: Instant) -> Self {
+        Self {
+            endpoint: Endpoint::new(Host::Callers.address(index), format!("phone{index}")),
+            register: Attempt::at(starts_at),
+            subscribe: Attempt::at(starts_at),
+            subscription: Dialog::default(),
+            subscriptions: 0,
+            subscribed_at: starts_at,
+            lamp: String::new(),
+        }
+    }
+
+    fn new_dialog(&self, call_id: String, target: String) -> Dialog {
+        let aor = format!("<sip:{}@{DOMAIN}>", self.endpoint.label);
+        Dialog {
+            call_id,
+            local: format!("{aor};tag=p"),
+            remote: aor,
+            target,
+            routes: Vec::new(),
+        }
+    }
+
+    pub(super) fn run(&mut self, env: &mut Env) {
+        self.endpoint.run(env);
+        let label = self.endpoint.label.clone();
+        if let Some(response) = self.register.poll(&self.endpoint, env.now) {
+            let contact = response.contact().expect("the 200 lists the binding");
+            let seconds = contact.params.value("expires").expect("an expiry").parse();
+            self.register.due = Some(env.now + Duration::from_secs(seconds.expect("a number")) / 2);
+            env.exercise.pbx_registrations += 1;
+        }
+        if env.is_due(self.register.due) {
+            let dialog = self.new_dialog(format!("register-{label}"), format!("sip:{DOMAIN}"));
+            self.register
+                .send(env, &mut self.endpoint, (Method::Register, &dialog));
+        }
+        if self.subscribe.poll(&self.endpoint, env.now).is_some() {
+            self.subscribed_at = env.now;
+        }
+        if env.is_due(self.subscribe.due) {
+            self.subscriptions += 1;
+            let call_id = format!("subscribe-{label}-{}", self.subscriptions);
+            self.subscription = self.new_dialog(call_id, format!("sip:{label}@{DOMAIN}"));
+            let request = (Method::Subscribe, &self.subscription);
+            self.subscribe.send(env, &mut self.endpoint, request);
+        }
+    }
+
+    pub(super) fn on_request(&mut self, env: &mut Env, node: usize, request: &Message) {
+        let is_notify = *request.method() == Method::Notify;
+        if is_notify && request.call_id() != self.subscription.call_id {
+            return self.endpoint.respond(env, (node, request), 481, &[]);
+        }
+        let state = request.header(HeaderName::SubscriptionState);
+        if state.is_some_and(|one| one.starts_with("terminated")) {
+            (self.subscribe.pending, self.subscribe.due) = (None, Some(env.now));
+            env.exercise.pbx_resubscriptions += 1;
+        } else if let Some(lamp) = request.header(HeaderName::Subject) {
+            lamp.clone_into(&mut self.lamp);
+        }
+        let name = [("Subject", &*self.endpoint.label)];
+        self.endpoint.respond(env, (node, request), 200, &name);
+    }
+}

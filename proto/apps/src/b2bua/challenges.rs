@@ -1,0 +1,104 @@
+//! Passes the challenges of a route's servers to the caller, and its credentials to the server that
+//! has asked for them (SIP.md S14).
+
+use callring_app::{Command, Dial, EndedBy, Message, Reason, Reply, Source};
+use callring_sip::digest::relay::{DigestRelay, is_challenge, rejects_login, server_id};
+use callring_sip::header::HeaderName;
+
+use super::balance::is_spread;
+use super::router::{FarmOptions, Plan, Router};
+use super::state::Call;
+
+fn caller<'a>(call: &Call<'a>) -> Source<'a> {
+    let context = call.context();
+    let leg = context.legs.leg(call.state.caller);
+    let flow = &leg.unwrap_or_else(|| context.legs.first()).dialog().flow;
+    let user = context.user.filter(|(leg, _)| *leg == call.state.caller);
+    Source {
+        user: user.map(|(_, user)| user.as_str()),
+        ..context.books.source_of(flow)
+    }
+}
+
+fn relay<'a>(call: &Call<'a>, invite: &'a Message) -> DigestRelay<'a> {
+    DigestRelay {
+        sealer: call.context().sealer,
+        recent: &call.context().books.challenges,
+        request: invite,
+        source: caller(call).address,
+    }
+}
+
+/// Returns whether only the route's servers authenticate the caller.
+pub(super) fn is_unverified(router: &dyn Router, call: &Call<'_>, invite: &Message) -> bool {
+    router.is_caller_unverified(invite, caller(call))
+}
+
+/// Returns the targets of an INVITE that responds to a challenge, with that server first.
+pub(super) fn targets_of_retry(
+    call: &Call<'_>,
+    invite: &Message,
+    (farm, plan): (&FarmOptions, &Plan),
+) -> Option<Vec<String>> {
+    let credentials = relay(call, invite).credentials();
+    let server = credentials
+        .filter(|one| one.is_retry || is_spread(farm, plan))?
+        .server;
+    let mut targets = plan.ordered_targets(call.id().nonce);
+    targets.sort_by_key(|one| server_id(one) != server);
+    Some(targets).filter(|all| all.iter().any(|one| server_id(one) == server))
+}
+
+/// Leaves only the credentials for its own server in an outgoing INVITE.
+pub(super) fn select_credentials(
+    router: &dyn Router,
+    call: &Call<'_>,
+    invite: &Message,
+    dial: &mut Dial,
+) {
+    let names = [HeaderName::Authorization, HeaderName::ProxyAuthorization];
+    if names.iter().any(|name| invite.header(*name).is_some()) {
+        let (server, is_strict) = (server_id(&dial.target), is_unverified(router, call, invite));
+        relay(call, invite).unmark(&mut dial.headers, server, is_strict);
+    }
+}
+
+/// Handles a server's final response to the caller's INVITE. `reply` is the caller's copy.
+pub(super) fn on_response(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    (invite, response): (&Message, &Message),
+    reply: &mut Reply,
+) {
+    let (relay, server) = (relay(call, invite), server_id(&call.state.trying));
+    let (credentials, asks) = (
+        relay.credentials_for(server),
+        matches!(reply.status, 401 | 407),
+    );
+    if credentials.is_none() && !asks {
+        return;
+    }
+    let (source, is_unverified) = (caller(call), is_unverified(router, call, invite));
+    if is_unverified {
+        let is_rejected = credentials.is_some() && rejects_login(response);
+        if let Some(one) = credentials.filter(|_| is_rejected || !asks) {
+            let mut call = call.at(call.state.caller);
+            call.push_command(Command::ServerLogin(one.login, is_rejected));
+        }
+        if asks {
+            let reason = [Reason::Challenged, Reason::WrongPassword][usize::from(is_rejected)];
+            call.explain_failure(reply.status, reason.by(EndedBy::Callee));
+        }
+    }
+    let spreads = |plan| is_spread(&router.farm_options(invite, source), &plan);
+    if asks && (is_unverified || router.route(invite, source).is_ok_and(spreads)) {
+        for (name, value) in &mut reply.headers {
+            if is_challenge(HeaderName::from_bytes(name.as_bytes())) {
+                *value = relay.mark_challenge(value, server);
+            }
+        }
+        for key in relay.retry_keys(response) {
+            call.push_command(Command::ServerChallenge(key, server));
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Routes the requests that a route passes on by their method: REGISTER, SUBSCRIBE, NOTIFY, PUBLISH
+//! and OPTIONS, and any MESSAGE that only its server authenticates (SIP.md S14).
+
+use callring_app::{Message, Method, ProxyRoute, Source};
+use callring_sip::header::HeaderName;
+use callring_sip::registrar::aor_in;
+
+use super::DialPlan;
+use crate::b2bua::balance::{is_spread, order_by_hash};
+use crate::b2bua::identity::Party;
+use crate::b2bua::router::{FarmOptions, Router as _};
+use crate::common::header_uri;
+
+/// The fields that a B2BUA writes for each leg, but that a proxy forwards.
+const END_TO_END: [HeaderName; 5] = [
+    HeaderName::Contact,
+    HeaderName::RecordRoute,
+    HeaderName::Allow,
+    HeaderName::Supported,
+    HeaderName::Require,
+];
+
+/// See [`callring_app::Choose::proxy_route`].
+pub(super) fn route(
+    dial_plan: &DialPlan,
+    request: &Message,
+    source: Source<'_>,
+) -> Option<Result<ProxyRoute, u16>> {
+    let (lookup, method) = (dial_plan.lookup(), request.method());
+    let domains = &lookup.table.domains;
+    // An IP address in To stands for the registrar's first domain.
+    if *method == Method::Register && aor_in(request, domains).is_some() {
+        return None;
+    }
+    let (at, mut plan) = match lookup.placed_plan(request, source) {
+        Ok(found) => found,
+        Err(rejection) => {
+            let has_route = lookup.position(request, source).is_some();
+            let status = match method {
+                Method::Message => return None,
+                Method::Subscribe | Method::Options if !has_route => return None,
+                // callring's own users cannot respond for another domain.
+                Method::Register if !has_route => 403,
+                _ => rejection.status,
+            };
+            return Some(Err(status));
+        }
+    };
+    let options = lookup.options(at).filter(|one| one.is_proxy)?;
+    let is_unknown = source.user.is_none() && dial_plan.peer_from(source).is_none();
+    let is_unverified = options.server_authenticates && is_unknown;
+    if *method == Method::Message && !is_unverified {
+        return None;
+    }
+    // A retry with credentials, and a PUBLISH with an entity tag, must reach the same server.
+    if is_spread(dial_plan.farm(at).unwrap_or(&FarmOptions::default()), &plan) {
+        order_by_hash(&mut plan, header_uri(request, "From"));
+    }
+    let from = Party::from_request(lookup.table, request, source);
+    let mut route = lookup.proxied(&plan, (request, source), from);
+    route.headers.retain(|(name, _)| name != "Supported");
+    let fields = request
+        .fields()
+        .filter(|one| END_TO_END.contains(&one.name));
+    let fields = fields.map(|one| (one.full_name().to_owned(), one.value.to_owned()));
+    route.headers.extend(fields);
+    let peer = plan.targets.first().and_then(|one| dial_plan.peer_of(one));
+    Some(Ok(ProxyRoute {
+        targets: route.targets,
+        headers: route.headers,
+        peer: peer.map(str::to_owned),
+        is_unverified,
+    }))
+}

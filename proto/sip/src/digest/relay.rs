@@ -1,0 +1,260 @@
+//! Passes a server's digest challenges to an endpoint, and the endpoint's credentials back (SIP.md
+//! S14).
+//!
+//! Each challenge gets a *mark* in its `opaque` parameter, which the endpoint echoes (RFC 7616
+//! 3.3). From it, any member learns which server has issued the nonce, and that the sender has
+//! received the challenge at its source address. The digest does not cover `opaque`. For an endpoint
+//! that omits it, the shard remembers its recent challenges.
+
+use std::collections::BTreeMap;
+use std::hash::{Hash as _, Hasher as _};
+use std::net::IpAddr;
+
+use siphasher::sip::SipHasher13;
+
+use super::params::DigestParams;
+use crate::header::HeaderName;
+use crate::locator::Sealer;
+use crate::message::Message;
+use crate::scan;
+use crate::uri::Uri;
+
+/// A mark has 8 hexadecimal digits each for the server and the expected retry, and 16 for the MAC.
+/// The server's own `opaque` follows after a dot.
+const MARK_CHARS: usize = 32;
+
+/// A shard remembers at least this many of its latest challenges, and at most twice as many.
+const RECENT_MIN: usize = 16_384;
+
+/// The server of each recent challenge, by a keyed hash of the nonce and the expected retry.
+#[derive(Clone, Debug, Default)]
+pub struct RecentChallenges([BTreeMap<u64, u32>; 2]);
+
+impl RecentChallenges {
+    /// Adds a key from [`DigestRelay::retry_keys`].
+    pub fn insert(&mut self, key: u64, server: u32) {
+        if self.0[0].len() >= RECENT_MIN {
+            self.0[1] = std::mem::take(&mut self.0[0]);
+        }
+        self.0[0].insert(key, server);
+    }
+
+    fn server(&self, key: u64) -> Option<u32> {
+        self.0.iter().find_map(|one| one.get(&key)).copied()
+    }
+}
+
+/// Identifies the server at a SIP URI, alike on all members.
+#[must_use]
+pub fn server_id(target: &str) -> u32 {
+    let mut hasher = SipHasher13::new();
+    if let Ok(uri) = Uri::parse(target) {
+        let host = uri.host.as_str().to_ascii_lowercase();
+        (host, uri.port.unwrap_or(5060)).hash(&mut hasher);
+    }
+    u32::try_from(hasher.finish() >> 32).unwrap_or_default()
+}
+
+/// Returns whether this header field carries a challenge.
+#[must_use]
+pub const fn is_challenge(name: HeaderName) -> bool {
+    matches!(
+        name,
+        HeaderName::WwwAuthenticate | HeaderName::ProxyAuthenticate
+    )
+}
+
+const fn is_credentials(name: HeaderName) -> bool {
+    matches!(
+        name,
+        HeaderName::Authorization | HeaderName::ProxyAuthorization
+    )
+}
+
+/// Returns whether a response shows that the credentials of its request are wrong.
+#[must_use]
+pub fn rejects_login(response: &Message) -> bool {
+    let is_stale = |value| {
+        let stale = DigestParams::parse(value).and_then(|params| params.get("stale"));
+        stale.is_some_and(|one| one.eq_ignore_ascii_case("true"))
+    };
+    let mut challenges = response.fields().filter(|one| is_challenge(one.name));
+    match response.status() {
+        Some(401 | 407) => !challenges.any(|one| is_stale(one.value)),
+        status => status == Some(403),
+    }
+}
+
+/// Returns a digest value in which the parameter `name` has this text, or is absent.
+fn with_param(value: &str, name: &str, text: Option<&str>) -> String {
+    let (scheme, params) = scan::trim(value)
+        .split_once([' ', '\t'])
+        .unwrap_or_default();
+    let added = text.map(|text| format!("{name}={text}"));
+    let (mut kept, mut rest) = (Vec::new(), Some(params));
+    while let Some(params) = rest {
+        let param;
+        (param, rest) = scan::split_outside::<false>(params, b',');
+        let own = scan::cut(param, b'=').map(|(own, _)| scan::trim(own));
+        if own.is_some_and(|own| !own.eq_ignore_ascii_case(name)) {
+            kept.push(scan::trim(param));
+        }
+    }
+    kept.extend(added.as_deref());
+    format!("{scheme} {}", kept.join(", "))
+}
+
+/// Credentials that respond to a marked challenge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MarkedCredentials {
+    /// The [`server_id`] of the server that has issued the nonce.
+    pub server: u32,
+    /// Whether the request directly follows the one that was challenged.
+    pub is_retry: bool,
+    /// A hash of the claimed identity.
+    pub login: u64,
+}
+
+/// Marks the challenges to one request, and reads the marks in its credentials.
+#[derive(Clone, Copy, Debug)]
+pub struct DigestRelay<'a> {
+    /// The cluster's keys.
+    pub sealer: &'a Sealer,
+    /// The shard's recent challenges.
+    pub recent: &'a RecentChallenges,
+    /// The endpoint's request.
+    pub request: &'a Message,
+    /// The endpoint's address.
+    pub source: IpAddr,
+}
+
+impl DigestRelay<'_> {
+    fn mark(&self, server: u32, nonce: &str, cseq: u32) -> String {
+        let (call_id, source) = (
+            self.request.call_id(),
+            self.source.to_canonical().to_string(),
+        );
+        let retry = self
+            .sealer
+            .fingerprint(&[call_id.as_bytes(), &cseq.to_be_bytes()]);
+        let parts = [
+            b"challenge",
+            source.as_bytes(),
+            nonce.as_bytes(),
+            &server.to_be_bytes(),
+        ];
+        let mac = self.sealer.fingerprint(&parts);
+        format!("{server:08x}{:08x}{:016x}", retry >> 96, mac >> 64)
+    }
+
+    fn retry_key(&self, nonce: &str, cseq: u32) -> u64 {
+        let (source, cseq) = (self.source.to_canonical().to_string(), cseq.to_be_bytes());
+        let parts = [
+            source.as_bytes(),
+            nonce.as_bytes(),
+            self.request.call_id().as_bytes(),
+            &cseq,
+        ];
+        u64::try_from(self.sealer.fingerprint(&parts) >> 64).unwrap_or_default()
+    }
+
+    /// Returns the key in [`RecentChallenges`] of each challenge in the request's response.
+    #[must_use]
+    pub fn retry_keys(&self, response: &Message) -> Vec<u64> {
+        let challenges = response.fields().filter(|one| is_challenge(one.name));
+        let nonces = challenges.filter_map(|one| DigestParams::parse(one.value)?.get("nonce"));
+        let cseq = self.request.cseq_number().wrapping_add(1);
+        nonces.map(|nonce| self.retry_key(nonce, cseq)).collect()
+    }
+
+    /// Returns the server of a valid mark, whether this is its retry, and the server's own `opaque`.
+    fn read_mark<'v>(&self, opaque: &'v str, nonce: &str) -> Option<(u32, bool, Option<&'v str>)> {
+        let (mark, rest) = opaque.split_at_checked(MARK_CHARS)?;
+        let server = u32::from_str_radix(mark.get(..8)?, 16).ok()?;
+        let expected = self.mark(server, nonce, self.request.cseq_number());
+        let is_valid = mark.get(16..) == expected.get(16..);
+        is_valid.then(|| (server, mark == expected, rest.strip_prefix('.')))
+    }
+
+    /// Returns what credentials for a marked challenge show, and the server's own `opaque`.
+    fn read<'v>(&self, value: &'v str) -> Option<(MarkedCredentials, Option<&'v str>)> {
+        let params = DigestParams::parse(value)?;
+        let nonce = params.get("nonce")?;
+        let marked = params
+            .get("opaque")
+            .and_then(|one| self.read_mark(one, nonce));
+        let (server, is_retry, opaque) = marked.or_else(|| {
+            let key = self.retry_key(nonce, self.request.cseq_number());
+            Some((self.recent.server(key)?, true, None))
+        })?;
+        let from = self.request.from().ok().and_then(|one| one.uri.user);
+        let names = [from.unwrap_or_default(), params.get("username")?].map(str::as_bytes);
+        let credentials = MarkedCredentials {
+            server,
+            is_retry,
+            login: u64::try_from(self.sealer.fingerprint(&names) >> 64).ok()?,
+        };
+        Some((credentials, opaque))
+    }
+
+    fn values(&self) -> impl Iterator<Item = &str> {
+        let fields = self.request.fields();
+        fields
+            .filter(|one| is_credentials(one.name))
+            .map(|one| one.value)
+    }
+
+    /// Returns the request's marked credentials. It prefers those of a retry.
+    #[must_use]
+    pub fn credentials(&self) -> Option<MarkedCredentials> {
+        let all = self.values().filter_map(|value| Some(self.read(value)?.0));
+        all.min_by_key(|one| !one.is_retry)
+    }
+
+    /// Returns the request's credentials for `server`.
+    #[must_use]
+    pub fn credentials_for(&self, server: u32) -> Option<MarkedCredentials> {
+        let mut all = self.values().filter_map(|value| Some(self.read(value)?.0));
+        all.find(|one| one.server == server)
+    }
+
+    /// Prepares the header fields that go to `server`. It removes the marks, and the credentials
+    /// for other servers. If `is_strict`, it also removes credentials without a mark, whose
+    /// rejection would not count as a failed login.
+    pub fn unmark(&self, fields: &mut Vec<(String, String)>, server: u32, is_strict: bool) {
+        fields.retain_mut(|(name, value)| {
+            if !is_credentials(HeaderName::from_bytes(name.as_bytes())) {
+                return true;
+            }
+            let Some((credentials, opaque)) = self.read(value) else {
+                return !is_strict;
+            };
+            let opaque = opaque.map(|one| format!("\"{one}\""));
+            *value = with_param(value, "opaque", opaque.as_deref());
+            credentials.server == server
+        });
+    }
+
+    /// Marks a challenge of `server`. It is stale if the server may not have seen the request's
+    /// credentials, so that the endpoint does not take its password for wrong.
+    #[must_use]
+    pub fn mark_challenge(&self, value: &str, server: u32) -> String {
+        let params = DigestParams::parse(value);
+        let Some((params, nonce)) = params
+            .as_ref()
+            .and_then(|all| Some((all, all.get("nonce")?)))
+        else {
+            return value.to_owned();
+        };
+        let mark = self.mark(server, nonce, self.request.cseq_number().wrapping_add(1));
+        let opaque = match params.get("opaque") {
+            Some(own) => format!("\"{mark}.{own}\""),
+            None => format!("\"{mark}\""),
+        };
+        let marked = with_param(value, "opaque", Some(&opaque));
+        match self.values().next().is_some() && self.credentials_for(server).is_none() {
+            true => with_param(&marked, "stale", Some("true")),
+            false => marked,
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! Forwards the responses to proxied requests (RFC 3261 16.7).
+
+use std::borrow::Cow;
+
+use super::transactions::{Exchange, Purpose};
+use super::{MEMBER_PARAM, Proxy, subscription};
+use crate::shard::ingress::forwarded_response;
+use crate::shard::registrar::status_label;
+use callring_base::flow::Flow;
+use callring_base::reason::Reason;
+use callring_base::time::Instant;
+use callring_sip::digest::relay::{is_challenge, rejects_login};
+use callring_sip::leg::reply_flow;
+use callring_sip::message::{Field, Message};
+use callring_sip::method::Method;
+use callring_sip::stateless_proxy::{forward_response, forward_response_with, upstream_via};
+
+/// Returns the value of [`MEMBER_PARAM`] in our Via.
+fn member_hint(response: &Message) -> Option<u16> {
+    let via = response.top_via().ok()?;
+    via.params.get(MEMBER_PARAM)?.text().parse().ok()
+}
+
+impl Proxy<'_> {
+    /// Forwards a response to a proxied request. Returns false if it is not one. `is_forwarded`
+    /// means that it arrived at another member.
+    pub(crate) fn on_response(
+        &mut self,
+        flow: &Flow,
+        response: &Message,
+        is_forwarded: bool,
+        now: Instant,
+    ) -> bool {
+        if !self.has_our_via(response) {
+            return false;
+        }
+        let (is_message, hint) = (*response.method() == Method::Message, member_hint(response));
+        // RFC 3261 16.7: a 100 is not forwarded.
+        if response.status() == Some(100) || !is_message && response.status() < Some(200) {
+            return true;
+        }
+        let by_datagram = upstream_via(response).is_some_and(|via| via.transport == "UDP");
+        let all_udp = is_message && by_datagram && !flow.is_stream();
+        // Nothing is kept of a MESSAGE whose response can be routed by Via alone.
+        if !all_udp || hint.is_some() {
+            if self.is_for_other_shard(response, flow) {
+                return true;
+            }
+            let key = self.cx.ids.position(response.branch().unwrap_or_default());
+            if let Some(known) = self.state.transactions.get(key) {
+                match &known.exchange {
+                    Some(exchange) if self.is_from_recipient(flow, exchange) => {
+                        self.finish(key, response, now);
+                    }
+                    Some(_) => self.cx.stats.rejected.count("stray_response"),
+                    None => self.forward(response, &known.flow.clone(), all_udp),
+                }
+                return true;
+            }
+            let member = hint
+                .zip(Some(self.position_of(response)))
+                .filter(|_| !is_forwarded);
+            if member.is_some_and(|to| forwarded_response::forward(self.cx, to, flow, response)) {
+                return true;
+            }
+        }
+        match all_udp {
+            true => self.forward(response, flow, true),
+            false => self.cx.stats.rejected.count("stray_response"),
+        }
+        true
+    }
+
+    /// A server with several addresses may respond from another one.
+    fn is_from_recipient(&self, flow: &Flow, exchange: &Exchange) -> bool {
+        flow.remote.ip() == exchange.recipient.ip() || self.cx.peer_of(flow).is_some()
+    }
+
+    /// Forwards a response unchanged on `flow`, or `by_via` from its socket to the address in Via.
+    fn forward(&mut self, response: &Message, flow: &Flow, by_via: bool) {
+        if let Some((to, bytes)) = forward_response(response) {
+            let flow = if by_via {
+                flow.toward(to)
+            } else {
+                flow.clone()
+            };
+            self.cx.sender().send_sip(None, flow, bytes);
+        }
+    }
+
+    /// Handles the final response of an exchange.
+    fn finish(&mut self, key: u64, response: &Message, now: Instant) {
+        let known = self.state.transactions.remove(key);
+        let Some((flow, exchange)) = known.and_then(|one| Some((one.flow, *one.exchange?))) else {
+            return;
+        };
+        let (request, status) = (&exchange.request, response.status().unwrap_or_default());
+        let relay = self.digest_relay(request, &flow);
+        let credentials = exchange
+            .server
+            .and_then(|server| relay.credentials_for(server));
+        let is_rejected = credentials.is_some() && rejects_login(response);
+        let is_challenge_only = matches!(status, 401 | 407) && !is_rejected;
+        if let Some(one) = credentials.filter(|_| exchange.is_unverified && !is_challenge_only) {
+            self.cx
+                .admission()
+                .on_server_login(&flow, (one.login, is_rejected), now);
+        }
+        // A 423 is the normal negotiation of the expiry.
+        let has_failed =
+            exchange.server.is_some() && status >= 400 && status != 423 && !is_challenge_only;
+        if has_failed {
+            let reason = if is_rejected {
+                Reason::WrongPassword
+            } else {
+                Reason::Rejected
+            };
+            self.cx
+                .admission()
+                .report_rejection(request, &flow, status, reason);
+        }
+        match (exchange.purpose, exchange.server) {
+            (Purpose::Register(peer, targets), Some(server)) if status < 300 => {
+                let (messages, servers) = ((request, flow, response), (server, &*peer, &*targets));
+                self.state
+                    .rotation
+                    .on_accepted(self.cx, messages, servers, now);
+                return;
+            }
+            (Purpose::Register(..), Some(server)) => {
+                self.cx.stats.registers.count(status_label(status));
+                if has_failed {
+                    self.state.rotation.on_rejected(self.cx, request, server);
+                }
+            }
+            (Purpose::Subscription(route, alternatives), _) => {
+                subscription::on_response(self.cx, (request, response), (route, alternatives), now);
+            }
+            _ => {}
+        }
+        self.forward_marked((request, &flow), response, exchange.server);
+    }
+
+    /// Forwards a response, and marks its challenges if it comes from a server.
+    fn forward_marked(
+        &mut self,
+        (request, flow): (&Message, &Flow),
+        response: &Message,
+        server: Option<u32>,
+    ) {
+        let relay = self.digest_relay(request, flow);
+        let forwarded = forward_response_with(response, |field: &Field<'_>| {
+            match server.filter(|_| is_challenge(field.name)) {
+                Some(server) => Cow::Owned(relay.mark_challenge(field.value, server)),
+                None => Cow::Borrowed(field.value),
+            }
+        });
+        if let Some(server) = server {
+            for key in relay.retry_keys(response) {
+                self.cx.peers.challenges.insert(key, server);
+            }
+        }
+        if let Some((_, bytes)) = forwarded {
+            self.cx
+                .sender()
+                .send_sip(None, reply_flow(request, flow), bytes);
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! Proxies the requests within a subscription, and reports its progress to its record (SIP.md S14).
+
+use super::transactions::{Exchange, Purpose};
+use super::{Proxy, Rejection};
+use crate::shard::context::ShardContext;
+use crate::shard::registrar::send_message;
+use crate::shard::subscriptions::{self, Alternatives, SubscriptionDialog};
+use crate::shard::transport::DialogRoute;
+use callring_app::Callee;
+use callring_base::flow::Flow;
+use callring_base::time::Instant;
+use callring_sip::digest::relay::server_id;
+use callring_sip::header::HeaderName;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::registrar::{aor_among, aor_of, proxied};
+use callring_sip::resolve::Target;
+use callring_sip::stateless_proxy::is_trust_domain_header;
+
+/// Returns the header fields that `forward_request` does not write itself.
+fn end_to_end_fields(request: &Message) -> Vec<(String, String)> {
+    use HeaderName::{CSeq, CallId, ContentLength, ContentType, From, MaxForwards, Route, To, Via};
+    let own = [
+        Via,
+        MaxForwards,
+        Route,
+        From,
+        To,
+        CallId,
+        CSeq,
+        ContentType,
+        ContentLength,
+    ];
+    let fields = request
+        .fields()
+        .filter(|one| !own.contains(&one.name) && !is_trust_domain_header(one.name_text));
+    fields
+        .map(|one| (one.full_name().to_owned(), one.value.to_owned()))
+        .collect()
+}
+
+/// Returns the flow to an endpoint, from this member if it has the address that the endpoint knows.
+fn flow_to_endpoint(cx: &ShardContext, flow: &Flow) -> Option<Flow> {
+    let flows = cx.flows(None);
+    let own = flows
+        .reply_path(flow)
+        .filter(|own| !own.is_stream() && own.advertise == flow.advertise);
+    own.or_else(|| flows.binding_flow(flow))
+}
+
+impl Proxy<'_> {
+    /// Forwards a SUBSCRIBE or NOTIFY that has our Route value. Returns false if it has none.
+    pub(crate) fn on_in_dialog(&mut self, request: &Message, flow: &Flow, now: Instant) -> bool {
+        let is_ours = matches!(request.method(), Method::Subscribe | Method::Notify);
+        let Some(route) = is_ours
+            .then(|| DialogRoute::of(&self.cx.ids.sealer, request))
+            .flatten()
+        else {
+            return false;
+        };
+        if !self.is_for_other_shard(request, flow) {
+            let result = self.try_in_dialog(request, flow, route, now);
+            self.reject_on_error(request, flow, result);
+        }
+        true
+    }
+
+    fn try_in_dialog(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+        (route, routes): (DialogRoute, Vec<String>),
+        now: Instant,
+    ) -> Result<(), Rejection> {
+        self.screen(request)?;
+        let is_for_server = route.endpoint_subscribes == (*request.method() == Method::Subscribe);
+        let is_unverified = is_for_server && self.cx.peer_of(flow).is_none();
+        let mut headers = end_to_end_fields(request);
+        let out_flow = if is_for_server {
+            self.admit(is_unverified, flow, now)?;
+            let target = Target {
+                transport: route.transport,
+                address: route.server,
+            };
+            let name = self.cx.peers.name_at(target).unwrap_or_default();
+            self.cx
+                .flows(None)
+                .flow_to_target(flow, target, name)
+                .ok_or((480, "no_way_out"))?
+        } else {
+            let cx = &*self.cx;
+            let peer = cx.apps.peer(cx.peers.source(route.server.ip()));
+            if flow.remote.ip() != route.server.ip() && (peer.is_none() || cx.peer_of(flow) != peer)
+            {
+                return Err((403, "not_server"));
+            }
+            if route.endpoint.is_stream() {
+                self.send_to_new_connection((request, flow), &route, &headers, now);
+            }
+            let Some(out_flow) = flow_to_endpoint(self.cx, &route.endpoint) else {
+                return Ok(()); // The endpoint may reconnect while the server retransmits.
+            };
+            out_flow
+        };
+        // A NOTIFY that overtakes the 2xx establishes the subscriber's route set (RFC 6665 4.3).
+        if *request.method() == Method::Notify {
+            route.record(
+                &self.cx.ids.sealer,
+                request,
+                [&out_flow, flow],
+                &mut headers,
+            );
+        }
+        let exchange = Exchange {
+            request: request.clone(),
+            recipient: out_flow.remote,
+            server: is_for_server.then(|| server_id(&format!("sip:{}", route.server))),
+            is_unverified,
+            purpose: Purpose::Subscription(route, Alternatives::default()),
+        };
+        let to = (request.request_uri(), &routes[..], out_flow);
+        self.send((request, flow), to, headers, Some(exchange), now)
+    }
+
+    /// Sends a request to the endpoint's binding as well, in case it has registered over another
+    /// connection. Only the member that had the old one knows whether that is closed.
+    fn send_to_new_connection(
+        &mut self,
+        (request, flow): (&Message, &Flow),
+        route: &DialogRoute,
+        headers: &[(String, String)],
+        now: Instant,
+    ) -> Option<()> {
+        let (cx, to) = (&*self.cx, request.to().ok()?.uri);
+        let local = cx
+            .auth
+            .users
+            .as_ref()
+            .and_then(|users| aor_among(&to, users.domains()));
+        let user = match local {
+            Some(aor) => aor.trim_start_matches("sip:").to_owned(),
+            None => proxied::user_at(&aor_of(&to)?, cx.peer_of(flow)?),
+        };
+        let instance = proxied::moved_from(&route.endpoint);
+        let callee = Callee {
+            user: &user,
+            instance: Some(&instance),
+        };
+        send_message(self.cx, callee, (request, flow), headers.to_vec(), now);
+        Some(())
+    }
+}
+
+/// Reports what the final response to a request of a subscription means for its record.
+pub(super) fn on_response(
+    cx: &mut ShardContext,
+    (request, response): (&Message, &Message),
+    (route, mut alternatives): (DialogRoute, Alternatives),
+    now: Instant,
+) -> Option<()> {
+    let (status, is_notify) = (response.status()?, *request.method() == Method::Notify);
+    let mut tags = [response.from_tag(), response.to_tag()];
+    tags.rotate_left(usize::from(is_notify));
+    let key = Some(subscriptions::key_of(cx, request.call_id(), tags));
+    let key = key.filter(|_| route.endpoint_subscribes)?;
+    let state = request
+        .header(HeaderName::SubscriptionState)
+        .unwrap_or_default();
+    let is_terminated = state
+        .get(..10)
+        .is_some_and(|one| one.eq_ignore_ascii_case("terminated"));
+    let granted = response.expires().or_else(|| request.expires());
+    let granted = granted.filter(|_| status < 300 && !is_notify);
+    if status == 481 || is_terminated || granted == Some(0) {
+        if request.to_tag().is_some() {
+            subscriptions::report_end(cx, key, now);
+        }
+        return None;
+    }
+    let seconds = granted?;
+    if alternatives.others.is_empty() {
+        // A refresh creates the record if the first report was lost.
+        let peers = cx.peers.all_servers().into_iter();
+        let peer = cx.apps.peer(cx.peers.source(route.server.ip()));
+        let own = peers.filter(|(name, _)| Some(name.as_str()) == peer);
+        alternatives.others = own.map(|(_, address)| format!("sip:{address}")).collect();
+    }
+    let dialog = SubscriptionDialog {
+        call_id: request.call_id().to_owned(),
+        subscriber: request.header(HeaderName::From)?.to_owned(),
+        resource: response.header(HeaderName::To)?.to_owned(),
+        event: request.header(HeaderName::Event)?.to_owned(),
+        contact: request.contact()?.uri.without_headers().to_owned(),
+        proxies: request
+            .values(HeaderName::RecordRoute)
+            .map(str::to_owned)
+            .collect(),
+        route,
+        alternatives,
+    };
+    subscriptions::report_accepted(cx, key, dialog, (request.cseq_number(), seconds), now);
+    Some(())
+}

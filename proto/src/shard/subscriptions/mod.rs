@@ -1,0 +1,326 @@
+//! Keeps a record of each subscription that an endpoint has at a server, and asks the endpoint to
+//! subscribe again when another server must serve it (NAMES.md N26).
+//!
+//! The subscription's own requests do not need the record: see `transport::DialogRoute`.
+
+mod record;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use self::record::Subscription;
+pub(crate) use self::record::{Alternatives, SubscriptionDialog, SubscriptionMerge};
+use super::common::{Deadlines, earliest};
+use super::context::ShardContext;
+use crate::io::{SubscriptionSummary, UserSummary};
+use callring_app::PeerTable;
+use callring_base::flow::Flow;
+use callring_base::ids::{CallId, SUBSCRIPTION};
+use callring_base::limits::{T1, T1_X64};
+use callring_base::peer::DrainMode;
+use callring_base::time::{Duration, Instant, millis};
+use callring_cluster::named_record::AgedState;
+use callring_cluster::wire::{Ending, RelayPayload};
+use callring_sip::RequestBuilder;
+use callring_sip::header::NameAddr;
+use callring_sip::method::Method;
+use callring_sip::registrar::aor_of;
+use callring_sip::resolve::Target;
+
+/// The interval between two rounds, and the subscriptions that each ends. The remaining servers
+/// thus get at most 500 new subscriptions per second from one shard.
+const ROUND_INTERVAL: Duration = Duration::from_millis(50);
+const ENDS_PER_ROUND: usize = 25;
+/// How often the final NOTIFY is sent, at intervals that double from T1.
+const ATTEMPTS: u32 = 6;
+/// The CSeq of the final NOTIFY. It is above the server's, which is not recorded.
+const FINAL_CSEQ: u32 = 2_000_000_000;
+
+/// The reports that a shard keeps while it reaches no owner, and the delay before it repeats one.
+const UNDELIVERED_MAX: usize = 50_000;
+const REPORT_RETRY: Duration = Duration::from_secs(2);
+
+/// A change that the member which has proxied a response reports to the record's owner.
+#[derive(Debug, Serialize, Deserialize)]
+enum Report {
+    /// The server has accepted the SUBSCRIBE with this CSeq for this many seconds.
+    Accepted(Box<SubscriptionDialog>, u32, u32),
+    Ended,
+}
+
+/// Returns the record key of the dialog with these tags of the subscriber and the notifier.
+pub(crate) fn key_of(cx: &ShardContext, call_id: &str, tags: [Option<&str>; 2]) -> CallId {
+    let [subscriber, notifier] = tags.map(Option::unwrap_or_default);
+    CallId {
+        position: cx
+            .ids
+            .position(&format!("subscription {call_id} {subscriber} {notifier}")),
+        nonce: SUBSCRIPTION.into(),
+    }
+}
+
+pub(crate) fn is_subscription(key: CallId) -> bool {
+    key.kind() == Some(SUBSCRIPTION)
+}
+
+fn send(cx: &mut ShardContext, key: CallId, (prefix, report): (&[u8], &Report), now: Instant) {
+    let body = postcard::to_extend(report, prefix.to_vec()).unwrap_or_default();
+    cx.send_signal(key, body.into(), now);
+}
+
+/// Reports a SUBSCRIBE that a server has accepted for `seconds`.
+pub(crate) fn report_accepted(
+    cx: &mut ShardContext,
+    key: CallId,
+    dialog: SubscriptionDialog,
+    (cseq, seconds): (u32, u32),
+    now: Instant,
+) {
+    let report = Report::Accepted(dialog.into(), cseq, seconds);
+    send(cx, key, (RelayPayload::CREATE, &report), now);
+}
+
+pub(crate) fn report_end(cx: &mut ShardContext, key: CallId, now: Instant) {
+    send(cx, key, (b"", &Report::Ended), now);
+}
+
+fn load(cx: &ShardContext, key: CallId, now: Instant) -> Option<Subscription> {
+    let (state, age) = cx.cluster.state(key, now)?;
+    let (state, age_ms) = (&*state, millis(age));
+    Some(Subscription::read(AgedState { state, age_ms }))
+}
+
+/// Returns a subscription's entry for a listing.
+pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<UserSummary> {
+    let (record, _) = cx.cluster.record(key)?;
+    let (state, age_ms) = (&*record.state, cx.cluster.state_age_ms(key, now));
+    let subscription = Subscription::read(AgedState { state, age_ms });
+    let dialog = subscription.live_dialog()?;
+    let aor = |value| NameAddr::parse(value).ok().and_then(|one| aor_of(&one.uri));
+    let [user, resource] =
+        [&dialog.subscriber, &dialog.resource].map(|one| aor(one).unwrap_or_default());
+    Some(UserSummary {
+        key,
+        user: user.trim_start_matches("sip:").to_owned(),
+        owner: record.ballot.owner,
+        replicas: record.members.to_vec(),
+        epoch: record.ballot.epoch,
+        version: record.version,
+        phones: Vec::new(),
+        subscription: Some(SubscriptionSummary {
+            resource,
+            event: dialog.event.clone(),
+            server: dialog.route.server,
+            expires_s: subscription.lasts_ms.div_ceil(1_000),
+        }),
+    })
+}
+
+/// Returns the running servers on which the subscriptions at `server` belong now.
+fn better_servers<'a>(
+    peers: &'a PeerTable,
+    (server, alternatives): &'a (SocketAddr, Alternatives),
+) -> impl Iterator<Item = &'a String> {
+    let is_lost = peers.fails_pings(*server) || peers.drain_mode(*server) == DrainMode::Move;
+    let others = alternatives.others.iter().filter(move |_| is_lost);
+    let all = alternatives.preferred.iter().chain(others);
+    all.filter(|one| !peers.is_target_down(one))
+}
+
+/// Builds the NOTIFY that asks the subscriber to subscribe again at once (RFC 6665 4.1.3), as its
+/// server would send it to this member.
+fn final_notify(
+    cx: &ShardContext,
+    key: CallId,
+    dialog: &SubscriptionDialog,
+) -> Option<(Flow, Bytes)> {
+    let route = &dialog.route;
+    let (transport, address) = (route.transport, route.server);
+    let target = Target { transport, address };
+    let name = cx.peers.name_at(target).unwrap_or_default();
+    let flow = cx
+        .flows(None)
+        .flow_to_target(&route.endpoint, target, name)?;
+    let value = route.value(&cx.ids.sealer, &dialog.call_id, &flow);
+    let request = RequestBuilder::new(Method::Notify, dialog.contact.as_str())
+        .via(transport, address.to_string(), format!("z9hG4bK{key}"))
+        .route(value)
+        .routes(dialog.proxies.iter().map(String::as_str))
+        .from(dialog.resource.as_str())
+        .to(dialog.subscriber.as_str())
+        .call_id(dialog.call_id.as_str())
+        .cseq(FINAL_CSEQ)
+        .contact(format!("<sip:{address}>"))
+        .header("Event", dialog.event.as_str())
+        .header("Subscription-State", "terminated;reason=deactivated");
+    Some((flow, request.build().ok()?))
+}
+
+/// The subscriptions whose records this shard owns, as derived from the records.
+#[derive(Debug, Default)]
+pub(crate) struct Subscriptions {
+    expiries: Deadlines<CallId>,
+    /// Those that are not being ended, by their servers.
+    groups: BTreeMap<(SocketAddr, Alternatives), BTreeSet<CallId>>,
+    /// Those that are being ended, each with the NOTIFYs sent so far.
+    attempts: BTreeMap<CallId, u32>,
+    retries: Deadlines<CallId>,
+    next_round: Option<Instant>,
+    /// This shard's own reports of accepted subscriptions that have reached no owner, each with the
+    /// time of its next attempt.
+    undelivered: VecDeque<(Instant, CallId, Bytes)>,
+}
+
+impl Subscriptions {
+    pub(crate) fn len(&self) -> usize {
+        self.expiries.times().len()
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        let report = self.undelivered.front().map(|(at, ..)| *at);
+        earliest([
+            self.expiries.next(),
+            self.retries.next(),
+            self.next_round,
+            report,
+        ])
+    }
+
+    /// Repeats a report later. The endpoint has its 2xx, and will not retransmit.
+    pub(crate) fn on_undelivered(&mut self, key: CallId, body: &Bytes, now: Instant) {
+        if body.starts_with(RelayPayload::CREATE) && self.undelivered.len() < UNDELIVERED_MAX {
+            self.undelivered
+                .push_back((now + REPORT_RETRY, key, body.clone()));
+        }
+    }
+
+    /// Checks the servers soon, because the state of the peers has changed.
+    pub(crate) fn wake(&mut self, now: Instant) {
+        if !self.groups.is_empty() {
+            self.next_round.get_or_insert(now + ROUND_INTERVAL);
+        }
+    }
+
+    /// Removes a subscription that has ended, or whose record has left this shard.
+    pub(crate) fn forget(&mut self, key: CallId) {
+        self.expiries.set(key, None);
+        self.retries.set(key, None);
+        self.attempts.remove(&key);
+        self.groups
+            .retain(|_, keys| !keys.remove(&key) || !keys.is_empty());
+    }
+
+    /// Indexes a record that this shard has got or changed.
+    pub(crate) fn on_changed(&mut self, cx: &ShardContext, key: CallId, now: Instant) {
+        let subscription = load(cx, key, now).unwrap_or_default();
+        let Some(dialog) = subscription.live_dialog() else {
+            return self.forget(key);
+        };
+        let lasts = Duration::from_millis(subscription.lasts_ms.into());
+        self.expiries.set(key, Some(now + lasts));
+        if !self.attempts.contains_key(&key) {
+            let group = (dialog.route.server, dialog.alternatives.clone());
+            self.groups.entry(group).or_default().insert(key);
+            self.wake(now);
+        }
+    }
+
+    /// Handles a report for a record that this shard owns.
+    pub(crate) fn on_report(
+        &mut self,
+        cx: &mut ShardContext,
+        key: CallId,
+        body: &[u8],
+        now: Instant,
+    ) {
+        let body = body.strip_prefix(RelayPayload::CREATE).unwrap_or(body);
+        if let Ok(report) = postcard::from_bytes(body) {
+            self.apply(cx, key, report, now);
+        }
+    }
+
+    fn apply(&mut self, cx: &mut ShardContext, key: CallId, report: Report, now: Instant) {
+        let Some(old) = load(cx, key, now) else {
+            return self.forget(key);
+        };
+        let mut new = Subscription::default();
+        match report {
+            Report::Ended => new.has_ended = true,
+            Report::Accepted(..) if old.dialog.is_none() && cx.sources.is_out_of_memory() => {
+                return cx.stats.rejected.count("memory");
+            }
+            Report::Accepted(mut dialog, cseq, seconds) => {
+                // Only the first SUBSCRIBE shows these.
+                if let Some(first) = &old.dialog {
+                    dialog.proxies.clone_from(&first.proxies);
+                    dialog.alternatives.clone_from(&first.alternatives);
+                }
+                (new.cseq, new.lasts_ms) = (cseq, seconds.saturating_mul(1_000));
+                new.dialog = Some(*dialog);
+            }
+        }
+        new.kept_ms = new.lasts_ms.max(millis(T1_X64));
+        if new.order() > old.order() {
+            cx.cluster
+                .replicate(key, old.join(new).write(), Ending::No, now);
+            self.on_changed(cx, key, now);
+        }
+    }
+
+    /// Starts to end some of the subscriptions that belong on another server.
+    fn run_round(&mut self, cx: &ShardContext, now: Instant) {
+        let (mut due, mut is_pending) = (Vec::new(), false);
+        self.groups.retain(|group, keys| {
+            is_pending |= better_servers(&cx.peers, group).next().is_some();
+            // While a virtual IP moves, all servers miss their pings, and one seems down first.
+            if better_servers(&cx.peers, group).any(|one| !cx.peers.has_target_missed(one)) {
+                let room = ENDS_PER_ROUND - due.len();
+                due.extend(std::iter::from_fn(|| keys.pop_first()).take(room));
+            }
+            !keys.is_empty()
+        });
+        self.next_round = is_pending.then(|| now + ROUND_INTERVAL);
+        for key in due {
+            self.attempts.insert(key, 0);
+            self.retries.set(key, Some(now));
+        }
+    }
+
+    /// Returns the NOTIFYs that are due, to be proxied as if they had arrived. The response to one
+    /// ends its record.
+    pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) -> Vec<(Flow, Bytes)> {
+        while let Some((_, key, body)) = self.undelivered.pop_front_if(|(at, ..)| *at <= now) {
+            cx.send_signal(key, body, now);
+        }
+        while let Some(key) = self.expiries.pop(now) {
+            self.forget(key);
+        }
+        if self.next_round.is_some_and(|at| at <= now) {
+            self.run_round(cx, now);
+        }
+        let mut requests = Vec::new();
+        while let Some(key) = self.retries.pop(now) {
+            let dialog = load(cx, key, now).and_then(|one| one.dialog);
+            let sent = self.attempts.get(&key).copied().unwrap_or(ATTEMPTS);
+            let Some(dialog) = dialog.filter(|_| sent < ATTEMPTS) else {
+                self.apply(cx, key, Report::Ended, now);
+                self.forget(key);
+                continue;
+            };
+            // A member that is cut off may lack the server's responses, or have lost the record.
+            if !cx.cluster.may_act(key, now) {
+                self.forget(key);
+                self.on_changed(cx, key, now);
+                self.next_round = Some(now + T1);
+                continue;
+            }
+            requests.extend(final_notify(cx, key, &dialog));
+            self.attempts.insert(key, sent + 1);
+            self.retries.set(key, Some(now + T1 * (1 << sent)));
+        }
+        requests
+    }
+}

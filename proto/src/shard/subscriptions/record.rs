@@ -1,0 +1,96 @@
+//! The record of a proxied subscription, with its merge rules (NAMES.md N26).
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::shard::transport::DialogRoute;
+use callring_cluster::named_record::{AgedState, NamedRecordMerge};
+
+/// The servers that could serve a subscription, as SIP URIs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Alternatives {
+    /// Those that its route prefers, and that were down when it began.
+    pub(crate) preferred: Vec<String>,
+    /// Its own, and those after it.
+    pub(crate) others: Vec<String>,
+}
+
+/// What is needed to send the subscriber a NOTIFY.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SubscriptionDialog {
+    pub(crate) call_id: String,
+    /// From and To, each with its tag.
+    pub(crate) subscriber: String,
+    pub(crate) resource: String,
+    pub(crate) event: String,
+    pub(crate) contact: String,
+    /// The proxies between callring and the subscriber.
+    pub(crate) proxies: Vec<String>,
+    pub(crate) route: DialogRoute,
+    pub(crate) alternatives: Alternatives,
+}
+
+/// The replicated state. Later layouts may only append fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Subscription {
+    /// Milliseconds until no replica can hold it unexpired (N6).
+    pub(super) kept_ms: u32,
+    pub(super) has_ended: bool,
+    /// The CSeq of the latest SUBSCRIBE that the server has accepted.
+    pub(super) cseq: u32,
+    pub(super) lasts_ms: u32,
+    pub(super) dialog: Option<SubscriptionDialog>,
+}
+
+impl Subscription {
+    pub(super) fn read(aged: AgedState<'_>) -> Self {
+        let mut read: Self = postcard::from_bytes(aged.state).unwrap_or_default();
+        read.lasts_ms = read.lasts_ms.saturating_sub(aged.age_ms);
+        read.kept_ms = read.kept_ms.saturating_sub(aged.age_ms);
+        read
+    }
+
+    pub(super) fn write(&self) -> Bytes {
+        let bytes = postcard::to_stdvec(self).unwrap_or_default();
+        bytes.into_boxed_slice().into()
+    }
+
+    pub(super) fn live_dialog(&self) -> Option<&SubscriptionDialog> {
+        self.dialog.as_ref().filter(|_| self.lasts_ms > 0)
+    }
+
+    /// The greater value is the later state. An end is final.
+    pub(super) const fn order(&self) -> (bool, u32, bool) {
+        (self.has_ended, self.cseq, self.dialog.is_some())
+    }
+
+    pub(super) fn join(self, other: Self) -> Self {
+        let kept_ms = self.kept_ms.max(other.kept_ms);
+        let later = std::cmp::max_by_key(self, other, |one| (one.order(), one.lasts_ms));
+        Self { kept_ms, ..later }
+    }
+}
+
+/// The merge rules for subscriptions.
+#[derive(Debug)]
+pub(crate) struct SubscriptionMerge;
+
+impl NamedRecordMerge for SubscriptionMerge {
+    fn join(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> Bytes {
+        Subscription::read(one)
+            .join(Subscription::read(other))
+            .write()
+    }
+
+    fn has_all(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> bool {
+        Subscription::read(one).order() >= Subscription::read(other).order()
+    }
+
+    fn inherit(&self, _: u8, state: AgedState<'_>) -> Bytes {
+        Subscription::read(state).write()
+    }
+
+    fn lasts_ms(&self, _: u8, state: &[u8]) -> u32 {
+        postcard::from_bytes(state).unwrap_or_default()
+    }
+}

@@ -1,0 +1,115 @@
+//! The Record-Route of a proxied subscription (SIP.md S14). It holds the way to both ends, so any
+//! member can forward the dialog's requests without a lookup.
+
+use std::net::SocketAddr;
+
+use data_encoding::BASE64URL_NOPAD;
+use serde::{Deserialize, Serialize};
+
+use callring_base::flow::{Flow, Transport};
+use callring_sip::dialog::{contact_value, next_hop_of};
+use callring_sip::header::{HeaderName, NameAddr};
+use callring_sip::locator::Sealer;
+use callring_sip::message::Message;
+use callring_sip::registrar::flow_to_bind;
+
+/// The URI parameter that identifies our values. One of them has the route as its value.
+const PARAM: &str = "callring";
+const MAC_BYTES: usize = 8;
+
+/// The two ends of a subscription. Later layouts may only append fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DialogRoute {
+    pub(crate) endpoint: Flow,
+    pub(crate) server: SocketAddr,
+    pub(crate) transport: Transport,
+    /// Whether the endpoint is the subscriber. Otherwise it is the notifier.
+    pub(crate) endpoint_subscribes: bool,
+}
+
+fn mac(sealer: &Sealer, call_id: &str, route: &[u8]) -> [u8; MAC_BYTES] {
+    let hash = sealer.fingerprint(&[b"route", call_id.as_bytes(), route]);
+    u64::try_from(hash >> 64).unwrap_or_default().to_be_bytes()
+}
+
+fn value_with(flow: &Flow, param: &str) -> String {
+    let address = contact_value(flow, false);
+    format!("{};lr;{PARAM}={param}>", address.trim_end_matches('>'))
+}
+
+/// Returns our parameter in a Route value, if it has one.
+fn param_of(value: &str) -> Option<&str> {
+    NameAddr::parse(value).ok()?.uri.param(PARAM)
+}
+
+impl DialogRoute {
+    /// Returns the route of an endpoint's SUBSCRIBE, which goes from `flow` to `server`.
+    pub(crate) fn for_endpoint(request: &Message, flow: &Flow, server: &Flow) -> Self {
+        Self {
+            endpoint: flow_to_bind(request, flow),
+            server: server.remote,
+            transport: server.transport(),
+            endpoint_subscribes: true,
+        }
+    }
+
+    /// Returns the route of a server's SUBSCRIBE, which goes from `flow` to `endpoint`.
+    pub(crate) fn for_server(request: &Message, flow: &Flow, endpoint: &Flow) -> Self {
+        // A server does not listen on the source port of its connection.
+        let contact = request
+            .contact()
+            .filter(|_| flow.is_stream() && !flow.is_ours());
+        let listens = contact.and_then(|one| next_hop_of(one.uri.as_str(), &[]).address());
+        let listens = listens.filter(|one| one.ip() == flow.remote.ip());
+        Self {
+            endpoint: endpoint.clone(),
+            server: listens.unwrap_or(flow.remote),
+            transport: flow.transport(),
+            endpoint_subscribes: false,
+        }
+    }
+
+    /// Returns our Route value for the side that uses `flow`.
+    pub(crate) fn value(&self, sealer: &Sealer, call_id: &str, flow: &Flow) -> String {
+        let mut bytes = postcard::to_stdvec(self).unwrap_or_default();
+        bytes.extend(mac(sealer, call_id, &bytes));
+        value_with(flow, &BASE64URL_NOPAD.encode(&bytes))
+    }
+
+    /// Puts our Record-Route before the other header fields of `request`, which leaves on the first
+    /// flow and has arrived on the second. Different addresses get a value each (RFC 5658).
+    pub(crate) fn record(
+        &self,
+        sealer: &Sealer,
+        request: &Message,
+        [out, arrived]: [&Flow; 2],
+        headers: &mut Vec<(String, String)>,
+    ) {
+        let differs =
+            (out.transport(), &out.advertise) != (arrived.transport(), &arrived.advertise);
+        let first = self.value(sealer, request.call_id(), out);
+        let values = [first]
+            .into_iter()
+            .chain(differs.then(|| value_with(arrived, "0")));
+        headers.splice(..0, values.map(|value| ("Record-Route".to_owned(), value)));
+    }
+
+    /// Returns the route in a request's Route values, and the values that follow ours.
+    pub(crate) fn of(sealer: &Sealer, request: &Message) -> Option<(Self, Vec<String>)> {
+        let values = request.values(HeaderName::Route);
+        let route = values
+            .clone()
+            .filter_map(param_of)
+            .take(2)
+            .find_map(|text| {
+                let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
+                let (route, given) = bytes.split_last_chunk()?;
+                let route =
+                    Some(route).filter(|one| mac(sealer, request.call_id(), one) == *given)?;
+                postcard::from_bytes(route).ok()
+            })?;
+        let is_ours = |value: &&str| param_of(value).is_some();
+        let rest = values.skip_while(|one| !is_ours(one)).skip_while(is_ours);
+        Some((route, rest.map(str::to_owned).collect()))
+    }
+}

@@ -1,0 +1,89 @@
+//! Validates the keys of a `b2bua` route that passes the requests of phones to their PBX.
+
+use std::collections::BTreeSet;
+
+use callring_apps::b2bua::routes::{Route, Routes};
+use callring_apps::b2bua::{RouteOptions, accounts};
+use callring_proto::app::Method;
+
+use super::farm::HASH;
+use super::routing::{RawRoute, is_registered, without_groups};
+use crate::settings::Validator;
+
+/// The values of `auth`, each with whether the route's servers authenticate the sender.
+const AUTH: [(&str, bool); 2] = [("callring", false), ("server", true)];
+
+pub(super) fn validate(
+    check: &mut Validator,
+    (draft, route): (&RawRoute, &Route),
+    routes: &Routes,
+    options: &mut RouteOptions,
+) {
+    options.hash_on = hash_key(check, draft, route);
+    options.server_authenticates = check.choice(draft.options.auth.as_ref(), &AUTH, false);
+    let methods = &route.matches.methods;
+    let is_proxied = |method: &Method| !matches!(method, Method::Invite | Method::Message);
+    options.is_proxy = options.server_authenticates || methods.iter().any(is_proxied);
+    if let Some(url) = draft.url.as_ref().filter(|_| options.is_proxy) {
+        let text = "a webhook routes only the INVITE and MESSAGE requests of known senders; \
+                    remove `url`, or move the other methods and `auth` to a route without it";
+        check.error(url, text);
+    }
+    if let Some(auth) = &draft.options.auth
+        && options.server_authenticates
+        && options.executes_transfers
+    {
+        let text = "with transfers = \"execute\", the server could not check where a phone \
+                    transfers a call; remove `transfers`";
+        check.error(auth, text);
+    }
+    if options.server_authenticates || methods.contains(&Method::Register) {
+        check_farm(check, draft, routes);
+    }
+}
+
+/// Returns the template of the key for `balance = "hash"`, which is empty for the default.
+fn hash_key(check: &mut Validator, draft: &RawRoute, route: &Route) -> Option<String> {
+    let [balance, ..] = &draft.farm;
+    let is_hashed = balance.iter().any(|one| one.value == HASH);
+    let Some(given) = &draft.options.hash_on else {
+        return is_hashed.then(String::new);
+    };
+    if !is_hashed {
+        check.error(given, "`hash_on` needs balance = \"hash\"");
+    } else if let Err(text) = route.matches.check_template(&given.value) {
+        check.error(given, text);
+    } else if !given.value.contains('$') {
+        let text = "this is the same for every request; expected a variable such as \
+                    \"${from.user}\", or a group such as \"$1\"";
+        check.error(given, text);
+    }
+    Some(given.value.clone())
+}
+
+/// Checks that the targets are the servers of one peer, which alone may then call the phones.
+fn check_farm(check: &mut Validator, draft: &RawRoute, routes: &Routes) {
+    let mut names = BTreeSet::new();
+    for target in &draft.to {
+        if is_registered(&target.value) {
+            let text = "a route with REGISTER or auth = \"server\" must lead to servers, not to \
+                        registered users";
+            check.error(target, text);
+            continue;
+        }
+        let peer = accounts::peer_for_target(&routes.peers, &without_groups(&target.value));
+        let Some(name) = peer.map(|one| &one.rules.name) else {
+            let text = "callring must know this server to accept its requests to the phones; add \
+                        it to `address` of a [[peer]]";
+            check.error(target, format!("{}: {text}", target.value));
+            continue;
+        };
+        if name.contains(['@', ';']) {
+            let text = "the name of this server's [[peer]] must not contain `@` or `;`";
+            check.error(target, text);
+        } else if names.insert(name) && names.len() == 2 {
+            let text = "all servers of this route must be in `address` of the same [[peer]]";
+            check.error(target, text);
+        }
+    }
+}

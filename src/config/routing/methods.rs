@@ -1,0 +1,53 @@
+//! Validates `method` in a route's `match`.
+
+use callring_proto::app::Method;
+
+use crate::config::app::AppKind;
+use crate::settings::{Problem, Sourced};
+
+const ROUTED: [(&str, Method); 7] = [
+    ("INVITE", Method::Invite),
+    ("MESSAGE", Method::Message),
+    ("NOTIFY", Method::Notify),
+    ("OPTIONS", Method::Options),
+    ("PUBLISH", Method::Publish),
+    ("REGISTER", Method::Register),
+    ("SUBSCRIBE", Method::Subscribe),
+];
+
+/// Returns the methods that a route matches: those in `match`, or else its application's default.
+pub(super) fn validate(
+    given: &[Sourced<String>],
+    kind: AppKind,
+    problems: &mut Vec<Problem>,
+) -> Vec<Method> {
+    if given.is_empty() {
+        return match kind {
+            AppKind::Remote(_) => vec![Method::Invite],
+            AppKind::B2bua => vec![Method::Invite, Method::Message],
+            _ => vec![Method::Invite, Method::Subscribe],
+        };
+    }
+    let valid = |one: &Sourced<String>| {
+        let method = parse(&one.value, kind);
+        method.map_err(|text| problems.push(one.problem(text))).ok()
+    };
+    given.iter().filter_map(valid).collect()
+}
+
+fn parse(name: &str, kind: AppKind) -> Result<Method, String> {
+    let found = ROUTED.into_iter().find(|(other, _)| *other == name);
+    match (found.map(|(_, method)| method), kind) {
+        (Some(method @ Method::Invite), _) | (Some(method), AppKind::B2bua) => Ok(method),
+        (_, AppKind::Remote(app)) => Err(format!("the application {app} handles only INVITE")),
+        (Some(method @ Method::Subscribe), _) => Ok(method),
+        (Some(_), _) => Err(format!(
+            "answer does not handle {name}; set app = \"b2bua\" on this route"
+        )),
+        (None, _) => Err(format!(
+            "\"{}\" cannot be routed; expected one of {}, or a list of them",
+            name.escape_debug(),
+            ROUTED.map(|(name, _)| name).join(", ")
+        )),
+    }
+}

@@ -1,0 +1,34 @@
+//! Collects the members' lists of users for the admin routes.
+
+use async_trait::async_trait;
+use callring_proto::app::SignalError;
+use callring_proto::io::{UserFilter, UserSummary};
+
+use crate::node::replies::{Replies, newest};
+
+/// The maximum number of entries in one list.
+pub(super) const USERS_MAX: usize = 10_000;
+
+/// The cluster operations that the routes need.
+#[async_trait]
+pub(crate) trait RegistrarCluster: Clone + Send + Sync + 'static {
+    /// Returns each member's matching users.
+    async fn users(&self, filter: UserFilter) -> Replies<Vec<UserSummary>>;
+    /// Removes a user's binding for `uri`, or all of the user's bindings.
+    async fn unregister(&self, user: &str, uri: Option<&str>) -> Result<(), SignalError>;
+}
+
+/// Returns the first `limit` entries by user, and whether there may be more.
+pub(super) fn merge(
+    lists: impl Iterator<Item = Vec<UserSummary>>,
+    limit: usize,
+) -> (Vec<UserSummary>, bool) {
+    let mut is_truncated = false;
+    let lists = lists.inspect(|users| is_truncated |= users.len() >= limit);
+    let recency = |user: &UserSummary| (user.key, (user.epoch, user.version));
+    let mut users = newest(lists.flatten(), recency);
+    users.sort_by(|one, other| one.user.cmp(&other.user));
+    let more = is_truncated && users.len() >= limit || users.len() > limit;
+    users.truncate(limit);
+    (users, more)
+}

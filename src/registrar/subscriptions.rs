@@ -1,0 +1,74 @@
+//! `GET /v1/subscriptions`: lists the subscriptions that endpoints have at a PBX.
+
+use axum::Json;
+use axum::extract::State;
+use callring_proto::io::{UserFilter, UserSummary};
+use serde::{Deserialize, Serialize};
+
+use super::listing::{RegistrarCluster, USERS_MAX, merge};
+use crate::http::server::{JsonResult, Params};
+
+/// A subscription that callring has passed to a server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Subscription {
+    /// The subscriber: `sip:alice@example.com`.
+    pub aor: String,
+    /// The address that it watches.
+    pub resource: String,
+    /// The event package, such as `dialog` or `message-summary`.
+    pub event: String,
+    /// The address of the server that has accepted it.
+    pub server: String,
+    /// Seconds until it expires.
+    pub expires_s: u32,
+    /// The member that owns the record.
+    pub owner: String,
+}
+
+/// The response to `GET /v1/subscriptions`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SubscriptionsResponse {
+    /// The subscriptions, sorted by subscriber.
+    pub subscriptions: Vec<Subscription>,
+    /// Whether the limit truncated the list.
+    pub more: bool,
+    /// Live members that did not respond in time.
+    pub unreachable: Vec<String>,
+}
+
+pub(super) async fn list<C: RegistrarCluster>(
+    State(cluster): State<C>,
+    mut params: Params,
+) -> JsonResult<SubscriptionsResponse> {
+    let filter = UserFilter {
+        limit: params.limit(USERS_MAX)?,
+        user: params.take("user"),
+        member: None,
+        subscriptions: true,
+    };
+    params.finish()?;
+    let (limit, replies) = (filter.limit, cluster.users(filter).await);
+    let lists = replies.by_node.into_values().map(|mut list| {
+        // A member of an earlier version responds with its registered users.
+        list.retain(|one| one.subscription.is_some());
+        list
+    });
+    let (entries, more) = merge(lists, limit);
+    let row = |entry: UserSummary| {
+        entry.subscription.map(|one| Subscription {
+            aor: format!("sip:{}", entry.user),
+            resource: one.resource,
+            event: one.event,
+            server: one.server.to_string(),
+            expires_s: one.expires_s,
+            owner: replies.view.name(entry.owner.node).to_string(),
+        })
+    };
+    Ok(Json(SubscriptionsResponse {
+        subscriptions: entries.into_iter().filter_map(row).collect(),
+        more,
+        unreachable: replies.unreachable,
+    }))
+}
