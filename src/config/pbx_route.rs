@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use callring_apps::b2bua::routes::{Route, Routes};
+use callring_apps::b2bua::routes::{REGISTERED, Route, Routes};
 use callring_apps::b2bua::{RouteOptions, accounts};
 use callring_proto::app::Method;
 
@@ -39,6 +39,14 @@ pub(super) fn validate(
     }
     if options.server_authenticates || methods.contains(&Method::Register) {
         check_farm(check, draft, routes);
+    }
+    let leads_back = |one: &Route| one.to.iter().any(|to| to == REGISTERED);
+    if let Some(given) = draft.methods.iter().find(|one| one.value == "REGISTER")
+        && !routes.routes.iter().any(leads_back)
+    {
+        let text = "the servers cannot reach the phones that register; add a route from their \
+                    peer with to = [\"registered\"]";
+        check.warn(given, text);
     }
 }
 
@@ -78,6 +86,11 @@ fn check_farm(check: &mut Validator, draft: &RawRoute, routes: &Routes) {
             check.error(target, format!("{}: {text}", target.value));
             continue;
         };
+        if draft.to.len() > 1 && peer.is_some_and(|one| one.rules.options_interval.is_none()) {
+            let text = "the loss of this server is not noticed; set options_interval_s = 1 in its \
+                        [[peer]]";
+            check.warn(target, text);
+        }
         if name.contains(['@', ';']) {
             let text = "the name of this server's [[peer]] must not contain `@` or `;`";
             check.error(target, text);

@@ -421,7 +421,7 @@ pub(super) fn invalid_registered_targets(drafts: &[RawRoute], app: &AppConfig) -
     let errors = targets.filter_map(|to| {
         let Some(users) = &app.users else {
             let text = "the registrar is not enabled; set users = \"FILE\" or `url` in \
-                        [registrar]";
+                        [registrar], or add a route to a PBX with REGISTER in `method`";
             return Some(to.problem(text));
         };
         let (_, domain) = to.value.rsplit_once('@')?;
@@ -457,6 +457,14 @@ pub(super) fn warnings(
                  \"b2bua\""
             )))
         }));
+        let is_plain = |to: &&Sourced<String>| !to.value.contains(";transport=");
+        let registers = route.matches.methods.contains(&Method::Register);
+        let given = draft
+            .to
+            .iter()
+            .find(is_plain)
+            .filter(|_| registers && !listens("udp"));
+        warnings.extend(given.map(|given| given.problem("this server needs a udp:// listener")));
         for name in ["tcp", "tls"].into_iter().filter(|name| !listens(name)) {
             let parameter = format!(";transport={name}");
             let mut targets = draft.to.iter();

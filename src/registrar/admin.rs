@@ -7,6 +7,7 @@ use callring_proto::app::SignalError;
 use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::view::View;
 use callring_proto::io::{UserFilter, UserSummary};
+use callring_proto::sip::registrar::proxied::{bare_user, is_proxied};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -140,7 +141,22 @@ async fn unregister<C: RegistrarCluster>(
     let user = params.require("user", "user=NAME@DOMAIN")?;
     let uri = params.take("contact");
     params.finish()?;
-    match cluster.unregister(&user, uri.as_deref()).await {
+    let mut result = cluster.unregister(&user, uri.as_deref()).await;
+    if result == Err(SignalError::NoCall) {
+        // The name of a user at a PBX also has the peer.
+        let filter = UserFilter {
+            limit: USERS_MAX,
+            user: Some(user.clone()),
+            ..UserFilter::default()
+        };
+        for one in list(&cluster.0, filter).await.registrations {
+            let name = one.aor.trim_start_matches("sip:");
+            if is_proxied(name) && bare_user(name) == user {
+                result = cluster.unregister(name, uri.as_deref()).await.or(result);
+            }
+        }
+    }
+    match result {
         Ok(()) => Ok(Json(json!({ "aor": format!("sip:{user}") }))),
         Err(SignalError::NoCall) => Err(not_found(match uri {
             Some(uri) => format!("{user} has not registered {uri}"),

@@ -255,7 +255,7 @@ impl End {
             parties: request.parties,
             legs: vec![leg],
             reason: Some(request.reason),
-            ended_by: Some(EndedBy::Callring),
+            ended_by: Some(RejectedRequest::ended_by(&request.text)),
             method: Some(request.method),
             text: Some(request.text),
             ..Self::default()

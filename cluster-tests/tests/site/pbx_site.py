@@ -229,7 +229,6 @@ class Office:
     async def hang_up(self, phone):
         phone.order("hangup")
         await (await self.active()).wait_idle()
-        await self.site.rest()
 
     async def lamps(self, dialog, presence):
         def status():
@@ -287,12 +286,17 @@ class Office:
         """Kills the server that is in use during a call. The phones are released, and move."""
         server = await self.active()
         await self.connect(self.secretary, self.desk)
+
+        def byes(phone):
+            return len(re.findall(r"(?m)^BYE sip:20\d@", written(phone.log)))
+
+        before = {phone: byes(phone) for phone in (self.secretary, self.desk)}
         server.process.kill()
         killed_at = time.monotonic()
         server.process.wait()
         await self.active()
         print(f"asked to subscribe again after {self.lamp.deactivated_at - killed_at:.1f} s")
-        await self.site.rest()
+        await until("both get a BYE", lambda: all(byes(one) > old for one, old in before.items()))
         await self.connect(self.mobile, self.desk)
         print(f"a new call is answered after {time.monotonic() - killed_at:.1f} s")
         await self.hang_up(self.desk)
@@ -319,6 +323,9 @@ async def site_survives(site):
         await phone.says("registered", before + 1)
     await office.check_bridge(office.secretary, office.desk)
     await office.hang_up(office.desk)
+    # A server may have qualified a phone while it was reconnecting.
+    for server in office.servers:
+        await office.wait_registered(server)
     await office.check_features()
     assert "reason=deactivated" not in written(office.secretary.log)
 
@@ -335,6 +342,8 @@ async def site_survives(site):
     [second] = [one for one in office.servers if one is not first]
     second.process.kill()
     await office.check_features()
+    await site.rest()
+    assert await site.living()[0].command("unregister", "202@example.com")
 
 
 SCENES = {"asterisk-site": site_survives}

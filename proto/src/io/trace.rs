@@ -146,3 +146,20 @@ pub struct RejectedRequest {
     /// The reason in more detail.
     pub text: String,
 }
+
+impl RejectedRequest {
+    /// The beginning of the text if the request was proxied, and its server has rejected it.
+    pub(crate) const BY_SERVER: &str = "the server at ";
+
+    /// Returns who has rejected the request with this text.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ended_by(text: &str) -> callring_base::reason::EndedBy {
+        use callring_base::reason::EndedBy::{Callee, Callring};
+        if text.starts_with(Self::BY_SERVER) {
+            Callee
+        } else {
+            Callring
+        }
+    }
+}

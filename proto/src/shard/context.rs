@@ -13,6 +13,7 @@ use super::admission::{Admission, AdmissionControl};
 use super::auth::{AuthState, Authenticator};
 use super::common::{GatedCluster, Identifiers, LocalNode, Outbox, ShardStats, forward, label};
 use super::config::ShardConfig;
+use super::subscriptions::SentReports;
 use super::trace::Tracer;
 use super::transport::{DnsLookups, FlowSelector, Sender, TransportLayer, note_final_response};
 use crate::io::{ControlRequest, Input, Output, Step};
@@ -48,6 +49,7 @@ pub(crate) struct ShardContext {
     pub(crate) sources: Admission,
     pub(crate) auth: AuthState,
     pub(crate) tracer: Tracer,
+    pub(crate) sent_reports: SentReports,
     pub(crate) stats: ShardStats,
     pub(crate) outbox: Outbox,
     /// Whether to emit [`Output::Ended`].
@@ -85,6 +87,7 @@ impl ShardContext {
             dns,
             sources: Admission::new(hasher),
             tracer: Tracer::default(),
+            sent_reports: SentReports::default(),
             stats: ShardStats::default(),
             outbox: Outbox::default(),
             reports_ends: false,

@@ -34,19 +34,30 @@ pub(super) fn is_unverified(router: &dyn Router, call: &Call<'_>, invite: &Messa
     router.is_caller_unverified(invite, caller(call))
 }
 
-/// Returns the targets of an INVITE that responds to a challenge, with that server first.
+/// Returns the targets of an INVITE that has credentials, with their server first.
 pub(super) fn targets_of_retry(
     call: &Call<'_>,
     invite: &Message,
     (farm, plan): (&FarmOptions, &Plan),
 ) -> Option<Vec<String>> {
     let credentials = relay(call, invite).credentials();
-    let server = credentials
-        .filter(|one| one.is_retry || is_spread(farm, plan))?
-        .server;
+    let credentials = credentials.filter(|one| one.is_retry || is_spread(farm, plan))?;
+    let is_issuer = |target: &String| server_id(target) == credentials.server;
     let mut targets = plan.ordered_targets(call.id().nonce);
-    targets.sort_by_key(|one| server_id(one) != server);
-    Some(targets).filter(|all| all.iter().any(|one| server_id(one) == server))
+    targets.sort_by_key(|one| !is_issuer(one));
+    Some(targets).filter(|all| all.first().is_some_and(is_issuer))
+}
+
+/// Drops the other targets if the caller has credentials for the first. Another server would hide
+/// its failure response behind a challenge, and the caller would go back and forth between them.
+pub(super) fn drop_other_targets(call: &mut Call<'_>, invite: &Message) {
+    if let Some(first) = call.state.targets.first()
+        && let Some(credentials) = relay(call, invite).credentials()
+        && credentials.server == server_id(first)
+        && !call.is_target_down(first)
+    {
+        call.state.targets.truncate(1);
+    }
 }
 
 /// Leaves only the credentials for its own server in an outgoing INVITE.

@@ -42,6 +42,7 @@ pub(super) fn adopt(
     call.state.rules = plan.rules;
     call.state.tail.redial = None;
     redial::prepare(call, farm, invite);
+    challenges::drop_other_targets(call, request);
     call.state.trail.redirects = plan.redirects;
     call.state.ring_ms = ms(plan.ring_timeout);
     let options = router.route_options(request, source);

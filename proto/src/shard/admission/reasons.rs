@@ -6,6 +6,7 @@ use callring_base::reason::Reason;
 pub(super) fn reason_of(label: &str, status: u16) -> Reason {
     match (label, status) {
         ("no_server", _) => Reason::UnknownDomain,
+        ("no_server_up", _) => Reason::PeerDown,
         ("not_server", _) => Reason::Forbidden,
         ("not_served" | "no_route", 401 | 403) => Reason::UnknownSource,
         ("not_served" | "no_route", 404) => Reason::NoRoute,
@@ -38,7 +39,10 @@ pub(super) fn explain(why: &str, status: u16) -> Option<&'static str> {
         ("no_route", 405) => "MESSAGE is not supported outside a call",
         ("no_route", 480) => "the route has no target that can be resolved",
         ("no_route", _) => "the request cannot be routed",
-        ("no_server", _) => "no route passes this source's REGISTER for the domain in To",
+        ("no_server", _) => {
+            "no route passes this REGISTER; an unknown source needs one with auth = \"server\""
+        }
+        ("no_server_up", _) => "all servers of its route are down or drained",
         ("not_server", _) => "it is for a subscription, but does not come from its server",
         ("unverified_per_s", _) => "this source has reached [limits] `unverified_per_s`",
         ("no_way_out", _) => "no SIP listener can reach the target",

@@ -1,5 +1,7 @@
 //! Counts and logs rejected requests, and reports them as trace events for `callring why`.
 
+use std::net::SocketAddr;
+
 use super::AdmissionControl;
 use super::reasons::{explain, reason_of};
 use crate::io::{Output, RejectedRequest, Step};
@@ -8,7 +10,7 @@ use callring_base::escape::Escaped;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::quota::Net;
-use callring_base::reason::{EndedBy, Reason};
+use callring_base::reason::Reason;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 
@@ -100,6 +102,22 @@ impl AdmissionControl<'_> {
         }
     }
 
+    /// Logs and traces a proxied request that a server has rejected.
+    pub(crate) fn report_server_rejection(
+        &mut self,
+        (request, flow): (&Message, &Flow),
+        server: SocketAddr,
+        (status, reason): (u16, Reason),
+    ) {
+        let what = if reason == Reason::WrongPassword {
+            "its credentials"
+        } else {
+            "it"
+        };
+        let text = format!("{}{server} has rejected {what}", RejectedRequest::BY_SERVER);
+        self.log_and_trace(request, flow, status, (reason, &text));
+    }
+
     fn log_and_trace(&mut self, request: &Message, flow: &Flow, status: u16, why: (Reason, &str)) {
         // The fail2ban filter relies on the order of the first four fields.
         tracing::info!(
@@ -109,7 +127,7 @@ impl AdmissionControl<'_> {
             status,
             why = why.1,
             reason = %why.0.code(),
-            ended_by = %EndedBy::Callring.code(),
+            ended_by = %RejectedRequest::ended_by(why.1).code(),
             from = %Escaped(parties(request)[0]),
             to = %Escaped(parties(request)[1]),
             "request refused"

@@ -387,7 +387,7 @@ impl Shard {
         } else if let Some(SharedMessage::Get(run)) = SharedMessage::read(body) {
             shared_record::respond_not_found(&mut self.cx, run, cut_off, now);
         } else if is_subscription(key) {
-            return self.subscriptions.on_undelivered(key, body, now);
+            return;
         } else if key.is_name() {
             registrar::respond_not_registered(&mut self.cx, body, now);
         } else if body.starts_with(RelayPayload::ORDER) {

@@ -503,6 +503,7 @@ impl Shard {
             self.registrar.next_deadline(),
             self.shared_ops.next_deadline(),
             self.subscriptions.next_deadline(),
+            self.cx.sent_reports.next_deadline(),
             self.orphans.next_deadline(),
             self.probes.next_deadline(),
             self.discarded.next_deadline(),

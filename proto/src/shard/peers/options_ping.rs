@@ -204,8 +204,8 @@ impl PingTarget {
         let address = self.destination.target.address;
         let was_down = self.is_down(cx) || cx.peers.is_overloaded(address);
         let recovered = !down && (self.missed > 0 || was_down);
-        // Only a retransmission was answered, so the server may have restarted in between.
-        if self.last_sent.is_some_and(|at| now.since(at) >= T1) {
+        // The server may have restarted during its outage, or before it answered a retransmission.
+        if recovered || self.last_sent.is_some_and(|at| now.since(at) >= T1) {
             cx.peers.set_missed(address, now);
         }
         cx.stats.duty(DutyKind::Options, !down);

@@ -4,15 +4,17 @@
 //! The subscription's own requests do not need the record: see `transport::DialogRoute`.
 
 mod record;
+mod reports;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use self::record::Subscription;
 pub(crate) use self::record::{Alternatives, SubscriptionDialog, SubscriptionMerge};
+use self::reports::Report;
+pub(crate) use self::reports::{SentReports, report_accepted, report_end};
 use super::common::{Deadlines, earliest};
 use super::context::ShardContext;
 use crate::io::{SubscriptionSummary, UserSummary};
@@ -39,18 +41,6 @@ const ATTEMPTS: u32 = 6;
 /// The CSeq of the final NOTIFY. It is above the server's, which is not recorded.
 const FINAL_CSEQ: u32 = 2_000_000_000;
 
-/// The reports that a shard keeps while it reaches no owner, and the delay before it repeats one.
-const UNDELIVERED_MAX: usize = 50_000;
-const REPORT_RETRY: Duration = Duration::from_secs(2);
-
-/// A change that the member which has proxied a response reports to the record's owner.
-#[derive(Debug, Serialize, Deserialize)]
-enum Report {
-    /// The server has accepted the SUBSCRIBE with this CSeq for this many seconds.
-    Accepted(Box<SubscriptionDialog>, u32, u32),
-    Ended,
-}
-
 /// Returns the record key of the dialog with these tags of the subscriber and the notifier.
 pub(crate) fn key_of(cx: &ShardContext, call_id: &str, tags: [Option<&str>; 2]) -> CallId {
     let [subscriber, notifier] = tags.map(Option::unwrap_or_default);
@@ -64,27 +54,6 @@ pub(crate) fn key_of(cx: &ShardContext, call_id: &str, tags: [Option<&str>; 2]) 
 
 pub(crate) fn is_subscription(key: CallId) -> bool {
     key.kind() == Some(SUBSCRIPTION)
-}
-
-fn send(cx: &mut ShardContext, key: CallId, (prefix, report): (&[u8], &Report), now: Instant) {
-    let body = postcard::to_extend(report, prefix.to_vec()).unwrap_or_default();
-    cx.send_signal(key, body.into(), now);
-}
-
-/// Reports a SUBSCRIBE that a server has accepted for `seconds`.
-pub(crate) fn report_accepted(
-    cx: &mut ShardContext,
-    key: CallId,
-    dialog: SubscriptionDialog,
-    (cseq, seconds): (u32, u32),
-    now: Instant,
-) {
-    let report = Report::Accepted(dialog.into(), cseq, seconds);
-    send(cx, key, (RelayPayload::CREATE, &report), now);
-}
-
-pub(crate) fn report_end(cx: &mut ShardContext, key: CallId, now: Instant) {
-    send(cx, key, (b"", &Report::Ended), now);
 }
 
 fn load(cx: &ShardContext, key: CallId, now: Instant) -> Option<Subscription> {
@@ -169,9 +138,6 @@ pub(crate) struct Subscriptions {
     attempts: BTreeMap<CallId, u32>,
     retries: Deadlines<CallId>,
     next_round: Option<Instant>,
-    /// This shard's own reports of accepted subscriptions that have reached no owner, each with the
-    /// time of its next attempt.
-    undelivered: VecDeque<(Instant, CallId, Bytes)>,
 }
 
 impl Subscriptions {
@@ -180,21 +146,7 @@ impl Subscriptions {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let report = self.undelivered.front().map(|(at, ..)| *at);
-        earliest([
-            self.expiries.next(),
-            self.retries.next(),
-            self.next_round,
-            report,
-        ])
-    }
-
-    /// Repeats a report later. The endpoint has its 2xx, and will not retransmit.
-    pub(crate) fn on_undelivered(&mut self, key: CallId, body: &Bytes, now: Instant) {
-        if body.starts_with(RelayPayload::CREATE) && self.undelivered.len() < UNDELIVERED_MAX {
-            self.undelivered
-                .push_back((now + REPORT_RETRY, key, body.clone()));
-        }
+        earliest([self.expiries.next(), self.retries.next(), self.next_round])
     }
 
     /// Checks the servers soon, because the state of the peers has changed.
@@ -292,9 +244,7 @@ impl Subscriptions {
     /// Returns the NOTIFYs that are due, to be proxied as if they had arrived. The response to one
     /// ends its record.
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) -> Vec<(Flow, Bytes)> {
-        while let Some((_, key, body)) = self.undelivered.pop_front_if(|(at, ..)| *at <= now) {
-            cx.send_signal(key, body, now);
-        }
+        reports::repeat_if_in_doubt(cx, now);
         while let Some(key) = self.expiries.pop(now) {
             self.forget(key);
         }

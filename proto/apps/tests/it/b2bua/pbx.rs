@@ -390,3 +390,23 @@ fn virtual_ip_that_moves_late_ends_nothing() {
     sent.extend(site.run(600));
     assert_eq!(Vec::from_iter(sent.iter().map(Sent::label)), [""; 0]);
 }
+
+#[test]
+fn failure_of_an_authenticated_call_is_final() {
+    let mut site = Site::new(1);
+    let [_, retry] = site.log_in(INVITE);
+    assert_eq!(site.respond(&retry, 480, "").to.to_string(), CALLER);
+}
+
+#[test]
+fn requests_get_503_while_no_server_is_up() {
+    let mut site = Site::new(1);
+    site.running.clear();
+    site.run(80);
+    for method in ["REGISTER", "SUBSCRIBE", "MESSAGE"] {
+        assert_eq!(
+            site.send(CALLER, (method, INVITE.1), "").message.status(),
+            Some(503)
+        );
+    }
+}

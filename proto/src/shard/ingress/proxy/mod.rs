@@ -270,6 +270,9 @@ impl Proxy<'_> {
         let target = self
             .select_target(request, flow, &route.targets)
             .ok_or(NO_ROUTE)?;
+        if route.peer.is_some() && self.cx.peers.is_target_down(&target) {
+            return Err((503, "no_server_up"));
+        }
         let registered = self.cx.peers.registered_target(&target);
         if let Some(callee) = Callee::of(registered.as_ref().unwrap_or(&target)) {
             if !self.cx.auth.has_user(callee.user) {

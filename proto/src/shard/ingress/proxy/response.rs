@@ -115,9 +115,10 @@ impl Proxy<'_> {
             } else {
                 Reason::Rejected
             };
+            let (from, server) = ((request, &flow), exchange.recipient);
             self.cx
                 .admission()
-                .report_rejection(request, &flow, status, reason);
+                .report_server_rejection(from, server, (status, reason));
         }
         match (exchange.purpose, exchange.server) {
             (Purpose::Register(peer, targets), Some(server)) if status < 300 => {
