@@ -6,6 +6,7 @@ use std::hash::{Hash as _, Hasher as _};
 
 use callring_observer::Exemption;
 use callring_proto::base::ids::{Ballot, CallId, MemberId};
+use callring_proto::base::limits::T1_X64;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::RecordStatus;
 use callring_proto::sip::{HeaderName, Message};
@@ -33,6 +34,8 @@ pub(crate) struct Checker {
     /// The To tag of each answered INVITE, by branch.
     tags: BTreeMap<String, String>,
     promised: promises::Promised,
+    /// When each member last promised or claimed each record.
+    promised_at: BTreeMap<(MemberId, CallId), Instant>,
     /// The highest record ballot that each claimant has received in a promise.
     shown: promises::Promised,
     /// For each shard of each member, its count of degraded outputs and when that last increased.
@@ -61,6 +64,7 @@ impl Checker {
             histories: BTreeMap::new(),
             tags: BTreeMap::new(),
             promised: promises::Promised::new(),
+            promised_at: BTreeMap::new(),
             shown: promises::Promised::new(),
             degraded: BTreeMap::new(),
             degraded_total: 0,
@@ -209,9 +213,15 @@ impl Checker {
             self.report(at, Invariant::Promises, format!("{key:?}: {what}"));
         }
         raise(&mut self.promised, (from, key), ballot);
+        self.promised_at.insert((from, key), at);
     }
 
     pub(crate) fn on_claim(&mut self, from: MemberId, claim: &Claim, at: Instant) {
+        // NAMES.md N7: a member keeps its promise for a named record only for 64*T1.
+        let last = self.promised_at.insert((from, claim.key), at);
+        if claim.key.is_name() && last.is_some_and(|last| at.since(last) >= T1_X64) {
+            self.promised.remove(&(from, claim.key));
+        }
         if let Some(what) = promises::check_claim(claim, from, &self.promised) {
             self.report(at, Invariant::Promises, format!("{:?}: {what}", claim.key));
         }

@@ -72,6 +72,10 @@ fn rare_histories_pass() {
             4_072,
             "both sides of a partition start a call from its first record",
         ),
+        (
+            4_891,
+            "a resumed owner gets the 2xx of a leg that its successor has dialled",
+        ),
         (5_397, "the losing side disconnects a stream in the engine"),
         (9_244, "a callee of an ended call retransmits its 2xx"),
     ] {

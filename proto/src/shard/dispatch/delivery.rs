@@ -84,11 +84,12 @@ impl Shard {
             ResponseDisposition::Unwanted if has_bye => {
                 OrphanDialogs::ack(&mut self.cx, key, flow, response);
             }
-            // The leg may be one that the other side of a partition has dialled.
+            // A successor may have dialled the leg, during a partition or a stall of this member.
             ResponseDisposition::Unwanted
                 if is_stray
-                    && (self.cx.cluster.is_in_minority() || self.may_run_unseen(key, response)) => {
-            }
+                    && (self.cx.cluster.is_in_minority()
+                        || self.cx.cluster.is_in_grace_period()
+                        || self.may_run_unseen(key, response)) => {}
             ResponseDisposition::Unwanted => {
                 self.orphans
                     .ack_and_bye(&mut self.cx, key, flow, response, now);
