@@ -420,8 +420,11 @@ pub(super) fn invalid_registered_targets(drafts: &[RawRoute], app: &AppConfig) -
     let targets = targets.filter(|to| !(has_pbx && to.value == REGISTERED));
     let errors = targets.filter_map(|to| {
         let Some(users) = &app.users else {
-            let text = "the registrar is not enabled; set users = \"FILE\" or `url` in \
-                        [registrar], or add a route to a PBX with REGISTER in `method`";
+            let text = if drafts.iter().any(|one| one.options.auth.is_some()) {
+                "no phone can register; add REGISTER to `method` of the route to the PBX"
+            } else {
+                "the registrar is not enabled; set users = \"FILE\" or `url` in [registrar]"
+            };
             return Some(to.problem(text));
         };
         let (_, domain) = to.value.rsplit_once('@')?;

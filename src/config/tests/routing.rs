@@ -343,8 +343,9 @@ fn route_to_a_pbx_is_checked() {
     let file = |keys: &str| {
         format!(
             "[app]\nkind = \"b2bua\"\n\
-             [[peer]]\nname = \"a\"\naddress = [\"192.0.2.1\", \"192.0.2.2\"]\n\
-             [[peer]]\nname = \"b\"\naddress = [\"192.0.2.3\"]\n\
+             [[peer]]\nname = \"a\"\nsources = [\"192.0.2.0/31\", \"192.0.2.2\"]\n\
+             address = [\"192.0.2.1\", \"192.0.2.2\"]\n\
+             [[peer]]\nname = \"b\"\nsources = [\"192.0.2.3\"]\naddress = [\"192.0.2.3\"]\n\
              [[route]]\nmatch = {{ method = [\"INVITE\", \"REGISTER\"] }}\n{keys}"
         )
     };
