@@ -288,7 +288,7 @@ class Office:
         await self.connect(self.secretary, self.desk)
 
         def byes(phone):
-            return len(re.findall(r"(?m)^BYE sip:20\d@", written(phone.log)))
+            return len(re.findall(r"(?m)^BYE sip:20\d", written(phone.log)))
 
         before = {phone: byes(phone) for phone in (self.secretary, self.desk)}
         server.process.kill()

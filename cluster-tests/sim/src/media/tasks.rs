@@ -60,7 +60,8 @@ impl MediaTasks {
         env.push(at, Event::UaTimer(TASK_TIMER));
     }
 
-    /// Runs a task that needs no engine, which succeeds within a second. Returns false for any other.
+    /// Runs a task that needs no engine, which succeeds within a second. Returns false for any
+    /// other.
     pub(super) fn on_side_task(&mut self, env: &mut Env, node: usize, run: &TaskRun) -> bool {
         let success = Ok::<(), String>(());
         let result = match &*run.task.name {

@@ -1,5 +1,5 @@
-//! A phone that registers at a PBX and keeps one subscription. It asks for expiries that outlast the
-//! run, so its own refreshes repair nothing that the cluster has lost.
+//! A phone that registers at a PBX and keeps one subscription. It asks for expiries that outlast
+//! the run, so its own refreshes repair nothing that the cluster has lost.
 
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::{HeaderName, Message, Method};

@@ -60,8 +60,8 @@ pub(crate) struct EngineState {
 }
 
 impl EngineState {
-    /// Finishes the recording's file unless it `keeps_file`. Otherwise removes a bridge or line that
-    /// is not among these, or a prompt on a `quiet` line.
+    /// Finishes the recording's file unless it `keeps_file`. Otherwise removes a bridge or line
+    /// that is not among these, or a prompt on a `quiet` line.
     pub(crate) fn remove_unwanted(
         &mut self,
         keeps_file: bool,

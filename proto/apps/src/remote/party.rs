@@ -358,7 +358,8 @@ impl Parties {
         }
     }
 
-    /// Returns whether the party is joined to another, is dialled for one or has one dialled for it.
+    /// Returns whether the party is joined to another, is dialled for one or has one dialled for
+    /// it.
     pub(super) fn is_bound(&self, at: usize) -> bool {
         self[at].partner.is_some() || !self.bound_to(at).is_empty()
     }

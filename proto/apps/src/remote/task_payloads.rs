@@ -25,8 +25,8 @@ pub(super) fn push_task(party: u32) -> TaskId {
 
 /// The task that sends an [`EventDelivery`] and returns a [`DeliveryResult`], both in postcard.
 pub const DELIVER_EVENT: &str = "app-ask";
-/// The task that makes a run of [`DELIVER_EVENT`] end before its next attempt, because the legs have
-/// changed. Its payload is the application's name.
+/// The task that makes a run of [`DELIVER_EVENT`] end before its next attempt, because the legs
+/// have changed. Its payload is the application's name.
 #[doc(hidden)]
 pub const REFRESH_EVENT: &str = "app-refresh";
 /// The task that sends a [`CallToCallSignal`], in postcard, to another call. It succeeds once that

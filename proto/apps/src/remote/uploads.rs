@@ -1,4 +1,5 @@
-//! Turns the files of an engine into uploads. Exactly one part of a recording is marked as the last.
+//! Turns the files of an engine into uploads. Exactly one part of a recording is marked as the
+//! last.
 //!
 //! An engine writes one file per call. It starts another whenever a recording begins or ends, so
 //! each recording consists of whole files, which it may share with others.

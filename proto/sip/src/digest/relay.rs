@@ -3,8 +3,8 @@
 //!
 //! Each challenge gets a *mark* in its `opaque` parameter, which the endpoint echoes (RFC 7616
 //! 3.3). From it, any member learns which server has issued the nonce, and that the sender has
-//! received the challenge at its source address. The digest does not cover `opaque`. For an endpoint
-//! that omits it, the shard remembers its recent challenges.
+//! received the challenge at its source address. The digest does not cover `opaque`. For an
+//! endpoint that omits it, the shard remembers its recent challenges.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash as _, Hasher as _};
@@ -167,7 +167,8 @@ impl DigestRelay<'_> {
         nonces.map(|nonce| self.retry_key(nonce, cseq)).collect()
     }
 
-    /// Returns the server of a valid mark, whether this is its retry, and the server's own `opaque`.
+    /// Returns the server of a valid mark, whether this is its retry, and the server's own
+    /// `opaque`.
     fn read_mark<'v>(&self, opaque: &'v str, nonce: &str) -> Option<(u32, bool, Option<&'v str>)> {
         let (mark, rest) = opaque.split_at_checked(MARK_CHARS)?;
         let server = u32::from_str_radix(mark.get(..8)?, 16).ok()?;

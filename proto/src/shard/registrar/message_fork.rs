@@ -192,7 +192,8 @@ impl Fork {
     }
 }
 
-/// A rejected NOTIFY would end its subscription (RFC 6665 4.2.2), so it is left to be retransmitted.
+/// A rejected NOTIFY would end its subscription (RFC 6665 4.2.2), so it is left to be
+/// retransmitted.
 fn reject_unavailable(cx: &mut ShardContext, request: &Message, flow: &Flow) {
     if request.to_tag().is_none() {
         cx.sender().respond_unavailable(request, flow);

@@ -11,8 +11,9 @@ fn speech(frame: u64) -> u8 {
     (frame % 64) as u8
 }
 
-/// Runs from the current time to frame 500. `send` returns the sample of each frame and its delay in
-/// ms, or `None` if the sender omits it. Returns the time and the first sample of the bot's frames.
+/// Runs from the current time to frame 500. `send` returns the sample of each frame and its delay
+/// in ms, or `None` if the sender omits it. Returns the time and the first sample of the bot's
+/// frames.
 fn run(test: &mut Fixture, send: impl Fn(u64) -> Option<(u8, u64)>) -> Vec<(u64, u8)> {
     let sent = (0..500).filter_map(|frame| Some((frame, send(frame)?)));
     let packets = Vec::from_iter(sent.zip(65_500_u32..));

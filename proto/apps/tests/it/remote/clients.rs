@@ -1,6 +1,6 @@
 //! Runs the client libraries' own tests, which play `clients/stories.json` against test doubles.
-//! The same scenarios then run on a shard, to show that the doubles behave like callring. The doubles
-//! also play random scenarios that a shard has produced.
+//! The same scenarios then run on a shard, to show that the doubles behave like callring. The
+//! doubles also play random scenarios that a shard has produced.
 
 use std::collections::BTreeMap;
 use std::process::Command;

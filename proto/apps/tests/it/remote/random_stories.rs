@@ -12,8 +12,8 @@ use super::fixture::{AppFixture, settings};
 
 /// The fields of an event that a test double must reproduce.
 const FIELDS: &str = "event leg legs bridged name why digits cause status value written";
-/// A node delays a BYE and a bridge by less than this after a prompt, and a double does not. A story
-/// ends where two things happen closer together, because their order may then differ.
+/// A node delays a BYE and a bridge by less than this after a prompt, and a double does not. A
+/// story ends where two things happen closer together, because their order may then differ.
 const RESOLUTION_MS: u32 = 400;
 const LEGS: [(&str, &str); 2] = [("callee", CALLEE), ("other", OTHER)];
 
