@@ -31,6 +31,11 @@ def is_busy(request):
     return (486,) if request.method == "INVITE" and ";tag=" not in request["To"] else None
 
 
+def is_busy_after_one_call(phone, request):
+    """The second caller dials as soon as the first has an agent."""
+    return is_busy(request) if phone.calls else None
+
+
 async def call_queue(site, is_thorough):
     archive = Puppet()
     deployment = Deployment(site, is_thorough, SPEECH, f"http://{HERE}:9000/tape")
@@ -56,11 +61,10 @@ async def call_queue(site, is_thorough):
 
     # Only the first call rings, so that is the one that the agent gets.
     bob.answers = False
-    del bob.objection
+    bob.objection = partial(is_busy_after_one_call, bob)
     ringing = await bob.call_for("bob")
-    del ann.objection
+    ann.objection = partial(is_busy_after_one_call, ann)
     agent = await ann.call_for("ann")
-    ann.objection = bob.objection = is_busy
     await ringing.hears("CANCEL")
     await hear((first, AGENT), (agent, CALLER))
     assert agent.notes()[0] == 900 and 900 not in first.notes()

@@ -78,6 +78,10 @@ fn rare_histories_pass() {
         ),
         (5_397, "the losing side disconnects a stream in the engine"),
         (9_244, "a callee of an ended call retransmits its 2xx"),
+        (
+            9_886,
+            "a successor responds to a REGISTER that a PBX has accepted",
+        ),
     ] {
         let scenario = Scenario::Combined(Selection::default());
         let violations = run_scenario(scenario, seed, Sabotage::default(), false).violations;

@@ -235,7 +235,14 @@ impl Bindings {
             if let Some(uri) = instance.and_then(|one| gruu::public(&self.aor, one)) {
                 value = format!("{value};pub-gruu=\"{uri}\"");
             }
-            let seconds = contact.left_ms.div_ceil(1_000);
+            // A successor assumes the longest expiry that a refresh may have granted (N10). The
+            // retransmission of a REGISTER must not get that.
+            let limit = if entry.id == register.id {
+                policy.rules.max_s
+            } else {
+                u32::MAX
+            };
+            let seconds = contact.left_ms.div_ceil(1_000).min(limit);
             fields.push(("Contact", format!("{value};expires={seconds}")));
         }
         let mut pushed = register.updates().iter().filter(|_| policy.pushes);

@@ -118,6 +118,9 @@ impl IngressHandler<'_> {
         if self.reject_large_sdp(&message, &flow) {
             return self.end_rejected_dialog(flow, &message, now);
         }
+        if let Some(accepted) = proxy::as_accepted_notify(&message, &flow) {
+            return self.on_response(flow, accepted.bytes().clone(), accepted, now);
+        }
         if !message.is_request() {
             return self.on_response(flow, bytes, message, now);
         }

@@ -8,7 +8,7 @@ use callring_apps::b2bua::{B2bua, Balance, FarmOptions, HeaderPolicy, Redirects,
 use callring_proto::app::{Apps, Message, Method, PeerRules};
 use callring_proto::base::quota::Quotas;
 use callring_proto::sip::HeaderName;
-use callring_testkit::{ANSWER, CALLER, MS, SECOND, Sent, World};
+use callring_testkit::{ANSWER, CALLER, MS, SECOND, Sent, UaConnection, World, request};
 use regex_lite::Regex;
 
 const SERVERS: [&str; 2] = ["192.0.2.20:5060", "192.0.2.21:5060"];
@@ -409,4 +409,33 @@ fn requests_get_503_while_no_server_is_up() {
             Some(503)
         );
     }
+}
+
+#[test]
+fn notify_that_a_phone_on_a_connection_has_had_is_accepted() {
+    let mut site = Site::new(1);
+    let mut phone = UaConnection::tcp(&mut site.world, 0, 1);
+    let subscribe = request("SUBSCRIBE", "s", 1, "s", "Event: dialog\n").to_string();
+    let (_, fields) = subscribe.split_once(" SIP/2.0").unwrap();
+    phone.write(
+        &mut site.world,
+        format!("SUBSCRIBE {} SIP/2.0{fields}", INVITE.1),
+    );
+    let subscribe = site.run(1).pop().unwrap();
+    site.respond(&subscribe, 200, "Expires: 600\n");
+    let subscribe = subscribe.message;
+    let routes = Vec::from_iter(subscribe.values(HeaderName::RecordRoute)).join(", ");
+    let notify = format!(
+        "NOTIFY sip:201@{CALLER} SIP/2.0\r\nVia: SIP/2.0/UDP {};branch=z9hG4bKn\r\n\
+         Route: {routes}\r\nFrom: <{}>;tag=s\r\nTo: {}\r\nCall-ID: s\r\nCSeq: 1 NOTIFY\r\n\
+         Event: dialog\r\nSubscription-State: active\r\nContent-Length: 0\r\n\r\n",
+        SERVERS[0],
+        INVITE.1,
+        subscribe.header(HeaderName::From).unwrap(),
+    );
+    site.world.packet_from(SERVERS[0], 0, notify.into());
+    let forwarded = site.run(1).pop().unwrap();
+    assert_eq!(forwarded.label(), "NOTIFY");
+    site.world.respond_on_flow(&forwarded, 500, "", "");
+    assert_eq!(site.run(1).pop().unwrap().label(), "200 NOTIFY");
 }

@@ -10,6 +10,7 @@ mod subscription;
 mod transactions;
 
 use self::register::Rotation;
+pub(super) use self::response::as_accepted_notify;
 use self::transactions::{Exchange, Purpose, Transaction, Transactions};
 use crate::shard::context::ShardContext;
 use crate::shard::registrar::send_message;

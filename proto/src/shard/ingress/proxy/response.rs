@@ -21,6 +21,20 @@ fn member_hint(response: &Message) -> Option<u16> {
     via.params.get(MEMBER_PARAM)?.text().parse().ok()
 }
 
+/// Returns a 200 in place of the 500 with which an endpoint on a connection rejects the CSeq of a
+/// proxied NOTIFY (RFC 3261 12.2.2). It keeps no transaction, so that is its response to a
+/// retransmission of the server. It has had this NOTIFY, and the 500 would end the subscription.
+pub(crate) fn as_accepted_notify(response: &Message, flow: &Flow) -> Option<Message> {
+    let is_repeated = response.status() == Some(500)
+        && *response.method() == Method::Notify
+        && flow.is_stream()
+        && response.header_named("Retry-After").is_none()
+        && upstream_via(response).is_some_and(|via| via.transport == "UDP");
+    let bytes = is_repeated.then(|| response.bytes())?;
+    let line_end = bytes.iter().position(|one| matches!(one, b'\r' | b'\n'))?;
+    Message::parse([b"SIP/2.0 200 OK", &bytes[line_end..]].concat().into()).ok()
+}
+
 impl Proxy<'_> {
     /// Forwards a response to a proxied request. Returns false if it is not one. `is_forwarded`
     /// means that it arrived at another member.
