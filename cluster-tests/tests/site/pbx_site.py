@@ -123,7 +123,7 @@ class Mobile(Linphone):
 class BusyLamp(Agent):
     """Watches the dialogs of 202 (RFC 4235), which none of the real phones can do."""
 
-    state = None
+    state, deactivated_at = None, 0
 
     def about(self):
         fields = ["Event: dialog", "Accept: application/dialog-info+xml", "Expires: 3600"]
@@ -294,7 +294,7 @@ class Office:
         server.process.kill()
         killed_at = time.monotonic()
         server.process.wait()
-        await self.active()
+        await until("the lamp is asked to move", lambda: self.lamp.deactivated_at > killed_at)
         print(f"asked to subscribe again after {self.lamp.deactivated_at - killed_at:.1f} s")
         await until("both get a BYE", lambda: all(byes(one) > old for one, old in before.items()))
         await self.connect(self.mobile, self.desk)
