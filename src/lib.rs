@@ -61,6 +61,8 @@ mod util;
 #[doc(hidden)]
 pub mod admin;
 #[cfg(feature = "server")]
+mod api;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod capture;
 #[cfg(feature = "server")]

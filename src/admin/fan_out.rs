@@ -32,8 +32,7 @@ use crate::node::Node;
 use crate::node::replies::Replies;
 use crate::pki::CredentialBundle;
 use crate::pki::issuer::{Keyring, SecretFile};
-use crate::remote::RemoteApps;
-use crate::remote::stream::StreamRow;
+use crate::media::stream::{StreamRow, Streams};
 use crate::runtime::{LinkLoss, is_unassigned};
 use crate::service_errors::{CallError, FailingService, ServiceErrors};
 use crate::settings::Setting;
@@ -297,7 +296,7 @@ pub(super) use content_of;
 pub(super) struct FanOut {
     pub(super) node_api: Arc<dyn NodeApi>,
     pub(super) media: Arc<OnceLock<Engines>>,
-    pub(super) remote_apps: Option<Arc<RemoteApps>>,
+    pub(super) streams: Option<Arc<Streams>>,
     pub(super) tracer: Arc<OnceLock<Arc<Tracer>>>,
     pub(super) keyring: Arc<OnceLock<Arc<Keyring>>>,
     pub(super) capture: Arc<CaptureSlot>,
@@ -331,7 +330,7 @@ impl FanOut {
             reloads: Arc::default(),
             virtual_ips: virtual_ips(settings).collect(),
             media: Arc::default(),
-            remote_apps: None,
+            streams: None,
             tracer: Arc::default(),
             keyring: Arc::default(),
             capture: Arc::new(CaptureSlot::new()),
@@ -398,9 +397,9 @@ impl FanOut {
             has_store: store.is_some(),
             store_pending: store.map_or(0, Health::pending),
             streams: self
-                .remote_apps
+                .streams
                 .as_ref()
-                .map_or(0, |apps| apps.streams.count()),
+                .map_or(0, |all| all.host.count()),
             keys_problem: self.keyring.get().and_then(|keyring| keyring.problem()),
             rotation_waits_for: self.keyring.get().and_then(|one| one.rotation_waits_for()),
             failing_services: self.service_errors().failing(),
@@ -507,17 +506,17 @@ impl FanOut {
     }
 
     pub(super) fn local_streams(&self) -> Vec<(CallId, StreamRow)> {
-        self.remote_apps
+        self.streams
             .iter()
-            .flat_map(|apps| apps.streams.rows())
+            .flat_map(|all| all.host.rows())
             .collect()
     }
 
     /// Returns the audio streams of all members, by call.
     pub(super) async fn streams(&self) -> BTreeMap<CallId, Vec<StreamRow>> {
         let mut by_call = BTreeMap::<_, Vec<_>>::new();
-        let has_media = |all: &RemoteApps| all.apps().any(|app| app.config.settings.media);
-        if self.remote_apps.as_deref().is_some_and(has_media) {
+        let has_media = |all: &Streams| all.apps.apps().any(|app| app.config.settings.media);
+        if self.streams.as_deref().is_some_and(has_media) {
             let replies = self.query_all(MemberQuery::Streams).await;
             let replies = replies.select(content_of!(MemberReply::Streams));
             for (call, row) in replies.by_node.into_values().flatten() {

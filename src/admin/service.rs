@@ -31,7 +31,8 @@ use crate::media::{self, Engines};
 use crate::node::Node;
 use crate::node::replies::newest;
 use crate::pki::issuer::{self, Keyring};
-use crate::remote::{AppStats, RemoteApps};
+use crate::media::stream::Streams;
+use crate::remote::AppStats;
 use crate::settings::Setting;
 use crate::trace::{self, Tracer};
 use crate::util::{JoinSetExt as _, locked};
@@ -118,8 +119,8 @@ impl AdminHandler {
         }
     }
 
-    pub(crate) fn with_remote_apps(mut self, node: &Node, remote_apps: Arc<RemoteApps>) -> Self {
-        self.fan_out.remote_apps = Some(remote_apps);
+    pub(crate) fn with_streams(mut self, node: &Node, streams: Arc<Streams>) -> Self {
+        self.fan_out.streams = Some(streams);
         self.serve_members(node);
         self
     }
@@ -128,10 +129,10 @@ impl AdminHandler {
         let fan_out = self.fan_out.clone();
         node.set_admin_service(Arc::new(move |sender, request| {
             // Requests for the remote applications are passed on unparsed.
-            if let Some(apps) = &fan_out.remote_apps {
-                if apps.on_batch(sender, &request) {
+            if let Some(streams) = &fan_out.streams {
+                if streams.apps.on_batch(sender, &request) {
                     return Box::pin(async { Bytes::new() });
-                } else if let Some(reply) = apps.streams.on_request(apps, &request) {
+                } else if let Some(reply) = streams.host.on_request(streams, &request) {
                     return Box::pin(async { reply.into() });
                 }
             }
@@ -141,7 +142,7 @@ impl AdminHandler {
     }
 
     fn app_stats(&self) -> Vec<AppStats> {
-        let apps = self.fan_out.remote_apps.iter().flat_map(|all| all.apps());
+        let apps = self.fan_out.streams.iter().flat_map(|all| all.apps.apps());
         apps.map(|app| app.stats()).collect()
     }
 

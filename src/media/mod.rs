@@ -1,5 +1,5 @@
-//! The rtpengine client. Media engines carry the calls' audio, and this module controls them over
-//! the ng protocol. No RTP passes through it.
+//! Media. Engines (rtpengine) exchange RTP with the endpoints, and this module controls them over
+//! the ng protocol. In `stream`, a node exchanges RTP with an engine.
 
 pub(crate) mod admin;
 mod bencode;
@@ -26,7 +26,7 @@ mod resolve;
 mod sdp;
 mod session;
 mod silence;
-mod stream_steps;
+pub(crate) mod stream;
 mod task;
 
 use std::hash::Hasher as _;
@@ -39,6 +39,7 @@ use crate::util::locked;
 pub use self::capacity::Capacity;
 pub use self::engines::{Drain, Engine, EngineConfig, EngineId, EngineReport, Engines};
 pub use self::session::{EngineSession, MediaError};
+pub(crate) use self::task::add_media_tasks;
 pub use self::task::with_media_tasks;
 
 /// The discard port, for SDP that needs an address. 0.0.0.0 would mean hold.

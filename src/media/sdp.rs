@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use callring_proto::sip::sdp::description::{DIRECTIONS, Description, Stream, direction};
 use data_encoding::BASE64_NOPAD;
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +39,6 @@ const KEPT_ATTRIBUTES: [&str; 8] = [
 /// The SRTP suites to offer. The engine lists a dozen, some without encryption.
 const SUITES: [&str; 2] = [" AES_CM_128_HMAC_SHA1_80 ", " AES_CM_128_HMAC_SHA1_32 "];
 const DEFAULT_EVENTS: &str = "telephone-event/8000";
-const DIRECTIONS: [&str; 4] = ["a=inactive", "a=recvonly", "a=sendonly", "a=sendrecv"];
 /// The size limit for an [`SdpLayout`], which is stored in the call's record.
 const LAYOUT_MAX: usize = 512;
 
@@ -91,10 +91,6 @@ impl StreamMode {
     pub(super) fn answer(self) -> &'static str {
         direction(self.listens, self.sends)
     }
-}
-
-fn direction(sends: bool, receives: bool) -> &'static str {
-    DIRECTIONS[usize::from(sends) * 2 + usize::from(receives)]
 }
 
 /// The parameters for making an offer to a UA.
@@ -187,17 +183,12 @@ fn value<'a>(lines: &[&'a str], name: &str) -> Option<&'a str> {
     lines.iter().find_map(|line| line.strip_prefix(name))
 }
 
-fn tokens<'a>(stream: &[&'a str]) -> Vec<&'a str> {
-    let line = stream.first().copied().unwrap_or_default();
-    line.split_whitespace().collect()
-}
-
 /// Selects the payload types of the codec and its telephone-event, and [`SdpLayout::events_as`].
-fn select_payload_types(stream: &[&str], preferred: &[u8]) -> Option<(Vec<u8>, Option<String>)> {
-    let all = tokens(stream).into_iter().skip(3).take(64);
+fn select_payload_types(stream: &Stream, preferred: &[u8]) -> Option<(Vec<u8>, Option<String>)> {
+    let all = stream.formats.iter().take(64);
     let all: Vec<u8> = all.filter_map(|word| word.parse().ok()).collect();
     let is = |number: u8, name: &str| {
-        let mapped = value(stream, &format!("a=rtpmap:{number} "));
+        let mapped = stream.value(&format!("a=rtpmap:{number} "));
         mapped.is_some_and(|mapped| mapped.trim_end_matches("/1").eq_ignore_ascii_case(name))
     };
     let mut wanted = preferred.iter().filter(|one| all.contains(one)).chain(&all);
@@ -227,15 +218,14 @@ fn formats(stream: &[&str], payload_types: &[u8]) -> String {
     text
 }
 
-fn rejected_streams(streams: &[&[&str]]) -> String {
-    let mut text = String::new();
-    for stream in streams {
-        if let [kind, _, profile, format, ..] = tokens(stream)[..] {
-            text += &format!("{kind} 0 {profile} {format}\r\n");
-            text.extend(value(stream, "a=mid:").map(|mid| format!("a=mid:{mid}\r\n")));
-        }
-    }
-    text
+fn rejected_streams(streams: &[Stream]) -> String {
+    let reject = |stream: &Stream| {
+        let mut rejected = Stream { lines: Vec::new(), ..stream.disabled() };
+        rejected.set_mid(stream.mid());
+        rejected
+    };
+    let valid = streams.iter().filter(|one| !one.formats.is_empty());
+    Description { session: Vec::new(), streams: valid.map(reject).collect() }.to_string()
 }
 
 /// Returns the destination addresses for RTP and RTCP.
@@ -253,30 +243,25 @@ impl EndpointSdp {
     /// Parses the first audio stream that an engine can serve. It selects the first codec of
     /// `preferred` that the UA lists, or else the UA's own first choice.
     pub(super) fn parse(text: &str, preferred: &[u8]) -> Result<Self, MediaError> {
-        let lines: Vec<&str> = text.split(['\r', '\n']).map(str::trim_end).collect();
-        let parts: Vec<&[&str]> = lines.chunk_by(|_, next| !next.starts_with("m=")).collect();
-        let found = (1..parts.len().min(16)).find_map(|at| Self::of(&parts, at, preferred));
+        let sdp = Description::parse(text);
+        let found = (0..sdp.streams.len().min(15)).find_map(|at| Self::of(&sdp, at, preferred));
         found.ok_or_else(|| {
             MediaError::Refused("the endpoint's SDP has no supported audio stream".into())
         })
     }
 
-    fn of(parts: &[&[&str]], at: usize, preferred: &[u8]) -> Option<Self> {
-        let ["m=audio", port, profile, ..] = tokens(parts[at])[..] else {
-            return None;
-        };
-        let port: u16 = port
-            .parse()
-            .ok()
-            .filter(|port| *port > 0 && profile.contains("RTP/"))?;
-        let (payload_types, events_as) = select_payload_types(parts[at], preferred)?;
+    fn of(sdp: &Description, at: usize, preferred: &[u8]) -> Option<Self> {
+        let stream = Some(&sdp.streams[at]).filter(|one| one.kind == "audio" && one.is_rtp())?;
+        let port: u16 = stream.port.parse().ok().filter(|port| *port > 0)?;
+        let profile = &*stream.protocol;
+        let (payload_types, events_as) = select_payload_types(stream, preferred)?;
         let events = events_as.as_deref().unwrap_or(DEFAULT_EVENTS);
-        let lines = [parts[at], parts[0]].concat();
+        let lines = Vec::from_iter(stream.lines.iter().chain(&sdp.session).map(|one| one.trim_end()));
         let has = |name| value(&lines, name).is_some();
         let params = OfferParams {
             profile: profile.to_owned(),
             formats: formats(&lines, &payload_types).replace(DEFAULT_EVENTS, events),
-            layout: SdpLayout::of(parts, at, events_as)?,
+            layout: SdpLayout::of(sdp, at, events_as)?,
             // Use ICE only with DTLS. Other UAs work without it, and then need no ICE restart on a
             // move.
             has_ice: has("a=ice-ufrag:") && has("a=fingerprint:") && !has("a=ice-lite"),
@@ -290,12 +275,10 @@ impl EndpointSdp {
             true => [super::DISCARD_ADDR; 2],
             false => targets(&lines, port)?,
         };
-        let index = lines
-            .iter()
-            .find_map(|line| DIRECTIONS.iter().position(|one| one == line));
+        let (sends, receives) = sdp.flows(stream);
         let mode = StreamMode {
-            sends: index.is_none_or(|index| index >= 2),
-            listens: index.is_none_or(|index| index % 2 == 1) && !targets[0].ip().is_unspecified(),
+            sends,
+            listens: receives && !targets[0].ip().is_unspecified(),
             has_events: payload_types.len() > 1,
         };
         let mut text = build_sdp(targets[0], profile, &params.formats);
@@ -327,13 +310,12 @@ impl EndpointSdp {
 }
 
 impl SdpLayout {
-    fn of(parts: &[&[&str]], at: usize, events_as: Option<String>) -> Option<Self> {
-        let (before, after) = (
-            rejected_streams(&parts[1..at]),
-            rejected_streams(&parts[at + 1..]),
-        );
-        let mid = value(parts[at], "a=mid:");
-        let bundle = value(parts[0], "a=group:BUNDLE ").unwrap_or_default();
+    fn of(sdp: &Description, at: usize, events_as: Option<String>) -> Option<Self> {
+        let before = rejected_streams(&sdp.streams[..at]);
+        let after = rejected_streams(&sdp.streams[at + 1..]);
+        let mid = sdp.streams[at].mid();
+        let mut session = sdp.session.iter();
+        let bundle = session.find_map(|line| line.strip_prefix("a=group:BUNDLE ")).unwrap_or_default();
         (before.len() + after.len() + mid.map_or(0, str::len) <= LAYOUT_MAX).then(|| Self {
             before,
             after,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use callring_apps::media_commands::{
-    DELIVER_RECORDING, LOAD_PROMPT, LineId, MEDIA_STEP, MediaRequest, MediaResponse, MediaStep,
+    CONNECT_BOT, DELIVER_RECORDING, LOAD_PROMPT, LineId, MEDIA_STEP, MediaRequest, MediaResponse, MediaStep,
     StepOptions, StepResult, StreamReport,
 };
 use callring_proto::app::{BoxError, TaskRun};
@@ -18,11 +18,12 @@ use tokio::task::spawn_blocking;
 use super::hop::Hops;
 use super::line_table::{LineTable, StreamEnd};
 use super::lines::{Lines, ua_tag};
-use super::prompt::{PromptCache, ServedPrompt, display_name, loading};
+use super::prompt::{ServedPrompt, display_name, loading};
 use super::recording::{RecordingFile, RecordingUploader};
 use super::sdp::EndpointSdp;
 use super::silence::SilenceDetector;
-use super::stream_steps::{StoredStreams, StreamSteps};
+use super::stream::steps::{StoredStreams, StreamSteps};
+use super::stream::{Streams, connect_early};
 use super::{Engine, EngineId, EngineSession, Engines, MediaError};
 use crate::remote::RemoteApps;
 use crate::tasks::Tasks;
@@ -97,19 +98,25 @@ impl Memo {
 struct MediaRunner {
     engines: Engines,
     exchange: Arc<RemoteApps>,
-    prompts: Arc<PromptCache>,
+    streams: Arc<Streams>,
     silence: SilenceDetector,
 }
 
 /// Adds the tasks of [`crate::apps::media_commands`] to `tasks`.
 #[must_use]
 pub fn with_media_tasks(tasks: Tasks, engines: &Engines, exchange: &Arc<RemoteApps>) -> Tasks {
+    add_media_tasks(tasks, engines, &Streams::new(exchange))
+}
+
+/// Like [`with_media_tasks`], with streams that other members can reach.
+pub(crate) fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Streams>) -> Tasks {
+    let (exchange, for_bots) = (&streams.apps, streams.clone());
     let uploader = Arc::new(RecordingUploader::new(engines.clone(), exchange.clone()));
-    let prompts = Arc::<PromptCache>::default();
+    let prompts = streams.prompts.clone();
     let runner = Arc::new(MediaRunner {
         engines: engines.clone(),
         exchange: exchange.clone(),
-        prompts: prompts.clone(),
+        streams: streams.clone(),
         silence: SilenceDetector::default(),
     });
     let tasks = super::relay::add(tasks, engines, prompts.clone());
@@ -117,6 +124,8 @@ pub fn with_media_tasks(tasks: Tasks, engines: &Engines, exchange: &Arc<RemoteAp
     let tasks = tasks.with(LOAD_PROMPT, move |run| {
         loading::await_any(prompts.clone(), apps.clone(), run)
     });
+    let tasks = tasks.with_service(CONNECT_BOT, |_| None);
+    let tasks = tasks.with(CONNECT_BOT, move |run| Box::pin(connect_early(for_bots.clone(), run)));
     let tasks = tasks.with(MEDIA_STEP, move |run| runner.clone().run(run));
     tasks.with(DELIVER_RECORDING, move |run| uploader.clone().run(run))
 }
@@ -128,7 +137,7 @@ impl MediaRunner {
         // A step that loses its engine is undone, but its streams remain at their hosts.
         let mut stored = std::mem::take(&mut before.streams);
         let mut streams = StreamSteps {
-            apps: &self.exchange,
+            hosts: &self.streams,
             run: &run,
             request: &request,
             streams: &mut stored,
@@ -324,7 +333,7 @@ impl<'a> StepRun<'a> {
         let app =
             app.ok_or_else(|| MediaError::Refused("no such application on this node".into()))?;
         let engine = self.engine().ok_or(MediaError::Lost)?;
-        let (prompts, options) = (&self.runner.prompts, &self.options);
+        let (prompts, options) = (&self.runner.streams.prompts, &self.options);
         let served = loading::serve(prompts, app, name, options, engine.resolved_config()).await;
         let result = match served {
             Ok(None) => return Ok(StepResult::Nothing),

@@ -2,6 +2,7 @@
 //! on this machine. The checks leave nothing changed, and also work while the node runs.
 
 mod advertised;
+mod applications;
 mod certificates;
 mod host;
 mod members;
@@ -14,7 +15,7 @@ use std::time::SystemTime;
 use crate::config::{AppKind, Config, Env, first_of};
 use crate::service::check_startup;
 pub use crate::util::{Finding, Level};
-use crate::{media, pki, remote, store};
+use crate::{media, pki, store};
 
 /// Runs all checks that `config` calls for, on this machine and on the hosts that it uses.
 pub async fn run_checks(config: &Config) -> Vec<Finding> {
@@ -57,7 +58,7 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
         findings.push(Finding::fail("api", reason));
     }
     let exposed = config.sip.iter().any(|one| !one.listen.ip().is_loopback());
-    findings.extend(remote::preflight::check(&app.remotes, exposed && app.routes.open).await);
+    findings.extend(applications::check(&app.remotes, exposed && app.routes.open).await);
     findings.extend(host::check(config));
     // The checks above describe some of the same errors, with a remedy.
     if findings.iter().all(|one| one.level != Level::Fail) {

@@ -5,7 +5,7 @@ use callring_apps::remote::task_payloads::{DeliveryOutcome, EventDelivery};
 use callring_proto::base::ids::CallId;
 use serde_json::Value;
 
-use super::stream::check_capacity;
+use std::sync::Weak;
 use super::{RemoteApp, RemoteApps};
 
 /// The default `fallback` of such an application.
@@ -18,7 +18,8 @@ pub(super) async fn respond(
     delivery: &EventDelivery,
 ) -> DeliveryOutcome {
     if delivery.event == "incoming"
-        && let Err(error) = check_capacity(apps, app, call).await
+        && let Some(capacity) = apps.stream_capacity.get().and_then(Weak::upgrade)
+ && let Err(error) = capacity.check(app, call).await
     {
         return DeliveryOutcome::Bug(error);
     }

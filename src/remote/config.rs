@@ -9,7 +9,7 @@ use callring_apps::remote::{Settings, check_commands};
 use serde_json::{Value, json};
 
 use super::agent;
-use super::stream::BotUrl;
+use super::BotUrl;
 use super::stream_config::{RawStreams, StreamConfig};
 use crate::http::Url;
 use crate::http_config::HttpConfig;
@@ -62,12 +62,12 @@ pub struct RemoteConfig {
 
 impl RemoteConfig {
     /// Returns whether the node responds to the application's events itself.
-    pub(super) fn is_agent(&self) -> bool {
+    pub(crate) fn is_agent(&self) -> bool {
         self.urls.is_empty() && !self.streams.urls.is_empty()
     }
 
     /// Returns the bots of a `stream` command with these URLs.
-    pub(super) fn stream_urls(&self, given: &[String]) -> Result<Vec<BotUrl>, String> {
+    pub(crate) fn stream_urls(&self, given: &[String]) -> Result<Vec<BotUrl>, String> {
         let parse = |(at, url): (_, &String)| {
             BotUrl::parse(url, self.allow_plain).map_err(|reason| format!("url[{at}]: {reason}"))
         };

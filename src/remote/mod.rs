@@ -1,8 +1,8 @@
 //! Delivers call events to webhook applications, by HTTP or to WebSocket workers on any member.
-//! Only the built-in `agent` interprets events. `stream` connects the audio of calls to bots.
+//! Only the built-in `agent` interprets events.
 
 mod agent;
-mod api;
+mod bot_url;
 mod cluster_sync;
 mod concurrency_limit;
 pub(crate) mod config;
@@ -11,21 +11,19 @@ mod endpoints;
 mod health;
 pub(crate) mod metrics;
 mod pool;
-pub(crate) mod preflight;
-pub(crate) mod service;
 mod signing;
 mod stats;
-pub(crate) mod stream;
-mod stream_config;
-mod watchers;
+pub(crate) mod stream_config;
+pub(crate) mod watchers;
 mod webhook_client;
-mod worker;
+pub(crate) mod worker;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
-use callring_apps::media_commands::{CONNECT_BOT, DELIVER_RECORDING};
+use async_trait::async_trait;
+use callring_apps::media_commands::DELIVER_RECORDING;
 use callring_apps::remote::task_payloads::{DELIVER_EVENT, REFRESH_EVENT, SEND_SIGNAL};
 use callring_proto::base::ids::CallId;
 use tokio::sync::Semaphore;
@@ -38,14 +36,15 @@ use self::endpoints::Endpoints;
 use self::health::CircuitBreaker;
 use self::pool::WorkerPool;
 use self::signing::Secrets;
-use self::stats::DeliveryCounters;
-use self::stream::{AppStreams, Host, HostMonitor};
+use self::stats::{DeliveryCounters, StreamCounters};
 use self::watchers::Watchers;
 use crate::http::Url;
+use crate::node::Node;
 use crate::service_errors::{Service, ServiceErrors, ServiceKind};
 use crate::tasks::Tasks;
 use crate::util::locked;
 
+pub(crate) use self::bot_url::BotUrl;
 pub(crate) use self::deliver::EXCHANGE_TARGET;
 pub(crate) use self::stats::AppStats;
 pub use self::webhook_client::WebhookClient;
@@ -60,8 +59,14 @@ pub struct RemoteApps {
     /// The node-wide capacity for delivery runs.
     capacity: Semaphore,
     signals: ConcurrencyLimit,
-    pub(crate) streams: Host,
-    stream_hosts: HostMonitor,
+    stream_capacity: OnceLock<Weak<dyn StreamCapacity>>,
+}
+
+/// What the built-in `agent` needs of the members that host audio streams.
+#[async_trait]
+pub(crate) trait StreamCapacity: Send + Sync {
+    /// Checks that a member could host a stream for this call. It reserves nothing.
+    async fn check(&self, app: &RemoteApp, call: CallId) -> Result<(), String>;
 }
 
 /// One webhook application, with its endpoints, workers and watchers.
@@ -70,16 +75,16 @@ pub struct RemoteApp {
     pub config: RemoteConfig,
     /// The HTTP client for its URLs.
     pub outlet: WebhookClient,
-    errors: ServiceErrors,
+    pub(crate) errors: ServiceErrors,
     events: Destination,
     /// Separate, so that an outage of the billing system causes no calls to be rejected.
     cdr: Option<Destination>,
     pool: WorkerPool,
     workers_health: Mutex<CircuitBreaker>,
-    watchers: Watchers,
+    pub(crate) watchers: Watchers,
     advertisements: Mutex<Advertisements>,
     tally: Mutex<DeliveryCounters>,
-    streams: AppStreams,
+    pub(crate) stream_counters: Mutex<StreamCounters>,
 }
 
 /// A destination for events: webhook URLs, or workers if there are none.
@@ -109,7 +114,7 @@ impl RemoteApp {
             watchers: Watchers::default(),
             advertisements: Mutex::default(),
             tally: Mutex::default(),
-            streams: AppStreams::default(),
+            stream_counters: Mutex::default(),
         })
     }
 
@@ -143,7 +148,7 @@ impl RemoteApp {
         let mut stats = AppStats {
             app: self.config.settings.name,
             counters,
-            streams: locked(&self.streams.counters).clone(),
+            streams: locked(&self.stream_counters).clone(),
             workers: self.pool.local_capacities().len(),
             ..AppStats::default()
         };
@@ -171,7 +176,7 @@ impl RemoteApps {
     }
 
     /// Like [`RemoteApps::new`], with the service errors and HTTP settings of a node's `tasks`.
-    fn of_node(configs: &[RemoteConfig], tasks: &Tasks) -> Result<Arc<Self>, String> {
+    pub(crate) fn of_node(configs: &[RemoteConfig], tasks: &Tasks) -> Result<Arc<Self>, String> {
         let mut apps = BTreeMap::new();
         for config in configs {
             let app = RemoteApp::new(config, tasks)?;
@@ -182,8 +187,7 @@ impl RemoteApps {
             members: ClusterSync::default(),
             capacity: Semaphore::new(RUNS_MAX),
             signals: ConcurrencyLimit::new(RUNS_MAX),
-            streams: Host::default(),
-            stream_hosts: HostMonitor::default(),
+            stream_capacity: OnceLock::new(),
         }))
     }
 
@@ -191,13 +195,9 @@ impl RemoteApps {
     #[must_use]
     pub fn tasks(self: &Arc<Self>, tasks: Tasks) -> Tasks {
         let (for_events, for_signals, for_uploads) = (self.clone(), self.clone(), self.clone());
-        let (for_refreshes, for_bots) = (self.clone(), self.clone());
+        let for_refreshes = self.clone();
         tasks
             .with_service(DELIVER_EVENT, |_| None)
-            .with_service(CONNECT_BOT, |_| None)
-            .with(CONNECT_BOT, move |run| {
-                Box::pin(stream::connect_early(for_bots.clone(), run))
-            })
             .with(REFRESH_EVENT, move |run| {
                 std::future::ready(deliver::refresh_event(&for_refreshes, &run))
             })
@@ -231,6 +231,15 @@ impl RemoteApps {
                 *locked(&app.outlet.secrets) = secrets;
             }
         })
+    }
+
+    pub(crate) fn set_stream_capacity(&self, capacity: Weak<dyn StreamCapacity>) {
+        self.stream_capacity.get_or_init(|| capacity);
+    }
+
+    /// Returns the node, once it has started.
+    pub(crate) fn node(&self) -> Option<&Node> {
+        self.members.node()
     }
 
     pub(crate) fn apps(&self) -> impl Iterator<Item = &Arc<RemoteApp>> {

@@ -16,6 +16,16 @@ pub(crate) struct DeliveryCounters {
     pub(crate) response_time: Duration,
 }
 
+/// The metrics of one application's streams at this member.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StreamCounters {
+    pub(crate) open: usize,
+    /// First connections, those after the loss of a bot, and those after the loss of a host.
+    pub(crate) connections: [u64; 3],
+    pub(crate) failed: usize,
+    pub(crate) ignored: usize,
+}
+
 /// The counters together with the current gauges.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AppStats {
@@ -24,7 +34,7 @@ pub(crate) struct AppStats {
     pub(crate) in_flight: usize,
     pub(crate) waiting: usize,
     pub(crate) urls_down: usize,
-    pub(crate) streams: super::stream::StreamCounters,
+    pub(crate) streams: StreamCounters,
     pub(crate) workers: usize,
 }
 

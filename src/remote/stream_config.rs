@@ -6,7 +6,7 @@ use std::time::Duration;
 use callring_apps::remote::check_commands;
 use serde_json::{Value, json};
 
-use super::stream::BotUrl;
+use super::BotUrl;
 use crate::settings::{Section, Sourced, Validator};
 
 const URLS_MAX: usize = 16;
@@ -17,7 +17,7 @@ const QUIET_DEFAULT: Duration = Duration::from_secs(60);
 
 /// What happens when a connection ends without a close frame, and its server keeps accepting.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum OnDisconnect {
+pub(crate) enum OnDisconnect {
     Resume,
     ResumeOnce,
     End,
@@ -40,15 +40,15 @@ impl OnDisconnect {
 /// An application's stream settings, validated.
 #[derive(Clone, Debug)]
 pub(crate) struct StreamConfig {
-    pub(super) urls: Vec<BotUrl>,
-    pub(super) parameters: BTreeMap<String, String>,
+    pub(crate) urls: Vec<BotUrl>,
+    pub(crate) parameters: BTreeMap<String, String>,
     /// The most streams that one member hosts.
-    pub(super) max: usize,
-    pub(super) on_disconnect: OnDisconnect,
+    pub(crate) max: usize,
+    pub(crate) on_disconnect: OnDisconnect,
     /// The default of `connect_first` in `stream` commands.
     pub(crate) connects_first: bool,
     /// For how long a bot may send neither a message nor a pong.
-    pub(super) quiet_max: Duration,
+    pub(crate) quiet_max: Duration,
 }
 
 /// The same settings as written.

@@ -54,7 +54,7 @@ impl WebhookClient {
 
     /// Returns the header fields of a WebSocket upgrade request to `url`, which is written `text`.
     /// The rule of [`WebhookClient::get`] applies to Authorization.
-    pub(super) fn upgrade_headers(&self, url: &Url, text: &str) -> Vec<(String, String)> {
+    pub(crate) fn upgrade_headers(&self, url: &Url, text: &str) -> Vec<(String, String)> {
         let (secrets, settings) = (locked(&self.secrets).clone(), self.client.settings());
         let mut headers = secrets.sign(None, wall().as_secs(), text.as_bytes());
         headers.extend(secrets.sign_as_twilio(text));

@@ -17,11 +17,12 @@ use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve_on};
 use crate::cdr::CdrWriter;
 use crate::config::{Config, Env, Setting, TaskConfig, without_secrets};
 use crate::http::server::listeners::Listeners;
+use crate::media::stream::Streams;
 use crate::media::{self, Engines};
 use crate::node::{Node, NodeConfig};
 use crate::pki::Identity;
 use crate::pki::tokens::Token;
-use crate::remote::service::Remotes;
+use crate::api::service::Remotes;
 use crate::tasks::Tasks;
 use crate::trace::Tracer;
 use crate::util::{fd_limit, log_queue, spawn};
@@ -164,7 +165,8 @@ async fn run_node(
     let mut node_config = node_config(&config, &source.cdrs, identity, embedded)?;
     let mut remotes = remotes(&config, &node_config.tasks).await?;
     let apps = remotes.apps.clone();
-    node_config.tasks = media::with_media_tasks(apps.tasks(node_config.tasks), &engines, &apps);
+    let streams = Streams::new(&apps);
+    node_config.tasks = media::add_media_tasks(apps.tasks(node_config.tasks), &engines, &streams);
     let about = NodeInfo {
         cluster: cluster.unwrap_or_default(),
         copies: config.replication.copies,
@@ -184,7 +186,7 @@ async fn run_node(
     };
     let limit_s = config.stop_timeout.as_secs();
     let api_url = remotes.serve(&node);
-    let admin_handler = AdminHandler::open(&node, about).with_remote_apps(&node, apps.clone());
+    let admin_handler = AdminHandler::open(&node, about).with_streams(&node, streams.clone());
     let _rotations =
         credentials::accept_rotations((&node, &admin_handler), (&config, &source.env), &access);
     let _tracing = admin_handler.spawn_tracer(&node, source.tracer.clone());
@@ -215,7 +217,7 @@ async fn run_node(
     );
     // The admin interface stays up to the end, so that the drain can be monitored.
     let end = async {
-        if let Err(left) = node.stop_after_streams(&|| apps.streams.count()).await {
+        if let Err(left) = node.stop_after_streams(&|| streams.host.count()).await {
             warn!("{left}; other members take over the calls that they have replicas of");
         }
         drop(stopping);

@@ -20,7 +20,7 @@ use crate::admin::{AdminHandler, ReloadOutcome, SharedReloadState};
 use crate::cdr::CdrWriter;
 use crate::config::{Config, ConfigDiff, Env, Setting, UsersFile, without_secrets};
 use crate::node::Node;
-use crate::remote::service::Remotes;
+use crate::api::service::Remotes;
 use crate::trace::Tracer;
 use crate::util::{fd_limit, locked, spawn};
 

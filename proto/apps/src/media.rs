@@ -4,7 +4,6 @@
 
 mod bundle;
 pub mod commands;
-pub(crate) mod description;
 pub(crate) mod interworking;
 pub(crate) mod ivr;
 pub(crate) mod line_session;

@@ -1,7 +1,7 @@
 //! SDP offer/answer for one audio stream, for applications without a media server (RFC 8866, RFC
 //! 3264).
 //!
-//! SDP that is only relayed between user agents is never parsed here.
+//! SDP that is relayed between user agents or to a media server is edited with `description`.
 
 use std::fmt::Write as _;
 use std::hash::Hasher as _;
@@ -18,6 +18,8 @@ use super::message::Message;
 use super::method::Method;
 
 mod codec;
+#[doc(hidden)]
+pub mod description;
 mod parse;
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,5 @@
 //! The audio streams of all nodes, and the owners' requests to their hosts. It models
-//! `src/remote/stream/client.rs`. A stream is always opened at the owner.
+//! `src/media/stream/client.rs`. A stream is always opened at the owner.
 
 use std::collections::BTreeMap;
 

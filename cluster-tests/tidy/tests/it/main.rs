@@ -1,5 +1,6 @@
 //! Checks of the repository's conventions. CONTRIBUTING.md lists them.
 
+mod imports;
 mod layout;
 mod links;
 mod long_suite;

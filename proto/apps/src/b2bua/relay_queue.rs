@@ -17,7 +17,7 @@ use super::transfer::TransferStage;
 use super::{forking, in_dialog};
 use crate::common::{Body, Fields, in_dialog_request, is_ipv6_target, retry_later};
 use crate::media::commands::MediaProfile;
-use crate::media::description::Description;
+use callring_sip::sdp::description::Description;
 use crate::media::interworking::{self, Offerer};
 use crate::media::profile::{is_webrtc, is_websocket, profile_of};
 use crate::media::relay_session::{

@@ -5,8 +5,8 @@
 //! bundle only the first stream. An answer that must accept a larger group makes the other streams
 //! inactive. It then differs from the engine's SDP, so the relay follows it with an offer.
 
-use super::description::{Description, STREAMS_MAX, Stream};
-use super::sdp::DIRECTIONS;
+use callring_sip::sdp::description::{Description, STREAMS_MAX, Stream};
+use callring_sip::sdp::description::DIRECTIONS;
 
 const GROUP: &str = "a=group:BUNDLE ";
 

@@ -4,7 +4,7 @@
 
 use callring_sip::dialog::Session;
 
-use super::description::{Description, Stream};
+use callring_sip::sdp::description::{Description, Stream};
 use super::profile::{KeyExchange, LegProfile, is_webrtc, requires_srtp};
 use super::relay_session::{CallSide, RelaySession, RelayStep, RelayedSdp, Rewrite};
 use super::sdp::is_ipv6;

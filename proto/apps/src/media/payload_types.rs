@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::description::{Description, Stream};
+use callring_sip::sdp::description::{Description, Stream};
 
 /// The audio codecs that need no `a=rtpmap` line (RFC 3551 6).
 const STATIC: [(&str, &str); 6] = [

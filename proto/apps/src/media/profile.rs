@@ -7,7 +7,7 @@ use callring_sip::dialog::Dialog;
 use serde::{Deserialize, Serialize};
 
 use super::commands::MediaProfile;
-use super::description::{Description, Stream};
+use callring_sip::sdp::description::{Description, Stream};
 
 /// How a leg exchanges SRTP keys, from the weakest method to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

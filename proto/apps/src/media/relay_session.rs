@@ -5,7 +5,7 @@ use std::hash::Hasher as _;
 
 use serde::{Deserialize, Serialize};
 
-use super::description::Description;
+use callring_sip::sdp::description::Description;
 use super::profile::{LegProfile, is_webrtc};
 
 /// The task that executes a [`RelayRequest`] and returns a

@@ -1,47 +1,42 @@
 //! Reads and compares the SDP of UAs (RFC 3264), and answers an offer from known SDP.
 
+use callring_sip::sdp::description::{DIRECTIONS, Description, Stream, direction};
+
 pub(crate) const SDP: &str = "application/sdp";
+
+/// Returns whether the media type matches the offer and the first codec was offered.
+fn fits(own: &Stream, offered: &Stream) -> bool {
+    let codec = own.formats.first();
+    own.kind == offered.kind && codec.is_some_and(|one| offered.formats.contains(one))
+}
 
 /// Answers `offer` on behalf of a side that cannot be reached at the moment. `known` is that side's
 /// last SDP, and is returned unchanged if it fits. Returns `None` if the streams differ or its
 /// codec was not offered.
 pub(crate) fn answer_for(known: &[u8], offer: &[u8]) -> Option<String> {
-    let (known, offer) = (str::from_utf8(known).ok()?, str::from_utf8(offer).ok()?);
-    let (head, ours) = split_sections(known);
-    let (_, theirs) = split_sections(offer);
-    if ours.is_empty() || ours.len() != theirs.len() {
+    let (ours, theirs) = (Description::parse(known), Description::parse(offer));
+    if ours.streams.is_empty() || ours.streams.len() != theirs.streams.len() {
         return None;
     }
-    let mut out = head.to_owned();
-    for (own, offered) in ours.iter().zip(&theirs) {
-        if !own.fits(offered) {
+    let mut answer = ours.clone();
+    for (own, offered) in answer.streams.iter_mut().zip(&theirs.streams) {
+        if !fits(own, offered) {
             return None;
         }
-        out.push_str("\nm=");
-        let direction = answer_direction(offered.direction, own.direction);
-        let rejected = offered.port() == "0" && own.port() != "0";
-        if direction == own.direction && !rejected {
-            out.push_str(own.text);
-            continue;
+        // RFC 3264 6.1
+        let ((sends, receives), (they_send, they_receive)) = (ours.flows(own), theirs.flows(offered));
+        let flows = (sends && they_receive, receives && they_send);
+        if flows != (sends, receives) || own.is_enabled() && !offered.is_enabled() {
+            own.lines.retain(|line| !DIRECTIONS.contains(&&**line));
+            own.lines.push(direction(flows.0, flows.1).to_owned());
         }
-        let lines = own.text.lines().map(str::trim_end);
-        let lines = lines.filter(|line| !DIRECTIONS.contains(line));
-        let port = format!(" {} ", own.port());
-        for (at, line) in lines.enumerate() {
-            let line = match at {
-                0 if rejected => line.replacen(&port, " 0 ", 1),
-                _ => line.to_owned(),
-            };
-            out.push_str(&line);
-            out.push_str("\r\n");
+        if !offered.is_enabled() {
+            own.port.clone_from(&offered.port);
         }
-        out.push_str(direction);
-        out.push('\r');
     }
-    if !out.ends_with('\n') {
-        out.push('\n');
-    }
-    Some(out)
+    let known = str::from_utf8(known).ok()?;
+    let is_unchanged = answer == ours && known.ends_with('\n');
+    Some(if is_unchanged { known.to_owned() } else { answer.to_string() })
 }
 
 /// Returns whether the media engine's SDP that a side has `received` is equivalent to the `current`
@@ -49,10 +44,9 @@ pub(crate) fn answer_for(known: &[u8], offer: &[u8]) -> Option<String> {
 /// identical.
 pub(crate) fn is_equivalent(received: &[u8], current: &str) -> bool {
     let received = String::from_utf8_lossy(received);
-    let ((_, old), (_, new)) = (split_sections(&received), split_sections(current));
-    let same = |(old, new): (&MediaSection<'_>, &MediaSection<'_>)| {
-        new.port() == "0"
-            || (old.port(), old.direction) == (new.port(), new.direction) && new.fits(old)
+    let (old, new) = (Description::parse(&*received), Description::parse(current));
+    let same = |(was, is): (&Stream, &Stream)| {
+        !is.is_enabled() || was.port == is.port && old.flows(was) == new.flows(is) && fits(is, was)
     };
     let known = |start: &&str| {
         let lines = current.lines().filter(|line| line.starts_with(start));
@@ -60,14 +54,16 @@ pub(crate) fn is_equivalent(received: &[u8], current: &str) -> bool {
         lines.peek().is_none() || lines.any(|line| received.lines().any(|one| one == line))
     };
     let fields = ["c=", "a=ice-ufrag:", "a=fingerprint:", "a=crypto:"];
-    old.len() == new.len() && old.iter().zip(&new).all(same) && fields.iter().all(known)
+    old.streams.len() == new.streams.len()
+        && old.streams.iter().zip(&new.streams).all(same)
+        && fields.iter().all(known)
 }
 
 /// Returns whether the offer puts the call on hold (RFC 3264 8.4).
 pub(crate) fn is_hold(offer: &[u8]) -> bool {
-    let (_, all) = split_sections(str::from_utf8(offer).unwrap_or_default());
-    let audio = all.iter().find(|one| one.text.starts_with("audio "));
-    audio.is_some_and(|one| matches!(one.direction, "a=sendonly" | "a=inactive"))
+    let offer = Description::parse(offer);
+    let audio = offer.streams.iter().find(|one| one.kind == "audio");
+    audio.is_some_and(|one| !offer.flows(one).1)
 }
 
 /// Returns a UA's SDP with every stream in both directions, as it was before a hold.
@@ -89,66 +85,6 @@ pub(crate) fn is_ipv6(sdp: &[u8]) -> Option<bool> {
     let mut lines = sdp.split(|byte| *byte == b'\n');
     let family = lines.find_map(|line| line.strip_prefix(b"c=IN IP"))?;
     Some(family.starts_with(b"6"))
-}
-
-pub(super) const DIRECTIONS: [&str; 4] = ["a=sendrecv", "a=sendonly", "a=recvonly", "a=inactive"];
-
-/// One media section of an SDP body.
-struct MediaSection<'a> {
-    /// The text from after `m=` up to the line feed before the next section.
-    text: &'a str,
-    direction: &'static str,
-}
-
-impl MediaSection<'_> {
-    fn tokens(&self) -> impl Iterator<Item = &str> {
-        self.text
-            .lines()
-            .next()
-            .unwrap_or_default()
-            .split_whitespace()
-    }
-
-    fn port(&self) -> &str {
-        self.tokens().nth(1).unwrap_or_default()
-    }
-
-    /// Returns whether the media type matches the offer and the first codec was offered.
-    fn fits(&self, offered: &Self) -> bool {
-        let format = self.tokens().nth(3);
-        let same = self.tokens().next() == offered.tokens().next();
-        same && format.is_some_and(|format| offered.tokens().skip(3).any(|one| one == format))
-    }
-}
-
-/// Splits SDP into its session section and its media sections.
-fn split_sections(description: &str) -> (&str, Vec<MediaSection<'_>>) {
-    let direction = |text: &str| {
-        // The last line may lack its line feed.
-        let mut lines = text.lines().map(str::trim_end);
-        lines.find_map(|line| DIRECTIONS.iter().find(|one| **one == line).copied())
-    };
-    let mut parts = description.split("\nm=");
-    let head = parts.next().unwrap_or_default();
-    let session = direction(head).unwrap_or(DIRECTIONS[0]);
-    let stream = |text| MediaSection {
-        text,
-        direction: direction(text).unwrap_or(session),
-    };
-    (head, parts.map(stream).collect())
-}
-
-/// Returns our direction attribute, restricted by the offer's direction `theirs` (RFC 3264 6.1).
-fn answer_direction(theirs: &str, own: &str) -> &'static str {
-    let [both, sends, receives, none] = DIRECTIONS;
-    let we_send = (own == both || own == sends) && (theirs == both || theirs == receives);
-    let we_receive = (own == both || own == receives) && (theirs == both || theirs == sends);
-    match (we_send, we_receive) {
-        (true, true) => both,
-        (true, false) => sends,
-        (false, true) => receives,
-        (false, false) => none,
-    }
 }
 
 #[cfg(test)]

@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep};
 
 use super::host::{HostReply, HostRequest, HostStatus, NewStream, REQUEST_PREFIX, StreamUpdate};
 use crate::node::Node;
-use crate::remote::{RemoteApp, RemoteApps};
+use super::Streams;
+use crate::remote::RemoteApp;
 use crate::runtime::is_port_closed;
 use crate::service_errors::{Service, ServiceKind};
 use crate::util::{locked, spawn};
@@ -48,7 +49,7 @@ type Monitored = BTreeMap<u64, (CallId, LineId)>;
 
 /// This member's knowledge of the hosts of its calls' streams.
 #[derive(Default)]
-pub(in crate::remote) struct HostMonitor {
+pub(super) struct HostMonitor {
     /// A task checks each host that has an entry.
     streams: Mutex<HashMap<NodeId, Monitored>>,
     /// When the last request to each member ended, and whether it got a reply.
@@ -125,30 +126,30 @@ impl HostMonitor {
     }
 }
 
-async fn request(apps: &RemoteApps, host: NodeId, request: &HostRequest) -> Option<HostReply> {
-    let node = apps.members.node()?;
+async fn request(streams: &Streams, host: NodeId, request: &HostRequest) -> Option<HostReply> {
+    let node = streams.apps.node()?;
     if host == node.member_id().node {
-        return Some(apps.streams.handle(apps, request));
+        return Some(streams.host.handle(streams, request));
     }
     let request = [REQUEST_PREFIX, &serde_json::to_vec(request).ok()?].concat();
-    serde_json::from_slice(&apps.stream_hosts.ask(node, host, request.into()).await?).ok()
+    serde_json::from_slice(&streams.monitor.ask(node, host, request.into()).await?).ok()
 }
 
 /// Checks a host for as long as it has streams of this member's calls, and signals the calls whose
 /// streams are lost.
-async fn monitor(apps: Arc<RemoteApps>, host: NodeId) {
+async fn monitor(streams: Arc<Streams>, host: NodeId) {
     loop {
         sleep(2 * INTERVAL).await;
-        let tokens = match locked(&apps.stream_hosts.streams).entry(host) {
-            Entry::Occupied(streams) if streams.get().is_empty() => return drop(streams.remove()),
-            streams => Vec::from_iter(streams.or_default().keys().copied()),
+        let tokens = match locked(&streams.monitor.streams).entry(host) {
+            Entry::Occupied(entry) if entry.get().is_empty() => return drop(entry.remove()),
+            entry => Vec::from_iter(entry.or_default().keys().copied()),
         };
-        let lost = match request(&apps, host, &HostRequest::Check(tokens.clone())).await {
+        let lost = match request(&streams, host, &HostRequest::Check(tokens.clone())).await {
             Some(HostReply::Missing(missing)) => missing,
             _ => tokens,
         };
         lost.into_iter()
-            .for_each(|token| StreamHandle { host, token }.report_loss(&apps));
+            .for_each(|token| StreamHandle { host, token }.report_loss(&streams));
     }
 }
 
@@ -182,23 +183,23 @@ fn hosting_service(app: &RemoteApp) -> Service {
 
 fn report_refusal(app: &RemoteApp, call: CallId, reason: &str) -> String {
     let error = format!("cannot open the stream: {reason}");
-    locked(&app.streams.counters).failed += 1;
+    locked(&app.stream_counters).failed += 1;
     app.errors.report(&hosting_service(app), Some(call), &error);
     error
 }
 
 /// Checks that a member could host a stream for this call. It reserves nothing.
-pub(in crate::remote) async fn check_capacity(
-    apps: &RemoteApps,
+pub(super) async fn check_capacity(
+    streams: &Streams,
     app: &RemoteApp,
     call: CallId,
 ) -> Result<(), String> {
-    let Some(node) = apps.members.node() else {
+    let Some(node) = streams.apps.node() else {
         return Ok(());
     };
     let query = HostRequest::Capacity(app.config.settings.name.into());
     for host in candidates(node, call) {
-        if let Some(HostReply::Capacity(1..)) = request(apps, host, &query).await {
+        if let Some(HostReply::Capacity(1..)) = request(streams, host, &query).await {
             return Ok(());
         }
     }
@@ -213,11 +214,11 @@ impl StreamHandle {
     /// Opens a stream at this member or, if that is full or draining, at another. Returns the
     /// address at which `engine` reaches it.
     pub(crate) async fn open(
-        apps: &RemoteApps,
+        streams: &Streams,
         new: NewStream,
         engine: SocketAddr,
     ) -> Result<(Self, SocketAddr), String> {
-        let found = apps.app(&new.app).zip(apps.members.node());
+        let found = streams.apps.app(&new.app).zip(streams.apps.node());
         let (app, node) = found.ok_or("this node does not have the application")?;
         let (call, token, began) = (new.call, new.token, Instant::now());
         let (open, mut error) = (
@@ -225,7 +226,7 @@ impl StreamHandle {
             "no member responds".to_owned(),
         );
         for host in candidates(node, call) {
-            match request(apps, host, &open).await {
+            match request(streams, host, &open).await {
                 Some(HostReply::Address(address)) => {
                     app.errors.succeeded(&hosting_service(app), began);
                     return Ok((Self { host, token }, address));
@@ -242,8 +243,8 @@ impl StreamHandle {
     }
 
     /// Returns the address at which `engine` reaches the stream, or `None` if the stream is lost.
-    pub(crate) async fn locate(self, apps: &RemoteApps, engine: SocketAddr) -> Option<SocketAddr> {
-        match request(apps, self.host, &HostRequest::Locate(self.token, engine)).await? {
+    pub(crate) async fn locate(self, streams: &Streams, engine: SocketAddr) -> Option<SocketAddr> {
+        match request(streams, self.host, &HostRequest::Locate(self.token, engine)).await? {
             HostReply::Address(address) => Some(address),
             _ => None,
         }
@@ -253,45 +254,45 @@ impl StreamHandle {
     /// the stream is lost.
     pub(crate) async fn update(
         self,
-        apps: &Arc<RemoteApps>,
+        streams: &Arc<Streams>,
         line: (CallId, LineId),
         update: StreamUpdate,
     ) -> Option<HostStatus> {
         let start = || {
-            spawn(monitor(apps.clone(), self.host));
+            spawn(monitor(streams.clone(), self.host));
             Monitored::new()
         };
-        locked(&apps.stream_hosts.streams)
+        locked(&streams.monitor.streams)
             .entry(self.host)
             .or_insert_with(start)
             .insert(self.token, line);
         if let Some(HostReply::Status(status)) =
-            request(apps, self.host, &HostRequest::Update(self.token, update)).await
+            request(streams, self.host, &HostRequest::Update(self.token, update)).await
         {
             return Some(status);
         }
-        self.report_loss(apps);
+        self.report_loss(streams);
         None
     }
 
     /// Closes the stream in the background. A host that misses this finds out by itself.
-    pub(crate) fn close(self, apps: &Arc<RemoteApps>) {
-        self.stop_monitoring(apps);
-        let apps = apps.clone();
+    pub(crate) fn close(self, streams: &Arc<Streams>) {
+        self.stop_monitoring(streams);
+        let streams = streams.clone();
         spawn(
-            async move { drop(request(&apps, self.host, &HostRequest::Close(self.token)).await) },
+            async move { drop(request(&streams, self.host, &HostRequest::Close(self.token)).await) },
         );
     }
 
-    fn stop_monitoring(self, apps: &RemoteApps) -> Option<(CallId, LineId)> {
-        locked(&apps.stream_hosts.streams)
+    fn stop_monitoring(self, streams: &Streams) -> Option<(CallId, LineId)> {
+        locked(&streams.monitor.streams)
             .get_mut(&self.host)?
             .remove(&self.token)
     }
 
-    fn report_loss(self, apps: &RemoteApps) {
+    fn report_loss(self, streams: &Streams) {
         let Some(((call, line), node)) =
-            self.stop_monitoring(apps).zip(apps.members.node().cloned())
+            self.stop_monitoring(streams).zip(streams.apps.node().cloned())
         else {
             return;
         };

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use super::config::RemoteConfig;
-use super::{RemoteApps, api};
 use crate::http::server::access::Access;
 use crate::node::Node;
+use crate::remote::RemoteApps;
+use crate::remote::config::RemoteConfig;
 use crate::tasks::Tasks;
 use crate::util::spawn;
 
@@ -48,7 +48,7 @@ impl Remotes {
         let (listener, access) = (self.listener.take()?, self.access.subscribe());
         let scheme = access.borrow().scheme();
         let address = listener.local_addr();
-        spawn(api::serve(
+        spawn(super::serve(
             listener,
             node.clone(),
             self.apps.clone(),

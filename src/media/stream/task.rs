@@ -15,7 +15,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 use tungstenite::Message;
 use tungstenite::protocol::frame::coding::CloseCode;
 
-use super::BotUrl;
+use crate::remote::BotUrl;
 use super::connect::{RETRY_DELAY, connect, report_failure};
 use super::connection::{Connection, Disconnect, is_accepting};
 use super::host::HostedStream;
@@ -91,7 +91,7 @@ impl StreamTask {
         while self.session.is_playing() {
             self.next_input().await?;
         }
-        locked(&self.stream.app.streams.counters).failed += usize::from(end != StreamPhase::Closed);
+        locked(&self.stream.app.stream_counters).failed += usize::from(end != StreamPhase::Closed);
         self.set_phase(end);
         loop {
             self.next_input().await?;
@@ -146,7 +146,7 @@ impl StreamTask {
                 }
             };
             self.session.on_disconnected(false);
-            report_failure(&stream.app, stream.new.call, url, &error);
+            report_failure((&stream.bots, &stream.app, stream.new.call), url, &error);
             losses = if began.elapsed() < STABLE_AFTER {
                 losses + 1
             } else {
@@ -210,7 +210,7 @@ impl StreamTask {
         } else {
             2 * usize::from(new.resumes.is_some())
         };
-        locked(&app.streams.counters).connections[cause] += 1;
+        locked(&app.stream_counters).connections[cause] += 1;
         let mut parameters = app.config.streams.parameters.clone();
         parameters.extend(new.spec.parameters.clone());
         parameters.extend((cause > 0).then(|| ("callring_resumed".into(), "1".into())));
@@ -266,7 +266,7 @@ impl StreamTask {
             return self.send_packets();
         };
         let (app, call) = (&self.stream.app, self.stream.new.call);
-        locked(&app.streams.counters).ignored += 1;
+        locked(&app.stream_counters).ignored += 1;
         if self.errors.len() < ERRORS_MAX && !self.errors.contains(&error) {
             let service = Service::new(ServiceKind::Stream, url).invalid_responses();
             app.errors.report(&service, Some(call), &error);

@@ -11,18 +11,19 @@ use callring_proto::app::TaskRun;
 use callring_stream::Route;
 use serde::{Deserialize, Serialize};
 
-use super::MediaError;
-use super::line_table::{LineTable, StreamEnd};
-use super::lines::Lines;
-use crate::remote::RemoteApps;
-use crate::remote::stream::{HostStatus, NewStream, StreamHandle, StreamUpdate};
+use super::Streams;
+use super::client::StreamHandle;
+use super::host::{HostStatus, NewStream, StreamUpdate};
+use crate::media::MediaError;
+use crate::media::line_table::{LineTable, StreamEnd};
+use crate::media::lines::Lines;
 
 /// The most bytes of a URL that are stored.
 const URL_MAX: usize = 256;
 
 /// What the session state stores of a stream. It outlives the engine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct StoredStream {
+pub(in crate::media) struct StoredStream {
     handle: StreamHandle,
     /// The URL of its latest connection.
     url: String,
@@ -30,20 +31,20 @@ pub(super) struct StoredStream {
     route: Route,
 }
 
-pub(super) type StoredStreams = BTreeMap<LineId, StoredStream>;
+pub(in crate::media) type StoredStreams = BTreeMap<LineId, StoredStream>;
 
 /// Operates on a call's streams during one step.
-pub(super) struct StreamSteps<'a> {
-    pub(super) apps: &'a Arc<RemoteApps>,
-    pub(super) run: &'a TaskRun,
-    pub(super) request: &'a MediaRequest,
-    pub(super) streams: &'a mut StoredStreams,
+pub(in crate::media) struct StreamSteps<'a> {
+    pub(in crate::media) hosts: &'a Arc<Streams>,
+    pub(in crate::media) run: &'a TaskRun,
+    pub(in crate::media) request: &'a MediaRequest,
+    pub(in crate::media) streams: &'a mut StoredStreams,
 }
 
 impl StreamSteps<'_> {
     /// Opens or resumes the line's stream if no host has it, and attaches it to the line. One that
     /// `has_ended` is not resumed.
-    pub(super) async fn ensure(
+    pub(in crate::media) async fn ensure(
         &mut self,
         mut lines: Lines<'_>,
         line: LineId,
@@ -52,7 +53,7 @@ impl StreamSteps<'_> {
         let (engine, known) = (lines.inner_address(line)?, self.streams.get(&line));
         let (handle, address) = if let Some(known) = known
             && !(wanted.reclaims && lines.replacement(line).await?.is_some())
-            && let Some(address) = known.handle.locate(self.apps, engine).await
+            && let Some(address) = known.handle.locate(self.hosts, engine).await
         {
             (known.handle, address)
         } else if has_ended {
@@ -69,7 +70,7 @@ impl StreamSteps<'_> {
                 resumes: known.map(|one| one.url.clone()),
             };
             let (url, route) = (new.resumes.clone().unwrap_or_default(), Route::default());
-            let (handle, address) = StreamHandle::open(self.apps, new, engine)
+            let (handle, address) = StreamHandle::open(self.hosts, new, engine)
                 .await
                 .map_err(MediaError::Refused)?;
             self.streams
@@ -104,14 +105,14 @@ impl StreamSteps<'_> {
         Ok(reply)
     }
 
-    pub(super) fn close(&mut self, line: LineId) {
+    pub(in crate::media) fn close(&mut self, line: LineId) {
         if let Some(stream) = self.streams.remove(&line) {
-            stream.handle.close(self.apps);
+            stream.handle.close(self.hosts);
         }
     }
 
     /// Sends the routes that the step has changed.
-    pub(super) async fn update_routes(&mut self, table: &LineTable) {
+    pub(in crate::media) async fn update_routes(&mut self, table: &LineTable) {
         for (line, stream) in self.streams.clone() {
             let route = table.route(line, stream.route.is_paused);
             if route != stream.route {
@@ -130,7 +131,7 @@ impl StreamSteps<'_> {
         };
         let mut reply = stream
             .handle
-            .update(self.apps, (self.run.key, line), update)
+            .update(self.hosts, (self.run.key, line), update)
             .await?;
         let status = &mut reply.status;
         status.url.truncate(status.url.floor_char_boundary(URL_MAX));

@@ -15,7 +15,7 @@ use tungstenite::protocol::frame::coding::CloseCode;
 use tungstenite::protocol::{CloseFrame, Message, WebSocket, WebSocketConfig};
 use tungstenite::{Error, HandshakeError};
 
-use super::BotUrl;
+use crate::remote::BotUrl;
 use crate::remote::{RemoteApp, WebhookClient};
 use crate::util::{BufferIo, Stream};
 
@@ -103,7 +103,7 @@ async fn upgrade(
 }
 
 /// Opens and closes a connection, without sending a message.
-pub(in crate::remote) async fn check(
+pub(crate) async fn check(
     client: &WebhookClient,
     url: &BotUrl,
     limit: Duration,

@@ -5,6 +5,7 @@ mod auth;
 mod call_list;
 mod call_status;
 mod calls;
+pub(crate) mod service;
 mod streaming;
 
 use std::sync::Arc;
@@ -49,7 +50,7 @@ fn routes() -> [(Method, &'static str, MethodRouter<Api>); 6] {
 
 /// Serves the API until the future is dropped. Each request is checked against the current
 /// `access`.
-pub(super) async fn serve(
+async fn serve(
     listener: TcpListener,
     node: Node,
     apps: Arc<RemoteApps>,
@@ -84,7 +85,7 @@ mod tests {
     /// The status codes are checked against the document by the tests that run real processes.
     #[test]
     fn openapi_document_lists_exactly_the_routes() {
-        let text = include_str!("../../../docs/api/openapi.json");
+        let text = include_str!("../../docs/api/openapi.json");
         let document: Value = serde_json::from_str(text).unwrap();
         let mut described = Vec::new();
         for (path, item) in document["paths"].as_object().unwrap() {

@@ -8,9 +8,9 @@ use crate::http::Url;
 #[derive(Clone, Debug)]
 pub(crate) struct BotUrl {
     /// The URL as written, which is what gets signed.
-    pub(super) text: String,
+    pub(crate) text: String,
     /// The URL of the upgrade request.
-    pub(in crate::remote) http: Url,
+    pub(crate) http: Url,
 }
 
 impl BotUrl {

@@ -9,10 +9,11 @@ use callring_proto::base::ids::CallId;
 use tokio::time::{Instant, sleep};
 use tungstenite::protocol::frame::coding::CloseCode;
 
-use super::BotUrl;
+use crate::remote::BotUrl;
 use super::connection::Connection;
 use super::host::HostedStream;
-use crate::remote::{RemoteApp, RemoteApps};
+use super::Streams;
+use crate::remote::RemoteApp;
 use crate::service_errors::{Service, ServiceKind};
 use crate::util::{locked, spawn};
 
@@ -20,13 +21,37 @@ use crate::util::{locked, spawn};
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// An early connection is closed if no stream takes it within this time.
 const EARLY_MAX: Duration = Duration::from_secs(10);
+/// A URL is tried after the others for this long after it has failed.
+const AVOID_FOR: Duration = Duration::from_secs(10);
+const AVOIDED_MAX: usize = 1_024;
 
-/// The connections that were made before their calls were answered, each with its URL.
+/// What the streams of a node share about bots.
 #[derive(Default)]
-pub(super) struct EarlyConnections(Mutex<HashMap<CallId, (Connection, String)>>);
+pub(super) struct Bots {
+    /// The connections that were made before their calls were answered, each with its URL.
+    early: Mutex<HashMap<CallId, (Connection, String)>>,
+    /// When each URL of each application last failed.
+    failures: Mutex<HashMap<(&'static str, String), Instant>>,
+}
 
-pub(super) fn report_failure(app: &RemoteApp, call: CallId, url: &BotUrl, error: &str) {
-    app.streams.on_failure(url);
+/// The call for which a connection is made.
+type Caller<'a> = (&'a Bots, &'a RemoteApp, CallId);
+
+impl Bots {
+    fn is_avoided(&self, app: &RemoteApp, url: &BotUrl) -> bool {
+        locked(&self.failures)
+            .get(&(app.config.settings.name, url.to_string()))
+            .is_some_and(|at| at.elapsed() < AVOID_FOR)
+    }
+}
+
+pub(super) fn report_failure((bots, app, call): Caller<'_>, url: &BotUrl, error: &str) {
+    let mut failures = locked(&bots.failures);
+    failures.retain(|_, at| at.elapsed() < AVOID_FOR);
+    if failures.len() < AVOIDED_MAX {
+        failures.insert((app.config.settings.name, url.to_string()), Instant::now());
+    }
+    drop(failures);
     let service = Service::new(ServiceKind::Stream, url);
     app.errors.report(&service, Some(call), &error);
 }
@@ -34,13 +59,13 @@ pub(super) fn report_failure(app: &RemoteApp, call: CallId, url: &BotUrl, error:
 /// Tries each URL once, from the one at `first`, but none after `end`. Returns the connection and
 /// the index of its URL.
 async fn try_each(
-    (app, call): (&RemoteApp, CallId),
+    caller @ (bots, app, _): Caller<'_>,
     urls: &[BotUrl],
     first: usize,
     end: Instant,
 ) -> Result<(Connection, usize), String> {
     let mut order = Vec::from_iter((first..).map(|at| at % urls.len()).take(urls.len()));
-    order.sort_by_cached_key(|at| app.streams.is_avoided(&urls[*at]));
+    order.sort_by_cached_key(|at| bots.is_avoided(app, &urls[*at]));
     let mut last_error = String::new();
     for at in order {
         let (url, began) = (&urls[at], Instant::now());
@@ -52,7 +77,7 @@ async fn try_each(
                 return Ok((connection, at));
             }
             Err(error) => {
-                report_failure(app, call, url, &error);
+                report_failure(caller, url, &error);
                 last_error = format!("{url}: {error}");
             }
         }
@@ -69,7 +94,7 @@ pub(super) async fn connect(
     first: usize,
 ) -> Result<(Connection, usize), String> {
     let (app, call) = (&*stream.app, stream.new.call);
-    let early = locked(&app.streams.early.0).remove(&call);
+    let early = locked(&stream.bots.early).remove(&call);
     if let Some((connection, url)) = early
         && let Some(at) = stream.urls.iter().position(|one| one.text == url)
     {
@@ -77,7 +102,7 @@ pub(super) async fn connect(
     }
     let end = Instant::now() + app.config.settings.patience;
     loop {
-        match try_each((app, call), &stream.urls, first, end).await {
+        match try_each((&stream.bots, app, call), &stream.urls, first, end).await {
             Err(_) if Instant::now() < end => sleep(RETRY_DELAY).await,
             result => {
                 return result
@@ -88,26 +113,26 @@ pub(super) async fn connect(
 }
 
 /// Runs the task [`CONNECT_BOT`](callring_apps::media_commands::CONNECT_BOT).
-pub(in crate::remote) async fn connect_early(
-    apps: Arc<RemoteApps>,
+pub(in crate::media) async fn connect_early(
+    streams: Arc<Streams>,
     run: TaskRun,
 ) -> Result<Vec<u8>, BoxError> {
     let (name, urls): (String, Vec<String>) = postcard::from_bytes(&run.task.payload)?;
-    let (app, call) = (apps.app(&name).ok_or("no such application")?, run.key);
+    let (app, call) = (streams.apps.app(&name).ok_or("no such application")?, run.key);
     let end = Instant::now() + app.config.settings.patience;
     let connect = async {
         let urls = app.config.stream_urls(&urls)?;
-        let (connection, at) = try_each((app, call), &urls, 0, end)
+        let (connection, at) = try_each((&streams.bots, app, call), &urls, 0, end)
             .await
             .map_err(|error| {
-                locked(&app.streams.counters).failed += 1;
+                locked(&app.stream_counters).failed += 1;
                 format!("no bot was reachable; {error}")
             })?;
-        locked(&app.streams.early.0).insert(call, (connection, urls[at].text.clone()));
-        let app = app.clone();
+        locked(&streams.bots.early).insert(call, (connection, urls[at].text.clone()));
+        let bots = streams.bots.clone();
         spawn(async move {
             sleep(EARLY_MAX).await;
-            let unused = locked(&app.streams.early.0).remove(&call);
+            let unused = locked(&bots.early).remove(&call);
             if let Some((connection, _)) = unused {
                 connection.close(CloseCode::Away).await;
             }

@@ -1,11 +1,10 @@
 //! The streams that this member hosts, and the requests with which their calls control them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
 
 use callring_apps::media_commands::{
     LineId, StreamPhase, StreamReport, StreamSpec, StreamStatus, Tracks,
@@ -13,21 +12,18 @@ use callring_apps::media_commands::{
 use callring_proto::base::ids::CallId;
 use callring_stream::Route;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
-use super::BotUrl;
-use super::connect::EarlyConnections;
+use crate::remote::BotUrl;
+use super::connect::Bots;
 use super::reporter::Reporter;
 use super::task::StreamTask;
 use super::threads::Threads;
-use crate::remote::{RemoteApp, RemoteApps};
+use super::Streams;
+use crate::remote::RemoteApp;
 use crate::util::{HandleExt as _, locked};
 
 /// The prefix of a [`HostRequest`] in JSON, among the requests between members.
 pub(super) const REQUEST_PREFIX: &[u8] = b"\0streams1";
-/// A URL is tried after the others for this long after it has failed.
-const AVOID_FOR: Duration = Duration::from_secs(10);
-const AVOIDED_MAX: usize = 256;
 
 /// The parameters with which a stream is opened.
 #[derive(Clone, Serialize, Deserialize)]
@@ -99,40 +95,6 @@ pub struct StreamRow {
     pub listen: Option<Tracks>,
 }
 
-/// The metrics of one application's streams at this member.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct StreamCounters {
-    pub(crate) open: usize,
-    /// First connections, those after the loss of a bot, and those after the loss of a host.
-    pub(crate) connections: [u64; 3],
-    pub(crate) failed: usize,
-    pub(crate) ignored: usize,
-}
-
-/// What the streams of one application share.
-#[derive(Default)]
-pub(in crate::remote) struct AppStreams {
-    pub(in crate::remote) counters: Mutex<StreamCounters>,
-    failures: Mutex<BTreeMap<String, Instant>>,
-    pub(super) early: EarlyConnections,
-}
-
-impl AppStreams {
-    pub(super) fn on_failure(&self, url: &BotUrl) {
-        let mut failures = locked(&self.failures);
-        failures.retain(|_, at| at.elapsed() < AVOID_FOR);
-        if failures.len() < AVOIDED_MAX {
-            failures.insert(url.to_string(), Instant::now());
-        }
-    }
-
-    pub(super) fn is_avoided(&self, url: &BotUrl) -> bool {
-        locked(&self.failures)
-            .get(&url.to_string())
-            .is_some_and(|at| at.elapsed() < AVOID_FOR)
-    }
-}
-
 /// The state that a stream's task exchanges with its call. The task reads it at each tick.
 #[derive(Default)]
 pub(super) struct SharedState {
@@ -151,6 +113,7 @@ type Table = Arc<Mutex<HashMap<u64, Weak<HostedStream>>>>;
 pub(super) struct HostedStream {
     pub(super) new: NewStream,
     pub(super) app: Arc<RemoteApp>,
+    pub(super) bots: Arc<Bots>,
     pub(super) urls: Vec<BotUrl>,
     pub(super) state: Mutex<SharedState>,
     /// The bytes in the queues of all this node's streams.
@@ -162,7 +125,7 @@ pub(super) struct HostedStream {
 impl Drop for HostedStream {
     fn drop(&mut self) {
         locked(&self.table).remove(&self.new.token);
-        locked(&self.app.streams.counters).open -= 1;
+        locked(&self.app.stream_counters).open -= 1;
     }
 }
 
@@ -242,15 +205,15 @@ impl Host {
     }
 
     /// Serves another member's request. Returns `None` if it is for another subsystem.
-    pub(crate) fn on_request(&self, apps: &RemoteApps, request: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn on_request(&self, streams: &Streams, request: &[u8]) -> Option<Vec<u8>> {
         let reply = match serde_json::from_slice(request.strip_prefix(REQUEST_PREFIX)?) {
-            Ok(request) => self.handle(apps, &request),
+            Ok(request) => self.handle(streams, &request),
             Err(error) => HostReply::Refused(format!("cannot parse the request: {error}")),
         };
         serde_json::to_vec(&reply).ok()
     }
 
-    pub(super) fn handle(&self, apps: &RemoteApps, request: &HostRequest) -> HostReply {
+    pub(super) fn handle(&self, streams: &Streams, request: &HostRequest) -> HostReply {
         let find = |token: &u64| locked(&self.table).get(token).and_then(Weak::upgrade);
         let address = |result: io::Result<_>| {
             result.map_or_else(
@@ -261,7 +224,7 @@ impl Host {
         match request {
             HostRequest::Open(new, engine) => match find(&new.token) {
                 Some(stream) => address(address_towards(*engine, stream.port)),
-                None => address(self.open(apps, new, *engine)),
+                None => address(self.open(streams, new, *engine)),
             },
             HostRequest::Locate(token, engine) => match find(token) {
                 Some(stream) => address(address_towards(*engine, stream.port)),
@@ -271,11 +234,11 @@ impl Host {
                 Some(stream) => HostReply::Status(stream.update(update)),
                 None => HostReply::Missing(vec![*token]),
             },
-            HostRequest::Capacity(app) => HostReply::Capacity(apps.app(app).map_or(0, |app| {
+            HostRequest::Capacity(app) => HostReply::Capacity(streams.apps.app(app).map_or(0, |app| {
                 app.config
                     .streams
                     .max
-                    .saturating_sub(locked(&app.streams.counters).open)
+                    .saturating_sub(locked(&app.stream_counters).open)
             })),
             HostRequest::Close(token) => {
                 find(token).inspect(|stream| locked(&stream.state).is_closed = true);
@@ -293,11 +256,11 @@ impl Host {
 
     fn open(
         &self,
-        apps: &RemoteApps,
+        streams: &Streams,
         new: &NewStream,
         engine: SocketAddr,
     ) -> io::Result<SocketAddr> {
-        let found = apps.app(&new.app).zip(apps.members.node());
+        let found = streams.apps.app(&new.app).zip(streams.apps.node());
         let (app, node) =
             found.ok_or_else(|| io::Error::other("the node does not have the application"))?;
         let urls = app
@@ -312,7 +275,7 @@ impl Host {
         let socket = tokio::net::UdpSocket::from_std(socket)?;
         // A full cluster must survive the loss of a host.
         let max = app.config.streams.max * (1 + usize::from(new.resumes.is_some()));
-        match &mut locked(&app.streams.counters).open {
+        match &mut locked(&app.stream_counters).open {
             open if *open < max => *open += 1,
             open => {
                 return Err(io::Error::other(format!(
@@ -328,6 +291,7 @@ impl Host {
         let stream = Arc::new(HostedStream {
             new: new.clone(),
             app: app.clone(),
+            bots: streams.bots.clone(),
             urls,
             state: Mutex::new(SharedState {
                 status,

@@ -3,18 +3,35 @@
 use std::fmt;
 
 /// The maximum number of streams that are matched with each other, which takes quadratic time.
-pub(crate) const STREAMS_MAX: usize = 32;
+pub const STREAMS_MAX: usize = 32;
+
+/// The direction attributes (RFC 8866 6.7).
+pub const DIRECTIONS: [&str; 4] = ["a=sendrecv", "a=sendonly", "a=recvonly", "a=inactive"];
+
+/// Returns the attribute for a side that sends and receives as given.
+#[must_use]
+pub const fn direction(sends: bool, receives: bool) -> &'static str {
+    match (sends, receives) {
+        (true, true) => DIRECTIONS[0],
+        (true, false) => DIRECTIONS[1],
+        (false, true) => DIRECTIONS[2],
+        (false, false) => DIRECTIONS[3],
+    }
+}
 
 /// One media section.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Stream {
+pub struct Stream {
     /// The media type, such as `audio`.
-    pub(crate) kind: String,
-    pub(crate) port: String,
-    pub(crate) protocol: String,
-    pub(crate) formats: Vec<String>,
+    pub kind: String,
+    /// The port, as written.
+    pub port: String,
+    /// The transport protocol, such as `RTP/AVP`.
+    pub protocol: String,
+    /// The payload types or other formats.
+    pub formats: Vec<String>,
     /// The lines after the `m=` line.
-    pub(crate) lines: Vec<String>,
+    pub lines: Vec<String>,
 }
 
 impl Stream {
@@ -30,30 +47,39 @@ impl Stream {
         }
     }
 
-    pub(crate) fn is_enabled(&self) -> bool {
+    /// Returns whether the port is not 0.
+    #[must_use]
+    pub fn is_enabled(&self) -> bool {
         self.port != "0"
     }
 
-    pub(crate) fn is_rtp(&self) -> bool {
+    /// Returns whether the protocol is a profile of RTP.
+    #[must_use]
+    pub fn is_rtp(&self) -> bool {
         self.protocol.contains("RTP/")
     }
 
     /// Returns the rest of the first line that starts with `prefix`.
-    pub(crate) fn value(&self, prefix: &str) -> Option<&str> {
+    #[must_use]
+    pub fn value(&self, prefix: &str) -> Option<&str> {
         self.lines.iter().find_map(|line| line.strip_prefix(prefix))
     }
 
-    pub(crate) fn mid(&self) -> Option<&str> {
+    /// Returns the media identification (RFC 5888).
+    #[must_use]
+    pub fn mid(&self) -> Option<&str> {
         self.value("a=mid:")
     }
 
-    pub(crate) fn set_mid(&mut self, mid: Option<&str>) {
+    /// Replaces or removes the media identification.
+    pub fn set_mid(&mut self, mid: Option<&str>) {
         self.lines.retain(|line| !line.starts_with("a=mid:"));
         self.lines.extend(mid.map(|mid| format!("a=mid:{mid}")));
     }
 
     /// Returns this stream with port 0 and without attributes (RFC 3264 6, 8.2).
-    pub(crate) fn disabled(&self) -> Self {
+    #[must_use]
+    pub fn disabled(&self) -> Self {
         Self {
             kind: self.kind.clone(),
             port: "0".to_owned(),
@@ -66,17 +92,21 @@ impl Stream {
 
 /// A session description. Any text parses; the media engine rejects what is not SDP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Description {
+pub struct Description {
     /// The lines before the first stream.
-    pub(crate) session: Vec<String>,
-    pub(crate) streams: Vec<Stream>,
+    pub session: Vec<String>,
+    /// The media sections.
+    pub streams: Vec<Stream>,
 }
 
 impl Description {
-    pub(crate) fn parse(sdp: impl AsRef<[u8]>) -> Self {
+    /// Splits SDP into its lines and streams.
+    #[must_use]
+    pub fn parse(sdp: impl AsRef<[u8]>) -> Self {
         let mut parsed = Self::default();
         let text = String::from_utf8_lossy(sdp.as_ref());
-        for line in text.lines().filter(|line| !line.is_empty()) {
+        // An engine also ends a line at a single carriage return.
+        for line in text.split(['\r', '\n']).filter(|line| !line.is_empty()) {
             match (line.strip_prefix("m="), parsed.streams.last_mut()) {
                 (Some(media), _) => parsed.streams.push(Stream::parse(media)),
                 (None, Some(stream)) => stream.lines.push(line.trim_end().to_owned()),
@@ -86,19 +116,30 @@ impl Description {
         parsed
     }
 
-    pub(crate) fn enabled(&self) -> impl Iterator<Item = &Stream> {
+    /// Returns the streams whose port is not 0.
+    pub fn enabled(&self) -> impl Iterator<Item = &Stream> {
         self.streams.iter().filter(|one| one.is_enabled())
     }
 
     /// Returns whether the stream has or inherits a line that starts with `prefix`.
-    pub(crate) fn has(&self, stream: &Stream, prefix: &str) -> bool {
+    #[must_use]
+    pub fn has(&self, stream: &Stream, prefix: &str) -> bool {
         let mut lines = stream.lines.iter().chain(&self.session);
         lines.any(|line| line.starts_with(prefix))
     }
 
+    /// Returns whether the author of this SDP sends and whether it receives on the stream.
+    #[must_use]
+    pub fn flows(&self, stream: &Stream) -> (bool, bool) {
+        let mut lines = stream.lines.iter().chain(&self.session);
+        let at = lines.find_map(|line| DIRECTIONS.iter().position(|one| *one == line.trim_end()));
+        (matches!(at, None | Some(0 | 1)), matches!(at, None | Some(0 | 2)))
+    }
+
     /// Returns for each stream of `layout` the index of the corresponding stream here. RFC 3264
     /// requires equal positions, but many UAs omit the streams that they do not support.
-    pub(crate) fn positions(&self, layout: &Self) -> Vec<Option<usize>> {
+    #[must_use]
+    pub fn positions(&self, layout: &Self) -> Vec<Option<usize>> {
         let (own, wanted) = (&self.streams, &layout.streams);
         let same_index = |at| (at < own.len()).then_some(at);
         if own.len().max(wanted.len()) > STREAMS_MAX {
@@ -127,7 +168,8 @@ impl Description {
 
     /// Returns the streams in the order of `layout`, with the missing ones added as disabled.
     /// Streams that `layout` lacks come last.
-    pub(crate) fn arranged_like(&self, layout: &Self) -> Self {
+    #[must_use]
+    pub fn arranged_like(&self, layout: &Self) -> Self {
         let mut rest: Vec<_> = self.streams.iter().cloned().map(Some).collect();
         let slots = self.positions(layout).into_iter().zip(&layout.streams);
         let mut streams: Vec<_> = slots

@@ -3,13 +3,13 @@
 
 use tokio::time::timeout;
 
-use super::WebhookClient;
-use super::config::RemoteConfig;
-use crate::media::prompt;
+use crate::media::{prompt, stream};
+use crate::remote::WebhookClient;
+use crate::remote::config::RemoteConfig;
 use crate::util::Finding;
 
 /// Checks each application. `is_open` is true if any host on the network can call them.
-pub(crate) async fn check(apps: &[RemoteConfig], is_open: bool) -> Vec<Finding> {
+pub(super) async fn check(apps: &[RemoteConfig], is_open: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
     for app in apps {
         let what = format!("app {}", app.settings.name);
@@ -49,7 +49,7 @@ async fn urls(what: &str, app: &RemoteConfig, webhook: &WebhookClient) -> Vec<Fi
     }
     for url in &app.streams.urls {
         findings.push(
-            match super::stream::check(webhook, url, app.settings.timeout).await {
+            match stream::check(webhook, url, app.settings.timeout).await {
                 Ok(()) => Finding::ok(what, format!("{url} accepts a WebSocket")),
                 Err(reason) => Finding::warn(what, format!("{url}: {reason}")),
             },

@@ -1,0 +1,46 @@
+//! The imports between the top-level modules of `src/`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{assert_none, sources_ending_with};
+
+type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+
+/// Returns the first name of each path that begins with `crate::`, outside comments and tests.
+fn imports(text: &str) -> BTreeSet<&str> {
+    let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let is_other = |c: char| !c.is_alphanumeric() && c != '_';
+    let lines = code.lines().filter(|line| !line.trim().starts_with("//"));
+    let paths = lines.flat_map(|line| line.split("crate::").skip(1));
+    let names = paths.flat_map(|path| match path.strip_prefix('{') {
+        Some(list) => list.split(',').map(str::trim).collect(),
+        None => vec![path],
+    });
+    names.flat_map(|name| name.split(is_other).next()).collect()
+}
+
+/// Returns a chain of imports from the last module of `path` to its first.
+fn find_cycle<'a>(graph: &Graph<'a>, path: &[&'a str]) -> Option<Vec<&'a str>> {
+    graph.get(path.last()?)?.iter().find_map(|next| {
+        let longer = [path, &[next]].concat();
+        match path.iter().position(|one| one == next) {
+            Some(0) if path.len() > 1 => Some(longer),
+            Some(_) => None,
+            None => find_cycle(graph, &longer),
+        }
+    })
+}
+
+#[test]
+fn modules_of_the_shell_have_no_import_cycle() {
+    let mut graph = Graph::new();
+    for source in sources_ending_with(".rs").filter(|one| !one.path.contains("/test")) {
+        if let Some(path) = source.path.strip_prefix("src/") {
+            let module = path.split(['/', '.']).next().unwrap();
+            graph.entry(module).or_default().extend(imports(&source.text));
+        }
+    }
+    assert!(graph["media"].contains("remote"));
+    let cycles = graph.keys().filter_map(|one| find_cycle(&graph, &[one]));
+    assert_none(&Vec::from_iter(cycles.map(|cycle| cycle.join(" -> "))));
+}

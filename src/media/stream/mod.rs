@@ -1,0 +1,58 @@
+//! Audio streams between calls and bots (SIP.md S12).
+//!
+//! A stream's *host* is the member that has its RTP socket and its WebSocket. `host` holds those
+//! streams, and runs one `task` for each on the `threads`. The call's owner uses `client` to reach
+//! the host, which may be another member, and to detect its failure.
+
+mod client;
+mod connect;
+mod connection;
+mod host;
+mod reporter;
+pub(super) mod steps;
+mod task;
+mod threads;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use callring_proto::base::ids::CallId;
+
+use self::client::HostMonitor;
+use self::connect::Bots;
+pub(super) use self::connect::connect_early;
+pub(crate) use self::connection::check;
+use self::host::Host;
+pub use self::host::StreamRow;
+use super::prompt::PromptCache;
+use crate::remote::{RemoteApp, RemoteApps, StreamCapacity};
+
+/// A node's part in audio streams, as their host and as the owner of their calls.
+pub(crate) struct Streams {
+    pub(crate) apps: Arc<RemoteApps>,
+    pub(super) prompts: Arc<PromptCache>,
+    pub(crate) host: Host,
+    monitor: HostMonitor,
+    bots: Arc<Bots>,
+}
+
+impl Streams {
+    pub(crate) fn new(apps: &Arc<RemoteApps>) -> Arc<Self> {
+        let streams = Arc::new(Self {
+            apps: apps.clone(),
+            prompts: Arc::default(),
+            host: Host::default(),
+            monitor: HostMonitor::default(),
+            bots: Arc::default(),
+        });
+        apps.set_stream_capacity(Arc::<Self>::downgrade(&streams));
+        streams
+    }
+}
+
+#[async_trait]
+impl StreamCapacity for Streams {
+    async fn check(&self, app: &RemoteApp, call: CallId) -> Result<(), String> {
+        client::check_capacity(self, app, call).await
+    }
+}
