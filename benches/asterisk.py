@@ -1,4 +1,4 @@
-"""Starts Asterisk as a B2BUA between the two SIPp endpoints."""
+"""Starts Asterisk as a B2BUA between the two SIPp endpoints, or as a conference bridge."""
 
 import subprocess
 
@@ -33,7 +33,8 @@ def fetch() -> bool:
     return subprocess.run([script, HOME], check=False).returncode == 0
 
 
-def start(machine: Machine) -> Server:
+def start(machine: Machine, mixes: bool = False) -> Server:
+    """With `mixes`, it also has a ConfBridge for each user that begins with `room`."""
     host, root, directory = machine.host(1), HOME / "root", machine.folder / "asterisk"
     directory.mkdir()
     modules = [*root.glob("usr/lib/*/asterisk/modules"), *root.glob("usr/lib*/asterisk/modules")]
@@ -50,6 +51,11 @@ def start(machine: Machine) -> Server:
         "extensions": f"[bench]\nexten => bench,1,Dial(PJSIP/sipp/sip:called@{machine.host(200)})",
         "pjsip": PJSIP.format(host=host),
     }
+    if mixes:
+        files["modules"] += "load = bridge_softmix.so\nload = app_confbridge.so\n"
+        files["extensions"] += "\nexten => _[r]oom.,1,ConfBridge(${EXTEN})"
+        files["confbridge"] = "[default_user]\ntype = user\nquiet = yes"
+        files["rtp"] = "[general]\nrtpstart = 20000\nrtpend = 29999\nstrictrtp = no"
     for name, text in files.items():
         (directory / f"{name}.conf").write_text(text + "\n")
     program = machine.start(
@@ -58,4 +64,4 @@ def start(machine: Machine) -> Server:
     wait_for(
         "Asterisk is ready", lambda: "Asterisk Ready" in program.log.read_text(), program=program
     )
-    return Server(machine, host, [program], [called(machine)])
+    return Server(machine, host, [program], [] if mixes else [called(machine)])

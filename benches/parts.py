@@ -11,6 +11,7 @@ from functools import partial
 
 import asterisk
 import servers
+from conferences import conferences
 from load import Callers, Crowd, measure
 from machine import Broken, Machine, cpu, memory, wait_for
 from pbx import pbx
@@ -188,7 +189,7 @@ def turns(_quick: bool) -> Figures:
 
 
 # The parts that run by default. Each has a table in docs/performance.md.
-DOCUMENTED = (rates, overload, held, recovery, redials, deaths, scaling, pbx)
+DOCUMENTED = (rates, overload, held, recovery, redials, deaths, scaling, pbx, conferences)
 PARTS: dict[str, Callable[[bool], Figures]] = {
     part.__name__: part for part in (*DOCUMENTED, baselines, routes, streams, streams_soak, turns)
 }

@@ -14,11 +14,15 @@ from machine import Broken, Machine, bound, cpu, memory, wait_for
 WARM_UP_S = 40
 
 
-def start(machine: Machine, count: int) -> list[subprocess.Popen[str]]:
-    """Starts the engine, the node and the load generator."""
-    sip, media, bot = map(machine.host, (1, 100, 200))
+def raise_file_limit() -> None:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
+def start_node(machine: Machine, settings: str) -> list[subprocess.Popen[str]]:
+    """Starts the engine, and a node whose application has these settings."""
+    sip, media = map(machine.host, (1, 100))
+    raise_file_limit()
     options = "--config-file=none -f -E -L 4 --table=-1 --num-threads=1 -m 20000 -M 29999".split()
     ports = "-i", media, "-n", f"{media}:2223", "-N", f"{media}:2224"
     # With the batch policy, the engine does not preempt the sender of each packet.
@@ -29,14 +33,18 @@ def start(machine: Machine, count: int) -> list[subprocess.Popen[str]]:
         node.shards = 1
         admin.listen = "{sip}:8060"
         sip.listener = [{{ listen = "udp://{sip}:5060" }}]
-        app = {{ kind = "agent", agent = {{ stream = "ws://{bot}:8765/", timeout_ms = 30000 }} }}
+        app = {{ kind = "agent", agent = {{ {settings}, timeout_ms = 30000 }} }}
         media = [{{ ng = "{media}:2223", ng_tcp = "{media}:2224", dead_ms = 10000 }}]
     """)
     node = machine.start("node", servers.BUILT / "callring", "node", "--config", config)
     wait_for("the node is ready", lambda: "ready name" in node.log.read_text(), program=node)
-    tool = servers.TOOLS, "streams", f"{sip}:5060", f"{bot}:8765", count
+    return [engine, node]
+
+
+def start_load(machine: Machine, command: str, *arguments: object) -> subprocess.Popen[str]:
+    tool = servers.TOOLS, command, f"{machine.host(1)}:5060", *arguments
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": None}
-    return [engine, node, machine.start("load", *tool, **pipes)]
+    return machine.start("load", *tool, **pipes)
 
 
 def read_line(load: subprocess.Popen[str]) -> str:
@@ -53,7 +61,9 @@ def round_trips(load: subprocess.Popen[str]) -> dict[str, int]:
 
 def measure(count: int, seconds: int, samples: int) -> Iterator[tuple[str, float]]:
     with closing(Machine()) as machine:
-        engine, node, load = start(machine, count)
+        bot = f"{machine.host(200)}:8765"
+        engine, node = start_node(machine, f'stream = "ws://{bot}/"')
+        load = start_load(machine, "streams", bot, count)
         read_line(load)
         time.sleep(min(seconds, WARM_UP_S))
         round_trips(load)

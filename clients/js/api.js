@@ -4,6 +4,9 @@ const http = require('node:http')
 const https = require('node:https')
 const { text } = require('node:stream/consumers')
 
+/** @param {string} [app] */
+const query = app => app ? `?app=${encodeURIComponent(app)}` : ''
+
 class ApiError extends Error {
   /** @param {number} status @param {string} reason */
   constructor(status, reason) {
@@ -32,28 +35,48 @@ class Api {
 
   /** @param {string | string[]} to @param {{ idempotencyKey?: string }} [options] */
   async startCall(to, { idempotencyKey, ...options } = {}) {
-    return (await this.#request('', JSON.stringify({ to, ...options }), idempotencyKey)).call
+    return (await this.#request('calls', JSON.stringify({ to, ...options }), idempotencyKey)).call
   }
 
   /** @param {string} call @param {unknown} body @param {{ idempotencyKey?: string }} [options] */
   async signal(call, body, { idempotencyKey } = {}) {
-    const path = `/${encodeURIComponent(call)}/signal`
+    const path = `calls/${encodeURIComponent(call)}/signal`
     await this.#request(path, JSON.stringify(body ?? null), idempotencyKey)
   }
 
   /** @param {string} call */
-  async getCall(call) {
-    try {
-      return await this.#request(`/${encodeURIComponent(call)}`)
-    } catch (error) {
-      if (error instanceof ApiError && error.status === 404) return null
-      throw error
-    }
+  getCall(call) {
+    return this.#find(`calls/${encodeURIComponent(call)}`)
   }
 
   /** @param {string} [app] */
   listCalls(app) {
-    return this.#request(app ? `?app=${encodeURIComponent(app)}` : '')
+    return this.#request(`calls${query(app)}`)
+  }
+
+  /** @param {string} [app] */
+  listConferences(app) {
+    return this.#request(`conferences${query(app)}`)
+  }
+
+  /** @param {string} room @param {string} [app] */
+  getConference(room, app) {
+    return this.#find(`conferences/${encodeURIComponent(room)}${query(app)}`)
+  }
+
+  /** @param {string} room @param {string} action @param {{ app?: string }} [options] */
+  async controlConference(room, action, { app, ...options } = {}) {
+    await this.#request(`conferences/${encodeURIComponent(room)}${query(app)}`, JSON.stringify({ action, ...options }))
+  }
+
+  /** @param {string} path */
+  async #find(path) {
+    try {
+      return await this.#request(path)
+    } catch (error) {
+      if (error instanceof ApiError && error.status === 404) return null
+      throw error
+    }
   }
 
   /** @param {string} path @param {string} [body] @param {string} [idempotencyKey] */
@@ -68,7 +91,7 @@ class Api {
     const { request } = this.#url.startsWith('https:') ? https : http
     /** @type {http.IncomingMessage} */
     const response = await new Promise((resolve, reject) => {
-      request(`${this.#url}/v1/calls${path}`, options, resolve).on('error', reject).end(body)
+      request(`${this.#url}/v1/${path}`, options, resolve).on('error', reject).end(body)
     })
     const status = response.statusCode ?? 0
     const json = await text(response)

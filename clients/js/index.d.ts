@@ -30,6 +30,10 @@ export interface Events {
   played: { leg: string, name: string, ms: number, why: 'end' | 'stopped' | 'failed', prompt_failed?: PromptFailure }
   recorded: { leg: string, name: string, ms: number, why: 'key' | 'time' | 'silence' | 'stopped' | 'left' | 'failed', prompt_failed?: PromptFailure }
   streamed: { leg: string, ms: number, why: 'closed' | 'failed' | 'stopped' | 'joined' | 'left', error?: string }
+  conference_joined: { leg: string, room: string, conference_id: string, participants: number }
+  conference_started: { leg: string, room: string, conference_id: string }
+  conference_left: { leg: string, room: string, ms: number, why: 'left' | 'stopped' | 'joined' | 'removed' | 'ended' | 'full' | 'failed', error?: string }
+  conference_ended: { room: string, conference_id: string }
   request: { leg: string, method: string, type: string | null, body: string }
   done: { leg: string, command: 'request' | 'transfer', status: number | 'unknown' }
   timer: { name: string }
@@ -68,8 +72,10 @@ export interface Commands {
   record(name?: string, options?: OfLeg & { max_s?: number, silence_s?: number, end?: string, scope?: 'call' | 'leg', channels?: 1 | 2 }): this
   /** Connects the leg's audio to a bot, two-way unless `listen` is set. Leads to `streamed`. */
   stream(url?: string | string[] | null, options?: OfLeg & { listen?: 'inbound' | 'outbound' | 'both', parameters?: Record<string, string>, connect_first?: boolean }): this
+  /** Puts the leg into a room, or changes its options there. null removes `coach` or `bot`. */
+  conference(name: string, options?: OfLeg & { muted?: boolean, hold?: boolean, coach?: { call?: string, leg: string } | null, tone?: boolean, music?: string, start_on_entry?: boolean, end_on_exit?: boolean, max?: number, record?: boolean, play?: string | string[], bot?: { url?: string | string[], parameters?: Record<string, string> } | null }): this
   /** Stops one of these, or all. `name` selects one recording. */
-  stop(what?: 'play' | 'collect' | 'record' | 'stream', options?: OfLeg & { name?: string }): this
+  stop(what?: 'play' | 'collect' | 'record' | 'stream' | 'conference', options?: OfLeg & { name?: string }): this
   /** Sends a SIP request to the phone. Leads to `done`. */
   request(body?: string, options?: OfLeg & { type?: string, method?: 'INFO' | 'MESSAGE' | 'OPTIONS', headers?: Headers }): this
   /** Asks the phone to call somebody else. Leads to `done`. */
@@ -123,6 +129,12 @@ export interface CallStatus<S = any> {
   pending?: { event: string, tries: number } | null, state_version?: string | null, state?: S
 }
 
+/** A conference room. A list of rooms omits their `participants`. */
+export interface Conference {
+  app: string, name: string, id: string, member: string, age_s: number, started: boolean, recorded: boolean, size: number
+  participants?: { call: string, leg: string, muted: boolean, hold: boolean, bot: boolean, coach: { call: string, leg: string } | null }[]
+}
+
 /** The node rejected a request. `status` is the HTTP status. */
 export class ApiError extends Error { status: number }
 
@@ -142,4 +154,10 @@ export class Api {
   getCall<S = any>(call: string): Promise<CallStatus<S> | null>
   /** Returns the application's calls, oldest first. */
   listCalls(app?: string): Promise<{ calls: CallStatus[], more: boolean }>
+  /** Returns the application's rooms, and the members that did not respond. */
+  listConferences(app?: string): Promise<{ conferences: Conference[], unreachable: string[] }>
+  /** Returns a room with its participants, or null if it does not exist. */
+  getConference(room: string, app?: string): Promise<Conference | null>
+  /** Changes a participant, plays prompts to the room, or ends it. */
+  controlConference(room: string, action: 'mute' | 'unmute' | 'hold' | 'unhold' | 'remove' | 'play' | 'end', options?: { app?: string, call?: string, leg?: string, prompts?: string | string[] }): Promise<void>
 }

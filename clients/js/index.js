@@ -7,7 +7,8 @@ const { Api, ApiError } = require('./api.js')
 const { work } = require('./worker.js')
 
 const EVENTS = ['incoming', 'ringing', 'answered', 'redialled', 'failed', 'digits', 'played', 'recorded',
-  'streamed', 'request', 'done', 'timer', 'signal', 'shared', 'left', 'over']
+  'streamed', 'request', 'done', 'timer', 'signal', 'shared', 'left', 'over',
+  'conference_joined', 'conference_started', 'conference_left', 'conference_ended']
 const QUESTION_MAX = 1 << 17
 const SIGNATURE_AGE_S = 300
 
@@ -37,6 +38,7 @@ class Call {
     if (url && typeof url === 'object' && !Array.isArray(url)) throw new TypeError('stream: expected URLs or null before the options')
     return this.#do({ stream: { url: url ?? undefined, ...options } })
   }
+  conference(name, options) { return this.#do({ conference: { name, ...options } }) }
   stop(what, options) { return this.#do({ stop: { what, ...options } }) }
   request(body, options) { return this.#do({ request: { body, ...options } }) }
   transfer(to, options) { return this.#do({ transfer: { to, ...options } }) }

@@ -13,6 +13,7 @@ const OPTIONS = {
   dtmf: 'leg',
   record: 'name max_s silence_s end scope channels leg',
   stream: 'url listen parameters connect_first leg',
+  conference: 'name muted hold coach tone music start_on_entry end_on_exit max record play bot leg',
   stop: 'what name leg',
   request: 'method type body headers leg',
   transfer: 'to headers leg',

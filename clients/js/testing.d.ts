@@ -26,6 +26,16 @@ export class FakeCall<S = any> {
   closeStream(leg?: string): Promise<void>
   /** The leg's stream is given up. */
   failStream(leg?: string, error?: string): Promise<void>
+  /** The options of each leg that is in a room. */
+  readonly conferences: Record<string, Record<string, any>>
+  /** A leg of another call enters the room, with the default options. */
+  guestEnters(room: string): Promise<void>
+  /** Such a leg leaves the room. */
+  guestLeaves(room: string): Promise<void>
+  /** The room is ended through the API, or by the exit of a guest. */
+  endConference(room: string): Promise<void>
+  /** The leg is removed from its room through the API. */
+  removeFromConference(leg?: string): Promise<void>
   press(keys: string, leg?: string): Promise<void>
   /** The phone that is dialled answers. */
   pickUp(leg?: string): Promise<void>

@@ -4,6 +4,7 @@
 const assert = require('node:assert')
 const { randomUUID } = require('node:crypto')
 const { checkOptions } = require('./options.js')
+const { Rooms } = require('./rooms.js')
 
 // What would not survive JSON is lost here too.
 const carried = value => JSON.parse(JSON.stringify(value))
@@ -34,6 +35,7 @@ class FakeCall {
   #charges = []
   #waiting = []
   #clocks = new Map()
+  #rooms = new Rooms((event, fields) => this.#tell(event, undefined, fields), () => this.#now)
 
   constructor(app) { this.#step = app.step ? event => app.step(event) : app }
 
@@ -69,8 +71,28 @@ class FakeCall {
   failStream(name = 'caller', error = 'no bot is reachable') { return this.#endStream(name, 'failed', error) }
 
   async #endStream(name, why, error) {
-    assert(this.streams[name], `${name} has no stream`)
+    assert(this.#rooms.endBot(name, why, error) || this.streams[name], `${name} has no stream`)
     this.#streamed(this.#named(name), why, error)
+    await this.#run()
+  }
+
+  get conferences() { return Object.fromEntries([...this.#rooms.seats].map(([name, seat]) => [name, seat.options])) }
+
+  async guestEnters(room) {
+    this.#rooms.changeGuests(room, 1)
+    await this.#run()
+  }
+
+  async guestLeaves(room) { this.#rooms.changeGuests(room, -1) }
+
+  async endConference(room) {
+    this.#rooms.end(room)
+    await this.#run()
+  }
+
+  async removeFromConference(name = 'caller') {
+    assert(this.conferences[name], `${name} is in no room`)
+    this.#rooms.leave(name, 'removed')
     await this.#run()
   }
 
@@ -181,6 +203,7 @@ class FakeCall {
   async #run() {
     while (!this.over) {
       for (const leg of this.#legs) if (leg.stage === 'up') this.#settle(leg)
+      this.#rooms.settle()
       if (this.#operations.length && this.#waiting.every(one => one.event !== 'shared')) this.#share(this.#operations.shift())
       if (!this.#waiting.length && !this.#legs.length && !this.#clocks.size) {
         this.over = true
@@ -210,6 +233,7 @@ class FakeCall {
       this.#played(leg, why)
     }
     if (leg.leaving) return this.#leave(leg, 'hangup')
+    this.#rooms.admit(name)
     if (leg.stream) leg.stream.began ??= this.#now
     if (collect) {
       const span = collect.digits ? collect.next_s ?? 5 : collect.first_s ?? 10
@@ -284,6 +308,7 @@ class FakeCall {
       })
       case 'shared': return this.#operations.push(value)
       case 'play': case 'collect': case 'record': case 'hold': return leg && this.#prompt(verb, value, leg)
+      case 'conference': return leg && this.#conference(leg, value)
       case 'stream': return leg && this.#stream(leg, value)
       case 'stop': return value.name ? this.#stopRecords(one => one.name === value.name) : leg && this.#stop(leg, kind => (value.what ?? kind) === kind)
       default: assert(['ring', 'request', 'transfer', 'tell'].includes(verb), `there is no command '${verb}'`)
@@ -317,9 +342,19 @@ class FakeCall {
     if (means('collect')) this.#drop(leg, 'collect')
     if (means('record')) this.#recorded(leg, 'stopped')
     if (means('stream')) this.#streamed(leg, 'stopped')
+    if (means('stream')) this.#rooms.endBot(leg.name, 'stopped')
+    if (means('conference')) this.#rooms.leave(leg.name, 'stopped')
+  }
+
+  #conference(leg, options) {
+    this.#streamed(leg, 'stopped')
+    this.#rooms.enter(leg.name, options)
+    if (leg.stage === 'ringing') this.#up(leg)
+    this.#part(leg)
   }
 
   #stream(leg, options) {
+    this.#rooms.leave(leg.name, 'stopped')
     this.#streamed(leg, 'stopped')
     leg.stream = { options }
     if (options.listen) return
@@ -398,6 +433,7 @@ class FakeCall {
     for (const [leg, partner] of pairs) {
       leg.partner = partner
       if (!dialled && !leg.stream?.options.listen) this.#streamed(leg, 'joined')
+      if (!dialled) this.#rooms.leave(leg.name, 'joined')
       if (leg.stage === 'ringing') this.#up(leg)
     }
   }
@@ -408,6 +444,7 @@ class FakeCall {
     if (leg.stage === 'ringing' && cause === 'hangup') return this.#leave(leg, 'rejected', 480)
     this.#recorded(leg, 'left')
     this.#streamed(leg, 'left')
+    this.#rooms.leave(leg.name, 'left')
     const [collect] = ['collect', 'play', 'ring'].map(kind => this.#drop(leg, kind))
     this.#legs = this.#legs.filter(one => one !== leg)
     Object.assign(leg.charge, { ended_ms: this.#now, cause, status: leg.charge.status ?? status })

@@ -35,6 +35,8 @@ async function listen(connection, say) {
     const loudest = Math.max(...levels);
     const hz = 100 * Math.round((levels.indexOf(loudest) * audio.sampleRate) / ear.fftSize / 100);
     if (loudest > -50 && packets > before) say(`hears ${hz} Hz in ${packets - before} packets`);
+    const notes = [400, 500, 600, 700].filter((one) => levels[Math.round((one * ear.fftSize) / audio.sampleRate)] > -50);
+    if (notes.length > 1 && packets > before) say(`notes ${notes}.`);
     before = packets;
     await new Promise((done) => setTimeout(done, 100));
   }

@@ -4,6 +4,7 @@ SIP message among it. Reliable provisionals are required (RFC 3262), and session
 With a password it registers as NAME of example.com over TCP, with whichever member the DNS server at
 127.0.0.1 names; unless PHONE_UNREGISTERED is set. PHONE_ADDRESS is its own, if not 127.0.0.1.
 With PHONE_VOICEMAIL it subscribes to its mailbox, and uses example.com as its outbound proxy.
+With PHONE_AUDIO=NAME it sends NAME-voice.wav in a loop, and records NAME-heard.wav.
 
 usage: pjsip.py PORT NAME FIRST_RTP LAST_RTP [PASSWORD]        (0 0: any RTP port)
 """
@@ -38,7 +39,9 @@ class Call(pj.Call):
         info = self.getInfo()  # kept: what it lists dies with it
         for at, media in enumerate(info.media):
             if media.type == pj.PJMEDIA_TYPE_AUDIO and media.status == pj.PJSUA_CALL_MEDIA_ACTIVE:
-                microphone.startTransmit(self.getAudioMedia(at))
+                (player or microphone).startTransmit(self.getAudioMedia(at))
+                if recorder:
+                    self.getAudioMedia(at).startTransmit(recorder)
 
     def onCallTransferRequest(self, prm):
         account.call = prm.newCall = Call(account)
@@ -135,6 +138,11 @@ kind = pj.PJSIP_TRANSPORT_TCP if password else pj.PJSIP_TRANSPORT_UDP
 endpoint.transportCreate(kind, transport)
 endpoint.libStart()
 endpoint.audDevManager().setNullDev()
+player = recorder = None
+if files := os.environ.get("PHONE_AUDIO"):
+    player, recorder = pj.AudioMediaPlayer(), pj.AudioMediaRecorder()
+    player.createPlayer(f"{files}-voice.wav")
+    recorder.createRecorder(f"{files}-heard.wav")
 
 config = pj.AccountConfig()
 config.idUri = f"sip:{name}@127.0.0.1:{port}"

@@ -8,9 +8,12 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::http::server::ErrorResponse;
 pub use crate::media::admin::{MediaEngine, MediaEnginesResponse};
+pub use crate::media::stream::StreamRow;
+pub use crate::media::stream::conference::control::{
+    Conference, ConferenceParticipant, ConferencesResponse,
+};
 pub use crate::registrar::admin::{Contact, Registration, RegistrationsResponse};
 pub use crate::registrar::subscriptions::{Subscription, SubscriptionsResponse};
-pub use crate::media::stream::StreamRow;
 pub use crate::service_errors::CallError;
 use crate::settings::Setting;
 pub use crate::trace::admin::{TraceResponse, TracedCall};

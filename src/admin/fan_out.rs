@@ -27,12 +27,12 @@ use super::flows::FlowFilter;
 use super::node_api::NodeApi;
 use super::reload::SharedReloadState;
 use crate::capture::{self, Batch, CaptureSlot, Poll};
+use crate::media::stream::{StreamRow, Streams};
 use crate::media::{EngineReport, Engines};
 use crate::node::Node;
 use crate::node::replies::Replies;
 use crate::pki::CredentialBundle;
 use crate::pki::issuer::{Keyring, SecretFile};
-use crate::media::stream::{StreamRow, Streams};
 use crate::runtime::{LinkLoss, is_unassigned};
 use crate::service_errors::{CallError, FailingService, ServiceErrors};
 use crate::settings::Setting;
@@ -396,10 +396,7 @@ impl FanOut {
             store_problem: store.and_then(Health::problem),
             has_store: store.is_some(),
             store_pending: store.map_or(0, Health::pending),
-            streams: self
-                .streams
-                .as_ref()
-                .map_or(0, |all| all.host.count()),
+            streams: self.streams.as_ref().map_or(0, |all| all.host.count()),
             keys_problem: self.keyring.get().and_then(|keyring| keyring.problem()),
             rotation_waits_for: self.keyring.get().and_then(|one| one.rotation_waits_for()),
             failing_services: self.service_errors().failing(),

@@ -16,6 +16,7 @@ use crate::capture::admin::CaptureCluster;
 use crate::capture::{Batch, Poll};
 use crate::media::EngineReport;
 use crate::media::admin::MediaCluster;
+use crate::media::stream::Streams;
 use crate::node::Node;
 use crate::node::replies::Replies;
 use crate::pki::issuer::{IssuerCluster, KeyUser, SecretFile};
@@ -44,6 +45,10 @@ impl RegistrarCluster for AdminHandler {
 impl MediaCluster for AdminHandler {
     fn view(&self) -> Arc<View> {
         self.fan_out.node_api.view()
+    }
+
+    fn streams(&self) -> Option<&Arc<Streams>> {
+        self.fan_out.streams.as_ref()
     }
 
     fn merge(&self, remote: &[EngineReport]) -> Vec<EngineReport> {

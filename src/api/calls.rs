@@ -26,7 +26,7 @@ use crate::http::server::{
 const KEY_BYTES_MAX: usize = 128;
 const SIGNAL_BYTES_MAX: usize = 4 * 1024;
 
-type Body = Result<Bytes, BytesRejection>;
+pub(super) type Body = Result<Bytes, BytesRejection>;
 
 pub(super) async fn originate(
     State(api): State<Api>,
@@ -102,7 +102,7 @@ pub(super) async fn signal(
     }
 }
 
-fn parse_body<T: DeserializeOwned>(body: Body) -> Result<(T, Bytes), HttpError> {
+pub(super) fn parse_body<T: DeserializeOwned>(body: Body) -> Result<(T, Bytes), HttpError> {
     let body = body.map_err(|error| HttpError(error.status(), error.body_text()))?;
     match serde_json::from_slice(&body) {
         Ok(value) => Ok((value, body)),

@@ -5,6 +5,7 @@ mod auth;
 mod call_list;
 mod call_status;
 mod calls;
+mod conferences;
 pub(crate) mod service;
 mod streaming;
 
@@ -22,6 +23,7 @@ use crate::admin::AdminHandler;
 use crate::http::server::access::Access;
 use crate::http::server::listen::{accept, has_member_at};
 use crate::http::server::with_fallbacks;
+use crate::media::stream::Streams;
 use crate::node::Node;
 use crate::remote::RemoteApps;
 
@@ -32,17 +34,25 @@ const BODY_BYTES_MAX: usize = 32 * 1024;
 struct Api {
     node: Node,
     apps: Arc<RemoteApps>,
+    streams: Arc<Streams>,
     calls: AdminHandler,
     /// Whether the listener is reachable from other machines.
     is_exposed: bool,
 }
 
-fn routes() -> [(Method, &'static str, MethodRouter<Api>); 6] {
+fn routes() -> [(Method, &'static str, MethodRouter<Api>); 9] {
     [
         (Method::GET, "/v1/calls", get(call_list::get)),
         (Method::POST, "/v1/calls", post(calls::originate)),
         (Method::GET, "/v1/calls/{key}", get(call_status::get)),
         (Method::POST, "/v1/calls/{key}/signal", post(calls::signal)),
+        (Method::GET, "/v1/conferences", get(conferences::list)),
+        (Method::GET, "/v1/conferences/{name}", get(conferences::get)),
+        (
+            Method::POST,
+            "/v1/conferences/{name}",
+            post(conferences::control),
+        ),
         (Method::GET, "/v1/events", get(streaming::events)),
         (Method::GET, "/v1/workers/{app}", get(streaming::worker)),
     ]
@@ -53,7 +63,7 @@ fn routes() -> [(Method, &'static str, MethodRouter<Api>); 6] {
 async fn serve(
     listener: TcpListener,
     node: Node,
-    apps: Arc<RemoteApps>,
+    streams: Arc<Streams>,
     access: watch::Receiver<Access>,
 ) {
     let is_exposed = !listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
@@ -63,7 +73,8 @@ async fn serve(
         .layer(from_fn_with_state(access.clone(), auth::guard))
         .with_state(Api {
             node: node.clone(),
-            apps,
+            apps: streams.apps.clone(),
+            streams,
             calls: call_status::call_finder(&node),
             is_exposed,
         });

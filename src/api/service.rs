@@ -8,6 +8,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::http::server::access::Access;
+use crate::media::stream::Streams;
 use crate::node::Node;
 use crate::remote::RemoteApps;
 use crate::remote::config::RemoteConfig;
@@ -43,7 +44,7 @@ impl Remotes {
 
     /// Starts event delivery and the API, and returns the API's URL if there is one. Both run until
     /// the process exits, because calls need their workers during the handover.
-    pub(crate) fn serve(&mut self, node: &Node) -> Option<String> {
+    pub(crate) fn serve(&mut self, node: &Node, streams: &Arc<Streams>) -> Option<String> {
         spawn(self.apps.clone().serve(node.clone()));
         let (listener, access) = (self.listener.take()?, self.access.subscribe());
         let scheme = access.borrow().scheme();
@@ -51,7 +52,7 @@ impl Remotes {
         spawn(super::serve(
             listener,
             node.clone(),
-            self.apps.clone(),
+            streams.clone(),
             access,
         ));
         Some(format!("{scheme}://{}", address.ok()?))

@@ -16,9 +16,9 @@ pub const PASSWORD_FILE: &str = "{password}";
 /// Tables that do not affect calls.
 const DROPPED: &str = "admin api http task trace";
 /// Keys that do not affect calls, or that a replay does not need.
-const DROPPED_KEYS: &str = "ca disk events_url origins recording_dir redis redis_ca \
-                            redis_password_file redis_sentinels seeds store_wait_s stream \
-                            stream_parameters tts_url";
+const DROPPED_KEYS: &str = "ca conference disk events_url origins pin pin_prompt recording_dir \
+                            redis redis_ca redis_password_file redis_sentinels seeds \
+                            store_wait_s stream stream_parameters tts_url";
 const URLS: &str = "cdr hangup_url push_url recordings url";
 const PATHS: &str = "cert certificates clients key pki secret_file sounds";
 /// The arrays of tables.

@@ -86,6 +86,13 @@ Each row is a cluster-wide task that one member runs: register:PEER (a trunk reg
 options:PEER (OPTIONS pings) or task:NAME (a periodic task). A trunk is registered while its
 register:PEER row shows a time under EXPIRES.";
 
+pub(super) const CONFERENCES: &str = "\
+Examples:
+  callring conferences
+  callring conferences sales --watch
+  callring conferences sales mute 5f0c2a9e41d7b3688e1f04c6a2b97d35
+  callring conferences sales end";
+
 pub(super) const MEDIA: &str = "\
 Examples:
   callring media

@@ -9,7 +9,10 @@ const GROUPS: [(&str, &str); 6] = [
         "Inspect",
         "status members top peers duties registrations flows media ring",
     ),
-    ("Calls", "calls call why trace capture signal hangup"),
+    (
+        "Calls",
+        "calls call conferences why trace capture signal hangup",
+    ),
     (
         "Maintenance",
         "safe-to-stop drain undrain leave reload unregister store",
@@ -88,6 +91,7 @@ mod tests {
             ("registrations", "bindings"),
             ("flows", "connections"),
             ("calls", "channels"),
+            ("conferences", "rooms"),
         ] {
             assert_eq!(parsed(alias), parsed(command));
             assert!(help.contains(&format!("  {command}, {alias} ")), "{help}");

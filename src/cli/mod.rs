@@ -6,6 +6,7 @@ mod call;
 mod calls;
 mod capture;
 mod completions;
+mod conferences;
 mod config;
 mod drain;
 mod duties;
@@ -130,6 +131,9 @@ enum Command {
     /// Show the dialogs, state and replicas of one call
     #[command(after_help = examples::CALL)]
     Call(call::CallArgs),
+    /// List conference rooms, or mute, hold or remove a participant
+    #[command(visible_alias = "rooms", after_help = examples::CONFERENCES)]
+    Conferences(conferences::ConferencesArgs),
     /// Explain why a call ended or failed, and show its takeovers
     #[command(after_help = examples::WHY)]
     Why(trace::WhyArgs),
@@ -318,6 +322,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Route(command) => route::run(&command, &env),
         Command::Users(command) => users::run(&command, &env),
         Command::Flows(args) => flows::run(&args, &env),
+        Command::Conferences(args) => conferences::run(&args, &env),
         Command::Media(args) => media::run(&args, &env),
         Command::Sources(args) => sources::run(&args, &env),
         Command::Registrations(args) => registrations::run(&args, &env),

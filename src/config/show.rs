@@ -261,7 +261,8 @@ fn app(list: &mut SettingList, draft: &RawConfig, config: &Config) {
 
 fn is_secret(name: &str) -> bool {
     let plain = name.replace(['-', '_'], "").to_ascii_lowercase();
-    !name.ends_with("_file") && SECRET_KEYWORDS.iter().any(|word| plain.contains(word))
+    name == "pin"
+        || !name.ends_with("_file") && SECRET_KEYWORDS.iter().any(|word| plain.contains(word))
 }
 
 /// Replaces the user information and the query of a URL.

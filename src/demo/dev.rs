@@ -135,9 +135,10 @@ pub(super) fn run(args: &DevArgs) -> Result<bool, DemoError> {
     let (config, log) = (dir.path().join("dev.toml"), dir.path().join("node.log"));
     let text = format!(
         "[node]\nstop_timeout_s = 1\n[app]\nkind = \"dev\"\n[app.dev]\n{}\n\
-         [admin]\nlisten = \"{admin}\"\n[api]\nlisten = \"{api}\"\n{}",
+         [admin]\nlisten = \"{admin}\"\n[api]\nlisten = \"{api}\"\n{}recording_dir = {}\n",
         settings.join("\n"),
-        engine.table()
+        engine.table(),
+ json!(dir.path().join("spool").to_string_lossy())
     );
     let env = crate::config::Env::default();
     crate::config::Config::load(Some(("[app.dev]", &text)), &env, &Default::default())

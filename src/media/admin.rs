@@ -1,5 +1,5 @@
-//! Reports the media servers' status across the cluster, and drains them. Every media query carries
-//! the drain flags, so a member that missed a change catches up.
+//! The admin routes of media servers and conference rooms. Every media query carries the drain
+//! flags, so a member that missed a change catches up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,10 @@ use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::view::View;
 use serde::{Deserialize, Serialize};
 
+use super::stream::Streams;
+use super::stream::conference::control::{self, ConferencesResponse, Control};
 use super::{Capacity, EngineReport};
-use crate::http::server::{JsonResult, Params, bad_request};
+use crate::http::server::{JsonResult, Params, bad_request, not_found};
 use crate::node::replies::Replies;
 
 /// The interval between gossip exchanges, which go to the other members in turn.
@@ -55,6 +57,8 @@ crate::util::former_key::with_former_key!(
 #[async_trait]
 pub(crate) trait MediaCluster: Clone + Send + Sync + 'static {
     fn view(&self) -> Arc<View>;
+    /// Returns `None` on a node whose application is embedded.
+    fn streams(&self) -> Option<&Arc<Streams>>;
     /// Merges the drain flags of `remote`, and returns this node's report on each media server.
     fn merge(&self, remote: &[EngineReport]) -> Vec<EngineReport>;
     /// Sends this node's reports to all members, and returns theirs.
@@ -69,6 +73,42 @@ pub(crate) fn routes<C: MediaCluster>() -> Router<C> {
         .route("/v1/media", get(show))
         .route("/v1/media/drain", post(drain::<C, true>))
         .route("/v1/media/undrain", post(drain::<C, false>))
+        .route("/v1/conferences", get(conferences::<C>))
+        .route("/v1/conferences/control", post(control_room::<C>))
+}
+
+async fn conferences<C: MediaCluster>(
+    State(cluster): State<C>,
+    mut params: Params,
+) -> JsonResult<ConferencesResponse> {
+    let [app, name] = ["app", "name"].map(|one| params.take(one));
+    params.finish()?;
+    Ok(Json(match cluster.streams() {
+        Some(streams) => control::list(streams, app, name).await,
+        None => ConferencesResponse::default(),
+    }))
+}
+
+async fn control_room<C: MediaCluster>(
+    State(cluster): State<C>,
+    mut params: Params,
+) -> JsonResult<serde_json::Value> {
+    let name = params.require("name", "the name of a room")?;
+    let action = params.require("action", "mute, unmute, hold, unhold, remove or end")?;
+    let [app, call, leg] = ["app", "call", "leg"].map(|one| params.take(one));
+    params.finish()?;
+    let streams = cluster
+        .streams()
+        .ok_or_else(|| not_found("this node has no rooms"))?;
+    Control {
+        action,
+        call,
+        leg,
+        prompts: None,
+    }
+    .apply(streams, app, name.clone())
+    .await?;
+    Ok(Json(serde_json::json!({"conference": name})))
 }
 
 /// Exchanges reports with the other members for as long as there are media servers.

@@ -267,6 +267,13 @@ impl Engine {
 pub struct Engines(pub(super) Arc<[Arc<Engine>]>);
 
 impl Engines {
+    /// Returns the directory in which rooms are recorded.
+    pub(super) fn recording_dir(&self) -> Option<PathBuf> {
+        self.0
+            .iter()
+            .find_map(|one| one.config.recording_dir.clone())
+    }
+
     /// Rejects media addresses that are an engine's control port. A caller could otherwise make an
     /// engine relay crafted packets to it.
     pub(super) fn may_send_to(

@@ -8,9 +8,11 @@ use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use callring_apps::b2bua::template::percent_encode;
+use callring_apps::conference::ROOM_SCHEME;
 use callring_apps::media_commands::{LineId, RecordingDelivery};
 use callring_proto::app::{BoxError, TaskRun};
 use hyper::StatusCode;
@@ -22,18 +24,21 @@ use tokio::task::spawn_blocking;
 use super::lines::Lines;
 use super::pcap::{PcapReader, Selection};
 use super::pcm::{self, RATE};
+use super::stream::conference::recording::RoomFiles;
 use super::{Engine, EngineId, Engines, MediaError};
 use crate::http::describe_response;
 use crate::remote::RemoteApps;
 
 /// Four hours. Later audio is dropped.
-const SAMPLES_MAX: usize = 4 * 3_600 * RATE as usize;
+pub(super) const SAMPLES_MAX: usize = 4 * 3_600 * RATE as usize;
 /// A stream whose RTP timestamps deviate this far from the arrival times is resynchronised.
 const DRIFT_MAX: u64 = RATE as u64;
 /// The MiB of pcap that may be mixed in memory at once. A larger file is mixed alone.
 const MEMORY_MB: u32 = 256;
 const SOURCES_MAX: usize = 64;
 const RESPONSE_MAX: usize = 65_536;
+/// The time in which a room's host has written its last audio.
+const FLUSH_TIME: Duration = Duration::from_secs(1);
 
 /// The location of a recording, and the streams in it to mix.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -154,6 +159,11 @@ impl RecordingUploader {
 
     pub(super) async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
         let (delivery, source) = RecordingDelivery::decode_with_source(&run.task.payload)?;
+        if let Some(ids) = delivery.place.strip_prefix(ROOM_SCHEME) {
+            self.upload_room(&run, &delivery, serde_json::from_str(ids)?)
+                .await?;
+            return Ok(postcard::to_stdvec(&0_u32)?);
+        }
         let line = source.leg.map(|leg| leg.line);
         let channels = 1 + u8::from(source.leg.is_some_and(|leg| leg.is_stereo));
         let places = source.earlier.iter().chain([&delivery.place]);
@@ -182,7 +192,9 @@ impl RecordingUploader {
         let wav = wav.map_err(|error| format!("cannot read {pcaps:?}: {error}"))?;
         let ms = u32::try_from(wav.len() / 2 / usize::from(channels) / (RATE as usize / 1_000))?;
         let last = pcaps.last().map(PathBuf::as_path);
-        self.post(&run, &delivery, wav.into(), last).await?;
+        let id = format!("{}-{}", run.key, delivery.number);
+        self.post((&run, &delivery), (&id, None), wav.into(), last)
+            .await?;
         pcaps.truncate(pcaps.len().saturating_sub(source.kept));
         let removed = spawn_blocking(move || pcaps.iter().try_for_each(|one| remove(one)));
         if let Err(error) = removed.await? {
@@ -191,11 +203,53 @@ impl RecordingUploader {
         Ok(postcard::to_stdvec(&ms)?)
     }
 
-    /// Uploads one part. If the server rejects its size, the WAV file is saved next to `pcap`.
-    async fn post(
+    /// Uploads the recording of the conference with these IDs, unless it has no files.
+    async fn upload_room(
         &self,
         run: &TaskRun,
         delivery: &RecordingDelivery,
+        ids: Vec<u64>,
+    ) -> Result<(), BoxError> {
+        let Some((dir, id)) = self.engines.recording_dir().zip(ids.iter().min()) else {
+            return Ok(()); // The host has reported that it cannot record.
+        };
+        tokio::time::sleep(FLUSH_TIME).await;
+        let (id, app) = (format!("{id:016x}"), delivery.app.clone());
+        let find = move || {
+            let files = RoomFiles::find(&dir, &app, &ids);
+            let files = files.map_err(|error| format!("cannot read {}: {error}", dir.display()))?;
+            Ok::<_, String>((files.size_mb(), Arc::new(files)))
+        };
+        let (mb, files) = spawn_blocking(find).await??;
+        let Some((start, first)) = files.0.first().cloned() else {
+            return Ok(());
+        };
+        let _permit = self
+            .memory
+            .acquire_many(mb.saturating_mul(2).clamp(1, MEMORY_MB))
+            .await;
+        let mixed = files.clone();
+        let wav = spawn_blocking(move || mixed.mix().map(|all| pcm::wav(&all))).await??;
+        self.post(
+            (run, delivery),
+            (&format!("{id}-{start}"), Some(&id)),
+            wav.into(),
+            Some(&first),
+        )
+        .await?;
+        let removed =
+            spawn_blocking(move || files.0.iter().try_for_each(|(_, one)| fs::remove_file(one)));
+        if let Err(error) = removed.await? {
+            tracing::warn!(%error, "cannot delete a delivered recording");
+        }
+        Ok(())
+    }
+
+    /// Uploads one part. If the server rejects its size, the WAV file is saved next to `pcap`.
+    async fn post(
+        &self,
+        (run, delivery): (&TaskRun, &RecordingDelivery),
+        (id, conference): (&str, Option<&str>),
         wav: Bytes,
         pcap: Option<&Path>,
     ) -> Result<(), BoxError> {
@@ -203,15 +257,16 @@ impl RecordingUploader {
         let app = app.ok_or("no such application on this node")?;
         let url = app.config.recordings.as_ref();
         let url = url.ok_or("the application has no `recordings` URL")?;
-        let id = format!("{}-{}", run.key, delivery.number);
         let name = percent_encode(&delivery.name.replace('%', "%25"), b"-_.");
-        let headers = [
+        let (call, is_last) = (run.key.to_string(), delivery.is_last.to_string());
+        let mut headers = vec![
             ("content-type", "audio/wav"),
-            ("callring-call", &run.key.to_string()),
+            ("callring-call", &call),
             ("callring-recording", &name),
-            ("callring-recording-last", &delivery.is_last.to_string()),
-            ("idempotency-key", &id),
+            ("callring-recording-last", &is_last),
+            ("idempotency-key", id),
         ];
+        headers.extend(conference.map(|id| ("callring-conference", id)));
         let response = app
             .outlet
             .post(url, &headers, wav.clone(), RESPONSE_MAX)

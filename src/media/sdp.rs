@@ -220,12 +220,19 @@ fn formats(stream: &[&str], payload_types: &[u8]) -> String {
 
 fn rejected_streams(streams: &[Stream]) -> String {
     let reject = |stream: &Stream| {
-        let mut rejected = Stream { lines: Vec::new(), ..stream.disabled() };
+        let mut rejected = Stream {
+            lines: Vec::new(),
+            ..stream.disabled()
+        };
         rejected.set_mid(stream.mid());
         rejected
     };
     let valid = streams.iter().filter(|one| !one.formats.is_empty());
-    Description { session: Vec::new(), streams: valid.map(reject).collect() }.to_string()
+    Description {
+        session: Vec::new(),
+        streams: valid.map(reject).collect(),
+    }
+    .to_string()
 }
 
 /// Returns the destination addresses for RTP and RTCP.
@@ -256,7 +263,13 @@ impl EndpointSdp {
         let profile = &*stream.protocol;
         let (payload_types, events_as) = select_payload_types(stream, preferred)?;
         let events = events_as.as_deref().unwrap_or(DEFAULT_EVENTS);
-        let lines = Vec::from_iter(stream.lines.iter().chain(&sdp.session).map(|one| one.trim_end()));
+        let lines = Vec::from_iter(
+            stream
+                .lines
+                .iter()
+                .chain(&sdp.session)
+                .map(|one| one.trim_end()),
+        );
         let has = |name| value(&lines, name).is_some();
         let params = OfferParams {
             profile: profile.to_owned(),
@@ -315,7 +328,9 @@ impl SdpLayout {
         let after = rejected_streams(&sdp.streams[at + 1..]);
         let mid = sdp.streams[at].mid();
         let mut session = sdp.session.iter();
-        let bundle = session.find_map(|line| line.strip_prefix("a=group:BUNDLE ")).unwrap_or_default();
+        let bundle = session
+            .find_map(|line| line.strip_prefix("a=group:BUNDLE "))
+            .unwrap_or_default();
         (before.len() + after.len() + mid.map_or(0, str::len) <= LAYOUT_MAX).then(|| Self {
             before,
             after,

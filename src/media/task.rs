@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use callring_apps::conference::LEAVE_ROOM;
 use callring_apps::media_commands::{
-    CONNECT_BOT, DELIVER_RECORDING, LOAD_PROMPT, LineId, MEDIA_STEP, MediaRequest, MediaResponse, MediaStep,
-    StepOptions, StepResult, StreamReport,
+    CONNECT_BOT, DELIVER_RECORDING, LOAD_PROMPT, LineId, MEDIA_STEP, MediaRequest, MediaResponse,
+    MediaStep, StepOptions, StepResult, StreamReport,
 };
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::extension::{Extensions, Suffix, Tag};
@@ -23,7 +24,7 @@ use super::recording::{RecordingFile, RecordingUploader};
 use super::sdp::EndpointSdp;
 use super::silence::SilenceDetector;
 use super::stream::steps::{StoredStreams, StreamSteps};
-use super::stream::{Streams, connect_early};
+use super::stream::{Streams, connect_early, leave};
 use super::{Engine, EngineId, EngineSession, Engines, MediaError};
 use crate::remote::RemoteApps;
 use crate::tasks::Tasks;
@@ -105,12 +106,12 @@ struct MediaRunner {
 /// Adds the tasks of [`crate::apps::media_commands`] to `tasks`.
 #[must_use]
 pub fn with_media_tasks(tasks: Tasks, engines: &Engines, exchange: &Arc<RemoteApps>) -> Tasks {
-    add_media_tasks(tasks, engines, &Streams::new(exchange))
+    add_media_tasks(tasks, engines, &Streams::new(exchange, engines))
 }
 
 /// Like [`with_media_tasks`], with streams that other members can reach.
 pub(crate) fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Streams>) -> Tasks {
-    let (exchange, for_bots) = (&streams.apps, streams.clone());
+    let (exchange, for_bots, for_exits) = (&streams.apps, streams.clone(), streams.clone());
     let uploader = Arc::new(RecordingUploader::new(engines.clone(), exchange.clone()));
     let prompts = streams.prompts.clone();
     let runner = Arc::new(MediaRunner {
@@ -125,7 +126,12 @@ pub(crate) fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Str
         loading::await_any(prompts.clone(), apps.clone(), run)
     });
     let tasks = tasks.with_service(CONNECT_BOT, |_| None);
-    let tasks = tasks.with(CONNECT_BOT, move |run| Box::pin(connect_early(for_bots.clone(), run)));
+    let tasks = tasks.with(CONNECT_BOT, move |run| {
+        Box::pin(connect_early(for_bots.clone(), run))
+    });
+    let tasks = tasks.with(LEAVE_ROOM, move |run| {
+        Box::pin(leave(for_exits.clone(), run))
+    });
     let tasks = tasks.with(MEDIA_STEP, move |run| runner.clone().run(run));
     tasks.with(DELIVER_RECORDING, move |run| uploader.clone().run(run))
 }
@@ -291,9 +297,9 @@ impl<'a> StepRun<'a> {
             }
             MediaStep::Move(ref sdp) => result = self.move_engine(sdp).await?,
             MediaStep::Stream(line, ref wanted) => {
-                let wanted = (wanted, self.options.has_ended);
+                let options = self.options.clone();
                 let reply = streams
-                    .ensure(self.checked_lines().await?, line, wanted)
+                    .ensure(self.checked_lines().await?, line, (wanted, &options))
                     .await?;
                 (result, self.report) = (StepResult::Stream(reply.status), reply.report);
             }

@@ -1,12 +1,13 @@
 //! Responds to the events of an application that has `stream` and no `url`. It connects each call
-//! to a bot, and hangs up when the bot closes the stream.
+//! to a bot, and hangs up when the bot closes the stream. With `conference`, that module responds
+//! first.
 
 use callring_apps::remote::task_payloads::{DeliveryOutcome, EventDelivery};
 use callring_proto::base::ids::CallId;
 use serde_json::Value;
 
-use std::sync::Weak;
 use super::{RemoteApp, RemoteApps};
+use std::sync::Weak;
 
 /// The default `fallback` of such an application.
 pub(super) const FALLBACK: &str = r#"[{"reject":{"status":503}},{"hangup":{}}]"#;
@@ -18,8 +19,9 @@ pub(super) async fn respond(
     delivery: &EventDelivery,
 ) -> DeliveryOutcome {
     if delivery.event == "incoming"
+        && app.config.room.is_none()
         && let Some(capacity) = apps.stream_capacity.get().and_then(Weak::upgrade)
- && let Err(error) = capacity.check(app, call).await
+        && let Err(error) = capacity.check(app, call).await
     {
         return DeliveryOutcome::Bug(error);
     }
@@ -28,6 +30,12 @@ pub(super) async fn respond(
     let has_one_leg = event["legs"]
         .as_object()
         .is_some_and(|legs| legs.len() == 1);
+    let room = app.config.room.as_ref().filter(|_| has_one_leg);
+    match room.and_then(|room| room.respond(&event)) {
+        Some(Ok(response)) => return DeliveryOutcome::Answered(response.to_string()),
+        Some(Err(error)) => return DeliveryOutcome::Bug(error),
+        None => {}
+    }
     let response = match &*delivery.event {
         "streamed" if let Some(error) = event["error"].as_str() => {
             return DeliveryOutcome::Bug(error.to_owned());

@@ -8,8 +8,9 @@ use std::time::Duration;
 use callring_apps::remote::{Settings, check_commands};
 use serde_json::{Value, json};
 
-use super::agent;
 use super::BotUrl;
+use super::agent;
+use super::conference::{RawRoom, RoomConfig};
 use super::stream_config::{RawStreams, StreamConfig};
 use crate::http::Url;
 use crate::http_config::HttpConfig;
@@ -58,12 +59,13 @@ pub struct RemoteConfig {
     /// The node's settings for outgoing HTTP requests.
     pub(crate) http: Arc<HttpConfig>,
     pub(crate) streams: StreamConfig,
+    pub(super) room: Option<RoomConfig>,
 }
 
 impl RemoteConfig {
     /// Returns whether the node responds to the application's events itself.
     pub(crate) fn is_agent(&self) -> bool {
-        self.urls.is_empty() && !self.streams.urls.is_empty()
+        self.urls.is_empty() && (!self.streams.urls.is_empty() || self.room.is_some())
     }
 
     /// Returns the bots of a `stream` command with these URLs.
@@ -103,6 +105,7 @@ pub(crate) struct RawRemote {
     allow_plain: Option<Sourced<bool>>,
     cut_prompts: Option<Sourced<bool>>,
     streams: RawStreams,
+    room: RawRoom,
 }
 
 impl RawRemote {
@@ -120,6 +123,7 @@ impl RawRemote {
             allow_plain: app.boolean("allow_plain"),
             cut_prompts: app.boolean("cut_prompts"),
             streams: RawStreams::read(&mut app),
+            room: RawRoom::read(&mut app),
         };
         app.finish();
         draft
@@ -153,6 +157,7 @@ pub(crate) fn validate(
     for draft in drafts
         .iter()
         .filter(|draft| draft.urls.is_empty() && draft.streams.urls.is_empty() && !node.has_api)
+        .filter(|draft| draft.room.options.is_none())
     {
         let text = "the application has no `url`, and workers cannot connect to this node; \
                     set `listen` in [api] on at least one member";
@@ -217,7 +222,9 @@ fn remote(check: &mut Validator, draft: &RawRemote, media: bool) -> RemoteConfig
         streams: draft
             .streams
             .validate(check, allow_plain, media, explicit_timeout),
+        room: None,
     };
+    config.room = draft.room.validate(check, &config);
     if config.is_agent() {
         config
             .settings
@@ -272,6 +279,9 @@ mod tests {
             ),
             ("[app.a]\nstream_parameters.callring_a = 1", "reserved"),
             ("[app.a]\non_disconnect = 'stop'", "resume_once"),
+            ("[app.a]\nconference = 'sales'", "expected a table"),
+            ("[app.a]\nconference = {}", "add a [[media]]"),
+            ("[app.a]\npin = '1'", "needs `conference`"),
             ("[app.a]\nmax_asked = 0", "out of range"),
             ("[app.menu]\n[[route]]\napp = 'meno'", "mean \"menu\""),
             ("[api]\nlisten = '10.0.0.1:8443'", "[api] needs tls"),

@@ -27,6 +27,16 @@ pub(crate) fn render(text: &mut MetricsWriter, apps: &[AppStats]) {
     gauge("app_stream_messages_ignored_total", help, |app| {
         app.streams.ignored
     });
+    let help = "Conference rooms that this node mixes.";
+    gauge("app_conferences", help, |app| app.streams.rooms);
+    let help = "Participants of those rooms.";
+    gauge("app_conference_participants", help, |app| {
+        app.streams.participants
+    });
+    let help = "Participants that were rejected because a room or this node was full.";
+    gauge("app_conference_rejections_total", help, |app| {
+        app.streams.rejected_participants
+    });
     text.metric(
         "app_stream_connections_total",
         "Connections to bots, by cause.",

@@ -1,10 +1,11 @@
 //! Delivers call events to webhook applications, by HTTP or to WebSocket workers on any member.
-//! Only the built-in `agent` interprets events.
+//! Only the built-in `agent` and `conference` interpret events.
 
 mod agent;
 mod bot_url;
 mod cluster_sync;
 mod concurrency_limit;
+mod conference;
 pub(crate) mod config;
 mod deliver;
 mod endpoints;

@@ -24,6 +24,10 @@ pub(crate) struct StreamCounters {
     pub(crate) connections: [u64; 3],
     pub(crate) failed: usize,
     pub(crate) ignored: usize,
+    pub(crate) rooms: usize,
+    /// They are among the `open` streams.
+    pub(crate) participants: usize,
+    pub(crate) rejected_participants: usize,
 }
 
 /// The counters together with the current gauges.

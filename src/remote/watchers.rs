@@ -18,7 +18,7 @@ const EVENTS_MAX: usize = 1_024;
 
 /// The watchers that are connected to this member.
 #[derive(Default)]
-pub(super) struct Watchers(Mutex<Vec<WeakSender<Bytes>>>);
+pub(crate) struct Watchers(Mutex<Vec<WeakSender<Bytes>>>);
 
 impl Watchers {
     fn all(&self) -> MutexGuard<'_, Vec<WeakSender<Bytes>>> {

@@ -14,6 +14,7 @@ use super::flags::Settings;
 use super::reload::{self, ConfigSource};
 use super::{EmbeddedApps, credentials, log, startup_check, systemd};
 use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve_on};
+use crate::api::service::Remotes;
 use crate::cdr::CdrWriter;
 use crate::config::{Config, Env, Setting, TaskConfig, without_secrets};
 use crate::http::server::listeners::Listeners;
@@ -22,7 +23,6 @@ use crate::media::{self, Engines};
 use crate::node::{Node, NodeConfig};
 use crate::pki::Identity;
 use crate::pki::tokens::Token;
-use crate::api::service::Remotes;
 use crate::tasks::Tasks;
 use crate::trace::Tracer;
 use crate::util::{fd_limit, log_queue, spawn};
@@ -165,7 +165,7 @@ async fn run_node(
     let mut node_config = node_config(&config, &source.cdrs, identity, embedded)?;
     let mut remotes = remotes(&config, &node_config.tasks).await?;
     let apps = remotes.apps.clone();
-    let streams = Streams::new(&apps);
+    let streams = Streams::new(&apps, &engines);
     node_config.tasks = media::add_media_tasks(apps.tasks(node_config.tasks), &engines, &streams);
     let about = NodeInfo {
         cluster: cluster.unwrap_or_default(),
@@ -185,7 +185,7 @@ async fn run_node(
         () = stop.wait() => return Ok(()),
     };
     let limit_s = config.stop_timeout.as_secs();
-    let api_url = remotes.serve(&node);
+    let api_url = remotes.serve(&node, &streams);
     let admin_handler = AdminHandler::open(&node, about).with_streams(&node, streams.clone());
     let _rotations =
         credentials::accept_rotations((&node, &admin_handler), (&config, &source.env), &access);

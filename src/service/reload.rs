@@ -17,10 +17,10 @@ use tracing::{info, warn};
 use super::flags::Settings;
 use super::log::LevelHandle;
 use crate::admin::{AdminHandler, ReloadOutcome, SharedReloadState};
+use crate::api::service::Remotes;
 use crate::cdr::CdrWriter;
 use crate::config::{Config, ConfigDiff, Env, Setting, UsersFile, without_secrets};
 use crate::node::Node;
-use crate::api::service::Remotes;
 use crate::trace::Tracer;
 use crate::util::{fd_limit, locked, spawn};
 

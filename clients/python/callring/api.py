@@ -1,4 +1,4 @@
-"""A client for the `[api]` listener: starts, signals and reads calls."""
+"""A client for the `[api]` listener: starts, signals and reads calls, and controls rooms."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Api:
     ) -> str:
         """Starts an outbound call and returns its key. Takes `app`, `state` and those of `dial`."""
         body = {"to": to, **{name.rstrip("_"): value for name, value in arguments.items()}}
-        return str(self._request("", json.dumps(body), idempotency_key)["call"])
+        return str(self._request("calls", json.dumps(body), idempotency_key)["call"])
 
     def signal(self, call: str, body: Any, *, idempotency_key: str | None = None) -> None:
         """Sends a `signal` event to a call."""
@@ -45,20 +45,38 @@ class Api:
 
     def get_call(self, call: str) -> dict[str, Any] | None:
         """Returns the current state of a call, or None if it does not exist any more."""
+        return self._find(_path(call))
+
+    def list_calls(self, app: str | None = None) -> dict[str, Any]:
+        """Returns the application's `calls`, oldest first, and whether there are `more`."""
+        return self._request(f"calls{_query(app)}", None, None)
+
+    def list_conferences(self, app: str | None = None) -> dict[str, Any]:
+        """Returns the application's `conferences`, and the members that are `unreachable`."""
+        return self._request(f"conferences{_query(app)}", None, None)
+
+    def get_conference(self, room: str, app: str | None = None) -> dict[str, Any] | None:
+        """Returns a room with its `participants`, or None if it does not exist."""
+        return self._find(_path(room, "conferences") + _query(app))
+
+    def control_conference(
+        self, room: str, action: str, *, app: str | None = None, **arguments: Any
+    ) -> None:
+        """Changes a participant, with `call` and `leg`, plays `prompts`, or ends the room."""
+        body = json.dumps({"action": action, **arguments})
+        self._request(_path(room, "conferences") + _query(app), body, None)
+
+    def _find(self, path: str) -> dict[str, Any] | None:
         try:
-            return self._request(_path(call), None, None)
+            return self._request(path, None, None)
         except ApiError as error:
             if error.status == 404:
                 return None
             raise
 
-    def list_calls(self, app: str | None = None) -> dict[str, Any]:
-        """Returns the application's `calls`, oldest first, and whether there are `more`."""
-        return self._request(f"?app={urllib.parse.quote(app, safe='')}" if app else "", None, None)
-
     def _request(self, path: str, body: str | None, idempotency_key: str | None) -> dict[str, Any]:
         data = None if body is None else body.encode()
-        request = urllib.request.Request(f"{self._url}/v1/calls{path}", data)
+        request = urllib.request.Request(f"{self._url}/v1/{path}", data)
         request.add_header("Content-Type", "application/json")
         if self._token:
             request.add_unredirected_header("Authorization", f"Bearer {self._token}")
@@ -72,5 +90,9 @@ class Api:
                 raise ApiError(error.code, error.read(1024).decode(errors="replace")) from None
 
 
-def _path(call: str) -> str:
-    return "/" + urllib.parse.quote(call, safe="")
+def _path(name: str, collection: str = "calls") -> str:
+    return f"{collection}/{urllib.parse.quote(name, safe='')}"
+
+
+def _query(app: str | None) -> str:
+    return f"?app={urllib.parse.quote(app, safe='')}" if app else ""

@@ -16,7 +16,8 @@ from .call import Call
 from .filters import check_filter
 
 Event = Literal["incoming", "ringing", "answered", "failed", "digits", "played", "recorded",
-                "request", "done", "timer", "signal", "redialled", "streamed", "shared", "left", "over"]
+                "request", "done", "timer", "signal", "redialled", "streamed", "shared", "left", "over",
+                "conference_joined", "conference_started", "conference_left", "conference_ended"]
 Handler = Callable[[Call], None]
 
 QUESTION_MAX = 1 << 17

@@ -46,6 +46,9 @@ class Call:
     value: Any
     version: str | None
     written: bool
+    room: str
+    conference_id: str
+    participants: int
     cause: str
     error: str | None = None
     cdr: dict[str, Any]
@@ -122,7 +125,19 @@ class Call:
         self._do("stream", leg, url=url, listen=listen, parameters=parameters,
                  connect_first=connect_first)
 
-    def stop(self, what: Literal["play", "collect", "record", "stream"] | None = None, *,
+    def conference(self, name: str, *, muted: bool | None = None, hold: bool | None = None,
+                   coach: Any = ..., tone: bool | None = None, music: str | None = None,
+                   start_on_entry: bool | None = None, end_on_exit: bool | None = None,
+                   max: int | None = None, record: bool | None = None,
+                   play: str | Sequence[str] | None = None, bot: Any = ...,
+                   leg: str | None = None) -> None:
+        """Puts the leg into a room, or changes its options there. None removes `coach` or `bot`."""
+        self._do("conference", leg, name=name, muted=muted, hold=hold, tone=tone, music=music,
+                 start_on_entry=start_on_entry, end_on_exit=end_on_exit, max=max, record=record, play=play)
+        given = {"coach": coach, "bot": bot}
+        self.commands[-1]["conference"].update({key: one for key, one in given.items() if one is not ...})
+
+    def stop(self, what: Literal["play", "collect", "record", "stream", "conference"] | None = None, *,
              name: str | None = None, leg: str | None = None) -> None:
         """Stops one of these, or all. `name` selects one recording."""
         self._do("stop", leg, what=what, name=name)

@@ -53,6 +53,7 @@ _COMMON_FIELDS = {
     "fallback": _one_of(True, False),
 }
 _AFTER_PROMPT = {"leg": _TEXT, "prompt_failed": _optional(_OBJECT)}
+_ROOM = {"room": _TEXT, "conference_id": _TEXT}
 
 # The fields of each event, by their attribute names in `Call`.
 FIELDS: dict[str, dict[str, _Values]] = {
@@ -90,6 +91,16 @@ FIELDS: dict[str, dict[str, _Values]] = {
         "ms": _NUMBER,
         "why": _one_of("key", "time", "silence", "stopped", "left", "failed"),
     },
+    "conference_joined": {**_ROOM, "leg": _TEXT, "participants": _NUMBER},
+    "conference_started": {**_ROOM, "leg": _TEXT},
+    "conference_left": {
+        "leg": _TEXT,
+        "room": _TEXT,
+        "ms": _NUMBER,
+        "why": _one_of("left", "stopped", "joined", "removed", "ended", "full", "failed"),
+        "error": _optional(_TEXT),
+    },
+    "conference_ended": _ROOM,
     "request": {"leg": _TEXT, "method": _TEXT, "type": _optional(_TEXT), "body": _TEXT},
     "done": {
         "leg": _TEXT,

@@ -9,6 +9,7 @@ from collections import defaultdict, deque
 from dataclasses import dataclass, field
 from typing import Any, Callable, Sequence
 
+from ._rooms import Rooms
 from .app import App
 
 
@@ -72,6 +73,7 @@ class FakeCall:
         self.over = False
         self._step = app.step if isinstance(app, App) else app
         self._key, self._now = uuid.uuid4().hex, 0
+        self._rooms = Rooms(self._tell)
         self._version: dict[str, str] = {}
         self._legs: dict[str, _Leg] = {}
         self._charges: list[dict[str, Any]] = []
@@ -104,14 +106,40 @@ class FakeCall:
 
     def close_stream(self, leg: str = "caller") -> None:
         """The bot closes the leg's stream normally."""
-        assert leg in self.streams, f"{leg} has no stream"
+        assert self._rooms.end_bot(leg, "closed", self._now) or leg in self.streams, f"{leg} has no stream"
         self._streamed(leg, "closed")
         self._run()
 
     def fail_stream(self, leg: str = "caller", error: str = "no bot is reachable") -> None:
         """The leg's stream is given up."""
-        assert leg in self.streams, f"{leg} has no stream"
+        had_bot = self._rooms.end_bot(leg, "failed", self._now, error=error)
+        assert had_bot or leg in self.streams, f"{leg} has no stream"
         self._streamed(leg, "failed", error=error)
+        self._run()
+
+    @property
+    def conferences(self) -> dict[str, dict[str, Any]]:
+        """The options of each leg that is in a room."""
+        return {name: seat.options for name, seat in self._rooms.seats.items()}
+
+    def guest_enters(self, room: str) -> None:
+        """A leg of another call enters the room, with the default options."""
+        self._rooms.change_guests(room, 1)
+        self._run()
+
+    def guest_leaves(self, room: str) -> None:
+        """Such a leg leaves the room."""
+        self._rooms.change_guests(room, -1)
+
+    def end_conference(self, room: str) -> None:
+        """The room is ended through the API, or by the exit of a guest."""
+        self._rooms.end(room, self._now)
+        self._run()
+
+    def remove_from_conference(self, leg: str = "caller") -> None:
+        """The leg is removed from its room through the API."""
+        assert leg in self.conferences, f"{leg} is in no room"
+        self._rooms.leave(leg, "removed", self._now)
         self._run()
 
     def press(self, keys: str, leg: str = "caller") -> None:
@@ -212,6 +240,7 @@ class FakeCall:
         while not self.over:
             for name in list(self._legs):
                 self._settle(name)
+            self._rooms.settle()
             if self._operations and all(one["event"] != "shared" for one in self._waiting):
                 self._share(self._operations.popleft())
             if not (self._waiting or self._legs or self._clocks):
@@ -248,6 +277,7 @@ class FakeCall:
             self._played(name, why)
         if leg.leaving:
             return self._leave(name, "hangup")
+        self._rooms.admit(name, self._now)
         if leg.stream is not None and leg.stream_began is None:
             leg.stream_began = self._now
         if leg.collect is not None:
@@ -342,7 +372,7 @@ class FakeCall:
                 self._waiting = deque(one for one in self._waiting if one != {"event": "timer", "name": timer})
                 if seconds is not None:
                     self._after(seconds, "timer", timer, lambda it: self._tell("timer", name=it))
-        elif verb in ("play", "collect", "record", "stream", "hold", "stop"):
+        elif verb in ("play", "collect", "record", "stream", "conference", "hold", "stop"):
             if name in self._legs:
                 self._prompt(verb, value, name)
         else:
@@ -370,8 +400,13 @@ class FakeCall:
             leg.records.insert(len(leg.records) * (new.get("scope") == "leg"), new)
             if sum(len(one.records) for one in self._legs.values()) > 8:
                 self._recorded(name, "failed", [new])
+        elif verb == "conference":
+            self._streamed(name, "stopped")
+            self._rooms.enter(name, value, self._now)
+            self._part(name)
         elif verb == "stream":
             self._streamed(name, "stopped")
+            self._rooms.leave(name, "stopped", self._now)
             leg.stream = dict(value)
             if not listens:
                 self._part(name)
@@ -387,6 +422,9 @@ class FakeCall:
                 self._recorded(name, "stopped")
             if value.get("what", "stream") == "stream":
                 self._streamed(name, "stopped")
+                self._rooms.end_bot(name, "stopped", self._now)
+            if value.get("what", "conference") == "conference":
+                self._rooms.leave(name, "stopped", self._now)
 
     def _streamed(self, name: str, why: str, **more: str) -> None:
         leg = self._legs[name]
@@ -475,6 +513,7 @@ class FakeCall:
             self._legs[name].partner = partner
             if not dialled and not self.streams.get(name, {}).get("listen"):
                 self._streamed(name, "joined")
+                self._rooms.leave(name, "joined", self._now)
             if self._legs[name].stage == "ringing":
                 self._up(name)
 
@@ -483,6 +522,7 @@ class FakeCall:
             return
         self._recorded(name, "left")
         self._streamed(name, "left")
+        self._rooms.leave(name, "left", self._now)
         self._stop_clocks(name, "play", "collect", "ring")
         leg = self._legs.pop(name)
         if name == "caller" and self._was_ringing:

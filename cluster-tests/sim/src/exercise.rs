@@ -72,6 +72,7 @@ exercise! {
     audio_paths 0 "audio paths verified after the faults",
     bot_connections 0 "connections to a bot",
     streams_resumed 0 "streams resumed at another host",
+    split_rooms 0 "ticks in which a room had several hosts",
     replaced_ends 0 "replaced streams that the bot closed",
     server_failures 0 "failures of a farm's server",
     probes_lost 0 "probes of a healthy server without a response",

@@ -80,7 +80,7 @@ impl World {
             Some(kind @ (WorkloadKind::Answer | WorkloadKind::B2bua | WorkloadKind::Registrar)) => {
                 Box::new(Phones::new(kind))
             }
-            Some(kind @ (WorkloadKind::Media | WorkloadKind::Streams)) => {
+            Some(kind @ (WorkloadKind::Media | WorkloadKind::Streams | WorkloadKind::Rooms)) => {
                 Box::new(MediaCalls::new(kind))
             }
             Some(WorkloadKind::Redial) => Box::new(Farm::new()),

@@ -25,6 +25,7 @@ import asterisk_calls
 import billing
 import call_queue
 import captures
+import conferences
 import consultation
 import corners
 import crowds
@@ -65,6 +66,7 @@ SCENES.update(prompts.SCENES)
 SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)
 SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES, **stream_ends.SCENES})
+SCENES.update(conferences.SCENES)
 SCENES.update(diagnoses.SCENES)
 SCENES.update(monitoring.SCENES)
 SCENES.update(screens.SCENES)

@@ -12,3 +12,5 @@ pub mod remote;
 pub use answer::{Answer, AnswerOptions};
 pub use b2bua::B2bua;
 pub use media::commands as media_commands;
+#[doc(hidden)]
+pub use media::conference;

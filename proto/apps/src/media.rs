@@ -4,6 +4,7 @@
 
 mod bundle;
 pub mod commands;
+pub mod conference;
 pub(crate) mod interworking;
 pub(crate) mod ivr;
 pub(crate) mod line_session;

@@ -8,6 +8,7 @@
 
 mod caller_identity;
 mod commands;
+mod conference;
 mod context;
 mod delivery;
 mod dialing;
@@ -45,7 +46,7 @@ pub use commands::check_commands;
 use context::EventContext;
 pub use settings::Settings;
 pub use state::{CallSnapshot, State};
-use task_payloads::{RECORDING_TASK, SIGNAL_TASK};
+use task_payloads::{EXIT_TASK, RECORDING_TASK, SIGNAL_TASK};
 
 use crate::b2bua::Router;
 use crate::common::ms;
@@ -135,6 +136,7 @@ impl App for Remote {
     fn payload(&self, key: CallId, state: &State, id: TaskId) -> Bytes {
         match id {
             SIGNAL_TASK => state.signals.first(),
+            EXIT_TASK => state.exits.first(),
             RECORDING_TASK => state.uploads.first(),
             _ => {
                 let (app, event) = (self.settings.name, (key, state.cdr.events));

@@ -1,15 +1,21 @@
 //! Converts between a call's RTP and the messages of Twilio's Media Streams protocol, which a bot
 //! sends and receives over a WebSocket. It does no IO and has no clock: see [`Session`].
+//! [`Mixer`] mixes the RTP of a conference room in the same way.
 
 mod encoder;
 pub mod g711;
+mod jitter_buffer;
+mod mixer;
 mod parser;
 mod playout;
 mod receiver;
+mod rtp;
 mod session;
 mod timeline;
 
 pub use encoder::Start;
+pub use mixer::{Audience, Mixer};
+pub use rtp::Datagram;
 pub use session::{Route, Session};
 
 /// The duration of one frame of audio, in ms.
@@ -23,3 +29,4 @@ const SILENCE: u8 = 0xff;
 const TRACKS: [&str; 2] = ["inbound", "outbound"];
 
 type Frame = [u8; FRAME_BYTES];
+type Samples = [i16; FRAME_BYTES];

@@ -1,6 +1,7 @@
 //! Puts the RTP packets of one track in order, and extracts their audio and DTMF digits.
 
 use crate::g711::{PCMA, PCMU, from_alaw, to_ulaw};
+use crate::rtp::Packet;
 use crate::timeline::Timeline;
 
 /// For how many ms, and behind how many packets, a missing packet is awaited.
@@ -14,38 +15,6 @@ const DROPOUT_MAX: u16 = 3_000;
 const REPEAT_WITHIN: u64 = 200;
 /// The digits in the order of their event codes (RFC 4733 3.2).
 const DIGITS: &[u8] = b"0123456789*#ABCD";
-
-/// An RTP packet (RFC 3550 5.1).
-struct Packet<'a> {
-    payload_type: u8,
-    sequence: u16,
-    timestamp: u32,
-    ssrc: u32,
-    payload: &'a [u8],
-}
-
-impl<'a> Packet<'a> {
-    fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let (&[flags, kind, high, low], rest) = bytes.split_first_chunk()?;
-        let (timestamp, rest) = rest.split_first_chunk()?;
-        let (ssrc, rest) = rest.split_first_chunk().filter(|_| flags >> 6 == 2)?;
-        let mut payload = rest.get(4 * usize::from(flags & 15)..)?;
-        if flags & 0x10 != 0 {
-            let (&[_, _, high, low], rest) = payload.split_first_chunk()?;
-            payload = rest.get(4 * usize::from(u16::from_be_bytes([high, low]))..)?;
-        }
-        if flags & 0x20 != 0 {
-            payload = &payload[..payload.len().checked_sub((*payload.last()?).into())?];
-        }
-        Some(Self {
-            payload_type: kind & 127,
-            sequence: u16::from_be_bytes([high, low]),
-            timestamp: u32::from_be_bytes(*timestamp),
-            ssrc: u32::from_be_bytes(*ssrc),
-            payload,
-        })
-    }
-}
 
 /// A packet that waits for an earlier one.
 struct Held {

@@ -6,14 +6,14 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::encoder::{Encoder, Start};
-use crate::g711::{PCMA, PCMU, from_ulaw, to_alaw};
+use crate::g711::{from_ulaw, to_alaw};
 use crate::parser::{BotMessage, parse};
 use crate::playout::Playout;
 use crate::receiver::Receiver;
+use crate::rtp::{Datagram, Sender};
 use crate::timeline::is_quiet;
-use crate::{FRAME_BYTES, FRAME_MS, Frame, SILENCE};
+use crate::{FRAME_MS, Frame, SILENCE};
 
-const HEADER_BYTES: usize = 12;
 /// The most marks that are returned per tick, which limits the output after a `clear`.
 const MARKS_PER_TICK: usize = 64;
 /// The most frames and digits that are kept for the first bot: 10 s of one track.
@@ -58,9 +58,7 @@ pub struct Session {
     encoder: Option<Encoder>,
     /// What has arrived since the first sound, until the first bot can receive it.
     backlog: Option<VecDeque<Input>>,
-    ssrc: u32,
-    sequence: u16,
-    last_slot: Option<u64>,
+    sender: Sender,
 }
 
 impl Session {
@@ -69,7 +67,7 @@ impl Session {
     pub fn new(listens_to: Option<[bool; 2]>, ssrc: u32) -> Self {
         Self {
             listens_to,
-            ssrc,
+            sender: Sender::new(ssrc),
             backlog: Some(VecDeque::new()),
             ..Self::default()
         }
@@ -81,10 +79,7 @@ impl Session {
 
     /// Replaces the route.
     pub fn set_route(&mut self, route: Route) {
-        // Another engine must not encrypt the same SSRC with the same SRTP key (RFC 3711 9.1).
-        if route.sources[0] != self.route.sources[0] {
-            (self.ssrc, self.last_slot) = (self.ssrc.wrapping_add(1), None);
-        }
+        self.sender.set_destination(route.sources[0]);
         self.route = route;
         self.pass_backlog();
     }
@@ -231,31 +226,20 @@ impl Session {
     }
 
     /// Returns the next RTP packet that is due, and its destination.
-    pub fn poll_packet(
-        &mut self,
-        now: u64,
-    ) -> Option<(SocketAddr, [u8; HEADER_BYTES + FRAME_BYTES])> {
+    pub fn poll_packet(&mut self, now: u64) -> Option<(SocketAddr, Datagram)> {
         let Some(destination) = self.route.sources[0].filter(|_| self.is_sending()) else {
             self.playout.skip(now / FRAME_MS);
             return None;
         };
         let (slot, frame) = self.playout.pop_frame(now / FRAME_MS)?;
-        let (payload_type, frame) = match self.route.is_alaw {
-            true => (PCMA, frame.map(|one| to_alaw(from_ulaw(one)))),
-            false => (PCMU, frame),
+        let frame = match self.route.is_alaw {
+            true => frame.map(|one| to_alaw(from_ulaw(one))),
+            false => frame,
         };
-        let follows_gap = self
-            .last_slot
-            .replace(slot)
-            .is_none_or(|last| last + 1 != slot);
-        self.sequence = self.sequence.wrapping_add(1);
-        let mut packet = [0x80; HEADER_BYTES + FRAME_BYTES];
-        packet[1] = u8::from(follows_gap) << 7 | payload_type;
-        packet[2..4].copy_from_slice(&self.sequence.to_be_bytes());
-        packet[4..8].copy_from_slice(&((slot * FRAME_BYTES as u64) as u32).to_be_bytes());
-        packet[8..12].copy_from_slice(&self.ssrc.to_be_bytes());
-        packet[HEADER_BYTES..].copy_from_slice(&frame);
-        Some((destination, packet))
+        Some((
+            destination,
+            self.sender.build(slot, &frame, self.route.is_alaw),
+        ))
     }
 
     /// Returns the next message for the bot.

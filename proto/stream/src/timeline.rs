@@ -24,7 +24,7 @@ const SLIP_AFTER: i64 = 300 * MS;
 /// A longer gap is skipped. It follows a stall of this node.
 const GAP_MAX: i64 = 2_000 * MS;
 /// Audio is quiet if its mean amplitude is at most this, which is about -42 dBFS.
-const QUIET_MAX: usize = 256;
+pub(crate) const QUIET_MAX: usize = 256;
 
 pub(crate) fn is_quiet(samples: &[u8]) -> bool {
     let levels = samples.iter().map(|one| from_ulaw(*one).unsigned_abs());

@@ -205,6 +205,14 @@ async function subscriptionList({ member: _, ...query }) {
   }), gaps([answer])]
 }
 
+async function roomList() {
+  const answer = await get('conferences')
+  return [table(answer.conferences, 'No conference rooms.', {
+    Room: one => one.name, Application: one => one.app, State: one => badge(one.started ? 'ok' : '', one.started ? 'started' : 'waiting'),
+    Participants: one => number(one.size), Age: one => span(one.age_s), Member: one => one.member
+  }), gaps([answer])]
+}
+
 function place() {
   const [hash, query] = location.hash.split('?')
   const panel = PANELS.find(one => one.hash === hash) ?? PANELS[0]
@@ -216,7 +224,7 @@ async function list(isAsked) {
   const { name, query } = place(), turn = ++listed, began = performance.now()
   const lists = {
     overview: { '#trunks': trunkList, '#failures': failureList }, peers: { '#peer-list': trunkList },
-    calls: { '#call': callDetail, '#call-list': callList, '#past-calls': pastCallList },
+    calls: { '#call': callDetail, '#call-list': callList, '#rooms': roomList, '#past-calls': pastCallList },
     registrations: { '#phones': phoneList, '#subscriptions': subscriptionList }
   }[name]
   const isWanted = !$('main').hidden && (isAsked || !paused && !document.hidden)

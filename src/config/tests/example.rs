@@ -65,8 +65,8 @@ fn every_known_key_is_in_the_example() {
     for table in tables {
         let (head, body) = table.split_once('\n').unwrap();
         let inline = body.lines().filter_map(|line| line.split_once(" = { "));
-        // The user chooses the keys of `stream_parameters`.
-        let inline = inline.filter(|(key, _)| !key.contains('[') && *key != "stream_parameters");
+        // These are JSON values, which the reader of the file does not look into.
+        let inline = inline.filter(|(key, _)| !key.contains('[') && !["stream_parameters", "conference"].contains(key));
         let inline =
             inline.map(|(key, rest)| (format!("{head}\n{key} = {{ {unknown} = 1 }}"), rest));
         let own = (format!("{head}\n{unknown} = 1"), body);

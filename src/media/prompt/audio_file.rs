@@ -15,7 +15,7 @@ use symphonia::default::formats::MpaReader;
 
 use super::pcmu_encoder::PcmuEncoder;
 use super::wav::{self, Wav};
-use crate::media::pcm::RATE;
+use crate::media::pcm::{self, RATE};
 
 const RATES: RangeInclusive<u32> = 4_000..=384_000;
 /// Two hours.
@@ -59,6 +59,19 @@ impl AudioFile {
 
     pub(super) fn duration_ms(&self) -> u32 {
         (self.bytes.len() as u32 - HEADER).div_ceil(RATE / 1_000)
+    }
+
+    pub(super) fn samples(&self) -> Vec<i16> {
+        let is_alaw = self.bytes[12..16] == AU_PCMA.to_be_bytes();
+        let decode = if is_alaw {
+            pcm::from_alaw
+        } else {
+            pcm::from_ulaw
+        };
+        self.bytes[HEADER as usize..]
+            .iter()
+            .map(|one| decode(*one))
+            .collect()
     }
 
     /// Returns the header and the samples of the file from `offset_ms`, which wraps at its end.

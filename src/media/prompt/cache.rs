@@ -108,6 +108,16 @@ impl PromptCache {
             .await
     }
 
+    /// Like `load`, and decodes the prompt.
+    pub(in crate::media) async fn samples(
+        &self,
+        app: &RemoteApp,
+        name: &str,
+    ) -> Result<Vec<i16>, String> {
+        let audio = self.load(app, name).await?.audio;
+        crate::util::blocking(move || Ok::<_, String>(audio.samples())).await
+    }
+
     /// Returns a prompt if it is loaded and has not expired.
     pub(super) fn get(&self, app: &RemoteApp, name: &str) -> Option<Prompt> {
         let mut entries = locked(&self.entries);

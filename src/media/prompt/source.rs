@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_apps::media_commands::{RINGING, SAY_PREFIX, Speech};
+use callring_apps::media_commands::{BEEP, RINGING, SAY_PREFIX, Speech};
 use callring_proto::app::BoxError;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -89,6 +89,9 @@ async fn fetch(
 ) -> Result<Bytes, BoxError> {
     if name == RINGING {
         return Ok(ringing());
+    }
+    if name == BEEP {
+        return Ok(wav(&tone(1_000, RATE / 2)).into());
     }
     let text = Speech::parse(name);
     if text.is_none() && !name.contains("://") {

@@ -7,16 +7,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_apps::media_commands::{LineId, StreamSignal, signal_body};
+use callring_apps::media_commands::{LineId, Release, StreamSignal, signal_body};
 use callring_proto::app::{SignalError, SignalRejection};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::cluster::view::MemberState;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use super::Streams;
 use super::host::{HostReply, HostRequest, HostStatus, NewStream, REQUEST_PREFIX, StreamUpdate};
 use crate::node::Node;
-use super::Streams;
 use crate::remote::RemoteApp;
 use crate::runtime::is_port_closed;
 use crate::service_errors::{Service, ServiceKind};
@@ -33,15 +33,15 @@ const MERGE_INTERVALS: u32 = 50;
 /// For how long requests to a failed host fail without being sent.
 const FAILED_FOR: Duration = Duration::from_secs(2);
 /// The number of members that are asked to host a stream.
-const CANDIDATES_MAX: usize = 8;
+pub(super) const CANDIDATES_MAX: usize = 8;
 /// The signal about a lost stream is tried this often at `INTERVAL`, and then ten times less often.
 const FAST_SIGNALS: u64 = 100;
 
 /// Identifies a stream at its host. It is stored in the call's record.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StreamHandle {
-    host: NodeId,
-    token: u64,
+    pub(super) host: NodeId,
+    pub(super) token: u64,
 }
 
 /// The call and the line of each stream, by token.
@@ -126,7 +126,11 @@ impl HostMonitor {
     }
 }
 
-async fn request(streams: &Streams, host: NodeId, request: &HostRequest) -> Option<HostReply> {
+pub(super) async fn request(
+    streams: &Streams,
+    host: NodeId,
+    request: &HostRequest,
+) -> Option<HostReply> {
     let node = streams.apps.node()?;
     if host == node.member_id().node {
         return Some(streams.host.handle(streams, request));
@@ -174,14 +178,14 @@ fn candidates(node: &Node, call: CallId) -> Vec<NodeId> {
         .collect()
 }
 
-fn hosting_service(app: &RemoteApp) -> Service {
+pub(super) fn hosting_service(app: &RemoteApp) -> Service {
     Service::new(
         ServiceKind::Stream,
         &format!("application {}", app.config.settings.name),
     )
 }
 
-fn report_refusal(app: &RemoteApp, call: CallId, reason: &str) -> String {
+pub(super) fn report_refusal(app: &RemoteApp, call: CallId, reason: &str) -> String {
     let error = format!("cannot open the stream: {reason}");
     locked(&app.stream_counters).failed += 1;
     app.errors.report(&hosting_service(app), Some(call), &error);
@@ -238,10 +242,6 @@ impl StreamHandle {
         Err(report_refusal(app, call, &error))
     }
 
-    pub(crate) const fn token(self) -> u64 {
-        self.token
-    }
-
     /// Returns the address at which `engine` reaches the stream, or `None` if the stream is lost.
     pub(crate) async fn locate(self, streams: &Streams, engine: SocketAddr) -> Option<SocketAddr> {
         match request(streams, self.host, &HostRequest::Locate(self.token, engine)).await? {
@@ -266,22 +266,28 @@ impl StreamHandle {
             .entry(self.host)
             .or_insert_with(start)
             .insert(self.token, line);
-        if let Some(HostReply::Status(status)) =
-            request(streams, self.host, &HostRequest::Update(self.token, update)).await
+        if let Some(HostReply::Status(status)) = request(
+            streams,
+            self.host,
+            &HostRequest::Update(self.token, Box::new(update)),
+        )
+        .await
         {
-            return Some(status);
+            return Some(*status);
         }
         self.report_loss(streams);
         None
     }
 
     /// Closes the stream in the background. A host that misses this finds out by itself.
-    pub(crate) fn close(self, streams: &Arc<Streams>) {
+    pub(crate) fn close(self, streams: &Arc<Streams>, why: Release) {
         self.stop_monitoring(streams);
+        let close = match why {
+            Release::Ended => HostRequest::Close(self.token),
+            Release::Superseded => HostRequest::Release(self.token),
+        };
         let streams = streams.clone();
-        spawn(
-            async move { drop(request(&streams, self.host, &HostRequest::Close(self.token)).await) },
-        );
+        spawn(async move { drop(request(&streams, self.host, &close).await) });
     }
 
     fn stop_monitoring(self, streams: &Streams) -> Option<(CallId, LineId)> {
@@ -291,8 +297,9 @@ impl StreamHandle {
     }
 
     fn report_loss(self, streams: &Streams) {
-        let Some(((call, line), node)) =
-            self.stop_monitoring(streams).zip(streams.apps.node().cloned())
+        let Some(((call, line), node)) = self
+            .stop_monitoring(streams)
+            .zip(streams.apps.node().cloned())
         else {
             return;
         };

@@ -9,10 +9,10 @@ use callring_proto::base::ids::CallId;
 use tokio::time::{Instant, sleep};
 use tungstenite::protocol::frame::coding::CloseCode;
 
-use crate::remote::BotUrl;
+use super::Streams;
 use super::connection::Connection;
 use super::host::HostedStream;
-use super::Streams;
+use crate::remote::BotUrl;
 use crate::remote::RemoteApp;
 use crate::service_errors::{Service, ServiceKind};
 use crate::util::{locked, spawn};
@@ -118,7 +118,10 @@ pub(in crate::media) async fn connect_early(
     run: TaskRun,
 ) -> Result<Vec<u8>, BoxError> {
     let (name, urls): (String, Vec<String>) = postcard::from_bytes(&run.task.payload)?;
-    let (app, call) = (streams.apps.app(&name).ok_or("no such application")?, run.key);
+    let (app, call) = (
+        streams.apps.app(&name).ok_or("no such application")?,
+        run.key,
+    );
     let end = Instant::now() + app.config.settings.patience;
     let connect = async {
         let urls = app.config.stream_urls(&urls)?;

@@ -6,24 +6,28 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, Weak};
 
+use callring_apps::conference::Participant;
 use callring_apps::media_commands::{
-    LineId, StreamPhase, StreamReport, StreamSpec, StreamStatus, Tracks,
+    LineId, Release, StreamPhase, StreamReport, StreamSpec, StreamStatus, Tracks,
 };
 use callring_proto::base::ids::CallId;
 use callring_stream::Route;
 use serde::{Deserialize, Serialize};
 
-use crate::remote::BotUrl;
+use super::Streams;
+use super::conference::host::{RoomHost, RoomReply, RoomRequest};
 use super::connect::Bots;
 use super::reporter::Reporter;
 use super::task::StreamTask;
-use super::threads::Threads;
-use super::Streams;
+use super::threads::{Thread, Threads};
+use crate::node::Node;
+use crate::remote::BotUrl;
 use crate::remote::RemoteApp;
 use crate::util::{HandleExt as _, locked};
 
 /// The prefix of a [`HostRequest`] in JSON, among the requests between members.
 pub(super) const REQUEST_PREFIX: &[u8] = b"\0streams1";
+const NO_APP: &str = "the node does not have the application";
 
 /// The parameters with which a stream is opened.
 #[derive(Clone, Serialize, Deserialize)]
@@ -45,6 +49,9 @@ pub(crate) struct StreamUpdate {
     pub(crate) version: (u32, u32),
     pub(crate) route: Route,
     pub(crate) digits: String,
+    /// The membership, for a stream to a room.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) participant: Option<Participant>,
 }
 
 /// A request to a host. The numbers are tokens, and the addresses are those of the engine.
@@ -52,11 +59,14 @@ pub(crate) struct StreamUpdate {
 pub(super) enum HostRequest {
     Open(NewStream, SocketAddr),
     Locate(u64, SocketAddr),
-    Update(u64, StreamUpdate),
+    Update(u64, Box<StreamUpdate>),
     Close(u64),
     Check(Vec<u64>),
     /// Asks how many more streams of this application the member accepts.
     Capacity(String),
+    /// Drops a stream that continues at another host.
+    Release(u64),
+    Room(RoomRequest),
 }
 
 /// All that a host knows of a stream. An earlier release sends and reads only `status`.
@@ -72,11 +82,12 @@ pub(crate) struct HostStatus {
 pub(super) enum HostReply {
     /// The address at which the engine reaches the stream.
     Address(SocketAddr),
-    Status(HostStatus),
+    Status(Box<HostStatus>),
     /// The requested streams that the host does not have.
     Missing(Vec<u64>),
     Capacity(usize),
     Refused(String),
+    Room(RoomReply),
 }
 
 /// One audio stream of a call, as the admin API lists it.
@@ -102,7 +113,10 @@ pub(super) struct SharedState {
     pub(super) report: StreamReport,
     pub(super) route: Option<Route>,
     pub(super) digits: String,
-    pub(super) is_closed: bool,
+    /// Set when the call no longer uses the stream.
+    pub(super) release: Option<Release>,
+    /// The number and the stream of a participant's bot, or why that could not be opened.
+    pub(super) bot: Option<(u32, Result<Weak<HostedStream>, String>)>,
     /// The version of the last update.
     pub(super) version: Option<(u32, u32)>,
 }
@@ -118,6 +132,7 @@ pub(super) struct HostedStream {
     pub(super) state: Mutex<SharedState>,
     /// The bytes in the queues of all this node's streams.
     pub(super) node_queues: Arc<AtomicUsize>,
+    node: Node,
     port: u16,
     table: Table,
 }
@@ -134,15 +149,52 @@ fn bind_for(engine: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::bind((any[usize::from(engine.is_ipv6())], 0))
 }
 
-/// Returns the source address of this host's packets to the engine.
-fn address_towards(engine: SocketAddr, port: u16) -> io::Result<SocketAddr> {
-    let socket = bind_for(engine)?;
-    socket.connect(engine)?;
-    Ok(SocketAddr::new(socket.local_addr()?.ip(), port))
-}
-
 impl HostedStream {
-    fn update(&self, update: &StreamUpdate) -> HostStatus {
+    /// Returns the source address of its packets to the engine.
+    pub(super) fn address_towards(&self, engine: SocketAddr) -> io::Result<SocketAddr> {
+        let socket = bind_for(engine)?;
+        socket.connect(engine)?;
+        Ok(SocketAddr::new(socket.local_addr()?.ip(), self.port))
+    }
+
+    /// Returns a reporter that signals its call about the stream with this token.
+    pub(super) fn reporter(&self, token: u64) -> Reporter {
+        Reporter::new(self.node.clone(), self.new.call, (self.new.line, token))
+    }
+
+    /// Applies an update to a participant. Returns `None` if it has lost its seat.
+    fn update_seat(
+        &self,
+        rooms: &RoomHost,
+        update: &StreamUpdate,
+        participant: &Participant,
+    ) -> Option<()> {
+        let (phase, mut report) = rooms.with(|rooms, _| {
+            rooms.update(self.new.token, update.version, participant);
+            rooms.status(self.new.token)
+        })?;
+        let bot = locked(&self.state).bot.clone();
+        report.bot = bot.map(|(number, stream)| {
+            let stream =
+                stream.and_then(|one| one.upgrade().ok_or_else(|| "the stream was dropped".into()));
+            (
+                number,
+                stream.map_or_else(StreamPhase::Failed, |one| {
+                    locked(&one.state).status.phase.clone()
+                }),
+            )
+        });
+        let mut state = locked(&self.state);
+        (state.status.phase, state.status.connections) = (phase, 1);
+        state.status.url = self.new.spec.urls.concat();
+        state.report.room = Some(report);
+        Some(())
+    }
+
+    fn update(&self, rooms: &RoomHost, update: &StreamUpdate) -> Option<HostStatus> {
+        if let Some(participant) = &update.participant {
+            self.update_seat(rooms, update, participant)?;
+        }
         let mut state = locked(&self.state);
         if Some(update.version) >= state.version {
             // A successor repeats a step under the same number.
@@ -154,10 +206,10 @@ impl HostedStream {
             }
             (state.version, state.route) = (Some(update.version), Some(update.route.clone()));
         }
-        HostStatus {
+        Some(HostStatus {
             status: state.status.clone(),
-            report: state.report,
-        }
+            report: state.report.clone(),
+        })
     }
 
     fn row(&self) -> StreamRow {
@@ -165,6 +217,7 @@ impl HostedStream {
             member, url, phase, ..
         } = locked(&self.state).status.clone();
         let state = match phase {
+            StreamPhase::Waiting if self.urls.is_empty() => "connected",
             StreamPhase::Connecting | StreamPhase::Waiting => "connecting",
             StreamPhase::Connected => "connected",
             StreamPhase::Closed | StreamPhase::Failed(_) => "ending",
@@ -213,81 +266,92 @@ impl Host {
         serde_json::to_vec(&reply).ok()
     }
 
+    pub(super) fn find(&self, token: u64) -> Option<Arc<HostedStream>> {
+        locked(&self.table).get(&token).and_then(Weak::upgrade)
+    }
+
+    /// Makes a stream's task drop it.
+    pub(super) fn release(&self, streams: &Streams, token: u64, why: Release) {
+        if let Some(stream) = self.find(token) {
+            locked(&stream.state).release.get_or_insert(why);
+            streams
+                .rooms
+                .with(|rooms, now| rooms.remove(token, why == Release::Ended, now));
+        }
+    }
+
     pub(super) fn handle(&self, streams: &Streams, request: &HostRequest) -> HostReply {
-        let find = |token: &u64| locked(&self.table).get(token).and_then(Weak::upgrade);
-        let address = |result: io::Result<_>| {
-            result.map_or_else(
+        let address = |stream: io::Result<Arc<HostedStream>>, engine: &SocketAddr| {
+            let address = stream.and_then(|stream| stream.address_towards(*engine));
+            address.map_or_else(
                 |error| HostReply::Refused(error.to_string()),
                 HostReply::Address,
             )
         };
+        let missing = |token: &u64| HostReply::Missing(vec![*token]);
         match request {
-            HostRequest::Open(new, engine) => match find(&new.token) {
-                Some(stream) => address(address_towards(*engine, stream.port)),
-                None => address(self.open(streams, new, *engine)),
-            },
-            HostRequest::Locate(token, engine) => match find(token) {
-                Some(stream) => address(address_towards(*engine, stream.port)),
-                None => HostReply::Missing(vec![*token]),
-            },
-            HostRequest::Update(token, update) => match find(token) {
-                Some(stream) => HostReply::Status(stream.update(update)),
-                None => HostReply::Missing(vec![*token]),
-            },
-            HostRequest::Capacity(app) => HostReply::Capacity(streams.apps.app(app).map_or(0, |app| {
-                app.config
-                    .streams
-                    .max
-                    .saturating_sub(locked(&app.stream_counters).open)
-            })),
-            HostRequest::Close(token) => {
-                find(token).inspect(|stream| locked(&stream.state).is_closed = true);
-                HostReply::Missing(vec![*token])
+            HostRequest::Open(new, engine) => {
+                let open = || self.open(streams, new, *engine, new.token);
+                address(self.find(new.token).map_or_else(open, Ok), engine)
             }
-            HostRequest::Check(tokens) => HostReply::Missing(
-                tokens
-                    .iter()
-                    .copied()
-                    .filter(|one| find(one).is_none())
-                    .collect(),
-            ),
+            HostRequest::Locate(token, engine) => (self.find(*token))
+                .map_or_else(|| missing(token), |stream| address(Ok(stream), engine)),
+            HostRequest::Update(token, update) => {
+                let status = self
+                    .find(*token)
+                    .and_then(|one| one.update(&streams.rooms, update));
+                status.map_or_else(
+                    || missing(token),
+                    |status| HostReply::Status(Box::new(status)),
+                )
+            }
+            HostRequest::Capacity(app) => {
+                HostReply::Capacity(streams.apps.app(app).map_or(0, |app| {
+                    app.config
+                        .streams
+                        .max
+                        .saturating_sub(locked(&app.stream_counters).open)
+                }))
+            }
+            HostRequest::Close(token) => {
+                self.release(streams, *token, Release::Ended);
+                missing(token)
+            }
+            HostRequest::Release(token) => {
+                self.release(streams, *token, Release::Superseded);
+                missing(token)
+            }
+            HostRequest::Check(tokens) => {
+                let is_missing = |token: &u64| self.find(*token).is_none();
+                HostReply::Missing(tokens.iter().copied().filter(is_missing).collect())
+            }
+            HostRequest::Room(request) => streams.rooms.handle(streams, request),
         }
     }
 
-    fn open(
+    pub(super) fn select_thread(&self) -> io::Result<Thread> {
+        locked(&self.threads).select()
+    }
+
+    /// Creates a stream and its socket. It is listed and counted until it is dropped.
+    pub(super) fn create(
         &self,
         streams: &Streams,
         new: &NewStream,
         engine: SocketAddr,
-    ) -> io::Result<SocketAddr> {
+        urls: Vec<BotUrl>,
+    ) -> io::Result<(Arc<HostedStream>, UdpSocket)> {
         let found = streams.apps.app(&new.app).zip(streams.apps.node());
-        let (app, node) =
-            found.ok_or_else(|| io::Error::other("the node does not have the application"))?;
-        let urls = app
-            .config
-            .stream_urls(&new.spec.urls)
-            .map_err(io::Error::other)?;
+        let (app, node) = found.ok_or_else(|| io::Error::other(NO_APP))?;
         let socket = bind_for(engine)?;
         socket.set_nonblocking(true)?;
-        let address = address_towards(engine, socket.local_addr()?.port())?;
-        let runtime = locked(&self.threads).select()?;
-        let _context = runtime.enter();
-        let socket = tokio::net::UdpSocket::from_std(socket)?;
-        // A full cluster must survive the loss of a host.
-        let max = app.config.streams.max * (1 + usize::from(new.resumes.is_some()));
-        match &mut locked(&app.stream_counters).open {
-            open if *open < max => *open += 1,
-            open => {
-                return Err(io::Error::other(format!(
-                    "the node has reached max_streams ({open})"
-                )));
-            }
-        }
+        let port = socket.local_addr()?.port();
         let status = StreamStatus {
             token: new.token,
             member: node.name().to_owned(),
             ..StreamStatus::default()
         };
+        locked(&app.stream_counters).open += 1;
         let stream = Arc::new(HostedStream {
             new: new.clone(),
             app: app.clone(),
@@ -298,15 +362,49 @@ impl Host {
                 ..SharedState::default()
             }),
             node_queues: self.queues.clone(),
-            port: address.port(),
+            node: node.clone(),
+            port,
             table: self.table.clone(),
         });
         locked(&self.table).insert(new.token, Arc::downgrade(&stream));
-        let reporter = Reporter::new(node.clone(), new.call, (new.line, new.token));
-        let task = StreamTask::new(stream, socket, reporter);
-        runtime.spawn_boxed(async move {
+        Ok((stream, socket))
+    }
+
+    /// Opens a stream to a bot. Its signals to the call have the token `reports_as`.
+    pub(super) fn open(
+        &self,
+        streams: &Streams,
+        new: &NewStream,
+        engine: SocketAddr,
+        reports_as: u64,
+    ) -> io::Result<Arc<HostedStream>> {
+        let app = streams
+            .apps
+            .app(&new.app)
+            .ok_or_else(|| io::Error::other(NO_APP))?;
+        let urls = app
+            .config
+            .stream_urls(&new.spec.urls)
+            .map_err(io::Error::other)?;
+        let (stream, socket) = self.create(streams, new, engine, urls)?;
+        // A full cluster must survive the loss of a host.
+        let max = app.config.streams.max * (1 + usize::from(new.resumes.is_some()));
+        if locked(&app.stream_counters).open > max {
+            return Err(io::Error::other(format!(
+                "the node has reached max_streams ({max})"
+            )));
+        }
+        let thread = self.select_thread()?;
+        let _context = thread.runtime.enter();
+        let socket = tokio::net::UdpSocket::from_std(socket)?;
+        let (task, load) = (
+            StreamTask::new(stream.clone(), socket, stream.reporter(reports_as)),
+            thread.clone(),
+        );
+        thread.runtime.spawn_boxed(async move {
             let Err(_release) = task.run().await;
+            drop(load);
         });
-        Ok(address)
+        Ok(stream)
     }
 }

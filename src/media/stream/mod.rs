@@ -1,10 +1,11 @@
-//! Audio streams between calls and bots (SIP.md S12).
+//! Audio streams between calls and bots (SIP.md S12), or conference rooms (S15).
 //!
 //! A stream's *host* is the member that has its RTP socket and its WebSocket. `host` holds those
 //! streams, and runs one `task` for each on the `threads`. The call's owner uses `client` to reach
 //! the host, which may be another member, and to detect its failure.
 
 mod client;
+pub(crate) mod conference;
 mod connect;
 mod connection;
 mod host;
@@ -13,17 +14,20 @@ pub(super) mod steps;
 mod task;
 mod threads;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use callring_proto::base::ids::CallId;
 
 use self::client::HostMonitor;
+pub(super) use self::conference::client::leave;
+use self::conference::host::RoomHost;
 use self::connect::Bots;
 pub(super) use self::connect::connect_early;
 pub(crate) use self::connection::check;
 use self::host::Host;
 pub use self::host::StreamRow;
+use super::Engines;
 use super::prompt::PromptCache;
 use crate::remote::{RemoteApp, RemoteApps, StreamCapacity};
 
@@ -34,16 +38,20 @@ pub(crate) struct Streams {
     pub(crate) host: Host,
     monitor: HostMonitor,
     bots: Arc<Bots>,
+    rooms: RoomHost,
+    me: Weak<Self>,
 }
 
 impl Streams {
-    pub(crate) fn new(apps: &Arc<RemoteApps>) -> Arc<Self> {
-        let streams = Arc::new(Self {
+    pub(crate) fn new(apps: &Arc<RemoteApps>, engines: &Engines) -> Arc<Self> {
+        let streams = Arc::new_cyclic(|me| Self {
             apps: apps.clone(),
             prompts: Arc::default(),
             host: Host::default(),
             monitor: HostMonitor::default(),
             bots: Arc::default(),
+            rooms: RoomHost::new(engines.recording_dir()),
+            me: me.clone(),
         });
         apps.set_stream_capacity(Arc::<Self>::downgrade(&streams));
         streams

@@ -1,6 +1,6 @@
 //! Sends the signals that a stream's [`StreamReporter`] requests to its call (SIP.md S12).
 
-use callring_apps::media_commands::{LineId, Release, StreamReporter};
+use callring_apps::media_commands::{LineId, Release, StreamReport, StreamReporter};
 use callring_proto::app::SignalError;
 use callring_proto::base::ids::CallId;
 use tokio::sync::oneshot::{self, error::TryRecvError};
@@ -8,12 +8,17 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use crate::node::Node;
 use crate::util::spawn;
 
+/// The call probes its endpoint after each period of this many ms without RTP.
+const RTP_TIMEOUT: u64 = 30_000;
+
 pub(super) struct Reporter {
     node: Node,
     call: CallId,
     pub(super) state: StreamReporter,
     /// The outcome of the signal in progress.
     pending: Option<oneshot::Receiver<Result<(), SignalError>>>,
+    /// When the call was last notified that no RTP arrives.
+    rtp_timeout_at: u64,
 }
 
 impl Reporter {
@@ -23,6 +28,16 @@ impl Reporter {
             call,
             state: StreamReporter::new(call, stream),
             pending: None,
+            rtp_timeout_at: 0,
+        }
+    }
+
+    /// Reports each period in which the endpoint has sent no RTP.
+    pub(super) fn check_rtp(&mut self, report: &mut StreamReport, last_packet_at: u64, now: u64) {
+        if now >= last_packet_at.max(self.rtp_timeout_at) + RTP_TIMEOUT {
+            self.rtp_timeout_at = now;
+            report.rtp_timeouts += 1;
+            self.state.on_report();
         }
     }
 

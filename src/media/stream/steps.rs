@@ -2,10 +2,13 @@
 //! keep the host's route up to date.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
+use callring_apps::conference::{Participant, ROOM_FULL};
 use callring_apps::media_commands::{
-    LineId, MediaRequest, StreamPhase, StreamReport, StreamRequest, StreamStatus,
+    LineId, MediaRequest, Release, StepOptions, StreamPhase, StreamReport, StreamRequest,
+    StreamStatus,
 };
 use callring_proto::app::TaskRun;
 use callring_stream::Route;
@@ -13,6 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Streams;
 use super::client::StreamHandle;
+use super::conference::client::join;
+use super::conference::host::Join;
 use super::host::{HostStatus, NewStream, StreamUpdate};
 use crate::media::MediaError;
 use crate::media::line_table::{LineTable, StreamEnd};
@@ -42,41 +47,87 @@ pub(in crate::media) struct StreamSteps<'a> {
 }
 
 impl StreamSteps<'_> {
+    const fn version(&self) -> (u32, u32) {
+        (self.run.epoch, self.request.number)
+    }
+
+    /// Returns the line's stream and the address at which `engine` reaches it. It opens one unless
+    /// a host has the `kept` one. Returns the phase of a stream that cannot continue.
+    async fn locate(
+        &self,
+        (line, engine): (LineId, SocketAddr),
+        kept: Option<StreamHandle>,
+        (wanted, options): (&StreamRequest, &StepOptions),
+    ) -> Result<Result<(StreamHandle, SocketAddr), StreamPhase>, String> {
+        if let Some(handle) = kept.filter(|_| options.participant.is_none())
+            && let Some(address) = handle.locate(self.hosts, engine).await
+        {
+            return Ok(Ok((handle, address)));
+        }
+        let new = NewStream {
+            app: self.request.app.clone(),
+            call: self.run.key,
+            line,
+            token: getrandom::u64().map_err(|error| error.to_string())?,
+            spec: wanted.spec.clone(),
+            resumes: self.streams.get(&line).map(|one| one.url.clone()),
+        };
+        match options.participant.clone() {
+            Some(participant) => {
+                let request = Join {
+                    new,
+                    engine,
+                    participant,
+                    version: self.version(),
+                };
+                let seat = join(self.hosts, request, kept).await?;
+                Ok(seat.ok_or_else(|| StreamPhase::Failed(ROOM_FULL.into())))
+            }
+            None if options.has_ended => Ok(Err(StreamPhase::Closed)),
+            None => StreamHandle::open(self.hosts, new, engine).await.map(Ok),
+        }
+    }
+
     /// Opens or resumes the line's stream if no host has it, and attaches it to the line. One that
-    /// `has_ended` is not resumed.
+    /// has ended is not resumed.
     pub(in crate::media) async fn ensure(
         &mut self,
         mut lines: Lines<'_>,
         line: LineId,
-        (wanted, has_ended): (&StreamRequest, bool),
+        (wanted, options): (&StreamRequest, &StepOptions),
     ) -> Result<HostStatus, MediaError> {
-        let (engine, known) = (lines.inner_address(line)?, self.streams.get(&line));
-        let (handle, address) = if let Some(known) = known
-            && !(wanted.reclaims && lines.replacement(line).await?.is_some())
-            && let Some(address) = known.handle.locate(self.hosts, engine).await
-        {
-            (known.handle, address)
-        } else if has_ended {
-            let mut closed = HostStatus::default();
-            closed.status.phase = StreamPhase::Closed;
-            return Ok(closed);
-        } else {
-            let new = NewStream {
-                app: self.request.app.clone(),
-                call: self.run.key,
-                line,
-                token: getrandom::u64().map_err(|error| MediaError::Refused(error.to_string()))?,
-                spec: wanted.spec.clone(),
-                resumes: known.map(|one| one.url.clone()),
-            };
-            let (url, route) = (new.resumes.clone().unwrap_or_default(), Route::default());
-            let (handle, address) = StreamHandle::open(self.hosts, new, engine)
-                .await
-                .map_err(MediaError::Refused)?;
+        let (engine, known) = (lines.inner_address(line)?, self.streams.get(&line).cloned());
+        let is_replaced =
+            known.is_some() && wanted.reclaims && lines.replacement(line).await?.is_some();
+        let kept = known
+            .as_ref()
+            .map(|one| one.handle)
+            .filter(|_| !is_replaced);
+        let located = self.locate((line, engine), kept, (wanted, options)).await;
+        let (handle, address) = match located.map_err(MediaError::Refused)? {
+            Ok(located) => located,
+            Err(phase) => {
+                let status = StreamStatus {
+                    phase,
+                    ..StreamStatus::default()
+                };
+                return Ok(HostStatus {
+                    status,
+                    ..HostStatus::default()
+                });
+            }
+        };
+        if kept != Some(handle) {
+            if let Some(previous) = known.as_ref().filter(|_| options.participant.is_some()) {
+                previous.handle.close(self.hosts, Release::Superseded);
+            }
+            let (url, route) = (
+                known.map(|one| one.url).unwrap_or_default(),
+                Route::default(),
+            );
             self.streams
                 .insert(line, StoredStream { handle, url, route });
-            (handle, address)
-        };
+        }
         // A successor that repeats the step may have opened the stream elsewhere.
         lines.session.vary_cookies(address);
         let listen = wanted.spec.listen;
@@ -84,9 +135,12 @@ impl StreamSteps<'_> {
             .set_stream(line, Some(StreamEnd { address, listen }))
             .await?;
         let route = lines.table.route(line, wanted.is_paused);
-        let Some(mut reply) = self.send(line, route, &wanted.digits).await else {
+        let Some(mut reply) = self
+            .send(line, route, (&wanted.digits, options.participant.clone()))
+            .await
+        else {
             let status = StreamStatus {
-                token: handle.token(),
+                token: handle.token,
                 ..StreamStatus::default()
             };
             let report = StreamReport::default();
@@ -98,7 +152,9 @@ impl StreamSteps<'_> {
             status.phase,
             StreamPhase::Connecting | StreamPhase::Connected
         );
-        if (!is_open || report.has_ended) && !has_ended && lines.replacement(line).await?.is_some()
+        if (!is_open || report.has_ended)
+            && !options.has_ended
+            && lines.replacement(line).await?.is_some()
         {
             (status.phase, report.has_ended) = (StreamPhase::Connecting, false);
         }
@@ -107,7 +163,7 @@ impl StreamSteps<'_> {
 
     pub(in crate::media) fn close(&mut self, line: LineId) {
         if let Some(stream) = self.streams.remove(&line) {
-            stream.handle.close(self.hosts);
+            stream.handle.close(self.hosts, Release::Ended);
         }
     }
 
@@ -116,16 +172,23 @@ impl StreamSteps<'_> {
         for (line, stream) in self.streams.clone() {
             let route = table.route(line, stream.route.is_paused);
             if route != stream.route {
-                self.send(line, route, "").await;
+                self.send(line, route, ("", None)).await;
             }
         }
     }
 
-    async fn send(&mut self, line: LineId, route: Route, digits: &str) -> Option<HostStatus> {
+    async fn send(
+        &mut self,
+        line: LineId,
+        route: Route,
+        (digits, participant): (&str, Option<Participant>),
+    ) -> Option<HostStatus> {
+        let version = self.version();
         let stream = self.streams.get_mut(&line)?;
         stream.route = route.clone();
         let update = StreamUpdate {
-            version: (self.run.epoch, self.request.number),
+            version,
+            participant,
             route,
             digits: digits.to_owned(),
         };

@@ -15,11 +15,11 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 use tungstenite::Message;
 use tungstenite::protocol::frame::coding::CloseCode;
 
-use crate::remote::BotUrl;
 use super::connect::{RETRY_DELAY, connect, report_failure};
 use super::connection::{Connection, Disconnect, is_accepting};
 use super::host::HostedStream;
 use super::reporter::Reporter;
+use crate::remote::BotUrl;
 use crate::remote::stream_config::OnDisconnect;
 use crate::service_errors::{Service, ServiceKind};
 use crate::util::{locked, spawn};
@@ -28,8 +28,6 @@ use crate::util::{locked, spawn};
 const HOLD_AFTER: Duration = Duration::from_millis(300);
 /// The time in which a process that has died closes its listening socket.
 const EXIT_TIME: Duration = Duration::from_millis(100);
-/// The call probes its endpoint after each period of this many ms without RTP.
-const RTP_TIMEOUT: u64 = 30_000;
 /// A stream fails when this many connections in a row were lost before `STABLE_AFTER`.
 const LOSSES_MAX: u32 = 10;
 const STABLE_AFTER: Duration = Duration::from_secs(60);
@@ -50,8 +48,6 @@ pub(super) struct StreamTask {
     /// This stream's part of the node's queued bytes.
     queued: usize,
     errors: Vec<String>,
-    /// When the call was last notified that no RTP arrives.
-    rtp_timeout_at: u64,
 }
 
 impl StreamTask {
@@ -72,7 +68,6 @@ impl StreamTask {
             started,
             queued: 0,
             errors: Vec::new(),
-            rtp_timeout_at: 0,
         }
     }
 
@@ -299,8 +294,8 @@ impl StreamTask {
 
     fn on_tick(&mut self) -> Result<(), Release> {
         let (mut state, now) = (locked(&self.stream.state), self.now());
-        if state.is_closed {
-            return Err(Release::Ended);
+        if let Some(why) = state.release {
+            return Err(why);
         }
         if let Some(route) = state.route.take() {
             self.session.set_route(route);
@@ -309,11 +304,8 @@ impl StreamTask {
             .digits
             .drain(..)
             .for_each(|digit| self.session.on_digit(digit));
-        let last_packet = self.session.last_packet_at();
-        if last_packet.is_some_and(|at| now >= at.max(self.rtp_timeout_at) + RTP_TIMEOUT) {
-            self.rtp_timeout_at = now;
-            state.report.rtp_timeouts += 1;
-            self.reporter.state.on_report();
+        if let Some(at) = self.session.last_packet_at() {
+            self.reporter.check_rtp(&mut state.report, at, now);
         }
         drop(state);
         self.session.on_tick(now);

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::num::NonZero;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle};
@@ -13,14 +14,20 @@ const STREAMS_PER_THREAD: usize = 250;
 /// more than handling the packet.
 const BATCH_TIME: Duration = Duration::from_millis(2);
 
-/// Each thread's runtime. A thread ends when its sender is dropped.
+/// A thread's runtime. Each stream holds a clone, and their number is the thread's load.
+#[derive(Clone)]
+pub(super) struct Thread {
+    pub(super) runtime: Arc<Handle>,
+}
+
+/// A thread ends when its sender is dropped.
 #[derive(Default)]
-pub(super) struct Threads(Vec<(Handle, oneshot::Sender<()>)>);
+pub(super) struct Threads(Vec<(Thread, oneshot::Sender<()>)>);
 
 impl Threads {
-    /// Returns the runtime for a new stream.
-    pub(super) fn select(&mut self) -> io::Result<Handle> {
-        let load = |one: &&Handle| one.metrics().num_alive_tasks();
+    /// Returns the thread for a new stream.
+    pub(super) fn select(&mut self) -> io::Result<Thread> {
+        let load = |one: &&Thread| Arc::strong_count(&one.runtime);
         let cores = || std::thread::available_parallelism().map_or(1, NonZero::get);
         if let Some(least) = self.0.iter().map(|(one, _)| one).min_by_key(load)
             && (load(&least) < STREAMS_PER_THREAD || self.0.len() >= cores())
@@ -31,7 +38,8 @@ impl Threads {
             .enable_all()
             .on_thread_park(|| std::thread::sleep(BATCH_TIME))
             .build()?;
-        let (handle, (sender, dropped)) = (runtime.handle().clone(), oneshot::channel());
+        let (handle, (sender, dropped)) = (Arc::new(runtime.handle().clone()), oneshot::channel());
+        let handle = Thread { runtime: handle };
         let thread = std::thread::Builder::new().name(format!("streams-{}", self.0.len()));
         thread.spawn(move || runtime.block_on(dropped))?;
         self.0.push((handle.clone(), sender));

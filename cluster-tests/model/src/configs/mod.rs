@@ -55,6 +55,7 @@ pub(crate) fn all() -> Vec<Configuration> {
         submodels::indirect_paths,
         submodels::first_records,
         submodels::stream_hosts,
+        submodels::room_hosts,
         submodels::divergences,
     ] {
         add(&mut table);

@@ -4,8 +4,8 @@ use super::table::{ALL, Method, Table, with};
 use crate::invariant::Invariants;
 use crate::rules::Rules;
 use crate::{
-    divergence, duplicate_invite, early_adoption, first_record, setup, stores, stream_host,
-    witnesses,
+    divergence, duplicate_invite, early_adoption, first_record, room_host, setup, stores,
+    stream_host, witnesses,
 };
 
 pub(super) fn setups(table: &mut Table) {
@@ -175,6 +175,27 @@ pub(super) fn first_records(table: &mut Table) {
     ] {
         let method = Method::FirstRecord(rules);
         table.add(name, method, Rules::kept(), Invariants::RINGS_AGAIN);
+    }
+}
+
+pub(super) fn room_hosts(table: &mut Table) {
+    let kept = room_host::Rules {
+        same_order: true,
+        rebalance: true,
+        in_order: true,
+    };
+    for (name, rules) in [
+        ("V room kept", kept),
+        ("V room -same_order", with!(kept, same_order: false)),
+        ("V room -rebalance", with!(kept, rebalance: false)),
+        ("V room -in_order", with!(kept, in_order: false)),
+    ] {
+        table.add(
+            name,
+            Method::RoomHost(rules),
+            Rules::kept(),
+            Invariants::STREAM_UNSETTLED,
+        );
     }
 }
 

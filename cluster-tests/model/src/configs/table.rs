@@ -3,8 +3,8 @@
 use crate::invariant::Invariants;
 use crate::rules::Rules;
 use crate::{
-    divergence, duplicate_invite, early_adoption, first_record, setup, stores, stream_host,
-    witnesses,
+    divergence, duplicate_invite, early_adoption, first_record, room_host, setup, stores,
+    stream_host, witnesses,
 };
 
 /// Copies a set of rules and changes some of its fields.
@@ -36,6 +36,8 @@ pub(crate) enum Method {
     FirstRecord(first_record::Rules),
     /// A search of the audio streams of one call.
     StreamHost(stream_host::Rules),
+    /// A search of the hosts of one conference room.
+    RoomHost(room_host::Rules),
     /// The model of a call across a partition.
     Divergence(divergence::Rules),
 }

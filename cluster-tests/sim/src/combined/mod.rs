@@ -20,8 +20,9 @@ use crate::virtual_ip::Addressing;
 /// The time from the last heal to the audit. Both legs of a call must agree after 40 s.
 const RECOVERY_TIME: Duration = Duration::from_secs(42);
 
-/// The PBX workload has one of this many seeds. A frequency would change the plans of the others.
-const PBX_EVERY: u64 = 12;
+/// These workloads have the seeds with this remainder of 12. A frequency would change the plans of
+/// the others.
+const BY_REMAINDER: [(u64, WorkloadKind); 2] = [(10, WorkloadKind::Pbx), (2, WorkloadKind::Rooms)];
 
 /// One dimension of a [`Combination`].
 pub trait Dimension: Copy + PartialEq + 'static {
@@ -77,6 +78,8 @@ pub enum WorkloadKind {
     Redial,
     /// Registrations and subscriptions at two servers, of which one fails.
     Pbx,
+    /// Calls to a webhook application that puts them into conference rooms.
+    Rooms,
 }
 
 impl Dimension for WorkloadKind {
@@ -87,8 +90,9 @@ impl Dimension for WorkloadKind {
         (Self::Media, "media", 2),
         (Self::Streams, "streams", 1),
         (Self::Redial, "redial", 1),
-        // It has every seed that `PBX_EVERY` selects.
+        // These have the seeds that `BY_REMAINDER` selects.
         (Self::Pbx, "pbx", 0),
+        (Self::Rooms, "rooms", 0),
     ];
 }
 
@@ -259,8 +263,11 @@ impl Combination {
 pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
     let rng = &mut seeded(seed, 68, 68);
     let mut combination = Combination::draw(fixed, rng);
-    if fixed.workload.is_none() && seed % PBX_EVERY == PBX_EVERY - 2 {
-        combination.workload = WorkloadKind::Pbx;
+    let selected = BY_REMAINDER
+        .iter()
+        .find(|(remainder, _)| seed % 12 == *remainder);
+    if let Some((_, workload)) = selected.filter(|_| fixed.workload.is_none()) {
+        combination.workload = *workload;
     }
     let (nodes, west, edges) = match combination.topology {
         Topology::Two => (2, 0, 0),
@@ -307,7 +314,11 @@ pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
     match combination.workload {
         WorkloadKind::Answer => plan.when = ReplicateFrom::Confirmed,
         WorkloadKind::B2bua | WorkloadKind::Registrar => plan.b2bua = true,
-        WorkloadKind::Media | WorkloadKind::Streams | WorkloadKind::Redial | WorkloadKind::Pbx => {}
+        WorkloadKind::Media
+        | WorkloadKind::Streams
+        | WorkloadKind::Redial
+        | WorkloadKind::Pbx
+        | WorkloadKind::Rooms => {}
     }
     let needs_stores = matches!(combination.fault, FaultKind::Store | FaultKind::PowerCut);
     plan.stores = (rng.random_range(0..5) == 0 || needs_stores).then(|| StorePlan {

@@ -46,3 +46,27 @@ pub(super) fn agent(delivery: &Delivery<'_>) -> Value {
         _ => json!([]),
     }
 }
+
+/// Whether the call with this number is muted in its room, and whether it coaches there.
+pub(super) const fn room_options(call: usize) -> (bool, bool) {
+    (call.is_multiple_of(3), call % 4 == 3)
+}
+
+/// Puts four calls into each room, some muted or coaching, and plays a prompt to a leg now and then.
+/// No room is full or is ended, so it is a violation if a leg is no longer in its room.
+pub(super) fn conference(delivery: &Delivery<'_>) -> Value {
+    let call = index_of(delivery.phone());
+    let (name, (is_muted, coaches)) = (format!("room{}", call / 4), room_options(call));
+    let timer = json!({"timer": {"prompt": 5 + delivery.nonce % 40}});
+    match delivery.body["event"].as_str().unwrap_or_default() {
+        "incoming" => {
+            let coach = coaches.then(|| json!({"leg": "agent"}));
+            let options = json!({"name": name, "coach": coach, "music": "hold", "record": true, "muted": is_muted});
+            json!([{"conference": options}, timer])
+        }
+        "conference_started" => json!([{"conference": {"name": name, "play": "welcome"}}]),
+        "timer" => json!([{"play": "prompt"}, timer]),
+        "conference_left" | "left" => json!([{"hangup": {}}, {"timer": {"prompt": null}}]),
+        _ => json!([]),
+    }
+}

@@ -1,5 +1,5 @@
-//! The workloads of webhook applications with a media engine: menus and bridges, or audio streams
-//! to a bot (SIP.md S12).
+//! The workloads of webhook applications with a media engine: menus and bridges, audio streams
+//! to a bot (SIP.md S12), or conference rooms (S15).
 //!
 //! The applications' state machines are the product's. The runtime's side, which is the media task,
 //! the engine monitor and the stream hosts, is modelled here, and the engine in `callring-testkit`.
@@ -8,6 +8,7 @@ mod application;
 mod bot;
 mod engine_monitor;
 pub(crate) mod process;
+mod rooms;
 pub(crate) mod sessions;
 mod stream_host;
 pub(crate) mod streams;
@@ -15,6 +16,7 @@ pub(crate) mod tasks;
 
 use std::net::SocketAddr;
 
+use callring_apps::conference::LEAVE_ROOM;
 use callring_observer::{Settings, by_to_user};
 use callring_proto::app::{Apps, TaskRun};
 use callring_proto::base::ids::{CallId, MemberId};
@@ -25,6 +27,7 @@ use callring_test_ua::Call;
 use callring_testkit::{AudioPath, MediaEngines};
 use rand::RngExt as _;
 
+use self::rooms::RoomHosts;
 use self::sessions::{SessionChecks, media_address, open_dialogs, path};
 use self::stream_host::Leg;
 use self::streams::Streams;
@@ -42,7 +45,7 @@ pub(crate) const TICK_TIMER: usize = usize::MAX;
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 
 pub(crate) struct MediaCalls {
-    has_streams: bool,
+    kind: WorkloadKind,
     phones: Phones,
     webhook: Webhook,
     tasks: MediaTasks,
@@ -53,7 +56,7 @@ pub(crate) struct MediaCalls {
 impl MediaCalls {
     pub(crate) fn new(kind: WorkloadKind) -> Self {
         Self {
-            has_streams: kind == WorkloadKind::Streams,
+            kind,
             phones: Phones::new(kind),
             webhook: Webhook::default(),
             tasks: MediaTasks::default(),
@@ -81,11 +84,22 @@ impl MediaCalls {
             let Some(actual) = path(engines, key, dialog) else {
                 return Err("the caller sends to a port that no engine has".to_owned());
             };
-            match self.has_streams {
-                true => check_stream(&actual, &self.streams.bot.streams_of(key)),
-                false => check_bridge((phones, engines), (key, call), &actual),
+            match self.kind {
+                WorkloadKind::Streams => check_stream(&actual, &self.streams.bot.streams_of(key)),
+                WorkloadKind::Rooms => check_seat(&self.streams.rooms, (key, call), &actual),
+                _ => check_bridge((phones, engines), (key, call), &actual),
             }
         });
+        if self.kind == WorkloadKind::Rooms {
+            let attached =
+                self.checks
+                    .open_calls(phones)
+                    .filter_map(|(key, _, dialog)| match path(engines, key, dialog)? {
+                        AudioPath::Stream(token) => Some(token),
+                        _ => None,
+                    });
+            self.streams.rooms.check_merged(env, &attached.collect());
+        }
     }
 }
 
@@ -97,6 +111,35 @@ fn check_stream(actual: &AudioPath, connected: &[u64]) -> Result<(), String> {
             "the audio goes to {actual:?}, and the bot has {connected:?}"
         )),
     }
+}
+
+/// Checks that the caller's audio goes to its only seat, which has its options.
+fn check_seat(
+    hosts: &RoomHosts,
+    (key, call): (CallId, usize),
+    actual: &AudioPath,
+) -> Result<(), String> {
+    let found = match actual {
+        AudioPath::Stream(token) => hosts.seat(*token),
+        _ => None,
+    };
+    let (seat, room) =
+        found.ok_or_else(|| format!("the audio goes to {actual:?}, which is no seat"))?;
+    let options = (
+        seat.participant.is_muted,
+        seat.participant.coaches.is_some(),
+    );
+    let speakers = room
+        .seats
+        .values()
+        .filter(|one| one.participant.coaches.is_none());
+    let is_right = seat.call == key
+        && options == application::room_options(call)
+        && room.seats.values().filter(|one| one.call == key).count() == 1
+        && (room.state.has_started || speakers.count() < 2);
+    is_right
+        .then_some(())
+        .ok_or_else(|| format!("it has {seat:?} in {room:?}"))
 }
 
 /// Checks that audio flows in both directions if the call is bridged, and that it goes to no other
@@ -128,7 +171,7 @@ impl Workload for MediaCalls {
     fn observer_settings(&self) -> Settings {
         Settings {
             call_name: by_to_user,
-            streams_until_hangup: self.has_streams,
+            streams_until_hangup: self.kind == WorkloadKind::Streams,
             ..Settings::default()
         }
     }
@@ -140,7 +183,7 @@ impl Workload for MediaCalls {
         for call in 0..env.plan.calls {
             let [caller, callee] = self.phones.parties_mut(call);
             // The caller still hangs up in the end, because the callee may never have answered.
-            if env.rng.random() && !self.has_streams {
+            if env.rng.random() && self.kind == WorkloadKind::Media {
                 let last = env.plan.audit_time() + Duration::from_secs(3);
                 callee.script.hangs_up_at = caller.script.hangs_up_at.replace(last);
             }
@@ -164,11 +207,16 @@ impl Workload for MediaCalls {
     }
 
     fn on_task(&mut self, env: &mut Env, (node, _): (usize, MemberId), run: &TaskRun) {
-        match (MediaEngines::executes(run), self.has_streams) {
+        match (MediaEngines::executes(run), self.kind) {
             (true, _) => self.tasks.on_task(env, node, run),
             _ if self.tasks.on_side_task(env, node, run) => {}
-            (false, true) => self.webhook.on_task(env, node, run, application::agent),
-            (false, false) => self.webhook.on_task(env, node, run, application::menu),
+            _ if run.task.name == LEAVE_ROOM => self.streams.rooms.on_exit(env, node, run),
+            (_, WorkloadKind::Rooms) => {
+                self.webhook
+                    .on_task(env, node, run, application::conference);
+            }
+            (_, WorkloadKind::Streams) => self.webhook.on_task(env, node, run, application::agent),
+            _ => self.webhook.on_task(env, node, run, application::menu),
         }
     }
 
@@ -179,9 +227,9 @@ impl Workload for MediaCalls {
     }
 
     fn on_audit(&mut self, env: &mut Env) {
-        let invariant = match self.has_streams {
-            true => Invariant::OneStream,
-            false => Invariant::MediaKept,
+        let invariant = match self.kind {
+            WorkloadKind::Media => Invariant::MediaKept,
+            _ => Invariant::OneStream,
         };
         self.checks
             .on_audit(env, (&self.phones, &self.tasks), invariant);
@@ -209,7 +257,9 @@ impl Workload for MediaCalls {
                 format!("{key:?}: stream {token} is left"),
             );
         }
-        if env.exercise.media_steps == 0 || self.has_streams && env.exercise.bot_connections == 0 {
+        if env.exercise.media_steps == 0
+            || self.kind == WorkloadKind::Streams && env.exercise.bot_connections == 0
+        {
             env.report(Invariant::Exercised, "no call had media".to_owned());
         }
     }

@@ -24,6 +24,8 @@ pub(super) struct HostedStream {
     pub(super) call: CallId,
     pub(super) host: Process,
     pub(super) status: StreamStatus,
+    /// Whether it goes to a room.
+    pub(super) is_seat: bool,
     /// Whether a step has attached it to its line.
     pub(super) is_started: bool,
     /// The number of its connection at the bot.
@@ -52,6 +54,7 @@ impl HostedStream {
                 member: name(host.node),
                 ..StreamStatus::default()
             },
+            is_seat: false,
             is_started: false,
             connection: None,
             opened_at: now,
@@ -68,6 +71,24 @@ impl HostedStream {
     fn set_phase(&mut self, phase: StreamPhase) {
         self.reporter.on_phase(&phase);
         self.status.phase = phase;
+    }
+
+    /// Runs a seat in a room, which needs no bot.
+    pub(super) fn on_seat_tick(&mut self, env: &mut Env, has_rtp: bool, has_changed: bool) {
+        let age = self.age(env.now);
+        if has_rtp && env.reaches_endpoints(self.host.node) {
+            self.reporter.on_rtp(age);
+        }
+        if has_changed {
+            self.reporter.on_report();
+        }
+        self.signal(env, age);
+    }
+
+    fn signal(&mut self, env: &mut Env, age: u64) {
+        if let Some(body) = self.reporter.poll_signal(age) {
+            self.ask = Some(self.host.signal(env, self.call, body));
+        }
     }
 
     pub(super) fn on_tick(&mut self, env: &mut Env, bot: &mut Bot, leg: Leg) {
@@ -100,9 +121,7 @@ impl HostedStream {
             }
             (None, _) => {}
         }
-        if let Some(body) = self.reporter.poll_signal(age) {
-            self.ask = Some(self.host.signal(env, self.call, body));
-        }
+        self.signal(env, age);
     }
 
     fn connect(&mut self, env: &mut Env, bot: &mut Bot, call_id: String) {

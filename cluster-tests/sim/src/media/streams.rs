@@ -1,9 +1,10 @@
 //! The audio streams of all nodes, and the owners' requests to their hosts. It models
-//! `src/media/stream/client.rs`. A stream is always opened at the owner.
+//! `src/media/stream/client.rs`. A stream to a bot is always opened at the owner.
 
 use std::collections::BTreeMap;
 
-use callring_apps::media_commands::{LineId, StreamSignal, StreamStatus, signal_body};
+use callring_apps::conference::{RoomReport, Seat};
+use callring_apps::media_commands::{LineId, Release, StreamSignal, StreamStatus, signal_body};
 use callring_proto::app::{SignalError, SignalRejection};
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use callring_testkit::StreamHosts;
 
 use super::bot::Bot;
 use super::process::Process;
+use super::rooms::RoomHosts;
 use super::stream_host::{HostedStream, Leg};
 use crate::cluster::env::Env;
 
@@ -43,10 +45,13 @@ pub(crate) struct Streams {
     /// When a request of the first node to the second would last have had a reply.
     replied_at: BTreeMap<(usize, usize), Instant>,
     pub(super) bot: Bot,
+    pub(super) rooms: RoomHosts,
+    /// What a room's host has reported in the current step.
+    pub(super) report: Option<RoomReport>,
 }
 
 /// Whether the node `host` replies to a request now. A closed port is a reply too.
-fn replies(env: &Env, owner: usize, host: usize) -> bool {
+pub(super) fn replies(env: &Env, owner: usize, host: usize) -> bool {
     let is_paused = env.nodes.get(host).is_some_and(|one| one.paused.is_some());
     owner == host || !is_paused && !env.net.is_cut(owner, host, env.now)
 }
@@ -91,9 +96,15 @@ impl Streams {
     /// Runs the hosts, the bot and the owners' checks. `leg` describes a call's leg to a stream.
     pub(super) fn on_tick(&mut self, env: &mut Env, leg: impl Fn(CallId, u64) -> Leg) {
         self.hosted.retain(|_, one| one.host.is_alive(env));
+        let signalled = self.rooms.on_tick(env);
+        self.hosted
+            .retain(|token, one| !one.is_seat || self.rooms.status(one.host, *token).is_some());
         for (token, stream) in &mut self.hosted {
-            if stream.host.is_running(env) {
-                stream.on_tick(env, &mut self.bot, leg(stream.call, *token));
+            let leg = leg(stream.call, *token);
+            match stream.is_seat {
+                _ if !stream.host.is_running(env) => {}
+                true => stream.on_seat_tick(env, leg.has_rtp, signalled.contains(token)),
+                false => stream.on_tick(env, &mut self.bot, leg),
             }
         }
         let plugged = Vec::from_iter((0..env.plan.nodes).map(|node| env.reaches_endpoints(node)));
@@ -142,6 +153,10 @@ impl Streams {
             let release = (stream.ask == Some(ask)).then(|| stream.on_outcome(outcome, env.now));
             let release = release.and_then(Result::err);
             release.inspect(|why| env.log(|| format!("stream {token} is dropped: {why:?}")));
+            if let Some(why) = release {
+                self.rooms
+                    .remove(env, (stream.host, *token), why == Release::Ended);
+            }
             release.is_none()
         });
         let is_final = matches!(
@@ -191,13 +206,47 @@ impl StreamHosts for Client<'_> {
             .insert((self.owner, token), Watch::Checking);
         let stream = self.streams.hosted.get_mut(&token)?;
         stream.is_started = true;
+        if stream.is_seat {
+            let (phase, report) = self.streams.rooms.status(stream.host, token)?;
+            (stream.status.phase, self.streams.report) = (phase, Some(report));
+        }
         Some(stream.status.clone())
     }
 
     fn close(&mut self, token: u64) {
+        self.drop_stream(token, true);
+    }
+
+    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Option<u64> {
+        let (streams, call, line) = (&mut *self.streams, self.call, seat.line);
+        let new = streams.handles.len() as u64 + 1;
+        let (host, token) = streams
+            .rooms
+            .join(self.env, self.owner, &seat, (new, kept))?;
+        if token == new {
+            self.env.exercise.streams_resumed += u64::from(seat.participant.state.id != 0);
+            streams.handles.insert(token, Handle { call, line, host });
+            let mut stream = HostedStream::new(call, (line, token), host, self.env.now);
+            stream.is_seat = true;
+            streams.hosted.insert(token, stream);
+        }
+        Some(token)
+    }
+
+    fn release(&mut self, token: u64) {
+        self.drop_stream(token, false);
+    }
+}
+
+impl Client<'_> {
+    fn drop_stream(&mut self, token: u64, has_left: bool) {
         self.streams.watches.remove(&(self.owner, token));
-        if self.has(token) {
-            self.streams.hosted.remove(&token);
+        if self.has(token)
+            && let Some(stream) = self.streams.hosted.remove(&token)
+        {
+            self.streams
+                .rooms
+                .remove(self.env, (stream.host, token), has_left);
         }
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use callring_apps::b2bua::media_relay::RelayRequest;
 use callring_apps::media_commands::{
     CONNECT_BOT, DELIVER_RECORDING, LOAD_PROMPT, MEDIA_STEP, MediaRequest, MediaResponse,
-    PromptLoad, StepResult,
+    PromptLoad, StepResult, StreamReport,
 };
 use callring_proto::app::TaskRun;
 use callring_proto::base::ids::CallId;
@@ -158,7 +158,9 @@ impl MediaTasks {
         env.exercise.media_steps += 1;
         env.exercise.media_moves += u64::from(matches!(response.done, StepResult::Moved(_)));
         env.log(|| format!("{} runs {}", name(process.node), describe(&run, &response)));
-        let outcome = postcard::to_stdvec(&response).expect("plain data");
+        let mut report = StreamReport::default();
+        report.room = streams.report.take();
+        let outcome = response.encode(report);
         let at = env.after_us(100..4_000);
         process.finish_task(env, at, &run, Ok(outcome.into()));
     }

@@ -1,4 +1,4 @@
-//! Runs a few combined seeds of the workloads with media, streams, redials and a PBX.
+//! Runs a few combined seeds of the workloads with media, streams, rooms, redials and a PBX.
 
 use std::ops::Range;
 
@@ -45,6 +45,15 @@ fn bot_has_one_stream_of_each_call() {
     let total = run_clean(WorkloadKind::Streams, &[(FaultKind::Partition, 0..6)]);
     assert!(
         total.streams_resumed > 20 && total.replaced_ends > 0,
+        "{total}"
+    );
+}
+
+#[test]
+fn split_rooms_merge_with_their_options() {
+    let total = run_clean(WorkloadKind::Rooms, &[(FaultKind::Partition, 0..6)]);
+    assert!(
+        total.streams_resumed > 50 && total.split_rooms > 0,
         "{total}"
     );
 }

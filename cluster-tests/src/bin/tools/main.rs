@@ -11,6 +11,7 @@ mod chaos;
 mod faults;
 mod floor;
 mod registrar_load;
+mod room_load;
 mod sim;
 mod stream_load;
 mod swim;
@@ -34,6 +35,7 @@ const USAGE: &str = "usage: tools COMMAND [ARGUMENT]...
   crowd   hold calls as commanded on standard input
   floor   answer calls without state, as a baseline for benchmarks
   streams place calls to a voice agent, be its bot, and measure the round trip
+  rooms   fill conference rooms, and measure the delay between participants
   turns   measure the CPU time of a shard without sockets";
 
 fn main() -> ExitCode {
@@ -43,6 +45,7 @@ fn main() -> ExitCode {
         Some("fire") => chaos::main(),
         Some("floor") => floor::main().report(),
         Some("phones") => registrar_load::main(),
+        Some("rooms") => room_load::main().report(),
         Some("sim") => sim::main(),
         Some("streams") => stream_load::main().report(),
         Some("swim") => swim::main(),

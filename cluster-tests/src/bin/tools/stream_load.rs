@@ -5,6 +5,7 @@
 
 use std::error::Error;
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::Range;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -14,9 +15,9 @@ use rustix::event::{Timespec, epoll};
 use serde_json::json;
 use tungstenite::protocol::{WebSocket, WebSocketConfig};
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+pub(crate) type Outcome<T> = Result<T, Box<dyn Error>>;
 
-const FRAME_MS: u64 = 20;
+pub(crate) const FRAME_MS: u64 = 20;
 /// A caller is silent for the last 10 of every 100 frames, and the bot does not return silence.
 const SPEECH_FRAMES: u64 = 90;
 const SILENCE: u8 = 0xff;
@@ -24,87 +25,45 @@ const SPEECH: u8 = 0x55;
 /// Round trips are counted by ms, up to this.
 const DELAY_MAX: usize = 5_000;
 
-struct Load {
-    rtp: UdpSocket,
-    engine_ports: Vec<SocketAddr>,
-    bots: Vec<WebSocket<TcpStream>>,
+/// The frames that were sent, and the delays of those that have arrived.
+pub(crate) struct Measurement {
     started: Instant,
-    sent: u64,
+    pub(crate) sent: u64,
     delays: Vec<u64>,
 }
 
-impl Load {
-    fn now(&self) -> u64 {
+impl Measurement {
+    /// Prints `ready`, and calls `step` with the ms that have become due until the input ends.
+    pub(crate) fn run(mut step: impl FnMut(Range<u64>, &mut Self) -> Outcome<()>) -> Outcome<()> {
+        let mut this = Self {
+            started: Instant::now(),
+            sent: 0,
+            delays: vec![0; DELAY_MAX + 1],
+        };
+        println!("ready");
+        let (sender, requests) = mpsc::channel();
+        std::thread::spawn(move || std::io::stdin().lines().try_for_each(|_| sender.send(())));
+        let mut next = 0;
+        loop {
+            step(
+                std::mem::replace(&mut next, this.now() + 1)..next,
+                &mut this,
+            )?;
+            match requests.try_recv() {
+                Ok(()) => this.report(),
+                Err(mpsc::TryRecvError::Empty) => std::thread::sleep(Duration::from_millis(1)),
+                Err(mpsc::TryRecvError::Disconnected) => return Ok(()),
+            }
+        }
+    }
+
+    pub(crate) fn now(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
 
-    fn add_call(&mut self, phone: &Phone, sip: SocketAddr, bot: &TcpListener) -> Outcome<()> {
-        let (call, invite) = phone.invite(sip, AckRule::Same);
-        let response = phone.wait_final(invite, Duration::from_secs(30));
-        response
-            .filter(|one| one.status == 200)
-            .ok_or("a call was not answered")?;
-        let sdp = String::from_utf8(phone.call(call).description.to_vec())?;
-        let word = |after| sdp.split_once(after)?.1.split_whitespace().next();
-        let (host, port) = word("c=IN IP4 ")
-            .zip(word("m=audio "))
-            .ok_or("the SDP has no audio")?;
-        self.engine_ports.push(format!("{host}:{port}").parse()?);
-        let config = WebSocketConfig::default().read_buffer_size(2_048);
-        let socket = tungstenite::accept_with_config(bot.accept()?.0, Some(config))?;
-        socket.get_ref().set_nodelay(true)?;
-        socket.get_ref().set_nonblocking(true)?;
-        self.bots.push(socket);
-        Ok(())
-    }
-
-    /// Sends the packets that are due in this ms. Speech carries its time of sending.
-    fn send(&mut self, ms: u64) -> Outcome<()> {
-        let frame = ms / FRAME_MS;
-        let calls = self
-            .engine_ports
-            .iter()
-            .zip(0..)
-            .skip((ms % FRAME_MS) as usize);
-        for (to, number) in calls.step_by(FRAME_MS as usize) {
-            let mut packet = [SILENCE; 172];
-            packet[..4].copy_from_slice(&(0x8000_0000 | u32::from(frame as u16)).to_be_bytes());
-            packet[4..12].copy_from_slice(&((frame * 160) << 32 | (number + 1)).to_be_bytes());
-            if (frame + number) % 100 < SPEECH_FRAMES {
-                packet[12..20].copy_from_slice(&self.now().to_be_bytes());
-                packet[20..].fill(SPEECH);
-                self.sent += 1;
-            }
-            self.rtp.send_to(&packet, to)?;
-        }
-        Ok(())
-    }
-
-    fn receive(&mut self) -> Outcome<()> {
-        let mut packet = [0; 172];
-        while self.rtp.recv(&mut packet).is_ok() {
-            if packet[20] == SPEECH {
-                let delay = self
-                    .now()
-                    .abs_diff(u64::from_be_bytes(packet[12..20].try_into()?));
-                self.delays[(delay as usize).min(DELAY_MAX)] += 1;
-            }
-        }
-        Ok(())
-    }
-
-    fn echo(&mut self, at: usize) -> Outcome<()> {
-        loop {
-            match self.bots[at].read() {
-                // This is SPEECH in Base64.
-                Ok(message) if message.to_text()?.contains("VVVV") => {
-                    self.bots[at].send(message)?;
-                }
-                Ok(_) => {}
-                Err(tungstenite::Error::Io(_)) => return Ok(()),
-                Err(error) => return Err(error.into()),
-            }
-        }
+    pub(crate) fn on_received(&mut self, sent_at: u64) {
+        let delay = self.now().abs_diff(sent_at);
+        self.delays[(delay as usize).min(DELAY_MAX)] += 1;
     }
 
     fn report(&mut self) {
@@ -125,6 +84,91 @@ impl Load {
     }
 }
 
+pub(crate) fn audio_address(sdp: &[u8]) -> Outcome<SocketAddr> {
+    let sdp = str::from_utf8(sdp)?;
+    let word = |after| sdp.split_once(after)?.1.split_whitespace().next();
+    let (host, port) = word("c=IN IP4 ")
+        .zip(word("m=audio "))
+        .ok_or("the SDP has no audio")?;
+    Ok(format!("{host}:{port}").parse()?)
+}
+
+/// Returns a silent packet of the call with this number.
+pub(crate) fn packet(frame: u64, number: u64) -> [u8; 172] {
+    let mut packet = [SILENCE; 172];
+    packet[..4].copy_from_slice(&(0x8000_0000 | u32::from(frame as u16)).to_be_bytes());
+    packet[4..12].copy_from_slice(&((frame * 160) << 32 | (number + 1)).to_be_bytes());
+    packet
+}
+
+struct Load {
+    rtp: UdpSocket,
+    engine_ports: Vec<SocketAddr>,
+    bots: Vec<WebSocket<TcpStream>>,
+}
+
+impl Load {
+    fn add_call(&mut self, phone: &Phone, sip: SocketAddr, bot: &TcpListener) -> Outcome<()> {
+        let (call, invite) = phone.invite(sip, AckRule::Same);
+        let response = phone.wait_final(invite, Duration::from_secs(30));
+        response
+            .filter(|one| one.status == 200)
+            .ok_or("a call was not answered")?;
+        self.engine_ports
+            .push(audio_address(&phone.call(call).description)?);
+        let config = WebSocketConfig::default().read_buffer_size(2_048);
+        let socket = tungstenite::accept_with_config(bot.accept()?.0, Some(config))?;
+        socket.get_ref().set_nodelay(true)?;
+        socket.get_ref().set_nonblocking(true)?;
+        self.bots.push(socket);
+        Ok(())
+    }
+
+    /// Sends the packets that are due in this ms. Speech carries its time of sending.
+    fn send(&self, ms: u64, measurement: &mut Measurement) -> Outcome<()> {
+        let frame = ms / FRAME_MS;
+        let calls = self
+            .engine_ports
+            .iter()
+            .zip(0..)
+            .skip((ms % FRAME_MS) as usize);
+        for (to, number) in calls.step_by(FRAME_MS as usize) {
+            let mut packet = packet(frame, number);
+            if (frame + number) % 100 < SPEECH_FRAMES {
+                packet[12..20].copy_from_slice(&measurement.now().to_be_bytes());
+                packet[20..].fill(SPEECH);
+                measurement.sent += 1;
+            }
+            self.rtp.send_to(&packet, to)?;
+        }
+        Ok(())
+    }
+
+    fn receive(&self, measurement: &mut Measurement) -> Outcome<()> {
+        let mut packet = [0; 172];
+        while self.rtp.recv(&mut packet).is_ok() {
+            if packet[20] == SPEECH {
+                measurement.on_received(u64::from_be_bytes(packet[12..20].try_into()?));
+            }
+        }
+        Ok(())
+    }
+
+    fn echo(&mut self, at: usize) -> Outcome<()> {
+        loop {
+            match self.bots[at].read() {
+                // This is SPEECH in Base64.
+                Ok(message) if message.to_text()?.contains("VVVV") => {
+                    self.bots[at].send(message)?;
+                }
+                Ok(_) => {}
+                Err(tungstenite::Error::Io(_)) => return Ok(()),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+}
+
 pub(crate) fn main() -> Outcome<()> {
     let arguments = Vec::from_iter(std::env::args().skip(2));
     let [sip, bot, calls] = &*arguments else {
@@ -140,9 +184,6 @@ pub(crate) fn main() -> Outcome<()> {
         rtp,
         engine_ports: Vec::new(),
         bots: Vec::new(),
-        started: Instant::now(),
-        sent: 0,
-        delays: vec![0; DELAY_MAX + 1],
     };
     let (calls, poll) = (calls.parse()?, epoll::create(epoll::CreateFlags::CLOEXEC)?);
     for at in 0..calls {
@@ -150,14 +191,10 @@ pub(crate) fn main() -> Outcome<()> {
         let data = epoll::EventData::new_u64(at as u64);
         epoll::add(&poll, load.bots[at].get_ref(), data, epoll::EventFlags::IN)?;
     }
-    println!("ready");
-    let (sender, requests) = mpsc::channel();
-    std::thread::spawn(move || std::io::stdin().lines().try_for_each(|_| sender.send(())));
-    let (mut next, mut events) = (load.now(), Vec::with_capacity(calls));
-    loop {
-        for ms in std::mem::replace(&mut next, load.now() + 1)..next {
-            load.send(ms)?;
-        }
+    let mut events = Vec::with_capacity(calls);
+    Measurement::run(|due, measurement| {
+        due.into_iter()
+            .try_for_each(|ms| load.send(ms, measurement))?;
         epoll::wait(
             &poll,
             spare_capacity(&mut events),
@@ -166,11 +203,6 @@ pub(crate) fn main() -> Outcome<()> {
         for event in events.drain(..) {
             load.echo(event.data.u64() as usize)?;
         }
-        load.receive()?;
-        match requests.try_recv() {
-            Ok(()) => load.report(),
-            Err(mpsc::TryRecvError::Empty) => std::thread::sleep(Duration::from_millis(1)),
-            Err(mpsc::TryRecvError::Disconnected) => return Ok(()),
-        }
-    }
+        load.receive(measurement)
+    })
 }

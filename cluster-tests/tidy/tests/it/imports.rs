@@ -37,7 +37,10 @@ fn modules_of_the_shell_have_no_import_cycle() {
     for source in sources_ending_with(".rs").filter(|one| !one.path.contains("/test")) {
         if let Some(path) = source.path.strip_prefix("src/") {
             let module = path.split(['/', '.']).next().unwrap();
-            graph.entry(module).or_default().extend(imports(&source.text));
+            graph
+                .entry(module)
+                .or_default()
+                .extend(imports(&source.text));
         }
     }
     assert!(graph["media"].contains("remote"));

@@ -17,13 +17,13 @@ use super::transfer::TransferStage;
 use super::{forking, in_dialog};
 use crate::common::{Body, Fields, in_dialog_request, is_ipv6_target, retry_later};
 use crate::media::commands::MediaProfile;
-use callring_sip::sdp::description::Description;
 use crate::media::interworking::{self, Offerer};
 use crate::media::profile::{is_webrtc, is_websocket, profile_of};
 use crate::media::relay_session::{
     CallSide, RelayContext, RelayOp, RelayRequest, RelaySession, RelayStep,
 };
 use crate::media::sdp::is_ipv6;
+use callring_sip::sdp::description::Description;
 
 /// The queue length at which provisional responses are dropped. Outstanding offers bound the rest.
 const PROVISIONALS_MAX: usize = 4;

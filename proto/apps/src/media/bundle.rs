@@ -5,8 +5,8 @@
 //! bundle only the first stream. An answer that must accept a larger group makes the other streams
 //! inactive. It then differs from the engine's SDP, so the relay follows it with an offer.
 
-use callring_sip::sdp::description::{Description, STREAMS_MAX, Stream};
 use callring_sip::sdp::description::DIRECTIONS;
+use callring_sip::sdp::description::{Description, STREAMS_MAX, Stream};
 
 const GROUP: &str = "a=group:BUNDLE ";
 

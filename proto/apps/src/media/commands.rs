@@ -33,6 +33,9 @@ pub const DELIVER_RECORDING: &str = "media-deliver";
 
 /// The built-in ringback tone, available on every member.
 pub const RINGING: &str = "tone:ringing";
+/// The built-in beep.
+#[doc(hidden)]
+pub const BEEP: &str = "tone:beep";
 /// The prefix of a prompt that is synthesised speech. The rest of the prompt is the text.
 pub const SAY_PREFIX: &str = "say:";
 /// The maximum length of that text, in bytes of UTF-8.

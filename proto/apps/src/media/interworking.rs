@@ -4,11 +4,11 @@
 
 use callring_sip::dialog::Session;
 
-use callring_sip::sdp::description::{Description, Stream};
 use super::profile::{KeyExchange, LegProfile, is_webrtc, requires_srtp};
 use super::relay_session::{CallSide, RelaySession, RelayStep, RelayedSdp, Rewrite};
 use super::sdp::is_ipv6;
 use super::{bundle, payload_types};
+use callring_sip::sdp::description::{Description, Stream};
 
 /// The UA that made an offer.
 #[derive(Clone, Copy)]

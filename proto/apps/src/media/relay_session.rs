@@ -5,8 +5,8 @@ use std::hash::Hasher as _;
 
 use serde::{Deserialize, Serialize};
 
-use callring_sip::sdp::description::Description;
 use super::profile::{LegProfile, is_webrtc};
+use callring_sip::sdp::description::Description;
 
 /// The task that executes a [`RelayRequest`] and returns a
 /// [`MediaResponse`](crate::media_commands::MediaResponse), both in postcard. A call has at most

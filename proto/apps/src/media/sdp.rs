@@ -24,7 +24,8 @@ pub(crate) fn answer_for(known: &[u8], offer: &[u8]) -> Option<String> {
             return None;
         }
         // RFC 3264 6.1
-        let ((sends, receives), (they_send, they_receive)) = (ours.flows(own), theirs.flows(offered));
+        let ((sends, receives), (they_send, they_receive)) =
+            (ours.flows(own), theirs.flows(offered));
         let flows = (sends && they_receive, receives && they_send);
         if flows != (sends, receives) || own.is_enabled() && !offered.is_enabled() {
             own.lines.retain(|line| !DIRECTIONS.contains(&&**line));
@@ -36,7 +37,11 @@ pub(crate) fn answer_for(known: &[u8], offer: &[u8]) -> Option<String> {
     }
     let known = str::from_utf8(known).ok()?;
     let is_unchanged = answer == ours && known.ends_with('\n');
-    Some(if is_unchanged { known.to_owned() } else { answer.to_string() })
+    Some(if is_unchanged {
+        known.to_owned()
+    } else {
+        answer.to_string()
+    })
 }
 
 /// Returns whether the media engine's SDP that a side has `received` is equivalent to the `current`

@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
+use super::conference::ConferenceCommand;
 use super::display_name::display_name;
 use super::shared::SharedCommand;
 use crate::common::{Headers, Ms, is_among};
@@ -178,7 +179,7 @@ pub(super) struct Request {
     pub(super) headers: Headers,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Stream {
     #[serde(default)]
@@ -190,7 +191,7 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), String> {
         let is_url = |url: &String| {
             let rest = url.strip_prefix("wss://").or(url.strip_prefix("ws://"));
             rest.is_some_and(|rest| !rest.is_empty())
@@ -233,6 +234,7 @@ pub(super) enum Activity {
     Collect,
     Record,
     Stream,
+    Conference,
 }
 
 #[derive(Debug, Deserialize)]
@@ -253,6 +255,7 @@ pub(super) enum Verb {
     Dtmf(String),
     Record(Record),
     Stream(Stream),
+    Conference(Box<ConferenceCommand>),
     Stop {
         what: Option<Activity>,
         /// Selects one recording.
@@ -283,7 +286,11 @@ fn key<'de, D: Deserializer<'de>>(from: D) -> Result<CallId, D::Error> {
     key.map_err(|_| D::Error::custom(message))
 }
 
-fn ensure(condition: bool, message: &str) -> Result<(), String> {
+pub(super) fn optional_key<'de, D: Deserializer<'de>>(from: D) -> Result<Option<CallId>, D::Error> {
+    key(from).map(Some)
+}
+
+pub(super) fn ensure(condition: bool, message: &str) -> Result<(), String> {
     condition.then_some(()).ok_or_else(|| message.to_owned())
 }
 
@@ -293,7 +300,7 @@ pub(super) fn is_uri(text: &str) -> bool {
     text.chars().all(is_plain) && Uri::parse(text).is_ok()
 }
 
-fn check_prompt(prompt: &str) -> Result<(), String> {
+pub(super) fn check_prompt(prompt: &str) -> Result<(), String> {
     if let Some(text) = prompt.strip_prefix(SAY_PREFIX) {
         let fits = !text.trim().is_empty() && text.len() <= SAY_TEXT_MAX;
         let message = format!("expected a text of 1 to {SAY_TEXT_MAX} bytes; split a longer one");
@@ -425,6 +432,7 @@ impl Verb {
             }
             Self::Dial(dial) => dial.check(),
             Self::Stream(stream) => stream.check(),
+            Self::Conference(conference) => conference.check(),
             Self::Collect(Collect { max, end, .. }) => {
                 let fits = max.is_none_or(|max| (1..=DIGITS_MAX).contains(&max));
                 ensure(fits, "max: expected 1 to 64").and(keys(end))

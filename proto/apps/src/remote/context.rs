@@ -27,15 +27,16 @@ use super::setup::LegSetup;
 use super::state::State;
 use super::streams::{self, OpenStreams};
 use super::task_payloads::{
-    CONNECT_TASK, DeliveryOutcome, EVENT_TASK, LOAD_TASK, MEDIA_TASK, RECORDING_TASK,
+    CONNECT_TASK, DeliveryOutcome, EVENT_TASK, EXIT_TASK, LOAD_TASK, MEDIA_TASK, RECORDING_TASK,
     REFRESH_EVENT, REFRESH_TASK, RemoteSignal, SEND_SIGNAL, SIGNAL_TASK, push_task,
 };
 use super::uploads::Uploads;
-use super::{prompt_loads, redial};
+use super::{conference, prompt_loads, redial};
 use crate::b2bua::Router;
 use crate::common::{Ms, is_due, ms, unavailable};
 use crate::dialler::forking::log_push_failure;
 use crate::media::commands::{DELIVER_RECORDING, MediaEvent};
+use crate::media::conference::LEAVE_ROOM;
 use crate::media::profile::drops_encryption;
 
 /// Fires at the earliest deadline in the state.
@@ -43,6 +44,7 @@ const DEADLINE_TIMER: TimerId = 1;
 /// Long enough to read and upload an hour of audio.
 const UPLOAD_TIMEOUT: Duration = Duration::from_mins(2);
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const SIGNAL_ID_MAX: usize = 128;
 /// The size limit for the reason why a response is invalid.
 const REASON_MAX: usize = 400;
@@ -67,6 +69,7 @@ impl EventContext<'_> {
             parties: &mut state.parties,
             events: &mut state.events,
             recordings: &mut state.recordings,
+            exits: &mut state.exits,
             cdr: &mut state.cdr,
             numbers: &mut state.numbers,
             settings: self.settings,
@@ -211,6 +214,10 @@ impl EventContext<'_> {
                 prompt_loads::on_outcome(&mut self.legs(), &loads, outcome);
             }
             CONNECT_TASK => streams::on_connected(&mut self.legs(), outcome),
+            EXIT_TASK => {
+                let (mut setup, uploads, _) = self.parts();
+                conference::on_exit(&mut setup.legs, uploads.outbox, &outcome);
+            }
             REFRESH_TASK => {}
             _ => self.on_push_result(id, outcome),
         }
@@ -286,6 +293,10 @@ impl EventContext<'_> {
             }
         } else if let Ok(signal) = serde_json::from_slice(body) {
             self.on_lookup_signal(signal);
+        } else if let Ok(signal) = serde_json::from_slice(body) {
+            if conference::on_signal(&mut self.legs(), &signal).is_none() {
+                self.call.reject_signal(SignalRejection::Forbidden);
+            }
         } else if let Ok(signal) = serde_json::from_slice::<RemoteSignal>(body) {
             if signal.app != self.settings.name || signal.signal_id.len() > SIGNAL_ID_MAX {
                 return self.call.reject_signal(SignalRejection::Forbidden);
@@ -339,6 +350,7 @@ impl EventContext<'_> {
         is_due(&mut state.engine.pause, now);
         is_due(&mut state.signals.pause, now);
         is_due(&mut state.uploads.pause, now);
+        is_due(&mut state.exits.pause, now);
         let mut legs = self.legs();
         for at in legs.parties.indexes() {
             is_due(&mut legs.parties[at].sdp.pause, now);
@@ -375,7 +387,7 @@ impl EventContext<'_> {
     /// Discards the state and cancels all tasks, so that the call ends.
     fn discard(&mut self) {
         self.state = State::default();
-        for task in EVENT_TASK..=CONNECT_TASK {
+        for task in EVENT_TASK..=EXIT_TASK {
             self.call.cancel_task(task);
         }
     }
@@ -387,8 +399,13 @@ impl EventContext<'_> {
         if !state.shared.is_empty() && !state.events.inbox.has_event("shared") {
             state.shared.start(&mut self.call, self.settings.name);
         }
-        let is_busy =
-            state.events.in_flight.is_some() || !state.engine.is_idle() || !state.shared.is_empty();
+        if state.exits.try_start() {
+            self.call
+                .run_task(EXIT_TASK, Task::of_state(LEAVE_ROOM).timeout(EXIT_TIMEOUT));
+        }
+        let has_tasks =
+            !state.engine.is_idle() || !state.shared.is_empty() || state.exits.len() > 0;
+        let is_busy = state.events.in_flight.is_some() || has_tasks;
         let is_empty = state.parties.indexes().is_empty() && state.timers.is_empty();
         if !is_busy && is_empty && !state.life.is_over {
             // The application has never seen a call that was rejected on arrival.

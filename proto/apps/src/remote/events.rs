@@ -56,6 +56,30 @@ pub(super) enum AppEvent<'a> {
         #[serde(skip_serializing_if = "Option::is_none")]
         error: Option<&'a str>,
     },
+    #[serde(rename = "conference_joined")]
+    ConferenceJoined {
+        room: &'a str,
+        conference_id: &'a str,
+        participants: usize,
+    },
+    #[serde(rename = "conference_started")]
+    ConferenceStarted {
+        room: &'a str,
+        conference_id: &'a str,
+    },
+    #[serde(rename = "conference_left")]
+    ConferenceLeft {
+        room: &'a str,
+        ms: Ms,
+        why: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        error: Option<&'a str>,
+    },
+    #[serde(rename = "conference_ended")]
+    ConferenceEnded {
+        room: &'a str,
+        conference_id: &'a str,
+    },
     Request {
         method: &'a str,
         #[serde(rename = "type")]

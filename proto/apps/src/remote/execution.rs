@@ -5,13 +5,13 @@ use callring_app::{EndedBy, Outcome, Reason, Reply};
 use callring_base::ids::CallId;
 use serde_json::Value;
 
-use super::commands::{Activity, Command, Name, Record, Verb, parse_commands};
+use super::commands::{Command, Name, Record, Verb, parse_commands};
 use super::context::EventContext;
 use super::delivery::InFlightEvent;
 use super::inbox::InboxEntry;
 use super::party::{Parties, Party};
-use super::streams;
 use super::task_payloads::{CallToCallSignal, RemoteSignal};
+use super::{conference, streams};
 use crate::common::unavailable;
 
 /// The outcome of a call that ends because its application did not handle an event.
@@ -275,14 +275,13 @@ impl EventContext<'_> {
             }
             (Verb::Stop { what, .. }, Some(at)) => {
                 legs.ivr().stop(at, what);
-                if what.is_none_or(|what| what == Activity::Stream) {
-                    streams::end(&mut legs, at, "stopped", None);
-                }
+                streams::stop(&mut legs, at, what);
             }
             (Verb::Stream(mut stream), Some(at)) => {
                 stream.connect_first.get_or_insert(self.connects_first);
-                streams::start(&mut self.legs(), at, stream);
+                streams::start(&mut self.legs(), at, stream, None);
             }
+            (Verb::Conference(command), Some(at)) => _ = conference::enter(&mut legs, at, *command),
             (Verb::Request(request), Some(at)) => legs.request(at, request),
             (Verb::Transfer { to, headers }, Some(at)) => legs.transfer(at, &to, headers.0),
             (Verb::Hold {}, Some(at)) => {

@@ -12,6 +12,7 @@ use serde_bytes::ByteBuf;
 
 use super::caller_identity::CallerIdentity;
 use super::dialing::DialingExtension;
+use super::outbox::Outbox;
 use super::party::PartyExtension;
 use super::shared::SharedQueue;
 use super::signal_ids::SignalHashes;
@@ -53,6 +54,8 @@ struct StateExtension {
     shared: SharedQueue,
     #[serde(skip_serializing_if = "is_default")]
     signal_ids: SignalHashes,
+    #[serde(skip_serializing_if = "is_default")]
+    exits: Outbox,
 }
 
 /// Returns the recording of the whole call, which is the only one in the original layout.
@@ -83,6 +86,7 @@ impl StateExtension {
             recorded_files: state.open_recordings.files.clone(),
             loads: state.loads.clone(),
             shared: state.shared.clone(),
+            exits: state.exits.clone(),
             signal_ids: state.events.inbox.older_ids.clone(),
             streams: state.streams.clone(),
         }
@@ -127,7 +131,7 @@ impl StateExtension {
         state.open_recordings.files = self.recorded_files;
         (state.loads, state.shared) = (self.loads, self.shared);
         state.events.inbox.older_ids = self.signal_ids;
-        state.streams = self.streams;
+        (state.streams, state.exits) = (self.streams, self.exits);
     }
 }
 

@@ -23,6 +23,7 @@ use super::events::{AppEvent, Cdr, truncate};
 use super::inbox::InboxEntry;
 use super::ivr::Ivr;
 use super::negotiation::Negotiation;
+use super::outbox::Outbox;
 use super::party::{Counter, Parties, Party, PartyStage, PendingRequest, Referrer, UnsentRequest};
 use super::settings::Settings;
 use super::streams;
@@ -54,6 +55,8 @@ pub(super) struct Legs<'a> {
     pub(super) events: &'a mut EventQueue,
     /// Each ends with the party that it belongs to.
     pub(super) recordings: &'a mut Vec<Recording>,
+    /// The exits from conference rooms that their hosts have not confirmed.
+    pub(super) exits: &'a mut Outbox,
     pub(super) cdr: &'a mut Cdr,
     pub(super) numbers: &'a mut Counter,
     pub(super) settings: &'a Settings,

@@ -92,6 +92,8 @@ impl MediaControl<'_> {
             Some(&MediaStep::Stream(line, _)) => {
                 let stream = party(line).and_then(|one| one.ext.stream.as_ref());
                 options.has_ended = stream.is_some_and(|one| one.has_ended);
+                let member = stream.and_then(|one| one.room.as_ref());
+                options.participant = member.map(|one| one.participant.clone());
             }
             _ => {}
         }
@@ -408,11 +410,12 @@ impl MediaControl<'_> {
     fn filler(&self, at: usize) -> Option<String> {
         let (legs, party) = (&self.legs, &self.legs.parties[at]);
         if let Some(stream) = party.two_way_stream() {
-            return legs
-                .settings
-                .hold
-                .clone()
-                .filter(|_| stream.is_waiting || party.is_held);
+            let hold = legs.settings.hold.as_ref();
+            let music = stream
+                .room
+                .as_ref()
+                .map_or_else(|| hold.cloned(), |one| one.music(hold));
+            return music.filter(|_| stream.is_waiting || party.is_held);
         }
         let bound = legs.parties.bound_to(at);
         let bound = || bound.iter().map(|at| &legs.parties[*at]);

@@ -11,7 +11,7 @@ use crate::common::Ms;
 /// The queued bytes at which the outbox is full.
 const BYTES_MAX: usize = 8 * 1024;
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Outbox {
     waiting: VecDeque<Bytes>,
     runs: bool,

@@ -221,6 +221,11 @@ impl Party {
         self.ext.stream.as_ref().filter(|one| one.is_two_way())
     }
 
+    /// Returns the name of its conference room.
+    pub(super) fn room(&self) -> Option<&String> {
+        Some(&self.ext.stream.as_ref()?.room.as_ref()?.participant.room)
+    }
+
     pub(super) fn forks(&self) -> impl Iterator<Item = &Fork> {
         self.dialing.iter().flat_map(|dialing| &dialing.forks)
     }

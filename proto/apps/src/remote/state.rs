@@ -67,6 +67,8 @@ pub struct State {
     /// The numbers of the playbacks for which a task is loading prompts.
     pub(super) loads: Vec<u32>,
     pub(super) shared: SharedQueue,
+    /// Exits from conference rooms.
+    pub(super) exits: Outbox,
 }
 
 /// A call's state as `callring call` and `GET /v1/calls/KEY` show it. Its JSON is the `Debug`
@@ -162,6 +164,9 @@ impl State {
                 Verb::Tell { .. } if self.signals.is_full() => {
                     return invalid("tell: too many earlier messages are still undelivered");
                 }
+                Verb::Conference(_) if self.exits.is_full() => {
+                    return invalid("conference: too many earlier exits are still unconfirmed");
+                }
                 Verb::Shared(command) => {
                     (shared, shared_bytes) = (shared + 1, shared_bytes + command.bytes());
                     if !self.shared.has_room(shared, shared_bytes) {
@@ -204,6 +209,7 @@ impl State {
             self.engine.pause,
             self.signals.pause,
             self.uploads.pause,
+            self.exits.pause,
         ];
         let parties = self.parties.iter().flat_map(Party::deadlines);
         let recordings = self.recordings.iter().flat_map(Recording::deadlines);

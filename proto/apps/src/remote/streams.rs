@@ -1,4 +1,4 @@
-//! The audio streams between legs and bots (SIP.md S12). A party has the stream that the
+//! The audio streams between legs and bots or rooms (SIP.md S12). A party has the stream that the
 //! application has requested, and [`OpenStreams`] yields the steps that make the hosts agree.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +7,8 @@ use callring_app::{Command, Task, TaskOutcome};
 use callring_sip::uri::{Uri, unescape};
 use serde::{Deserialize, Serialize};
 
-use super::commands::{self, DIGITS_MAX};
+use super::commands::{self, Activity, DIGITS_MAX};
+use super::conference::{self, Membership};
 use super::events::{AppEvent, truncate};
 use super::extension::is_default;
 use super::inbox::InboxEntry;
@@ -19,6 +20,7 @@ use crate::media::commands::{
     CONNECT_BOT, LineId, MediaStep, StepResult, StreamPhase, StreamReport, StreamRequest,
     StreamSignal, StreamSpec, StreamStatus,
 };
+use crate::media::conference::ROOM_FULL;
 use crate::media::line_session::{NextStep, upkeep};
 
 /// The stream that the application has requested for a party.
@@ -37,6 +39,9 @@ pub(super) struct Stream {
     /// Whether the bot has ended it, and only its last audio is left to play.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) has_ended: bool,
+    /// Set if it goes to a conference room.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) room: Option<Box<Membership>>,
 }
 
 impl Stream {
@@ -45,7 +50,7 @@ impl Stream {
     }
 
     pub(super) fn push_digit(&mut self, digit: char) {
-        if self.is_two_way() && self.digits.len() < DIGITS_MAX.into() {
+        if self.is_two_way() && self.room.is_none() && self.digits.len() < DIGITS_MAX.into() {
             self.digits.push(digit);
         }
     }
@@ -61,7 +66,12 @@ fn number_of(uri: &str) -> String {
 }
 
 /// Executes a `stream` command, which replaces the party's current stream.
-pub(super) fn start(legs: &mut Legs<'_>, at: usize, command: commands::Stream) {
+pub(super) fn start(
+    legs: &mut Legs<'_>,
+    at: usize,
+    command: commands::Stream,
+    room: Option<Membership>,
+) {
     end(legs, at, "stopped", None);
     let mut spec = StreamSpec {
         urls: command.url.0,
@@ -94,6 +104,7 @@ pub(super) fn start(legs: &mut Legs<'_>, at: usize, command: commands::Stream) {
         digits: String::new(),
         is_connecting,
         has_ended: false,
+        room: room.map(Box::new),
     });
     if !legs.settings.media {
         end(
@@ -102,6 +113,18 @@ pub(super) fn start(legs: &mut Legs<'_>, at: usize, command: commands::Stream) {
             "failed",
             Some("no [[media]] engine is configured"),
         );
+    }
+}
+
+/// Executes a `stop` command. In a room, `stream` means the party's bot.
+pub(super) fn stop(legs: &mut Legs<'_>, at: usize, what: Option<Activity>) {
+    let activity = legs.parties[at]
+        .room()
+        .map_or(Activity::Stream, |_| Activity::Conference);
+    if what.is_none_or(|what| what == activity) {
+        end(legs, at, "stopped", None);
+    } else if what == Some(Activity::Stream) {
+        conference::end_bot(legs, at, "stopped", None);
     }
 }
 
@@ -124,8 +147,9 @@ pub(super) fn on_connected(legs: &mut Legs<'_>, outcome: TaskOutcome) {
     }
 }
 
-/// Ends the party's stream, if it has one, and queues the `streamed` event.
+/// Ends the party's stream, if it has one, and queues `streamed` or `conference_left`.
 pub(super) fn end(legs: &mut Legs<'_>, at: usize, why: &str, error: Option<&str>) {
+    conference::end_bot(legs, at, "stopped", None);
     let party = &mut legs.parties[at];
     let Some(stream) = party.ext.stream.take() else {
         return;
@@ -137,15 +161,33 @@ pub(super) fn end(legs: &mut Legs<'_>, at: usize, why: &str, error: Option<&str>
         .began
         .map_or(0, |began| legs.now.saturating_sub(began));
     let error = error.map(truncate);
-    let event = party.event(&AppEvent::Streamed { ms, why, error });
+    let room = stream.room.as_ref().map(|one| &*one.participant.room);
+    let event = party.event(&match room {
+        Some(room) => AppEvent::ConferenceLeft {
+            room,
+            ms,
+            why,
+            error,
+        },
+        None => AppEvent::Streamed { ms, why, error },
+    });
     legs.events.inbox.push(InboxEntry::Event(event));
     let cause = match why {
+        "ended" => "the room has ended",
+        "full" => ROOM_FULL,
+        "removed" => "the leg was removed from the room",
         "closed" => "the bot has closed it",
         "joined" => "the leg was bridged",
         "left" => "the leg has ended",
         _ => error.unwrap_or("the application has stopped it"),
     };
     let text = format!("ended the stream of {}: {cause}", party.name());
+    if let Some(member) = stream.room {
+        party.is_held = false;
+        if stream.began.is_some() && why != "full" {
+            conference::leave(legs, *member);
+        }
+    }
     legs.call.push_command(Command::StreamChanged(text));
 }
 
@@ -228,7 +270,9 @@ impl OpenStreams {
         parties.find_map(|party| {
             let is_two_way = party.two_way_stream().is_some();
             let is_paused = is_two_way && (party.playing.is_some() || party.is_held);
-            let may_begin = party.is_media_ready() && !is_paused;
+            // A participant enters its room also if it is on hold.
+            let waits = party.room().map_or(is_paused, |_| party.is_prompted());
+            let may_begin = party.is_media_ready() && !waits;
             let stream = party
                 .ext
                 .stream
@@ -236,6 +280,11 @@ impl OpenStreams {
                 .filter(|one| one.began.is_some() || may_begin)?;
             stream.began.get_or_insert(legs.now);
             let open = self.open.entry(party.line).or_default();
+            if let Some(member) = &mut stream.room {
+                let was_held = std::mem::replace(&mut member.participant.is_held, party.is_held);
+                open.is_current &=
+                    !std::mem::take(&mut member.has_changed) && was_held == party.is_held;
+            }
             if open.is_current && open.is_paused == is_paused && stream.digits.is_empty() {
                 return None;
             }
@@ -296,6 +345,9 @@ impl OpenStream {
         if report.rtp_timeouts > before {
             legs.probe(at);
         }
+        if let Some(report) = report.room {
+            conference::on_report(legs, at, report);
+        }
     }
 
     fn on_status(&mut self, legs: &mut Legs<'_>, at: usize, status: &StreamStatus) {
@@ -307,13 +359,20 @@ impl OpenStream {
                 Some((token, _)) if token == status.token => {
                     ("resumed", ", after the loss of its bot")
                 }
+                Some(_) if party.room().is_some() => ("moved", ""),
                 Some(_) => ("resumed", ", after the loss of its node"),
             };
             let (leg, member, url) = (party.name(), &status.member, &status.url);
-            let text = format!("{verb} the stream of {leg} from {member} to {url}{cause}");
+            let text = match party.room() {
+                Some(room) => format!("{verb} {leg} to the room {room:?} at {member}"),
+                None => format!("{verb} the stream of {leg} from {member} to {url}{cause}"),
+            };
             legs.call.push_command(Command::StreamChanged(text));
         }
+        let is_in_room = party.room().is_some();
         match (&status.phase, &mut party.ext.stream) {
+            (StreamPhase::Closed, _) if is_in_room => end(legs, at, "ended", None),
+            (StreamPhase::Failed(reason), _) if reason == ROOM_FULL => end(legs, at, "full", None),
             (StreamPhase::Closed, _) => end(legs, at, "closed", None),
             (StreamPhase::Failed(reason), _) => end(legs, at, "failed", Some(reason)),
             (StreamPhase::Connecting, _) | (_, None) => {}

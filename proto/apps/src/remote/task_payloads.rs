@@ -16,6 +16,7 @@ pub(super) const LOAD_TASK: TaskId = 5;
 pub(super) const REFRESH_TASK: TaskId = 6;
 pub(super) const SHARED_TASK: TaskId = 7;
 pub(super) const CONNECT_TASK: TaskId = 8;
+pub(super) const EXIT_TASK: TaskId = 9;
 
 /// Returns the first of the task IDs for the push notifications of the party with this number.
 pub(super) fn push_task(party: u32) -> TaskId {

@@ -3,6 +3,7 @@
 
 mod cdr;
 mod clients;
+mod conferences;
 mod conversations;
 mod dial_options;
 mod dialler;

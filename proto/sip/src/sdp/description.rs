@@ -90,6 +90,9 @@ impl Stream {
     }
 }
 
+/// Decides whether two streams correspond. The flag is whether they have the same index.
+type Rule<'a> = &'a dyn Fn(&Stream, &Stream, bool) -> bool;
+
 /// A session description. Any text parses; the media engine rejects what is not SDP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Description {
@@ -133,7 +136,10 @@ impl Description {
     pub fn flows(&self, stream: &Stream) -> (bool, bool) {
         let mut lines = stream.lines.iter().chain(&self.session);
         let at = lines.find_map(|line| DIRECTIONS.iter().position(|one| *one == line.trim_end()));
-        (matches!(at, None | Some(0 | 1)), matches!(at, None | Some(0 | 2)))
+        (
+            matches!(at, None | Some(0 | 1)),
+            matches!(at, None | Some(0 | 2)),
+        )
     }
 
     /// Returns for each stream of `layout` the index of the corresponding stream here. RFC 3264
@@ -145,22 +151,24 @@ impl Description {
         if own.len().max(wanted.len()) > STREAMS_MAX {
             return (0..wanted.len()).map(same_index).collect();
         }
-        let same_kind = |at: usize, slot: usize| own[at].kind == wanted[slot].kind;
-        let rules: [&dyn Fn(usize, usize) -> bool; 5] = [
-            &|at, slot| same_kind(at, slot) && at == slot && own.len() >= wanted.len(),
-            &|at, slot| {
-                let same_protocol = own[at].protocol == wanted[slot].protocol;
-                same_kind(at, slot) && same_protocol && wanted[slot].is_enabled()
+        let same_kind = |one: &Stream, other: &Stream| one.kind == other.kind;
+        let rules: [Rule<'_>; 5] = [
+            &|one, slot, is_same| same_kind(one, slot) && is_same && own.len() >= wanted.len(),
+            &|one, slot, _| {
+                same_kind(one, slot) && one.protocol == slot.protocol && slot.is_enabled()
             },
-            &|at, slot| same_kind(at, slot) && wanted[slot].is_enabled(),
-            &same_kind,
-            &|at, slot| at == slot, // The media type changes, as it does for T.38.
+            &|one, slot, _| same_kind(one, slot) && slot.is_enabled(),
+            &|one, slot, _| same_kind(one, slot),
+            &|_, _, is_same| is_same, // The media type changes, as it does for T.38.
         ];
-        let mut found = vec![None; wanted.len()];
+        let (mut found, mut free) = (
+            vec![None; wanted.len()],
+            Vec::from_iter(own.iter().enumerate()),
+        );
         for rule in rules {
-            for slot in 0..wanted.len() {
-                let fits = |at: &usize| rule(*at, slot) && !found.contains(&Some(*at));
-                found[slot] = found[slot].or_else(|| (0..own.len()).find(fits));
+            for (index, (slot, position)) in wanted.iter().zip(&mut found).enumerate() {
+                let fits = |(at, one): &mut (usize, &Stream)| rule(one, slot, *at == index);
+                *position = position.or_else(|| Some(free.extract_if(.., fits).next()?.0));
             }
         }
         found
@@ -174,7 +182,7 @@ impl Description {
         let slots = self.positions(layout).into_iter().zip(&layout.streams);
         let mut streams: Vec<_> = slots
             .map(|(at, slot)| {
-                at.and_then(|at| rest[at].take())
+                at.and_then(|at| rest.get_mut(at)?.take())
                     .unwrap_or_else(|| slot.disabled())
             })
             .collect();

@@ -1,6 +1,7 @@
 //! Tests a session in virtual time, from the side of the engine and of the bot.
 
 mod fuzz_target;
+mod mixer;
 mod network;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use callring_apps::conference::{ROOM_FULL, Seat};
 use callring_apps::media_commands::{
     LineId, MediaRequest, MediaResponse, MediaStep, StepOptions, StepResult, StreamPhase,
     StreamRequest, StreamStatus,
@@ -67,6 +68,7 @@ impl MediaEngines {
         let mut step = StepRun {
             engines: self,
             call: run.key,
+            version: (run.epoch, request.number),
             memo,
             options,
             hosts,
@@ -97,6 +99,7 @@ impl MediaEngines {
 struct StepRun<'a> {
     engines: &'a mut MediaEngines,
     call: CallId,
+    version: (u32, u32),
     memo: Memo,
     options: StepOptions,
     hosts: &'a mut dyn StreamHosts,
@@ -272,8 +275,28 @@ impl StepRun<'_> {
     fn stream(&mut self, id: LineId, wanted: &StreamRequest) -> Option<StreamStatus> {
         self.memo.lines.get(&id)?;
         let reclaims = wanted.reclaims && self.is_replaced(id);
-        let token = match self.memo.streams.get(&id) {
-            Some(&token) if !reclaims && self.hosts.has(token) => token,
+        let known = self.memo.streams.get(&id).copied();
+        let token = match (known, self.options.participant.clone()) {
+            (_, Some(participant)) => {
+                let seat = Seat {
+                    call: self.call,
+                    line: id,
+                    version: self.version,
+                    participant,
+                };
+                let Some(token) = self.hosts.join(seat, known.filter(|_| !reclaims)) else {
+                    let phase = StreamPhase::Failed(ROOM_FULL.into());
+                    return Some(StreamStatus {
+                        phase,
+                        ..StreamStatus::default()
+                    });
+                };
+                if let Some(previous) = known.filter(|one| *one != token) {
+                    self.hosts.release(previous);
+                }
+                token
+            }
+            (Some(token), _) if !reclaims && self.hosts.has(token) => token,
             _ if self.options.has_ended => {
                 return Some(StreamStatus {
                     phase: StreamPhase::Closed,

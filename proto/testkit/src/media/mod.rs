@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use callring_apps::b2bua::media_relay;
+use callring_apps::conference::Seat;
 use callring_apps::media_commands::{LineId, MEDIA_STEP, MediaResponse, StreamStatus};
 use callring_proto::app::TaskRun;
 use callring_proto::base::ids::CallId;
@@ -63,6 +64,11 @@ pub trait StreamHosts {
     /// Starts the stream if it is new. Returns its status, unless it is lost.
     fn update(&mut self, token: u64) -> Option<StreamStatus>;
     fn close(&mut self, token: u64);
+    /// Seats a participant at its room's host, and keeps the seat `kept` if that is there. Returns its
+    /// token, or `None` if the room is full.
+    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Option<u64>;
+    /// Drops a seat whose participant has moved.
+    fn release(&mut self, token: u64);
 }
 
 /// One call on one engine.

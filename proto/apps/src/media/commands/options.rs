@@ -3,9 +3,10 @@
 
 use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
 use super::{Delivery, LineId, MediaRequest, MediaResponse, RecordingDelivery, SAY_PREFIX};
+use crate::media::conference::{Participant, RoomReport};
 
 /// The task that waits until one of several prompts is loaded. It takes a [`PromptLoad`], and
 /// returns that prompt's index and a `Result<(), String>`, both in postcard.
@@ -60,6 +61,24 @@ impl<'a> Speech<'a> {
     }
 }
 
+/// A value that is encoded as JSON text, so that it can gain fields.
+#[derive(PartialEq)]
+struct Json<T>(T);
+
+impl<T: Serialize> Serialize for Json<T> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&serde_json::to_string(&self.0).map_err(ser::Error::custom)?)
+    }
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        serde_json::from_str(&String::deserialize(from)?)
+            .map(Self)
+            .map_err(de::Error::custom)
+    }
+}
+
 fn set<T: Serialize + Default + PartialEq>(fields: &mut Extensions, tag: Tag, value: &T) {
     if *value != T::default() {
         fields.set(tag, value);
@@ -90,6 +109,8 @@ pub struct StepOptions {
     pub line: Option<LineId>,
     /// For `Stream`: whether the bot has ended the stream, which is then not resumed.
     pub has_ended: bool,
+    /// For `Stream`: the membership, if the stream goes to a conference room.
+    pub participant: Option<Participant>,
 }
 
 impl MediaRequest {
@@ -100,6 +121,7 @@ impl MediaRequest {
         set(&mut fields, 3, &options.offset_ms);
         set(&mut fields, 4, &options.line);
         set(&mut fields, 5, &options.has_ended);
+        set(&mut fields, 6, &options.participant.clone().map(Json));
         encode(self, &fields)
     }
 
@@ -114,13 +136,14 @@ impl MediaRequest {
             offset_ms: get(&fields, 3)?,
             line: get(&fields, 4)?,
             has_ended: get(&fields, 5)?,
+            participant: get::<Option<Json<_>>>(&fields, 6)?.map(|one| one.0),
         };
         Ok((request, options))
     }
 }
 
 /// What a stream's host reports besides the status.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct StreamReport {
@@ -128,6 +151,9 @@ pub struct StreamReport {
     pub has_ended: bool,
     /// How often the endpoint has been found to send no RTP.
     pub rtp_timeouts: u32,
+    /// The state of its conference room.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub room: Option<RoomReport>,
 }
 
 impl MediaResponse {
@@ -138,6 +164,7 @@ impl MediaResponse {
         let mut fields = Extensions::default();
         set(&mut fields, 1, &report.has_ended);
         set(&mut fields, 2, &report.rtp_timeouts);
+        set(&mut fields, 3, &report.room.map(Json));
         encode(self, &fields)
     }
 
@@ -147,6 +174,7 @@ impl MediaResponse {
         let report = StreamReport {
             has_ended: get(&fields, 1)?,
             rtp_timeouts: get(&fields, 2)?,
+            room: get::<Option<Json<_>>>(&fields, 3)?.map(|one| one.0),
         };
         Ok((response, report))
     }

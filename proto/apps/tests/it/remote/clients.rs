@@ -45,6 +45,9 @@ fn act(app: &mut AppFixture, step: &Map<String, Value>) -> String {
         }
         "close_stream" => app.stream_enters(StreamPhase::Closed),
         "fail_stream" => app.stream_enters(StreamPhase::Failed("no bot is reachable".into())),
+        "guest_enters" => app.guest_enters(value.as_str().unwrap()),
+        "guest_leaves" => app.guest_leaves(),
+        "end_conference" => app.end_room(value.as_str().unwrap()),
         "hang_up" => app.bye(),
         "refuse" => app.ua_responds(CALLEE, &Invite, 486, ""),
         "pick_up" => app.ua_responds(CALLEE, &Invite, 200, ANSWER),

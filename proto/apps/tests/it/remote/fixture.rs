@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use callring_apps::conference::{Exit, LEAVE_ROOM, Participant, RoomReport, Rooms, Seat};
 use callring_apps::media_commands::{
     LineId, MEDIA_STEP, MediaEvent, MediaRequest, MediaStep, StepResult, StreamPhase, StreamReport,
     StreamSignal, StreamStatus,
@@ -21,6 +22,9 @@ use serde_json::{Value, json};
 
 use crate::b2bua::registered::with_registrar;
 
+pub(super) const ROOM_ID: u64 = 7;
+const GUEST: u64 = 100;
+
 pub(super) fn settings(media: bool) -> Settings {
     Settings {
         name: "menu",
@@ -35,9 +39,10 @@ pub(super) fn settings(media: bool) -> Settings {
     }
 }
 
-/// A host whose streams all have the same status, and whether it has lost them.
+/// A host whose streams all have the same status, whether it has lost them, and its rooms. A seat's
+/// token is its line.
 #[derive(Default)]
-struct OneStream(StreamStatus, bool);
+struct OneStream(StreamStatus, bool, Rooms, Option<RoomReport>);
 
 impl StreamHosts for OneStream {
     fn open(&mut self, _: LineId) -> u64 {
@@ -49,13 +54,38 @@ impl StreamHosts for OneStream {
         !self.1
     }
 
-    fn update(&mut self, _: u64) -> Option<StreamStatus> {
-        Some(self.0.clone())
+    fn update(&mut self, token: u64) -> Option<StreamStatus> {
+        let Some((phase, report)) = self.2.status(token) else {
+            return Some(self.0.clone());
+        };
+        self.3 = Some(report);
+        Some(StreamStatus {
+            token,
+            phase,
+            ..StreamStatus::default()
+        })
     }
 
-    fn close(&mut self, _: u64) {
-        *self = Self::default();
+    fn close(&mut self, token: u64) {
+        self.2.remove(token, true, 0);
+        (self.0, self.1) = Default::default();
     }
+
+    fn join(&mut self, seat: Seat, _: Option<u64>) -> Option<u64> {
+        let token = seat.line.into();
+        if self
+            .2
+            .update(token, seat.version, &seat.participant)
+            .is_none()
+        {
+            self.2
+                .join("menu", (token, seat), (ROOM_ID, true), 0)
+                .ok()?;
+        }
+        Some(token)
+    }
+
+    fn release(&mut self, _: u64) {}
 }
 
 pub(super) struct AppFixture {
@@ -214,9 +244,57 @@ impl AppFixture {
                     other => format!("{other:?}").replace('"', ""),
                 });
             }
-            sent += &self.finish_with(&run, response.encode(self.report));
+            let mut report = self.report.clone();
+            report.room = self.stream.3.take();
+            sent += &self.finish_with(&run, response.encode(report));
+        }
+        if let Some(run) = self.take(LEAVE_ROOM) {
+            let (exit, rooms): (Exit, _) = (
+                postcard::from_bytes(&run.task.payload).unwrap(),
+                &mut self.stream.2,
+            );
+            if exit.ends {
+                rooms.end((&exit.app, &exit.room), exit.state.id, 0);
+            }
+            let ids = rooms.outcome(run.key, &exit).unwrap_or_default();
+            sent += &(self.finish(&run, &ids) + &self.run_engine());
         }
         sent
+    }
+
+    pub(super) fn rooms(&mut self) -> &mut Rooms {
+        &mut self.stream.2
+    }
+
+    /// Lets a participant of another call enter this room.
+    pub(super) fn guest_enters(&mut self, room: &str) -> String {
+        let participant = Participant {
+            room: room.into(),
+            starts: true,
+            max: 250,
+            ..Participant::default()
+        };
+        let seat = Seat {
+            call: CallId::default(),
+            line: 1,
+            version: (0, 0),
+            participant,
+        };
+        self.rooms()
+            .join("menu", (GUEST, seat), (ROOM_ID, true), 0)
+            .unwrap();
+        self.signal_stream(1)
+    }
+
+    pub(super) fn guest_leaves(&mut self) -> String {
+        self.rooms().remove(GUEST, true, 0).unwrap();
+        String::new()
+    }
+
+    /// Ends the room as the API does.
+    pub(super) fn end_room(&mut self, room: &str) -> String {
+        self.rooms().end(("menu", room), ROOM_ID, 0);
+        self.signal_stream(1)
     }
 
     /// Returns the steps that the engine has executed since the last call to this method.

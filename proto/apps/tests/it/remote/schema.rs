@@ -81,6 +81,7 @@ fn schema_and_parser_accept_the_same_input() {
         {"say": "a", "voice": "v", "language": "de"}, {"record": {"scope": "leg", "channels": 2}},
         {"stop": {"what": "record", "name": "a"}}, {"shared": {"name": "a"}},
         {"shared": {"name": "a", "value": null, "if_version": "0f", "ttl_s": 5}},
+        {"conference": {"name": "a", "coach": null, "bot": {}, "music": "", "play": ["a"], "max": 2}},
     ]);
     let bad = json!([
         "answer", {}, {"answer": {}, "ring": {}}, {"answer": true}, {"reject": {"status": 200}},
@@ -96,6 +97,8 @@ fn schema_and_parser_accept_the_same_input() {
         {"say": "a", "voice": ""}, {"dtmf": "1", "voice": "v"}, {"record": {"channels": 2}},
         {"stop": {"name": "a"}}, {"shared": {}}, {"shared": {"name": "a", "ttl_s": 5}},
         {"shared": {"name": "a", "value": 1, "if_version": 1}},
+        {"conference": {}}, {"conference": {"name": "a", "max": 1}},
+        {"conference": {"name": "a", "bot": {"listen": "both"}}},
     ]);
     for (commands, is_good) in [(good, true), (bad, false)] {
         let commands = commands.as_array().unwrap();

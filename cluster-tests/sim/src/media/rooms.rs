@@ -1,0 +1,184 @@
+//! The conference rooms of all nodes, and the checks of them (SIP.md S15). The product's [`Rooms`]
+//! has each host's state, and this module models `src/media/stream/conference/client.rs`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use callring_apps::conference::{Exit, Room, RoomKey, RoomReport, Rooms, Seat, host_rank};
+use callring_apps::media_commands::StreamPhase;
+use callring_proto::app::TaskRun;
+use callring_proto::base::ids::NodeId;
+use callring_proto::base::time::{Duration, Instant};
+
+use super::process::Process;
+use super::streams::replies;
+use crate::cluster::env::Env;
+use crate::invariants::Invariant;
+use crate::node::name;
+
+const APP: &str = "app";
+/// The interval at which a host signals the calls of a room that is due to move.
+const MOVE_INTERVAL: Duration = Duration::from_millis(400);
+/// A room has one host this long after all members are alive in all views.
+const MERGE_TIME: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(super) struct RoomHosts {
+    hosts: BTreeMap<Process, Rooms>,
+    next_move: BTreeMap<(Process, RoomKey), Instant>,
+    /// Since when all members have been running, connected and alive in all views.
+    whole_since: Option<Instant>,
+    has_reported: bool,
+}
+
+fn ms(env: &Env) -> u64 {
+    u64::try_from(env.now.since(Instant::START).as_millis()).expect("a few minutes")
+}
+
+fn is_alive_for(env: &Env, viewer: usize, member: usize) -> bool {
+    let view = env.nodes.get(viewer).map(|one| one.membership.view());
+    view.is_some_and(|view| {
+        view.live()
+            .any(|one| one.id.node == NodeId::of(&name(member)))
+    })
+}
+
+/// Returns the members that `asker` asks for the room and that reply, in order.
+fn candidates(env: &Env, asker: usize, room: &str) -> Vec<Process> {
+    let members = (0..env.plan.nodes).filter(|at| env.plan.edges & 1 << at == 0);
+    let mut all =
+        Vec::from_iter(members.filter(|at| *at == asker || is_alive_for(env, asker, *at)));
+    all.sort_by_key(|at| host_rank((APP, room), NodeId::of(&name(*at))));
+    all.retain(|at| replies(env, asker, *at));
+    all.into_iter()
+        .filter_map(|at| Process::at(env, at))
+        .collect()
+}
+
+impl RoomHosts {
+    /// Seats a participant under `token`, unless its host has the seat `kept`. Returns both.
+    pub(super) fn join(
+        &mut self,
+        env: &Env,
+        owner: Process,
+        seat: &Seat,
+        (token, kept): (u64, Option<u64>),
+    ) -> Option<(Process, u64)> {
+        // An owner that every member refuses has been fenced, and its result is never committed.
+        candidates(env, owner.node, &seat.participant.room)
+            .into_iter()
+            .find_map(|host| {
+                let rooms = self.hosts.entry(host).or_default();
+                if let Some(kept) = kept.filter(|one| rooms.status(*one).is_some()) {
+                    rooms.update(kept, seat.version, &seat.participant);
+                    return Some((host, kept));
+                }
+                let joined = rooms.join(APP, (token, seat.clone()), (token, true), ms(env));
+                joined.ok().map(|_| (host, token))
+            })
+    }
+
+    pub(super) fn status(&self, host: Process, token: u64) -> Option<(StreamPhase, RoomReport)> {
+        self.hosts.get(&host)?.status(token)
+    }
+
+    pub(super) fn remove(&mut self, env: &Env, (host, token): (Process, u64), has_left: bool) {
+        if let Some(rooms) = self.hosts.get_mut(&host) {
+            rooms.remove(token, has_left, ms(env));
+        }
+    }
+
+    /// Runs the task of an exit.
+    pub(super) fn on_exit(&mut self, env: &mut Env, node: usize, run: &TaskRun) {
+        let exit = postcard::from_bytes(&run.task.payload).expect("an exit");
+        let exit = Exit {
+            app: APP.into(),
+            ..exit
+        };
+        let outcome = candidates(env, node, &exit.room)
+            .into_iter()
+            .find_map(|host| {
+                let rooms = self.hosts.get_mut(&host)?;
+                if let Some(token) = rooms.token_of(run.key, &exit) {
+                    rooms.remove(token, true, ms(env));
+                }
+                rooms.outcome(run.key, &exit)
+            });
+        let at = env.after_us(if outcome.is_some() {
+            100..4_000
+        } else {
+            3_000_000..3_100_000
+        });
+        let ids = postcard::to_stdvec(&outcome.unwrap_or_else(|| vec![exit.state.id]));
+        let process = Process::at(env, node).expect("the node has an output");
+        process.finish_task(env, at, run, Ok(ids.expect("plain data").into()));
+    }
+
+    /// Starts the moves that are due. Returns the seats whose calls must be signalled.
+    pub(super) fn on_tick(&mut self, env: &Env) -> Vec<u64> {
+        self.hosts.retain(|host, _| host.is_alive(env));
+        let mut signalled = Vec::new();
+        for (host, rooms) in self
+            .hosts
+            .iter_mut()
+            .filter(|(host, _)| host.is_running(env))
+        {
+            for key in Vec::from_iter(rooms.open().map(|(key, _)| key.clone())) {
+                let is_preferred = candidates(env, host.node, &key.1).first() == Some(host);
+                let room = rooms.get(&key).expect("it is open");
+                let next = self.next_move.entry((*host, key)).or_insert(env.now);
+                if !is_preferred && *next <= env.now {
+                    *next = env.now + MOVE_INTERVAL;
+                    room.request_move(ms(env));
+                }
+                if std::mem::take(&mut room.effects).signals {
+                    signalled.extend(room.seats.keys());
+                }
+            }
+        }
+        signalled
+    }
+
+    fn rooms(&self) -> impl Iterator<Item = (Process, &str, &Room)> {
+        let all = self.hosts.iter();
+        all.flat_map(|(host, rooms)| rooms.open().map(|(key, room)| (*host, &*key.1, room)))
+    }
+
+    /// Returns the seat with this token, and its room.
+    pub(super) fn seat(&self, token: u64) -> Option<(&Seat, &Room)> {
+        self.rooms()
+            .find_map(|(_, _, room)| Some((room.seats.get(&token)?, room)))
+    }
+
+    /// Reports a room whose `attached` seats are at several hosts, although the cluster is whole.
+    pub(super) fn check_merged(&mut self, env: &mut Env, attached: &BTreeSet<u64>) {
+        let mut pairs =
+            (0..env.plan.nodes).flat_map(|one| (0..env.plan.nodes).map(move |other| (one, other)));
+        let is_whole = pairs.all(|(one, other)| {
+            let is_running = Process::at(env, one).is_some_and(|it| it.is_running(env));
+            is_running
+                && env.reaches_endpoints(one)
+                && replies(env, one, other)
+                && is_alive_for(env, one, other)
+        });
+        self.whole_since = is_whole.then(|| self.whole_since.unwrap_or(env.now));
+        let mut hosts = BTreeMap::<_, Vec<_>>::new();
+        for (host, room, _) in self
+            .rooms()
+            .filter(|(.., room)| room.seats.keys().any(|one| attached.contains(one)))
+        {
+            hosts
+                .entry(room.to_owned())
+                .or_default()
+                .push(name(host.node));
+        }
+        hosts.retain(|_, all| all.len() > 1);
+        env.exercise.split_rooms += hosts.len() as u64;
+        let is_due = self.whole_since.is_some_and(|at| at + MERGE_TIME < env.now);
+        if is_due && !hosts.is_empty() && !std::mem::replace(&mut self.has_reported, true) {
+            env.report(
+                Invariant::OneStream,
+                format!("rooms are still split: {hosts:?}"),
+            );
+        }
+    }
+}

@@ -1,0 +1,442 @@
+"""Conference rooms (docs/conferences.md). Each endpoint sends its own tone."""
+
+import asyncio
+import json
+import re
+import struct
+import time
+from base64 import b64decode
+from functools import cache, partial
+from itertools import pairwise
+from pathlib import Path
+
+from documented_apps import Deployment
+from hosts import VIRTUAL, run, until, written
+from phones import Pjsip
+from streams import PATIENT, SPEECH, Bot, explains, no_streams, place_call
+from studio import LEVELS, ROW, TOP, Browser, Puppet, Softphone, Studio, share, sound
+
+CALLER, AGENT, EXPERT, COACH, NOTICE, HOLD, ENTRY = 400, 500, 600, 700, 800, 300, 1200
+NOTES = (HOLD, CALLER, AGENT, EXPERT, COACH, NOTICE, SPEECH, 1000, ENTRY)
+SOUNDS = {"hold": (HOLD, 5), "notice": (NOTICE, 1)}
+
+
+def notes_in(samples, rate=8000):
+    return {hz for hz in NOTES if share(samples, hz, rate) > 0.1}
+
+
+@cache
+def chord(law, payload):
+    return notes_in([LEVELS[law].get(byte, 0) for byte in payload])
+
+
+def heard(call, start=0):
+    return set().union(*(chord(call.law, one[2]) for one in call.packets[start:]))
+
+
+async def receives(call, *notes):
+    least = len(call.packets) + ROW
+
+    def latest():
+        return [chord(call.law, one[2]) for one in call.packets[-ROW:] if one[1] == call.engine()]
+
+    try:
+        await until("", lambda: len(call.packets) >= least and latest() == [{*notes}] * ROW)
+    except AssertionError:
+        raise AssertionError(f"{call.hz} Hz expects {notes}, and receives {latest()}") from None
+
+
+async def all_receive(expected):
+    await asyncio.gather(*(receives(call, *notes) for call, notes in expected.items()))
+
+
+def each_other(*calls):
+    return {call: [one.hz for one in calls if one is not call] for call in calls}
+
+
+async def interrupt(what, expected, fault):
+    """Prints the longest time for which a participant has missed another."""
+    await all_receive(expected)
+    starts = {call: len(call.packets) - 1 for call in expected}
+    await fault()
+    await asyncio.sleep(0.3)  # Jitter buffers still have earlier audio.
+    await all_receive(expected)
+    gaps = [
+        later - earlier
+        for call, notes in expected.items()
+        for hz in notes
+        for earlier, later in pairwise(
+            one[0] for one in call.packets[starts[call] :] if hz in chord(call.law, one[2])
+        )
+    ]
+    print(f"{what}: the longest gap is {max(gaps):.2f} s")
+
+
+async def rooms(node, *words):
+    return json.loads(await node.command("conferences", *words, "--json") or "[]")
+
+
+async def host_of(site, size):
+    """Waits until the only room has one host and all calls have a replica."""
+
+    async def find():
+        nodes = {one.name: one for one in site.living()}
+        found = await rooms(site.living()[-1])
+        is_whole = [one["size"] for one in found] == [size] and found[0]["member"] in nodes
+        host = is_whole and nodes[found[0]["member"]]
+        return host and (len(nodes) == 1 or await host.command("safe-to-stop")) and host
+
+    return await until("the room has one host", find)
+
+
+async def leaves(site, host, size):
+    async def has_moved():
+        return await host_of(site, size) is not host
+
+    await until(f"the room has left {host.name}", has_moved)
+
+
+def events(app, user, kind):
+    return [one for one in app.events[user] if one["event"] == kind]
+
+
+async def event(app, user, kind):
+    return (await until(f"{user} gets {kind}", lambda: events(app, user, kind)))[-1]
+
+
+async def enter(studio, app, hz, law=0, **options):
+    """Calls through the next node, so that the calls have different owners."""
+    site = studio.site
+    site.move_to(site.living()[len(app.events) % len(site.living())])
+    app.orders[f"u{hz}"].insert(0, [{"conference": {"name": "sales", **options}}])
+    call = await (await studio.phone(hz=hz, law=law)).call(f"sip:u{hz}@{VIRTUAL}")
+    call.key = (await event(app, f"u{hz}", "conference_joined"))["call"]
+    return call
+
+
+async def open_studio(site, **options):
+    app = Puppet()
+    site.api = 'listen = "127.0.0.1:8443"'
+    settings = f'{app.table}, {PATIENT}, hold = "hold.wav"'
+    return app, await Studio(site).open(settings, SOUNDS, **options)
+
+
+async def api(site, expression):
+    """Evaluates a call of the Python library's Api. An error is its status."""
+    program = f"""import callring, json
+try: print(json.dumps(callring.Api("http://127.0.0.1:8443").{expression}))
+except callring.ApiError as error: print(error.status)"""
+    return json.loads(await Deployment(site, False).output(program))
+
+
+async def failover(site):
+    """A recorded room with a coach and a muted participant survives a drain and each kill."""
+    app, studio = await open_studio(site)
+    caller = await enter(studio, app, CALLER, record=True)
+    agent = await enter(studio, app, AGENT, law=8)
+    coach = await enter(studio, app, COACH, coach={"call": agent.key, "leg": "caller"})
+    muted = await enter(studio, app, EXPERT)
+    assert await api(site, f"control_conference('sales', 'mute', call='{muted.key}')") is None
+    both = (CALLER, AGENT)
+    expected = {caller: [AGENT], agent: [CALLER, COACH], coach: both, muted: both}
+    await all_receive(expected)
+    muted_at, host = len(caller.packets), await host_of(site, 4)
+
+    async def drain():
+        assert await host.command("drain", "--timeout", "60")
+        await leaves(site, host, 4)
+
+    await interrupt("drain", expected, drain)
+    second = await host_of(site, 4)
+    assert await host.command("undrain")
+    await leaves(site, second, 4)
+
+    async def kill(node):
+        studio.kill(node)
+
+    await interrupt("host killed", expected, partial(kill, await host_of(site, 4)))
+    second = await host_of(site, 4)
+    host.start()
+    await leaves(site, second, 4)
+    await site.meet()
+    host = await host_of(site, 4)
+    owners = {one["owner"] for one in await host.rows("calls")} - {host.name}
+    owner = next(one for one in site.nodes if one.name in owners)
+    await interrupt("owner killed", expected, partial(kill, owner))
+    assert not any(call.count("INVITE") for call in expected), "an endpoint's SDP has changed"
+
+    async def kill_engine():
+        studio.busy().kill()
+
+    await interrupt("engine killed", expected, kill_engine)
+    await interrupt("host killed, one of three left", expected, partial(kill, await host_of(site, 4)))
+    assert COACH not in heard(caller) | heard(muted) and EXPERT not in heard(caller, muted_at)
+    for call in expected:
+        await call.end()
+    name, wav = (await until("the recording", lambda: app.recordings)).popitem()[1]
+    samples = memoryview(wav[44:]).cast("h")
+    assert name == "sales" and COACH not in notes_in(samples[:24000])
+    for part in (samples[:24000], samples[-8000:]):
+        assert {*both} <= notes_in(part), "the first or the last host is missing"
+    await site.rest()
+    await no_streams(site)
+    ids = {
+        one["conference_id"] for all in app.events.values() for one in all if "conference_id" in one
+    }
+    ends = [one for user in app.events for one in events(app, user, "conference_ended")]
+    assert len(ids) == len(ends) == 1 and not app.recordings, (ids, ends)
+    for user in app.events:
+        kinds = ("joined", "started", "left")
+        assert [len(events(app, user, f"conference_{one}")) for one in kinds] == [1, 1, 1]
+    await until("the files are deleted", lambda: not [*Path("mount").glob("conference-*")])
+
+
+async def options(site):
+    """Music, tones, digits, hold, prompts, a bot, the size limit and the end."""
+    (app, studio), bot = await open_studio(site), await Bot(8765, "").start()
+    caller = await enter(studio, app, CALLER, start_on_entry=False, max=3)
+    expert = await enter(studio, app, EXPERT, start_on_entry=False, music="notice.wav")
+    await all_receive({caller: [HOLD], expert: [NOTICE]})
+    agent = await enter(studio, app, AGENT, end_on_exit=True, tone=True)
+    everybody, node = each_other(caller, expert, agent), site.nodes[0]
+    await all_receive(everybody)
+    await until("the tone has played", lambda: ENTRY in heard(agent))
+
+    app.orders["late"] = [[{"conference": {"name": "sales"}}], [{"play": "notice.wav"}]]
+    late = await place_call(studio, "late")
+    assert (await event(app, "late", "conference_left"))["why"] == "full"
+    await late.press(1)
+    await late.gets(NOTICE)
+    assert site.metric("app_conference_rejections_total") == site.metric("app_conferences") == 1
+
+    change = {"name": "sales", "play": "notice.wav", "bot": {"url": bot.url}}
+    app.orders[f"u{AGENT}"].append([{"conference": change}])
+    start = len(caller.packets)
+    await agent.press(7)
+    await app.has(f"u{AGENT}", "7")
+    await until("the prompt has played", lambda: NOTICE in heard(caller, start))
+    assert not caller.pressed and not expert.pressed
+    parameters = (await bot.receives("start"))["start"]["customParameters"]
+    assert parameters["callring_conference"] == "sales"
+
+    def bot_gets_all(number):
+        frames = bot.messages("media", number)[-1:]
+        return [chord(0, b64decode(one["media"]["payload"])) for one in frames] == [
+            {CALLER, EXPERT, AGENT}
+        ]
+
+    await until("the bot receives all", partial(bot_gets_all, 0))
+    assert await (await host_of(site, 3)).command("drain", "--timeout", "60")
+    await until("the bot is resumed", partial(bot_gets_all, 1))
+    assert "callring_resumed" in bot.messages("start", 1)[0]["start"]["customParameters"]
+    assert not bot.messages("stop")
+    bot.play(1, "")
+    await receives(caller, AGENT, EXPERT, SPEECH)
+    bot.send(1000)
+    assert (await event(app, f"u{AGENT}", "streamed"))["why"] == "closed"
+
+    await node.command("conferences", "sales", "hold", expert.key)
+    await all_receive({expert: [NOTICE], **each_other(caller, agent)})
+    assert re.search(
+        rf"{expert.key} +caller +menu +hold", await node.command("conferences", "sales")
+    )
+    await node.command("conferences", "sales", "unhold", expert.key)
+    await all_receive(everybody)
+    assert await api(site, "control_conference('sales', 'play', prompts='hold.wav')") is None
+    await receives(caller, AGENT, EXPERT, HOLD)
+    for request, expected in [
+        ("get_conference('sales')['size']", 3),
+        ("get_conference('other')", None),
+        ("list_conferences()['conferences'][0]['started']", True),
+        ("control_conference('sales', 'play', prompts=[])", 400),
+        ("control_conference('sales', 'mute')", 400),
+        (f"control_conference('other', 'mute', call='{expert.key}')", 404),
+        (f"control_conference('sales', 'remove', call='{expert.key}')", None),
+    ]:
+        assert await api(site, request) == expected, request
+    assert (await event(app, f"u{EXPERT}", "conference_left"))["why"] == "removed"
+    await explains(site, expert.key, "removed from the room")
+    await agent.end()
+    assert (await event(app, f"u{CALLER}", "conference_left"))["why"] == "ended"
+    await no_streams(site)
+    assert not caller.count("BYE") and not await rooms(node)
+
+
+async def without_code(site):
+    """The dialled user names the room, and a PIN protects it."""
+    studio = await Studio(site).open('conference = {}, pin = "42", hold = "hold.wav"', SOUNDS)
+
+    async def dial(hz, room, digits):
+        call = await (await studio.phone(hz=hz)).call(f"sip:{room}@{VIRTUAL}")
+        for pin in digits:
+            await receives(call, 1000)
+            for digit in (*pin, 11):
+                await call.press(digit)
+        return call
+
+    caller, other = await dial(CALLER, "a", [(4, 2)]), await dial(EXPERT, "b", [(4, 2)])
+    agent = await dial(AGENT, "a", [(4, 2, 2), (4, 2)])
+    await all_receive({other: [HOLD], **each_other(caller, agent)})
+    stranger = await dial(COACH, "a", [(1,), (), (4,)])
+    await stranger.hears("BYE")
+    assert COACH not in heard(caller) and heard(stranger) == {1000}
+    node = site.nodes[0]
+    assert not re.search(r'pin = "42"', await node.command("config", "show", "--config", "n1.toml"))
+    await node.command("conferences", "a", "end")
+    await asyncio.gather(caller.hears("BYE"), agent.hears("BYE"))
+    assert [one["name"] for one in await rooms(node)] == ["b"]
+
+
+async def contact_centre(site):
+    """examples/contact_centre.py, with kills during the three-way call."""
+    deployment = Deployment(site, False)
+    targets = "sip:agent@10.0.0.20", "sip:expert@10.0.0.21"
+    await deployment.run((TOP / "examples/contact_centre.py").read_text(), *targets)
+    studio = deployment.studio
+    desk = await studio.phone(("10.0.0.20", 5060), hz=AGENT)
+    lab = await studio.phone(("10.0.0.21", 5060), hz=EXPERT)
+    caller, agent = await place_call(studio), await desk.call_for("agent")
+    coach = await (await studio.phone(hz=COACH)).call(f"sip:supervisor@{VIRTUAL}")
+    await all_receive({coach: [CALLER, AGENT], **each_other(caller, agent)})
+    await coach.press(1)
+    await receives(agent, CALLER, COACH)
+    await agent.press(1)
+    expert = await lab.call_for("expert")
+    await all_receive({caller: [HOLD], agent: [EXPERT, COACH], expert: [AGENT]})
+    await agent.press(2)
+    expected = {**each_other(caller, agent, expert), agent: [CALLER, EXPERT, COACH]}
+    await all_receive(expected)
+    deployment.kill_application()
+    studio.kill(await host_of(site, 4))
+    await deployment.start_application()
+    await all_receive(expected)
+    assert COACH not in heard(caller) | heard(expert)
+    await agent.end()
+    await coach.press(2)
+    await all_receive(each_other(caller, expert, coach))
+    await caller.end()
+    await asyncio.gather(expert.hears("BYE"), coach.hears("BYE"))
+    await no_streams(site)
+    assert not re.search("Traceback|refused", written("application")), written("application")
+
+
+async def partition(site):
+    """The host loses the other members but not the engines, and later vanishes."""
+    app, studio = await open_studio(site)
+    calls = [await enter(studio, app, hz) for hz in (CALLER, AGENT, EXPERT)]
+    expected, host = each_other(*calls), await host_of(site, 3)
+    await all_receive(expected)
+    others = [one for one in site.nodes if one is not host]
+    nft = " ".join(host.on_host) + " nft"
+    members = ", ".join(one.address for one in others)
+    run(f"""{nft} 'add table ip cut; add chain ip cut in {{ type filter hook input priority 0; }}
+        add chain ip cut out {{ type filter hook output priority 0; }}
+        add rule ip cut in ip saddr {{ {members} }} drop
+        add rule ip cut out ip daddr {{ {members} }} drop'""")
+
+    async def is_down():
+        return "down" in [one["state"] for one in await others[0].rows("members") or []]
+
+    await until("the host is down for the others", is_down)
+    run(f"{nft} delete table ip cut")
+    await site.meet()
+    healed = time.monotonic()
+    await all_receive(expected)
+    host = await host_of(site, 3)
+    print(f"one room {time.monotonic() - healed:.2f} s after all members are alive")
+
+    async def vanish():
+        host.away()
+        if site.holder is host:
+            site.move_to(site.living()[0])
+
+    await interrupt("host vanished", expected, vanish)
+    assert not any(events(app, user, "conference_left") for user in app.events)
+
+
+async def two_nodes(site):
+    """One of two members continues the room of the other."""
+    app, studio = await open_studio(site)
+    await site.nodes[2].leave()
+    calls = [await enter(studio, app, hz) for hz in (CALLER, AGENT, EXPERT)]
+    host = await host_of(site, 3)
+
+    async def kill():
+        studio.kill(host)
+
+    await interrupt("host killed", each_other(*calls), kill)
+
+
+def recorded_notes(file):
+    """Returns the notes in the last half second of a WAV file that is being written."""
+    data = file.read_bytes().ljust(44, b"\1")
+    channels, rate = struct.unpack_from("<HI", data, 22)
+    size = channels * rate
+    return len(data) > size + 44 and notes_in(
+        memoryview(data[-size:]).cast("h")[::channels], rate
+    ), len(data) / size
+
+
+async def real_phones(site):
+    """baresip, PJSIP and Chromium call through three nodes."""
+    studio = await Studio(site).open('conference = { name = "all" }', SOUNDS)
+    sound("pjsip-voice.wav", AGENT, 10)
+    pjsip = Pjsip(2)
+    await pjsip.start(site, PHONE_UNREGISTERED="1", PHONE_AUDIO="pjsip")
+    baresip = await Softphone(1).start("soft", CALLER, port=5110)
+    browser = await Browser().hums(site, EXPERT)
+    for size, (node, phone) in enumerate(
+        zip(site.nodes, (browser, baresip, pjsip), strict=True), 1
+    ):
+        site.move_to(node)
+        if phone is pjsip:
+            phone.order("call", f"sip:room@{VIRTUAL};transport=tcp")
+        else:
+            phone.call("room")
+        await until(
+            "it has entered", lambda size=size: site.metric("app_conference_participants") == size
+        )
+
+    async def file_has(files, *notes):
+        before = max(recorded_notes(one)[1] for one in files())
+
+        def has_notes():
+            return any(
+                found == {*notes} and at > before + 1 for found, at in map(recorded_notes, files())
+            )
+
+        await until(f"a phone receives {notes}", has_notes, every=0.2)
+
+    async def check():
+        before = len(written(browser.log))
+        wanted = f"alice: notes {CALLER},{AGENT}."
+        await asyncio.gather(
+            file_has(lambda: baresip.dir.glob("*-dec.wav"), AGENT, EXPERT),
+            file_has(lambda: [Path("pjsip-heard.wav")], CALLER, EXPERT),
+            until(
+                "the browser receives both", lambda: written(browser.log)[before:].count(wanted) > 5
+            ),
+        )
+
+    await check()
+    for is_host in (True, False):
+        host = await host_of(site, 3)
+        owners = {one["owner"] for one in await host.rows("calls")} - {host.name}
+        victim = host if is_host else next(one for one in site.nodes if one.name in owners)
+        studio.kill(victim)
+        await check()
+        victim.start()
+        await site.meet()
+    studio.busy().kill()
+    await check()
+
+
+SCENES = {
+    "conference-failover": failover,
+    "conference-options": options,
+    "conference-without-code": without_code,
+    "conference-example": contact_centre,
+    "conference-partition": partition,
+    "conference-two-nodes": two_nodes,
+    "conference-phones": real_phones,
+}

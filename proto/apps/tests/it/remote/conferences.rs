@@ -1,0 +1,258 @@
+//! A leg in a room gets the steps and events that its options and the room's host require.
+
+use callring_apps::conference::{Exit, Participant, ROOM_FULL, Room, RoomState, Rooms, Seat};
+use callring_apps::media_commands::{DELIVER_RECORDING, RecordingDelivery, StreamPhase};
+use callring_proto::base::ids::CallId;
+use serde_json::{Value, json};
+
+use super::fixture::{AppFixture, ROOM_ID, settings};
+
+fn enter(mut options: Value) -> Value {
+    options["name"] = "r".into();
+    json!([{"conference": options}])
+}
+
+fn in_room(options: Value) -> AppFixture {
+    let mut app = AppFixture::up(settings(true), enter(options));
+    app.steps();
+    app.expect_event("conference_joined room=r participants=1 conference_id=0000000000000007");
+    app.guest_enters("r");
+    app.expect_event("conference_started leg=caller");
+    app.steps();
+    app
+}
+
+fn seated(app: &mut AppFixture) -> Participant {
+    app.steps();
+    app.rooms().open().next().unwrap().1.seats[&1]
+        .participant
+        .clone()
+}
+
+fn control(app: &mut AppFixture, room: [&str; 2], action: &str) {
+    app.signal(&json!({"media_room": room, "leg": null, "action": action}).to_string());
+}
+
+#[test]
+fn music_plays_until_the_start_and_on_hold() {
+    let mut app = AppFixture::up(settings(true), enter(json!({"music": "waltz"})));
+    assert_eq!(app.steps(), "Answer(1) Stream(1) Pause(1) Play(1, waltz)");
+    app.expect_event("conference_joined");
+    app.guest_enters("r");
+    assert_eq!(app.steps(), "Pause(1) Stop(1) Stream(1)");
+    app.on("conference_started", enter(json!({"hold": true})));
+    assert_eq!(app.steps(), "Pause(1) Play(1, waltz)");
+    assert!(seated(&mut app).is_held);
+    control(&mut app, ["menu", "r"], "unhold");
+    assert_eq!(app.steps(), "Stop(1) Stream(1)");
+}
+
+#[test]
+fn next_host_gets_the_options_and_the_start_but_no_old_prompt() {
+    let mut app = in_room(json!({"play": "welcome"}));
+    app.signal("1");
+    app.on("signal", enter(json!({"coach": {"leg": "desk"}})));
+    control(&mut app, ["menu", "r"], "mute");
+    *app.rooms() = Rooms::default();
+    app.signal_stream(1);
+    let participant = seated(&mut app);
+    assert!(participant.is_muted && participant.state.has_started && participant.prompt.is_none());
+    assert_eq!(participant.coaches.unwrap().1, "desk");
+    assert_eq!(app.event(), Value::Null);
+}
+
+#[test]
+fn control_of_another_room_or_application_changes_nothing() {
+    let mut app = in_room(json!({}));
+    control(&mut app, ["menu", "other"], "remove");
+    control(&mut app, ["other", "r"], "remove");
+    assert_eq!(app.event(), Value::Null);
+    control(&mut app, ["menu", "r"], "remove");
+    app.expect_event(r#"conference_left why=removed legs={"caller":"up"}"#);
+}
+
+#[test]
+fn call_continues_if_the_room_is_full() {
+    let mut app = AppFixture::up(settings(true), json!([{"answer": {}}]));
+    for token in [8, 9] {
+        join(app.rooms(), token, |_| {}).unwrap();
+    }
+    app.signal("1");
+    app.on("signal", enter(json!({"max": 2})));
+    app.steps();
+    app.expect_event(r#"conference_left why=full legs={"caller":"up"}"#);
+    assert_eq!((app.steps(), app.event()), (String::new(), Value::Null));
+}
+
+#[test]
+fn last_call_reports_the_end_and_uploads_the_recording() {
+    let mut app = in_room(json!({"record": true}));
+    app.guest_leaves();
+    app.bye();
+    for event in [
+        "conference_left why=left",
+        "left",
+        "conference_ended room=r",
+    ] {
+        app.expect_event(event);
+    }
+    let run = app.take(DELIVER_RECORDING).unwrap();
+    let delivery = RecordingDelivery::decode(&run.task.payload).unwrap();
+    assert_eq!((&*delivery.name, &*delivery.place), ("r", "conference:[7]"));
+    app.finish(&run, &0);
+    app.over();
+}
+
+#[test]
+fn exit_ends_the_room_only_if_requested() {
+    for ends in [false, true] {
+        let mut app = in_room(json!({"end_on_exit": ends}));
+        app.bye();
+        app.expect_event("conference_left");
+        app.expect_event("left");
+        assert_eq!(app.rooms().open().count(), usize::from(!ends));
+        app.over();
+    }
+}
+
+#[test]
+fn error_names_the_invalid_option() {
+    for (options, reason) in [
+        (json!({"max": 251}), "max: expected 2 to 250"),
+        (json!({"mute": true}), "unknown field `mute`"),
+        (
+            json!({"coach": {"call": "x", "leg": "a"}}),
+            "expected a call key",
+        ),
+        (json!({"coach": {}}), "missing field `leg`"),
+        (json!({"play": "dtmf:1"}), "play: a room cannot play DTMF"),
+        (
+            json!({"bot": {"url": "http://a/"}}),
+            "bot: url: expected wss://",
+        ),
+    ] {
+        let error = callring_apps::remote::check_commands(&enter(options).to_string()).unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+fn call(token: u64) -> CallId {
+    CallId {
+        position: token,
+        nonce: 999,
+    }
+}
+
+/// Seats the participant of another call at the time 0. A new room gets the ID 100 + `token`.
+fn join(
+    rooms: &mut Rooms,
+    token: u64,
+    change: impl FnOnce(&mut Seat),
+) -> Result<StreamPhase, &'static str> {
+    let participant = Participant {
+        room: "r".into(),
+        starts: true,
+        max: 3,
+        ..Participant::default()
+    };
+    let mut seat = Seat {
+        call: call(token),
+        line: 1,
+        version: (1, 1),
+        participant,
+    };
+    change(&mut seat);
+    rooms.join("menu", (token, seat), (100 + token, true), 0)?;
+    Ok(rooms.status(token).unwrap().0)
+}
+
+fn returning(seat: &mut Seat) {
+    seat.participant.state.id = ROOM_ID;
+}
+
+fn outcome(rooms: &Rooms, token: u64, id: u64) -> Option<Vec<u64>> {
+    let state = RoomState {
+        id,
+        ..RoomState::default()
+    };
+    rooms.outcome(
+        call(token),
+        &Exit {
+            app: "menu".into(),
+            room: "r".into(),
+            number: 0,
+            state,
+            ends: false,
+        },
+    )
+}
+
+#[test]
+fn room_starts_with_two_speakers_of_which_one_may_start_it() {
+    let rooms = &mut Rooms::default();
+    let waits = |seat: &mut Seat| seat.participant.starts = false;
+    assert_eq!(join(rooms, 1, waits), Ok(StreamPhase::Waiting));
+    assert_eq!(join(rooms, 2, waits), Ok(StreamPhase::Waiting));
+    let coaches = |seat: &mut Seat| seat.participant.coaches = Some((call(1), String::new()));
+    assert_eq!(join(rooms, 3, coaches), Ok(StreamPhase::Waiting));
+    rooms.remove(2, true, 0);
+    assert_eq!(join(rooms, 4, |_| {}), Ok(StreamPhase::Connected));
+}
+
+#[test]
+fn full_room_admits_only_returning_participants_and_keeps_the_oldest_id() {
+    let rooms = &mut Rooms::default();
+    (1..=3).for_each(|token| assert!(join(rooms, token, |_| {}).is_ok()));
+    assert_eq!(
+        join(rooms, 4, |seat| seat.participant.max = 250),
+        Err(ROOM_FULL)
+    );
+    assert!(join(rooms, 4, returning).is_ok());
+    assert_eq!(rooms.status(1).unwrap().1.state.id, ROOM_ID);
+}
+
+#[test]
+fn step_of_a_fenced_owner_cannot_make_a_coach_audible() {
+    let rooms = &mut Rooms::default();
+    let coaches = |seat: &mut Seat| {
+        (seat.version, seat.participant.coaches) = ((2, 5), Some((call(9), "a".into())));
+    };
+    join(rooms, 1, coaches).unwrap();
+    assert!(join(rooms, 2, |seat| seat.call = call(1)).is_err());
+    assert_eq!(rooms.update(1, (1, 9), &Participant::default()), None);
+    // A later step replaces the seat.
+    join(rooms, 3, |seat| {
+        (seat.call, seat.version) = (call(1), (3, 6));
+    })
+    .unwrap();
+    assert_eq!(
+        Vec::from_iter(rooms.open().flat_map(|(_, room)| room.seats.keys())),
+        [&3]
+    );
+}
+
+#[test]
+fn ended_room_stays_ended_and_its_name_is_free() {
+    let rooms = &mut Rooms::default();
+    rooms.end(("menu", "r"), ROOM_ID, 0);
+    assert_eq!(join(rooms, 1, returning), Ok(StreamPhase::Closed));
+    assert_eq!(join(rooms, 2, |_| {}), Ok(StreamPhase::Waiting));
+    assert_eq!(rooms.find(("other", "r"), Room::is_open), None);
+}
+
+#[test]
+fn only_the_last_exit_ends_a_room_and_none_during_a_move() {
+    let rooms = &mut Rooms::default();
+    (1..=2).for_each(|token| assert!(join(rooms, token, |_| {}).is_ok()));
+    (1..=2).for_each(|token| rooms.remove(token, true, 0).unwrap());
+    assert_eq!(
+        [1, 2].map(|token| outcome(rooms, token, 101)),
+        [Some(vec![]), Some(vec![101])]
+    );
+    for (now, expected) in [(2_000, None), (4_000, Some(vec![ROOM_ID]))] {
+        let rooms = &mut Rooms::default();
+        join(rooms, 1, returning).unwrap();
+        rooms.remove(1, true, now);
+        assert_eq!(outcome(rooms, 1, ROOM_ID), expected);
+    }
+}

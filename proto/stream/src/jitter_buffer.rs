@@ -1,0 +1,115 @@
+//! Delays the audio of one participant just enough that a frame is ready for each slot.
+//!
+//! Samples are stored at their RTP timestamps, so a lost packet is silence and the order of arrival
+//! does not matter. A late packet lengthens the delay. If no packet has needed the extra delay for a
+//! second, it is removed again, if possible during silence.
+
+use crate::timeline::QUIET_MAX;
+use crate::{FRAME_BYTES, Samples};
+
+/// The samples that fit: 256 ms.
+const CAPACITY: usize = 2_048;
+const FRAME: i32 = FRAME_BYTES as i32;
+/// The shortest delay, in samples.
+const DELAY_MIN: i32 = FRAME;
+/// The delay is not lengthened beyond this for a packet that a later one has overtaken.
+const REORDER_MAX: i32 = 6 * FRAME;
+/// The slots over which the needed delay is measured.
+const WINDOW: u8 = 50;
+
+pub(crate) struct JitterBuffer {
+    samples: Box<[i16; CAPACITY]>,
+    ssrc: Option<u32>,
+    /// The timestamps of the next sample to play, and of the end of the latest packet.
+    cursor: u32,
+    end: u32,
+    /// The shortest wait of a packet in the current window, and the slots of that window so far.
+    least_wait: Option<i32>,
+    slots: u8,
+    /// The delay that the last window did not need, and whether the one before had some too.
+    excess: i32,
+    is_overdue: bool,
+}
+
+const fn distance(from: u32, to: u32) -> i32 {
+    to.wrapping_sub(from).cast_signed()
+}
+
+impl JitterBuffer {
+    pub(crate) fn new() -> Self {
+        Self {
+            samples: Box::new([0; CAPACITY]),
+            ssrc: None,
+            cursor: 0,
+            end: 0,
+            least_wait: None,
+            slots: 0,
+            excess: 0,
+            is_overdue: false,
+        }
+    }
+
+    /// Replaces the audio that has not been played with silence.
+    pub(crate) fn clear(&mut self) {
+        self.samples.fill(0);
+    }
+
+    fn sample(&mut self, timestamp: u32, offset: usize) -> &mut i16 {
+        &mut self.samples[(timestamp as usize + offset) % CAPACITY]
+    }
+
+    pub(crate) fn push(
+        &mut self,
+        ssrc: u32,
+        timestamp: u32,
+        audio: impl ExactSizeIterator<Item = i16>,
+    ) {
+        let length = audio.len().min(CAPACITY / 2);
+        let end = timestamp.wrapping_add(length as u32);
+        let (wait, limit) = (distance(self.cursor, timestamp), (CAPACITY - length) as i32);
+        if self.ssrc.replace(ssrc) != Some(ssrc) || !(-limit..=limit).contains(&wait) {
+            self.clear();
+            (self.cursor, self.end) = (timestamp.wrapping_sub(DELAY_MIN.cast_unsigned()), end);
+            (self.least_wait, self.excess) = (None, 0);
+        } else if wait < 0 && distance(self.end, end) > 0 {
+            self.cursor = timestamp;
+        } else if wait < 0 && distance(self.cursor, self.end) < REORDER_MAX {
+            self.cursor = self.cursor.wrapping_sub(FRAME.cast_unsigned());
+        }
+        let wait = distance(self.cursor, timestamp);
+        self.least_wait = Some(self.least_wait.map_or(wait, |least| least.min(wait)));
+        self.excess = self.excess.min(wait - DELAY_MIN);
+        if distance(self.end, end) > 0 {
+            self.end = end;
+        }
+        for (offset, sample) in audio.take(length).enumerate().filter(|_| wait >= 0) {
+            *self.sample(timestamp, offset) = sample;
+        }
+    }
+
+    fn take(&mut self) -> Samples {
+        let frame = std::array::from_fn(|offset| std::mem::take(self.sample(self.cursor, offset)));
+        self.cursor = self.cursor.wrapping_add(FRAME.cast_unsigned());
+        frame
+    }
+
+    /// Returns the audio of the next slot.
+    pub(crate) fn pop(&mut self) -> Samples {
+        self.slots = (self.slots + 1) % WINDOW;
+        if self.slots == 0 {
+            self.is_overdue = self.excess >= FRAME;
+            self.excess = self.least_wait.take().map_or(0, |wait| wait - DELAY_MIN);
+        }
+        let is_quiet = |frame: &Samples| {
+            let levels = frame.iter().map(|one| usize::from(one.unsigned_abs()));
+            levels.sum::<usize>() <= QUIET_MAX * FRAME_BYTES
+        };
+        let mut frame = self.take();
+        while self.excess >= FRAME && (self.is_overdue || is_quiet(&frame)) {
+            self.excess -= FRAME;
+            self.least_wait = self.least_wait.map(|wait| wait - FRAME);
+            frame = self.take();
+        }
+        frame
+    }
+}

@@ -1,0 +1,82 @@
+//! Parses and builds the RTP packets that a host exchanges with a media engine.
+
+use std::net::SocketAddr;
+
+use crate::g711::{PCMA, PCMU};
+use crate::{FRAME_BYTES, Frame};
+
+const HEADER_BYTES: usize = 12;
+
+/// A packet with one frame of G.711.
+pub type Datagram = [u8; HEADER_BYTES + FRAME_BYTES];
+
+/// An RTP packet (RFC 3550 5.1).
+pub(crate) struct Packet<'a> {
+    pub(crate) payload_type: u8,
+    pub(crate) sequence: u16,
+    pub(crate) timestamp: u32,
+    pub(crate) ssrc: u32,
+    pub(crate) payload: &'a [u8],
+}
+
+impl<'a> Packet<'a> {
+    pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let (&[flags, kind, high, low], rest) = bytes.split_first_chunk()?;
+        let (timestamp, rest) = rest.split_first_chunk()?;
+        let (ssrc, rest) = rest.split_first_chunk().filter(|_| flags >> 6 == 2)?;
+        let mut payload = rest.get(4 * usize::from(flags & 15)..)?;
+        if flags & 0x10 != 0 {
+            let (&[_, _, high, low], rest) = payload.split_first_chunk()?;
+            payload = rest.get(4 * usize::from(u16::from_be_bytes([high, low]))..)?;
+        }
+        if flags & 0x20 != 0 {
+            payload = &payload[..payload.len().checked_sub((*payload.last()?).into())?];
+        }
+        Some(Self {
+            payload_type: kind & 127,
+            sequence: u16::from_be_bytes([high, low]),
+            timestamp: u32::from_be_bytes(*timestamp),
+            ssrc: u32::from_be_bytes(*ssrc),
+            payload,
+        })
+    }
+}
+
+/// The header state of the packets to one line.
+#[derive(Default)]
+pub(crate) struct Sender {
+    destination: Option<SocketAddr>,
+    ssrc: u32,
+    sequence: u16,
+    last_slot: Option<u64>,
+}
+
+impl Sender {
+    pub(crate) fn new(ssrc: u32) -> Self {
+        Self {
+            ssrc,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn set_destination(&mut self, destination: Option<SocketAddr>) {
+        // Another engine must not encrypt the same SSRC with the same SRTP key (RFC 3711 9.1).
+        if std::mem::replace(&mut self.destination, destination) != destination {
+            (self.ssrc, self.last_slot) = (self.ssrc.wrapping_add(1), None);
+        }
+    }
+
+    /// Builds the packet of a 20 ms slot.
+    pub(crate) fn build(&mut self, slot: u64, frame: &Frame, is_alaw: bool) -> Datagram {
+        let last = self.last_slot.replace(slot);
+        let follows_gap = last.is_none_or(|last| last + 1 != slot);
+        self.sequence = self.sequence.wrapping_add(1);
+        let mut packet = [0x80; _];
+        packet[1] = u8::from(follows_gap) << 7 | if is_alaw { PCMA } else { PCMU };
+        packet[2..4].copy_from_slice(&self.sequence.to_be_bytes());
+        packet[4..8].copy_from_slice(&((slot * FRAME_BYTES as u64) as u32).to_be_bytes());
+        packet[8..12].copy_from_slice(&self.ssrc.to_be_bytes());
+        packet[HEADER_BYTES..].copy_from_slice(frame);
+        packet
+    }
+}

@@ -1,0 +1,92 @@
+//! The API routes that list and control an application's conference rooms.
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use axum::{Extension, Json};
+use serde_json::json;
+
+use super::Api;
+use super::auth::ApiClient;
+use super::calls::{Body, parse_body, retry_later};
+use crate::http::server::tokens::Right;
+use crate::http::server::{HttpError, PathParam, bad_request};
+use crate::media::stream::conference::control::{self, Control};
+
+type Client = Extension<ApiClient>;
+
+fn app_of(api: &Api, client: &ApiClient, right: Right) -> Result<Option<String>, HttpError> {
+    Ok(Some(
+        client
+            .app(&api.apps, None, right)?
+            .config
+            .settings
+            .name
+            .to_owned(),
+    ))
+}
+
+fn name_of(name: PathParam) -> Result<String, HttpError> {
+    let Path(name) = name.map_err(|error| bad_request(error.body_text()))?;
+    Ok(name)
+}
+
+fn with_retry(result: Result<Response, HttpError>) -> Result<Response, HttpError> {
+    match result {
+        Err(HttpError(status @ StatusCode::SERVICE_UNAVAILABLE, reason)) => {
+            Ok(retry_later(status, reason))
+        }
+        result => result,
+    }
+}
+
+pub(super) async fn list(
+    State(api): State<Api>,
+    Extension(client): Client,
+) -> Result<Response, HttpError> {
+    let app = app_of(&api, &client, Right::Read)?;
+    Ok(Json(control::list(&api.streams, app, None).await).into_response())
+}
+
+pub(super) async fn get(
+    State(api): State<Api>,
+    Extension(client): Client,
+    name: PathParam,
+) -> Result<Response, HttpError> {
+    let found = control::find(
+        &api.streams,
+        app_of(&api, &client, Right::Read)?,
+        &name_of(name)?,
+    )
+    .await;
+    // A room that is moving has participants at two hosts.
+    let merged = found.map(|parts| {
+        parts.into_iter().reduce(|mut all, part| {
+            all.participants.extend(part.participants);
+            all.participants
+                .sort_by(|one, other| (&one.call, &one.leg).cmp(&(&other.call, &other.leg)));
+            all.participants
+                .dedup_by(|one, other| (&one.call, &one.leg) == (&other.call, &other.leg));
+            all.size = all.participants.len();
+            all
+        })
+    });
+    with_retry(merged.map(|room| Json(room).into_response()))
+}
+
+pub(super) async fn control(
+    State(api): State<Api>,
+    Extension(client): Client,
+    name: PathParam,
+    body: Body,
+) -> Result<Response, HttpError> {
+    let (app, name) = (app_of(&api, &client, Right::Signal)?, name_of(name)?);
+    let (control, _) = parse_body::<Control>(body)?;
+    let accepted = (StatusCode::ACCEPTED, Json(json!({"conference": name})));
+    with_retry(
+        control
+            .apply(&api.streams, app, name)
+            .await
+            .map(|()| accepted.into_response()),
+    )
+}

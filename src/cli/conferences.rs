@@ -1,0 +1,134 @@
+//! `callring conferences`: lists conference rooms and their participants, and controls them.
+
+use callring::admin::Client;
+use callring::admin::api::{Conference, ConferencesResponse};
+use callring::config::Env;
+use clap::ValueEnum as _;
+
+use super::table::{Table, age};
+use super::watch::{Page, WatchArgs};
+use super::{Failure, Outcome};
+
+/// `callring conferences`
+#[derive(Debug, clap::Args)]
+pub(super) struct ConferencesArgs {
+    /// List the participants of the room with this name
+    room: Option<String>,
+    /// Action to perform instead
+    action: Option<Action>,
+    /// The key of the participant's call
+    #[arg(value_name = "KEY")]
+    call: Option<String>,
+    /// The participant's leg, if its call has several in the room
+    #[arg(long, value_name = "NAME", requires = "call")]
+    leg: Option<String>,
+    /// Only the rooms of this application
+    #[arg(long, value_name = "NAME")]
+    app: Option<String>,
+    #[command(flatten)]
+    watched: WatchArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Action {
+    /// Discard the participant's audio
+    Mute,
+    /// Mix the participant's audio again
+    Unmute,
+    /// Play the music to the participant in place of the room
+    Hold,
+    /// Return the participant to the room
+    Unhold,
+    /// Take the participant out of the room
+    Remove,
+    /// Take all participants out of the room
+    End,
+}
+
+pub(super) fn run(args: &ConferencesArgs, env: &Env) -> Outcome {
+    let room = [("app", args.app.as_deref()), ("name", args.room.as_deref())];
+    if let Some(action) = args.action {
+        if args.call.is_some() == (action == Action::End) {
+            return Err(Failure(
+                "end takes no call key, and the other actions need one".into(),
+            ));
+        }
+        let action = action.to_possible_value();
+        let action = action.as_ref().map(clap::builder::PossibleValue::get_name);
+        let control = [
+            ("action", action),
+            ("call", args.call.as_deref()),
+            ("leg", args.leg.as_deref()),
+        ];
+        let path = Client::path("/v1/conferences/control", &[&room[..], &control].concat());
+        let _: serde_json::Value = args.watched.query.client(env)?.post(&path, "{}".into())?;
+        return Ok(());
+    }
+    args.watched.show(env, |query| {
+        let response: ConferencesResponse =
+            query.get(env, &Client::path("/v1/conferences", &room))?;
+        let render = if args.room.is_some() {
+            render_participants
+        } else {
+            render_rooms
+        };
+        Page::of(
+            query,
+            &response.conferences[..],
+            render,
+            &response.unreachable,
+        )
+    })
+}
+
+fn render_rooms(rooms: &[Conference]) -> String {
+    let mut table = Table::new(
+        ["ROOM", "APP", "STATE", "PARTICIPANTS", "AGE", "MEMBER"],
+        &[3, 4],
+    );
+    for one in rooms {
+        let state = match (one.started, one.recorded) {
+            (false, _) => "waiting",
+            (true, false) => "started",
+            (true, true) => "recording",
+        };
+        let (size, age) = (one.size.to_string(), age(one.age_s));
+        table.row([
+            one.name.clone(),
+            one.app.clone(),
+            state.into(),
+            size,
+            age,
+            one.member.clone(),
+        ]);
+    }
+    table.render()
+}
+
+fn render_participants(rooms: &[Conference]) -> String {
+    let mut table = Table::new(["KEY", "LEG", "APP", "STATE", "COACHES"], &[]);
+    for (room, one) in rooms
+        .iter()
+        .flat_map(|room| room.participants.iter().map(move |one| (room, one)))
+    {
+        let flags = [(one.muted, "muted"), (one.hold, "hold"), (one.bot, "bot")];
+        let state = Vec::from_iter(
+            flags
+                .into_iter()
+                .filter_map(|(is_set, name)| is_set.then_some(name)),
+        );
+        let coach = one
+            .coach
+            .iter()
+            .flat_map(|coach| ["call", "leg"].map(|key| coach[key].as_str()));
+        let coach = Vec::from_iter(coach.flatten()).join(" ");
+        table.row([
+            one.call.clone(),
+            one.leg.clone(),
+            room.app.clone(),
+            state.join(","),
+            coach,
+        ]);
+    }
+    table.render()
+}

@@ -1,0 +1,147 @@
+//! Responds to the events of an application that has `conference` and no `url`. It puts each caller
+//! into a room, after an optional PIN, and hangs up when the caller is no longer in it.
+
+use callring_apps::media_commands::BEEP;
+use callring_apps::remote::check_commands;
+use callring_proto::sip::Uri;
+use serde_json::{Value, json};
+
+use crate::settings::{Section, Sourced, Validator};
+
+const PIN_DIGITS_MAX: usize = 32;
+/// The caller is hung up after this many wrong or missing PINs.
+const TRIES_MAX: u64 = 3;
+const SPOKEN_PROMPT: &str = "say:Please enter the PIN, and then press the hash key.";
+
+/// The settings of such an application, validated.
+#[derive(Clone)]
+pub(crate) struct RoomConfig {
+    /// The arguments of the `conference` command.
+    options: Value,
+    pin: Option<String>,
+    pin_prompt: String,
+}
+
+impl std::fmt::Debug for RoomConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.options.fmt(f)
+    }
+}
+
+/// The same settings as written.
+#[derive(Clone, Debug)]
+pub(super) struct RawRoom {
+    pub(super) options: Option<Sourced<Value>>,
+    pin: Option<Sourced<String>>,
+    pin_prompt: Option<Sourced<String>>,
+}
+
+fn check_command(command: &Value) -> Result<(), String> {
+    let checked = check_commands(&json!([command]).to_string());
+    checked.map_err(|reason| reason.splitn(3, ": ").last().unwrap_or_default().to_owned())
+}
+
+impl RawRoom {
+    pub(super) fn read(app: &mut Section<'_, '_>) -> Self {
+        Self {
+            options: app.json("conference"),
+            pin: app.string("pin"),
+            pin_prompt: app.string("pin_prompt"),
+        }
+    }
+
+    pub(super) fn validate(
+        &self,
+        check: &mut Validator,
+        app: &super::RemoteConfig,
+    ) -> Option<RoomConfig> {
+        let Some(given) = &self.options else {
+            for given in self.pin.iter().chain(&self.pin_prompt) {
+                check.error(given, "this setting needs `conference`");
+            }
+            return None;
+        };
+        let mut options = given.value.as_object().cloned();
+        options
+            .iter_mut()
+            .for_each(|all| _ = all.entry("name").or_insert("room".into()));
+        let valid = match options {
+            None => Err(r#"expected a table, such as { name = "sales" } or {}"#.to_owned()),
+            _ if !app.settings.media => {
+                Err("a room needs a media engine; add a [[media]] table".into())
+            }
+            _ if given.value["record"] == true && app.recordings.is_none() => {
+                Err("record needs `recordings`".into())
+            }
+            Some(options) => check_command(&json!({"conference": options})),
+        };
+        if let Err(reason) = valid {
+            check.error(given, reason);
+        }
+        if !app.urls.is_empty() {
+            check.warn(given, "an application with `url` ignores this; use the `conference` command");
+        }
+        if let Some(pin) = &self.pin
+            && !((1..=PIN_DIGITS_MAX).contains(&pin.value.len())
+                && pin.value.bytes().all(|one| one.is_ascii_digit()))
+        {
+            check.error(pin, format!("expected 1 to {PIN_DIGITS_MAX} digits"));
+        }
+        if let Some(prompt) = &self.pin_prompt
+            && let Err(reason) = check_command(&json!({"play": prompt.value}))
+        {
+            check.error(prompt, reason);
+        }
+        let default = app.tts_url.as_ref().map_or(BEEP, |_| SPOKEN_PROMPT);
+        Some(RoomConfig {
+            options: given.value.clone(),
+            pin: self.pin.as_ref().map(|one| one.value.clone()),
+            pin_prompt: self
+                .pin_prompt
+                .as_ref()
+                .map_or(default, |one| &one.value)
+                .to_owned(),
+        })
+    }
+}
+
+impl RoomConfig {
+    /// Returns the response to an event that concerns the room, or why the call needs its fallback.
+    pub(super) fn respond(&self, event: &Value) -> Option<Result<Value, String>> {
+        let dialled = || Uri::parse(event["uri"].as_str()?).ok()?.user_text();
+        let named = self.options["name"]
+            .as_str()
+            .or(event["state"]["room"].as_str());
+        let room = named.map(str::to_owned).or_else(dialled);
+        let mut options = self.options.clone();
+        options["name"] = json!(room);
+        let (enter, tries) = (
+            json!({"conference": options}),
+            event["state"]["tries"].as_u64(),
+        );
+        let ask = |tries: u64| {
+            let collect = json!({"collect": {"max": PIN_DIGITS_MAX + 1, "secret": true}});
+            json!({"state": {"room": room, "tries": tries}, "do": [{"play": self.pin_prompt}, collect]})
+        };
+        Some(Ok(match (event["event"].as_str()?, &self.pin) {
+            ("incoming" | "answered", _) if check_command(&enter).is_err() => {
+                return Some(Err("expected a room's name of 1 to 64 bytes".into()));
+            }
+            ("incoming", Some(_)) => ask(1),
+            ("incoming" | "answered", _) => json!({"do": [enter]}),
+            ("digits", Some(pin)) if tries.is_some() && event["digits"] == **pin => {
+                json!({"state": {}, "do": [enter]})
+            }
+            ("digits", Some(_)) => ask(tries.filter(|tries| *tries < TRIES_MAX)? + 1),
+            ("conference_left", _) => match (event["why"].as_str(), event["error"].as_str()) {
+                (_, Some(error)) => return Some(Err(error.to_owned())),
+                (Some("full"), _) => return Some(Err("the room is full".into())),
+                (Some("joined"), _) => json!({}),
+                _ => json!({"do": [{"hangup": {}}]}),
+            },
+            // The room continues without its bot.
+            ("streamed", _) => json!({}),
+            _ => return None,
+        }))
+    }
+}
