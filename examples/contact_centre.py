@@ -45,6 +45,12 @@ def supervise(call: Call) -> None:
     call.collect(1, first_s=A_DAY_S)
 
 
+@app.on("conference_joined", participants=1)
+def leave_empty_room(call: Call) -> None:
+    if call.state:  # The call that this supervisor would have heard has ended.
+        call.hangup()
+
+
 @app.on("answered", leg="agent")
 def await_digit(call: Call) -> None:
     call.collect(1, first_s=A_DAY_S)

@@ -67,6 +67,15 @@ pub(super) fn run(args: &ConferencesArgs, env: &Env) -> Outcome {
     args.watched.show(env, |query| {
         let response: ConferencesResponse =
             query.get(env, &Client::path("/v1/conferences", &room))?;
+        if let Some(room) = args
+            .room
+            .as_ref()
+            .filter(|_| response.conferences.is_empty())
+            && response.unreachable.is_empty()
+            && args.watched.watch.is_none()
+        {
+            return Err(format!("there is no room \"{room}\"").into());
+        }
         let render = if args.room.is_some() {
             render_participants
         } else {

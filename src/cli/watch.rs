@@ -41,7 +41,7 @@ pub(super) struct WatchArgs {
         default_missing_value = "2",
         value_parser = seconds
     )]
-    watch: Option<Duration>,
+    pub(super) watch: Option<Duration>,
 }
 
 /// The output of one query: text for stdout and notes for stderr.

@@ -138,7 +138,7 @@ pub(super) fn run(args: &DevArgs) -> Result<bool, DemoError> {
          [admin]\nlisten = \"{admin}\"\n[api]\nlisten = \"{api}\"\n{}recording_dir = {}\n",
         settings.join("\n"),
         engine.table(),
- json!(dir.path().join("spool").to_string_lossy())
+        json!(dir.path().join("spool").to_string_lossy())
     );
     let env = crate::config::Env::default();
     crate::config::Config::load(Some(("[app.dev]", &text)), &env, &Default::default())

@@ -78,8 +78,17 @@ impl RawRoom {
         if let Err(reason) = valid {
             check.error(given, reason);
         }
+        if app.urls.is_empty() && !app.streams.urls.is_empty() && given.value["bot"].is_null() {
+            check.warn(
+                given,
+                "callers enter the room, and `stream` is unused; add `bot = {}`",
+            );
+        }
         if !app.urls.is_empty() {
-            check.warn(given, "an application with `url` ignores this; use the `conference` command");
+            check.warn(
+                given,
+                "an application with `url` ignores this; use the `conference` command",
+            );
         }
         if let Some(pin) = &self.pin
             && !((1..=PIN_DIGITS_MAX).contains(&pin.value.len())

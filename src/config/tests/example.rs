@@ -66,7 +66,9 @@ fn every_known_key_is_in_the_example() {
         let (head, body) = table.split_once('\n').unwrap();
         let inline = body.lines().filter_map(|line| line.split_once(" = { "));
         // These are JSON values, which the reader of the file does not look into.
-        let inline = inline.filter(|(key, _)| !key.contains('[') && !["stream_parameters", "conference"].contains(key));
+        let inline = inline.filter(|(key, _)| {
+            !key.contains('[') && !["stream_parameters", "conference"].contains(key)
+        });
         let inline =
             inline.map(|(key, rest)| (format!("{head}\n{key} = {{ {unknown} = 1 }}"), rest));
         let own = (format!("{head}\n{unknown} = 1"), body);

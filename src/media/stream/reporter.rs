@@ -45,8 +45,7 @@ impl Reporter {
         let outcome = match self.pending.as_mut().map(oneshot::Receiver::try_recv) {
             Some(Ok(outcome)) => outcome,
             Some(Err(TryRecvError::Closed)) => Err(SignalError::Mute),
-            Some(Err(TryRecvError::Empty)) => return Ok(()),
-            None => {
+            Some(Err(TryRecvError::Empty)) | None => {
                 if let Some(body) = self.state.poll_signal(now) {
                     self.send(body);
                 }

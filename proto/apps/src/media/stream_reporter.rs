@@ -13,6 +13,9 @@ const ABANDON_AFTER: u64 = 60_000;
 /// The interval between the signals of a stream that receives RTP.
 const CHECK_INTERVAL: u64 = 10_000;
 const RETRY_DELAY: u64 = 250;
+/// A change does not wait longer for the outcome of an earlier signal. A state of the call that is
+/// discarded at a heal never responds.
+const OVERTAKE_AFTER: u64 = 1_000;
 /// For how long RTP or an accepted signal shows that the call uses the stream.
 const CONFIRMED_FOR: u64 = 250;
 /// After a longer gap, RTP counts once it has arrived for this long. A host that resumes from a
@@ -56,8 +59,8 @@ pub struct StreamReporter {
     accepted_at: u64,
     /// When the last signal failed, unless one has been accepted since.
     failed_at: Option<u64>,
-    /// Whether the signal in progress, if any, reports a change.
-    pending: Option<bool>,
+    /// When the signal in progress was sent, and whether it reports a change.
+    pending: Option<(u64, bool)>,
 }
 
 impl StreamReporter {
@@ -107,14 +110,16 @@ impl StreamReporter {
         now - self.rtp_at.max(self.accepted_at)
     }
 
-    /// Returns the body of the signal that is due. Its outcome goes to [`Self::on_outcome`].
+    /// Returns the body of the signal that is due. Its outcome goes to [`Self::on_outcome`], in
+    /// place of that of a signal in progress.
     pub fn poll_signal(&mut self, now: u64) -> Option<Vec<u8>> {
         let is_due = self.has_changed
             || self.is_unconfirmed
             || self.idle_for(now) >= CHECK_AFTER
             || now >= self.accepted_at + CHECK_INTERVAL;
         let may_retry = self.failed_at.is_none_or(|at| now >= at + RETRY_DELAY);
-        if !is_due || !may_retry || self.pending.is_some() {
+        let waits = |(at, _)| !self.has_changed || now < at + OVERTAKE_AFTER;
+        if !is_due || !may_retry || self.pending.is_some_and(waits) {
             return None;
         }
         let signal = StreamSignal {
@@ -125,7 +130,7 @@ impl StreamReporter {
         // stream that still has the caller's audio.
         let has_audio = now < self.rtp_at + RETRY_DELAY / 2;
         let is_urgent = signal.has_changed && has_audio && self.failed_at.is_some();
-        self.pending = Some(signal.has_changed);
+        self.pending = Some((now, signal.has_changed));
         Some(signal_body(signal, is_urgent))
     }
 
@@ -138,7 +143,7 @@ impl StreamReporter {
         outcome: &Result<(), SignalError>,
         now: u64,
     ) -> Result<(), Release> {
-        let (idle_for, reported_change) = (self.idle_for(now), self.pending.take());
+        let (idle_for, sent) = (self.idle_for(now), self.pending.take());
         let is_idle = idle_for >= CHECK_AFTER;
         match outcome {
             Ok(()) => (self.accepted_at, self.failed_at) = (now, None),
@@ -152,7 +157,7 @@ impl StreamReporter {
                 return Err(Release::Superseded);
             }
             Err(_) => {
-                self.has_changed |= reported_change == Some(true);
+                self.has_changed |= sent.is_some_and(|(_, has_changed)| has_changed);
                 self.failed_at = Some(now);
             }
         }
@@ -186,6 +191,18 @@ mod tests {
         assert!(reporter.poll_signal(7_000).is_some());
         let release = reporter.on_outcome(&forbidden, 7_020);
         assert_eq!(release, Err(Release::Superseded));
+    }
+
+    #[test]
+    fn change_overtakes_a_signal_without_an_outcome() {
+        let mut reporter = streaming();
+        reporter.on_report();
+        assert!(reporter.poll_signal(1_000).is_some());
+        assert_eq!(reporter.poll_signal(4_000), None);
+        reporter.on_report();
+        assert!(reporter.poll_signal(4_000).is_some());
+        reporter.on_report();
+        assert_eq!(reporter.poll_signal(4_500), None);
     }
 
     #[test]

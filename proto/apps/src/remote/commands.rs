@@ -50,7 +50,9 @@ impl TryFrom<String> for Name {
     fn try_from(name: String) -> Result<Self, String> {
         match (1..=NAME_MAX).contains(&name.len()) && !name.contains(char::is_control) {
             true => Ok(Self(name)),
-            false => Err(format!("expected a name of 1 to {NAME_MAX} bytes")),
+            false => Err(format!(
+                "expected a name of 1 to {NAME_MAX} bytes, without control characters"
+            )),
         }
     }
 }

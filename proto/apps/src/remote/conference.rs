@@ -57,6 +57,8 @@ pub(super) struct ConferenceCommand {
 
 impl ConferenceCommand {
     pub(super) fn check(&self) -> Result<(), String> {
+        let is_path = matches!(&*self.name.0, "." | "..");
+        ensure(!is_path, "name: expected a name other than . and ..")?;
         let fits = self
             .max
             .is_none_or(|max| (2..=PARTICIPANTS_MAX).contains(&max));

@@ -539,7 +539,7 @@ impl EventContext<'_> {
     }
 
     fn on_app_error(&mut self, reason: &str) {
-        let message = "the application or its bot has failed; skipping the event";
+        let message = "the application, its bot or its room has failed; skipping the event";
         self.legs().warn(reason, message);
         self.fall_back();
         self.state.events.in_flight = None;

@@ -214,7 +214,8 @@ impl Ivr<'_> {
     pub(super) fn stop(&mut self, at: usize, what: Option<Activity>) {
         let stops = |one| what.is_none_or(|what| what == one);
         if stops(Activity::Play) {
-            self.parties[at].is_held = false;
+            // A leg that is on hold in a room must not get the room's audio.
+            self.parties[at].is_held &= self.parties[at].room().is_some();
             self.end_playing(at, "stopped");
         }
         if stops(Activity::Collect) {

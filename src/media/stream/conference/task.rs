@@ -190,15 +190,21 @@ struct Roster {
 impl Roster {
     fn of(room: &Room) -> Self {
         let is_mixed = room.state.has_started && !room.is_closed;
-        let audience = |seat: &Seat| match seat.participant.coaches {
-            _ if !is_mixed || seat.participant.is_muted => Audience::Nobody,
+        let audience = |token: u64, seat: &Seat| match seat.participant.coaches {
+            _ if !is_mixed || seat.participant.is_muted || room.is_evicted(token) => {
+                Audience::Nobody
+            }
             Some(_) => room
                 .coached_by(seat)
                 .map_or(Audience::Nobody, Audience::One),
             None => Audience::Room,
         };
-        let describe =
-            |(token, seat): (&u64, &Seat)| (*token, (audience(seat), seat.participant.bot.clone()));
+        let describe = |(token, seat): (&u64, &Seat)| {
+            (
+                *token,
+                (audience(*token, seat), seat.participant.bot.clone()),
+            )
+        };
         let first = room
             .seats
             .values()

@@ -1,7 +1,7 @@
 //! The rooms at one host: their participants, and when they start and end (SIP.md S15). The runtime
 //! and the simulator both drive it. Times are in ms.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use callring_base::ids::CallId;
 
@@ -62,6 +62,10 @@ pub struct Room {
     prompts: BTreeMap<u64, u32>,
     /// The call and the number of the participant that has left last.
     emptied_by: Option<(CallId, u32)>,
+    /// The seats that were admitted lately, oldest first, each with the time.
+    newcomers: VecDeque<(u64, u64)>,
+    /// The seats that have taken the place of a participant that was still moving.
+    evicted: BTreeSet<u64>,
     /// Until when it may have participants at another host.
     moving_until: u64,
 }
@@ -74,6 +78,19 @@ impl Room {
         let mut seats = self.seats.iter();
         let found = seats.find(|(_, one)| one.call == *call && one.participant.leg == *leg);
         found.map(|(token, _)| *token)
+    }
+
+    /// Returns whether this seat is not mixed, and its call is about to learn that the room is full.
+    #[must_use]
+    pub fn is_evicted(&self, token: u64) -> bool {
+        self.evicted.contains(&token)
+    }
+
+    /// Returns whether it would exceed its limit with this seat.
+    fn is_full(&self, seat: &Seat) -> bool {
+        let size = self.seats.len() - self.evicted.len();
+        let mut all = self.seats.values().chain([seat]);
+        all.any(|one| size >= one.participant.max.into())
     }
 
     /// Returns whether new participants with its name enter it.
@@ -183,7 +200,8 @@ impl Rooms {
     }
 
     /// Seats a participant, in place of one on the same line. A room that does not exist gets
-    /// `new_id`. A participant that another host has admitted needs no space.
+    /// `new_id`. A participant that another host has admitted needs no space, and takes that of one
+    /// that has just entered.
     ///
     /// # Errors
     /// [`ROOM_FULL`] if the room or, without `has_space`, the host is full. Another reason if a later
@@ -202,15 +220,11 @@ impl Rooms {
         let is_same_line = |one: &Seat| (one.call, one.line) == (seat.call, seat.line);
         let replaced = room.and_then(|room| room.find(is_same_line));
         let mut seats = room.iter().flat_map(|room| room.seats.values());
-        if seats
-            .clone()
-            .any(|one| is_same_line(one) && one.version > seat.version)
-        {
+        if seats.any(|one| is_same_line(one) && one.version > seat.version) {
             return Err("a later step has seated the leg");
         }
-        let size = room.map_or(0, |room| room.seats.len());
-        let is_full = |one: &Seat| size >= one.participant.max.into();
-        if id == 0 && replaced.is_none() && (!has_space || is_full(&seat) || seats.any(is_full)) {
+        let is_full = replaced.is_none() && room.is_some_and(|room| room.is_full(&seat));
+        if id == 0 && (is_full || replaced.is_none() && !has_space) {
             return Err(ROOM_FULL);
         }
         let key =
@@ -219,10 +233,20 @@ impl Rooms {
             self.remove(replaced, false, now);
         }
         let room = self.rooms.entry(key.clone()).or_default();
+        room.newcomers.retain(|(_, at)| now < at + MOVE_TIME);
         if id != 0 {
             room.moving_until = now + MOVE_TIME;
-        } else if seat.participant.has_tone && replaced.is_none() {
-            room.effects.tone = Some(true);
+        } else if replaced.is_none() {
+            room.newcomers.push_back((token, now));
+            room.effects.tone = seat
+                .participant
+                .has_tone
+                .then_some(true)
+                .or(room.effects.tone);
+        }
+        if is_full && let Some((newest, _)) = room.newcomers.pop_back() {
+            room.evicted.insert(newest);
+            room.effects.signals = true;
         }
         room.set_seat(token, seat);
         self.keys.insert(token, key.clone());
@@ -256,6 +280,7 @@ impl Rooms {
         let room = self.rooms.get(self.keys.get(&token)?)?;
         let phase = match room.state.has_started {
             _ if room.is_closed => StreamPhase::Closed,
+            _ if room.is_evicted(token) => StreamPhase::Failed(ROOM_FULL.into()),
             true => StreamPhase::Connected,
             false => StreamPhase::Waiting,
         };
@@ -274,6 +299,8 @@ impl Rooms {
         let room = self.rooms.get_mut(&key)?;
         let seat = room.seats.remove(&token)?;
         room.prompts.remove(&token);
+        room.evicted.remove(&token);
+        room.newcomers.retain(|(one, _)| *one != token);
         room.effects.has_changed = true;
         if has_left && seat.participant.has_tone {
             room.effects.tone = Some(false);

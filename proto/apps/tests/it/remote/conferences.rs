@@ -43,6 +43,9 @@ fn music_plays_until_the_start_and_on_hold() {
     app.on("conference_started", enter(json!({"hold": true})));
     assert_eq!(app.steps(), "Pause(1) Play(1, waltz)");
     assert!(seated(&mut app).is_held);
+    app.signal("1");
+    app.on("signal", json!([{"stop": {"what": "play"}}]));
+    assert!(seated(&mut app).is_held);
     control(&mut app, ["menu", "r"], "unhold");
     assert_eq!(app.steps(), "Stop(1) Stream(1)");
 }
@@ -209,6 +212,10 @@ fn full_room_admits_only_returning_participants_and_keeps_the_oldest_id() {
     );
     assert!(join(rooms, 4, returning).is_ok());
     assert_eq!(rooms.status(1).unwrap().1.state.id, ROOM_ID);
+    // The latest to enter has taken the place of the one that was still moving.
+    let full = StreamPhase::Failed(ROOM_FULL.into());
+    let is_evicted = |token| rooms.status(token).unwrap().0 == full;
+    assert_eq!([1, 2, 3, 4].map(is_evicted), [false, false, true, false]);
 }
 
 #[test]
