@@ -16,6 +16,7 @@ from load import Callers, Crowd, measure
 from machine import Broken, Machine, cpu, memory, wait_for
 from pbx import pbx
 from servers import ROOT, Nodes, Server
+from twiml import twiml
 from voice_agents import streams, streams_soak
 
 Figures = Iterator[tuple[str, float]]
@@ -189,7 +190,7 @@ def turns(_quick: bool) -> Figures:
 
 
 # The parts that run by default. Each has a table in docs/performance.md.
-DOCUMENTED = (rates, overload, held, recovery, redials, deaths, scaling, pbx, conferences)
+DOCUMENTED = (rates, overload, held, recovery, redials, deaths, scaling, pbx, conferences, twiml)
 PARTS: dict[str, Callable[[bool], Figures]] = {
     part.__name__: part for part in (*DOCUMENTED, baselines, routes, streams, streams_soak, turns)
 }

@@ -47,11 +47,12 @@ need node nodejs
 # PJSIP is on PyPI as a library for Python, and goes where the build goes.
 pjsip="${CARGO_TARGET_DIR:-target}/pjsua2"
 webhooks="${CARGO_TARGET_DIR:-target}/standardwebhooks"
-{ [ -d "$pjsip" ] && [ -d "$webhooks" ]; } || python3 -m pip --version >/dev/null 2>&1 ||
+twilio="${CARGO_TARGET_DIR:-target}/twilio"
+{ [ -d "$pjsip" ] && [ -d "$webhooks" ] && [ -d "$twilio" ]; } || python3 -m pip --version >/dev/null 2>&1 ||
     missing="$missing python3-pip"
 # JsSIP is in the npm registry, and goes there too, in one file.
 jssip="${CARGO_TARGET_DIR:-target}/jssip"
-[ -d "$jssip" ] || need npm npm
+{ [ -d "$jssip" ] && [ -d "$twilio" ]; } || need npm npm
 if grep -q '^ID=ubuntu' /etc/os-release 2>/dev/null; then
     # Its Chromium is a snap, which can't read the files of tests.
     command -v chromium >/dev/null 2>&1 ||
@@ -114,6 +115,14 @@ if [ ! -d "$webhooks" ]; then
     python3 -m pip install --quiet --no-deps --only-binary :all: --target "$webhooks.new" \
         standardwebhooks==1.4.2
     mv "$webhooks.new" "$webhooks"
+fi
+
+# Twilio's SDKs, with which the TwiML tests' applications are written.
+if [ ! -d "$twilio" ]; then
+    echo "setup: installing Twilio's SDKs into $twilio" >&2
+    python3 -m pip install --quiet --only-binary :all: --target "$twilio.new" twilio==9.14.1
+    npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$twilio.new" twilio@6.3.1
+    mv "$twilio.new" "$twilio"
 fi
 
 # Each package by its version, what a library needs itself included. Nothing of theirs runs but esbuild.

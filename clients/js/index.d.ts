@@ -28,7 +28,7 @@ export interface Events {
   failed: { leg: string, status: number }
   digits: { leg: string, digits: string, why: 'full' | 'end' | 'time', prompt_failed?: PromptFailure }
   played: { leg: string, name: string, ms: number, why: 'end' | 'stopped' | 'failed', prompt_failed?: PromptFailure }
-  recorded: { leg: string, name: string, ms: number, why: 'key' | 'time' | 'silence' | 'stopped' | 'left' | 'failed', prompt_failed?: PromptFailure }
+  recorded: { leg: string, name: string, ms: number, digit?: string, why: 'key' | 'time' | 'silence' | 'stopped' | 'left' | 'failed', prompt_failed?: PromptFailure }
   streamed: { leg: string, ms: number, why: 'closed' | 'failed' | 'stopped' | 'joined' | 'left', error?: string }
   conference_joined: { leg: string, room: string, conference_id: string, participants: number }
   conference_started: { leg: string, room: string, conference_id: string }

@@ -102,7 +102,7 @@ class FakeCall {
       const ends = record => record.end?.includes(key)
       if (leg.records.some(ends)) {
         this.#drop(leg, 'play')
-        this.#recorded(leg, 'key', ends)
+        this.#recorded(leg, 'key', ends, { digit: key })
       } else if (leg.collect) {
         const { max = 64, end = max === 1 ? '' : '#' } = leg.collect
         this.#drop(leg, 'play')
@@ -379,12 +379,12 @@ class FakeCall {
 
   #collected(leg, why) { this.#tell('digits', leg, { digits: this.#drop(leg, 'collect').digits, why }) }
 
-  #recorded(leg, why, matches = () => true) {
+  #recorded(leg, why, matches = () => true, more = {}) {
     for (const record of leg.records.filter(matches)) {
       const { name, began = this.#now } = record
       leg.records = leg.records.filter(one => one !== record)
       for (const kind of ['record', 'silence']) this.#clocks.delete(`${kind} ${name}`)
-      this.#tell('recorded', leg, { name, ms: this.#now - began, why })
+      this.#tell('recorded', leg, { name, ms: this.#now - began, why, ...more })
     }
   }
 

@@ -21,12 +21,23 @@ use crate::http::server::tokens::Right;
 use crate::http::server::{
     HttpError, PathParam, bad_request, forbidden, not_found, parse_path_key,
 };
+use crate::remote::RemoteApp;
 
 /// The longest idempotency key, which must fit in a [`RemoteSignal`].
 const KEY_BYTES_MAX: usize = 128;
-const SIGNAL_BYTES_MAX: usize = 4 * 1024;
+pub(super) const SIGNAL_BYTES_MAX: usize = 4 * 1024;
 
 pub(super) type Body = Result<Bytes, BytesRejection>;
+
+pub(super) fn check_dial_to(api: &Api, app: &RemoteApp) -> Result<(), HttpError> {
+    let (app, dial_to) = (app.config.settings.name, &app.config.settings.dial_to);
+    match api.is_exposed && dial_to.is_empty() {
+        true => Err(forbidden(format!(
+            "[app.{app}] needs `dial_to`: without it, a stolen token could call any number"
+        ))),
+        false => Ok(()),
+    }
+}
 
 pub(super) async fn originate(
     State(api): State<Api>,
@@ -40,13 +51,8 @@ pub(super) async fn originate(
     }
     let (OriginateBody { app }, payload) = parse_body(body)?;
     let app = client.app(&api.apps, app.as_deref(), Right::Call)?;
-    let (app, dial_to) = (app.config.settings.name, &app.config.settings.dial_to);
-    if api.is_exposed && dial_to.is_empty() {
-        let reason = format!(
-            "[app.{app}] needs `dial_to`: without it, a stolen token could call any number"
-        );
-        return Err(forbidden(reason));
-    }
+    check_dial_to(&api, &app)?;
+    let app = app.config.settings.name;
     let id = idempotency_key(&headers)?;
     match api.node.originate_once(app, &id, payload).await {
         Ok((key, new)) => {
@@ -111,7 +117,7 @@ pub(super) fn parse_body<T: DeserializeOwned>(body: Body) -> Result<(T, Bytes), 
 }
 
 /// Returns the `Idempotency-Key` header, or a random key if there is none.
-fn idempotency_key(headers: &HeaderMap) -> Result<String, HttpError> {
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<String, HttpError> {
     let Some(given) = headers.get("idempotency-key") else {
         let mut random = [0; 16];
         getrandom::fill(&mut random)

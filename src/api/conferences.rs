@@ -59,19 +59,7 @@ pub(super) async fn get(
         &name_of(name)?,
     )
     .await;
-    // A room that is moving has participants at two hosts.
-    let merged = found.map(|parts| {
-        parts.into_iter().reduce(|mut all, part| {
-            all.participants.extend(part.participants);
-            all.participants
-                .sort_by(|one, other| (&one.call, &one.leg).cmp(&(&other.call, &other.leg)));
-            all.participants
-                .dedup_by(|one, other| (&one.call, &one.leg) == (&other.call, &other.leg));
-            all.size = all.participants.len();
-            all
-        })
-    });
-    with_retry(merged.map(|room| Json(room).into_response()))
+    with_retry(found.map(|parts| Json(control::merge(parts)).into_response()))
 }
 
 pub(super) async fn control(

@@ -8,6 +8,7 @@ mod calls;
 mod conferences;
 pub(crate) mod service;
 mod streaming;
+mod twilio;
 
 use std::sync::Arc;
 
@@ -68,16 +69,18 @@ async fn serve(
 ) {
     let is_exposed = !listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
     let add = |router: Router<Api>, (_, path, handler)| router.route(path, handler);
+    let api = Api {
+        node: node.clone(),
+        apps: streams.apps.clone(),
+        streams,
+        calls: call_status::call_finder(&node),
+        is_exposed,
+    };
     let router = with_fallbacks(routes().into_iter().fold(Router::new(), add))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn_with_state(access.clone(), auth::guard))
-        .with_state(Api {
-            node: node.clone(),
-            apps: streams.apps.clone(),
-            streams,
-            calls: call_status::call_finder(&node),
-            is_exposed,
-        });
+        .with_state(api.clone())
+        .merge(twilio::router(api, access.clone()));
     let tls = move || access.borrow().tls();
     accept(
         ("API", listener.into()),

@@ -33,7 +33,7 @@ pub(super) async fn worker(
 ) -> Result<Response, HttpError> {
     let Path(name) = name.map_err(|error| bad_request(error.body_text()))?;
     let app = client.app(&api.apps, Some(&name), Right::Work)?;
-    if !app.config.urls.is_empty() {
+    if !app.config.urls.is_empty() || app.twiml.is_some() {
         let reason = format!("[app.{name}] has a `url`, so it does not use workers");
         return Err(conflict(reason));
     }

@@ -18,8 +18,9 @@ const DROPPED: &str = "admin api http task trace";
 /// Keys that do not affect calls, or that a replay does not need.
 const DROPPED_KEYS: &str = "ca conference disk events_url origins pin pin_prompt recording_dir \
                             redis redis_ca redis_password_file redis_sentinels seeds \
-                            store_wait_s stream stream_parameters tts_url";
-const URLS: &str = "cdr hangup_url push_url recordings url";
+                            store_wait_s stream stream_parameters tts_url public_url storage \
+                            storage_key_file storage_region status_callback twiml_fallback_url";
+const URLS: &str = "cdr hangup_url push_url recordings twiml_url url";
 const PATHS: &str = "cert certificates clients key pki secret_file sounds";
 /// The arrays of tables.
 const REPEATED: &str = "media peer route sip.listener";

@@ -160,6 +160,7 @@ impl AppConfig {
             // the URL may differ between members
             text += &format!(" {:?}", remote.settings);
             text.extend(remote.cuts_prompts.then_some(" cut_prompts"));
+            text.extend(remote.twiml.as_ref().map(|one| &*one.settings.account_sid));
         }
         for engine in &self.media {
             text += &format!(" {}", engine.name());
@@ -209,6 +210,7 @@ impl AppConfig {
         let remote = |one: &RemoteConfig| {
             Remote::new(one.settings.clone(), router.clone())
                 .cut_prompts(one.cuts_prompts)
+                .twiml(one.twiml.is_some())
                 .connect_first(one.streams.connects_first)
         };
         let is_first = |one: &&RemoteConfig| one.settings.name == self.kind.name();
@@ -258,7 +260,7 @@ impl AppConfig {
 
 pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> AppConfig {
     let node = NodeFeatures {
-        has_api: draft.api.listen.is_some(),
+        api: draft.api.listen.as_ref().map(|one| &*one.value),
         has_media: !draft.media.is_empty(),
     };
     let remotes = remote::config::validate(check, &draft.remotes, node);
@@ -295,6 +297,10 @@ pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListe
         users: draft.registrar.validate(check, peer_users),
     };
     assign_relay_routes(check, &draft.routes, &mut app);
+    let domain = app.users.as_ref().and_then(|users| users.domains.first());
+    for twiml in app.remotes.iter_mut().filter_map(|one| one.twiml.as_mut()) {
+        twiml.settings.domain = domain.cloned();
+    }
     peer_credentials::validate_identities(&draft.peers, sip, &mut check.problems);
     let requests_certs = draft
         .listeners

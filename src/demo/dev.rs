@@ -18,7 +18,7 @@ use super::output::Printer;
 use super::process::{NodeProcess, ProcessSet, READY_TIMEOUT, callring_node};
 use super::rtpengine::Engine;
 use super::{DemoError, watch_signals};
-use crate::remote::EXCHANGE_TARGET;
+use crate::remote::{EXCHANGE_TARGET, default_account_sid};
 
 const SIP_PORT: u16 = 5060;
 const ADMIN_PORT: u16 = 8060;
@@ -31,6 +31,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct DevArgs {
     /// The URL of a webhook application (http, https), or of a voice agent's bot (ws, wss)
     url: String,
+    /// The URL is that of an application that responds with TwiML
+    #[arg(long)]
+    twiml: bool,
     /// The address for SIP and audio [default: 127.0.0.1:5060, or the next free port]
     #[arg(long, value_name = "IP:PORT")]
     sip: Option<SocketAddr>,
@@ -91,18 +94,31 @@ impl DevArgs {
             };
             keys.push(key.trim());
         }
+        let url = ["url", "stream"][usize::from(self.is_agent()?)];
+        let mut kind = [
+            (url, json!(self.url)),
+            ("recordings", json!(format!("http://{services}/recordings"))),
+        ];
+        if self.twiml {
+            std::fs::create_dir_all(&self.recordings)?;
+            kind = [
+                ("twiml_url", json!(self.url)),
+                (
+                    "storage",
+                    json!(self.recordings.canonicalize()?.to_string_lossy()),
+                ),
+            ];
+        }
         let defaults = [
-            (
-                ["url", "stream"][usize::from(self.is_agent()?)],
-                json!(self.url),
-            ),
             ("sounds", json!(self.sounds()?.to_string_lossy())),
             ("tts_url", json!(format!("http://{services}/speech"))),
-            ("recordings", json!(format!("http://{services}/recordings"))),
             ("allow_plain", json!(true)),
             ("connect_first", json!(self.is_agent()?)),
         ];
-        let defaults = defaults.iter().filter(|(key, _)| !keys.contains(key));
+        let defaults = kind
+            .iter()
+            .chain(&defaults)
+            .filter(|(key, _)| !keys.contains(key));
         let defaults = defaults.map(|(key, value)| format!("{key} = {value}"));
         Ok(defaults.chain(self.settings.iter().cloned()).collect())
     }
@@ -153,6 +169,14 @@ pub(super) fn run(args: &DevArgs) -> Result<bool, DemoError> {
     printer.print("serves", &args.url);
     printer.print("admin", &node.ready().admin);
     printer.print("api", &format!("http://{api}"));
+    if args.twiml
+        && args
+            .settings
+            .iter()
+            .all(|line| !line.starts_with("account_sid"))
+    {
+        printer.print("account", &default_account_sid("dev"));
+    }
     printer.print("", "Press Ctrl-C to stop.");
     let mut is_stopping = false;
     transcript::follow(&log, &printer, || {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
+use hyper::body::Incoming;
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::header::{AUTHORIZATION, HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use hyper::{Method, Request, Response};
@@ -30,6 +31,10 @@ use crate::util::{Stream, locked, pem, spawn};
 const POOL_MAX: usize = 256;
 /// How long an idle connection is kept. This is shorter than typical firewall state timeouts.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A request that must not be repeated uses no connection that has been idle for longer. Its server
+/// could be closing it.
+#[cfg(feature = "server")]
+const FRESH_FOR: Duration = Duration::from_millis(900);
 /// An older connection is not reused, so that its host name is resolved again.
 const MAX_AGE: Duration = Duration::from_secs(300);
 /// The size of a connection's buffer, which also limits a response's head.
@@ -199,7 +204,7 @@ impl Client {
         let settings = self.settings();
         let authorization = settings.authorization(url, shared_with);
         let mut pooled = self.take_pooled(&url.origin, settings.tls(url)).await;
-        let (mut connection, response) = loop {
+        let (connection, response) = loop {
             let (mut connection, is_new) = match pooled.take() {
                 Some(pooled) => (pooled, false),
                 None => (Box::pin(self.open(url, &settings)).await?, true),
@@ -211,6 +216,48 @@ impl Client {
                 Err(_) => {}
             }
         };
+        self.read_response(connection, response, max).await
+    }
+
+    /// Like [`Client::exchange`], but the server never gets the request twice. The body of an audio
+    /// response is not read.
+    #[cfg(feature = "server")]
+    pub(crate) async fn exchange_once(
+        &self,
+        (method, url): (Method, &Url),
+        shared_with: &[Url],
+        content: Content,
+        max: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let settings = self.settings();
+        let mut connection = match self.take_pooled(&url.origin, settings.tls(url)).await {
+            Some(pooled) if pooled.last_used.elapsed() < FRESH_FOR => pooled,
+            _ => Box::pin(self.open(url, &settings)).await?,
+        };
+        let request = connection.request(
+            (&method, url),
+            settings.authorization(url, Some(shared_with)),
+            content,
+        )?;
+        let response = connection.sender.try_send_request(request).await;
+        let response = response.map_err(|mut failure| match failure.take_message() {
+            Some(_) => connect_error(failure.into_error()),
+            None => broken(&failure.into_error()),
+        })?;
+        let kind = response.headers().get(hyper::header::CONTENT_TYPE);
+        match kind.is_some_and(|kind| kind.as_bytes().starts_with(b"audio/")) {
+            true => Ok(response.map(|_| Bytes::new())),
+            false => self.read_response(connection, response, max).await,
+        }
+    }
+
+    /// Reads the body, and returns the connection to the pool.
+    async fn read_response(
+        &self,
+        mut connection: PooledConnection,
+        response: Response<Incoming>,
+        max: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
         let (head, body) = response.into_parts();
         let (mut body, error) = read_body(&head.headers, body, max).await;
         match error {
@@ -223,7 +270,7 @@ impl Client {
             _ => {}
         }
         if !head.status.is_success()
-            && let Cow::Owned(redacted) = settings.redact(&body)
+            && let Cow::Owned(redacted) = self.settings().redact(&body)
         {
             body = redacted.into();
         }

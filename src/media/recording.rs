@@ -255,6 +255,20 @@ impl RecordingUploader {
     ) -> Result<(), BoxError> {
         let app = self.exchange.app(&delivery.app);
         let app = app.ok_or("no such application on this node")?;
+        match (&app.twiml, conference) {
+            (Some(twiml), Some(id)) => {
+                return Ok(twiml
+                    .put_room_recording(app, (&delivery.name, id), wav)
+                    .await?);
+            }
+            (Some(twiml), None) => {
+                let number = Some(delivery.number).filter(|_| !delivery.is_last);
+                return Ok(twiml
+                    .put_call_recording((run.key, &delivery.name), number, wav)
+                    .await?);
+            }
+            (None, _) => {}
+        }
         let url = app.config.recordings.as_ref();
         let url = url.ok_or("the application has no `recordings` URL")?;
         let name = percent_encode(&delivery.name.replace('%', "%25"), b"-_.");

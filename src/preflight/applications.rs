@@ -39,7 +39,12 @@ pub(super) async fn check(apps: &[RemoteConfig], is_open: bool) -> Vec<Finding> 
 async fn urls(what: &str, app: &RemoteConfig, webhook: &WebhookClient) -> Vec<Finding> {
     let mut findings = Vec::new();
     let others = [&app.cdr, &app.recordings, &app.tts_url];
-    for url in app.urls.iter().chain(others.into_iter().flatten()) {
+    for url in app
+        .urls
+        .iter()
+        .chain(others.into_iter().flatten())
+        .chain(app.twiml.iter().flat_map(|one| &one.urls))
+    {
         let reached = timeout(app.settings.timeout, webhook.client.reach(url)).await;
         findings.push(match reached {
             Ok(Ok(())) => Finding::ok(what, format!("{url} is reachable")),

@@ -51,7 +51,7 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
     findings.extend(check_callers(config));
     findings.extend(resolve::check(config).await);
     let app = &config.app;
-    let records = app.remotes.iter().any(|app| app.recordings.is_some());
+    let records = app.remotes.iter().any(|app| app.settings.recordings);
     findings.extend(media::preflight::check(&app.media, records).await);
     findings.extend(recordings::check(config));
     if let Err(reason) = config.api_access() {

@@ -12,7 +12,7 @@ const DEFAULT_DIR: &str = "/var/spool/rtpengine";
 
 pub(super) fn check(config: &Config) -> Vec<Finding> {
     let app = &config.app;
-    if app.remotes.iter().all(|app| app.recordings.is_none()) {
+    if app.remotes.iter().all(|app| !app.settings.recordings) {
         return Vec::new();
     }
     let dirs = app.media.iter().map(|one| one.recording_dir.as_deref());

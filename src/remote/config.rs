@@ -1,6 +1,7 @@
 //! Parses and validates the `[app.NAME]` tables of remote applications, without opening the files
 //! that they name.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use super::BotUrl;
 use super::agent;
 use super::conference::{RawRoom, RoomConfig};
 use super::stream_config::{RawStreams, StreamConfig};
+use super::twiml::config::{RawTwiml, TIMEOUT_MS, TwimlConfig};
 use crate::http::Url;
 use crate::http_config::HttpConfig;
 use crate::settings::{Section, Sourced, Validator, allowed_url, pattern};
@@ -60,12 +62,15 @@ pub struct RemoteConfig {
     pub(crate) http: Arc<HttpConfig>,
     pub(crate) streams: StreamConfig,
     pub(super) room: Option<RoomConfig>,
+    pub(crate) twiml: Option<TwimlConfig>,
 }
 
 impl RemoteConfig {
     /// Returns whether the node responds to the application's events itself.
     pub(crate) fn is_agent(&self) -> bool {
-        self.urls.is_empty() && (!self.streams.urls.is_empty() || self.room.is_some())
+        self.urls.is_empty()
+            && self.twiml.is_none()
+            && (!self.streams.urls.is_empty() || self.room.is_some())
     }
 
     /// Returns the bots of a `stream` command with these URLs.
@@ -83,8 +88,9 @@ impl RemoteConfig {
 
 /// The node's other settings that remote applications depend on.
 #[derive(Clone, Copy)]
-pub(crate) struct NodeFeatures {
-    pub(crate) has_api: bool,
+pub(crate) struct NodeFeatures<'a> {
+    /// The address of the API listener.
+    pub(crate) api: Option<&'a str>,
     pub(crate) has_media: bool,
 }
 
@@ -106,6 +112,7 @@ pub(crate) struct RawRemote {
     cut_prompts: Option<Sourced<bool>>,
     streams: RawStreams,
     room: RawRoom,
+    twiml: RawTwiml,
 }
 
 impl RawRemote {
@@ -124,14 +131,22 @@ impl RawRemote {
             cut_prompts: app.boolean("cut_prompts"),
             streams: RawStreams::read(&mut app),
             room: RawRoom::read(&mut app),
+            twiml: RawTwiml::read(&mut app),
         };
         app.finish();
         draft
     }
 
+    /// Returns [`NUMBERS`] with this application's defaults.
+    fn limits(&self) -> [(&'static str, u64, u64); 4] {
+        let mut limits = NUMBERS;
+        limits[0].2 = self.twiml.url().map_or(limits[0].2, |_| TIMEOUT_MS);
+        limits
+    }
+
     /// Returns the defaults of the keys that are not set.
     pub(crate) fn defaults(&self) -> impl Iterator<Item = (&'static str, Value)> {
-        let numbers = NUMBERS.into_iter().zip(&self.numbers);
+        let numbers = self.limits().into_iter().zip(&self.numbers);
         let unset = numbers.filter(|(_, given)| given.is_none());
         let flags = [
             ("allow_plain", &self.allow_plain),
@@ -148,7 +163,7 @@ impl RawRemote {
 pub(crate) fn validate(
     check: &mut Validator,
     drafts: &[RawRemote],
-    node: NodeFeatures,
+    node: NodeFeatures<'_>,
 ) -> Vec<RemoteConfig> {
     if let Some(over) = drafts.get(APPS_MAX) {
         let text = format!("too many applications; the limit is {APPS_MAX}");
@@ -156,22 +171,66 @@ pub(crate) fn validate(
     }
     for draft in drafts
         .iter()
-        .filter(|draft| draft.urls.is_empty() && draft.streams.urls.is_empty() && !node.has_api)
-        .filter(|draft| draft.room.options.is_none())
+        .filter(|draft| {
+            draft.urls.is_empty() && draft.streams.urls.is_empty() && node.api.is_none()
+        })
+        .filter(|draft| draft.room.options.is_none() && draft.twiml.url().is_none())
     {
         let text = "the application has no `url`, and workers cannot connect to this node; \
                     set `listen` in [api] on at least one member";
         check.warn(&draft.name, text);
     }
-    drafts
-        .iter()
-        .map(|draft| remote(check, draft, node.has_media))
-        .collect()
+    let (mut all, mut accounts) = (Vec::new(), BTreeSet::new());
+    for draft in drafts {
+        let config = remote(check, draft, node);
+        if config
+            .twiml
+            .as_ref()
+            .is_some_and(|one| !accounts.insert(one.settings.account_sid.clone()))
+        {
+            check.error(
+                &draft.name,
+                "another application has the same `account_sid`",
+            );
+        }
+        all.push(config);
+    }
+    all
 }
 
-fn remote(check: &mut Validator, draft: &RawRemote, media: bool) -> RemoteConfig {
+/// Checks and completes the other settings of an application with this `twiml_url`.
+fn adapt_to_twiml(check: &mut Validator, url: &Sourced<String>, config: &mut RemoteConfig) {
+    if !config.urls.is_empty() {
+        config.twiml = None;
+        return check.warn(url, "an application with `url` ignores this");
+    }
+    if config.room.is_some() || config.recordings.is_some() {
+        check.error(
+            url,
+            "a TwiML application has no `conference` or `recordings`",
+        );
+    }
+    if !config.settings.media || config.tts_url.is_none() {
+        check.warn(
+            url,
+            "<Say> needs `tts_url`, and all prompts need a [[media]] table",
+        );
+    }
+    let settings = &mut config.settings;
+    settings.recordings = config
+        .twiml
+        .as_ref()
+        .is_some_and(|one| one.settings.has_storage);
+    // The fallback must not overtake a request that is still within its time.
+    settings.patience = settings
+        .patience
+        .max(settings.timeout + Duration::from_secs(5));
+}
+
+fn remote(check: &mut Validator, draft: &RawRemote, node: NodeFeatures<'_>) -> RemoteConfig {
+    let media = node.has_media;
     let [timeout_ms, patience_s, max_asked, legless_s]: [u64; 4] = std::array::from_fn(|index| {
-        let (_, max, default) = NUMBERS[index];
+        let (_, max, default) = draft.limits()[index];
         check.number(draft.numbers[index].as_ref(), 1, max, default)
     });
     if let Some(over) = draft.urls.get(URLS_MAX) {
@@ -223,9 +282,13 @@ fn remote(check: &mut Validator, draft: &RawRemote, media: bool) -> RemoteConfig
             .streams
             .validate(check, allow_plain, media, explicit_timeout),
         room: None,
+        twiml: (draft.twiml).validate(check, (&draft.name.value, allow_plain), node.api),
     };
     config.room = draft.room.validate(check, &config);
-    if config.is_agent() {
+    if let Some(url) = draft.twiml.url() {
+        adapt_to_twiml(check, url, &mut config);
+    }
+    if config.is_agent() || config.twiml.is_some() {
         config
             .settings
             .fallback
@@ -282,6 +345,28 @@ mod tests {
             ("[app.a]\nconference = 'sales'", "expected a table"),
             ("[app.a]\nconference = {}", "add a [[media]]"),
             ("[app.a]\npin = '1'", "needs `conference`"),
+            ("[app.a]\nstorage = '/tmp'", "needs `twiml_url`"),
+            ("[app.a]\ntwiml_url = 'http://a/'", "allow_plain"),
+            (
+                "[app.a]\ntwiml_url = 'https://a/'\nrecordings = 'https://a/'",
+                "or `recordings`",
+            ),
+            (
+                "[app.a]\ntwiml_url = 'https://a/'\naccount_sid = 'AC1'",
+                "32 hexadecimal",
+            ),
+            (
+                "[app.a]\ntwiml_url = 'https://a/'\non_takeover = 'x'",
+                "\"repeat\" or",
+            ),
+            (
+                "[app.a]\ntwiml_url = 'https://a/'\nstorage = '/tmp'",
+                "need `public_url`",
+            ),
+            (
+                "[app.a]\ntwiml_url = 'https://a/'\nstorage = 'https://a/'",
+                "HOST/BUCKET",
+            ),
             ("[app.a]\nmax_asked = 0", "out of range"),
             ("[app.menu]\n[[route]]\napp = 'meno'", "mean \"menu\""),
             ("[api]\nlisten = '10.0.0.1:8443'", "[api] needs tls"),
@@ -293,9 +378,16 @@ mod tests {
 
     #[test]
     fn docs_example_loads_unchanged() {
-        let page = include_str!("../../docs/api.md");
-        let (_, block) = page.split_once("```toml\n").unwrap();
-        let config = load(block.split_once("```").unwrap().0).unwrap();
+        let example = |page: &str| {
+            let (_, block) = page.split_once("```toml\n").unwrap();
+            load(block.split_once("```").unwrap().0).unwrap()
+        };
+        assert!(
+            example(include_str!("../../docs/twiml.md")).app.remotes[0]
+                .twiml
+                .is_some()
+        );
+        let config = example(include_str!("../../docs/api.md"));
         assert!(config.node(None).unwrap().apps.named("menu").is_some());
     }
 }

@@ -58,6 +58,10 @@ pub(super) async fn deliver_event(
             Box::pin(super::agent::respond(&exchange, app, call, &delivery)).await,
             1,
         ),
+        Ok(mut permit) if let (None, Some(twiml)) = (cdr, &app.twiml) => tokio::select! {
+            outcome = Box::pin(twiml.respond(app, call, &delivery)) => (outcome, delivery.tries + 1),
+            _ = &mut permit.replaced => return Err("superseded by a newer request".into()),
+        },
         Ok(mut permit) => {
             let mut run = DeliveryRun {
                 exchange: &exchange,

@@ -1,5 +1,5 @@
 //! Delivers call events to webhook applications, by HTTP or to WebSocket workers on any member.
-//! Only the built-in `agent` and `conference` interpret events.
+//! Only the built-in `agent`, `conference` and `twiml` interpret events.
 
 mod agent;
 mod bot_url;
@@ -15,6 +15,7 @@ mod pool;
 mod signing;
 mod stats;
 pub(crate) mod stream_config;
+pub(crate) mod twiml;
 pub(crate) mod watchers;
 mod webhook_client;
 pub(crate) mod worker;
@@ -25,7 +26,9 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use async_trait::async_trait;
 use callring_apps::media_commands::DELIVER_RECORDING;
-use callring_apps::remote::task_payloads::{DELIVER_EVENT, REFRESH_EVENT, SEND_SIGNAL};
+use callring_apps::remote::task_payloads::{
+    DELIVER_EVENT, REFRESH_EVENT, SEND_CALLBACK, SEND_SIGNAL,
+};
 use callring_proto::base::ids::CallId;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -38,6 +41,7 @@ use self::health::CircuitBreaker;
 use self::pool::WorkerPool;
 use self::signing::Secrets;
 use self::stats::{DeliveryCounters, StreamCounters};
+use self::twiml::Twiml;
 use self::watchers::Watchers;
 use crate::http::Url;
 use crate::node::Node;
@@ -48,6 +52,7 @@ use crate::util::locked;
 pub(crate) use self::bot_url::BotUrl;
 pub(crate) use self::deliver::EXCHANGE_TARGET;
 pub(crate) use self::stats::AppStats;
+pub(crate) use self::twiml::config::default_account_sid;
 pub use self::webhook_client::WebhookClient;
 
 /// The size limit for a response: state, commands and whitespace.
@@ -77,6 +82,7 @@ pub struct RemoteApp {
     /// The HTTP client for its URLs.
     pub outlet: WebhookClient,
     pub(crate) errors: ServiceErrors,
+    pub(crate) twiml: Option<Twiml>,
     events: Destination,
     /// Separate, so that an outage of the billing system causes no calls to be rejected.
     cdr: Option<Destination>,
@@ -100,9 +106,15 @@ impl RemoteApp {
             lane: ConcurrencyLimit::new(config.max_asked),
             endpoints: Endpoints::new(urls),
         };
+        let outlet = WebhookClient::with_settings(config, tasks.http_settings())?;
+        let twiml = config
+            .twiml
+            .as_ref()
+            .map(|one| Twiml::new(one, &outlet.client));
         Ok(Self {
             config: config.clone(),
-            outlet: WebhookClient::with_settings(config, tasks.http_settings())?,
+            twiml: twiml.transpose()?,
+            outlet,
             errors: tasks.errors().clone(),
             events: destination(&config.urls),
             cdr: config
@@ -196,9 +208,13 @@ impl RemoteApps {
     #[must_use]
     pub fn tasks(self: &Arc<Self>, tasks: Tasks) -> Tasks {
         let (for_events, for_signals, for_uploads) = (self.clone(), self.clone(), self.clone());
-        let for_refreshes = self.clone();
+        let (for_refreshes, for_callbacks) = (self.clone(), self.clone());
         tasks
             .with_service(DELIVER_EVENT, |_| None)
+            .with_service(SEND_CALLBACK, |_| None)
+            .with(SEND_CALLBACK, move |run| {
+                twiml::send_callback(for_callbacks.clone(), run)
+            })
             .with(REFRESH_EVENT, move |run| {
                 std::future::ready(deliver::refresh_event(&for_refreshes, &run))
             })

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use data_encoding::{BASE64, BASE64_NOPAD, HEXLOWER};
 use ring::hmac::{Context, HMAC_SHA1_FOR_LEGACY_USE_ONLY, HMAC_SHA256, Key, Tag};
 
+use subtle::ConstantTimeEq as _;
+
 use super::config::RemoteConfig;
 use crate::pki;
 
@@ -23,6 +25,7 @@ struct Secret {
     standard: Key,
     /// The key for `X-Twilio-Signature`.
     twilio: Key,
+    line: String,
 }
 
 impl Secret {
@@ -41,6 +44,7 @@ impl Secret {
             );
         }
         Self {
+            line: line.to_owned(),
             twilio: Key::new(HMAC_SHA1_FOR_LEGACY_USE_ONLY, line.as_bytes()),
             text: Key::new(HMAC_SHA256, line.as_bytes()),
             standard: Key::new(HMAC_SHA256, decoded.as_deref().unwrap_or(line.as_bytes())),
@@ -73,9 +77,27 @@ impl Secrets {
     }
 
     /// Returns the header that Twilio's libraries verify. It uses only the first secret.
-    pub(super) fn sign_as_twilio(&self, url: &str) -> Option<(String, String)> {
-        let tag = mac(&self.0.first()?.twilio, url, b"");
+    pub(super) fn sign_as_twilio(&self, text: &str) -> Option<(String, String)> {
+        let tag = mac(&self.0.first()?.twilio, text, b"");
         Some(("x-twilio-signature".into(), BASE64.encode(tag.as_ref())))
+    }
+
+    /// Returns whether `password` is one of the secrets, or `None` if there is none.
+    pub(super) fn contains(&self, password: &[u8]) -> Option<bool> {
+        self.0
+            .iter()
+            .map(|one| bool::from(one.line.as_bytes().ct_eq(password)))
+            .reduce(|one, other| one | other)
+    }
+
+    /// Returns a hash of `text` that only those can compute who have the first secret.
+    pub(super) fn keyed_hash(&self, text: &str) -> u64 {
+        let key = self
+            .0
+            .first()
+            .map_or_else(|| Key::new(HMAC_SHA256, b""), |one| one.text.clone());
+        let tag = mac(&key, "sid.", text.as_bytes());
+        u64::from_be_bytes(tag.as_ref().first_chunk().copied().unwrap_or_default())
     }
 
     /// Returns the signature headers of a request at this Unix time; none if there is no secret.

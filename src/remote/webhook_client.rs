@@ -3,6 +3,8 @@
 use std::sync::Mutex;
 
 use bytes::Bytes;
+use callring_twiml::{DOCUMENT_MAX, Request};
+use data_encoding::BASE64;
 use hyper::{Method, Response};
 
 use super::config::RemoteConfig;
@@ -45,6 +47,7 @@ impl WebhookClient {
         let others = [&config.cdr, &config.recordings, &config.tts_url];
         let own_urls = config.urls.iter().chain(others.into_iter().flatten());
         let own_urls = own_urls.chain(config.streams.urls.iter().map(|one| &one.http));
+        let own_urls = own_urls.chain(config.twiml.iter().flat_map(|one| &one.urls));
         Ok(Self {
             client: client.with_settings(settings),
             secrets: Mutex::new(Secrets::read(config)?),
@@ -65,6 +68,59 @@ impl WebhookClient {
             concat!("callring/", env!("CARGO_PKG_VERSION")).into(),
         ));
         headers
+    }
+
+    /// Sends a request of a TwiML application to its `url`, at most once.
+    pub(super) async fn send_as_twilio(
+        &self,
+        url: &Url,
+        request: &Request,
+        token: &str,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let (body, login) = (request.body(), request.url().1);
+        let method = if body.is_some() {
+            Method::POST
+        } else {
+            Method::GET
+        };
+        let optional = [
+            (
+                "content-type",
+                body.as_ref()
+                    .map(|_| "application/x-www-form-urlencoded; charset=UTF-8".to_owned()),
+            ),
+            (
+                "cookie",
+                Some(request.cookie.clone()).filter(|one| !one.is_empty()),
+            ),
+            (
+                "authorization",
+                login.map(|login| format!("Basic {}", BASE64.encode(login.as_bytes()))),
+            ),
+            ("i-twilio-idempotency-token", Some(token.to_owned())),
+        ];
+        let mut headers = Vec::from_iter(
+            optional
+                .into_iter()
+                .filter_map(|(name, value)| Some((name.to_owned(), value?))),
+        );
+        headers.extend(locked(&self.secrets).sign_as_twilio(&request.signed_text()));
+        let content = Content {
+            headers,
+            body: body.unwrap_or_default().into(),
+        };
+        self.client
+            .exchange_once((method, url), &self.own_urls, content, DOCUMENT_MAX)
+            .await
+    }
+
+    /// Returns whether `password` is one of the application's secrets, or `None` if it has none.
+    pub(crate) fn has_secret(&self, password: &[u8]) -> Option<bool> {
+        locked(&self.secrets).contains(password)
+    }
+
+    pub(super) fn keyed_hash(&self, text: &str) -> u64 {
+        locked(&self.secrets).keyed_hash(text)
     }
 
     /// Sends a GET and reads up to `max_bytes` of the response body. The application may have

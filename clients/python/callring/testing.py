@@ -149,7 +149,7 @@ class FakeCall:
             if ended := [one for one in own.records if key in one.get("end", "")]:
                 own.playing = None
                 self._stop_clocks(leg, "play")
-                self._recorded(leg, "key", ended)
+                self._recorded(leg, "key", ended, digit=key)
             elif own.collect is not None:
                 own.playing = None
                 self._stop_clocks(leg, "play", "collect")
@@ -452,13 +452,14 @@ class FakeCall:
         for name, leg in self._legs.items():
             self._recorded(name, "stopped", [one for one in leg.records if matches(one)])
 
-    def _recorded(self, name: str, why: str, records: list[dict[str, Any]] | None = None) -> None:
+    def _recorded(self, name: str, why: str, records: list[dict[str, Any]] | None = None,
+                  **more: str) -> None:
         leg = self._legs[name]
         for record in list(leg.records if records is None else records):
             leg.records.remove(record)
             self._stop_clocks(name, f"record {record['name']}", f"silence {record['name']}")
             ms = self._now - record.get("began", self._now)
-            self._tell("recorded", name, name=record["name"], ms=ms, why=why)
+            self._tell("recorded", name, name=record["name"], ms=ms, why=why, **more)
 
     def _add(self, name: str, stage: str, from_: str, to: str) -> _Leg:
         assert name not in self._legs, f"dial: the call has a leg {name!r} already"

@@ -80,9 +80,12 @@ impl World {
             Some(kind @ (WorkloadKind::Answer | WorkloadKind::B2bua | WorkloadKind::Registrar)) => {
                 Box::new(Phones::new(kind))
             }
-            Some(kind @ (WorkloadKind::Media | WorkloadKind::Streams | WorkloadKind::Rooms)) => {
-                Box::new(MediaCalls::new(kind))
-            }
+            Some(
+                kind @ (WorkloadKind::Media
+                | WorkloadKind::Streams
+                | WorkloadKind::Rooms
+                | WorkloadKind::Twiml),
+            ) => Box::new(MediaCalls::new(kind)),
             Some(WorkloadKind::Redial) => Box::new(Farm::new()),
             Some(WorkloadKind::Pbx) => Box::<PbxSite>::default(),
             None if plan.offer_answer.is_some() => Box::<Negotiations>::default(),

@@ -169,7 +169,9 @@ async def failover(site):
         studio.busy().kill()
 
     await interrupt("engine killed", expected, kill_engine)
-    await interrupt("host killed, one of three left", expected, partial(kill, await host_of(site, 4)))
+    await interrupt(
+        "host killed, one of three left", expected, partial(kill, await host_of(site, 4))
+    )
     assert COACH not in heard(caller) | heard(muted) and EXPERT not in heard(caller, muted_at)
     for call in expected:
         await call.end()

@@ -56,6 +56,7 @@ import targets
 import torture
 import traces
 import transfers
+import twiml
 from hosts import Site
 
 SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
@@ -66,7 +67,7 @@ SCENES.update(prompts.SCENES)
 SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)
 SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES, **stream_ends.SCENES})
-SCENES.update(conferences.SCENES)
+SCENES.update({**conferences.SCENES, **twiml.SCENES})
 SCENES.update(diagnoses.SCENES)
 SCENES.update(monitoring.SCENES)
 SCENES.update(screens.SCENES)

@@ -93,6 +93,8 @@ pub enum Command {
     Redial(u8, RedialStage),
     /// Reports a change of an audio stream to the log and the trace.
     StreamChanged(String),
+    /// Adds a step of the application to the trace.
+    Note(String),
     /// Keeps new calls from this peer, because a redial waits for its limits.
     AwaitPeer(String),
     /// Counts a call of this round-robin route.

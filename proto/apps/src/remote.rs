@@ -27,6 +27,7 @@ mod party;
 mod prompt_loads;
 mod redial;
 mod referral;
+mod routed;
 mod settings;
 mod setup;
 mod shared;
@@ -34,6 +35,7 @@ mod signal_ids;
 mod state;
 mod streams;
 pub mod task_payloads;
+mod twiml;
 mod uploads;
 
 use std::fmt;
@@ -46,7 +48,7 @@ pub use commands::check_commands;
 use context::EventContext;
 pub use settings::Settings;
 pub use state::{CallSnapshot, State};
-use task_payloads::{EXIT_TASK, RECORDING_TASK, SIGNAL_TASK};
+use task_payloads::{CALLBACK_TASK, EXIT_TASK, RECORDING_TASK, SIGNAL_TASK};
 
 use crate::b2bua::Router;
 use crate::common::ms;
@@ -57,6 +59,7 @@ pub struct Remote {
     settings: Settings,
     cuts_prompts: bool,
     connects_first: bool,
+    is_twiml: bool,
     router: Arc<dyn Router>,
 }
 
@@ -74,6 +77,7 @@ impl Remote {
             settings,
             cuts_prompts: false,
             connects_first: false,
+            is_twiml: false,
             router,
         }
     }
@@ -94,6 +98,13 @@ impl Remote {
             connects_first,
             ..self
         }
+    }
+
+    /// Sets whether the node's TwiML interpreter responds to the events.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn twiml(self, is_twiml: bool) -> Self {
+        Self { is_twiml, ..self }
     }
 }
 
@@ -125,7 +136,8 @@ impl App for Remote {
     }
 
     fn check_order(&self, order: &[u8]) -> Result<(), BoxError> {
-        let order = commands::OriginateRequest::parse(order)?;
+        let mut order = commands::OriginateRequest::parse(order)?;
+        routed::expand(&mut order.dial, None, &*self.router, 0)?;
         let mut targets = order.dial.to.0.iter();
         match targets.find(|to| !self.settings.may_dial(to)) {
             Some(to) => Err(format!("to: {to} matches no pattern of dial_to").into()),
@@ -136,6 +148,7 @@ impl App for Remote {
     fn payload(&self, key: CallId, state: &State, id: TaskId) -> Bytes {
         match id {
             SIGNAL_TASK => state.signals.first(),
+            CALLBACK_TASK => state.callbacks.first(),
             EXIT_TASK => state.exits.first(),
             RECORDING_TASK => state.uploads.first(),
             _ => {
@@ -154,6 +167,7 @@ impl App for Remote {
             settings: &self.settings,
             cuts_prompts: self.cuts_prompts,
             connects_first: self.connects_first,
+            is_twiml: self.is_twiml,
             router: &*self.router,
             call: call.with_state(stateless),
         };

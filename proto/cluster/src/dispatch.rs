@@ -149,7 +149,8 @@ impl<H> Cluster<H> {
         }
         if moved {
             // Do this before a reservation is granted for lack of arbiters.
-            let is_ours = |key| self.records.owned(key).is_some();
+            let me = self.cx.me().node;
+            let is_ours = |key| self.records.is_with(key, me);
             let (cx, setup) = (&mut self.cx, &mut self.setup);
             SetupHandler { cx, setup }.on_ring_change(is_ours, now);
         }
@@ -493,7 +494,8 @@ impl<H> Cluster<H> {
     }
 
     fn resend_reservations(&mut self, to: MemberShard, now: Instant) {
-        let is_ours = |key| self.records.owned(key).is_some();
+        let me = self.cx.me().node;
+        let is_ours = |key| self.records.is_with(key, me);
         let (cx, setup) = (&mut self.cx, &mut self.setup);
         SetupHandler { cx, setup }.resend_reservations(to, is_ours, now);
     }

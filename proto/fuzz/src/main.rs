@@ -9,12 +9,14 @@
 mod bodies;
 #[path = "../../stream/tests/it/fuzz_target.rs"]
 mod bot;
+#[path = "../../twiml/tests/it/fuzz_target.rs"]
+mod twiml;
 
 use std::sync::LazyLock;
 
 type Target = fn(&[u8]);
 
-const TARGETS: [(&str, Target); 11] = [
+const TARGETS: [(&str, Target); 12] = [
     ("bot", bot::run),
     ("call", bodies::call),
     ("dialled", bodies::dialled),
@@ -25,6 +27,7 @@ const TARGETS: [(&str, Target); 11] = [
     ("shard", bodies::shard),
     ("stream", bodies::stream),
     ("transaction", bodies::transaction),
+    ("twiml", twiml::run),
     ("uri", bodies::uri),
 ];
 

@@ -194,6 +194,11 @@ impl ShardContext {
     pub(crate) fn report_stream(&mut self, key: CallId, text: String) {
         let what = callring_base::escape::Escaped(&text);
         tracing::info!(target: "callring::calls", %key, %what, "stream changed");
+        self.report_note(key, text);
+    }
+
+    /// Adds a text to the trace. Earlier releases can show this kind of step.
+    pub(crate) fn report_note(&mut self, key: CallId, text: String) {
         self.trace_step(key, Step::Stream { text });
     }
 

@@ -28,11 +28,21 @@ fn print_exchange(mut fields: Fields, printer: &Printer) {
     let Some(body) = take(&mut fields, "body") else {
         return printer.print(&key, &format!("→ {kind} (hidden after a secret collect)"));
     };
+    let text = take(&mut fields, "response");
+    let response = text.as_deref().map(|one| (one, one.parse::<Value>()));
+    // The events and commands of a TwiML application are the node's own.
+    if let Some((_, Ok(json))) = &response
+        && let Some(notes) = json["twiml"]["notes"].as_array()
+    {
+        return notes
+            .iter()
+            .filter_map(Value::as_str)
+            .for_each(|one| printer.print(&key, &Escaped(one).to_string()));
+    }
     let mut event: Fields = serde_json::from_str(&body).unwrap_or_default();
     event.retain(|name, _| !matches!(&**name, "call" | "id" | "event"));
     printer.print(&key, &format!("→ {kind} {}", Value::from(event)));
-    let text = take(&mut fields, "response");
-    let response = match text.as_deref().map(|one| (one, one.parse::<Value>())) {
+    let response = match response {
         Some((_, Ok(json))) => json.to_string(),
         Some((text, Err(_))) => Escaped(text).to_string(),
         None => "failed".to_owned(),

@@ -102,7 +102,14 @@ pub(in crate::media) struct PromptCache {
 impl PromptCache {
     /// Returns a prompt, and loads it if needed. The error is a human-readable message.
     pub(super) async fn load(&self, app: &RemoteApp, name: &str) -> Result<Prompt, String> {
-        let file = load(&app.config, (&app.outlet, &self.requests), name);
+        let file = async {
+            if let Some(twiml) = &app.twiml
+                && let Some(audio) = twiml.own_prompt(name).await
+            {
+                return audio.map_err(|error| format!("a recording: {error}"));
+            }
+            load(&app.config, (&app.outlet, &self.requests), name).await
+        };
         let key = (app.config.settings.name, name);
         self.get_or_load(key, &display_name(&app.config, name), file)
             .await

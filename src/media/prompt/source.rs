@@ -10,6 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_apps::media_commands::{BEEP, RINGING, SAY_PREFIX, Speech};
 use callring_proto::app::BoxError;
+use callring_twiml::Target;
+use hyper::Response;
+use hyper::header::LOCATION;
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -25,6 +28,8 @@ pub(super) const PROMPT_MAX: usize = 16 << 20;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit on the concurrent requests of one application to one server.
 const REQUESTS_MAX: usize = 32;
+const REDIRECTS_MAX: usize = 10;
+const SILENCE_PREFIX: &str = "tone:silence:";
 
 /// Limits the concurrent requests separately for each application and server, so that a server that
 /// hangs delays only its own prompts.
@@ -93,6 +98,11 @@ async fn fetch(
     if name == BEEP {
         return Ok(wav(&tone(1_000, RATE / 2)).into());
     }
+    if let Some(seconds) = name.strip_prefix(SILENCE_PREFIX) {
+        let seconds = seconds.parse().ok().filter(|one| (1..=60).contains(one));
+        let seconds: usize = seconds.ok_or("expected 1 to 60 seconds")?;
+        return Ok(wav(&vec![0; seconds * RATE as usize]).into());
+    }
     let text = Speech::parse(name);
     if text.is_none() && !name.contains("://") {
         let dir = app.sounds.clone();
@@ -117,13 +127,39 @@ async fn fetch(
         let response = client.post(&url, &headers, body, PROMPT_MAX).await?;
         (url, response)
     } else {
-        let url: Url = name.parse()?;
-        let response = client.get(&url, PROMPT_MAX).await?;
-        (url, response)
+        // Only Twilio's applications expect that a redirect is followed.
+        get(
+            client,
+            name,
+            app.twiml.as_ref().map_or(0, |_| REDIRECTS_MAX),
+        )
+        .await?
     };
     match response.status().as_u16() {
         200 => Ok(response.into_body()),
         _ => Err(describe_response(&url, &response).into()),
+    }
+}
+
+async fn get(
+    client: &WebhookClient,
+    name: &str,
+    redirects: usize,
+) -> Result<(Url, Response<Bytes>), BoxError> {
+    let (mut name, mut left) = (name.to_owned(), redirects);
+    loop {
+        let url: Url = name.parse()?;
+        let response = client.get(&url, PROMPT_MAX).await?;
+        let location = response
+            .headers()
+            .get(LOCATION)
+            .and_then(|one| one.to_str().ok());
+        match location.filter(|_| left > 0 && response.status().is_redirection()) {
+            Some(location) => {
+                (name, left) = (Target::resolve(&name, location, true)?.url, left - 1);
+            }
+            None => return Ok((url, response)),
+        }
     }
 }
 

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use crate::remote::default_account_sid;
 use callring_apps::media_commands::{Release, StreamPhase, Tracks};
-use callring_proto::base::ids::NodeId;
 use callring_stream::{FRAME_MS, Session, Start};
+use callring_twiml::{call_sid, leg_number};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 use tungstenite::Message;
@@ -209,10 +210,17 @@ impl StreamTask {
         let mut parameters = app.config.streams.parameters.clone();
         parameters.extend(new.spec.parameters.clone());
         parameters.extend((cause > 0).then(|| ("callring_resumed".into(), "1".into())));
+        let twiml = app.config.twiml.as_ref().map(|one| &one.settings);
+        let leg = twiml
+            .and(parameters.get("callring_leg"))
+            .map_or(0, |name| leg_number(name));
         let start = Start {
             stream_sid: format!("MZ{:016x}{number:016x}", new.token),
-            call_sid: format!("CA{}", new.call),
-            account_sid: format!("AC{:032x}", NodeId::of(&new.app).0),
+            call_sid: call_sid(&new.call.to_string(), leg),
+            account_sid: twiml.map_or_else(
+                || default_account_sid(&new.app),
+                |one| one.account_sid.clone(),
+            ),
             parameters,
         };
         self.session.on_connected(start, self.now());

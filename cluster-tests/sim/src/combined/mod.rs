@@ -22,7 +22,11 @@ const RECOVERY_TIME: Duration = Duration::from_secs(42);
 
 /// These workloads have the seeds with this remainder of 12. A frequency would change the plans of
 /// the others.
-const BY_REMAINDER: [(u64, WorkloadKind); 2] = [(10, WorkloadKind::Pbx), (2, WorkloadKind::Rooms)];
+const BY_REMAINDER: [(u64, WorkloadKind); 3] = [
+    (10, WorkloadKind::Pbx),
+    (2, WorkloadKind::Rooms),
+    (5, WorkloadKind::Twiml),
+];
 
 /// One dimension of a [`Combination`].
 pub trait Dimension: Copy + PartialEq + 'static {
@@ -80,6 +84,8 @@ pub enum WorkloadKind {
     Pbx,
     /// Calls to a webhook application that puts them into conference rooms.
     Rooms,
+    /// Calls to a TwiML application with menus, dialled legs and status callbacks.
+    Twiml,
 }
 
 impl Dimension for WorkloadKind {
@@ -93,6 +99,7 @@ impl Dimension for WorkloadKind {
         // These have the seeds that `BY_REMAINDER` selects.
         (Self::Pbx, "pbx", 0),
         (Self::Rooms, "rooms", 0),
+        (Self::Twiml, "twiml", 0),
     ];
 }
 
@@ -318,7 +325,8 @@ pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
         | WorkloadKind::Streams
         | WorkloadKind::Redial
         | WorkloadKind::Pbx
-        | WorkloadKind::Rooms => {}
+        | WorkloadKind::Rooms
+        | WorkloadKind::Twiml => {}
     }
     let needs_stores = matches!(combination.fault, FaultKind::Store | FaultKind::PowerCut);
     plan.stores = (rng.random_range(0..5) == 0 || needs_stores).then(|| StorePlan {

@@ -6,7 +6,7 @@ use crate::remote::Delivery;
 use crate::ua::{Host, index_of};
 
 /// Whether the call with this number is bridged to its callee. The others stay in a menu.
-pub(super) const fn is_bridged(call: usize) -> bool {
+pub(crate) const fn is_bridged(call: usize) -> bool {
     !call.is_multiple_of(3)
 }
 

@@ -27,6 +27,7 @@ use callring_test_ua::Call;
 use callring_testkit::{AudioPath, MediaEngines};
 use rand::RngExt as _;
 
+pub(crate) use self::application::is_bridged;
 use self::rooms::RoomHosts;
 use self::sessions::{SessionChecks, media_address, open_dialogs, path};
 use self::stream_host::Leg;
@@ -58,7 +59,7 @@ impl MediaCalls {
         Self {
             kind,
             phones: Phones::new(kind),
-            webhook: Webhook::default(),
+            webhook: Webhook::new(kind == WorkloadKind::Twiml),
             tasks: MediaTasks::default(),
             streams: Streams::default(),
             checks: SessionChecks::default(),
@@ -150,8 +151,7 @@ fn check_bridge(
     actual: &AudioPath,
 ) -> Result<(), String> {
     let [caller, callee] = phones.parties(call);
-    let is_due =
-        application::is_bridged(call) && callee.script.response.is_some_and(|it| it.1 == 200);
+    let is_due = is_bridged(call) && callee.script.response.is_some_and(|it| it.1 == 200);
     let to = |phone| AudioPath::Endpoint(media_address(phone));
     let returning = Vec::from_iter(open_dialogs(callee).map(|one: &Call| path(engines, key, one)));
     let is_right = match is_due {
@@ -165,7 +165,7 @@ fn check_bridge(
 
 impl Workload for MediaCalls {
     fn apps(&self, _: &Plan) -> Apps {
-        Webhook::apps(true)
+        self.webhook.apps(true)
     }
 
     fn observer_settings(&self) -> Settings {
@@ -228,7 +228,7 @@ impl Workload for MediaCalls {
 
     fn on_audit(&mut self, env: &mut Env) {
         let invariant = match self.kind {
-            WorkloadKind::Media => Invariant::MediaKept,
+            WorkloadKind::Media | WorkloadKind::Twiml => Invariant::MediaKept,
             _ => Invariant::OneStream,
         };
         self.checks
@@ -257,6 +257,7 @@ impl Workload for MediaCalls {
                 format!("{key:?}: stream {token} is left"),
             );
         }
+        self.webhook.finish(env);
         if env.exercise.media_steps == 0
             || self.kind == WorkloadKind::Streams && env.exercise.bot_connections == 0
         {

@@ -5,6 +5,7 @@
 
 mod application;
 mod customer;
+mod twiml;
 mod webhook;
 
 use std::collections::BTreeMap;
@@ -52,7 +53,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
 
 impl Workload for Customers {
     fn apps(&self, _: &Plan) -> Apps {
-        Webhook::apps(false)
+        self.webhook.apps(false)
     }
 
     fn start(&mut self, env: &mut Env) {

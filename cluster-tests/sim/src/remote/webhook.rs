@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use callring_apps::b2bua::Plan as Route;
 use callring_apps::remote::task_payloads::{
-    DeliveryOutcome, DeliveryResult, EventDelivery, REFRESH_EVENT,
+    DeliveryOutcome, DeliveryResult, EventDelivery, REFRESH_EVENT, SEND_CALLBACK,
 };
 use callring_apps::remote::{Remote, Settings};
 use callring_proto::app::{Apps, Reply, Source, TaskError, TaskRun};
@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 
 use super::application::{EventLog, ReceivedEvent};
 use super::customer::APP;
+use super::twiml::TwimlServer;
 use crate::cluster::env::Env;
 use crate::invariants::Invariant;
 use crate::media::process::Process;
@@ -58,6 +59,8 @@ pub(crate) struct Webhook {
     outage: Option<Range<Instant>>,
     /// The calls whose `over` event got a response.
     pub(super) over: Vec<CallId>,
+    /// Responds in place of a script.
+    twiml: Option<TwimlServer>,
 }
 
 /// Returns the time from which each call must have a single history. A paused or unplugged member
@@ -71,9 +74,58 @@ fn linear_from(plan: &Plan) -> Instant {
     }
 }
 
+fn report_fault(env: &mut Env, key: CallId, what: &str) {
+    let failure = (
+        env.now,
+        Invariant::EventsInOrder,
+        format!("{key:?}: {what}"),
+    );
+    env.checker
+        .report_unless(env.checker.split_exemption(key), failure);
+}
+
 impl Webhook {
+    pub(crate) fn new(is_twiml: bool) -> Self {
+        Self {
+            twiml: is_twiml.then(TwimlServer::default),
+            ..Self::default()
+        }
+    }
+
+    /// Checks that the last callback of each leg has arrived.
+    pub(crate) fn finish(&self, env: &mut Env) {
+        for (key, sid) in self.twiml.iter().flat_map(TwimlServer::unfinished) {
+            report_fault(env, *key, &format!("the end of {sid} is not reported"));
+        }
+    }
+
+    fn on_callback(&mut self, env: &mut Env, node: usize, run: &TaskRun) {
+        let twiml = self.twiml.as_mut().filter(|_| env.reaches_endpoints(node));
+        let verdict = twiml.map(|one| one.on_callback(run.key, &run.task.payload));
+        if let Some(member) = env
+            .nodes
+            .member(node)
+            .filter(|_| verdict.is_some() && env.checker.may_be_split(env.now))
+        {
+            env.checker.on_served(run.key, member);
+        }
+        if let Some(Err(what)) = &verdict {
+            report_fault(env, run.key, what);
+        }
+        let (at, process) = (
+            env.after_us(100..300_000),
+            Process::at(env, node).expect("the node has an output"),
+        );
+        process.finish_task(
+            env,
+            at,
+            run,
+            verdict.map(|_| Bytes::new()).ok_or(TaskError::TimedOut),
+        );
+    }
+
     /// Returns the application of a node, with or without a media engine.
-    pub(crate) fn apps(media: bool) -> Apps {
+    pub(crate) fn apps(&self, media: bool) -> Apps {
         let settings = Settings {
             name: APP,
             timeout: TIMEOUT,
@@ -86,7 +138,9 @@ impl Webhook {
             recordings: media,
         };
         let router = |_: &Message, _: Source<'_>| Err::<Route, _>(Reply::new(404));
-        Remote::new(settings, Arc::new(router)).into()
+        Remote::new(settings, Arc::new(router))
+            .twiml(self.twiml.is_some())
+            .into()
     }
 
     pub(crate) fn start(&mut self, env: &mut Env) {
@@ -104,6 +158,9 @@ impl Webhook {
     ) {
         if run.task.name == REFRESH_EVENT {
             return; // A run makes only one attempt here.
+        }
+        if run.task.name == SEND_CALLBACK {
+            return self.on_callback(env, node, run);
         }
         let delivery: EventDelivery = postcard::from_bytes(&run.task.payload).expect("an event");
         let (verdict, delay) = if env.reaches_endpoints(node) {
@@ -134,19 +191,29 @@ impl Webhook {
     ) -> Option<DeliveryOutcome> {
         let (key, epoch) = (run.key, run.epoch);
         let body = &serde_json::from_str(&delivery.body).expect("JSON");
+        if let Some(twiml) = &mut self.twiml {
+            env.log(|| {
+                format!(
+                    "{} interprets {key:?} {} at epoch {epoch}",
+                    name(node),
+                    delivery.event
+                )
+            });
+            let (outcome, verdict) =
+                twiml.respond(key, body, env.now.since(Instant::START).as_millis() as u64);
+            verdict.unwrap_or_else(|what| {
+                env.report(Invariant::EventsInOrder, format!("{key:?}: {what}"));
+            });
+            env.exercise.questions += 1;
+            return Some(outcome);
+        }
         let received = ReceivedEvent::from_json(body);
         let event = &received.event;
         env.log(|| format!("{} asks {key:?} {event} at epoch {epoch}", name(node)));
         env.exercise.questions += 1;
         let (log, linear_from) = (&mut self.event_log, linear_from(&env.plan));
         if let Some(what) = log.record(key, (delivery, &received), linear_from, env.now) {
-            let failure = (
-                env.now,
-                Invariant::EventsInOrder,
-                format!("{key:?}: {what}"),
-            );
-            env.checker
-                .report_unless(env.checker.split_exemption(key), failure);
+            report_fault(env, key, &what);
         }
         let is_down = self.outage.iter().any(|span| span.contains(&env.now));
         match env.rng.random_range(0..20) {

@@ -1,4 +1,4 @@
-//! Runs a few combined seeds of the workloads with media, streams, rooms, redials and a PBX.
+//! Runs a few combined seeds of the workloads with media, streams, rooms, TwiML, redials and a PBX.
 
 use std::ops::Range;
 
@@ -59,6 +59,12 @@ fn split_rooms_merge_with_their_options() {
 }
 
 #[test]
+fn twiml_application_gets_each_request_with_one_token() {
+    let total = run_clean(WorkloadKind::Twiml, &[(FaultKind::Kill, 0..6)]);
+    assert!(total.questions > 500, "{total}");
+}
+
+#[test]
 fn caller_of_a_farm_stays_connected_to_one_server() {
     let total = run_clean(WorkloadKind::Redial, &[]);
     assert!(total.redials > 20 && total.media_steps > 100, "{total}");
@@ -93,6 +99,24 @@ fn rare_histories_pass() {
         ),
     ] {
         let scenario = Scenario::Combined(Selection::default());
+        let violations = run_scenario(scenario, seed, Sabotage::default(), false).violations;
+        assert!(violations.is_empty(), "{history}: {violations:?}");
+    }
+}
+
+#[test]
+fn rare_histories_of_rooms_pass() {
+    for (seed, history) in [
+        (20, "a discarded state never responds to a host's signal"),
+        (
+            1_870,
+            "a ringing call awaits a claim when its arbiters return",
+        ),
+    ] {
+        let scenario = Scenario::Combined(Selection {
+            workload: Some(WorkloadKind::Rooms),
+            ..Selection::default()
+        });
         let violations = run_scenario(scenario, seed, Sabotage::default(), false).violations;
         assert!(violations.is_empty(), "{history}: {violations:?}");
     }

@@ -109,7 +109,7 @@ impl Plan {
     }
 
     /// Returns the targets in the order in which to try them. `seed` is specific to the call.
-    pub(super) fn ordered_targets(&self, mut seed: u64) -> Vec<String> {
+    pub(crate) fn ordered_targets(&self, mut seed: u64) -> Vec<String> {
         let weights = (0..).map(|at| self.weights.get(at).copied().unwrap_or(0).into());
         let mut left: Vec<(&String, u64)> = self.targets.iter().zip(weights).collect();
         let mut order = Vec::with_capacity(left.len());
@@ -143,6 +143,17 @@ pub trait Router: Send + Sync + 'static {
     /// # Errors
     /// The reply that rejects the call.
     fn route(&self, invite: &Message, source: Source<'_>) -> Result<Plan, Reply>;
+
+    /// Routes a number that an application dials with this From URI. Routes that lead to
+    /// applications do not apply.
+    ///
+    /// # Errors
+    /// Why the number has no targets.
+    #[doc(hidden)]
+    fn route_number(&self, number: &str, from: Option<&str>) -> Result<Plan, String> {
+        let _ = (number, from);
+        Err("there is no dial plan".to_owned())
+    }
 
     /// Returns the name of the route that matches `invite`, or its number, counted from 1, if it
     /// has no name. A route that matches may still reject the call.

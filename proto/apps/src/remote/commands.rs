@@ -15,7 +15,9 @@ use serde_json::{Map, Value};
 
 use super::conference::ConferenceCommand;
 use super::display_name::display_name;
+use super::routed::ROUTE_PREFIX;
 use super::shared::SharedCommand;
+use super::twiml::TwimlOutput;
 use crate::common::{Headers, Ms, is_among};
 use crate::media::commands::{DTMF_PREFIX, MediaProfile, SAY_PREFIX, SAY_TEXT_MAX, Speech, Tracks};
 use crate::media::ivr::DIGIT_PAUSE;
@@ -340,8 +342,17 @@ impl Dial {
     }
 
     fn check(&self) -> Result<(), String> {
-        let is_target = |to: &String| Callee::of(to).is_some() || is_uri(to);
-        let message = "to: expected sip:USER@HOST or registered:USER@DOMAIN";
+        let is_number = |to: &str| {
+            !to.is_empty()
+                && to
+                    .chars()
+                    .all(|one| one.is_ascii_alphanumeric() || "+*#".contains(one))
+        };
+        let is_target = |to: &String| match to.strip_prefix(ROUTE_PREFIX) {
+            Some(number) => is_number(number),
+            None => Callee::of(to).is_some() || is_uri(to),
+        };
+        let message = "to: expected sip:USER@HOST or registered:USER@DOMAIN or route:NUMBER";
         ensure(self.to.0.iter().all(is_target), message)?;
         let has_user = self.to.0.iter().any(|to| Callee::of(to).is_some());
         let message = "on_lost: redial is for servers, not for registered users";
@@ -572,10 +583,11 @@ impl AppState {
         self.version = update.version.or(self.version.take());
     }
 
-    fn take(fields: &mut RawFields<'_>) -> Result<Self, String> {
+    /// The TwiML interpreter limits its state itself.
+    fn take(fields: &mut RawFields<'_>, is_twiml: bool) -> Result<Self, String> {
         let state = fields.remove("state").map(RawValue::get);
         let fits = state.is_none_or(|state| state.len() <= BYTES_MAX);
-        ensure(fits, "state: more than 16 KiB")?;
+        ensure(fits || is_twiml, "state: more than 16 KiB")?;
         let version = fields.remove("version").map_or("null", RawValue::get);
         let version: Option<Name> =
             serde_json::from_str(version).map_err(|_| r#"version: expected a string, like "2""#)?;
@@ -591,20 +603,27 @@ impl AppState {
 pub(super) struct AppResponse {
     pub(super) update: AppState,
     pub(super) commands: Vec<Command>,
+    pub(super) twiml: TwimlOutput,
 }
 
 impl AppResponse {
     /// Parses a response. Returns `None` if it is not a JSON object, and an error if it is an
     /// invalid one.
-    pub(super) fn parse(text: &str) -> Option<Result<Self, String>> {
+    pub(super) fn parse(text: &str, is_twiml: bool) -> Option<Result<Self, String>> {
         if text.trim().is_empty() {
             return Some(Ok(Self::default()));
         }
-        serde_json::from_str(text).ok().map(Self::of)
+        serde_json::from_str(text)
+            .ok()
+            .map(|fields| Self::of(fields, is_twiml))
     }
 
-    fn of(mut fields: RawFields<'_>) -> Result<Self, String> {
-        let update = AppState::take(&mut fields)?;
+    fn of(mut fields: RawFields<'_>, is_twiml: bool) -> Result<Self, String> {
+        let update = AppState::take(&mut fields, is_twiml)?;
+        let twiml = is_twiml.then(|| fields.remove("twiml")).flatten();
+        let twiml = twiml
+            .and_then(|json| serde_json::from_str(json.get()).ok())
+            .unwrap_or_default();
         let commands = match fields.remove("do").map(RawValue::get) {
             None | Some("null") => Vec::new(),
             Some(list) => parse_commands(list)?,
@@ -615,7 +634,11 @@ impl AppResponse {
             Some(name) => Err(format!(
                 "{name}: unknown field; expected state, do or version"
             )),
-            None => Ok(Self { update, commands }),
+            None => Ok(Self {
+                update,
+                commands,
+                twiml,
+            }),
         }
     }
 }
@@ -631,7 +654,7 @@ impl OriginateRequest {
     pub(super) fn parse(json: &[u8]) -> Result<Self, String> {
         let describe = |error: serde_json::Error| error.to_string();
         let mut fields: RawFields<'_> = serde_json::from_slice(json).map_err(describe)?;
-        let update = AppState::take(&mut fields)?;
+        let update = AppState::take(&mut fields, false)?;
         fields.remove("app");
         let bytes: usize = fields.values().map(|value| value.get().len()).sum();
         let message = "the request is larger than 16 KiB, not counting state";

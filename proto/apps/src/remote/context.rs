@@ -27,8 +27,9 @@ use super::setup::LegSetup;
 use super::state::State;
 use super::streams::{self, OpenStreams};
 use super::task_payloads::{
-    CONNECT_TASK, DeliveryOutcome, EVENT_TASK, EXIT_TASK, LOAD_TASK, MEDIA_TASK, RECORDING_TASK,
-    REFRESH_EVENT, REFRESH_TASK, RemoteSignal, SEND_SIGNAL, SIGNAL_TASK, push_task,
+    CALLBACK_TASK, CONNECT_TASK, DeliveryOutcome, EVENT_TASK, EXIT_TASK, LOAD_TASK, MEDIA_TASK,
+    RECORDING_TASK, REFRESH_EVENT, REFRESH_TASK, RemoteSignal, SEND_CALLBACK, SEND_SIGNAL,
+    SIGNAL_TASK, push_task,
 };
 use super::uploads::Uploads;
 use super::{conference, prompt_loads, redial};
@@ -45,6 +46,7 @@ const DEADLINE_TIMER: TimerId = 1;
 const UPLOAD_TIMEOUT: Duration = Duration::from_mins(2);
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+const CALLBACK_TIMEOUT: Duration = Duration::from_mins(1);
 const SIGNAL_ID_MAX: usize = 128;
 /// The size limit for the reason why a response is invalid.
 const REASON_MAX: usize = 400;
@@ -57,6 +59,7 @@ pub(super) struct EventContext<'a> {
     pub(super) settings: &'a Settings,
     pub(super) cuts_prompts: bool,
     pub(super) connects_first: bool,
+    pub(super) is_twiml: bool,
     pub(super) router: &'a dyn Router,
     pub(super) now: Ms,
 }
@@ -191,6 +194,13 @@ impl EventContext<'_> {
             Event::Ordered(order) => {
                 if let Ok(request) = OriginateRequest::parse(&order) {
                     self.state.app.apply(request.update);
+                    // The interpreter reports the call before anybody responds to it.
+                    if self.is_twiml {
+                        self.state
+                            .events
+                            .inbox
+                            .push(InboxEntry::Timer("start".to_owned()));
+                    }
                     self.setup().dial(request.dial);
                 }
             }
@@ -209,6 +219,7 @@ impl EventContext<'_> {
             }
             SIGNAL_TASK => self.state.signals.on_outcome(&outcome, self.now),
             RECORDING_TASK => self.state.uploads.on_outcome(&outcome, self.now),
+            CALLBACK_TASK => self.state.callbacks.on_outcome(&outcome, self.now),
             LOAD_TASK => {
                 let loads = std::mem::take(&mut self.state.loads);
                 prompt_loads::on_outcome(&mut self.legs(), &loads, outcome);
@@ -337,20 +348,25 @@ impl EventContext<'_> {
         }
     }
 
-    /// Processes expired deadlines. They expire only here, because the core holds timers back while
-    /// a member is isolated.
-    fn on_timer(&mut self) {
-        let (state, now) = (&mut self.state, self.now);
-        let due = state.timers.extract_if(.., |_, at| *at <= now);
+    fn queue_due_timers(&mut self) {
+        let due = self.state.timers.extract_if(.., |_, at| *at <= self.now);
         let mut due: Vec<(String, Ms)> = due.collect();
         due.sort_by_key(|(_, at)| *at);
         for (name, _) in due {
-            state.events.inbox.push(InboxEntry::Timer(name));
+            self.state.events.inbox.push(InboxEntry::Timer(name));
         }
+    }
+
+    /// Processes expired deadlines. They expire only here, because the core holds timers back while
+    /// a member is isolated.
+    fn on_timer(&mut self) {
+        self.queue_due_timers();
+        let (state, now) = (&mut self.state, self.now);
         is_due(&mut state.engine.pause, now);
         is_due(&mut state.signals.pause, now);
         is_due(&mut state.uploads.pause, now);
         is_due(&mut state.exits.pause, now);
+        is_due(&mut state.callbacks.pause, now);
         let mut legs = self.legs();
         for at in legs.parties.indexes() {
             is_due(&mut legs.parties[at].sdp.pause, now);
@@ -387,7 +403,7 @@ impl EventContext<'_> {
     /// Discards the state and cancels all tasks, so that the call ends.
     fn discard(&mut self) {
         self.state = State::default();
-        for task in EVENT_TASK..=EXIT_TASK {
+        for task in EVENT_TASK..=CALLBACK_TASK {
             self.call.cancel_task(task);
         }
     }
@@ -424,8 +440,12 @@ impl EventContext<'_> {
             let task = Task::of_state(DELIVER_RECORDING).timeout(UPLOAD_TIMEOUT);
             self.call.run_task(RECORDING_TASK, task);
         }
-        let outstanding =
-            state.events.in_flight.iter().len() + state.signals.len() + state.uploads.len();
+        if state.callbacks.try_start() {
+            let task = Task::of_state(SEND_CALLBACK).timeout(CALLBACK_TIMEOUT);
+            self.call.run_task(CALLBACK_TASK, task);
+        }
+        let queued = state.signals.len() + state.uploads.len() + state.callbacks.len();
+        let outstanding = state.events.in_flight.iter().len() + queued;
         // A leg that is only being dialled does not count: an unanswered callback must end
         // eventually.
         let has_leg = state.parties.iter().any(|one| one.leg.is_some());
@@ -480,7 +500,7 @@ impl EventContext<'_> {
     }
 
     fn on_app_response(&mut self, text: &str) {
-        let mut response = match AppResponse::parse(text) {
+        let mut response = match AppResponse::parse(text, self.is_twiml) {
             Some(Ok(response)) => response,
             Some(Err(reason)) => return self.on_invalid_response(&reason),
             None => {
@@ -508,7 +528,14 @@ impl EventContext<'_> {
             return self.on_invalid_response(&reason);
         }
         self.state.app.apply(response.update);
+        let mut callbacks = std::mem::take(&mut self.state.callbacks);
+        response.twiml.apply(&mut self.legs(), &mut callbacks);
+        self.state.callbacks = callbacks;
         self.execute_response(response.commands, party);
+        // The interpreter continues by a timer of 0 s, which must not wait for a majority.
+        if self.is_twiml {
+            self.queue_due_timers();
+        }
         (self.state.events.in_flight, self.state.events.in_fallback) = (None, false);
     }
 

@@ -183,6 +183,7 @@ impl Dialing {
 
     pub(super) fn new(dial: commands::Dial) -> Self {
         Self {
+            status: if dial.to.0.is_empty() { 404 } else { 0 },
             untried: dial.to.0,
             from: dial.from,
             headers: dial.headers.0,

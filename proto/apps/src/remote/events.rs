@@ -49,6 +49,8 @@ pub(super) enum AppEvent<'a> {
         name: &'a str,
         ms: Ms,
         why: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        digit: Option<char>,
     },
     Streamed {
         ms: Ms,

@@ -56,6 +56,8 @@ struct StateExtension {
     signal_ids: SignalHashes,
     #[serde(skip_serializing_if = "is_default")]
     exits: Outbox,
+    #[serde(skip_serializing_if = "is_default")]
+    callbacks: Outbox<String>,
 }
 
 /// Returns the recording of the whole call, which is the only one in the original layout.
@@ -87,6 +89,7 @@ impl StateExtension {
             loads: state.loads.clone(),
             shared: state.shared.clone(),
             exits: state.exits.clone(),
+            callbacks: state.callbacks.clone(),
             signal_ids: state.events.inbox.older_ids.clone(),
             streams: state.streams.clone(),
         }
@@ -131,7 +134,7 @@ impl StateExtension {
         state.open_recordings.files = self.recorded_files;
         (state.loads, state.shared) = (self.loads, self.shared);
         state.events.inbox.older_ids = self.signal_ids;
-        (state.streams, state.exits) = (self.streams, self.exits);
+        (state.streams, state.exits, state.callbacks) = (self.streams, self.exits, self.callbacks);
     }
 }
 

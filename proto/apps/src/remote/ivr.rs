@@ -116,7 +116,7 @@ impl Ivr<'_> {
         let ends = |one: &Recording| one.party == number && one.end.contains(digit);
         if self.recordings.iter().any(ends) {
             party.playing = None;
-            self.end_recordings(at, "key", ends);
+            self.end_recordings_by(at, ("key", Some(digit)), ends);
             return true;
         }
         if party.collecting.is_some() {
@@ -200,13 +200,27 @@ impl Ivr<'_> {
         why: &str,
         matches: impl Fn(&Recording) -> bool,
     ) {
+        self.end_recordings_by(at, (why, None), matches);
+    }
+
+    fn end_recordings_by(
+        &mut self,
+        at: usize,
+        (why, digit): (&str, Option<char>),
+        matches: impl Fn(&Recording) -> bool,
+    ) {
         let party = &mut self.parties[at];
         let number = party.number;
         let ends = |one: &mut Recording| one.party == number && matches(one);
         for ended in self.recordings.extract_if(.., ends) {
             let ms = ended.began.map_or(0, |at| self.now.saturating_sub(at));
             let name = &ended.name;
-            let event = party.closing_event(&AppEvent::Recorded { name, ms, why });
+            let event = party.closing_event(&AppEvent::Recorded {
+                name,
+                ms,
+                why,
+                digit,
+            });
             self.inbox.push(InboxEntry::Event(event));
         }
     }

@@ -12,8 +12,8 @@ use crate::common::Ms;
 const BYTES_MAX: usize = 8 * 1024;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Outbox {
-    waiting: VecDeque<Bytes>,
+pub(super) struct Outbox<T = Bytes> {
+    waiting: VecDeque<T>,
     runs: bool,
     failures: u32,
     /// When the next attempt is due after a failure.
@@ -26,24 +26,30 @@ pub(super) fn backoff(failures: u32) -> Ms {
 }
 
 impl Outbox {
+    pub(super) fn push(&mut self, payload: &impl Serialize) {
+        self.push_encoded(postcard::to_stdvec(payload).unwrap_or_default()); // Cannot fail.
+    }
+}
+
+impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
     pub(super) fn len(&self) -> usize {
         self.waiting.len()
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        self.waiting.iter().map(|one| one.as_ref().len()).sum()
+    }
+
     pub(super) fn is_full(&self) -> bool {
-        self.waiting.iter().map(Bytes::len).sum::<usize>() >= BYTES_MAX
+        self.bytes() >= BYTES_MAX
     }
 
-    pub(super) fn push(&mut self, payload: &impl Serialize) {
-        self.push_encoded(postcard::to_stdvec(payload).unwrap_or_default()); // Cannot fail.
-    }
-
-    pub(super) fn push_encoded(&mut self, payload: Vec<u8>) {
+    pub(super) fn push_encoded(&mut self, payload: impl Into<T>) {
         self.waiting.push_back(payload.into());
     }
 
     pub(super) fn first(&self) -> Bytes {
-        self.waiting.front().cloned().unwrap_or_default()
+        self.waiting.front().cloned().unwrap_or_default().into()
     }
 
     /// Marks the task as running and returns true if it should be started.

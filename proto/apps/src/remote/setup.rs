@@ -16,7 +16,7 @@ use super::display_name::{display_name, with_display_name};
 use super::events::{AppEvent, LegCdr, truncate};
 use super::legs::Legs;
 use super::party::{FAILED, Party, PartyExtension, PartyStage};
-use super::redial;
+use super::{redial, routed};
 use crate::b2bua::identity::{self, IdentityFilter, Trust};
 use crate::b2bua::{HeaderPolicy, Router, peers};
 use crate::common::{check_limits, header_uri, start_leg, uri_of};
@@ -133,6 +133,11 @@ impl LegSetup<'_> {
             let partner = &self.legs.parties[self.legs.parties.named(&name.0)?];
             partner.is_present().then_some(partner.number)
         });
+        let caller = self.legs.parties.iter().find(|one| one.cdr.incoming);
+        let (caller, seed) = (caller.map(|one| &*one.cdr.from), self.legs.call.random(0));
+        if let Err(reason) = routed::expand(&mut dial, caller, self.router, seed) {
+            self.legs.warn(&reason, "target skipped");
+        }
         let (name, keep) = (dial.name.take(), std::mem::take(&mut dial.keep));
         let at = self.add(Party {
             stage: PartyStage::Dialing,

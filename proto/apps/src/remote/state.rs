@@ -69,6 +69,8 @@ pub struct State {
     pub(super) shared: SharedQueue,
     /// Exits from conference rooms.
     pub(super) exits: Outbox,
+    /// The callbacks of a TwiML application.
+    pub(super) callbacks: Outbox<String>,
 }
 
 /// A call's state as `callring call` and `GET /v1/calls/KEY` show it. Its JSON is the `Debug`
@@ -210,6 +212,7 @@ impl State {
             self.signals.pause,
             self.uploads.pause,
             self.exits.pause,
+            self.callbacks.pause,
         ];
         let parties = self.parties.iter().flat_map(Party::deadlines);
         let recordings = self.recordings.iter().flat_map(Recording::deadlines);

@@ -17,6 +17,7 @@ pub(super) const REFRESH_TASK: TaskId = 6;
 pub(super) const SHARED_TASK: TaskId = 7;
 pub(super) const CONNECT_TASK: TaskId = 8;
 pub(super) const EXIT_TASK: TaskId = 9;
+pub(super) const CALLBACK_TASK: TaskId = 10;
 
 /// Returns the first of the task IDs for the push notifications of the party with this number.
 pub(super) fn push_task(party: u32) -> TaskId {
@@ -33,6 +34,9 @@ pub const REFRESH_EVENT: &str = "app-refresh";
 /// The task that sends a [`CallToCallSignal`], in postcard, to another call. It succeeds once that
 /// call has the signal or is known to have ended, and is restarted after an error.
 pub const SEND_SIGNAL: &str = "app-tell";
+/// The task that sends one callback of a TwiML application. It is restarted after an error.
+#[doc(hidden)]
+pub const SEND_CALLBACK: &str = "app-callback";
 
 /// One event to deliver to an application.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ pub(super) use self::store_tracker::StoreTracker;
 use crate::context::{ClusterContext, ReleaseMark};
 use crate::owner::OwnedCall;
 use crate::wire::{Members, Record};
-use callring_base::ids::CallId;
+use callring_base::ids::{CallId, NodeId};
 use callring_base::map::{BoxMap, KeyedState, Map};
 use callring_base::time::Instant;
 
@@ -140,6 +140,15 @@ impl<H> RecordTable<H> {
 
     pub(super) fn owned(&self, key: CallId) -> Option<&OwnedCall<H>> {
         self.get(key)?.owned()
+    }
+
+    /// Returns whether `node` owns the call, or has yet to claim it from its previous incarnation.
+    pub(super) fn is_with(&self, key: CallId, node: NodeId) -> bool {
+        self.get(key).is_some_and(|entry| match &entry.role {
+            Role::Owned(_) => true,
+            Role::None => false,
+            _ => entry.promised.owner.node == node,
+        })
     }
 
     pub(super) fn replica(&self, key: CallId) -> Option<&Replica> {

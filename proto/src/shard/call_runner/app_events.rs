@@ -200,6 +200,7 @@ impl CallRunner<'_> {
             }
             Command::Warning(text) => self.cx.explain(self.key, text),
             Command::StreamChanged(text) => self.cx.report_stream(self.key, text),
+            Command::Note(text) => self.cx.report_note(self.key, text),
             Command::Redial(number, stage) => self.on_redial(id, number, stage),
             Command::AwaitPeer(peer) => self.cx.peers.reserve_for_redials(&peer, now),
             Command::TakeTurn(route) => self.cx.peers.take_turn(route, now),

@@ -163,6 +163,19 @@ pub(crate) async fn find(
     }
 }
 
+/// Combines the parts of a room. One that is moving has participants at two hosts.
+pub(crate) fn merge(parts: Vec<Conference>) -> Option<Conference> {
+    parts.into_iter().reduce(|mut all, part| {
+        all.participants.extend(part.participants);
+        all.participants
+            .sort_by(|one, other| (&one.call, &one.leg).cmp(&(&other.call, &other.leg)));
+        all.participants
+            .dedup_by(|one, other| (&one.call, &one.leg) == (&other.call, &other.leg));
+        all.size = all.participants.len();
+        all
+    })
+}
+
 impl Control {
     pub(crate) async fn apply(
         self,

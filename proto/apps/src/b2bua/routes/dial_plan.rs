@@ -12,6 +12,7 @@ use callring_app::{
 use super::dry_run::{self, DryRun};
 use super::index::RouteIndex;
 use super::lookup::{Lookup, OptionTable};
+use super::matching::MatchInput;
 use super::{Peer, Routes, TestCall};
 use crate::b2bua::router::{FarmOptions, Plan, RouteOptions, Router};
 
@@ -158,6 +159,20 @@ impl Choose for DialPlan {
 impl Router for DialPlan {
     fn route(&self, invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
         Ok(self.lookup().plan(invite, source)?)
+    }
+
+    fn route_number(&self, number: &str, from: Option<&str>) -> Result<Plan, String> {
+        let call = TestCall {
+            uri: number.to_owned(),
+            from: from.map(str::to_owned),
+            ..TestCall::default()
+        };
+        let caller = call.caller(&self.table)?;
+        let invite = call.invite(&self.table, &caller, "0.0.0.0")?;
+        let mut input = MatchInput::new(&invite, None);
+        input.is_of_application = true;
+        let found = self.lookup().plan_of(&input, caller.source());
+        Ok(found.map_err(|rejection| rejection.reason)?.1)
     }
 
     fn route_name(&self, invite: &Message, source: Source<'_>) -> Option<String> {

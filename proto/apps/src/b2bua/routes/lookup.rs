@@ -114,7 +114,8 @@ impl<'t> Lookup<'t> {
                 .table
                 .routes
                 .get(at)
-                .filter(|_| !input.is_restricted || is_open())?;
+                .filter(|_| !input.is_restricted || is_open())
+                .filter(|route| !(input.is_of_application && route.to.is_empty()))?;
             Some((at, route, route.matches.test(input).ok()?))
         };
         match self.index {
@@ -231,13 +232,23 @@ impl<'t> Lookup<'t> {
         request: &Message,
         source: Source<'_>,
     ) -> Result<(usize, Plan), RouteRejection> {
-        let input = self.admit(request, source)?;
-        let no_route = || RouteRejection::new(404, "no route matches");
-        let (at, route, groups) = self.find(&input).ok_or_else(no_route)?;
+        self.plan_of(&self.admit(request, source)?, source)
+    }
+
+    /// Like [`Self::placed_plan`], for a request that is admitted.
+    pub(super) fn plan_of(
+        self,
+        input: &MatchInput<'_>,
+        source: Source<'_>,
+    ) -> Result<(usize, Plan), RouteRejection> {
+        let (request, no_route) = (input.request, || {
+            RouteRejection::new(404, "no route matches")
+        });
+        let (at, route, groups) = self.find(input).ok_or_else(no_route)?;
         let variables = Variables {
             matches: &route.matches,
             groups,
-            input: &input,
+            input,
             source,
         };
         let targets = route.to.iter().map(|to| self.target(to, &variables));

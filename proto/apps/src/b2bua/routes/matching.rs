@@ -51,6 +51,8 @@ pub(super) struct MatchInput<'m> {
     pub(super) peer: Option<&'m str>,
     /// Whether the sender may use only the routes whose servers authenticate it.
     pub(super) is_restricted: bool,
+    /// Whether an application has dialled it, so that only routes with targets apply.
+    pub(super) is_of_application: bool,
 }
 
 impl<'m> MatchInput<'m> {
@@ -62,6 +64,7 @@ impl<'m> MatchInput<'m> {
             uris,
             peer,
             is_restricted: false,
+            is_of_application: false,
         }
     }
 }

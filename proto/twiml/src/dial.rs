@@ -1,0 +1,498 @@
+//! The legs of a call: the incoming one, `Dial` with its callees, and `Refer`.
+
+use serde_json::{Map, Value, json};
+use url::form_urlencoded;
+
+use crate::document::Element;
+use crate::interpreter::{Interpreter, Settings};
+use crate::session::{Activity, Callback, Dialling, Fetch, Leg, Program};
+use crate::sid::{FIRST_LEG, LEGS_MAX, RecordingName, leg_name};
+use crate::webhook::{Params, params};
+
+/// The host of a caller ID that is only a number. A route replaces it with its target's host.
+const NO_HOST: &str = "callring.invalid";
+/// For how long `hangupOnStar` waits for a digit, in seconds.
+pub(crate) const STAR_WAIT: u64 = 86_400;
+
+/// Returns a telephone number without its punctuation, or `None` for any other text.
+fn number(text: &str) -> Option<String> {
+    let plain = text.replace([' ', '-', '.', '(', ')'], "");
+    let digits = plain.strip_prefix('+').unwrap_or(&plain);
+    (!digits.is_empty() && digits.bytes().all(|one| one.is_ascii_digit())).then_some(plain)
+}
+
+/// Returns how Twilio names the party with this URI: by its number, or else by the URI.
+fn party(uri: &str) -> String {
+    let user = uri
+        .split_once(':')
+        .and_then(|(_, rest)| rest.split(['@', ';']).next());
+    let has_user = uri.contains('@') || uri.starts_with("tel:");
+    let found = user
+        .filter(|_| has_user)
+        .and_then(|user| number(&user.replace("%2B", "+").replace("%2b", "+")));
+    found.unwrap_or_else(|| uri.to_owned())
+}
+
+/// Returns the URI that presents a caller ID.
+pub(crate) fn caller_uri(settings: &Settings, id: &str) -> Result<String, String> {
+    let user = number(id).unwrap_or_else(|| id.trim_start_matches("client:").to_owned());
+    let is_plain = |one: char| one.is_ascii_alphanumeric() || "+-_.".contains(one);
+    match id.split_once(':') {
+        Some(("sip" | "sips", _)) if is_uri(id) => Ok(id.to_owned()),
+        Some(("client", _)) if user.chars().all(is_plain) => Ok(format!(
+            "sip:{user}@{}",
+            settings.domain.as_deref().unwrap_or(NO_HOST)
+        )),
+        None if !user.is_empty() && user.chars().all(is_plain) => {
+            Ok(format!("sip:{user}@{NO_HOST}"))
+        }
+        _ => Err(format!(
+            "the caller ID {id:?} is not a number, a client or a SIP URI"
+        )),
+    }
+}
+
+fn is_uri(text: &str) -> bool {
+    text.chars()
+        .all(|one| one.is_ascii_graphic() && !"<>\"".contains(one))
+}
+
+/// What a noun dials.
+pub(crate) struct Destination {
+    /// The value of `To` in its requests.
+    pub(crate) name: String,
+    /// The `to` and `headers` of a `dial` command.
+    pub(crate) target: String,
+    pub(crate) headers: Map<String, Value>,
+}
+
+impl Destination {
+    /// Reads a number, `client:NAME` or a SIP URI, each with optional headers after a `?`.
+    pub(crate) fn parse(settings: &Settings, text: &str) -> Result<Self, String> {
+        let (name, query) = text.split_once('?').unwrap_or((text, ""));
+        let mut headers = Map::new();
+        for (key, value) in form_urlencoded::parse(query.replace('+', "%2B").as_bytes()) {
+            let key = if name.starts_with("client:") {
+                format!("X-{key}")
+            } else {
+                key.into_owned()
+            };
+            headers.insert(key, json!(value));
+        }
+        let (name, target) = match (name.split_once(':'), number(name), &settings.domain) {
+            (Some(("sip" | "sips", _)), ..) if is_uri(name) => (name.to_owned(), name.to_owned()),
+            (Some(("client", user)), _, Some(domain)) if is_uri(user) => {
+                (name.to_owned(), format!("registered:{user}@{domain}"))
+            }
+            (Some(("client", _)), _, None) => {
+                return Err("a client needs a [registrar] with `domains`".to_owned());
+            }
+            (_, Some(number), _) => (number.clone(), format!("route:{number}")),
+            _ => return Err(format!("{name:?} is not a number, a client or a SIP URI")),
+        };
+        Ok(Self {
+            name,
+            target,
+            headers,
+        })
+    }
+
+    pub(crate) fn of(settings: &Settings, noun: &Element) -> Result<Self, String> {
+        let prefix = if noun.name == "Client" { "client:" } else { "" };
+        let mut destination = Self::parse(settings, &format!("{prefix}{}", noun.text))?;
+        let headers = noun
+            .parameters()
+            .into_iter()
+            .map(|(name, value)| (format!("X-{name}"), json!(value)));
+        destination.headers.extend(headers);
+        Ok(destination)
+    }
+}
+
+/// Returns the verbs that a leg runs at its answer: its digits, and then the document at `url`.
+pub(crate) fn first_verbs(digits: Option<&str>, url: Option<&str>, is_get: bool) -> Vec<Element> {
+    let with = |mut verb: Element, name: &str, value: &str| {
+        verb.attributes.insert(name.to_owned(), value.to_owned());
+        verb
+    };
+    let play = digits.map(|digits| with(Element::new("Play", ""), "digits", digits));
+    let method = if is_get { "GET" } else { "POST" };
+    let redirect = url.map(|url| with(Element::new("Redirect", url), "method", method));
+    play.into_iter().chain(redirect).collect()
+}
+
+/// Returns the parameters that only an incoming call has.
+fn details(event: &Value) -> Params {
+    let text = |value: &Value| value.as_str().map(str::to_owned);
+    let diversion = event["headers"]["diversion"]
+        .as_str()
+        .and_then(|one| one.split(['<', '>']).nth(1));
+    let known = [
+        ("CallerName", text(&event["from_name"])),
+        ("ForwardedFrom", diversion.map(party)),
+        ("SipCallId", text(&event["call_id"])),
+    ];
+    let mut all = Vec::from_iter(
+        known
+            .into_iter()
+            .filter_map(|(name, value)| Some((name.to_owned(), value?))),
+    );
+    for (name, value) in event["headers"].as_object().into_iter().flatten() {
+        let capitalise = |word: &str| {
+            word.char_indices()
+                .map(|(at, one)| {
+                    if at == 0 {
+                        one.to_ascii_uppercase()
+                    } else {
+                        one
+                    }
+                })
+                .collect::<String>()
+        };
+        if name.starts_with("x-") || name == "user-to-user" {
+            let name = Vec::from_iter(name.split('-').map(capitalise))
+                .join("-")
+                .replace("-To-User", "-to-User");
+            all.extend(text(value).map(|value| (format!("SipHeader_{name}"), value)));
+        }
+    }
+    all
+}
+
+impl Interpreter<'_> {
+    pub(crate) fn on_incoming(&mut self) {
+        let callback = |target| Callback {
+            target,
+            events: "completed".to_owned(),
+        };
+        let [uri, to] = ["uri", "to"].map(|field| party(self.text(field)));
+        *self.leg(FIRST_LEG) = Leg {
+            from: party(self.text("from")),
+            to: if number(&uri).is_none() && number(&to).is_some() {
+                to
+            } else {
+                uri
+            },
+            caller_id: self.text("from").to_owned(),
+            direction: "inbound".to_owned(),
+            status: "ringing".to_owned(),
+            details: details(self.event),
+            created_at: self.now,
+            fallback: self.settings.fallback.clone(),
+            callback: self.settings.status.clone().map(callback),
+            ..Leg::default()
+        };
+        self.fetch(
+            FIRST_LEG,
+            Fetch {
+                target: self.settings.voice.clone(),
+                ..Fetch::default()
+            },
+        );
+    }
+
+    fn dialling(&mut self, name: &str) -> Option<&mut Dialling> {
+        match &mut self.session.legs.get_mut(name)?.activity {
+            Activity::Dial(dialling) => Some(dialling),
+            _ => None,
+        }
+    }
+
+    /// Returns the legs that belong to this leg's `Dial`.
+    fn callees(&self, name: &str) -> Vec<String> {
+        let legs = self.session.legs.iter();
+        let found = legs.filter(|(_, leg)| leg.is_callee && leg.parent.as_deref() == Some(name));
+        found.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the leg that a noun dials, and the arguments of its `dial` command.
+    fn callee(
+        &mut self,
+        name: &str,
+        verb: &Element,
+        noun: &Element,
+    ) -> Result<(Leg, Value), String> {
+        let destination = Destination::of(self.settings, noun)?;
+        let given = verb.get("callerId").filter(|one| !one.is_empty());
+        let from = given.map(|id| caller_uri(self.settings, id)).transpose()?;
+        let url = self.target(name, noun, ["url", "method"])?;
+        let is_get = url.as_ref().is_some_and(|one| one.is_get);
+        let verbs = first_verbs(
+            noun.get("sendDigits"),
+            url.as_ref().map(|one| &*one.url),
+            is_get,
+        );
+        let callback = self.callback(name, noun, "statusCallback", "completed")?;
+        let created_at = self.now;
+        let parent = self.leg(name);
+        let leg = Leg {
+            from: given.map_or(parent.from.clone(), str::to_owned),
+            to: destination.name,
+            caller_id: from.unwrap_or(parent.caller_id.clone()),
+            direction: "outbound-dial".to_owned(),
+            created_at,
+            parent: Some(name.to_owned()),
+            is_callee: true,
+            program: Program {
+                url: parent.program.url.clone(),
+                verbs: verbs.into(),
+            },
+            callback,
+            ..Leg::default()
+        };
+        let ring_s = verb.number("timeout").unwrap_or(30);
+        Ok((
+            leg,
+            json!({"to": destination.target, "headers": destination.headers, "ring_s": ring_s}),
+        ))
+    }
+
+    pub(crate) fn start_dial(&mut self, name: &str, verb: Element) -> Result<(), String> {
+        self.target(name, &verb, ["action", "method"])?;
+        if verb
+            .get("record")
+            .is_some_and(|one| one.starts_with("record") || one == "true")
+        {
+            self.check_recording(name, &verb)?;
+        }
+        let mut is_screened = false;
+        for noun in &verb.children {
+            is_screened |= !self.callee(name, &verb, noun)?.0.program.verbs.is_empty();
+        }
+        if !verb.flag("answerOnBridge", false) && self.leg(name).answered_at.is_none() {
+            self.command_for(name, "answer", json!({}));
+            self.on_answer(name);
+        }
+        self.leg(name).activity = Activity::Dial(Dialling {
+            verb,
+            is_screened,
+            bridged: None,
+            recording: None,
+        });
+        if is_screened {
+            self.play_ringback(name);
+        }
+        self.dial_next(name);
+        Ok(())
+    }
+
+    /// Covers the wait for a callee that is not joined to the caller while it rings.
+    pub(crate) fn play_ringback(&mut self, name: &str) {
+        let is_screened = self.dialling(name).is_some_and(|one| one.is_screened);
+        let is_needed = is_screened && self.text("why") != "failed";
+        match self.leg(name).answered_at {
+            _ if !is_needed => {}
+            Some(_) => self.command_for(name, "play", json!("tone:ringing")),
+            None => self.command_for(name, "ring", json!({})),
+        }
+    }
+
+    /// Dials the remaining nouns, or with `sequential` the first. Returns `None` if there is none.
+    fn dial_next(&mut self, name: &str) -> Option<()> {
+        let Dialling {
+            verb, is_screened, ..
+        } = self.dialling(name)?;
+        let count = if verb.flag("sequential", false) {
+            1
+        } else {
+            usize::MAX
+        };
+        let nouns = Vec::from_iter(verb.children.drain(..count.min(verb.children.len())));
+        let (verb, is_screened) = (verb.clone(), *is_screened);
+        for noun in &nouns {
+            let (leg, mut dial) = self.callee(name, &verb, noun).ok()?;
+            self.session.dialled = self.session.dialled % LEGS_MAX + 1;
+            let callee = leg_name(self.session.dialled);
+            dial["as"] = json!(callee);
+            // The caller's own leg also passes on its name and its privacy.
+            let parent = self.leg(name);
+            if is_screened || parent.direction != "inbound" || leg.caller_id != parent.caller_id {
+                dial["from"] =
+                    json!(Some(&leg.caller_id).filter(|one| is_uri(one) && one.contains(':')));
+            }
+            if !is_screened {
+                (dial["join"], dial["keep"]) = (json!(name), json!(name));
+                dial["early_media"] = json!(parent.answered_at.is_none());
+            }
+            self.command(json!({"dial": dial}));
+            self.note(name, &format!("dialled {} as {callee}", leg.to));
+            *self.leg(&callee) = leg;
+            self.report(&callee, "initiated", "initiated", Vec::new());
+        }
+        nouns.first().map(drop)
+    }
+
+    pub(crate) fn on_answered(&mut self, name: &str) {
+        self.on_answer(name);
+        if let Some(options) = self.leg(name).on_answer.take() {
+            self.set_timer(&format!("end {name}"), options.number("timeLimit"));
+            if let Err(reason) = self.record_call(name, &options, "OutboundAPI") {
+                self.warn(reason);
+            }
+        }
+        // A callee without verbs has been bridged, even if it has hung up since.
+        match self.leg(name) {
+            leg if leg.is_callee && leg.program.verbs.is_empty() => self.bridge(name),
+            _ => self.run(name),
+        }
+    }
+
+    /// Bridges a callee that has answered and has run its own verbs.
+    pub(crate) fn bridge(&mut self, callee: &str) {
+        let name = &self.leg(callee).parent.clone().unwrap_or_default();
+        let Some(dialling) = self.dialling(name).filter(|one| one.bridged.is_none()) else {
+            return self.hang_up(callee);
+        };
+        dialling.bridged = Some(callee.to_owned());
+        let Dialling {
+            verb, is_screened, ..
+        } = dialling.clone();
+        if is_screened {
+            self.command_for(name, "stop", json!({"what": "play"}));
+            self.command(json!({"join": [name, callee], "keep": name}));
+        }
+        self.callees(name)
+            .iter()
+            .filter(|one| *one != callee)
+            .for_each(|one| self.hang_up(one));
+        self.leg(callee).activity = Activity::Passive;
+        self.on_answer(name);
+        self.leg(name).requests = 0;
+        self.watch_dial(name, &verb);
+        let recording = self.record_call(name, &verb, "DialVerb").ok().flatten();
+        if let Some(dialling) = self.dialling(name) {
+            dialling.recording = recording;
+        }
+    }
+
+    /// Starts `timeLimit` and `hangupOnStar`.
+    pub(crate) fn watch_dial(&mut self, name: &str, verb: &Element) {
+        self.set_timer(
+            &format!("limit {name}"),
+            Some(verb.number("timeLimit").unwrap_or(14_400)),
+        );
+        if verb.flag("hangupOnStar", false) {
+            self.command_for(name, "collect", json!({"max": 1, "first_s": STAR_WAIT}));
+        }
+    }
+
+    pub(crate) fn unwatch_dial(&mut self, name: &str, verb: &Element) {
+        self.set_timer(&format!("limit {name}"), None);
+        if verb.flag("hangupOnStar", false) {
+            self.command_for(name, "stop", json!({"what": "collect"}));
+        }
+    }
+
+    pub(crate) fn on_dial_digit(&mut self, name: &str) {
+        match self.text("digits") {
+            _ if self.leg(name).room.is_none() && self.dialling(name).is_none() => {}
+            "*" => self.end_dial(name),
+            _ => self.command_for(name, "collect", json!({"max": 1, "first_s": STAR_WAIT})),
+        }
+    }
+
+    /// Hangs up the callees or leaves the room, which then ends the `Dial`.
+    pub(crate) fn end_dial(&mut self, name: &str) {
+        if self.leg(name).room.is_some() {
+            self.command_for(name, "stop", json!({"what": "conference"}));
+        }
+        self.callees(name).iter().for_each(|one| self.hang_up(one));
+    }
+
+    /// Ends what the `Dial` has started besides its legs, and returns it.
+    pub(crate) fn stop_dial(&mut self, name: &str) -> Option<Dialling> {
+        let dialling = self.dialling(name)?.clone();
+        for callee in self.callees(name) {
+            self.leg(&callee).is_callee = false;
+            self.hang_up(&callee);
+        }
+        self.unwatch_dial(name, &dialling.verb);
+        if dialling.is_screened {
+            self.command_for(name, "stop", json!({"what": "play"}));
+        }
+        if let Some(recording) = &dialling.recording {
+            self.command_for(name, "stop", json!({"what": "record", "name": recording}));
+        }
+        Some(dialling)
+    }
+
+    fn finish_dial(&mut self, name: &str, callee: &str) -> Option<()> {
+        let (dialling, now) = (self.stop_dial(name)?, self.now);
+        let is_bridged = dialling.bridged.as_deref() == Some(callee);
+        let (sid, leg) = (self.sid(callee), self.leg(callee));
+        let status = match &*leg.status {
+            _ if is_bridged => "completed",
+            // The callee has declined in its own document.
+            "completed" => "no-answer",
+            status if leg.ended_at.is_some() => status,
+            _ => "canceled",
+        };
+        let mut more = params([
+            ("DialCallSid", &sid),
+            ("DialCallStatus", status),
+            ("DialBridged", &is_bridged.to_string()),
+        ]);
+        more.extend(is_bridged.then(|| ("DialCallDuration".into(), leg.duration(now).to_string())));
+        let recording = dialling.recording.as_deref().and_then(RecordingName::parse);
+        more.extend(
+            recording
+                .into_iter()
+                .flat_map(|one| self.recording_params(&one.sid)),
+        );
+        self.finish_verb(name, &dialling.verb, more, false);
+        Some(())
+    }
+
+    /// Handles the end of a leg during its `Dial`.
+    pub(crate) fn abandon_dial(&mut self, name: &str) {
+        let bridged = self.dialling(name).and_then(|one| one.bridged.clone());
+        if let Some(callee) = bridged.or(self.callees(name).pop()) {
+            self.finish_dial(name, &callee);
+        }
+    }
+
+    /// Handles a leg that has ended, or that no longer belongs to its `Dial`.
+    pub(crate) fn on_callee_ended(&mut self, callee: &str) -> Option<()> {
+        let leg = self.leg(callee);
+        let name = &leg
+            .parent
+            .clone()
+            .filter(|_| std::mem::take(&mut leg.is_callee))?;
+        let is_over = match self.dialling(name)?.bridged.clone() {
+            Some(bridged) => bridged == callee,
+            None => {
+                self.callees(name).is_empty()
+                    && (!self.is_present(name) || self.dial_next(name).is_none())
+            }
+        };
+        is_over.then(|| self.finish_dial(name, callee))?
+    }
+
+    pub(crate) fn start_refer(&mut self, name: &str, verb: Element) -> Result<(), String> {
+        self.target(name, &verb, ["action", "method"])?;
+        let destination = Destination::of(self.settings, &verb.children[0])?;
+        self.command_for(name, "answer", json!({}));
+        self.command_for(
+            name,
+            "transfer",
+            json!({"to": destination.target, "headers": destination.headers}),
+        );
+        self.on_answer(name);
+        self.leg(name).activity = Activity::Await(verb);
+        Ok(())
+    }
+
+    pub(crate) fn on_referred(&mut self, name: &str, verb: &Element) {
+        let code = self.event["status"].as_u64();
+        let status = match code {
+            Some(200..300) => "in-progress",
+            Some(486 | 600 | 603) => "busy",
+            Some(408 | 480) => "no-answer",
+            Some(487) => "canceled",
+            _ => "failed",
+        };
+        let mut more = params([("ReferCallStatus", status)]);
+        more.extend(code.map(|code| ("NotifySipResponseCode".to_owned(), code.to_string())));
+        self.finish_verb(name, verb, more, false);
+    }
+}

@@ -1,0 +1,191 @@
+//! `Say`, `Play` and `Gather`, as lists of prompts.
+
+use serde_json::json;
+
+use crate::document::Element;
+use crate::interpreter::Interpreter;
+use crate::session::Activity;
+use crate::webhook::{Target, params};
+
+/// The limits of a prompt and of a list, which the `play` command sets.
+const TEXT_MAX: usize = 1_000;
+const DIGITS_MAX: usize = 64;
+const LIST_MAX: usize = 32;
+const LIST_BYTES_MAX: usize = 4_096;
+/// How often `loop="0"` plays.
+const LOOPS_MAX: u64 = 1_000;
+/// The longest prompt of silence, in seconds.
+const SILENCE_MAX: u64 = 60;
+
+/// Splits a text into parts that a speech server gets at once, if possible after a sentence.
+fn split(mut text: &str) -> Vec<String> {
+    let mut parts = Vec::new();
+    while !text.is_empty() {
+        let head = &text[..text.floor_char_boundary(TEXT_MAX)];
+        let end = head
+            .rfind(". ")
+            .map(|at| at + 1)
+            .or(head.rfind(' '))
+            .filter(|_| head.len() < text.len());
+        let (part, rest) = text.split_at(end.unwrap_or(head.len()));
+        parts.push(format!("say:{part}"));
+        text = rest.trim_start();
+    }
+    parts
+}
+
+/// Returns the prompts of one `Say`, `Play` or `Pause`, once each.
+fn prompts_of(base: &str, verb: &Element) -> Result<Vec<String>, String> {
+    Ok(match &*verb.name {
+        "Say" => split(&verb.text),
+        "Play" => {
+            let digits = verb.get("digits").unwrap_or_default().replace('W', "ww");
+            let digits = digits
+                .as_bytes()
+                .chunks(DIGITS_MAX)
+                .map(|part| format!("dtmf:{}", String::from_utf8_lossy(part)));
+            let url = Some(&verb.text)
+                .filter(|one| !one.is_empty())
+                .map(|one| Target::resolve(base, one, true));
+            let url = url.transpose()?.map(|target| target.url);
+            if url.as_ref().is_some_and(|url| url.len() > LIST_BYTES_MAX) {
+                return Err("the URL is longer than 4 KiB".to_owned());
+            }
+            digits.chain(url).collect()
+        }
+        _ => {
+            let length = verb.number("length").unwrap_or(1);
+            let starts = (0..length).step_by(SILENCE_MAX as usize);
+            starts
+                .map(|at| format!("tone:silence:{}", SILENCE_MAX.min(length - at)))
+                .collect()
+        }
+    })
+}
+
+/// The next prompts of a verb that have the same voice, and whether others follow.
+#[derive(Default)]
+struct List<'e> {
+    prompts: Vec<String>,
+    manner: [Option<&'e str>; 2],
+    has_more: bool,
+}
+
+fn list<'e>(base: &str, verb: &'e Element, mut skipped: usize) -> Result<List<'e>, String> {
+    let parts = if verb.name == "Gather" {
+        &verb.children[..]
+    } else {
+        std::slice::from_ref(verb)
+    };
+    let (mut list, mut bytes) = (List::default(), 0);
+    for part in parts {
+        let prompts = prompts_of(base, part)?;
+        let loops = part
+            .number("loop")
+            .map_or(1, |count| if count == 0 { LOOPS_MAX } else { count });
+        let count = prompts.len() * loops as usize;
+        let manner = ["voice", "language"]
+            .map(|name| part.get(name).filter(|one| (1..=64).contains(&one.len())));
+        for prompt in (skipped..count).map(|at| &prompts[at % prompts.len()]) {
+            bytes += prompt.len();
+            let is_full = list.prompts.len() == LIST_MAX || bytes > LIST_BYTES_MAX;
+            let is_spoken = list.prompts.iter().any(|one| one.starts_with("say:"));
+            if is_full || part.name == "Say" && is_spoken && manner != list.manner {
+                return Ok(List {
+                    has_more: true,
+                    ..list
+                });
+            }
+            list.manner = if part.name == "Say" {
+                manner
+            } else {
+                list.manner
+            };
+            list.prompts.push(prompt.clone());
+        }
+        skipped = skipped.saturating_sub(count);
+    }
+    Ok(list)
+}
+
+impl Interpreter<'_> {
+    pub(crate) fn start_prompts(&mut self, name: &str, verb: Element) -> Result<(), String> {
+        let base = &self.leg(name).program.url;
+        verb.children
+            .iter()
+            .chain([&verb])
+            .try_for_each(|one| prompts_of(base, one).map(drop))?;
+        self.target(name, &verb, ["action", "method"])?;
+        self.play(name, verb, 0);
+        Ok(())
+    }
+
+    /// Plays the verb's prompts from the one with this index. After the last, the verb has ended.
+    pub(crate) fn play(&mut self, name: &str, verb: Element, at: usize) {
+        // The rest of a verb whose prompt has failed would fail in the same way.
+        let has_failed = at > 0 && self.event.get("prompt_failed").is_some();
+        let found = list(
+            &self.leg(name).program.url,
+            &verb,
+            if has_failed { usize::MAX } else { at },
+        );
+        let List {
+            prompts,
+            manner: [voice, language],
+            has_more,
+        } = found.unwrap_or_default();
+        let (count, is_gather) = (prompts.len(), verb.name == "Gather");
+        if count == 0 && !is_gather {
+            return if at == 0 {
+                self.defer(name, Activity::Next);
+            } else {
+                self.run(name);
+            };
+        }
+        if count > 0 {
+            self.command(
+                json!({"play": prompts, "voice": voice, "language": language, "leg": name}),
+            );
+        }
+        let timeout = verb.number("timeout").unwrap_or(5);
+        if is_gather {
+            let end = verb
+                .get("finishOnKey")
+                .unwrap_or("#")
+                .replace(|one| !"0123456789*#".contains(one), "");
+            let first_s = if has_more { 0 } else { timeout };
+            let collect = json!({"max": verb.number("numDigits"), "end": end, "first_s": first_s, "next_s": timeout});
+            self.command_for(name, "collect", collect);
+        }
+        self.on_answer(name);
+        let leg = self.leg(name);
+        leg.requests *= u8::from(has_failed || count == 0 && timeout == 0);
+        leg.activity = Activity::Prompts(
+            verb,
+            if is_gather && !has_more {
+                usize::MAX
+            } else {
+                at + count
+            },
+        );
+    }
+
+    /// Handles `digits` during a `Gather`, whose prompts continue at the index `at`.
+    pub(crate) fn on_gathered(&mut self, name: &str, verb: Element, at: usize) {
+        let (digits, why) = (self.text("digits"), self.text("why"));
+        if digits.is_empty() && why == "time" && at != usize::MAX {
+            self.play(name, verb, at);
+        } else if digits.is_empty() && !verb.flag("actionOnEmptyResult", false) {
+            self.run(name);
+        } else {
+            let key = verb.get("finishOnKey").unwrap_or("#");
+            let key = if why == "end" { key } else { "" };
+            self.finish_verb(
+                name,
+                &verb,
+                params([("Digits", digits), ("FinishedOnKey", key)]),
+                true,
+            );
+        }
+    }
+}

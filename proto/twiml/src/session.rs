@@ -1,0 +1,217 @@
+//! The state of a TwiML call, which is the application state of its record.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+use crate::cookies::Cookies;
+use crate::document::Element;
+use crate::sid::{call_sid, leg_number};
+use crate::webhook::{API_VERSION, Params, Target, params};
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Session {
+    /// By name. The latest legs that have ended are kept for the REST API.
+    pub(crate) legs: BTreeMap<String, Leg>,
+    pub(crate) cookies: Cookies,
+    /// The number of the last leg that was dialled.
+    pub(crate) dialled: u16,
+    /// The callback of each running recording that has one, by the recording's name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) recordings: BTreeMap<String, Callback>,
+    /// The room that a leg has left last, for the callbacks at its end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) last_room: Option<Room>,
+    /// What the request that has created the call had that is ignored.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
+}
+
+/// The URL of status callbacks, and the events that it gets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Callback {
+    pub(crate) target: Target,
+    /// Separated by spaces or commas.
+    pub(crate) events: String,
+}
+
+impl Callback {
+    pub(crate) fn wants(&self, event: &str) -> bool {
+        self.events.split([' ', ',']).any(|one| one == event)
+    }
+}
+
+/// A document, from its next verb on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Program {
+    pub(crate) url: String,
+    pub(crate) verbs: VecDeque<Element>,
+}
+
+/// A request for a document.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Fetch {
+    pub(crate) target: Target,
+    /// The parameters besides those of the leg. If there are any, it reports the end of a verb.
+    pub(crate) params: Params,
+    pub(crate) is_fallback: bool,
+    pub(crate) redirects: u8,
+}
+
+/// A `Dial` of other legs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Dialling {
+    /// The verb, with the nouns that are still to be dialled.
+    pub(crate) verb: Element,
+    /// Whether a callee is bridged only after its own verbs.
+    pub(crate) is_screened: bool,
+    /// The leg that is bridged.
+    pub(crate) bridged: Option<String>,
+    pub(crate) recording: Option<String>,
+}
+
+/// What a leg is doing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Activity {
+    /// It is being dialled, is bridged as a callee, or is in a room.
+    #[default]
+    Passive,
+    /// Its timer starts the next verb.
+    Next,
+    /// Its timer sends this request.
+    Fetch(Fetch),
+    /// A `Say`, `Play` or `Gather`, and the number of its prompts that have been started.
+    Prompts(Element, usize),
+    /// A `Record`, and the recording's name.
+    Record(Element, String),
+    Dial(Dialling),
+    /// A `Connect` or a `Refer`.
+    Await(Element),
+    /// Its timer starts the `fallback` commands, for this reason.
+    Failed(String),
+    /// It has been hung up, or has ended.
+    Ending,
+}
+
+/// A leg's `Stream`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stream {
+    pub(crate) sid: String,
+    pub(crate) name: String,
+    pub(crate) callback: Option<Target>,
+}
+
+/// What all participants of a room use. The first that has any stores it in a shared record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RoomCallbacks {
+    pub(crate) status: Option<Callback>,
+    pub(crate) recording: Option<Callback>,
+}
+
+/// A leg's `Conference`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Room {
+    /// The `Dial`, whose noun has the participant's current options.
+    pub(crate) verb: Element,
+    /// The `conference_id`, once the leg has entered.
+    pub(crate) id: String,
+    pub(crate) callbacks: RoomCallbacks,
+    /// Whether the callbacks of the room have been read, and the entry was reported.
+    pub(crate) is_reported: bool,
+    pub(crate) has_started: bool,
+    pub(crate) is_held: bool,
+    /// The leg's own document, while that of `waitUrl` runs.
+    pub(crate) suspended: Option<Program>,
+}
+
+/// One leg, which is a call in Twilio's terms. Times are in ms since the Unix epoch.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Leg {
+    pub(crate) from: String,
+    pub(crate) to: String,
+    /// The URI that the legs that it dials present by default.
+    pub(crate) caller_id: String,
+    pub(crate) direction: String,
+    pub(crate) status: String,
+    /// Further parameters of its requests, such as `CallerName`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) details: Params,
+    pub(crate) created_at: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) answered_at: Option<u64>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) ended_at: Option<u64>,
+    /// The leg that has dialled it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) parent: Option<String>,
+    /// Whether it still belongs to that leg's `Dial`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) is_callee: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) program: Program,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) activity: Activity,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) fallback: Option<Target>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) callback: Option<Callback>,
+    /// The number of its callbacks so far.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) sequence: u32,
+    /// The number of its requests for documents so far.
+    pub(crate) fetches: u32,
+    /// The number of its requests since it last waited for anything else.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) requests: u8,
+    /// A `Dial` whose `record` and `timeLimit` apply from the answer of an outbound call.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) on_answer: Option<Element>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) stream: Option<Stream>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) room: Option<Room>,
+}
+
+impl Leg {
+    /// Returns the whole seconds since its answer.
+    pub(crate) fn duration(&self, now: u64) -> u64 {
+        let end = self.ended_at.unwrap_or(now);
+        self.answered_at
+            .map_or(0, |at| end.saturating_sub(at).div_ceil(1_000))
+    }
+
+    pub(crate) fn parent_sid(&self, key: &str) -> Option<String> {
+        self.parent
+            .as_ref()
+            .map(|parent| call_sid(key, leg_number(parent)))
+    }
+
+    /// Returns the parameters that all requests of this leg have.
+    pub(crate) fn params(&self, account_sid: &str, key: &str, name: &str) -> Params {
+        let mut all = params([
+            ("AccountSid", account_sid),
+            ("ApiVersion", API_VERSION),
+            ("CallSid", &call_sid(key, leg_number(name))),
+            ("CallStatus", &self.status),
+            ("Direction", &self.direction),
+            ("From", &self.from),
+            ("To", &self.to),
+            ("Caller", &self.from),
+            ("Called", &self.to),
+        ]);
+        all.extend(
+            self.parent_sid(key)
+                .map(|sid| ("ParentCallSid".to_owned(), sid)),
+        );
+        all.extend(self.details.iter().cloned());
+        all
+    }
+}

@@ -1,0 +1,88 @@
+//! Twilio's identifiers, each of two letters and 32 hexadecimal digits. Any member can derive the
+//! call and the leg of a `CallSid`, and the room of a `ConferenceSid`.
+
+use std::fmt;
+use std::hash::Hasher as _;
+
+use siphasher::sip::SipHasher24;
+
+/// The name of a call's first leg, whose number is 0.
+pub(crate) const FIRST_LEG: &str = "caller";
+
+/// The number of a dialled leg is at most this, and then starts again at 1.
+pub const LEGS_MAX: u16 = 63;
+
+pub(crate) fn digest(text: &str) -> u64 {
+    let mut hash = SipHasher24::new();
+    hash.write(text.as_bytes());
+    hash.finish()
+}
+
+/// Returns the name of the leg with this number.
+#[must_use]
+pub fn leg_name(number: u16) -> String {
+    match number {
+        0 => FIRST_LEG.to_owned(),
+        _ => format!("dialled{number}"),
+    }
+}
+
+/// Returns the number of the leg with this name.
+#[must_use]
+pub fn leg_number(name: &str) -> u16 {
+    name.trim_start_matches("dialled").parse().unwrap_or(0)
+}
+
+/// Returns the `CallSid` of a leg: its call's key, whose last bits the leg's number inverts.
+#[must_use]
+pub fn call_sid(key: &str, leg: u16) -> String {
+    format!(
+        "CA{:032x}",
+        u128::from_str_radix(key, 16).unwrap_or(0) ^ u128::from(leg)
+    )
+}
+
+/// Returns the `ConferenceSid` of a room with this `conference_id`.
+#[must_use]
+pub fn conference_sid(room: &str, id: &str) -> String {
+    format!("CF{id}{:016x}", digest(room))
+}
+
+/// Returns how the SIDs of the recordings of a call or a conference begin.
+#[must_use]
+pub fn recording_prefix(owner_sid: &str) -> String {
+    format!("RE{:016x}", digest(owner_sid))
+}
+
+/// The name of a recording in a `record` command, from which its upload learns what it is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecordingName {
+    /// Its `RecordingSid`.
+    pub sid: String,
+    /// The number of its leg.
+    pub leg: u16,
+    /// Its `RecordingSource`.
+    pub source: String,
+}
+
+impl RecordingName {
+    /// Reads a name that [`fmt::Display`] has written.
+    #[must_use]
+    pub fn parse(name: &str) -> Option<Self> {
+        let (sid, (leg, source)) = name
+            .split_once(' ')
+            .and_then(|(sid, rest)| Some((sid, rest.split_once(' ')?)))?;
+        let is_sid = sid.len() == 34 && sid.bytes().all(|one| one.is_ascii_alphanumeric());
+        is_sid.then_some(Self {
+            sid: sid.to_owned(),
+            leg: leg.parse().ok()?,
+            source: source.to_owned(),
+        })
+    }
+}
+
+impl fmt::Display for RecordingName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.sid, self.leg, self.source)
+    }
+}

@@ -1,0 +1,154 @@
+//! The HTTP requests to an application, and their results.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use percent_encoding::percent_decode_str;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use url::Url;
+use url::form_urlencoded::Serializer;
+
+/// The version of Twilio's API.
+pub const API_VERSION: &str = "2010-04-01";
+
+/// The names and values of a request's parameters.
+pub type Params = Vec<(String, String)>;
+
+pub(crate) fn params<const N: usize>(pairs: [(&str, &str); N]) -> Params {
+    pairs
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .into()
+}
+
+/// Formats ms since the Unix epoch as in RFC 2822.
+#[must_use]
+pub fn date(ms: u64) -> String {
+    httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(ms)).replace("GMT", "+0000")
+}
+
+/// A URL and the method with which it is requested.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    /// An absolute `http` or `https` URL.
+    pub url: String,
+    /// Whether the method is GET rather than POST.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_get: bool,
+}
+
+impl Target {
+    /// Resolves `reference` against `base`, which may be empty.
+    ///
+    /// # Errors
+    /// If the result is not an HTTP URL.
+    pub fn resolve(base: &str, reference: &str, is_get: bool) -> Result<Self, String> {
+        let base = Url::parse(base).ok();
+        let url = Url::options().base_url(base.as_ref()).parse(reference);
+        let url = url
+            .ok()
+            .filter(|url| matches!(url.scheme(), "http" | "https"));
+        let shown = reference.split('?').next().unwrap_or_default();
+        let url = url.ok_or_else(|| format!("{shown:?} is not an http or https URL"))?;
+        Ok(Self {
+            url: url.into(),
+            is_get,
+        })
+    }
+
+    /// Returns the URL without its credentials and its query, which may be secret.
+    pub(crate) fn shown(&self) -> String {
+        let url = Url::parse(&self.url);
+        url.map(|url| url.origin().ascii_serialization() + url.path())
+            .unwrap_or_default()
+    }
+}
+
+/// A request with Twilio's parameters.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    /// Where it goes.
+    pub target: Target,
+    /// Its parameters.
+    pub params: Params,
+    /// The value of its Cookie header, which may be empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cookie: String,
+}
+
+impl Request {
+    /// Returns its URL, which has the parameters of a GET, and `USER:PASSWORD` if that had any.
+    #[must_use]
+    pub fn url(&self) -> (String, Option<String>) {
+        let Ok(mut url) = Url::parse(&self.target.url) else {
+            return (self.target.url.clone(), None);
+        };
+        let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+        let login = percent_decode_str(&login).decode_utf8_lossy().into_owned();
+        let _ = (url.set_username(""), url.set_password(None)); // An HTTP URL has a host.
+        url.set_fragment(None);
+        if self.target.is_get {
+            url.query_pairs_mut().extend_pairs(&self.params);
+        }
+        (url.into(), Some(login).filter(|login| login != ":"))
+    }
+
+    /// Returns the body of a POST.
+    #[must_use]
+    pub fn body(&self) -> Option<String> {
+        (!self.target.is_get).then(|| {
+            Serializer::new(String::new())
+                .extend_pairs(&self.params)
+                .finish()
+        })
+    }
+
+    /// Returns the text of which `X-Twilio-Signature` is the MAC.
+    #[must_use]
+    pub fn signed_text(&self) -> String {
+        let mut sorted = Vec::from_iter(self.params.iter().filter(|_| !self.target.is_get));
+        sorted.sort();
+        sorted.dedup();
+        sorted
+            .into_iter()
+            .fold(self.url().0, |text, (name, value)| text + name + value)
+    }
+}
+
+/// The response to a [`Request`].
+#[derive(Clone, Debug, Default)]
+pub struct Reply {
+    /// Its status code.
+    pub status: u16,
+    /// Its Content-Type.
+    pub content_type: String,
+    /// Its Location.
+    pub location: Option<String>,
+    /// The values of its Set-Cookie headers.
+    pub cookies: Vec<String>,
+    /// Its body. That of audio is not needed.
+    pub body: Vec<u8>,
+}
+
+/// An [`Effect`] as it waits in its call's record, in JSON.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Queued {
+    /// The application's name.
+    pub app: String,
+    /// Its idempotency token.
+    pub token: String,
+    /// When it was queued, in ms since the Unix epoch.
+    pub at: u64,
+    /// The work.
+    pub effect: Effect,
+}
+
+/// Work that the call does in order, beside its verbs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Effect {
+    /// Sends a request whose response is not used.
+    Callback(Request),
+    /// Does the same once the recording with this SID is stored, with its status and duration.
+    RecordingCallback(String, Request),
+    /// Stores the resource of a leg that has ended.
+    Archive(Value),
+}

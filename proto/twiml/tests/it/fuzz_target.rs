@@ -1,0 +1,98 @@
+//! The fuzz target: runs a document, and then the events that the bytes after a NUL select.
+
+use callring_twiml::{Interpreter, Reply, Settings, Target};
+use serde_json::{Value, json};
+
+pub(crate) fn settings() -> Settings {
+    let target = |path| Target {
+        url: format!("https://app.example/{path}"),
+        is_get: false,
+    };
+    Settings {
+        voice: target("voice"),
+        fallback: Some(target("sorry")),
+        has_storage: true,
+        domain: Some("a".into()),
+        ..Settings::default()
+    }
+}
+
+/// Handles an event of a call with this state. Each request gets `document`.
+pub(crate) fn respond(mut event: Value, state: &Value, document: &[u8]) -> Result<Value, String> {
+    (event["call"], event["id"], event["state"]) =
+        (json!("0".repeat(32)), json!("1".repeat(32)), state.clone());
+    let settings = settings();
+    let mut interpreter = Interpreter::new(&settings, &|_| 7, &event, 1_000);
+    if interpreter.request().is_some() {
+        interpreter.on_reply(
+            Ok(Reply {
+                status: 200,
+                body: document.to_vec(),
+                ..Reply::default()
+            }),
+            1_000,
+        );
+    }
+    interpreter
+        .finish()
+        .map(|text| text.parse().expect("the response is JSON"))
+}
+
+pub(crate) fn incoming() -> Value {
+    json!({"event": "incoming", "from": "sip:+4930@a", "to": "sip:1@b", "uri": "sip:1@b", "legs": {"caller": "ringing"}})
+}
+
+fn event_of(byte: u8) -> Value {
+    const KINDS: [&str; 16] = [
+        "timer",
+        "played",
+        "digits",
+        "recorded",
+        "answered",
+        "ringing",
+        "failed",
+        "left",
+        "streamed",
+        "done",
+        "conference_joined",
+        "conference_started",
+        "conference_left",
+        "conference_ended",
+        "shared",
+        "signal",
+    ];
+    let (leg, other) = (
+        ["caller", "dialled1", "dialled2", "caller"][usize::from(byte >> 4 & 3)],
+        byte >> 6,
+    );
+    let form = [
+        ["Twiml", "<Response><Say>a</Say></Response>"],
+        ["Status", "completed"],
+        ["Hold", "true"],
+        ["Url", "https://a/"],
+    ];
+    let digits = ["", "1", "*", "12"][usize::from(other)];
+    json!({
+        "event": KINDS[usize::from(byte & 15)], "leg": leg, "name": leg, "digits": digits, "why": "time",
+        "body": {"twilio": {"leg": leg, "form": [form[usize::from(other)]]}},
+        "legs": {"caller": "up", "dialled1": "up", "dialled2": "dialing"},
+    })
+}
+
+/// No input may panic, or produce a command that a call rejects.
+pub(crate) fn run(data: &[u8]) {
+    let mut parts = data.splitn(2, |one| *one == 0);
+    let (document, mut state) = (parts.next().unwrap_or_default(), json!({}));
+    let events = parts.flatten().take(32).copied().map(event_of);
+    for event in [incoming()].into_iter().chain(events) {
+        match respond(event, &state, document) {
+            Ok(mut response) => {
+                let commands = response["do"].to_string();
+                callring_apps::remote::check_commands(&commands)
+                    .unwrap_or_else(|error| panic!("{error}: {commands}"));
+                state = response["state"].take();
+            }
+            Err(reason) => assert!(!reason.starts_with("invalid state"), "{reason}"),
+        }
+    }
+}

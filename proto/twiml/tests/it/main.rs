@@ -1,0 +1,4 @@
+//! Tests the interpreter through its public interface.
+
+mod documents;
+mod fuzz_target;
