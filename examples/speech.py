@@ -16,6 +16,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 REQUEST_BYTES_MAX = 16_384
 TIMEOUT_S = 8
+# espeak-ng has none of the voices that TwiML names, so their language applies.
+TWILIO_VOICES = r"man|woman|alice|(Polly|Google)\..*"
 
 
 def synthesise(text: str, voice: str) -> bytes:
@@ -44,6 +46,8 @@ class Handler(BaseHTTPRequestHandler):
             length = int(self.headers.get("Content-Length", ""))
             body = self.rfile.read(max(0, min(length, REQUEST_BYTES_MAX)))
             request = {"language": self.voice, **json.loads(body)}
+            if re.fullmatch(TWILIO_VOICES, request.get("voice", "")):
+                del request["voice"]
             audio = synthesise(str(request["text"]), request.get("voice", request["language"]))
         except (ValueError, KeyError, TypeError):
             self.respond(HTTPStatus.BAD_REQUEST, "text/plain", b'expected {"text": TEXT}')

@@ -80,7 +80,10 @@ pub(super) fn list(
 /// Replaces the secrets in `settings`. Every list passes here before it is shown.
 pub(crate) fn without_secrets(mut settings: Vec<Setting>) -> Vec<Setting> {
     for setting in &mut settings {
-        setting.value = redact(&setting.key, std::mem::take(&mut setting.value));
+        // A listener's `pin` is no secret.
+        let is_pin = setting.key == "pin" && setting.table.starts_with("app.");
+        let key = if is_pin { "password" } else { &setting.key };
+        setting.value = redact(key, std::mem::take(&mut setting.value));
     }
     settings
 }
@@ -261,8 +264,7 @@ fn app(list: &mut SettingList, draft: &RawConfig, config: &Config) {
 
 fn is_secret(name: &str) -> bool {
     let plain = name.replace(['-', '_'], "").to_ascii_lowercase();
-    name == "pin"
-        || !name.ends_with("_file") && SECRET_KEYWORDS.iter().any(|word| plain.contains(word))
+    !name.ends_with("_file") && SECRET_KEYWORDS.iter().any(|word| plain.contains(word))
 }
 
 /// Replaces the user information and the query of a URL.

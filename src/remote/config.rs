@@ -364,7 +364,7 @@ mod tests {
                 "need `public_url`",
             ),
             (
-                "[app.a]\ntwiml_url = 'https://a/'\nstorage = 'https://a/'",
+                "[app.a]\ntwiml_url = 'https://a/'\npublic_url = 'https://a/'\nstorage = 'https://a/'",
                 "HOST/BUCKET",
             ),
             ("[app.a]\nmax_asked = 0", "out of range"),

@@ -34,6 +34,7 @@ class Call:
     headers: dict[str, str]
     status: int | Literal["unknown"]
     digits: str
+    digit: str
     why: str
     name: str
     ms: int

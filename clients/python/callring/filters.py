@@ -87,6 +87,7 @@ FIELDS: dict[str, dict[str, _Values]] = {
     },
     "recorded": {
         **_AFTER_PROMPT,
+        "digit": _TEXT,
         "name": _TEXT,
         "ms": _NUMBER,
         "why": _one_of("key", "time", "silence", "stopped", "left", "failed"),

@@ -122,10 +122,13 @@ class Application:
 
     async def rest(self, function, **arguments):
         """Calls the SDK. An error is its status and its code."""
+        errors = sdk(self.site, "base.exceptions")
         try:
             return await asyncio.to_thread(function, **arguments)
-        except sdk(self.site, "base.exceptions").TwilioRestException as error:
+        except errors.TwilioRestException as error:
             return error.status, error.code
+        except errors.TwilioException as error:  # The SDK's lists raise this.
+            return error.args[1].status_code, json.loads(error.args[1].text)["code"]
 
     async def kill_owner(self, sid):
         """Kills the owner of a call once that is safe, and starts it again."""

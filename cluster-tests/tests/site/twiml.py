@@ -211,6 +211,9 @@ async def documents(site):
     rejected = (await app.studio.phone()).dial(f"sip:1@{VIRTUAL}")
     assert (await rejected.ask("INVITE")).status == 486
     await app.gets("/status", CallStatus="busy")
+    app.pages["/voice"] = "<Reject/>"
+    assert (await (await app.studio.phone()).dial(f"sip:1@{VIRTUAL}").ask("INVITE")).status == 404
+    await app.gets("/status", CallStatus="no-answer")
     await dials(app)
     await faults(site, app)
     await site.rest()
@@ -296,6 +299,7 @@ async def conference(app):
     (recording,) = await rest(client.recordings.list, conference_sid=room.sid)
     assert recording.sid == stored["RecordingSid"] and int(recording.duration) > 0
     assert share((await download(recording.media_url))[0], 400) > 0.2
+    assert await rest(client.recordings.list, date_created_before="2020-01-01") == (400, 20001)
     assert await rest(client.recordings(recording.sid).delete) is True
     assert await rest(client.recordings.list) == []
 
@@ -327,11 +331,12 @@ async def rest(site):
 async def development(site):
     Path("tmp").mkdir()
     app = Application(site, token=None)
-    app.pages["/"] = "<Say>Hello.</Say>\n" + '<Record maxLength="1" action="/taken"/>'
+    app.pages["/"] = '<Say voice="alice">Hello.</Say>\n<Record maxLength="1" action="/taken"/>'
     process = await start(site, "dev", "--twiml", f"{BASE}/")
     await place_call(6000)
     assert share((await download((await app.gets("/taken"))["RecordingUrl"]))[0], 400) > 0.5
     await until("it prints the verbs", lambda: "<Record> in line 2" in written("dev"))
+    assert "warning" not in written("dev")
     await stop(process)
 
 

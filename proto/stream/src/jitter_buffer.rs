@@ -1,8 +1,8 @@
 //! Delays the audio of one participant just enough that a frame is ready for each slot.
 //!
 //! Samples are stored at their RTP timestamps, so a lost packet is silence and the order of arrival
-//! does not matter. A late packet lengthens the delay. If no packet has needed the extra delay for a
-//! second, it is removed again, if possible during silence.
+//! does not matter. A late packet lengthens the delay. If no packet has needed the extra delay for
+//! a second, it is removed again, if possible during silence.
 
 use crate::timeline::QUIET_MAX;
 use crate::{FRAME_BYTES, Samples};

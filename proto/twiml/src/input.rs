@@ -151,7 +151,7 @@ impl Interpreter<'_> {
             self.text("digit")
         };
         more.extend(params([
-            ("RecordingDuration", &ms.div_ceil(1_000).to_string()),
+            ("RecordingDuration", &((ms + 500) / 1_000).to_string()),
             ("Digits", digits),
         ]));
         self.finish_verb(name, verb, more, true);
@@ -171,8 +171,8 @@ impl Interpreter<'_> {
         self.effect(Effect::Callback(self.request_of(name, target, more)));
     }
 
-    /// Ends the leg's `Start` stream for a verb that needs its place, and then runs that verb again.
-    /// Returns false if there is no such stream.
+    /// Ends the leg's `Start` stream for a verb that needs its place, and then runs that verb
+    /// again. Returns false if there is no such stream.
     pub(crate) fn yields_stream(&mut self, name: &str, verb: &Element) -> bool {
         if self.leg(name).stream.is_none() {
             return false;

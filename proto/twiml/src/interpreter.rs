@@ -101,8 +101,9 @@ impl<'a> Interpreter<'a> {
         this
     }
 
-    /// Returns the request whose result [`Self::on_reply`] needs, if there is one, and its idempotency token.
-    /// Two sides of a partition that continue from the same verb compute the same token.
+    /// Returns the request whose result [`Self::on_reply`] needs, if there is one, and its
+    /// idempotency token. Two sides of a partition that continue from the same verb compute the
+    /// same token.
     #[must_use]
     pub fn request(&self) -> Option<(Request, String)> {
         let (leg, fetch) = self.fetching.as_ref()?;
@@ -117,7 +118,8 @@ impl<'a> Interpreter<'a> {
         ))
     }
 
-    /// Returns the response to the event. Its field `twiml` has `callbacks`, `notes` and `warnings`.
+    /// Returns the response to the event. Its field `twiml` has `callbacks`, `notes` and
+    /// `warnings`.
     ///
     /// # Errors
     /// Why the call needs its `fallback` commands.
@@ -602,7 +604,10 @@ impl<'a> Interpreter<'a> {
                 _ => self.hang_up(name),
             };
         };
-        self.note(name, &format!("<{}> in line {}", verb.name, verb.line));
+        // A verb without a line stands for an attribute or a parameter.
+        if verb.line > 0 {
+            self.note(name, &format!("<{}> in line {}", verb.name, verb.line));
+        }
         let leg = self.leg(name);
         let allowed = match (leg.room.is_some(), leg.is_callee) {
             (true, _) => "Say Play Pause Redirect",
@@ -652,6 +657,9 @@ impl<'a> Interpreter<'a> {
         match &*verb.name {
             "Say" | "Play" | "Gather" => self.start_prompts(name, verb)?,
             "Pause" => {
+                if self.leg(name).answered_at.is_none() {
+                    self.command_for(name, "ring", json!({}));
+                }
                 let seconds = verb.number("length").unwrap_or(1);
                 let leg = self.leg(name);
                 (leg.activity, leg.requests) =
@@ -678,6 +686,9 @@ impl<'a> Interpreter<'a> {
                 } else {
                     404
                 };
+                if status == 486 {
+                    "busy".clone_into(&mut self.leg(name).status);
+                }
                 self.command(json!({"reject": {"status": status}}));
                 self.hang_up(name);
             }
@@ -700,9 +711,9 @@ impl<'a> Interpreter<'a> {
             Some(486 | 600 | 603) => "busy",
             Some(408 | 480 | 487) => "no-answer",
             Some(_) => "failed",
-            None if cause == "rejected" => "busy",
+            None if self.leg(name).status == "busy" && !is_up => "busy",
             None if is_up => "completed",
-            None if cause == "cancelled" => "no-answer",
+            None if matches!(cause, "cancelled" | "rejected") => "no-answer",
             None => "canceled",
         };
         match self.leg(name).activity.clone() {

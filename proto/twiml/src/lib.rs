@@ -1,9 +1,9 @@
 //! Runs applications that were written for Twilio's voice API (docs/twiml.md).
 //!
 //! An [`Interpreter`] handles one event of a webhook application's call. It takes the position in
-//! the documents from that event's state, and returns the next state with ordinary commands. It does
-//! no IO and has no clock: its driver makes at most one [`Request`] per event, so the record has the
-//! result of each request before the next is sent.
+//! the documents from that event's state, and returns the next state with ordinary commands. It
+//! does no IO and has no clock: its driver makes at most one [`Request`] per event, so the record
+//! has the result of each request before the next is sent.
 
 mod conference;
 mod cookies;

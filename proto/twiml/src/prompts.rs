@@ -84,8 +84,7 @@ fn list<'e>(base: &str, verb: &'e Element, mut skipped: usize) -> Result<List<'e
             .number("loop")
             .map_or(1, |count| if count == 0 { LOOPS_MAX } else { count });
         let count = prompts.len() * loops as usize;
-        let manner = ["voice", "language"]
-            .map(|name| part.get(name).filter(|one| (1..=64).contains(&one.len())));
+        let manner = ["voice", "language"].map(|name| part.get(name));
         for prompt in (skipped..count).map(|at| &prompts[at % prompts.len()]) {
             bytes += prompt.len();
             let is_full = list.prompts.len() == LIST_MAX || bytes > LIST_BYTES_MAX;

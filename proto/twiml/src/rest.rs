@@ -316,7 +316,8 @@ pub(crate) fn resource(account_sid: &str, key: &str, (name, leg): (&str, &Leg)) 
         "start_time": leg.answered_at.map(date), "end_time": leg.ended_at.map(date),
         "duration": leg.ended_at.map(|at| leg.duration(at).to_string()),
         "answered_by": detail("AnsweredBy"), "caller_name": detail("CallerName"), "forwarded_from": detail("ForwardedFrom"),
-        "phone_number_sid": null, "group_sid": null, "trunk_sid": null, "queue_time": "0", "price": null, "price_unit": "USD",
+        "phone_number_sid": null, "group_sid": null, "trunk_sid": null, "queue_time": "0",
+        "stir_verstat": null, "price": null, "price_unit": "USD",
         "uri": format!("{path}.json"), "subresource_uris": {"recordings": format!("{path}/Recordings.json")},
     })
 }

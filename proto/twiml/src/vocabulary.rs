@@ -82,6 +82,10 @@ fn is_among(list: &str, name: &str) -> bool {
     list.split(' ').any(|one| one == name)
 }
 
+fn is_name(text: &str) -> bool {
+    (1..=64).contains(&text.len()) && !text.contains(char::is_control)
+}
+
 /// Returns the value in its normal form, or why it is ignored.
 fn check_value(known: &str, name: &str, value: &str) -> Result<String, String> {
     let mut rules = known
@@ -89,6 +93,9 @@ fn check_value(known: &str, name: &str, value: &str) -> Result<String, String> {
         .filter_map(|one| one.strip_prefix(name));
     let rule = rules.find(|rest| rest.is_empty() || rest.starts_with(['=', '?']));
     let choices = match rule.ok_or("is not supported")? {
+        "" if matches!(name, "voice" | "language") && !is_name(value) => {
+            return Err("must be 1 to 64 bytes".to_owned());
+        }
         "" => return Ok(value.to_owned()),
         "?" => "true|false",
         rule => &rule[1..],

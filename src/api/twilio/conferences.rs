@@ -37,7 +37,8 @@ impl Account<'_> {
         json!({
             "sid": sid, "account_sid": account_sid, "api_version": API_VERSION, "friendly_name": room.name, "region": null,
             "status": if room.started { "in-progress" } else { "init" }, "date_created": created, "date_updated": created,
-            "call_sid_ending_conference": null, "uri": format!("{path}.json"),
+            "call_sid_ending_conference": null, "reason_conference_ended": null,
+            "uri": format!("{path}.json"),
             "subresource_uris": {"participants": format!("{path}/Participants.json"), "recordings": format!("{path}/Recordings.json")},
         })
     }

@@ -153,6 +153,18 @@ impl Account<'_> {
     }
 
     async fn route(&self, method: &str, path: &[&str]) -> Outcome {
+        // A program may delete what such a list returns.
+        let is_by_date = |name: &&String| name.starts_with("Date") || name.contains("Time");
+        if let Some(name) = self
+            .form
+            .0
+            .iter()
+            .map(|(name, _)| name)
+            .find(is_by_date)
+            .filter(|_| method == "GET")
+        {
+            return Err((20_001, format!("callring cannot filter by {name}")).into());
+        }
         match (method, path) {
             ("POST", ["Calls"]) => self.create_call().await,
             ("GET", ["Calls"]) => self.list_calls().await,

@@ -34,7 +34,18 @@ fn is_plain(name: &str, others: &str) -> bool {
 
 /// Returns a WAV file.
 fn synthesise(speech: &Speech) -> io::Result<Vec<u8>> {
-    let voice = speech.voice.as_ref().or(speech.language.as_ref());
+    // espeak-ng has none of the voices that TwiML names.
+    let is_twilios = |name: &&String| {
+        matches!(
+            name.split('.').next(),
+            Some("man" | "woman" | "alice" | "Polly" | "Google")
+        )
+    };
+    let voice = speech
+        .voice
+        .as_ref()
+        .filter(|name| !is_twilios(name))
+        .or(speech.language.as_ref());
     let voice = voice.map_or("en", String::as_str);
     // espeak-ng would open any other name as a path.
     if !is_plain(voice, "-_+") {

@@ -96,7 +96,7 @@ impl Storage {
             });
             let resource = json!({
                 "sid": sid, "account_sid": account_sid, "api_version": API_VERSION, "call_sid": of("CA"), "conference_sid": of("CF"),
-                "status": "completed", "source": upload.source, "channels": channels, "duration": ms.div_ceil(1_000).to_string(),
+                "status": "completed", "source": upload.source, "channels": channels, "duration": ((ms + 500) / 1_000).to_string(),
                 "start_time": date(now.saturating_sub(ms)), "date_created": date(now), "date_updated": date(now),
                 "price": null, "price_unit": "USD", "error_code": null, "encryption_details": null, "subresource_uris": {},
                 "uri": format!("/{API_VERSION}/Accounts/{account_sid}/Recordings/{sid}.json"),

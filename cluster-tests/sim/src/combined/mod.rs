@@ -24,8 +24,8 @@ const RECOVERY_TIME: Duration = Duration::from_secs(42);
 /// the others.
 const BY_REMAINDER: [(u64, WorkloadKind); 3] = [
     (10, WorkloadKind::Pbx),
-    (2, WorkloadKind::Rooms),
-    (5, WorkloadKind::Twiml),
+    (6, WorkloadKind::Rooms),
+    (11, WorkloadKind::Twiml),
 ];
 
 /// One dimension of a [`Combination`].

@@ -52,8 +52,8 @@ pub(super) const fn room_options(call: usize) -> (bool, bool) {
     (call.is_multiple_of(3), call % 4 == 3)
 }
 
-/// Puts four calls into each room, some muted or coaching, and plays a prompt to a leg now and then.
-/// No room is full or is ended, so it is a violation if a leg is no longer in its room.
+/// Puts four calls into each room, some muted or coaching, and plays a prompt to a leg now and
+/// then. No room is full or is ended, so it is a violation if a leg is no longer in its room.
 pub(super) fn conference(delivery: &Delivery<'_>) -> Value {
     let call = index_of(delivery.phone());
     let (name, (is_muted, coaches)) = (format!("room{}", call / 4), room_options(call));

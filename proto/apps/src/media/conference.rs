@@ -83,7 +83,8 @@ pub struct Participant {
     pub starts: bool,
     /// The limit of the room's size while it is present.
     pub max: u16,
-    /// Prompts for the room that no host has accepted yet, with a number that is unique in the call.
+    /// Prompts for the room that no host has accepted yet, with a number that is unique in the
+    /// call.
     pub prompt: Option<(u32, Vec<String>)>,
     /// Its bot.
     pub bot: Option<RoomBot>,

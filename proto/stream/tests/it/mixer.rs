@@ -164,8 +164,8 @@ fn loud_room_is_clipped_and_prompts_are_limited() {
     assert_eq!([0, 1, 2].map(|slot| mix(&mut mixer, slot)[&1]), [5, 2, 0]);
 }
 
-/// Sends a packet per slot, each `lateness` slots late. Returns the slots in which audio is missing,
-/// and the delay of the last packet.
+/// Sends a packet per slot, each `lateness` slots late. Returns the slots in which audio is
+/// missing, and the delay of the last packet.
 fn transmit(lateness: impl Fn(u64) -> u64) -> (usize, u64) {
     let (mut mixer, mut levels) = (room(2), Vec::new());
     for now in 0..420 {

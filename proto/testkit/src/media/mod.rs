@@ -64,8 +64,8 @@ pub trait StreamHosts {
     /// Starts the stream if it is new. Returns its status, unless it is lost.
     fn update(&mut self, token: u64) -> Option<StreamStatus>;
     fn close(&mut self, token: u64);
-    /// Seats a participant at its room's host, and keeps the seat `kept` if that is there. Returns its
-    /// token, or `None` if the room is full.
+    /// Seats a participant at its room's host, and keeps the seat `kept` if that is there. Returns
+    /// its token, or `None` if the room is full.
     fn join(&mut self, seat: Seat, kept: Option<u64>) -> Option<u64>;
     /// Drops a seat whose participant has moved.
     fn release(&mut self, token: u64);

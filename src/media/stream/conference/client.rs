@@ -23,6 +23,8 @@ use crate::util::JoinSetExt as _;
 
 /// The interval at which a host checks that it is still the preferred one.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// How often in that interval it checks whether it is draining.
+const DRAIN_CHECKS: u32 = 5;
 /// A room moves to a member that has just appeared after this time, by which all know that member.
 const MOVE_AFTER: Duration = Duration::from_secs(1);
 /// The time in which the participants of a lost host reach the next.
@@ -113,7 +115,13 @@ async fn probe(streams: &Streams, node: &Node, (app, name, _): &RoomKey) -> Opti
 pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> Infallible {
     let mut since = None;
     loop {
-        sleep(CHECK_INTERVAL).await;
+        // The calls that a drain hands over move at once, so the others must follow as soon.
+        for _ in 0..DRAIN_CHECKS {
+            sleep(CHECK_INTERVAL / DRAIN_CHECKS).await;
+            if streams.apps.node().is_some_and(is_draining) {
+                break;
+            }
+        }
         let Some(node) = streams.apps.node() else {
             continue;
         };

@@ -33,6 +33,9 @@ const PACKETS_PER_TICK: usize = 16;
 const BURST_MAX: u64 = 5;
 /// The most lists of prompts that wait for an earlier one to load.
 const LOADS_MAX: usize = 32;
+/// For how long a participant gets no packets from a room without audio, because its music is about
+/// to start. baresip 1.0 can drop all packets of a source that follows only a few of another.
+const QUIET_TIME: Duration = Duration::from_secs(1);
 /// The frequencies of the tone at an entry, and in reverse at an exit.
 const TONE_HZ: [u32; 2] = [1_200, 1_600];
 
@@ -227,6 +230,8 @@ pub(super) struct RoomTask {
     /// The token of the participant of each bot.
     bots: BTreeMap<u64, u64>,
     mixer: Mixer,
+    /// Whether the room has started, or has had a prompt.
+    has_audio: bool,
     recorder: Option<RoomRecorder>,
 }
 
@@ -268,6 +273,7 @@ impl RoomTask {
             members,
             bots,
             mixer,
+            has_audio: false,
             recorder: None,
         }
     }
@@ -291,6 +297,7 @@ impl RoomTask {
                 never = &mut rebalancing => match never {},
             }
             let effects = self.update();
+            self.has_audio |= !effects.prompts.is_empty();
             if self.members.is_empty() && self.arrivals.is_closed() {
                 break;
             }
@@ -348,6 +355,7 @@ impl RoomTask {
     fn set_roster(&mut self, roster: &Roster) {
         let (streams, mixer) = (&*self.streams, &mut self.mixer);
         self.bots.clear();
+        self.has_audio |= roster.is_mixed;
         self.members.retain(|token, member| {
             let Some((audience, bot)) = roster.seats.get(token) else {
                 let why = locked(&member.stream.state).release;
@@ -388,7 +396,13 @@ impl RoomTask {
         let (members, bots) = (&self.members, &self.bots);
         let frame = self.mixer.mix(slot, |id, to, packet| {
             let of_bot = || Some(&members.get(bots.get(&id)?)?.bot_channel()?.socket);
-            if let Some(socket) = members.get(&id).map(|one| &one.socket).or_else(of_bot) {
+            let is_due = |one: &&Member| self.has_audio || one.opened.elapsed() > QUIET_TIME;
+            if let Some(socket) = members
+                .get(&id)
+                .filter(is_due)
+                .map(|one| &one.socket)
+                .or_else(of_bot)
+            {
                 // The call detects a failed engine itself.
                 let _ = socket.send_to(packet, to);
             }

@@ -80,7 +80,8 @@ impl Room {
         found.map(|(token, _)| *token)
     }
 
-    /// Returns whether this seat is not mixed, and its call is about to learn that the room is full.
+    /// Returns whether this seat is not mixed, and its call is about to learn that the room is
+    /// full.
     #[must_use]
     pub fn is_evicted(&self, token: u64) -> bool {
         self.evicted.contains(&token)
@@ -204,8 +205,8 @@ impl Rooms {
     /// that has just entered.
     ///
     /// # Errors
-    /// [`ROOM_FULL`] if the room or, without `has_space`, the host is full. Another reason if a later
-    /// step has seated the line.
+    /// [`ROOM_FULL`] if the room or, without `has_space`, the host is full. Another reason if a
+    /// later step has seated the line.
     pub fn join(
         &mut self,
         app: &str,
@@ -338,8 +339,8 @@ impl Rooms {
         self.rooms[&key].find(matches)
     }
 
-    /// Returns the room's IDs if it has ended with this exit, and none if it has not. Returns `None`
-    /// if this host cannot tell.
+    /// Returns the room's IDs if it has ended with this exit, and none if it has not. Returns
+    /// `None` if this host cannot tell.
     #[must_use]
     pub fn outcome(&self, call: CallId, exit: &Exit) -> Option<Vec<u64>> {
         let name = (&*exit.app, &*exit.room);
