@@ -370,6 +370,16 @@ impl ClientTx {
         Some(std::mem::replace(&mut self.flow, flow))
     }
 
+    /// Moves the request to the peer's new flow (FLOWS.md F5.2). The Via of an INVITE stays,
+    /// because its CANCEL and its ACK must match a copy that has arrived.
+    pub(super) fn move_to(&mut self, flow: &Flow) {
+        let is_matched = matches!(self.method, Method::Invite | Method::Cancel);
+        if !is_matched && flow.is_stream() && self.flow.advertise != flow.advertise {
+            self.change_transport(flow.clone());
+        }
+        self.flow = flow.clone();
+    }
+
     /// Sends the request and starts the state machine.
     pub(super) fn start(&mut self, now: Instant, actions: &mut Vec<Action>) {
         let request = self.request.clone();

@@ -287,7 +287,7 @@ impl ClientTransactions {
         let mut unknown = Vec::new();
         let open = |one: &&mut ClientTx| one.is_unanswered() && predicate(one);
         for client in self.list.iter_mut().filter(open) {
-            client.flow = flow.clone();
+            client.move_to(flow);
             if !client.is_sent() {
                 continue; // sent when released
             }

@@ -1,5 +1,7 @@
 //! Tests of a leg through its public methods.
 
+use callring_base::ids::{Incarnation, MemberId};
+
 use super::*;
 use crate::testing::udp_flow;
 
@@ -77,6 +79,30 @@ fn ended_leg_has_no_pending_work() {
     respond(&mut leg, &refer, 202, now);
     sent(&mut leg, now);
     assert!(leg.take_changed() && leg.is_quiescent(), "{leg:?}");
+}
+
+#[test]
+fn request_that_moves_to_another_member_names_it_in_via() {
+    let now = Instant::START;
+    let mut leg = accepted("INVITE", "");
+    leg.on_request(request("ACK", 1, ";tag=us", ""), &flow(), now);
+    assert!(
+        leg.request(Method::Options, &[], None, 0, egress("options"))
+            .is_ok()
+    );
+    sent(&mut leg, now);
+    let member = MemberId {
+        node: flow().ingress,
+        incarnation: Incarnation::default(),
+    };
+    let listener = (0, Transport::Tcp, "192.0.2.2".into());
+    leg.move_to_registered_flow(&Flow::ours(member, listener, flow().remote, ""), now);
+    let moved = sent(&mut leg, now).remove(0);
+    let via = moved.header_named("Via").unwrap();
+    assert!(
+        via.starts_with("SIP/2.0/TCP 192.0.2.2;") && via.contains("z9hG4bKoptions"),
+        "{via}"
+    );
 }
 
 #[test]
