@@ -47,10 +47,8 @@ def conferences(quick: bool) -> Iterator[tuple[str, float]]:
         yield f"{name}: added delay at p50, ms", delays["p50"]
         yield f"{name}: added delay at p99, ms", delays["p99"]
         yield f"{name}: marked frames that arrived, %", 100 * delays["received"] / delays["sent"]
-        peer, p99 = math.nan, math.nan
+        peer = math.nan
         if asterisk.fetch():
-            (peer,), delays = measure(start_asterisk, size, seconds)
-            p99 = delays["p99"]
+            (peer,), _ = measure(start_asterisk, size, seconds)
         yield f"{name}: CPU time of the node, as a ratio to ConfBridge's", node / peer
         yield f"{name}: the same with rtpengine's", (node + engine) / peer
-        yield f"{name}: ConfBridge's added delay at p99, ms", p99
