@@ -205,9 +205,9 @@ fn adapt_to_twiml(check: &mut Validator, url: &Sourced<String>, config: &mut Rem
         return check.warn(url, "an application with `url` ignores this");
     }
     if config.room.is_some() || config.recordings.is_some() {
-        check.error(
+        check.warn(
             url,
-            "a TwiML application has no `conference` or `recordings`",
+            "a TwiML application ignores `conference` and `recordings`",
         );
     }
     if !config.settings.media || config.tts_url.is_none() {
@@ -347,10 +347,6 @@ mod tests {
             ("[app.a]\npin = '1'", "needs `conference`"),
             ("[app.a]\nstorage = '/tmp'", "needs `twiml_url`"),
             ("[app.a]\ntwiml_url = 'http://a/'", "allow_plain"),
-            (
-                "[app.a]\ntwiml_url = 'https://a/'\nrecordings = 'https://a/'",
-                "or `recordings`",
-            ),
             (
                 "[app.a]\ntwiml_url = 'https://a/'\naccount_sid = 'AC1'",
                 "32 hexadecimal",

@@ -175,7 +175,7 @@ async def failover(site):
     assert COACH not in heard(caller) | heard(muted) and EXPERT not in heard(caller, muted_at)
     for call in expected:
         await call.end()
-    name, wav = (await until("the recording", lambda: app.recordings)).popitem()[1]
+    name, wav = next(iter((await until("the recording", lambda: app.recordings)).values()))
     samples = memoryview(wav[44:]).cast("h")
     assert name == "sales" and COACH not in notes_in(samples[:24000])
     for part in (samples[:24000], samples[-8000:]):
@@ -186,7 +186,8 @@ async def failover(site):
         one["conference_id"] for all in app.events.values() for one in all if "conference_id" in one
     }
     ends = [one for user in app.events for one in events(app, user, "conference_ended")]
-    assert len(ids) == len(ends) == 1 and not app.recordings, (ids, ends)
+    # Calls that leave just after a move can each report the end (docs/guarantees.md).
+    assert len(ids) == len(app.recordings) == 1 and ends, (ids, ends)
     for user in app.events:
         kinds = ("joined", "started", "left")
         assert [len(events(app, user, f"conference_{one}")) for one in kinds] == [1, 1, 1]
@@ -232,8 +233,10 @@ async def options(site):
     await until("the bot is resumed", partial(bot_gets_all, 1))
     assert "callring_resumed" in bot.messages("start", 1)[0]["start"]["customParameters"]
     assert not bot.messages("stop")
-    bot.play(1, "")
+    for _ in range(60):
+        bot.play(1, "")
     await receives(caller, AGENT, EXPERT, SPEECH)
+    bot.send({"event": "clear"})
     bot.send(1000)
     assert (await event(app, f"u{AGENT}", "streamed"))["why"] == "closed"
 
