@@ -11,26 +11,38 @@ use super::Api;
 use super::auth::ApiClient;
 use super::call_status::CallStatus;
 use super::calls::retry_later;
+use crate::admin::api::CallsResponse;
 use crate::http::server::HttpError;
 use crate::http::server::tokens::Right;
+
+/// Returns the calls of an application, newest first, or why the list would be incomplete.
+pub(super) async fn calls_of(api: &Api, app: &str) -> Result<CallsResponse, String> {
+    let filter = CallFilter {
+        limit: usize::MAX,
+        ..CallFilter::default()
+    };
+    let mut found = api.calls.calls(filter).await;
+    // The calls of one member that does not respond are listed by their replicas.
+    if found.unreachable.len() > 1 {
+        return Err(format!(
+            "no response from: {}",
+            found.unreachable.join(", ")
+        ));
+    }
+    found.calls.retain(|call| call.app == app);
+    Ok(found)
+}
 
 pub(super) async fn get(
     State(api): State<Api>,
     Extension(client): Extension<ApiClient>,
 ) -> Result<Response, HttpError> {
     let app = client.app(&api.apps, None, Right::Read)?;
-    let filter = CallFilter {
-        limit: usize::MAX,
-        ..CallFilter::default()
+    let found = match calls_of(&api, app.config.settings.name).await {
+        Ok(found) => found,
+        Err(reason) => return Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, reason)),
     };
-    let found = api.calls.calls(filter).await;
-    // The calls of one member that does not respond are listed by their replicas.
-    if found.unreachable.len() > 1 {
-        let reason = format!("no response from: {}", found.unreachable.join(", "));
-        return Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, reason));
-    }
     let calls = found.calls.into_iter().rev();
-    let calls = calls.filter(|call| call.app == app.config.settings.name);
     let calls = Vec::from_iter(calls.map(|call| CallStatus::new(call, None)));
     Ok(Json(json!({"calls": calls, "more": found.more})).into_response())
 }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::document::Element;
 use crate::interpreter::Interpreter;
 use crate::session::{Activity, Callback, Stream};
-use crate::sid::{RecordingName, leg_number, recording_prefix};
+use crate::sid::{RecordingName, leg_number, recording_sid};
 use crate::webhook::{API_VERSION, Effect, Params, Request, date, params};
 
 const KEYS: &str = "1234567890*#";
@@ -16,7 +16,7 @@ impl Interpreter<'_> {
     /// Returns the SID of a recording of a call or a conference. Nobody can guess it, because its
     /// audio is served without authentication.
     pub(crate) fn recording_sid(&self, owner: &str, id: &str) -> String {
-        format!("{}{:016x}", recording_prefix(owner), (self.keyed_hash)(id))
+        recording_sid(owner, (self.keyed_hash)(id))
     }
 
     pub(crate) fn recording_params(&self, sid: &str) -> Params {

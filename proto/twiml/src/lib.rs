@@ -25,5 +25,6 @@ pub use rest::{
 };
 pub use sid::{
     LEGS_MAX, RecordingName, call_sid, conference_sid, leg_name, leg_number, recording_prefix,
+    recording_sid,
 };
 pub use webhook::{API_VERSION, Effect, Params, Queued, Reply, Request, Target, date};

@@ -86,3 +86,9 @@ impl fmt::Display for RecordingName {
         write!(f, "{} {} {}", self.sid, self.leg, self.source)
     }
 }
+
+/// Returns the `RecordingSid` of one of those recordings.
+#[must_use]
+pub fn recording_sid(owner_sid: &str, number: u64) -> String {
+    format!("{}{number:016x}", recording_prefix(owner_sid))
+}

@@ -7,11 +7,11 @@ use callring_apps::remote::CallSnapshot;
 use callring_apps::remote::task_payloads::RemoteSignal;
 use callring_proto::app::{OriginateError, SignalError};
 use callring_proto::base::ids::CallId;
-use callring_proto::io::CallFilter;
 use callring_twiml::{Form, LEGS_MAX, call_resources, call_sid, check_update, leg_name, new_call};
 use serde_json::{Value, json};
 
 use super::{Account, Failure, Outcome, respond};
+use crate::api::call_list::calls_of;
 use crate::api::calls::{SIGNAL_BYTES_MAX, check_dial_to, idempotency_key};
 use crate::remote::twiml::is_sid;
 use crate::util::wall;
@@ -154,21 +154,9 @@ impl Account<'_> {
             all.retain(|one| self.selects(one, &FILTERS));
             return self.page("calls", all);
         }
-        let found = self
-            .api
+        for call in calls_of(self.api, self.app.config.settings.name)
+            .await?
             .calls
-            .calls(CallFilter {
-                limit: usize::MAX,
-                ..CallFilter::default()
-            })
-            .await;
-        if found.unreachable.len() > 1 {
-            return Err(format!("no response from: {}", found.unreachable.join(", ")).into());
-        }
-        for call in found
-            .calls
-            .iter()
-            .filter(|call| call.app == self.app.config.settings.name)
         {
             let state = self.state_of(&call.key).await?.unwrap_or_default();
             all.extend(

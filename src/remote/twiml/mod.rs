@@ -17,7 +17,7 @@ use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::ids::CallId;
 use callring_twiml::{
     API_VERSION, Effect, Interpreter, Queued, RecordingName, Reply, Request, call_sid,
-    conference_sid, recording_prefix,
+    conference_sid, recording_sid,
 };
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, LOCATION, SET_COOKIE};
@@ -186,10 +186,9 @@ impl Twiml {
     ) -> Result<(), String> {
         // The `fallback` commands may record under any name.
         let RecordingName { sid, leg, source } = RecordingName::parse(name).unwrap_or_else(|| {
-            let sid = format!(
-                "{}{:016x}",
-                recording_prefix(&call_sid(&call.to_string(), 0)),
-                call.nonce.rotate_left(32) ^ call.position
+            let sid = recording_sid(
+                &call_sid(&call.to_string(), 0),
+                call.nonce.rotate_left(32) ^ call.position,
             );
             RecordingName {
                 sid,
@@ -217,11 +216,7 @@ impl Twiml {
         wav: Bytes,
     ) -> Result<(), String> {
         let owner = &conference_sid(room, id);
-        let sid = &format!(
-            "{}{:016x}",
-            recording_prefix(owner),
-            app.outlet.keyed_hash(id)
-        );
+        let sid = &recording_sid(owner, app.outlet.keyed_hash(id));
         let upload = Upload {
             sid,
             owner,

@@ -129,7 +129,7 @@ fn muted_and_held_participants_are_not_mixed() {
 }
 
 #[test]
-fn digits_strangers_and_floods_do_not_reach_the_room() {
+fn digits_unknown_sources_and_floods_do_not_reach_the_room() {
     let mut mixer = room(4);
     talk(&mut mixer, 0);
     for slot in 1..100 {
