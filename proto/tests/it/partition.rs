@@ -252,6 +252,24 @@ fn both_sides_served_so_each_leg_gets_a_new_offer() {
 }
 
 #[test]
+fn unknown_leg_is_not_hung_up_until_a_returned_member_has_reported() {
+    let mut site = Site::answered(3);
+    site.cut_off_owner();
+    assert_eq!(site.caller_sends(1, "INFO", 2, ""), "200 INFO");
+    // The INVITE's transaction has ended by then.
+    site.run(33 * SECOND);
+    site.world.heal();
+    let contact = CONTACT.replace("To-tag: b", "To-tag: other");
+    let answer = callring_testkit::response(&site.invite, 200, &contact, &sdp(1, 6_000));
+    let is_hung_up = [3 * SECOND, 10 * SECOND].map(|pause| {
+        site.run(pause);
+        site.world.packet_from(CALLEE, 1, answer.clone());
+        site.run(100 * MS).contains("BYE")
+    });
+    assert_eq!(is_hung_up, [false, true]);
+}
+
+#[test]
 fn bye_that_was_rejected_for_its_cseq_is_sent_again() {
     let mut site = Site::answered(3);
     site.cut_off_owner();

@@ -26,6 +26,7 @@ use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::effect::Effect;
 use callring_cluster::wire::{Ending, Record, RelayPayload, ReservationResult, Submit};
+use callring_sip::locator::owner_hint;
 use callring_sip::message::Message;
 
 impl Shard {
@@ -404,6 +405,21 @@ impl Shard {
 
     /// Returns whether the member that the message's locator names may be running its call alone.
     pub(super) fn may_run_unseen(&self, key: CallId, message: &Message) -> bool {
+        let hint = self.owner_hint(message);
+        hint.is_some_and(|hint| self.cx.cluster.may_run_unseen(hint, key))
+    }
+
+    /// Returns whether a leg that this owner does not know may be in another member's state of the
+    /// call. That member is absent, or has returned and may yet report it (PROTOCOL.md rule 22).
+    pub(super) fn may_have_rival_leg(&self, key: CallId, message: &Message, now: Instant) -> bool {
+        let own = owner_hint(self.cx.node.me().node);
+        let is_own_response = !message.is_request() && self.owner_hint(message) == Some(own);
+        self.may_run_unseen(key, message)
+            || (self.cx.cluster.awaits_report(key, now) && !is_own_response)
+    }
+
+    /// Returns the owner hint in the message's locator.
+    fn owner_hint(&self, message: &Message) -> Option<u16> {
         let (sealer, call_id) = (&self.cx.ids.sealer, message.call_id().as_bytes());
         let locator = match message.is_request() {
             true => message
@@ -411,7 +427,7 @@ impl Shard {
                 .and_then(|tag| sealer.open_tag(call_id, tag)),
             false => (message.branch()).and_then(|branch| sealer.open_branch(call_id, branch)),
         };
-        locator.is_some_and(|one| self.cx.cluster.may_run_unseen(one.hint, key))
+        locator.map(|one| one.hint)
     }
 
     /// Handles a SIP message for an unknown call. If this member is cut off from the majority, the

@@ -20,7 +20,7 @@ impl Shard {
         let call = self.calls.get(key);
         call.is_some_and(|call| {
             call.sip.find(has_leg).is_none() && !call.sip.has_transaction(request)
-        }) && (self.may_run_unseen(key, request) || self.cx.cluster.awaits_report(key, now))
+        }) && self.may_have_rival_leg(key, request, now)
     }
 
     /// Returns whether a new request has reached a call that a timer has ended while this member
@@ -89,7 +89,7 @@ impl Shard {
                 if is_stray
                     && (self.cx.cluster.is_in_minority()
                         || self.cx.cluster.is_in_grace_period()
-                        || self.may_run_unseen(key, response)) => {}
+                        || self.may_have_rival_leg(key, response, now)) => {}
             ResponseDisposition::Unwanted => {
                 self.orphans
                     .ack_and_bye(&mut self.cx, key, flow, response, now);
