@@ -264,7 +264,7 @@ impl RecordingUploader {
             (Some(twiml), None) => {
                 let number = Some(delivery.number).filter(|_| !delivery.is_last);
                 return Ok(twiml
-                    .put_call_recording((run.key, &delivery.name), number, wav)
+                    .put_call_recording(app, (run.key, &delivery.name), number, wav)
                     .await?);
             }
             (None, _) => {}

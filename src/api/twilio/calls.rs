@@ -141,11 +141,11 @@ impl Account<'_> {
     pub(super) async fn list_calls(&self) -> Outcome {
         let (mut all, (start, size)) = (Vec::new(), self.window());
         if let Some(parent) = self.form.get("ParentCallSid") {
-            let found = self
-                .find_call(parent)
-                .await
-                .ok()
-                .and_then(|found| Some((found.leg?.0, found.state)));
+            let found = match self.find_call(parent).await {
+                Ok(found) => found.leg.map(|(key, _)| (key, found.state)),
+                Err(Failure(StatusCode::NOT_FOUND, ..)) => None,
+                Err(failure) => return Err(failure),
+            };
             all.extend(
                 found
                     .into_iter()

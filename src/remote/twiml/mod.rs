@@ -180,16 +180,16 @@ impl Twiml {
     /// the last.
     pub(crate) async fn put_call_recording(
         &self,
+        app: &RemoteApp,
         (call, name): (CallId, &str),
         number: Option<u32>,
         wav: Bytes,
     ) -> Result<(), String> {
         // The `fallback` commands may record under any name.
         let RecordingName { sid, leg, source } = RecordingName::parse(name).unwrap_or_else(|| {
-            let sid = recording_sid(
-                &call_sid(&call.to_string(), 0),
-                call.nonce.rotate_left(32) ^ call.position,
-            );
+            // The audio needs no password, so its SID must not follow from the CallSid.
+            let secret = app.outlet.keyed_hash(&format!("{call} {name}"));
+            let sid = recording_sid(&call_sid(&call.to_string(), 0), secret);
             RecordingName {
                 sid,
                 leg: 0,
