@@ -1,5 +1,6 @@
 //! Checks `docs/cli.md` against the program. Every example in a `text` block runs on a test
-//! cluster and must print what the page shows, and every table of JSON fields must be complete.
+//! cluster and must print what the page shows. Every table of JSON fields, there and in
+//! `docs/admin-api.md`, must be complete.
 //!
 //! `docs/make-cli.sh` writes the current output into the page.
 
@@ -63,6 +64,8 @@ fn the_page_is_current() {
         updated += &format!("```\n{prose}");
         errors.extend(fields::check_tables(prose, &stage));
     }
+    let routes = include_str!("../../docs/admin-api.md");
+    errors.extend(fields::check_tables(routes, &stage));
     // The whole page is replaced, so that all its call keys and ports come from one run.
     if std::env::var_os(WRITE).is_some() && !outdated.is_empty() {
         std::fs::write(PAGE, updated).unwrap();
