@@ -3,6 +3,7 @@
 #
 # It builds an instrumented binary, places calls on it over loopback, and builds again with the
 # recorded profile. It needs Python, SIPp and the llvm-profdata of the compiler's LLVM version.
+# With --check, it only tests for those.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -17,8 +18,9 @@ for program in "$profdata" sipp python3; do
         exit 1
     fi
 done
+[ "${1:-}" != --check ] || exit 0
 
-out=$PWD/target/pgo
+out=$(realpath -m "${CARGO_TARGET_DIR:-target}")/pgo
 # With --target, the flags do not apply to build scripts.
 build() {
     cargo build --profile dist --locked --bin callring --target "$host" --target-dir "$out" \

@@ -11,8 +11,16 @@ say() { printf 'package: %s\n' "$*" >&2; }
 program=${1:-}
 if [ -z "$program" ]; then
     say "building callring, some minutes"
-    SOURCE_COMMIT=${SOURCE_COMMIT:-$(git rev-parse HEAD 2>/dev/null || true)} cargo build --profile dist --locked --quiet --bin callring
-    program=${CARGO_TARGET_DIR:-target}/dist/callring
+    SOURCE_COMMIT=${SOURCE_COMMIT:-$(git rev-parse HEAD 2>/dev/null || true)}
+    export SOURCE_COMMIT
+    if deploy/build-pgo.sh --check; then
+        deploy/build-pgo.sh
+        program=${CARGO_TARGET_DIR:-target}/pgo/callring
+    else
+        say "building without profile-guided optimisation"
+        cargo build --profile dist --locked --quiet --bin callring
+        program=${CARGO_TARGET_DIR:-target}/dist/callring
+    fi
 fi
 version=$("$program" --version | cut -d ' ' -f 2)
 machine=$(dpkg --print-architecture 2>/dev/null || uname -m)

@@ -6,11 +6,12 @@ permissions: {contents: write}
 jobs:
   packages:
     runs-on: ubuntu-22.04 # its C library is older than Debian 12's
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
+      - run: sudo apt-get update -qq && sudo apt-get install -y -qq debootstrap sip-tester
+      - run: rustup component add llvm-tools
       - run: deploy/package.sh
-      - run: sudo apt-get update -qq && sudo apt-get install -y -qq debootstrap
       - run: sudo deploy/try-package.sh
       - run: gh release create "$GITHUB_REF_NAME" --generate-notes target/package/callring.deb target/package/callring-*.tar.gz
         env:
