@@ -370,9 +370,11 @@ impl<M: ShardMachine> ShardLoop<M> {
                 turns_at_once = 0;
             }
             self.turn();
-            self.write_store(false).await;
         }
-        self.write_store(true).await;
+        let (number, now) = (self.shard, self.clock.now());
+        if let Some((link, shard)) = self.store() {
+            link.close((number, shard), now).await;
+        }
         if let Some(shard) = self.machine.shard() {
             shard.log_undelivered_cdrs(self.clock.now());
         }
@@ -380,7 +382,8 @@ impl<M: ShardMachine> ShardLoop<M> {
 
     /// Waits for an input or a deadline. Returns false if one was already available.
     async fn wait(&mut self, mut sleep: Pin<&mut tokio::time::Sleep>) -> bool {
-        let deadlines = [self.machine.next_deadline(), self.store_due()];
+        let store_due = self.store().and_then(|(link, shard)| link.due(shard));
+        let deadlines = [self.machine.next_deadline(), store_due];
         let deadline = deadlines.into_iter().flatten().min();
         let deadline = deadline.unwrap_or_else(|| self.clock.now() + Duration::from_hours(1));
         let wake = self.clock.wake_at(deadline);
@@ -403,6 +406,9 @@ impl<M: ShardMachine> ShardLoop<M> {
                 .local
                 .poll_recv_many(cx, &mut self.local_inputs, LOCALS_PER_TURN)
                 .is_ready();
+            if let Some(link) = &mut self.store {
+                ready |= link.poll_written(cx).is_ready();
+            }
             for socket in &self.sockets {
                 ready |= socket.poll_ready(cx).is_ready();
             }
@@ -431,16 +437,12 @@ impl<M: ShardMachine> ShardLoop<M> {
             self.machine.handle(now, Input::Room(headroom));
         }
         self.take_locals(now);
+        if let Some((link, shard)) = self.store() {
+            link.update(shard, now);
+        }
         let more = self.take_fabric(now) | self.take_streams(now);
         self.take_datagrams(more, now);
-        let now = self.clock.now();
-        while let Some(output) = self.machine.poll_output(now) {
-            match self.store.as_mut().and_then(|one| one.held.as_mut()) {
-                Some(held) => held.push(output),
-                None => self.execute(output),
-            }
-        }
-        self.flush();
+        self.drain(self.clock.now());
         self.update_counters();
     }
 

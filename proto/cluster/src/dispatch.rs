@@ -401,6 +401,7 @@ impl<H> Cluster<H> {
             }
             Frame::Pong(pong) if pong.session == session => {
                 self.cx.links().on_echo(shard, session, pong.echo, now);
+                self.cx.on_pong(shard, now);
                 self.wake_waiters(shard, now);
             }
             Frame::Digest(digest) if digest.session == session => {
@@ -483,6 +484,7 @@ impl<H> Cluster<H> {
                 ClusterTimer::Expire => self.maintenance().expire_some(now),
                 ClusterTimer::Recovery => self.recovery().recover_some(now),
                 ClusterTimer::Suspicions => self.maintenance().query_witnesses(now),
+                ClusterTimer::WithheldAcks => self.cx.ping_withholding(now),
                 ClusterTimer::Waiters => {
                     let woken = self.cx.waiters.next_batch();
                     self.cx.waiters.schedule(&mut self.cx.timers, now);

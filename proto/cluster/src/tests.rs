@@ -6,10 +6,12 @@
 
 mod checker;
 mod contention;
+mod durable_writes;
 mod evidence;
 mod faults;
 mod fuzz;
 mod handover;
+mod heartbeats;
 mod legacy;
 mod mutations;
 mod named_record;

@@ -5,6 +5,7 @@ use callring_proto::base::flow::{Connection, Flow};
 use callring_proto::base::ids::MemberId;
 use callring_proto::base::time::Instant;
 use callring_proto::io::{Input, Output, Step};
+use callring_proto::shard::Shard;
 use callring_proto::wire;
 
 use super::{EXISTING_CALL_RESERVE, LocalInput, ShardLoop, ShardMachine};
@@ -12,6 +13,7 @@ use crate::runtime::connections::ConnectionWriter;
 use crate::runtime::local_addresses::LocalAddresses;
 use crate::runtime::trace_tap::{TraceEventKind, TraceTap};
 use crate::runtime::udp::Datagram;
+use crate::store::StoreLink;
 
 /// Traces a received or `sent` message if it matches the shard's trace rules.
 pub(super) fn trace(
@@ -28,7 +30,7 @@ pub(super) fn trace(
 }
 
 impl<M: ShardMachine> ShardLoop<M> {
-    pub(super) fn execute(&mut self, output: Output) {
+    fn execute(&mut self, output: Output) {
         match output {
             Output::Sip { flow, bytes } => {
                 let tap = (self.tap.as_ref(), &*self.locals);
@@ -102,37 +104,26 @@ impl<M: ShardMachine> ShardLoop<M> {
         }
     }
 
-    pub(super) fn flush(&mut self) {
+    /// Executes the shard's outputs, and passes its changes to the store.
+    pub(super) fn drain(&mut self, now: Instant) {
+        loop {
+            while let Some(output) = self.machine.poll_output(now) {
+                self.execute(output);
+            }
+            let number = self.shard;
+            let store = self.store();
+            if !store.is_some_and(|(link, shard)| link.write((number, shard), now)) {
+                break;
+            }
+        }
         for socket in &mut self.sockets {
             socket.flush(&self.counters);
         }
     }
 
-    /// When changes are to be sent to the store next.
-    pub(super) fn store_due(&mut self) -> Option<Instant> {
-        self.store.as_ref()?.due(self.machine.shard()?)
-    }
-
-    /// Sends the changes that are due to the store, and releases the outputs that have waited for
-    /// them. If `is_last`, the shard is about to end, and all changes are written instead.
-    pub(super) async fn write_store(&mut self, is_last: bool) {
-        let (Some(link), Some(shard)) = (&mut self.store, self.machine.shard()) else {
-            return;
-        };
-        let (shard, now) = ((self.shard, shard), self.clock.now());
-        let send = |to: &MemberId, frame: &Bytes| {
-            if let Some((_, sender)) = self.links.get(to) {
-                sender.send_replication(frame.clone());
-            }
-        };
-        if is_last {
-            return link.close(shard, &send, now).await;
-        }
-        let held = link.write(shard, &send, now).await;
-        if !held.is_empty() {
-            held.into_iter().for_each(|output| self.execute(output));
-            self.flush();
-        }
+    /// Returns the link to the store and its shard, if the node has a store.
+    pub(super) fn store(&mut self) -> Option<(&mut StoreLink, &mut Shard)> {
+        self.store.as_mut().zip(self.machine.shard())
     }
 
     fn write(&mut self, flow: &Flow, connection: &Connection, bytes: Bytes) {

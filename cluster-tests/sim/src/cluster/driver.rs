@@ -87,6 +87,7 @@ impl<'a> Driver<'a> {
             Event::Resume(node, me) => self.resume(node, me),
             Event::Recover(node, boot) => recovery::tick(self, node, boot),
             Event::Write(node, boot) => recovery::write(self.env, node, boot),
+            Event::Flushed(node, boot) => recovery::end_durable_write(self, node, boot),
             Event::CheckHealth => self.check_health(),
             Event::EndFaults => faults::end_all(self),
             Event::Audit => unreachable!("the event loop runs the audit"),
@@ -404,17 +405,16 @@ impl<'a> Driver<'a> {
                 Some(NodeOutput::Shard(_, Output::Forward { shard, input, .. })) => {
                     instance.handle(Inbound::Shard(shard, input), now);
                 }
-                Some(NodeOutput::Shard(shard, output)) => {
-                    recovery::before_output(self.env, node);
-                    self.on_output((node, me), shard, output);
-                }
+                Some(NodeOutput::Shard(shard, output)) => self.on_output((node, me), shard, output),
                 Some(NodeOutput::Membership(effect)) => match effect {
                     MembershipEffect::Send { to, bytes } => self.send_gossip((node, me), to, bytes),
                     MembershipEffect::View(view) => instance.notify_shards(&Input::View(view), now),
                     MembershipEffect::Renamed(new) => self.on_rejoined(node, me, new),
                 },
+                None if recovery::begin_durable_write(self.env, (node, me)) => {}
                 None => {
-                    if let Some(at) = instance.arm_tick(now) {
+                    let instance = self.env.nodes.get_mut(node);
+                    if let Some(at) = instance.and_then(|one| one.arm_tick(now)) {
                         self.env.push_input(at, (node, me), Inbound::Tick);
                     }
                     recovery::schedule_write(self.env, (node, me));

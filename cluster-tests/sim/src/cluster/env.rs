@@ -58,6 +58,8 @@ pub(crate) enum Event {
     Recover(usize, u32),
     /// That process writes its changes to its store.
     Write(usize, u32),
+    /// The write that a process with this boot number waits for becomes durable.
+    Flushed(usize, u32),
     /// The health check that moves the virtual IP or the anycast routes.
     CheckHealth,
     /// All faults end.

@@ -1,20 +1,27 @@
 //! The runtime's steps for a node with a store: it reads the store, waits for the other members,
 //! loads the records and then writes the changes (PROTOCOL.md rule 31).
 
+use std::ops::Range;
+
 use callring_proto::base::ids::MemberId;
 use callring_proto::base::time::Duration;
 use callring_proto::cluster::cold_start::ColdStartState;
 use callring_proto::cluster::recovery::{Evidence, missing_nodes, others_serve};
 use callring_proto::shard::Shard;
+use rand::RngExt as _;
 
 use super::driver::Driver;
 use super::env::{Env, Event};
 use super::setup::NodeSetup;
-use super::store::{Recovery, WRITE_DELAY};
+use super::store::{Recovery, WRITE_DELAY, WriteProgress};
 use crate::node::name;
 
 /// The interval at which a node advances its recovery and tracks the members.
 const RECOVERY_TICK: Duration = Duration::from_millis(250);
+/// The duration of a flush in microseconds. One in `SLOW_FLUSH_ODDS` takes longer than `silence`.
+const FLUSH_US: Range<u64> = 200..5_000;
+const SLOW_FLUSH_US: Range<u64> = 60_000..200_000;
+const SLOW_FLUSH_ODDS: u32 = 40;
 
 /// Reads the store of a node that starts, if it has one. The node numbers its incarnation by the
 /// store and by the members that it reaches.
@@ -107,16 +114,35 @@ fn evidence(env: &Env, node: usize) -> Evidence {
     evidence
 }
 
-/// Writes the node's changes before an output leaves, if the plan has `ack = "disk"`.
-pub(super) fn before_output(env: &mut Env, node: usize) {
-    if env
-        .plan
-        .stores
-        .as_ref()
-        .is_some_and(|one| one.is_synchronous)
-        && let Some((store, instance)) = env.nodes.store_mut(node)
+/// Begins the writes that commits and acks wait for, if the plan has `ack = "disk"`. Returns whether
+/// the node may have new outputs.
+pub(super) fn begin_durable_write(env: &mut Env, (node, me): (usize, MemberId)) -> bool {
+    if !env.plan.stores.iter().any(|one| one.is_synchronous) {
+        return false;
+    }
+    let now = env.now;
+    let progress = env.nodes.store_mut(node);
+    let progress = progress.map(|(store, instance)| store.begin_durable_write(instance, now));
+    if progress == Some(WriteProgress::Begun) {
+        let is_slow = env.rng.random_range(0..SLOW_FLUSH_ODDS) == 0;
+        let at = env.after_us(if is_slow { SLOW_FLUSH_US } else { FLUSH_US });
+        env.push(at, Event::Flushed(node, me.incarnation.boot));
+    }
+    progress == Some(WriteProgress::Ended)
+}
+
+/// Ends the durable write of the process with this boot number.
+pub(super) fn end_durable_write(driver: &mut Driver<'_>, node: usize, boot: u32) {
+    let now = driver.env.now;
+    if let Some((store, instance)) = driver.env.nodes.store_mut(node)
+        && instance.me.incarnation.boot == boot
     {
-        store.write(instance, env.now);
+        if let Some(until) = instance.paused {
+            let at = until.max(now) + Duration::from_millis(1);
+            return driver.env.push(at, Event::Flushed(node, boot));
+        }
+        store.end_durable_write(instance, now);
+        driver.drain(node);
     }
 }
 

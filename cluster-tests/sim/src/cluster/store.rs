@@ -46,9 +46,22 @@ pub(super) struct Recovery {
     /// `None` until the records are loaded.
     pins: Option<Vec<Change>>,
     is_tracking: bool,
+    /// The shards have been told to wait for writes.
+    waits: bool,
     /// The time by which the node has had contact with the running members.
     pub(super) joined_at: Option<Instant>,
     pub(super) is_write_due: bool,
+    /// The shards that wait for a flush, and its changes. A crash loses those.
+    flush: Option<(Vec<usize>, Vec<Change>)>,
+}
+
+/// What has become of the writes that commits and acks wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WriteProgress {
+    Unchanged,
+    Begun,
+    /// The store had the records already, or has failed.
+    Ended,
 }
 
 impl Store {
@@ -158,6 +171,9 @@ impl Store {
         let (wall, is_full) = (self.wall(now), Some(now) < self.writable_at);
         let (local, shards) = (instance.local(now), instance.shard_count());
         self.recovery.is_tracking &= !is_full;
+        let earlier = self.recovery.flush.as_mut();
+        let earlier = earlier.map(|(_, changes)| std::mem::take(changes));
+        self.apply(earlier.into_iter().flatten().filter(|_| !is_full));
         if !self.recovery.is_tracking
             && !is_full
             && let Some(pins) = self.recovery.pins.as_mut().map(std::mem::take)
@@ -175,6 +191,54 @@ impl Store {
             if self.recovery.is_tracking {
                 self.apply(changes.iter().map(|change| encode_change(change, wall)));
             }
+        }
+    }
+
+    /// Takes the changes that the node's commits and acks wait for, unless a flush is under way.
+    pub(super) fn begin_durable_write(
+        &mut self,
+        instance: &mut NodeInstance,
+        now: Instant,
+    ) -> WriteProgress {
+        if self.recovery.flush.is_some() {
+            return WriteProgress::Unchanged;
+        }
+        if !self.recovery.is_tracking {
+            self.write(instance, now);
+        }
+        let (wall, local) = (self.wall(now), instance.local(now));
+        let (mut shards, mut changes) = (Vec::new(), Vec::new());
+        let waits = self.recovery.is_tracking;
+        let has_failed = std::mem::replace(&mut self.recovery.waits, waits) && !waits;
+        for (number, shard) in instance.shards.iter_mut().enumerate() {
+            shard.wait_for_store(waits, local);
+            if let Some(own) = shard.begin_durable_write(local) {
+                shards.push(number);
+                changes.extend(own.iter().map(|change| encode_change(change, wall)));
+            }
+        }
+        if shards.is_empty() && !has_failed {
+            return WriteProgress::Unchanged;
+        }
+        let is_needed = !changes.is_empty();
+        self.recovery.flush = Some((shards, changes));
+        if is_needed {
+            return WriteProgress::Begun;
+        }
+        self.end_durable_write(instance, now);
+        WriteProgress::Ended
+    }
+
+    /// Completes the flush that is under way.
+    pub(super) fn end_durable_write(&mut self, instance: &mut NodeInstance, now: Instant) {
+        let (shards, changes) = self.recovery.flush.take().unwrap_or_default();
+        self.recovery.is_tracking &= Some(now) >= self.writable_at;
+        if self.recovery.is_tracking {
+            self.apply(changes);
+        }
+        let local = instance.local(now);
+        for shard in shards {
+            instance.shards[shard].end_durable_write(local);
         }
     }
 

@@ -4,25 +4,12 @@ use crate::dispatch::Cluster;
 use crate::owner::OwnedCall;
 use crate::records::StoreTracker;
 use crate::recovery::{AssessedRecord, ProbeEvent, RecoveryCounts};
-use crate::wire::{Address, Frame, Ping, Record};
-use callring_base::ids::{CallId, MemberId};
+use crate::wire::Record;
+use crate::work_queue::Work;
+use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
 
 impl<H> Cluster<H> {
-    /// Returns the frames that show other members that this shard runs while its outputs wait for
-    /// the store (rule 31h). They change no state, and may overtake other frames.
-    pub fn keep_alives(&self) -> impl Iterator<Item = (MemberId, Address, Frame)> + '_ {
-        // A keep-alive is a ping of another session, which its receiver counts as a sign of life
-        // and otherwise ignores. An isolated member sends none.
-        let linked = self.cx.streams.linked();
-        let linked = linked.filter(|_| !self.cx.detector.is_isolated());
-        linked.map(|(to, session)| {
-            let (session, stamp) = (!session, 0);
-            let ping = Frame::Ping(Ping { session, stamp });
-            (to.member, self.cx.effects.address(to), ping)
-        })
-    }
-
     /// Schedules every record for writing to an empty store, and tracks changes from then on.
     pub fn store_all(&mut self) {
         self.resync_store(&[]);
@@ -45,27 +32,75 @@ impl<H> Cluster<H> {
     /// Checks up to `most` keys, and returns the records to write. `None` means that the key must
     /// be deleted.
     pub fn take_unstored(&mut self, most: usize, now: Instant) -> Vec<(CallId, Option<Record>)> {
-        let Some(mut unstored) = self.records.unstored.take() else {
-            return Vec::new();
-        };
-        let mut changes = Vec::new();
-        for _ in 0..most {
-            let Some(key) = unstored.pop() else { break };
-            // After a restart, nothing would show that a first record needs a new verdict of the
-            // arbiters (SIP.md S3.9).
-            let owned = self.records.owned(key);
-            let is_in_doubt = owned.is_some_and(OwnedCall::is_tentative);
-            let entry = self.records.get(key).filter(|_| !is_in_doubt);
-            let record = entry.and_then(|entry| entry.stored(now));
-            if record.is_none() && self.pending.contains(key) {
-                continue;
-            }
-            if unstored.update(key, record.as_ref()) {
-                changes.push((key, record));
+        let keys = std::iter::from_fn(|| self.records.unstored.as_mut()?.pop());
+        let keys = Vec::from_iter(keys.take(most));
+        let changes = keys.into_iter().filter_map(|key| self.change(key, now));
+        changes.collect()
+    }
+
+    /// Returns what to write under `key`, unless the store has been given that already.
+    fn change(&mut self, key: CallId, now: Instant) -> Option<(CallId, Option<Record>)> {
+        // After a restart, nothing would show that a first record needs a new verdict of the
+        // arbiters (SIP.md S3.9).
+        let owned = self.records.owned(key);
+        let is_in_doubt = owned.is_some_and(OwnedCall::is_tentative);
+        let entry = self.records.get(key).filter(|_| !is_in_doubt);
+        let record = entry.and_then(|entry| entry.stored(now));
+        if record.is_none() && self.pending.contains(key) {
+            return None;
+        }
+        let unstored = self.records.unstored.as_mut()?;
+        let is_change = unstored.update(key, record.as_ref());
+        is_change.then_some((key, record))
+    }
+
+    /// Sets whether commits and acks wait for durable writes (rule 31h). If not, all that have
+    /// waited proceed.
+    #[doc(hidden)]
+    pub fn wait_for_store(&mut self, waits: bool, now: Instant) {
+        if std::mem::replace(&mut self.cx.writes.is_enabled, waits) && !waits {
+            self.end_durable_write(now);
+            self.cx.writes.current = Some(std::mem::take(&mut self.cx.writes.next));
+            self.end_durable_write(now);
+        }
+    }
+
+    /// Returns the changes that commits or acks wait for, unless a write is under way. Call
+    /// [`Cluster::end_durable_write`] once they and all earlier changes are durable.
+    #[doc(hidden)]
+    pub fn begin_durable_write(&mut self, now: Instant) -> Option<Vec<(CallId, Option<Record>)>> {
+        if !self.cx.writes.is_due() {
+            return None;
+        }
+        let (mut write, mut changes) = (std::mem::take(&mut self.cx.writes.next), Vec::new());
+        for &key in &write.keys {
+            changes.extend(self.change(key, now));
+            let owned = self.records.owned(key).filter(|one| !one.is_tentative());
+            let rank = owned.map(|owned| (key, owned.record().rank()));
+            write.owned.extend(rank);
+        }
+        self.cx.writes.current = Some(write);
+        Some(changes)
+    }
+
+    /// Continues the commits and acks that have waited for the write under way.
+    #[doc(hidden)]
+    pub fn end_durable_write(&mut self, now: Instant) {
+        let write = self.cx.writes.current.take().unwrap_or_default();
+        for (to, ack) in write.acks {
+            self.cx.send_ack(to, ack);
+        }
+        for (key, rank) in write.owned {
+            if let Some(owned) = self.records.owned_mut(key) {
+                owned.on_stored(rank);
             }
         }
-        self.records.unstored = Some(unstored);
-        changes
+        for key in write.keys {
+            if self.records.owned(key).is_some() {
+                self.cx.work.add(Work::Advance(key));
+            }
+        }
+        self.run_pending(now);
     }
 
     /// Makes the record a replica whose owner is gone, unless the call is known here. Prefer

@@ -73,6 +73,12 @@ impl RemoteClocks {
         (round_trip.unwrap_or_default() / 2).min(LATENCY_MAX)
     }
 
+    /// Returns the latency of the most distant shard.
+    pub(super) fn longest_latency(&self) -> Duration {
+        let latencies = self.clocks.keys().map(|shard| self.latency(*shard));
+        latencies.max().unwrap_or_default()
+    }
+
     /// Returns whether a shard without calls must send stamps now.
     pub(super) fn take_idle_turn(&mut self, now: Instant) -> bool {
         let is_due = now.since(*self.stamped_at.get_or_insert(now)) >= IDLE_STAMP_INTERVAL;

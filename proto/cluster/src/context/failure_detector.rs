@@ -239,8 +239,17 @@ impl FailureDetector {
     pub(crate) fn is_falling_silent(&self, now: Instant) -> bool {
         let is_quiet =
             |one: &ContactState| one.received.is_none_or(|at| now.since(at) >= self.floor);
-        let is_awaited = |one: &ContactState| !one.silent && one.due_since.is_some();
+        // On an idle link, a ping that has just left is no sign of a fault.
+        let patience = self.floor / 4 * u32::from(self.is_calm());
+        let is_awaited = |one: &ContactState| {
+            !one.silent && one.due_since.is_some_and(|at| now.since(at) >= patience)
+        };
         self.contacts.values().all(is_quiet) && self.contacts.values().any(is_awaited)
+    }
+
+    /// Returns whether no shard is silent or unconfirmed.
+    pub(super) fn is_calm(&self) -> bool {
+        self.grace.is_none() && self.silent().next().is_none()
     }
 
     /// Returns whether a grace period is in progress (rule 26).
@@ -404,6 +413,11 @@ impl FailureDetector {
     #[must_use]
     pub(crate) fn pinged(&self, shard: MemberShard) -> Option<Instant> {
         self.contacts.get(&shard)?.pinged
+    }
+
+    /// Returns when the latest frame from `shard` arrived.
+    pub(super) fn received(&self, shard: MemberShard) -> Option<Instant> {
+        self.contacts.get(&shard)?.received
     }
 
     /// Returns the smoothed round-trip time to `shard`.
@@ -688,6 +702,16 @@ mod tests {
         let (mut detector, others) = with_members(1);
         detector.expect_reply(others[0], at(100));
         assert_eq!(detector.expire(false, at(150)).silent, others);
+    }
+
+    #[test]
+    fn ping_on_an_idle_link_is_no_sign_of_a_lost_network() {
+        let (mut detector, others) = with_members(2);
+        detector.expect_reply(others[0], at(100));
+        assert!(!detector.is_falling_silent(at(101)));
+        assert!(detector.is_falling_silent(at(113)));
+        detector.set_silent(others[1]);
+        assert!(detector.is_falling_silent(at(101)));
     }
 
     #[test]

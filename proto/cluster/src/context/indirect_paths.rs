@@ -89,6 +89,11 @@ impl Default for IndirectPaths {
 }
 
 impl IndirectPaths {
+    /// Returns whether no direct link is in doubt.
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
     /// Returns the witness through which frames for `shard` are sent, if they are.
     pub(crate) fn witness(
         &self,

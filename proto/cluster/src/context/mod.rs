@@ -6,8 +6,10 @@
 
 mod ack_validity;
 mod clocks;
+mod durable_writes;
 mod effect_queue;
 pub(crate) mod failure_detector;
+mod heartbeats;
 mod indirect_paths;
 mod initiative;
 mod links;
@@ -27,6 +29,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
+use self::durable_writes::DurableWrites;
 use self::effect_queue::EffectQueue;
 use self::failure_detector::FailureDetector;
 use self::indirect_paths::IndirectPaths;
@@ -54,10 +57,13 @@ use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::rng::Rng;
 use callring_base::time::{Duration, Instant};
 
-/// The maximum number of background pings that one shard sends per second.
-const PINGS_PER_SECOND: u32 = 40;
-/// The number of waiting calls above which maintenance slows down.
-const WAITING_MAX: usize = 2_048;
+/// Maintenance starts on calls while fewer than this many wait for members. New calls and requests
+/// queue behind those on the links, so this bounds the delay that a takeover or repair causes.
+const WORK_WINDOW: usize = 384;
+/// The window grows by this much per millisecond of latency, up to the maximum, so that distant
+/// members are kept as busy as near ones.
+const WORK_WINDOW_PER_MS: usize = 128;
+const WORK_WINDOW_MAX: usize = 2_048;
 /// The number of waiting calls above which REGISTERs and handovers are delayed. It amounts to a few
 /// milliseconds of work.
 const CONGESTED: usize = 1_024;
@@ -81,11 +87,14 @@ pub(crate) struct ClusterContext<H> {
     pub(crate) detector: FailureDetector,
     pub(crate) paths: IndirectPaths,
     pub(crate) streams: Streams,
+    pub(crate) writes: DurableWrites,
     pub(crate) waiters: Waiters,
     pub(crate) timers: Timers,
     pub(crate) work: WorkQueue,
     pub(crate) effects: EffectQueue<H>,
     pub(crate) takeovers: TakeoverLog,
+    /// This shard had a record or a pending release at the last heartbeat.
+    sends_heartbeats: bool,
     /// The number of outputs held at all gates.
     pub(crate) held: usize,
     /// Whether to emit [`Effect::Outbid`].
@@ -125,11 +134,13 @@ impl<H> ClusterContext<H> {
             paths: IndirectPaths::default(),
             initiative: Initiative::default(),
             streams: Streams::default(),
+            writes: DurableWrites::default(),
             waiters: Waiters::default(),
             timers: Timers::default(),
             work: WorkQueue::default(),
             effects: EffectQueue::new(shard),
             takeovers: TakeoverLog::default(),
+            sends_heartbeats: false,
             held: 0,
             reports_superseded: false,
             reports_discarded: false,
@@ -243,24 +254,6 @@ impl<H> ClusterContext<H> {
             self.majority.port_closed.remove(&from.member);
         }
         self.links().on_received(from, now)
-    }
-
-    /// Pings each linked shard that has not been pinged recently, so that silence is detected
-    /// before a request needs to know (PROTOCOL.md section 5, item 22). Does not ping while this
-    /// shard `is_empty` and has no release pending. The rate is capped, so the interval grows with
-    /// the number of members.
-    pub(crate) fn send_heartbeats(&mut self, is_empty: bool, now: Instant) {
-        let count = u32::try_from(self.streams.linked().count()).unwrap_or(u32::MAX);
-        let capped = Duration::from_secs(1) * count / PINGS_PER_SECOND;
-        let interval = self.policy.silence.max(capped);
-        if !is_empty || self.streams.releases.due(self.view()) > 0 {
-            self.links().ping_idle(interval / 2, now);
-        } else if self.streams.clocks.take_idle_turn(now) {
-            self.links().send_stamps(now);
-        }
-        self.settle_view();
-        self.update_initiative(now);
-        self.timers.arm(now + interval, ClusterTimer::Pings);
     }
 
     // ---- presence ----
@@ -533,16 +526,19 @@ impl<H> ClusterContext<H> {
         }
     }
 
-    /// Returns how many calls, up to `most`, maintenance may start on now. Each reply from a member
-    /// re-evaluates all calls that wait for it, so their number is kept low. Silent members send no
-    /// replies and do not count. The budget never drops to zero, because an awaited member may
-    /// never reply.
+    /// Returns how many calls may wait for members before maintenance slows down.
+    pub(crate) fn work_window(&self) -> usize {
+        let latency = self.streams.clocks.longest_latency().as_millis();
+        let latency = usize::try_from(latency).unwrap_or_default();
+        (WORK_WINDOW + latency * WORK_WINDOW_PER_MS).min(WORK_WINDOW_MAX)
+    }
+
+    /// Returns how many calls, up to `most`, maintenance may start on now. Silent members send no
+    /// replies, and calls that wait for them do not count. The budget never drops to zero, because
+    /// an awaited member may never reply.
     pub(crate) fn work_budget(&self, most: usize) -> usize {
-        if self.active_waits() < WAITING_MAX {
-            most
-        } else {
-            most / 16
-        }
+        let room = self.work_window().saturating_sub(self.active_waits());
+        room.clamp(most / 32, most)
     }
 
     /// Returns how many calls wait for members that are not silent.

@@ -193,6 +193,11 @@ impl ReplicationStream {
         })
     }
 
+    /// Returns when the latest batch was sent, unless it has been acknowledged.
+    pub(super) fn last_unacked_at(&self) -> Option<Instant> {
+        (!self.in_flight.is_empty()).then_some(self.pace.last)
+    }
+
     /// Returns the stream position of the next record.
     #[must_use]
     pub(crate) fn position(&self) -> u64 {

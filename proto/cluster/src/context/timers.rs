@@ -45,6 +45,8 @@ pub(crate) enum ClusterTimer {
     Recovery,
     /// Query the other members about silent ones.
     Suspicions,
+    /// Ping the replicas whose acks wait for their stores.
+    WithheldAcks,
 }
 
 /// The timers that are set.

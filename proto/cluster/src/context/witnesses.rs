@@ -4,8 +4,9 @@
 //! Only an echo from the shard itself proves a path, so no witness is waited for. The search starts
 //! as soon as a reply is overdue, and normally ends before the shard becomes silent.
 
+use super::heartbeats::PINGS_PER_SECOND;
 use super::indirect_paths::{Path, Phase};
-use super::{ClusterContext, MemberShard, PINGS_PER_SECOND};
+use super::{ClusterContext, MemberShard};
 use crate::sabotage::Revert;
 use crate::view::Role;
 use crate::wire::{self, Forwarded, Frame, Ping, Pong, Relay};
@@ -39,6 +40,7 @@ impl<H> WitnessHandler<'_, H> {
         if detector.is_isolated() {
             return Vec::new();
         }
+        let known = paths.len();
         for (shard, _) in detector.overdue().filter(|(_, at)| *at <= now) {
             // A takeover that may have begun is not interrupted by a search.
             let phase = match detector.is_silent(shard) {
@@ -50,6 +52,9 @@ impl<H> WitnessHandler<'_, H> {
         let is_due = |path: &Path| path.due.is_some_and(|due| due <= now);
         let due = paths.iter().filter(|(_, path)| is_due(path));
         let mut due: Vec<MemberShard> = due.map(|(shard, _)| *shard).collect();
+        if paths.len() > known {
+            self.cx.ping_linked(now);
+        }
         due.retain(|shard| self.step(*shard, stalled, now) && self.cx.detector.is_silent(*shard));
         due
     }
@@ -241,6 +246,7 @@ impl<H> WitnessHandler<'_, H> {
             let to = MemberShard { member, shard };
             if self.cx.streams.session(to).is_some() {
                 self.send_directly(to, &forwarded);
+                self.cx.ping_suspect(to, now);
             }
             return None;
         }

@@ -1,4 +1,4 @@
-//! The names that methods of [`Cluster`] had in earlier releases.
+//! The methods of [`Cluster`] that only earlier releases used, most of them under former names.
 
 use bytes::Bytes;
 use callring_base::flow::Flow;
@@ -7,9 +7,26 @@ use callring_base::time::Instant;
 
 use crate::api::{RecordStatus, TableSizes};
 use crate::dispatch::Cluster;
-use crate::wire::{Ending, InviteOutcome, Members, RelayPayload, Reservation, Submit};
+use crate::wire::{
+    Address, Ending, Frame, InviteOutcome, Members, Ping, RelayPayload, Reservation, Submit,
+};
 
 impl<H> Cluster<H> {
+    /// Returns frames that show other members that this shard runs, for a caller that stops it
+    /// during a write. They change no state, and may overtake other frames.
+    #[doc(hidden)]
+    pub fn keep_alives(&self) -> impl Iterator<Item = (MemberId, Address, Frame)> + '_ {
+        // A keep-alive is a ping of another session, which its receiver counts as a sign of life
+        // and otherwise ignores. An isolated member sends none.
+        let linked = self.cx.streams.linked();
+        let linked = linked.filter(|_| !self.cx.detector.is_isolated());
+        linked.map(|(to, session)| {
+            let (session, stamp) = (!session, 0);
+            let ping = Frame::Ping(Ping { session, stamp });
+            (to.member, self.cx.effects.address(to), ping)
+        })
+    }
+
     #[doc(hidden)]
     #[deprecated(note = "use `register_call`")]
     pub fn born(&mut self, key: CallId, now: Instant) {

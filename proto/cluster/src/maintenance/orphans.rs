@@ -20,9 +20,9 @@ use callring_base::time::{Duration, Instant};
 /// Below that, the replies set the pace.
 const CLAIMS_PER_ROUND: usize = 64;
 const ROUND_INTERVAL: Duration = Duration::from_millis(2);
-/// The maximum number of undecided claims. Each is retransmitted until it gets replies, so with too
-/// many, members would handle only retransmissions.
-const UNDECIDED_MAX: usize = 512;
+/// Undecided claims may fill one part in this many of the work window. Each causes further waits
+/// once it is won, and is retransmitted until then.
+const UNDECIDED_SHARE: usize = 3;
 /// The maximum number of random delay added to `RESCAN_INTERVAL`.
 const RESCAN_JITTER_MS: u64 = 200;
 
@@ -85,7 +85,8 @@ impl<H> MaintenanceHandler<'_, H> {
         self.jobs.adoption.found_any |= found;
         let undecided = |key: &CallId| matches!(calls.role(*key), Some(Role::Claiming(_)));
         self.jobs.adoption.claimed.retain(undecided);
-        let room = UNDECIDED_MAX.saturating_sub(self.jobs.adoption.claimed.len());
+        let undecided_max = self.cx.work_window() / UNDECIDED_SHARE;
+        let room = undecided_max.saturating_sub(self.jobs.adoption.claimed.len());
         let most = self.cx.work_budget(CLAIMS_PER_ROUND).min(room);
         let mut claims = self.claim_own(most);
         while claims < most

@@ -125,6 +125,13 @@ impl<H> OwnedCall<H> {
         true
     }
 
+    /// Notes that the store has the record at this rank.
+    pub(crate) fn on_stored(&mut self, (ballot, version): (Ballot, Version)) {
+        if ballot == self.record.ballot {
+            self.stored = self.stored.max(version);
+        }
+    }
+
     /// Returns the version that meets the commit condition now, and whether no replica is present.
     fn commit_point(
         &self,
@@ -188,6 +195,13 @@ impl<H> OwnedCall<H> {
         let (mut committed, alone) = self.commit_point(cx, now, &mut stale);
         if committed > self.committed && !self.may_commit(cx, alone, now) {
             committed = self.committed;
+        }
+        if cx.writes.is_enabled && self.stored < self.record.version {
+            // Rule 31h. A first record is written only once it needs no new verdict.
+            committed = committed.min(self.stored);
+            if !self.is_tentative() {
+                cx.writes.request(self.record.key);
+            }
         }
         // A committed version stays committed when its acks age. Replies about a named record need
         // fresh acks, however, because the reader may also query other members (NAMES.md N9).

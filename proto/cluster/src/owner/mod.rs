@@ -79,6 +79,8 @@ pub(super) struct OwnedCall<H> {
     pub(super) acks: Acks,
     /// Outputs up to this version may be released.
     committed: Version,
+    /// The latest version that the store has confirmed. It matters only under `ack = disk`.
+    stored: Version,
     /// The first version that contains the latest extension of the lease, or 0 (rule 23).
     lease_version: Version,
     gate: Gate<H>,
@@ -121,6 +123,7 @@ impl<H> OwnedCall<H> {
             busy: false,
             acks: Acks::default(),
             committed: 0,
+            stored: 0,
             lease_version: 0,
             gate: Gate::default(),
             transient: LazyTransient::default(),

@@ -38,6 +38,7 @@ impl<H> ReplicaHandler<'_, H> {
         for mut record in batch.records {
             record.age_ms = record.age_ms.saturating_add(transit);
             let key = record.key;
+            self.cx.writes.request(key);
             if let Some(promised) = self.apply(record, now) {
                 refused.push(RejectedRecord { key, promised });
             }
@@ -48,7 +49,7 @@ impl<H> ReplicaHandler<'_, H> {
             echo: batch.stamp,
             refused,
         };
-        self.cx.streams.to(shard).push_control(Frame::Ack(ack));
+        self.cx.acknowledge(shard, ack);
     }
 
     /// Stores a record unless a higher ballot has been promised (rule 4), in which case it returns

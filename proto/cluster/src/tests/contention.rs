@@ -1,10 +1,11 @@
-//! Members that claim one call at the same time, while replies are slow (PROTOCOL.md rule 15).
+//! Claims that compete with each other (PROTOCOL.md rule 15), or with the other traffic of a link.
 
 use super::scenario::{KEY, assert_answered, is_answered, policy, send_step};
 use super::world::{Event, MS, World};
 use crate::Sabotage;
 use crate::policy::AckPolicy;
 use crate::view::MemberState;
+use callring_base::ids::CallId;
 
 /// Gives every node a new incarnation, as the end of a partition does.
 fn rejoin_all(world: &mut World) {
@@ -65,4 +66,28 @@ fn competing_claims_settle_while_replies_are_slow() {
             "seed {seed}: {served} of 120 requests were served"
         );
     }
+}
+
+/// A new call queues behind the calls that wait for members, so adoption must keep those few.
+#[test]
+fn adoption_keeps_few_calls_waiting() {
+    const CALLS: u64 = 3_000;
+    let mut world = World::new(3, policy(3, AckPolicy::One), 1, Sabotage::default());
+    for step in 1..=CALLS {
+        let position = step.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let nonce = 1_000 + step;
+        world.start_call(0, CallId { position, nonce }, step);
+        world.run_for(MS / 10);
+    }
+    world.run_for(MS * 100);
+    world.net.delay_max = MS * 10;
+    world.crash(0, MS * 100);
+    let (mut longest, until) = (0, world.now + MS * 5_000);
+    while world.step(until) {
+        let waits = [1, 2].map(|nth| world.cluster(nth).cx.active_waits());
+        longest = longest.max(waits[0]).max(waits[1]);
+    }
+    let adopted = [1, 2].map(|nth| world.nodes[nth].logs.len() as u64);
+    assert_eq!(adopted[0] + adopted[1], CALLS);
+    assert!(longest < 600, "{longest}");
 }

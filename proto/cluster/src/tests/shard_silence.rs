@@ -80,7 +80,7 @@ fn member_is_unreachable_if_the_calls_shard_is_silent() {
     assert_eq!(other, Some(member), "the first shard responds");
 }
 
-/// Rule 31h. The member owes an echo throughout, and becomes silent once the keep-alives stop.
+/// The member owes an echo throughout, and becomes silent once the keep-alives stop.
 #[test]
 fn keep_alives_prevent_silence_and_echo_nothing() {
     let (mut cluster, member, key) = linked();

@@ -242,8 +242,27 @@ impl Shard {
         self.cx.cluster.take_unstored(max, now)
     }
 
-    /// Returns the frames to send while outputs wait for the store, and the interval at which to
-    /// repeat them. They prevent takeovers of this shard's calls (PROTOCOL.md rule 31h).
+    /// Sets whether commits and acks wait for durable writes (PROTOCOL.md rule 31h).
+    #[doc(hidden)]
+    pub fn wait_for_store(&mut self, waits: bool, now: Instant) {
+        self.cx.cluster.wait_for_store(waits, now);
+    }
+
+    /// Returns the changes that commits or acks wait for, unless a write is under way.
+    #[doc(hidden)]
+    pub fn begin_durable_write(&mut self, now: Instant) -> Option<Vec<(CallId, Option<Record>)>> {
+        self.cx.cluster.begin_durable_write(now)
+    }
+
+    /// Reports that those changes and all earlier ones are durable.
+    #[doc(hidden)]
+    pub fn end_durable_write(&mut self, now: Instant) {
+        self.cx.cluster.end_durable_write(now);
+    }
+
+    /// Returns frames that prevent takeovers of this shard's calls, and the interval at which to
+    /// repeat them. Only a caller that stops the shard during a write needs them.
+    #[doc(hidden)]
     #[must_use]
     pub fn keep_alives(&self) -> (Vec<Output>, Duration) {
         let frames = self.cx.cluster.keep_alives();

@@ -1,0 +1,87 @@
+//! The commits and acks that wait for this member's store under `ack = disk` (PROTOCOL.md rule
+//! 31h). One write is under way at a time, and everything that arises meanwhile shares the next.
+
+use std::collections::BTreeSet;
+
+use super::replication_stream::ReplicationStream;
+use super::{ClusterContext, ClusterTimer, MemberShard};
+use crate::wire::{Frame, Pong, ReplicationAck};
+use callring_base::ids::{Ballot, CallId, Version};
+use callring_base::time::Instant;
+
+/// What waits for one write.
+#[derive(Debug, Default)]
+pub(crate) struct DurableWrite {
+    pub(crate) keys: BTreeSet<CallId>,
+    /// The rank at which each owned record was written.
+    pub(crate) owned: Vec<(CallId, (Ballot, Version))>,
+    pub(crate) acks: Vec<(MemberShard, ReplicationAck)>,
+}
+
+/// The write under way and the next one.
+#[derive(Debug, Default)]
+pub(crate) struct DurableWrites {
+    /// Commits and acks wait for the store.
+    pub(crate) is_enabled: bool,
+    pub(crate) current: Option<DurableWrite>,
+    pub(crate) next: DurableWrite,
+}
+
+impl DurableWrites {
+    /// Adds a record to the next write, if anything waits for writes.
+    pub(crate) fn request(&mut self, key: CallId) {
+        if self.is_enabled {
+            self.next.keys.insert(key);
+        }
+    }
+
+    /// Returns whether a write must begin.
+    pub(crate) fn is_due(&self) -> bool {
+        self.current.is_none() && !(self.next.keys.is_empty() && self.next.acks.is_empty())
+    }
+}
+
+impl<H> ClusterContext<H> {
+    /// Acknowledges a batch. If that must wait for the store, an echo shows the owner that this
+    /// shard runs.
+    pub(crate) fn acknowledge(&mut self, to: MemberShard, ack: ReplicationAck) {
+        if !self.writes.is_enabled {
+            return self.send_ack(to, ack);
+        }
+        let (session, echo) = (ack.session, ack.echo);
+        let pong = Frame::Pong(Pong { session, echo });
+        self.streams.to(to).push_control(pong);
+        self.writes.next.acks.push((to, ack));
+    }
+
+    /// Sends an ack, unless its session has ended.
+    pub(crate) fn send_ack(&mut self, to: MemberShard, ack: ReplicationAck) {
+        if self.streams.session(to).is_some() {
+            self.streams.to(to).push_control(Frame::Ack(ack));
+        }
+    }
+
+    /// Returns whether `shard` has echoed every batch, and has yet to acknowledge one.
+    fn withholds_ack(&self, shard: MemberShard) -> bool {
+        let stream = self.streams.senders.get(&shard);
+        let sent = stream.and_then(ReplicationStream::last_unacked_at);
+        sent.is_some_and(|sent| self.detector.echoed_since(shard, sent))
+    }
+
+    /// Keeps contact with a replica that waits for its store, so that its ack will be valid (rule
+    /// 6).
+    pub(crate) fn on_pong(&mut self, from: MemberShard, now: Instant) {
+        if self.withholds_ack(from) {
+            let at = now + self.policy.silence / 4;
+            self.timers.arm(at, ClusterTimer::WithheldAcks);
+        }
+    }
+
+    /// Pings the replicas that wait for their stores.
+    pub(crate) fn ping_withholding(&mut self, now: Instant) {
+        let linked = self.streams.linked().map(|(shard, _)| shard);
+        for shard in Vec::from_iter(linked.filter(|shard| self.withholds_ack(*shard))) {
+            self.links().ping(shard, now);
+        }
+    }
+}
