@@ -170,7 +170,7 @@ impl StoreLink {
     /// Writes the last changes before the shard ends.
     pub(crate) async fn close(&mut self, (number, shard): (u16, &mut Shard), now: Instant) {
         self.queue_unstored((number, shard), usize::MAX, now);
-        let is_needed = self.is_behind;
+        let is_needed = self.is_behind || self.awaited.is_some();
         let written = self.queue_durable(&[], now);
         let is_tracking = self.health.is_tracking();
         let write = async {

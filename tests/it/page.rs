@@ -42,10 +42,15 @@ fn the_page_is_current() {
     let page = std::fs::read_to_string(PAGE).unwrap();
     let stage = DocsCluster::start();
     let (mut outdated, mut errors) = (Vec::new(), Vec::new());
+    let mut routes = Some(include_str!("../../docs/admin-api.md"));
     let mut parts = page.split("```text\n");
     let mut updated = parts.next().unwrap().to_owned();
     for part in parts {
         let (block, prose) = part.split_once("```\n").expect("the block is closed");
+        // Its tables need the registration that this example removes.
+        if let Some(routes) = routes.take_if(|_| block.contains("callring unregister")) {
+            errors.extend(fields::check_tables(routes, &stage));
+        }
         updated += "```text\n";
         for (line, documented) in examples(block) {
             let line = stage.localise(line);
@@ -64,8 +69,7 @@ fn the_page_is_current() {
         updated += &format!("```\n{prose}");
         errors.extend(fields::check_tables(prose, &stage));
     }
-    let routes = include_str!("../../docs/admin-api.md");
-    errors.extend(fields::check_tables(routes, &stage));
+    assert!(routes.is_none(), "the admin API page was not checked");
     // The whole page is replaced, so that all its call keys and ports come from one run.
     if std::env::var_os(WRITE).is_some() && !outdated.is_empty() {
         std::fs::write(PAGE, updated).unwrap();

@@ -129,6 +129,7 @@ scenarios! {
     outage_late_redis: "outage-late-redis",
     outage_restricted_redis: "outage-restricted-redis",
     outage_hung_redis: "outage-hung-redis",
+    outage_hung_stop: "outage-hung-stop",
     outage_hung_redis_cluster: "outage-hung-redis-cluster",
     outage_sentinel: "outage-sentinel",
     outage_issuer_backup: "outage-issuer-backup",

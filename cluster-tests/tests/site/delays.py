@@ -1,5 +1,5 @@
 """How long calls take: beside a flood of handshakes (C19 in README.md), and to phones whose member
-has just died (docs/performance.md). Phones are scripts. Times are printed; they decide nothing."""
+has just died. Phones are scripts. Times are printed; they decide nothing."""
 
 import asyncio
 import sys

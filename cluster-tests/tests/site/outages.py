@@ -1,5 +1,6 @@
 """Restarts, failing stores, wrong clocks, old backups and partitions (docs/persistence.md)."""
 
+import asyncio
 import fcntl
 import json
 import os
@@ -9,7 +10,7 @@ from pathlib import Path
 
 import dark
 import joins
-from agent import Agent
+from agent import Agent, beside
 from crowds import each
 from hosts import HERE, RELEASES, certificate, run, secret, spawn, until, written
 
@@ -256,6 +257,21 @@ async def hung_redis(site):
     assert "OOM" in output(site.nodes[0], "preflight", "--config", "n1.toml").upper()
 
 
+async def hung_stop(site):
+    """A node that stops while a call waits for its store warns of the lost change."""
+    server = await redis_server("redis", "--protected-mode", "no")
+    cluster = await Cluster(site).begin(1, f'redis = "redis://{HERE}"\nack = "disk"')
+    near, far = await cluster.call()
+    await cluster.check([(near, far)])
+    server.send_signal(signal.SIGSTOP)
+    received = site.metric("udp_datagrams_total")
+    beside(near.ask("INFO"))
+    await asyncio.sleep(0)
+    await until("the INFO arrives", lambda: site.metric("udp_datagrams_total") > received)
+    await site.nodes[0].leave()
+    assert "latest changes could not be stored" in written("n1")
+
+
 async def hung_redis_cluster(site):
     """No call is taken over from a node that waits for its first write to an unreachable Redis."""
     await redis_server("redis", "--protected-mode", "no")
@@ -447,6 +463,7 @@ SCENES = {
     "outage-late-redis": late_redis,
     "outage-restricted-redis": restricted_redis,
     "outage-hung-redis": hung_redis,
+    "outage-hung-stop": hung_stop,
     "outage-hung-redis-cluster": hung_redis_cluster,
     "outage-sentinel": sentinel,
     "outage-issuer-backup": issuer_backup,

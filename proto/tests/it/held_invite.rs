@@ -123,7 +123,8 @@ fn arbiter_that_was_cut_off_sends_no_500_for_a_forgotten_call() {
     for nodes in [2, 3] {
         let mut world = World::new(nodes);
         world.send(1, "INVITE", "c", 1, "i", "X-Ring: 1000\n");
-        assert_eq!(world.advance(900 * MS), "180 INVITE");
+        // The owner must find node 0 silent before it answers, because the caller ignores probes.
+        assert_eq!(world.advance(800 * MS), "180 INVITE");
         for other in 1..nodes {
             world.cut(0, other);
             world.cut(other, 0);

@@ -114,8 +114,8 @@ fn evidence(env: &Env, node: usize) -> Evidence {
     evidence
 }
 
-/// Begins the writes that commits and acks wait for, if the plan has `ack = "disk"`. Returns whether
-/// the node may have new outputs.
+/// Begins the writes that commits and acks wait for, if the plan has `ack = "disk"`. Returns
+/// whether the node may have new outputs.
 pub(super) fn begin_durable_write(env: &mut Env, (node, me): (usize, MemberId)) -> bool {
     if !env.plan.stores.iter().any(|one| one.is_synchronous) {
         return false;

@@ -1,5 +1,4 @@
-//! Registrar experiments with three nodes and many registering user agents. The results are in
-//! `docs/performance.md`.
+//! Registrar experiments with three nodes and many registering user agents.
 
 mod cost;
 mod faults;
