@@ -43,12 +43,12 @@ def conferences(quick: bool) -> Iterator[tuple[str, float]]:
     seconds = 5 if quick else 15
     for size, name in ((5, "Rooms of 5"), (PARTICIPANTS, f"One room of {PARTICIPANTS}")):
         (engine, node), delays = measure(start_callring, size, seconds)
-        yield f"{name}: participants per core of the node", PARTICIPANTS / node
+        yield f"{name}: participants per core", PARTICIPANTS / node
         yield f"{name}: added delay at p50, ms", delays["p50"]
         yield f"{name}: added delay at p99, ms", delays["p99"]
-        yield f"{name}: marked frames that arrived, %", 100 * delays["received"] / delays["sent"]
+        yield f"{name}: frames that arrived, %", 100 * delays["received"] / delays["sent"]
         peer = math.nan
         if asterisk.fetch():
             (peer,), _ = measure(start_asterisk, size, seconds)
-        yield f"{name}: CPU time of the node, as a ratio to ConfBridge's", node / peer
+        yield f"{name}: CPU time, to ConfBridge's", node / peer
         yield f"{name}: the same with rtpengine's", (node + engine) / peer

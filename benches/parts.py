@@ -16,6 +16,7 @@ from load import Callers, Crowd, measure
 from machine import Broken, Machine, cpu, memory, wait_for
 from pbx import pbx
 from servers import ROOT, Nodes, Server
+from stores import stores
 from twiml import twiml
 from voice_agents import streams, streams_soak
 
@@ -81,8 +82,8 @@ def offer(start: Starter, rate: int, quick: bool) -> tuple[float, float]:
 
 def overload(quick: bool) -> Figures:
     for name, start, rate in (
-        ("Standalone `answer`", STANDALONE, 8000),
-        ("Replicated `b2bua`", B2BUA, 2000),
+        ("Standalone", STANDALONE, 8000),
+        ("Replicated", B2BUA, 2000),
     ):
         peak, p99 = offer(start, rate, quick)
         yield f"{name}, {rate:,} calls/s offered: completed per second", peak
@@ -164,23 +165,45 @@ def deaths(quick: bool) -> Figures:
     yield "p99 of their setup time, ms", new.p99_ms
 
 
+def resting(nodes: Nodes, seconds: float) -> list[float]:
+    """Returns the cores that each node uses, once gossip about earlier changes has ended."""
+    time.sleep(5)
+    before = [cpu([node]) for node in nodes.programs]
+    time.sleep(seconds)
+    return [(cpu([node]) - old) / seconds for node, old in zip(nodes.programs, before, strict=True)]
+
+
+def idle(quick: bool) -> Figures:
+    for shards in (1, 2):
+        with closing(Machine()) as machine:
+            nodes = Nodes(machine, 3, shards=shards)
+            empty = resting(nodes, 3 if quick else 10)[0]
+            Crowd(machine).call(1000, 1000, [nodes.host])
+            time.sleep(0 if quick else 30)  # The INVITE transactions last 32 s.
+            holding = resting(nodes, 3 if quick else 10)[0]
+        name = "One shard" if shards == 1 else "Two shards"
+        yield f"{name}, without calls, ms/s", empty * 1e3
+        yield f"{name}, with 1,000 idle calls, as a ratio to that", holding / empty
+
+
 def scaling(quick: bool) -> Figures:
-    rate, seconds, costs = 500, 3 if quick else 6, []
+    rate, seconds = 500, 3 if quick else 6
+    costs: dict[str, list[float]] = {"without calls": [], "with idle calls": []}
     for count in (3, 10, 30):
         with closing(Machine()) as machine:
             nodes = Nodes(machine, count)
+            bases = [sum(resting(nodes, 2))]
             # A node sends heartbeats only while it has a record.
             Crowd(machine).call(300, 1000, [nodes.host])
-            time.sleep(2)
-            before = cpu(nodes.programs)
-            time.sleep(2)
-            idle = (cpu(nodes.programs) - before) / 2
+            bases.append(sum(resting(nodes, 2)))
             start = time.monotonic()
             total = measure(nodes, rate, seconds).us
-            costs.append(total - idle * 1e6 * (time.monotonic() - start) / (rate * seconds))
-        yield f"{count} nodes: idle CPU time of each, ms/s", idle * 1e3 / count
-        yield f"{count} nodes: additional CPU time per call, µs", costs[-1]
-    yield "Ratio of 30 nodes to 3", costs[-1] / costs[0]
+            us_per_core = 1e6 * (time.monotonic() - start) / (rate * seconds)
+        for (name, figures), base in zip(costs.items(), bases, strict=True):
+            figures.append(total - base * us_per_core)
+            yield f"{count} nodes: a call, above the cluster {name}, µs", figures[-1]
+    for name, figures in costs.items():
+        yield f"Ratio of 30 nodes to 3, above the cluster {name}", figures[-1] / figures[0]
 
 
 def turns(_quick: bool) -> Figures:
@@ -190,7 +213,10 @@ def turns(_quick: bool) -> Figures:
 
 
 # The parts that run by default. Each has a table in docs/performance.md.
-DOCUMENTED = (rates, overload, held, recovery, redials, deaths, scaling, pbx, conferences, twiml)
+DOCUMENTED = (
+    *(rates, idle, overload, scaling, held, recovery, redials, deaths),
+    *(stores, streams, conferences, twiml, pbx),
+)
 PARTS: dict[str, Callable[[bool], Figures]] = {
-    part.__name__: part for part in (*DOCUMENTED, baselines, routes, streams, streams_soak, turns)
+    part.__name__: part for part in (*DOCUMENTED, baselines, routes, streams_soak, turns)
 }
