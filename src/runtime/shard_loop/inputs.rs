@@ -190,10 +190,10 @@ impl<M: ShardMachine> ShardLoop<M> {
         } else {
             DATAGRAMS_PER_TURN
         };
-        let (mut stalled_for, call_cost) = (None, self.overload.call_cost(now));
+        let mut stalled_for = None;
         for socket in &mut self.sockets {
-            let (mut taken, mut cost, mut dropped) = (0, 0, 0);
-            while cost < max && dropped < DROPPED_PER_TURN {
+            let (mut taken, mut dropped) = (0, 0);
+            while taken < max && dropped < DROPPED_PER_TURN {
                 let Some((remote, length, listener)) =
                     socket.receive(&mut self.scratch, &self.counters)
                 else {
@@ -223,12 +223,10 @@ impl<M: ShardMachine> ShardLoop<M> {
                 trace(&mut self.machine, tap, false, (&flow, &bytes));
                 let input = Input::Sip { flow, bytes };
                 self.recorder.record_input(&input);
-                let calls = self.machine.load();
                 self.machine.handle(now, input);
-                cost += 1 + call_cost * usize::from(self.machine.load() > calls);
             }
             count_messages(taken);
-            behind |= cost >= max || dropped == DROPPED_PER_TURN;
+            behind |= taken == max || dropped == DROPPED_PER_TURN;
         }
         if let Some(late) = stalled_for {
             self.discard_stale_input(late);

@@ -12,9 +12,6 @@ const TARGET_DELAY: Duration = Duration::from_millis(5);
 const RECOVERY_TIME: Duration = Duration::from_millis(500);
 /// The delay at which rejecting calls has proved insufficient.
 const THROTTLE_DELAY: Duration = Duration::from_millis(600);
-/// During an overload, an admitted call counts as this many further datagrams of its turn. Most of
-/// its cost comes later, with the acks of its records and the messages of its other legs.
-const CALL_COST: usize = 4;
 
 /// What a shard does to catch up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,17 +33,6 @@ pub(super) struct OverloadDetector {
 }
 
 impl OverloadDetector {
-    /// Returns how much of a turn's budget an admitted call uses up. Outside an overload it uses
-    /// none, so that a burst is not mistaken for one.
-    pub(super) fn call_cost(&self, now: Instant) -> usize {
-        CALL_COST * usize::from(self.is_recent(now))
-    }
-
-    fn is_recent(&self, now: Instant) -> bool {
-        let last = self.last_overload;
-        last.is_some_and(|at| now.since(at) < RECOVERY_TIME)
-    }
-
     /// Notes whether a turn has left input unread. Returns the level if it has changed.
     pub(super) fn update(
         &mut self,
@@ -56,11 +42,12 @@ impl OverloadDetector {
     ) -> Option<OverloadLevel> {
         self.behind_since = is_behind.then(|| self.behind_since.unwrap_or(now));
         let delay = now.since(self.behind_since.unwrap_or(now));
+        let is_recent = |at| now.since(at) < RECOVERY_TIME;
         let level = if delay < TARGET_DELAY {
             OverloadLevel::None
         } else if delay >= THROTTLE_DELAY || is_throttling && delay >= FIRST_DELAY / 2 {
             OverloadLevel::ThrottleSources
-        } else if delay >= FIRST_DELAY || self.is_recent(now) {
+        } else if delay >= FIRST_DELAY || self.last_overload.is_some_and(is_recent) {
             OverloadLevel::RejectCalls
         } else {
             OverloadLevel::None
@@ -76,18 +63,6 @@ impl OverloadDetector {
 mod tests {
     use super::OverloadLevel::{None, RejectCalls, ThrottleSources};
     use super::*;
-
-    #[test]
-    fn calls_count_by_their_whole_cost_only_during_an_overload() {
-        let (mut detector, start) = (OverloadDetector::default(), Instant::START);
-        detector.update(true, false, start);
-        assert_eq!(detector.call_cost(start + FIRST_DELAY / 2), 0);
-        let began = start + FIRST_DELAY;
-        detector.update(true, false, began);
-        detector.update(false, false, began);
-        assert_eq!(detector.call_cost(began + RECOVERY_TIME / 2), CALL_COST);
-        assert_eq!(detector.call_cost(began + RECOVERY_TIME), 0);
-    }
 
     #[test]
     fn burst_is_tolerated_and_lasting_overload_keeps_the_delay_short() {
