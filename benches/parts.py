@@ -12,7 +12,7 @@ from functools import partial
 import asterisk
 import servers
 from conferences import conferences
-from load import Callers, Crowd, measure
+from load import Callers, Crowd, Outcome, measure
 from machine import Broken, Machine, cpu, memory, wait_for
 from pbx import pbx
 from servers import ROOT, Nodes, Server
@@ -29,11 +29,14 @@ B2BUA: Starter = partial(Nodes, count=3, joins=True)
 FAILURES_MAX = 0.01
 
 
+def valid_cost(outcome: Outcome) -> float:
+    return outcome.us if outcome.failed <= outcome.placed * FAILURES_MAX else float("nan")
+
+
 def cost(start: Starter, rate: int, quick: bool) -> float:
     """Returns the CPU time per call of a new server, in microseconds."""
     with closing(Machine()) as machine:
-        outcome = measure(start(machine), rate, 3 if quick else 6)
-    return outcome.us if outcome.failed <= outcome.placed * FAILURES_MAX else float("nan")
+        return valid_cost(measure(start(machine), rate, 3 if quick else 6))
 
 
 def rates(quick: bool) -> Figures:
@@ -183,12 +186,12 @@ def idle(quick: bool) -> Figures:
             holding = resting(nodes, 3 if quick else 10)[0]
         name = "One shard" if shards == 1 else "Two shards"
         yield f"{name}, without calls, ms/s", empty * 1e3
-        yield f"{name}, with 1,000 idle calls, as a ratio to that", holding / empty
+        yield f"{name}, with 1,000 calls, to that", holding / empty
 
 
 def scaling(quick: bool) -> Figures:
     rate, seconds = 500, 3 if quick else 6
-    costs: dict[str, list[float]] = {"without calls": [], "with idle calls": []}
+    costs: dict[str, list[float]] = {"empty": [], "idle": []}
     for count in (3, 10, 30):
         with closing(Machine()) as machine:
             nodes = Nodes(machine, count)
@@ -197,13 +200,13 @@ def scaling(quick: bool) -> Figures:
             Crowd(machine).call(300, 1000, [nodes.host])
             bases.append(sum(resting(nodes, 2)))
             start = time.monotonic()
-            total = measure(nodes, rate, seconds).us
+            total = valid_cost(measure(nodes, rate, seconds))
             us_per_core = 1e6 * (time.monotonic() - start) / (rate * seconds)
         for (name, figures), base in zip(costs.items(), bases, strict=True):
             figures.append(total - base * us_per_core)
-            yield f"{count} nodes: a call, above the cluster {name}, µs", figures[-1]
+            yield f"{count} nodes, above {name}, µs", figures[-1]
     for name, figures in costs.items():
-        yield f"Ratio of 30 nodes to 3, above the cluster {name}", figures[-1] / figures[0]
+        yield f"30 nodes to 3, above {name}", figures[-1] / figures[0]
 
 
 def turns(_quick: bool) -> Figures:

@@ -45,6 +45,7 @@ def stores(quick: bool) -> Iterator[tuple[str, float]]:
     for name, store in ("no store", ""), ('`ack = "disk"`', 'disk = "NODE.store"\n' + WAITS):
         with closing(Machine()) as machine:
             nodes = Nodes(machine, 3, store=store)
+            time.sleep(3)  # A node accepts no call until all have read their stores.
             outcome = measure(nodes, 200, 3 if quick else 5)
         yield f"p99 of the setup time with {name}, ms", outcome.p99_ms
     with closing(Machine()) as machine:
