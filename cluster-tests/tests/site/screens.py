@@ -61,10 +61,20 @@ class Page:
         await until(f"{selector} shows {pattern}", lambda: any(re.search(pattern, text) for text in self.value(script) or []))
 
     def click(self, selector):
-        x, y = self.value(f"""{{ const it = document.querySelector({selector!r}); it.scrollIntoView({{block: 'center'}})
-            const box = it.getBoundingClientRect(); [box.x + 5, box.y + box.height / 2] }}""")
-        for what in "mousePressed", "mouseReleased":
-            self.order("Input.dispatchMouseEvent", type=what, x=x, y=y, button="left", clickCount=1)
+        """A redraw can move the element before the click arrives. That click is cancelled, and repeated."""
+        for _ in range(20):
+            x, y = self.value(f"""{{ const it = document.querySelector({selector!r}); it.scrollIntoView({{block: 'center'}})
+                window.hit = false; window.guard?.abort(); window.guard = new AbortController()
+                addEventListener('click', event => {{
+                    window.hit = Boolean(event.target.closest({selector!r}))
+                    if (!window.hit) {{ event.preventDefault(); event.stopPropagation() }}
+                }}, {{capture: true, once: true, signal: window.guard.signal}})
+                const box = it.getBoundingClientRect(); [box.x + 5, box.y + box.height / 2] }}""")
+            for what in "mousePressed", "mouseReleased":
+                self.order("Input.dispatchMouseEvent", type=what, x=x, y=y, button="left", clickCount=1)
+            if self.value("window.hit") is not False:
+                return
+        raise AssertionError(f"no click reached {selector}")
 
     def type(self, keys):
         for key in keys:
