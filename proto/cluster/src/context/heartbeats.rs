@@ -33,7 +33,7 @@ impl<H> ClusterContext<H> {
         } else if self.detector.is_calm() && self.paths.is_empty() {
             self.ping_quiet(interval, now);
         } else {
-            self.ping_linked(now);
+            self.links().ping_idle(interval / 2, now);
         }
         self.settle_view();
         self.update_initiative(now);
@@ -71,22 +71,22 @@ impl<H> ClusterContext<H> {
         self.effects.address(other).from_shard % divisor == other.shard % divisor
     }
 
-    /// Pings every linked shard that has not been pinged recently. If all replies fail at once,
-    /// this member is the one that is cut off (rule 26).
+    /// Pings every linked shard, within the capped rate. If all replies fail at once, this member
+    /// is the one that is cut off (rule 26).
     pub(super) fn ping_linked(&mut self, now: Instant) {
         if self.sends_heartbeats {
-            let period = self.heartbeat_interval() / 2;
+            let period = self.heartbeat_interval();
             self.links().ping_idle(period, now);
         }
     }
 
     /// Pings a shard whose reply to another member is overdue, because a takeover would need this
-    /// member's own evidence (rule 11).
+    /// member's own evidence (rule 11). The cap applies, because under load many are overdue.
     pub(super) fn ping_suspect(&mut self, shard: MemberShard, now: Instant) {
-        let is_recent = |at: Instant| now.since(at) < self.policy.silence / 4;
+        let is_within = |at: Option<Instant>, span| at.is_some_and(|at| now.since(at) < span);
         if self.sends_heartbeats
-            && !self.detector.is_overdue(shard, Duration::ZERO, now)
-            && !self.detector.received(shard).is_some_and(is_recent)
+            && !is_within(self.detector.received(shard), self.policy.silence / 4)
+            && !is_within(self.detector.pinged(shard), self.heartbeat_interval())
         {
             self.links().ping(shard, now);
         }

@@ -58,8 +58,9 @@ use callring_base::rng::Rng;
 use callring_base::time::{Duration, Instant};
 
 /// Maintenance starts on calls while fewer than this many wait for members. New calls and requests
-/// queue behind those on the links, so this bounds the delay that a takeover or repair causes.
-const WORK_WINDOW: usize = 384;
+/// queue behind those on the links, so this bounds the delay that a takeover or repair causes. The
+/// target refreshes that follow a takeover can fill 256 places.
+const WORK_WINDOW: usize = 640;
 /// The window grows by this much per millisecond of latency, up to the maximum, so that distant
 /// members are kept as busy as near ones.
 const WORK_WINDOW_PER_MS: usize = 128;

@@ -22,7 +22,7 @@ const CLAIMS_PER_ROUND: usize = 64;
 const ROUND_INTERVAL: Duration = Duration::from_millis(2);
 /// Undecided claims may fill one part in this many of the work window. Each causes further waits
 /// once it is won, and is retransmitted until then.
-const UNDECIDED_SHARE: usize = 3;
+const UNDECIDED_SHARE: usize = 4;
 /// The maximum number of random delay added to `RESCAN_INTERVAL`.
 const RESCAN_JITTER_MS: u64 = 200;
 

@@ -89,5 +89,5 @@ fn adoption_keeps_few_calls_waiting() {
     }
     let adopted = [1, 2].map(|nth| world.nodes[nth].logs.len() as u64);
     assert_eq!(adopted[0] + adopted[1], CALLS);
-    assert!(longest < 600, "{longest}");
+    assert!(longest < 900, "{longest}");
 }

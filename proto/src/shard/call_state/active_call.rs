@@ -275,7 +275,9 @@ impl ActiveCall {
     /// omits what it cannot represent. A call with outgoing legs or a subscription needs at least
     /// version 2, so only members that support that can take it over.
     pub(crate) fn encode(&self, wire: u8, app_state: Vec<u8>, now: Instant) -> Bytes {
-        let left = |(id, at): &(TimerId, Instant)| (*id, millis(at.since(now)));
+        // Rounding down would let a timer fire early after a takeover.
+        let round_up = Duration::from_nanos(999_999);
+        let left = |(id, at): &(TimerId, Instant)| (*id, millis(at.since(now) + round_up));
         let base = StateV1 {
             sip: self.sip.first().snapshot(now),
             app: self.app.name().to_owned(),
