@@ -173,6 +173,9 @@ async def failover(site):
         "host killed, one of three left", expected, partial(kill, await host_of(site, 4))
     )
     assert COACH not in heard(caller) | heard(muted) and EXPERT not in heard(caller, muted_at)
+    # The recording is silent while the room has no host, and its last second is checked below.
+    least = len(muted.packets) + 50
+    await until("the last host has mixed a second", lambda: len(muted.packets) >= least)
     for call in expected:
         await call.end()
     name, wav = next(iter((await until("the recording", lambda: app.recordings)).values()))

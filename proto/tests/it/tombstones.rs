@@ -1,7 +1,7 @@
 //! A B2BUA call is reduced to its key once both BYEs are complete, and still handles late messages.
 
 use callring_proto::app::Method;
-use callring_testkit::{ANSWER, B2buaFixture, CALLEE, response};
+use callring_testkit::{ANSWER, B2buaFixture, CALLEE, OFFER, response};
 
 fn ended_call() -> B2buaFixture {
     let mut fixture = B2buaFixture::answered();
@@ -29,4 +29,21 @@ fn late_answer_of_another_fork_gets_ack_and_bye() {
     let extra = format!("To-tag: fork\nContact: <sip:b@{CALLEE}>\n");
     let sent = fixture.receive(CALLEE, response(&invite, 200, &extra, ANSWER));
     assert_eq!(sent, "ACK to callee, BYE to callee");
+}
+
+// The callee's leg is removed while the caller's waits for a response.
+#[test]
+fn duplicate_answer_of_a_removed_leg_gets_no_second_bye() {
+    let mut fixture = B2buaFixture::answered();
+    fixture.caller("INVITE", 2, "", OFFER);
+    let reinvite = fixture.last_request(CALLEE, &Method::Invite);
+    fixture.reply(CALLEE, &Method::Invite, 200, ANSWER);
+    fixture.caller("ACK", 2, "", "");
+    fixture.caller("INFO", 3, "", "");
+    fixture.caller("BYE", 4, "", "");
+    fixture.reply(CALLEE, &Method::Info, 200, "");
+    fixture.reply(CALLEE, &Method::Bye, 200, "");
+    let extra = format!("Contact: <sip:b@{CALLEE}>\n");
+    let sent = fixture.receive(CALLEE, response(&reinvite, 200, &extra, ANSWER));
+    assert_eq!(sent, "ACK to callee");
 }

@@ -96,6 +96,15 @@ impl<H> Cluster<H> {
         self.held(key) > 0
     }
 
+    /// Returns whether an output that needs no commit may be sent at once. It must not overtake a
+    /// held output, nor a durable write (rule 31h).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_bypass_gate(&self, key: CallId) -> bool {
+        let waits = |owned: &OwnedCall<H>| owned.held() > 0 || owned.awaits_write(&self.cx);
+        !self.records.owned(key).is_some_and(waits)
+    }
+
     /// Returns the number of the call's held outputs.
     #[must_use]
     pub fn held(&self, key: CallId) -> usize {

@@ -54,7 +54,7 @@ impl<H> ClusterContext<H> {
         self.writes.next.acks.push((to, ack));
     }
 
-    /// Sends an ack, unless its session has ended.
+    /// Sends an ack if the link is up. The receiver ignores one from an earlier session.
     pub(crate) fn send_ack(&mut self, to: MemberShard, ack: ReplicationAck) {
         if self.streams.session(to).is_some() {
             self.streams.to(to).push_control(Frame::Ack(ack));
@@ -79,9 +79,6 @@ impl<H> ClusterContext<H> {
 
     /// Pings the replicas that wait for their stores.
     pub(crate) fn ping_withholding(&mut self, now: Instant) {
-        let linked = self.streams.linked().map(|(shard, _)| shard);
-        for shard in Vec::from_iter(linked.filter(|shard| self.withholds_ack(*shard))) {
-            self.links().ping(shard, now);
-        }
+        self.ping_if(Self::withholds_ack, now);
     }
 }

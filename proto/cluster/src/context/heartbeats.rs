@@ -8,7 +8,7 @@ use super::{ClusterContext, ClusterTimer, MemberShard};
 use callring_base::time::{Duration, Instant};
 
 /// The maximum number of background pings that one shard sends per second.
-pub(super) const PINGS_PER_SECOND: u32 = 40;
+const PINGS_PER_SECOND: u32 = 40;
 /// A shard whose frames keep arriving is still pinged at this interval, because only an echo keeps
 /// acks valid (NAMES.md N9) and measures the round trip.
 const ECHO_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,6 +18,10 @@ const fn greatest_common_divisor(one: u16, other: u16) -> u16 {
         0 => one,
         _ => greatest_common_divisor(other, one % other),
     }
+}
+
+fn is_within(at: Option<Instant>, span: Duration, now: Instant) -> bool {
+    at.is_some_and(|at| now.since(at) < span)
 }
 
 impl<H> ClusterContext<H> {
@@ -33,34 +37,47 @@ impl<H> ClusterContext<H> {
         } else if self.detector.is_calm() && self.paths.is_empty() {
             self.ping_quiet(interval, now);
         } else {
-            self.links().ping_idle(interval / 2, now);
+            self.ping_idle(interval / 2, now);
         }
         self.settle_view();
         self.update_initiative(now);
         self.timers.arm(now + interval, ClusterTimer::Pings);
     }
 
-    /// The rate of pings is capped, so their interval grows with the number of links.
-    fn heartbeat_interval(&self) -> Duration {
-        let count = u32::try_from(self.streams.linked().count()).unwrap_or(u32::MAX);
+    /// Returns the interval at which each of `count` shards can be pinged within the capped rate.
+    pub(super) fn ping_interval(&self, count: usize) -> Duration {
+        let count = u32::try_from(count).unwrap_or(u32::MAX);
         let capped = Duration::from_secs(1) * count / PINGS_PER_SECOND;
         self.policy.silence.max(capped)
     }
 
-    /// Pings the shards that can have calls in common with this one, and have sent nothing lately.
-    fn ping_quiet(&mut self, interval: Duration, now: Instant) {
-        let quiet = interval * 3 / 2;
-        let is_due = |shard: &MemberShard| {
-            let is_old = |at: Option<Instant>, age| at.is_none_or(|at| now.since(at) >= age);
-            let pinged = self.detector.pinged(*shard);
-            is_old(pinged, interval / 2)
-                && (is_old(self.detector.received(*shard), quiet) || is_old(pinged, ECHO_INTERVAL))
-                && self.shares_calls_with(*shard)
-        };
+    fn heartbeat_interval(&self) -> Duration {
+        self.ping_interval(self.streams.linked().count())
+    }
+
+    /// Pings each linked shard for which `is_due` holds.
+    pub(super) fn ping_if(&mut self, is_due: impl Fn(&Self, MemberShard) -> bool, now: Instant) {
         let linked = self.streams.linked().map(|(shard, _)| shard);
-        for shard in Vec::from_iter(linked.filter(is_due)) {
+        for shard in Vec::from_iter(linked.filter(|shard| is_due(self, *shard))) {
             self.links().ping(shard, now);
         }
+    }
+
+    /// Pings each linked shard that has not been pinged within `period`.
+    fn ping_idle(&mut self, period: Duration, now: Instant) {
+        let is_due = |cx: &Self, shard| !is_within(cx.detector.pinged(shard), period, now);
+        self.ping_if(is_due, now);
+    }
+
+    /// Pings the shards that can have calls in common with this one, and have sent nothing lately.
+    fn ping_quiet(&mut self, interval: Duration, now: Instant) {
+        let is_due = |cx: &Self, shard| {
+            let (pinged, received) = (cx.detector.pinged(shard), cx.detector.received(shard));
+            let is_in_contact =
+                is_within(received, interval * 3 / 2, now) && is_within(pinged, ECHO_INTERVAL, now);
+            !is_within(pinged, interval / 2, now) && !is_in_contact && cx.shares_calls_with(shard)
+        };
+        self.ping_if(is_due, now);
     }
 
     /// Returns whether some ring position maps both to this shard and to `other`.
@@ -75,18 +92,16 @@ impl<H> ClusterContext<H> {
     /// is the one that is cut off (rule 26).
     pub(super) fn ping_linked(&mut self, now: Instant) {
         if self.sends_heartbeats {
-            let period = self.heartbeat_interval();
-            self.links().ping_idle(period, now);
+            self.ping_idle(self.heartbeat_interval(), now);
         }
     }
 
     /// Pings a shard whose reply to another member is overdue, because a takeover would need this
     /// member's own evidence (rule 11). The cap applies, because under load many are overdue.
     pub(super) fn ping_suspect(&mut self, shard: MemberShard, now: Instant) {
-        let is_within = |at: Option<Instant>, span| at.is_some_and(|at| now.since(at) < span);
         if self.sends_heartbeats
-            && !is_within(self.detector.received(shard), self.policy.silence / 4)
-            && !is_within(self.detector.pinged(shard), self.heartbeat_interval())
+            && !is_within(self.detector.received(shard), self.policy.silence / 4, now)
+            && !is_within(self.detector.pinged(shard), self.heartbeat_interval(), now)
         {
             self.links().ping(shard, now);
         }

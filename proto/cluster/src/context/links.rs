@@ -72,16 +72,6 @@ impl<H> LinkHandler<'_, H> {
         }
     }
 
-    /// Pings each linked shard that has not been pinged within `period`.
-    pub(super) fn ping_idle(&mut self, period: Duration, now: Instant) {
-        for (shard, _) in self.streams.linked().collect::<Vec<_>>() {
-            let pinged = self.detector.pinged(shard);
-            if pinged.is_none_or(|at| now.since(at) >= period) {
-                self.ping(shard, now);
-            }
-        }
-    }
-
     /// Sends each linked shard a stamp (rule 24). No reply becomes due.
     pub(super) fn send_stamps(&mut self, now: Instant) {
         for (shard, _) in self.streams.linked().collect::<Vec<_>>() {

@@ -4,7 +4,6 @@
 //! Only an echo from the shard itself proves a path, so no witness is waited for. The search starts
 //! as soon as a reply is overdue, and normally ends before the shard becomes silent.
 
-use super::heartbeats::PINGS_PER_SECOND;
 use super::indirect_paths::{Path, Phase};
 use super::{ClusterContext, MemberShard};
 use crate::sabotage::Revert;
@@ -182,9 +181,7 @@ impl<H> WitnessHandler<'_, H> {
 
     /// Returns the interval between the checks of a path. Like heartbeats, they have a capped rate.
     fn interval(&self) -> Duration {
-        let count = u32::try_from(self.cx.paths.all.len()).unwrap_or(u32::MAX);
-        let capped = Duration::from_secs(1) * count / PINGS_PER_SECOND;
-        self.cx.policy.silence.max(capped)
+        self.cx.ping_interval(self.cx.paths.all.len())
     }
 
     /// Checks the path to `shard` as early as `silence` allows, because a call waits for its echo.

@@ -132,6 +132,11 @@ impl<H> OwnedCall<H> {
         }
     }
 
+    /// Returns whether the current version must yet become durable (rule 31h).
+    pub(crate) fn awaits_write(&self, cx: &ClusterContext<H>) -> bool {
+        cx.writes.is_enabled && !self.is_early() && self.stored < self.record.version
+    }
+
     /// Returns the version that meets the commit condition now, and whether no replica is present.
     fn commit_point(
         &self,
@@ -196,8 +201,8 @@ impl<H> OwnedCall<H> {
         if committed > self.committed && !self.may_commit(cx, alone, now) {
             committed = self.committed;
         }
-        if cx.writes.is_enabled && self.stored < self.record.version {
-            // Rule 31h. A first record is written only once it needs no new verdict.
+        if self.awaits_write(cx) {
+            // A first record is written only once it needs no new verdict.
             committed = committed.min(self.stored);
             if !self.is_tentative() {
                 cx.writes.request(self.record.key);

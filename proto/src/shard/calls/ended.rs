@@ -6,36 +6,25 @@ use callring_base::ids::CallId;
 use callring_base::limits::T1_X64;
 use callring_base::map::{KeyedState, Map, Set};
 use callring_base::time::{Duration, Instant};
-use callring_sip::call::SipCall;
-use callring_sip::leg::branch_hash;
+use callring_sip::call::dialog_hash;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
-
-/// Returns the hashes of the remote tags of a call's dialogs.
-pub(super) fn remote_tags(call: &SipCall) -> Vec<u32> {
-    Vec::from_iter(
-        call.legs()
-            .map(|(_, leg)| tag_hash(&leg.dialog().remote_tag)),
-    )
-}
-
-fn tag_hash(tag: &str) -> u32 {
-    u32::try_from(branch_hash(tag) >> 32).unwrap_or(0)
-}
 
 /// The calls that ended within `BUCKET_WIDTH`.
 struct Bucket {
     since: Instant,
-    /// Each call with the tags of its first two dialogs.
+    /// Each call with the hashes of its first two dialogs.
     calls: Map<CallId, [u32; 2]>,
-    /// The tags of further dialogs, which few calls have.
-    further_tags: Set<(CallId, u32)>,
+    /// The hashes of further dialogs, which few calls have.
+    further_dialogs: Set<(CallId, u32)>,
 }
 
 impl Bucket {
-    fn has_dialog(&self, key: CallId, tag: u32) -> bool {
-        self.calls.get(&key).is_some_and(|tags| tags.contains(&tag))
-            || self.further_tags.contains(&(key, tag))
+    fn has_dialog(&self, key: CallId, dialog: u32) -> bool {
+        self.calls
+            .get(&key)
+            .is_some_and(|dialogs| dialogs.contains(&dialog))
+            || self.further_dialogs.contains(&(key, dialog))
     }
 }
 
@@ -63,10 +52,10 @@ impl EndedCalls {
     /// Returns whether `message` is a 2xx that creates another dialog of an ended call, as that of
     /// a second fork does (RFC 3261 13.2.2.4).
     pub(crate) fn is_new_dialog(&self, key: CallId, message: &Message) -> bool {
-        let tag = tag_hash(message.to_tag().unwrap_or_default());
+        let dialog = dialog_hash(message.call_id(), message.to_tag().unwrap_or_default());
         matches!(message.status(), Some(200..300))
             && *message.method() == Method::Invite
-            && !self.buckets.iter().any(|one| one.has_dialog(key, tag))
+            && !self.buckets.iter().any(|one| one.has_dialog(key, dialog))
     }
 
     /// Returns when [`EndedCalls::expire`] should next be called.
@@ -75,20 +64,20 @@ impl EndedCalls {
     }
 
     /// Remembers the key of an ended call for 64*T1.
-    pub(super) fn add(&mut self, key: CallId, tags: &[u32], now: Instant) {
+    pub(super) fn add(&mut self, key: CallId, dialogs: &[u32], now: Instant) {
         self.expire(now);
         let is_current = |one: &mut Bucket| now.since(one.since) < BUCKET_WIDTH;
         let current = self.buckets.pop_back_if(is_current);
         let mut bucket = current.unwrap_or_else(|| Bucket {
             since: now,
             calls: Map::with_hasher(self.hasher),
-            further_tags: Set::with_hasher(self.hasher),
+            further_dialogs: Set::with_hasher(self.hasher),
         });
-        let first = [tags.first(), tags.get(1).or(tags.first())];
-        let first = first.map(|tag| tag.copied().unwrap_or_default());
+        let first = [dialogs.first(), dialogs.get(1).or(dialogs.first())];
+        let first = first.map(|hash| hash.copied().unwrap_or_default());
         bucket.calls.insert(key, first);
-        let further = tags.iter().skip(first.len()).map(|tag| (key, *tag));
-        bucket.further_tags.extend(further);
+        let further = dialogs.iter().skip(first.len()).map(|hash| (key, *hash));
+        bucket.further_dialogs.extend(further);
         self.buckets.push_back(bucket);
     }
 
@@ -117,7 +106,8 @@ mod tests {
             position: 7,
             nonce: 1,
         };
-        calls.add(key, &["a", "b", "c", "d"].map(tag_hash), Instant::START);
+        let dialogs = ["a", "b", "c", "d"].map(|tag| dialog_hash("c", tag));
+        calls.add(key, &dialogs, Instant::START);
         for tag in ["a", "b", "c", "d", "new"] {
             let text = format!(
                 "SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK1\r\n\

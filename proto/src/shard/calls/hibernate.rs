@@ -4,7 +4,6 @@
 //! decoder that a takeover uses, so every long call exercises that path.
 
 use super::CallsHandler;
-use super::ended::remote_tags;
 use super::table::HibernatedCall;
 use crate::shard::call_runner::next_wakeup;
 use crate::shard::call_state::ActiveCall;
@@ -80,7 +79,7 @@ impl CallsHandler<'_> {
     /// Replaces an ended call by its key. Later messages for it are handled statelessly.
     fn retire(&mut self, key: CallId, now: Instant) {
         let call = self.calls.get(key);
-        let tags = call.map(|call| remote_tags(&call.sip));
+        let dialogs = Vec::from_iter(call.iter().flat_map(|call| call.sip.dialog_hashes()));
         if call.is_some_and(|call| call.index.invite.is_some()) {
             // The INVITE may still be retransmitted, so the reservation's holders must know that it
             // is over.
@@ -93,7 +92,7 @@ impl CallsHandler<'_> {
         }
         self.keep_unconfirmed_byes(key, now);
         self.drop_call(key, now);
-        self.calls.ended.add(key, &tags.unwrap_or_default(), now);
+        self.calls.ended.add(key, &dialogs, now);
     }
 
     fn hibernate(&mut self, key: CallId, now: Instant) -> Hibernation {

@@ -67,7 +67,7 @@ impl GatedOutput {
             }
         };
         match self {
-            Self::Sip(leg, outgoing) if waits == Wait::InOrder && !cluster.is_holding(key) => {
+            Self::Sip(leg, outgoing) if waits == Wait::InOrder && cluster.may_bypass_gate(key) => {
                 cluster.replicate_now(key);
                 Some((leg, outgoing))
             }

@@ -412,10 +412,10 @@ impl Shard {
     /// Returns whether a leg that this owner does not know may be in another member's state of the
     /// call. That member is absent, or has returned and may yet report it (PROTOCOL.md rule 22).
     pub(super) fn may_have_rival_leg(&self, key: CallId, message: &Message, now: Instant) -> bool {
-        let own = owner_hint(self.cx.node.me().node);
-        let is_own_response = !message.is_request() && self.owner_hint(message) == Some(own);
-        self.may_run_unseen(key, message)
-            || (self.cx.cluster.awaits_report(key, now) && !is_own_response)
+        let (cluster, hint) = (&self.cx.cluster, self.owner_hint(message));
+        let is_own = hint == Some(owner_hint(self.cx.node.me().node));
+        hint.is_some_and(|hint| cluster.may_run_unseen(hint, key))
+            || (cluster.awaits_report(key, now) && (message.is_request() || !is_own))
     }
 
     /// Returns the owner hint in the message's locator.

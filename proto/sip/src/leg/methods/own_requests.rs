@@ -1,0 +1,219 @@
+//! Sends requests within the dialog, including those that the leg owes: ACK, PRACK and retries.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::dialog::body::find_sdp;
+use crate::dialog::{DialogState, is_session_refresh};
+use crate::digest::{ChallengeOutcome, DigestClient, Login};
+use crate::effect::ClientRequestId;
+use crate::leg::client_transaction::{ClientTx, RequestPurpose};
+use crate::leg::lifecycle::ActiveState;
+use crate::leg::{CallError, Egress, Leg, PendingRequest};
+use crate::message::Message;
+use crate::method::Method;
+use crate::transaction::key::ClientKey;
+use callring_base::flow::Flow;
+use callring_base::time::Instant;
+
+/// # Our requests
+impl Leg {
+    /// Queues an in-dialog request for the gate. `mark` is the application's label for it.
+    ///
+    /// # Errors
+    /// [`CallError`] if the leg has ended, an offer or INVITE is pending, or the request cannot be
+    /// built.
+    pub fn request(
+        &mut self,
+        method: Method,
+        headers: &[(String, String)],
+        body: Option<(&str, &[u8])>,
+        mark: u32,
+        egress: Egress,
+    ) -> Result<ClientRequestId, CallError> {
+        if self.dialog.stage == DialogState::Ended {
+            return Err(CallError::Ended);
+        }
+        let with_sdp = body.is_some_and(|(kind, body)| find_sdp(kind, body).is_some());
+        if !self.may_request(&method, with_sdp) {
+            return Err(CallError::Busy);
+        }
+        let headers = match self.lifecycle.up().filter(|_| is_session_refresh(&method)) {
+            Some(up) => up.refresher.session.add_fields(headers),
+            None => headers.into(),
+        };
+        let kind = (method, RequestPurpose::App);
+        let id = self.writer().write(kind, &headers, body, egress)?;
+        self.clients.mark(id, mark);
+        Ok(id)
+    }
+
+    /// Whether we may send this request now. RFC 3261 14.1 and RFC 3311 5.1 restrict INVITEs and
+    /// requests with SDP.
+    #[must_use]
+    pub fn may_request(&self, method: &Method, with_sdp: bool) -> bool {
+        if !self.dialog.is_established() {
+            return false;
+        }
+        let confirmed = self.dialog.stage == DialogState::Confirmed;
+        let offers = self.negotiation.may_offer(confirmed) && !self.provisionals.has_unacked_sdp();
+        match method {
+            Method::Invite => {
+                let theirs = |(_, open): &(_, Method)| *open == Method::Invite;
+                let open = self.clients.has_open(&Method::Invite);
+                let open = open || self.open_requests().iter().any(theirs);
+                confirmed && offers && !open && !self.is_unacked()
+            }
+            Method::Update if with_sdp => offers,
+            _ => true,
+        }
+    }
+
+    /// Whether a client transaction with this application label exists.
+    #[must_use]
+    pub fn has_labelled_request(&self, mark: u32) -> bool {
+        self.clients.iter().any(|client| client.mark == mark)
+    }
+
+    /// Whether a request that this side sent in the confirmed dialog has no final response.
+    #[must_use]
+    pub fn has_open_request(&self) -> bool {
+        self.dialog.stage == DialogState::Confirmed && self.clients.iter().any(ClientTx::is_open)
+    }
+
+    /// Whether a response matches one of this leg's client transactions.
+    #[must_use]
+    pub fn matches_response(&self, response: &Message) -> bool {
+        let branch = response.branch().unwrap_or_default();
+        let key = ClientKey::new(branch, response.method().as_str());
+        let success = matches!(response.status(), Some(200..=299));
+        self.clients.iter().any(|client| {
+            // A 2xx that follows the rejection of a retried INVITE does not belong to this leg (RFC
+            // 3261 16.7).
+            let superseded =
+                client.method == Method::Invite && client.purpose == RequestPurpose::Cancel;
+            client.key == key && !(success && superseded)
+        })
+    }
+
+    /// Re-issues a request, such as one returned by [`Leg::take_unanswered`].
+    ///
+    /// # Errors
+    /// [`CallError`] if it cannot be built.
+    pub fn reissue(&mut self, pending: &PendingRequest, egress: Egress) -> Result<(), CallError> {
+        self.writer().reissue(pending, egress)
+    }
+
+    /// Cancels the re-INVITE labelled `mark` as soon as it has a provisional response (RFC 3261
+    /// 9.1).
+    pub fn cancel_request(&mut self, mark: u32) {
+        self.clients.request_cancel(mark);
+        let headers = self.lifecycle.cancel_headers();
+        self.clients.cancel_marked(headers, &mut self.out);
+    }
+
+    /// Processes the challenge in a 401 or 407. Pass the response to [`Leg::on_response`]
+    /// afterwards. `login` returns our credentials for the request's flow. Returns `None` if there
+    /// are none or the request already has a final response.
+    pub fn on_challenge(
+        &mut self,
+        rejection: &Message,
+        login: &dyn Fn(&Flow) -> Option<Arc<Login>>,
+    ) -> Option<ChallengeOutcome> {
+        let client = self.clients.pending_for(rejection)?;
+        if client.digest.is_none() {
+            client.digest = Some(Box::new(DigestClient::new(login(&client.flow)?)));
+        }
+        client.digest.as_mut().map(|one| one.hear(rejection))
+    }
+
+    /// Whether a retry with credentials is due.
+    #[must_use]
+    pub fn owes_auth_retry(&self, now: Instant) -> bool {
+        let at = self.auth_retries.next_deadline();
+        at.is_some_and(|at| at <= now)
+    }
+
+    /// Postpones the next retry with credentials.
+    pub fn delay_auth_retry(&mut self, until: Instant) {
+        self.auth_retries.delay(until);
+    }
+
+    /// Sends the due retry with credentials and a new CSeq (RFC 3261 22.2).
+    ///
+    /// # Errors
+    /// [`CallError`] if it cannot be built. The application then gets a response event without a
+    /// message.
+    pub fn send_auth_retry(&mut self, egress: Egress) -> Result<(), CallError> {
+        let Some(pending) = self.auth_retries.take() else {
+            return Ok(());
+        };
+        self.reissue(&pending, egress).inspect_err(|_| {
+            if let Some((mark, method)) = pending.reported_as() {
+                self.out.report_timeout(mark, method);
+            }
+        })
+    }
+
+    /// Whether a PRACK of ours is due.
+    #[must_use]
+    pub fn owes_prack(&self, now: Instant) -> bool {
+        let is_due = |up: &ActiveState| up.pracks.is_due(now);
+        !self.answer.is_awaited() && self.lifecycle.up().is_some_and(is_due)
+    }
+
+    /// Postpones the owed PRACKs.
+    pub fn delay_prack(&mut self, at: Instant) {
+        if let Some(up) = self.lifecycle.up_mut() {
+            up.pracks.delay(at);
+        }
+    }
+
+    /// Sends the PRACK that is due (RFC 3262 4).
+    ///
+    /// # Errors
+    /// [`CallError`] if it cannot be built; it is then dropped.
+    pub fn send_prack(&mut self, egress: Egress) -> Result<(), CallError> {
+        let (writer, up, _) = self.split();
+        up.map_or(Ok(()), |up| up.pracks.send(writer, egress))
+    }
+
+    /// Stores the application's answer to an offer in a response, for the next PRACK or ACK. Empty
+    /// bytes mean no answer.
+    pub fn answer_offer(&mut self, sdp: Bytes) {
+        self.answer.set(sdp, &mut self.out);
+    }
+
+    /// Delays the ACK or PRACK for the response just received until the application answers its
+    /// offer. Has no effect once the leg has ended.
+    pub fn await_answer(&mut self) {
+        let up = self.lifecycle.up();
+        if up.is_some_and(|up| self.owes_ack() || !up.pracks.is_empty()) {
+            self.answer.wait(&mut self.out);
+        }
+    }
+
+    /// Whether our ACK or PRACK is waiting for the application's SDP answer.
+    #[must_use]
+    pub fn awaits_answer(&self) -> bool {
+        self.answer.is_awaited()
+    }
+
+    /// Whether a deferred ACK is due. It is deferred if the 2xx carried an offer or needs another
+    /// flow.
+    #[must_use]
+    pub fn owes_ack(&self) -> bool {
+        !self.answer.is_awaited() && !self.awaits_next_hop() && self.clients.owe_ack()
+    }
+
+    /// Queues the ACKs that are due, on the given flow or else on that of their INVITEs.
+    pub fn send_acks(&mut self, flow: Option<&Flow>) {
+        for id in self.clients.take_owed_acks() {
+            self.writer().acknowledge(id, flow);
+        }
+        if !self.clients.has_unsent_ack() {
+            self.sweep(); // some only waited for their ACK
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Responds to the peer's requests.
+
+use crate::dialog::DialogState;
+use crate::effect::{EndCause, RequestId};
+use crate::leg::{CallError, Leg, Reply};
+use crate::message::Message;
+use crate::method::Method;
+use crate::transaction::key::TransactionKey;
+
+/// # The peer's requests
+impl Leg {
+    /// Responds to a request. Any number of provisional responses may precede the final one.
+    ///
+    /// # Errors
+    /// [`CallError`] if the request already has a final response or the response cannot be built.
+    pub fn respond(&mut self, id: RequestId, reply: &Reply) -> Result<(), CallError> {
+        let end = self.responder().respond(id, reply)?;
+        self.end_if(end);
+        Ok(())
+    }
+
+    /// The requests without a final response. A successor rejects those that the application does
+    /// not resume.
+    #[must_use]
+    pub fn open_requests(&self) -> Vec<(RequestId, Method)> {
+        let open = self.provisionals.unanswered(&self.servers);
+        open.map(|one| (one.id, one.request.method().clone()))
+            .collect()
+    }
+
+    /// Returns a request if it has no final response yet.
+    #[must_use]
+    pub fn open_request(&self, id: RequestId) -> Option<Message> {
+        let open = self.servers.find_open(id)?;
+        Some(open.request.clone())
+    }
+
+    /// The received INVITE that has no final response yet, if any.
+    #[must_use]
+    pub fn open_invite(&self) -> Option<(RequestId, Message)> {
+        let mut open = self.provisionals.unanswered(&self.servers);
+        let invite = open.find(|one| *one.request.method() == Method::Invite)?;
+        Some((invite.id, invite.request.clone()))
+    }
+
+    /// Whether it has the server transaction `key`.
+    #[must_use]
+    pub fn has_server_transaction(&self, key: &TransactionKey) -> bool {
+        self.servers.has(key)
+    }
+
+    /// The key of the initial INVITE or SUBSCRIBE server transaction, while it lives.
+    #[must_use]
+    pub fn invite_key(&self) -> Option<&TransactionKey> {
+        self.servers.first_of(self.origin.method())
+    }
+
+    /// For the leg's initial transaction `key`, returns `Some(true)` if a 2xx was released,
+    /// `Some(false)` if it failed or is pending, and `None` once it has terminated.
+    #[must_use]
+    pub fn outcome_of(&self, key: &TransactionKey) -> Option<bool> {
+        let refused = self.ended() == Some(EndCause::Refused);
+        let accepted = self.dialog.stage != DialogState::Early && !refused;
+        let known = || self.servers.has(key).then_some(accepted);
+        self.servers.is_accepted(key).or_else(known)
+    }
+
+    /// Whether the final response of the transaction `key` has been released.
+    #[must_use]
+    pub fn is_invite_answered(&self, key: &TransactionKey) -> bool {
+        self.servers.is_answered(key)
+    }
+
+    /// Whether a 2xx is held until a provisional response gets its PRACK (RFC 3262 3).
+    #[must_use]
+    pub fn holds_success(&self) -> bool {
+        self.provisionals.held().is_some()
+    }
+
+    /// Whether a 2xx that we have queued or sent is waiting for its ACK.
+    #[must_use]
+    pub fn is_unacked(&self) -> bool {
+        let up = self.lifecycle.up();
+        let waits = up.is_some_and(|up| up.unacked.is_waiting());
+        waits || self.servers.queued_success().is_some()
+    }
+}

@@ -1,0 +1,194 @@
+//! Resolves the next hop, and fails over to its next target (RFC 3263).
+
+use crate::effect::{EndCause, Outgoing, OutgoingKind};
+use crate::leg::client_transaction::ClientTx;
+use crate::leg::remote_target_dns::{
+    TargetLookup, hop_uri, is_named_hop, target_on_other_transport,
+};
+use crate::leg::{Egress, Leg};
+use crate::message::Message;
+use crate::resolve::{Target, TargetSet};
+use crate::transaction::key::ClientKey;
+use callring_base::flow::Flow;
+
+/// # DNS resolution and target failover
+impl Leg {
+    /// The URI that must be resolved before the initial INVITE can be sent, if any.
+    #[must_use]
+    pub fn uri_to_resolve(&self) -> Option<String> {
+        let dialing = self.origin.dialing().filter(|one| one.is_resolving())?;
+        self.ended().is_none().then(|| dialing.next_hop())
+    }
+
+    /// The address of the peer. It is `None` until the initial INVITE has been sent to a target.
+    #[must_use]
+    pub fn remote_address(&self) -> Option<std::net::SocketAddr> {
+        let is_unsent = self.is_outgoing() && self.dialog.local_seq == 0;
+        Some(self.dialog.flow.remote).filter(|one| !is_unsent && !one.ip().is_unspecified())
+    }
+
+    /// The host of the initial INVITE's next hop, for an outgoing leg.
+    #[must_use]
+    pub fn next_hop_host(&self) -> Option<String> {
+        self.origin.dialing()?.host()
+    }
+
+    /// Supplies the resolved targets, which makes the initial INVITE due.
+    pub fn set_targets(&mut self, targets: TargetSet) {
+        if let Some(dialing) = self.origin.dialing_mut() {
+            dialing.set_targets(targets);
+            self.out.mark_changed();
+        }
+    }
+
+    /// An estimate of the size of the unsent INVITE in bytes; 0 if there is none.
+    #[must_use]
+    pub fn unsent_size(&self) -> usize {
+        let egress = Egress {
+            flow: self.dialog.flow.clone(),
+            // The tag and the branch are both sealed locators.
+            branch: format!("z9hG4bK{}", self.dialog.local_tag).into(),
+            ack_branch: None,
+            cseq_floor: 0,
+        };
+        self.invite_size(&egress).unwrap_or(0)
+    }
+
+    /// The exact size in bytes that the unsent INVITE would have with this egress.
+    #[must_use]
+    pub fn invite_size(&self, egress: &Egress) -> Option<usize> {
+        self.origin.dialing().filter(|one| one.is_unsent())?;
+        let mut trial = self.clone();
+        trial.send_invite(egress.clone()).ok()?;
+        Some(trial.clients.open_dial()?.request.len())
+    }
+
+    /// Directs the unsent INVITE to TCP at its current target's address, with UDP as the fallback.
+    /// Returns false if TCP has already failed.
+    pub fn try_tcp_first(&mut self) -> bool {
+        self.targets_mut().is_some_and(TargetSet::try_tcp_first)
+    }
+
+    /// Moves a queued in-dialog request to the connection that `select` returns for its flow and
+    /// size, if any. It returns to UDP if the connection fails (RFC 3261 18.1.1).
+    pub fn move_to_tcp(
+        &mut self,
+        queued: &Outgoing,
+        select: &dyn Fn(&Flow, usize) -> Option<Flow>,
+    ) {
+        if let OutgoingKind::Request(id) = queued.kind {
+            self.clients.move_to_tcp(id, select);
+        }
+    }
+
+    /// Skips the unsent INVITE's current target. The leg ends if that was the last.
+    pub fn skip_target(&mut self) {
+        if self.targets_mut().and_then(TargetSet::advance).is_none() {
+            self.end_early_fork(EndCause::Rejected);
+        }
+    }
+
+    fn targets_mut(&mut self) -> Option<&mut TargetSet> {
+        self.origin.dialing_mut()?.target_set.as_mut()
+    }
+
+    /// The flow of the pending initial INVITE, if `response` belongs to it.
+    #[must_use]
+    pub fn dial_flow_of(&self, response: &Message) -> Option<&Flow> {
+        let key = ClientKey::new(response.branch()?, response.method().as_str());
+        let invite = self.clients.open_dial()?;
+        (invite.key == key).then_some(&invite.flow)
+    }
+
+    /// The initial INVITE's current target, if it was resolved.
+    #[must_use]
+    pub fn target(&self) -> Option<Target> {
+        self.origin.dialing()?.target_set.as_ref()?.target()
+    }
+
+    /// Whether the INVITE has failed over from a server, which may still respond.
+    #[must_use]
+    pub fn has_failed_over(&self) -> bool {
+        let dialing = self.origin.dialing();
+        let targets = dialing.and_then(|one| one.target_set.as_ref());
+        targets.is_some_and(TargetSet::has_advanced)
+    }
+
+    /// For a leg lost with its owner, returns the next-hop URI and target set, so that a new
+    /// attempt can continue from the same position.
+    #[must_use]
+    pub fn resolved_targets(&self) -> Option<(String, TargetSet)> {
+        let lost = self.ended() == Some(EndCause::Lost);
+        let dialing = self.origin.dialing().filter(|_| lost)?;
+        Some((dialing.next_hop(), dialing.target_set.clone()?))
+    }
+
+    /// The target for in-dialog requests, if it needs a different transport from the current flow.
+    #[must_use]
+    pub fn in_dialog_target(&self) -> Option<Target> {
+        target_on_other_transport(&self.dialog)
+    }
+
+    /// The next-hop URI that must be resolved, if any.
+    #[must_use]
+    pub fn next_hop_to_resolve(&self) -> Option<String> {
+        matches!(self.target_lookup, TargetLookup::Wanted).then(|| hop_uri(&self.dialog))
+    }
+
+    /// Records that the lookup has started.
+    pub fn start_next_hop_lookup(&mut self) {
+        self.target_lookup = TargetLookup::Resolving;
+    }
+
+    /// Whether the ACK is waiting for the lookup.
+    #[must_use]
+    pub fn awaits_next_hop(&self) -> bool {
+        self.target_lookup.is_pending()
+    }
+
+    /// Completes the lookup. `None` keeps the current flow.
+    pub fn set_next_hop(&mut self, flow: Option<Flow>) {
+        self.target_lookup.complete(&mut self.dialog, flow);
+        self.out.mark_changed();
+    }
+
+    /// Sends requests on the dialog's flow instead of to its remote target, without a lookup.
+    pub fn keep_flow(&mut self) {
+        self.dialog.go_as_before();
+        self.set_next_hop(None);
+    }
+
+    /// The resolved flow, if it replaced the INVITE's.
+    #[must_use]
+    pub fn resolved_flow(&self) -> Option<&Flow> {
+        matches!(self.target_lookup, TargetLookup::Switched(_)).then_some(&self.dialog.flow)
+    }
+
+    /// Whether an in-dialog request has been retransmitted so often that a live server would have
+    /// responded.
+    #[must_use]
+    pub fn is_unresponsive(&self) -> bool {
+        self.clients.iter().any(ClientTx::is_unresponsive)
+    }
+
+    /// Resets the retransmission counts, and returns the next-hop URI to resolve if it is a host
+    /// name.
+    pub fn take_unresponsive_hop(&mut self) -> Option<String> {
+        self.clients.reset_retransmits();
+        Some(hop_uri(&self.dialog)).filter(|hop| is_named_hop(&self.dialog, hop, |_| true))
+    }
+
+    /// Re-sends unanswered requests to another server of the same host, and uses it from then on.
+    pub fn try_server(&mut self, flow: Flow) {
+        if !self.clients.iter().any(ClientTx::is_unanswered_udp) {
+            return;
+        }
+        self.clients.reset_digests(ClientTx::is_unanswered_udp);
+        self.clients.set_flow(&flow, ClientTx::is_unanswered_udp);
+        for client in self.clients.iter().filter(|one| one.is_unanswered_udp()) {
+            self.out.send(flow.clone(), client.request.clone());
+        }
+        self.dialog.flow = flow;
+        self.out.mark_changed();
+    }
+}

@@ -1,0 +1,132 @@
+//! Resumes a previous owner's transactions after a takeover (SIP.md S4).
+
+use crate::dialog::offer::PendingOffer;
+use crate::dialog::{DialogState, contact_value, next_hop};
+use crate::effect::EndCause;
+use crate::leg::client_transaction::{ClientTx, RequestPurpose};
+use crate::leg::dialler::DialState;
+use crate::leg::lifecycle::LegOrigin;
+use crate::leg::rewrite::with_contact;
+use crate::leg::{Leg, PendingInviteSnapshot, PendingRequest};
+use crate::method::Method;
+use callring_base::flow::Flow;
+use callring_base::time::Instant;
+
+/// # Takeovers
+impl Leg {
+    /// Takes a snapshot of the unsent INVITE and target set, which is stored beside the leg's
+    /// snapshot.
+    #[must_use]
+    pub fn dial_snapshot(&self) -> Option<PendingInviteSnapshot> {
+        let dialing = self.origin.dialing().filter(|_| self.ended().is_none())?;
+        dialing.pending_snapshot()
+    }
+
+    /// Restores the unsent INVITE and target set.
+    pub fn restore_dial(&mut self, course: PendingInviteSnapshot, now: Instant) {
+        if let LegOrigin::Outgoing(dialing) = &mut self.origin {
+            dialing.restore_pending(course, now);
+        }
+    }
+
+    /// Resumes a pending initial INVITE after a takeover.
+    ///
+    /// Pass a replacement flow if the INVITE's Via address died with the previous owner. No
+    /// response could arrive, so the INVITE is cancelled and the leg is lost. With `None`, the leg
+    /// keeps waiting. An unsent INVITE is sent from this member.
+    pub fn adopt_dial(&mut self, flow: Option<&Flow>) {
+        let Some(unsent) = self.origin.dialing().map(DialState::is_unsent) else {
+            return;
+        };
+        self.clients.send_unsent_cancel(flow, &mut self.out);
+        if self.dialog.stage != DialogState::Early {
+            return;
+        }
+        let Some(id) = self.clients.open_dial().map(|invite| invite.id) else {
+            if !unsent || self.is_cancelled() {
+                self.end(EndCause::Rejected);
+            }
+            return;
+        };
+        if let Some(flow) = flow {
+            self.clients.reroute(flow, |_| true);
+            self.lose_dial(id, self.is_cancelled(), true);
+        } else if let Some(mut dialler) = self.dialler() {
+            dialler.send_wanted_cancel();
+        }
+    }
+
+    /// Rewrites the Contact in unacknowledged responses to that of the given flow, because the
+    /// address that the peer has is dead.
+    pub fn on_moved(&mut self, flow: &Flow) {
+        if self.dialog.stage == DialogState::Early {
+            self.dialog.set_contact(flow);
+            // The ACK for a pending INVITE must leave from this member (SIP.md S1.1).
+            self.clients.reroute(flow, ClientTx::is_open_invite);
+            let contact = &self.dialog.contact;
+            self.provisionals
+                .rewrite(|bytes| with_contact(bytes, contact));
+        } else if let Some(up) = self.lifecycle.up_mut() {
+            up.unacked
+                .on_moved(&contact_value(flow, self.dialog.secure));
+        }
+    }
+
+    /// Removes and returns the requests that a successor must re-issue with a new CSeq, because
+    /// their responses would go to a dead member (SIP.md S4).
+    ///
+    /// An INVITE stays, since a 2xx may still need an ACK. A BYE stays for [`Leg::retransmit_bye`].
+    /// A refresh is dropped, since the successor schedules its own.
+    pub fn take_unanswered(&mut self) -> Vec<PendingRequest> {
+        // A standalone subscription drops its pending NOTIFY and schedules a new one.
+        if let Some(notifier) = self.origin.notifier_mut()
+            && self.clients.has_open(&Method::Notify)
+        {
+            let open = |one: &ClientTx| one.method == Method::Notify && one.is_open();
+            self.clients.remove_if(open);
+            notifier.request_notify();
+            self.subscriptions.notify_at = None;
+        }
+        let pending = self.clients.take_unanswered();
+        if let Some(PendingOffer::Ours(_)) = self.negotiation.open()
+            && !self.clients.has_open(&Method::Invite)
+        {
+            self.negotiation.forget_ours(); // the offer is re-issued
+        }
+        let pending = pending.iter().filter_map(PendingRequest::from_transaction);
+        pending.collect()
+    }
+
+    /// Retransmits our last ACK for a 2xx after a takeover. Normally a retransmitted 2xx triggers
+    /// this, but the peer may be sending it to a dead address, and the recorded ACK may never have
+    /// been sent.
+    pub fn retransmit_ack(&mut self) {
+        self.clients.retransmit_last_ack(&mut self.out);
+    }
+
+    /// Retransmits a previous owner's pending BYE byte for byte on the given flow. A peer that
+    /// already has it sees a retransmission (RFC 3261 17.2.3) and responds to the source address
+    /// (18.2.1). A response that still goes to the dead owner does not matter, as the call is over.
+    ///
+    /// A BYE that may never have been sent goes through the gate.
+    pub fn retransmit_bye(&mut self, egress: &Flow) {
+        let hop = next_hop(&self.dialog);
+        let remote = hop.address().unwrap_or(self.dialog.flow.remote);
+        self.clients
+            .retransmit_bye(&egress.toward(remote), &mut self.out);
+    }
+
+    /// Gives up on a previous owner's pending re-INVITEs, and returns whether there were any. The
+    /// successor resynchronises with its own offer. While such a transaction lives, it is
+    /// retransmitted and its 2xx is acknowledged.
+    pub fn abandon_reinvites(&mut self) -> bool {
+        let lost = self.clients.give_up_invites(&mut self.out);
+        for &(purpose, mark) in &lost {
+            self.negotiation.forget_ours();
+            if purpose == RequestPurpose::App {
+                self.out.report_timeout(mark, Method::Invite);
+            }
+        }
+        !lost.is_empty()
+    }
+}
