@@ -38,11 +38,13 @@
 //!   (`Message::to_rsip`, `Reply::typed`).
 
 #[cfg(all(test, feature = "server"))]
-mod compat;
+mod golden_tests;
 #[cfg(feature = "server")]
-mod http_config;
+mod http_client_config;
 mod legacy;
 // Public only for the paths `callring::node::*` of earlier releases.
+#[cfg(feature = "server")]
+mod config_reader;
 #[doc(hidden)]
 pub mod node;
 pub mod pki;
@@ -50,8 +52,6 @@ pub mod pki;
 mod registrar;
 mod runtime;
 mod service_errors;
-#[cfg(feature = "server")]
-mod settings;
 pub mod store;
 pub mod tasks;
 mod util;

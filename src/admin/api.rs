@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use callring_proto::io::Histogram;
 use serde::{Deserialize, Serialize};
 
+use crate::config_reader::Setting;
 pub use crate::http::server::ErrorResponse;
 pub use crate::media::admin::{MediaEngine, MediaEnginesResponse};
 pub use crate::media::stream::StreamRow;
@@ -15,7 +16,6 @@ pub use crate::media::stream::conference::control::{
 pub use crate::registrar::admin::{Contact, Registration, RegistrationsResponse};
 pub use crate::registrar::subscriptions::{Subscription, SubscriptionsResponse};
 pub use crate::service_errors::CallError;
-use crate::settings::Setting;
 pub use crate::trace::admin::{TraceResponse, TracedCall};
 
 /// The overall health of the cluster.

@@ -27,6 +27,7 @@ use super::flows::FlowFilter;
 use super::node_api::NodeApi;
 use super::reload::SharedReloadState;
 use crate::capture::{self, Batch, CaptureSlot, Poll};
+use crate::config_reader::Setting;
 use crate::media::stream::{StreamRow, Streams};
 use crate::media::{EngineReport, Engines};
 use crate::node::Node;
@@ -35,7 +36,6 @@ use crate::pki::CredentialBundle;
 use crate::pki::issuer::{Keyring, SecretFile};
 use crate::runtime::{LinkLoss, is_unassigned};
 use crate::service_errors::{CallError, FailingService, ServiceErrors};
-use crate::settings::Setting;
 use crate::store::Health;
 use crate::trace::{Entry, EntryQuery, Failure, TraceFilter, Tracer, now_us};
 use crate::util::locked;
@@ -673,8 +673,8 @@ mod compat {
     //! Admin requests and responses between members, compared with those of earlier releases.
 
     use super::{MemberQuery, MemberReply};
-    use crate::compat::files::{RELEASES, has_samples, read};
-    use crate::compat::json::assert_round_trip;
+    use crate::golden_tests::files::{RELEASES, has_samples, read};
+    use crate::golden_tests::json::assert_round_trip;
 
     #[test]
     fn admin_requests_round_trip() {

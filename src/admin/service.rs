@@ -27,13 +27,13 @@ use super::metrics::MetricsSnapshot;
 use super::node_api::NodeApi;
 use super::safe_to_stop::{self, StateAtRisk};
 use super::watchers::Watchers;
+use crate::config_reader::Setting;
 use crate::media::stream::Streams;
 use crate::media::{self, Engines};
 use crate::node::Node;
 use crate::node::replies::newest;
 use crate::pki::issuer::{self, Keyring};
 use crate::remote::AppStats;
-use crate::settings::Setting;
 use crate::trace::{self, Tracer};
 use crate::util::{JoinSetExt as _, locked};
 

@@ -11,8 +11,8 @@ use callring_proto::io::{ControlRequest, FlowEnd, Input};
 use callring_proto::sip::locator::Sealer;
 use serde::{Deserialize, Serialize};
 
+use crate::config_reader::Setting;
 use crate::runtime::RecordedEvent;
-use crate::settings::Setting;
 
 /// Arbitrary bytes as a JSON string, with one character per byte (Latin-1).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

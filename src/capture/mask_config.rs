@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::mask::{Mask, Patterns, is_among, span};
 use super::mask_json::{self, edit};
-use crate::settings::Setting;
+use crate::config_reader::Setting;
 
 /// The placeholder for the users file. A replay generates its own.
 pub const USERS_FILE: &str = "{users}";

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use super::event::{CaptureEvent, CaptureEventKind, Member};
+use crate::config_reader::Setting;
 use crate::node::Node;
 use crate::runtime::Recording;
-use crate::settings::Setting;
 use crate::trace::now_us;
 use crate::util::spawn;
 

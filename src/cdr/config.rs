@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use callring_proto::app::CdrSink;
 
+use crate::config_reader::{Section, Sourced, Validator};
 use crate::http::Url;
-use crate::settings::{Section, Sourced, Validator};
 
 /// `[cdr]`, validated.
 #[derive(Clone, Debug, Default)]

@@ -4,11 +4,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use super::certificates::{RawTlsFiles, TlsFiles};
+use crate::config_reader::address::socket_addr;
+use crate::config_reader::{Problem, Section, Sourced};
 use crate::http::server::access::Access;
 use crate::http::server::tokens::Tokens;
 use crate::pki::{self, PkiError};
-use crate::settings::address::socket_addr;
-use crate::settings::{Problem, Section, Sourced};
 
 /// The default address of the admin interface.
 const LISTEN_DEFAULT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8060);
@@ -23,17 +23,6 @@ pub struct Admin {
     /// The file of bearer tokens; `None` disables authentication, which is allowed only on
     /// loopback.
     pub token_file: Option<PathBuf>,
-}
-
-impl super::Config {
-    /// Reads the files that `[api]` names.
-    pub(crate) fn api_access(&self) -> Result<Access, String> {
-        let Some(api) = &self.api else {
-            return Ok(Access::default());
-        };
-        api.api_access(&self.name)
-            .map_err(|error| error.to_string())
-    }
 }
 
 impl Admin {

@@ -1,4 +1,4 @@
-//! The `[app]` table: validates the applications' settings, and builds the `Apps` that a node runs.
+//! The applications' validated settings, from which the `Apps` of a node are built.
 //!
 //! Every node runs all applications, because it may take over calls from a member with different
 //! routes.
@@ -8,40 +8,21 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_apps::b2bua::Router as _;
 use callring_apps::b2bua::media_relay::Relay;
-use callring_apps::b2bua::routes::Routes;
-use callring_apps::b2bua::{FarmOptions, RouteOptions};
+use callring_apps::b2bua::routes::{DialPlan, Routes};
+use callring_apps::b2bua::{FarmOptions, RouteOptions, Router as _};
 use callring_apps::remote::Remote;
 use callring_apps::{Answer, AnswerOptions, B2bua};
 use callring_proto::app::Apps;
 use callring_proto::base::quota::Quotas;
-use callring_proto::sip::dialog::session_timer::MIN_SE;
 
-use super::keywords;
-use super::peer_credentials::{self, PeerLogin};
-use super::periodic::{self, TaskConfig};
-use super::raw::RawConfig;
-use super::routing::{self, RawRoute, RouteDefaults};
-use crate::media::{self, EngineConfig};
-use crate::node::SipListener;
+use super::peer_credentials::PeerLogin;
+use super::periodic::TaskConfig;
+use crate::media::EngineConfig;
 use crate::pki::PkiError;
 use crate::registrar::config::UsersFile;
-use crate::remote;
-use crate::remote::config::{NodeFeatures, RemoteConfig};
+use crate::remote::config::RemoteConfig;
 use crate::service_errors::ServiceKind;
-use crate::settings::{Place, Problem, Validator, url};
-
-/// The longest ringing time: one minute, well within a caller's Timer C.
-const RING_MS_MAX: u64 = 60_000;
-/// The longest call of the `answer` application: one day.
-const HANGUP_AFTER_S_MAX: u64 = 86_400;
-
-/// The default session interval, as RFC 4028 4 recommends.
-const SESSION_EXPIRES_S: u64 = 1_800;
-const SESSION_EXPIRES_S_MAX: u64 = 86_400;
-/// The largest `flow_wait_s`. Soon after this time, a call stops trying to reach its UA.
-const FLOW_WAIT_S_MAX: u64 = 150;
 
 /// An application that a configuration can name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -258,167 +239,13 @@ impl AppConfig {
     }
 }
 
-pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> AppConfig {
-    let node = NodeFeatures {
-        api: draft.api.listen.as_ref().map(|one| &*one.value),
-        has_media: !draft.media.is_empty(),
-    };
-    let remotes = remote::config::validate(check, &draft.remotes, node);
-    let names = remotes.iter().map(|remote| remote.settings.name);
-    let named = names.map(|name| (name, AppKind::Remote(name)));
-    let apps: Vec<_> = keywords::APPS.into_iter().chain(named).collect();
-    let kind = check.choice(draft.app.as_ref(), &apps, AppKind::Answer);
-    let defaults = RouteDefaults {
-        app: kind,
-        apps: &apps,
-        when: draft.when.is_some(),
-    };
-    let routes = routing::validate(&draft.peers, &draft.routes, defaults, &mut check.problems);
-    let peer_users = draft
-        .peers
-        .iter()
-        .map(|peer| (&peer.user, &peer.registered));
-    let mut app = AppConfig {
-        kind,
-        remotes,
-        answer: answer(check, draft),
-        farms: super::farm::validate(check, &draft.routes, (&routes, kind)),
-        route_options: super::route_options::validate(check, &draft.routes, (&routes, kind)),
-        transferring_peers: super::peer::transferring(check, &draft.peers),
-        routes,
-        route_names: draft.routes.iter().map(RawRoute::name).collect(),
-        tasks: periodic::validate(&draft.tasks, &mut check.problems),
-        media: media::config::validate(check, &draft.media),
-        session_expires: session_expires(check, draft),
-        flow_wait: flow_wait(check, draft),
-        shares: super::limits::quotas(check, draft),
-        logins: peer_credentials::validate_logins(&draft.peers, &mut check.problems),
-        refer_hidden: super::peer::refer_hidden(&draft.peers, &mut check.problems),
-        users: draft.registrar.validate(check, peer_users),
-    };
-    assign_relay_routes(check, &draft.routes, &mut app);
-    let domain = app.users.as_ref().and_then(|users| users.domains.first());
-    for twiml in app.remotes.iter_mut().filter_map(|one| one.twiml.as_mut()) {
-        twiml.settings.domain = domain.cloned();
-    }
-    peer_credentials::validate_identities(&draft.peers, sip, &mut check.problems);
-    let requests_certs = draft
-        .listeners
-        .iter()
-        .any(|listener| listener.clients.is_some());
-    peer_credentials::validate_tls_names(&draft.peers, requests_certs, &mut check.problems);
-    check
-        .warnings
-        .extend(routing::warnings(&draft.routes, &app, sip));
-    app.routes.asks = app.users.is_some();
-    check
-        .problems
-        .extend(routing::invalid_registered_targets(&draft.routes, &app));
-    if let Some(users) = &app.users {
-        app.routes.domains.clone_from(&users.domains);
-        for peer in &mut app.routes.peers {
-            peer.user = peer.user.take().map(|user| users.qualify(&user));
-        }
-    }
-    admit_callers(check, draft, sip, &mut app);
-    app
-}
-
-/// Decides whether unknown callers are served, and checks that `b2bua` is usable and not an open
-/// relay.
-fn admit_callers(
-    check: &mut Validator,
-    draft: &RawConfig,
-    sip: &[SipListener],
-    app: &mut AppConfig,
-) {
-    let open = draft.open.as_ref().map(|open| open.value);
-    let exposed = sip.iter().find(|one| !one.listen.ip().is_loopback());
-    let exposed = exposed.map(|one| one.listen.to_string());
-    if !app.serves(AppKind::B2bua) {
-        app.routes.open = open.unwrap_or(!app.routes.asks);
-        let admits_nobody = !app.routes.open && !app.routes.asks && draft.peers.is_empty();
-        if let Some(open) = draft.open.as_ref().filter(|_| admits_nobody) {
-            let text = "every caller gets 403, because there is no [[peer]] and no user may call; \
-                        add one, or remove `open = false`";
-            check.warnings.push(open.problem(text).to_string());
-        }
-        let peer = draft.peers.first().and_then(|peer| peer.name.as_ref());
-        let is_open_by_default = app.routes.open && open.is_none();
-        if let Some((peer, listen)) = peer.zip(exposed).filter(|_| is_open_by_default) {
-            let text = format!(
-                "the node answers any caller on {listen}, not only its peers; set `open = false` \
-                 in [app] to reject the others, or `open = true` if that is intended"
-            );
-            check.warnings.push(peer.problem(text).to_string());
-        }
-        return;
-    }
-    // With only loopback listeners, every caller is local.
-    let alone = exposed.is_none() && draft.peers.is_empty() && !app.routes.asks;
-    app.routes.open = open.unwrap_or_default() || alone;
-    check
-        .problems
-        .extend(routing::missing_targets(&draft.routes, app));
-    if let Some(text) = routing::check_b2bua(app, exposed.as_deref()) {
-        let routes = draft.routes.iter().filter_map(|route| route.app.as_ref());
-        let named = draft.app.iter().chain(routes);
-        let place = named.map(|given| given.place.clone()).next();
-        let place = place.unwrap_or(Place::Missing("app"));
-        check.problems.push(Problem { place, text });
-    }
-}
-
-/// Assigns the routes with `media = "relay"` to the relaying application.
-fn assign_relay_routes(check: &mut Validator, drafts: &[RawRoute], app: &mut AppConfig) {
-    for (draft, route) in drafts.iter().zip(&mut app.routes.routes) {
-        let relays = check.choice(
-            draft.media.as_ref(),
-            &[("direct", false), ("relay", true)],
-            false,
-        );
-        let Some(given) = draft.media.as_ref().filter(|_| relays) else {
-            continue;
-        };
-        if !AppKind::B2bua.is_named(route.app.unwrap_or(app.kind.name())) {
-            let text = "only b2bua can relay media; remove `media`, or set app = \"b2bua\"";
-            check.error(given, text);
-        } else if app.media.is_empty() {
-            check.error(
-                given,
-                "relaying needs a media server; add a [[media]] table",
-            );
-        } else {
-            route.app = Some(Relay::NAME);
-        }
-    }
-}
-
-fn session_expires(check: &mut Validator, draft: &RawConfig) -> Option<u32> {
-    let given = draft.session_expires_s.as_ref();
-    if given.is_some_and(|given| given.value == 0) {
-        return None;
-    }
-    let least = u64::from(MIN_SE);
-    Some(check.number(given, least, SESSION_EXPIRES_S_MAX, SESSION_EXPIRES_S))
-}
-
-fn flow_wait(check: &mut Validator, draft: &RawConfig) -> Duration {
-    let (given, default) = (draft.flow_wait_s.as_ref(), Apps::FLOW_WAIT.as_secs());
-    Duration::from_secs(check.number(given, 1, FLOW_WAIT_S_MAX, default))
-}
-
-fn answer(check: &mut Validator, draft: &RawConfig) -> AnswerOptions {
-    let mut ring = |given| Duration::from_millis(check.number(given, 0, RING_MS_MAX, 0));
-    let ring_after = ring(draft.ring_after_ms.as_ref());
-    let ring = ring(draft.ring_ms.as_ref());
-    let after = draft.hangup_after_s.as_ref();
-    let after = after.map(|after| check.number(Some(after), 1, HANGUP_AFTER_S_MAX, 1));
-    AnswerOptions {
-        ring_after,
-        ring,
-        hang_up_after: after.map(Duration::from_secs),
-        hang_up_url: url(draft.hangup_url.as_ref(), &mut check.problems),
-        ..AnswerOptions::default()
+impl AppConfig {
+    /// Indexes the routes for calls.
+    pub(super) fn dial_plan(&self) -> DialPlan {
+        DialPlan::new(self.routes.clone())
+            .with_names(&self.route_names)
+            .with_farms(self.farms.clone())
+            .with_route_options(self.route_options.clone())
+            .with_transferring_peers(self.transferring_peers.clone())
     }
 }

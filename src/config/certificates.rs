@@ -2,15 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use super::Config;
+use crate::config_reader::toml_reader::StringOrTable;
+use crate::config_reader::{Place, Problem, Section, Sourced};
 use crate::node::SipCertificate;
 use crate::pki::PkiError;
-use crate::settings::toml_reader::StringOrTable;
-use crate::settings::{Place, Problem, Section, Sourced};
 use crate::util::pem;
 use crate::util::text_file::{self, PEM_MAX, SECRET_MAX};
 
-const BOTH_FILES: &str = "{ cert = \"FILE\", key = \"FILE\" }";
+pub(super) const BOTH_FILES: &str = "{ cert = \"FILE\", key = \"FILE\" }";
 
 /// The PEM files of a certificate and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,37 +101,8 @@ impl RawCertificate {
     }
 }
 
-impl Config {
-    /// Returns the files of each SIP server certificate.
-    pub(crate) fn certificate_files(&self) -> Vec<TlsFiles> {
-        let files = |(index, path): (usize, &PathBuf)| {
-            let [cert, key] = match self.certificate_keys.get(index) {
-                Some(Some(key)) => [path.clone(), key.clone()],
-                _ => certificate_files(path),
-            };
-            TlsFiles { cert, key }
-        };
-        self.certificates.iter().enumerate().map(files).collect()
-    }
-
-    /// Reads the SIP server certificates. Each result is a certificate or the reason why it is
-    /// unusable.
-    pub(crate) fn read_certificates(&self) -> impl Iterator<Item = Result<SipCertificate, String>> {
-        let all = self.certificate_files().into_iter().zip(&self.certificates);
-        all.map(|(files, written)| {
-            files.read().map_err(|error| match files.cert != *written && !error.path.exists() {
-                true => format!(
-                    "{error}; a path in `certificates` stands for PATH.pem and PATH.key, and files \
-                     with other names need {BOTH_FILES}"
-                ),
-                false => error.to_string(),
-            })
-        })
-    }
-}
-
 /// Returns the paths of the chain and the key for a path without an extension.
-fn certificate_files(path: &Path) -> [PathBuf; 2] {
+pub(super) fn certificate_files(path: &Path) -> [PathBuf; 2] {
     [".pem", ".key"].map(|end| {
         let mut name = path.as_os_str().to_owned();
         name.push(end);

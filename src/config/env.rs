@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::http_config::is_proxy_variable;
-use crate::settings::nearest;
+use crate::config_reader::nearest;
+use crate::http_client_config::is_proxy_variable;
 
 /// Every variable of callring's own.
 pub(super) const KNOWN: [&str; 22] = [

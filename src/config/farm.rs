@@ -7,8 +7,9 @@ use callring_apps::b2bua::{Balance, FarmOptions, accounts};
 use callring_proto::sip::dialog::next_hop_of;
 
 use super::app::AppKind;
-use super::routing::{RawRoute, is_bridged, is_registered, without_groups};
-use crate::settings::{Sourced, Validator};
+use super::raw_route::RawRoute;
+use super::routing::{is_bridged, is_registered, without_groups};
+use crate::config_reader::{Sourced, Validator};
 
 /// The value of `balance` that the route's options implement, because `Balance` is exhaustive.
 pub(super) const HASH: &str = "hash";

@@ -2,22 +2,10 @@
 
 use std::time::Duration;
 
-use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
 use callring_proto::base::quota::{Quotas, SourcePinning};
 
-use super::raw::RawConfig;
-use crate::settings::{Sourced, Validator};
-
-/// The keys, each with its minimum and maximum.
-pub(super) const KEYS: [(&str, u64, u64); 7] = [
-    ("calls", 1, 100_000_000),
-    ("calls_per_source", 1, 100_000_000),
-    ("legless_calls", 1, 100_000_000),
-    ("sdp_bytes", 256, SIP_MESSAGE_BYTES_MAX as u64),
-    ("memory_mb", 32, 16_000_000),
-    ("ban_s", 0, 86_400),
-    ("unverified_per_s", 1, 1_000_000),
-];
+use super::raw::{QUOTA_KEYS, RawConfig};
+use crate::config_reader::{Sourced, Validator};
 
 /// Returns a key's default, if it has one.
 pub(super) fn default_of(key: &str) -> Option<u64> {
@@ -42,7 +30,7 @@ pub(super) fn quotas(check: &mut Validator, draft: &RawConfig) -> Quotas {
         ban_s,
         unverified,
     ] = std::array::from_fn(|at| -> Option<u32> {
-        let (given, (_, min, max)) = (draft.quotas[at].as_ref()?, KEYS[at]);
+        let (given, (_, min, max)) = (draft.quotas[at].as_ref()?, QUOTA_KEYS[at]);
         Some(check.number(Some(given), min, max, min))
     });
     let mut quotas = Quotas::default();

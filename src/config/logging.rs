@@ -5,8 +5,8 @@ use std::str::FromStr as _;
 
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-use super::legacy::{MOVED, RENAMED};
-use crate::settings::{Sourced, Validator};
+use super::log_target_aliases::{MOVED, RENAMED};
+use crate::config_reader::{Sourced, Validator};
 
 pub(super) fn validate(check: &mut Validator, given: Option<&Sourced<String>>) -> String {
     let Some(given) = given else {

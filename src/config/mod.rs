@@ -3,13 +3,16 @@
 
 mod admin;
 mod app;
+mod app_validation;
 mod certificates;
+mod config_files;
 mod diff;
 mod env;
 mod farm;
+mod flags;
 mod keywords;
-mod legacy;
 mod limits;
+mod log_target_aliases;
 mod logging;
 mod pbx_route;
 mod peer;
@@ -17,6 +20,8 @@ mod peer_credentials;
 mod periodic;
 mod placement;
 mod raw;
+mod raw_peer;
+mod raw_route;
 mod route_options;
 mod routing;
 mod shared_settings;
@@ -29,6 +34,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use callring_apps::b2bua::routes::{DryRun, TestCall};
 use callring_proto::app::Apps;
 use callring_proto::base::flow::host_of;
 use callring_proto::cluster::policy::Replication;
@@ -36,72 +42,38 @@ use callring_proto::cluster::view::Role;
 use callring_proto::shard::Scope;
 use siphasher::sip::SipHasher24;
 
+use self::raw::RawConfig;
+use crate::config_reader::toml_reader;
+use crate::http_client_config::HttpConfig;
+use crate::node::{ClusterConfig, MembershipPreset, NodeConfig, Placement, SipLimits, SipListener};
+use crate::pki::Identity;
+use crate::tasks::Tasks;
+use crate::trace::TraceConfig;
+use crate::util::Dscp;
+
 pub use self::admin::Admin;
 pub use self::app::{AppConfig, AppKind};
 pub use self::certificates::TlsFiles;
 pub(crate) use self::diff::ConfigDiff;
 pub use self::env::Env;
+pub use self::flags::Flags;
 pub(crate) use self::logging::targets as log_targets;
 pub use self::peer_credentials::PeerLogin;
 pub use self::periodic::TaskConfig;
-use self::raw::RawConfig;
 #[doc(hidden)]
 pub use self::shared_settings::differing_settings;
 pub(crate) use self::show::without_secrets;
 pub use crate::cdr::CdrConfig;
-use crate::http_config::HttpConfig;
-use crate::node::{ClusterConfig, MembershipPreset, NodeConfig, Placement, SipLimits, SipListener};
-use crate::pki::Identity;
+pub use crate::config_reader::address::is_dns_label;
+#[doc(hidden)]
+pub use crate::config_reader::first_of;
+pub use crate::config_reader::{Place, Problem, Problems, Setting};
 pub use crate::registrar::config::UsersFile;
 pub use crate::remote::config::RemoteConfig;
-pub use crate::settings::address::is_dns_label;
-#[doc(hidden)]
-pub use crate::settings::first_of;
-use crate::settings::toml_reader;
-pub use crate::settings::{Place, Problem, Problems, Setting};
 pub use crate::store::config::StoreConfig;
-use crate::tasks::Tasks;
-use crate::trace::TraceConfig;
-use crate::util::Dscp;
 
 /// The full example with every key and its default, which `callring config example` prints.
 pub const EXAMPLE: &str = include_str!("../../deploy/callring.toml");
-
-/// The settings given as flags, which override the environment and the file. They are validated
-/// together with the other settings.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Flags {
-    /// `--name`
-    pub name: Option<String>,
-    /// `--sip`, which replaces all other listeners
-    pub sip: Vec<String>,
-    /// `--cluster-listen`
-    pub cluster_listen: Option<String>,
-    /// `--cluster-advertise`
-    pub cluster_advertise: Option<String>,
-    /// `--seed`, which replaces all other seeds
-    pub seed: Vec<String>,
-    /// The issuer's address in `--token`, which is added to the seeds
-    pub issuer: Option<String>,
-    /// `--pki`
-    pub pki: Option<String>,
-    /// `--admin-listen`
-    pub admin_listen: Option<String>,
-    /// `--role`
-    pub role: Option<String>,
-    /// `--zone`
-    pub zone: Option<String>,
-    /// `--app`
-    pub app: Option<String>,
-    /// `--shards`
-    pub shards: Option<u16>,
-    /// `--membership`
-    pub membership: Option<String>,
-    /// `--open`
-    pub open: bool,
-    /// `--wire-max`
-    pub wire_max: Option<u8>,
-}
 
 /// A validated configuration: every value is in its range, and no two contradict each other.
 #[derive(Clone, Debug)]
@@ -372,6 +344,20 @@ impl Config {
             tasks: Tasks::builtin(),
             stop_timeout: self.stop_timeout,
         })
+    }
+}
+
+impl Config {
+    /// Reports how the node would route a call that arrives at its first listener.
+    ///
+    /// # Errors
+    /// If the description of the call is invalid, or names an unknown peer.
+    pub fn test_route(&self, call: &TestCall) -> Result<DryRun, String> {
+        let listener = self.sip.first().ok_or("there is no SIP listener")?;
+        let ours = listener.advertise.clone();
+        let ours = ours.unwrap_or_else(|| listener.listen.to_string());
+        let dial_plan = self.app.dial_plan();
+        dial_plan.dry_run(call, self.app.kind.name(), &ours)
     }
 }
 

@@ -7,8 +7,9 @@ use callring_apps::b2bua::{RouteOptions, accounts};
 use callring_proto::app::Method;
 
 use super::farm::HASH;
-use super::routing::{RawRoute, is_registered, without_groups};
-use crate::settings::Validator;
+use super::raw_route::RawRoute;
+use super::routing::{is_registered, without_groups};
+use crate::config_reader::Validator;
 
 /// The values of `auth`, each with whether the route's servers authenticate the sender.
 const AUTH: [(&str, bool); 2] = [("callring", false), ("server", true)];

@@ -1,4 +1,4 @@
-//! Parses and validates the `[[peer]]` tables, and derives the addresses that each peer is called
+//! Validates the `[[peer]]` tables, and derives the addresses that each peer is called
 //! and pinged at.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use callring_apps::b2bua::routes::{Peer, Route};
+use callring_apps::b2bua::template::with_sample_values;
 use callring_proto::app::{PeerName, PeerRules};
 use callring_proto::base::flow::Transport;
 use callring_proto::sip::Uri;
@@ -16,8 +17,9 @@ use callring_proto::sip::uri::Scheme;
 use ipnet::IpNet;
 
 use super::peer_credentials::registration;
-use crate::settings::address::is_host;
-use crate::settings::{NOT_YET, Place, Problem, Section, Sourced, Validator, in_range, networks};
+use super::raw_peer::RawPeer;
+use crate::config_reader::address::is_host;
+use crate::config_reader::{Problem, Sourced, Validator, in_range, networks};
 
 /// The longest peer name in characters. The name is replicated with every change.
 const NAME_MAX: usize = 64;
@@ -33,91 +35,6 @@ const UDP_MAX_MAX: u64 = 65_507;
 const ADDRESSES_MAX: usize = 32;
 /// The default SIP port (RFC 3261 19.1.2).
 const SIP_PORT: u16 = 5_060;
-
-/// A `[[peer]]` as written.
-#[derive(Clone, Debug)]
-pub(super) struct RawPeer {
-    place: Place,
-    pub(super) name: Option<Sourced<String>>,
-    sources: Vec<Sourced<String>>,
-    max_calls: Option<Sourced<u64>>,
-    max_cps: Option<Sourced<u64>>,
-    address: Vec<Sourced<String>>,
-    outbound_proxy: Option<Sourced<String>>,
-    options_interval_s: Option<Sourced<u64>>,
-    pub(super) tls_names: Vec<Sourced<String>>,
-    pub(super) identity: Option<Sourced<String>>,
-    pub(super) login: Option<Sourced<String>>,
-    pub(super) register: Option<Sourced<String>>,
-    pub(super) register_expires_s: Option<Sourced<u64>>,
-    pub(super) password_file: Option<Sourced<String>>,
-    pub(super) user: Option<Sourced<String>>,
-    pub(super) registered: Option<Sourced<bool>>,
-    udp_max: Option<Sourced<u64>>,
-    accept: Vec<Sourced<String>>,
-    advertise_refer: Option<Sourced<bool>>,
-    transfers: Option<Sourced<String>>,
-    trusted: Option<Sourced<bool>>,
-    pub(super) pin: Option<Sourced<String>>,
-    pub(super) connect: Option<Sourced<String>>,
-}
-
-impl RawPeer {
-    fn is_registered(&self) -> bool {
-        self.registered.as_ref().is_some_and(|one| one.value)
-    }
-
-    /// Whether only one member connects to the peer (`connect = "one"`).
-    fn is_single(&self, problems: &mut Vec<Problem>) -> bool {
-        let Some(connect) = &self.connect else {
-            return false;
-        };
-        if !matches!(connect.value.as_str(), "any" | "one") {
-            let shown = connect.value.escape_debug();
-            problems.push(connect.problem(format!(
-                "invalid value \"{shown}\"; expected \"any\" or \"one\""
-            )));
-        }
-        connect.value == "one"
-    }
-
-    /// Whether the peer is identified by a certificate, a password or a registration, so that it
-    /// needs no `sources`.
-    fn authenticates(&self) -> bool {
-        !self.tls_names.is_empty() || self.user.is_some() || self.is_registered()
-    }
-}
-
-pub(super) fn read_peer(mut peer: Section<'_, '_>) -> RawPeer {
-    let draft = RawPeer {
-        place: peer.place(),
-        name: peer.string("name"),
-        sources: peer.strings("sources"),
-        max_calls: peer.number("max_calls"),
-        max_cps: peer.number("max_cps"),
-        address: peer.strings("address"),
-        outbound_proxy: peer.string("outbound_proxy"),
-        options_interval_s: peer.number("options_interval_s"),
-        tls_names: peer.strings("tls_names"),
-        identity: peer.string("identity"),
-        login: peer.string("login"),
-        register: peer.string("register"),
-        register_expires_s: peer.number("register_expires_s"),
-        password_file: peer.string("password_file"),
-        user: peer.string("user"),
-        registered: peer.boolean("registered"),
-        trusted: peer.boolean("trusted"),
-        udp_max: peer.number("udp_max"),
-        accept: peer.strings("accept"),
-        advertise_refer: peer.boolean("advertise_refer"),
-        transfers: peer.string("transfers"),
-        pin: peer.string("pin"),
-        connect: peer.string("connect"),
-    };
-    peer.reject(&["tls"], NOT_YET);
-    peer.finish();
-    draft
-}
 
 /// Validates the peers, and rejects duplicate names.
 pub(super) fn validate_peers(drafts: &[RawPeer], problems: &mut Vec<Problem>) -> Vec<Peer> {
@@ -348,7 +265,7 @@ pub(super) fn find_addresses(
     problems: &mut Vec<Problem>,
 ) {
     let targets = routes.iter().flat_map(|route| &route.to);
-    let targets = targets.map(|target| super::routing::without_groups(target));
+    let targets = targets.map(|target| with_sample_values(target));
     let mut seen = HashSet::new();
     let targets: Vec<PeerTarget> = targets
         .filter_map(|target| parse_target(&target).ok())

@@ -8,11 +8,11 @@ use callring_proto::app::Login;
 use callring_proto::base::peer::Registration;
 use callring_proto::sip::Uri;
 
-use super::peer::RawPeer;
+use super::raw_peer::RawPeer;
+use crate::config_reader::address::is_host;
+use crate::config_reader::{Problem, in_range};
 use crate::node::SipListener;
 use crate::pki::{self, PkiError};
-use crate::settings::address::is_host;
-use crate::settings::{Problem, in_range};
 
 /// The default expiry requested in an outbound REGISTER, in seconds.
 const REGISTER_S: u32 = 600;

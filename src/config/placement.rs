@@ -1,59 +1,14 @@
-//! The keys of `[node]` and `[[route]]` that control call placement: sites, labels, affinity and
-//! admission.
+//! The keys of `[node]` that control call placement: sites, labels and admission.
 
 use std::time::Duration;
 
-use callring_apps::b2bua::placement::PlacementRule;
-
 use super::raw::RawConfig;
-use super::routing::{RawRoute, is_token};
+use crate::config_reader::{Sourced, Validator};
 use crate::node::Placement;
-use crate::settings::{Problem, Section, Sourced, Validator};
 
 /// The maximum number of labels that members read from each other's metadata.
 const LABELS_MAX: usize = 16;
 const RAMP_UP_S_MAX: u64 = 3_600;
-
-/// The placement keys of `[node]` as written.
-#[derive(Clone, Debug, Default)]
-pub(super) struct RawPlacement {
-    pub(super) site: Option<Sourced<String>>,
-    labels: Vec<Sourced<String>>,
-    standby: Option<Sourced<bool>>,
-    ramp_up_s: Option<Sourced<u64>>,
-    back_off: Option<Sourced<bool>>,
-}
-
-impl RawPlacement {
-    pub(super) fn read(node: &mut Section<'_, '_>) -> Self {
-        Self {
-            site: node.string("site"),
-            labels: node.strings("labels"),
-            standby: node.boolean("standby"),
-            ramp_up_s: node.number("ramp_up_s"),
-            back_off: node.boolean("back_off"),
-        }
-    }
-}
-
-/// Validates a route's `label` and `affinity`.
-pub(super) fn placement_rule(route: &RawRoute, problems: &mut Vec<Problem>) -> PlacementRule {
-    let is_set = |given: &&Sourced<String>| !given.value.is_empty();
-    let [label, affinity] = route
-        .placement
-        .each_ref()
-        .map(|one| one.as_ref().filter(is_set));
-    if let Some(given) = affinity.filter(|given| !is_token(&given.value)) {
-        problems.push(given.problem("expected a header name, e.g. From, To or X-Conference"));
-    }
-    if let Some(given) = label.filter(|given| given.value.contains(char::is_whitespace)) {
-        problems.push(
-            given.problem("a label cannot contain spaces; expected one of the `labels` in [node]"),
-        );
-    }
-    let [label, affinity] = [label, affinity].map(|given| Some(given?.value.clone()));
-    PlacementRule { label, affinity }
-}
 
 /// Validates a zone, a site or a label. `what` names it in the error.
 pub(super) fn short_name(

@@ -2,25 +2,37 @@
 
 use std::str::FromStr;
 
-use super::Flags;
+use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
+
 use super::admin::RawAdmin;
 use super::certificates::RawCertificate;
 use super::env::Env;
-use super::peer::{RawPeer, read_peer};
+use super::flags::Flags;
 use super::periodic::{RawTask, read_task};
-use super::placement::RawPlacement;
-use super::routing::{RawRoute, read_route};
+use super::raw_peer::{RawPeer, read_peer};
+use super::raw_route::{RawRoute, read_route};
 use crate::cdr::config::RawCdr;
-use crate::http_config::RawHttp;
+use crate::config_reader::toml_reader::Document;
+use crate::config_reader::{NOT_YET, Place, Problem, Problems, Section, Sourced};
+use crate::http_client_config::RawHttp;
 use crate::media;
 use crate::media::config::RawMedia;
 use crate::registrar::config::RawRegistrar;
 use crate::remote::config::RawRemote;
-use crate::settings::toml_reader::Document;
-use crate::settings::{NOT_YET, Place, Problem, Problems, Section, Sourced};
 use crate::store::config::RawStore;
 use crate::trace::config::RawTrace;
 use crate::util::Dscp;
+
+/// The keys of the quotas in `[limits]`, each with its minimum and maximum.
+pub(super) const QUOTA_KEYS: [(&str, u64, u64); 7] = [
+    ("calls", 1, 100_000_000),
+    ("calls_per_source", 1, 100_000_000),
+    ("legless_calls", 1, 100_000_000),
+    ("sdp_bytes", 256, SIP_MESSAGE_BYTES_MAX as u64),
+    ("memory_mb", 32, 16_000_000),
+    ("ban_s", 0, 86_400),
+    ("unverified_per_s", 1, 1_000_000),
+];
 
 /// A `[[sip.listener]]`, or one `--sip`.
 #[derive(Clone, Debug)]
@@ -72,7 +84,7 @@ pub(crate) struct RawConfig {
     pub(crate) connections_per_source: Option<Sourced<u64>>,
     pub(crate) move_rate: Option<Sourced<u64>>,
     pub(crate) calls_per_position: Option<Sourced<u64>>,
-    /// In the order of [`super::limits::KEYS`].
+    /// In the order of [`QUOTA_KEYS`].
     pub(crate) quotas: [Option<Sourced<u64>>; 7],
     pub(super) admin: RawAdmin,
     pub(super) api: RawAdmin,
@@ -154,7 +166,7 @@ impl RawConfig {
         self.calls_per_position = limits.number("calls_per_position");
         self.connections = limits.number("connections");
         self.connections_per_source = limits.number("connections_per_source");
-        self.quotas = super::limits::KEYS.map(|(key, ..)| limits.number(key));
+        self.quotas = QUOTA_KEYS.map(|(key, ..)| limits.number(key));
         self.scanners = limits.strings("scanners");
         limits.reject(&["udp_max", "max_calls"], NOT_YET);
         limits.finish();
@@ -336,4 +348,26 @@ fn overlay_parsed<T: FromStr>(
         *under = Some(Sourced::new(value, over.place));
     }
     Ok(())
+}
+
+/// The placement keys of `[node]` as written.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RawPlacement {
+    pub(super) site: Option<Sourced<String>>,
+    pub(super) labels: Vec<Sourced<String>>,
+    pub(super) standby: Option<Sourced<bool>>,
+    pub(super) ramp_up_s: Option<Sourced<u64>>,
+    pub(super) back_off: Option<Sourced<bool>>,
+}
+
+impl RawPlacement {
+    pub(super) fn read(node: &mut Section<'_, '_>) -> Self {
+        Self {
+            site: node.string("site"),
+            labels: node.strings("labels"),
+            standby: node.boolean("standby"),
+            ramp_up_s: node.number("ramp_up_s"),
+            back_off: node.boolean("back_off"),
+        }
+    }
 }

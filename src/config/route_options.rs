@@ -1,4 +1,4 @@
-//! Reads and validates the keys of a `[[route]]` for failover between its targets, for transfers
+//! Validates the keys of a `[[route]]` for failover between its targets, for transfers
 //! and for the phones of a PBX.
 
 use std::collections::BTreeMap;
@@ -10,33 +10,12 @@ use callring_apps::b2bua::routes::Routes;
 
 use super::app::AppKind;
 use super::keywords;
-use super::routing::{RawRoute, is_bridged};
-use crate::settings::{Section, Sourced, Validator, in_range};
+use super::raw_route::RawRoute;
+use super::routing::is_bridged;
+use crate::config_reader::{Sourced, Validator, in_range};
 
 /// The largest `progress_timeout_s`, which is that of `ring_timeout_s`.
 const PROGRESS_TIMEOUT_S_MAX: u64 = 3_600;
-
-/// These keys as written.
-#[derive(Clone, Debug)]
-pub(super) struct RawRouteOptions {
-    retry_on: Option<Vec<Sourced<String>>>,
-    retry_after_ringing: Option<Sourced<bool>>,
-    progress_timeout_s: Option<Sourced<u64>>,
-    transfers: Option<Sourced<String>>,
-    pub(super) auth: Option<Sourced<String>>,
-    pub(super) hash_on: Option<Sourced<String>>,
-}
-
-pub(super) fn read(route: &mut Section<'_, '_>) -> RawRouteOptions {
-    RawRouteOptions {
-        retry_on: route.numbers_or_strings("retry_on"),
-        retry_after_ringing: route.boolean("retry_after_ringing"),
-        progress_timeout_s: route.number("progress_timeout_s"),
-        transfers: route.string("transfers"),
-        auth: route.string("auth"),
-        hash_on: route.string("hash_on"),
-    }
-}
 
 /// Parses a status code such as `503`, or a class such as `5xx`.
 fn statuses(text: &str) -> Option<RangeInclusive<u16>> {

@@ -1,4 +1,4 @@
-//! Parses and validates the `[[route]]` tables, and builds the routing table from them and the
+//! Validates the `[[route]]` tables, and builds the routing table from them and the
 //! peers.
 
 mod methods;
@@ -7,20 +7,21 @@ mod pattern_lint;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use callring_apps::b2bua::routes::{
-    DialPlan, DryRun, Hook, Matches, REGISTERED, Route, Routes, TestCall,
-};
-pub(super) use callring_apps::b2bua::template::with_sample_values as without_groups;
+use callring_apps::b2bua::placement::PlacementRule;
+use callring_apps::b2bua::routes::{Hook, Matches, REGISTERED, Route, Routes};
 use callring_apps::b2bua::{AddressField, HeaderPolicy, accounts, is_reserved};
 use callring_proto::app::Method;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::sip::{HeaderName, Uri};
 
 use super::app::{AppConfig, AppKind};
-use super::peer::{RawPeer, check_reachable, find_addresses, validate_peers};
-use super::route_options::{self, RawRouteOptions};
-use super::{Config, keywords};
-use crate::settings::{Place, Problem, Section, Sourced, in_range, pattern, url};
+use super::keywords;
+use super::peer::{check_reachable, find_addresses, validate_peers};
+use super::raw_peer::RawPeer;
+use super::raw_route::RawRoute;
+use crate::config_reader::{Problem, Sourced, in_range, pattern, url};
+
+pub(super) use callring_apps::b2bua::template::with_sample_values as without_groups;
 
 /// The largest `ring_timeout_s`: one hour, to allow for call queues.
 const RING_TIMEOUT_S_MAX: u64 = 3_600;
@@ -30,91 +31,10 @@ const RING_TIMEOUT_S: u64 = 60;
 const URL_TIMEOUT_MS_MAX: u64 = 30_000;
 /// The default `url_timeout_ms`.
 const URL_TIMEOUT_MS: u64 = 2_000;
-/// The keys of a route's `headers`.
-const HEADERS: [&str; 3] = ["pass", "drop", "add"];
 /// The largest value in a route's `weights`.
 const WEIGHT_MAX: u16 = 1_000;
 /// The longest `name` of a route, in characters.
 const NAME_MAX: usize = 63;
-
-/// A `[[route]]` as written.
-#[derive(Clone, Debug)]
-pub(super) struct RawRoute {
-    place: Place,
-    name: Option<Sourced<String>>,
-    /// `uri`, `to`, `from`.
-    patterns: [Option<Sourced<String>>; 3],
-    header: Option<Sourced<String>>,
-    pub(super) methods: Vec<Sourced<String>>,
-    peer: Option<Sourced<String>>,
-    pub(super) to: Vec<Sourced<String>>,
-    /// `balance`, `on_lost`, `hold`.
-    pub(super) farm: [Option<Sourced<String>>; 3],
-    /// `from`, `to_header`.
-    addresses: [Option<Sourced<String>>; 2],
-    weights: Vec<Sourced<u64>>,
-    /// `pass`, `drop`, `add`.
-    headers: [Vec<Sourced<String>>; 3],
-    ring_timeout_s: Option<Sourced<u64>>,
-    pub(super) url: Option<Sourced<String>>,
-    url_timeout_ms: Option<Sourced<u64>>,
-    pub(super) app: Option<Sourced<String>>,
-    pub(super) media: Option<Sourced<String>>,
-    when: Option<Sourced<String>>,
-    redirects: Option<Sourced<String>>,
-    /// `label`, `affinity`.
-    pub(super) placement: [Option<Sourced<String>>; 2],
-    pub(super) options: RawRouteOptions,
-}
-
-impl RawRoute {
-    /// Returns a problem of the route as a whole.
-    pub(super) fn problem(&self, text: &str) -> Problem {
-        Problem {
-            place: self.place.clone(),
-            text: text.to_owned(),
-        }
-    }
-
-    pub(super) fn name(&self) -> Option<String> {
-        self.name.as_ref().map(|name| name.value.clone())
-    }
-}
-
-pub(super) fn read_route(mut route: Section<'_, '_>) -> RawRoute {
-    let placement = ["label", "affinity"].map(|key| route.string(key));
-    let matches = ["uri", "to", "from", "header", "method", "peer"];
-    let [uri, to, from, header, methods, peer] =
-        route.nested("match", matches, |table, key| match key {
-            "method" => table.one_or_more(key),
-            _ => Vec::from_iter(table.string(key)),
-        });
-    let [uri, to, from, header, peer] = [uri, to, from, header, peer].map(|mut one| one.pop());
-    let draft = RawRoute {
-        place: route.place(),
-        name: route.string("name"),
-        placement,
-        patterns: [uri, to, from],
-        header,
-        methods,
-        peer,
-        to: route.strings("to"),
-        addresses: ["from", "to_header"].map(|key| route.string(key)),
-        farm: ["balance", "on_lost", "hold"].map(|key| route.string(key)),
-        weights: route.numbers("weights"),
-        headers: route.nested("headers", HEADERS, Section::strings),
-        ring_timeout_s: route.number("ring_timeout_s"),
-        url: route.string("url"),
-        url_timeout_ms: route.number("url_timeout_ms"),
-        app: route.string("app"),
-        media: route.string("media"),
-        when: route.string("when"),
-        redirects: route.string("redirects"),
-        options: route_options::read(&mut route),
-    };
-    route.finish();
-    draft
-}
 
 /// The defaults for routes that do not override them.
 #[derive(Clone, Copy, Debug)]
@@ -219,7 +139,7 @@ fn validate_route(
         ask: hook(draft, problems),
         app: app.map(AppKind::name),
         early,
-        wish: super::placement::placement_rule(draft, problems),
+        wish: placement_rule(draft, problems),
     }
 }
 
@@ -262,7 +182,7 @@ fn choice<T: Copy>(
     choices: &[(&str, T)],
     problems: &mut Vec<Problem>,
 ) -> Option<T> {
-    let chosen = crate::settings::choice(given?, choices);
+    let chosen = crate::config_reader::choice(given?, choices);
     chosen.map_err(|problem| problems.push(problem)).ok()
 }
 
@@ -341,7 +261,7 @@ fn reserved(name: &str) -> String {
 }
 
 /// Whether `name` is a token (RFC 3261 25.1).
-pub(super) fn is_token(name: &str) -> bool {
+fn is_token(name: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-.!%*_+`'~".contains(&byte);
     !name.is_empty() && name.bytes().all(fits)
 }
@@ -508,27 +428,21 @@ pub(super) fn check_b2bua(app: &AppConfig, exposed: Option<&str>) -> Option<Stri
     ))
 }
 
-impl AppConfig {
-    /// Indexes the routes for calls.
-    pub(super) fn dial_plan(&self) -> DialPlan {
-        DialPlan::new(self.routes.clone())
-            .with_names(&self.route_names)
-            .with_farms(self.farms.clone())
-            .with_route_options(self.route_options.clone())
-            .with_transferring_peers(self.transferring_peers.clone())
+/// Validates a route's `label` and `affinity`.
+fn placement_rule(route: &RawRoute, problems: &mut Vec<Problem>) -> PlacementRule {
+    let is_set = |given: &&Sourced<String>| !given.value.is_empty();
+    let [label, affinity] = route
+        .placement
+        .each_ref()
+        .map(|one| one.as_ref().filter(is_set));
+    if let Some(given) = affinity.filter(|given| !is_token(&given.value)) {
+        problems.push(given.problem("expected a header name, e.g. From, To or X-Conference"));
     }
-}
-
-impl Config {
-    /// Reports how the node would route a call that arrives at its first listener.
-    ///
-    /// # Errors
-    /// If the description of the call is invalid, or names an unknown peer.
-    pub fn test_route(&self, call: &TestCall) -> Result<DryRun, String> {
-        let listener = self.sip.first().ok_or("there is no SIP listener")?;
-        let ours = listener.advertise.clone();
-        let ours = ours.unwrap_or_else(|| listener.listen.to_string());
-        let dial_plan = self.app.dial_plan();
-        dial_plan.dry_run(call, self.app.kind.name(), &ours)
+    if let Some(given) = label.filter(|given| given.value.contains(char::is_whitespace)) {
+        problems.push(
+            given.problem("a label cannot contain spaces; expected one of the `labels` in [node]"),
+        );
     }
+    let [label, affinity] = [label, affinity].map(|given| Some(given?.value.clone()));
+    PlacementRule { label, affinity }
 }

@@ -7,10 +7,10 @@ use callring_proto::base::time::millis;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::raw::RawConfig;
+use super::raw::{QUOTA_KEYS, RawConfig};
 use super::{AppKind, Config, keywords};
-use crate::settings::toml_reader::WrittenKey;
-use crate::settings::{Place, Setting, Sourced};
+use crate::config_reader::toml_reader::WrittenKey;
+use crate::config_reader::{Place, Setting, Sourced};
 
 /// Tables in the order of the example.
 const TABLES: &[&str] = &[
@@ -225,7 +225,7 @@ fn sip_and_limits(list: &mut SettingList, draft: &RawConfig, config: &Config) {
     list.add("connections", limits.connections, &draft.connections);
     let (max, given) = (limits.connections_per_source, &draft.connections_per_source);
     list.add("connections_per_source", max, given);
-    for ((key, ..), given) in super::limits::KEYS.into_iter().zip(&draft.quotas) {
+    for ((key, ..), given) in QUOTA_KEYS.into_iter().zip(&draft.quotas) {
         let default = super::limits::default_of(key);
         list.add(key, given.as_ref().map(|one| one.value).or(default), given);
     }

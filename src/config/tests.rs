@@ -390,7 +390,7 @@ fn shared_hash_ignores_per_node_settings() {
 
 #[test]
 fn host_port_accepts_only_valid_syntax() {
-    use crate::settings::address::host_port;
+    use crate::config_reader::address::host_port;
     let cases = [
         ("a", Some(("a", None))),
         ("a.b-c.example:5060", Some(("a.b-c.example", Some(5060)))),

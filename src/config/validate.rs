@@ -15,10 +15,10 @@ use callring_proto::wire;
 
 use super::raw::{RawConfig, RawListener};
 use super::{Cluster, Config, Env, keywords, placement};
-use crate::http_config::HttpConfig;
+use crate::config_reader::address::{advertised, host_port, is_dns_label, listener};
+use crate::config_reader::{NOT_YET, Place, Problem, Problems, Sourced, Validator};
+use crate::http_client_config::HttpConfig;
 use crate::node::{MembershipPreset, Scope, SipLimits, SipListener};
-use crate::settings::address::{advertised, host_port, is_dns_label, listener};
-use crate::settings::{NOT_YET, Place, Problem, Problems, Sourced, Validator};
 
 /// The maximum number of shards of a node. More threads than cores bring no benefit.
 pub(crate) const SHARDS_MAX: u16 = 128;
@@ -65,7 +65,7 @@ pub(super) fn validate(
         &draft.http,
         &env.proxy_variables(),
     ));
-    let mut app = super::app::validate(check, draft, &sip);
+    let mut app = super::app_validation::validate(check, draft, &sip);
     for remote in &mut app.remotes {
         remote.http = http.clone();
     }

@@ -186,7 +186,7 @@ fn run(shared: &Weak<Shared>, hz: u32, source: u32) {
     // Each tone has a whole number of periods per packet.
     let voice: Vec<u8> = tones::tone(hz, SAMPLES)
         .into_iter()
-        .map(tones::to_ulaw)
+        .map(callring_stream::g711::to_ulaw)
         .collect();
     let (mut due, mut count) = (Instant::now(), 0_u32);
     while let Some(shared) = shared.upgrade() {

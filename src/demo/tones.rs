@@ -116,14 +116,6 @@ pub(super) fn joined(frames: &[AudioFrame]) -> Vec<i16> {
     all
 }
 
-/// Encodes a sample as µ-law.
-pub(super) fn to_ulaw(sample: i16) -> u8 {
-    let size = sample.unsigned_abs().min(32_635) + 0x84;
-    let exponent = size.ilog2() - 7;
-    let mantissa = (size >> (exponent + 3)) as u8 & 15;
-    !(u8::from(sample < 0) << 7 | (exponent as u8) << 4 | mantissa)
-}
-
 // The names of earlier releases.
 #[doc(hidden)]
 pub use self::AudioClass as Heard;

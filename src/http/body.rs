@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use hyper::header::CONTENT_ENCODING;
 use tokio::task::spawn_blocking;
 
-use super::client::{HttpError, broken};
+use super::error::{HttpError, broken};
 
 /// JSON must not begin with it, but a parser may ignore it (RFC 8259 8.1).
 const UTF8_BOM: &[u8] = "\u{feff}".as_bytes();

@@ -4,7 +4,6 @@
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
-use std::error::Error;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
@@ -22,6 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use super::body::read_body;
 use super::connect::connect;
+use super::error::{HttpError, broken, connect_error, tls_error};
 use super::proxy::Proxy;
 use super::settings::{HttpSettings, SharedHttpSettings};
 use super::url::{Origin, Url};
@@ -39,23 +39,6 @@ const FRESH_FOR: Duration = Duration::from_millis(900);
 const MAX_AGE: Duration = Duration::from_secs(300);
 /// The size of a connection's buffer, which also limits a response's head.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
-
-/// Why an HTTP request got no response.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum HttpError {
-    /// The host is reachable, but nothing listens on the port.
-    #[error("connection refused")]
-    Refused,
-    /// The request was not sent, for the given reason.
-    #[error("{0}")]
-    Unreached(String),
-    /// The exchange failed. The server may have received the request.
-    #[error("{0}")]
-    Broken(String),
-    /// The response body exceeds this many bytes.
-    #[error("the response is larger than {0} bytes")]
-    TooLarge(usize),
-}
 
 /// An HTTP client. Clones share its connection pool.
 #[derive(Clone)]
@@ -404,35 +387,6 @@ impl Client {
         });
         Ok(sender)
     }
-}
-
-fn connect_error(error: impl ToString) -> HttpError {
-    HttpError::Unreached(error.to_string())
-}
-
-fn tls_error(error: std::io::Error) -> HttpError {
-    let cause = error.get_ref().and_then(|one| one.downcast_ref());
-    if matches!(cause, Some(rustls::Error::InvalidMessage(_))) {
-        return connect_error(format!(
-            "the server's response is not TLS ({error}); check the URL's scheme and port"
-        ));
-    }
-    // rustls has no variant and no message for this fault.
-    if !error.to_string().contains("CaUsedAsEndEntity") {
-        return connect_error(error);
-    }
-    connect_error(
-        "the server's certificate is marked as a CA; create a self-signed one with \
-         `-addext basicConstraints=CA:FALSE`",
-    )
-}
-
-pub(super) fn broken(error: &dyn Error) -> HttpError {
-    HttpError::Broken(
-        error
-            .source()
-            .map_or_else(|| error.to_string(), ToString::to_string),
-    )
 }
 
 /// Returns TLS settings that trust only the CAs in `ca_pem`.

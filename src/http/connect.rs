@@ -11,7 +11,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::client::HttpError;
+use super::error::HttpError;
 use super::url::{Origin, check_address};
 
 /// The delay before another attempt starts in parallel (RFC 8305 5).

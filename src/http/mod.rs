@@ -5,6 +5,7 @@ mod ack_timeout;
 mod body;
 mod client;
 mod connect;
+mod error;
 #[cfg(feature = "server")]
 mod one_shot;
 mod proxy;
@@ -14,8 +15,9 @@ pub(crate) mod server;
 mod settings;
 mod url;
 
+pub use self::client::Client;
 pub(crate) use self::client::system_roots;
-pub use self::client::{Client, HttpError};
+pub use self::error::HttpError;
 #[cfg(feature = "server")]
 pub(crate) use self::one_shot::{request, send};
 pub(crate) use self::response::describe_response;

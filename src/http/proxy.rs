@@ -13,8 +13,8 @@ use hyper_util::rt::TokioIo;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::client::HttpError;
 use super::connect::{QuickAckStream, connect};
+use super::error::HttpError;
 use super::url::{Origin, Url, check_address};
 use crate::util::{Stream, spawn};
 

@@ -3,9 +3,9 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use crate::config_reader::address::host_port;
+use crate::config_reader::{Place, Problem, Section, Sourced, Validator};
 use crate::media::EngineConfig;
-use crate::settings::address::host_port;
-use crate::settings::{Place, Problem, Section, Sourced, Validator};
 use crate::util::Dscp;
 
 /// A `[[media]]` as written.

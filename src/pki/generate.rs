@@ -22,7 +22,7 @@ use super::secrets::{SealKey, hex};
 use super::{
     CA_KEY, CA_PEM, CLUSTER_KEY, ClusterSecrets, PkiError, Revocations, Signer, read, read_secret,
 };
-use crate::settings::address::{is_dns_label, is_host};
+use crate::config_reader::address::{is_dns_label, is_host};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Ten years, so that the CA outlives several generations of machines.

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use callring_proto::app::{RegistrarRules, RegistrarUrls, Users};
 use callring_proto::base::limits::CONTACTS_MAX;
 
+use crate::config_reader::address::is_host;
+use crate::config_reader::{self, Section, Sourced, Validator, in_range};
 use crate::pki::{self, PkiError};
-use crate::settings::address::is_host;
-use crate::settings::{self, Section, Sourced, Validator, in_range};
 use crate::util::text_file::USERS_MAX;
 
 /// The longest registration: one day.
@@ -143,9 +143,9 @@ impl RawRegistrar {
             domains: Sourced::values(&self.domains),
             path: self.users.as_ref().map(|path| path.value.clone().into()),
             urls: RegistrarUrls {
-                users: settings::url(url, &mut check.problems),
-                push: settings::url(push, &mut check.problems),
-                events: settings::url(events, &mut check.problems),
+                users: config_reader::url(url, &mut check.problems),
+                push: config_reader::url(push, &mut check.problems),
+                events: config_reader::url(events, &mut check.problems),
             },
             rules: self.rules(check),
         })

@@ -6,7 +6,7 @@ use callring_apps::remote::check_commands;
 use callring_proto::sip::Uri;
 use serde_json::{Value, json};
 
-use crate::settings::{Section, Sourced, Validator};
+use crate::config_reader::{Section, Sourced, Validator};
 
 const PIN_DIGITS_MAX: usize = 32;
 /// The caller is hung up after this many wrong or missing PINs.

@@ -14,9 +14,9 @@ use super::agent;
 use super::conference::{RawRoom, RoomConfig};
 use super::stream_config::{RawStreams, StreamConfig};
 use super::twiml::config::{RawTwiml, TIMEOUT_MS, TwimlConfig};
+use crate::config_reader::{Section, Sourced, Validator, allowed_url, pattern};
 use crate::http::Url;
-use crate::http_config::HttpConfig;
-use crate::settings::{Section, Sourced, Validator, allowed_url, pattern};
+use crate::http_client_config::HttpConfig;
 
 /// The maximum number of remote applications. `URLS_MAX` limits the URLs of each.
 const APPS_MAX: usize = 256;

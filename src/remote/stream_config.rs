@@ -7,7 +7,7 @@ use callring_apps::remote::check_commands;
 use serde_json::{Value, json};
 
 use super::BotUrl;
-use crate::settings::{Section, Sourced, Validator};
+use crate::config_reader::{Section, Sourced, Validator};
 
 const URLS_MAX: usize = 16;
 const STREAMS_DEFAULT: u64 = 1_000;

@@ -5,7 +5,7 @@
 //! incarnation.
 
 #[cfg(all(test, feature = "server"))]
-mod compat;
+mod golden_tests;
 mod transport;
 mod verified;
 

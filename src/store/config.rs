@@ -6,7 +6,7 @@ use std::time::Duration;
 #[cfg(feature = "redis")]
 use super::Redis;
 use super::{Disk, StoreOptions};
-use crate::settings::{Section, Sourced, Validator};
+use crate::config_reader::{Section, Sourced, Validator};
 
 const WAIT_S_MAX: u64 = 3_600;
 

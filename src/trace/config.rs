@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use callring_proto::io::TraceRules;
 
 use super::hep::HepPassword;
+use crate::config_reader::address::host_port;
+use crate::config_reader::{Section, Sourced, Validator};
 use crate::http::Url;
 use crate::pki;
-use crate::settings::address::host_port;
-use crate::settings::{Section, Sourced, Validator};
 
 /// The default buffer sizes in MiB: for traced calls, and for the end entries of all other calls.
 const BUDGETS_MB: [u64; 2] = [16, 2];

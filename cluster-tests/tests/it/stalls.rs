@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use callring::admin::api::CallResponse;
+use callring::admin::api::{CallResponse, Member, State};
 use callring::demo::phone::{AckRule, CallNo, Phone};
 use callring::proto::sip::Method;
 use cluster_tests::lossy_relay::Impairment;
@@ -13,8 +13,15 @@ use cluster_tests::util::{TIMEOUT, eventually, final_status, new_phone, print_no
 
 const CALLS: usize = 12;
 
-/// Longer than it takes to declare a member down. That member then rejoins as a new incarnation.
-const LONG: Duration = Duration::from_secs(5);
+/// Waits until the first member has been declared down. It then rejoins as a new incarnation.
+fn wait_until_down(cluster: &TestCluster) {
+    let is_down = |one: &Member| one.name == cluster.name(0) && one.state == State::Down;
+    let members = || cluster.admin(1).members();
+    let is_declared = eventually(TIMEOUT, || {
+        members().is_some_and(|list| list.members.iter().any(is_down))
+    });
+    assert!(is_declared, "{:?}", members());
+}
 
 /// Returns the number of INFOs that the application has counted.
 fn info_count(answer: &CallResponse) -> u32 {
@@ -65,7 +72,7 @@ fn resumed_member_restores_no_stale_state() {
     for round in 0..3 {
         send_infos(&phone, &calls, cluster.sip(1 + round % 2));
     }
-    std::thread::sleep(LONG);
+    wait_until_down(&cluster);
     cluster.thaw(0);
     send_infos(&phone, &calls, cluster.sip(0));
     for call in calls {
@@ -84,7 +91,7 @@ fn resumed_member_restores_no_ended_call() {
         let response = cluster.request(&phone, *call, Method::Bye, 1);
         assert_eq!(response.status, 200, "a BYE while the owner is paused");
     }
-    std::thread::sleep(LONG);
+    wait_until_down(&cluster);
     cluster.thaw(0);
     for call in &calls {
         let response = cluster.request(&phone, *call, Method::Info, 0);
@@ -94,8 +101,8 @@ fn resumed_member_restores_no_ended_call() {
 }
 
 /// Sends INVITEs to a paused member and, after `timeout`, the same datagrams to others, as a proxy
-/// would. The first member resumes `later`. Each INVITE must create only one dialog.
-fn retransmit_elsewhere(timeout: Duration, later: Duration) {
+/// would. The first member resumes after `wait`. Each INVITE must create only one dialog.
+fn retransmit_elsewhere(timeout: Duration, wait: fn(&TestCluster)) {
     let mut cluster = TestCluster::start_together(NodeSpec::default().times(5));
     cluster.freeze(0);
     let mut uas: Vec<ManualUa> = (0..CALLS).map(|_| ManualUa::new()).collect();
@@ -111,7 +118,7 @@ fn retransmit_elsewhere(timeout: Duration, later: Duration) {
         ua.send(cluster.sip(1 + nth % 4), &invite(ua, nth));
         ua.expect("200 INVITE", TIMEOUT);
     }
-    std::thread::sleep(later);
+    wait(&cluster);
     cluster.thaw(0);
     // A response from the resumed member would arrive once its links are up, and again on Timer G.
     std::thread::sleep(Duration::from_secs(3));
@@ -124,12 +131,12 @@ fn retransmit_elsewhere(timeout: Duration, later: Duration) {
 
 #[test]
 fn invite_is_answered_once_after_long_stall() {
-    retransmit_elsewhere(Duration::from_millis(500), LONG);
+    retransmit_elsewhere(Duration::from_millis(500), wait_until_down);
 }
 
 #[test]
 fn invite_is_answered_once_after_short_stall() {
-    retransmit_elsewhere(Duration::from_millis(600), Duration::ZERO);
+    retransmit_elsewhere(Duration::from_millis(600), |_| {});
 }
 
 #[test]

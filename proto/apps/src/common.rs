@@ -159,3 +159,7 @@ pub(crate) fn start_leg<S>(
         None => Some(call.dial(dial)),
     }
 }
+
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

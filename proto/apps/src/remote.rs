@@ -6,9 +6,11 @@
 //! compares it with the actual state and takes the next step, so a successor needs no history.
 //! HTTP, the media engine and the wall clock are reached only through tasks.
 
+mod arguments;
 mod caller_identity;
 mod commands;
 mod conference;
+mod conference_command;
 mod context;
 mod delivery;
 mod dialing;
@@ -22,8 +24,10 @@ mod ivr;
 mod legs;
 mod media_control;
 mod negotiation;
+mod open_streams;
 mod outbox;
 mod party;
+mod party_stream;
 mod prompt_loads;
 mod redial;
 mod referral;

@@ -14,6 +14,7 @@ mod digest_client;
 mod digest_server;
 mod dns_failover;
 mod drain;
+mod durable_writes;
 mod duties;
 mod edge;
 mod flood;

@@ -148,31 +148,3 @@ fn mutated_messages_never_panic() {
     // The mutations stay close to valid input, so both paths get good coverage.
     assert!(whole > 20_000 && partial > 20_000, "{whole} {partial}");
 }
-
-#[test]
-fn hostile_messages_parse_in_linear_time() {
-    let head = "INVITE sip:h SIP/2.0\r\nVia: SIP/2.0/UDP h;branch=z9hG4bK1\r\nTo: <sip:b@h>\r\n\
-                From: <sip:a@h>;tag=1\r\nCall-ID: c\r\nCSeq: 1 INVITE\r\n";
-    let texts = [
-        format!("INVITE sip:h{} SIP/2.0\r\n\r\n", ";".repeat(60_000)),
-        format!("{head}Route: {}\r\n\r\n", "<sip:p;lr>,".repeat(740)),
-        format!("{head}X: {}\r\n\r\n", "\"".repeat(8_000)),
-        format!(
-            "{head}{}\r\n",
-            format!("Route: {}\r\n", "\"<,".repeat(2_700)).repeat(6)
-        ),
-        format!("{head}Contact: <sip:h{}>\r\n\r\n", ";a".repeat(4_000)),
-        format!("{head}{}\r\n", "X:\r\n ".repeat(10_000)),
-        format!("{head}{}\r\n\r\n", "Y: a\r\n".repeat(10_000)),
-        "\r\n".repeat(32_000),
-        "\r".repeat(65_000),
-    ];
-    // A quadratic step over 60 kB would make this take minutes.
-    for _ in 0..20 {
-        for text in &texts {
-            if let Ok(message) = Message::parse(text.clone().into()) {
-                exercise(&message, true);
-            }
-        }
-    }
-}

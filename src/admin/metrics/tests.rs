@@ -5,7 +5,7 @@ use callring_proto::io::{
 };
 
 use super::*;
-use crate::compat::files::{RELEASES, read};
+use crate::golden_tests::files::{RELEASES, read};
 use crate::runtime::ConnectionCounts;
 
 fn peers() -> Vec<PeerSummary> {

@@ -3,7 +3,7 @@
 use callring_proto::app::Method;
 
 use crate::config::app::AppKind;
-use crate::settings::{Problem, Sourced};
+use crate::config_reader::{Problem, Sourced};
 
 const ROUTED: [(&str, Method); 7] = [
     ("INVITE", Method::Invite),

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use callring_proto::base::ids::NodeId;
 use callring_twiml::{Settings, Target};
 
+use crate::config_reader::{Section, Sourced, Validator, allowed_url};
 use crate::http::Url;
-use crate::settings::{Section, Sourced, Validator, allowed_url};
 
 /// The default `timeout_ms`, which is Twilio's.
 pub(in crate::remote) const TIMEOUT_MS: u64 = 15_000;

@@ -1,4 +1,4 @@
-//! The imports between the top-level modules of `src/`.
+//! The imports between the top-level modules of `src/`, and within some folders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,12 +6,12 @@ use crate::{assert_none, sources_ending_with};
 
 type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
-/// Returns the first name of each path that begins with `crate::`, outside comments and tests.
-fn imports(text: &str) -> BTreeSet<&str> {
+/// Returns the first name of each path that begins with `root`, outside comments and tests.
+fn imports<'a>(text: &'a str, root: &str) -> BTreeSet<&'a str> {
     let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let is_other = |c: char| !c.is_alphanumeric() && c != '_';
     let lines = code.lines().filter(|line| !line.trim().starts_with("//"));
-    let paths = lines.flat_map(|line| line.split("crate::").skip(1));
+    let paths = lines.flat_map(|line| line.split(root).skip(1));
     let names = paths.flat_map(|path| match path.strip_prefix('{') {
         Some(list) => list.split(',').map(str::trim).collect(),
         None => vec![path],
@@ -31,19 +31,29 @@ fn find_cycle<'a>(graph: &Graph<'a>, path: &[&'a str]) -> Option<Vec<&'a str>> {
     })
 }
 
-#[test]
-fn modules_of_the_shell_have_no_import_cycle() {
+/// Asserts that the modules of `folder`, which name each other after `root`, import in no cycle.
+fn assert_no_cycle(folder: &str, root: &str, (from, to): (&str, &str)) {
     let mut graph = Graph::new();
     for source in sources_ending_with(".rs").filter(|one| !one.path.contains("/test")) {
-        if let Some(path) = source.path.strip_prefix("src/") {
+        if let Some(path) = source.path.strip_prefix(folder) {
             let module = path.split(['/', '.']).next().unwrap();
-            graph
-                .entry(module)
-                .or_default()
-                .extend(imports(&source.text));
+            let imports = imports(&source.text, root);
+            graph.entry(module).or_default().extend(imports);
         }
     }
-    assert!(graph["media"].contains("remote"));
+    assert!(graph[from].contains(to), "a known import was not found");
     let cycles = graph.keys().filter_map(|one| find_cycle(&graph, &[one]));
     assert_none(&Vec::from_iter(cycles.map(|cycle| cycle.join(" -> "))));
+}
+
+#[test]
+fn modules_of_the_shell_have_no_import_cycle() {
+    assert_no_cycle("src/", "crate::", ("media", "remote"));
+}
+
+#[test]
+fn large_folders_have_no_import_cycle() {
+    assert_no_cycle("src/config/", "super::", ("routing", "peer"));
+    assert_no_cycle("src/http/", "super::", ("client", "proxy"));
+    assert_no_cycle("proto/apps/src/remote/", "super::", ("legs", "party"));
 }

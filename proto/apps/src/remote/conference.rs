@@ -2,113 +2,20 @@
 //! so `streams` attaches it. This module has the command, the events and the exit.
 
 use callring_app::TaskOutcome;
-use callring_base::ids::CallId;
-use serde::{Deserialize, Deserializer, Serialize};
 
-use super::commands::{self, Name, StringList, check_prompt, ensure};
-use super::events::{AppEvent, truncate};
+use super::arguments::{self, StringList};
+use super::conference_command::{Coached, ConferenceCommand};
+use super::events::AppEvent;
 use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::outbox::Outbox;
-use super::party::Party;
+use super::party_stream::Membership;
 use super::streams;
-use crate::common::Ms;
-use crate::media::commands::{
-    DTMF_PREFIX, RecordingDelivery, RecordingSource, StreamPhase, StreamSpec,
-};
+use crate::media::commands::{RecordingDelivery, RecordingSource, StreamPhase, StreamSpec};
 use crate::media::conference::{
     Exit, PARTICIPANTS_MAX, Participant, ParticipantAction, ParticipantSignal, ROOM_SCHEME,
     RoomBot, RoomReport,
 };
-
-/// Tells an argument that is null from one that is absent.
-fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Option<T>, D::Error> {
-    T::deserialize(from).map(Some)
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Coached {
-    #[serde(default, deserialize_with = "commands::optional_key")]
-    call: Option<CallId>,
-    leg: Name,
-}
-
-/// The arguments of `conference`. One that is absent keeps its value.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[expect(clippy::option_option, reason = "null resets an argument")]
-pub(super) struct ConferenceCommand {
-    name: Name,
-    muted: Option<bool>,
-    hold: Option<bool>,
-    #[serde(default, deserialize_with = "given")]
-    coach: Option<Option<Coached>>,
-    tone: Option<bool>,
-    music: Option<String>,
-    start_on_entry: Option<bool>,
-    end_on_exit: Option<bool>,
-    max: Option<u16>,
-    record: Option<bool>,
-    play: Option<StringList>,
-    #[serde(default, deserialize_with = "given")]
-    bot: Option<Option<commands::Stream>>,
-}
-
-impl ConferenceCommand {
-    pub(super) fn check(&self) -> Result<(), String> {
-        let is_path = matches!(&*self.name.0, "." | "..");
-        ensure(!is_path, "name: expected a name other than . and ..")?;
-        let fits = self
-            .max
-            .is_none_or(|max| (2..=PARTICIPANTS_MAX).contains(&max));
-        ensure(fits, &format!("max: expected 2 to {PARTICIPANTS_MAX}"))?;
-        let prompts = self
-            .play
-            .iter()
-            .flat_map(|list| &list.0)
-            .map(|one| ("play", one));
-        for (field, prompt) in prompts.chain(self.music.iter().map(|one| ("music", one))) {
-            ensure(!prompt.starts_with(DTMF_PREFIX), "a room cannot play DTMF")
-                .and_then(|()| check_prompt(prompt))
-                .map_err(|reason| format!("{field}: {reason}"))?;
-        }
-        self.bot.iter().flatten().try_for_each(|bot| {
-            let is_plain = bot.listen.is_none() && bot.connect_first.is_none();
-            ensure(is_plain, "expected only url and parameters")
-                .and_then(|()| bot.check())
-                .map_err(|reason| format!("bot: {reason}"))
-        })
-    }
-}
-
-/// The part of a party's stream that concerns its room.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Membership {
-    pub(super) participant: Participant,
-    /// Replaces the `hold` prompt. It is empty for silence.
-    music: Option<String>,
-    ends: bool,
-    bot_began: Ms,
-    /// Whether the host has yet to be sent a change.
-    pub(super) has_changed: bool,
-}
-
-impl Membership {
-    /// Returns the prompt that plays on hold and before the start.
-    pub(super) fn music(&self, default: Option<&String>) -> Option<String> {
-        self.music
-            .as_ref()
-            .or(default)
-            .filter(|one| !one.is_empty())
-            .cloned()
-    }
-}
-
-fn membership(party: &mut Party) -> Option<&mut Membership> {
-    party.ext.stream.as_mut()?.room.as_deref_mut()
-}
 
 fn id_text(id: u64) -> String {
     format!("{id:016x}")
@@ -116,9 +23,9 @@ fn id_text(id: u64) -> String {
 
 /// Replaces the party's stream with one to this room, with the default options.
 fn start(legs: &mut Legs<'_>, at: usize, room: String) {
-    let stream = commands::Stream {
+    let stream = arguments::Stream {
         url: StringList(vec![format!("{ROOM_SCHEME}{room}")]),
-        ..commands::Stream::default()
+        ..arguments::Stream::default()
     };
     let participant = Participant {
         room,
@@ -141,7 +48,7 @@ pub(super) fn enter(legs: &mut Legs<'_>, at: usize, command: ConferenceCommand) 
         start(legs, at, command.name.0);
     }
     if command.bot.is_some() {
-        end_bot(legs, at, "stopped", None);
+        legs.end_bot(at, "stopped", None);
     }
     let records = command.record == Some(true);
     if records && !legs.settings.recordings {
@@ -152,7 +59,7 @@ pub(super) fn enter(legs: &mut Legs<'_>, at: usize, command: ConferenceCommand) 
     }
     let party = &mut legs.parties[at];
     party.is_held = command.hold.unwrap_or(party.is_held);
-    let member = membership(party)?;
+    let member = party.membership_mut()?;
     let one = &mut member.participant;
     for (option, value) in [
         (&mut one.is_muted, command.muted),
@@ -190,24 +97,6 @@ pub(super) fn enter(legs: &mut Legs<'_>, at: usize, command: ConferenceCommand) 
     Some(())
 }
 
-/// Removes the party's bot, if it has one, and queues the `streamed` event.
-pub(super) fn end_bot(
-    legs: &mut Legs<'_>,
-    at: usize,
-    why: &str,
-    error: Option<&str>,
-) -> Option<()> {
-    let member = membership(&mut legs.parties[at])?;
-    member.participant.bot.take()?;
-    member.has_changed = true;
-    let (ms, error) = (
-        legs.now.saturating_sub(member.bot_began),
-        error.map(truncate),
-    );
-    legs.report(at, &AppEvent::Streamed { ms, why, error });
-    Some(())
-}
-
 /// Applies a signal from the API. Returns `None` if it names no participant.
 pub(super) fn on_signal(legs: &mut Legs<'_>, signal: &ParticipantSignal) -> Option<()> {
     let (app, room) = &signal.media_room;
@@ -220,21 +109,21 @@ pub(super) fn on_signal(legs: &mut Legs<'_>, signal: &ParticipantSignal) -> Opti
         return None;
     };
     let party = &mut legs.parties[at];
-    membership(party)?.has_changed = true;
+    party.membership_mut()?.has_changed = true;
     match signal.action {
         action @ (ParticipantAction::Mute | ParticipantAction::Unmute) => {
-            membership(party)?.participant.is_muted = action == ParticipantAction::Mute;
+            party.membership_mut()?.participant.is_muted = action == ParticipantAction::Mute;
         }
         ParticipantAction::Hold => party.is_held = true,
         ParticipantAction::Unhold => party.is_held = false,
-        ParticipantAction::Remove => streams::end(legs, at, "removed", None),
+        ParticipantAction::Remove => legs.end_stream(at, "removed", None),
     }
     Some(())
 }
 
 /// Applies what the host has reported, and queues the events for what is new.
 pub(super) fn on_report(legs: &mut Legs<'_>, at: usize, report: RoomReport) -> Option<()> {
-    let one = &mut membership(&mut legs.parties[at])?.participant;
+    let one = &mut legs.parties[at].membership_mut()?.participant;
     let before = one.state;
     one.state.merge(report.state);
     one.prompt
@@ -271,28 +160,10 @@ pub(super) fn on_report(legs: &mut Legs<'_>, at: usize, report: RoomReport) -> O
         );
     }
     match bot? {
-        StreamPhase::Closed => end_bot(legs, at, "closed", None),
-        StreamPhase::Failed(reason) => end_bot(legs, at, "failed", Some(&reason)),
+        StreamPhase::Closed => legs.end_bot(at, "closed", None),
+        StreamPhase::Failed(reason) => legs.end_bot(at, "failed", Some(&reason)),
         _ => None,
     }
-}
-
-/// Queues the exit of a party that a host may have seated.
-pub(super) fn leave(legs: &mut Legs<'_>, member: Membership) {
-    let Participant {
-        room,
-        number,
-        state,
-        ..
-    } = member.participant;
-    let (app, ends) = (legs.settings.name.to_owned(), member.ends && state.id != 0);
-    legs.exits.push(&Exit {
-        app,
-        room,
-        number,
-        state,
-        ends,
-    });
 }
 
 /// Handles the outcome of the first exit. The last participant's call reports the room's end, and

@@ -7,32 +7,32 @@
 use std::time::Duration;
 
 use callring_app::{
-    Call, Command as CoreCommand, EndCause, Event, Message, Method, Reply, RequestId, Signal,
-    SignalRejection, Task, TaskId, TaskOutcome, TimerId,
+    Call, Command as CoreCommand, EndCause, EndedBy, Event, Message, Method, Outcome, Reason,
+    Reply, RequestId, Signal, SignalRejection, Task, TaskId, TaskOutcome, TimerId,
 };
 use callring_sip::leg::ALLOW;
 use serde_json::Value;
 
-use super::commands::{AppResponse, BODY_MAX, OriginateRequest, Verb};
+use super::arguments::BODY_MAX;
+use super::commands::{AppResponse, OriginateRequest, Verb};
 use super::delivery::{InFlightEvent, start_delivery};
 use super::dialing::Dialing;
 use super::events::{AppEvent, StoredEvent};
-use super::execution::APP_FAILED;
 use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::media_control::MediaControl;
+use super::open_streams::OpenStreams;
 use super::party::{Outline, Party};
 use super::settings::Settings;
 use super::setup::LegSetup;
 use super::state::State;
-use super::streams::{self, OpenStreams};
 use super::task_payloads::{
     CALLBACK_TASK, CONNECT_TASK, DeliveryOutcome, EVENT_TASK, EXIT_TASK, LOAD_TASK, MEDIA_TASK,
     RECORDING_TASK, REFRESH_EVENT, REFRESH_TASK, RemoteSignal, SEND_CALLBACK, SEND_SIGNAL,
     SIGNAL_TASK, push_task,
 };
 use super::uploads::Uploads;
-use super::{conference, prompt_loads, redial};
+use super::{conference, prompt_loads, redial, streams};
 use crate::b2bua::Router;
 use crate::common::{Ms, is_due, ms, unavailable};
 use crate::dialler::forking::log_push_failure;
@@ -47,6 +47,9 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_mins(2);
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const CALLBACK_TIMEOUT: Duration = Duration::from_mins(1);
+/// The outcome of a call that ends because its application did not handle an event.
+pub(super) const APP_FAILED: Outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
+
 const SIGNAL_ID_MAX: usize = 128;
 /// The size limit for the reason why a response is invalid.
 const REASON_MAX: usize = 400;

@@ -1,12 +1,13 @@
 //! Executes the commands of a response or of the fallback, except those that would end or interrupt
 //! a conversation that their author did not know of.
 
-use callring_app::{EndedBy, Outcome, Reason, Reply};
+use callring_app::Reply;
 use callring_base::ids::CallId;
 use serde_json::Value;
 
-use super::commands::{Command, Name, Record, Verb, parse_commands};
-use super::context::EventContext;
+use super::arguments::Name;
+use super::commands::{Command, Record, Verb, parse_commands};
+use super::context::{APP_FAILED, EventContext};
 use super::delivery::InFlightEvent;
 use super::inbox::InboxEntry;
 use super::party::{Parties, Party};
@@ -14,8 +15,6 @@ use super::task_payloads::{CallToCallSignal, RemoteSignal};
 use super::{conference, streams};
 use crate::common::unavailable;
 
-/// The outcome of a call that ends because its application did not handle an event.
-pub(super) const APP_FAILED: Outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
 /// The most recordings that run at once.
 const RECORDINGS_MAX: usize = 8;
 

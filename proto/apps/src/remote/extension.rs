@@ -12,18 +12,15 @@ use serde_bytes::ByteBuf;
 
 use super::caller_identity::CallerIdentity;
 use super::dialing::DialingExtension;
+use super::open_streams::OpenStreams;
 use super::outbox::Outbox;
 use super::party::PartyExtension;
 use super::shared::SharedQueue;
 use super::signal_ids::SignalHashes;
 use super::state::State;
-use super::streams::OpenStreams;
 use super::uploads::OpenRecording;
+use crate::common::is_default;
 use crate::media::ivr::{Recording, RecordingExtension};
-
-pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

@@ -1,7 +1,8 @@
 //! Executes the IVR commands `play`, `collect`, `record` and `stop`, and queues their events.
 //! Whether a queued digit is collected is decided here, when it reaches the front of the inbox.
 
-use super::commands::{Activity, Collect, DIGITS_MAX, Record};
+use super::arguments::DIGITS_MAX;
+use super::commands::{Activity, Collect, Record};
 use super::events::{AppEvent, PromptFailure, StoredEvent};
 use super::inbox::{Inbox, InboxEntry};
 use super::party::{Counter, Parties, Party};

@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 
 use bytes::Bytes;
 use callring_app::{
-    Call, EndCause, HangupOptions, Leg, Message, Method, RedialStage, Reply, RequestId,
+    Call, Command, EndCause, HangupOptions, Leg, Message, Method, RedialStage, Reply, RequestId,
 };
 use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::dialog::Session;
@@ -16,7 +16,8 @@ use callring_sip::dialog::origin::same_except_origin;
 use callring_sip::sdp::Media;
 use serde_json::Value;
 
-use super::commands::{BODY_MAX, Request};
+use super::arguments::BODY_MAX;
+use super::commands::Request;
 use super::delivery::EventQueue;
 use super::dialing::{DialContext, Dialing};
 use super::events::{AppEvent, Cdr, truncate};
@@ -25,11 +26,12 @@ use super::ivr::Ivr;
 use super::negotiation::Negotiation;
 use super::outbox::Outbox;
 use super::party::{Counter, Parties, Party, PartyStage, PendingRequest, Referrer, UnsentRequest};
+use super::party_stream::Membership;
 use super::settings::Settings;
-use super::streams;
-use super::task_payloads::push_task;
+use super::task_payloads::{CONNECT_TASK, push_task};
 use crate::common::{Fields, Ms, in_dialog_request, retry_later};
 use crate::media::commands::LineId;
+use crate::media::conference::{Exit, Participant, ROOM_FULL};
 use crate::media::ivr::Recording;
 use crate::media::payload_types::renumbered_offer;
 use crate::media::sdp::{SDP, answer_for};
@@ -82,7 +84,7 @@ impl<'a> Legs<'a> {
     pub(super) fn warn(&mut self, reason: &str, message: &str) {
         self.log_warning(reason, message);
         let text = format!("{message}: {}", self.events.mask(reason));
-        self.call.push_command(callring_app::Command::Warning(text));
+        self.call.push_command(Command::Warning(text));
     }
 
     /// Warns if an answered callee has waited long for the prompt of this party.
@@ -336,7 +338,7 @@ impl<'a> Legs<'a> {
         self.cancel_forks(at, &HangupOptions::default());
         self.end_referral(at);
         self.ivr().end_recordings(at, "left", |_| true);
-        streams::end(self, at, "left", None);
+        self.end_stream(at, "left", None);
         self.complete_requests(at, None, |_| true);
         let bound = self.parties.bound_to(at);
         self.parties.unjoin(at);
@@ -389,8 +391,7 @@ impl<'a> Legs<'a> {
         };
         let [by, to] = party.ext.referral_uris.take().unwrap_or_default();
         let record = CdrTransfer::new(kind, &by, &to, status);
-        self.call
-            .push_command(callring_app::Command::Transfer(Box::new(record)));
+        self.call.push_command(Command::Transfer(Box::new(record)));
         if let Some(referrer) = self.parties.numbered(number)
             && let Some(leg) = self.parties[referrer].leg
         {
@@ -420,7 +421,7 @@ impl<'a> Legs<'a> {
         for (at, partner) in pairs {
             self.answer_call(at);
             if self.parties[at].two_way_stream().is_some() {
-                streams::end(self, at, "joined", None);
+                self.end_stream(at, "joined", None);
             }
             // Hold music continues while the partner gets a prompt.
             let (number, waits) = (
@@ -636,5 +637,80 @@ impl<'a> Legs<'a> {
                 self.call.at(leg).request_marked(mark, request);
             }
         }
+    }
+
+    /// Ends the party's stream, if it has one, and queues `streamed` or `conference_left`.
+    pub(super) fn end_stream(&mut self, at: usize, why: &str, error: Option<&str>) {
+        self.end_bot(at, "stopped", None);
+        let party = &mut self.parties[at];
+        let Some(stream) = party.ext.stream.take() else {
+            return;
+        };
+        if stream.is_connecting {
+            self.call.cancel_task(CONNECT_TASK);
+        }
+        let ms = stream
+            .began
+            .map_or(0, |began| self.now.saturating_sub(began));
+        let error = error.map(truncate);
+        let room = stream.room.as_ref().map(|one| &*one.participant.room);
+        let event = party.event(&match room {
+            Some(room) => AppEvent::ConferenceLeft {
+                room,
+                ms,
+                why,
+                error,
+            },
+            None => AppEvent::Streamed { ms, why, error },
+        });
+        self.events.inbox.push(InboxEntry::Event(event));
+        let cause = match why {
+            "ended" => "the room has ended",
+            "full" => ROOM_FULL,
+            "removed" => "the leg was removed from the room",
+            "closed" => "the bot has closed it",
+            "joined" => "the leg was bridged",
+            "left" => "the leg has ended",
+            _ => error.unwrap_or("the application has stopped it"),
+        };
+        let text = format!("ended the stream of {}: {cause}", party.name());
+        if let Some(member) = stream.room {
+            party.is_held = false;
+            if stream.began.is_some() && why != "full" {
+                self.leave_room(*member);
+            }
+        }
+        self.call.push_command(Command::StreamChanged(text));
+    }
+
+    /// Removes the party's bot, if it has one, and queues the `streamed` event.
+    pub(super) fn end_bot(&mut self, at: usize, why: &str, error: Option<&str>) -> Option<()> {
+        let member = self.parties[at].membership_mut()?;
+        member.participant.bot.take()?;
+        member.has_changed = true;
+        let (ms, error) = (
+            self.now.saturating_sub(member.bot_began),
+            error.map(truncate),
+        );
+        self.report(at, &AppEvent::Streamed { ms, why, error });
+        Some(())
+    }
+
+    /// Queues the exit of a party that a host may have seated.
+    fn leave_room(&mut self, member: Membership) {
+        let Participant {
+            room,
+            number,
+            state,
+            ..
+        } = member.participant;
+        let (app, ends) = (self.settings.name.to_owned(), member.ends && state.id != 0);
+        self.exits.push(&Exit {
+            app,
+            room,
+            number,
+            state,
+            ends,
+        });
     }
 }

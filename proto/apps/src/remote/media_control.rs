@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use callring_app::{EndedBy, Leg, Reason, Reply, RequestId, TaskOutcome};
 
 use super::legs::Legs;
+use super::open_streams::OpenStreams;
 use super::party::{Party, PartyStage};
-use super::streams::OpenStreams;
 use super::task_payloads::MEDIA_TASK;
 use super::uploads::Uploads;
 use crate::common::{is_due, is_ipv6_target, unavailable};

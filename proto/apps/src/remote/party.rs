@@ -9,12 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use super::dialing::{Dialing, Fork, PartyRedial};
 use super::events::{AppEvent, LegCdr, PromptFailure, StoredEvent};
-use super::extension::is_default;
 use super::inbox::{Inbox, InboxEntry};
 use super::negotiation::Negotiation;
-use super::streams::Stream;
+use super::party_stream::{Membership, Stream};
 use crate::b2bua::dialog_id::DialogLocation;
-use crate::common::{Body, Fields, Ms};
+use crate::common::{Body, Fields, Ms, is_default};
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::ivr::{DigitCollector, Playback};
 
@@ -224,6 +223,10 @@ impl Party {
     /// Returns the name of its conference room.
     pub(super) fn room(&self) -> Option<&String> {
         Some(&self.ext.stream.as_ref()?.room.as_ref()?.participant.room)
+    }
+
+    pub(super) fn membership_mut(&mut self) -> Option<&mut Membership> {
+        self.ext.stream.as_mut()?.room.as_deref_mut()
     }
 
     pub(super) fn forks(&self) -> impl Iterator<Item = &Fork> {

@@ -6,7 +6,8 @@
 
 use callring_app::{Message, Reply, RequestId};
 
-use super::commands::{Command, Dial, Name, StringList, Verb, is_uri};
+use super::arguments::{Name, StringList, is_uri};
+use super::commands::{Command, Dial, Verb};
 use super::context::EventContext;
 use super::events::{AppEvent, truncate};
 use super::inbox::InboxEntry;

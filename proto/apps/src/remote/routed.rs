@@ -2,12 +2,12 @@
 
 use callring_sip::Uri;
 
+use super::arguments::ROUTE_PREFIX;
 use super::commands::Dial;
 use super::display_name::display_name;
 use crate::b2bua::{AddressField, Router};
 use crate::common::uri_of;
 
-pub(super) const ROUTE_PREFIX: &str = "route:";
 /// The end of a `from` that is only a number.
 const NO_HOST: &str = "@callring.invalid";
 

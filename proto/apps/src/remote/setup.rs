@@ -9,14 +9,14 @@ use callring_app::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::arguments::is_uri;
 use super::caller_identity::CallerIdentity;
-use super::commands::{self, is_uri};
 use super::dialing::{Dialing, PartyRedial};
 use super::display_name::{display_name, with_display_name};
 use super::events::{AppEvent, LegCdr, truncate};
 use super::legs::Legs;
 use super::party::{FAILED, Party, PartyExtension, PartyStage};
-use super::{redial, routed};
+use super::{commands, redial, routed};
 use crate::b2bua::identity::{self, IdentityFilter, Trust};
 use crate::b2bua::{HeaderPolicy, Router, peers};
 use crate::common::{check_limits, header_uri, start_leg, uri_of};

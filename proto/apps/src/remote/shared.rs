@@ -7,7 +7,7 @@ use callring_app::{Call, SharedRecord, SharedVersion, TaskError};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 
-use super::commands::{Name, Seconds};
+use super::arguments::{Name, Seconds, given};
 use super::events::{AppEvent, StoredEvent};
 use super::task_payloads::SHARED_TASK;
 use crate::common::Ms;
@@ -17,11 +17,6 @@ const VALUE_BYTES_MAX: usize = 8 * 1024;
 const WAITING_MAX: usize = 16;
 const WAITING_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
 const TTL_DEFAULT: Ms = 86_400_000;
-
-/// Tells a field that is null from one that is absent.
-fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Value>, D::Error> {
-    Value::deserialize(from).map(Some)
-}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum Condition {
@@ -46,7 +41,7 @@ fn condition<'de, D: Deserializer<'de>>(from: D) -> Result<Condition, D::Error> 
 #[serde(deny_unknown_fields)]
 pub(super) struct SharedCommand {
     name: Name,
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "given")]
     value: Option<Value>,
     #[serde(default, deserialize_with = "condition")]
     if_version: Condition,

@@ -9,14 +9,15 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::commands::{AppState, Command, Name, Verb, check_keep};
+use super::arguments::Name;
+use super::commands::{AppState, Command, Verb, check_keep};
 use super::delivery::{EventQueue, InFlightEvent};
 use super::events::Cdr;
+use super::open_streams::OpenStreams;
 use super::outbox::Outbox;
 use super::party::{Counter, Parties, Party, PartyStage};
 use super::setup::CallOrigin;
 use super::shared::SharedQueue;
-use super::streams::OpenStreams;
 use super::uploads::OpenRecordings;
 use crate::common::Ms;
 use crate::media::ivr::Recording;

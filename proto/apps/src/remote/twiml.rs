@@ -2,22 +2,13 @@
 //! and explains what it has done.
 
 use callring_app::Command;
-use serde::Deserialize;
 
+use super::commands::TwimlOutput;
 use super::legs::Legs;
 use super::outbox::Outbox;
 
 /// The bytes of the callbacks that may wait in a call's record.
 const CALLBACK_BYTES_MAX: usize = 24 * 1024;
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct TwimlOutput {
-    /// The payloads of [`SEND_CALLBACK`](super::task_payloads::SEND_CALLBACK).
-    callbacks: Vec<String>,
-    notes: Vec<String>,
-    warnings: Vec<String>,
-}
 
 impl TwimlOutput {
     pub(super) fn apply(self, legs: &mut Legs<'_>, callbacks: &mut Outbox<String>) {

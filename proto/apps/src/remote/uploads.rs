@@ -9,9 +9,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::extension::is_default;
 use super::legs::Legs;
 use super::outbox::Outbox;
+use crate::common::is_default;
 use crate::media::commands::{LegAudio, RecordingDelivery, RecordingSource};
 use crate::media::ivr::Recording;
 

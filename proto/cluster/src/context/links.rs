@@ -9,7 +9,7 @@ use super::topology::MemberShard;
 use crate::stats::Stats;
 use crate::wire::{Frame, Isolated, Ping, Record};
 use callring_base::ids::{CallId, MemberId};
-use callring_base::time::{Duration, Instant};
+use callring_base::time::Instant;
 
 /// Handles the traffic that concerns a link rather than a call.
 #[derive(Debug)]

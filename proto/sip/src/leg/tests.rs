@@ -1,9 +1,12 @@
 //! Tests of a leg through its public methods.
 
+use callring_base::flow::Transport;
 use callring_base::ids::{Incarnation, MemberId};
+use callring_base::time::Duration;
 
 use super::*;
 use crate::testing::udp_flow;
+use crate::write::ResponseBuilder;
 
 fn flow() -> Flow {
     udp_flow("192.0.2.9:5060", "192.0.2.1")

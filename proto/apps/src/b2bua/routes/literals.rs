@@ -3,19 +3,22 @@
 //! The analysis is conservative: it ignores anchors and case, and treats what it cannot enumerate
 //! as arbitrary text. The route index uses it to rule routes out, never to accept one.
 
-use std::iter::Peekable;
-use std::str::Chars;
+use regex_syntax::ParserBuilder;
+use regex_syntax::hir::{Class, Hir, HirKind};
 
 /// The largest number of alternatives in one `Run`.
 const ALTERNATIVES_MAX: usize = 32;
+/// A class with more characters, such as all digits, would rule out few routes.
+const CLASS_MAX: usize = 9;
 
 /// Alternative strings in lower case, one of which occurs in every match.
 pub(super) type Run = Vec<String>;
 
 /// Returns the runs of a valid pattern, none of which has an empty alternative.
 pub(super) fn required_runs(pattern: &str) -> Vec<Run> {
-    let pattern = pattern.strip_prefix("(?i)").unwrap_or(pattern);
-    let Some(Runs(mut runs)) = Parser(pattern.chars().peekable()).alternation() else {
+    // Like the engine, the parser knows classes and case only in ASCII.
+    let mut parser = ParserBuilder::new().unicode(false).utf8(false).build();
+    let Ok(Runs(mut runs)) = parser.parse(pattern).map(|hir| Runs::of(&hir)) else {
         return Vec::new();
     };
     runs.retain(|run| !run.iter().any(String::is_empty));
@@ -35,9 +38,46 @@ impl Runs {
         Self::empty().then_arbitrary()
     }
 
-    fn one_of(letters: &[char]) -> Self {
-        let lower = |letter: &char| letter.to_ascii_lowercase().to_string();
-        Self(vec![letters.iter().map(lower).collect()])
+    /// The parser has limited the depth of nesting.
+    fn of(hir: &Hir) -> Self {
+        match hir.kind() {
+            HirKind::Empty | HirKind::Look(_) => Self::empty(),
+            HirKind::Literal(literal) => Self::literal(&literal.0),
+            HirKind::Class(Class::Bytes(class)) => {
+                let bytes = class.iter().flat_map(|range| range.start()..=range.end());
+                match Vec::from_iter(bytes) {
+                    bytes if bytes.len() > CLASS_MAX => Self::arbitrary(),
+                    bytes => Self::any_of(bytes.chunks(1).map(Self::literal)),
+                }
+            }
+            HirKind::Class(Class::Unicode(class)) => {
+                let letters = class.iter().flat_map(|range| range.start()..=range.end());
+                match String::from_iter(letters.take(CLASS_MAX + 1)) {
+                    text if text.len() > CLASS_MAX || !text.is_ascii() => Self::arbitrary(),
+                    text => Self::any_of(text.as_bytes().chunks(1).map(Self::literal)),
+                }
+            }
+            HirKind::Repetition(one) => match (one.min, one.max) {
+                (0, Some(1)) => Self::of(&one.sub).or(&Self::empty()),
+                (0, _) => Self::arbitrary(),
+                _ => Self::of(&one.sub).then_arbitrary(),
+            },
+            HirKind::Capture(group) => Self::of(&group.sub),
+            HirKind::Concat(all) => all.iter().map(Self::of).fold(Self::empty(), Self::then),
+            HirKind::Alternation(all) => Self::any_of(all.iter().map(Self::of)),
+        }
+    }
+
+    fn literal(bytes: &[u8]) -> Self {
+        match str::from_utf8(bytes) {
+            Ok(text) if text.is_ascii() => Self(vec![vec![text.to_ascii_lowercase()]]),
+            _ => Self::arbitrary(),
+        }
+    }
+
+    fn any_of(all: impl Iterator<Item = Self>) -> Self {
+        let union = all.reduce(|union, next| union.or(&next));
+        union.unwrap_or_else(Self::arbitrary)
     }
 
     fn then_arbitrary(mut self) -> Self {
@@ -80,96 +120,6 @@ impl Runs {
     }
 }
 
-/// A recursive descent parser. Its methods return `None` for syntax that they do not know. The
-/// regular expression engine has already limited the depth of nesting.
-struct Parser<'p>(Peekable<Chars<'p>>);
-
-impl Parser<'_> {
-    fn take(&mut self, letter: char) -> bool {
-        self.0.next_if_eq(&letter).is_some()
-    }
-
-    fn skip_past(&mut self, end: char) -> Option<()> {
-        self.0.find(|letter| *letter == end).map(drop)
-    }
-
-    fn alternation(&mut self) -> Option<Runs> {
-        let mut runs = self.sequence()?;
-        while self.take('|') {
-            runs = runs.or(&self.sequence()?);
-        }
-        Some(runs)
-    }
-
-    fn sequence(&mut self) -> Option<Runs> {
-        let mut runs = Runs::empty();
-        while let Some(letter) = self.0.next_if(|letter| !"|)".contains(*letter)) {
-            let mut atom = self.atom(letter)?;
-            // The `?` of a lazy quantifier is read as "optional", which only admits more text.
-            while let Some(quantifier) = self.0.next_if(|letter| "?*+{".contains(*letter)) {
-                atom = match quantifier {
-                    '?' => atom.or(&Runs::empty()),
-                    '+' => atom.then_arbitrary(),
-                    '*' => Runs::arbitrary(),
-                    _ => self.skip_past('}').map(|()| Runs::arbitrary())?,
-                };
-            }
-            runs = runs.then(atom);
-        }
-        Some(runs)
-    }
-
-    fn atom(&mut self, letter: char) -> Option<Runs> {
-        Some(match letter {
-            '^' | '$' => Runs::empty(),
-            '.' => Runs::arbitrary(),
-            '(' => self.group()?,
-            '[' => self.class()?,
-            '\\' => match self.0.next()? {
-                letter if "dDwWsSbBAz<>".contains(letter) => Runs::arbitrary(),
-                letter if letter.is_ascii_punctuation() => Runs::one_of(&[letter]),
-                _ => return None,
-            },
-            letter => Runs::one_of(&[letter]),
-        })
-    }
-
-    fn group(&mut self) -> Option<Runs> {
-        if self.take('?') {
-            match self.0.next()? {
-                ':' => {}
-                'P' | '<' => self.skip_past('>')?,
-                _ => return None, // Flags change the meaning of what follows.
-            }
-        }
-        let runs = self.alternation()?;
-        self.take(')').then_some(runs)
-    }
-
-    /// Enumerates a class of digits and other characters of telephone numbers.
-    fn class(&mut self) -> Option<Runs> {
-        let mut is_listed = !self.take('^');
-        let mut letters = Vec::new();
-        if self.0.peek() == Some(&']') {
-            return None;
-        }
-        loop {
-            match self.0.next()? {
-                ']' if is_listed && letters.len() <= 10 => return Some(Runs::one_of(&letters)),
-                ']' => return Some(Runs::arbitrary()),
-                '[' => return None,
-                '\\' => self.0.next().map(|_| is_listed = false)?,
-                first @ '0'..='9' if self.take('-') => match self.0.next_if(char::is_ascii_digit) {
-                    Some(last) => letters.extend(first..=last),
-                    None => is_listed = false,
-                },
-                letter @ ('0'..='9' | '+' | '*' | '#') => letters.push(letter),
-                _ => is_listed = false,
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use rand::{RngExt as _, SeedableRng as _};
@@ -188,8 +138,8 @@ mod tests {
             (r"(?i)^sip:.*555$", "sip: 555"),
             (r"^sip:(12\d+|13\d+)@", "sip:12|sip:13 @"),
             (r"^sip:1|.*", ""),
-            (r"(?x) 1 2", ""),
-            (r"\x41", ""),
+            (r"(?x) 1 2", "12"),
+            (r"\x41", "a"),
         ] {
             let runs: Vec<_> = required_runs(pattern)
                 .iter()

@@ -1,6 +1,6 @@
 //! Target refreshes and session refreshes (RFC 3261 12.2, RFC 4028).
 
-use crate::dialog::{Dialog, Session, has_sdp};
+use crate::dialog::{Dialog, Session};
 use crate::leg::client_transaction::{ClientTx, RequestPurpose};
 use crate::leg::lifecycle::{ActiveState, LegOrigin, Lifecycle};
 use crate::leg::{CallError, Egress, Leg};

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use crate::config_reader::{Place, Problem, Section, Sourced, Validator};
 use crate::http::{HttpSettings, ProxyRule, Url, UrlSettings, tls_config_trusting};
 use crate::pki;
-use crate::settings::{Place, Problem, Section, Sourced, Validator};
 use crate::util::text_file::{PEM_MAX, read_bytes};
 
 /// The maximum number of tables. Each request is compared with all of them.

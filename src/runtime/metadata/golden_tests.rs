@@ -5,8 +5,8 @@ use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, from_value, json};
 
 use super::{ERA, Keys, PEER, PROOF, Signer, peer_gossip, proof, read, write};
-use crate::compat::files::{self, RELEASES};
-use crate::compat::json::{assert_contains, lines};
+use crate::golden_tests::files::{self, RELEASES};
+use crate::golden_tests::json::{assert_contains, lines};
 use crate::pki::is_signed;
 
 /// Every value is compared, because `read` replaces one that it cannot parse with the default.

@@ -1,0 +1,160 @@
+//! The types and checks that the arguments of several commands share.
+
+use std::collections::BTreeMap;
+
+use callring_base::ids::CallId;
+use callring_sip::Uri;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+use crate::common::Ms;
+use crate::media::commands::{DTMF_PREFIX, SAY_PREFIX, SAY_TEXT_MAX, Tracks};
+use crate::media::ivr::DIGIT_PAUSE;
+
+pub(super) const ROUTE_PREFIX: &str = "route:";
+
+/// The maximum number of targets or prompts in a command.
+const LIST_MAX: usize = 32;
+const NAME_MAX: usize = 64;
+/// 30 days, because records count milliseconds in 32 bits.
+const SECONDS_MAX: f64 = 2_592_000.0;
+pub(super) const DTMF_DIGITS: &str = "0123456789*#ABCD";
+/// The size limit for the body of a signal or request.
+pub(super) const BODY_MAX: usize = 4 * 1024;
+/// The maximum number of DTMF digits in one `digits` event or `dtmf` command.
+pub(super) const DIGITS_MAX: u8 = 64;
+
+/// The name of a leg, a timer, a recording or a version.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct Name(pub(super) String);
+
+impl TryFrom<String> for Name {
+    type Error = String;
+
+    fn try_from(name: String) -> Result<Self, String> {
+        match (1..=NAME_MAX).contains(&name.len()) && !name.contains(char::is_control) {
+            true => Ok(Self(name)),
+            false => Err(format!(
+                "expected a name of 1 to {NAME_MAX} bytes, without control characters"
+            )),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(try_from = "f64")]
+pub(super) struct Seconds(pub(super) Ms);
+
+impl TryFrom<f64> for Seconds {
+    type Error = String;
+
+    fn try_from(seconds: f64) -> Result<Self, String> {
+        match (0.0..=SECONDS_MAX).contains(&seconds) {
+            true => Ok(Self((seconds * 1_000.0).round() as Ms)),
+            false => Err(format!("expected 0 to {SECONDS_MAX} seconds")),
+        }
+    }
+}
+
+/// A JSON string, or a non-empty list of strings.
+#[derive(Debug, Default)]
+pub(super) struct StringList(pub(super) Vec<String>);
+
+impl<'de> Deserialize<'de> for StringList {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let texts = match Value::deserialize(from)? {
+            Value::String(one) => vec![one],
+            list => serde_json::from_value(list).unwrap_or_default(),
+        };
+        let fits = (1..=LIST_MAX).contains(&texts.len()) && !texts.contains(&String::new());
+        let reason = || format!("expected a string, or a list of 1 to {LIST_MAX} strings");
+        let list = fits.then_some(Self(texts));
+        list.ok_or_else(|| D::Error::custom(reason()))
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Stream {
+    #[serde(default)]
+    pub(super) url: StringList,
+    pub(super) listen: Option<Tracks>,
+    #[serde(default)]
+    pub(super) parameters: BTreeMap<String, String>,
+    pub(super) connect_first: Option<bool>,
+}
+
+impl Stream {
+    pub(super) fn check(&self) -> Result<(), String> {
+        let is_url = |url: &String| {
+            let rest = url.strip_prefix("wss://").or(url.strip_prefix("ws://"));
+            rest.is_some_and(|rest| !rest.is_empty())
+        };
+        ensure(
+            self.url.0.iter().all(is_url),
+            "url: expected wss://HOST/PATH",
+        )?;
+        let is_reserved = self
+            .parameters
+            .keys()
+            .any(|name| name.starts_with("callring_"));
+        ensure(
+            !is_reserved,
+            "parameters: names that begin with callring_ are reserved",
+        )?;
+        let json = serde_json::to_vec(&(&self.url.0, &self.parameters)).unwrap_or_default();
+        ensure(
+            json.len() <= BODY_MAX,
+            "url and parameters: more than 4 KiB",
+        )
+    }
+}
+
+pub(super) fn key<'de, D: Deserializer<'de>>(from: D) -> Result<CallId, D::Error> {
+    let key = String::deserialize(from)?.parse();
+    let message = "call: expected a call key, as in the `call` field of an event";
+    key.map_err(|_| D::Error::custom(message))
+}
+
+pub(super) fn optional_key<'de, D: Deserializer<'de>>(from: D) -> Result<Option<CallId>, D::Error> {
+    key(from).map(Some)
+}
+
+pub(super) fn ensure(condition: bool, message: &str) -> Result<(), String> {
+    condition.then_some(()).ok_or_else(|| message.to_owned())
+}
+
+/// Returns whether `text` is a valid URI that is safe between angle brackets.
+pub(super) fn is_uri(text: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_graphic() && !"<>\"".contains(c);
+    text.chars().all(is_plain) && Uri::parse(text).is_ok()
+}
+
+pub(super) fn check_prompt(prompt: &str) -> Result<(), String> {
+    if let Some(text) = prompt.strip_prefix(SAY_PREFIX) {
+        let fits = !text.trim().is_empty() && text.len() <= SAY_TEXT_MAX;
+        let message = format!("expected a text of 1 to {SAY_TEXT_MAX} bytes; split a longer one");
+        ensure(fits, &message)?;
+        let is_plain = !text.contains(|one: char| one.is_control() && one != '\n');
+        ensure(
+            is_plain,
+            "the text has a control character other than newline",
+        )
+    } else if let Some(digits) = prompt.strip_prefix(DTMF_PREFIX) {
+        let is_known = |one| one == DIGIT_PAUSE || DTMF_DIGITS.contains(one);
+        let fits = (1..=DIGITS_MAX.into()).contains(&digits.len());
+        let message = "expected 1 to 64 DTMF digits (0 to 9, *, #, A to D) or pauses (w)";
+        ensure(fits && digits.chars().all(is_known), message)
+    } else {
+        Ok(())
+    }
+}
+
+/// Tells an argument that is null from one that is absent.
+pub(super) fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(from).map(Some)
+}

@@ -1,0 +1,64 @@
+//! The arguments of the `conference` command.
+
+use callring_base::ids::CallId;
+use serde::Deserialize;
+
+use super::arguments::{self, Name, StringList, check_prompt, ensure, given};
+use crate::media::commands::DTMF_PREFIX;
+use crate::media::conference::PARTICIPANTS_MAX;
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Coached {
+    #[serde(default, deserialize_with = "arguments::optional_key")]
+    pub(super) call: Option<CallId>,
+    pub(super) leg: Name,
+}
+
+/// The arguments of `conference`. One that is absent keeps its value.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[expect(clippy::option_option, reason = "null resets an argument")]
+pub(super) struct ConferenceCommand {
+    pub(super) name: Name,
+    pub(super) muted: Option<bool>,
+    pub(super) hold: Option<bool>,
+    #[serde(default, deserialize_with = "given")]
+    pub(super) coach: Option<Option<Coached>>,
+    pub(super) tone: Option<bool>,
+    pub(super) music: Option<String>,
+    pub(super) start_on_entry: Option<bool>,
+    pub(super) end_on_exit: Option<bool>,
+    pub(super) max: Option<u16>,
+    pub(super) record: Option<bool>,
+    pub(super) play: Option<StringList>,
+    #[serde(default, deserialize_with = "given")]
+    pub(super) bot: Option<Option<arguments::Stream>>,
+}
+
+impl ConferenceCommand {
+    pub(super) fn check(&self) -> Result<(), String> {
+        let is_path = matches!(&*self.name.0, "." | "..");
+        ensure(!is_path, "name: expected a name other than . and ..")?;
+        let fits = self
+            .max
+            .is_none_or(|max| (2..=PARTICIPANTS_MAX).contains(&max));
+        ensure(fits, &format!("max: expected 2 to {PARTICIPANTS_MAX}"))?;
+        let prompts = self
+            .play
+            .iter()
+            .flat_map(|list| &list.0)
+            .map(|one| ("play", one));
+        for (field, prompt) in prompts.chain(self.music.iter().map(|one| ("music", one))) {
+            ensure(!prompt.starts_with(DTMF_PREFIX), "a room cannot play DTMF")
+                .and_then(|()| check_prompt(prompt))
+                .map_err(|reason| format!("{field}: {reason}"))?;
+        }
+        self.bot.iter().flatten().try_for_each(|bot| {
+            let is_plain = bot.listen.is_none() && bot.connect_first.is_none();
+            ensure(is_plain, "expected only url and parameters")
+                .and_then(|()| bot.check())
+                .map_err(|reason| format!("bot: {reason}"))
+        })
+    }
+}

@@ -1,0 +1,49 @@
+//! Why an HTTP request has failed.
+
+use std::error::Error;
+
+/// Why an HTTP request got no response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HttpError {
+    /// The host is reachable, but nothing listens on the port.
+    #[error("connection refused")]
+    Refused,
+    /// The request was not sent, for the given reason.
+    #[error("{0}")]
+    Unreached(String),
+    /// The exchange failed. The server may have received the request.
+    #[error("{0}")]
+    Broken(String),
+    /// The response body exceeds this many bytes.
+    #[error("the response is larger than {0} bytes")]
+    TooLarge(usize),
+}
+
+pub(super) fn connect_error(error: impl ToString) -> HttpError {
+    HttpError::Unreached(error.to_string())
+}
+
+pub(super) fn tls_error(error: std::io::Error) -> HttpError {
+    let cause = error.get_ref().and_then(|one| one.downcast_ref());
+    if matches!(cause, Some(rustls::Error::InvalidMessage(_))) {
+        return connect_error(format!(
+            "the server's response is not TLS ({error}); check the URL's scheme and port"
+        ));
+    }
+    // rustls has no variant and no message for this fault.
+    if !error.to_string().contains("CaUsedAsEndEntity") {
+        return connect_error(error);
+    }
+    connect_error(
+        "the server's certificate is marked as a CA; create a self-signed one with \
+         `-addext basicConstraints=CA:FALSE`",
+    )
+}
+
+pub(super) fn broken(error: &dyn Error) -> HttpError {
+    HttpError::Broken(
+        error
+            .source()
+            .map_or_else(|| error.to_string(), ToString::to_string),
+    )
+}
