@@ -26,6 +26,7 @@ const SESSION_EXPIRES_S: u64 = 1_800;
 const SESSION_EXPIRES_S_MAX: u64 = 86_400;
 /// The largest `flow_wait_s`. Soon after this time, a call stops trying to reach its UA.
 const FLOW_WAIT_S_MAX: u64 = 150;
+
 pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> AppConfig {
     let node = NodeFeatures {
         api: draft.api.listen.as_ref().map(|one| &*one.value),

@@ -42,6 +42,7 @@ const SANS_IO_CRATES: &[&str] = &[
     "rand",
     "rand_chacha",
     "regex-lite",
+    "regex-syntax",
     "rsip",
     "serde",
     "serde_bytes",

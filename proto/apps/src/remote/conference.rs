@@ -1,5 +1,5 @@
 //! A leg's membership of a conference room (SIP.md S15). It is a two-way stream whose host mixes,
-//! so `streams` attaches it. This module has the command, the events and the exit.
+//! so `streams` attaches it. This module executes the command and reports the events.
 
 use callring_app::TaskOutcome;
 

@@ -1,5 +1,5 @@
 //! SIP signalling on the parties' legs: responses to the caller, in-dialog requests, bridging,
-//! offer/answer and teardown.
+//! offer/answer and teardown, which includes the end of a party's stream.
 //!
 //! With media engines, each UA negotiates with its own line on the engine. Without them, joined UAs
 //! receive each other's SDP (RFC 3725), and a lone UA receives SDP for the discard port.

@@ -17,7 +17,7 @@ pub(super) struct Stream {
     pub(super) is_waiting: bool,
     /// The digits from INFO requests that have not been passed on.
     pub(super) digits: String,
-    /// Whether the call is answered when [`CONNECT_BOT`] succeeds.
+    /// Whether the call is answered when the task that connects to the bot succeeds.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) is_connecting: bool,
     /// Whether the bot has ended it, and only its last audio is left to play.

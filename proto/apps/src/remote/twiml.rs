@@ -1,5 +1,5 @@
-//! The field `twiml` of a response, with which the node's TwiML interpreter queues its callbacks
-//! and explains what it has done.
+//! Applies the field `twiml` of a response, with which the node's TwiML interpreter queues its
+//! callbacks and explains what it has done.
 
 use callring_app::Command;
 

@@ -8,6 +8,8 @@
 //! borrows, and returns results instead of calling back into the leg. Logic that spans several
 //! parts is in handlers that borrow them: `RequestHandler` and `Responder` on the UAS side, and
 //! `RequestWriter`, `ResponseHandler` and `Dialler` on the UAC side. Only the leg ends itself.
+//!
+//! This file creates a leg and dispatches its inputs. Its other methods are in `methods`.
 
 mod auth_retry;
 mod await_ack;
