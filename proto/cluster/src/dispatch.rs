@@ -281,7 +281,13 @@ impl<H> Cluster<H> {
     fn handle_frame(&mut self, shard: MemberShard, session: u64, frame: Frame, now: Instant) {
         let from = shard.member;
         match frame {
-            Frame::Batch(batch) => self.replicas().on_batch(shard, session, batch, now),
+            Frame::Batch(batch) => {
+                let pending = self.pending.calls_in(&batch);
+                self.replicas().on_batch(shard, session, batch, now);
+                for key in pending {
+                    self.recovery().on_replicated(key, now);
+                }
+            }
             Frame::Ack(_)
             | Frame::Ping(_)
             | Frame::Pong(_)

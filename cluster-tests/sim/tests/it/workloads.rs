@@ -83,6 +83,7 @@ fn phones_keep_their_registrations_and_subscriptions_at_a_pbx() {
 #[test]
 fn rare_histories_pass() {
     for (seed, history) in [
+        (1_145, "a partition heals while a stored record is pending"),
         (
             4_072,
             "both sides of a partition start a call from its first record",

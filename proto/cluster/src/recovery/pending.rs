@@ -11,7 +11,7 @@ use crate::lineage::Lineage;
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::named_record::fingerprint;
 use crate::records::{RecordTable, Replica, Role};
-use crate::wire::{Frame, Keys, LocateResult, Members, MergeAck, Record, RelayPayload};
+use crate::wire::{Batch, Frame, Keys, LocateResult, Members, MergeAck, Record, RelayPayload};
 use crate::work_queue::Work;
 use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::limits::{CSEQ_LEASE, T1_X64};
@@ -138,6 +138,13 @@ impl PendingRecords {
 
     pub(crate) fn contains(&self, key: CallId) -> bool {
         self.records.contains_key(&key)
+    }
+
+    /// Returns the calls of a batch that are pending.
+    pub(crate) fn calls_in(&self, batch: &Batch) -> Vec<CallId> {
+        let keys = batch.records.iter().map(|record| record.key);
+        let is_pending = |key: &CallId| self.contains(*key) && !key.is_name();
+        keys.filter(is_pending).collect()
     }
 
     /// Whether messages for `key` wait here.
@@ -297,6 +304,14 @@ impl<H> RecoveryHandler<'_, H> {
             self.cx
                 .timers
                 .arm(now + ROUND_INTERVAL, ClusterTimer::Recovery);
+        }
+    }
+
+    /// Decides a pending call whose owner has sent its record. The stored one may have steps that
+    /// the owner lacks, and their report must precede the messages that are relayed from now on.
+    pub(crate) fn on_replicated(&mut self, key: CallId, now: Instant) {
+        if self.is_superseded_here(key, now) {
+            self.resolve(key, Outcome::Superseded, now);
         }
     }
 
