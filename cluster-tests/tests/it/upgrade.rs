@@ -27,6 +27,9 @@ const SHORT_CALLS: Pace = Pace {
     infos_per_s: 10,
     bye_after: Some(Duration::from_secs(3)),
 };
+/// The shards of the releases stop during each write to the store. With the default `silence_ms`,
+/// one slow write makes two released nodes serve the same calls, which this build cannot prevent.
+const SILENCE: Duration = Duration::from_secs(2);
 
 struct Cluster {
     nodes: TestCluster,
@@ -42,6 +45,7 @@ impl Cluster {
             binary: Some(link.clone()),
             disk: true,
             ack: "disk",
+            silence: Some(SILENCE),
             ..NodeSpec::default()
         };
         let mut specs = spec.times(ORDER.len());
