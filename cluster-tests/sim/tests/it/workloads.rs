@@ -84,6 +84,9 @@ fn phones_keep_their_registrations_and_subscriptions_at_a_pbx() {
 fn rare_histories_pass() {
     for (seed, history) in [
         (1_145, "a partition heals while a stored record is pending"),
+        (2_567, "a fenced owner takes its call over again"),
+        (2_856, "an owner that has answered gets the ACK for a 500"),
+        (2_923, "a removed leg sends BYE after a holder's return"),
         (
             4_072,
             "both sides of a partition start a call from its first record",

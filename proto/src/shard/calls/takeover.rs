@@ -173,8 +173,8 @@ impl CallsHandler<'_> {
         }
     }
 
-    /// Sends a new offer on each leg, because two owners have negotiated with its UA (PROTOCOL.md
-    /// rule 22). A UA that has ended its dialog rejects it.
+    /// Sends a new offer on each leg, because its UA has also heard from another member
+    /// (PROTOCOL.md rule 22, SIP.md S3.3). A UA that has ended its dialog rejects it.
     pub(crate) fn renegotiate(&mut self, key: CallId, now: Instant) {
         let legs = self.calls.get(key).map(|call| call.sip.names());
         for id in legs.into_iter().flatten() {

@@ -123,6 +123,10 @@ impl Shard {
             }
             None => self.calls().take_over(key, record, takeover, now),
         }
+        // A state that this member gave up earlier must be compared before other members report
+        // its legs as superseded (PROTOCOL.md rule 22).
+        let hint = owner_hint(self.cx.node.me().node);
+        self.discarded.resend(&mut self.cx, key, hint, now);
     }
 
     /// Reports a record that this member has given up to the call's next owner (PROTOCOL.md rule

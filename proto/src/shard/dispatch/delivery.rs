@@ -6,21 +6,40 @@ use crate::shard::orphan_dialogs::OrphanDialogs;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::time::Instant;
-use callring_sip::call::ResponseDisposition;
+use callring_sip::call::{ResponseDisposition, SipCall, dialog_hash};
 use callring_sip::effect::EndCause;
-use callring_sip::leg::Leg;
+use callring_sip::leg::{Leg, server_key};
 use callring_sip::message::Message;
+use callring_sip::method::Method;
 
 impl Shard {
     /// Returns whether a request belongs to a leg that the other side of a partition may have
     /// dialled. A 481 would end it.
     fn is_foreign_leg(&self, key: CallId, request: &Message, now: Instant) -> bool {
-        let has_leg =
-            |leg: &Leg| leg.dialog().call_id == request.call_id() && !leg.has_dial_failed();
+        let is_known = |sip: &SipCall| {
+            let mut legs = sip.legs().map(|(_, leg)| leg);
+            let has_call_id = |leg: &Leg| leg.dialog().call_id == request.call_id();
+            if sip.find(has_call_id).is_some() {
+                return legs.any(|leg| has_call_id(leg) && !leg.has_dial_failed());
+            }
+            // The leg may have ended and been removed.
+            let dialog = dialog_hash(request.call_id(), request.from_tag().unwrap_or_default());
+            sip.dialog_hashes().any(|hash| hash == dialog)
+        };
         let call = self.calls.get(key);
-        call.is_some_and(|call| {
-            call.sip.find(has_leg).is_none() && !call.sip.has_transaction(request)
-        }) && self.may_have_rival_leg(key, request, now)
+        call.is_some_and(|call| !is_known(&call.sip) && !call.sip.has_transaction(request))
+            && self.may_have_rival_leg(key, request, now)
+    }
+
+    /// Returns whether an ACK may belong to the fallback response of an arbiter on the other side
+    /// of a partition, although this member has answered the call (SIP.md S3.3).
+    fn may_ack_fallback(&self, key: CallId, request: &Message, now: Instant) -> bool {
+        *request.method() == Method::Ack
+            && self.cx.cluster.awaits_report(key, now)
+            && self.calls.get(key).is_some_and(|call| {
+                call.accounting.answered_ms.is_some()
+                    && call.sip.invite_key() == Some(&server_key(request))
+            })
     }
 
     /// Returns whether a new request has reached a call that a timer has ended while this member
@@ -104,6 +123,7 @@ impl Shard {
         if self.pins.on_message(key, &message, flow) || !self.calls().resume(key, now) {
             return;
         }
+        let needs_offers = self.may_ack_fallback(key, &message, now);
         let is_served = if !message.is_request() {
             self.deliver_response(key, (&message, flow), now)
         } else if !flow.is_stream() && self.has_ended_unseen(key, &message) {
@@ -116,6 +136,9 @@ impl Shard {
             return;
         };
         self.calls().drive(key, false, now);
+        if needs_offers {
+            self.calls().renegotiate(key, now);
+        }
         if is_served {
             self.cx.cluster.note_served(key);
         }
