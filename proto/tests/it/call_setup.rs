@@ -8,37 +8,68 @@ use callring_proto::io::Output;
 use callring_proto::shard::Shard;
 use callring_proto::sip::HeaderName;
 use callring_proto::sip::locator::Locator;
-use callring_proto::wire::{Frame, VERSION, decode};
+use callring_proto::wire::{
+    Frame, ReservationBatch, ReservationResult, VERSION, Verdict, Verdicts, decode,
+};
 use callring_testkit::{MS, SECOND, World, assert_has, sealer};
 
-use crate::bodies::successor::{self, NOW, drain, grant, link, shard, sip};
+use crate::bodies::successor::{self, NOW, drain, frame, grant, link, member, shard, sip};
 
 const RING: &str = "X-Ring: 3000\n";
+
+fn frames_of(owner: &mut Shard) -> Vec<Frame> {
+    let frames = drain(owner).into_iter().filter_map(|output| match output {
+        Output::Frame { bytes, .. } => Some(decode(&bytes, VERSION).expect("a frame").1),
+        _ => None,
+    });
+    frames.collect()
+}
+
+fn has_record(frames: &[Frame]) -> bool {
+    let mut frames = frames.iter();
+    frames.any(|frame| matches!(frame, Frame::Batch(batch) if !batch.records.is_empty()))
+}
+
+/// Returns a member that has received an INVITE, and the reservation that it has sent to `other`.
+fn reserving(name: &str, other: &str) -> (Shard, ReservationBatch) {
+    let mut owner = shard(name);
+    owner.handle(NOW, link(other, VERSION));
+    owner.handle(NOW, sip(name, &successor::request("INVITE", "one", "", 1)));
+    let frames = frames_of(&mut owner);
+    assert!(!has_record(&frames), "no arbiter has granted it");
+    let reservations = frames.into_iter().find_map(|frame| match frame {
+        Frame::Births(reservations) => Some(reservations),
+        _ => None,
+    });
+    (owner, reservations.expect("a reservation"))
+}
 
 /// Otherwise a successor could answer an INVITE that belongs to another member's call.
 #[test]
 fn no_record_before_reservation_is_granted() {
-    let mut owner = shard("sip-1");
-    owner.handle(NOW, link("sip-2", VERSION));
-    let invite = successor::request("INVITE", "one", "", 1);
-    owner.handle(NOW, sip("sip-1", &invite));
-    let frames_of = |owner: &mut Shard| {
-        let frames = drain(owner).into_iter().filter_map(|output| match output {
-            Output::Frame { bytes, .. } => Some(decode(&bytes, VERSION).expect("a frame").1),
-            _ => None,
-        });
-        frames.collect::<Vec<Frame>>()
-    };
-    let before = frames_of(&mut owner);
-    let reservations = before.iter().find_map(|frame| match frame {
-        Frame::Births(reservations) => Some(reservations),
-        _ => None,
-    });
-    let records = |frame: &Frame| matches!(frame, Frame::Batch(batch) if !batch.records.is_empty());
-    assert!(!before.iter().any(records), "no arbiter has granted it");
-    let reservations = reservations.expect("a reservation");
-    owner.handle(NOW, grant("sip-2", reservations, VERSION));
-    assert!(frames_of(&mut owner).iter().any(records), "it is reserved");
+    let (mut owner, reservations) = reserving("sip-1", "sip-2");
+    owner.handle(NOW, grant("sip-2", &reservations, VERSION));
+    assert!(has_record(&frames_of(&mut owner)), "it is reserved");
+}
+
+/// The owner of the rejected call may have skipped the first arbiter, and be serving the INVITE.
+#[test]
+fn first_arbiter_does_not_overrule_its_witness() {
+    // One of the two is the first arbiter.
+    for (name, other) in [("sip-1", "sip-2"), ("sip-2", "sip-1")] {
+        let (mut owner, mut rival) = reserving(name, other);
+        let key = rival.notices[0].key;
+        rival.notices[0].key.nonce ^= 1;
+        let judgement = ReservationResult::Taken {
+            key: rival.notices[0].key,
+            owner: member(other),
+        };
+        let verdicts = vec![Verdict { key, judgement }];
+        for sent in [Frame::Births(rival), Frame::Verdicts(Verdicts { verdicts })] {
+            owner.handle(NOW, frame(other, &sent, VERSION));
+        }
+        assert!(!has_record(&frames_of(&mut owner)), "{name} answers");
+    }
 }
 
 #[test]

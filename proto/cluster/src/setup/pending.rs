@@ -7,6 +7,9 @@ use crate::wire::{Reservation, ReservationResult};
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::Instant;
 
+/// How often a witness is asked again while it holds a reservation that this member has rejected.
+const WITHDRAWAL_WAITS_MAX: u8 = 5;
+
 /// The arbiters of a reservation, in order of precedence.
 pub(super) type Arbiters = SmallVec<[MemberId; 4]>;
 
@@ -34,6 +37,8 @@ pub(super) struct OwnReservation {
     pub(super) granted_locally: bool,
     /// Competing calls that this member rejected in favour of this one.
     pub(super) rejected: Vec<CallId>,
+    /// How often the witness has objected with one of those calls.
+    withdrawal_waits: u8,
     pub(super) not_before: Instant,
     /// The decision has been postponed once, to let objections arrive.
     pub(super) postponed: bool,
@@ -60,6 +65,7 @@ impl OwnReservation {
             asked: None,
             granted_locally: false,
             rejected: Vec::new(),
+            withdrawal_waits: 0,
             not_before: now,
             postponed: false,
             has_asked_again: false,
@@ -89,27 +95,30 @@ impl OwnReservation {
         (self.granted_locally, self.asked, self.in_doubt) = (false, None, true);
         self.abstained.clear();
         self.rejected.clear();
+        self.withdrawal_waits = 0;
     }
 
-    /// Returns the result that follows from the verdict of `from`, the member that was asked.
+    /// Returns the result that follows from the verdict of the member that was asked, or `None` to
+    /// ask it again.
     ///
-    /// If this member is the first arbiter, `from` is only a witness. Its objection still counts,
-    /// because it may hold reservations older than this incarnation, unless it names a call that
-    /// this member has already rejected.
+    /// If this member is the first arbiter, the other is only a witness. Its objection still counts,
+    /// even if this member has rejected that call, whose owner may have skipped this member.
+    /// Otherwise that owner withdraws its reservation soon.
     pub(super) fn resolve_verdict(
         &mut self,
-        from: MemberId,
         verdict: ReservationResult,
-    ) -> ReservationResult {
-        match verdict {
+    ) -> Option<ReservationResult> {
+        Some(match verdict {
             _ if !self.granted_locally => verdict,
-            ReservationResult::Taken { key, .. } if self.rejected.contains(&key) => {
-                self.disputes.push((from, key));
-                ReservationResult::First
+            ReservationResult::Taken { key, .. }
+                if self.rejected.contains(&key) && self.withdrawal_waits < WITHDRAWAL_WAITS_MAX =>
+            {
+                self.withdrawal_waits += 1;
+                return None;
             }
             ReservationResult::Taken { .. } | ReservationResult::Ended => verdict,
             ReservationResult::Merged if self.reservation.target == AUTHENTICATED => verdict,
             ReservationResult::First | ReservationResult::Merged => ReservationResult::First,
-        }
+        })
     }
 }

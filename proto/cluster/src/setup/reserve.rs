@@ -16,7 +16,7 @@ use callring_base::time::{Duration, Instant};
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay before a reservation is arbitrated again. It applies to an apparent merged request,
 /// because the rejection of the earlier attempt may be in flight. It also applies if all arbiters
-/// abstained, and after a stall.
+/// abstained, after a stall, and while a rejected call has yet to be withdrawn.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(60);
 
 impl<H> SetupHandler<'_, H> {
@@ -258,8 +258,12 @@ impl<H> SetupHandler<'_, H> {
             let may_dispute = !may_be_stale || own.reservation.end.is_empty();
             match result {
                 _ if !own.decided && own.asked.is_some_and(|(member, _)| member == from) => {
-                    let resolved = own.resolve_verdict(from, result);
-                    self.conclude(key, resolved, now);
+                    if let Some(resolved) = own.resolve_verdict(result) {
+                        self.conclude(key, resolved, now);
+                    } else {
+                        (own.asked, own.not_before) = (None, now + RETRY_DELAY);
+                        self.tick_by(now + RETRY_DELAY);
+                    }
                 }
                 ReservationResult::Taken { key: other, .. } if own.decided => {
                     if self.setup.revoke_grant(key, from) {

@@ -34,7 +34,7 @@ const ADDRESS: Address = Address {
 /// The tag of the call in the golden state.
 const TAG: &str = include_str!("../../golden/v1/call-tag.txt");
 
-fn member(name: &str) -> MemberId {
+pub(crate) fn member(name: &str) -> MemberId {
     MemberId {
         node: NodeId::of(name),
         incarnation: Incarnation {
@@ -101,10 +101,15 @@ pub(crate) fn grant(name: &str, reservations: &ReservationBatch, wire: u8) -> In
     let verdicts = Frame::Verdicts(Verdicts {
         verdicts: verdicts.collect(),
     });
+    frame(name, &verdicts, wire)
+}
+
+/// The input in which `name` sends this frame.
+pub(crate) fn frame(name: &str, frame: &Frame, wire: u8) -> Input {
     Input::Frame {
         from: member(name),
         session: 1,
-        bytes: encode(ADDRESS, &verdicts, wire).expect("a kind of this version"),
+        bytes: encode(ADDRESS, frame, wire).expect("a kind of this version"),
     }
 }
 
