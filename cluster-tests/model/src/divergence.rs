@@ -29,12 +29,17 @@ pub(crate) struct Rules {
     pub(crate) lease: bool,
     /// A tombstone is kept while the other side is absent.
     pub(crate) keep_ends: bool,
+    /// A rejection prevails over an answer that the caller has not acknowledged.
+    pub(crate) rejection: bool,
+    /// An answer that the caller has acknowledged prevails over a rejection, which was then lost.
+    pub(crate) acknowledged: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Phase {
     TimedOut,
     Ringing,
+    Rejected,
     Answered,
     HungUp,
 }
@@ -50,6 +55,8 @@ struct Branch {
     /// The last committed step that an endpoint caused.
     served: Rank,
     phase: Phase,
+    /// Whether the caller has ignored the answer, because it had been rejected.
+    is_unacked: bool,
     cseq: u8,
     lease: u8,
     /// The steps that the state contains, as a bit set. Only the invariants read it.
@@ -69,7 +76,7 @@ impl Branch {
     }
 
     fn has_ended(&self) -> bool {
-        matches!(self.phase, Phase::TimedOut | Phase::HungUp)
+        !matches!(self.phase, Phase::Ringing | Phase::Answered)
     }
 }
 
@@ -119,6 +126,7 @@ fn first_state(majority: Option<usize>, reaches: [bool; 2], phase: Phase) -> Sta
         history: Vec::new(),
         served: (1, 0, 1),
         phase,
+        is_unacked: false,
         cseq: 0,
         lease: LEASE,
         steps: 0,
@@ -173,7 +181,21 @@ impl Rules {
                 }
             });
         }
-        if state.reaches[side] && state.phase != Phase::HungUp {
+        if state.reaches[side] && branch.phase == Phase::Ringing {
+            // The callee responds, and the caller misses a rejection or ignores a later answer.
+            let respond = |state: &mut State, branch: &mut Branch, phase| {
+                let seen = state.phase;
+                serve(state, branch, side, phase);
+                (state.phase, branch.is_unacked) = (seen, phase == Phase::Answered);
+            };
+            add(&|state, branch| respond(state, branch, Phase::Rejected));
+            match state.phase {
+                Phase::Ringing => add(&|state, branch| serve(state, branch, side, Phase::Rejected)),
+                Phase::Rejected => add(&|state, branch| respond(state, branch, Phase::Answered)),
+                _ => {}
+            }
+        }
+        if state.reaches[side] && matches!(state.phase, Phase::Ringing | Phase::Answered) {
             for phase in [Phase::Ringing, Phase::Answered, Phase::HungUp] {
                 add(&|state, branch| serve(state, branch, side, phase));
             }
@@ -197,9 +219,15 @@ impl Rules {
             !winner.contains(loser.served),
         ];
         let merit = |one: &Branch| (self.progress.then_some(one.phase), one.served.2);
+        let has_rejected = |one: &Branch, other: &Branch| {
+            let is_doubtful = other.is_unacked || !self.acknowledged;
+            self.rejection && one.phase == Phase::Rejected && is_doubtful
+        };
         let takes_loser = match served {
             _ if winner.phase == Phase::HungUp => false,
             _ if loser.phase == Phase::HungUp => true,
+            _ if has_rejected(winner, loser) => false,
+            _ if has_rejected(loser, winner) => true,
             [_, false] => false,
             [false, true] => self.lineage,
             [true, true] => merit(loser) > merit(winner),
@@ -227,13 +255,15 @@ impl Rules {
                 violated.add(invariant);
             }
         };
-        let has_ended = state.phase == Phase::HungUp;
+        let has_ended = matches!(state.phase, Phase::Rejected | Phase::HungUp);
         require(!has_ended || kept.has_ended(), Invariants::RESURRECTION);
         require(!state.has_false_cdr, Invariants::FALSE_CDR);
         if !has_ended {
             let of_one_side = state.steps.contains(&0);
             let lost = (state.steps[0] | state.steps[1]) & !kept.steps != 0;
-            let is_current = kept.phase == state.phase && !(of_one_side && lost);
+            // A rejection that the caller has missed is retransmitted after the heal.
+            let is_due = (state.phase, kept.phase) == (Phase::Ringing, Phase::Rejected);
+            let is_current = (kept.phase == state.phase || is_due) && !(of_one_side && lost);
             require(is_current, Invariants::ROLLED_BACK);
             require(kept.cseq >= state.cseq, Invariants::CSEQ);
         }

@@ -28,7 +28,7 @@ const SHORT_CALLS: Pace = Pace {
     bye_after: Some(Duration::from_secs(3)),
 };
 /// The shards of the releases stop during each write to the store. With the default `silence_ms`,
-/// one slow write makes two released nodes serve the same calls, which this build cannot prevent.
+/// one slow write can make two released nodes serve the same calls, whatever this build does.
 const SILENCE: Duration = Duration::from_secs(2);
 
 struct Cluster {

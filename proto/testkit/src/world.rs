@@ -593,6 +593,11 @@ impl World {
         }
     }
 
+    /// Removes all partitions before any link has timed out. Frames that were cut stay lost.
+    pub fn uncut(&mut self) {
+        self.cuts.clear();
+    }
+
     /// Removes all partitions and re-establishes all links.
     pub fn heal(&mut self) {
         self.cuts.clear();

@@ -211,3 +211,46 @@ fn ringing_call_ends_when_its_caller_acknowledges_the_500_of_the_other_side() {
     world.advance(SECOND * 40);
     assert!(!sent_by_first(&world).contains(&"200 INVITE".into()));
 }
+
+/// The INVITE may be the retransmission of one that the majority serves.
+#[test]
+fn minority_starts_no_call_while_its_links_flap() {
+    let mut world = World::new(5);
+    let cut = |world: &mut World| {
+        for (one, other) in [0, 1]
+            .into_iter()
+            .flat_map(|one| (2..5).map(move |to| (one, to)))
+        {
+            world.cut(one, other);
+            world.cut(other, one);
+        }
+        world.advance(SECOND * 3);
+    };
+    world.establish("");
+    cut(&mut world);
+    world.heal();
+    world.advance(SECOND * 3);
+    cut(&mut world);
+    world.send(0, "INVITE", "dropped", 1, "j", "");
+    assert_eq!(world.advance(SECOND), "");
+    world.advance(SECOND * 10);
+    world.send(0, "INVITE", "served", 1, "k", "");
+    assert_eq!(world.advance(400 * MS), "200 INVITE");
+}
+
+/// Unlike an INVITE, a request in a dialog cannot start a second call.
+#[test]
+fn bye_that_arrives_during_an_isolation_is_relayed_without_a_retransmission() {
+    let mut world = World::new(3);
+    let tag = world.establish("");
+    let ingress = (world.owners()[0] + 1) % 3;
+    for other in (0..3).filter(|other| *other != ingress) {
+        world.cut(ingress, other);
+        world.cut(other, ingress);
+    }
+    world.advance(SECOND);
+    world.send(ingress, "BYE", "c", 2, "b", &tag);
+    assert!(!world.advance(SECOND).contains("BYE"));
+    world.uncut();
+    assert!(world.advance(SECOND * 2).contains("200 BYE"));
+}

@@ -118,6 +118,8 @@ const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("P -committed", Invariants::ROLLED_BACK, 200_000),
     ("P -lease", Invariants::CSEQ, 200_000),
     ("P -keep_ends", Invariants::RESURRECTION, 200_000),
+    ("P -rejection", Invariants::RESURRECTION, 200_000),
+    ("P -acknowledged", Invariants::ROLLED_BACK, 200_000),
     ("U -contact", Invariants::RINGS_AGAIN, 1000),
     ("U -arbitrate", Invariants::RINGS_AGAIN, 1000),
     ("U -expire", Invariants::RINGS_AGAIN, 1000),

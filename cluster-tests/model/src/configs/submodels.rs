@@ -232,6 +232,8 @@ pub(super) fn divergences(table: &mut Table) {
         committed: true,
         lease: true,
         keep_ends: true,
+        rejection: true,
+        acknowledged: true,
     };
     for (name, rules) in [
         ("P kept", kept),
@@ -242,6 +244,8 @@ pub(super) fn divergences(table: &mut Table) {
         ("P -committed", with!(kept, committed: false)),
         ("P -lease", with!(kept, lease: false)),
         ("P -keep_ends", with!(kept, keep_ends: false)),
+        ("P -rejection", with!(kept, rejection: false)),
+        ("P -acknowledged", with!(kept, acknowledged: false)),
     ] {
         let wanted = ALL.and(Invariants::ROLLED_BACK).and(Invariants::FALSE_CDR);
         table.add(name, Method::Divergence(rules), Rules::kept(), wanted);

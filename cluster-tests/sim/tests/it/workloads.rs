@@ -96,6 +96,9 @@ fn rare_histories_pass() {
             "a resumed owner gets the 2xx of a leg that its successor has dialled",
         ),
         (5_397, "the losing side disconnects a stream in the engine"),
+        (6_382, "each refresh of a PBX's phone reaches another node"),
+        (6_596, "a caller misses one side's 487, and gets a 200"),
+        (7_707, "a spare leg answers after the caller has hung up"),
         (9_244, "a callee of an ended call retransmits its 2xx"),
         (
             9_886,

@@ -121,15 +121,20 @@ impl Initiative {
         minority.is_some_and(|one| now.since(one.changed_at) >= RECONNECT_TIME)
     }
 
+    /// Returns whether this member is in a minority that began soon after the previous one.
+    pub(crate) fn is_flapping(&self) -> bool {
+        let times = self.minority.as_ref().zip(self.regained_at);
+        times.is_some_and(|(minority, regained_at)| minority.since.since(regained_at) < FLAP_MEMORY)
+    }
+
     /// Returns whether fewer than half of the members respond, and their links may still return
     /// soon.
     pub(super) fn is_briefly_outnumbered(&self, now: Instant) -> bool {
+        let patience = match self.is_flapping() {
+            true => PATIENCE_WHILE_FLAPPING,
+            false => PATIENCE,
+        };
         self.minority.as_ref().is_some_and(|minority| {
-            let is_recent = |at: Instant| minority.since.since(at) < FLAP_MEMORY;
-            let patience = match self.regained_at.is_some_and(is_recent) {
-                true => PATIENCE_WHILE_FLAPPING,
-                false => PATIENCE,
-            };
             minority.responding * 2 < minority.total && now.since(minority.since) < patience
         })
     }

@@ -43,7 +43,7 @@ pub(super) struct RelayAttempt {
     pub(super) to: MemberId,
     /// An echo of this timestamp in the same session proves that the member received them.
     pub(super) stamp: Instant,
-    /// The session used, or `None` if there was no link and nothing was sent.
+    /// The session used, or `None` if nothing was sent, for lack of a link or during an isolation.
     pub(super) session: Option<u64>,
     /// The witness that they were sent through, if any (rule 35).
     pub(super) witness: Option<MemberShard>,

@@ -169,10 +169,17 @@ impl<H> LookupHandler<'_, H> {
         }
     }
 
+    /// Returns whether relayed messages were not sent, or may have been lost with the link or the
+    /// witness.
+    fn needs_resending(&self, key: CallId, sent: &RelayAttempt) -> bool {
+        let is_held = sent.session.is_none() && self.cx.detector.is_isolated();
+        (self.cx.session(sent.to, key) != sent.session && !is_held)
+            || sent.is_rerouted(self.cx.witness(sent.to, key))
+    }
+
     fn advance_relayed(&mut self, key: CallId, relayed: RelayAttempt, now: Instant) {
-        let RelayAttempt {
-            to, stamp, session, ..
-        } = relayed;
+        let RelayAttempt { to, stamp, .. } = relayed;
+        let needs_resending = self.needs_resending(key, &relayed);
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
             return;
         };
@@ -185,10 +192,7 @@ impl<H> LookupHandler<'_, H> {
                 lookup.excluded.push(to);
             }
             self.decide(key, now);
-        } else if self.cx.streams.session(shard) != session
-            || relayed.is_rerouted(self.cx.witness(to, key))
-        {
-            // Messages in flight may have been lost with the link or the witness.
+        } else if needs_resending {
             lookup.reset();
             self.decide(key, now);
         } else if !self.cx.detector.echoed_since(shard, stamp)
@@ -322,12 +326,10 @@ impl<H> LookupHandler<'_, H> {
     }
 
     fn relay_one(&mut self, key: CallId, to: MemberId, routed: &RoutedMessage, now: Instant) {
-        // Earlier messages must be resent if the witness has changed.
-        let witness = self.cx.witness(to, key);
-        let is_rerouted = self.lookups.open.get(&key).is_some_and(|lookup| {
-            matches!(lookup.phase, LookupPhase::Relayed(sent) if sent.is_rerouted(witness))
+        let has_lost_earlier = self.lookups.open.get(&key).is_some_and(|lookup| {
+            matches!(&lookup.phase, LookupPhase::Relayed(sent) if self.needs_resending(key, sent))
         });
-        if is_rerouted || self.cx.is_unreachable(to, key) {
+        if has_lost_earlier || self.cx.is_unreachable(to, key) {
             return self.advance_lookup(key, now);
         }
         self.await_receipt(key, to, now);
@@ -338,7 +340,10 @@ impl<H> LookupHandler<'_, H> {
     /// Pings the member that messages are about to be relayed to, and waits for its echo.
     fn await_receipt(&mut self, key: CallId, to: MemberId, now: Instant) {
         let stamp = self.cx.probe(to, key, now);
-        let (session, witness) = (self.cx.session(to, key), self.cx.witness(to, key));
+        let witness = self.cx.witness(to, key);
+        // Rule 26: an isolated member sends nothing on its links.
+        let is_sent = witness.is_some() || !self.cx.detector.is_isolated();
+        let session = self.cx.session(to, key).filter(|_| is_sent);
         if let Some(lookup) = self.lookups.open.get_mut(&key) {
             lookup.phase = LookupPhase::Relayed(RelayAttempt {
                 to,

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use super::SetupHandler;
 use super::pending::OwnReservation;
 use super::placement::KeptRequest;
-use super::reserve::RETRY_DELAY;
 use crate::effect::Effect;
 use crate::sabotage::Revert;
 use crate::wire::{InviteOutcome, ReservationResult};
@@ -38,11 +37,10 @@ impl<H> SetupHandler<'_, H> {
         })
     }
 
-    /// Returns whether a grant is unsafe, because the caller has had time to retransmit to members
-    /// that this one has skipped and that may be serving on the other side of a partition.
-    pub(super) fn may_be_served_elsewhere(&self, key: CallId, now: Instant) -> bool {
-        let own = self.setup.own.get(&key);
-        let Some(own) = own.filter(|own| now.since(own.open_since) >= T1) else {
+    /// Returns whether this member has skipped arbiters that may be serving the INVITE on the other
+    /// side of a partition.
+    fn has_skipped_other_side(&self, key: CallId) -> bool {
+        let Some(own) = self.setup.own.get(&key) else {
             return false;
         };
         let cx = &*self.cx;
@@ -51,6 +49,21 @@ impl<H> SetupHandler<'_, H> {
         let is_alone = !others().any(|one| cx.is_present(one, key));
         let in_minority = !cx.detector.is_in_grace_period() && !cx.holds_majority(key);
         others().any(is_skipped) && (is_alone || in_minority) && !self.serves_held()
+    }
+
+    /// Returns whether a grant is unsafe, because the caller has had time to retransmit to the
+    /// other side of a partition.
+    pub(super) fn may_be_served_elsewhere(&self, key: CallId, now: Instant) -> bool {
+        let own = self.setup.own.get(&key);
+        own.is_some_and(|own| now.since(own.open_since) >= T1) && self.has_skipped_other_side(key)
+    }
+
+    /// Returns whether a grant must wait for a link that flaps. This copy of the INVITE may be a
+    /// retransmission, whose original the other side is serving.
+    pub(super) fn must_await_link(&mut self, key: CallId, now: Instant) -> bool {
+        self.has_skipped_other_side(key)
+            && self.cx.must_await_majority(now)
+            && self.cx.initiative.is_flapping()
     }
 
     /// Returns whether a forwarded request was held while this member was isolated, and the member
@@ -123,11 +136,8 @@ impl<H> SetupHandler<'_, H> {
     /// Leaves the INVITE to the caller's next retransmission. A call that has a record is kept for
     /// it: the other side may take the record over, and a heal merges only calls with one key.
     pub(super) fn await_retransmission(&mut self, key: CallId, now: Instant) {
-        match self.setup.own.get_mut(&key).filter(|own| own.is_tentative) {
-            Some(own) if now.since(own.open_since) < HOLD_MAX => {
-                own.not_before = now + RETRY_DELAY;
-                self.tick_by(now + RETRY_DELAY);
-            }
+        match self.setup.own.get(&key).filter(|own| own.is_tentative) {
+            Some(own) if now.since(own.open_since) < HOLD_MAX => self.retry_later(key, now),
             _ => self.give_up(key, now),
         }
     }

@@ -101,9 +101,10 @@ impl OwnReservation {
     /// Returns the result that follows from the verdict of the member that was asked, or `None` to
     /// ask it again.
     ///
-    /// If this member is the first arbiter, the other is only a witness. Its objection counts even
-    /// if this member has rejected that call, whose owner may have skipped this member.
-    /// Otherwise that owner withdraws its reservation soon.
+    /// If this member is the first arbiter, the other is only a witness. Its objection counts,
+    /// because it may hold reservations older than this incarnation. It even counts if this member
+    /// has rejected that call, whose owner may have skipped this member. Otherwise that owner
+    /// withdraws its reservation soon.
     pub(super) fn resolve_verdict(
         &mut self,
         verdict: ReservationResult,

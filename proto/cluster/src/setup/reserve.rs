@@ -16,8 +16,8 @@ use callring_base::time::{Duration, Instant};
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay before a reservation is arbitrated again. It applies to an apparent merged request,
 /// because the rejection of the earlier attempt may be in flight. It also applies if all arbiters
-/// abstained, after a stall, and while a rejected call has yet to be withdrawn.
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(60);
+/// abstained, after a stall, while a rejected call has yet to be withdrawn, and while a link flaps.
+const RETRY_DELAY: Duration = Duration::from_millis(60);
 
 impl<H> SetupHandler<'_, H> {
     /// Reserves the INVITE transaction of a new local call.
@@ -129,14 +129,21 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
+    /// Arbitrates an undecided reservation again after [`RETRY_DELAY`].
+    pub(super) fn retry_later(&mut self, key: CallId, now: Instant) {
+        if let Some(own) = self.setup.own.get_mut(&key) {
+            (own.asked, own.not_before) = (None, now + RETRY_DELAY);
+            self.tick_by(now + RETRY_DELAY);
+        }
+    }
+
     /// Handles the lack of an arbiter: retries if some abstained, and grants the reservation
     /// otherwise.
     fn on_no_arbiter(&mut self, key: CallId, now: Instant) {
         match self.setup.own.get_mut(&key) {
             Some(own) if !own.abstained.is_empty() => {
                 own.abstained.clear();
-                own.not_before = now + RETRY_DELAY;
-                self.tick_by(now + RETRY_DELAY);
+                self.retry_later(key, now);
             }
             _ => self.conclude(key, ReservationResult::First, now),
         }
@@ -170,6 +177,9 @@ impl<H> SetupHandler<'_, H> {
             if self.may_be_served_elsewhere(key, now) {
                 return self.await_retransmission(key, now);
             }
+            if self.must_await_link(key, now) {
+                return self.retry_later(key, now);
+            }
         }
         let in_grace = self.cx.detector.is_in_grace_period();
         let Some(own) = self.setup.own.get_mut(&key) else {
@@ -180,9 +190,7 @@ impl<H> SetupHandler<'_, H> {
         let after_stall = in_grace && !own.was_granted && result == ReservationResult::First;
         if !own.postponed && (after_stall || result == ReservationResult::Merged) {
             own.postponed = true;
-            own.asked = None;
-            own.not_before = now + RETRY_DELAY;
-            return self.tick_by(now + RETRY_DELAY);
+            return self.retry_later(key, now);
         }
         self.setup.undecided.remove(&key);
         tracing::debug!(?key, judgement = ?result, asked = ?own.asked, "INVITE reservation decided");
@@ -261,8 +269,7 @@ impl<H> SetupHandler<'_, H> {
                     if let Some(resolved) = own.resolve_verdict(result) {
                         self.conclude(key, resolved, now);
                     } else {
-                        (own.asked, own.not_before) = (None, now + RETRY_DELAY);
-                        self.tick_by(now + RETRY_DELAY);
+                        self.retry_later(key, now);
                     }
                 }
                 ReservationResult::Taken { key: other, .. } if own.decided => {

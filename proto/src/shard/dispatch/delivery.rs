@@ -92,6 +92,9 @@ impl Shard {
                 && dialog.call_id == response.call_id()
                 && response.to_tag() == Some(&dialog.remote_tag)
         });
+        // No state of the call keeps a leg after that.
+        let has_caller_left =
+            call.lingering.is_none() && call.sip.first().ended() == Some(EndCause::PeerBye);
         match self.calls().on_response(key, (response, flow), now) {
             // It answers the re-INVITE of a discarded state (PROTOCOL.md rule 22).
             ResponseDisposition::Taken if is_stray => {
@@ -106,6 +109,7 @@ impl Shard {
             // A successor may have dialled the leg, during a partition or a stall of this member.
             ResponseDisposition::Unwanted
                 if is_stray
+                    && !has_caller_left
                     && (self.cx.cluster.is_in_minority()
                         || self.cx.cluster.is_in_grace_period()
                         || self.may_have_rival_leg(key, response, now)) => {}

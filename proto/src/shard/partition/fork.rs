@@ -105,7 +105,16 @@ impl Branch {
         self.legs().any(|leg| leg.missed_message().is_some())
     }
 
-    /// Returns whether the caller was sent this branch's rejection before the answer of `other`.
+    /// Returns whether the caller has acknowledged the answer, and has not disowned the dialog.
+    fn is_accepted(&self, other: &Self) -> bool {
+        let caller = self.call.sip.first();
+        let end = self.call.accounting.end;
+        let is_hung_up = end.is_some_and(|end| end.outcome.reason == Reason::Hangup);
+        !caller.is_unacked()
+            && (is_hung_up || is_up(caller) && self.progress(other) == Progress::Answered)
+    }
+
+    /// Returns whether the caller got this branch's rejection before the answer of `other`.
     fn has_rejected_before(&self, other: &Self) -> bool {
         let times = self
             .call
@@ -116,6 +125,7 @@ impl Branch {
         self.progress(other) == Progress::Rejected
             && self.has_sent_cdr
             && times.is_some_and(|(end, answered_ms)| end.at_ms < answered_ms)
+            && !other.is_accepted(self)
     }
 
     pub(super) fn legs(&self) -> impl Iterator<Item = &Leg> {

@@ -152,15 +152,10 @@ pub(crate) fn bye_at_successor(state: Bytes, age_ms: u32) -> Vec<(u16, String)> 
         first: 0,
         records: vec![record],
     });
-    let frame = Input::Frame {
-        from: owner,
-        session: 1,
-        bytes: encode(ADDRESS, &batch, VERSION).expect("a kind of this version"),
-    };
     let bye = request("BYE", "two", &format!(";tag={tag}"), 2);
     let mut successor = shard("sip-2");
     successor.handle(NOW, link("sip-1", VERSION));
-    successor.handle(NOW, frame);
+    successor.handle(NOW, frame("sip-1", &batch, VERSION));
     successor.handle(NOW, Input::View(view(me, MemberState::Down)));
     successor.handle(NOW, sip("sip-2", &bye));
     let mut outputs = drain(&mut successor);

@@ -205,6 +205,20 @@ fn refreshes_go_to_the_servers_in_turn() {
 }
 
 #[test]
+fn turns_continue_at_another_node() {
+    let mut site = Site::new(3);
+    let first = site.send(CALLER, REGISTER, "");
+    let challenge = site.respond(&first, 401, CHALLENGE).message;
+    let challenge = challenge.header(HeaderName::WwwAuthenticate).unwrap();
+    let credentials = format!("Authorization: {challenge}, username=\"201\"\n");
+    let retry = site.send(CALLER, REGISTER, &credentials);
+    site.respond(&retry, 200, "Expires: 600\n");
+    site.node = 1;
+    let refresh = site.send(CALLER, REGISTER, &credentials);
+    assert_eq!([retry.to, refresh.to].map(|to| to.to_string()), SERVERS);
+}
+
+#[test]
 fn only_the_phones_own_servers_reach_it_after_a_failover() {
     let mut site = Site::new(3);
     let contact = site.register();

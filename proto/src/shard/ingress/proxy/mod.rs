@@ -248,12 +248,12 @@ impl Proxy<'_> {
             .iter()
             .filter(|one| !self.cx.peers.is_target_down(one));
         let target = if *request.method() == Method::Register && targets.len() > 1 {
-            let retry = self
-                .digest_relay(request, flow)
-                .credentials()
-                .filter(|one| one.is_retry);
+            let credentials = self.digest_relay(request, flow).credentials();
+            let challenger = credentials.as_ref().map(|one| one.server);
+            let retry = credentials.filter(|one| one.is_retry);
             let asked = retry.and_then(|retry| up.find(|one| server_id(one) == retry.server));
-            asked.or_else(|| self.state.rotation.next(self.cx, request, targets))
+            let rotation = &self.state.rotation;
+            asked.or_else(|| rotation.next(self.cx, (request, challenger), targets))
         } else {
             up.next()
         };

@@ -95,7 +95,7 @@ pub(super) fn rewrite(
 }
 
 /// The servers that have had each endpoint's REGISTER through this shard, the latest last. If this
-/// is lost, the turns begin again with the first server.
+/// is lost, the turns begin again.
 #[derive(Default)]
 pub(super) struct Rotation {
     visits: BTreeMap<u64, Vec<u32>>,
@@ -103,16 +103,25 @@ pub(super) struct Rotation {
 }
 
 impl Rotation {
-    /// Returns the target that is up and has waited longest for this endpoint.
+    /// Returns the target that is up and has waited longest for this endpoint. Of those that this
+    /// shard has not tried, it is the first after `challenger`, the server that the request's
+    /// credentials are for. The turns thus continue when the endpoint reaches another node.
     pub(super) fn next<'t>(
         &self,
         cx: &ShardContext,
-        request: &Message,
+        (request, challenger): (&Message, Option<u32>),
         targets: &'t [String],
     ) -> Option<&'t String> {
-        let visits =
-            binding(request).and_then(|(token, _)| self.visits.get(&cx.ids.position(&token)));
-        let up = targets.iter().filter(|one| !cx.peers.is_target_down(one));
+        let key = binding(request).map(|(token, _)| cx.ids.position(&token));
+        let visits = key.and_then(|key| self.visits.get(&key));
+        let is_challenger = |one: &String| key.is_some() && Some(server_id(one)) == challenger;
+        let first = targets
+            .iter()
+            .position(is_challenger)
+            .map_or(0, |at| at + 1);
+        let (earlier, later) = targets.split_at(first);
+        let in_turn = later.iter().chain(earlier);
+        let up = in_turn.filter(|one| !cx.peers.is_target_down(one));
         up.min_by_key(|target| visits?.iter().position(|one| *one == server_id(target)))
     }
 
