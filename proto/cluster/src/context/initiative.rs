@@ -121,16 +121,18 @@ impl Initiative {
         minority.is_some_and(|one| now.since(one.changed_at) >= RECONNECT_TIME)
     }
 
-    /// Returns whether this member is in a minority that began soon after the previous one.
-    pub(crate) fn is_flapping(&self) -> bool {
-        let times = self.minority.as_ref().zip(self.regained_at);
-        times.is_some_and(|(minority, regained_at)| minority.since.since(regained_at) < FLAP_MEMORY)
+    /// Returns whether the previous minority ended shortly before the current one began, or before
+    /// `now` if there is none.
+    pub(super) fn is_flapping(&self, now: Instant) -> bool {
+        let since = self.minority.as_ref().map_or(now, |one| one.since);
+        self.regained_at
+            .is_some_and(|at| since.since(at) < FLAP_MEMORY)
     }
 
     /// Returns whether fewer than half of the members respond, and their links may still return
     /// soon.
     pub(super) fn is_briefly_outnumbered(&self, now: Instant) -> bool {
-        let patience = match self.is_flapping() {
+        let patience = match self.is_flapping(now) {
             true => PATIENCE_WHILE_FLAPPING,
             false => PATIENCE,
         };

@@ -459,6 +459,13 @@ impl<H> ClusterContext<H> {
             && !self.sabotage.reverts(Revert::ActsWhileCutOff)
     }
 
+    /// Returns whether this member has lacked the majority recently, and so waits for links that
+    /// have failed again. The shards of one call fall silent before their members do.
+    pub(crate) fn awaits_flapping_link(&mut self, now: Instant) -> bool {
+        let is_patient = self.must_await_majority(now) || !self.initiative.is_in_minority();
+        is_patient && self.majority.total() > 2 && self.initiative.is_flapping(now)
+    }
+
     /// Re-evaluates a call for which this member could not act. All such calls share the times, so
     /// each has one timer.
     pub(crate) fn retry_initiative(&mut self, key: CallId, now: Instant) {

@@ -46,7 +46,8 @@ impl<H> SetupHandler<'_, H> {
         let cx = &*self.cx;
         let others = || own.arbiters.iter().copied().filter(|one| *one != cx.me());
         let is_skipped = |one: MemberId| !cx.may_reply(one, key) && cx.may_be_cut_off(one);
-        let is_alone = !others().any(|one| cx.is_present(one, key));
+        let is_alone =
+            !others().any(|one| cx.is_present(one, key) && !own.abstained.contains(&one));
         let in_minority = !cx.detector.is_in_grace_period() && !cx.holds_majority(key);
         others().any(is_skipped) && (is_alone || in_minority) && !self.serves_held()
     }
@@ -61,9 +62,7 @@ impl<H> SetupHandler<'_, H> {
     /// Returns whether a grant must wait for a link that flaps. This copy of the INVITE may be a
     /// retransmission, whose original the other side is serving.
     pub(super) fn must_await_link(&mut self, key: CallId, now: Instant) -> bool {
-        self.has_skipped_other_side(key)
-            && self.cx.must_await_majority(now)
-            && self.cx.initiative.is_flapping()
+        self.has_skipped_other_side(key) && self.cx.awaits_flapping_link(now)
     }
 
     /// Returns whether a forwarded request was held while this member was isolated, and the member

@@ -137,14 +137,19 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
+    /// Does the same, and also asks the arbiters that have abstained.
+    fn ask_all_again(&mut self, key: CallId, now: Instant) {
+        if let Some(own) = self.setup.own.get_mut(&key) {
+            own.abstained.clear();
+        }
+        self.retry_later(key, now);
+    }
+
     /// Handles the lack of an arbiter: retries if some abstained, and grants the reservation
     /// otherwise.
     fn on_no_arbiter(&mut self, key: CallId, now: Instant) {
-        match self.setup.own.get_mut(&key) {
-            Some(own) if !own.abstained.is_empty() => {
-                own.abstained.clear();
-                self.retry_later(key, now);
-            }
+        match self.setup.own.get(&key) {
+            Some(own) if !own.abstained.is_empty() => self.ask_all_again(key, now),
             _ => self.conclude(key, ReservationResult::First, now),
         }
     }
@@ -178,7 +183,7 @@ impl<H> SetupHandler<'_, H> {
                 return self.await_retransmission(key, now);
             }
             if self.must_await_link(key, now) {
-                return self.retry_later(key, now);
+                return self.ask_all_again(key, now);
             }
         }
         let in_grace = self.cx.detector.is_in_grace_period();
