@@ -39,11 +39,13 @@ pub enum Exemption {
     BotKeptFormerHost,
     /// A server was redialled, because no copy of a probe or of its response arrived.
     ProbeLost,
+    /// A PBX accepted a subscription less than two writes to the store before a power cut.
+    SubscriptionNotStored,
 }
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
@@ -60,6 +62,7 @@ impl Exemption {
         Self::RegistrationOutOfReach,
         Self::BotKeptFormerHost,
         Self::ProbeLost,
+        Self::SubscriptionNotStored,
     ];
 
     /// The words of `docs/guarantees.md` that grant the exemption.
@@ -96,6 +99,7 @@ impl Exemption {
                 "Two nodes connect to a bot for one call, and the bot closes the older connection."
             }
             Self::ProbeLost => "Every copy of a probe to a server, or of its response, is lost.",
+            Self::SubscriptionNotStored => "or all nodes lose power before it is stored.",
             Self::NodeReachedNoOwner => "A hang-up is billed until it reaches the owner.",
             Self::CutOffMemberResponds503 => {
                 "A member that is cut off from most others responds with 503, not 481"

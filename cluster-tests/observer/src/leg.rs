@@ -73,7 +73,7 @@ pub(crate) struct Transaction {
     /// The user in the To header of an initial INVITE or a REGISTER.
     pub(crate) to_user: Option<String>,
     pub(crate) body_hash: u64,
-    /// Whether the last transmission of the request or of a response has not arrived.
+    /// Whether the last transmission of the request or of a response before the timeout was lost.
     pub(crate) is_last_copy_lost: bool,
     pub(crate) request: Transmissions,
     /// The latest arrival of the request before any final response was sent.
@@ -147,8 +147,14 @@ impl Transaction {
         }
     }
 
+    fn note_copy(&mut self, at: Duration, tap: Tap) {
+        if self.result(at).is_none() {
+            self.is_last_copy_lost = !is_arrival(tap);
+        }
+    }
+
     fn record_response(&mut self, at: Duration, tap: Tap, status: u16, message: &Message) {
-        self.is_last_copy_lost = !is_arrival(tap);
+        self.note_copy(at, tap);
         if status < 200 {
             if is_arrival(tap) {
                 self.provisional.get_or_insert(at);
@@ -219,7 +225,7 @@ impl Leg {
             });
             let transaction = &mut self.transactions[index];
             transaction.request.record(at, tap);
-            transaction.is_last_copy_lost = !is_arrival(tap);
+            transaction.note_copy(at, tap);
             if is_arrival(tap) {
                 transaction.arrivals += 1;
                 if transaction.responses.is_empty() {

@@ -433,6 +433,26 @@ fn one_kill_may_fail_an_invite_only_after_a_provisional_response() {
 }
 
 #[test]
+fn invite_may_time_out_after_a_kill_only_if_its_response_is_lost() {
+    for is_sent in [false, true] {
+        let mut script = Script::new();
+        let invite = script.invite(A);
+        script.fault(Fault::Kill);
+        script.now = Duration::from_millis(31_500);
+        script.deliver(&invite, None);
+        if is_sent {
+            script.tap(Tap::NodeSent(script.node), &invite, Some(180));
+        }
+        script.now = Duration::from_secs(33);
+        script.respond(&invite, 486);
+        match is_sent {
+            true => script.expect(false, &[], &[Exemption::RequestReachedNoNode]),
+            false => script.expect(false, &[Check::SetupFailed], &[]),
+        }
+    }
+}
+
+#[test]
 fn one_kill_may_fail_an_invite_if_no_retransmission_arrives() {
     for arrives in [false, true] {
         let mut script = Script::new();

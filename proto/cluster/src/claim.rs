@@ -5,7 +5,7 @@
 //! listed member that is not silent.
 
 use crate::context::{ClusterContext, ENDED, MemberShard, ReleaseMark};
-use crate::message_queue::MessageQueue;
+use crate::message_queue::{MessageQueue, WAIT_MAX};
 use crate::owner::OwnedCall;
 use crate::records::{ClaimStatus, PendingClaim, RecordTable, Replica, Role};
 use crate::sabotage::Break;
@@ -76,21 +76,25 @@ impl<H> ClaimHandler<'_, H> {
     }
 
     /// Starts a claim if something permits it (rule 36): a message from outside in `queue`, the
-    /// owner's request, or the majority. Otherwise drops the queue, whose senders repeat their
-    /// reports.
+    /// owner's request, or the majority. Otherwise keeps only the reports that their senders do not
+    /// repeat.
     pub(super) fn try_claim(
         &mut self,
         key: CallId,
-        queue: MessageQueue,
+        mut queue: MessageQueue,
         invited_by: Option<MemberId>,
         now: Instant,
     ) {
         let is_prompted = key.is_name() || invited_by.is_some() || queue.has_external();
         let owner = self.records.replica(key).map(|one| one.record.ballot.owner);
         if is_prompted || owner.is_none_or(|owner| self.cx.may_claim(owner, key, now)) {
-            self.start_claim(key, queue, invited_by, now);
-        } else {
-            self.cx.retry_initiative(key, now);
+            return self.start_claim(key, queue, invited_by, now);
+        }
+        self.cx.retry_initiative(key, now);
+        let (mut queue, ballot) = (queue.take(), Ballot::default());
+        queue.retain(|one| one.is_sent_once() && now.since(one.since) < WAIT_MAX);
+        if !queue.is_empty() {
+            self.cx.work.add(Work::Later { key, queue, ballot });
         }
     }
 

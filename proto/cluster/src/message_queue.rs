@@ -4,7 +4,10 @@ use bytes::Bytes;
 
 use crate::wire::RelayPayload;
 use callring_base::limits::QUEUED_INPUTS_PER_CALL_MAX;
-use callring_base::time::Instant;
+use callring_base::time::{Duration, Instant};
+
+/// How long a message waits for its call's owner. It is then dropped without a response.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(8);
 
 /// A message on its way to a call's owner.
 #[derive(Clone, Debug)]
@@ -27,6 +30,11 @@ impl RoutedMessage {
             since,
             miss_is_final,
         }
+    }
+
+    /// Returns whether it is a signal that expects no reply, and so is sent only once.
+    pub(super) const fn is_sent_once(&self) -> bool {
+        matches!(self.message, RelayPayload::Signal { ask: 0, .. })
     }
 }
 

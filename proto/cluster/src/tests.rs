@@ -18,6 +18,7 @@ mod named_record;
 mod net;
 mod queries;
 mod record_age;
+mod reports;
 mod rules;
 mod scenario;
 mod script;

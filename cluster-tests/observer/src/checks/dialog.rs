@@ -170,9 +170,9 @@ pub(super) fn request_exemption(
     at: Duration,
 ) -> Option<Exemption> {
     let sent = request.request.sent;
+    let is_unanswered = request.outcome().is_none_or(|outcome| outcome.0 > at);
     // The node that received the first copy may have failed before it could respond.
-    let is_lost =
-        request.arrivals == 0 || (request.is_last_copy_lost && request.outcome().is_none());
+    let is_lost = request.arrivals == 0 || (request.is_last_copy_lost && is_unanswered);
     if judge.taps_nodes && is_lost && judge.is_disturbed(sent, at) {
         return Some(Exemption::RequestReachedNoNode);
     }
@@ -194,7 +194,6 @@ pub(super) fn request_exemption(
         let mut periods = judge.faults.affecting(last, last);
         periods.any(|it| it.cuts_off(node) && last <= it.reconnected())
     };
-    let is_unanswered = request.outcome().is_none_or(|outcome| outcome.0 > at);
     if is_unanswered && request.request.last_node.is_some_and(is_cut_off) {
         return Some(Exemption::NodeReachedNoOwner);
     }

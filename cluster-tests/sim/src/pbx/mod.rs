@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use callring_apps::b2bua::placement::PlacementRule;
 use callring_apps::b2bua::routes::{DialPlan, Matches, Peer, REGISTERED, Route, Routes};
 use callring_apps::b2bua::{B2bua, HeaderPolicy, Redirects, RouteOptions};
+use callring_observer::Exemption;
 use callring_proto::app::{Apps, PeerRules};
 use callring_proto::base::peer::PeerReportMap;
 use callring_proto::base::time::{Duration, Instant};
@@ -24,10 +25,11 @@ use self::phone::Phone;
 use self::server::Server;
 use crate::cluster::driver::Workload;
 use crate::cluster::env::{Env, Event};
+use crate::cluster::store::WRITE_DELAY;
 use crate::combined::script::fault_time;
 use crate::invariants::Invariant;
 use crate::media::{TICK, TICK_TIMER};
-use crate::plan::{CALLS_START, Plan};
+use crate::plan::{CALLS_START, Fault, Plan};
 use crate::random::random_ms;
 use crate::redial::peer_reports::PeerReports;
 use crate::ua::{Host, index_of};
@@ -101,6 +103,16 @@ fn is_reachable(env: &Env, dialog: &Dialog) -> bool {
     nodes.any(|(node, _)| Some(env.plan.addressing.address(node)) == dialog.next_hop())
 }
 
+/// The 2xx to a SUBSCRIBE does not wait for its record (NAMES.md N26).
+fn unstored(plan: &Plan, accepted: Instant) -> Option<Exemption> {
+    let writing = accepted..accepted + 2 * WRITE_DELAY;
+    let mut faults = plan.faults.iter();
+    let is_cut = faults.any(|(at, fault)| {
+        matches!(fault, Fault::PowerCut { .. }) && writing.contains(&(CALLS_START + *at))
+    });
+    is_cut.then_some(Exemption::SubscriptionNotStored)
+}
+
 impl PbxSite {
     fn check_bindings(&self, env: &mut Env) {
         for (server, user, number) in &self.qualified {
@@ -127,7 +139,9 @@ impl PbxSite {
                     "{call_id}, accepted at {:?}, is silent",
                     phone.subscribed_at
                 );
-                env.report(Invariant::SubscriptionsKept, what);
+                let failure = (env.now, Invariant::SubscriptionsKept, what);
+                let exemption = unstored(&env.plan, phone.subscribed_at);
+                env.checker.report_unless(exemption, failure);
             }
         }
     }

@@ -49,6 +49,8 @@ struct ContactState {
     rtt: Option<Duration>,
     false_alarms: u32,
     alarm_at: Instant,
+    /// When the last silence ended.
+    returned_at: Instant,
     late: u8,
 }
 
@@ -111,6 +113,7 @@ impl FailureDetector {
             rtt: None,
             false_alarms: 0,
             alarm_at: Instant::START,
+            returned_at: Instant::START,
             late: 0,
         })
     }
@@ -157,7 +160,7 @@ impl FailureDetector {
         let was_silent = std::mem::take(&mut contact.silent);
         if was_silent {
             contact.false_alarms = (contact.false_alarms + 1).min(BACKOFF_MAX);
-            contact.alarm_at = now;
+            (contact.alarm_at, contact.returned_at) = (now, now);
         } else if contact.false_alarms > 0 && now.since(contact.alarm_at) > BACKOFF_DECAY {
             contact.false_alarms -= 1;
             contact.alarm_at = now;
@@ -197,6 +200,8 @@ impl FailureDetector {
         let sample = now.since(stamp);
         contact.rtt = Some(match contact.rtt {
             None => sample.min(floor),
+            // After a silence, the link delivers all its pings together, and each would count.
+            Some(rtt) if stamp < contact.returned_at => rtt,
             Some(rtt) => (rtt * 7 + sample.min(rtt * 2)) / 8,
         });
         if contact.due_since.is_none() {
@@ -621,6 +626,21 @@ mod tests {
         assert!(!detector.is_silent(target()));
         assert_eq!(detector.expire(true, at(2_050)).ping_again, [target()]);
         assert_eq!(detector.expire(false, at(2_100)).silent, [target()]);
+    }
+
+    #[test]
+    fn pings_that_have_waited_for_a_heal_do_not_stretch_silence() {
+        let (mut detector, others) = with_members(1);
+        let stamps = (1..60).map(|nth| at(nth * 50));
+        for stamp in stamps.clone() {
+            detector.expect_reply(others[0], stamp);
+        }
+        assert_eq!(detector.expire(false, at(3_000)).silent, others);
+        for stamp in stamps {
+            detector.on_received(others[0], at(3_001));
+            detector.on_echo(others[0], stamp, at(3_001));
+        }
+        assert_eq!(detector.least_silence(others[0]), MS * 50);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use rand::RngExt as _;
 use super::LookupHandler;
 use super::lookup::{LookupPhase, RelayAttempt};
 use super::named_record::creates;
-use crate::message_queue::RoutedMessage;
+use crate::message_queue::{RoutedMessage, WAIT_MAX};
 use crate::records::{RecordEntry, Role};
 use crate::wire::{Frame, NotOwner, Relay, TakeOver};
 use crate::work_queue::Work;
@@ -22,8 +22,6 @@ const HOPS_MAX: u8 = 3;
 const RELAY_KEEP: Duration = Duration::from_millis(250);
 /// How long an idle lookup is cached as a route.
 const ROUTE_KEEP: Duration = Duration::from_secs(64);
-/// The timeout of a lookup. Its messages are then dropped without a response.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(8);
 /// The maximum number of lookups cached as routes. Beyond that, a lookup is removed as soon as it
 /// is idle.
 const LOOKUPS_MAX: usize = 65_536;
@@ -43,6 +41,7 @@ impl<H> LookupHandler<'_, H> {
         let pause = Duration::from_micros(self.cx.rng.random_range(2_000..12_000));
         let me = self.cx.me();
         let lookup = self.lookups.entry(key, None, now);
+        lookup.note_use(now);
         if ballot.owner != me && ballot.epoch > 0 {
             lookup.learn(ballot, None);
         }
@@ -81,17 +80,7 @@ impl<H> LookupHandler<'_, H> {
                     return self.cx.work.add(Work::NotFound(key, routed));
                 }
                 let lookup = self.lookups.entry(key, hint, now);
-                if lookup.queue.is_empty() {
-                    lookup.since = now;
-                    lookup.excluded.clear();
-                    if !matches!(
-                        lookup.phase,
-                        LookupPhase::Relayed(..) | LookupPhase::Paused(_)
-                    ) {
-                        lookup.reset();
-                    }
-                }
-                lookup.used = now;
+                lookup.note_use(now);
                 // Many calls on other shards can query one named record at the same time.
                 let is_sent = key.is_name() && matches!(lookup.phase, LookupPhase::Relayed(..));
                 let pushed = if is_sent {
@@ -157,7 +146,7 @@ impl<H> LookupHandler<'_, H> {
         if lookup.queue.is_empty() {
             return self.cache_route(key, now);
         }
-        if now.since(lookup.since) >= LOOKUP_TIMEOUT {
+        if now.since(lookup.since) >= WAIT_MAX {
             self.cx.stats.dropped += lookup.queue.take().len() as u64;
             lookup.reset();
             return self.cache_route(key, now);

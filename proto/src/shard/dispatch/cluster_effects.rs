@@ -415,11 +415,18 @@ impl Shard {
 
     /// Returns whether a leg that this owner does not know may be in another member's state of the
     /// call. That member is absent, or has returned and may yet report it (PROTOCOL.md rule 22).
-    pub(super) fn may_have_rival_leg(&self, key: CallId, message: &Message, now: Instant) -> bool {
+    pub(super) fn may_have_rival_leg(
+        &self,
+        key: CallId,
+        (message, flow): (&Message, &Flow),
+        now: Instant,
+    ) -> bool {
         let (cluster, hint) = (&self.cx.cluster, self.owner_hint(message));
-        let is_own = hint == Some(owner_hint(self.cx.node.me().node));
+        // The ingress has reported its state ahead of the message.
+        let reported = [self.cx.node.me().node, flow.ingress];
+        let is_reported = reported.iter().any(|node| hint == Some(owner_hint(*node)));
         hint.is_some_and(|hint| cluster.may_run_unseen(hint, key))
-            || (cluster.awaits_report(key, now) && (message.is_request() || !is_own))
+            || (cluster.awaits_report(key, now) && (message.is_request() || !is_reported))
     }
 
     /// Returns the owner hint in the message's locator.

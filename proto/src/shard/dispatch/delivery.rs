@@ -15,7 +15,7 @@ use callring_sip::method::Method;
 impl Shard {
     /// Returns whether a request belongs to a leg that the other side of a partition may have
     /// dialled. A 481 would end it.
-    fn is_foreign_leg(&self, key: CallId, request: &Message, now: Instant) -> bool {
+    fn is_foreign_leg(&self, key: CallId, request: &Message, flow: &Flow, now: Instant) -> bool {
         let is_known = |sip: &SipCall| {
             let mut legs = sip.legs().map(|(_, leg)| leg);
             let has_call_id = |leg: &Leg| leg.dialog().call_id == request.call_id();
@@ -28,7 +28,7 @@ impl Shard {
         };
         let call = self.calls.get(key);
         call.is_some_and(|call| !is_known(&call.sip) && !call.sip.has_transaction(request))
-            && self.may_have_rival_leg(key, request, now)
+            && self.may_have_rival_leg(key, (request, flow), now)
     }
 
     /// Returns whether an ACK may belong to the fallback response of an arbiter on the other side
@@ -112,7 +112,7 @@ impl Shard {
                     && !has_caller_left
                     && (self.cx.cluster.is_in_minority()
                         || self.cx.cluster.is_in_grace_period()
-                        || self.may_have_rival_leg(key, response, now)) => {}
+                        || self.may_have_rival_leg(key, (response, flow), now)) => {}
             ResponseDisposition::Unwanted => {
                 self.orphans
                     .ack_and_bye(&mut self.cx, key, flow, response, now);
@@ -132,7 +132,7 @@ impl Shard {
             self.deliver_response(key, (&message, flow), now)
         } else if !flow.is_stream() && self.has_ended_unseen(key, &message) {
             return; // The UA retransmits, and the call's next owner will respond.
-        } else if self.is_foreign_leg(key, &message, now) {
+        } else if self.is_foreign_leg(key, &message, flow, now) {
             return self.cx.sender().respond_unavailable(&message, flow);
         } else if self.calls().on_request(key, message, flow, now) {
             true

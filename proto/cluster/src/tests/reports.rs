@@ -1,0 +1,44 @@
+//! Tests that the reports of rules 22 and 29 reach their call's owner.
+
+use bytes::Bytes;
+
+use super::scenario::{
+    KEY, assert_answered, assert_unanswered, ballot_of, bystander, send_step, with_call,
+};
+use super::world::{MS, World};
+use crate::policy::AckPolicy;
+use crate::wire::RelayPayload;
+
+fn send_report(world: &mut World, nth: usize, ask: u64) {
+    let report = RelayPayload::Signal {
+        asker: world.nodes[nth].member,
+        shard: 0,
+        ask,
+        body: Bytes::from_static(RelayPayload::OUTBID),
+    };
+    let (ballot, now) = (ballot_of(world, 0, 1), world.node_now(nth));
+    world.cluster(nth).route_to(KEY, ballot, report, now);
+    world.drain(nth);
+}
+
+#[test]
+fn report_takes_a_route_that_was_cached_long_ago() {
+    let (mut world, replicas) = with_call(4, 3, AckPolicy::One);
+    let ingress = bystander(&world, &replicas);
+    send_step(&mut world, ingress, 2);
+    assert_answered(&mut world, 2, 50);
+    world.run_for(MS * 10_000);
+    send_report(&mut world, ingress, 3);
+    assert_answered(&mut world, 3, 100);
+}
+
+#[test]
+fn report_that_is_sent_once_waits_while_its_member_may_not_claim() {
+    let (mut world, replicas) = with_call(5, 3, AckPolicy::One);
+    let side = [replicas[0], bystander(&world, &replicas)];
+    world.partition(&side, MS * 3_000);
+    world.run_for(MS * 1_500);
+    send_report(&mut world, side[0], 0);
+    assert_unanswered(&mut world, 0, 1_000);
+    assert_answered(&mut world, 0, 5_000);
+}
