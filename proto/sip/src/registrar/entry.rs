@@ -289,10 +289,12 @@ impl Entry {
         if self.order >= other.order && removed.below > u64::from(other.order) {
             return true;
         }
-        let own: Vec<_> = self.contacts().map(|one| (one.key(), one.order)).collect();
+        // Both sides of a partition can have granted one REGISTER, with different expiries.
+        let rank = |one: &Contact| (one.order, one.left_ms.saturating_add(EXPIRY_SLACK_MS));
+        let own: Vec<_> = self.contacts().map(|one| (one.key(), rank(one))).collect();
         let knows = |one: &Contact| {
-            let (key, cseq) = (one.key(), one.order);
-            removed.covers(key, cseq) || own.iter().any(|own| own.0 == key && own.1 >= cseq)
+            let (key, theirs) = (one.key(), (one.order, one.left_ms));
+            removed.covers(key, one.order) || own.iter().any(|own| own.0 == key && own.1 >= theirs)
         };
         self.order >= other.order
             && removed.below >= other.removed.below

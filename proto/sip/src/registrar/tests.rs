@@ -329,6 +329,22 @@ fn serialised_format_is_stable() {
 }
 
 #[test]
+fn longer_grant_of_one_register_is_merged() {
+    let [short, similar, long] = [60, 63, 600].map(|seconds| {
+        let mut alice = User::new();
+        alice.process(&register(
+            "a",
+            1,
+            &[&format!("<sip:a@h>;expires={seconds}")],
+        ));
+        alice.0
+    });
+    assert!(long.has_all(&short) && short.has_all(&similar));
+    assert!(!short.has_all(&long));
+    assert_eq!(short.join(long.clone()), long);
+}
+
+#[test]
 fn merge_is_commutative_associative_and_idempotent() {
     let mut rng = from_seed([5; 32]);
     for _ in 0..2_000 {
