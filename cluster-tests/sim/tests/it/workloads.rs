@@ -83,6 +83,8 @@ fn phones_keep_their_registrations_and_subscriptions_at_a_pbx() {
 #[test]
 fn rare_histories_pass() {
     for (seed, history) in [
+        (214, "power fails just after a PBX has accepted a SUBSCRIBE"),
+        (586, "both sides grant one REGISTER, with other expiries"),
         (1_145, "a partition heals while a stored record is pending"),
         (2_567, "a fenced owner takes its call over again"),
         (2_856, "an owner that has answered gets the ACK for a 500"),
@@ -98,6 +100,8 @@ fn rare_histories_pass() {
         (5_397, "the losing side disconnects a stream in the engine"),
         (6_382, "each refresh of a PBX's phone reaches another node"),
         (6_596, "a caller misses one side's 487, and gets a 200"),
+        (7_075, "the claim that follows a merge is rejected"),
+        (7_164, "a virtual IP moves to a node that has just returned"),
         (7_707, "a spare leg answers after the caller has hung up"),
         (9_244, "a callee of an ended call retransmits its 2xx"),
         (

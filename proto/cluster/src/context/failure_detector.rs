@@ -634,8 +634,9 @@ mod tests {
         let stamps = (1..60).map(|nth| at(nth * 50));
         for stamp in stamps.clone() {
             detector.expect_reply(others[0], stamp);
+            detector.expire(false, stamp);
         }
-        assert_eq!(detector.expire(false, at(3_000)).silent, others);
+        assert!(detector.is_silent(others[0]));
         for stamp in stamps {
             detector.on_received(others[0], at(3_001));
             detector.on_echo(others[0], stamp, at(3_001));

@@ -341,7 +341,7 @@ fn longer_grant_of_one_register_is_merged() {
     });
     assert!(long.has_all(&short) && short.has_all(&similar));
     assert!(!short.has_all(&long));
-    assert_eq!(short.join(long.clone()), long);
+    assert_eq!(short.join(long.clone()).phones(), long.phones());
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Requests of a callee in an early dialog.
 
 use callring_apps::b2bua::B2bua;
+use callring_proto::cluster::policy::Replication;
 use callring_testkit::{
     ANSWER, B2buaFixture, CALLEE, MS, OFFER, Request, SECOND, World, request, route,
 };
@@ -53,4 +54,33 @@ fn bye_that_a_request_in_the_early_dialog_has_overtaken_is_sent_again() {
         assert_eq!(bye.call_id(), "c");
         assert!(bye.cseq_number() > used, "{heals_after:?}");
     }
+}
+
+/// The former owner reports its state before it relays the 2xx, so no state can still want the leg.
+#[test]
+fn late_answer_to_a_node_that_has_returned_is_ended_at_once() {
+    let mut world = World::new(3);
+    world.start_with(&B2bua::new(route).into(), &Replication::default());
+    world.advance(3 * SECOND);
+    let contact = "To-tag: b\nContact: <sip:b@192.0.2.20>\n";
+    let invite = request("INVITE", "c", 1, "i", "").uri("sip:one@192.0.2.1");
+    world.datagram(0, invite.sdp(OFFER));
+    world.advance(100 * MS);
+    let first = world.latest("INVITE");
+    world.respond_on_flow(&first, 180, contact, "");
+    world.advance(SECOND);
+    world.split(&[0]);
+    world.advance(SECOND);
+    let second = world.latest("INVITE");
+    assert_ne!(second.message.call_id(), first.message.call_id());
+    world.respond_on_flow(&second, 200, contact, ANSWER);
+    world.advance(100 * MS);
+    world.ack(second.node, "c", "a");
+    world.advance(SECOND);
+    world.heal();
+    world.advance(SECOND);
+    world.respond_on_flow(&first, 200, contact, ANSWER);
+    let sent = world.advance(100 * MS);
+    assert!(sent.starts_with("ACK, BYE"), "{sent}");
+    assert_eq!(world.last().call_id(), first.message.call_id());
 }
