@@ -73,8 +73,10 @@ pub(crate) struct Transaction {
     /// The user in the To header of an initial INVITE or a REGISTER.
     pub(crate) to_user: Option<String>,
     pub(crate) body_hash: u64,
-    /// Whether the last transmission of the request or of a response before the timeout was lost.
+    /// Whether the last transmission of the request or of a response has not arrived.
     pub(crate) is_last_copy_lost: bool,
+    /// Whether the last response that was sent before the timeout has not arrived.
+    pub(crate) is_response_lost: bool,
     pub(crate) request: Transmissions,
     /// The latest arrival of the request before any final response was sent.
     pub(crate) last_received: Option<Duration>,
@@ -109,6 +111,7 @@ impl Transaction {
             last_received: None,
             arrivals: 0,
             is_last_copy_lost: false,
+            is_response_lost: false,
             provisional: None,
             responses: Vec::new(),
         }
@@ -147,14 +150,11 @@ impl Transaction {
         }
     }
 
-    fn note_copy(&mut self, at: Duration, tap: Tap) {
-        if self.result(at).is_none() {
-            self.is_last_copy_lost = !is_arrival(tap);
-        }
-    }
-
     fn record_response(&mut self, at: Duration, tap: Tap, status: u16, message: &Message) {
-        self.note_copy(at, tap);
+        self.is_last_copy_lost = !is_arrival(tap);
+        if self.result(at).is_none() {
+            self.is_response_lost = !is_arrival(tap);
+        }
         if status < 200 {
             if is_arrival(tap) {
                 self.provisional.get_or_insert(at);
@@ -225,7 +225,7 @@ impl Leg {
             });
             let transaction = &mut self.transactions[index];
             transaction.request.record(at, tap);
-            transaction.note_copy(at, tap);
+            transaction.is_last_copy_lost = !is_arrival(tap);
             if is_arrival(tap) {
                 transaction.arrivals += 1;
                 if transaction.responses.is_empty() {

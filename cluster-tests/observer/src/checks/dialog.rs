@@ -172,7 +172,11 @@ pub(super) fn request_exemption(
     let sent = request.request.sent;
     let is_unanswered = request.outcome().is_none_or(|outcome| outcome.0 > at);
     // The node that received the first copy may have failed before it could respond.
-    let is_lost = request.arrivals == 0 || (request.is_last_copy_lost && is_unanswered);
+    let is_lost = request.arrivals == 0
+        || (request.is_last_copy_lost && request.outcome().is_none())
+        || (request.is_response_lost
+            && request.provisional.is_none_or(|first| first > at)
+            && is_unanswered);
     if judge.taps_nodes && is_lost && judge.is_disturbed(sent, at) {
         return Some(Exemption::RequestReachedNoNode);
     }

@@ -140,7 +140,9 @@ impl PbxSite {
                     phone.subscribed_at
                 );
                 let failure = (env.now, Invariant::SubscriptionsKept, what);
-                let exemption = unstored(&env.plan, phone.subscribed_at);
+                let mut failed = self.servers.iter().filter(|one| !one.is_up);
+                let has_failed = failed.any(|one| one.subscriptions.contains_key(call_id));
+                let exemption = unstored(&env.plan, phone.subscribed_at).filter(|_| has_failed);
                 env.checker.report_unless(exemption, failure);
             }
         }

@@ -108,21 +108,6 @@ impl Lookup {
         self.queue.is_empty()
     }
 
-    /// Prepares for a new message. A cached route starts a new timeout with it.
-    pub(super) fn note_use(&mut self, now: Instant) {
-        if self.is_idle() {
-            self.since = now;
-            self.excluded.clear();
-            if !matches!(
-                self.phase,
-                LookupPhase::Relayed(..) | LookupPhase::Paused(_)
-            ) {
-                self.reset();
-            }
-        }
-        self.used = now;
-    }
-
     pub(super) fn learn(&mut self, ballot: Ballot, members: Option<&Members>) {
         match &mut self.known {
             Some(known) if known.ballot > ballot => {}

@@ -41,7 +41,11 @@ impl<H> LookupHandler<'_, H> {
         let pause = Duration::from_micros(self.cx.rng.random_range(2_000..12_000));
         let me = self.cx.me();
         let lookup = self.lookups.entry(key, None, now);
-        lookup.note_use(now);
+        if lookup.is_idle() {
+            // The timeout of a cached route belongs to its earlier messages.
+            let oldest = queue.iter().map(|routed| routed.since).min();
+            lookup.since = lookup.since.max(oldest.unwrap_or(now));
+        }
         if ballot.owner != me && ballot.epoch > 0 {
             lookup.learn(ballot, None);
         }
@@ -80,7 +84,17 @@ impl<H> LookupHandler<'_, H> {
                     return self.cx.work.add(Work::NotFound(key, routed));
                 }
                 let lookup = self.lookups.entry(key, hint, now);
-                lookup.note_use(now);
+                if lookup.queue.is_empty() {
+                    lookup.since = now;
+                    lookup.excluded.clear();
+                    if !matches!(
+                        lookup.phase,
+                        LookupPhase::Relayed(..) | LookupPhase::Paused(_)
+                    ) {
+                        lookup.reset();
+                    }
+                }
+                lookup.used = now;
                 // Many calls on other shards can query one named record at the same time.
                 let is_sent = key.is_name() && matches!(lookup.phase, LookupPhase::Relayed(..));
                 let pushed = if is_sent {

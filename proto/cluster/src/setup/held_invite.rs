@@ -62,7 +62,12 @@ impl<H> SetupHandler<'_, H> {
     /// Returns whether a grant must wait for a link that flaps. This copy of the INVITE may be a
     /// retransmission, whose original the other side is serving.
     pub(super) fn must_await_link(&mut self, key: CallId, now: Instant) -> bool {
-        self.has_skipped_other_side(key) && self.cx.awaits_flapping_link(now)
+        let own = self.setup.own.get(&key);
+        let is_short_of_arbiters =
+            own.is_some_and(|own| !own.abstained.is_empty()) || !self.cx.holds_majority(key);
+        is_short_of_arbiters
+            && self.has_skipped_other_side(key)
+            && self.cx.awaits_flapping_link(now)
     }
 
     /// Returns whether a forwarded request was held while this member was isolated, and the member
@@ -136,7 +141,7 @@ impl<H> SetupHandler<'_, H> {
     /// it: the other side may take the record over, and a heal merges only calls with one key.
     pub(super) fn await_retransmission(&mut self, key: CallId, now: Instant) {
         match self.setup.own.get(&key).filter(|own| own.is_tentative) {
-            Some(own) if now.since(own.open_since) < HOLD_MAX => self.retry_later(key, now),
+            Some(own) if now.since(own.open_since) < HOLD_MAX => self.ask_all_again(key, now),
             _ => self.give_up(key, now),
         }
     }

@@ -130,15 +130,15 @@ impl<H> SetupHandler<'_, H> {
     }
 
     /// Arbitrates an undecided reservation again after [`RETRY_DELAY`].
-    pub(super) fn retry_later(&mut self, key: CallId, now: Instant) {
+    fn retry_later(&mut self, key: CallId, now: Instant) {
         if let Some(own) = self.setup.own.get_mut(&key) {
             (own.asked, own.not_before) = (None, now + RETRY_DELAY);
             self.tick_by(now + RETRY_DELAY);
         }
     }
 
-    /// Does the same, and also asks the arbiters that have abstained.
-    fn ask_all_again(&mut self, key: CallId, now: Instant) {
+    /// Arbitrates a reservation again later, also with the arbiters that have abstained.
+    pub(super) fn ask_all_again(&mut self, key: CallId, now: Instant) {
         if let Some(own) = self.setup.own.get_mut(&key) {
             own.abstained.clear();
         }

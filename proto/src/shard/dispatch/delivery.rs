@@ -92,7 +92,7 @@ impl Shard {
                 && dialog.call_id == response.call_id()
                 && response.to_tag() == Some(&dialog.remote_tag)
         });
-        // No state of the call keeps a leg after that.
+        // Once the caller has hung up, no state of the call keeps a leg.
         let has_caller_left =
             call.lingering.is_none() && call.sip.first().ended() == Some(EndCause::PeerBye);
         match self.calls().on_response(key, (response, flow), now) {

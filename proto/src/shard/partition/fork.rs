@@ -105,7 +105,7 @@ impl Branch {
         self.legs().any(|leg| leg.missed_message().is_some())
     }
 
-    /// Returns whether the caller has acknowledged the answer, and has not disowned the dialog.
+    /// Returns whether the caller has acknowledged the answer, and has kept the dialog.
     fn is_accepted(&self, other: &Self) -> bool {
         let caller = self.call.sip.first();
         let end = self.call.accounting.end;
