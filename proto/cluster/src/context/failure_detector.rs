@@ -49,7 +49,7 @@ struct ContactState {
     rtt: Option<Duration>,
     false_alarms: u32,
     alarm_at: Instant,
-    /// When the last silence or grace period ended for this shard.
+    /// When the last silence ended.
     returned_at: Instant,
     late: u8,
 }
@@ -191,9 +191,6 @@ impl FailureDetector {
         }
         contact.echo = Some(stamp);
         contact.late = 0;
-        if contact.unconfirmed {
-            contact.returned_at = now;
-        }
         contact.unconfirmed &= !proves;
         if contact.due_since.is_some_and(|asked| asked <= stamp) {
             contact.due_since = contact.pinged.filter(|pinged| *pinged > stamp);
@@ -203,7 +200,7 @@ impl FailureDetector {
         let sample = now.since(stamp);
         contact.rtt = Some(match contact.rtt {
             None => sample.min(floor),
-            // After an outage, the link delivers all its pings together, and each would count.
+            // After a silence, the link delivers all its pings together, and each would count.
             Some(rtt) if stamp < contact.returned_at => rtt,
             Some(rtt) => (rtt * 7 + sample.min(rtt * 2)) / 8,
         });
@@ -633,25 +630,18 @@ mod tests {
 
     #[test]
     fn pings_that_have_waited_for_a_heal_do_not_stretch_silence() {
-        for is_isolated in [false, true] {
-            let (mut detector, others) = with_members(1);
-            let stamps = (1..60).map(|nth| at(nth * 50));
-            for stamp in stamps.clone() {
-                detector.expect_reply(others[0], stamp);
-                if !is_isolated {
-                    detector.expire(false, stamp);
-                }
-            }
-            if is_isolated {
-                detector.start_grace_period(GracePeriod::for_isolation(at(3_000)), at(3_000));
-            }
-            assert!(!detector.is_responsive(others[0]));
-            for stamp in stamps {
-                detector.on_received(others[0], at(3_001));
-                detector.on_echo(others[0], stamp, at(3_001));
-            }
-            assert_eq!(detector.least_silence(others[0]), MS * 50);
+        let (mut detector, others) = with_members(1);
+        let stamps = (1..60).map(|nth| at(nth * 50));
+        for stamp in stamps.clone() {
+            detector.expect_reply(others[0], stamp);
+            detector.expire(false, stamp);
         }
+        assert!(detector.is_silent(others[0]));
+        for stamp in stamps {
+            detector.on_received(others[0], at(3_001));
+            detector.on_echo(others[0], stamp, at(3_001));
+        }
+        assert_eq!(detector.least_silence(others[0]), MS * 50);
     }
 
     #[test]
