@@ -3,14 +3,17 @@
 //!
 //! The 2xx is acknowledged, and a BYE is retransmitted until it gets a response, because the UA
 //! sends nothing more after the ACK. These dialogs are not replicated: if this node fails too, only
-//! the UA's session timer ends them.
+//! the UA's session timer ends them. The re-INVITEs of a discarded state are rejected in the same
+//! way (PROTOCOL.md rule 22).
+
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 
 use super::context::ShardContext;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
-use callring_base::limits::ORPHAN_BYES_MAX;
+use callring_base::limits::{ORPHAN_BYES_MAX, T1};
 use callring_base::time::Instant;
 use callring_sip::dialog::Dialog;
 use callring_sip::digest::{ChallengeOutcome, DigestClient};
@@ -23,6 +26,16 @@ use callring_sip::transaction::client_non_invite::ClientNonInvite;
 
 /// A repeated BYE is above the first one, and above the requests of any other owner of the call.
 const CSEQ_SKIPPED: u32 = 4_096;
+/// The 491 to a discarded re-INVITE is sent this many times, because no transaction gets its ACK.
+const REJECTION_COPIES: u8 = 4;
+
+/// A re-INVITE whose 491 is to be sent again.
+struct Rejection {
+    at: Instant,
+    invite: Message,
+    flow: Flow,
+    sent: u8,
+}
 
 /// The BYE transaction that ends one unwanted dialog.
 struct OrphanBye {
@@ -79,6 +92,8 @@ impl OrphanBye {
 #[derive(Default)]
 pub(crate) struct OrphanDialogs {
     pending: Vec<OrphanBye>,
+    /// Earliest first.
+    rejections: VecDeque<Rejection>,
     next: Option<Instant>,
 }
 
@@ -94,7 +109,44 @@ impl OrphanDialogs {
     fn update_deadline(&mut self) {
         let deadline = |one: &OrphanBye| one.transaction.next_deadline();
         self.pending.retain(|one| deadline(one).is_some());
-        self.next = self.pending.iter().filter_map(deadline).min();
+        let rejection = self.rejections.front().map(|one| one.at);
+        self.next = self
+            .pending
+            .iter()
+            .filter_map(deadline)
+            .chain(rejection)
+            .min();
+    }
+
+    /// Responds with 491 in the transaction of `invite`, which may also be one of its responses.
+    /// The UA then retries (RFC 3261 14.1), or ignores the 491 if it has had a final response.
+    pub(crate) fn reject_reinvite(
+        &mut self,
+        cx: &mut ShardContext,
+        invite: Message,
+        flow: Flow,
+        now: Instant,
+    ) {
+        self.send_rejection(
+            cx,
+            Rejection {
+                at: now,
+                invite,
+                flow,
+                sent: 0,
+            },
+            now,
+        );
+        self.update_deadline();
+    }
+
+    fn send_rejection(&mut self, cx: &mut ShardContext, mut one: Rejection, now: Instant) {
+        cx.sender().respond(&one.invite, &one.flow, 491);
+        (one.at, one.sent) = (now + T1, one.sent + 1);
+        let has_room = self.rejections.len() < ORPHAN_BYES_MAX;
+        if one.sent < REJECTION_COPIES && !one.flow.is_stream() && has_room {
+            self.rejections.push_back(one);
+        }
     }
 
     /// Sends ACK and BYE for an unwanted 2xx whose sealed branch shows that the INVITE was ours.
@@ -252,10 +304,13 @@ impl OrphanDialogs {
         self.update_deadline();
     }
 
-    /// Retransmits the BYEs that are due.
+    /// Retransmits the BYEs and rejections that are due.
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
         if self.next.is_none_or(|at| at > now) {
             return;
+        }
+        while let Some(one) = self.rejections.pop_front_if(|one| one.at <= now) {
+            self.send_rejection(cx, one, now);
         }
         for one in &mut self.pending {
             cx.sender()

@@ -1,8 +1,9 @@
 //! A member that was cut off does not serve an INVITE that it has held, because the caller may have
 //! been served elsewhere (SIP.md S3.8).
 
-use callring_proto::wire::VERSION;
-use callring_testkit::{MS, SECOND, UaConnection, World, request};
+use callring_proto::io::Input;
+use callring_proto::wire::{Address, Frame, ReservationResult, VERSION, Verdict, Verdicts, encode};
+use callring_testkit::{ANSWER, MS, OFFER, SECOND, UaConnection, World, member, request};
 
 const DIAL: &str = "X-Dial: sip:b@192.0.2.20:5080\n";
 
@@ -253,4 +254,50 @@ fn bye_that_arrives_during_an_isolation_is_relayed_without_a_retransmission() {
     assert!(!world.advance(SECOND).contains("BYE"));
     world.uncut();
     assert!(world.advance(SECOND * 2).contains("200 BYE"));
+}
+
+/// Lets node 1 object to a ringing call of node 0, in favour of a call of node `owner`. The callee
+/// then answers. Returns what the endpoints are sent.
+fn object_while_ringing(call: &str, owner: usize) -> String {
+    let contact = "To-tag: b\nContact: <sip:b@192.0.2.20>\n";
+    let mut world = World::early(2);
+    world.datagram(0, request("INVITE", call, 1, "i", DIAL).sdp(OFFER));
+    world.advance(100 * MS);
+    let invite = world.latest("INVITE");
+    world.respond_on_flow(&invite, 180, contact, "");
+    world.advance(50 * MS);
+    let key = world.key_of(call);
+    let mut other = key;
+    other.nonce ^= 1;
+    let judgement = ReservationResult::Taken {
+        key: other,
+        owner: member(owner),
+    };
+    let verdicts = vec![Verdict { key, judgement }];
+    let address = Address {
+        from_shard: 0,
+        to_shard: 0,
+    };
+    let bytes = encode(address, &Frame::Verdicts(Verdicts { verdicts }), VERSION).unwrap();
+    let (from, session) = (member(1), 1);
+    world.input(
+        0,
+        Input::Frame {
+            from,
+            session,
+            bytes,
+        },
+    );
+    world.respond_on_flow(&invite, 200, contact, ANSWER);
+    world.advance(100 * MS)
+}
+
+#[test]
+fn late_objection_ends_the_callee_unless_it_names_a_withdrawn_call() {
+    // Only the first arbiter can revoke a grant, and the Call-ID determines which node that is.
+    let mut calls = (0..16).map(|nth| format!("c{nth}"));
+    let revoked = calls.find(|call| !object_while_ringing(call, 1).contains("200 INVITE"));
+    let call = revoked.expect("node 1 is the first arbiter of some call");
+    assert_eq!(object_while_ringing(&call, 1), "CANCEL, ACK, BYE");
+    assert!(object_while_ringing(&call, 0).contains("200 INVITE"));
 }

@@ -252,6 +252,36 @@ fn both_sides_served_so_each_leg_gets_a_new_offer() {
 }
 
 #[test]
+fn reinvite_of_the_discarded_state_gets_491() {
+    // It is pending, accepted or rejected, and the caller has missed the final response.
+    for (extra, response) in [
+        ("X-Slow: 1\n", "100 INVITE"),
+        ("", "200 INVITE"),
+        ("Session-Expires: 1\nSupported: timer\n", "422 INVITE"),
+    ] {
+        let mut world = World::new(3);
+        world.establish("");
+        let (invite, cdrs) = (world.last().clone(), Vec::new());
+        let mut site = Site {
+            world,
+            invite,
+            cdrs,
+        };
+        site.cut_off_owner();
+        for cseq in 2..9 {
+            assert_eq!(site.caller_sends(1, "INFO", cseq, ""), "200 INFO");
+        }
+        let extra = format!("To-tag: {}\n{extra}", site.world.tag_of("c"));
+        let invite = request("INVITE", "c", 9, "hold", &extra).sdp(OFFER);
+        site.world.datagram(0, invite);
+        assert_eq!(site.run(400 * MS), response);
+        let sent = site.heal();
+        assert_eq!(sent.matches("491 INVITE").count(), 4, "{response}: {sent}");
+        assert_eq!(site.world.latest("491 INVITE").message.cseq_number(), 9);
+    }
+}
+
+#[test]
 fn unknown_leg_is_not_hung_up_until_a_returned_member_has_reported() {
     let mut site = Site::answered(3);
     site.cut_off_owner();
@@ -322,6 +352,43 @@ fn request_for_a_call_of_a_lone_member_gets_503() {
     let tag = world.establish("");
     world.send(1, "INFO", "c", 2, "info", &tag);
     assert_eq!(world.advance(SECOND), "503 INFO");
+}
+
+#[test]
+fn minority_that_can_still_send_leaves_the_majority_a_replica() {
+    let mut site = Site::answered(5);
+    let (replicas, others): (Vec<_>, Vec<_>) =
+        (1..5).partition(|node| site.world.shards(*node)[0].residue().cluster.records > 0);
+    let minority = [0, others[0]];
+    // When the replicas fall silent, only the owner's side has a replacement.
+    for (cseq, senders) in [(2, &others[1..]), (3, &replicas)] {
+        for from in senders {
+            for to in minority {
+                site.world.cut(*from, to);
+            }
+        }
+        site.caller_sends(0, "INFO", cseq, "");
+        site.run(3 * SECOND);
+    }
+    // The links time out.
+    site.world.split(&minority);
+    site.run(5 * SECOND);
+    assert_eq!(site.caller_sends(others[1], "INFO", 4, ""), "200 INFO");
+}
+
+#[test]
+fn member_that_has_restarted_unplugged_waits_before_it_denies_a_call() {
+    for (creator, response) in [(0, "481 INFO"), (1, "503 INFO")] {
+        let mut before = World::new(2);
+        before.send(creator, "INVITE", "c", 1, "i", "");
+        assert_eq!(before.advance(100 * MS), "200 INVITE");
+        let mut restarted = World::new(1);
+        restarted.change(0, |_| {});
+        restarted.advance(20 * SECOND);
+        restarted.send(0, "INFO", "c", 2, "info", &before.tag_line());
+        assert_eq!(restarted.advance(4 * SECOND), "");
+        assert_eq!(restarted.advance(2 * SECOND), response);
+    }
 }
 
 #[test]

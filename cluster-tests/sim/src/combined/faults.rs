@@ -100,11 +100,12 @@ impl Schedule<'_> {
     }
 
     fn one_way(&mut self, node: usize, span: Duration) -> Fault {
-        let rest = self.plan.members() & !(1 << node);
+        let one = self.side(node);
+        let rest = self.plan.members() & !one;
         let others = [rest, 1 << self.member_of(rest)][self.rng.random_range(0..2)];
         let (from, to) = match self.rng.random() {
-            true => (1 << node, others),
-            false => (others, 1 << node),
+            true => (one, others),
+            false => (others, one),
         };
         Fault::Cut { from, to, span }
     }

@@ -93,6 +93,7 @@ fn rare_histories_pass() {
             4_072,
             "both sides of a partition start a call from its first record",
         ),
+        (4_690, "a REGISTER is retransmitted until its grant expires"),
         (
             4_891,
             "a resumed owner gets the 2xx of a leg that its successor has dialled",
@@ -103,6 +104,7 @@ fn rare_histories_pass() {
         (7_075, "the claim that follows a merge is rejected"),
         (7_164, "a virtual IP moves to a node that has just returned"),
         (7_707, "a spare leg answers after the caller has hung up"),
+        (8_184, "an owner is fenced before its 200 to a re-INVITE"),
         (9_244, "a callee of an ended call retransmits its 2xx"),
         (
             9_886,

@@ -27,7 +27,7 @@ impl<H> Cluster<H> {
     pub fn may_run_unseen(&self, hint: u16, key: CallId) -> bool {
         let mut members = self.cx.view().members().iter();
         let named = members.find(|one| one.id.node.0 & 0xffff == u64::from(hint));
-        named.is_some_and(|one| {
+        named.map_or(self.cx.has_started_alone(), |one| {
             self.cx.is_unreachable(one.id, key) && self.cx.may_run_unseen(one.id, key)
         })
     }

@@ -23,6 +23,8 @@ const PROBE_TIMEOUT_AFTER_START: Duration = PROBE_INTERVAL.0;
 const PROBATION: Duration = Duration::from_secs(3);
 /// In a larger cluster, the others may have declared this member down and contact it less often.
 const PROBATION_AMONG_MANY: Duration = Duration::from_secs(12);
+/// A member that has started alone finds its seeds within this time after its network has returned.
+const JOIN_TIME: Duration = Duration::from_secs(5);
 /// A virtual IP leaves a failed node within this time. One that arrives later may only show that
 /// this node's own network is back.
 const ADDRESS_FAILOVER: Duration = Duration::from_secs(5);
@@ -65,7 +67,9 @@ pub(crate) struct Initiative {
     /// by one, a new minority can begin.
     replugged_at: Option<Instant>,
     /// Another member has responded since the start.
-    has_met_others: bool,
+    pub(super) has_met_others: bool,
+    /// When the first message of an endpoint arrived.
+    first_contact_at: Option<Instant>,
     /// The shard polls for probes. Without them, the lack of contact proves nothing.
     can_probe: bool,
 }
@@ -172,8 +176,16 @@ impl Initiative {
         (is_alone || is_undecided) && self.can_probe && !self.check_contact()
     }
 
+    /// Returns whether the first endpoint has reached this member so recently that it may have been
+    /// unplugged until then.
+    pub(crate) fn may_be_joining(&self, now: Instant) -> bool {
+        self.first_contact_at
+            .is_some_and(|at| now.since(at) < JOIN_TIME)
+    }
+
     /// Notes a message from an endpoint of a call. Returns whether contact has just begun to count.
     pub(crate) fn on_contact(&mut self, now: Instant) -> bool {
+        self.first_contact_at.get_or_insert(now);
         let minority = self.minority.as_mut();
         let Some(minority) = minority.filter(|one| one.contact_from.is_none()) else {
             return false;

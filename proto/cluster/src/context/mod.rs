@@ -484,6 +484,14 @@ impl<H> ClusterContext<H> {
             && !self.majority.port_closed.contains(&member)
     }
 
+    /// Returns whether this member has learnt of no other since its start. It may have restarted
+    /// behind a partition.
+    pub(crate) fn has_started_alone(&self) -> bool {
+        self.policy.copies > 1
+            && !self.initiative.has_met_others
+            && self.view().members().len() <= 1
+    }
+
     /// Returns whether the node of `member` has left, or is down with its port closed.
     pub(crate) fn has_stopped(&self, member: MemberId) -> bool {
         let known = self.view().node(member.node);
@@ -660,7 +668,11 @@ impl<H> ClusterContext<H> {
         if member != self.me() && self.topology.may_return(member) {
             let to = self.topology.shard_of(member, key);
             self.streams.releases.insert(to, key, mark);
-            self.streams.send_releases(to, now);
+            // Rule 18: a silent member may still receive, and its side may need the replica.
+            let responds = |one| !self.is_absent(one, key);
+            if responds(member) || self.majority.count(&self.topology, responds).1 {
+                self.streams.send_releases(to, now);
+            }
         }
     }
 

@@ -144,7 +144,12 @@ impl<H> LookupHandler<'_, H> {
             let long_enough = |since| now.since(since) >= ISOLATION_TIMEOUT;
             let alone = self.cx.policy.copies <= 1
                 || self.cx.topology.alone_since().is_some_and(long_enough);
-            return if alone { Denial::ByAll } else { Denial::None };
+            let may_join = self.cx.has_started_alone() && self.cx.initiative.may_be_joining(now);
+            return if alone && !may_join {
+                Denial::ByAll
+            } else {
+                Denial::None
+            };
         }
         let covered = !answered.is_empty() && unanswered.len() < self.cx.policy.copies;
         if unanswered.is_empty() {

@@ -277,11 +277,15 @@ impl<H> SetupHandler<'_, H> {
                         self.retry_later(key, now);
                     }
                 }
-                ReservationResult::Taken { key: other, .. } if own.decided => {
-                    if self.setup.revoke_grant(key, from) {
+                ReservationResult::Taken { key: other, owner } if own.decided => {
+                    // The arbiter has missed that this member gave an earlier copy up (S3.8).
+                    let known = self.setup.table.get(own.reservation.transaction);
+                    let is_withdrawn =
+                        owner == self.cx.me() && known.is_some_and(|one| one.key == key);
+                    if !is_withdrawn && self.setup.revoke_grant(key, from) {
                         self.cx.effects.push(Effect::Unsure { key });
                         self.conclude(key, result, now);
-                    } else if may_dispute {
+                    } else if may_dispute || is_withdrawn {
                         self.dispute(from, key, other);
                     }
                 }

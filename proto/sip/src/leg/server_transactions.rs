@@ -196,6 +196,20 @@ impl ServerTransactions {
         })
     }
 
+    /// The latest INVITE while it has no final response, or its failure while that has no ACK.
+    pub(super) fn incomplete_invite(&self) -> Option<&Bytes> {
+        let last = self.list.iter().rfind(|one| one.method == Method::Invite)?;
+        match (&last.response, &last.machine) {
+            (ResponseState::Pending(request), _) => Some(request.bytes()),
+            (ResponseState::Queued(_, response), _) => Some(response),
+            (ResponseState::Sent, ServerMachine::Invite(machine)) => match machine.state() {
+                State::Completed { response, .. } => Some(response),
+                _ => None,
+            },
+            (ResponseState::Sent, ServerMachine::NonInvite(_)) => None,
+        }
+    }
+
     /// The ID and response flow of the INVITE with this CSeq.
     pub(super) fn invite(&self, cseq: u32) -> Option<(RequestId, &Flow)> {
         let mut list = self.list.iter();

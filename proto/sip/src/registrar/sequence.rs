@@ -9,7 +9,7 @@ use callring_base::flow::Flow;
 /// The position of a REGISTER among those of its Call-ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RegisterOrder {
-    /// Its CSeq is the highest so far.
+    /// Its CSeq is the highest so far, or its grant has expired while it is still retransmitted.
     Next,
     /// It has been applied already.
     Retransmission,
@@ -60,7 +60,11 @@ impl RegisterOrder {
         if register.cseq == entry.order {
             let same = last.is_none_or(|last| last.contents == this.contents);
             let in_effect = updates.iter().all(|one| binds(one) == is_bound(one));
-            return if same && (same_tag && recent || in_effect && (same_tag || recent)) {
+            let mut contacts = bound.iter().flat_map(|one| &one.contacts);
+            let has_expired = contacts.any(|one| one.order == entry.order && one.left_ms == 0);
+            return if same && same_tag && recent && has_expired {
+                Self::Next
+            } else if same && (same_tag && recent || in_effect && (same_tag || recent)) {
                 Self::Retransmission
             } else if recent && old_flow && !same_flow {
                 Self::Delayed

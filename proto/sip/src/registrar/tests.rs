@@ -329,6 +329,18 @@ fn serialised_format_is_stable() {
 }
 
 #[test]
+fn retransmission_that_outlasts_its_grant_binds_again() {
+    let rules = RegistrationLimits { min_s: 1, ..RULES };
+    let (mut alice, message) = (User::new(), register("a", 1, &["<sip:a@h>;expires=10"]));
+    for (pause, left) in [(0, 10), (4, 6), (16, 10)] {
+        alice.advance(pause);
+        let response = alice.0.take(&message, &flow(5_060), &rules, |_| false);
+        let contact = format!("<sip:a@192.0.2.9>;expires={left}");
+        assert_eq!(response.fields, [("Contact", contact)]);
+    }
+}
+
+#[test]
 fn longer_grant_of_one_register_is_merged() {
     let [short, similar, long] = [60, 63, 600].map(|seconds| {
         let mut alice = User::new();

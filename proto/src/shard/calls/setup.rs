@@ -7,6 +7,8 @@ use crate::shard::call_state::PendingSetup;
 use callring_base::ids::CallId;
 use callring_base::time::{Instant, micros};
 use callring_cluster::wire;
+use callring_sip::leg::Leg;
+use callring_sip::message::Message;
 use callring_sip::transaction::key::TransactionKey;
 
 impl CallsHandler<'_> {
@@ -57,8 +59,8 @@ impl CallsHandler<'_> {
         }
     }
 
-    /// Silently drops a call whose reservation was denied. Returns the requests that it received,
-    /// and the transaction key of its INVITE.
+    /// Drops a call whose reservation was denied, without a response to its caller. Returns the
+    /// requests that it received, and the transaction key of its INVITE.
     pub(crate) fn abandon(
         &mut self,
         key: CallId,
@@ -70,7 +72,18 @@ impl CallsHandler<'_> {
         if runner.cx.cluster.is_early(key) {
             runner.cx.cluster.forget(key);
         } else if !runner.cx.cluster.withdraw(key, now) {
+            let legs = runner.call.sip.legs();
+            for (flow, bytes) in legs.filter_map(|(_, leg)| leg.ringing()) {
+                if let Ok(response) = Message::parse(bytes) {
+                    runner.cx.sender().on_late_response(key, &flow, &response);
+                }
+            }
+            let has_dialled = runner.call.sip.find(Leg::is_outgoing).is_some();
             runner.abandon(now);
+            if has_dialled {
+                // No dialog is remembered, so a callee's 2xx gets an ACK and a BYE.
+                self.calls.ended.add(key, &[], now);
+            }
         }
         self.drop_call(key, now);
         Some((*setup, transaction))

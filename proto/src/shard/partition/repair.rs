@@ -30,8 +30,9 @@ pub(crate) struct DialogRepair {
     ringing: Vec<(Flow, Bytes)>,
     /// The hashes of the dialogs that endpoints have ended.
     ended: Vec<u64>,
-    /// The re-INVITEs that only the discarded state has received. After its 100 Trying, a UA waits
-    /// for ever, and rejects every offer meanwhile.
+    /// The re-INVITEs that only the discarded state has received, each as the request or as a final
+    /// response that may never have been sent. After its 100 Trying, a UA waits for ever, and
+    /// rejects every offer meanwhile.
     unanswered: Vec<(Flow, Bytes)>,
     needs_offers: bool,
 }
@@ -99,7 +100,7 @@ impl DialogRepair {
         repair.answered.extend(overtaken.map(Leg::dialog).cloned());
         for leg in lost.legs().filter(|leg| leg.ended().is_none()) {
             let dialog = leg.dialog();
-            if let Some((_, invite)) = leg.open_invite().filter(|_| is_up(leg))
+            if let Some(invite) = leg.incomplete_invite().filter(|_| is_up(leg))
                 && kept
                     .leg(dialog)
                     .is_some_and(|own| own.dialog().remote_seq < Some(invite.cseq_number()))
@@ -155,8 +156,7 @@ impl DialogRepair {
         for (flow, bytes) in self.unanswered {
             let flow = calls.cx.flows(key).reply_path(&flow);
             if let Some((flow, invite)) = flow.zip(Message::parse(bytes).ok()) {
-                // After a 491, the UA retries its re-INVITE (RFC 3261 14.1).
-                calls.cx.sender().respond(&invite, &flow, 491);
+                orphans.reject_reinvite(calls.cx, invite, flow, now);
             }
         }
         calls.resume(key, now);

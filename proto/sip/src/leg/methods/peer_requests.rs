@@ -43,6 +43,15 @@ impl Leg {
         Some((invite.id, invite.request.clone()))
     }
 
+    /// The peer's latest INVITE or our final response to it, unless the peer has acknowledged that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn incomplete_invite(&self) -> Option<Message> {
+        let success = || self.lifecycle.up()?.unacked.response();
+        let bytes = self.servers.incomplete_invite().or_else(success)?;
+        Message::parse(bytes.clone()).ok()
+    }
+
     /// Whether it has the server transaction `key`.
     #[must_use]
     pub fn has_server_transaction(&self, key: &TransactionKey) -> bool {
