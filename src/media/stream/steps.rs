@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use callring_apps::conference::{Participant, ROOM_FULL};
+use callring_apps::conference::Participant;
 use callring_apps::media_commands::{
     LineId, MediaRequest, Release, StepOptions, StreamPhase, StreamReport, StreamRequest,
     StreamStatus,
@@ -80,8 +80,7 @@ impl StreamSteps<'_> {
                     participant,
                     version: self.version(),
                 };
-                let seat = join(self.hosts, request, kept).await?;
-                Ok(seat.ok_or_else(|| StreamPhase::Failed(ROOM_FULL.into())))
+                join(self.hosts, request, kept).await
             }
             None if options.has_ended => Ok(Err(StreamPhase::Closed)),
             None => StreamHandle::open(self.hosts, new, engine).await.map(Ok),

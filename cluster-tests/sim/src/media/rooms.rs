@@ -62,19 +62,16 @@ impl RoomHosts {
         owner: Process,
         seat: &Seat,
         (token, kept): (u64, Option<u64>),
-    ) -> Option<(Process, u64)> {
-        // An owner that every member refuses has been fenced, and its result is never committed.
-        candidates(env, owner.node, &seat.participant.room)
-            .into_iter()
-            .find_map(|host| {
-                let rooms = self.hosts.entry(host).or_default();
-                if let Some(kept) = kept.filter(|one| rooms.status(*one).is_some()) {
-                    rooms.update(kept, seat.version, &seat.participant);
-                    return Some((host, kept));
-                }
-                let joined = rooms.join(APP, (token, seat.clone()), (token, true), ms(env));
-                joined.ok().map(|_| (host, token))
-            })
+    ) -> Result<(Process, u64), &'static str> {
+        let hosts = candidates(env, owner.node, &seat.participant.room);
+        let host = *hosts.first().ok_or("no member responds")?;
+        let rooms = self.hosts.entry(host).or_default();
+        if let Some(kept) = kept.filter(|one| rooms.status(*one).is_some()) {
+            rooms.update(kept, seat.version, &seat.participant);
+            return Ok((host, kept));
+        }
+        rooms.join(APP, (token, seat.clone()), (token, true), ms(env))?;
+        Ok((host, token))
     }
 
     pub(super) fn status(&self, host: Process, token: u64) -> Option<(StreamPhase, RoomReport)> {

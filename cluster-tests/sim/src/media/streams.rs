@@ -217,7 +217,7 @@ impl StreamHosts for Client<'_> {
         self.drop_stream(token, true);
     }
 
-    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Option<u64> {
+    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Result<u64, &'static str> {
         let (streams, call, line) = (&mut *self.streams, self.call, seat.line);
         let new = streams.handles.len() as u64 + 1;
         let (host, token) = streams
@@ -230,7 +230,7 @@ impl StreamHosts for Client<'_> {
             stream.is_seat = true;
             streams.hosted.insert(token, stream);
         }
-        Some(token)
+        Ok(token)
     }
 
     fn release(&mut self, token: u64) {

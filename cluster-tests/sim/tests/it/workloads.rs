@@ -134,3 +134,14 @@ fn rare_histories_of_rooms_pass() {
         assert!(violations.is_empty(), "{history}: {violations:?}");
     }
 }
+
+/// In this seed, the former owner asks for the seat just after the heal, before it is fenced.
+#[test]
+fn leg_that_the_other_side_has_seated_stays_in_its_room() {
+    let scenario = Scenario::Combined(Selection {
+        fault: Some(FaultKind::OneWay),
+        ..Selection::default()
+    });
+    let violations = run_scenario(scenario, 78, Sabotage::default(), false).violations;
+    assert!(violations.is_empty(), "{violations:?}");
+}

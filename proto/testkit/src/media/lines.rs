@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use callring_apps::conference::{ROOM_FULL, Seat};
+use callring_apps::conference::{Rooms, Seat};
 use callring_apps::media_commands::{
     LineId, MediaRequest, MediaResponse, MediaStep, StepOptions, StepResult, StreamPhase,
     StreamRequest, StreamStatus,
@@ -284,12 +284,14 @@ impl StepRun<'_> {
                     version: self.version,
                     participant,
                 };
-                let Some(token) = self.hosts.join(seat, known.filter(|_| !reclaims)) else {
-                    let phase = StreamPhase::Failed(ROOM_FULL.into());
-                    return Some(StreamStatus {
-                        phase,
-                        ..StreamStatus::default()
-                    });
+                let token = match self.hosts.join(seat, known.filter(|_| !reclaims)) {
+                    Ok(token) => token,
+                    Err(reason) => {
+                        return Some(StreamStatus {
+                            phase: Rooms::phase_after(reason)?,
+                            ..StreamStatus::default()
+                        });
+                    }
                 };
                 if let Some(previous) = known.filter(|one| *one != token) {
                     self.hosts.release(previous);

@@ -65,8 +65,11 @@ pub trait StreamHosts {
     fn update(&mut self, token: u64) -> Option<StreamStatus>;
     fn close(&mut self, token: u64);
     /// Seats a participant at its room's host, and keeps the seat `kept` if that is there. Returns
-    /// its token, or `None` if the room is full.
-    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Option<u64>;
+    /// its token.
+    ///
+    /// # Errors
+    /// The reason with which the room rejects it.
+    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Result<u64, &'static str>;
     /// Drops a seat whose participant has moved.
     fn release(&mut self, token: u64);
 }

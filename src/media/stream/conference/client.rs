@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_apps::conference::{Exit, RoomKey, host_rank};
+use callring_apps::conference::{Exit, ROOM_FULL, RoomKey, Rooms, host_rank};
+use callring_apps::media_commands::StreamPhase;
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::view::Role;
@@ -67,12 +68,12 @@ pub(super) async fn ask_all(
 }
 
 /// Seats a participant at the room's host, and keeps the seat `kept` if that is there. Returns the
-/// address at which the engine reaches it, or `None` if the room is full.
+/// address at which the engine reaches it, or the phase of a leg that the room rejects.
 pub(in crate::media::stream) async fn join(
     streams: &Streams,
     join: Join,
     kept: Option<StreamHandle>,
-) -> Result<Option<(StreamHandle, SocketAddr)>, String> {
+) -> Result<Result<(StreamHandle, SocketAddr), StreamPhase>, String> {
     let found = streams.apps.app(&join.new.app).zip(streams.apps.node());
     let (app, node) = found.ok_or("this node does not have the application")?;
     let (mut error, began) = ("no member responds".to_owned(), Instant::now());
@@ -86,11 +87,14 @@ pub(in crate::media::stream) async fn join(
         match request(streams, host, &question).await {
             Some(HostReply::Room(RoomReply::Seated(token, address))) => {
                 app.errors.succeeded(&hosting_service(app), began);
-                return Ok(Some((StreamHandle { host, token }, address)));
+                return Ok(Ok((StreamHandle { host, token }, address)));
             }
-            Some(HostReply::Room(RoomReply::Full)) => return Ok(None),
+            Some(HostReply::Room(RoomReply::Full)) => ROOM_FULL.clone_into(&mut error),
             Some(HostReply::Refused(reason)) => error = reason,
             _ => {}
+        }
+        if let Some(phase) = Rooms::phase_after(&error) {
+            return Ok(Err(phase));
         }
     }
     Err(report_refusal(app, join.new.call, &error))

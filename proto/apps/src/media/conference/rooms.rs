@@ -16,6 +16,8 @@ const MOVE_TIME: u64 = 3_000;
 const IDS_MAX: usize = 16;
 /// The most lists of prompts that wait to be loaded.
 const PROMPTS_MAX: usize = 32;
+/// The reason with which a host rejects the request of an earlier owner or step.
+const SUPERSEDED: &str = "a later step has seated the leg";
 
 /// The names of an application and a room, and a serial number.
 pub type RoomKey = (String, String, u64);
@@ -222,7 +224,7 @@ impl Rooms {
         let replaced = room.and_then(|room| room.find(is_same_line));
         let mut seats = room.iter().flat_map(|room| room.seats.values());
         if seats.any(|one| is_same_line(one) && one.version > seat.version) {
-            return Err("a later step has seated the leg");
+            return Err(SUPERSEDED);
         }
         let is_full = replaced.is_none() && room.is_some_and(|room| room.is_full(&seat));
         if id == 0 && (is_full || replaced.is_none() && !has_space) {
@@ -252,6 +254,18 @@ impl Rooms {
         room.set_seat(token, seat);
         self.keys.insert(token, key.clone());
         Ok(key)
+    }
+
+    /// Returns the phase of a leg that [`Self::join`] has rejected, or `None` for any other reason.
+    /// A superseded leg has not failed: just after a heal, its former owner can still commit alone,
+    /// and its application would end the call.
+    #[must_use]
+    pub fn phase_after(reason: &str) -> Option<StreamPhase> {
+        match reason {
+            ROOM_FULL => Some(StreamPhase::Failed(ROOM_FULL.into())),
+            SUPERSEDED => Some(StreamPhase::Connecting),
+            _ => None,
+        }
     }
 
     /// Applies a participant's settings, unless a later step has sent others.

@@ -71,18 +71,16 @@ impl StreamHosts for OneStream {
         (self.0, self.1) = Default::default();
     }
 
-    fn join(&mut self, seat: Seat, _: Option<u64>) -> Option<u64> {
+    fn join(&mut self, seat: Seat, _: Option<u64>) -> Result<u64, &'static str> {
         let token = seat.line.into();
         if self
             .2
             .update(token, seat.version, &seat.participant)
             .is_none()
         {
-            self.2
-                .join("menu", (token, seat), (ROOM_ID, true), 0)
-                .ok()?;
+            self.2.join("menu", (token, seat), (ROOM_ID, true), 0)?;
         }
-        Some(token)
+        Ok(token)
     }
 
     fn release(&mut self, _: u64) {}
