@@ -335,6 +335,18 @@ fn a_lower_cseq_is_excused_only_while_both_sides_serve() {
 }
 
 #[test]
+fn a_481_is_not_excused_because_both_sides_serve() {
+    let (mut script, _) = Script::answered();
+    script.split();
+    script.node = 1;
+    script.receive(B, "UPDATE", 50);
+    script.node = 0;
+    script.send(B, "UPDATE", 2, 481);
+    script.heal();
+    script.expect(true, &[Check::DialogUnknown, Check::LegLeftBehind], &[]);
+}
+
+#[test]
 fn a_node_that_served_nobody_may_not_lower_the_cseq_at_the_heal() {
     let (mut script, _) = Script::answered();
     script.split();

@@ -5,8 +5,12 @@ use std::time::Duration;
 
 use callring_proto::app::{CdrSink, EndedBy, Reason};
 use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
+use callring_proto::cluster::view::{MemberState, View};
+use callring_proto::io::Input;
 use callring_proto::sip::Message;
-use callring_testkit::{CALLEE, MS, OFFER, Request, SECOND, Sent, World, request};
+use callring_testkit::{
+    CALLEE, MS, OFFER, Request, SECOND, Sent, World, member, member_info, request,
+};
 
 const CONTACT: &str = "To-tag: b\nContact: <sip:b@192.0.2.20>\n";
 
@@ -201,7 +205,7 @@ fn end_outlasts_the_members_that_served_it() {
     site.run(40 * SECOND);
     site.world.kill(successor);
     site.world.change(successor, |info| {
-        info.state = callring_proto::cluster::view::MemberState::Left;
+        info.state = MemberState::Left;
     });
     site.run(100 * SECOND);
     assert_eq!(site.world.owners(), [0]);
@@ -352,6 +356,22 @@ fn request_for_a_call_of_a_lone_member_gets_503() {
     let tag = world.establish("");
     world.send(1, "INFO", "c", 2, "info", &tag);
     assert_eq!(world.advance(SECOND), "503 INFO");
+}
+
+#[test]
+fn member_whose_view_lacks_a_lone_member_finds_it_in_its_records() {
+    let mut site = Site::answered(3);
+    site.cut_off_owner();
+    site.world.send(0, "INVITE", "lone", 1, "j", "");
+    assert_eq!(site.run(100 * MS), "200 INVITE");
+    let tag = site.world.tag_line();
+    site.world.ack(0, "lone", "k");
+    // A member that restarts during the partition has this view.
+    let infos = [1, 2].map(|node| member_info(node, MemberState::Alive));
+    let view = View::new(100, member(2), infos.into());
+    site.world.input(2, Input::View(view.into()));
+    site.world.send(2, "INFO", "lone", 2, "info", &tag);
+    assert_eq!(site.run(SECOND), "503 INFO");
 }
 
 #[test]

@@ -216,7 +216,12 @@ pub(super) fn request_exemption(
     if is_timeout && judge.taps_nodes && judge.is_disturbed(sent, at) && relayed.any(is_lost) {
         return Some(Exemption::RequestReachedNoNode);
     }
-    judge.both_sides_served(call, sent, at)
+    // A 481 ends the dialog, but a call that both sides serve must outlast the heal.
+    let served = judge.both_sides_served(call, sent, at);
+    match request.result(at) {
+        Some((_, 481)) => served.and(judge.misrouted(call, sent, at)),
+        _ => served,
+    }
 }
 
 fn check_cseq(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {

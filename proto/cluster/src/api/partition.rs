@@ -3,13 +3,17 @@
 
 use crate::context::ClusterTimer;
 use crate::dispatch::Cluster;
+use crate::lineage::Lineage;
 use crate::owner::{Fork, OwnedCall, Reconciled};
 use crate::sabotage::Revert;
 use crate::wire::Record;
-use callring_base::ids::{Ballot, CallId};
+use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::time::Instant;
 
 #[doc(hidden)]
+/// The most records that are searched for an absent holder that the view lacks.
+const ABSENCE_SAMPLE: usize = 1_024;
+
 impl<H> Cluster<H> {
     /// Returns whether this member may act for a call without a message from an endpoint.
     pub fn may_act(&mut self, key: CallId, now: Instant) -> bool {
@@ -25,11 +29,16 @@ impl<H> Cluster<H> {
     /// Returns whether the member that a locator's `hint` names is absent but may be running.
     #[must_use]
     pub fn may_run_unseen(&self, hint: u16, key: CallId) -> bool {
-        let mut members = self.cx.view().members().iter();
-        let named = members.find(|one| one.id.node.0 & 0xffff == u64::from(hint));
-        named.map_or(self.cx.has_started_alone(), |one| {
-            self.cx.is_unreachable(one.id, key) && self.cx.may_run_unseen(one.id, key)
-        })
+        let is_named = |member: &MemberId| member.node.0 & 0xffff == u64::from(hint);
+        let mut members = self.cx.view().members().iter().map(|one| one.id);
+        if let Some(named) = members.find(is_named) {
+            return self.cx.is_unreachable(named, key) && self.cx.may_run_unseen(named, key);
+        }
+        // The view lacks the members that were down before this one started, but records name them.
+        let sample = self.records.iter().take(ABSENCE_SAMPLE);
+        let mut sample = sample.filter_map(|(_, entry)| entry.record());
+        self.cx.has_started_alone()
+            || sample.any(|one| !one.key.is_name() && Lineage::of(one).absent.iter().any(is_named))
     }
 
     /// Returns whether at most half of the members respond, and the others may be running.
