@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use callring_proto::app::{CdrSink, EndedBy, Reason};
 use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
+use callring_proto::base::ids::Ballot;
 use callring_proto::cluster::view::{MemberState, View};
 use callring_proto::io::Input;
 use callring_proto::sip::Message;
+use callring_proto::wire::{Address, Frame, LocateResult, Located, TakeOver, VERSION, encode};
 use callring_testkit::{
     CALLEE, MS, OFFER, Request, SECOND, Sent, World, member, member_info, request,
 };
@@ -524,4 +526,37 @@ fn retransmitted_invite_is_served_by_the_last_of_two_members() {
     world.advance(1_500 * MS);
     world.send(1, "INVITE", "c", 1, "i", "X-Ring: 1000\n");
     assert!(world.advance(1_500 * MS).contains("200 INVITE"));
+}
+
+#[test]
+fn fenced_owner_that_is_asked_to_take_over_does_not_find_itself_silent() {
+    let mut world = World::new(3);
+    world.establish("");
+    let key = world.key_of("c");
+    let ballot = Ballot {
+        epoch: 2,
+        owner: member(1),
+    };
+    let standing = LocateResult::Owner { ballot };
+    let address = Address {
+        from_shard: 0,
+        to_shard: 0,
+    };
+    for frame in [
+        Frame::Located(Located { key, standing }),
+        Frame::TakeOver(TakeOver { key, ballot }),
+    ] {
+        let (from, session, bytes) = (member(1), 1, encode(address, &frame, VERSION).unwrap());
+        world.input(
+            0,
+            Input::Frame {
+                from,
+                session,
+                bytes,
+            },
+        );
+    }
+    world.advance(5 * SECOND);
+    let silent = world.summary(0).silent;
+    assert!(silent.is_empty(), "{silent:?}");
 }

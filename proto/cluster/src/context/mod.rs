@@ -511,6 +511,10 @@ impl<H> ClusterContext<H> {
     /// Pings `member`, and wakes `key` when it responds or becomes silent. Returns the timestamp
     /// whose echo proves liveness.
     pub(crate) fn probe(&mut self, member: MemberId, key: CallId, now: Instant) -> Instant {
+        // A fenced owner's replica names this member, from which no reply would ever arrive.
+        if member == self.me() {
+            return now;
+        }
         let shard = self.topology.shard_of(member, key);
         self.waiters.insert(shard, key);
         self.witnesses().expedite(shard, now);
