@@ -281,6 +281,9 @@ fn reinvite_of_the_discarded_state_gets_491() {
         let invite = request("INVITE", "c", 9, "hold", &extra).sdp(OFFER);
         site.world.datagram(0, invite);
         assert_eq!(site.run(400 * MS), response);
+        if response == "100 INVITE" {
+            assert_eq!(site.caller_sends(0, "INVITE", 10, OFFER), "500 INVITE");
+        }
         let sent = site.heal();
         assert_eq!(sent.matches("491 INVITE").count(), 4, "{response}: {sent}");
         assert_eq!(site.world.latest("491 INVITE").message.cseq_number(), 9);

@@ -10,10 +10,10 @@ use crate::wire::Record;
 use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::time::Instant;
 
-#[doc(hidden)]
 /// The most records that are searched for an absent holder that the view lacks.
 const ABSENCE_SAMPLE: usize = 1_024;
 
+#[doc(hidden)]
 impl<H> Cluster<H> {
     /// Returns whether this member may act for a call without a message from an endpoint.
     pub fn may_act(&mut self, key: CallId, now: Instant) -> bool {

@@ -47,6 +47,10 @@ impl Leg {
     #[doc(hidden)]
     #[must_use]
     pub fn incomplete_invite(&self) -> Option<Message> {
+        // An overlapping INVITE may have been rejected since.
+        if let Some((_, pending)) = self.open_invite() {
+            return Some(pending);
+        }
         let success = || self.lifecycle.up()?.unacked.response();
         let bytes = self.servers.incomplete_invite().or_else(success)?;
         Message::parse(bytes.clone()).ok()
