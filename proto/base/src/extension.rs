@@ -125,7 +125,7 @@ impl Extensions {
 }
 
 fn to_vec<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("writing to a Vec cannot fail")
+    postcard::to_extend(value, Vec::with_capacity(64)).expect("writing to a Vec cannot fail")
 }
 
 /// The bytes after a frozen layout: optional sections in a fixed order, and then [`Extensions`].

@@ -175,7 +175,12 @@ impl CallId {
 #[must_use]
 pub fn shard_of(position: u64, shards: u16) -> u16 {
     // Use the low bits, because the high bits determine the place on the ring.
-    u16::try_from(position % u64::from(shards.max(1))).unwrap_or_default()
+    let shards = u64::from(shards.max(1));
+    let shard = match shards.is_power_of_two() {
+        true => position & (shards - 1), // The same result without a division.
+        false => position % shards,
+    };
+    u16::try_from(shard).unwrap_or_default()
 }
 
 impl fmt::Display for CallId {

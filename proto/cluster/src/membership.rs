@@ -10,6 +10,7 @@
 //!    +------refuted--------+     Alive as a new incarnation <--rejoined-+
 //! ```
 
+mod absentees;
 mod config;
 mod identity;
 mod outbox;
@@ -30,7 +31,7 @@ use foca::{Foca, Member, NoCustomBroadcast, State, Timer};
 pub use self::config::{GOSSIP_BYTES_MAX, MembershipConfig};
 use self::identity::GossipCodec;
 pub use self::identity::{Identity, NAME_BYTES_MAX};
-use self::outbox::{KIND_LEAVING, KIND_SWIM, Outbox, datagram};
+use self::outbox::{KIND_ABSENTEES, KIND_LEAVING, KIND_SWIM, Outbox, datagram};
 use self::roster::Roster;
 use super::context::stall::RECONNECT_TIME;
 use super::sabotage::Sabotage;
@@ -172,6 +173,7 @@ impl Membership {
         let accepted = match bytes.split_first() {
             Some((&KIND_SWIM, message)) => self.on_swim(from, message, now),
             Some((&KIND_LEAVING, identity)) => self.on_leaving(from, identity),
+            Some((&KIND_ABSENTEES, report)) => self.on_absentees(report, now),
             _ => false,
         };
         self.roster.note_contact(now);
@@ -233,6 +235,10 @@ impl Membership {
     /// Treats a member that is down as one that has left, so that it no longer counts towards the
     /// majority. Returns whether the node is down or has left. It may still rejoin.
     pub fn mark_left(&mut self, node: NodeId, now: Instant) -> bool {
+        if self.roster.remove_absentee(node) {
+            self.publish();
+            return true;
+        }
         let is_gone = self.view.node(node).is_some_and(|one| !one.state.is_live());
         let Some(identity) = self.roster.identity(node).filter(|_| is_gone).cloned() else {
             return false;

@@ -203,6 +203,8 @@ pub struct View {
     names: Arc<BTreeMap<NodeId, Arc<str>>>,
     /// The members that are Down only in this view (PROTOCOL.md rule 37).
     revocable: Vec<MemberId>,
+    /// The nodes that were Down before this one started, and so are not in `members`.
+    pub(crate) absentees: Vec<NodeId>,
 }
 
 impl View {
@@ -239,6 +241,7 @@ impl View {
             ring: Ring::new(&weights),
             names: Arc::default(),
             revocable: Vec::new(),
+            absentees: Vec::new(),
         }
     }
 
@@ -250,6 +253,10 @@ impl View {
 
     pub(crate) fn with_revocable(self, revocable: Vec<MemberId>) -> Self {
         Self { revocable, ..self }
+    }
+
+    pub(crate) fn with_absentees(self, absentees: Vec<NodeId>) -> Self {
+        Self { absentees, ..self }
     }
 
     /// Returns all members, live or gone, sorted by node ID.

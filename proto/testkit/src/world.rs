@@ -20,7 +20,7 @@ use callring_proto::io::{
 };
 use callring_proto::shard::{Scope, Shard, ShardConfig};
 use callring_proto::sip::{Message, Method};
-use callring_proto::wire::VERSION;
+use callring_proto::wire::{Address, Frame, VERSION, encode};
 
 use crate::dns::Zone;
 use crate::message::{Sent, crlf, request, response};
@@ -543,6 +543,27 @@ impl World {
     /// Blocks the link from one node to another.
     pub fn cut(&mut self, from: usize, to: usize) {
         self.cuts.push((from, to));
+    }
+
+    /// Passes a frame to a node as if another had sent it.
+    ///
+    /// # Panics
+    /// If the frame is too large.
+    pub fn inject(&mut self, from: usize, to: usize, frame: &Frame) {
+        let address = Address {
+            from_shard: 0,
+            to_shard: 0,
+        };
+        let bytes = encode(address, frame, VERSION).expect("the frame is within the size limit");
+        let (from, session) = (member(from), 1);
+        self.input(
+            to,
+            Input::Frame {
+                from,
+                session,
+                bytes,
+            },
+        );
     }
 
     /// Drops a node's frames in flight.

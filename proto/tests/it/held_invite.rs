@@ -1,8 +1,7 @@
 //! A member that was cut off does not serve an INVITE that it has held, because the caller may have
 //! been served elsewhere (SIP.md S3.8).
 
-use callring_proto::io::Input;
-use callring_proto::wire::{Address, Frame, ReservationResult, VERSION, Verdict, Verdicts, encode};
+use callring_proto::wire::{Frame, ReservationResult, VERSION, Verdict, Verdicts};
 use callring_testkit::{ANSWER, MS, OFFER, SECOND, UaConnection, World, member, request};
 
 const DIAL: &str = "X-Dial: sip:b@192.0.2.20:5080\n";
@@ -274,20 +273,7 @@ fn object_while_ringing(call: &str, owner: usize) -> String {
         owner: member(owner),
     };
     let verdicts = vec![Verdict { key, judgement }];
-    let address = Address {
-        from_shard: 0,
-        to_shard: 0,
-    };
-    let bytes = encode(address, &Frame::Verdicts(Verdicts { verdicts }), VERSION).unwrap();
-    let (from, session) = (member(1), 1);
-    world.input(
-        0,
-        Input::Frame {
-            from,
-            session,
-            bytes,
-        },
-    );
+    world.inject(1, 0, &Frame::Verdicts(Verdicts { verdicts }));
     world.respond_on_flow(&invite, 200, contact, ANSWER);
     world.advance(100 * MS)
 }
@@ -300,4 +286,33 @@ fn late_objection_ends_the_callee_unless_it_names_a_withdrawn_call() {
     let call = revoked.expect("node 1 is the first arbiter of some call");
     assert_eq!(object_while_ringing(&call, 1), "CANCEL, ACK, BYE");
     assert!(object_while_ringing(&call, 0).contains("200 INVITE"));
+}
+
+#[test]
+fn late_copy_starts_no_call_after_an_arbiter_has_joined() {
+    // The Call-ID determines the arbiters. The copy reaches the former owner or another member.
+    for (nth, ingress) in (0..24).flat_map(|nth| [(nth, 0), (nth, 1)]) {
+        let (mut world, call) = (World::new(5), format!("c{nth}"));
+        world.crash(4);
+        world.send(0, "INVITE", &call, 1, "i", "");
+        assert_eq!(world.advance(100 * MS), "200 INVITE");
+        let tag = world.tag_line();
+        world.ack(0, &call, "a");
+        world.send(0, "BYE", &call, 2, "b", &tag);
+        assert_eq!(world.advance(SECOND * 10), "200 BYE");
+        world.revive(4);
+        world.join(4);
+        world.advance(SECOND * 10);
+        // The former owner needs no objection. Another member needs it before the grant.
+        if ingress == 1 {
+            world.freeze(4);
+        }
+        world.send(ingress, "INVITE", &call, 1, "i", "");
+        world.advance(5 * MS);
+        if ingress == 1 {
+            world.thaw(4, (0, 1), |_| ());
+        }
+        world.advance(SECOND);
+        assert_eq!(world.tag_count(), 1, "{call} at {ingress}");
+    }
 }

@@ -6,13 +6,10 @@ use std::time::Duration;
 use callring_proto::app::{CdrSink, EndedBy, Reason};
 use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::Ballot;
-use callring_proto::cluster::view::{MemberState, View};
-use callring_proto::io::Input;
+use callring_proto::cluster::view::MemberState;
 use callring_proto::sip::Message;
-use callring_proto::wire::{Address, Frame, LocateResult, Located, TakeOver, VERSION, encode};
-use callring_testkit::{
-    CALLEE, MS, OFFER, Request, SECOND, Sent, World, member, member_info, request,
-};
+use callring_proto::wire::{Frame, LocateResult, Located, TakeOver};
+use callring_testkit::{CALLEE, MS, OFFER, Request, SECOND, Sent, World, member, request};
 
 const CONTACT: &str = "To-tag: b\nContact: <sip:b@192.0.2.20>\n";
 
@@ -364,22 +361,6 @@ fn request_for_a_call_of_a_lone_member_gets_503() {
 }
 
 #[test]
-fn member_whose_view_lacks_a_lone_member_finds_it_in_its_records() {
-    let mut site = Site::answered(3);
-    site.cut_off_owner();
-    site.world.send(0, "INVITE", "lone", 1, "j", "");
-    assert_eq!(site.run(100 * MS), "200 INVITE");
-    let tag = site.world.tag_line();
-    site.world.ack(0, "lone", "k");
-    // A member that restarts during the partition has this view.
-    let infos = [1, 2].map(|node| member_info(node, MemberState::Alive));
-    let view = View::new(100, member(2), infos.into());
-    site.world.input(2, Input::View(view.into()));
-    site.world.send(2, "INFO", "lone", 2, "info", &tag);
-    assert_eq!(site.run(SECOND), "503 INFO");
-}
-
-#[test]
 fn minority_that_can_still_send_leaves_the_majority_a_replica() {
     let mut site = Site::answered(5);
     let (replicas, others): (Vec<_>, Vec<_>) =
@@ -541,24 +522,8 @@ fn fenced_owner_that_is_asked_to_take_over_does_not_find_itself_silent() {
         owner: member(1),
     };
     let standing = LocateResult::Owner { ballot };
-    let address = Address {
-        from_shard: 0,
-        to_shard: 0,
-    };
-    for frame in [
-        Frame::Located(Located { key, standing }),
-        Frame::TakeOver(TakeOver { key, ballot }),
-    ] {
-        let (from, session, bytes) = (member(1), 1, encode(address, &frame, VERSION).unwrap());
-        world.input(
-            0,
-            Input::Frame {
-                from,
-                session,
-                bytes,
-            },
-        );
-    }
+    world.inject(1, 0, &Frame::Located(Located { key, standing }));
+    world.inject(1, 0, &Frame::TakeOver(TakeOver { key, ballot }));
     world.advance(5 * SECOND);
     let silent = world.summary(0).silent;
     assert!(silent.is_empty(), "{silent:?}");

@@ -145,3 +145,15 @@ fn leg_that_the_other_side_has_seated_stays_in_its_room() {
     let violations = run_scenario(scenario, 78, Sabotage::default(), false).violations;
     assert!(violations.is_empty(), "{violations:?}");
 }
+
+#[test]
+fn member_that_restarts_in_a_partition_denies_no_call_of_the_other_side() {
+    let scenario = Scenario::Combined(Selection {
+        fault: Some(FaultKind::Restart),
+        ..Selection::default()
+    });
+    for seed in [51, 155] {
+        let violations = run_scenario(scenario, seed, Sabotage::default(), false).violations;
+        assert!(violations.is_empty(), "{seed}: {violations:?}");
+    }
+}

@@ -327,8 +327,7 @@ impl<H> Cluster<H> {
 
     /// Pings a member, so that [`Cluster::reachable`] soon reflects a failure.
     pub fn ping(&mut self, node: NodeId, key: CallId, now: Instant) {
-        let member = self.reachable(node, Some(key));
-        if let Some(member) = member.filter(|member| *member != self.cx.me()) {
+        if let Some(member) = self.reachable(node, Some(key)) {
             self.cx.probe(member, key, now);
         }
     }

@@ -3,15 +3,11 @@
 
 use crate::context::ClusterTimer;
 use crate::dispatch::Cluster;
-use crate::lineage::Lineage;
 use crate::owner::{Fork, OwnedCall, Reconciled};
 use crate::sabotage::Revert;
 use crate::wire::Record;
-use callring_base::ids::{Ballot, CallId, MemberId};
+use callring_base::ids::{Ballot, CallId, NodeId};
 use callring_base::time::Instant;
-
-/// The most records that are searched for an absent holder that the view lacks.
-const ABSENCE_SAMPLE: usize = 1_024;
 
 #[doc(hidden)]
 impl<H> Cluster<H> {
@@ -29,16 +25,12 @@ impl<H> Cluster<H> {
     /// Returns whether the member that a locator's `hint` names is absent but may be running.
     #[must_use]
     pub fn may_run_unseen(&self, hint: u16, key: CallId) -> bool {
-        let is_named = |member: &MemberId| member.node.0 & 0xffff == u64::from(hint);
+        let is_named = |node: &NodeId| node.0 & 0xffff == u64::from(hint);
         let mut members = self.cx.view().members().iter().map(|one| one.id);
-        if let Some(named) = members.find(is_named) {
+        if let Some(named) = members.find(|member| is_named(&member.node)) {
             return self.cx.is_unreachable(named, key) && self.cx.may_run_unseen(named, key);
         }
-        // The view lacks the members that were down before this one started, but records name them.
-        let sample = self.records.iter().take(ABSENCE_SAMPLE);
-        let mut sample = sample.filter_map(|(_, entry)| entry.record());
-        self.cx.has_started_alone()
-            || sample.any(|one| !one.key.is_name() && Lineage::of(one).absent.iter().any(is_named))
+        self.cx.has_started_alone() || self.cx.view().absentees.iter().any(is_named)
     }
 
     /// Returns whether at most half of the members respond, and the others may be running.

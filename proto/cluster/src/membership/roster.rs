@@ -44,6 +44,8 @@ struct RosterEntry {
 pub(super) struct Roster {
     me: NodeId,
     nodes: BTreeMap<NodeId, RosterEntry>,
+    /// The nodes that are known only from reports that they are Down, and when each is forgotten.
+    absentees: BTreeMap<NodeId, Instant>,
     metadata: BTreeMap<NodeId, (Incarnation, Metadata)>,
     names: Arc<BTreeMap<NodeId, Arc<str>>>,
     names_by_age: VecDeque<NodeId>,
@@ -60,6 +62,7 @@ impl Roster {
         let mut roster = Self {
             me: node,
             nodes: BTreeMap::new(),
+            absentees: BTreeMap::new(),
             metadata: BTreeMap::new(),
             names: Arc::default(),
             names_by_age: VecDeque::new(),
@@ -121,6 +124,7 @@ impl Roster {
     }
 
     fn set(&mut self, id: NodeId, identity: Identity, state: MemberState, now: Instant) {
+        self.absentees.remove(&id);
         let (leaving, received) = self
             .nodes
             .get(&id)
@@ -290,8 +294,32 @@ impl Roster {
         down.into_iter().map(|node| node.identity.clone()).collect()
     }
 
+    /// Returns the nodes that are finally Down or reported so, and when each is forgotten.
+    pub(super) fn absentees(&self) -> impl Iterator<Item = (NodeId, Instant)> {
+        let nodes = self.nodes.iter();
+        let down = nodes.filter(|(_, node)| node.state == MemberState::Down && !node.revocable);
+        down.map(|(id, node)| (*id, node.since + GONE_FOR))
+            .chain(self.absentees.iter().map(|(id, until)| (*id, *until)))
+    }
+
+    /// Remembers an unknown node as Down for the `remaining` time. Returns whether it was added.
+    pub(super) fn add_absentee(&mut self, node: NodeId, remaining: Duration, now: Instant) -> bool {
+        let is_known = self.nodes.contains_key(&node) || self.absentees.contains_key(&node);
+        let is_added = !is_known && !remaining.is_zero() && self.absentees.len() < GONE_MAX;
+        if is_added {
+            self.absentees.insert(node, now + remaining.min(GONE_FOR));
+        }
+        is_added
+    }
+
+    /// Forgets a node that is known only from reports. Returns whether it was.
+    pub(super) fn remove_absentee(&mut self, node: NodeId) -> bool {
+        self.absentees.remove(&node).is_some()
+    }
+
     /// Removes and returns the nodes that have been gone too long or exceed the limit.
     pub(super) fn forget(&mut self, now: Instant) -> Vec<Identity> {
+        self.absentees.retain(|_, until| *until > now);
         let mut gone: Vec<(Instant, NodeId)> = self
             .nodes
             .iter()
@@ -334,6 +362,7 @@ impl Roster {
         let revocable = self.nodes.values().filter(|node| node.revocable);
         View::new(epoch, me, members)
             .with_names(self.names.clone())
+            .with_absentees(self.absentees.keys().copied().collect())
             .with_revocable(revocable.map(|node| node.identity.member()).collect())
     }
 

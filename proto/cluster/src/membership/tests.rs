@@ -339,3 +339,26 @@ fn membership_is_send() {
     movable::<Membership>();
     movable::<MembershipEffect>();
 }
+
+#[test]
+fn down_node_is_remembered_through_a_rolling_restart() {
+    for seed in 0..10 {
+        let mut net = GossipNetwork::joined(4, MembershipConfig::lan(), seed);
+        let down = net.view(3).me.node;
+        net.crash(3);
+        net.run_for(secs(60));
+        for nth in 0..3 {
+            net.crash(nth);
+            net.start(nth, 2);
+            net.converges_within(secs(60));
+            net.run_for(secs(2));
+            assert_eq!(net.view(nth).absentees, [down]);
+        }
+        let membership = net.nodes[0].membership.as_mut().unwrap();
+        assert!(membership.mark_left(down, net.now));
+        assert_eq!(membership.view().absentees, []);
+        net.start(3, 2);
+        net.converges_within(secs(60));
+        assert!((0..4).all(|nth| net.view(nth).absentees.is_empty()));
+    }
+}

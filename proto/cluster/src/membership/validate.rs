@@ -103,6 +103,13 @@ impl Membership {
             );
             return None;
         }
+        // The report precedes the reply to a joining node, and probes repeat it in case of loss.
+        if matches!(
+            header.message,
+            Message::Announce | Message::Feed | Message::Ping(_)
+        ) {
+            self.report_absentees(&header.src, now);
+        }
         let Some((count, mut rest)) = body.split_first_chunk() else {
             return Some(message.to_vec());
         };

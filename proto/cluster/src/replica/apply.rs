@@ -218,7 +218,7 @@ impl<H> ReplicaHandler<'_, H> {
             Some((_, ballot)) => {
                 let members = self.records.members_of(key, self.cx);
                 let owner_silent = self.cx.is_unreachable(ballot.owner, key);
-                if !owner_silent && ballot.owner != self.cx.me() {
+                if !owner_silent {
                     // The sender may soon need to know whether the owner is silent.
                     self.cx.probe(ballot.owner, key, now);
                 }

@@ -37,6 +37,13 @@ impl<H> SetupHandler<'_, H> {
         let listed = own.arbiters.contains(&self.cx.me());
         self.setup.own.insert(key, own);
         self.setup.undecided.insert(key);
+        // This call replaces a forwarded copy, which its own final response would not remove.
+        self.setup.kept.remove(reservation.transaction);
+        // The first arbiter may have joined after the transaction ended.
+        let known = self.setup.table.get(reservation.transaction);
+        if known.is_some_and(|one| one.terminated && one.outcome == Some(InviteOutcome::Answered)) {
+            return self.conclude(key, ReservationResult::Ended, now);
+        }
         self.advance_reservation(key, now);
         if !listed {
             // This member is no arbiter. The entry only lets it find the call locally.
@@ -248,15 +255,14 @@ impl<H> SetupHandler<'_, H> {
             let Some(own) = self.setup.own.get_mut(&key) else {
                 continue;
             };
-            // Rule 27: after a stall this member may ask the wrong arbiters, so any objection
-            // counts.
-            let after_stall = (in_grace || own.is_tentative) && !own.decided && !own.was_granted;
-            if after_stall
-                && matches!(
-                    result,
-                    ReservationResult::Taken { .. } | ReservationResult::Ended
-                )
-            {
+            let is_binding = match result {
+                // Rule 27: after a stall this member may ask the wrong arbiters.
+                ReservationResult::Taken { .. } => in_grace || own.is_tentative,
+                // No owner sends the reservation of an ended call to an arbiter that joins.
+                ReservationResult::Ended => true,
+                ReservationResult::First | ReservationResult::Merged => false,
+            };
+            if is_binding && !own.decided && !own.was_granted {
                 self.conclude(key, result, now);
                 continue;
             }

@@ -374,7 +374,8 @@ impl Dialog {
     /// Whether the Contact that we last sent matches this transport and advertised address.
     #[must_use]
     pub fn names(&self, transport: &str, advertise: &str) -> bool {
-        self.contact == contact_of(transport, advertise, self.secure)
+        let mut parts = contact_parts(transport, advertise, self.secure).into_iter();
+        parts.try_fold(self.contact.as_str(), str::strip_prefix) == Some("")
     }
 
     /// Stores the message's SDP, if any, as the remote SDP.
@@ -460,10 +461,10 @@ fn contact_uri(message: &Message) -> Option<String> {
 /// created with a sips URI.
 #[must_use]
 pub fn contact_value(flow: &Flow, secure: bool) -> String {
-    contact_of(flow.transport().uri_name(), &flow.advertise, secure)
+    contact_parts(flow.transport().uri_name(), &flow.advertise, secure).concat()
 }
 
-fn contact_of(transport: &str, advertise: &str, secure: bool) -> String {
+fn contact_parts<'a>(transport: &'a str, advertise: &'a str, secure: bool) -> [&'a str; 7] {
     let (scheme, transport) = match (transport, secure) {
         // The sips scheme implies TLS (RFC 3261 12.1.1, 26.2.2).
         ("tls", true) => ("sips", "tcp"),
@@ -472,7 +473,7 @@ fn contact_of(transport: &str, advertise: &str, secure: bool) -> String {
         ("wss", false) => ("sip", "ws"),
         (other, _) => ("sip", other),
     };
-    format!("<{scheme}:{advertise};transport={transport}>")
+    ["<", scheme, ":", advertise, ";transport=", transport, ">"]
 }
 
 // The names of earlier releases.

@@ -10,6 +10,7 @@ use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::time::Instant;
 use callring_sip::call::SipCall;
+use callring_sip::dialog::DialogState;
 use callring_sip::effect::LegId;
 use callring_sip::header::NameAddr;
 use callring_sip::leg::Leg;
@@ -357,6 +358,9 @@ impl FlowRepair<'_> {
         let Some(leg) = self.sip.leg_mut(id) else {
             return;
         };
+        if leg.dialog().stage != DialogState::Early && !leg.is_unacked() {
+            return;
+        }
         let out_flow = flows.reply_path(&leg.dialog().flow);
         let dead = flows.address_status(leg.dialog()) < AddressStatus::Live;
         if let Some(out_flow) = out_flow.filter(|_| dead) {

@@ -295,7 +295,10 @@ impl ActiveCall {
         let least = if fits_v1 { 1 } else { PLAIN };
         // Compress only established calls and final tombstones: other states are soon replaced.
         let is_up = |leg: &Leg| leg.dialog().stage == DialogState::Confirmed && !leg.is_unacked();
-        let established = self.sip.legs().all(|(_, leg)| is_up(leg));
+        let established = self
+            .sip
+            .legs()
+            .all(|(_, leg)| is_up(leg) && !leg.is_refreshing());
         let is_lasting = established || self.sip.is_forgettable();
         let max = if is_lasting { STATE_VERSION } else { PLAIN };
         let version = wire.clamp(least, max);

@@ -60,6 +60,11 @@ impl RefreshWindow {
         });
     }
 
+    /// Returns whether the leg is waiting for its slots.
+    pub(super) fn contains(&self, leg: CallLeg) -> bool {
+        self.latest.contains_key(&leg)
+    }
+
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         if self.delayed.is_empty() && self.destinations.is_empty() {
             return None;

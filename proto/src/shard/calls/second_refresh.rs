@@ -6,10 +6,11 @@
 //!
 //! The timers are kept outside the calls, so that a call can hibernate meanwhile.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use callring_base::ids::CallId;
 use callring_base::limits::T1_X64;
+use callring_base::map::{KeyedState, Map};
 use callring_base::time::{Duration, Instant};
 use callring_sip::call::SipCall;
 use callring_sip::effect::LegId;
@@ -22,7 +23,7 @@ const MARGIN: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct SecondRefreshes {
     /// The legs whose first refresh has not finished.
-    waiting: BTreeMap<CallId, Vec<LegId>>,
+    waiting: Map<CallId, Vec<LegId>>,
     /// The running timers, earliest first. Their calls may have ended or moved.
     timers: VecDeque<(Instant, CallId, LegId)>,
 }
@@ -33,14 +34,23 @@ pub(super) fn has_pending_refresh(leg: &Leg) -> bool {
 }
 
 impl SecondRefreshes {
-    pub(super) const NONE: Self = Self {
-        waiting: BTreeMap::new(),
-        timers: VecDeque::new(),
-    };
+    pub(super) fn new() -> Self {
+        Self {
+            waiting: Map::with_hasher(KeyedState::default()),
+            timers: VecDeque::new(),
+        }
+    }
+
+    /// Returns whether the leg's first refresh has been scheduled and has not finished.
+    pub(super) fn is_waiting(&self, key: CallId, id: LegId) -> bool {
+        self.waiting
+            .get(&key)
+            .is_some_and(|legs| legs.contains(&id))
+    }
 
     /// Adds a leg whose first refresh has just been scheduled.
     pub(super) fn add(&mut self, key: CallId, id: LegId) {
-        let legs = self.waiting.entry(key).or_default();
+        let legs = self.waiting.get_or_insert_with(key, Vec::new);
         if !legs.contains(&id) {
             legs.push(id);
         }
@@ -48,6 +58,9 @@ impl SecondRefreshes {
 
     /// Starts the timers of the call's legs whose first refresh has finished.
     pub(super) fn update(&mut self, key: CallId, call: &SipCall, now: Instant) {
+        if self.waiting.is_empty() {
+            return;
+        }
         let Some(legs) = self.waiting.get_mut(&key) else {
             return;
         };

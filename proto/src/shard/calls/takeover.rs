@@ -132,6 +132,9 @@ impl CallsHandler<'_> {
     /// their legs.
     fn check_addresses(&mut self, key: CallId, now: Instant) {
         self.resume(key, now);
+        let is_queued = |(id, leg)| self.refreshes.is_queued((key, id), leg);
+        let call = self.calls.get(key);
+        let are_queued = call.is_some_and(|call| call.sip.legs().all(is_queued));
         let Some(mut runner) = self.runner(key) else {
             return;
         };
@@ -140,6 +143,9 @@ impl CallsHandler<'_> {
         }
         runner.repair().detect_lost_flows(now);
         let flow_lost = runner.call.sip.legs().any(|(_, leg)| leg.is_disconnected());
+        if are_queued && !flow_lost {
+            return;
+        }
         let legs = runner.repair().legs_with_lost_address();
         if legs.is_empty() {
             if flow_lost {

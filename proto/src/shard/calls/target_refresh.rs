@@ -67,7 +67,7 @@ impl TargetRefreshes {
             next_batch: Instant::START,
             awaited: BTreeSet::new(),
             window: RefreshWindow::default(),
-            second: SecondRefreshes::NONE,
+            second: SecondRefreshes::new(),
         }
     }
 
@@ -131,6 +131,15 @@ impl TargetRefreshes {
     pub(super) fn postpone(&mut self, batch: Vec<CallId>, now: Instant) {
         self.candidates.extend(batch);
         self.next_batch = now + DELAY;
+    }
+
+    /// Returns whether the leg is queued because its address has failed, and needs nothing else.
+    /// Scheduling it again would move it to the end of the queue.
+    pub(super) fn is_queued(&self, (key, id): (CallId, LegId), leg: &Leg) -> bool {
+        leg.has_refresh()
+            && !leg.is_unacked()
+            && self.second.is_waiting(key, id)
+            && self.window.contains((key, id))
     }
 
     /// Schedules a refresh on `leg` if it needs one.

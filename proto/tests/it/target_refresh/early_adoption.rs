@@ -92,7 +92,10 @@ fn refreshes_follow_the_responses() {
     world.kill(0);
     report_closed_port(&mut world, 1);
     world.advance(400 * MS);
-    for _ in 0..10 {
+    for round in 0..10 {
+        if round == 3 {
+            world.declare_down(0); // The queued legs keep their places.
+        }
         let requests = world.sent[answered..].to_vec();
         assert_eq!(requests.len(), 32);
         answered += requests.len();
