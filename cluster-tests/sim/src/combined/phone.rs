@@ -23,8 +23,8 @@ pub(crate) const PASSWORD: &str = "secret";
 const HANG_UP_DELAY: Duration = Duration::from_secs(2);
 /// The time after which a party repeats an action that had to wait or has failed.
 pub(crate) const RETRY: Duration = Duration::from_millis(250);
-/// The maximum number of BYEs in a dialog. A BYE is repeated after a 503.
-const BYES_MAX: usize = 3;
+/// The maximum number of BYEs in a dialog. A BYE is repeated after a 503, until a partition heals.
+const BYES_MAX: usize = 40;
 
 pub(crate) struct Phone {
     pub(crate) address: SocketAddr,

@@ -152,7 +152,7 @@ fn member_that_restarts_in_a_partition_denies_no_call_of_the_other_side() {
         fault: Some(FaultKind::Restart),
         ..Selection::default()
     });
-    for seed in [51, 155] {
+    for seed in [51, 96, 155] {
         let violations = run_scenario(scenario, seed, Sabotage::default(), false).violations;
         assert!(violations.is_empty(), "{seed}: {violations:?}");
     }

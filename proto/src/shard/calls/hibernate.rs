@@ -11,6 +11,7 @@ use callring_base::ids::CallId;
 use callring_base::limits::{IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::wire::InviteOutcome;
+use callring_sip::effect::EndCause;
 use callring_sip::leg::Leg;
 
 /// How long a call must be idle before it hibernates. Short calls are thus never compressed.
@@ -90,7 +91,7 @@ impl CallsHandler<'_> {
         if self.cx.cluster.is_early(key) {
             self.cx.cluster.forget(key);
         }
-        self.keep_unconfirmed_byes(key, now);
+        self.keep_unconfirmed_byes(key, EndCause::OwnBye, now);
         self.drop_call(key, now);
         self.calls.ended.add(key, &dialogs, now);
     }

@@ -138,16 +138,16 @@ impl CallsHandler<'_> {
         }
     }
 
-    /// Remembers the legs of an ended call whose BYEs have had no response from a server that is
-    /// down.
-    pub(super) fn keep_unconfirmed_byes(&mut self, key: CallId, now: Instant) {
+    /// Remembers the legs that have ended with `cause`, and whose BYEs have had no response from a
+    /// server that is down.
+    pub(super) fn keep_unconfirmed_byes(&mut self, key: CallId, cause: EndCause, now: Instant) {
         let legs = self
             .calls
             .get(key)
             .into_iter()
             .flat_map(|call| call.sip.legs());
         let missed = legs.map(|(_, leg)| leg).filter(|leg| {
-            let is_unconfirmed = leg.ended() == Some(EndCause::OwnBye) && !leg.is_end_confirmed();
+            let is_unconfirmed = leg.ended() == Some(cause) && !leg.is_end_confirmed();
             is_unconfirmed
                 && leg.has_received_2xx()
                 && self.cx.peers.fails_pings(leg.dialog().flow.remote)

@@ -7,6 +7,7 @@ use crate::shard::call_state::PendingSetup;
 use callring_base::ids::CallId;
 use callring_base::time::{Instant, micros};
 use callring_cluster::wire;
+use callring_sip::effect::EndCause;
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 use callring_sip::transaction::key::TransactionKey;
@@ -96,7 +97,8 @@ impl CallsHandler<'_> {
         match record.map(|(record, _)| record.has_ended()) {
             Some(false) => self.cx.trace_step(key, Step::Yielded),
             Some(true) => {}
-            None => self.keep_unconfirmed_byes(key, now), // Its tombstone has been purged.
+            // Its tombstone has been purged.
+            None => self.keep_unconfirmed_byes(key, EndCause::OwnBye, now),
         }
         let legs = self.calls.get(key).into_iter();
         let legs = legs.flat_map(|call| call.sip.legs());

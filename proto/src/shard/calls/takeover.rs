@@ -9,7 +9,7 @@ use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::wire::Record;
 use callring_sip::dialog::DialogState;
-use callring_sip::effect::LegId;
+use callring_sip::effect::{EndCause, LegId};
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 
@@ -47,6 +47,7 @@ impl CallsHandler<'_> {
         }
         let pending = PendingLeg::take(&mut call.sip);
         self.insert(key, Box::new(call), now);
+        self.keep_unconfirmed_byes(key, EndCause::Lost, now);
         if let Some(mut runner) = self.runner(key) {
             runner.dialer().adopt_dials(now);
         }

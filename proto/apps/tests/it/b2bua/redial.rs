@@ -168,6 +168,19 @@ fn server_that_was_cut_off_gets_its_bye() {
 }
 
 #[test]
+fn server_that_was_cut_off_gets_its_bye_from_a_successor() {
+    let mut farm = Farm::with_call(Setup::default());
+    farm.servers[0].health = Health::Unreachable;
+    farm.run(SECOND * 15);
+    farm.world.crash(0);
+    farm.run(SECOND * 120);
+    assert_eq!(farm.calls(), [1, 1, 0]);
+    farm.servers[0].health = Health::Up;
+    farm.run(SECOND * 10);
+    assert_eq!(farm.connected(), Some(1));
+}
+
+#[test]
 fn server_that_was_cut_off_at_the_hang_up_gets_its_bye() {
     let mut farm = Farm::with_call(Setup::default());
     farm.servers[0].health = Health::Unreachable;
