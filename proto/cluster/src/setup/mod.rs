@@ -208,9 +208,13 @@ impl<H> SetupHandler<'_, H> {
             return;
         }
         for ((shard, asks), mut queued) in std::mem::take(&mut self.setup.outgoing) {
+            // After a change of the ring this is every open reservation, so each is moved once.
+            let mut rest = queued
+                .split_off(queued.len().min(RESERVATIONS_PER_FRAME))
+                .into_iter();
             while !queued.is_empty() {
-                let rest = queued.split_off(queued.len().min(RESERVATIONS_PER_FRAME));
-                let notices = std::mem::replace(&mut queued, rest);
+                let next = rest.by_ref().take(RESERVATIONS_PER_FRAME).collect();
+                let notices = std::mem::replace(&mut queued, next);
                 self.cx
                     .send_shard(shard, Frame::Births(ReservationBatch { asks, notices }));
             }

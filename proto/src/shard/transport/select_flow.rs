@@ -603,7 +603,7 @@ impl<'a> FlowSelector<'a> {
     /// inbound connection needs none: it responds on its current connection.
     pub(crate) fn replacement_flow(&self, leg: &Leg) -> Option<Flow> {
         let flow = &leg.dialog().flow;
-        if flow.is_stream() && !flow.is_ours() {
+        if !leg.is_outgoing() || (flow.is_stream() && !flow.is_ours()) {
             return None;
         }
         let out_flow = self.node_scoped_flow(leg.dialog())?;
