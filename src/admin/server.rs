@@ -261,7 +261,8 @@ async fn forget(handler: Handler, mut params: Params) -> JsonResult<MembersRespo
     params.finish()?;
     let (view, shown) = (handler.fan_out.node_api.view(), Escaped(&name));
     let member = view.node(NodeId::of(&name));
-    if member.is_none() && !(handler.fan_out.summaries().await.down_elsewhere()).contains(&name) {
+    let is_known = member.is_some() || view.is_absentee(NodeId::of(&name));
+    if !is_known && !(handler.fan_out.summaries().await.down_elsewhere()).contains(&name) {
         let text = format!("there is no member {shown}; `callring members` lists them");
         return Err(not_found(text));
     }

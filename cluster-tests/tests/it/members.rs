@@ -111,3 +111,25 @@ fn restarted_node_reports_and_forgets_a_member_that_was_down_before() {
     assert!(eventually(TIMEOUT, none_does));
     cluster.finish();
 }
+
+#[test]
+fn dead_member_can_be_forgotten_after_all_others_have_restarted() {
+    let mut cluster = TestCluster::start(NodeSpec::local(2).times(3));
+    cluster.kill(2);
+    let names_it = |at, cluster: &TestCluster| {
+        let advice = cluster.admin(at).status().unwrap().advice;
+        let down = format!("{}: down", cluster.name(2));
+        advice.iter().any(|line| line.starts_with(&down))
+    };
+    assert!(eventually(TIMEOUT, || (0..2).all(|at| names_it(at, &cluster))));
+    while (0..2).any(|at| names_it(at, &cluster)) {
+        for at in 0..2 {
+            cluster.leave(at);
+            cluster.rejoin(at);
+        }
+    }
+    let path = format!("/v1/members/forget?name={}", cluster.name(2));
+    let members: MembersResponse = cluster.admin(0).post(&path, "");
+    assert!(members.unreachable.is_empty(), "{members:?}");
+    cluster.finish();
+}

@@ -266,7 +266,8 @@ impl<H> Cluster<H> {
         let is_echo = matches!(frame, Frame::Ack(_) | Frame::Pong(_));
         let is_stale = matches!(&frame, Frame::Egress(egress) if !egress.flow.is_stream())
             && self.cx.detector.is_overdue(shard, STALE_EGRESS, now);
-        let is_alive = self.cx.paths.on_direct_frame(shard, is_echo);
+        let is_alive = !self.cx.detector.check_one_way(shard, is_echo, now)
+            && self.cx.paths.on_direct_frame(shard, is_echo);
         let was_silent = is_alive && self.cx.on_received(shard, now);
         if !is_stale {
             self.handle_frame(shard, session, frame, now);

@@ -259,6 +259,13 @@ impl View {
         Self { absentees, ..self }
     }
 
+    /// Returns whether the other members have reported a node that this view lacks as Down.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_absentee(&self, node: NodeId) -> bool {
+        self.absentees.contains(&node)
+    }
+
     /// Returns all members, live or gone, sorted by node ID.
     #[must_use]
     pub fn members(&self) -> &[MemberInfo] {

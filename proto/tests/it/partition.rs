@@ -361,6 +361,21 @@ fn request_for_a_call_of_a_lone_member_gets_503() {
 }
 
 #[test]
+fn owner_that_sends_but_receives_nothing_from_the_majority_is_taken_over() {
+    let mut site = Site::answered(5);
+    let is_empty = |node: &usize| site.world.shards(*node)[0].residue().cluster.records == 0;
+    let other = (1..5).find(is_empty).unwrap();
+    let majority = Vec::from_iter((1..5).filter(|node| *node != other));
+    for from in &majority {
+        site.world.cut(*from, 0);
+        site.world.cut(*from, other);
+    }
+    site.caller_sends(majority[0], "INFO", 2, "");
+    site.run(3 * SECOND);
+    assert!(site.world.owners().iter().any(|one| majority.contains(one)));
+}
+
+#[test]
 fn minority_that_can_still_send_leaves_the_majority_a_replica() {
     let mut site = Site::answered(5);
     let (replicas, others): (Vec<_>, Vec<_>) =

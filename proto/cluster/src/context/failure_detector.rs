@@ -3,7 +3,8 @@
 //! A shard is *silent* if no frame has arrived from it for `silence` while a reply was due. The
 //! shard's own thread answers pings, so a hung shard is silent even if its connection is up.
 //! Silence is local evidence, not membership: other members may still reach the shard, and any
-//! frame from it ends the silence. The detector sends nothing; it only reports when to ping.
+//! frame from it ends the silence, unless the link works in that direction only. The detector sends
+//! nothing; it only reports when to ping.
 //!
 //! It also tracks echoes (rule 6). An echoed timestamp proves that the shard received from this
 //! member after that time, and so cannot have found it silent since.
@@ -17,6 +18,11 @@ use callring_base::time::{Duration, Instant};
 
 /// The highest power of two by which repeated false alarms multiply `silence`.
 const BACKOFF_MAX: u32 = 4;
+/// The multiple of `floor` beyond which false alarms do not raise `silence`, and for which a shard
+/// may send frames without an echo.
+const PATIENCE_FACTOR: u32 = 24;
+/// A round trip of more than this multiple of `floor` is taken for an outage of the link.
+const OUTAGE_FACTOR: u32 = 8;
 /// A false alarm is forgotten after this long without another.
 const BACKOFF_DECAY: Duration = Duration::from_secs(10);
 /// The multiple of `floor` allowed to a shard that has never responded. Links come up one by one
@@ -49,8 +55,10 @@ struct ContactState {
     rtt: Option<Duration>,
     false_alarms: u32,
     alarm_at: Instant,
-    /// When the last silence ended.
+    /// When the last silence or outage of the link ended.
     returned_at: Instant,
+    /// The shard has kept sending frames but no echo, so only an echo is a sign of life.
+    is_one_way: bool,
     late: u8,
 }
 
@@ -114,6 +122,7 @@ impl FailureDetector {
             false_alarms: 0,
             alarm_at: Instant::START,
             returned_at: Instant::START,
+            is_one_way: false,
             late: 0,
         })
     }
@@ -133,7 +142,37 @@ impl FailureDetector {
         if contact.received.is_none() {
             return self.floor * FIRST_CONTACT_FACTOR;
         }
-        self.base_timeout(contact) * (1 << contact.false_alarms.min(BACKOFF_MAX))
+        let base = self.base_timeout(contact);
+        let backed_off = base * (1 << contact.false_alarms.min(BACKOFF_MAX));
+        backed_off.min(self.patience(contact))
+    }
+
+    fn patience(&self, contact: &ContactState) -> Duration {
+        (self.floor * PATIENCE_FACTOR).max(self.base_timeout(contact) * 2)
+    }
+
+    /// Notes a frame, and returns whether the link seems to work only from `shard` to this member.
+    /// Such a shard can neither acknowledge a record nor serve a request, and must become silent.
+    pub(crate) fn check_one_way(
+        &mut self,
+        shard: MemberShard,
+        is_echo: bool,
+        now: Instant,
+    ) -> bool {
+        let Some(contact) = self.contacts.get(&shard) else {
+            return false;
+        };
+        let is_overdue = |due: Instant| {
+            let since = due.max(contact.returned_at).max(self.grace_ended_at);
+            !contact.silent && now.since(since) >= self.patience(contact)
+        };
+        let is_one_way = !is_echo
+            && self.grace.is_none()
+            && (contact.is_one_way || contact.due_since.is_some_and(is_overdue));
+        if is_one_way != contact.is_one_way {
+            self.contact(shard).is_one_way = is_one_way;
+        }
+        is_one_way
     }
 
     /// Notes that a reply is due from `shard`. Returns the timestamp whose echo to wait for,
@@ -170,7 +209,7 @@ impl FailureDetector {
 
     /// Notes an echoed timestamp.
     pub(crate) fn on_echo(&mut self, shard: MemberShard, stamp: Instant, now: Instant) {
-        let floor = self.floor;
+        let (floor, in_grace) = (self.floor, self.grace.is_some());
         let proves = self.grace.as_mut();
         let proves = proves.is_none_or(|grace| stamp <= now && grace.proves(stamp, now));
         let base = self
@@ -200,10 +239,13 @@ impl FailureDetector {
         let sample = now.since(stamp);
         contact.rtt = Some(match contact.rtt {
             None => sample.min(floor),
-            // After a silence, the link delivers all its pings together, and each would count.
+            // After an outage, the link delivers all its pings together, and each would count.
             Some(rtt) if stamp < contact.returned_at => rtt,
             Some(rtt) => (rtt * 7 + sample.min(rtt * 2)) / 8,
         });
+        if !in_grace && sample > floor * OUTAGE_FACTOR && stamp >= contact.returned_at {
+            contact.returned_at = now;
+        }
         if contact.due_since.is_none() {
             self.awaited.retain(|other| *other != shard);
         }
@@ -626,6 +668,20 @@ mod tests {
         assert!(!detector.is_silent(target()));
         assert_eq!(detector.expire(true, at(2_050)).ping_again, [target()]);
         assert_eq!(detector.expire(false, at(2_100)).silent, [target()]);
+    }
+
+    #[test]
+    fn outage_without_a_silence_does_not_stretch_silence() {
+        let (mut detector, others) = with_members(1);
+        let stamps = (1..70).map(|nth| at(nth * 10));
+        for stamp in stamps.clone() {
+            detector.expect_reply(others[0], stamp);
+        }
+        for stamp in stamps {
+            detector.on_received(others[0], at(700));
+            detector.on_echo(others[0], stamp, at(700));
+        }
+        assert_eq!(detector.least_silence(others[0]), MS * 50);
     }
 
     #[test]
