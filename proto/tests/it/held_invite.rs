@@ -200,16 +200,17 @@ fn caller_that_has_rung_for_long_gets_500_when_the_owner_fails() {
 
 #[test]
 fn ringing_call_ends_when_its_caller_acknowledges_the_500_of_the_other_side() {
-    let mut world = World::new(2);
-    world.send(0, "INVITE", "c", 1, "i", "X-Ring: 20000\n");
-    assert_eq!(world.advance(SECOND), "180 INVITE");
-    let tag = world.tag_line();
-    world.split(&[0]);
-    world.send(0, "ACK", "c", 1, "i", &tag);
-    world.advance(SECOND);
-    world.heal();
-    world.advance(SECOND * 40);
-    assert!(!sent_by_first(&world).contains(&"200 INVITE".into()));
+    for mut world in [World::new(2), World::early(2)] {
+        world.send(0, "INVITE", "c", 1, "i", "X-Ring: 20000\n");
+        assert_eq!(world.advance(SECOND), "180 INVITE");
+        let tag = world.tag_line();
+        world.split(&[0]);
+        world.send(0, "ACK", "c", 1, "i", &tag);
+        world.advance(SECOND);
+        world.heal();
+        world.advance(SECOND * 40);
+        assert!(!sent_by_first(&world).contains(&"200 INVITE".into()));
+    }
 }
 
 /// The INVITE may be the retransmission of one that the majority serves.

@@ -157,3 +157,13 @@ fn member_that_restarts_in_a_partition_denies_no_call_of_the_other_side() {
         assert!(violations.is_empty(), "{seed}: {violations:?}");
     }
 }
+
+#[test]
+fn minority_with_a_replica_ends_a_call_that_the_majority_has_rejected() {
+    let scenario = Scenario::Combined(Selection {
+        fault: Some(FaultKind::OneWay),
+        ..Selection::default()
+    });
+    let violations = run_scenario(scenario, 198, Sabotage::default(), false).violations;
+    assert!(violations.is_empty(), "{violations:?}");
+}

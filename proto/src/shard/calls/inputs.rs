@@ -20,7 +20,7 @@ use callring_base::reason::{EndedBy, Reason};
 use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::Instant;
 use callring_sip::call::ResponseDisposition;
-use callring_sip::dialog::has_sdp;
+use callring_sip::dialog::{DialogState, has_sdp};
 use callring_sip::digest::ChallengeOutcome;
 use callring_sip::effect::LegId;
 use callring_sip::leg::Leg;
@@ -58,6 +58,15 @@ impl CallsHandler<'_> {
             && call.sip.has_transaction(&request)
         {
             cx.cluster.on_early_ack(key, now);
+            // SIP.md S3.3: the other side has rejected the INVITE, and may have no replica.
+            if cx.cluster.may_be_split()
+                && !cx.cluster.is_early(key)
+                && let Some(caller) = call.sip.leg_mut(call.sip.first_name())
+                && caller.dialog().stage == DialogState::Early
+                && !caller.is_unacked()
+            {
+                caller.declare_lost();
+            }
         }
         if fresh && cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
             cx.stats.rejected.count("held_outputs");
