@@ -266,8 +266,10 @@ impl<H> Cluster<H> {
         let is_echo = matches!(frame, Frame::Ack(_) | Frame::Pong(_));
         let is_stale = matches!(&frame, Frame::Egress(egress) if !egress.flow.is_stream())
             && self.cx.detector.is_overdue(shard, STALE_EGRESS, now);
-        let is_alive = !self.cx.detector.check_one_way(shard, is_echo, now)
-            && self.cx.paths.on_direct_frame(shard, is_echo);
+        // A keep-alive stands in for the echo of a busy shard.
+        let is_keep_alive = matches!(&frame, Frame::Ping(ping) if ping.session != session);
+        let is_one_way = !is_keep_alive && self.cx.detector.check_one_way(shard, is_echo, now);
+        let is_alive = !is_one_way && self.cx.paths.on_direct_frame(shard, is_echo);
         let was_silent = is_alive && self.cx.on_received(shard, now);
         if !is_stale {
             self.handle_frame(shard, session, frame, now);
