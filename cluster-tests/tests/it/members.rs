@@ -122,11 +122,9 @@ fn dead_member_can_be_forgotten_after_all_others_have_restarted() {
         advice.iter().any(|line| line.starts_with(&down))
     };
     assert!(eventually(TIMEOUT, || (0..2).all(|at| names_it(at, &cluster))));
-    while (0..2).any(|at| names_it(at, &cluster)) {
-        for at in 0..2 {
-            cluster.leave(at);
-            cluster.rejoin(at);
-        }
+    for at in 0..2 {
+        cluster.leave(at);
+        cluster.rejoin(at);
     }
     let path = format!("/v1/members/forget?name={}", cluster.name(2));
     let members: MembersResponse = cluster.admin(0).post(&path, "");
