@@ -399,7 +399,7 @@ impl<H> Cluster<H> {
             Frame::Ack(ack) if ack.session == session => {
                 self.cx.links().on_echo(shard, session, ack.echo, now);
                 self.owner().on_ack(shard, &ack, now);
-                self.wake_waiters(shard, now);
+                self.wake_on_echo(shard, now);
             }
             Frame::Ping(ping) if ping.session == session => {
                 self.cx.streams.clocks.on_stamp(shard, ping.stamp, now);
@@ -411,7 +411,7 @@ impl<H> Cluster<H> {
             Frame::Pong(pong) if pong.session == session => {
                 self.cx.links().on_echo(shard, session, pong.echo, now);
                 self.cx.on_pong(shard, now);
-                self.wake_waiters(shard, now);
+                self.wake_on_echo(shard, now);
             }
             Frame::Digest(digest) if digest.session == session => {
                 self.maintenance().on_summary(shard, &digest);
@@ -680,6 +680,16 @@ impl<H> Cluster<H> {
         }
         self.cx.waiters.schedule(&mut self.cx.timers, now);
         self.run_pending(now);
+    }
+
+    /// Wakes the calls that wait for an echo. After an outage, a link delivers many old echoes
+    /// together, which share one wakeup.
+    fn wake_on_echo(&mut self, shard: MemberShard, now: Instant) {
+        if self.cx.detector.is_fresh(shard, now) || !self.cx.detector.owes_reply(shard) {
+            return self.wake_waiters(shard, now);
+        }
+        self.cx.waiters.wake_later(shard);
+        self.cx.waiters.schedule(&mut self.cx.timers, now);
     }
 
     fn wake_member_waiters(&mut self, member: MemberId, now: Instant) {

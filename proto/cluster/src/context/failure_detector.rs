@@ -268,6 +268,12 @@ impl FailureDetector {
         contact.is_some_and(|contact| contact.silent)
     }
 
+    /// Returns whether `shard` has yet to echo a timestamp.
+    pub(crate) fn owes_reply(&self, shard: MemberShard) -> bool {
+        let contact = self.contacts.get(&shard);
+        contact.is_some_and(|contact| contact.due_since.is_some())
+    }
+
     /// Returns whether `shard` has owed a reply for `span`.
     pub(crate) fn is_overdue(&self, shard: MemberShard, span: Duration, now: Instant) -> bool {
         let since = self.contacts.get(&shard).and_then(|one| one.due_since);

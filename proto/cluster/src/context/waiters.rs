@@ -65,6 +65,13 @@ impl Waiters {
         BTreeSet::new()
     }
 
+    /// Leaves the calls that wait for `shard` to [`Waiters::next_batch`], however few they are.
+    pub(crate) fn wake_later(&mut self, shard: MemberShard) {
+        if let Some(list) = self.0.get_mut(&shard) {
+            list.wake();
+        }
+    }
+
     /// Sets the timer for the next batch, if woken calls are pending.
     pub(crate) fn schedule(&self, timers: &mut Timers, now: Instant) {
         if self.has_woken() {

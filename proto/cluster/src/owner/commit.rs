@@ -14,6 +14,9 @@ use crate::wire::Members;
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::time::{Instant, micros};
 
+/// Replaces the timestamp of an ack that is too old, once the record has been sent again.
+const RESENT: Instant = Instant::from_nanos(0);
+
 /// The acks that a version needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommitCondition {
@@ -66,6 +69,13 @@ impl Acks {
             Some((_, known, at)) => (*known, *at) = (*known, *at).max((version, stamp)),
             None => self.0.push((member, version, stamp)),
         }
+    }
+
+    /// Notes that the record is sent to `member` again. Returns whether that is the first time
+    /// since its ack.
+    fn mark_resent(&mut self, member: MemberId) -> bool {
+        let ack = self.0.iter_mut().find(|(acker, ..)| *acker == member);
+        ack.is_none_or(|(.., stamp)| std::mem::replace(stamp, RESENT) != RESENT)
     }
 
     pub(crate) fn forget(&mut self, member: MemberId) {
@@ -159,17 +169,19 @@ impl<H> OwnedCall<H> {
     /// Refreshes an ack that is too old. A ping is enough, unless contact was broken for so long
     /// that the member may have promised the call. Then the record itself must be acknowledged
     /// again.
+    ///
+    /// Every reply wakes all calls that wait for the member. If each then sent another request,
+    /// the replies would queue up until none was fresh.
     fn refresh_ack(&mut self, cx: &mut ClusterContext<H>, member: MemberId, now: Instant) {
         let key = self.record.key;
         let shard = cx.topology.shard_of(member, key);
-        if cx.detector.is_fresh(shard, now) {
-            cx.streams.to(shard).enqueue(key);
-            if key.is_name() {
-                // Otherwise every reply would trigger another resend.
-                self.acks.forget(member);
+        let owes_reply = cx.detector.owes_reply(shard);
+        if !cx.detector.is_fresh(shard, now) {
+            if !owes_reply {
+                cx.probe(member, key, now);
             }
-        } else {
-            cx.probe(member, key, now);
+        } else if self.acks.mark_resent(member) || !owes_reply {
+            cx.streams.to(shard).enqueue(key);
         }
     }
 

@@ -1,8 +1,9 @@
-//! Tests of the pings on idle links (PROTOCOL.md rule 38).
+//! Tests of the pings on idle and interrupted links (PROTOCOL.md rules 6 and 38).
 
-use super::scenario::{assert_soon, with_call};
+use super::scenario::{KEY, assert_answered, assert_soon, with_call};
 use super::world::{MS, World};
 use crate::policy::AckPolicy;
+use callring_base::ids::CallId;
 use callring_base::time::Duration;
 
 const LONG: Duration = Duration::from_secs(600);
@@ -59,4 +60,29 @@ fn member_that_loses_all_links_finds_itself_isolated_and_no_other_silent() {
         assert_soon(&mut world, 180, has_verdict);
         assert!(world.cluster(0).cx.detector.is_isolated(), "{offset_ms}");
     }
+}
+
+#[test]
+fn calls_with_old_acks_do_not_flood_a_flapping_link() {
+    const CALLS: u64 = 100;
+    let (mut world, _) = with_call(3, 3, AckPolicy::All);
+    world.trace.clear();
+    // Node 1's acks are delayed until they are too old, and so are the requests for new ones.
+    world.cut(1, 0, MS * 40);
+    for nonce in 2..=CALLS {
+        world.start_call(0, CallId { nonce, ..KEY }, nonce);
+    }
+    world.run_for(MS * 10);
+    world.cut(0, 1, MS * 70);
+    for nonce in 1..=60 {
+        world.start_call(0, CallId { nonce, position: 1 }, CALLS + nonce);
+        world.run_for(MS);
+    }
+    (2..=CALLS).for_each(|step| assert_answered(&mut world, step, 100));
+    world.run_for(MS * 50);
+    let count = |text| {
+        let lines = world.trace.iter();
+        lines.filter(|(.., line)| line.contains(text)).count()
+    };
+    assert!(count("Ping(") <= 2, "{} pings", count("Ping("));
 }
