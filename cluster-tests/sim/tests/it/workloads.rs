@@ -80,6 +80,13 @@ fn phones_keep_their_registrations_and_subscriptions_at_a_pbx() {
     );
 }
 
+#[track_caller]
+fn assert_passes(selection: Selection, seed: u64, history: &str) {
+    let scenario = Scenario::Combined(selection);
+    let violations = run_scenario(scenario, seed, Sabotage::default(), false).violations;
+    assert!(violations.is_empty(), "{seed}, {history}: {violations:?}");
+}
+
 #[test]
 fn rare_histories_pass() {
     for (seed, history) in [
@@ -111,9 +118,7 @@ fn rare_histories_pass() {
             "a successor responds to a REGISTER that a PBX has accepted",
         ),
     ] {
-        let scenario = Scenario::Combined(Selection::default());
-        let violations = run_scenario(scenario, seed, Sabotage::default(), false).violations;
-        assert!(violations.is_empty(), "{history}: {violations:?}");
+        assert_passes(Selection::default(), seed, history);
     }
 }
 
@@ -126,44 +131,37 @@ fn rare_histories_of_rooms_pass() {
             "a ringing call awaits a claim when its arbiters return",
         ),
     ] {
-        let scenario = Scenario::Combined(Selection {
+        let selection = Selection {
             workload: Some(WorkloadKind::Rooms),
             ..Selection::default()
-        });
-        let violations = run_scenario(scenario, seed, Sabotage::default(), false).violations;
-        assert!(violations.is_empty(), "{history}: {violations:?}");
+        };
+        assert_passes(selection, seed, history);
     }
 }
 
-/// In this seed, the former owner asks for the seat just after the heal, before it is fenced.
 #[test]
-fn leg_that_the_other_side_has_seated_stays_in_its_room() {
-    let scenario = Scenario::Combined(Selection {
+fn rare_histories_of_one_way_links_pass() {
+    let selection = Selection {
         fault: Some(FaultKind::OneWay),
         ..Selection::default()
-    });
-    let violations = run_scenario(scenario, 78, Sabotage::default(), false).violations;
-    assert!(violations.is_empty(), "{violations:?}");
+    };
+    for (seed, history) in [
+        (78, "a former owner asks for a seat before it is fenced"),
+        (83, "the 180 of a spare leg reaches only the other side"),
+        (198, "the majority rejects a call that a minority has"),
+    ] {
+        assert_passes(selection, seed, history);
+    }
 }
 
 #[test]
-fn member_that_restarts_in_a_partition_denies_no_call_of_the_other_side() {
-    let scenario = Scenario::Combined(Selection {
+fn rare_histories_of_restarts_pass() {
+    let selection = Selection {
         fault: Some(FaultKind::Restart),
         ..Selection::default()
-    });
+    };
     for seed in [51, 96, 155] {
-        let violations = run_scenario(scenario, seed, Sabotage::default(), false).violations;
-        assert!(violations.is_empty(), "{seed}: {violations:?}");
+        assert_passes(selection, seed, "a request is for the other side's call");
     }
-}
-
-#[test]
-fn minority_with_a_replica_ends_a_call_that_the_majority_has_rejected() {
-    let scenario = Scenario::Combined(Selection {
-        fault: Some(FaultKind::OneWay),
-        ..Selection::default()
-    });
-    let violations = run_scenario(scenario, 198, Sabotage::default(), false).violations;
-    assert!(violations.is_empty(), "{violations:?}");
+    assert_passes(selection, 340, "a lost server returns as the owner dies");
 }

@@ -139,7 +139,7 @@ impl CallsHandler<'_> {
     }
 
     /// Remembers the legs that have ended with `cause`, and whose BYEs have had no response from a
-    /// server that is down.
+    /// server that is down or was lost.
     pub(super) fn keep_unconfirmed_byes(&mut self, key: CallId, cause: EndCause, now: Instant) {
         let legs = self
             .calls
@@ -150,7 +150,7 @@ impl CallsHandler<'_> {
             let is_unconfirmed = leg.ended() == Some(cause) && !leg.is_end_confirmed();
             is_unconfirmed
                 && leg.has_received_2xx()
-                && self.cx.peers.fails_pings(leg.dialog().flow.remote)
+                && (cause == EndCause::Lost || self.cx.peers.fails_pings(leg.dialog().flow.remote))
         });
         for dialog in Vec::from_iter(missed.map(|leg| leg.dialog().clone())) {
             let abandoned = &mut self.calls.abandoned;

@@ -111,8 +111,14 @@ impl DialogRepair {
             if is_settled(dialog) || kept.is_ringing(&dialog.call_id) || kept.has_parted(dialog) {
                 continue;
             }
+            let is_spare = || {
+                kept.legs()
+                    .all(|own| own.dialog().call_id != dialog.call_id)
+            };
             match dialog.stage {
                 DialogState::Confirmed => repair.answered.push(dialog.clone()),
+                // Its provisional responses may have reached only the other side.
+                _ if is_spare() => repair.ringing.extend(leg.presumed_180()),
                 _ => repair.ringing.extend(leg.ringing()),
             }
         }

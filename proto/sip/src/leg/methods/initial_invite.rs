@@ -69,12 +69,19 @@ impl Leg {
     /// `None` unless the leg is an outgoing early dialog.
     #[must_use]
     pub fn ringing(&self) -> Option<(Flow, Bytes)> {
+        self.dialog.is_established().then(|| self.presumed_180())?
+    }
+
+    /// Synthesises a 180 to the pending initial INVITE, even if no response has arrived here.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn presumed_180(&self) -> Option<(Flow, Bytes)> {
         let invite = self.clients.dial().filter(|one| one.is_open())?;
-        if !self.dialog.is_established() {
-            return None; // no tagged response yet
-        }
         let request = invite.message()?;
-        let response = ResponseBuilder::new(&request, 180).to_tag(self.dialog.remote_tag.as_str());
+        let mut response = ResponseBuilder::new(&request, 180);
+        if self.dialog.is_established() {
+            response = response.to_tag(self.dialog.remote_tag.as_str());
+        }
         Some((invite.flow.clone(), response.build().ok()?))
     }
 
