@@ -640,6 +640,7 @@ impl<H> Cluster<H> {
                 Work::InheritReservation(key) => self.setup().inherit_reservation(key, now),
                 Work::ArbitrateAgain(key, since) => self.setup().arbitrate_again(key, since, now),
                 Work::Granted(key) => self.owner().on_granted(key, now),
+                Work::Yielded(key) => self.setup().stop_arbitration(key),
             }
         }
     }

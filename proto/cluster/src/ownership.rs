@@ -67,6 +67,9 @@ impl<H> OwnerHandler<'_, H> {
         match std::mem::replace(&mut entry.role, Role::None) {
             Role::Owned(owned) => {
                 entry.since = now;
+                if owned.is_tentative() {
+                    self.cx.work.add(Work::Yielded(key));
+                }
                 // After a handover, the successor has the whole state already.
                 let handed = entry.is_handed_to(ballot);
                 let record = owned.step_down(self.cx, (ballot, handed), now);

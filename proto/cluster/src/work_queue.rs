@@ -62,6 +62,8 @@ pub(super) enum Work {
     ArbitrateAgain(CallId, Instant),
     /// The reservation of such a call has been granted again.
     Granted(CallId),
+    /// Such a call has been given up to another owner.
+    Yielded(CallId),
 }
 
 /// The pending work. Work that one item causes runs before the next item.

@@ -543,3 +543,30 @@ fn fenced_owner_that_is_asked_to_take_over_does_not_find_itself_silent() {
     let silent = world.summary(0).silent;
     assert!(silent.is_empty(), "{silent:?}");
 }
+
+#[test]
+fn owner_that_is_fenced_while_it_awaits_a_new_verdict_sends_no_500() {
+    // For one of these, the links fail again between the late ack and the verdict.
+    for healed_ms in 1..8 {
+        let mut world = World::new(3);
+        world.send(0, "INVITE", "c", 1, "i", "X-Ring: 1000\n");
+        world.advance(990 * MS);
+        let key = world.key_of("c");
+        (1..3).for_each(|other| world.cut(other, 0));
+        world.advance(300 * MS);
+        world.heal();
+        world.advance(healed_ms * MS);
+        for other in 1..3 {
+            world.cut(other, 0);
+            world.lose(other);
+        }
+        let ballot = Ballot {
+            epoch: 2,
+            owner: member(1),
+        };
+        let standing = LocateResult::Owner { ballot };
+        world.inject(1, 0, &Frame::Located(Located { key, standing }));
+        let sent = world.advance(15 * SECOND);
+        assert!(!sent.contains("500"), "{healed_ms} ms: {sent}");
+    }
+}

@@ -230,7 +230,8 @@ impl<H> WitnessHandler<'_, H> {
             return self.discard(sender);
         };
         let (from, to) = (forwarded.from, forwarded.to);
-        if from == self.cx.me() || self.cx.view().is_gone(from) {
+        let is_for_former_self = to.node == self.cx.me().node && to != self.cx.me();
+        if is_for_former_self || from == self.cx.me() || self.cx.view().is_gone(from) {
             return None; // Rule 1
         }
         if to != self.cx.me() {

@@ -137,6 +137,14 @@ impl<H> SetupHandler<'_, H> {
         self.start_ticking(now);
     }
 
+    /// Stops waiting for a verdict on a call that another member has taken over. The reservation
+    /// stands, and only that member may respond to the caller.
+    pub(crate) fn stop_arbitration(&mut self, key: CallId) {
+        if self.setup.undecided.remove(&key) {
+            self.setup.own.remove(&key);
+        }
+    }
+
     /// Leaves the INVITE to the caller's next retransmission. A call that has a record is kept for
     /// it: the other side may take the record over, and a heal merges only calls with one key.
     pub(super) fn await_retransmission(&mut self, key: CallId, now: Instant) {
