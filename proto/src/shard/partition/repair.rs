@@ -58,8 +58,13 @@ impl DialogRepair {
     pub(super) fn of_unknown_legs(kept: &Branch, lost: &Branch) -> Self {
         Self::of_legs(kept, lost, |dialog| {
             let leg = kept.leg(dialog);
-            // Without a served step, an answered leg is from before the fork. It has ended since.
-            let is_over = leg.is_none() && dialog.stage == DialogState::Confirmed;
+            // Without a served step, an answered leg is from before the fork. It has ended since,
+            // unless the kept branch still has its INVITE and has seen no answer.
+            let is_unanswered =
+                |own: &Leg| own.dialog().call_id == dialog.call_id && !own.has_received_2xx();
+            let is_over = leg.is_none()
+                && dialog.stage == DialogState::Confirmed
+                && !kept.legs().any(is_unanswered);
             dialog.orientation == DialogRole::Uas
                 || is_over
                 || leg

@@ -8,7 +8,7 @@ use callring_apps::b2bua::{B2bua, HeaderPolicy, Redirects};
 use callring_proto::app::{Apps, Login, PeerName, PeerRules};
 use callring_proto::base::peer::Registration;
 use callring_proto::cluster::policy::ReplicateFrom;
-use callring_testkit::{ANSWER, OFFER, SECOND, World, Zone, address, replication, request};
+use callring_testkit::{ANSWER, MS, OFFER, SECOND, World, Zone, address, replication, request};
 
 use super::{sent_since, with_listeners};
 
@@ -114,4 +114,31 @@ pub(super) fn challenge(world: &mut World, method: &str, more: &str) -> Vec<Stri
 pub(super) fn header(world: &World, label: &str, name: &str) -> String {
     let message = world.latest(label).message;
     message.header_named(name).unwrap_or_default().to_owned()
+}
+
+#[test]
+fn answer_that_only_a_cut_off_owner_has_received_gets_a_bye_at_the_heal() {
+    let mut world = cluster(&["sip:b@192.0.2.20"], |_| {});
+    let contact = "To-tag: b\nContact: <sip:b@192.0.2.20>\n";
+    world.datagram(0, request("INVITE", "c", 1, "i", "").sdp(OFFER));
+    world.advance(100 * MS);
+    let first = world.latest("INVITE");
+    world.respond_on_flow(&first, 100, "", "");
+    for other in 1..3 {
+        world.cut(0, other);
+        world.cut(other, 0);
+    }
+    world.advance(3 * SECOND);
+    let second = world.latest("INVITE");
+    assert_ne!(second.message.call_id(), first.message.call_id());
+    world.respond_on_flow(&second, 200, contact, OFFER);
+    world.advance(100 * MS);
+    world.ack(second.node, "c", "a");
+    world.respond_on_flow(&first, 200, contact, OFFER);
+    world.advance(SECOND);
+    world.heal();
+    let sent = world.advance(5 * SECOND);
+    assert!(sent.contains("BYE"), "{sent}");
+    let bye = world.latest("BYE");
+    assert_eq!(bye.message.call_id(), first.message.call_id());
 }
