@@ -258,6 +258,8 @@ impl<H> ClaimHandler<'_, H> {
         let mut owned = Box::new(OwnedCall::from_claim(won, now));
         owned.begin(self.cx, now);
         entry.role = Role::Owned(owned);
+        // The successor of an earlier handover lacks all that follows.
+        entry.handed_to = None;
         self.cx.work.add(Work::Follow(key));
     }
 

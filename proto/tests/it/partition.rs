@@ -570,3 +570,22 @@ fn owner_that_is_fenced_while_it_awaits_a_new_verdict_sends_no_500() {
         assert!(!sent.contains("500"), "{healed_ms} ms: {sent}");
     }
 }
+
+#[test]
+fn earlier_handover_does_not_hide_what_a_member_has_served_since() {
+    let mut site = Site::answered(2);
+    // Node 0 hands the call over, and gets it back.
+    for node in [0, 1] {
+        site.world.set_draining(node, true);
+        site.run(5 * SECOND);
+        assert_eq!(site.world.owners(), [1 - node]);
+        site.world.set_draining(node, false);
+    }
+    site.cut_off_owner();
+    for (node, cseq) in [(1, 2), (0, 3)] {
+        let sent = site.caller_sends(node, "INFO", cseq, "") + &site.run(5 * SECOND);
+        assert!(sent.contains("200 INFO"), "{sent}");
+    }
+    site.heal();
+    assert!(site.hang_up(0, 4) > 64, "the CSeq is above both leases");
+}
