@@ -106,6 +106,7 @@ fn rare_histories_pass() {
             "a resumed owner gets the 2xx of a leg that its successor has dialled",
         ),
         (5_397, "the losing side disconnects a stream in the engine"),
+        (5_791, "one side answers after the hang-up at the other"),
         (6_382, "each refresh of a PBX's phone reaches another node"),
         (6_596, "a caller misses one side's 487, and gets a 200"),
         (7_075, "the claim that follows a merge is rejected"),

@@ -302,16 +302,17 @@ impl Branch {
         if own.cdr.is_none() {
             return;
         }
-        if let Some(end) = hangup.filter(|_| other.served.is_some() || own.end.is_none())
-            && own.end.is_none_or(|own| end.at_ms < own.at_ms)
-            && own.answered_ms <= Some(end.at_ms)
-        {
-            own.end = Some(end);
-        }
         // An answer without an ACK may have waited at the gate.
         let is_acked = !other.call.sip.first().is_unacked() && !other.is_timing_out();
         let is_sure = other.served.is_some() && (own.answered_ms.is_none() || is_acked);
-        if let Some(answered_ms) = theirs.answered_ms.filter(|_| is_sure) {
+        let their_answer = theirs.answered_ms.filter(|_| is_sure);
+        if let Some(end) = hangup.filter(|_| other.served.is_some() || own.end.is_none())
+            && own.end.is_none_or(|own| end.at_ms < own.at_ms)
+            && (own.answered_ms <= Some(end.at_ms) || their_answer.is_some())
+        {
+            own.end = Some(end);
+        }
+        if let Some(answered_ms) = their_answer {
             own.note_earlier_answer(answered_ms);
         }
     }
