@@ -118,7 +118,9 @@ async fn set_up(lines: &mut Lines<'_>) -> Result<(), MediaError> {
         return Err(MediaError::Refused(reason.into()));
     }
     let prompt = PROMPT_HEADER.to_owned() + &"\x7f".repeat(256);
-    let play = json!({"from-tag": ua_tag(1), "blob": prompt});
+    // From 12.5, the engine can crash if `stop media` arrives as it reads the end of a prompt. The
+    // repetitions take 32 s, which exceeds `CALL_TIMEOUT`.
+    let play = json!({"from-tag": ua_tag(1), "blob": prompt, "repeat-times": 1000});
     lines.session.ask("play media", play).await?;
     lines.stop(1).await?;
     lines.offer(2, (MediaProfile::Rtp, false)).await?;
