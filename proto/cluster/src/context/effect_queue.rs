@@ -40,17 +40,22 @@ impl<H> EffectQueue<H> {
     }
 
     /// Takes back the deliveries to a call that have not been polled. Those that do not fit the
-    /// queue are counted in `dropped`.
+    /// queue are counted in `dropped`. Its released outputs are dropped like held ones, because the
+    /// shard would execute them with the former state under the next ballot.
     pub(crate) fn recall(&mut self, call: CallId, dropped: &mut u64) -> MessageQueue {
         let mut recalled = MessageQueue::default();
-        self.effects.retain(|effect| match effect {
-            (Effect::Deliver { key, message }, Some(since)) if *key == call => {
-                let routed = RoutedMessage::local(message.clone(), true, *since);
-                *dropped += u64::from(!recalled.push(routed));
-                false
+        for effect in std::mem::take(&mut self.effects) {
+            match effect {
+                (Effect::Deliver { key, message }, Some(since)) if key == call => {
+                    let routed = RoutedMessage::local(message, true, since);
+                    *dropped += u64::from(!recalled.push(routed));
+                }
+                (Effect::Release { key, output, .. }, _) if key == call => {
+                    self.push(Effect::Drop { key, output });
+                }
+                other => self.effects.push_back(other),
             }
-            _ => true,
-        });
+        }
         recalled
     }
 
