@@ -149,8 +149,10 @@ fn rejections_by_others<'a>(
     dialog: &Dialog<'_>,
 ) -> HashMap<(&'a Method, u16), Vec<Duration>> {
     let mut rejections: HashMap<_, Vec<_>> = HashMap::new();
+    // A callee that a redial has replaced was a party until then.
     let others = call
-        .parties()
+        .dialogs
+        .iter()
         .filter(|one| one.is_caller != dialog.is_caller);
     for request in others.flat_map(|other| &other.transactions) {
         if let Some((at, response)) = request.outcome().filter(|_| !request.from_endpoint) {
