@@ -33,6 +33,8 @@ pub(crate) struct Rules {
     pub(crate) rejection: bool,
     /// An answer that the caller has acknowledged prevails over a rejection, which was then lost.
     pub(crate) acknowledged: bool,
+    /// An owner that reconciles reports its former record if its new claim fails.
+    pub(crate) own_report: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -244,7 +246,14 @@ impl Rules {
     fn heal(self, state: &State) -> Invariants {
         let mut owners: Vec<_> = state.branches.iter().flatten().collect();
         owners.sort_by_key(|one| one.rank);
+        // A report of an earlier ballot of the winner's side can reach the loser first. The loser
+        // reconciles, and is then a claimant and no owner when it learns of the winner.
+        let may_be_claiming = |loser: &Branch, winner: &Branch| {
+            let mut ballots = winner.history.iter();
+            ballots.any(|one| *one < loser.rank && !loser.contains(*one))
+        };
         let kept = match owners[..] {
+            [loser, winner] if may_be_claiming(loser, winner) && !self.own_report => winner.clone(),
             [loser, winner] => self.reconcile(winner, loser),
             [only] => only.clone(),
             _ => return Invariants::NONE,

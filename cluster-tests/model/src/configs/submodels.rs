@@ -234,6 +234,7 @@ pub(super) fn divergences(table: &mut Table) {
         keep_ends: true,
         rejection: true,
         acknowledged: true,
+        own_report: true,
     };
     for (name, rules) in [
         ("P kept", kept),
@@ -246,6 +247,7 @@ pub(super) fn divergences(table: &mut Table) {
         ("P -keep_ends", with!(kept, keep_ends: false)),
         ("P -rejection", with!(kept, rejection: false)),
         ("P -acknowledged", with!(kept, acknowledged: false)),
+        ("P -own_report", with!(kept, own_report: false)),
     ] {
         let wanted = ALL.and(Invariants::ROLLED_BACK).and(Invariants::FALSE_CDR);
         table.add(name, Method::Divergence(rules), Rules::kept(), wanted);

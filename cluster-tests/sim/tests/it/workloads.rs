@@ -112,6 +112,7 @@ fn rare_histories_pass() {
         (6_596, "a caller misses one side's 487, and gets a 200"),
         (6_688, "a server rejects a re-INVITE, and is replaced later"),
         (7_075, "the claim that follows a merge is rejected"),
+        (7_151, "an owner reconciles before it learns of a third"),
         (7_164, "a virtual IP moves to a node that has just returned"),
         (7_707, "a spare leg answers after the caller has hung up"),
         (8_184, "an owner is fenced before its 200 to a re-INVITE"),

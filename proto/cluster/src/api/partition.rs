@@ -120,12 +120,16 @@ impl<H> Cluster<H> {
         self.records.owned_mut(other.key)?.fork(other)
     }
 
-    /// Continues an owned call from the `result` of a fork with `other`, under a new ballot.
+    /// Continues an owned call from the `result` of a fork with `other`, under a new ballot. That
+    /// claim can fail, so the former record is discarded with its own ballot as the winner.
     pub fn reconcile(&mut self, other: &Record, result: Reconciled, now: Instant) {
         let key = other.key;
         let Some(owned) = self.records.owned_mut(key) else {
             return;
         };
+        if let Some(former) = owned.diverged(other.ballot.owner, now) {
+            self.cx.discarded.push_back((former, owned.record().ballot));
+        }
         owned.reconcile(other, result, now);
         let ballot = owned.record().ballot;
         let entry = self.records.entry(key, now);

@@ -211,7 +211,7 @@ impl<H> OwnedCall<H> {
 
     /// Returns the record to report to the `next` owner, if that owner may lack steps of it. Steps
     /// that are not committed do not count as served, because no endpoint has seen them.
-    pub(super) fn diverged(&mut self, next: MemberId, now: Instant) -> Option<Record> {
+    pub(crate) fn diverged(&mut self, next: MemberId, now: Instant) -> Option<Record> {
         let had_absent = self.divergence.as_ref().is_some_and(|one| one.had_absent);
         // This member may not have noticed that a replica was cut off.
         let is_other = next.node != self.record.ballot.owner.node;

@@ -115,6 +115,7 @@ impl Shard {
         takeover: (u32, Option<Instant>, Option<MemberId>),
         now: Instant,
     ) {
+        self.discarded.on_activated(&mut self.cx, key, now);
         match OriginateRequest::read(&record.bare_state()) {
             Some(order) => {
                 if let Some(call) = order.create_call(&self.cx, key, now) {

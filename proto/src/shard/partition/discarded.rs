@@ -44,6 +44,12 @@ struct Unconfirmed {
 }
 
 impl Unconfirmed {
+    /// Returns whether this member has replaced the record in a reconciliation. Another owner needs
+    /// it only if the claim that follows fails.
+    fn is_reconciled(&self) -> bool {
+        self.winner == self.discarded.record.ballot
+    }
+
     fn message(&self, cx: &mut ShardContext, request: u64, now: Instant) -> RelayPayload {
         let mut discarded = self.discarded.clone();
         let record = &mut discarded.record;
@@ -86,9 +92,25 @@ impl DiscardedRecords {
                 winner,
                 since: now,
             };
+            match unconfirmed.is_reconciled() {
+                true => self.sent.push_back((now + RETRY_INTERVAL, request)),
+                false => self.waiting.push_back(request),
+            }
             self.by_request.insert(request, unconfirmed);
-            self.waiting.push_back(request);
             self.send(cx, now);
+        }
+    }
+
+    /// Forgets the reconciled records that the committed record of a new ballot contains.
+    pub(crate) fn on_activated(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
+        for (_, request) in self.by_call.get(&key).cloned().unwrap_or_default() {
+            if let Some(one) = self.by_request.get(&request)
+                && one.is_reconciled()
+                && cx.cluster.is_active(key)
+                && cx.cluster.fork(&one.discarded.record).is_none()
+            {
+                self.on_reply(cx, request, now);
+            }
         }
     }
 

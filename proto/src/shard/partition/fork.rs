@@ -140,10 +140,17 @@ impl Branch {
         })
     }
 
+    /// Returns whether a leg with this Call-ID passes the `test`.
+    pub(super) fn has_leg(&self, call_id: &str, test: impl Fn(&Leg) -> bool) -> bool {
+        self.legs()
+            .any(|leg| leg.dialog().call_id == call_id && test(leg))
+    }
+
     /// Returns whether a leg with this Call-ID has been neither answered nor cancelled.
     pub(super) fn is_ringing(&self, call_id: &str) -> bool {
-        let mut legs = self.legs().filter(|leg| leg.dialog().call_id == call_id);
-        legs.any(|leg| leg.ended().is_none() && !is_up(leg) && !leg.is_cancelled())
+        self.has_leg(call_id, |leg| {
+            leg.ended().is_none() && !is_up(leg) && !leg.is_cancelled()
+        })
     }
 
     /// Returns whether an endpoint has ended this dialog of a lingering call.
@@ -228,11 +235,7 @@ impl Branch {
 
     /// Returns whether this branch has dialled a leg that `other` does not know.
     pub(super) fn has_dialled_unlike(&self, other: &Self) -> bool {
-        let is_known = |leg: &Leg| {
-            other
-                .legs()
-                .any(|own| own.dialog().call_id == leg.dialog().call_id)
-        };
+        let is_known = |leg: &Leg| other.has_leg(&leg.dialog().call_id, |_| true);
         self.legs()
             .any(|leg| leg.is_outgoing() && !is_up(leg) && leg.ended().is_none() && !is_known(leg))
     }

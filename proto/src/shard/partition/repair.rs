@@ -60,11 +60,9 @@ impl DialogRepair {
             let leg = kept.leg(dialog);
             // Without a served step, an answered leg is from before the fork. It has ended since,
             // unless the kept branch still has its INVITE and has seen no answer.
-            let is_unanswered =
-                |own: &Leg| own.dialog().call_id == dialog.call_id && !own.has_received_2xx();
             let is_over = leg.is_none()
                 && dialog.stage == DialogState::Confirmed
-                && !kept.legs().any(is_unanswered);
+                && !kept.has_leg(&dialog.call_id, |own| !own.has_received_2xx());
             dialog.orientation == DialogRole::Uas
                 || is_over
                 || leg
@@ -116,14 +114,11 @@ impl DialogRepair {
             if is_settled(dialog) || kept.is_ringing(&dialog.call_id) || kept.has_parted(dialog) {
                 continue;
             }
-            let is_spare = || {
-                kept.legs()
-                    .all(|own| own.dialog().call_id != dialog.call_id)
-            };
+            let is_spare = !kept.has_leg(&dialog.call_id, |_| true);
             match dialog.stage {
                 DialogState::Confirmed => repair.answered.push(dialog.clone()),
                 // Its provisional responses may have reached only the other side.
-                _ if is_spare() => repair.ringing.extend(leg.presumed_180()),
+                _ if is_spare => repair.ringing.extend(leg.presumed_180()),
                 _ => repair.ringing.extend(leg.ringing()),
             }
         }
