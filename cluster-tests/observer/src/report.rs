@@ -79,6 +79,8 @@ pub struct Report {
     pub violations: Vec<Violation>,
     /// How often each exemption was used, counted once per call and check.
     pub exemptions: BTreeMap<Exemption, usize>,
+    /// The exemption of each call that has failed [`Check::CallDropped`], by its first Call-ID.
+    pub excused_drops: BTreeMap<String, Exemption>,
 }
 
 impl Report {

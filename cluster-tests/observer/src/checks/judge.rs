@@ -81,6 +81,10 @@ impl<'a> Judge<'a> {
         self.counted.push((check, exemption));
         if let Some(exemption) = exemption {
             *self.report.exemptions.entry(exemption).or_default() += 1;
+            if check == Check::CallDropped {
+                let call_id = call.legs[0].call_id.clone();
+                self.report.excused_drops.insert(call_id, exemption);
+            }
             return;
         }
         let histories = self.histories.entry(check).or_default();

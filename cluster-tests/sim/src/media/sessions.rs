@@ -47,6 +47,15 @@ pub(crate) fn path(engines: &MediaEngines, key: CallId, dialog: &Call) -> Option
     engines.path(key, &MediaAddress::of(&dialog.description))
 }
 
+/// Returns the exemption of a caller whose callee was hung up because its replies reached the other
+/// side of a partition.
+fn callee_timed_out(env: &mut Env, caller: &Call, callee: &Phone) -> Option<Exemption> {
+    let is_gone = !callee.agent.calls().is_empty() && open_dialogs(callee).next().is_none();
+    let mut drops = env.observation.report(env.now).excused_drops;
+    let exemption = drops.remove(&caller.call_id);
+    exemption.filter(|one| is_gone && *one == Exemption::ReplyReachedOtherSide)
+}
+
 /// The media checks of one run.
 #[derive(Default)]
 pub(crate) struct SessionChecks {
@@ -151,12 +160,13 @@ impl SessionChecks {
         (phones, tasks): (&Phones, &MediaTasks),
         invariant: Invariant,
     ) {
-        for (key, call, _) in self.open_calls(phones) {
+        for (key, call, dialog) in self.open_calls(phones) {
             match self.settled.get(&key) {
                 Some(Some(what)) => {
                     let exemption = tasks
                         .has_stale(env, key)
-                        .then_some(Exemption::FencedRetransmission);
+                        .then_some(Exemption::FencedRetransmission)
+                        .or_else(|| callee_timed_out(env, dialog, &phones.parties(call)[1]));
                     let failure = (env.now, invariant, format!("call{call} {key:?}: {what}"));
                     env.checker.report_unless(exemption, failure);
                 }

@@ -121,6 +121,7 @@ fn rare_histories_pass() {
             9_886,
             "a successor responds to a REGISTER that a PBX has accepted",
         ),
+        (9_971, "a callee's ACKs reach the other side for 32 s"),
     ] {
         assert_passes(Selection::default(), seed, history);
     }
