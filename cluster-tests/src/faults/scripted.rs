@@ -154,6 +154,8 @@ pub fn minority_of_five() -> Outcome {
         ..NodeSpec::default()
     };
     let mut run = Run::start(spec.times(5), Routing::Anycast, 1);
+    // A new cluster rebalances its calls once, and those handovers would overlap with the fault.
+    run.hold(seconds(8));
     run.route(&[3]);
     let calls = run.connect(70);
     run.wait_recovered();
