@@ -43,6 +43,14 @@ fn is_report(message: &RelayPayload) -> bool {
     matches!(message, RelayPayload::Signal { body, .. } if body.starts_with(RelayPayload::OUTBID))
 }
 
+/// Returns whether a message is a named record's response to a call: a user's bindings, or the
+/// result of an operation on a shared record. The call's next owner asks for it again.
+fn is_record_response(message: &RelayPayload) -> bool {
+    const BINDINGS: &[u8] = br#"{"phones":""#;
+    matches!(message, RelayPayload::Signal { body, ask: 0, .. }
+        if body.starts_with(BINDINGS) || body.starts_with(RelayPayload::SHARED))
+}
+
 /// A bounded queue of messages that wait for a call's owner. It drops the newest when full.
 #[derive(Debug, Default)]
 pub(super) struct MessageQueue(Vec<RoutedMessage>);
@@ -88,12 +96,14 @@ impl MessageQueue {
         self.0.iter()
     }
 
-    /// Returns whether a message is neither a member's report of a superseded record nor an
-    /// arbiter's empty trigger.
+    /// Returns whether a message is not a member's report of a superseded record, a named record's
+    /// response or an arbiter's empty trigger.
     pub(super) fn has_external(&self) -> bool {
         self.0.iter().any(|routed| match &routed.message {
             RelayPayload::Sip { bytes, .. } => !bytes.is_empty(),
-            signal @ RelayPayload::Signal { .. } => !is_report(signal),
+            signal @ RelayPayload::Signal { .. } => {
+                !is_report(signal) && !is_record_response(signal)
+            }
         })
     }
 

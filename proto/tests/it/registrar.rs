@@ -6,6 +6,7 @@ mod device;
 mod directory;
 mod events;
 mod messages;
+mod minority;
 mod refreshes;
 mod restarts;
 
