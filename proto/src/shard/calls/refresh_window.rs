@@ -15,6 +15,9 @@ use callring_sip::effect::LegId;
 const DESTINATION_SLOTS: usize = 32;
 /// The slots of a shard. They bound the delay that refreshes cause for other messages.
 const SHARD_SLOTS: usize = 256;
+/// While a queue of more legs is still growing, only half of the slots are used. The takeover that
+/// fills it needs the processor more, because its calls lack an owner or a replica.
+const LONG_QUEUE: usize = 4_096;
 /// An unfinished refresh gives up its slots after this time, so that the queues always advance.
 const SLOT_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -65,11 +68,17 @@ impl RefreshWindow {
         self.latest.contains_key(&leg)
     }
 
+    /// Returns how many of `slots` may be used now.
+    fn usable(&self, slots: usize) -> usize {
+        let is_growing = self.latest.len() > LONG_QUEUE && !self.delayed.is_empty();
+        if is_growing { slots / 2 } else { slots }
+    }
+
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         if self.delayed.is_empty() && self.destinations.is_empty() {
             return None;
         }
-        let has_slot = self.running.len() < SHARD_SLOTS;
+        let has_slot = self.running.len() < self.usable(SHARD_SLOTS);
         let admitted = self.admitted.front().filter(|_| has_slot);
         earliest([
             // The runtime takes a deadline that is long past for a stall.
@@ -87,14 +96,10 @@ impl RefreshWindow {
         while let Some(&refresh) = self.delayed.first().filter(|one| one.not_before <= now) {
             self.delayed.pop_first();
             let window = self.destinations.entry(refresh.destination).or_default();
-            if window.used < DESTINATION_SLOTS {
-                window.used += 1;
-                self.admitted.push_back((now, refresh));
-            } else {
-                window.waiting.push_back(refresh);
-            }
+            window.waiting.push_back(refresh);
+            self.admit(refresh.destination, now);
         }
-        while self.running.len() < SHARD_SLOTS {
+        while self.running.len() < self.usable(SHARD_SLOTS) {
             let (_, refresh) = self.admitted.pop_front()?;
             let (leg, expiry) = (refresh.leg, now + SLOT_TIMEOUT);
             if self.latest.get(&leg) != Some(&refresh.not_before) {
@@ -137,13 +142,26 @@ impl RefreshWindow {
     }
 
     fn release_destination(&mut self, destination: SocketAddr, now: Instant) {
+        if let Some(window) = self.destinations.get_mut(&destination) {
+            window.used -= 1;
+        }
+        self.admit(destination, now);
+    }
+
+    /// Gives the free slots of a destination to its waiting refreshes.
+    fn admit(&mut self, destination: SocketAddr, now: Instant) {
+        let slots = self.usable(DESTINATION_SLOTS);
         let Some(window) = self.destinations.get_mut(&destination) else {
             return;
         };
-        match window.waiting.pop_front() {
-            Some(next) => self.admitted.push_back((now, next)),
-            None if window.used > 1 => window.used -= 1,
-            None => drop(self.destinations.remove(&destination)),
+        while window.used < slots
+            && let Some(next) = window.waiting.pop_front()
+        {
+            window.used += 1;
+            self.admitted.push_back((now, next));
+        }
+        if window.used == 0 {
+            self.destinations.remove(&destination);
         }
     }
 }
@@ -195,6 +213,14 @@ mod tests {
         window.release_finished(leg(4).0, |_| true, now);
         assert_eq!(window.next_deadline(), Some(now));
         assert_eq!(due(&mut window, now), [leg(256)]);
+    }
+
+    #[test]
+    fn long_queue_gets_half_of_the_slots_until_it_stops_growing() {
+        let (mut window, later) = (window([1; 5_000].into_iter()), START + SLOT_TIMEOUT);
+        window.push(leg(5_000), ([192, 0, 2, 1], 1).into(), later);
+        assert_eq!(due(&mut window, START).len(), DESTINATION_SLOTS / 2);
+        assert_eq!(due(&mut window, later).len(), DESTINATION_SLOTS);
     }
 
     #[test]
