@@ -15,8 +15,8 @@ use callring_sip::effect::LegId;
 const DESTINATION_SLOTS: usize = 32;
 /// The slots of a shard. They bound the delay that refreshes cause for other messages.
 const SHARD_SLOTS: usize = 256;
-/// While a queue of more legs is still growing, only half of the slots are used. The takeover that
-/// fills it needs the processor more, because its calls lack an owner or a replica.
+/// While a queue of more legs is still growing, only an eighth of the slots is used. The takeover
+/// that fills it needs the processor more, because its calls lack an owner or a replica.
 const LONG_QUEUE: usize = 4_096;
 /// An unfinished refresh gives up its slots after this time, so that the queues always advance.
 const SLOT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -71,7 +71,7 @@ impl RefreshWindow {
     /// Returns how many of `slots` may be used now.
     fn usable(&self, slots: usize) -> usize {
         let is_growing = self.latest.len() > LONG_QUEUE && !self.delayed.is_empty();
-        if is_growing { slots / 2 } else { slots }
+        if is_growing { slots / 8 } else { slots }
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
@@ -216,10 +216,10 @@ mod tests {
     }
 
     #[test]
-    fn long_queue_gets_half_of_the_slots_until_it_stops_growing() {
+    fn long_queue_gets_fewer_slots_until_it_stops_growing() {
         let (mut window, later) = (window([1; 5_000].into_iter()), START + SLOT_TIMEOUT);
         window.push(leg(5_000), ([192, 0, 2, 1], 1).into(), later);
-        assert_eq!(due(&mut window, START).len(), DESTINATION_SLOTS / 2);
+        assert_eq!(due(&mut window, START).len(), DESTINATION_SLOTS / 8);
         assert_eq!(due(&mut window, later).len(), DESTINATION_SLOTS);
     }
 
