@@ -69,8 +69,8 @@ pub(super) fn explain(why: &str, status: u16) -> Option<&'static str> {
         ("memory", _) => "too little of [limits] `memory_mb` is left for this source",
         ("sdp_bytes", _) => "its SDP is larger than [limits] `sdp_bytes`",
         ("nobody_serves", _) => {
-            "no member can take the call: all are draining, are edge nodes, or lack the route's \
-             label"
+            "no member can take the call: all are unresponsive, are draining, are edge nodes, or \
+             lack the route's label"
         }
         _ => return None,
     })
