@@ -51,9 +51,9 @@ pub(crate) fn path(engines: &MediaEngines, key: CallId, dialog: &Call) -> Option
 /// side of a partition.
 fn callee_timed_out(env: &mut Env, caller: &Call, callee: &Phone) -> Option<Exemption> {
     let is_gone = !callee.agent.calls().is_empty() && open_dialogs(callee).next().is_none();
-    let mut drops = env.observation.report(env.now).excused_drops;
+    let mut drops = is_gone.then(|| env.observation.report(env.now).excused_drops)?;
     let exemption = drops.remove(&caller.call_id);
-    exemption.filter(|one| is_gone && *one == Exemption::ReplyReachedOtherSide)
+    exemption.filter(|one| *one == Exemption::ReplyReachedOtherSide)
 }
 
 /// The media checks of one run.
@@ -166,7 +166,11 @@ impl SessionChecks {
                     let exemption = tasks
                         .has_stale(env, key)
                         .then_some(Exemption::FencedRetransmission)
-                        .or_else(|| callee_timed_out(env, dialog, &phones.parties(call)[1]));
+                        .or_else(|| {
+                            path(&tasks.engines, key, dialog)
+                                .filter(|to| *to == AudioPath::Unconnected)?;
+                            callee_timed_out(env, dialog, &phones.parties(call)[1])
+                        });
                     let failure = (env.now, invariant, format!("call{call} {key:?}: {what}"));
                     env.checker.report_unless(exemption, failure);
                 }
