@@ -29,7 +29,7 @@ pub use node::{
     address, cluster_config, link_up, member, member_info, replication, sealer, shard_config,
     udp_flow,
 };
-pub use scripted::{LOGIN, USERS};
+pub use scripted::{LOGIN, USERS, users};
 pub use strict_ua::StrictUa;
 pub use uas::ShardFixture;
 pub use violations::violations;

@@ -24,7 +24,9 @@ pub const LOGIN: (&str, &str) = ("us", "secret");
 /// Users of example.com, and their passwords.
 pub const USERS: [(&str, &str); 2] = [("alice", "wonder"), ("bob", "builder")];
 
-fn users() -> Arc<Users> {
+/// Returns [`USERS`] as the contents of a users file.
+#[must_use]
+pub fn users() -> Arc<Users> {
     let realm = "example.com";
     let line = |(user, password): (&str, &str)| {
         let secret = Hash::Md5.secret(user, realm, password);

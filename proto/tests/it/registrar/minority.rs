@@ -1,10 +1,9 @@
 //! A call's lookup of a user meets a partition (PROTOCOL.md rule 36).
 
 use callring_apps::b2bua::{B2bua, Plan};
-use callring_proto::app::{Apps, Message, RegistrarRules, Source, Users};
+use callring_proto::app::{Apps, Message, RegistrarRules, Source};
 use callring_proto::cluster::policy::ReplicateFrom;
-use callring_proto::sip::digest::Hash;
-use callring_testkit::{MS, OFFER, SECOND, USERS, World, replication, request};
+use callring_testkit::{MS, OFFER, SECOND, World, replication, request, users};
 
 use super::{DESK, Ua, owner};
 
@@ -17,10 +16,7 @@ fn cluster() -> World {
             ..Plan::default()
         })
     };
-    let ((user, password), realm) = (USERS[0], "example.com");
-    let secret = Hash::Md5.secret(user, realm, password);
-    let users = Users::read(&format!("{user}:{realm}:{secret}\n"), &[realm.to_owned()]);
-    let apps = Apps::from(B2bua::new(route)).users(users.unwrap().into());
+    let apps = Apps::from(B2bua::new(route)).users(users());
     let apps = apps.registrar(RegistrarRules::default());
     let mut world = World::new(5);
     world.start_with(&apps, &replication(5, ReplicateFrom::Early));
