@@ -61,7 +61,10 @@ pub(super) fn check_replicated(
     // A leg that has ended may have been removed from the record.
     let event = emission.leg.and(emission.event())?;
     let late = owner.ballot.epoch < history.epoch();
-    if !emission.fresh || late || emission.degraded {
+    // Rule 22 repeats a CANCEL with other bytes, but in the same transaction.
+    let is_repeated = *emission.message.method() == Method::Cancel
+        && history.leg(emission).is_some_and(|leg| leg.cancelled);
+    if !emission.fresh || is_repeated || late || emission.degraded {
         return None;
     }
     let others = elsewhere();
