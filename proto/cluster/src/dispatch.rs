@@ -263,6 +263,9 @@ impl<H> Cluster<H> {
         if let Frame::Deaf(isolated) = frame {
             return self.cx.links().on_isolated(shard, isolated.session, now);
         }
+        let was_missed = || !self.cx.detector.is_responsive(shard);
+        let outages = &mut self.cx.streams.outages;
+        outages.on_frame((from.node, session), was_missed, now);
         let is_echo = matches!(frame, Frame::Ack(_) | Frame::Pong(_));
         let is_stale = matches!(&frame, Frame::Egress(egress) if !egress.flow.is_stream())
             && self.cx.detector.is_overdue(shard, STALE_EGRESS, now);

@@ -45,7 +45,7 @@ fn is_report(message: &RelayPayload) -> bool {
 
 /// Returns whether a message is a named record's response to a call: a user's bindings, or the
 /// result of an operation on a shared record. The call's next owner asks for it again.
-fn is_record_response(message: &RelayPayload) -> bool {
+pub(super) fn is_record_response(message: &RelayPayload) -> bool {
     const BINDINGS: &[u8] = br#"{"phones":""#;
     matches!(message, RelayPayload::Signal { body, ask: 0, .. }
         if body.starts_with(BINDINGS) || body.starts_with(RelayPayload::SHARED))

@@ -8,8 +8,8 @@ use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::Ballot;
 use callring_proto::cluster::view::MemberState;
 use callring_proto::sip::Message;
-use callring_proto::wire::{Frame, LocateResult, Located, TakeOver};
-use callring_testkit::{CALLEE, MS, OFFER, Request, SECOND, Sent, World, member, request};
+use callring_proto::wire::{Frame, LocateResult, Located, Relay, RelayPayload, TakeOver};
+use callring_testkit::{CALLEE, CALLER, MS, OFFER, Request, SECOND, Sent, World, member, request};
 
 const CONTACT: &str = "To-tag: b\nContact: <sip:b@192.0.2.20>\n";
 
@@ -588,4 +588,44 @@ fn earlier_handover_does_not_hide_what_a_member_has_served_since() {
     }
     site.heal();
     assert!(site.hang_up(0, 4) > 64, "the CSeq is above both leases");
+}
+
+/// The ingress has taken the call over and served the request, which the link delivers at the heal.
+#[test]
+fn request_from_the_buffer_of_a_link_is_not_served_again() {
+    let mut takeovers = 0;
+    for minority in [[1, 2], [3, 4]] {
+        let (mut site, ingress) = (Site::answered(5), minority[0]);
+        site.run(40 * SECOND);
+        for other in (0..5).filter(|node| !minority.contains(node)) {
+            for node in minority {
+                site.world.cut(node, other);
+                site.world.cut(other, node);
+            }
+        }
+        let tag = format!("To-tag: {}\n", site.world.tag_of("c"));
+        let bytes = request("BYE", "c", 2, "b", &tag).bytes();
+        site.world.packet_from(CALLER, ingress, bytes.clone());
+        if !site.run(4 * SECOND).contains("200 BYE") {
+            continue; // This side has no replica.
+        }
+        takeovers += 1;
+        let bye = site.world.latest("BYE");
+        site.world.respond_on_flow(&bye, 200, "", "");
+        site.run(2 * SECOND);
+        let relay = Relay {
+            key: site.world.key_of("c"),
+            hops: 0,
+            message: RelayPayload::Sip {
+                flow: site.world.flow(ingress, CALLER),
+                bytes,
+            },
+        };
+        site.world.inject(ingress, 0, &Frame::Relay(relay));
+        assert_eq!(site.run(500 * MS), "");
+        site.world.uncut();
+        assert_eq!(site.run(5 * SECOND), "200 BYE");
+        assert_eq!(site.cdrs.len(), 1);
+    }
+    assert!(takeovers > 0);
 }

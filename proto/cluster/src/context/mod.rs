@@ -14,6 +14,7 @@ mod indirect_paths;
 mod initiative;
 mod links;
 mod majority;
+mod outages;
 mod release;
 pub(crate) mod replication_stream;
 pub(crate) mod stall;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::ack_validity::AckValidities;
 use super::clocks::RemoteClocks;
 use super::failure_detector::FailureDetector;
+use super::outages::Outages;
 use super::release::PendingReleases;
 use super::replication_stream::{InFlight, ReplicationStream};
 use super::topology::{MemberShard, Topology};
@@ -27,6 +28,7 @@ pub(crate) struct Streams {
     pub(crate) releases: PendingReleases,
     pub(crate) ack_validity: AckValidities,
     pub(crate) clocks: RemoteClocks,
+    pub(crate) outages: Outages,
 }
 
 impl Streams {
@@ -87,6 +89,7 @@ impl Streams {
         self.expected.retain(|shard, _| shard.member != member);
         self.ack_validity.forget(member);
         self.clocks.forget(member);
+        self.outages.forget(member.node);
     }
 
     /// Sends `Missed` to a shard that is silent or newly linked.

@@ -71,7 +71,15 @@ impl<H> LookupHandler<'_, H> {
         let queued = match self.records.role_mut(key) {
             Some(Role::None) | None if is_pending => self.pending.park(key, routed),
             Some(Role::Owned(owned)) if owned.is_running() => {
-                return self.cx.effects.deliver(key, routed);
+                if owned.awaits_report(now)
+                    && let Some(until) = self.cx.streams.outages.hold_until(&routed, now)
+                {
+                    // Rule 22: the endpoints may have seen another state of the call.
+                    self.cx.timers.revisit(until, key);
+                    self.lookups.entry(key, None, now).queue.push(routed)
+                } else {
+                    return self.cx.effects.deliver(key, routed);
+                }
             }
             Some(Role::Owned(owned)) => owned.enqueue(routed),
             Some(Role::Claiming(claim)) => claim.enqueue(routed),

@@ -5,6 +5,7 @@ use callring_proto::app::{Apps, Message, RegistrarRules, Source};
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_testkit::{MS, OFFER, SECOND, World, replication, request, users};
 
+use super::device::Device;
 use super::{DESK, Ua, owner};
 
 /// Five members that route every call to alice, who has registered.
@@ -44,5 +45,40 @@ fn bindings_make_no_minority_take_a_call_over() {
         assert!(!senders.is_empty(), "{delay} ms: {:?}", world.labels());
         let has_dialled = minority.iter().any(|node| senders.contains(node));
         assert!(!has_dialled, "{delay} ms: {senders:?}");
+    }
+}
+
+/// The majority's state still rings, and learns of the new binding at the heal.
+#[test]
+fn binding_from_the_other_side_does_not_ring_for_an_answered_call() {
+    for owner in 0..5 {
+        let mut world = cluster();
+        let (minority, other) = ([owner, (owner + 1) % 5], (owner + 1) % 5);
+        world.datagram(owner, request("INVITE", "c", 1, "i", "").sdp(OFFER));
+        world.advance(100 * MS);
+        let invite = world.latest("INVITE").message;
+        world.respond(owner, &invite, 180, "To-tag: b\n", "");
+        world.advance(100 * MS);
+        world.split(&minority);
+        world.advance(3 * SECOND);
+        world.respond(owner, &invite, 200, "To-tag: b\n", OFFER);
+        world.advance(100 * MS);
+        let tag = format!("To-tag: {}\n", world.tag_of("c"));
+        world.send(owner, "ACK", "c", 1, "a", &tag);
+        let mut mobile = Device::new("mobile", 7_000, other);
+        mobile.register(&mut world);
+        world.advance(SECOND);
+        assert_eq!(world.latest("200 REGISTER").node, other);
+        world.sent.clear();
+        world.freeze(owner);
+        world.heal();
+        world.advance(500 * MS);
+        world.thaw(owner, (0, 1), |_| {});
+        world.advance(5 * SECOND);
+        assert!(
+            mobile.received(&world).is_empty(),
+            "{owner}: {:?}",
+            world.labels()
+        );
     }
 }

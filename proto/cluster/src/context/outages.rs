@@ -1,0 +1,75 @@
+//! Notes when links work again after an outage, so that the messages which a heal releases can
+//! wait for the other side's state of their call (PROTOCOL.md rule 22).
+
+use std::collections::BTreeMap;
+
+use crate::message_queue::{RoutedMessage, is_record_response};
+use crate::wire::RelayPayload;
+use callring_base::ids::NodeId;
+use callring_base::time::{Duration, Instant};
+
+/// The shortest time without a frame that counts as an outage.
+const OUTAGE_MIN: Duration = Duration::from_secs(1);
+/// How long messages wait after an outage has ended.
+const HOLD: Duration = Duration::from_secs(1);
+/// The longest wait of one message, if several outages end one after the other.
+const HOLD_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+struct Link {
+    session: u64,
+    received_at: Instant,
+    /// When an outage that the session has survived ended. Its buffered frames arrive then.
+    resumed_at: Option<Instant>,
+}
+
+/// The ends of the outages between this shard and other nodes.
+#[derive(Debug, Default)]
+pub(crate) struct Outages {
+    links: BTreeMap<NodeId, Link>,
+    /// When any link last resumed or began a session.
+    reconnected_at: Option<Instant>,
+}
+
+impl Outages {
+    /// Notes a frame on the direct link. `was_missed` distinguishes an outage from an idle link.
+    pub(crate) fn on_frame(
+        &mut self,
+        (from, session): (NodeId, u64),
+        was_missed: impl FnOnce() -> bool,
+        now: Instant,
+    ) {
+        let known = self.links.get_mut(&from);
+        if let Some(link) = known.filter(|link| link.session == session) {
+            if now.since(link.received_at) >= OUTAGE_MIN && was_missed() {
+                (link.resumed_at, self.reconnected_at) = (Some(now), Some(now));
+            }
+            link.received_at = now;
+        } else {
+            let link = Link {
+                session,
+                received_at: now,
+                resumed_at: None,
+            };
+            self.links.insert(from, link);
+            self.reconnected_at = Some(now);
+        }
+    }
+
+    /// Returns until when a message must wait if another member may yet report a state of its call.
+    pub(crate) fn hold_until(&self, routed: &RoutedMessage, now: Instant) -> Option<Instant> {
+        let ended_at = match &routed.message {
+            RelayPayload::Sip { flow, .. } => self.links.get(&flow.ingress)?.resumed_at,
+            signal @ RelayPayload::Signal { .. } => {
+                self.reconnected_at.filter(|_| is_record_response(signal))
+            }
+        };
+        let until = (ended_at? + HOLD).min(routed.since + HOLD_MAX);
+        (now < until).then_some(until)
+    }
+
+    /// Drops the state of a node whose member is gone.
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.links.remove(&node);
+    }
+}
