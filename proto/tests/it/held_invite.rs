@@ -86,6 +86,31 @@ fn ringing_call_that_the_others_have_ended_is_not_answered() {
     assert_eq!(world.tag_count(), 1);
 }
 
+/// The replicas receive the record of the answer, and the owner never learns that (SIP.md S3.9).
+#[test]
+fn answer_of_the_other_side_outlasts_the_500_of_the_owner() {
+    let mut world = World::new(3);
+    world.send(0, "INVITE", "c", 1, "i", "X-Ring: 0\n");
+    assert!((0..100).any(|_| world.advance(MS / 20) == "180 INVITE"));
+    world.cut(1, 0);
+    world.cut(2, 0);
+    world.advance(20 * MS);
+    isolate(&mut world);
+    assert!((0..100).any(|_| world.advance(100 * MS).contains("200 INVITE")));
+    let tag = world.ack(1, "c", "a");
+    assert!((0..200).any(|_| world.advance(100 * MS).contains("OPTIONS")));
+    let probe = world.latest("OPTIONS");
+    world.respond_on_flow(&probe, 200, "", "");
+    world.advance(SECOND * 25);
+    assert_eq!(sent_by_first(&world), ["180 INVITE", "500 INVITE"]);
+    world.send(0, "ACK", "c", 1, "i", &tag);
+    world.heal();
+    assert!(!world.advance(SECOND * 5).contains("BYE"));
+    assert_eq!(world.owners().len(), 1);
+    world.send(0, "BYE", "c", 2, "b", &tag);
+    assert!(world.advance(SECOND).contains("200 BYE"));
+}
+
 /// A standby member forwards new calls, and serves them itself only if no other member can.
 #[test]
 fn invite_that_could_not_be_forwarded_is_not_served() {

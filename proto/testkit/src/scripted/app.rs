@@ -11,7 +11,7 @@ use super::{bridge, tasks};
 
 /// Answers calls, at once unless a header requests otherwise.
 ///
-/// - `X-Ring`: ring for this many milliseconds first.
+/// - `X-Ring`: ring for this many milliseconds first. With 0, ring and answer in one step.
 /// - `X-Reliable` (`wanted`, `needed`), `X-Media`, `X-Twice`: send the 180 reliably, with SDP, or
 ///   followed by a 183.
 /// - `X-Refuse`: reject with this status after ringing.
@@ -85,7 +85,10 @@ fn ring(call: &mut Call<'_, AppState>, ring: u16) {
     if invite.header_named("X-Twice").is_some() {
         call.respond(id, Reply::new(183).reliably(reliability));
     }
-    call.set_timer(1, Duration::from_millis(ring.into()));
+    match ring {
+        0 => answer(call),
+        _ => call.set_timer(1, Duration::from_millis(ring.into())),
+    }
 }
 
 fn on_request(call: &mut Call<'_, AppState>, id: RequestId, message: &Message) {
