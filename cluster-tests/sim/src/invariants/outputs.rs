@@ -63,7 +63,9 @@ pub(super) fn check_replicated(
     let late = owner.ballot.epoch < history.epoch();
     // Rule 22 repeats a CANCEL with other bytes, but in the same transaction.
     let is_repeated = *emission.message.method() == Method::Cancel
-        && history.leg(emission).is_some_and(|leg| leg.cancelled);
+        && history
+            .leg(emission)
+            .is_some_and(|leg| leg.cancelled.as_deref() == emission.message.branch());
     if !emission.fresh || is_repeated || late || emission.degraded {
         return None;
     }

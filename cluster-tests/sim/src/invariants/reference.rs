@@ -133,8 +133,8 @@ pub(crate) struct LegHistory {
     pub(crate) answered: u32,
     /// Whether a BYE, or a 2xx to one, was sent.
     pub(crate) ended: bool,
-    /// Whether a CANCEL was sent.
-    pub(super) cancelled: bool,
+    /// The branch of the last CANCEL that was sent.
+    pub(super) cancelled: Option<String>,
     /// The call's own requests by CSeq.
     pub(crate) requests: BTreeMap<u32, SentRequest>,
 }
@@ -174,7 +174,9 @@ impl CallHistory {
             Some(VisibleEvent::Ended) => leg.ended = true,
             Some(VisibleEvent::Request { number, ends }) => {
                 leg.ended |= ends;
-                leg.cancelled |= *emission.message.method() == Method::Cancel;
+                if *emission.message.method() == Method::Cancel {
+                    leg.cancelled = emission.message.branch().map(str::to_owned);
+                }
                 leg.requests.entry(number).or_insert_with(|| SentRequest {
                     at: emission.at,
                     branch: emission.message.branch().unwrap_or_default().to_owned(),
