@@ -13,6 +13,8 @@ pub const MERGE_TIME: Duration = Duration::from_secs(10);
 pub(crate) const RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// The time after which the status must report a fault.
 pub const DETECTION_TIME: Duration = Duration::from_secs(20);
+/// The default number of copies of a call.
+const COPIES: usize = 3;
 
 /// One fault and its duration.
 #[derive(Debug)]
@@ -47,6 +49,15 @@ impl Period {
             return false;
         };
         2 * sides[side].len() <= sides.iter().map(Vec::len).sum()
+    }
+
+    /// Whether `node` is separated from enough nodes to hold all copies of a call.
+    pub(crate) fn may_separate_from_all_copies(&self, node: usize) -> bool {
+        let Fault::Split(sides) = &self.fault else {
+            return false;
+        };
+        let others = sides.iter().filter(|side| !side.contains(&node));
+        others.map(Vec::len).sum::<usize>() >= COPIES
     }
 }
 

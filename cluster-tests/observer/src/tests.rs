@@ -416,6 +416,22 @@ fn an_ack_may_be_missing_only_if_its_node_has_not_reconnected() {
 }
 
 #[test]
+fn a_cut_off_node_must_send_the_ack_unless_it_may_have_no_copy() {
+    for (others, heals_after, is_excused) in [(3, 31, true), (3, 20, false), (2, 31, false)] {
+        let (mut script, _) = Script::answered();
+        let invite = script.request(A, false, "INVITE", 2);
+        script.fault(Fault::Split(vec![vec![0], (1..=others).collect()]));
+        script.respond(&invite, 200);
+        script.wait(heals_after);
+        script.heal();
+        match is_excused {
+            true => script.expect(true, &[], &[Exemption::NodeReachedNoOwner]),
+            false => script.expect(true, &[Check::AckMissing], &[]),
+        }
+    }
+}
+
+#[test]
 fn a_lost_or_repeated_info_is_found() {
     let (mut script, _) = Script::answered();
     script.send(A, "INFO", 2, 200);

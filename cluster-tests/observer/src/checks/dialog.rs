@@ -290,12 +290,18 @@ fn check_acks(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {
         let (party, cseq) = (dialog.party(), invite.cseq);
         let mut responses = invite.responses.iter();
         let is_lost = judge.taps_nodes && responses.all(|one| one.times.received.is_none());
-        // The first copy to arrive has reached a node that was cut off until the timeout.
+        // The response has reached a node that was cut off until the timeout. Either it arrived
+        // only at the heal, or that side may have no copy of the call.
         let waits_for_heal = invite.responses.iter().any(|one| {
             let arrival = one.times.received.zip(one.times.node);
             arrival.is_some_and(|(arrival, node)| {
-                let mut periods = judge.faults.affecting(sent, sent);
-                periods.any(|it| it.cuts_off(node) && it.ended <= arrival && at <= it.reconnected())
+                let stayed = one.is_success() && one.times.last_node == Some(node);
+                judge.faults.affecting(sent, sent).any(|it| {
+                    let has_no_copy = stayed && it.may_separate_from_all_copies(node);
+                    it.cuts_off(node)
+                        && at <= it.reconnected()
+                        && (it.ended <= arrival || has_no_copy)
+                })
             })
         });
         let failure = Failure {

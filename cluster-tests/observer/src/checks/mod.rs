@@ -26,6 +26,7 @@ pub(crate) fn check_call(
     setup::check(judge, call);
     registration::check(judge, call, bindings);
     dialog::check(judge, call);
+    setup::check_failure(judge, call);
     ending::check(judge, call, listed);
     if judge.settings.cdrs {
         billing::check(judge, call);

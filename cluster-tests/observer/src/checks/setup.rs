@@ -17,7 +17,6 @@ const LAST_RETRANSMISSION: Duration = Duration::from_millis(31_500);
 
 pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
     if let Some(invite) = call.caller().and_then(|caller| caller.invite) {
-        check_failure(judge, call, invite);
         check_final_responses(judge, call, invite);
     }
     check_ringing(judge, call);
@@ -33,7 +32,11 @@ pub(super) fn early_failure(judge: &Judge<'_>, call: &Call<'_>) -> Option<Exempt
     is_disturbed.then_some(Exemption::OwnerFailedBeforeAnswer)
 }
 
-fn check_failure(judge: &mut Judge<'_>, call: &Call<'_>, invite: &Transaction) {
+/// Checks that the caller's INVITE fails only for a reason.
+pub(super) fn check_failure(judge: &mut Judge<'_>, call: &Call<'_>) {
+    let Some(invite) = call.caller().and_then(|caller| caller.invite) else {
+        return;
+    };
     let Some((at, status)) = invite.result(judge.now) else {
         let answer = call.callee().and_then(|callee| callee.answered);
         if let Some(since) = answer {
