@@ -40,8 +40,12 @@ pub fn late_ack(response: &Message) -> Option<Bytes> {
     let to = response.header(HeaderName::To)?;
     let to_uri = NameAddr::parse(to).ok()?.uri;
     let uri = contact.unwrap_or(to_uri).without_headers();
-    request_for_response(response, Method::Ack, uri, to)
+    request_for_response(response, RequestBuilder::new(Method::Ack, uri).to(to))
 }
+
+/// A synthesised 180 carries its INVITE's route set between members, followed by the Request-URI
+/// with this parameter. No application forwards Route, so the caller never sees them.
+pub(crate) const TARGET_PARAMETER: &str = ";request-uri";
 
 /// Builds the CANCEL for an orphaned INVITE that is still ringing (RFC 3261 9.1). Returns `None`
 /// unless `response` is a 101 to 199 response to an INVITE.
@@ -52,16 +56,19 @@ pub fn late_cancel(response: &Message) -> Option<Bytes> {
         return None;
     }
     let to = without_tag(response.header(HeaderName::To)?);
-    let uri = NameAddr::parse(&to).ok()?.uri.without_headers();
-    request_for_response(response, Method::Cancel, uri, &to)
+    let mut routes: Vec<&str> = response.values(HeaderName::Route).collect();
+    let target = routes.pop().filter(|last| last.ends_with(TARGET_PARAMETER));
+    routes.retain(|_| target.is_some());
+    let uri = NameAddr::parse(target.unwrap_or(&to)).ok()?.uri;
+    let cancel = RequestBuilder::new(Method::Cancel, uri.without_headers());
+    request_for_response(response, cancel.routes(routes).to(&*to))
 }
 
-/// Builds a request in the transaction of `response`, from the response alone.
-fn request_for_response(response: &Message, method: Method, uri: &str, to: &str) -> Option<Bytes> {
-    RequestBuilder::new(method, uri)
+/// Completes a request in the transaction of `response`, from the response alone.
+fn request_for_response<'a>(response: &'a Message, request: RequestBuilder<'a>) -> Option<Bytes> {
+    request
         .via_value(response.values(HeaderName::Via).next()?)
         .from(response.header(HeaderName::From)?)
-        .to(to)
         .call_id(response.call_id())
         .cseq(response.cseq_number())
         .build()

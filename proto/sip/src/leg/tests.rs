@@ -109,6 +109,19 @@ fn request_that_moves_to_another_member_names_it_in_via() {
 }
 
 #[test]
+fn cancel_of_a_spare_leg_repeats_the_request_uri_and_route() {
+    let mut dial = Dial::new("sip:b-1@192.0.2.9:5060", "<sip:a@192.0.2.1>");
+    dial.to = "<sip:b@example.com>".into();
+    dial.routes = vec!["<sip:192.0.2.7;lr>".into()];
+    let mut leg = Leg::outgoing(&dial, ["c", "us"], egress("dial")).unwrap();
+    sent(&mut leg, Instant::START);
+    let ringing = Message::parse(leg.presumed_180().unwrap().1).unwrap();
+    let cancel = Message::parse(crate::orphan_2xx::late_cancel(&ringing).unwrap()).unwrap();
+    assert_eq!(cancel.request_uri(), dial.target);
+    assert_eq!(cancel.header_named("Route"), Some(&*dial.routes[0]));
+}
+
+#[test]
 fn cancelled_reinvite_leaves_leg_established() {
     let now = Instant::START;
     let dial = Dial::new("sip:b@192.0.2.9:5060", "<sip:a@192.0.2.1>");

@@ -9,6 +9,7 @@ use crate::leg::client_transaction::ClientTx;
 use crate::leg::dialler::DialState;
 use crate::leg::provisional::Provisionals;
 use crate::leg::{CallError, Egress, Leg};
+use crate::orphan_2xx::TARGET_PARAMETER;
 use crate::transaction::key::ClientKey;
 use crate::write::ResponseBuilder;
 use callring_base::flow::Flow;
@@ -78,7 +79,12 @@ impl Leg {
     pub fn presumed_180(&self) -> Option<(Flow, Bytes)> {
         let invite = self.clients.dial().filter(|one| one.is_open())?;
         let request = invite.message()?;
+        // A CANCEL that is built from this response must repeat these (RFC 3261 9.1).
+        let target = format!("<{}>{TARGET_PARAMETER}", request.request_uri());
         let mut response = ResponseBuilder::new(&request, 180);
+        for route in request.values(HeaderName::Route).chain([&*target]) {
+            response = response.header("Route", route);
+        }
         if self.dialog.is_established() {
             response = response.to_tag(self.dialog.remote_tag.as_str());
         }
