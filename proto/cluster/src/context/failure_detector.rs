@@ -50,6 +50,9 @@ struct ContactState {
     silent: bool,
     /// The shard has not proved that it is alive since the grace period began (rule 26).
     unconfirmed: bool,
+    /// A grace period has ended without that proof, and no frame has arrived since. Further stalls
+    /// can keep the shard from becoming silent, but it must not count towards a majority.
+    missed_grace: bool,
     /// A connection to its address was refused.
     port_closed: bool,
     rtt: Option<Duration>,
@@ -117,6 +120,7 @@ impl FailureDetector {
             unbroken_since: Instant::START,
             silent: false,
             unconfirmed: in_grace,
+            missed_grace: false,
             port_closed: false,
             rtt: None,
             false_alarms: 0,
@@ -196,6 +200,7 @@ impl FailureDetector {
         let contact = self.contact(shard);
         contact.received = Some(now);
         contact.port_closed = false;
+        contact.missed_grace = false;
         let was_silent = std::mem::take(&mut contact.silent);
         if was_silent {
             contact.false_alarms = (contact.false_alarms + 1).min(BACKOFF_MAX);
@@ -311,11 +316,11 @@ impl FailureDetector {
         self.grace.is_some()
     }
 
-    /// Returns whether `shard` is neither silent nor unconfirmed.
+    /// Returns whether `shard` is not silent, and has responded since any grace period began.
     #[must_use]
     pub(crate) fn is_responsive(&self, shard: MemberShard) -> bool {
         let contact = self.contacts.get(&shard);
-        contact.is_none_or(|contact| !contact.silent && !contact.unconfirmed)
+        contact.is_none_or(|one| !one.silent && !one.unconfirmed && !one.missed_grace)
     }
 
     /// Returns whether this member receives nothing, and therefore sends nothing.
@@ -574,9 +579,9 @@ impl FailureDetector {
         self.alone = self.grace.as_ref().is_some_and(GracePeriod::is_unanswered);
         self.grace = None;
         self.grace_ended_at = until;
-        self.contacts
-            .values_mut()
-            .for_each(|contact| contact.unconfirmed = false);
+        for contact in self.contacts.values_mut() {
+            contact.missed_grace |= std::mem::take(&mut contact.unconfirmed);
+        }
     }
 
     /// Marks the shard as silent, as if its timeout had expired.

@@ -48,7 +48,10 @@ impl Majority {
         // An operator who starts replacements for lost members has chosen the side that continues.
         let enough = before.len() <= 1 || is_most(&before) || is_most(&(&before | &live));
         let was_held = self.is_held(topology, &responds);
-        let settles = enough && topology.others().all(&responds);
+        // A partition removes members one by one, and an idle shard may not find the rest silent.
+        let may_lose_more =
+            !before.is_subset(&live) && view.live().any(|info| info.state == MemberState::Suspect);
+        let settles = enough && !may_lose_more && topology.others().all(&responds);
         self.settled = if settles { live } else { before };
         self.expects_others &= self.settled.len() <= 1;
         !was_held && self.is_held(topology, responds)

@@ -120,6 +120,44 @@ fn a_minority_adopts_nothing() {
     assert_safe(&world);
 }
 
+/// Two of five see two others go Down first. The third must not seem to respond after a stall, or
+/// they would settle on three members and be the majority of those.
+#[test]
+fn stalls_do_not_turn_a_minority_into_a_majority() {
+    let (mut world, replicas) = with_call(5, 3, AckPolicy::One);
+    let far: Vec<usize> = (1..5).filter(|nth| *nth != replicas[0]).collect();
+    world.partition(&far, Duration::from_secs(60));
+    world.run_for(MS * 2_000);
+    for nth in &far[..2] {
+        let down = Event::Learn(world.nodes[*nth].member, MemberState::Down);
+        world.event(0, Duration::ZERO, down);
+    }
+    world.pause(0, MS * 1_200);
+    world.run_for(MS * 1_210);
+    for _ in 0..60 {
+        world.pause(0, MS * 120);
+        world.run_for(MS * 125);
+        assert!(!world.cluster(0).holds_majority(KEY));
+    }
+}
+
+/// A member without records sends no heartbeats, so only membership tells it of the partition.
+#[test]
+fn idle_minority_does_not_settle_on_a_suspect_member() {
+    let (mut world, replicas) = with_call(5, 2, AckPolicy::One);
+    let idle = bystander(&world, &replicas);
+    let far: Vec<usize> = (0..5).filter(|nth| *nth != idle).take(3).collect();
+    world.partition(&far, Duration::from_secs(60));
+    for state in [MemberState::Suspect, MemberState::Down] {
+        for nth in &far {
+            world.event(idle, MS, Event::Learn(world.nodes[*nth].member, state));
+            world.run_for(MS * 5);
+        }
+    }
+    world.run_for(MS * 3_000);
+    assert!(!world.cluster(idle).holds_majority(KEY));
+}
+
 /// A minority holds the outputs of its timers. Forgetting the dead members restores the majority
 /// without any frame arriving, and must release them too.
 #[test]
