@@ -342,3 +342,30 @@ fn late_copy_starts_no_call_after_an_arbiter_has_joined() {
         assert_eq!(world.tag_count(), 1, "{call} at {ingress}");
     }
 }
+
+/// The call has no owner yet that could send its reservation to the new arbiter.
+#[test]
+fn arbiter_that_joins_before_the_takeover_starts_no_second_call() {
+    for (nth, ingress) in (0..8).flat_map(|nth| [(nth, 2), (nth, 3), (nth, 4)]) {
+        let (mut world, call) = (World::new(5), format!("c{nth}"));
+        world.crash(1);
+        // Only a member with a call sends heartbeats, and finds the owner silent.
+        world.send(ingress, "INVITE", "other", 1, "o", "");
+        world.advance(100 * MS);
+        world.ack(ingress, "other", "a");
+        world.sent.clear();
+        world.send(0, "INVITE", &call, 1, "i", "");
+        assert_eq!(world.advance(100 * MS), "200 INVITE");
+        world.kill(0);
+        world.revive(1);
+        world.join(1);
+        world.advance(700 * MS);
+        // Another member's objection must arrive before the grant.
+        world.freeze(1);
+        world.send(ingress, "INVITE", &call, 1, "i", "");
+        world.advance(5 * MS);
+        world.thaw(1, (0, 1), |_| ());
+        world.advance(SECOND * 5);
+        assert_eq!(world.tag_count(), 1, "{call} at {ingress}");
+    }
+}

@@ -257,7 +257,11 @@ impl<H> SetupHandler<'_, H> {
             };
             let is_binding = match result {
                 // Rule 27: after a stall this member may ask the wrong arbiters.
-                ReservationResult::Taken { .. } => in_grace || own.is_tentative,
+                ReservationResult::Taken { .. } if in_grace || own.is_tentative => true,
+                // An absent owner sends no reservation to an arbiter that has restarted.
+                ReservationResult::Taken { owner, .. } => {
+                    own.reservation.instead.is_none() && self.cx.is_unreachable(owner, key)
+                }
                 // No owner sends the reservation of an ended call to an arbiter that joins.
                 ReservationResult::Ended => true,
                 ReservationResult::First | ReservationResult::Merged => false,
