@@ -6,7 +6,9 @@ use std::time::Duration;
 use callring_proto::app::{CdrSink, EndedBy, Reason};
 use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::Ballot;
+use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::cluster::view::MemberState;
+use callring_proto::shard::Scope;
 use callring_proto::sip::Message;
 use callring_proto::wire::{Frame, LocateResult, Located, Relay, RelayPayload, TakeOver};
 use callring_testkit::{CALLEE, CALLER, MS, OFFER, Request, SECOND, Sent, World, member, request};
@@ -150,6 +152,31 @@ fn one_of_two_adopts_once_an_endpoint_responds() {
     site.world.respond_on_flow(&probe, 405, "", "");
     site.run(100 * MS);
     assert_eq!(site.world.owners(), [1]);
+}
+
+/// With per-node addresses, the successor cancels the ringing leg, and the 487 goes to the owner.
+#[test]
+fn owner_does_not_relay_the_487_that_the_other_side_has_caused() {
+    let mut world = World::with_scope(Scope::Node, ReplicateFrom::Early);
+    let dial = format!("X-Dial: sip:b@{CALLEE}\nX-Again: yes\n");
+    world.datagram(0, request("INVITE", "c", 1, "i", &dial).sdp(OFFER));
+    world.advance(100 * MS);
+    let first = world.latest("INVITE");
+    world.respond_on_flow(&first, 180, CONTACT, "");
+    world.advance(SECOND);
+    world.split(&[0]);
+    assert!((0..100).any(|_| world.advance(100 * MS).contains("CANCEL")));
+    let second = world.latest("INVITE");
+    assert_ne!(second.node, 0);
+    world.respond_on_flow(&first, 487, CONTACT, "");
+    world.respond_on_flow(&second, 180, CONTACT, "");
+    world.advance(15 * SECOND);
+    world.heal();
+    world.respond_on_flow(&first, 487, CONTACT, "");
+    world.advance(5 * SECOND);
+    assert!(!world.labels().contains(&"487 INVITE".into()));
+    world.respond_on_flow(&second, 200, CONTACT, &sdp(1, 5_000));
+    assert!(world.advance(100 * MS).contains("200 INVITE"));
 }
 
 #[test]

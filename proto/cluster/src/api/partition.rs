@@ -39,6 +39,12 @@ impl<H> Cluster<H> {
         self.cx.initiative.is_in_minority()
     }
 
+    /// Returns since when [`Cluster::may_be_split`] has been true.
+    #[must_use]
+    pub fn split_since(&self) -> Option<Instant> {
+        self.cx.initiative.minority_since()
+    }
+
     /// Returns whether this member has been cut off, and has returned, since that time.
     #[must_use]
     pub fn has_returned_since(&self, since: Instant) -> bool {

@@ -119,6 +119,11 @@ impl Initiative {
         self.minority.is_some()
     }
 
+    /// Returns when the current minority began.
+    pub(crate) fn minority_since(&self) -> Option<Instant> {
+        self.minority.as_ref().map(|one| one.since)
+    }
+
     /// Returns whether this member is in a minority that is not just being joined by the others.
     pub(super) fn is_lasting(&self, now: Instant) -> bool {
         let minority = self.minority.as_ref();

@@ -54,6 +54,21 @@ impl Shard {
             })
     }
 
+    /// Returns whether a 487 may be the result of a CANCEL from the other side of a partition,
+    /// which dials the callee again from its own address (PROTOCOL.md rule 36).
+    fn may_be_cancelled_elsewhere(&self, key: CallId, response: &Message) -> bool {
+        let is_replaced = |leg: &Leg| {
+            leg.dial_flow_of(response).is_some()
+                && !leg.is_cancelled()
+                && self.cx.flows(key).node_scoped_flow(leg.dialog()).is_some()
+        };
+        response.status() == Some(487)
+            && self.calls.get(key).is_some_and(|call| {
+                self.cx.cluster.split_since() >= Some(call.started)
+                    && call.sip.find(is_replaced).is_some()
+            })
+    }
+
     /// Delivers a response to an active call. Returns whether that is a served step (PROTOCOL.md
     /// rule 22).
     fn deliver_response(
@@ -65,6 +80,9 @@ impl Shard {
         let Some(call) = self.calls.get(key) else {
             return false;
         };
+        if self.may_be_cancelled_elsewhere(key, response) {
+            return false;
+        }
         if response.status() == Some(503) {
             note_overload(&mut self.cx, &call.sip, response, now);
         }
