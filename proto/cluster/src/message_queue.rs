@@ -32,6 +32,11 @@ impl RoutedMessage {
         }
     }
 
+    /// Returns whether it is a SIP message that came over UDP.
+    pub(super) fn is_datagram(&self) -> bool {
+        matches!(&self.message, RelayPayload::Sip { flow, .. } if !flow.is_stream())
+    }
+
     /// Returns whether it is a signal that expects no reply, and so is sent only once.
     pub(super) const fn is_sent_once(&self) -> bool {
         matches!(self.message, RelayPayload::Signal { ask: 0, .. })

@@ -154,6 +154,29 @@ fn one_of_two_adopts_once_an_endpoint_responds() {
     assert_eq!(site.world.owners(), [1]);
 }
 
+/// A request reaches one of two nodes just as both lose the others. They serve it only if its
+/// retransmission shows that they still reach the caller.
+#[test]
+fn minority_takes_no_call_over_for_a_request_from_before_the_cut() {
+    let mut served = 0;
+    for pair in [[1, 2], [2, 1], [3, 4], [4, 3], [1, 3], [4, 2]] {
+        let mut site = Site::answered(5);
+        for other in (0..5).filter(|other| !pair.contains(other)) {
+            for node in pair {
+                site.world.cut(node, other);
+                site.world.cut(other, node);
+            }
+        }
+        site.caller_sends(pair[0], "BYE", 2, "");
+        site.run(7 * SECOND);
+        assert_eq!(site.world.owners(), [0], "{pair:?}");
+        assert!(!site.world.labels().contains(&"BYE".into()), "{pair:?}");
+        let sent = site.caller_sends(pair[0], "BYE", 2, "") + &site.run(SECOND);
+        served += usize::from(sent.contains("200 BYE"));
+    }
+    assert!(served >= 4, "{served}");
+}
+
 /// With per-node addresses, the successor cancels the ringing leg, and the 487 goes to the owner.
 #[test]
 fn owner_does_not_relay_the_487_that_the_other_side_has_caused() {

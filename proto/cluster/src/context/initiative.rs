@@ -30,6 +30,9 @@ const JOIN_TIME: Duration = Duration::from_secs(5);
 const ADDRESS_FAILOVER: Duration = Duration::from_secs(5);
 /// After a longer time without the majority, others may have adopted this member's calls.
 const ADOPTION_AFTER: Duration = Duration::from_millis(800);
+/// A message that arrives this soon after the loss of the majority may have entered the cluster
+/// before it, at another member.
+const FORWARDING_TIME: Duration = Duration::from_millis(1_250);
 /// A member that is outnumbered waits this long for its links before it takes a call over.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// It waits this long if it was in a minority within [`FLAP_MEMORY`] before.
@@ -179,6 +182,15 @@ impl Initiative {
             .as_ref()
             .is_some_and(|one| one.responding <= 1);
         (is_alone || is_undecided) && self.can_probe && !self.check_contact()
+    }
+
+    /// Returns whether fewer than half of the members respond, and they may have lost the endpoints
+    /// too, just after the `arrival` of a message. Asks for a probe if so.
+    pub(crate) fn may_be_unplugged_since(&mut self, arrival: Instant) -> bool {
+        let is_older = self.minority.as_ref().is_some_and(|one| {
+            one.responding * 2 < one.total && arrival < one.since + FORWARDING_TIME
+        });
+        is_older && self.can_probe && !self.check_contact()
     }
 
     /// Returns whether the first endpoint has reached this member so recently that it may have been

@@ -46,6 +46,8 @@ pub(crate) struct PendingClaim {
     /// The owner that requested a handover. It must promise before the others are asked (rule 16).
     invited_by: Option<MemberId>,
     queue: MessageQueue,
+    /// When the latest message arrived, including duplicates.
+    last_arrival: Option<Instant>,
     since: Instant,
 }
 
@@ -84,6 +86,7 @@ impl PendingClaim {
             holders: Members::new(),
             ask_all,
             invited_by,
+            last_arrival: queue.iter().map(|routed| routed.since).max(),
             queue,
             since: now,
         }
@@ -111,6 +114,7 @@ impl PendingClaim {
 
     /// Queues a message for the call. Returns `false` if the queue is full.
     pub(crate) fn enqueue(&mut self, routed: RoutedMessage) -> bool {
+        self.last_arrival = self.last_arrival.max(Some(routed.since));
         self.queue.push(routed)
     }
 
@@ -304,7 +308,18 @@ impl PendingClaim {
         let mut silent = self.asked.iter().filter(|one| !self.granted.contains(one));
         let is_outnumbered =
             silent.any(|member| cx.may_run_unseen(*member, key)) && cx.must_await_majority(now);
-        is_outnumbered || cx.seems_unplugged(now)
+        is_outnumbered || cx.seems_unplugged(now) || self.awaits_retransmission(cx)
+    }
+
+    /// Returns whether the claim is only for datagrams that do not show contact with endpoints.
+    fn awaits_retransmission<H>(&self, cx: &mut ClusterContext<H>) -> bool {
+        let best = &self.best.record;
+        cx.may_run_unseen(best.ballot.owner, best.key)
+            && self.queue.iter().all(RoutedMessage::is_datagram)
+            && !cx.sabotage.reverts(Revert::ActsWhileCutOff)
+            && self
+                .last_arrival
+                .is_some_and(|at| cx.initiative.may_be_unplugged_since(at))
     }
 
     /// Decides a claim for an originated call that no responsive member has (rule 30).
