@@ -655,8 +655,11 @@ fn request_from_the_buffer_of_a_link_is_not_served_again() {
         }
         let tag = format!("To-tag: {}\n", site.world.tag_of("c"));
         let bytes = request("BYE", "c", 2, "b", &tag).bytes();
-        site.world.packet_from(CALLER, ingress, bytes.clone());
-        if !site.run(4 * SECOND).contains("200 BYE") {
+        let sent = [500, 1_000, 2_500].map(|wait| {
+            site.world.packet_from(CALLER, ingress, bytes.clone());
+            site.run(MS * wait)
+        });
+        if !sent.concat().contains("200 BYE") {
             continue; // This side has no replica.
         }
         takeovers += 1;
