@@ -35,6 +35,8 @@ pub(crate) struct Rules {
     pub(crate) acknowledged: bool,
     /// An owner that reconciles reports its former record if its new claim fails.
     pub(crate) own_report: bool,
+    /// A request that arrived before the partition causes a claim only with contact.
+    pub(crate) queued_request: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -201,6 +203,16 @@ impl Rules {
             for phase in [Phase::Ringing, Phase::Answered, Phase::HungUp] {
                 add(&|state, branch| serve(state, branch, side, phase));
             }
+        }
+        if !is_owner && (state.reaches[side] || !self.queued_request) {
+            // A request was on its way to the owner as the partition began.
+            add(&|state, branch| {
+                let mut seen = state.clone();
+                serve(&mut seen, branch, side, Phase::Ringing);
+                if state.reaches[side] {
+                    *state = seen;
+                }
+            });
         }
         if is_owner && state.actions + 1 == ACTIONS {
             // A request arrives as the partition heals, and its outputs never leave the gate.

@@ -121,6 +121,7 @@ const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("P -rejection", Invariants::RESURRECTION, 200_000),
     ("P -acknowledged", Invariants::ROLLED_BACK, 200_000),
     ("P -own_report", Invariants::ROLLED_BACK.and(Invariants::RESURRECTION), 200_000),
+    ("P -queued_request", Invariants::ROLLED_BACK, 200_000),
     ("U -contact", Invariants::RINGS_AGAIN, 1000),
     ("U -arbitrate", Invariants::RINGS_AGAIN, 1000),
     ("U -expire", Invariants::RINGS_AGAIN, 1000),

@@ -235,6 +235,7 @@ pub(super) fn divergences(table: &mut Table) {
         rejection: true,
         acknowledged: true,
         own_report: true,
+        queued_request: true,
     };
     for (name, rules) in [
         ("P kept", kept),
@@ -248,6 +249,7 @@ pub(super) fn divergences(table: &mut Table) {
         ("P -rejection", with!(kept, rejection: false)),
         ("P -acknowledged", with!(kept, acknowledged: false)),
         ("P -own_report", with!(kept, own_report: false)),
+        ("P -queued_request", with!(kept, queued_request: false)),
     ] {
         let wanted = ALL.and(Invariants::ROLLED_BACK).and(Invariants::FALSE_CDR);
         table.add(name, Method::Divergence(rules), Rules::kept(), wanted);
