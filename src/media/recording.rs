@@ -20,12 +20,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use super::lines::Lines;
 use super::pcap::{PcapReader, Selection};
 use super::pcm::{self, RATE};
 use super::stream::conference::recording::RoomFiles;
-use super::{Engine, EngineId, Engines, MediaError};
+use super::{Engine, EngineId, EngineSession, Engines, MediaError};
 use crate::http::describe_response;
 use crate::remote::RemoteApps;
 
@@ -39,6 +40,8 @@ const SOURCES_MAX: usize = 64;
 const RESPONSE_MAX: usize = 65_536;
 /// The time in which a room's host has written its last audio.
 const FLUSH_TIME: Duration = Duration::from_secs(1);
+/// The longest wait for the directory of an engine that does not respond, whose mount may hang.
+const LOOKUP_TIME: Duration = Duration::from_millis(200);
 
 /// The location of a recording, and the streams in it to mix.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -108,6 +111,31 @@ impl RecordingFile {
         )))
     }
 
+    /// Stops the recording and adds the number of this `task` to the file's name, because rtpengine
+    /// 12.5 writes all recordings of a call to one path. A successor may repeat the task.
+    pub(super) async fn stop(self, mut session: EngineSession<'_>, task: u32) -> Self {
+        let is_stopped = session.ask("stop recording", json!({})).await.is_ok();
+        let renamed = Self {
+            file: format!("{}-{task}.pcap", self.file.trim_end_matches(".pcap")),
+            ..self.clone()
+        };
+        let Some((from, to)) = self.path(session.engine).zip(renamed.path(session.engine)) else {
+            return self;
+        };
+        let is_renamed = if is_stopped {
+            let result = spawn_blocking(move || rename_once(&from, &to)).await;
+            let result = result.map_err(io::Error::other).flatten();
+            if let Err(error) = &result {
+                tracing::warn!(file = self.file, %error, "cannot rename a finished recording");
+            }
+            result.is_ok()
+        } else {
+            let found = timeout(LOOKUP_TIME, spawn_blocking(move || to.exists())).await;
+            matches!(found, Ok(Ok(true)))
+        };
+        if is_renamed { renamed } else { self }
+    }
+
     pub(super) fn add_sources(&mut self, sources: impl Iterator<Item = SocketAddr>) {
         for source in sources {
             if self.voices.len() < SOURCES_MAX && !self.voices.contains(&source) {
@@ -130,13 +158,29 @@ impl RecordingFile {
     }
 }
 
+/// Returns the paths that a pcap's metadata can have. It stays in `tmp` if the engine has crashed.
+fn metadata(pcap: &Path) -> [PathBuf; 2] {
+    let stem = pcap.file_stem().unwrap_or_default().display();
+    [("metadata", "txt"), ("tmp", "tmp")]
+        .map(|(dir, end)| pcap.with_file_name(format!("../{dir}/rtpengine-meta-{stem}.{end}")))
+}
+
+/// Renames a pcap and its metadata, unless a previous owner has done so.
+fn rename_once(from: &Path, to: &Path) -> io::Result<()> {
+    if to.try_exists()? {
+        return Ok(());
+    }
+    fs::rename(from, to)?;
+    for (from, to) in metadata(from).iter().zip(metadata(to)) {
+        let _ = fs::rename(from, to);
+    }
+    Ok(())
+}
+
 /// Deletes a pcap and its metadata, which contains the SDP.
 pub(super) fn remove(pcap: &Path) -> io::Result<()> {
-    // The metadata stays in `tmp` if the engine has crashed.
-    let stem = pcap.file_stem().unwrap_or_default().display();
-    for (dir, end) in [("metadata", "txt"), ("tmp", "tmp")] {
-        let metadata = format!("../{dir}/rtpengine-meta-{stem}.{end}");
-        let _ = fs::remove_file(pcap.with_file_name(metadata));
+    for path in metadata(pcap) {
+        let _ = fs::remove_file(path);
     }
     fs::remove_file(pcap)
 }
@@ -371,6 +415,25 @@ mod tests {
         let mix = |pcap| mix(vec![(pcap, Selection::Sources(sources.into()))], 1).unwrap();
         assert_eq!(mix(&pcap[..]), [32_116, 0, -32_124, 32_256]);
         assert!((0..pcap.len()).all(|cut| mix(&pcap[..cut]).len() < 4));
+    }
+
+    #[test]
+    fn repeated_rename_keeps_the_finished_file_and_the_next_one() {
+        let dir = std::env::temp_dir().join(format!("callring-rename-{}", std::process::id()));
+        for folder in ["pcaps", "metadata"] {
+            fs::create_dir_all(dir.join(folder)).unwrap();
+        }
+        let [from, to] = ["pcaps/a.pcap", "pcaps/a-7.pcap"].map(|name| dir.join(name));
+        fs::write(&metadata(&from)[0], "SDP").unwrap();
+        for content in ["first", "second"] {
+            fs::write(&from, content).unwrap();
+            rename_once(&from, &to).unwrap();
+        }
+        let contents = [&to, &from].map(|path| fs::read_to_string(path).unwrap());
+        assert_eq!(contents, ["first", "second"]);
+        remove(&to).unwrap();
+        assert_eq!(dir.join("metadata").read_dir().unwrap().count(), 0);
+        fs::remove_dir_all(dir).unwrap();
     }
 
     #[test]

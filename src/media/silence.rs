@@ -30,6 +30,11 @@ struct Measurement {
 }
 
 impl SilenceDetector {
+    /// Forgets a finished recording, because the next one may have the same path.
+    pub(super) fn forget(&self, pcap: &Path) {
+        locked(&self.0).retain(|(path, _), _| path != pcap);
+    }
+
     /// Returns how long all `sources` have been silent. It blocks while it reads.
     pub(super) fn measure(
         &self,
@@ -105,6 +110,8 @@ mod tests {
         assert_eq!(measure(&detector, 300, &last[..30]), 500);
         assert_eq!(measure(&detector, 400, &last[30..]), 40);
         assert_eq!(measure(&SilenceDetector::default(), 900, &[]), 40);
+        detector.forget(&path);
+        assert_eq!(measure(&detector, 900, &[]), 40);
         std::fs::remove_file(path).unwrap();
     }
 }

@@ -423,10 +423,13 @@ impl<'a> StepRun<'a> {
     /// Stops the recording. What an engine wrote before it failed is delivered too.
     async fn stop_recording(&mut self) -> Result<StepResult, MediaError> {
         let recording = self.memo.tape.take();
-        let recording =
+        let mut recording =
             recording.ok_or_else(|| MediaError::Refused("nothing was recorded".into()))?;
         if let Some(engine) = self.runner.engines.by_id(recording.engine) {
-            let _ = self.session(engine).ask("stop recording", json!({})).await;
+            if let Some(pcap) = recording.path(engine) {
+                self.runner.silence.forget(&pcap);
+            }
+            recording = recording.stop(self.session(engine), self.run.number).await;
         }
         Ok(StepResult::Recorded(recording.into_place()))
     }

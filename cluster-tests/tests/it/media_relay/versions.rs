@@ -8,11 +8,12 @@ use std::process::Command;
 use cluster_tests::prerequisite::require;
 use cluster_tests::util::lock_machine;
 
-/// A bridge after a prompt, a recording, moves, streams, a relayed call and the preflight check.
+/// A bridge after a prompt, recordings, moves, streams, a relayed call and the preflight check.
 const COMPACT: &[&str] = &[
     "site::sound_phones",
     "site::sound_srtp",
     "site::sound_moves",
+    "site::sound_consultation",
     "site::stream_commands",
     "relay_keeps_payload_types_that_the_answer_renumbers",
     "preflight::test_call_succeeds",
