@@ -14,6 +14,7 @@ use callring_proto::wire::{Claim, Promise, PromiseRecord, Record};
 
 use super::reference::{CallHistory, Emission, LegState};
 use super::{Invariant, Violation, outputs, promises};
+use crate::cluster::store::WRITE_DELAY;
 use crate::log::first_line;
 use crate::plan::{CALLS_START, Fault, FaultBudget, Plan};
 
@@ -25,6 +26,10 @@ pub(crate) struct Checker {
     exceeds_ack: bool,
     /// Whether stores are damaged too, so that all nodes can forget an epoch and its CSeq numbers.
     loses_epochs: bool,
+    /// When nodes lose power, if more do so at once than `ack` tolerates.
+    power_cuts: Vec<Instant>,
+    /// Whether outputs do not wait for the stores.
+    writes_behind: bool,
     /// The keys of the calls that have emitted with each Call-ID.
     keys: BTreeMap<String, BTreeSet<CallId>>,
     pub(crate) violations: Vec<Violation>,
@@ -58,6 +63,11 @@ impl Checker {
             exceeds_ack: plan.exceeds_ack(),
             loses_epochs: plan.exceeds_ack()
                 && (plan.faults.iter()).any(|(_, fault)| matches!(fault, Fault::Store { .. })),
+            power_cuts: (plan.faults.iter())
+                .filter(|(_, fault)| matches!(fault, Fault::PowerCut { .. }) && plan.exceeds_ack())
+                .map(|(at, _)| CALLS_START + *at)
+                .collect(),
+            writes_behind: plan.stores.as_ref().is_some_and(|one| !one.is_synchronous),
             keys: BTreeMap::new(),
             violations: Vec::new(),
             exemptions: BTreeMap::new(),
@@ -161,6 +171,7 @@ impl Checker {
         let found = check_emission(&emission, &history, elsewhere);
         let epoch = emission.owner().map_or(0, |one| one.ballot.epoch);
         let replayed = !fresh && epoch > history.epoch();
+        let is_forgotten = self.may_forget(&history, epoch, at);
         history.record(&emission);
         if emission.owner().is_some() && self.may_be_split(at) {
             history.served_by.insert(member.node);
@@ -172,13 +183,24 @@ impl Checker {
             let Some(what) = what else { continue };
             let exemption = match needs {
                 Needs::Replicas => self.exemption(call_id),
-                Needs::OneSide => (self.both_sides_served(call_id))
+                Needs::Epoch if is_forgotten => Some(Exemption::TooManyFaults),
+                Needs::OneSide | Needs::Epoch => (self.both_sides_served(call_id))
                     .or(self.loses_epochs.then_some(Exemption::TooManyFaults)),
             };
             let what = format!("{key:?} {} of {call_id}: {what}", first_line(message));
             self.report_unless(exemption, (at, invariant, what));
         }
         replayed
+    }
+
+    /// Whether the power has failed while an epoch was in no store, or only in that of its owner.
+    fn may_forget(&self, history: &CallHistory, epoch: u32, now: Instant) -> bool {
+        history.emitters.get(&epoch).is_some_and(|&(_, since)| {
+            self.power_cuts.iter().any(|cut| {
+                let is_unwritten = self.writes_behind && *cut <= since + WRITE_DELAY;
+                (since..now).contains(cut) && (is_unwritten || history.degraded)
+            })
+        })
     }
 
     /// Whether the output may be one that its shard has just counted as degraded, or the record is
@@ -244,6 +266,8 @@ impl Checker {
 enum Needs {
     /// Only one side of a partition serves the call.
     OneSide,
+    /// In addition, the latest takeover is known after a power cut.
+    Epoch,
     /// In addition, a replica survives.
     Replicas,
 }
@@ -254,7 +278,7 @@ fn check_emission(
     elsewhere: impl FnOnce() -> Vec<LegState>,
 ) -> [(Invariant, Needs, Option<String>); 9] {
     use Invariant::{LeaderCompleteness, NoResurrection, OneEmitter, RealTimeOrder, TimersOnce};
-    use Needs::{OneSide, Replicas};
+    use Needs::{Epoch, OneSide, Replicas};
     let replicated = outputs::check_replicated(new, history, elsewhere);
     let complete = outputs::contains_history(new, history);
     let ordered = outputs::nothing_new_below(new, history);
@@ -273,7 +297,7 @@ fn check_emission(
         (NoResurrection, Replicas, outputs::stays_ended(new, history)),
         (LeaderCompleteness, Replicas, complete),
         (LeaderCompleteness, Replicas, replicated),
-        (OneEmitter, OneSide, outputs::one_per_epoch(new, history)),
+        (OneEmitter, Epoch, outputs::one_per_epoch(new, history)),
         (TimersOnce, OneSide, outputs::one_bye(new, history)),
         (
             RealTimeOrder,

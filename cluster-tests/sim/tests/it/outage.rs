@@ -29,3 +29,11 @@ fn each_mutation_is_detected_within_100_seeds() {
         assert!((0..100).any(fails), "{mutation:?}");
     }
 }
+
+/// The takeover is only in the store of a late node, or in none, when the power fails.
+#[test]
+fn call_whose_takeover_is_forgotten_repeats_no_cseq() {
+    for seed in [467, 776, 3_969, 7_639] {
+        assert_eq!(run(seed, None, false).violations, [""; 0], "seed {seed}");
+    }
+}
