@@ -111,6 +111,8 @@ pub struct World {
     pub closed: Vec<Flow>,
     /// The maximum number of frames that a node has sent at once.
     pub most_frames: usize,
+    /// The size of all frames sent so far.
+    pub frame_bytes: usize,
     pub ended: Vec<CallEnd>,
     /// The started tasks, with their nodes.
     pub tasks: Vec<(usize, TaskRun)>,
@@ -220,6 +222,7 @@ impl World {
             authenticated: Vec::new(),
             closed: Vec::new(),
             most_frames: 0,
+            frame_bytes: 0,
             ended: Vec::new(),
             tasks: Vec::new(),
             peer_reports: BTreeMap::new(),
@@ -287,6 +290,7 @@ impl World {
                 }
             }
             Output::Frame { to, bytes } => {
+                self.frame_bytes += bytes.len();
                 let to = self.nodes.iter().position(|node| node.info.id == to);
                 let to = to.expect("a node");
                 let input = Input::Frame {

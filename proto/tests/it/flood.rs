@@ -4,13 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use callring_proto::base::ids::CallId;
 use callring_proto::base::limits::{
     HELD_OUTPUTS_MAX, HELD_OUTPUTS_PER_CALL_MAX, SETUPS_PER_SOURCE_MAX,
 };
+use callring_proto::base::rng;
 use callring_proto::cluster::policy::{AckPolicy, Replication};
 use callring_proto::io::Input;
 use callring_proto::sip::HeaderName;
-use callring_testkit::{MS, Request, SECOND, ShardFixture, World, request};
+use callring_proto::sip::locator::Locator;
+use callring_testkit::{MS, Request, SECOND, ShardFixture, World, request, sealer};
 
 /// A request of the call `number` from `source`.
 fn from(source: &str, method: &str, number: u32, extra: &str) -> Request {
@@ -142,4 +145,57 @@ fn overloaded_shard_rejects_new_calls_and_serves_existing_ones() {
     assert_eq!(uas.raw(cancel), "200 CANCEL, 487 INVITE");
     uas.world.input(0, Input::Overloaded(false));
     assert_eq!(uas.raw(from(NEAR, "INVITE", 50, RING)), "180 INVITE");
+}
+
+/// Sends `count` requests that need the other member, whose replies take `delay`. Checks that the
+/// retransmissions take a third of the bytes that one every 100 ms would, and returns the responses.
+fn over_slow_link(count: usize, delay: Duration, build: impl Fn(&str) -> Request) -> String {
+    let replication = Replication {
+        copies: 2,
+        silence: 2 * delay,
+        ..Replication::default()
+    };
+    let mut world = World::with_policy(2, &replication);
+    world.advance(30 * SECOND);
+    world.establish("");
+    world.cut(1, 0);
+    world.frame_bytes = 0;
+    for number in 0..count {
+        world.datagram(0, build(&format!("n{number}")));
+    }
+    world.advance(50 * MS);
+    let first = std::mem::take(&mut world.frame_bytes);
+    world.advance(delay);
+    let (again, rounds) = (world.frame_bytes, delay.as_millis() as usize / 100);
+    assert!(again > 0 && again < first * rounds / 3, "{first}, {again}");
+    world.uncut();
+    world.advance(10 * SECOND)
+}
+
+#[test]
+fn unanswered_reservations_do_not_congest_the_link() {
+    let responses = over_slow_link(1_000, 2 * SECOND, |call| {
+        request("INVITE", call, 1, call, RING)
+    });
+    assert_eq!(responses.matches("180 INVITE").count(), 1_000);
+}
+
+#[test]
+fn unanswered_lookups_do_not_congest_the_link() {
+    let sealer = sealer();
+    let responses = over_slow_link(2_000, 3 * SECOND, |name| {
+        let (id, mut rng) = (name.as_bytes(), rng::from_seed([0; 32]));
+        let call = CallId {
+            position: sealer.position(id),
+            nonce: 999,
+        };
+        let tag = sealer.seal_tag(id, Locator { call, hint: 0 }, &mut rng);
+        request("BYE", name, 2, name, "").to_tag(&tag)
+    });
+    assert_eq!(responses.matches("481 BYE").count(), 2_000);
+}
+
+#[test]
+fn unanswered_transaction_queries_do_not_congest_the_link() {
+    over_slow_link(1_000, SECOND, |call| request("CANCEL", call, 1, call, ""));
 }

@@ -30,6 +30,8 @@ pub(super) struct QueryBatcher {
     misses: TokenBucket,
     /// The allowance for lookups that go on to query all members.
     pub(super) broadcasts: TokenBucket,
+    /// The allowance for retransmitted queries.
+    pub(super) retransmissions: TokenBucket,
     until: Instant,
     gathered: BTreeMap<MemberShard, Vec<CallId>>,
 }
@@ -39,6 +41,7 @@ impl Default for QueryBatcher {
         Self {
             misses: TokenBucket::new(25, 50),
             broadcasts: TokenBucket::new(4_096, 4_096),
+            retransmissions: TokenBucket::new(2_000, 8_000),
             until: Instant::START,
             gathered: BTreeMap::new(),
         }

@@ -33,7 +33,7 @@ impl<H> LookupHandler<'_, H> {
     fn await_replies(&mut self, key: CallId, members: &[MemberId], retransmit: bool, now: Instant) {
         for member in members {
             self.cx.watch(*member, key);
-            if retransmit {
+            if retransmit && self.lookups.batcher.retransmissions.take(now) {
                 self.lookups.batcher.note_miss(now);
                 self.locate(*member, key, now);
             }

@@ -34,6 +34,7 @@ pub(super) use self::transaction_lookup::key_at;
 pub use self::used_nonces::AUTHENTICATED;
 use crate::context::{ClusterContext, ClusterTimer, MemberShard};
 use crate::effect::Effect;
+use crate::token_bucket::TokenBucket;
 use crate::wire::{
     Frame, InviteOutcome, OutcomeBatch, Reservation, ReservationBatch, Verdict, Verdicts,
 };
@@ -54,6 +55,9 @@ pub(super) struct SetupState {
     pub(super) table: ReservationTable,
     own: BoxMap<CallId, OwnReservation>,
     undecided: BTreeSet<CallId>,
+    /// The allowance for retransmitted reservations. If many are unanswered, the link is congested
+    /// rather than lossy, and retransmissions would delay the verdicts further.
+    retransmissions: TokenBucket,
     outgoing: BTreeMap<(MemberShard, bool), Vec<Reservation>>,
     verdicts: BTreeMap<MemberShard, Vec<Verdict>>,
     outcomes: BTreeMap<MemberShard, Vec<(CallId, InviteOutcome)>>,
@@ -98,6 +102,7 @@ impl SetupState {
             ticked_at: None,
             minority_since: None,
             isolated_at: None,
+            retransmissions: TokenBucket::new(250, 2_000),
             backlog_until: None,
             refreshes: Refreshes::default(),
             due: None,

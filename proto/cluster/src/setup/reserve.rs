@@ -171,8 +171,10 @@ impl<H> SetupHandler<'_, H> {
         if self.cx.detector.is_isolated() {
             return;
         }
-        let waiting = asked
-            .is_some_and(|(whom, since)| whom == member && now.since(since) < RETRANSMIT_INTERVAL);
+        let waiting = asked.is_some_and(|(whom, since)| {
+            whom == member
+                && (now.since(since) < RETRANSMIT_INTERVAL || !self.setup.retransmissions.take(now))
+        });
         if !waiting && let Some(own) = self.setup.own.get_mut(&key) {
             own.asked = Some((member, now));
             let reservation = own.reservation.clone();

@@ -40,6 +40,8 @@ struct PendingQuery {
 pub(crate) struct TransactionLookups {
     open: Map<u128, PendingQuery>,
     pub(crate) tokens: TokenBucket,
+    /// The allowance for retransmitted queries.
+    retransmissions: TokenBucket,
 }
 
 impl TransactionLookups {
@@ -47,6 +49,7 @@ impl TransactionLookups {
         Self {
             open: Map::with_hasher(hasher),
             tokens: TokenBucket::new(1_000, 2_000),
+            retransmissions: TokenBucket::new(50, 500),
         }
     }
 
@@ -169,7 +172,9 @@ impl<H> SetupHandler<'_, H> {
             }
             let key = key_at(pending.position);
             pending.waiting.retain(|one| self.cx.may_reply(*one, key));
-            if now.since(pending.asked_at) >= RETRANSMIT_INTERVAL {
+            if now.since(pending.asked_at) >= RETRANSMIT_INTERVAL
+                && self.setup.queries.retransmissions.take(now)
+            {
                 pending.asked_at = now;
                 self.send_queries(transaction, &pending);
             }
