@@ -39,6 +39,15 @@ fn parse_address(host: &Value, port: &Value) -> Option<SocketAddr> {
     ))
 }
 
+/// Returns whether the SDP uses ICE and DTLS without `tls-id`, as that of a browser does. Such an
+/// endpoint keeps its DTLS association when its ICE credentials change, but by default the engine
+/// closes it. After a move, the handshake can finish before the answer with new credentials arrives.
+fn keeps_dtls_on_ice_restart(sdp: &str) -> bool {
+    sdp.contains("\na=ice-ufrag:")
+        && sdp.contains("\na=fingerprint:")
+        && !sdp.contains("\na=tls-id:")
+}
+
 impl<'a> EngineSession<'a> {
     /// Starts the call's step with this number. Until [`EngineSession::free`], this member signals
     /// [`Lost`](callring_apps::media_commands::MediaEvent::Lost) to the call if the engine loses
@@ -116,6 +125,14 @@ impl<'a> EngineSession<'a> {
         }
         if command == "offer" {
             fields["supports"] = json!(["load limit"]);
+        }
+        if fields["sdp"]
+            .as_str()
+            .is_some_and(keeps_dtls_on_ice_restart)
+        {
+            let mut flags = fields["flags"].as_array().cloned().unwrap_or_default();
+            flags.push("no-tls-id".into());
+            fields["flags"] = flags.into();
         }
         let cookie = format!(
             "{}-{}{}",
