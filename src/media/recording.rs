@@ -242,7 +242,7 @@ impl RecordingUploader {
         pcaps.truncate(pcaps.len().saturating_sub(source.kept));
         let removed = spawn_blocking(move || pcaps.iter().try_for_each(|one| remove(one)));
         if let Err(error) = removed.await? {
-            tracing::warn!(%error, "cannot delete a delivered recording");
+            tracing::warn!(key = %run.key, %error, "cannot delete a delivered recording");
         }
         Ok(postcard::to_stdvec(&ms)?)
     }
@@ -284,7 +284,7 @@ impl RecordingUploader {
         let removed =
             spawn_blocking(move || files.0.iter().try_for_each(|(_, one)| fs::remove_file(one)));
         if let Err(error) = removed.await? {
-            tracing::warn!(%error, "cannot delete a delivered recording");
+            tracing::warn!(key = %run.key, %error, "cannot delete a delivered recording");
         }
         Ok(())
     }
