@@ -70,6 +70,10 @@ class Night:
         return outcome == (200, 1)
 
 
+def has_ended(ends):
+    return all(end.count("BYE") for end in ends)
+
+
 async def cut(site, members=3, count=30, rounds=1, store=DISK):
     """In each round one member is late. A phone that has hung up in the dark leaves nobody alone."""
     site.under = ["nice"] * (count > 1000)  # all phones are one process, and no node's competitor
@@ -91,15 +95,15 @@ async def cut(site, members=3, count=30, rounds=1, store=DISK):
         kept, failed = sum(went), [ends for ends, goes in zip(calls, went) if not goes]
         print(f"  {kept} of {count} went on, within {time.monotonic() - begun:.1f} s")
         assert len(failed) <= count // 1000
-        for ends in failed:  # nobody is left alone in a call
-            if not await night.goes_on(ends):
-                await ends[0].hears("BYE"), await ends[1].hears("BYE")
-                calls[calls.index(ends)] = await night.call()
         await left.hears("BYE", patience=120)
         assert (await over.ask("INFO")).status == 481
         await (await night.near.call("sip:alice@example.com")).does("BYE")
         await night.dawn([late])
         await until("copies are whole", lambda: late.command("safe-to-stop"), 120)
+        for ends in failed:  # its only record may have been the late member's
+            await until("nobody is left alone in a call", lambda: has_ended(ends) or night.goes_on(ends), every=1)
+            if has_ended(ends):
+                calls[calls.index(ends)] = await night.call()
     await each(lambda ends: ends[0].does("BYE"), calls, 100)
     await each(lambda ends: ends[1].hears("BYE"), calls, 100)
     await site.rest()
