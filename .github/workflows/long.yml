@@ -17,7 +17,7 @@ jobs:
           simulator, virtual-ip, store-faults-1, store-faults-2, store-faults-3, store-faults-4,
           store-faults-5, random-faults, interop, releases, last-release, engines,
           connections-1, connections-2,
-          crowds, applications, power-cuts, capacity, schedules, two-nodes-1, two-nodes-2,
+          crowds, applications, power-cuts, soak, capacity, schedules, two-nodes-1, two-nodes-2,
           five-nodes-1, five-nodes-2
         ]
     steps:

@@ -49,6 +49,8 @@ long_runs! {
     simulated_combined_4: "sim --combined --from 7500 --seeds 2500",
     simulated_combined_reverts: "sim --combined --mutations --seeds 200",
     soak_with_attackers_and_kills: "fire soak --lenient",
+    strict_rolling_restart: "fire rolling --rate 50",
+    strict_kills_under_held_calls: "fire hold --calls 1000 --rate 50 --repeats 3",
     scripted_restarts_before_heal: "faults restarts-before-heal",
     scripted_minority_of_five: "faults minority-of-five",
     scripted_link_between_sites: "faults link-between-sites",
