@@ -6,7 +6,7 @@ user=
 [ "$(id -u)" -eq 0 ] || user=--map-root-user
 # .config/nextest.toml explains the groups.
 [ "${NEXTEST_TEST_GROUP:-}" != virtual-time ] || set -- chrt --idle 0 "$@"
-# baresip does not dial without a default route, and Chromium gathers no ICE candidates on loopback.
+# The namespace has an address and a default route, as a host does.
 # Both ends of the veth pair stay inside the namespace.
 exec unshare $user --net -- sh -ec 'ip -batch - <<END
 link set lo up

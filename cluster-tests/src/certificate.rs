@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Generates a self-signed certificate for `host` as `sip.pem` and `sip.key`, and both together as
-/// `both.pem`. Returns the path of the first two without its extension.
+/// Generates a self-signed certificate for `host` as `sip.pem` and `sip.key`. Returns their path
+/// without the extension.
 #[must_use]
 pub fn make(dir: &Path, host: &str) -> PathBuf {
     make_with(dir, host, None)
@@ -29,8 +29,5 @@ pub fn make_with(dir: &Path, host: &str, rsa: Option<u16>) -> PathBuf {
         .stderr(Stdio::null())
         .status();
     assert!(made.expect("this test needs openssl").success());
-    let read = |name| std::fs::read(dir.join(name)).expect("a file");
-    let both = [read("sip.pem"), read("sip.key")].concat();
-    std::fs::write(dir.join("both.pem"), both).expect("a file");
     dir.join("sip")
 }

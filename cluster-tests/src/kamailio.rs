@@ -1,7 +1,5 @@
 //! Runs Kamailio for interoperability tests: as a proxy in front of and behind the cluster
-//! (`tests/kamailio.cfg`), as a PBX that rings phones only after another step
-//! (`tests/exchange.cfg`), as a trunk that challenges every request (`tests/trunk.cfg`), or as a
-//! Path proxy (`tests/path.cfg`).
+//! (`tests/kamailio.cfg`), or as a trunk that challenges every request (`tests/trunk.cfg`).
 
 use std::fs;
 use std::net::SocketAddr;
@@ -36,29 +34,12 @@ impl Kamailio {
         Self::run(dir, "kamailio.cfg", at, &defines)
     }
 
-    /// Starts a PBX at `at`, with its files in `dir`.
-    #[must_use]
-    pub fn pbx(dir: &Path, at: SocketAddr) -> Self {
-        let defines = [("EXCHANGE", at.to_string())];
-        Self::run(dir, "exchange.cfg", at, &defines)
-    }
-
     /// Starts a trunk at `at` that routes calls to `phone`. It accepts the user `acct` with the
     /// password `s3cret word`. Its files are in `dir`.
     #[must_use]
     pub fn trunk(dir: &Path, at: SocketAddr, phone: SocketAddr) -> Self {
         let defines = [("TRUNK", at.to_string()), ("PHONE", format!("\"{phone}\""))];
         Self::run(dir, "trunk.cfg", at, &defines)
-    }
-
-    /// Starts a proxy at `at` through which phones register with `node` (`tests/path.cfg`).
-    #[must_use]
-    pub fn path_proxy(dir: &Path, at: SocketAddr, node: SocketAddr) -> Self {
-        let defines = [
-            ("PROXY", at.to_string()),
-            ("NODE", format!("\"sip:{node}\"")),
-        ];
-        Self::run(dir, "path.cfg", at, &defines)
     }
 
     fn run(dir: &Path, config: &str, at: SocketAddr, defines: &[(&str, String)]) -> Self {

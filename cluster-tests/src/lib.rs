@@ -5,15 +5,12 @@
 //! by panicking if a wait times out, a program is missing or does not start, or a system call
 //! fails.
 
-pub mod baresip;
 pub mod binary;
-pub mod browser;
 pub mod bulk_caller;
 pub mod certificate;
 pub mod chaos;
 pub mod domain;
 pub mod faults;
-pub mod interop_phone;
 pub mod kamailio;
 pub mod load;
 pub mod lossy_relay;
@@ -25,7 +22,6 @@ mod program;
 pub mod register_load;
 pub mod replay;
 pub mod sipp;
-pub mod softphone;
 pub mod test_cluster;
 pub mod util;
 pub mod wire_checker;

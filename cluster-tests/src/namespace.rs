@@ -1,11 +1,10 @@
-//! Runs a test in its own network namespace, where nftables can drop, translate or count traffic.
+//! Runs a test in its own network namespace, where nftables can drop or translate traffic.
 //!
 //! The test re-executes itself under `unshare --net`, and the namespace disappears with its last
 //! process. All traffic uses the namespace's loopback. This needs root or unprivileged user
 //! namespaces.
 
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::process::{Command, Output};
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ const INSIDE: &str = "CALLRING_TEST_NAMESPACE";
 pub fn isolated(body: impl FnOnce()) {
     if std::env::var_os(INSIDE).is_some() {
         run("ip", &["link", "set", "lo", "up"]);
-        // Baresip looks up the source address of the default route, and does not dial without one.
+        // Several tests need an address outside 127.0.0.0/8.
         run("ip", &["address", "add", "192.0.2.50/32", "dev", "lo"]);
         run("ip", &["route", "add", "default", "dev", "lo"]);
         body();
@@ -124,49 +123,6 @@ fn add_cut_chain() {
     nft("add table inet cut");
     // Drop on input, not output, so that the sender gets no error, as on a real network.
     nft("add chain inet cut in { type filter hook input priority 0; }");
-}
-
-/// Installs a UDP packet counter for each ordered pair of these port ranges.
-pub fn count_between(ranges: &[RangeInclusive<u16>]) {
-    nft("add table inet traffic");
-    nft("add chain inet traffic in { type filter hook input priority 0; }");
-    for from in ranges {
-        for to in ranges.iter().filter(|to| *to != from) {
-            let name = counter_name(from, to);
-            nft(&format!("add counter inet traffic {name}"));
-            nft(&format!(
-                "add rule inet traffic in udp sport {}-{} udp dport {}-{} counter name {name}",
-                from.start(),
-                from.end(),
-                to.start(),
-                to.end()
-            ));
-        }
-    }
-}
-
-/// Returns the number of datagrams sent from one port range to another.
-///
-/// # Panics
-/// If `count_between` has installed no such counter.
-#[must_use]
-pub fn packet_count(from: &RangeInclusive<u16>, to: &RangeInclusive<u16>) -> u64 {
-    let name = counter_name(from, to);
-    let mut list = Command::new("nft");
-    let output = list
-        .args(["list", "counter", "inet", "traffic", &name])
-        .output();
-    let output = output.expect("nft runs");
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let number = text.split("packets ").nth(1).and_then(|rest| {
-        let number = rest.split(' ').next()?;
-        number.parse().ok()
-    });
-    number.unwrap_or_else(|| panic!("no counter {name}: {text}"))
-}
-
-fn counter_name(from: &RangeInclusive<u16>, to: &RangeInclusive<u16>) -> String {
-    format!("from{}to{}", from.start(), to.start())
 }
 
 /// Removes all cuts.

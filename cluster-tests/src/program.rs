@@ -3,11 +3,8 @@
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Command};
-use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-
-use crate::util::eventually;
 
 /// A child process. Dropping it kills the process.
 #[derive(Debug)]
@@ -48,12 +45,6 @@ impl Program {
     pub(crate) fn count(&self, pattern: &str) -> usize {
         let log = self.output();
         log.lines().filter(|line| line.contains(pattern)).count()
-    }
-
-    /// Waits until `times` log lines contain `pattern`.
-    pub(crate) fn wait(&self, timeout: Duration, pattern: &str, times: usize) {
-        let found = eventually(timeout, || self.count(pattern) >= times);
-        assert!(found, "no {times} {pattern:?} in:\n{}", self.output());
     }
 }
 

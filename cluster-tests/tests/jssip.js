@@ -57,7 +57,7 @@ function start(user, password, members, scheme = "ws", seconds = 60) {
     agent.on(event, () => say(event));
   agent.on("newRTCSession", ({ originator, session }) => {
     phone.answer = () => session.answer(options);
-    phone.count = async (more, wanted = "audio") => {
+    phone.count = async (wanted, more = 25) => {
       const packets = async () =>
         [...(await session.connection.getStats()).values()]
           .filter(({ type, kind }) => type === "inbound-rtp" && kind === wanted)

@@ -555,18 +555,16 @@ impl Drop for TestCluster {
 }
 
 /// Starts a standalone node `n1` with `extra` appended to its configuration. It does not take the
-/// machine lock, so it must be mostly idle. If `authorities` is given, the node trusts the CAs in
-/// that file instead of the system's.
+/// machine lock, so it must be mostly idle.
 #[must_use]
-pub fn start_standalone(dir: &Path, extra: &str, authorities: Option<&Path>) -> NodeProcess {
+pub fn start_standalone(dir: &Path, extra: &str) -> NodeProcess {
     let text = format!(
         "[node]\nname = \"n1\"\nshards = 1\n[[sip.listener]]\nlisten = \"udp://127.0.0.1:0\"\n\
          [admin]\nlisten = \"127.0.0.1:0\"\n{extra}"
     );
     let (config, log) = (dir.join("alone.toml"), dir.join("alone.log"));
     std::fs::write(&config, text).expect("a configuration");
-    let (children, mut command) = (ProcessSet::default(), callring_node(&binary::callring()));
-    command.envs(authorities.map(|file| ("SSL_CERT_FILE", file)));
+    let (children, command) = (ProcessSet::default(), callring_node(&binary::callring()));
     let node = NodeProcess::start(&children, command, &config, "info", &log, TIMEOUT);
     node.expect("a node starts")
 }

@@ -113,7 +113,7 @@ fn handshake_datagrams(dir: &Path) -> Vec<Vec<u8>> {
     let (seed, pki) = (socket.local_addr().expect("bound"), dir.join("pki"));
     let config =
         format!("[cluster]\nlisten = \"127.0.0.1:0\"\nseeds = [\"{seed}\"]\npki = {pki:?}\n");
-    drop(start_standalone(dir, &config, None));
+    drop(start_standalone(dir, &config));
     let pause = Some(Duration::from_millis(20));
     socket.set_read_timeout(pause).expect("a timeout");
     let mut buffer = [0; 2_048];

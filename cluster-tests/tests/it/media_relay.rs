@@ -7,38 +7,31 @@ mod preflight;
 mod versions;
 
 use std::net::Ipv4Addr;
-use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use callring::demo::phone::{AckRule, CallNo, End};
+use callring::demo::phone::{AckRule, End};
 use callring::demo::rtp_ua::Caller;
 use callring::demo::rtpengine::Engine;
 use callring::demo::tones::{AudioClass, NOTES};
 use callring::proto::sip::Method;
 use cluster_tests::binary;
-use cluster_tests::browser::Browser;
-use cluster_tests::domain::{PASSWORD, registrar_table};
-use cluster_tests::prerequisite::require;
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, TestCluster};
-use cluster_tests::util::{TIMEOUT, eventually, print_note, wait_until};
+use cluster_tests::util::{TIMEOUT, eventually, print_note};
 
-/// Starts `count` nodes and as many rtpengines. Calls to Bob go to his bindings, and all others to
-/// the returned callee, which sends the second tone.
+/// Starts `count` nodes and as many rtpengines. Calls go to the returned callee, which sends the
+/// second tone.
 pub(crate) fn start_relay_cluster(count: usize) -> (TestCluster, Vec<Engine>, Caller) {
     let mut cluster = TestCluster::start([]);
     let callee = Caller::new(Ipv4Addr::LOCALHOST.into(), NOTES[1]).unwrap();
     callee.phone().accept_calls();
     let engines: Vec<_> = (0..count).map(|_| cluster.start_engine()).collect();
     let app = format!(
-        "{B2BUA}{}\
-         [[route]]\nmatch = {{ uri = \"bob\" }}\nto = [\"registered\"]\nmedia = \"relay\"\n\
-         [[route]]\nto = [\"sip:b@{}\"]\nmedia = \"relay\"\n{}",
-        registrar_table(cluster.dir(), &["alice", "bob"]),
+        "{B2BUA}[[route]]\nto = [\"sip:b@{}\"]\nmedia = \"relay\"\n{}",
         callee.phone().local(),
         engines.iter().map(Engine::table).collect::<String>()
     );
-    let mut spec = NodeSpec::default().app(app).listener("ws://127.0.0.1:0");
+    let mut spec = NodeSpec::default().app(app);
     (spec.copies, spec.ack) = (3, "all");
     for spec in spec.times(count) {
         cluster.add(spec);
@@ -96,90 +89,4 @@ fn relayed_call_survives_rtpengine_and_owner_failure() {
     let (call, _) = phone.invite(other, AckRule::Same);
     assert_eq!(phone.wait_end(call, TIMEOUT), Some(End::Refused(503)));
     cluster.finish_with(phone);
-}
-
-/// Bridges DTLS-SRTP with ICE to plain RTP in both call directions, also after hold and after a
-/// move to another rtpengine.
-#[test]
-fn audio_flows_between_browser_and_rtp_endpoint() {
-    let library = require(Path::new(env!("CARGO_TARGET_TMPDIR")), "jssip");
-    let (cluster, mut engines, callee) = start_relay_cluster(3);
-    let caller = Caller::new(Ipv4Addr::LOCALHOST.into(), NOTES[0]).unwrap();
-    let mut browser = Browser::start(&cluster.dir().join("browser"), &library);
-    for (user, phone) in [("alice", &callee), ("bob", &caller)] {
-        browser.register([user, PASSWORD], &[cluster.second_sip(0)]);
-        browser.wait(user, "registered", 1);
-        if user == "alice" {
-            browser.call(user, "sip:b@example.com");
-        } else {
-            phone
-                .phone()
-                .invite_uri("sip:bob@example.com", cluster.sip(0), AckRule::Same);
-            browser.wait(user, "rings", 1);
-            browser.answer(user);
-        }
-        browser.wait(user, "confirmed", 1);
-        let check_audio = |browser: &mut Browser, times| {
-            browser.wait_for_packets(user, times);
-            // The browser's fake microphone beeps. Audio that was not decrypted would never be
-            // silent.
-            for wanted in [AudioClass::Silence, AudioClass::Sound] {
-                let since = Instant::now();
-                let received = wait_until(TIMEOUT, || {
-                    phone.heard(since).into_iter().find(|span| span.0 == wanted)
-                });
-                let spans = phone.heard(since);
-                assert!(received.is_some(), "{user} {times}: {spans:?}");
-            }
-        };
-        check_audio(&mut browser, 1);
-        engines.retain(|one| one.address.ip() != phone.engine().unwrap().ip());
-        check_audio(&mut browser, 2);
-        browser.hold_and_resume(user);
-        check_audio(&mut browser, 3);
-        browser.hang_up(user);
-        assert_eq!(
-            phone.phone().wait_end(CallNo(0), TIMEOUT),
-            Some(End::Remote)
-        );
-    }
-    drop(browser);
-    cluster.finish_with(caller.phone());
-}
-
-/// The engine needs a port for each stream, while these pages insist on a BUNDLE group.
-#[test]
-fn video_flows_between_browsers_with_max_bundle() {
-    let library = require(Path::new(env!("CARGO_TARGET_TMPDIR")), "jssip");
-    let (cluster, mut engines, _callee) = start_relay_cluster(2);
-    let mut browser = Browser::start(&cluster.dir().join("browser"), &library);
-    let users = ["alice", "bob"];
-    for user in users {
-        browser.register([user, PASSWORD], &[cluster.second_sip(0)]);
-        browser.wait(user, "registered", 1);
-    }
-    browser.use_bundled_video();
-    browser.call("alice", "sip:bob@example.com");
-    browser.wait("bob", "rings", 1);
-    browser.answer("bob");
-    for times in 1..=3 {
-        for user in users {
-            browser.wait(user, "confirmed", 1);
-            browser.wait_for_packets(user, 2 * times - 1);
-            browser.wait_for_video(user, 2 * times);
-        }
-        match times {
-            1 => {
-                browser.renegotiate("bob");
-                // An ICE role conflict would stop the audio only after several seconds.
-                browser.wait_for_ice_check("bob");
-            }
-            2 => engines.retain(|one| one.calls().unwrap() == 0),
-            _ => {}
-        }
-    }
-    browser.hang_up("alice");
-    browser.wait("bob", "ended", 1);
-    drop(browser);
-    cluster.finish();
 }

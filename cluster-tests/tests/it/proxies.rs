@@ -3,40 +3,25 @@
 //! owner. The last tests use Kamailio as a trunk with digest authentication.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use cluster_tests::baresip::Baresip;
 use cluster_tests::kamailio::Kamailio;
 use cluster_tests::ports;
 use cluster_tests::sipp::{ScenarioPair, between};
 use cluster_tests::test_cluster::{NodeSpec, StopMode, TestCluster};
-use cluster_tests::util::{TIMEOUT, eventually, wait_until};
+use cluster_tests::util::{TIMEOUT, wait_until};
 
 const NODES: usize = 3;
-
-/// Starts three nodes that route all calls to the proxy, and the proxy, which forwards them to
-/// `bob`.
-fn start_behind_proxy(
-    bob: SocketAddr,
-    membership: &'static str,
-) -> (TestCluster, Kamailio, SocketAddr) {
-    let at = ports::free();
-    let mut spec = NodeSpec::lan(3).b2bua(&format!("sip:bob@{at}"));
-    spec.membership = membership;
-    let cluster = TestCluster::start(spec.times(NODES));
-    let nodes = [0, 1, 2].map(|at| cluster.sip(at));
-    let proxy = Kamailio::start(cluster.dir(), at, &nodes, bob);
-    (cluster, proxy, at)
-}
 
 #[test]
 fn dispatcher_spreads_requests_over_live_nodes() {
     // The proxy detects the dead node by unanswered requests and resends those to the next node.
     // SIPp fails a call on any unexpected message.
-    let callee = ports::free();
-    let (mut cluster, proxy, at) = start_behind_proxy(callee, "lan");
+    let (at, callee) = (ports::free(), ports::free());
+    let spec = NodeSpec::lan(3).b2bua(&format!("sip:bob@{at}"));
+    let mut cluster = TestCluster::start(spec.times(NODES));
+    let proxy = Kamailio::start(cluster.dir(), at, &cluster.running_addrs(), callee);
     cluster.kill(0);
     let played = between(ScenarioPair::BuiltIn, [at, callee], 50, cluster.dir());
     assert_eq!(played, Ok(()), "{}", proxy.output());
@@ -48,46 +33,6 @@ fn dispatcher_spreads_requests_over_live_nodes() {
     }
     cluster.wait_idle(TIMEOUT);
     cluster.finish();
-}
-
-/// Sets up a call that passes through the proxy twice, kills its owner, and hangs up from one side.
-fn hang_up(files: &str, by_caller: bool, at_once: bool) {
-    let files = Path::new(env!("CARGO_TARGET_TMPDIR")).join(files);
-    let mut bob = Baresip::start(&files, "bob", false);
-    let mut alice = Baresip::start(&files, "alice", false);
-    // With `at_once`, the BYE is sent long before the dead node is declared down.
-    let (mut cluster, proxy, at) =
-        start_behind_proxy(bob.sip, if at_once { "wan" } else { "local" });
-    alice.command("dial", &format!("sip:bob@{at}"));
-    bob.wait("CALL_INCOMING");
-    bob.command("accept", "");
-    alice.wait("CALL_ESTABLISHED");
-    bob.wait("CALL_ESTABLISHED");
-    cluster.stop_owner(StopMode::Killed);
-    if !at_once {
-        // The successor's first requests are target refreshes to both phones, via the proxy.
-        let refreshed = eventually(TIMEOUT, || proxy.count("PHONE ACK 17") >= 2);
-        assert!(refreshed, "{}", proxy.output());
-    }
-    let hanging_up = if by_caller { &mut alice } else { &mut bob };
-    hanging_up.command("hangup", "");
-    alice.expect_clean_end();
-    bob.expect_clean_end();
-    // The BYE passed through the proxy to a node, and again to the other phone.
-    let [taken, given] = ["NODE BYE", "PHONE BYE"].map(|line| proxy.count(line));
-    assert!(taken > 0 && given > 0, "{}", proxy.output());
-    cluster.wait_idle(TIMEOUT);
-    cluster.finish();
-}
-
-#[test]
-fn bye_via_dispatcher_ends_both_legs_after_owner_failure() {
-    hang_up("proxied-at-once", true, true);
-}
-
-#[test]
-fn successor_refreshes_both_legs_via_dispatcher() {
-    hang_up("proxied-later", false, false);
 }
 
 /// Writes the trunk's password file and returns its path.

@@ -61,7 +61,7 @@ fn start_tls_node(test: &str) -> (PathBuf, NodeProcess) {
     let file = certificate::make(&dir, "sip.example.com");
     let tls = "[[sip.listener]]\nlisten = \"tls://127.0.0.1:0\"\n";
     let config = format!("{tls}[sip]\ncertificates = [{file:?}]\n");
-    let node = start_standalone(&dir, &config, None);
+    let node = start_standalone(&dir, &config);
     (dir, node)
 }
 

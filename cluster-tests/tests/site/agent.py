@@ -127,7 +127,7 @@ class Call:
     def accept(self, request):
         direction = "recvonly" if "a=sendonly" in request.body else "sendrecv"
         offers = request.method == "INVITE" or request.method == "UPDATE" and request.body
-        self.told = request.body if offers else self.told
+        self.told = offers and request.body or self.told
         acks = self.count("ACK")
         reply = self.agent.reply(request, 200, body=self.describe(direction, self.setup) if offers else "")
 
@@ -259,11 +259,15 @@ class Agent(asyncio.DatagramProtocol):
             self.serve(message)
         elif message.status >= 200 and message.transaction in self.open:
             self.open.pop(message.transaction).set_result(message)
+        elif message.body and message.transaction in self.open:
+            self.calls[message["Call-ID"]].told = message.body
 
     def serve(self, request):
         call, method = self.calls.get(request["Call-ID"]), request.method
         objection = self.objection(request)
         if method == "ACK":
+            if call and request.body:
+                call.told = request.body
             return call and not objection and call.heard.append(request)
         if objection:
             return self.reply(request, *objection)

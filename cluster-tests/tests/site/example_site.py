@@ -3,11 +3,10 @@
 import asyncio
 import json
 import os
-import wave
 from pathlib import Path
 
 from carrier import EchoCall
-from hosts import HERE, PASSWORD, spawn, until, written
+from hosts import PASSWORD, until, written
 from office import DOMAIN, Office, guide
 from phones import Baresip, Linphone
 
@@ -18,37 +17,16 @@ class DeskPhone(Baresip):
     SAYS = dict(Baresip.SAYS, over="terminate call|session closed")
 
     async def start(self):
-        home = Path(self.log).absolute()
-        home.mkdir()
-        (home / "config").write_text(
-            f"sip_listen {HERE}:{5000 + 2 * self.number}\nnet_interface {HERE}\n"
-            "module_path /usr/lib/baresip/modules\nmodule g711.so\nmodule aufile.so\n"
-            "module_tmp account.so\nmodule_app menu.so\nmodule_app ctrl_tcp.so\n"
-            f"ctrl_tcp_listen 127.0.0.1:{4444 + self.number}\n"
-            f"audio_source aufile,{os.getcwd()}/silence.wav\naudio_player aufile,/dev/null\n"
-        )
-        (home / "accounts").write_text(f"<sip:{self.number}@{DOMAIN}>;auth_pass={PASSWORD}\n")
-        await self.run(home)
+        await self.run(f"<sip:{self.number}@{DOMAIN}>;auth_pass={PASSWORD}")
 
 
 class Softphone(Linphone):
     """linphone over TLS. It verifies the certificate, and uses its GRUU as the Contact of calls."""
 
     async def start(self):
-        home = Path(self.log).absolute()
-        (home / ".local/share/linphone").mkdir(parents=True)
-        rtp_port = 7000 + 2 * self.number
-        (home / "linphonerc").write_text(
-            f"[sip]\nsip_port=-1\nsip_tcp_port=-1\nsip_tls_port=-1\ndefault_proxy=0\n"
-            f"root_ca={os.getcwd()}/root.pem\n[rtp]\naudio_rtp_port={rtp_port}\n"
-            f"[proxy_0]\nreg_proxy=<sip:{DOMAIN};transport=tls>\n"
-            f"reg_identity=sip:{self.number}@{DOMAIN}\nreg_sendregister=1\n"
-            f"[auth_info_0]\nusername={self.number}\npasswd={PASSWORD}\nrealm={DOMAIN}\n"
-        )
-        command = ["stdbuf", "-oL", "linphonec", "-d", "6", "-c", home / "linphonerc"]
-        self.process = spawn(self.log, *command, HOME=home)
-        self.order("soundcard use files")
-        self.order("play silence.wav")
+        self.user = str(self.number)
+        sip = f"sip_port=-1 sip_tcp_port=-1 sip_tls_port=-1 root_ca={os.getcwd()}/root.pem"
+        await self.run(sip, f"audio_rtp_port={7000 + 2 * self.number}", "", DOMAIN)
 
 
 class PhoneCall:
@@ -111,15 +89,8 @@ class PhoneCall:
             assert self.did in cdr["to" if self.inbound else "out_from"], cdr
 
 
-def write_silence():
-    with wave.open("silence.wav", "w") as sound:
-        sound.setparams((1, 2, 8000, 0, "NONE", ""))
-        sound.writeframes(bytes(16_000 * 600))
-
-
 async def example_site(site):
     office = await Office().start(site, EchoCall)
-    write_silence()
     phones = [DeskPhone(200), DeskPhone(201), Softphone(202), Softphone(203)]
     for phone in phones:
         await phone.start()

@@ -1,17 +1,15 @@
 """Real phones keep their features at two unchanged Asterisks behind deploy/pbx (docs/pbx.md)."""
 
 import json
-import os
 import re
 import time
 from pathlib import Path
 
 from agent import Agent, Call, beside
 from asterisk import Asterisk
-from example_site import write_silence
-from hosts import HERE, PASSWORD, PATIENCE, VIRTUAL, spawn, until, written
+from hosts import HERE, PASSWORD, PATIENCE, VIRTUAL, until, written
 from machine import DEPLOY
-from phones import TESTS, Baresip, Linphone, Pjsip
+from phones import Baresip, Linphone, Pjsip
 
 SERVERS = {"10.0.0.10": "10.9.0.30", "10.0.0.11": "10.9.0.31"}
 USERS = 201, 202, 203, 204
@@ -78,9 +76,7 @@ class Secretary(Pjsip):
     """PJSIP over TCP."""
 
     async def start(self, site):
-        words = [TESTS / "pjsip.py", "5101", str(self.number), "0", "0", PASSWORD]
-        environment = {"PYTHONPATH": site.libraries / "pjsua2", "PHONE_ADDRESS": HERE}
-        self.process = spawn(self.log, "python3", "-u", *words, PHONE_VOICEMAIL="", **environment)
+        await super().start(site, PHONE_VOICEMAIL="")
 
 
 class Desk(Baresip):
@@ -89,35 +85,15 @@ class Desk(Baresip):
     by = "udp"
 
     async def start(self, _):
-        home = Path(self.log).absolute()
-        home.mkdir()
-        (home / "config").write_text(
-            f"sip_listen {HERE}:5110\nnet_interface {HERE}\nmodule_path /usr/lib/baresip/modules\n"
-            "module g711.so\nmodule aufile.so\nmodule_tmp account.so\nmodule_app menu.so\n"
-            f"module_app ctrl_tcp.so\nctrl_tcp_listen 127.0.0.1:{4444 + self.number}\n"
-            f"audio_source aufile,{os.getcwd()}/silence.wav\naudio_player aufile,/dev/null\n"
-        )
         account = f'<sip:{self.number}@example.com>;outbound="sip:{VIRTUAL}";auth_pass={PASSWORD}'
-        (home / "accounts").write_text(account + "\n")
-        await self.run(home)
+        await self.run(account)
 
 
 class Mobile(Linphone):
     """linphone over TLS."""
 
     async def start(self, _):
-        os.makedirs(".local/share/linphone")
-        Path("linphonerc").write_text(
-            "[sip]\nsip_port=0\nsip_tcp_port=0\nsip_tls_port=-1\nuse_ipv6=0\ndefault_proxy=0\n"
-            "register_only_when_network_is_up=0\nverify_server_certs=0\nverify_server_cn=0\n"
-            "[proxy_0]\nreg_proxy=sip:example.com;transport=tls\nreg_sendregister=1\n"
-            f"reg_route=sip:example.com;transport=tls;lr\nreg_identity=sip:{self.number}@example.com\n"
-            f"[auth_info_0]\nusername={self.number}\npasswd={PASSWORD}\n"
-        )
-        command = ["stdbuf", "-oL", "linphonec", "-d", "6", "-c", "linphonerc"]
-        self.process = spawn(self.log, *command, HOME=os.getcwd())
-        self.order("soundcard use files")
-        self.order("play silence.wav")
+        await self.run(self.TLS, proxy="reg_route=sip:example.com;transport=tls;lr")
 
 
 class BusyLamp(Agent):
@@ -157,11 +133,10 @@ class Office:
             for at, address in enumerate(SERVERS.values())
         ]
         await site.cluster([])
-        write_silence()
         self.phones = self.secretary, self.desk, self.mobile = (
-            Secretary(201),
+            Secretary(201, "201"),
             Desk(202),
-            Mobile(203),
+            Mobile(203, "203"),
         )
         for phone in self.phones:
             await phone.start(site)

@@ -37,6 +37,7 @@ import development
 import diagnoses
 import documented_apps
 import example_site
+import interop
 import joins
 import monitoring
 import outages
@@ -63,7 +64,7 @@ SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, 
 SCENES.update(apps.SCENES)
 SCENES.update(asterisk_calls.SCENES)
 SCENES.update({**transfers.SCENES, **pbx_site.SCENES})
-SCENES.update(prompts.SCENES)
+SCENES.update({**interop.SCENES, **prompts.SCENES})
 SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)
 SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES, **stream_ends.SCENES})

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from agent import ALLOW, Agent, beside, digest, inside, parameters
-from hosts import FAR, HERE, Node, certificate, run, secret, until
+from hosts import FAR, HERE, PATIENCE, Node, certificate, run, secret, until
 
 PAGE = (Path(__file__).parents[3] / "docs/trunks.md").read_text()
 NODE, OFFICE, OURS, THEIRS = "203.0.113.5", "10.0.0.10", "+15550100", "+15550199"
@@ -147,6 +147,15 @@ async def telnyx(site):
     await strangers_are_refused(site)
 
 
+class Teams(Agent):
+    """Requires the host name of the client certificate in Contact."""
+
+    def objection(self, request):
+        (_, name), = self.writer.get_extra_info("peercert")["subjectAltName"]
+        if request.method in ("INVITE", "OPTIONS") and f"{name}:" not in request["Contact"]:
+            return (403,)
+
+
 async def teams(site):
     """Calls from both of Microsoft's networks are accepted, and no Allow to Teams lists REFER."""
     hub, sources = "52.114.148.0", ["52.112.0.1", "52.120.0.1", "52.123.255.254"]
@@ -161,10 +170,15 @@ async def teams(site):
         context.load_cert_chain("microsoft-ca.pem", "microsoft-ca.key")
         context.load_verify_locations("tls/sbc.example.com.pem")
         context.verify_mode = ssl.CERT_REQUIRED
-    callee = await Agent(THEIRS, "tls").listen((hub, 5061), server)
+    callee = await Teams(THEIRS, "tls").listen((hub, 5061), server)
+    callee.place = "sip.pstnhub.microsoft.com:5061"
     office = await start(site, recipe("Microsoft Teams"), OURS, OFFICE)
-    await office.call(f"sip:{THEIRS}@{NODE}")
-    to_teams = [(await callee.call_for(THEIRS)).heard[0]]
+    await until("it is asked by OPTIONS", lambda: callee.said, 2 * PATIENCE)
+    await (await office.call(f"sip:{THEIRS}@{NODE}")).does("BYE")
+    call = await callee.call_for(THEIRS)
+    await call.hears("BYE")
+    assert all(response.startswith(b"SIP/2.0 200") for response in callee.said.values())
+    to_teams = [call.heard[0]]
     for source in sources:
         caller = Agent(THEIRS, "tls")
         caller.place = "sip.pstnhub.microsoft.com:5061"

@@ -313,18 +313,12 @@ class Softphone(Baresip):
     ORDERS, by = dict(call="dial", press="sndcode"), "udp"
 
     async def start(self, user, hz, host=HERE, port=5060, codec="g711", account=""):
-        self.dir, self.uri = Path(self.log).absolute(), f"sip:{user}@{host}:{port}"
+        self.port, self.uri = port, f"sip:{user}@{host}:{port}"
         self.dir.mkdir()
         sound(self.dir / "voice.wav", hz, 300)
-        modules = "".join(f"module {name}.so\n" for name in (codec, "aufile", "aubridge", "sndfile", "srtp"))
-        (self.dir / "config").write_text(
-            f"sip_listen {host}:{port}\nnet_interface {host}\nmodule_path /usr/lib/baresip/modules\n{modules}"
-            f"module_tmp account.so\nmodule_app menu.so\nmodule_app ctrl_tcp.so\nctrl_tcp_listen 127.0.0.1:{4444 + self.number}\n"
-            f"audio_source aufile,{self.dir}/voice.wav\nausrc_srate 8000\nausrc_channels 1\naudio_player aubridge,none\n"
-            f"snd_path {self.dir}\nrtp_ports 30000-32000\nopus_complexity 0\n"
-        )
-        (self.dir / "accounts").write_text(f"<{self.uri}>;regint=0;answermode=auto{account}\n")
-        await self.run(self.dir)
+        audio = dict(audio_source=f"aufile,{self.dir}/voice.wav", ausrc_srate=8000, ausrc_channels=1, audio_player="aubridge,none")
+        audio.update(snd_path=self.dir, rtp_ports="30000-32000", opus_complexity=0)
+        await self.run(f"<{self.uri}>;regint=0;answermode=auto{account}", (codec, "aubridge", "sndfile", "srtp"), host, **audio)
         return self
 
     def call(self, user):

@@ -3,7 +3,7 @@
 import re
 
 from asterisk import DIALPLAN, Asterisk
-from example_site import DeskPhone, Softphone, write_silence
+from example_site import DeskPhone, Softphone
 from hosts import PASSWORD, run, until, written
 from office import DOMAIN, Extension, Office
 
@@ -170,7 +170,6 @@ async def pickup(office, phones):
 async def transfers(site):
     edit = f"s,192.0.2.0/24,{ASTERISK},"
     office = await Office().start(site, None, edit, AsteriskCarrier(dialplan=DIALPLAN + ROUTES))
-    write_silence()
     phones = {200: DeskPhone(200), 201: DeskPhone(201), 202: Softphone(202), 203: Softphone(203)}
     for phone in phones.values():
         await phone.start()

@@ -2,14 +2,11 @@
 //! The SDP comes from the tests, which also inspect single RTP packets.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::path::Path;
 
 use callring::demo::rtpengine::Engine;
 use callring::proto::sip::Message;
-use cluster_tests::browser::Browser;
-use cluster_tests::domain::{PASSWORD, registrar_table};
+use cluster_tests::domain::registrar_table;
 use cluster_tests::manual_ua::{ManualUa, sdp, summary, with_sdp};
-use cluster_tests::prerequisite::require;
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, eventually};
 
@@ -165,7 +162,7 @@ fn start(nodes: usize, route: &str) -> (TestCluster, Vec<Engine>) {
     let tables: String = engines.iter().map(Engine::table).collect();
     let registrar = registrar_table(cluster.dir(), &["bob"]);
     let app = format!("{B2BUA}{registrar}[[route]]\n{route}\n{tables}");
-    let mut spec = NodeSpec::default().app(app).listener("ws://127.0.0.1:0");
+    let mut spec = NodeSpec::default().app(app);
     (spec.copies, spec.ack) = (2, "all");
     for spec in spec.times(nodes) {
         cluster.add(spec);
@@ -316,45 +313,5 @@ fn application_gets_dtmf_from_an_endpoint_that_renumbers() {
     caller.invite(node, Some(&media(120)));
     caller.ack(node, None);
     assert_eq!(caller.field("a=rtpmap:120 "), "telephone-event/8000");
-    cluster.finish();
-}
-
-#[test]
-fn srtp_caller_keeps_its_port_and_profile_when_a_browser_answers_and_holds() {
-    let library = require(Path::new(env!("CARGO_TARGET_TMPDIR")), "jssip");
-    let (mut caller, mut gateway) = (Endpoint::new(), Endpoint::new());
-    let (cluster, mut engines) = start(1, &relay_to(&gateway));
-    let mut browser = Browser::start(&cluster.dir().join("browser"), &library);
-    browser.register(["bob", PASSWORD], &[cluster.second_sip(0)]);
-    browser.wait("bob", "registered", 1);
-    let srtp = &*format!("RTP/SAVP 0|{KEY}");
-    caller.invite(cluster.sip(0), Some(srtp));
-    gateway.respond(183, srtp);
-    caller.receive("183 INVITE", 1);
-    let early = caller.target();
-    gateway.ua.respond("INVITE", 480, "");
-    browser.wait("bob", "rings", 1);
-    browser.answer("bob");
-    caller.ack(cluster.sip(0), None);
-    assert_eq!(caller.target(), early);
-    let is_closed = || UdpSocket::bind(gateway.target()).is_ok();
-    assert!(
-        eventually(TIMEOUT, is_closed),
-        "the gateway's port still forwards"
-    );
-    browser.wait("bob", "confirmed", 1);
-
-    std::thread::scope(|scope| {
-        scope.spawn(|| browser.hold_and_resume("bob"));
-        for direction in ["recvonly", "sendrecv"] {
-            caller.respond(200, &format!("{srtp}|a={direction}"));
-            caller.assert_sdes("RTP/SAVP");
-            assert_eq!(caller.remote.matches("a=crypto:").count(), 1);
-        }
-    });
-    fail_engine(&mut engines, &mut [(&mut caller, srtp)]);
-    caller.assert_sdes("RTP/SAVP");
-    assert!(eventually(TIMEOUT, || caller.has_received(0, SRTP_SIZE)));
-    drop(browser);
     cluster.finish();
 }

@@ -18,7 +18,12 @@ const COMPACT: &[&str] = &[
     "relay_keeps_payload_types_that_the_answer_renumbers",
     "preflight::test_call_succeeds",
 ];
-const ALL: &[&str] = &["media_relay::", "site::sound_", "site::stream_"];
+const ALL: &[&str] = &[
+    "media_relay::",
+    "site::phone_relay_",
+    "site::sound_",
+    "site::stream_",
+];
 
 fn run_with_engine(release: &str, filters: &[&str]) {
     let files = Path::new(env!("CARGO_TARGET_TMPDIR"));
@@ -57,6 +62,11 @@ fn calls_work_with_the_engine_of_debian_13() {
 #[test]
 fn calls_work_with_the_engine_of_debian_unstable() {
     run_with_engine("sid", COMPACT);
+}
+
+#[test]
+fn late_answer_of_chromium_works_with_the_engine_of_debian_unstable() {
+    run_with_engine("sid", &["site::phone_late_answer_"]);
 }
 
 #[test]
