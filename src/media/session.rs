@@ -41,7 +41,7 @@ fn parse_address(host: &Value, port: &Value) -> Option<SocketAddr> {
 
 /// Returns whether the SDP uses ICE and DTLS without `tls-id`, as that of a browser does. Such an
 /// endpoint keeps its DTLS association when its ICE credentials change, but by default the engine
-/// closes it. After a move, the handshake can finish before the answer with new credentials arrives.
+/// closes it. After a move, the handshake can finish before the new credentials arrive.
 fn keeps_dtls_on_ice_restart(sdp: &str) -> bool {
     sdp.contains("\na=ice-ufrag:")
         && sdp.contains("\na=fingerprint:")

@@ -147,8 +147,8 @@ fn overloaded_shard_rejects_new_calls_and_serves_existing_ones() {
     assert_eq!(uas.raw(from(NEAR, "INVITE", 50, RING)), "180 INVITE");
 }
 
-/// Sends `count` requests that need the other member, whose replies take `delay`. Checks that the
-/// retransmissions take a third of the bytes that one every 100 ms would, and returns the responses.
+/// Sends `count` requests that need the other member, which does not reply for `delay`. Checks that
+/// less than a third of the due retransmissions are sent, and returns the responses.
 fn over_slow_link(count: usize, delay: Duration, build: impl Fn(&str) -> Request) -> String {
     let replication = Replication {
         copies: 2,
