@@ -63,6 +63,7 @@ scenarios! {
     phone_held_call: "phone-held-call",
     phone_bye_baresip: "phone-bye-baresip",
     phone_bye_linphone: "phone-bye-linphone",
+    phone_lost_response: "phone-lost-response",
     phone_bridged_call: "phone-bridged-call",
     phone_authenticates_once: "phone-authenticates-once",
     phone_dispatcher_bye: "phone-dispatcher-bye",

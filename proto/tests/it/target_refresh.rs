@@ -2,6 +2,7 @@
 //! S1.2, S4). The test plays a strict UA.
 
 mod early_adoption;
+mod lost_response;
 mod second;
 
 use std::time::Duration;

@@ -1,10 +1,13 @@
 """Calls of unregistered softphones continue after their owner is killed, with no error response."""
 
+import asyncio
 import re
+import signal
 from functools import partial
 from pathlib import Path
 
-from hosts import HERE, PATIENCE, until, written
+from agent import Agent
+from hosts import HERE, PATIENCE, run, until, written
 from phones import Baresip, Linphone, Pjsip
 
 from .fixture import (
@@ -67,6 +70,26 @@ async def bye_from_successor(site, make):
     await alice.next("talks")
     await hang_up(site, alice)
     assert_no_rejection(alice)
+
+
+async def lost_response(site):
+    """baresip sends its 200 only to the dead owner, and would hang up without an ACK."""
+    bob = await softphone(site, Baresip, "bob")
+    await cluster(site, B2BUA + routes_to(bob))
+    alice = await Agent("alice", doors=lambda: [site.living()[0].address]).listen((HERE, 5090))
+    call, _ = await asyncio.gather(alice.call("sip:bob@example.com"), bob.answer())
+    await bob.next("talks")
+    bob.process.send_signal(signal.SIGSTOP)
+    hold = asyncio.ensure_future(call.ask("INVITE", "sendonly"))
+    await until(
+        "the re-INVITE has arrived", lambda: int(run(f"ss -Huan sport {bob.port}").split()[1])
+    )
+    await kill_owner(site)
+    bob.process.send_signal(signal.SIGCONT)
+    await hold
+    await bob.logs("CSeq: 2 ACK")
+    await call.does("BYE")
+    await bob.next("over")
 
 
 async def bridged_call(site):
@@ -162,6 +185,7 @@ SCENES = {
     "held-call": held_call,
     "bye-baresip": partial(bye_from_successor, make=Baresip),
     "bye-linphone": partial(bye_from_successor, make=Linphone),
+    "lost-response": lost_response,
     "bridged-call": bridged_call,
     "authenticates-once": authenticates_once,
     "dispatcher-bye": partial(dispatcher, at_once=True),

@@ -398,10 +398,10 @@ impl ClientTransactions {
         }
     }
 
-    /// Retransmits the most recently sent ACK.
+    /// Retransmits the ACK for the most recent 2xx.
     pub(super) fn retransmit_last_ack(&self, out: &mut Outbox) {
         let sent = |invite: &&ClientTx| {
-            let invite = invite.invite();
+            let invite = invite.invite().filter(|_| !invite.is_unanswered());
             invite.is_some_and(|invite| matches!(invite.ack, AckState::Sent(_)))
         };
         if let Some(last) = self.list.iter().rfind(sent) {

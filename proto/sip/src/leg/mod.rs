@@ -279,7 +279,9 @@ impl Leg {
         if ringing && status > 100 {
             handler.on_provisional(response, now);
         } else if matched.delivered && matched.was_pending {
-            if handler.on_final(&matched.method, response, now) {
+            let needs_ack = handler.on_final(&matched.method, response, now);
+            self.writer().acknowledge_abandoned(id, status);
+            if needs_ack {
                 self.writer().acknowledge(id, None);
             }
             self.on_request_done(id, Some(response.clone()), now);

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::client_transaction::{ClientTx, RequestPurpose, StoredAck};
+use super::client_transaction::{AckState, ClientTx, RequestPurpose, StoredAck};
 use super::client_transactions::ClientTransactions;
 use super::dial::Dial;
 use super::error::CallError;
@@ -228,6 +228,46 @@ impl RequestWriter<'_> {
         Some(offer)
     }
 
+    /// Acknowledges a previous owner's re-INVITEs without their 2xx, which the peer may be sending
+    /// to a dead address or connection (SIP.md S4). The request `later` has a final response.
+    pub(super) fn acknowledge_abandoned(&mut self, later: ClientRequestId, status: u16) {
+        let Some(later) = self
+            .clients
+            .find(later)
+            .filter(|one| is_session_refresh(&one.method))
+        else {
+            return;
+        };
+        let is_cut_off = |one: &&ClientTx| {
+            let has_moved = one.flow.is_stream() || one.flow.advertise != later.flow.advertise;
+            one.is_given_up() && !one.is_dial() && one.is_unanswered() && has_moved
+        };
+        let ids = Vec::from_iter(self.clients.iter().filter(is_cut_off).map(|one| one.id));
+        if ids.is_empty() || later.is_given_up() {
+            return;
+        }
+        // A peer accepts an INVITE only after its final response to the last (RFC 3261 14.2).
+        let (flow, is_over) = (
+            later.flow.clone(),
+            later.method == Method::Invite && status < 300,
+        );
+        for id in ids {
+            match self
+                .clients
+                .find(id)
+                .and_then(ClientTx::invite)
+                .map(|one| &one.ack)
+            {
+                Some(AckState::Absent) => self.acknowledge(id, Some(&flow)),
+                Some(AckState::Sent(_)) => {
+                    self.clients.retransmit_ack(id, self.out);
+                    self.clients.remove_if(|one| is_over && one.id == id);
+                }
+                _ => {}
+            }
+        }
+    }
+
     /// Builds the ACK for a 2xx, which is a separate in-dialog request (RFC 3261 13.2.2.4). It
     /// confirms the change, so it waits at the gate. It uses the given flow, or else the INVITE's.
     pub(super) fn acknowledge(&mut self, id: ClientRequestId, egress: Option<&Flow>) {
@@ -237,7 +277,14 @@ impl RequestWriter<'_> {
         };
         let number = invite.cseq_number();
         let session = &mut self.dialog.session;
-        let answer = self.answer.take(number, self.negotiation, session);
+        let answer = if client.is_unanswered() {
+            // The 2xx is unknown. If it has an offer, the last SDP answers it until the refresh.
+            let had_prack = client.invite().is_some_and(|one| one.rseq.is_some());
+            let is_owed = !client.has_offer() && !had_prack && !session.local.is_empty();
+            is_owed.then(|| session.local.clone())
+        } else {
+            self.answer.take(number, self.negotiation, session)
+        };
         let hop = next_hop(self.dialog);
         let Some(branch) = client.invite().and_then(|one| one.ack_branch.as_ref()) else {
             return;

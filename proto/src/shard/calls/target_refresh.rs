@@ -171,6 +171,10 @@ impl TargetRefreshes {
             self.second.add(key, id);
         }
         self.enqueue((key, id), leg, first);
+        if moved && reason == RefreshReason::Unsettled {
+            // Unlike an UPDATE, a re-INVITE is rejected and retried while the last one is pending.
+            leg.refresh_with_offer();
+        }
     }
 
     /// Schedules the second refresh, unless a pending one serves the same purpose. A disconnected
