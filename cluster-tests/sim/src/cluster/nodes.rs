@@ -150,6 +150,18 @@ impl Nodes {
         let crashed = self.crashed.iter();
         let recent = crashed.filter_map(|(at, one)| (now.since(*at) < CRASH_GRACE).then_some(one));
         let all = others.filter_map(|other| self.get(other)).chain(recent);
-        all.filter_map(|one| one.probe_leg(leg)).collect()
+        let found = Vec::from_iter(all.filter_map(|one| one.probe_leg(leg)));
+        if !found.is_empty() {
+            return found;
+        }
+        // A successor may send what a crashed owner had replicated to it, before it has a replica.
+        let version = self.holding(node, leg.0).map(|own| own.version);
+        let former = self
+            .crashed
+            .iter()
+            .filter_map(|(_, one)| one.probe_leg(leg));
+        former
+            .filter(|one| one.probe.holding.owned && Some(one.probe.holding.version) <= version)
+            .collect()
     }
 }
