@@ -19,7 +19,6 @@ use crate::log::first_line;
 use crate::node::name;
 use crate::plan::Plan;
 use crate::ua::Host;
-use crate::ua::dialog::build_response;
 
 /// The lifetime that the carrier grants. It is short, so that refreshes coincide with faults.
 const GRANTED_S: u32 = 10;
@@ -127,7 +126,7 @@ impl Workload for Carrier {
             let contacts = self.register(&request, env.now).into_iter();
             contacts.fold(response(200), |all, one| all.header("Contact", one))
         };
-        let bytes = build_response(response, None);
+        let bytes = response.build().expect("a response can be written");
         env.send_logged(format_args!("carrier"), to, from, &bytes);
     }
 

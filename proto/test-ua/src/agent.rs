@@ -38,9 +38,9 @@ pub(super) enum Timer {
     Retransmit(TransactionNo),
     /// Timers B and F.
     Timeout(TransactionNo),
-    /// Retransmits a 2xx to an INVITE (RFC 3261 13.3.1.4). Holds the transaction key, interval and
-    /// deadline.
-    RetransmitSuccess(String, Duration, Duration),
+    /// Retransmits a response to an INVITE (RFC 3261 13.3.1.4). Holds the transaction key, the
+    /// interval and the status.
+    RetransmitResponse(String, Duration, u16),
 }
 
 /// A server transaction: a sent response, kept to be replayed for retransmitted requests.
@@ -51,8 +51,11 @@ pub(super) struct ServerTransaction {
     pub(super) response: Bytes,
     /// The request's index in its call's `incoming` list.
     pub(super) incoming: Option<usize>,
-    /// The CSeq of the INVITE, while its 2xx is unacknowledged.
+    /// The CSeq of the INVITE, while its response is unacknowledged.
     pub(super) unacked: Option<u32>,
+    pub(super) status: u16,
+    /// When retransmission stops.
+    pub(super) until: Duration,
 }
 
 /// A sans-IO SIP user agent with its calls and transactions.
@@ -69,7 +72,7 @@ pub struct Agent {
     pub(super) clients: HashMap<String, TransactionNo>,
     /// Server transactions by branch, sent-by and method.
     pub(super) servers: HashMap<String, ServerTransaction>,
-    timers: BTreeMap<(Duration, u64), Timer>,
+    pub(super) timers: BTreeMap<(Duration, u64), Timer>,
     outbox: VecDeque<Outgoing>,
     /// Whether incoming calls are answered.
     pub(super) accepts: bool,
@@ -179,7 +182,13 @@ impl Agent {
     }
 
     /// Creates a call in which no request has been sent yet.
-    fn new_call(&mut self, user: &str, from: String, to: String, target: String) -> Call {
+    pub(super) fn new_call(
+        &mut self,
+        user: &str,
+        from: String,
+        to: String,
+        target: String,
+    ) -> Call {
         let n = self.next_number();
         let seed = &self.seed;
         let local_tag = format!("{seed}t{n}");
@@ -274,7 +283,7 @@ impl Agent {
         self.start(exchange, request.branch().unwrap_or_default())
     }
 
-    fn start(&mut self, exchange: ClientTransaction, branch: &str) -> TransactionNo {
+    pub(super) fn start(&mut self, exchange: ClientTransaction, branch: &str) -> TransactionNo {
         let (no, now) = (TransactionNo(self.exchanges.len()), exchange.sent_at);
         let key = client_key(branch, &exchange.method);
         self.clients.insert(key.into_owned(), no);
@@ -345,8 +354,8 @@ impl Agent {
             match entry.remove() {
                 Timer::Retransmit(exchange) => self.retransmit(now, exchange),
                 Timer::Timeout(exchange) => self.time_out(now, exchange),
-                Timer::RetransmitSuccess(key, interval, until) => {
-                    self.retransmit_success(now, key, interval, until);
+                Timer::RetransmitResponse(key, interval, status) => {
+                    self.retransmit_response(now, key, interval, status);
                 }
             }
         }

@@ -20,16 +20,11 @@ impl Agent {
         status: u16,
         message: Message,
     ) -> Option<CallNo> {
-        let key = message.branch().map(|it| client_key(it, message.method()));
-        let found = key.and_then(|key| self.clients.get(&*key));
-        let Some(&no) = found else {
+        let Some(no) = self.transaction_of(&message) else {
             return self.by_call_id.get(message.call_id()).copied();
         };
         let exchange = &mut self.exchanges[no.0];
         let call = exchange.call;
-        if exchange.method != *message.method() {
-            return Some(call);
-        }
         if status < 200 {
             if exchange.outcome.is_none() {
                 exchange.provisional.push((now, status));
@@ -56,6 +51,13 @@ impl Agent {
             }
         }
         Some(call)
+    }
+
+    /// The client transaction that a response matches (RFC 3261 17.1.3).
+    pub(super) fn transaction_of(&self, response: &Message) -> Option<TransactionNo> {
+        let key = client_key(response.branch()?, response.method());
+        let no = *self.clients.get(&*key)?;
+        (self.exchanges[no.0].method == *response.method()).then_some(no)
     }
 
     fn on_provisional(&mut self, no: CallNo, message: &Message) {

@@ -15,6 +15,8 @@ mod agent;
 mod call;
 mod client;
 mod messages;
+#[cfg(feature = "scripted")]
+mod scripted;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -23,6 +25,8 @@ mod transaction;
 pub use addresses::UaAddresses;
 pub use agent::{Agent, Outgoing};
 pub use call::{AckRule, AdoptedDialog, Call, CallNo, CallState, End, Incoming};
+#[cfg(feature = "scripted")]
+pub use scripted::Content;
 pub use transaction::{
     ClientTransaction, FinalResponse, Outcome, T1, T2, TRANSACTION_TIMEOUT, TransactionNo,
 };

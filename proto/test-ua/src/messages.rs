@@ -9,7 +9,7 @@ use super::call::Call;
 use callring_sip::{HeaderName, Message, Method, NameAddr, RequestBuilder, ResponseBuilder};
 
 const ALLOW: &str = "INVITE, ACK, BYE, CANCEL, OPTIONS, INFO, UPDATE";
-const SDP: &str = "application/sdp";
+pub(super) const SDP: &str = "application/sdp";
 /// The user name of an agent that has not registered.
 pub(super) const USER: &str = "phone";
 
@@ -28,6 +28,27 @@ pub(super) fn sdp(addresses: UaAddresses, version: u32) -> String {
     )
 }
 
+/// Begins a request with the headers that the call determines.
+pub(super) fn request_head<'a>(
+    addresses: UaAddresses,
+    call: &'a Call,
+    method: &Method,
+    cseq: u32,
+    branch: &'a str,
+) -> RequestBuilder<'a> {
+    let builder = RequestBuilder::new(method.clone(), call.target.as_str())
+        .via(addresses.transport, addresses.local.to_string(), branch)
+        .from(call.local.as_str())
+        .to(call.remote.as_str())
+        .call_id(call.call_id.as_str())
+        .cseq(cseq)
+        .routes(call.routes.iter().map(String::as_str));
+    match method {
+        Method::Invite | Method::Update => builder.contact(addresses.contact(&call.user)),
+        _ => builder,
+    }
+}
+
 /// Builds a request in `call`, or its initial request. `credentials` are authorisation headers to
 /// add.
 pub(super) fn request(
@@ -38,22 +59,14 @@ pub(super) fn request(
     branch: &str,
     credentials: &[(String, String)],
 ) -> Bytes {
-    let contact = addresses.contact(&call.user);
-    let mut builder = RequestBuilder::new(method.clone(), call.target.as_str())
-        .via(addresses.transport, addresses.local.to_string(), branch)
-        .from(call.local.as_str())
-        .to(call.remote.as_str())
-        .call_id(call.call_id.as_str())
-        .cseq(cseq)
-        .routes(call.routes.iter().map(String::as_str));
+    let mut builder = request_head(addresses, call, method, cseq, branch);
     match method {
         Method::Invite => {
             builder = builder
-                .contact(contact)
                 .header("Allow", ALLOW)
                 .body(SDP, sdp(addresses, call.sdp_version).into_bytes());
         }
-        Method::Update | Method::Register => builder = builder.contact(contact),
+        Method::Register => builder = builder.contact(addresses.contact(&call.user)),
         Method::Info => {
             builder = builder.body("application/dtmf-relay", b"Signal=5\r\nDuration=160\r\n");
         }
@@ -67,6 +80,27 @@ pub(super) fn request(
         .expect("all fields are generated or were parsed")
 }
 
+fn refreshes_target(request: &Message, status: u16) -> bool {
+    matches!(request.method(), Method::Invite | Method::Update) && status < 300
+}
+
+/// Begins a response. It gets `tag` unless the request has a To tag.
+pub(super) fn response_head<'a>(
+    addresses: UaAddresses,
+    request: &'a Message,
+    source: SocketAddr,
+    status: u16,
+    tag: &'a str,
+) -> ResponseBuilder<'a> {
+    let builder = ResponseBuilder::new(request, status)
+        .source(source)
+        .to_tag(tag);
+    match refreshes_target(request, status) {
+        true => builder.contact(addresses.contact(USER)),
+        false => builder,
+    }
+}
+
 /// Builds the response to `request`. It includes SDP if `offer_answer` is given. For `strict`, see
 /// [`Agent::set_strict`](super::Agent::set_strict).
 pub(super) fn response(
@@ -78,16 +112,11 @@ pub(super) fn response(
     offer_answer: Option<&Call>,
     strict: bool,
 ) -> Bytes {
-    let mut builder = ResponseBuilder::new(request, status)
-        .source(source)
-        .to_tag(stray_tag);
-    if matches!(request.method(), Method::Invite | Method::Update) && status < 300 {
-        builder = builder.contact(addresses.contact(USER));
-        if strict {
-            builder = builder.header("Allow", ALLOW);
-            if let Some(expires) = request.header(HeaderName::SessionExpires) {
-                builder = builder.header("Session-Expires", expires);
-            }
+    let mut builder = response_head(addresses, request, source, status, stray_tag);
+    if strict && refreshes_target(request, status) {
+        builder = builder.header("Allow", ALLOW);
+        if let Some(expires) = request.header(HeaderName::SessionExpires) {
+            builder = builder.header("Session-Expires", expires);
         }
     }
     if *request.method() == Method::Options {

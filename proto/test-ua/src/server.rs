@@ -5,6 +5,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::agent::{Agent, ServerTransaction, Timer};
 use super::call::{AckRule, Call, CallNo, CallState, End, Incoming};
 use super::messages;
@@ -23,18 +25,9 @@ impl Agent {
         if *request.method() == Method::Ack {
             return self.on_ack(now, source, request, call);
         }
-        let key = server_key(request)?;
-        if let Some(transaction) = self.servers.get(&key) {
-            let (to, response, call) = (
-                transaction.to,
-                transaction.response.clone(),
-                transaction.call,
-            );
-            if let (Some(call), Some(at)) = (call, transaction.incoming) {
-                self.calls[call.0].incoming[at].repeats += 1;
-            }
-            self.send(to, response, call);
-            return call;
+        request.top_via().ok()?;
+        if let Some(transaction) = self.replay_response(request) {
+            return transaction.call;
         }
         match request.method() {
             Method::Invite if self.holds && request.to_tag().is_none() => {
@@ -54,8 +47,18 @@ impl Agent {
         call
     }
 
-    /// Sends a response and keeps it for retransmissions. `incoming` is the request's call and its
-    /// index in that call's list.
+    /// Repeats the response if the request is a retransmission, and then returns its transaction.
+    pub(super) fn replay_response(&mut self, request: &Message) -> Option<ServerTransaction> {
+        let known = self.servers.get(&server_key(request)?)?.clone();
+        if let (Some(call), Some(at)) = (known.call, known.incoming) {
+            self.calls[call.0].incoming[at].repeats += 1;
+        }
+        self.send(known.to, known.response.clone(), known.call);
+        Some(known)
+    }
+
+    /// Builds and sends a response. `incoming` is the request's call and its index in that call's
+    /// list.
     fn send_response(
         &mut self,
         now: Duration,
@@ -64,10 +67,7 @@ impl Agent {
         status: u16,
         incoming: Option<(CallNo, usize)>,
     ) {
-        let (Ok(via), Some(key)) = (request.top_via(), server_key(request)) else {
-            return;
-        };
-        let (to, (call, incoming)) = (response_target(&via, source), incoming.unzip());
+        let call = incoming.map(|(no, _)| no);
         let offers = status == 200
             && (*request.method() == Method::Invite
                 || (*request.method() == Method::Update && !request.body().is_empty()));
@@ -83,6 +83,28 @@ impl Agent {
         let (addresses, strict) = (self.addresses, self.strict);
         let response = messages::response(addresses, request, source, status, &tag, answer, strict);
         let needs_ack = status == 200 && *request.method() == Method::Invite;
+        self.transmit(
+            now,
+            (source, request),
+            (status, response),
+            incoming,
+            needs_ack,
+        );
+    }
+
+    /// Sends a response and keeps it for retransmissions.
+    pub(super) fn transmit(
+        &mut self,
+        now: Duration,
+        (source, request): (SocketAddr, &Message),
+        (status, response): (u16, Bytes),
+        incoming: Option<(CallNo, usize)>,
+        needs_ack: bool,
+    ) {
+        let (Ok(via), Some(key)) = (request.top_via(), server_key(request)) else {
+            return;
+        };
+        let (to, (call, incoming)) = (response_target(&via, source), incoming.unzip());
         self.servers.insert(
             key.clone(),
             ServerTransaction {
@@ -91,14 +113,13 @@ impl Agent {
                 response: response.clone(),
                 incoming,
                 unacked: needs_ack.then(|| request.cseq_number()),
+                status,
+                until: now + TRANSACTION_TIMEOUT,
             },
         );
         self.send(to, response, call);
         if needs_ack {
-            self.arm(
-                now + T1,
-                Timer::RetransmitSuccess(key, T1, now + TRANSACTION_TIMEOUT),
-            );
+            self.arm(now + T1, Timer::RetransmitResponse(key, T1, status));
         }
     }
 
@@ -119,19 +140,27 @@ impl Agent {
     /// Responds to the INVITE of a call that [`Agent::hold_calls`] left pending. Does nothing once
     /// the call is answered or has ended.
     pub fn respond(&mut self, now: Duration, no: CallNo, status: u16) {
-        let call = &mut self.calls[no.0];
-        let (CallState::Ringing, Some((invite, source))) =
-            (call.state, self.held.get(&no).cloned())
-        else {
-            return;
-        };
+        if let Some((invite, source)) = self.record_response(now, no, status) {
+            self.send_response(now, source, &invite, status, Some((no, 0)));
+        }
+    }
+
+    /// Applies a response to a pending call. Returns the call's INVITE and its source.
+    pub(super) fn record_response(
+        &mut self,
+        now: Duration,
+        no: CallNo,
+        status: u16,
+    ) -> Option<(Message, SocketAddr)> {
+        let (call, held) = (&mut self.calls[no.0], self.held.get(&no));
+        let (invite, source) = held.filter(|_| call.state == CallState::Ringing)?.clone();
         match status {
             ..200 => {}
             200..300 => (call.state, call.answered) = (CallState::Answered, Some((now, source))),
             _ => call.state = CallState::Ended(End::Refused(status)),
         }
         call.incoming[0].answered = status;
-        self.send_response(now, source, &invite, status, Some((no, 0)));
+        Some((invite, source))
     }
 
     /// Handles a CANCEL while calls are held (RFC 3261 9.2).
@@ -181,22 +210,23 @@ impl Agent {
             answered: Some((now, source)),
             incoming: Vec::new(),
             digest: None,
-            description: bytes::Bytes::new(),
+            description: Bytes::new(),
         };
         Some(self.add(call))
     }
 
-    pub(super) fn retransmit_success(
+    pub(super) fn retransmit_response(
         &mut self,
         now: Duration,
         key: String,
         interval: Duration,
-        until: Duration,
+        status: u16,
     ) {
         let Some(transaction) = self.servers.get(&key) else {
             return;
         };
-        if transaction.unacked.is_none() || now >= until {
+        if transaction.unacked.is_none() || transaction.status != status || now >= transaction.until
+        {
             return;
         }
         let (to, response, call) = (
@@ -208,12 +238,12 @@ impl Agent {
         let interval = (interval * 2).min(T2);
         self.arm(
             now + interval,
-            Timer::RetransmitSuccess(key, interval, until),
+            Timer::RetransmitResponse(key, interval, status),
         );
     }
 
     /// The call whose dialog matches the request's Call-ID and tags.
-    fn call_of(&self, request: &Message) -> Option<CallNo> {
+    pub(super) fn call_of(&self, request: &Message) -> Option<CallNo> {
         let no = *self.by_call_id.get(request.call_id())?;
         let call = &self.calls[no.0];
         let ours = request.to_tag() == Some(call.local_tag.as_str());
@@ -247,7 +277,7 @@ impl Agent {
         }
     }
 
-    fn record_request(
+    pub(super) fn record_request(
         &mut self,
         now: Duration,
         no: CallNo,

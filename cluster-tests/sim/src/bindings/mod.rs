@@ -22,7 +22,7 @@ use crate::log::first_line;
 use crate::node::name;
 use crate::plan::{CALLS_START, FaultBudget, Plan};
 use crate::random::{random_ms, seeded};
-use crate::ua::{Host, UaContext, index_of};
+use crate::ua::{UaContext, index_of};
 
 const PASSWORD: &str = "secret";
 const PHONES_PER_USER_MAX: usize = 4;
@@ -158,12 +158,9 @@ impl Registrations {
     ) {
         let mut cx = env.ua_context();
         handle(&mut self.uas[index], &mut cx);
-        let output = cx.output;
-        for (node, bytes) in output.messages {
-            env.log(|| format!("phone {index} -> {}", name(node)));
-            env.send_to_node(Host::Registrants.address(index), node, &bytes);
-        }
-        for (invariant, what) in output.violations {
+        let violations = cx.violations;
+        self.uas[index].ua.flush(env, format_args!("phone {index}"));
+        for (invariant, what) in violations {
             report(env, invariant, env.now, what);
         }
         env.set_ua_timer(index, self.uas[index].next_deadline());
@@ -172,8 +169,13 @@ impl Registrations {
     /// Checks the contacts in a 200 to UA `index`.
     fn check_bindings(&mut self, env: &mut Env, index: usize, message: &Message) {
         let (now, cseq, requester) = (env.now, message.cseq_number(), &self.uas[index]);
-        let sent = requester.sent.iter().find(|(known, _)| *known == cseq);
-        let sent_at = sent.map_or(now, |(_, at)| *at);
+        let sent = requester
+            .ua
+            .agent
+            .exchanges()
+            .iter()
+            .find(|one| one.cseq == cseq);
+        let sent_at = sent.map_or(now, |one| Instant::START + one.sent_at);
         let contacts = message.values(HeaderName::Contact);
         let uris = Vec::from_iter(contacts.filter_map(|one| one.split(['<', '>']).nth(1)));
         let uas = self.uas.iter().enumerate();

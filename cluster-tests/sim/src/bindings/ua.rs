@@ -1,22 +1,21 @@
 //! A UA that registers, changes its contact and unregisters, or only queries the bindings. It
-//! retransmits over UDP (RFC 3261 17.1.2) and fails over from an unresponsive node.
+//! fails over from an unresponsive node.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::digest::{ChallengeOutcome, DigestClient, Login, SignedRequest};
 use callring_proto::sip::{Message, Method};
+use callring_test_ua::{Content, TransactionNo};
 
 use super::history::RegisterHistory;
 use crate::apps::DOMAIN;
 use crate::invariants::Invariant;
-use crate::ua::dialog::{Dialog, build_request};
-use crate::ua::transaction::{ClientTransaction, T1};
-use crate::ua::{Host, UaContext};
+use crate::node::sip_addr;
+use crate::ua::{Host, Ua, UaContext};
 
 /// The time without a response after which the UA tries another node.
-const FAILOVER_AFTER: Duration = Duration::from_secs(3);
+const FAILOVER_AFTER: Duration = Duration::from_millis(3_500);
 /// The time within which a REGISTER must succeed, whatever the faults and the loss.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -32,8 +31,8 @@ pub(super) struct DesiredBinding {
 pub(super) struct RegisteringUa {
     /// The index of the UA's user.
     pub(super) user: usize,
-    /// The headers of its requests. The tag also serves as the UA's name.
-    dialog: Dialog,
+    /// Its Call-ID also serves as the UA's name.
+    pub(super) ua: Ua,
     login: Arc<Login>,
     digest: Option<DigestClient>,
     /// `None` if the UA only sends one query to one node.
@@ -41,13 +40,11 @@ pub(super) struct RegisteringUa {
     /// The node to which the UA is pinned.
     pinned_node: Option<usize>,
     /// The pending REGISTER, and the time from which its node counts as unresponsive.
-    pending: Option<(ClientTransaction, Instant)>,
+    pending: Option<(TransactionNo, Instant)>,
     /// When the current registration attempt began.
     since: Instant,
     pub(super) next: Option<Instant>,
     pub(super) history: RegisterHistory,
-    /// The CSeq and first send time of each request.
-    pub(super) sent: Vec<(u32, Instant)>,
 }
 
 impl RegisteringUa {
@@ -57,18 +54,15 @@ impl RegisteringUa {
         query_node: Option<usize>,
         at: Instant,
     ) -> Self {
-        let aor = format!("<sip:{}@{DOMAIN}>", login.user());
+        let (name, aor) = (
+            format!("p{index}"),
+            format!("sip:{}@{DOMAIN}", login.user()),
+        );
+        let mut ua = Ua::new(Host::Registrants.address(index), &name);
+        ua.agent.open(name, &aor, &aor, &format!("sip:{DOMAIN}"));
         Self {
             user,
-            dialog: Dialog {
-                request_uri: format!("sip:{DOMAIN}"),
-                sent_by: Host::Registrants.address(index).to_string(),
-                local_uri: aor.clone(),
-                remote_uri: aor,
-                call_id: format!("p{index}"),
-                tag: format!("p{index}"),
-                ..Dialog::default()
-            },
+            ua,
             login: Arc::new(login),
             digest: None,
             desired: query_node.is_none().then(DesiredBinding::default),
@@ -77,7 +71,6 @@ impl RegisteringUa {
             since: at,
             next: Some(at),
             history: RegisterHistory::default(),
-            sent: Vec::new(),
         }
     }
 
@@ -87,89 +80,93 @@ impl RegisteringUa {
     }
 
     fn contact(&self, number: u32, expires: u32) -> String {
-        let Dialog { tag, sent_by, .. } = &self.dialog;
-        format!("<sip:{tag}-{number}@{sent_by}>;expires={expires}")
+        let (name, address) = (&self.ua.call().call_id, self.ua.address);
+        format!("<sip:{name}-{number}@{address}>;expires={expires}")
     }
 
     /// Returns the number of the contact if `uri` is one of this UA's.
     pub(super) fn number_of(&self, uri: &str) -> Option<u32> {
         let (name, host) = uri.strip_prefix("sip:")?.split_once('@')?;
         let (name, number) = name.split_once('-')?;
-        let own = name == self.dialog.tag && host == self.dialog.sent_by;
+        let own = name == self.ua.call().call_id && host.parse() == Ok(self.ua.address);
         number.parse().ok().filter(|_| own)
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let pending = self.pending.as_ref();
-        pending.map(|(one, _)| one.retransmit_at).or(self.next)
+        self.ua
+            .next_deadline(self.pending.map(|(_, at)| at).or(self.next))
     }
 
     fn send_register(&mut self, cx: &mut UaContext<'_>) {
-        self.dialog.cseq += 1;
-        let (cseq, now) = (self.dialog.cseq, cx.now);
-        let node = self.pinned_node.filter(|at| cx.live.contains(at));
-        let node = node.unwrap_or_else(|| cx.pick_node());
-        let transaction = ClientTransaction::start(self.build_register(), node, cx);
-        self.pending = Some((transaction, now + FAILOVER_AFTER));
+        if let Some(node) = self.pinned_node.filter(|at| cx.live.contains(at)) {
+            cx.live = vec![node];
+        }
+        let content = self.content();
+        let no = self.ua.send(Method::Register, &content, cx);
+        let (cseq, now) = (self.ua.call().cseq, cx.now);
+        self.pending = Some((no, now + FAILOVER_AFTER));
         if let Some(desired) = self.desired.filter(|_| self.digest.is_some()) {
             let lasts = Duration::from_secs(desired.expires.into());
             self.history.record_sent(cseq, desired.contact, lasts, now);
         }
-        self.sent.push((cseq, now));
     }
 
-    fn build_register(&mut self) -> Bytes {
-        let dialog = &self.dialog;
-        let branch = format!("z9hG4bK{}-{}", dialog.tag, dialog.cseq);
-        let mut request = dialog.request(Method::Register, dialog.cseq, &branch);
+    fn content(&mut self) -> Content {
+        let (call, mut content) = (self.ua.call(), Content::default());
         if let Some(desired) = self.desired {
             // Remove the earlier contacts that may still be bound.
             for old in self.history.other_contacts(desired.contact) {
-                request = request.contact(self.contact(old, 0));
+                content = content.header("Contact", self.contact(old, 0));
             }
             if let Some(number) = desired.contact {
-                request = request.contact(self.contact(number, desired.expires));
+                content = content.header("Contact", self.contact(number, desired.expires));
             }
         }
         let signed = SignedRequest {
             method: "REGISTER",
-            uri: &dialog.request_uri,
+            uri: &call.target,
             body: b"",
         };
         if let Some(digest) = &mut self.digest {
-            for (name, value) in digest.show(&signed, &branch) {
-                request = request.header(name, value);
-            }
+            let cnonce = format!("{}-{}", call.call_id, call.cseq);
+            content.headers.extend(digest.show(&signed, &cnonce));
         }
-        build_request(request, None)
+        content
     }
 
     /// Begins a registration attempt, or retransmits, fails over or gives up.
     pub(super) fn on_timer(&mut self, cx: &mut UaContext<'_>) {
-        let Some((pending, failover_at)) = &mut self.pending else {
+        let Some((no, failover_at)) = self.pending else {
             (self.next, self.since) = (None, cx.now);
             return self.send_register(cx);
         };
         if cx.now.since(self.since) > ATTEMPT_TIMEOUT {
+            self.ua.agent.abandon(cx.clock(), no);
             (self.pending, self.next) = (None, None);
-            let what = format!("{}: no response to {:?}", self.dialog.tag, self.desired);
+            let what = format!(
+                "{}: no response to {:?}",
+                self.ua.call().call_id,
+                self.desired
+            );
             cx.report(Invariant::AnsweredKept, what);
-        } else if cx.now > *failover_at {
+        } else if cx.now >= failover_at {
+            self.ua.agent.abandon(cx.clock(), no);
             // A stalled node counts as live and could be picked repeatedly, so exclude it.
             if self.pinned_node.is_none() && cx.live.len() > 1 {
-                cx.live.retain(|node| *node != pending.node);
+                let failed = self.ua.agent.exchange(no).to;
+                cx.live.retain(|node| sip_addr(*node) != failed);
             }
             self.send_register(cx);
         } else {
-            pending.retransmit(cx);
+            self.ua.on_timer(cx);
         }
     }
 
     pub(super) fn on_response(&mut self, response: &Message, cx: &mut UaContext<'_>) {
-        let (name, is_current) = (&self.dialog.tag, response.cseq_number() == self.dialog.cseq);
-        let Some((pending, failover_at)) = self.pending.as_mut().filter(|_| is_current) else {
+        let Some(no) = self.ua.on_response(response, cx) else {
             return;
         };
+        let name = &self.ua.call().call_id;
         match response.status().unwrap_or(0) {
             ..200 => {}
             200 => self.pending = None,
@@ -182,10 +179,7 @@ impl RegisteringUa {
                 self.send_register(cx);
             }
             // The registrar has a later request already, or is unavailable.
-            500 | 503 => {
-                *failover_at = cx.now + FAILOVER_AFTER;
-                pending.retransmit_at = *failover_at + T1;
-            }
+            500 | 503 => self.pending = Some((no, cx.now + FAILOVER_AFTER)),
             status => cx.report(Invariant::AnsweredKept, format!("{name} hears {status}")),
         }
     }

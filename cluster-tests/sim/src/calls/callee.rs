@@ -2,16 +2,15 @@
 //! handles in-dialog requests, may hang up, and reports protocol violations.
 
 use bytes::Bytes;
-use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::{Message, Method};
+use callring_test_ua::Content;
 use rand::RngExt as _;
 
+use super::sequence::RemoteSequence;
 use crate::invariants::Invariant;
 use crate::random::random_ms;
-use crate::ua::UaContext;
-use crate::ua::dialog::{Dialog, DialogState, RemoteSequence, build_request};
-use crate::ua::transaction::{Retransmitter, Unacked};
+use crate::ua::{DialogState, Timeout, Ua, UaContext};
 
 const SDP: &[u8] = b"v=0\r\no=b 1 1 IN IP4 192.0.2.2\r\ns=-\r\n\
     c=IN IP4 192.0.2.2\r\nt=0 0\r\nm=audio 6000 RTP/AVP 0\r\n";
@@ -28,31 +27,26 @@ enum CalleeAction {
 pub(super) struct Callee {
     /// The index of the caller.
     pub(super) caller: usize,
-    pub(super) dialog: Dialog,
+    pub(super) ua: Ua,
     /// When the dialog ended.
     pub(super) ended_at: Option<Instant>,
-    invite: Message,
-    /// The node in the INVITE's Via, which receives the responses.
-    node: usize,
-    state: DialogState,
     /// The scheduled actions, latest first.
     schedule: Vec<(Instant, CalleeAction)>,
-    unacked: Retransmitter,
     remote: RemoteSequence,
     /// Whether datagrams can be lost, so that a request may arrive after its successor.
     lossy: bool,
 }
 
 impl Callee {
-    /// Creates the callee for an INVITE from `node`. If `hangs_up` is set, it hangs up some time
-    /// after answering.
+    /// Creates the callee whose UA has just received an INVITE. If `hangs_up` is set, it hangs up
+    /// some time after answering.
     pub(super) fn new(
-        (caller, number): (usize, usize),
-        (invite, node): (Message, usize),
+        caller: usize,
+        ua: Ua,
         (hangs_up, lossy): (bool, bool),
-        now: Instant,
-        rng: &mut Rng,
+        cx: &mut UaContext<'_>,
     ) -> Self {
+        let (now, rng) = (cx.now, &mut *cx.rng);
         let duration = hangs_up.then(|| random_ms(rng, 100..12_000));
         let rings = now + random_ms(rng, 0..50);
         let decides = rings + random_ms(rng, 0..1_500);
@@ -66,26 +60,22 @@ impl Callee {
         schedule.reverse();
         Self {
             caller,
-            dialog: Dialog::of_callee(caller, format!("callee{number}"), &invite),
             ended_at: None,
-            remote: RemoteSequence::new(invite.cseq_number(), now),
-            invite,
-            node,
-            state: DialogState::Early,
+            remote: RemoteSequence::new(ua.call().remote_cseq.unwrap_or(0), now),
+            ua,
             schedule,
-            unacked: Retransmitter::default(),
             lossy,
         }
     }
 
     /// Whether the dialog has ended and nothing is left to retransmit.
     pub(super) fn is_done(&self) -> bool {
-        self.state == DialogState::Terminated && self.unacked.is_empty()
+        self.ua.state() == DialogState::Terminated && self.ua.is_idle()
     }
 
     /// Describes the violation if the dialog is still open at the end of the run.
     pub(super) fn check_terminated(&self) -> Option<&'static str> {
-        match self.state {
+        match self.ua.state() {
             DialogState::Early => Some("the callee is left Ringing"),
             DialogState::Established => Some("the callee is left Established"),
             DialogState::Terminated => None,
@@ -93,128 +83,100 @@ impl Callee {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let action = self.schedule.last().map(|(at, _)| *at);
-        self.unacked.deadlines().chain(action).min()
+        self.ua
+            .next_deadline(self.schedule.last().map(|(at, _)| *at))
     }
 
-    fn terminate(&mut self, now: Instant) {
-        self.state = DialogState::Terminated;
-        self.ended_at = Some(now);
+    fn terminate(&mut self, cx: &UaContext<'_>) {
+        self.ua.terminate(cx);
+        self.ended_at.get_or_insert(cx.now);
         self.schedule.clear();
-        self.unacked.remove(|kind| kind == Unacked::Bye);
     }
 
     /// Runs the due actions and retransmissions.
     pub(super) fn on_timer(&mut self, cx: &mut UaContext<'_>) {
-        let now = cx.now;
-        while let Some((_, action)) = self.schedule.pop_if(|(at, _)| *at <= now) {
-            let awaits_ack = self.unacked.has(|one| matches!(one, Unacked::Accepted(_)));
+        while let Some((_, action)) = self.schedule.pop_if(|(at, _)| *at <= cx.now) {
             match action {
-                CalleeAction::Ring => self.ring(self.node, cx),
-                CalleeAction::Answer => self.accept(&self.invite.clone(), self.node, now),
-                CalleeAction::Decline => self.reject(486, now),
+                CalleeAction::Ring => self.ua.respond(180, &Content::default(), cx),
+                CalleeAction::Answer => self.ua.respond(200, &Content::sdp(Some(SDP.into())), cx),
+                CalleeAction::Decline => self.reject(486, cx),
                 // RFC 3261 15: no BYE before the ACK.
-                CalleeAction::HangUp if awaits_ack => {
-                    let later = now + Duration::from_millis(200);
+                CalleeAction::HangUp if self.ua.awaits_ack() => {
+                    let later = cx.now + Duration::from_millis(200);
                     self.schedule.push((later, action));
                 }
-                CalleeAction::HangUp => self.hang_up(now),
+                CalleeAction::HangUp => self.hang_up(cx),
             }
         }
-        for kind in self.unacked.take_timed_out(now) {
-            match kind {
-                // RFC 3261 13.3.1.4: the 2xx was never acknowledged.
-                Unacked::Accepted(_) => self.hang_up(now),
-                Unacked::Bye => self.terminate(now),
-                Unacked::Rejection | Unacked::Progress => {}
+        for timeout in self.ua.on_timer(cx) {
+            match timeout {
+                Timeout::Response(_) => self.hang_up(cx), // RFC 3261 13.3.1.4
+                Timeout::Request(_) => self.terminate(cx),
             }
         }
-        self.unacked.send_due(cx);
     }
 
-    fn ring(&self, node: usize, cx: &mut UaContext<'_>) {
-        cx.send(node, self.dialog.respond(&self.invite, 180, None));
-    }
-
-    fn accept(&mut self, invite: &Message, node: usize, now: Instant) {
-        if self.state == DialogState::Early {
-            self.state = DialogState::Established;
-        }
-        let ok = self.dialog.respond(invite, 200, Some(SDP.into()));
-        let kind = Unacked::Accepted(invite.cseq_number());
-        self.unacked.add(kind, ok, Some(node), now);
-    }
-
-    fn reject(&mut self, status: u16, now: Instant) {
-        if self.state == DialogState::Early {
-            self.terminate(now);
-            let (response, node) = (self.dialog.respond(&self.invite, status, None), self.node);
-            self.unacked
-                .add(Unacked::Rejection, response, Some(node), now);
+    fn reject(&mut self, status: u16, cx: &UaContext<'_>) {
+        if self.ua.state() == DialogState::Early {
+            self.ua.respond(status, &Content::default(), cx);
+            self.terminate(cx);
         }
     }
 
-    fn hang_up(&mut self, now: Instant) {
-        if self.state == DialogState::Established && !self.unacked.has(|one| one == Unacked::Bye) {
-            let branch = format!("z9hG4bK-{}-bye", self.dialog.tag);
-            let bye = build_request(self.dialog.request(Method::Bye, 1, &branch), None);
-            self.unacked.add(Unacked::Bye, bye, None, now);
+    fn hang_up(&mut self, cx: &mut UaContext<'_>) {
+        if self.ua.state() == DialogState::Established && !self.ua.is_pending(&Method::Bye) {
+            self.ua.send(Method::Bye, &Content::default(), cx);
         }
     }
 
     /// Handles a message from a node.
     pub(super) fn on_message(&mut self, message: &Message, from: usize, cx: &mut UaContext<'_>) {
-        match message.method() {
-            Method::Bye if message.status() >= Some(200) => self.terminate(cx.now),
-            _ if !message.is_request() => {}
-            // A retransmitted INVITE gets the provisional response again.
-            Method::Invite if message.to_tag().is_none() => {
-                if self.state == DialogState::Early {
-                    self.ring(from, cx);
-                }
+        let method = message.method();
+        if let Some(status) = message.status() {
+            // The callee's only request is a BYE.
+            if self.ua.on_response(message, cx).is_some() && status >= 200 {
+                self.terminate(cx);
             }
-            Method::Ack => _ = self.unacked.on_ack(message),
-            Method::Cancel => {
-                cx.send(from, self.dialog.respond(message, 200, None));
-                self.reject(487, cx.now);
-            }
-            _ => self.on_dialog_request(message, from, cx),
+        } else if self.ua.on_request(message, from, cx) && *method != Method::Ack {
+            let status = self.process_request(message, cx);
+            let has_sdp =
+                status == 200 && (*method == Method::Invite || !message.body().is_empty());
+            let content = Content::sdp(has_sdp.then_some(Bytes::from_static(SDP)));
+            self.ua.reply((message, from), status, &content, cx);
         }
     }
 
-    fn on_dialog_request(&mut self, request: &Message, from: usize, cx: &mut UaContext<'_>) {
-        let (method, now) = (request.method(), cx.now);
-        if request.to_tag() != Some(&self.dialog.tag) {
-            let what = format!("the callee's tag changed in {method}");
-            return cx.report(Invariant::OneTag, what);
+    /// Checks and applies a request, and returns the status of its response.
+    fn process_request(&mut self, request: &Message, cx: &mut UaContext<'_>) -> u16 {
+        let (method, state) = (request.method(), self.ua.state());
+        if *method == Method::Cancel {
+            self.reject(487, cx);
+            return 200;
+        }
+        if request.to_tag() != Some(&self.ua.call().local_tag) {
+            cx.report(
+                Invariant::OneTag,
+                format!("the callee's tag changed in {method}"),
+            );
+            return 481;
         }
         let is_new = self.remote.is_new(request);
         if is_new && self.lossy && request.cseq_number() <= self.remote.highest {
-            return cx.send(from, self.dialog.respond(request, 500, None)); // RFC 3261 12.2.2
+            return 500; // RFC 3261 12.2.2
         }
         // The order matters only while established, since a second BYE may arrive after the end.
         if is_new
-            && let Some(what) = self.remote.record(request, now)
-            && self.state == DialogState::Established
+            && let Some(what) = self.remote.record(request, cx.now)
+            && state == DialogState::Established
         {
             cx.report(Invariant::RealTimeOrder, format!("{what} at the callee"));
         }
-        match (self.state, method) {
-            (state, Method::Bye) => {
-                cx.send(from, self.dialog.respond(request, 200, None));
-                self.reject(487, now); // RFC 3261 15.1.2, if it is still ringing
-                if state == DialogState::Established {
-                    self.terminate(now);
-                    self.unacked.clear();
-                }
-            }
-            (DialogState::Terminated, _) => cx.send(from, self.dialog.respond(request, 481, None)),
-            (_, Method::Invite) if is_new => self.accept(request, from, now),
-            (_, Method::Invite) => {}
-            _ => {
-                let sdp = (!request.body().is_empty()).then_some(Bytes::from_static(SDP));
-                cx.send(from, self.dialog.respond(request, 200, sdp));
-            }
+        if *method == Method::Bye {
+            self.reject(487, cx); // RFC 3261 15.1.2, if it is still ringing
+            self.terminate(cx);
+        } else if state == DialogState::Terminated {
+            return 481;
         }
+        200
     }
 }

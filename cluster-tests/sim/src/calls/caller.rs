@@ -7,14 +7,15 @@ use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::locator::Sealer;
 use callring_proto::sip::{Message, Method};
+use callring_test_ua::{Content, TransactionNo};
 use rand::RngExt as _;
 
+use super::sequence::RemoteSequence;
 use crate::invariants::Invariant;
+use crate::node::sip_addr;
 use crate::plan::{FaultBudget, Kind, Plan};
 use crate::random::random_ms;
-use crate::ua::UaContext;
-use crate::ua::dialog::{Dialog, RemoteSequence, build_request, plain_response};
-use crate::ua::transaction::ClientTransaction;
+use crate::ua::{Timeout, Ua, UaContext};
 
 /// How long a caller waits for the application's BYE.
 const BYE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -72,7 +73,7 @@ pub(super) struct Caller {
     pub(super) answered: Option<Instant>,
     /// Whether the hang-up signal was sent.
     pub(super) has_signalled: bool,
-    dialog: Dialog,
+    pub(super) ua: Ua,
     remote: RemoteSequence,
     /// The number of BYEs received, excluding retransmissions.
     byes: usize,
@@ -85,7 +86,8 @@ pub(super) struct Caller {
     next_probe_at: Option<Instant>,
     /// The local CSeq when the call ended.
     final_cseq: u32,
-    current: Option<ClientTransaction>,
+    /// The pending request other than a CANCEL.
+    current: Option<TransactionNo>,
     /// Whether the network dropped a final response to the current request. It may have dropped
     /// every retransmission too.
     is_response_lost: bool,
@@ -128,7 +130,7 @@ impl Caller {
             invited: None,
             answered: None,
             has_signalled: false,
-            dialog: Dialog::of_caller(index, format!("tag{index}"), "sip:ivr@example.com"),
+            ua: Ua::caller(index, "sip:ivr@example.com"),
             remote: RemoteSequence::new(0, Instant::from_nanos(0)),
             byes: 0,
             steps,
@@ -142,42 +144,46 @@ impl Caller {
     }
 
     pub(super) fn call_id(&self) -> &str {
-        &self.dialog.call_id
+        &self.ua.call().call_id
     }
 
     /// Whether the caller has nothing left to send or wait for.
     pub(super) fn is_done(&self) -> bool {
         match self.state {
             CallerState::Unanswered => true,
-            CallerState::Terminated => self.next_deadline().is_none(),
+            CallerState::Terminated => self.current.is_none() && self.next_probe_at.is_none(),
             CallerState::Waiting | CallerState::Inviting | CallerState::Established => false,
         }
     }
 
     /// Returns the call if it is established and not being hung up.
     pub(super) fn established_call(&self) -> Option<CallId> {
-        let sent_bye = self.current.iter().any(|one| one.is(&Method::Bye));
+        let sent_bye = self.ua.is_pending(&Method::Bye);
         let is_up = self.state == CallerState::Established && !self.has_signalled && !sent_bye;
         self.key.filter(|_| is_up)
     }
 
     /// Whether the INVITE is pending at this node.
     pub(super) fn is_ringing_at(&self, node: usize) -> bool {
-        self.state == CallerState::Inviting && self.current.iter().any(|one| one.node == node)
+        let to = self.current.map(|no| self.ua.agent.exchange(no).to);
+        self.state == CallerState::Inviting && to == Some(sip_addr(node))
     }
 
     /// Marks the call as ended and schedules the first probe.
     fn terminate(&mut self, now: Instant) {
         self.state = CallerState::Terminated;
-        self.final_cseq = self.dialog.cseq;
+        self.ua.agent.stop_responses(|_, _| true);
+        self.final_cseq = self.ua.call().cseq;
         self.next_probe_at = self.probes.pop().map(|after| now + after);
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        if let Some(current) = &self.current {
-            return Some(current.next_deadline());
-        }
+        self.ua.next_deadline(self.next_action_at())
+    }
+
+    fn next_action_at(&self) -> Option<Instant> {
         match self.state {
+            _ if self.current.is_some() => None,
             CallerState::Established => Some(self.steps.last().map_or(self.end_at, |(at, _)| *at)),
             CallerState::Terminated => self.next_probe_at,
             CallerState::Waiting | CallerState::Inviting | CallerState::Unanswered => None,
@@ -186,13 +192,16 @@ impl Caller {
 
     /// Begins the call, or runs the action or retransmission whose deadline has passed.
     pub(super) fn on_timer(&mut self, cx: &mut UaContext<'_>) -> Option<FollowUp> {
+        for timeout in self.ua.on_timer(cx) {
+            self.on_timeout(timeout, cx);
+        }
         match self.state {
-            _ if self.current.is_some() => self.retransmit(cx),
             CallerState::Waiting => {
                 self.state = CallerState::Inviting;
                 self.invited = Some(cx.now);
                 self.send(Method::Invite, cx);
             }
+            _ if self.next_action_at().is_none_or(|at| at > cx.now) => {}
             CallerState::Established => match self.steps.pop() {
                 Some((_, method)) => self.send(method, cx),
                 None => return self.hang_up(cx),
@@ -220,54 +229,45 @@ impl Caller {
     }
 
     fn send(&mut self, method: Method, cx: &mut UaContext<'_>) {
-        let sdp = (method == Method::Invite).then_some(Bytes::from_static(SDP));
-        self.current = Some(self.dialog.send(method, sdp, None, cx));
+        let content = content(&method);
+        self.current = Some(self.ua.send(method, &content, cx));
         self.is_response_lost = false;
     }
 
-    fn retransmit(&mut self, cx: &mut UaContext<'_>) {
-        if let Some(expired) = self.current.take_if(|one| one.timeout_at <= cx.now) {
-            if self.state == CallerState::Established && !self.is_response_lost {
-                cx.report(Invariant::AnsweredKept, expired.describe_timeout());
-            }
-            // After the end, no response is as good as a 481.
-            if self.state != CallerState::Terminated {
-                self.state = CallerState::Unanswered;
-            }
-        }
-        let Some(current) = &mut self.current else {
+    fn on_timeout(&mut self, timeout: Timeout, cx: &mut UaContext<'_>) {
+        if !matches!(timeout, Timeout::Request(no) if self.current == Some(no)) {
             return;
-        };
-        // Half of the early retransmissions and all later ones go to another node. An initial
-        // INVITE stays at the node that sent a provisional response, as it would behind a proxy.
-        let stays = self.state == CallerState::Inviting && current.has_provisional;
-        let early = current.may_keep_node(&cx.live);
-        if !stays && (!early || cx.rng.random_range(0..2) == 0) {
-            let drawn = cx.pick_node();
-            // Later retransmissions use round robin, so that no node is skipped.
-            let next = cx.live.iter().find(|node| **node > current.node);
-            let next = next.or(cx.live.first()).copied().unwrap_or(drawn);
-            current.node = if early { drawn } else { next };
         }
-        current.retransmit(cx);
+        self.current = None;
+        if self.state == CallerState::Established && !self.is_response_lost {
+            cx.report(Invariant::AnsweredKept, self.ua.describe(timeout));
+        }
+        // After the end, no response is as good as a 481.
+        if self.state != CallerState::Terminated {
+            self.state = CallerState::Unanswered;
+        }
     }
 
     /// Records that the network dropped a message to this caller.
     pub(super) fn on_dropped(&mut self, message: &Message) {
-        let is_current = |one: &ClientTransaction| one.request.branch() == message.branch();
         self.is_response_lost |=
-            message.status() >= Some(200) && self.current.iter().any(is_current);
+            message.status() >= Some(200) && message.cseq_number() == self.ua.call().cseq;
+    }
+
+    /// Returns the node's tag, once the call is answered.
+    fn remote_tag(&self) -> Option<&str> {
+        self.answered.and(self.ua.call().remote_tag.as_deref())
     }
 
     pub(super) fn on_request(&mut self, request: &Message, from: usize, cx: &mut UaContext<'_>) {
-        let (method, remote_tag) = (request.method(), self.dialog.remote_tag.as_deref());
+        let (method, remote_tag) = (request.method(), self.remote_tag());
         let forgotten = remote_tag.is_none() && self.state == CallerState::Unanswered;
         let from_tag = request.from_tag().filter(|_| !forgotten);
-        if from_tag != remote_tag || request.to_tag() != Some(&self.dialog.tag) {
+        if from_tag != remote_tag || request.to_tag() != Some(&self.ua.call().local_tag) {
             return cx.report(Invariant::OneTag, format!("tags changed in {method}"));
         }
         // RFC 3261 13.2.2.4: the ACK for our 200 has the INVITE's CSeq and gets no response.
-        if *method == Method::Ack {
+        if !self.ua.on_request(request, from, cx) || *method == Method::Ack {
             return;
         }
         if self.remote.is_new(request) {
@@ -276,7 +276,7 @@ impl Caller {
             }
             self.byes += usize::from(*method == Method::Bye);
         }
-        cx.send(from, plain_response(request, 200));
+        self.ua.reply((request, from), 200, &content(method), cx);
         if *method == Method::Bye && self.state == CallerState::Established {
             self.terminate(cx.now);
         }
@@ -289,40 +289,37 @@ impl Caller {
         cx: &mut UaContext<'_>,
     ) -> Option<FollowUp> {
         let (status, cseq) = (response.status()?, response.cseq_number());
-        if (200..300).contains(&status)
-            && let Some(ack) = self.dialog.ack_for(response)
-        {
-            cx.send_to_any(ack); // The 2xx is retransmitted, so its ACK was lost.
-            return None;
-        }
-        let is_answered = |one: &&mut ClientTransaction| {
-            one.matches(response) && one.request.cseq_number() == cseq
-        };
-        let current = self.current.as_mut().filter(is_answered)?;
-        if let (Some(known), Some(tag)) = (&self.dialog.remote_tag, response.to_tag())
+        let no = self
+            .ua
+            .on_response(response, cx)
+            .filter(|no| self.current == Some(*no))?;
+        if let (Some(known), Some(tag)) = (self.remote_tag(), response.to_tag())
             && known != tag
         {
             cx.report(Invariant::OneTag, format!("To tag changed in a {status}"));
         }
         if status < 200 {
-            current.has_provisional = true;
-            if self.end == CallEnding::Cancel && self.state == CallerState::Inviting {
-                let branch = response.branch()?;
-                let cancel = self.dialog.request(Method::Cancel, cseq, branch);
-                cx.send(current.node, build_request(cancel, None));
+            let is_first = self.ua.agent.exchange(no).provisional.len() == 1;
+            if self.end == CallEnding::Cancel && self.state == CallerState::Inviting && is_first {
+                self.ua.agent.cancel(cx.clock(), no);
             }
             return None;
         }
-        self.current.take()?.on_final(response, cx);
+        self.current = None;
         let ok = status < 300;
+        if ok && *response.method() == Method::Invite {
+            self.ua.ack(no, None);
+            if cx.rng.random() {
+                // The ACK is lost, so that successors inherit 2xx responses to retransmit.
+                self.ua.agent.poll_send();
+            }
+        }
         match (self.state, response.method()) {
             (CallerState::Inviting, _) if ok => {
-                let (call_id, tag) = (self.dialog.call_id.as_bytes(), response.to_tag());
+                let (call_id, tag) = (self.ua.call().call_id.as_bytes(), response.to_tag());
                 self.key = tag.and_then(|tag| Some(sealer.open_tag(call_id, tag)?.call));
                 self.state = CallerState::Established;
                 self.answered = Some(cx.now);
-                self.dialog.remote_tag = tag.map(str::to_owned);
-                self.dialog.send_ack(cseq, None, cx);
             }
             (CallerState::Inviting, _) => self.state = CallerState::Unanswered,
             (CallerState::Established, Method::Bye) if ok => {
@@ -337,7 +334,6 @@ impl Caller {
                 };
             }
             (CallerState::Established, _) if !ok => self.rejected += 1,
-            (CallerState::Established, Method::Invite) => self.dialog.send_ack(cseq, None, cx),
             (CallerState::Established, Method::Info) => self.infos += 1,
             // Ignore a request that was in flight when the call ended.
             (CallerState::Terminated, Method::Info) if ok && cseq > self.final_cseq => {
@@ -367,6 +363,11 @@ impl Caller {
         }
         (self.byes > 1).then(|| format!("{} BYEs", self.byes))
     }
+}
+
+/// Returns the content of a request with this method, or of its 200.
+fn content(method: &Method) -> Content {
+    Content::sdp((*method == Method::Invite).then_some(Bytes::from_static(SDP)))
 }
 
 /// Draws the delays between the requests that a caller sends after its call has ended.

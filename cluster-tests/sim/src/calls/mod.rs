@@ -3,6 +3,7 @@
 
 mod callee;
 mod caller;
+mod sequence;
 
 use std::collections::BTreeMap;
 use std::hash::Hash as _;
@@ -25,8 +26,7 @@ use crate::log::first_line;
 use crate::node::name;
 use crate::plan::{CALLS_START, FaultBudget, Plan};
 use crate::random::random_us;
-use crate::ua::dialog::plain_response;
-use crate::ua::{Host, UaContext, index_of};
+use crate::ua::{Host, Ua, UaContext, index_of, plain_response};
 
 /// The time within which the end of one leg must reach the other. It covers failure detection,
 /// takeover and retransmission of the BYE.
@@ -155,7 +155,7 @@ impl Workload for Calls {
             let excused = !env.nodes.has_majority() || is_lost(env, &self.callers[callee.caller]);
             if let Some(what) = callee.check_terminated().filter(|_| !excused) {
                 let what = format!("phone {}: {what}", callee.caller);
-                env.report_for_leg(&callee.dialog.call_id, Invariant::AnsweredKept, what);
+                env.report_for_leg(&callee.ua.call().call_id, Invariant::AnsweredKept, what);
             }
         }
         for (index, ua) in self.callers.iter().enumerate() {
@@ -179,17 +179,15 @@ impl Calls {
     ) {
         let (caller, mut cx) = (&mut self.callers[index], env.ua_context());
         let follow_up = handle(caller, &mut cx);
-        let (output, key) = (cx.output, caller.key);
-        for (node, bytes) in output.messages {
+        let (violations, key) = (cx.violations, caller.key);
+        for bytes in caller.ua.flush(env, format_args!("phone {index}")) {
             let is_split = env.net.is_split(env.plan.nodes, env.now);
             let is_probe = caller.state == CallerState::Terminated && !bytes.starts_with(b"SIP/");
             env.exercise.byes_in_a_split += u64::from(bytes.starts_with(b"BYE ") && is_split);
             env.exercise.late_probes += u64::from(is_probe);
-            let from = Host::Callers.address(index);
-            env.send_logged(format_args!("phone {index}"), from, node, &bytes);
         }
         let prefixed = |what| format!("phone {index} {key:?}: {what}");
-        for (invariant, what) in output.violations {
+        for (invariant, what) in violations {
             env.report_for_leg(self.callers[index].call_id(), invariant, prefixed(what));
         }
         if let Some(what) = follow_up.and_then(|one| self.follow_up(env, index, one)) {
@@ -267,19 +265,26 @@ impl Calls {
     fn deliver_to_callee(&mut self, env: &mut Env, caller: usize, from: usize, message: Message) {
         let (line, call) = (first_line(&message), message.call_id());
         env.log(|| format!("callee {caller} <- {line} of {call} from {}", name(from)));
-        if let Some(index) = self.callees.iter().position(|ua| ua.dialog.call_id == call) {
+        if let Some(index) = self
+            .callees
+            .iter()
+            .position(|one| one.ua.call().call_id == call)
+        {
             return self.run_callee(env, index, |ua, cx| ua.on_message(&message, from, cx));
         }
         if !message.is_request() || *message.method() == Method::Ack {
             return;
         }
         if *message.method() != Method::Invite || message.to_tag().is_some() {
-            return send_from_callee(env, caller, from, &plain_response(&message, 481));
+            let (address, response) =
+                (Host::Callees.address(caller), plain_response(&message, 481));
+            return env.send_logged(format_args!("callee {caller}"), address, from, &response);
         }
         let index = self.callees.len();
         let hangs_up = self.callers[caller].end == CallEnding::AppTimer;
-        let (invite, options) = ((message, from), (hangs_up, env.plan.loss > 0));
-        let callee = Callee::new((caller, index), invite, options, env.now, &mut env.rng);
+        let (options, cx) = ((hangs_up, env.plan.loss > 0), &mut env.ua_context());
+        let ua = Ua::callee((caller, index), &message, from, cx);
+        let callee = Callee::new(caller, ua, options, cx);
         env.set_ua_timer(self.callers.len() + index, callee.next_deadline());
         self.callees.push(callee);
     }
@@ -293,24 +298,17 @@ impl Calls {
     ) {
         let (callee, mut cx) = (&mut self.callees[index], env.ua_context());
         handle(callee, &mut cx);
-        let (output, caller) = (cx.output, callee.caller);
-        for (node, bytes) in output.messages {
-            send_from_callee(env, caller, node, &bytes);
-        }
-        for (invariant, what) in output.violations {
+        let (violations, caller) = (cx.violations, callee.caller);
+        callee.ua.flush(env, format_args!("callee {caller}"));
+        for (invariant, what) in violations {
             env.report_for_leg(
-                &callee.dialog.call_id,
+                &callee.ua.call().call_id,
                 invariant,
                 format!("callee {caller}: {what}"),
             );
         }
         env.set_ua_timer(self.callers.len() + index, callee.next_deadline());
     }
-}
-
-fn send_from_callee(env: &mut Env, caller: usize, node: usize, bytes: &Bytes) {
-    let from = Host::Callees.address(caller);
-    env.send_logged(format_args!("callee {caller}"), from, node, bytes);
 }
 
 /// Checks the timing of a BYE from a node, unless a signal or the callee caused it.

@@ -32,7 +32,7 @@ use crate::node::{Inbound, name, sealer, udp_input};
 use crate::plan::{CrashTrigger, Fault, FaultBudget, Plan};
 use crate::queue::EventQueue;
 use crate::random::{choose, random_us, seeded};
-use crate::ua::{UaContext, UaOutput};
+use crate::ua::UaContext;
 use crate::virtual_ip::{Addressing, VirtualIp};
 
 pub(crate) enum Event {
@@ -223,7 +223,7 @@ impl Env {
             now: self.now,
             live: self.nodes.live().map(|(node, _)| node).collect(),
             rng: &mut self.rng,
-            output: UaOutput::default(),
+            violations: Vec::new(),
         }
     }
 

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use callring_proto::app::Login;
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
-use callring_proto::sip::write::cancel_of;
 use callring_proto::sip::{Message, Method, Uri};
 use callring_test_ua::{
     AckRule, Agent, CallNo, CallState, ClientTransaction, End, TRANSACTION_TIMEOUT, TransactionNo,
@@ -34,8 +33,6 @@ pub(crate) struct Phone {
     pub(crate) script: Script,
     /// The user name of the callee, which names the call.
     user: String,
-    /// The caller's INVITE.
-    invite: Option<Message>,
     /// The callee's latest REGISTER.
     register: Option<TransactionNo>,
     /// The time of the scheduled timer event.
@@ -77,7 +74,6 @@ impl Phone {
             agent,
             script,
             user,
-            invite: None,
             register: None,
             timer: None,
         }
@@ -127,9 +123,6 @@ impl Phone {
         }
         while let Some(out) = self.agent.poll_send() {
             let message = Message::parse(out.bytes).expect("a UA's own message can be parsed");
-            if message.is_request() && *message.method() == Method::Invite {
-                self.invite.get_or_insert_with(|| message.clone());
-            }
             let to = remote_target(&message).unwrap_or(out.to);
             let sender = format_args!("{}", self.label);
             env.send_to_address(sender, self.address, to, message.bytes());
@@ -191,14 +184,11 @@ impl Phone {
                 self.agent.respond(step.clock(), no, status);
             }
         } else if step.is_due(self.script.cancels_at)
-            && let (Some(invite), Some(sent)) = (&self.invite, self.agent.exchanges().first())
+            && let Some(sent) = self.agent.exchanges().first()
             // RFC 3261 9.1: a CANCEL waits for a provisional response.
             && !sent.provisional.is_empty()
         {
-            let (to, cancel) = (sent.to, cancel_of(invite).build());
-            let cancel = Message::parse(cancel.expect("a CANCEL can be written"));
-            let cancel = cancel.expect("a UA's own request can be parsed");
-            self.agent.send_request(step.clock(), to, &cancel);
+            self.agent.cancel(step.clock(), TransactionNo(0));
             // If the 2xx crosses the CANCEL, the caller hangs up.
             (self.script.cancels_at, self.script.hangs_up_at) = (None, Some(step.now));
         }

@@ -24,8 +24,7 @@ use crate::log::first_line;
 use crate::node::name;
 use crate::plan::{CALLS_START, Fault, FaultBudget, Kind, OfferAnswerPlan, Plan};
 use crate::random::{random_ms, seeded};
-use crate::ua::dialog::{DialogState, plain_response};
-use crate::ua::{Host, UaContext, index_of};
+use crate::ua::{DialogState, Ua, UaContext, index_of, plain_response};
 
 /// The time without messages after which the scenario is over. It exceeds every retry delay.
 const QUIET: Duration = Duration::from_secs(40);
@@ -104,7 +103,7 @@ impl Workload for Negotiations {
 
     fn deliver(&mut self, env: &mut Env, from: usize, to: SocketAddr, message: Message) {
         let mut uas = self.uas.iter();
-        let known = uas.position(|ua| ua.dialog.call_id == message.call_id());
+        let known = uas.position(|one| one.ua.call().call_id == message.call_id());
         env.log(|| {
             let (line, known) = (first_line(&message), known.unwrap_or(usize::MAX));
             let sdp = String::from_utf8_lossy(message.body());
@@ -118,7 +117,9 @@ impl Workload for Negotiations {
                 false => ua.on_response(&message, cx),
             }),
             (None, false, _) | (None, _, Method::Ack) => {}
-            (None, _, Method::Invite) => self.create_callee(env, index_of(to), (message, from)),
+            (None, _, Method::Invite) if message.to_tag().is_none() => {
+                self.create_callee(env, index_of(to), (message, from))
+            }
             (None, ..) => env.send_to_node(to, from, &plain_response(&message, 481)),
         }
     }
@@ -133,15 +134,15 @@ impl Workload for Negotiations {
         let (callers, callees) = self.uas.split_at(self.callee_profiles.len());
         for (pair, caller) in callers.iter().enumerate() {
             env.exercise.calls += 1;
-            env.exercise.answered += u64::from(caller.state == DialogState::Established);
+            env.exercise.answered += u64::from(caller.ua.state() == DialogState::Established);
             let those = |state| {
                 callees
                     .iter()
-                    .filter(move |ua| (ua.pair, ua.state) == (pair, state))
+                    .filter(move |one| (one.pair, one.ua.state()) == (pair, state))
             };
             let up = Vec::from_iter(those(DialogState::Established));
             let rings = those(DialogState::Early).next().is_some();
-            let what = match (caller.state, up.as_slice()) {
+            let what = match (caller.ua.state(), up.as_slice()) {
                 (DialogState::Established, [callee]) => sdp_mismatch(caller, callee),
                 (DialogState::Terminated, []) if !rings => None,
                 (state, up) => Some(format!("caller {state:?}, {} phones up, {rings}", up.len())),
@@ -155,15 +156,15 @@ impl Workload for Negotiations {
 
 impl Negotiations {
     /// Creates a callee for an initial INVITE. It supersedes the pair's earlier callees.
-    fn create_callee(&mut self, env: &mut Env, pair: usize, invite: (Message, usize)) {
+    fn create_callee(&mut self, env: &mut Env, pair: usize, (invite, node): (Message, usize)) {
         let (index, profile) = (self.uas.len(), self.callee_profiles[pair].clone());
         let mut base = 10_000;
         for ua in self.uas.iter_mut().filter(|ua| ua.pair == pair) {
             ua.is_superseded = !ua.is_caller();
             base += 1_000;
         }
-        let tag = format!("callee{index}");
-        let ua = MediaUa::callee(pair, profile, (tag, base), invite, env.now);
+        let ua = Ua::callee((pair, index), &invite, node, &env.ua_context());
+        let ua = MediaUa::callee(pair, profile, base, (ua, invite), env.now);
         env.set_ua_timer(index, ua.next_deadline());
         self.uas.push(ua);
     }
@@ -175,18 +176,12 @@ impl Negotiations {
         index: usize,
         handle: impl FnOnce(&mut MediaUa, &mut UaContext<'_>),
     ) {
-        let (ua, mut cx) = (&mut self.uas[index], env.ua_context());
-        handle(ua, &mut cx);
-        let (output, pair) = (cx.output, ua.pair);
-        let from = match ua.is_caller() {
-            true => Host::Callers.address(pair),
-            false => Host::Callees.address(pair),
-        };
-        env.set_ua_timer(index, ua.next_deadline());
-        for (node, bytes) in output.messages {
-            env.send_logged(format_args!("{from} {index}"), from, node, &bytes);
-        }
-        for (invariant, what) in output.violations.into_iter().filter(|_| !ua.is_superseded) {
+        let (one, mut cx) = (&mut self.uas[index], env.ua_context());
+        handle(one, &mut cx);
+        let (violations, pair, from) = (cx.violations, one.pair, one.ua.address);
+        env.set_ua_timer(index, one.next_deadline());
+        one.ua.flush(env, format_args!("{from} {index}"));
+        for (invariant, what) in violations.into_iter().filter(|_| !one.is_superseded) {
             env.report(invariant, format!("talk {pair}, phone {index}: {what}"));
         }
     }
