@@ -1,6 +1,6 @@
-//! The top level of the repository.
+//! The top level of the repository, and the size of files.
 
-use crate::{PATHS, assert_none};
+use crate::{PATHS, assert_none, sources_ending_with};
 
 const TOP_LEVEL: &[&str] = &[
     "ARCHITECTURE.md",
@@ -36,5 +36,14 @@ fn top_level_has_only_known_entries() {
         .map(|name| format!("{name}: move this into an existing top-level folder"))
         .collect();
     findings.dedup();
+    assert_none(&findings);
+}
+
+#[test]
+fn rust_files_have_at_most_800_lines() {
+    let findings: Vec<String> = sources_ending_with(".rs")
+        .filter(|source| source.lines().count() > 800)
+        .map(|source| format!("{}: split this file by responsibility", source.path))
+        .collect();
     assert_none(&findings);
 }
