@@ -91,15 +91,16 @@ async def cut(site, members=3, count=30, rounds=1, store=DISK):
         late, *others = random.sample(site.nodes, members)
         begun = time.monotonic()
         await night.dawn(others)
+        assert (await over.ask("INFO")).status == 481  # it is 503 once the tombstone is purged
         went = await each(night.goes_on, calls, 100)
         kept, failed = sum(went), [ends for ends, goes in zip(calls, went) if not goes]
         print(f"  {kept} of {count} went on, within {time.monotonic() - begun:.1f} s")
         assert len(failed) <= count // 1000
         await left.hears("BYE", patience=120)
-        assert (await over.ask("INFO")).status == 481
         await (await night.near.call("sip:alice@example.com")).does("BYE")
         await night.dawn([late])
         await until("copies are whole", lambda: late.command("safe-to-stop"), 120)
+        assert (await over.ask("INFO")).status == 481
         for ends in failed:  # its only record may have been the late member's
             await until("nobody is left alone in a call", lambda: has_ended(ends) or night.goes_on(ends), every=1)
             if has_ended(ends):
