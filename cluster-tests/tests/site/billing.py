@@ -118,7 +118,9 @@ def compare(calls, cdrs):
         durations = [side.ended_at - side.answered_at for side in sides]
         disputed += abs(durations[0] - durations[1]) > 1
         for cdr in cdrs[sides[0].name]:
-            error = min(abs(cdr["billable_s"] - duration) for duration in durations)
+            billed = cdr["billable_ms"] / 1000
+            assert abs(cdr["billable_s"] - billed) <= 0.5, cdr
+            error = min(abs(billed - duration) for duration in durations)
             largest = max(largest, error)
             if error > 1:
                 wrong.append(f"the endpoints measured {durations}: {cdr}")
