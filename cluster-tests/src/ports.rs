@@ -7,25 +7,22 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 /// The first port: above those of daemons, and below RTP (20,000) and the ephemeral range (32,768).
 const FIRST: u16 = 10_000;
-const COUNT: u16 = 4_500;
+const COUNT: u16 = 9_000;
 
 static NEXT: AtomicU16 = AtomicU16::new(0);
 
 /// Returns a loopback address that is free for UDP and TCP and that this process has not handed out
-/// before. The next port is free too, because some softphones always listen for TLS there.
+/// before.
 #[must_use]
 pub fn free() -> SocketAddr {
     // Concurrent test processes start at different offsets.
     let offset = u16::try_from(std::process::id() % u32::from(COUNT)).unwrap_or_default();
     let mut tries = (0..COUNT).map(|_| {
         let step = NEXT.fetch_add(1, Ordering::Relaxed) % COUNT;
-        let port = FIRST + 2 * ((offset + step) % COUNT);
-        [port, port + 1].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
+        SocketAddr::from((Ipv4Addr::LOCALHOST, FIRST + (offset + step) % COUNT))
     });
     let is_free = |at: &SocketAddr| UdpSocket::bind(at).is_ok() && TcpListener::bind(at).is_ok();
-    let free = tries.find(|pair| pair.iter().all(is_free));
-    let [free, _] = free.expect("a port is free");
-    free
+    tries.find(is_free).expect("a port is free")
 }
 
 #[cfg(test)]
@@ -34,12 +31,12 @@ mod tests {
     use std::net::{TcpListener, UdpSocket};
 
     #[test]
-    fn no_port_is_given_twice_or_while_its_neighbour_is_taken() {
+    fn no_port_is_given_twice_or_while_it_is_taken() {
         let first = free();
         let after = |by: u16| (first.ip(), first.port() + by);
-        let (_udp, _tcp) = (UdpSocket::bind(after(2)), TcpListener::bind(after(5)));
+        let (_udp, _tcp) = (UdpSocket::bind(after(1)), TcpListener::bind(after(2)));
         let second = free();
-        for by in 0..6 {
+        for by in 0..3 {
             assert_ne!(second.port(), first.port() + by);
         }
     }
