@@ -118,7 +118,7 @@ impl Workload for Negotiations {
             }),
             (None, false, _) | (None, _, Method::Ack) => {}
             (None, _, Method::Invite) if message.to_tag().is_none() => {
-                self.create_callee(env, index_of(to), (message, from))
+                self.create_callee(env, index_of(to), (message, from));
             }
             (None, ..) => env.send_to_node(to, from, &plain_response(&message, 481)),
         }
