@@ -7,8 +7,7 @@ use callring_testkit::{MS, SECOND, Sent, World};
 use super::{ALLOW_UPDATE, CONTACT, established};
 
 /// Kills the owner after the 100 to the re-INVITE that `signal` causes. Returns that INVITE's CSeq.
-fn interrupted(scope: Scope, allow: &str, signal: &str) -> (World, u32) {
-    let mut world = established(scope, allow);
+fn interrupted(mut world: World, signal: &str) -> (World, u32) {
     world.signal(0, signal);
     assert_eq!(world.advance(100 * MS), "INVITE");
     let invite = world.last().clone();
@@ -40,7 +39,7 @@ fn acks_after(world: &mut World, lost: u32, status: u16) -> Vec<Message> {
 
 #[test]
 fn ack_is_repeated_until_the_ua_accepts_a_refresh() {
-    let (mut world, lost) = interrupted(Scope::Node, "", "INVITE a=sendonly");
+    let (mut world, lost) = interrupted(established(Scope::Node, ""), "INVITE a=sendonly");
     for (status, count) in [(500, 1), (491, 1), (200, 1), (200, 0)] {
         let acks = acks_after(&mut world, lost, status);
         assert_eq!(acks.len(), count, "after {status}");
@@ -50,18 +49,22 @@ fn ack_is_repeated_until_the_ua_accepts_a_refresh() {
 
 #[test]
 fn ua_that_allows_update_gets_a_reinvite_and_the_ack() {
-    let (mut world, lost) = interrupted(Scope::Node, ALLOW_UPDATE, "INVITE a=sendonly");
+    let (mut world, lost) =
+        interrupted(established(Scope::Node, ALLOW_UPDATE), "INVITE a=sendonly");
     assert_eq!(acks_after(&mut world, lost, 200).len(), 1);
 }
 
 #[test]
 fn ack_of_a_reinvite_without_an_offer_has_the_last_sdp() {
-    let (mut world, lost) = interrupted(Scope::Node, "", "INVITE");
+    let (mut world, lost) = interrupted(established(Scope::Node, ""), "INVITE");
     assert_eq!(acks_after(&mut world, lost, 491)[0].body(), b"v=0\r\n");
 }
 
 #[test]
 fn successor_at_a_shared_address_waits_for_the_2xx() {
-    let (mut world, lost) = interrupted(Scope::Cluster, "", "INVITE a=sendonly");
+    let mut world =
+        World::with_metadata(3, |_, meta| meta.sip = vec!["udp://192.0.2.1:5060".into()]);
+    world.establish("");
+    let (mut world, lost) = interrupted(world, "INVITE a=sendonly");
     assert!(acks_after(&mut world, lost, 500).is_empty());
 }
