@@ -196,11 +196,9 @@ async def mistakes(studio, app, node):
 class Loudspeaker(Softphone):
     """baresip with its loudspeaker wired to its microphone, so that it saves what it plays."""
 
-    async def run(self, directory):
-        config = directory / "config"
-        text = re.sub(r"audio_source .*", "audio_source aubridge,none", config.read_text())
-        config.write_text(text + "audio_alert aubridge,alert\njitter_buffer_delay 5-10\n")
-        await super().run(directory)
+    async def run(self, *arguments, **settings):
+        settings.update(audio_source="aubridge,none", audio_alert="aubridge,alert")
+        await super().run(*arguments, jitter_buffer_delay="5-10", **settings)
 
     def played(self):
         """Returns, for each 20 ms from the first sound to the last, whether it had sound."""
