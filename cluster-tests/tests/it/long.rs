@@ -36,7 +36,7 @@ long_runs! {
     simulated_store_faults_4: "sim --stores --from 6000 --seeds 2000",
     simulated_store_faults_5: "sim --stores --from 8000 --seeds 2000",
     simulated_virtual_ip_answered_calls: "sim --virtual-ip --seeds 300",
-    simulated_virtual_ip_b2bua_calls: "sim --virtual-ip --joined --seeds 100",
+    simulated_virtual_ip_b2bua_calls: "sim --virtual-ip --joined --seeds 300",
     simulated_virtual_ip_media_changes: "sim --virtual-ip --talks --seeds 200",
     simulated_virtual_ip_webhook_application: "sim --virtual-ip --remote --seeds 100",
     simulated_virtual_ip_registrations: "sim --virtual-ip --registered --seeds 200",
