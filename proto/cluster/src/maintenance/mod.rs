@@ -7,6 +7,7 @@ mod expire;
 mod handover;
 mod majority_silence;
 mod orphans;
+mod pace;
 mod rebalance_owners;
 mod rebalance_replicas;
 mod repair;
@@ -22,8 +23,7 @@ use callring_base::ids::MemberId;
 /// The progress of all maintenance jobs.
 #[derive(Debug, Default)]
 pub(super) struct Maintenance {
-    /// The scan for under-replicated calls.
-    sweep: ring_cursor::RingCursor,
+    sweep: repair::Sweep,
     /// The progress of the resend to each member.
     resends: BTreeMap<MemberId, ring_cursor::RingCursor>,
     adoption: orphans::Adoption,

@@ -5,6 +5,7 @@
 //! involved is silent. Silent members are replaced by repair.
 
 use super::MaintenanceHandler;
+use super::pace::Pace;
 use super::ring_cursor::{RingCursor, STEP_INTERVAL};
 use crate::context::ClusterTimer;
 use crate::owner::OwnedCall;
@@ -14,7 +15,7 @@ use callring_base::time::{Duration, Instant};
 const SETTLE: Duration = Duration::from_secs(1);
 /// The delay before misplaced named records are checked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The calls handled per round. With `ROUND_INTERVAL` that is 6,400 a second.
+/// The most calls handled per round. With `ROUND_INTERVAL` that is 6,400 a second.
 const CALLS_PER_ROUND: usize = 64;
 const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -22,6 +23,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug, Default)]
 pub(super) struct ReplicaRebalance {
     cursor: RingCursor,
+    pace: Pace,
     /// The earliest start.
     from: Option<Instant>,
     /// The current scan has found misplaced named records.
@@ -47,6 +49,7 @@ impl<H> MaintenanceHandler<'_, H> {
                 return self.cx.timers.arm(from, ClusterTimer::Rebalance);
             }
             self.jobs.rebalancing.from = None;
+            self.jobs.rebalancing.pace = Pace::default();
             self.jobs.rebalancing.cursor.begin();
         }
         let named_only = self.jobs.rebalancing.named_only;
@@ -63,19 +66,28 @@ impl<H> MaintenanceHandler<'_, H> {
         if cursor.is_over() {
             return self.end_rebalance(now);
         }
+        let pace = &mut self.jobs.rebalancing.pace;
+        let (room, mut changed) = (pace.begin_round(self.cx, self.records.len(), now), 0);
         for _ in 0..self.cx.work_budget(CALLS_PER_ROUND) {
             let Some(key) = self.jobs.rebalancing.cursor.pop() else {
                 break;
             };
-            match self.records.owned_mut(key) {
-                Some(owned) if key.is_name() => {
-                    let in_place = owned.follow_ring(self.cx, now);
-                    self.jobs.rebalancing.misplaced |= !in_place;
-                }
-                Some(owned) => owned.move_replicas(self.cx, now),
-                None => {}
+            let Some(owned) = self.records.owned_mut(key) else {
+                continue;
+            };
+            let version = owned.record().version;
+            if key.is_name() {
+                let in_place = owned.follow_ring(self.cx, now);
+                self.jobs.rebalancing.misplaced |= !in_place;
+            } else {
+                owned.move_replicas(self.cx, now);
+            }
+            changed += usize::from(owned.record().version > version);
+            if changed == room {
+                break;
             }
         }
+        self.jobs.rebalancing.pace.end_round(changed);
         self.cx.timers.arm(now + pause, ClusterTimer::Rebalance);
     }
 

@@ -2,19 +2,33 @@
 //! a session starts, resends the records that the member lacks, beginning with those that outputs
 //! wait for (PROTOCOL.md rule 18).
 
+use std::collections::BTreeSet;
+
 use super::MaintenanceHandler;
-use super::ring_cursor::STEP_INTERVAL;
+use super::pace::Pace;
+use super::ring_cursor::{RingCursor, STEP_INTERVAL};
 use crate::context::ClusterTimer;
 use crate::effect::Effect;
 use crate::owner::OwnedCall;
 use crate::work_queue::Work;
-use callring_base::ids::MemberId;
+use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 
 /// The maximum number of calls repaired per round.
 const SWEEP_KEYS: usize = 256;
 /// The interval between rounds.
 const SWEEP_EVERY: Duration = Duration::from_millis(10);
+
+/// The progress of repair.
+#[derive(Debug, Default)]
+pub(super) struct Sweep {
+    /// The scan for under-replicated calls.
+    cursor: RingCursor,
+    pace: Pace,
+    /// The calls for which their round had no room. The scan goes on without them, because a call
+    /// that may also run on a returning member must not wait.
+    postponed: BTreeSet<CallId>,
+}
 
 fn lacks<H>(owned: &OwnedCall<H>, member: MemberId) -> bool {
     owned.record().lists(member) && !owned.is_known_to(member)
@@ -23,37 +37,61 @@ fn lacks<H>(owned: &OwnedCall<H>, member: MemberId) -> bool {
 impl<H> MaintenanceHandler<'_, H> {
     /// Starts a scan for under-replicated calls.
     pub(crate) fn start_sweep(&mut self, now: Instant) {
-        self.jobs.sweep.begin();
+        self.jobs.sweep.cursor.begin();
         self.cx.timers.arm(now + SWEEP_EVERY, ClusterTimer::Sweep);
     }
 
     /// Repairs a bounded number of calls.
     pub(crate) fn sweep_some(&mut self, now: Instant) {
         let sweep = &mut self.jobs.sweep;
-        sweep.scan_owned(self.records, SWEEP_KEYS, |owned| {
+        sweep.cursor.scan_owned(self.records, SWEEP_KEYS, |owned| {
             owned.is_under_replicated(self.cx)
                 || owned.is_over_replicated(self.cx)
                 || owned.has_returned_holder(self.cx)
         });
-        let found = sweep.found() > 0;
+        let found = sweep.cursor.found() + sweep.postponed.len() > 0;
+        let room = sweep.pace.begin_round(self.cx, self.records.len(), now);
+        let mut changed = 0;
         for _ in 0..self.cx.work_budget(SWEEP_KEYS) {
-            let Some(key) = sweep.pop() else { break };
-            if let Some(owned) = self.records.owned_mut(key) {
-                if owned.is_unshared() {
-                    self.cx.effects.push(Effect::Expose { key });
-                    continue;
-                }
-                owned.repair(self.cx, now);
-                if owned.is_over_replicated(self.cx) {
-                    owned.move_replicas(self.cx, now);
-                }
+            let (sweep, has_room) = (&mut self.jobs.sweep, changed < room);
+            let postponed = || has_room.then(|| sweep.postponed.pop_first()).flatten();
+            let Some(key) = sweep.cursor.pop().or_else(postponed) else {
+                break;
+            };
+            let owned = self.records.owned(key);
+            if has_room || owned.is_some_and(|owned| owned.has_surviving_holder(self.cx)) {
+                changed += usize::from(self.repair_call(key, now));
+            } else {
+                sweep.postponed.insert(key);
             }
-            self.cx.work.add(Work::Advance(key));
         }
-        if !sweep.is_over() {
+        let sweep = &mut self.jobs.sweep;
+        sweep.pace.end_round(changed);
+        if sweep.cursor.is_over() && sweep.postponed.is_empty() {
+            sweep.pace = Pace::default();
+        } else {
             let pause = if found { SWEEP_EVERY } else { STEP_INTERVAL };
             self.cx.timers.arm(now + pause, ClusterTimer::Sweep);
         }
+    }
+
+    /// Returns whether the repair sends the call's record.
+    fn repair_call(&mut self, key: CallId, now: Instant) -> bool {
+        let mut is_changed = false;
+        if let Some(owned) = self.records.owned_mut(key) {
+            if owned.is_unshared() {
+                self.cx.effects.push(Effect::Expose { key });
+                return true;
+            }
+            let version = owned.record().version;
+            owned.repair(self.cx, now);
+            if owned.is_over_replicated(self.cx) {
+                owned.move_replicas(self.cx, now);
+            }
+            is_changed = owned.record().version > version;
+        }
+        self.cx.work.add(Work::Advance(key));
+        is_changed
     }
 
     /// Starts the resend for a new session with `member`.

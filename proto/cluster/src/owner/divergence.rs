@@ -162,6 +162,14 @@ impl<H> OwnedCall<H> {
         absent.any(|one| cx.present_as(*one, self.record.key).is_some())
     }
 
+    /// Returns whether an absent holder is in contact again, and has not restarted meanwhile.
+    pub(crate) fn has_surviving_holder(&self, cx: &ClusterContext<H>) -> bool {
+        self.absent().iter().any(|one| {
+            let current = cx.present_as(*one, self.record.key);
+            current.is_some_and(|current| current.incarnation.boot == one.incarnation.boot)
+        })
+    }
+
     /// Forgets the absent holders that have stopped, and contacts those that have returned. Either
     /// the record or a release then reaches such a member, and the lower ballot yields.
     pub(super) fn settle_holders(&mut self, cx: &mut ClusterContext<H>, now: Instant) {

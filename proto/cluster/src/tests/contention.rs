@@ -68,18 +68,52 @@ fn competing_claims_settle_while_replies_are_slow() {
     }
 }
 
-/// A new call queues behind the calls that wait for members, so adoption must keep those few.
-#[test]
-fn adoption_keeps_few_calls_waiting() {
-    const CALLS: u64 = 3_000;
-    let mut world = World::new(3, policy(3, AckPolicy::One), 1, Sabotage::default());
+const CALLS: u64 = 3_000;
+
+fn nth_key(nth: u64) -> CallId {
+    let (position, nonce) = (nth.wrapping_mul(0x9e37_79b9_7f4a_7c15), 1_000 + nth);
+    CallId { position, nonce }
+}
+
+/// Starts `CALLS` calls on node 0.
+fn start_calls(world: &mut World) {
     for step in 1..=CALLS {
-        let position = step.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let nonce = 1_000 + step;
-        world.start_call(0, CallId { position, nonce }, step);
+        world.start_call(0, nth_key(step), step);
         world.run_for(MS / 10);
     }
     world.run_for(MS * 100);
+}
+
+/// With three nodes, the new member causes a repair. With four, it causes a rebalance.
+#[test]
+fn calls_commit_while_a_new_member_gets_its_replicas() {
+    for (nodes, least_copied) in [(3, CALLS), (4, CALLS * 2 / 3)] {
+        let mut world = World::new(nodes, policy(3, AckPolicy::One), 1, Sabotage::default());
+        world.crash(2, MS * 100);
+        world.run_for(MS * 500);
+        start_calls(&mut world);
+        world.net.byte_time = MS / 250;
+        world.start(2, MS);
+        let mut longest = MS;
+        for step in CALLS + 1..CALLS + 500 {
+            let since = world.now;
+            world.start_call(0, nth_key(step), step);
+            assert!(is_answered(&mut world, step, 10_000));
+            longest = longest.max(world.now.since(since));
+            world.run_for(MS * 10);
+        }
+        let has_replica = |nth: &u64| world.cluster(2).record(nth_key(*nth)).is_some();
+        let copied = (1..=CALLS).filter(has_replica).count() as u64;
+        assert!(longest < MS * 50, "{nodes} nodes: {longest:?}");
+        assert!(copied >= least_copied, "{nodes} nodes: {copied}");
+    }
+}
+
+/// A new call queues behind the calls that wait for members, so adoption must keep those few.
+#[test]
+fn adoption_keeps_few_calls_waiting() {
+    let mut world = World::new(3, policy(3, AckPolicy::One), 1, Sabotage::default());
+    start_calls(&mut world);
     world.net.delay_max = MS * 10;
     world.crash(0, MS * 100);
     let (mut longest, until) = (0, world.now + MS * 5_000);

@@ -36,6 +36,8 @@ pub(super) struct SimFabric {
     held: BTreeMap<(usize, usize), Vec<Packet>>,
     /// The longest normal delay.
     pub(super) delay_max: Duration,
+    /// The time for which each byte of an ordered frame occupies its link.
+    pub(super) byte_time: Duration,
     /// How many unordered frames per thousand are duplicated.
     twice_permille: u32,
 }
@@ -121,6 +123,7 @@ impl SimFabric {
         let last = self.last.entry((from, to)).or_insert(now);
         if header.is_lane() {
             at = at.max(*last + Duration::from_nanos(1));
+            at += self.byte_time * u32::try_from(packet.bytes.len()).expect("a small frame");
             *last = at;
             return vec![at];
         }

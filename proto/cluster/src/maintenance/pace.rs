@@ -1,0 +1,52 @@
+//! Adapts the rate of repair and replica rebalancing to the queueing delay of the links.
+//!
+//! Their records share the replication streams with those that outputs wait for. A sudden queue
+//! also makes every ack too old to count (rule 6), so that no call commits until it has drained.
+
+use crate::context::ClusterContext;
+use callring_base::time::{Duration, Instant};
+
+/// The calls in the first round of a job.
+const FIRST_ROUND: usize = 16;
+const SMALLEST_ROUND: usize = 2;
+/// The queueing delay above which rounds shrink. An ack is valid for at least 25 ms by default.
+const TARGET_DELAY: Duration = Duration::from_millis(8);
+/// Links may be slow for other reasons, so a round always covers one record in this many.
+const ROUNDS_MAX: usize = 1_000;
+
+/// The number of calls whose replica set a job may change per round.
+#[derive(Debug)]
+pub(super) struct Pace(usize);
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self(FIRST_ROUND)
+    }
+}
+
+impl Pace {
+    /// Returns the size of the next round, for a shard with this many `records`.
+    pub(super) fn begin_round<H>(
+        &mut self,
+        cx: &ClusterContext<H>,
+        records: usize,
+        now: Instant,
+    ) -> usize {
+        let is_queueing = cx.streams.linked().any(|(shard, _)| {
+            let limit = cx.streams.clocks.latency(shard) * 2 + TARGET_DELAY;
+            !cx.detector.is_silent(shard) && cx.detector.is_overdue(shard, limit, now)
+        });
+        if is_queueing {
+            self.0 /= 2;
+        }
+        self.0 = self.0.max(SMALLEST_ROUND).max(records / ROUNDS_MAX);
+        self.0
+    }
+
+    /// Enlarges the next round if this one was full.
+    pub(super) fn end_round(&mut self, changed: usize) {
+        if changed >= self.0 {
+            self.0 += self.0.div_ceil(8);
+        }
+    }
+}
