@@ -26,7 +26,8 @@ fn param<'a>(request: &'a Request, wanted: &str) -> &'a str {
     found.map_or("", |(_, value)| value)
 }
 
-/// Plays a menu in a loop, or dials the callee until it answers or is busy.
+/// Plays a menu in a loop, or dials the callee until it answers or is busy. The call ends with the
+/// callee's leg, as the endpoint checker expects.
 fn document(request: &Request) -> String {
     let number: u32 = request
         .target
@@ -47,7 +48,8 @@ fn document(request: &Request) -> String {
         _ if !is_bridged(call) => format!(
             r#"<Gather action="{next}" numDigits="1"><Play>a</Play></Gather><Redirect>{next}</Redirect>"#
         ),
-        "busy" | "completed" => r#"<Pause length="3600"/>"#.to_owned(),
+        "completed" => "<Hangup/>".to_owned(),
+        "busy" => r#"<Pause length="3600"/>"#.to_owned(),
         _ => format!(
             r#"<Play>a</Play><Dial action="{next}"><Sip statusCallback="/leg" statusCallbackEvent="initiated ringing answered completed">sip:call{call}@{}</Sip></Dial>"#,
             Host::Callees.address(call)
