@@ -351,6 +351,9 @@ impl<'a> Driver<'a> {
         if let Inbound::Shard(_, Input::Sip { bytes, .. }) = &inbound {
             self.env.on_received(node, bytes);
         }
+        if let Inbound::Shard(_, Input::Frame { bytes, .. }) = &inbound {
+            self.env.nodes.on_frame(member, bytes);
+        }
         if let Some(instance) = self.env.nodes.get_mut(node) {
             instance.handle(inbound, self.env.now);
         }

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use callring_proto::base::ids::{CallId, MemberId};
+use bytes::Bytes;
+use callring_proto::base::ids::{Ballot, CallId, MemberId, Version};
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::RecordStatus;
 use callring_proto::cluster::view::Metadata;
 use callring_proto::io::Input;
 use callring_proto::sip::Message;
+use callring_proto::wire::{self, Frame};
 
 use super::store::Store;
 use crate::invariants::reference::LegState;
@@ -33,6 +35,8 @@ pub(crate) struct Nodes {
     pub(crate) all: Vec<Node>,
     /// The crashed instances, each with its crash time.
     pub(crate) crashed: Vec<(Instant, NodeInstance)>,
+    /// The rank of the latest record of each call that was replicated to a member.
+    received: BTreeMap<(MemberId, CallId), (Ballot, Version)>,
     /// The number of the latest session between each pair of members.
     sessions: BTreeMap<(MemberId, MemberId), u64>,
 }
@@ -54,6 +58,7 @@ impl Nodes {
         Self {
             all: (0..plan.nodes).map(node).collect(),
             crashed: Vec::new(),
+            received: BTreeMap::new(),
             sessions: BTreeMap::new(),
         }
     }
@@ -137,6 +142,17 @@ impl Nodes {
         self.holdings(key).any(|(_, one)| !one.ended)
     }
 
+    /// Notes the records in a frame that `member` processes.
+    pub(super) fn on_frame(&mut self, member: MemberId, bytes: &Bytes) {
+        if let Ok((_, Frame::Batch(batch))) = wire::decode(bytes, wire::VERSION) {
+            let ranks = batch
+                .records
+                .iter()
+                .map(|one| ((member, one.key), one.rank()));
+            self.received.extend(ranks);
+        }
+    }
+
     /// Returns a leg's state on all nodes other than `node`. A replica that acked just before
     /// it crashed still counts. That crash is the one tolerated fault, and the repair is in
     /// progress.
@@ -155,13 +171,14 @@ impl Nodes {
             return found;
         }
         // A successor may send what a crashed owner had replicated to it, before it has a replica.
-        let version = self.holding(node, leg.0).map(|own| own.version);
-        let former = self
-            .crashed
-            .iter()
-            .filter_map(|(_, one)| one.probe_leg(leg));
-        former
-            .filter(|one| one.probe.holding.owned && Some(one.probe.holding.version) <= version)
-            .collect()
+        let me = self.get(node).map(|own| own.me);
+        let inherited = me.and_then(|me| self.received.get(&(me, leg.0)));
+        let is_inherited = |one: &LegState| {
+            let former = &one.probe.holding;
+            former.owned && inherited == Some(&(former.ballot, former.version))
+        };
+        let crashed = self.crashed.iter();
+        let former = crashed.filter_map(|(_, one)| one.probe_leg(leg));
+        former.filter(is_inherited).collect()
     }
 }
