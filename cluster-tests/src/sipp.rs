@@ -30,9 +30,34 @@ fn sipp(calls: u32, dir: &Path) -> Command {
     command
 }
 
-/// Returns the path of a scenario below `tests`.
-fn scenario_file(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/{name}.xml"))
+/// Writes a scenario from below `tests` into `dir`, in the form that SIPp reads. Returns its path.
+fn scenario_file(name: &str, dir: &Path) -> PathBuf {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/{name}.xml"));
+    let text = std::fs::read_to_string(&source).expect("the scenario exists");
+    let path = dir.join(source.file_name().expect("a file's path"));
+    std::fs::write(&path, expand(&text)).expect("the directory is writable");
+    path
+}
+
+/// Replaces each line that names a fragment.
+fn expand(text: &str) -> String {
+    let expand_line = |line: &str| {
+        let Some(reference) = line.trim().strip_prefix('@') else {
+            return format!("{line}\n");
+        };
+        let values = Vec::from_iter(reference.split(' '));
+        let fragments = include_str!("../tests/sipp/fragments.txt").split("\n== ");
+        let (names, body) = fragments
+            .filter_map(|one| one.split_once('\n'))
+            .map(|(head, body)| (Vec::from_iter(head.split(' ')), body))
+            .find(|(names, _)| (names[0], names.len()) == (values[0], values.len()))
+            .unwrap_or_else(|| panic!("fragments.txt has nothing that matches {line}"));
+        let pairs = names.into_iter().zip(values).skip(1);
+        expand(&pairs.fold(body.to_owned(), |text, (name, value)| {
+            text.replace(name, value)
+        }))
+    };
+    text.lines().map(expand_line).collect()
 }
 
 /// Starts a SIPp that writes its errors to the file `errors` and stops after a minute.
@@ -77,7 +102,10 @@ impl Sipp {
         let local = ports::free();
         let log = dir.join(format!("{scenario}.log"));
         let mut command = sipp(calls, dir);
-        command.args(extra).arg("-sf").arg(scenario_file(scenario));
+        command
+            .args(extra)
+            .arg("-sf")
+            .arg(scenario_file(scenario, dir));
         command.args(["-p", &local.port().to_string(), "-l", &calls.to_string()]);
         command.args(["-timer_resol", "1", "-buff_size", "4000000"]);
         command.args(["-trace_logs", "-log_file"]).arg(&log);
@@ -116,7 +144,9 @@ impl Sipp {
 /// SIPp's error log, if a call failed.
 pub fn play(scenario: &str, to: SocketAddr, calls: u32, dir: &Path) -> Result<(), String> {
     let (mut command, file) = (sipp(calls, dir), format!("sipp/{scenario}"));
-    command.arg("-sf").arg(scenario_file(&file));
+    command
+        .args(["-s", "answer", "-sf"])
+        .arg(scenario_file(&file, dir));
     run_uac(command, to, scenario, dir)
 }
 
@@ -176,7 +206,7 @@ pub fn between_over(
         let mut command = sipp(calls, dir);
         match scenario {
             ScenarioPair::BuiltIn => command.args(["-sn", role]),
-            ScenarioPair::CallFlows => command.arg("-sf").arg(scenario_file(file)),
+            ScenarioPair::CallFlows => command.arg("-sf").arg(scenario_file(file, dir)),
         };
         command.arg("-timeout_error").args(extra);
         start_checked(&mut command, dir.join(format!("{role}.errors")))

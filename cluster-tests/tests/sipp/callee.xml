@@ -24,15 +24,7 @@ SIP/2.0 183 Session Progress
 Contact: <sip:bob@[local_ip]:[local_port];transport=[transport]>
 Require: 100rel
 RSeq: 41
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 1 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 41000 RTP/AVP 0
+@sdp 1 41000
 a=sendrecv
 
 ]]></send>
@@ -42,13 +34,7 @@ a=sendrecv
     </action>
   </recv>
   <send><![CDATA[
-SIP/2.0 200 OK
-[last_Via:]
-[last_From:]
-[last_To:]
-[last_Call-ID:]
-[last_CSeq:]
-Contact: <sip:[local_ip]:[local_port];transport=[transport]>
+@ok
 Content-Length: 0
 
 ]]></send>
@@ -67,23 +53,8 @@ Content-Length: 0
   <recv request="ACK"/>
   <pause milliseconds="200"/>
   <send retrans="500"><![CDATA[
-INVITE [$target] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-h;rport
-From: [$me];tag=[pid]e[call_number]
-To: [$them]
-Call-ID: [call_id]
-CSeq: 1 INVITE
-Contact: <sip:bob@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 2 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 41000 RTP/AVP 0
+@from-callee INVITE 1 h
+@sdp 2 41000
 a=sendonly
 
 ]]></send>
@@ -94,35 +65,13 @@ a=sendonly
     </action>
   </recv>
   <send><![CDATA[
-ACK [$target] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-ha;rport
-From: [$me];tag=[pid]e[call_number]
-To: [$them]
-Call-ID: [call_id]
-CSeq: 1 ACK
-Contact: <sip:bob@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-callee ACK 1 ha
 Content-Length: 0
 
 ]]></send>
   <send retrans="500"><![CDATA[
-UPDATE [$target] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-u;rport
-From: [$me];tag=[pid]e[call_number]
-To: [$them]
-Call-ID: [call_id]
-CSeq: 2 UPDATE
-Contact: <sip:bob@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 3 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 41002 RTP/AVP 0
+@from-callee UPDATE 2 u
+@sdp 3 41002
 a=sendrecv
 
 ]]></send>
@@ -134,26 +83,13 @@ a=sendrecv
   </recv>
   <recv request="INFO"/>
   <send><![CDATA[
-SIP/2.0 200 OK
-[last_Via:]
-[last_From:]
-[last_To:]
-[last_Call-ID:]
-[last_CSeq:]
-Contact: <sip:[local_ip]:[local_port];transport=[transport]>
+@ok
 Content-Length: 0
 
 ]]></send>
   <pause milliseconds="200"/>
   <send retrans="500"><![CDATA[
-BYE [$target] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-b;rport
-From: [$me];tag=[pid]e[call_number]
-To: [$them]
-Call-ID: [call_id]
-CSeq: 3 BYE
-Contact: <sip:bob@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-callee BYE 3 b
 Content-Length: 0
 
 ]]></send>

@@ -4,23 +4,8 @@
      description; the version in o= rises by one when the description changes, and only then. -->
 <scenario name="hold and resume by re-INVITE">
   <send retrans="500"><![CDATA[
-INVITE sip:answer@[remote_ip]:[remote_port] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-i;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>
-Call-ID: [call_id]
-CSeq: 1 INVITE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 1 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 40000 RTP/AVP 0
+@initial INVITE 1 i
+@sdp 1 40000
 
 ]]></send>
   <recv response="100" optional="true"/>
@@ -31,35 +16,13 @@ m=audio 40000 RTP/AVP 0
     </action>
   </recv>
   <send><![CDATA[
-ACK [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-a;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 1 ACK
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller ACK 1 a
 Content-Length: 0
 
 ]]></send>
   <send retrans="500"><![CDATA[
-INVITE [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-h;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 2 INVITE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 2 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 40000 RTP/AVP 0
+@from-caller INVITE 2 h
+@sdp 2 40000
 a=sendonly
 
 ]]></send>
@@ -70,35 +33,13 @@ a=sendonly
     </action>
   </recv>
   <send><![CDATA[
-ACK [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-ha;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 2 ACK
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller ACK 2 ha
 Content-Length: 0
 
 ]]></send>
   <send retrans="500"><![CDATA[
-INVITE [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-r;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 3 INVITE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 3 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 40000 RTP/AVP 0
+@from-caller INVITE 3 r
+@sdp 3 40000
 a=sendrecv
 
 ]]></send>
@@ -109,26 +50,12 @@ a=sendrecv
     </action>
   </recv>
   <send><![CDATA[
-ACK [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-ra;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 3 ACK
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller ACK 3 ra
 Content-Length: 0
 
 ]]></send>
   <send retrans="500"><![CDATA[
-INVITE [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-o;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 4 INVITE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller INVITE 4 o
 Content-Length: 0
 
 ]]></send>
@@ -139,43 +66,13 @@ Content-Length: 0
     </action>
   </recv>
   <send><![CDATA[
-ACK [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-oa;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 4 ACK
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 4 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 40000 RTP/AVP 0
+@from-caller ACK 4 oa
+@sdp 4 40000
 
 ]]></send>
   <send retrans="500"><![CDATA[
-INVITE [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-k;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 5 INVITE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 5 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 40000 RTP/AVP 0
+@from-caller INVITE 5 k
+@sdp 5 40000
 a=sendrecv
 
 ]]></send>
@@ -186,26 +83,12 @@ a=sendrecv
     </action>
   </recv>
   <send><![CDATA[
-ACK [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-ka;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 5 ACK
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller ACK 5 ka
 Content-Length: 0
 
 ]]></send>
   <send retrans="500"><![CDATA[
-BYE [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-b;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 6 BYE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller BYE 6 b
 Content-Length: 0
 
 ]]></send>

@@ -3,62 +3,26 @@
 <!-- RFC 6086: INFO inside the dialog; a method nobody knows is refused and ends nothing. -->
 <scenario name="INFO and OPTIONS in a call">
   <send retrans="500"><![CDATA[
-INVITE sip:answer@[remote_ip]:[remote_port] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-i;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>
-Call-ID: [call_id]
-CSeq: 1 INVITE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 1 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 40000 RTP/AVP 0
+@initial INVITE 1 i
+@sdp 1 40000
 
 ]]></send>
   <recv response="100" optional="true"/>
   <recv response="180" optional="true"/>
   <recv response="200" rrs="true"/>
   <send><![CDATA[
-ACK [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-a;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 1 ACK
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller ACK 1 a
 Content-Length: 0
 
 ]]></send>
   <send retrans="500"><![CDATA[
-INFO [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-f;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 2 INFO
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller INFO 2 f
 Content-Length: 0
 
 ]]></send>
   <recv response="200"/>
   <send retrans="500"><![CDATA[
-OPTIONS [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-o;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 3 OPTIONS
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller OPTIONS 3 o
 Content-Length: 0
 
 ]]></send>
@@ -68,14 +32,7 @@ Content-Length: 0
     </action>
   </recv>
   <send retrans="500"><![CDATA[
-FOO [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-x;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 4 FOO
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller FOO 4 x
 Content-Length: 0
 
 ]]></send>
@@ -85,27 +42,13 @@ Content-Length: 0
     </action>
   </recv>
   <send retrans="500"><![CDATA[
-INFO [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-g;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 5 INFO
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller INFO 5 g
 Content-Length: 0
 
 ]]></send>
   <recv response="200"/>
   <send retrans="500"><![CDATA[
-BYE [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-b;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 6 BYE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller BYE 6 b
 Content-Length: 0
 
 ]]></send>

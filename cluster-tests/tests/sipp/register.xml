@@ -2,24 +2,14 @@
 <!-- Each way in which a registrar refuses; last, a REGISTER that `Contact: *` has overtaken. -->
 <scenario name="register">
   <send retrans="500"><![CDATA[
-    REGISTER sip:example.com SIP/2.0
-    Via: SIP/2.0/UDP [local_ip]:[local_port];branch=[branch]
-    From: <sip:alice@example.com>;tag=[call_number]
-    To: <sip:alice@example.com>
-    Call-ID: [call_id]
-    CSeq: 1 REGISTER
+    @register 1 alice@example.com
     Contact: <sip:alice@[local_ip]:[local_port]>
     Content-Length: 0
 
   ]]></send>
   <recv response="401" auth="true"/>
   <send retrans="500"><![CDATA[
-    REGISTER sip:example.com SIP/2.0
-    Via: SIP/2.0/UDP [local_ip]:[local_port];branch=[branch]
-    From: <sip:alice@example.com>;tag=[call_number]
-    To: <sip:alice@example.com>
-    Call-ID: [call_id]
-    CSeq: 2 REGISTER
+    @register 2 alice@example.com
     Contact: <sip:alice@[local_ip]:[local_port]>
     Expires: 1
     [authentication username=alice password=wonder]
@@ -28,12 +18,7 @@
   ]]></send>
   <recv response="423"/>
   <send retrans="500"><![CDATA[
-    REGISTER sip:example.com SIP/2.0
-    Via: SIP/2.0/UDP [local_ip]:[local_port];branch=[branch]
-    From: <sip:alice@example.com>;tag=[call_number]
-    To: <sip:alice@example.com>
-    Call-ID: [call_id]
-    CSeq: 3 REGISTER
+    @register 3 alice@example.com
     Contact: *
     [authentication username=alice password=wonder]
     Content-Length: 0
@@ -41,12 +26,7 @@
   ]]></send>
   <recv response="400"/>
   <send retrans="500"><![CDATA[
-    REGISTER sip:example.com SIP/2.0
-    Via: SIP/2.0/UDP [local_ip]:[local_port];branch=[branch]
-    From: <sip:alice@example.com>;tag=[call_number]
-    To: <sip:bob@example.com>
-    Call-ID: [call_id]
-    CSeq: 4 REGISTER
+    @register 4 bob@example.com
     Contact: <sip:alice@[local_ip]:[local_port]>
     [authentication username=alice password=wonder]
     Content-Length: 0
@@ -54,12 +34,7 @@
   ]]></send>
   <recv response="403"/>
   <send retrans="500"><![CDATA[
-    REGISTER sip:example.com SIP/2.0
-    Via: SIP/2.0/UDP [local_ip]:[local_port];branch=[branch]
-    From: <sip:alice@example.com>;tag=[call_number]
-    To: <sip:alice@example.net>
-    Call-ID: [call_id]
-    CSeq: 5 REGISTER
+    @register 5 alice@example.net
     Contact: <sip:alice@[local_ip]:[local_port]>
     [authentication username=alice password=wonder]
     Content-Length: 0
@@ -67,12 +42,7 @@
   ]]></send>
   <recv response="404"/>
   <send retrans="500"><![CDATA[
-    REGISTER sip:example.com SIP/2.0
-    Via: SIP/2.0/UDP [local_ip]:[local_port];branch=[branch]
-    From: <sip:alice@example.com>;tag=[call_number]
-    To: <sip:alice@example.com>
-    Call-ID: [call_id]
-    CSeq: 6 REGISTER
+    @register 6 alice@example.com
     Contact: <sip:alice@[local_ip]:[local_port]>
     Require: magic
     [authentication username=alice password=wonder]
@@ -81,12 +51,7 @@
   ]]></send>
   <recv response="420"/>
   <send retrans="500"><![CDATA[
-    REGISTER sip:example.com SIP/2.0
-    Via: SIP/2.0/UDP [local_ip]:[local_port];branch=[branch]
-    From: <sip:alice@example.com>;tag=[call_number]
-    To: <sip:alice@example.com>
-    Call-ID: [call_id]
-    CSeq: 7 REGISTER
+    @register 7 alice@example.com
     Contact: <sip:alice@[local_ip]:[local_port]>
     [authentication username=alice password=wonder]
     Content-Length: 0
@@ -94,12 +59,7 @@
   ]]></send>
   <recv response="200"/>
   <send retrans="500"><![CDATA[
-    REGISTER sip:example.com SIP/2.0
-    Via: SIP/2.0/UDP [local_ip]:[local_port];branch=[branch]
-    From: <sip:alice@example.com>;tag=[call_number]
-    To: <sip:alice@example.com>
-    Call-ID: [call_id]
-    CSeq: 9 REGISTER
+    @register 9 alice@example.com
     Contact: *
     Expires: 0
     [authentication username=alice password=wonder]
@@ -108,12 +68,7 @@
   ]]></send>
   <recv response="200"/>
   <send retrans="500" start_txn="late"><![CDATA[
-    REGISTER sip:example.com SIP/2.0
-    Via: SIP/2.0/UDP [local_ip]:[local_port];branch=[branch]
-    From: <sip:alice@example.com>;tag=[call_number]
-    To: <sip:alice@example.com>
-    Call-ID: [call_id]
-    CSeq: 8 REGISTER
+    @register 8 alice@example.com
     Contact: <sip:alice@[local_ip]:[local_port]>
     [authentication username=alice password=wonder]
     Content-Length: 0

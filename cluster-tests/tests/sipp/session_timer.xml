@@ -4,25 +4,10 @@
      its refresh. -->
 <scenario name="session timer">
   <send retrans="500"><![CDATA[
-INVITE sip:answer@[remote_ip]:[remote_port] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-i;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>
-Call-ID: [call_id]
-CSeq: 1 INVITE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@initial INVITE 1 i
 Supported: timer
 Session-Expires: 60
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 1 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 40000 RTP/AVP 0
+@sdp 1 40000
 
 ]]></send>
   <recv response="100" optional="true"/>
@@ -32,37 +17,15 @@ m=audio 40000 RTP/AVP 0
     </action>
   </recv>
   <send><![CDATA[
-ACK sip:answer@[remote_ip]:[remote_port] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-i;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 1 ACK
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@ack-of-failure 1 i
 Content-Length: 0
 
 ]]></send>
   <send retrans="500"><![CDATA[
-INVITE sip:answer@[remote_ip]:[remote_port] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-j;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>
-Call-ID: [call_id]
-CSeq: 2 INVITE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@initial INVITE 2 j
 Supported: timer
 Session-Expires: 90;refresher=uac
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 1 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 40000 RTP/AVP 0
+@sdp 1 40000
 
 ]]></send>
   <recv response="100" optional="true"/>
@@ -73,26 +36,12 @@ m=audio 40000 RTP/AVP 0
     </action>
   </recv>
   <send><![CDATA[
-ACK [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-a;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 2 ACK
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller ACK 2 a
 Content-Length: 0
 
 ]]></send>
   <send retrans="500"><![CDATA[
-UPDATE [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-u;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 3 UPDATE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller UPDATE 3 u
 Supported: timer
 Session-Expires: 90;refresher=uac
 Content-Length: 0
@@ -104,14 +53,7 @@ Content-Length: 0
     </action>
   </recv>
   <send retrans="500"><![CDATA[
-BYE [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-b;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 4 BYE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller BYE 4 b
 Content-Length: 0
 
 ]]></send>

@@ -3,58 +3,21 @@
 <!-- RFC 3311: an UPDATE with an offer is answered with a description, one without is not. -->
 <scenario name="UPDATE with and without an offer">
   <send retrans="500"><![CDATA[
-INVITE sip:answer@[remote_ip]:[remote_port] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-i;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>
-Call-ID: [call_id]
-CSeq: 1 INVITE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 1 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 40000 RTP/AVP 0
+@initial INVITE 1 i
+@sdp 1 40000
 
 ]]></send>
   <recv response="100" optional="true"/>
   <recv response="180" optional="true"/>
   <recv response="200" rrs="true"/>
   <send><![CDATA[
-ACK [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-a;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 1 ACK
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller ACK 1 a
 Content-Length: 0
 
 ]]></send>
   <send retrans="500"><![CDATA[
-UPDATE [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-u;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 2 UPDATE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
-Content-Type: application/sdp
-Content-Length: [len]
-
-v=0
-o=sipp 1 2 IN IP[local_ip_type] [local_ip]
-s=-
-c=IN IP[local_ip_type] [local_ip]
-t=0 0
-m=audio 40000 RTP/AVP 0
+@from-caller UPDATE 2 u
+@sdp 2 40000
 a=sendonly
 
 ]]></send>
@@ -64,14 +27,7 @@ a=sendonly
     </action>
   </recv>
   <send retrans="500"><![CDATA[
-UPDATE [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-v;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 3 UPDATE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller UPDATE 3 v
 Content-Length: 0
 
 ]]></send>
@@ -81,14 +37,7 @@ Content-Length: 0
     </action>
   </recv>
   <send retrans="500"><![CDATA[
-BYE [next_url] SIP/2.0
-Via: SIP/2.0/[transport] [local_ip]:[local_port];branch=z9hG4bK[pid]-[call_number]-b;rport
-From: <sip:sipp@[local_ip]:[local_port]>;tag=[pid]s[call_number]
-To: <sip:answer@[remote_ip]:[remote_port]>[peer_tag_param]
-Call-ID: [call_id]
-CSeq: 4 BYE
-Contact: <sip:sipp@[local_ip]:[local_port];transport=[transport]>
-Max-Forwards: 70
+@from-caller BYE 4 b
 Content-Length: 0
 
 ]]></send>
