@@ -83,6 +83,31 @@ fn call_follows_reregistered_connection() {
     }
 }
 
+/// The UA would accept an UPDATE before its 2xx, and then ignore the only ACK (SIP.md S4).
+#[test]
+fn reinvite_on_a_lost_connection_is_acknowledged_behind_a_shared_address() {
+    let mut world = World::early(3);
+    let mut conn = establish(&mut world, "Allow: INVITE, UPDATE, BYE\n");
+    let key = world.key_of("c1");
+    world.signal_call(0, key, "INVITE a=sendonly");
+    assert_eq!(world.advance(100 * MS), "INVITE");
+    let lost = world.last().cseq_number();
+    conn.respond(&mut world, 100, "");
+    cut(&mut world, &conn, true);
+    world.advance(5 * SECOND);
+    let mut conn = reconnect(&mut world, 1);
+    for status in [500, 200] {
+        let output = world.advance(3 * SECOND);
+        assert!(output.ends_with("INVITE"), "{output}");
+        assert!(world.last().cseq_number() > lost);
+        let before = world.sent.len();
+        conn.respond(&mut world, status, &format!("Retry-After: 1\n{CONTACT}"));
+        assert_eq!(world.advance(100 * MS), "ACK, ACK");
+        let mut acks = world.sent[before..].iter();
+        assert!(acks.any(|ack| ack.message.cseq_number() == lost));
+    }
+}
+
 #[test]
 fn caller_gets_200_on_new_connection() {
     for dies in [true, false] {

@@ -306,6 +306,11 @@ impl ClientTx {
         self.invite().is_some_and(|invite| invite.given_up)
     }
 
+    /// Whether this is a re-INVITE that was given up and has had no final response.
+    pub(super) fn is_abandoned_reinvite(&self) -> bool {
+        self.is_given_up() && !self.is_dial() && self.is_unanswered()
+    }
+
     /// Whether the ACK for the 2xx is still to be built.
     pub(super) fn owes_ack(&self) -> bool {
         self.invite()

@@ -4,7 +4,7 @@
 //! last SDP, byte for byte (RFC 3261 14.1, RFC 3311 5.1). [`Refresher`] schedules it. The shard
 //! decides whether a target refresh is needed.
 
-use super::client_transaction::{ClientOutcome, RequestPurpose};
+use super::client_transaction::{ClientOutcome, ClientTx, RequestPurpose};
 use super::error::CallError;
 use super::session_timer::SessionTimerState;
 use super::uac::{Egress, RequestWriter};
@@ -158,7 +158,11 @@ impl Refresher {
         let fields = self.session.add_fields(&[]);
         let agreed = &writer.dialog.session.local;
         let local = writer.negotiation.unsettled().unwrap_or(agreed).clone();
-        let update_works = writer.dialog.is_moved_by_update() || local.is_empty();
+        // Unlike an UPDATE, a re-INVITE is rejected and retried while the last one is pending.
+        let may_miss_2xx = |one: &ClientTx| one.is_abandoned_reinvite() && one.flow.is_stream();
+        let needs_invite =
+            !writer.dialog.is_moved_by_update() || writer.clients.iter().any(may_miss_2xx);
+        let update_works = !needs_invite || local.is_empty();
         let (method, body) = if update_works && may_update {
             (Method::Update, None)
         } else if local.is_empty() {

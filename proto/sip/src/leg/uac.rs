@@ -240,7 +240,7 @@ impl RequestWriter<'_> {
         };
         let is_cut_off = |one: &&ClientTx| {
             let has_moved = one.flow.is_stream() || one.flow.advertise != later.flow.advertise;
-            one.is_given_up() && !one.is_dial() && one.is_unanswered() && has_moved
+            one.is_abandoned_reinvite() && has_moved
         };
         let ids = Vec::from_iter(self.clients.iter().filter(is_cut_off).map(|one| one.id));
         if ids.is_empty() || later.is_given_up() {
