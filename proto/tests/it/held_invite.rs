@@ -124,6 +124,27 @@ fn invite_that_could_not_be_forwarded_is_not_served() {
     assert_eq!(world.last().call_id(), "c2");
 }
 
+/// The owner absorbs the copy without a response, so the ingress keeps it (SIP.md S3.6).
+#[test]
+fn minority_starts_no_call_from_a_copy_that_it_has_relayed() {
+    // The Call-ID determines whether the minority has a replica.
+    for (nth, other) in (0..8).flat_map(|nth| (1..4).map(move |other| (nth, other))) {
+        let (mut world, call) = (World::early(5), format!("c{nth}"));
+        world.send(4, "INVITE", &call, 1, "i", "");
+        assert_eq!(world.advance(100 * MS), "200 INVITE");
+        world.ack(4, &call, "a");
+        world.advance(SECOND);
+        world.send(0, "INVITE", &call, 1, "i", "");
+        assert_eq!(world.advance(SECOND * 4), "");
+        world.split(&[0, other]);
+        world.advance(SECOND * 15);
+        world.heal();
+        world.advance(SECOND * 5);
+        world.sent.retain(|one| !one.message.is_request());
+        assert_eq!(world.tag_count(), 1, "{call} with node {other}");
+    }
+}
+
 /// The other members have forgotten the reservation by the time that the INVITE is read.
 #[test]
 fn invite_in_the_buffer_of_a_long_stall_is_not_served() {

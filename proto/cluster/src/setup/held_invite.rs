@@ -12,6 +12,7 @@ use super::SetupHandler;
 use super::pending::OwnReservation;
 use super::placement::KeptRequest;
 use crate::effect::Effect;
+use crate::message_queue::RoutedMessage;
 use crate::sabotage::Revert;
 use crate::wire::{InviteOutcome, ReservationResult};
 use crate::work_queue::Work;
@@ -75,6 +76,13 @@ impl<H> SetupHandler<'_, H> {
     pub(super) fn is_kept_in_isolation(&self, kept: &KeptRequest) -> bool {
         let was_held = self.setup.isolated_at >= Some(kept.since + T1) && !self.serves_held();
         was_held && self.cx.may_be_cut_off(kept.to.member) && self.cx.is_in_minority()
+    }
+
+    /// Returns whether a relayed request, whose call was not found, is too old to start another.
+    /// The other side of a partition may have that call, and may have responded long ago.
+    pub(super) fn is_relayed_too_long_ago(&self, routed: &RoutedMessage, now: Instant) -> bool {
+        let is_old = !routed.miss_is_final && now.since(routed.since) >= HOLD_MAX;
+        is_old && self.cx.is_in_minority() && !self.serves_held()
     }
 
     /// Arbitrates ringing calls again once the majority is back, because the other side may have

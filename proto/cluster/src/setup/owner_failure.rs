@@ -292,17 +292,24 @@ impl<H> SetupHandler<'_, H> {
         may_return: bool,
         now: Instant,
     ) {
-        let message = routed.message;
         if !routed.miss_is_final && now.since(routed.since) >= T1_X64 {
             // It could start a call that its sender has abandoned.
             self.cx.stats.dropped += 1;
             return;
         }
-        if !is_takeover_trigger(&message) {
+        if !is_takeover_trigger(&routed.message) {
+            if self.is_relayed_too_long_ago(&routed, now) {
+                self.cx.stats.dropped += 1;
+                if !routed.is_datagram() {
+                    let message = routed.message;
+                    self.cx.effects.push(Effect::Nowhere { message });
+                }
+                return;
+            }
             let cut_off = may_return || self.cx.is_in_minority();
             return self.cx.effects.push(Effect::NotFound {
                 key,
-                message,
+                message: routed.message,
                 cut_off,
             });
         }
