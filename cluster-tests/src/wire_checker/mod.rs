@@ -49,7 +49,7 @@ pub enum Rule {
     /// An ACK has the CSeq number of an INVITE of its side (RFC 3261 13.2.2.4).
     AckCSeq,
     /// A transaction has one final response, and its retransmissions are byte-identical. Only
-    /// Contact may differ, if another node sends it (`SIP.md` S1.1).
+    /// Contact may differ, if another node sends it or its node has failed (`SIP.md` S1.1, S1.2).
     TwoFinals,
     /// No new BYE follows a BYE that has received a response.
     SecondBye,

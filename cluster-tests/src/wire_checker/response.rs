@@ -45,7 +45,9 @@ pub(super) fn check(parsed: &ParsedCapture<'_>, trace: &CallTrace, out: &mut Vec
         check_copied_fields(trace, requests[0], entry, out);
         if status >= 200 {
             let first = finals.entry(entry.transaction()).or_insert(entry);
-            if !same_final(first, entry) {
+            let was_down = |at| parsed.was_down(entry.remote, at);
+            let has_restarted = !was_down(requests[0].at) && was_down(entry.at);
+            if !same_final(first, entry, has_restarted) {
                 let text = format!("{}, after {}", entry.name(), first.name());
                 out.push(trace.violation(Rule::TwoFinals, entry, text));
             }
@@ -129,8 +131,8 @@ fn check_copied_fields(
     }
 }
 
-fn same_final(first: &TraceEntry, again: &TraceEntry) -> bool {
-    if first.remote == again.remote {
+fn same_final(first: &TraceEntry, again: &TraceEntry, has_restarted: bool) -> bool {
+    if first.remote == again.remote && !has_restarted {
         return first.message.bytes() == again.message.bytes();
     }
     let fields = |message: &Message| {

@@ -241,6 +241,17 @@ fn a_final_retransmitted_by_another_node_may_name_that_node() {
 }
 
 #[test]
+fn a_final_may_change_its_contact_only_if_its_node_fails_during_the_transaction() {
+    let mut lines = good();
+    edit(&mut lines[5], &format!("x@{N1}"), &format!("x@{N2}"));
+    for (down_at_ms, expected) in [(None, true), (Some(0), true), (Some(4), false)] {
+        let violations = verdict_of(&lines, down_at_ms).violations;
+        let is_found = violations.iter().any(|one| one.rule == Rule::TwoFinals);
+        assert_eq!(is_found, expected, "{down_at_ms:?}");
+    }
+}
+
+#[test]
 fn a_second_bye_is_found_only_after_a_response() {
     let second = request(Received, N2, "12 BYE", "bye2");
     let mut lines = ended_by_bye();
