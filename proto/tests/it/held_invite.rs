@@ -145,6 +145,21 @@ fn minority_starts_no_call_from_a_copy_that_it_has_relayed() {
     }
 }
 
+#[test]
+fn minority_does_not_deny_the_invite_of_a_cancel() {
+    let mut world = World::early(5);
+    world.split(&[0, 1]);
+    world.advance(SECOND * 15);
+    world.send(4, "INVITE", "c1", 1, "i", "X-Ring: 60000\n");
+    assert_eq!(world.advance(SECOND), "180 INVITE");
+    world.send(0, "CANCEL", "c1", 1, "i", "");
+    assert_eq!(world.advance(SECOND), "503 CANCEL");
+    world.send(3, "CANCEL", "c2", 1, "j", "");
+    assert_eq!(world.advance(SECOND), "481 CANCEL");
+    world.send(3, "CANCEL", "c1", 1, "i", "");
+    assert!(world.advance(100 * MS).contains("487 INVITE"));
+}
+
 /// The other members have forgotten the reservation by the time that the INVITE is read.
 #[test]
 fn invite_in_the_buffer_of_a_long_stall_is_not_served() {

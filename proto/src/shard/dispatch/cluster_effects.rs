@@ -357,7 +357,9 @@ impl Shard {
         if let RelayPayload::Sip { flow, bytes } = message
             && let Ok(request) = Message::parse(bytes)
         {
-            if !request.method().may_begin() {
+            if !request.method().may_begin() && self.cx.cluster.is_in_minority() {
+                self.reject_as_cut_off(&request, &flow);
+            } else if !request.method().may_begin() {
                 // RFC 3261 9.2. An ACK gets no response.
                 self.cx.sender().respond(&request, &flow, 481);
             } else if flow.is_stream() && flow.ingress == self.cx.node.me().node {
@@ -442,6 +444,17 @@ impl Shard {
         locator.map(|one| one.hint)
     }
 
+    /// Rejects a message whose call or transaction the other side of a partition may have.
+    fn reject_as_cut_off(&mut self, message: &Message, flow: &Flow) {
+        self.cx.stats.rejected.count("cut_off");
+        if message.is_request() {
+            let mut admission = self.cx.admission();
+            admission.report_rejection(message, flow, 503, Reason::NoMember);
+            // RFC 3263 4.3: the UA may try another member, and the dialog survives.
+            self.cx.sender().respond_unavailable(message, flow);
+        }
+    }
+
     /// Handles a SIP message for an unknown call. If this member is cut off from the majority, the
     /// others may have the call, so it sends nothing that would end it.
     fn on_unknown_call(
@@ -461,13 +474,7 @@ impl Shard {
             return self.dispatch(route, now);
         }
         if cut_off || self.may_run_unseen(key, &message) {
-            self.cx.stats.rejected.count("cut_off");
-            if message.is_request() {
-                let mut admission = self.cx.admission();
-                admission.report_rejection(&message, &flow, 503, Reason::NoMember);
-                // RFC 3263 4.3: the UA may try another member, and the dialog survives.
-                self.cx.sender().respond_unavailable(&message, &flow);
-            }
+            self.reject_as_cut_off(&message, &flow);
         } else if message.is_request() {
             self.cx.stats.rejected.count("no_call");
             self.cx.sources.charge_lookup(&flow);
