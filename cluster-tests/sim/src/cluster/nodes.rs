@@ -144,7 +144,9 @@ impl Nodes {
 
     /// Notes the records in a frame that `member` processes.
     pub(super) fn on_frame(&mut self, member: MemberId, bytes: &Bytes) {
-        if let Ok((_, Frame::Batch(batch))) = wire::decode(bytes, wire::VERSION) {
+        if wire::peek(bytes).is_ok_and(|header| header.is_lane())
+            && let Ok((_, Frame::Batch(batch))) = wire::decode(bytes, wire::VERSION)
+        {
             let ranks = batch
                 .records
                 .iter()
