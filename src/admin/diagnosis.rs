@@ -261,8 +261,8 @@ fn check_responsiveness(observed: &Observations<'_>, report: &mut Report) {
             "member_silent",
             &names,
             format!(
-                "{names}: not replying to {me}; its calls fail over on their next SIP message. If \
-             this persists, run `callring preflight` there"
+                "{names}: not replying to {me}; a SIP message for any call that it still owns \
+             causes a takeover. If this persists, run `callring preflight` there"
             ),
         );
     }

@@ -140,7 +140,7 @@ pub(super) fn token(args: &TokenArgs) -> Outcome {
     let token = Token::make(dir, issuer, (uses, lifetime), now)?;
     output::remark(&format!(
         "token {} is valid for {}; keep it secret. On the new machine, run:\n  \
-         callring node --name NAME --sip udp://IP:5060 --token TOKEN",
+         CALLRING_TOKEN=TOKEN callring node --name NAME --sip udp://IP:5060",
         token.id(),
         age(lifetime.as_secs())
     ));
