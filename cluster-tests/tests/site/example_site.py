@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from carrier import EchoCall
-from hosts import PASSWORD, until, written
+from hosts import PASSWORD, run, until, written
 from office import DOMAIN, Office, guide
 from phones import Baresip, Linphone
 
@@ -141,9 +141,13 @@ async def example_site(site):
 
     for commands in guide("Check the site"):
         await office.machines[0].run(commands)
-    (merge,) = guide("CDRs")
-    merged = await office.machines[0].run(f"cat() {{ command cat sip-?/log/callring/*; }}\n{merge}")
-    assert len([json.loads(line) for line in merged.splitlines()]) == len(made)
+    (merge,) = guide("Call detail records", "cdr.md")
+    run("mkdir -p bill/old; for node in sip-?; do cp -r $node/log/callring bill/$node; done")
+    correction = json.loads(current.splitlines()[0]) | {"revision": 9}
+    Path("bill/old/cdr.jsonl.2").write_text(json.dumps(correction) + '\n{"id": "half a li')
+    output = run(f"cd bill; gzip old/cdr.jsonl.2\n{merge}")
+    merged = [json.loads(line) for line in output.splitlines()]
+    assert len(merged) == len(made) and correction in merged
     office.assert_no_faults()
 
 

@@ -15,9 +15,9 @@ from machine import DEPLOY, HAS_USERS, TOP, Machine
 VIP, DOMAIN = "203.0.113.10", "sip.example.com"
 
 
-def guide(heading):
+def guide(heading, page="example-site.md"):
     """Returns the shell blocks of one section of the guide."""
-    text = (TOP / "docs/example-site.md").read_text()
+    text = (TOP / "docs" / page).read_text()
     section = re.search(rf"(?ms)^#+ (?:\d\. )?{heading}\n(.*?)(?=^#+ |\Z)", text)[1]
     blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", section)
     return [block.replace("/usr/share/doc/callring/site", str(DEPLOY / "site")) for block in blocks]

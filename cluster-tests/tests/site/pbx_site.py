@@ -65,7 +65,8 @@ def configuration(_site, name, _role, address, _seeds, _virtual):
         "203.0.113.10": VIRTUAL,
         "/etc/callring/tls/fullchain": "sip",
         "/etc/callring/tls/privkey.pem": "sip.key",
-        "/etc/callring/": "",
+        "/var/lib/callring/": "",
+        "pbx.example": "example",
         "pbx\\.example": "example",
     }.items():
         text = text.replace(old, new)
