@@ -161,6 +161,9 @@ fn edge_without_members_sends_503() {
     let sent = world.advance(2 * SECOND);
     assert_eq!(sent, "503 INVITE", "submitted in vain");
     world.send(1, "CANCEL", "c2", 1, "c2", "");
+    assert_eq!(world.advance(2 * SECOND), "", "it may only be cut off");
+    world.close_port(2);
+    world.send(1, "CANCEL", "c2", 1, "c2", "");
     assert_eq!(world.advance(2 * SECOND), "481 CANCEL");
 }
 

@@ -146,18 +146,23 @@ fn minority_starts_no_call_from_a_copy_that_it_has_relayed() {
 }
 
 #[test]
-fn minority_does_not_deny_the_invite_of_a_cancel() {
-    let mut world = World::early(5);
-    world.split(&[0, 1]);
-    world.advance(SECOND * 15);
-    world.send(4, "INVITE", "c1", 1, "i", "X-Ring: 60000\n");
-    assert_eq!(world.advance(SECOND), "180 INVITE");
-    world.send(0, "CANCEL", "c1", 1, "i", "");
-    assert_eq!(world.advance(SECOND), "503 CANCEL");
-    world.send(3, "CANCEL", "c2", 1, "j", "");
-    assert_eq!(world.advance(SECOND), "481 CANCEL");
-    world.send(3, "CANCEL", "c1", 1, "i", "");
-    assert!(world.advance(100 * MS).contains("487 INVITE"));
+fn cancel_that_reaches_the_other_side_takes_effect_after_the_heal() {
+    for (nth, (owner, other)) in [(4, 0), (0, 4)].repeat(6).into_iter().enumerate() {
+        let (mut world, call) = (World::early(5), format!("c{nth}"));
+        world.split(&[0, 1]);
+        world.advance(SECOND * 15);
+        world.send(owner, "INVITE", &call, 1, "i", "X-Ring: 60000\n");
+        assert_eq!(world.advance(SECOND), "180 INVITE");
+        world.send(other, "CANCEL", &call, 1, "i", "");
+        assert_eq!(world.advance(SECOND), "", "{call}");
+        world.heal();
+        world.advance(SECOND * 3);
+        world.send(other, "CANCEL", &call, 1, "i", "");
+        let sent = world.advance(100 * MS);
+        assert!(sent.contains("487 INVITE"), "{call}: {sent}");
+        world.send(other, "CANCEL", "unknown", 1, "j", "");
+        assert_eq!(world.advance(100 * MS), "481 CANCEL");
+    }
 }
 
 /// The other members have forgotten the reservation by the time that the INVITE is read.

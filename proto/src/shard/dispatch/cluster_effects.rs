@@ -28,6 +28,7 @@ use callring_cluster::effect::Effect;
 use callring_cluster::wire::{Ending, Record, RelayPayload, ReservationResult, Submit};
 use callring_sip::locator::owner_hint;
 use callring_sip::message::Message;
+use callring_sip::method::Method;
 
 impl Shard {
     pub(super) fn on_effect(&mut self, effect: Effect<GatedOutput>, now: Instant) {
@@ -357,8 +358,9 @@ impl Shard {
         if let RelayPayload::Sip { flow, bytes } = message
             && let Ok(request) = Message::parse(bytes)
         {
-            if !request.method().may_begin() && self.cx.cluster.is_in_minority() {
-                self.reject_as_cut_off(&request, &flow);
+            if *request.method() == Method::Cancel && self.may_ring_unseen(&request) {
+                // Any response would end the retransmissions, of which one may follow the heal.
+                self.cx.stats.rejected.count("cut_off");
             } else if !request.method().may_begin() {
                 // RFC 3261 9.2. An ACK gets no response.
                 self.cx.sender().respond(&request, &flow, 481);
@@ -368,6 +370,14 @@ impl Shard {
                 self.cx.stats.rejected.count("cut_off");
             }
         }
+    }
+
+    /// Returns whether a member across a partition may have the INVITE of a CANCEL.
+    fn may_ring_unseen(&self, cancel: &Message) -> bool {
+        let position = self.cx.ids.position(cancel.call_id());
+        let (cluster, key) = (&self.cx.cluster, CallId { position, nonce: 0 });
+        let mut members = self.cx.node.view.members().iter();
+        members.any(|one| cluster.may_run_unseen(owner_hint(one.id.node), key))
     }
 
     /// Handles a message for a call or named record that no member has.
@@ -444,17 +454,6 @@ impl Shard {
         locator.map(|one| one.hint)
     }
 
-    /// Rejects a message whose call or transaction the other side of a partition may have.
-    fn reject_as_cut_off(&mut self, message: &Message, flow: &Flow) {
-        self.cx.stats.rejected.count("cut_off");
-        if message.is_request() {
-            let mut admission = self.cx.admission();
-            admission.report_rejection(message, flow, 503, Reason::NoMember);
-            // RFC 3263 4.3: the UA may try another member, and the dialog survives.
-            self.cx.sender().respond_unavailable(message, flow);
-        }
-    }
-
     /// Handles a SIP message for an unknown call. If this member is cut off from the majority, the
     /// others may have the call, so it sends nothing that would end it.
     fn on_unknown_call(
@@ -474,7 +473,13 @@ impl Shard {
             return self.dispatch(route, now);
         }
         if cut_off || self.may_run_unseen(key, &message) {
-            self.reject_as_cut_off(&message, &flow);
+            self.cx.stats.rejected.count("cut_off");
+            if message.is_request() {
+                let mut admission = self.cx.admission();
+                admission.report_rejection(&message, &flow, 503, Reason::NoMember);
+                // RFC 3263 4.3: the UA may try another member, and the dialog survives.
+                self.cx.sender().respond_unavailable(&message, &flow);
+            }
         } else if message.is_request() {
             self.cx.stats.rejected.count("no_call");
             self.cx.sources.charge_lookup(&flow);
