@@ -203,6 +203,41 @@ fn owner_does_not_relay_the_487_that_the_other_side_has_caused() {
 }
 
 #[test]
+fn owner_that_detects_the_partition_late_does_not_relay_the_487() {
+    let policy = callring_testkit::replication(5, ReplicateFrom::Early);
+    let mut world = World::cluster(5, Scope::Node, &policy, |_, _| {});
+    let cut = |world: &mut World| {
+        for (one, other) in [0, 1]
+            .into_iter()
+            .flat_map(|one| (2..5).map(move |to| (one, to)))
+        {
+            world.cut(one, other);
+            world.cut(other, one);
+        }
+        world.advance(700 * MS);
+    };
+    let dial = format!("X-Dial: sip:b@{CALLEE}\nX-Again: yes\n");
+    world.datagram(0, request("INVITE", "c", 1, "j", &dial).sdp(OFFER));
+    world.advance(100 * MS);
+    let invite = world.latest("INVITE");
+    world.respond_on_flow(&invite, 180, CONTACT, "");
+    world.advance(SECOND);
+    // False alarms lengthen the time until a member is silent.
+    for _ in 0..4 {
+        cut(&mut world);
+        world.uncut();
+        world.advance(SECOND);
+    }
+    cut(&mut world);
+    world.respond_on_flow(&invite, 487, CONTACT, "");
+    assert_eq!(world.advance(50 * MS), "");
+    world.uncut();
+    world.advance(450 * MS);
+    world.respond_on_flow(&invite, 487, CONTACT, "");
+    assert!(world.advance(100 * MS).contains("487 INVITE"));
+}
+
+#[test]
 fn unplugged_owner_neither_ends_nor_bills_a_call_that_was_answered_elsewhere() {
     for nodes in [2, 3, 5] {
         let mut site = Site::ringing(nodes);

@@ -7,6 +7,7 @@ use crate::owner::{Fork, OwnedCall, Reconciled};
 use crate::sabotage::Revert;
 use crate::wire::Record;
 use callring_base::ids::{Ballot, CallId, NodeId};
+use callring_base::limits::T1;
 use callring_base::time::Instant;
 
 #[doc(hidden)]
@@ -37,6 +38,16 @@ impl<H> Cluster<H> {
     #[must_use]
     pub fn may_be_split(&self) -> bool {
         self.cx.initiative.is_in_minority()
+    }
+
+    /// Returns whether a live member has owed a reply for T1/2. After false alarms, it can take a
+    /// call over long before this member finds it silent.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_overdue_member(&self, key: CallId, now: Instant) -> bool {
+        let topology = &self.cx.topology;
+        let mut shards = topology.others().map(|one| topology.shard_of(one, key));
+        shards.any(|shard| self.cx.detector.is_overdue(shard, T1 / 2, now))
     }
 
     /// Returns since when [`Cluster::may_be_split`] has been true.

@@ -56,7 +56,7 @@ impl Shard {
 
     /// Returns whether a 487 may be the result of a CANCEL from the other side of a partition,
     /// which dials the callee again from its own address (PROTOCOL.md rule 36).
-    fn may_be_cancelled_elsewhere(&self, key: CallId, response: &Message) -> bool {
+    fn may_be_cancelled_elsewhere(&self, key: CallId, response: &Message, now: Instant) -> bool {
         let is_replaced = |leg: &Leg| {
             leg.dial_flow_of(response).is_some()
                 && !leg.is_cancelled()
@@ -64,8 +64,11 @@ impl Shard {
         };
         response.status() == Some(487)
             && self.calls.get(key).is_some_and(|call| {
-                self.cx.cluster.split_since() >= Some(call.started)
-                    && call.sip.find(is_replaced).is_some()
+                call.sip.find(is_replaced).is_some()
+                    && match self.cx.cluster.split_since() {
+                        Some(since) => since >= call.started,
+                        None => self.cx.cluster.has_overdue_member(key, now),
+                    }
             })
     }
 
@@ -80,7 +83,7 @@ impl Shard {
         let Some(call) = self.calls.get(key) else {
             return false;
         };
-        if self.may_be_cancelled_elsewhere(key, response) {
+        if self.may_be_cancelled_elsewhere(key, response, now) {
             return false;
         }
         if response.status() == Some(503) {
