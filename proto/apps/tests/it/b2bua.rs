@@ -1,6 +1,7 @@
 //! B2BUA tests: responses, in-dialog requests and teardown are forwarded between the legs, and
 //! targets are tried in order. They run one shard without sockets and play both UAs.
 
+mod connected_phones;
 mod credentials;
 mod delayed_offer;
 mod early;

@@ -128,11 +128,16 @@ impl ClientTransactions {
     }
 
     /// Moves ACKs from a lost connection to another flow, and re-sends those already sent.
-    pub(super) fn reroute_acks(&mut self, lost: FlowId, flow: &Flow, out: &mut Outbox) {
+    pub(super) fn reroute_acks(
+        &mut self,
+        is_lost: impl Fn(&Flow) -> bool,
+        flow: &Flow,
+        out: &mut Outbox,
+    ) {
         for invite in self.list.iter_mut().filter_map(ClientTx::invite_mut) {
             let was_sent = matches!(invite.ack, AckState::Sent(_));
             if let AckState::Queued(ack) | AckState::Sent(ack) = &mut invite.ack
-                && ack.flow.id() == Some(lost)
+                && is_lost(&ack.flow)
             {
                 ack.flow = flow.clone();
                 if was_sent {

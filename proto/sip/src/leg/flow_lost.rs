@@ -30,6 +30,8 @@ struct FlowLost {
     retry_at: Instant,
     attempts: u32,
     grace_used: bool,
+    /// No end of the connection was reported. Its member was only declared down.
+    is_presumed: bool,
 }
 
 /// Tracks the loss of the peer's connection. It is empty while there is one.
@@ -52,12 +54,30 @@ impl FlowRecovery {
                 retry_at: now,
                 attempts: 0,
                 grace_used: false,
+                is_presumed: false,
             })
         });
     }
 
     pub(super) fn on_recovered(&mut self) {
         self.0 = None;
+    }
+
+    pub(super) fn set_presumed(&mut self, is_presumed: bool) {
+        if let Some(lost) = &mut self.0 {
+            lost.is_presumed = is_presumed;
+        }
+    }
+
+    pub(super) fn is_presumed(&self) -> bool {
+        self.0.as_ref().is_some_and(|lost| lost.is_presumed)
+    }
+
+    /// Waits another second for an unanswered caller whose time has run out.
+    pub(super) fn extend_wait(&mut self, now: Instant) {
+        if let Some(lost) = self.0.as_mut().filter(|lost| lost.until <= now) {
+            lost.until = after(now, Duration::from_secs(1));
+        }
     }
 
     pub(super) fn lost_since(&self) -> Option<Instant> {

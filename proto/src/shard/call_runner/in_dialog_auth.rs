@@ -107,7 +107,7 @@ fn is_downgrade(known: &Flow, flow: &Flow) -> bool {
     !flow.is_stream() && !matches!(known.transport(), Transport::Udp | Transport::Tcp)
 }
 
-fn is_same_source(known: &Flow, flow: &Flow) -> bool {
+pub(super) fn is_same_source(known: &Flow, flow: &Flow) -> bool {
     known.remote.ip().to_canonical() == flow.remote.ip().to_canonical()
         && !is_downgrade(known, flow)
 }
@@ -159,7 +159,7 @@ fn authenticates_as(cx: &mut ShardContext, user: &str, request: &Message, flow: 
 
 /// Returns whether the certificate on `flow` has a name in common with that on `known`, if `known`
 /// had one. Outbound connections are already verified.
-fn has_same_tls_identity(known: &Flow, flow: &Flow) -> bool {
+pub(super) fn has_same_tls_identity(known: &Flow, flow: &Flow) -> bool {
     let names = |flow: &Flow| {
         let connection = flow.connection.clone();
         connection.map_or_else(Vec::new, |one| one.proven.tls_names.clone())

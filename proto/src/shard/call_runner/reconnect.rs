@@ -2,6 +2,7 @@
 //! follows its UA's registrations, resolves a next hop that is a host name, fails over to another
 //! server, and replaces a local address that has gone.
 
+use super::in_dialog_auth::{has_same_tls_identity, is_same_source};
 use crate::shard::context::ShardContext;
 use crate::shard::registrar::{PushReason, push_task, request_bindings};
 use crate::shard::transport::{AddressStatus, DnsResult, Reconnect, usable_first};
@@ -10,10 +11,11 @@ use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::time::Instant;
 use callring_sip::call::SipCall;
-use callring_sip::dialog::DialogState;
+use callring_sip::dialog::{DialogState, is_session_refresh};
 use callring_sip::effect::LegId;
 use callring_sip::header::NameAddr;
 use callring_sip::leg::Leg;
+use callring_sip::locator::owner_hint;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 use callring_sip::registrar::{aor_among, aor_of, proxied};
@@ -37,11 +39,51 @@ impl FlowRepair<'_> {
         let leg = id.and_then(|id| sip.leg(id));
         let moves = leg.filter(|leg| leg.dialog().flow.is_stream() && leg.dialog().flow != *flow);
         let downtime = moves.map(|leg| leg.disconnected_for(now));
+        // A request that the leg rejects, as in a glare, does not move the dialog.
+        let in_dialog = moves.filter(|leg| leg.dialog().matches(&request));
+        let offer = in_dialog
+            .filter(|_| is_session_refresh(request.method()))
+            .map(|_| request.clone());
         sip.on_request(request, flow, now);
         let leg = id.and_then(|id| sip.leg(id));
         let moved = leg.is_some_and(|leg| leg.dialog().flow == *flow);
         if let Some(downtime) = downtime.filter(|_| moved) {
             self.cx.stats.repair("request", downtime);
+        } else if let Some((id, offer)) = id.zip(offer) {
+            self.adopt_connection(id, (&offer, flow), now);
+        }
+    }
+
+    /// Prepares for a response on a connection, which its UA may have opened to send it (RFC 3261
+    /// 18.2.2).
+    pub(crate) fn on_stream_response(&mut self, response: &Message, flow: &Flow, now: Instant) {
+        let branch = response.branch().unwrap_or_default();
+        let legs = self.sip.legs_mut();
+        legs.filter(|leg| leg.dialled_with(branch))
+            .for_each(|leg| leg.adopt_response_flow(flow));
+        if self.sip.find(|leg| leg.has_hung_up(response)).is_some() {
+            self.cx.stats.missed_hangups += 1;
+        }
+        let is_moved = |leg: &Leg| leg.dialog().flow != *flow && leg.matches_response(response);
+        if let Some(id) = self.sip.find(is_moved) {
+            self.adopt_connection(id, (response, flow), now);
+        }
+    }
+
+    /// Moves a leg without a usable connection to a new one from the same source (FLOWS.md F4.4).
+    fn adopt_connection(&mut self, id: LegId, (message, flow): (&Message, &Flow), now: Instant) {
+        let Some(leg) = self.sip.leg_mut(id).filter(|_| !flow.is_ours()) else {
+            return;
+        };
+        let (flows, known) = (self.cx.flows(self.key), &leg.dialog().flow);
+        if (leg.is_disconnected() || flows.is_connection_unusable(known))
+            && known.id() != flow.id()
+            && known.transport() == flow.transport()
+            && is_same_source(known, flow)
+            && has_same_tls_identity(known, flow)
+        {
+            self.cx.stats.repair("request", leg.disconnected_for(now));
+            leg.adopt_connection(flow, message, now);
         }
     }
 
@@ -222,9 +264,18 @@ impl FlowRepair<'_> {
             let gone = leg.connections().into_iter();
             for flow in gone.filter(|flow| self.cx.node.is_connection_lost(flow)) {
                 if let Some(lost) = flow.id() {
-                    leg.on_flow_lost(lost, None, now);
+                    leg.presume_flow_lost(lost, now);
                 }
             }
+            let flow = &leg.dialog().flow;
+            if leg.is_disconnected() && !self.cx.flows(self.key).is_connection_unusable(flow) {
+                leg.revoke_presumed_loss(now);
+            }
+        }
+        if self.may_ring_on_other_side() {
+            self.sip
+                .legs_mut()
+                .for_each(|leg| leg.extend_caller_wait(now));
         }
         let mut connected = Vec::new();
         for (id, leg) in self.sip.legs() {
@@ -240,6 +291,18 @@ impl FlowRepair<'_> {
                 leg.on_flow_reachable();
             }
         }
+    }
+
+    /// Returns whether the caller and all callees may be connected to the other side of a
+    /// partition (FLOWS.md F5.3). A CANCEL could then only arrive once they are reachable again.
+    fn may_ring_on_other_side(&self) -> bool {
+        let is_cut_off = |leg: &Leg| {
+            let hint = owner_hint(leg.dialog().flow.ingress);
+            leg.is_disconnected() && self.cx.cluster.may_run_unseen(hint, self.key)
+        };
+        let mut legs = self.sip.legs().map(|(_, leg)| leg);
+        legs.all(|leg| leg.ended().is_some() || is_cut_off(leg))
+            && self.sip.find(Leg::is_dialing).is_some()
     }
 
     // ---- registered UAs ----

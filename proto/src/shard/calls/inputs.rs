@@ -122,13 +122,9 @@ impl CallsHandler<'_> {
         };
         call.update_send_budget(response, flow);
         if flow.is_stream() {
-            let branch = response.branch().unwrap_or_default();
-            let legs = call.sip.legs_mut();
-            legs.filter(|leg| leg.dialled_with(branch))
-                .for_each(|leg| leg.adopt_response_flow(flow));
-            if call.sip.find(|leg| leg.has_hung_up(response)).is_some() {
-                self.cx.stats.missed_hangups += 1;
-            }
+            let (call, cx) = (&mut *call, &mut *self.cx);
+            let mut runner = CallRunner { key, call, cx };
+            runner.repair().on_stream_response(response, flow, now);
         }
         if matches!(response.status(), Some(401 | 407)) {
             let (apps, table) = (&self.cx.apps, &self.cx.peers);

@@ -44,9 +44,10 @@ impl Branch {
         let accounting = &self.call.accounting;
         let is_unanswered = accounting.answered_ms.is_none();
         // The other branch may have dialled another leg, which this callee cannot end.
-        let is_given_up = accounting.end.is_some_and(|end| {
-            !matches!(end.outcome.ended_by, EndedBy::Caller | EndedBy::Operator)
-        });
+        let is_given_up = self.has_lost_caller()
+            || accounting.end.is_some_and(|end| {
+                !matches!(end.outcome.ended_by, EndedBy::Caller | EndedBy::Operator)
+            });
         let reason = accounting.end.map(|end| end.outcome.reason);
         let is_by_party = accounting
             .end
@@ -65,6 +66,13 @@ impl Branch {
             Ending::No if self.call.sip.is_confirmed() => Progress::Answered,
             Ending::No => Progress::Ringing,
         }
+    }
+
+    /// Returns whether this branch has given up a caller that it could not reach, and that may be
+    /// connected to the other side (FLOWS.md F5.3).
+    fn has_lost_caller(&self) -> bool {
+        let end = self.call.accounting.end;
+        end.is_some_and(|end| end.outcome.reason == Reason::ConnectionLost)
     }
 
     /// Returns whether the caller has probably rejected this branch's BYE for its CSeq, and has
@@ -124,6 +132,7 @@ impl Branch {
         // Only a member that reaches endpoints sends its CDR.
         self.progress(other) == Progress::Rejected
             && self.has_sent_cdr
+            && !self.has_lost_caller()
             && times.is_some_and(|(end, answered_ms)| end.at_ms < answered_ms)
             && !other.is_accepted(self)
     }
@@ -193,6 +202,7 @@ impl Branch {
         let first = kept.call.sip.first();
         let has_caller_left = !first.is_outgoing() && self.has_parted(first.dialog());
         end.filter(|end| match (end.outcome.reason, end.outcome.ended_by) {
+            (Reason::ConnectionLost, _) => false,
             _ if has_caller_left => true,
             (_, EndedBy::Caller) if own.end.is_none() => kept.call.lingering.is_some(),
             (_, EndedBy::Callee)

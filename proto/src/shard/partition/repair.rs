@@ -118,11 +118,29 @@ impl DialogRepair {
             match dialog.stage {
                 DialogState::Confirmed => repair.answered.push(dialog.clone()),
                 // Its provisional responses may have reached only the other side.
-                _ if is_spare => repair.ringing.extend(leg.presumed_180()),
+                _ if is_spare => repair.cancel_spare(kept, leg),
                 _ => repair.ringing.extend(leg.ringing()),
             }
         }
         repair
+    }
+
+    /// Cancels a leg that only the lost branch has dialled. Its UA may have replaced the connection
+    /// with the one on which `kept` has dialled it.
+    fn cancel_spare(&mut self, kept: &Branch, spare: &Leg) {
+        let Some((flow, response)) = spare.presumed_180() else {
+            return;
+        };
+        let is_replacement = |one: &&Flow| {
+            one.id() != flow.id()
+                && (one.transport(), one.remote.ip()) == (flow.transport(), flow.remote.ip())
+        };
+        let callees = kept.legs().filter(|leg| leg.is_outgoing());
+        let others = callees.map(|leg| &leg.dialog().flow).filter(is_replacement);
+        let all = others
+            .chain([&flow])
+            .map(|one| (one.clone(), response.clone()));
+        self.ringing.extend(all);
     }
 
     /// Returns the signal, unless there is nothing to repair.

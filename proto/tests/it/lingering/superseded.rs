@@ -85,3 +85,31 @@ fn two_owners_draw_different_numbers() {
     let drawn: Vec<_> = drawn.collect();
     assert_ne!(drawn[0], drawn[1]);
 }
+
+#[test]
+fn answer_prevails_over_the_side_that_has_lost_the_callers_connection() {
+    use callring_proto::app::{CdrSink, Reason};
+    use callring_testkit::UaConnection;
+
+    let mut world = World::new(3);
+    let apps = Apps::from(LoggingApp).cdrs([CdrSink::File]);
+    world.start_with(&apps, &Replication::default());
+    world.advance(5 * SECOND);
+    let mut conn = UaConnection::tcp(&mut world, 0, 1);
+    conn.write(&mut world, request("INVITE", "c", 1, "i", ""));
+    assert_eq!(world.advance(SECOND), "180 INVITE");
+    let (key, tag) = (world.key_of("c"), world.tag_line());
+    world.split(&[0]);
+    conn.write(&mut world, request("INFO", "c", 2, "n", &tag));
+    world.signal_call(0, key, "200");
+    assert!(world.advance(15 * SECOND).contains("200 INVITE"));
+    conn.write(&mut world, request("ACK", "c", 1, "a", &tag));
+    world.advance(20 * SECOND);
+    world.heal();
+    world.advance(5 * SECOND);
+    conn.write(&mut world, request("BYE", "c", 3, "o", &tag));
+    assert!(world.advance(SECOND).contains("200 BYE"));
+    world.signal_call(0, key, str::from_utf8(Signal::HANG_UP).unwrap());
+    world.advance(40 * SECOND);
+    assert_eq!(world.ended.last().unwrap().outcome.reason, Reason::Hangup);
+}

@@ -7,9 +7,15 @@ use crate::effect::EndCause;
 use crate::leg::client_transaction::ClientTx;
 use crate::leg::lifecycle::LegOrigin;
 use crate::leg::{HangupOptions, Leg};
+use crate::message::Message;
 use crate::method::Method;
 use callring_base::flow::{Flow, FlowId, Transport};
 use callring_base::time::{Duration, Instant};
+
+/// Whether a request waits on a connection that we have tried to open in place of a lost one.
+fn waits_on_outbound(client: &ClientTx) -> bool {
+    client.flow.is_ours() && client.may_resend() && !client.is_proceeding()
+}
 
 /// # Lost connections
 impl Leg {
@@ -86,7 +92,36 @@ impl Leg {
             return self.on_new_flow(Some(lost), now);
         }
         self.flow_lost.on_lost(now);
+        self.flow_lost.set_presumed(false);
         self.resend_on_outbound(now); // the request was retransmitted on the lost flow
+    }
+
+    /// Like [`Leg::on_flow_lost`], for a connection whose member is gone and may yet return.
+    #[doc(hidden)]
+    pub fn presume_flow_lost(&mut self, lost: FlowId, now: Instant) {
+        self.on_flow_lost(lost, None, now);
+        if self.dialog.flow.id() == Some(lost) {
+            self.flow_lost.set_presumed(true);
+        }
+    }
+
+    /// Uses a connection again that was only presumed lost (FLOWS.md F2.3). If it has ended
+    /// meanwhile, its member reports that at the next message.
+    #[doc(hidden)]
+    pub fn revoke_presumed_loss(&mut self, now: Instant) {
+        if self.flow_lost.is_presumed() {
+            let flow = self.dialog.flow.clone();
+            self.servers.replace_flow(&flow, &flow); // those on a connection that we opened
+            self.servers.retransmit_invite_responses(&mut self.out);
+            self.move_to_flow(&flow, waits_on_outbound, now);
+            self.flow_lost.on_recovered();
+        }
+    }
+
+    /// Keeps the loss of a caller's connection from counting as a CANCEL at this time.
+    #[doc(hidden)]
+    pub fn extend_caller_wait(&mut self, now: Instant) {
+        self.flow_lost.extend_wait(now);
     }
 
     /// Handles the failure of an outbound connection. An initial INVITE moves to the next target at
@@ -108,7 +143,8 @@ impl Leg {
             && self.target_lookup.fall_back(&mut self.dialog, lost)
         {
             let current = self.dialog.flow.clone();
-            self.clients.reroute_acks(lost, &current, &mut self.out);
+            self.clients
+                .reroute_acks(|one| one.id() == Some(lost), &current, &mut self.out);
             self.move_to_flow(&current, |one| one.flow.id() == Some(lost), now);
             self.out.mark_changed();
         }
@@ -167,6 +203,7 @@ impl Leg {
             return;
         }
         let flow = self.dialog.flow.clone();
+        let has_returned = self.is_disconnected() && flow.is_stream() && !flow.is_ours();
         if let Some(lost) = before.filter(|_| self.is_disconnected() && flow.is_stream()) {
             self.servers.replace_connection(lost, &flow);
             self.servers.replace_flow(&flow, &flow); // those on a connection that we opened
@@ -174,8 +211,22 @@ impl Leg {
         // Stay in the flow-lost state meanwhile, so that a request with unknown outcome does not
         // end the call.
         self.flow_lost.on_lost(now);
-        self.move_to_flow(&flow, |one| one.flow.id() == before, now);
+        let moves =
+            |one: &ClientTx| one.flow.id() == before || has_returned && waits_on_outbound(one);
+        self.move_to_flow(&flow, moves, now);
         self.flow_lost.on_recovered();
+    }
+
+    /// Replaces the peer's unusable connection with the one on which it has sent `message`.
+    #[doc(hidden)]
+    pub fn adopt_connection(&mut self, flow: &Flow, message: &Message, now: Instant) {
+        if let Some(answered) = self.clients.pending_for(message) {
+            answered.flow = flow.clone();
+        }
+        let before = std::mem::replace(&mut self.dialog.flow, flow.clone());
+        self.out.mark_changed();
+        self.flow_lost.on_lost(now);
+        self.on_new_flow(before.id(), now);
     }
 
     /// Moves the leg to the flow on which the peer has re-registered.
@@ -221,14 +272,23 @@ impl Leg {
         let inbound = |one: &Flow| one.is_stream() && !one.is_ours();
         if inbound(current) && inbound(flow) && current.id() != flow.id() {
             self.clients.set_flow(flow, |_| true);
+            self.move_acks(flow);
             self.dialog.flow = flow.clone();
             self.flow_lost.on_recovered();
             self.out.mark_changed();
         }
     }
 
-    /// Moves our unacknowledged 2xx and the matching pending requests to `flow`.
+    /// Repeats our recent ACKs on another connection. They may have been lost with the last one,
+    /// and not every UA retransmits its 2xx on a connection.
+    fn move_acks(&mut self, flow: &Flow) {
+        let is_other = |one: &Flow| one.transport() == flow.transport() && one.id() != flow.id();
+        self.clients.reroute_acks(is_other, flow, &mut self.out);
+    }
+
+    /// Moves our ACKs, our unacknowledged 2xx and the matching pending requests to `flow`.
     fn move_to_flow(&mut self, flow: &Flow, predicate: impl Fn(&ClientTx) -> bool, now: Instant) {
+        self.move_acks(flow);
         let ringing = self.is_waiting_caller() || self.servers.queued_success().is_some();
         if let Some(up) = self.lifecycle.up_mut() {
             up.unacked.move_to_flow(flow, ringing, now);
