@@ -189,10 +189,10 @@ impl AckWait {
     }
 
     /// Retransmits if due. When the wait is over, returns the INVITE's CSeq and what to do. There
-    /// is no probe if a BYE is already wanted.
+    /// is no probe if a BYE is already wanted. If `keeps_2xx`, the wait restarts beside the probe.
     pub(super) fn on_timeout(
         &mut self,
-        bye_wanted: bool,
+        (bye_wanted, keeps_2xx): (bool, bool),
         now: Instant,
         out: &mut Outbox,
     ) -> Option<(u32, AckTimeout)> {
@@ -203,6 +203,7 @@ impl AckWait {
         // If the call was not running, as during a power cut, an ACK could not be received.
         let was_suspended =
             (one.machine.next_deadline()).is_some_and(|at| now.since(at) > PROBE_AFTER);
+        let kept = one.machine.response().filter(|_| keeps_2xx).cloned();
         one.machine.on_timeout(now, &mut actions);
         let mut over = actions.contains(&Action::Failed(Failure::Timeout));
         match one.reconnect {
@@ -227,7 +228,12 @@ impl AckWait {
             AckMisrouted::Maybe if !bye_wanted => (Self::Probing, AckTimeout::Probe),
             AckMisrouted::No | AckMisrouted::Maybe => (Self::Idle, AckTimeout::End),
         };
-        *self = next;
+        match (kept, &action) {
+            (Some(response), AckTimeout::Probe) => {
+                (one.machine, one.reconnect) = (UnackedSuccess::new(response, now), None);
+            }
+            _ => *self = next,
+        }
         Some((cseq, action))
     }
 

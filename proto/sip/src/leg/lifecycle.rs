@@ -182,14 +182,18 @@ impl ActiveState {
         &mut self,
         clients: &ClientTransactions,
         negotiation: &mut Negotiation,
+        keeps_2xx: bool,
         now: Instant,
         out: &mut Outbox,
     ) {
         let bye_wanted = self.teardown.is_wanted();
-        let Some((cseq, action)) = self.unacked.on_timeout(bye_wanted, now, out) else {
+        let Some((cseq, action)) = self.unacked.on_timeout((bye_wanted, keeps_2xx), now, out)
+        else {
             return;
         };
-        negotiation.on_our_response_lost(cseq);
+        if !self.unacked.is_waiting() {
+            negotiation.on_our_response_lost(cseq);
+        }
         out.mark_changed();
         match action {
             AckTimeout::Ignore => {}

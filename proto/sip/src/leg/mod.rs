@@ -321,7 +321,12 @@ impl Leg {
         }
         let out = &mut self.out;
         if let Some(up) = self.lifecycle.up_mut() {
-            up.on_ack_timeout(&self.clients, &mut self.negotiation, now, out);
+            // A UA behind a partition may still wait for the 2xx (FLOWS.md F5.1).
+            // It must not block a probe by re-INVITE over a connection of ours.
+            let keeps_2xx = self.flow_lost.is_presumed()
+                && self.flow_lost.response_flow().is_none()
+                && (self.flow_lost.outbound().is_none() || up.refresher.may_update(&self.dialog));
+            up.on_ack_timeout(&self.clients, &mut self.negotiation, keeps_2xx, now, out);
         }
         if let Some(id) = self.provisionals.on_timeout(&self.servers, now, out) {
             // RFC 3262 3: the INVITE is rejected with a 5xx. This cannot fail: the request is

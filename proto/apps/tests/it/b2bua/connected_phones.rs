@@ -110,7 +110,7 @@ impl Site {
     fn ring(&mut self) -> Message {
         self.send(
             self.caller.clone(),
-            &request("INVITE", "c", 1, "i", "")
+            &request("INVITE", "c", 1, "i", "Allow: INVITE, UPDATE, BYE\n")
                 .contact("<sip:a@192.0.2.9;ob>")
                 .sdp(OFFER),
         );
@@ -247,6 +247,33 @@ fn answer_prevails_over_the_side_that_has_lost_the_caller() {
             "{is_connected}, {seconds}: {sent}"
         );
         assert_eq!(site.world.latest("BYE").message.call_id(), invite.call_id());
+    }
+}
+
+#[test]
+fn answer_from_the_other_side_reaches_the_caller_after_a_long_partition() {
+    for seconds in [20, 40, 70] {
+        let mut site = Site::new(false);
+        site.ring();
+        for (one, other) in [0, 1]
+            .into_iter()
+            .flat_map(|one| (2..5).map(move |to| (one, to)))
+        {
+            site.world.cut(one, other);
+            site.world.cut(other, one);
+        }
+        site.world.advance(SECOND * 3);
+        let invite = site.world.latest("INVITE");
+        site.world.respond_on_flow(
+            &invite,
+            200,
+            "To-tag: b\nContact: <sip:bob@192.0.2.9:5070>\n",
+            ANSWER,
+        );
+        site.world.split(&[0, 1]);
+        assert!(!site.world.advance(SECOND * seconds).contains("200 INVITE"));
+        let sent = site.heal();
+        assert!(sent.contains("200 INVITE"), "{seconds}: {sent}");
     }
 }
 
