@@ -143,8 +143,10 @@ def redials(_quick: bool) -> Figures:
 def deaths(quick: bool) -> Figures:
     with closing(Machine()) as machine:
         nodes, crowd = Nodes(machine, 3), Crowd(machine)
-        crowd.call(20000 if quick else 200000, 6000, [nodes.host])
+        crowd.call(20000 if quick else 200000, 1500 if quick else 6000, [nodes.host])
         count = crowd.order("told")["standing"]
+        if count < 10000:
+            raise Broken(f"only {count} calls were answered, but the sample needs 10,000")
         wait_for("all calls are replicated", lambda: nodes.status()["under_replicated"] == 0)
         callers = Callers(machine, machine.host(2), 200, 300)
         time.sleep(1)
