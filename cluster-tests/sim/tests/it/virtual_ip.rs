@@ -35,6 +35,13 @@ fn calls_with_two_legs() {
 }
 
 #[test]
+fn cancelled_leg_whose_answer_has_reached_a_paused_owner_gets_one_bye() {
+    let setup = (Scenario::Joined, Addressing::VirtualIp);
+    let violations = sim::run_with(setup, 151, Sabotage::default(), false).violations;
+    assert!(violations.is_empty(), "{violations:?}");
+}
+
+#[test]
 fn offer_answer() {
     assert_most_calls_answered(&run_clean(Scenario::Talks, 10));
 }

@@ -122,6 +122,12 @@ impl DialogRepair {
                 _ => repair.ringing.extend(leg.ringing()),
             }
         }
+        if lost.served.is_none() {
+            // No ACK has left, so the 2xx is retransmitted, and a cancelled leg sends its own BYE.
+            let will_end = |own: &Leg| own.is_cancelled() && own.is_dialing();
+            (repair.answered)
+                .retain(|one| one.flow.is_stream() || !kept.leg(one).is_some_and(will_end));
+        }
         repair
     }
 
