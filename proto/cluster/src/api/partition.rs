@@ -34,6 +34,16 @@ impl<H> Cluster<H> {
         self.cx.has_started_alone() || self.cx.view().absentees.iter().any(is_named)
     }
 
+    /// Returns whether any node that this member knows of is absent but may be running.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_any_run_unseen(&self, key: CallId) -> bool {
+        let (cx, view) = (&self.cx, self.cx.view());
+        let mut members = view.members().iter().map(|one| one.id);
+        !view.absentees.is_empty()
+            || members.any(|one| cx.is_unreachable(one, key) && cx.may_run_unseen(one, key))
+    }
+
     /// Returns whether at most half of the members respond, and the others may be running.
     #[must_use]
     pub fn may_be_split(&self) -> bool {

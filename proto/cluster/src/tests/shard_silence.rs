@@ -160,3 +160,14 @@ fn calls_of_each_abandoned_shard_are_adopted() {
         assert_eq!(cluster.cx.stats.adopted, 1, "{is_slower}");
     }
 }
+
+#[test]
+fn node_that_only_others_have_reported_as_absent_may_be_running() {
+    let (cluster, _, key) = linked();
+    assert!(!cluster.may_any_run_unseen(key));
+    let view = View::new(1, info("n1").id, vec![info("n1"), info("n2")]);
+    let view = Arc::new(view.with_absentees(vec![info("n3").id.node]));
+    let (policy, rng) = (Replication::default(), rng::from_seed([1; 32]));
+    let cluster = Cluster::<()>::new((view, 0), policy, &TestMerge, rng);
+    assert!(cluster.may_any_run_unseen(key));
+}

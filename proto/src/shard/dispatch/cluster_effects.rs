@@ -375,9 +375,8 @@ impl Shard {
     /// Returns whether a member across a partition may have the INVITE of a CANCEL.
     fn may_ring_unseen(&self, cancel: &Message) -> bool {
         let position = self.cx.ids.position(cancel.call_id());
-        let (cluster, key) = (&self.cx.cluster, CallId { position, nonce: 0 });
-        let mut members = self.cx.node.view.members().iter();
-        members.any(|one| cluster.may_run_unseen(owner_hint(one.id.node), key))
+        let key = CallId { position, nonce: 0 };
+        self.cx.cluster.may_any_run_unseen(key)
     }
 
     /// Handles a message for a call or named record that no member has.
