@@ -605,7 +605,7 @@ impl World {
     pub fn split(&mut self, some: &[usize]) {
         let count = self.nodes.len();
         let apart = |(one, other): &(usize, usize)| some.contains(one) != some.contains(other);
-        self.cuts.extend(pairs(count).filter(apart));
+        self.cut_off(some);
         self.advance(SECOND);
         self.epoch += 1;
         for at in 0..count {
@@ -616,6 +616,12 @@ impl World {
             let view = View::new(self.epoch, member(at), infos);
             self.input(at, Input::View(Arc::new(view)));
         }
+    }
+
+    /// Drops all frames between these nodes and the others, before membership has noticed.
+    pub fn cut_off(&mut self, some: &[usize]) {
+        let apart = |(one, other): &(usize, usize)| some.contains(one) != some.contains(other);
+        self.cuts.extend(pairs(self.nodes.len()).filter(apart));
     }
 
     /// Removes all partitions before any link has timed out. Frames that were cut stay lost.

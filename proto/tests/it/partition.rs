@@ -161,12 +161,7 @@ fn minority_takes_no_call_over_for_a_request_from_before_the_cut() {
     let mut served = 0;
     for pair in [[1, 2], [2, 1], [3, 4], [4, 3], [1, 3], [4, 2]] {
         let mut site = Site::answered(5);
-        for other in (0..5).filter(|other| !pair.contains(other)) {
-            for node in pair {
-                site.world.cut(node, other);
-                site.world.cut(other, node);
-            }
-        }
+        site.world.cut_off(&pair);
         site.caller_sends(pair[0], "BYE", 2, "");
         site.run(7 * SECOND);
         assert_eq!(site.world.owners(), [0], "{pair:?}");
@@ -207,13 +202,7 @@ fn owner_that_detects_the_partition_late_does_not_relay_the_487() {
     let policy = callring_testkit::replication(5, ReplicateFrom::Early);
     let mut world = World::cluster(5, Scope::Node, &policy, |_, _| {});
     let cut = |world: &mut World| {
-        for (one, other) in [0, 1]
-            .into_iter()
-            .flat_map(|one| (2..5).map(move |to| (one, to)))
-        {
-            world.cut(one, other);
-            world.cut(other, one);
-        }
+        world.cut_off(&[0, 1]);
         world.advance(700 * MS);
     };
     let dial = format!("X-Dial: sip:b@{CALLEE}\nX-Again: yes\n");
@@ -412,12 +401,7 @@ fn outnumbered_member_waits_for_its_links() {
     let replica = (1..5).find(|node| site.world.shards(*node)[0].residue().cluster.records > 0);
     let replica = replica.unwrap();
     let side = [replica, replica % 4 + 1];
-    for one in side {
-        for other in (0..5).filter(|other| !side.contains(other)) {
-            site.world.cut(one, other);
-            site.world.cut(other, one);
-        }
-    }
+    site.world.cut_off(&side);
     assert_eq!(site.caller_sends(replica, "INFO", 2, ""), "");
     assert_eq!(site.world.owners(), [0]);
     assert!(site.heal().contains("200 INFO"));
@@ -510,10 +494,7 @@ fn member_whose_network_returns_waits_for_the_others() {
 #[test]
 fn hang_up_that_an_unplugged_owner_could_not_commit_ends_the_call() {
     let mut site = Site::answered(3);
-    for other in [1, 2] {
-        site.world.cut(0, other);
-        site.world.cut(other, 0);
-    }
+    site.world.cut_off(&[0]);
     assert!(!site.caller_sends(0, "BYE", 2, "").contains("BYE"));
     site.world.split(&[0]);
     site.run(12 * SECOND);
@@ -682,12 +663,7 @@ fn request_from_the_buffer_of_a_link_is_not_served_again() {
     for minority in [[1, 2], [3, 4]] {
         let (mut site, ingress) = (Site::answered(5), minority[0]);
         site.run(40 * SECOND);
-        for other in (0..5).filter(|node| !minority.contains(node)) {
-            for node in minority {
-                site.world.cut(node, other);
-                site.world.cut(other, node);
-            }
-        }
+        site.world.cut_off(&minority);
         let tag = format!("To-tag: {}\n", site.world.tag_of("c"));
         let bytes = request("BYE", "c", 2, "b", &tag).bytes();
         let sent = [500, 1_000, 2_500].map(|wait| {

@@ -124,10 +124,7 @@ fn answer_that_only_a_cut_off_owner_has_received_gets_a_bye_at_the_heal() {
     world.advance(100 * MS);
     let first = world.latest("INVITE");
     world.respond_on_flow(&first, 100, "", "");
-    for other in 1..3 {
-        world.cut(0, other);
-        world.cut(other, 0);
-    }
+    world.cut_off(&[0]);
     world.advance(3 * SECOND);
     let second = world.latest("INVITE");
     assert_ne!(second.message.call_id(), first.message.call_id());

@@ -108,9 +108,13 @@ impl Site {
     }
 
     fn ring(&mut self) -> Message {
+        self.ring_with("Allow: INVITE, UPDATE, BYE\n")
+    }
+
+    fn ring_with(&mut self, headers: &str) -> Message {
         self.send(
             self.caller.clone(),
-            &request("INVITE", "c", 1, "i", "Allow: INVITE, UPDATE, BYE\n")
+            &request("INVITE", "c", 1, "i", headers)
                 .contact("<sip:a@192.0.2.9;ob>")
                 .sdp(OFFER),
         );
@@ -255,13 +259,7 @@ fn answer_from_the_other_side_reaches_the_caller_after_a_long_partition() {
     for seconds in [20, 40, 70] {
         let mut site = Site::new(false);
         site.ring();
-        for (one, other) in [0, 1]
-            .into_iter()
-            .flat_map(|one| (2..5).map(move |to| (one, to)))
-        {
-            site.world.cut(one, other);
-            site.world.cut(other, one);
-        }
+        site.world.cut_off(&[0, 1]);
         site.world.advance(SECOND * 3);
         let invite = site.world.latest("INVITE");
         site.world.respond_on_flow(
@@ -275,6 +273,20 @@ fn answer_from_the_other_side_reaches_the_caller_after_a_long_partition() {
         let sent = site.heal();
         assert!(sent.contains("200 INVITE"), "{seconds}: {sent}");
     }
+}
+
+#[test]
+fn session_timer_ends_a_call_whose_answer_is_kept_for_the_caller() {
+    let mut site = Site::new(false);
+    site.ring_with("Allow: UPDATE\nSupported: timer\nSession-Expires: 90\n");
+    site.world.kill(0);
+    site.world.advance(SECOND * 3);
+    let invite = site.world.latest("INVITE");
+    let contact = "To-tag: b\nContact: <sip:bob@192.0.2.9:5070>\n";
+    site.world.respond_on_flow(&invite, 200, contact, ANSWER);
+    site.world.crash(0);
+    assert!(!site.world.advance(SECOND * 50).contains("BYE"));
+    assert!(site.world.advance(SECOND * 40).contains("BYE"));
 }
 
 #[test]
