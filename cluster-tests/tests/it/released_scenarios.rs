@@ -24,6 +24,19 @@ fn extract_release(to: &Path) {
     assert!(git.wait().unwrap().success());
 }
 
+/// Gives the release's browser driver the current `click`. Its own misses an element that a redraw
+/// has moved.
+fn replace_click(release: &Path) {
+    fn click(script: &str) -> &str {
+        let (_, rest) = script.split_once("    def click(").expect("the method");
+        rest.split_once("    def ").expect("the next method").0
+    }
+    let path = release.join("cluster-tests/tests/site/screens.py");
+    let script = std::fs::read_to_string(&path).unwrap();
+    let current = click(include_str!("../site/screens.py"));
+    std::fs::write(path, script.replace(click(&script), current)).unwrap();
+}
+
 /// Returns the scenarios of the release's regular suite.
 fn scenarios(release: &Path) -> Vec<String> {
     let tests = std::fs::read_to_string(release.join("cluster-tests/tests/it/site.rs")).unwrap();
@@ -38,6 +51,7 @@ fn scenarios(release: &Path) -> Vec<String> {
 fn scenarios_of_46a28dd8_pass_with_this_build() {
     let (dir, binary) = (TempDir::new().unwrap(), binary::callring());
     extract_release(dir.path());
+    replace_click(dir.path());
     let names = scenarios(dir.path());
     assert!(names.len() > 80, "{names:?}");
     let _lock = lock_machine();
