@@ -64,6 +64,10 @@ pub(super) fn specified(table: &mut Table) {
             (" restart", with!(restart(base), claims: 1)),
             (" change missed", change_missed(base)),
             (" returning", returning(base)),
+            (
+                " epoch skipped",
+                with!(base, skips_epoch: true, claims: 3, epoch_max: 4),
+            ),
         ];
         let takeover = takeover_missed(base).map(|rules| (" takeover missed", rules));
         for (event, rules) in events.into_iter().chain(takeover) {
