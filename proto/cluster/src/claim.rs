@@ -209,7 +209,12 @@ impl<H> ClaimHandler<'_, H> {
             RejectionReason::NoCopy => return true,
         };
         if let Some(entry) = self.records.get_mut(key) {
-            entry.seen_epoch = entry.seen_epoch.max(ballot.epoch);
+            // Rule 15: claims of one epoch reject each other, so the higher one skips the next.
+            let wins_tie = ballot.epoch == refuse.ballot.epoch
+                && ballot < refuse.ballot
+                && matches!(refuse.refusal, RejectionReason::Promised { .. });
+            let epoch = ballot.epoch.saturating_add(wins_tie.into());
+            entry.seen_epoch = entry.seen_epoch.max(epoch);
         }
         self.abort_claim(key, ballot, now);
         if key.is_name() {
@@ -349,8 +354,9 @@ impl<H> ClaimHandler<'_, H> {
         }
         // A responsive successor is only slow, and reclaiming the call would slow it further.
         let successor = entry.successor();
-        let slow = successor.is_some_and(|one| self.cx.is_present(one, key));
-        if slow && now < entry.since + pause * 10 {
+        let slow = successor.filter(|one| self.cx.is_present(*one, key));
+        let wait = slow.map(|one| self.cx.claim_time(one, key).max(pause * 10));
+        if wait.is_some_and(|wait| now < entry.since + wait) {
             self.cx.timers.revisit(now + pause, key);
         } else {
             self.try_claim(key, MessageQueue::default(), None, now);

@@ -29,8 +29,9 @@ use callring_base::map::KeyedState;
 use callring_base::rng::Rng;
 use callring_base::time::{Duration, Instant};
 
-/// A datagram from a member that has owed a reply for this long has waited in the link, and its
-/// call may have another owner now. It is dropped. A sender that still owns the call retransmits.
+/// A datagram from a member that has owed a reply for this long, beyond its round-trip time, has
+/// waited in the link, and its call may have another owner now. It is dropped. A sender that still
+/// owns the call retransmits.
 const STALE_EGRESS: Duration = Duration::from_secs(1);
 
 /// The ownership protocol for all calls of one shard, as a sans-IO state machine. `H` is the type
@@ -267,8 +268,12 @@ impl<H> Cluster<H> {
         let outages = &mut self.cx.streams.outages;
         outages.on_frame((from.node, session), was_missed, now);
         let is_echo = matches!(frame, Frame::Ack(_) | Frame::Pong(_));
+        let rtt = || self.cx.detector.rtt(shard).unwrap_or_default();
         let is_stale = matches!(&frame, Frame::Egress(egress) if !egress.flow.is_stream())
-            && self.cx.detector.is_overdue(shard, STALE_EGRESS, now);
+            && self
+                .cx
+                .detector
+                .is_overdue(shard, STALE_EGRESS + rtt(), now);
         // A keep-alive stands in for the echo of a busy shard.
         let is_keep_alive = matches!(&frame, Frame::Ping(ping) if ping.session != session);
         let is_one_way = !is_keep_alive && self.cx.detector.check_one_way(shard, is_echo, now);

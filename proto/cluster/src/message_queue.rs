@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::wire::RelayPayload;
+use callring_base::ids::MemberId;
 use callring_base::limits::QUEUED_INPUTS_PER_CALL_MAX;
 use callring_base::time::{Duration, Instant};
 
@@ -37,6 +38,11 @@ impl RoutedMessage {
         matches!(&self.message, RelayPayload::Sip { flow, .. } if !flow.is_stream())
     }
 
+    /// Returns whether it and `other` are copies of one report, which differ in the record's age.
+    pub(super) fn is_same_report(&self, other: &RelayPayload) -> bool {
+        report_id(other).is_some_and(|id| report_id(&self.message) == Some(id))
+    }
+
     /// Returns whether it is a signal that expects no reply, and so is sent only once.
     pub(super) const fn is_sent_once(&self) -> bool {
         matches!(self.message, RelayPayload::Signal { ask: 0, .. })
@@ -46,6 +52,16 @@ impl RoutedMessage {
 /// Returns whether a message is a member's report of a superseded record (rules 22 and 29).
 fn is_report(message: &RelayPayload) -> bool {
     matches!(message, RelayPayload::Signal { body, .. } if body.starts_with(RelayPayload::OUTBID))
+}
+
+/// Returns the sender and the request ID of a report that is repeated until it is confirmed.
+fn report_id(message: &RelayPayload) -> Option<(MemberId, u16, u64)> {
+    match *message {
+        RelayPayload::Signal {
+            asker, shard, ask, ..
+        } if ask != 0 && is_report(message) => Some((asker, shard, ask)),
+        _ => None,
+    }
 }
 
 /// Returns whether a message is a named record's response to a call: a user's bindings, or the
@@ -64,6 +80,15 @@ impl MessageQueue {
     /// Queues a message unless it is a duplicate. Returns `false` if the queue is full.
     pub(super) fn push(&mut self, routed: RoutedMessage) -> bool {
         if self.0.iter().any(|known| known.message == routed.message) {
+            return true;
+        }
+        // The copies of a repeated report would fill the queue.
+        if let Some(known) = self
+            .0
+            .iter_mut()
+            .find(|known| known.is_same_report(&routed.message))
+        {
+            *known = routed;
             return true;
         }
         let has_space = self.0.len() < QUEUED_INPUTS_PER_CALL_MAX;

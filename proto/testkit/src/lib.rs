@@ -9,6 +9,7 @@
 mod b2bua;
 mod connection;
 mod dns;
+mod links;
 mod media;
 mod message;
 mod node;

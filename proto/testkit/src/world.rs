@@ -23,6 +23,7 @@ use callring_proto::sip::{Message, Method};
 use callring_proto::wire::{Address, Frame, VERSION, encode};
 
 use crate::dns::Zone;
+use crate::links::Links;
 use crate::message::{Sent, crlf, request, response};
 use crate::node::{
     address, cluster_config, link_up, member, member_info, replication, sealer, udp_flow,
@@ -89,6 +90,7 @@ pub struct World {
     session: u64,
     /// The blocked links, as (from, to).
     cuts: Vec<(usize, usize)>,
+    pub links: Links,
     /// If true, DNS responds at once and a closed connection is not reported back to the shard.
     standalone: bool,
     /// If true, a node may send a malformed response. It appears in summaries as its status.
@@ -210,6 +212,7 @@ impl World {
             epoch: 1,
             session: 1,
             cuts: Vec::new(),
+            links: Links::default(),
             standalone,
             allows_malformed: false,
             drops_counts: false,
@@ -299,7 +302,8 @@ impl World {
                     bytes,
                 };
                 if !self.cuts.contains(&(node, to)) {
-                    self.later(to, input);
+                    let at = self.links.arrival((node, to), self.now);
+                    self.deliver_at(at, to, input);
                 }
             }
             Output::Step(..) => {}
@@ -343,8 +347,12 @@ impl World {
     }
 
     fn later(&mut self, to: usize, input: Input) {
+        self.deliver_at(self.now + MS, to, input);
+    }
+
+    fn deliver_at(&mut self, at: Instant, to: usize, input: Input) {
         self.count += 1;
-        self.queue.insert((self.now + MS, self.count), (to, input));
+        self.queue.insert((at, self.count), (to, input));
     }
 
     /// When the next frame arrives or timer fires.

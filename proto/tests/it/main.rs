@@ -51,6 +51,7 @@ mod sip_mutations;
 mod sip_oracle;
 mod sip_torture;
 mod sip_torture_uas;
+mod slow_links;
 mod stall;
 mod state_compat;
 mod subscribe;

@@ -36,6 +36,9 @@ impl<H> Cluster<H> {
 
     /// Routes `message` to the owner of `key`, whose ballot is at least `ballot`.
     pub fn route_to(&mut self, key: CallId, ballot: Ballot, message: RelayPayload, now: Instant) {
+        if self.lookups.is_relaying_report(key, &message) {
+            return;
+        }
         let routed = RoutedMessage::local(message, true, now);
         self.lookups().route_later(key, vec![routed], ballot, now);
         self.run_pending(now);

@@ -56,6 +56,8 @@ struct ContactState {
     /// A connection to its address was refused.
     port_closed: bool,
     rtt: Option<Duration>,
+    /// When an echo last counted towards `rtt`.
+    sampled_at: Instant,
     false_alarms: u32,
     alarm_at: Instant,
     /// When the last silence or outage of the link ended.
@@ -123,6 +125,7 @@ impl FailureDetector {
             missed_grace: false,
             port_closed: false,
             rtt: None,
+            sampled_at: Instant::START,
             false_alarms: 0,
             alarm_at: Instant::START,
             returned_at: Instant::START,
@@ -242,12 +245,18 @@ impl FailureDetector {
         // Cap the sample. A stall at either end must not stretch `silence`, nor keep an ack fresh
         // for longer than the other end takes to find this member silent.
         let sample = now.since(stamp);
+        // After an outage, the link delivers all its pings together, and each would count. A link
+        // that has become slow delivers them one by one.
+        let is_in_burst = stamp < contact.returned_at
+            && now.since(contact.sampled_at.max(contact.returned_at)) < floor;
         contact.rtt = Some(match contact.rtt {
             None => sample.min(floor),
-            // After an outage, the link delivers all its pings together, and each would count.
-            Some(rtt) if stamp < contact.returned_at => rtt,
+            Some(rtt) if is_in_burst => rtt,
             Some(rtt) => (rtt * 7 + sample.min(rtt * 2)) / 8,
         });
+        if !is_in_burst {
+            contact.sampled_at = now;
+        }
         if !in_grace && sample > floor * OUTAGE_FACTOR && stamp >= contact.returned_at {
             contact.returned_at = now;
         }

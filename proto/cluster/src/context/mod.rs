@@ -186,6 +186,21 @@ impl<H> ClusterContext<H> {
         one > other
     }
 
+    /// Returns whether frames to `member` take the direct link, and it has yet to echo `stamp`.
+    pub(crate) fn awaits_echo(&self, member: MemberId, key: CallId, stamp: Instant) -> bool {
+        let (shard, detector) = (self.topology.shard_of(member, key), &self.detector);
+        detector.owes_reply(shard)
+            && !detector.echoed_since(shard, stamp)
+            && self.witness(member, key).is_none()
+    }
+
+    /// Returns the time allowed for a claim over the link to `member`. A change of owner takes up
+    /// to four round trips, and each can take twice the estimate.
+    pub(crate) fn claim_time(&self, member: MemberId, key: CallId) -> Duration {
+        let rtt = self.detector.rtt(self.topology.shard_of(member, key));
+        rtt.unwrap_or_default() * 8
+    }
+
     /// Returns how long a fenced owner waits for a record of the higher ballot (rule 15).
     pub(crate) fn orphan_after(&self) -> Duration {
         self.policy.silence * 2

@@ -11,7 +11,7 @@ mod route;
 use std::collections::VecDeque;
 
 use self::batching::{NotFoundCache, QueryBatcher};
-use self::lookup::{KnownOwner, Lookup};
+use self::lookup::{KnownOwner, Lookup, LookupPhase};
 use crate::context::ClusterContext;
 use crate::message_queue::MessageQueue;
 use crate::records::RecordTable;
@@ -82,6 +82,15 @@ impl Lookups {
 
     fn has_messages(&self, key: CallId) -> bool {
         self.open.get(&key).is_some_and(|one| !one.is_idle())
+    }
+
+    /// Returns whether an earlier copy of this report has been relayed, and will be resent if it is
+    /// lost (rule 22).
+    pub(crate) fn is_relaying_report(&self, key: CallId, report: &RelayPayload) -> bool {
+        self.open.get(&key).is_some_and(|lookup| {
+            matches!(lookup.phase, LookupPhase::Relayed(_))
+                && lookup.queue.iter().any(|one| one.is_same_report(report))
+        })
     }
 
     /// Removes a lookup, and returns its messages.

@@ -22,6 +22,7 @@ const WAITERS_PER_BACKOFF_STEP: usize = 256;
 /// A handover request expires if the owner has not promised within this time.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// An undecided claim is aborted after this long. The next message for the call starts a new one.
+/// A slow link extends both timeouts.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(4);
 /// A promise that arrives within this time of the claim cannot have aged noticeably.
 const PROMISE_WAIT_MAX: Duration = Duration::from_millis(200);
@@ -35,6 +36,8 @@ pub(crate) struct PendingClaim {
     /// The highest-ranked record received.
     best: Replica,
     asked: Members,
+    /// The timestamp of the ping that accompanied the latest transmission to each member.
+    stamps: SmallVec<[(MemberId, Instant); 4]>,
     retransmit_at: Instant,
     granted: Members,
     /// Members that promised without a record, each with its release mark (rule 13).
@@ -80,6 +83,7 @@ impl PendingClaim {
             best: replica.clone(),
             replica,
             asked: Members::new(),
+            stamps: SmallVec::new(),
             retransmit_at: now + RETRANSMIT_INTERVAL,
             granted: Members::new(),
             released: SmallVec::new(),
@@ -160,12 +164,16 @@ impl PendingClaim {
         // Rule 16: no other member would promise before the owner has.
         let inviter = self.invited_by;
         targets.retain(|member| inviter.is_none_or(|inviter| *member == inviter));
+        // Until the echo, the claim or its reply may be waiting behind other frames.
+        self.stamps
+            .retain(|(to, stamp)| cx.awaits_echo(*to, key, *stamp));
         targets.retain(|member| {
             let asked = self.asked.contains(member);
-            !asked || (retransmit && !self.granted.contains(member))
+            let is_in_flight = self.stamps.iter().any(|(to, _)| to == member);
+            !asked || (retransmit && !self.granted.contains(member) && !is_in_flight)
         });
         for member in targets {
-            cx.probe(member, key, now);
+            self.stamps.push((member, cx.probe(member, key, now)));
             cx.send(member, key, Frame::Claim(Claim { key, ballot }));
             if !self.asked.contains(&member) {
                 self.asked.push(member);
@@ -284,8 +292,12 @@ impl PendingClaim {
             return ClaimStatus::Won;
         }
         // The owner has either kept the call or is silent, in which case an ordinary claim will do.
-        let expired = self.is_invited() && now.since(since) >= HANDOVER_TIMEOUT;
-        if expired || now.since(since) >= CLAIM_TIMEOUT {
+        let least = match self.is_invited() {
+            true => HANDOVER_TIMEOUT,
+            false => CLAIM_TIMEOUT,
+        };
+        let needed = missing.iter().map(|member| cx.claim_time(*member, key));
+        if now.since(since) >= needed.fold(least, Duration::max) {
             return ClaimStatus::Lost(self.replica.record.ballot);
         }
         // Contact with endpoints wakes the calls that wait for silent members.

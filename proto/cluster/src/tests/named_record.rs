@@ -12,6 +12,7 @@ use super::checker::{Log, TestOutput};
 use super::scenario::policy;
 use super::world::{Event, MS, Response, Scheduled, World, own_ballot};
 use crate::Sabotage;
+use crate::context::MemberShard;
 use crate::effect::Effect;
 use crate::named_record::{AgedState, NamedRecordMerge};
 use crate::policy::AckPolicy;
@@ -337,6 +338,7 @@ fn claim_retransmissions_back_off_under_load() {
     policy.silence = Duration::from_secs(5);
     let mut world = World::new(2, policy, 1, Sabotage::default());
     let (now, me) = (world.node_now(0), world.nodes[0].member);
+    let other = MemberShard::first(world.nodes[1].member);
     let cluster = world.cluster(0);
     for nth in 0..10_000 {
         assert_eq!(cluster.is_congested(), nth >= 512);
@@ -346,6 +348,8 @@ fn claim_retransmissions_back_off_under_load() {
     }
     let mut sent = 0;
     for now in (0..100).map(|nth| now + MS * 10 * nth) {
+        // Pings take another stream, so their echoes can overtake the promises.
+        cluster.cx.detector.on_echo(other, now, now);
         cluster.on_timeout(now);
         while let Some(effect) = cluster.poll_effect(now) {
             if let Effect::Frame { frame, .. } = effect {

@@ -6,8 +6,11 @@ use super::scenario::{
     KEY, assert_answered, assert_unanswered, ballot_of, bystander, send_step, with_call,
 };
 use super::world::{MS, World};
+use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::policy::AckPolicy;
 use crate::wire::RelayPayload;
+use callring_base::ids::MemberId;
+use callring_base::time::Instant;
 
 fn send_report(world: &mut World, nth: usize, ask: u64) {
     let report = RelayPayload::Signal {
@@ -41,4 +44,21 @@ fn report_that_is_sent_once_waits_while_its_member_may_not_claim() {
     send_report(&mut world, side[0], 0);
     assert_unanswered(&mut world, 0, 1_000);
     assert_answered(&mut world, 0, 5_000);
+}
+
+#[test]
+fn copies_of_a_report_take_one_place_in_a_queue() {
+    let report = |ask, age: u8| RelayPayload::Signal {
+        asker: MemberId::DARK,
+        shard: 0,
+        ask,
+        body: [RelayPayload::OUTBID, &[age]].concat().into(),
+    };
+    let mut queue = MessageQueue::default();
+    let others = [report(2, 0), report(0, 0), report(0, 1)];
+    for message in (0..=100).map(|age| report(1, age)).chain(others.clone()) {
+        assert!(queue.push(RoutedMessage::local(message, true, Instant::START)));
+    }
+    let queued: Vec<_> = queue.take().into_iter().map(|one| one.message).collect();
+    assert_eq!((&queued[0], &queued[1..]), (&report(1, 100), &others[..]));
 }
