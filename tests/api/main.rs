@@ -21,3 +21,8 @@ mod release_caf3a55;
 #[allow(warnings, clippy::all, clippy::pedantic, clippy::restriction)]
 #[path = "46a28dd8/mod.rs"]
 mod release_46a28dd8;
+
+#[rustfmt::skip]
+#[allow(warnings, clippy::all, clippy::pedantic, clippy::restriction)]
+#[path = "2c442610/mod.rs"]
+mod release_2c442610;
