@@ -2,11 +2,12 @@
 """Pin the public Rust API of a release: write the compile checks in tests/api/RELEASE/.
 
     git worktree add /tmp/release RELEASE
-    tests/api/generate.py RELEASE /tmp/release --after 3bb3eee
+    tests/api/generate.py RELEASE /tmp/release --after 3bb3eee 46a28dd8 2c442610
 
 The script runs rustdoc in the checkout and turns its JSON into one check per line. It writes
 public.rs, hidden.rs (items reachable only through `#[doc(hidden)]`) and copies of the release's
-examples. Add them to tests/api/main.rs.
+examples. Add them to tests/api/main.rs. Re-exports are followed into every workspace crate that
+`callring` depends on, such as callring-runtime and callring-media.
 
 Each check has a key, `PATH` or `PATH ASPECT`. Keys listed in tests/api/RELEASE/incompatible.txt
 are left out. `--keys` appends its key to each check, so that a compiler error shows it.
@@ -211,6 +212,11 @@ class Api:
         summary = self.crates[crate]["paths"].get(str(number))
         return summary and self.definitions.get((tuple(summary["path"]), summary["kind"]))
 
+    def is_in_workspace(self, crate: str, number: int | None) -> bool:
+        """Whether a crate of this project defines the item. Its members must then be pinned too."""
+        summary = self.crates[crate]["paths"].get(str(number))
+        return summary is not None and summary["path"][0].startswith(ROOT_CRATE)
+
     def children(self, module: Item) -> Iterator[tuple[str, Item | None, bool]]:
         """Name, target and hiddenness of everything that a module exports."""
         kind, inner = tagged(self.get(module.crate, module.id)["inner"])
@@ -222,6 +228,8 @@ class Api:
                     yield child["name"], Item(module.crate, number), is_hidden(child)
                 continue
             target = None if use["id"] is None else self.resolve(module.crate, use["id"])
+            if target is None and self.is_in_workspace(module.crate, use["id"]):
+                sys.exit(f"cannot follow the re-export of {use['source']}")
             if not use["is_glob"]:
                 yield use["name"], target, is_hidden(child)
             elif target:
