@@ -57,10 +57,10 @@ fn build() -> PathBuf {
             "--workspace",
             "--bin",
             "callring",
-            // The example is never run. It makes cargo select the same features as for tests, so
-            // that it reuses the artefacts of `cargo test`.
+            // A test runs this example. It also makes cargo select the same features as for tests,
+            // so that it reuses the artefacts of `cargo test`.
             "--example",
-            "lookup",
+            "digest",
         ])
         .arg("--manifest-path")
         .arg(ancestor(Path::new(env!("CARGO_MANIFEST_DIR")), 1).join("Cargo.toml"))

@@ -10,7 +10,7 @@ use callring::config::{Config, Env, Flags};
 use callring::pki;
 use serde_json::Value;
 
-use crate::harness::{Dir, Process, callring, command_line, kill, run, stderr, stdout};
+use crate::harness::{Dir, Process, Signal, callring, command_line, kill, run, stderr, stdout};
 
 const TOKEN: &str = "canary-of-ann-5e1f0c";
 const READER: &str = "canary-of-prometheus-77ab";
@@ -144,7 +144,7 @@ fn secrets_do_not_leak() {
     output += &stderr(&unauthenticated);
 
     output += &debug_output(&dir, &config, &url);
-    kill("-TERM", node.child.id());
+    kill(Signal::TERM, node.child.id());
     node.child.wait().unwrap();
     output += &fs::read_to_string(&log).unwrap();
     assert!(

@@ -14,8 +14,8 @@ use callring::demo::phone::{AckRule, CallState};
 use serde_json::Value;
 
 use crate::harness::{
-    Dir, LOOPBACK, Process, TIMEOUT, callring, command_line, invite, kill, new_phone, run, stderr,
-    stdout,
+    Dir, LOOPBACK, Process, Signal, TIMEOUT, callring, command_line, invite, kill, new_phone, run,
+    stderr, stdout,
 };
 
 /// Runs a command and asserts its exit code.
@@ -180,10 +180,10 @@ fn drain_and_leave_wait_for_call_without_successor() {
 /// a call in setup is only a note.
 #[test]
 fn a_signal_drains_and_a_second_one_does_not_wait() {
-    ["-TERM", "-INT"].into_iter().for_each(drains_on);
+    [Signal::TERM, Signal::INT].into_iter().for_each(drains_on);
 }
 
-fn drains_on(signal: &str) {
+fn drains_on(signal: Signal) {
     let dir = Dir::new();
     let (mut node, sip, admin) = standalone(&dir, 600, "ring_ms = 60000");
     let phone = new_phone();
@@ -230,7 +230,7 @@ fn node_is_ready_and_stops() {
         (&"standalone".into(), &1.into())
     );
 
-    kill("-TERM", node.child.id());
+    kill(Signal::TERM, node.child.id());
     assert_eq!(node.child.wait().unwrap().code(), Some(0));
     assert!(node.lines.recv().is_err(), "one line only");
 }
@@ -259,12 +259,12 @@ fn service_manager_is_notified() {
         assert_eq!(notification(), "WATCHDOG=1");
     }
     let pid = node.child.id();
-    kill("-STOP", pid);
+    kill(Signal::STOP, pid);
     set_timeout(Duration::from_secs(1));
     let mut silence = [0; 256];
     while manager.recv(&mut silence).is_ok() {}
-    kill("-CONT", pid);
-    kill("-TERM", pid);
+    kill(Signal::CONT, pid);
+    kill(Signal::TERM, pid);
     set_timeout(TIMEOUT);
     while notification() != "STOPPING=1" {}
     assert_eq!(node.child.wait().unwrap().code(), Some(0));

@@ -2,22 +2,15 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use callring::demo::cluster::{Cluster, Plan};
 use callring::demo::phone::{AckRule, CallNo, Phone};
 use callring::proto::sip::{Message, Method};
 
+use crate::harness::examples::{example, start};
 use crate::harness::{LOOPBACK, Process, TIMEOUT, invite, new_phone, stderr, wait_for};
-
-/// Starts an example on a free port. Also returns its SIP address.
-fn start(name: &str, args: &[&str]) -> (Process, SocketAddr) {
-    let process = Process::start(Command::new(example(name)).arg("127.0.0.1:0").args(args));
-    let line = process.line();
-    let sip = line.strip_prefix("ready sip=").expect("a ready line");
-    (process, sip.parse().expect("an address"))
-}
 
 /// Starts three nodes that run an example. Also returns their SIP addresses.
 fn start_cluster(name: &str) -> (Cluster, [SocketAddr; 3]) {
@@ -78,12 +71,6 @@ fn directory() -> String {
         }
     });
     format!("http://{address}/who")
-}
-
-/// Returns the path of an example, which Cargo builds together with the tests.
-fn example(name: &str) -> PathBuf {
-    let program = Path::new(env!("CARGO_BIN_EXE_callring"));
-    program.with_file_name("examples").join(name)
 }
 
 /// The documentation shows the program that the next test runs.
@@ -190,24 +177,6 @@ fn lookup_decides_which_calls_are_accepted() {
     assert_eq!(call(&phone, server, "unknown"), 603);
     let (_unsure, unsure) = start("lookup", &["http://127.0.0.1:1/"]);
     assert_eq!(call(&phone, unsure, "unknown"), 200);
-}
-
-/// SIPp calls with the right and a wrong password, which checks the digest computation with rsip's
-/// types against another implementation.
-#[test]
-fn digest_example_accepts_only_the_right_password() {
-    let (_guarded, guarded) = start("digest", &["open sesame"]);
-    let scenario = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/password.xml");
-    let is_accepted = |password: &str| {
-        let mut sipp = Command::new("sipp");
-        sipp.arg(guarded.to_string()).arg("-sf").arg(&scenario);
-        sipp.args(["-m", "1", "-i", "127.0.0.1", "-timeout", "20", "-nostdin"]);
-        sipp.args(["-au", "joe.doe", "-ap", password]);
-        let output = sipp.output().expect("SIPp is installed");
-        output.status.success()
-    };
-    assert!(is_accepted("open sesame"));
-    assert!(!is_accepted("open barley"));
 }
 
 #[test]

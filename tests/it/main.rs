@@ -12,3 +12,8 @@ mod logs;
 mod operator;
 mod page;
 mod routes;
+
+/// Returns the path of the binary under test.
+fn program() -> std::path::PathBuf {
+    env!("CARGO_BIN_EXE_callring").into()
+}

@@ -1,9 +1,9 @@
 //! Tests the operator's commands against a cluster of real processes, also while one node hangs.
 
-mod dscp;
 mod input_files;
 
-use std::process::{Command, Output};
+use std::io::{BufRead as _, BufReader};
+use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
 
 use callring::admin::api::Call;
@@ -11,7 +11,7 @@ use callring::demo::cluster::{Cluster, Plan};
 use callring::demo::phone::{AckRule, Phone};
 use callring::proto::io::CallState;
 
-use crate::harness::{command_line, invite, kill, new_phone, run, stderr, stdout};
+use crate::harness::{Signal, command_line, invite, kill, new_phone, run, stderr, stdout};
 
 /// The time that a query may take while a member hangs. A node waits one second for it.
 const QUERY_TIME_MAX: Duration = Duration::from_secs(2);
@@ -21,14 +21,14 @@ struct Stopped(u32);
 
 impl Stopped {
     fn new(pid: u32) -> Self {
-        kill("-STOP", pid);
+        kill(Signal::STOP, pid);
         Self(pid)
     }
 }
 
 impl Drop for Stopped {
     fn drop(&mut self) {
-        kill("-CONT", self.0);
+        kill(Signal::CONT, self.0);
     }
 }
 
@@ -158,10 +158,11 @@ fn calls_are_hung_up_by_filter() {
 fn watch_ends_when_the_pipe_is_closed() {
     let (cluster, _phone, key) = cluster();
     let admin = &cluster.node(1).ready().admin;
-    let callring = env!("CARGO_BIN_EXE_callring");
-    let script = format!("{callring} calls --watch 0.1 --admin {admin} | head -n 6");
-    let output = Command::new("sh").args(["-c", &script]).output().unwrap();
-    let text = stdout(&output);
+    let mut watch = command_line(&format!("calls --watch 0.1 --admin {admin}"));
+    let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
+    let lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+    let text = Vec::from_iter(lines.take(6).map(Result::unwrap)).join("\n");
+    watch.wait().unwrap();
     let rows = text.lines().filter(|line| line.starts_with(&key));
     assert_eq!(rows.count(), 3, "{text}");
     let top = run_at(&["top", "--every", "0.2", "--count", "2", "--json"], admin);

@@ -8,13 +8,20 @@ mod answer_app;
 mod b2bua;
 mod bulk_calls;
 mod chaos;
+mod cli_page;
+mod client_libraries;
 mod commit;
 mod demo;
+mod digest_example;
+mod dnsmasq;
+mod dscp;
 mod edge;
+mod fail2ban;
 mod faults;
 mod fencing;
 mod foreign_nodes;
 mod hostile;
+mod json_schema;
 mod legs;
 mod load;
 mod long;
@@ -22,6 +29,7 @@ mod media_relay;
 mod members;
 mod nat;
 mod packet_loss;
+mod password_prompt;
 mod peers;
 mod proxies;
 mod registrar;
@@ -40,3 +48,18 @@ mod takeover;
 mod trunks;
 mod upgrade;
 mod webhooks;
+
+// Fixtures of other packages, for those of their features whose tests need more than Rust.
+
+#[allow(dead_code, reason = "its own package uses the rest")]
+#[path = "../../../proto/apps/tests/it/remote/fixture.rs"]
+mod app_fixture;
+#[allow(dead_code, reason = "its own package uses the rest")]
+#[path = "../../../tests/it/harness/mod.rs"]
+mod harness;
+#[path = "../../../proto/apps/tests/it/registrar_fixture.rs"]
+mod registrar_fixture;
+#[path = "../../../proto/apps/tests/it/remote/validator.rs"]
+mod validator;
+
+use cluster_tests::binary::callring as program;

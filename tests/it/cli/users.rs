@@ -1,7 +1,7 @@
 //! Tests `callring users`.
 
 use std::fs;
-use std::io::{Read, Write as _};
+use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::process::{Child, Stdio};
 
@@ -9,9 +9,7 @@ use callring::proto::sip::digest::{Hash, Login};
 use serde_json::json;
 
 use super::run_expecting;
-use crate::harness::{
-    Dir, LOOPBACK, Process, TIMEOUT, clean_command, command_line, new_phone, stderr, stdout,
-};
+use crate::harness::{Dir, LOOPBACK, Process, TIMEOUT, command_line, new_phone, stderr, stdout};
 
 /// Starts `callring users LINE` with `password` on stdin.
 fn spawn(line: &str, password: &str) -> Child {
@@ -157,52 +155,4 @@ fn concurrent_edits_lose_no_user() {
         assert!(child.wait_with_output().unwrap().status.success());
     }
     assert_eq!(fs::read_to_string(&file).unwrap().lines().count(), 8);
-}
-
-/// Returns the output up to and including `end`.
-fn read_until(output: &mut impl Read, end: &str) -> String {
-    let mut seen = Vec::new();
-    while !seen.ends_with(end.as_bytes()) {
-        let mut byte = [0];
-        let read = output.read_exact(&mut byte);
-        assert!(read.is_ok(), "{}", String::from_utf8_lossy(&seen));
-        seen.extend(byte);
-    }
-    String::from_utf8(seen).unwrap()
-}
-
-/// `script` runs the command on a pseudo-terminal.
-#[test]
-fn prompt_hides_the_password_and_restores_the_terminal() {
-    let dir = Dir::new();
-    let (file, binary) = (dir.path("users"), env!("CARGO_BIN_EXE_callring"));
-    let shell = format!("'{binary}' users add alice@example.com --file '{file}'; stty -a");
-    let cases = [
-        ("other\n", "differ"),
-        ("se\x03", "cancelled"),
-        ("secret\n", "added alice"),
-    ];
-    for (second, outcome) in cases {
-        let mut command = clean_command("script");
-        command
-            .args(["-qc", &shell, "/dev/null"])
-            .stdin(Stdio::piped());
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        let (mut keyboard, mut screen) = (child.stdin.take().unwrap(), String::new());
-        for (prompt, typed) in [("alice@example.com: ", "secret\n"), ("password: ", second)] {
-            screen += &read_until(child.stdout.as_mut().unwrap(), prompt);
-            keyboard.write_all(typed.as_bytes()).unwrap();
-        }
-        screen += &stdout(&child.wait_with_output().unwrap());
-        assert!(
-            screen.contains(outcome) && !screen.contains("secret"),
-            "{screen}"
-        );
-        assert!(
-            screen.split_whitespace().any(|mode| mode == "echo"),
-            "{screen}"
-        );
-        let expected = (second == "secret\n").then(|| line(Hash::Md5, "alice", "secret"));
-        assert_eq!(fs::read_to_string(&file).ok(), expected);
-    }
 }

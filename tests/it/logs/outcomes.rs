@@ -10,7 +10,9 @@ use callring_proto::sip::digest::Hash;
 use serde_json::Value;
 
 use super::LoggingNode;
-use crate::harness::{Dir, TIMEOUT, invite, kill, new_phone, run, stderr, stdout, wait_for};
+use crate::harness::{
+    Dir, Signal, TIMEOUT, invite, kill, new_phone, run, stderr, stdout, wait_for,
+};
 
 /// Starts a B2BUA that sends calls for `100` to `callee`, and calls for names to the registrar.
 fn start(dir: &Dir, callee: &Phone) -> LoggingNode {
@@ -130,7 +132,7 @@ fn cdr_file_is_rotated_and_complete_after_a_stop() {
     assert_eq!(failures(&node), [""; 0]);
 
     fs::rename(&path, dir.path("cdr.1")).unwrap();
-    kill("-HUP", node.process.child.id());
+    kill(Signal::HUP, node.process.child.id());
     wait_for(|| fs::metadata(&path).map_err(|error| error.to_string()));
     invite(&phone, sip, "100", AckRule::Same);
     run(&["leave", "--hang-up", "--admin", &node.ready.admin]);

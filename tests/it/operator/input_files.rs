@@ -1,18 +1,15 @@
 //! Tests that the files which a configuration names work as users save them, and that
 //! `config check` and a starting node agree on them.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
-use std::process::{Command, Output};
 use std::sync::Arc;
 
-use callring::demo::cluster::TempDir;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::pki_types::CertificateDer;
 
-use crate::harness::{Process, TIMEOUT, callring, stderr, stdout};
+use crate::harness::site::Site;
+use crate::harness::{Process, TIMEOUT, stderr, stdout};
 
 const UDP: &str = "[[sip.listener]]\nlisten = 'udp://127.0.0.1:0'\n";
 const USERS: &str = "[registrar]\ndomains = 'example.com'\nusers = 'users'\n";
@@ -21,54 +18,6 @@ const MEMBER: &str = "node.name = 'a'\n[cluster]\npki = 'pki'\nlisten = '127.0.0
 const HA1: &str = "939e7578ed9e3c518a452acee763bce9";
 const TOKEN: &str = "0123456789abcdef0123";
 
-/// A working directory with a node's files.
-pub(super) struct Site(TempDir);
-
-impl Site {
-    pub(super) fn new() -> Self {
-        Self(TempDir::new().unwrap())
-    }
-
-    pub(super) fn dir(&self) -> &Path {
-        self.0.path()
-    }
-
-    fn write(&self, name: &str, content: impl AsRef<[u8]>) {
-        fs::write(self.dir().join(name), content).unwrap();
-        self.chmod(name, 0o600);
-    }
-
-    fn chmod(&self, name: &str, mode: u32) {
-        fs::set_permissions(self.dir().join(name), Permissions::from_mode(mode)).unwrap();
-    }
-
-    fn command(&self, line: &str) -> Command {
-        let mut command = callring(&line.split(' ').collect::<Vec<_>>());
-        command.current_dir(self.dir());
-        command
-    }
-
-    fn run(&self, line: &str) -> Output {
-        self.command(line).output().unwrap()
-    }
-
-    fn node(&self) -> Command {
-        self.command("node --config c.toml --admin-listen 127.0.0.1:0 --log-level warn")
-    }
-
-    pub(super) fn start(&self, config: &str) -> Process {
-        self.write("c.toml", config);
-        Process::start(&mut self.node())
-    }
-
-    /// Runs `config check`, and returns its exit code and stderr.
-    fn check(&self, config: &str) -> (Option<i32>, String) {
-        self.write("c.toml", config);
-        let output = self.run("config check c.toml");
-        (output.status.code(), stderr(&output))
-    }
-}
-
 /// Encodes text as Windows PowerShell's `>` does.
 fn utf16(text: &str) -> Vec<u8> {
     let text = format!("\u{feff}{}", text.replace('\n', "\r\n"));
@@ -76,7 +25,7 @@ fn utf16(text: &str) -> Vec<u8> {
 }
 
 /// Writes `fullchain.pem`, in reverse order and badly joined, and `privkey.pem`. Returns the root.
-pub(super) fn write_certificates(site: &Site) -> CertificateDer<'static> {
+fn write_certificates(site: &Site) -> CertificateDer<'static> {
     let ca = |name: &str| {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -13,11 +13,11 @@ mod loading;
 mod media;
 mod prompts;
 mod queues;
-mod random_stories;
 mod randomized;
 mod recordings;
 mod schema;
 mod streams;
+mod validator;
 
 use callring_apps::remote::Settings;
 use callring_apps::remote::task_payloads::{CallToCallSignal, DeliveryOutcome, SEND_SIGNAL};

@@ -7,7 +7,7 @@ use callring_proto::app::{Apps, CdrSink, Message, Method, PeerRules, Source, Tas
 use callring_testkit::{B2buaFixture, CALLEE, OFFER, OTHER, SECOND, route};
 
 use super::peers::route_to;
-use super::registered::with_registrar;
+use crate::registrar_fixture::with_registrar;
 
 fn fixture() -> B2buaFixture {
     B2buaFixture::running(Apps::from(B2bua::new(route)).cdrs([CdrSink::File]))

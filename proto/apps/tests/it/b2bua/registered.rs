@@ -7,19 +7,17 @@ use std::sync::Arc;
 
 use callring_apps::B2bua;
 use callring_apps::b2bua::{AddressField, HeaderPolicy, Plan};
-use callring_proto::app::{
-    Apps, Login, Message, Method, RegistrarRules, RegistrarUrls, Source, TaskError, Users,
-};
+use callring_proto::app::{Apps, Login, Message, Method, Source, TaskError};
 use callring_proto::base::flow::{Flow, TlsIdentity, Transport};
 use callring_proto::base::task::Post;
 use callring_proto::io::{FlowEnd, Input};
-use callring_proto::sip::digest::{ChallengeOutcome, DigestClient, Hash, SignedRequest};
+use callring_proto::sip::digest::{ChallengeOutcome, DigestClient, SignedRequest};
 use callring_testkit::{
-    ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, OTHER, Request, SECOND, URL, accepted_flow,
-    request, response, udp_flow,
+    ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, OTHER, Request, SECOND, accepted_flow, request,
+    response, udp_flow,
 };
 
-const REALM: &str = "example.com";
+use crate::registrar_fixture::{REALM, with_registrar};
 
 fn setup() -> B2buaFixture {
     setup_for("")
@@ -48,18 +46,6 @@ pub(crate) fn setup_with(gr: &'static str, apps: fn(B2bua) -> Apps) -> B2buaFixt
         })
     };
     with_registrar(apps(B2bua::new(route)))
-}
-
-pub(crate) fn with_registrar(apps: Apps) -> B2buaFixture {
-    let secret = Hash::Md5.secret("b", REALM, "builder");
-    let users = Users::read(&format!("b:{REALM}:{secret}\n"), &[REALM.to_owned()]);
-    let apps = apps.registrar(RegistrarRules::default());
-    let push = Some(URL.to_owned());
-    let apps = apps.registrar_urls(RegistrarUrls {
-        push,
-        ..RegistrarUrls::default()
-    });
-    B2buaFixture::running(apps.users(users.expect("valid users").into()))
 }
 
 /// Opens a connection from the UA.

@@ -1,37 +1,14 @@
-//! Runs the client libraries' own tests, which play `clients/stories.json` against test doubles.
-//! The same scenarios then run on a shard, to show that the doubles behave like callring. The
-//! doubles also play random scenarios that a shard has produced.
+//! Plays `clients/stories.json` on a shard, to show that the client libraries' test doubles, which
+//! play it too, behave like callring.
 
 use std::collections::BTreeMap;
-use std::process::Command;
 
 use callring_apps::media_commands::{DELIVER_RECORDING, StreamPhase};
 use callring_proto::app::Method::Invite;
 use serde_json::{Map, Value, json};
 
 use super::fixture::{AppFixture, settings};
-use super::random_stories::story;
 use callring_testkit::{ANSWER, CALLEE};
-
-#[test]
-fn the_libraries_pass_their_own_tests_and_play_random_stories() {
-    let stories = (0..300).map(|seed| (format!("random {seed}"), story(seed)));
-    let file = format!("{}/random-stories.json", env!("CARGO_TARGET_TMPDIR"));
-    std::fs::write(&file, Value::from_iter(stories).to_string()).unwrap();
-    let python = "python3 -B -m unittest discover -s tests";
-    for (library, line) in [("python", python), ("js", "node --test")] {
-        let dir = format!("{}/../../clients/{library}", env!("CARGO_MANIFEST_DIR"));
-        let mut shell = Command::new("sh");
-        shell.args(["-c", line]).env("MORE_STORIES", &file);
-        let done = shell.current_dir(dir).output().unwrap();
-        let output = [done.stdout, done.stderr].concat();
-        assert!(
-            done.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output)
-        );
-    }
-}
 
 fn act(app: &mut AppFixture, step: &Map<String, Value>) -> String {
     let is_action = |what: &str| !["do", "failed_prompt"].contains(&what);

@@ -20,7 +20,7 @@ use callring_testkit::{B2buaFixture, CALLER, MediaEngines, OFFER, SECOND, Stream
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::b2bua::registered::with_registrar;
+use crate::registrar_fixture::with_registrar;
 
 pub(super) const ROOM_ID: u64 = 7;
 const GUEST: u64 = 100;
@@ -398,7 +398,7 @@ impl AppFixture {
         self.expect_event("over");
         assert_eq!(event["n"], event["cdr"]["events"]);
         self.shard.is_empty();
-        let faults = super::schema::validation_errors("event", &self.events);
+        let faults = super::validator::validation_errors("event", &self.events);
         assert!(faults.iter().all(Option::is_none), "{faults:?}");
         event["cdr"].clone()
     }

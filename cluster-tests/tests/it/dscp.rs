@@ -10,9 +10,10 @@ use callring::demo::process::ProcessSet;
 use callring::demo::rtp_ua::Caller;
 use callring::demo::rtpengine::Engine;
 use callring::proto::sip::Method;
+use cluster_tests::certificate;
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::input_files::{Site, write_certificates};
+use crate::harness::site::Site;
 use crate::harness::{TIMEOUT, invite, new_phone};
 
 const CS3: u8 = 0x60;
@@ -117,13 +118,13 @@ fn request(transport: &str) -> String {
 fn responses_are_marked_on_every_transport() {
     for (setting, tos) in [("dscp = 'cs3'", CS3), ("", 0)] {
         let site = Site::new();
-        write_certificates(&site);
+        let certificate = certificate::make(site.dir(), "localhost");
         let urls = ["udp", "tcp", "tls", "ws"].map(|transport| {
             ["127.0.0.1", "[::1]"].map(|host| format!("{{ listen = '{transport}://{host}:0' }}"))
         });
         let node = site.start(&format!(
             "node.shards = 2\n[sip]\n{setting}\nlistener = [{}]\n\
-             certificates = {{ cert = 'fullchain.pem', key = 'privkey.pem' }}",
+             certificates = [{certificate:?}]",
             urls.concat().join(", ")
         ));
         let line = node.line();
@@ -163,64 +164,68 @@ fn outbound_connections_are_marked() {
     }
 }
 
-#[test]
-fn relayed_audio_is_marked_in_both_directions() {
-    let (site, processes) = (Site::new(), ProcessSet::default());
-    let engine = Engine::start_in(&processes, site.dir()).unwrap();
-    let [caller, callee] =
-        [440, 660].map(|hz| Caller::new(Ipv4Addr::LOCALHOST.into(), hz).unwrap());
-    callee.phone().accept_calls();
-    let node = site.start(&format!(
-        "app.kind = 'b2bua'\nsip.listener = [{{ listen = 'udp://127.0.0.1:0' }}]\n\
-         [[route]]\nto = 'sip:b@{}'\nmedia = 'relay'\n{}dscp = 'ef'",
-        callee.phone().local(),
-        engine.table()
-    ));
-    let (sip, phone) = (node.ready().sip[0], caller.phone());
-    let (call, _) = invite(phone, sip, "b", AckRule::Same);
-    let expect_marks = || {
-        for endpoint in [&caller, &callee] {
-            Capture::start().expect(EF, |packet| Some(packet.from) == endpoint.engine());
-        }
-    };
-    expect_marks();
-    let reinvite = phone.request(call, Method::Invite, sip);
-    assert_eq!(phone.wait_final(reinvite, TIMEOUT).unwrap().status, 200);
-    expect_marks();
-}
+mod rtpengine {
+    use super::*;
 
-#[test]
-fn prompts_of_an_application_are_marked() {
-    let (site, processes) = (Site::new(), ProcessSet::default());
-    let engine = Engine::start_in(&processes, site.dir()).unwrap();
-    let prompt = callring::media::pcm::wav(&[4_000, -4_000].repeat(120_000));
-    std::fs::write(site.dir().join("prompt.wav"), prompt).unwrap();
-    let webhook = TcpListener::bind("127.0.0.1:0").unwrap();
-    let node = site.start(&format!(
-        "sip.listener = [{{ listen = 'udp://127.0.0.1:0' }}]\n[app]\nkind = 'menu'\n\
+    #[test]
+    fn relayed_audio_is_marked_in_both_directions() {
+        let (site, processes) = (Site::new(), ProcessSet::default());
+        let engine = Engine::start_in(&processes, site.dir()).unwrap();
+        let [caller, callee] =
+            [440, 660].map(|hz| Caller::new(Ipv4Addr::LOCALHOST.into(), hz).unwrap());
+        callee.phone().accept_calls();
+        let node = site.start(&format!(
+            "app.kind = 'b2bua'\nsip.listener = [{{ listen = 'udp://127.0.0.1:0' }}]\n\
+         [[route]]\nto = 'sip:b@{}'\nmedia = 'relay'\n{}dscp = 'ef'",
+            callee.phone().local(),
+            engine.table()
+        ));
+        let (sip, phone) = (node.ready().sip[0], caller.phone());
+        let (call, _) = invite(phone, sip, "b", AckRule::Same);
+        let expect_marks = || {
+            for endpoint in [&caller, &callee] {
+                Capture::start().expect(EF, |packet| Some(packet.from) == endpoint.engine());
+            }
+        };
+        expect_marks();
+        let reinvite = phone.request(call, Method::Invite, sip);
+        assert_eq!(phone.wait_final(reinvite, TIMEOUT).unwrap().status, 200);
+        expect_marks();
+    }
+
+    #[test]
+    fn prompts_of_an_application_are_marked() {
+        let (site, processes) = (Site::new(), ProcessSet::default());
+        let engine = Engine::start_in(&processes, site.dir()).unwrap();
+        let prompt = callring::media::pcm::wav(&[4_000, -4_000].repeat(120_000));
+        std::fs::write(site.dir().join("prompt.wav"), prompt).unwrap();
+        let webhook = TcpListener::bind("127.0.0.1:0").unwrap();
+        let node = site.start(&format!(
+            "sip.listener = [{{ listen = 'udp://127.0.0.1:0' }}]\n[app]\nkind = 'menu'\n\
          menu = {{ url = 'http://{}/', sounds = '.', timeout_ms = '30s' }}\n{}dscp = 'ef'",
-        webhook.local_addr().unwrap(),
-        engine.table()
-    ));
-    std::thread::spawn(move || {
-        let (mut stream, _) = webhook.accept().unwrap();
-        let mut head = BufReader::new(&stream).lines();
-        head.find(|line| line.as_ref().unwrap().is_empty());
-        let body = r#"{"do": [{"play": "prompt.wav"}]}"#;
-        let length = body.len();
-        write!(
-            stream,
-            "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}"
-        )
-        .unwrap();
-        // Closing with unread data would reset the connection.
-        let _ = stream.read_to_end(&mut Vec::new());
-    });
-    let (caller, capture) = (
-        Caller::new(Ipv4Addr::LOCALHOST.into(), 0).unwrap(),
-        Capture::start(),
-    );
-    let (_, response) = invite(caller.phone(), node.ready().sip[0], "menu", AckRule::Same);
-    assert_eq!(response.status, 200);
-    capture.expect(EF, |packet| Some(packet.from) == caller.engine());
+            webhook.local_addr().unwrap(),
+            engine.table()
+        ));
+        std::thread::spawn(move || {
+            let (mut stream, _) = webhook.accept().unwrap();
+            let mut head = BufReader::new(&stream).lines();
+            head.find(|line| line.as_ref().unwrap().is_empty());
+            let body = r#"{"do": [{"play": "prompt.wav"}]}"#;
+            let length = body.len();
+            write!(
+                stream,
+                "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}"
+            )
+            .unwrap();
+            // Closing with unread data would reset the connection.
+            let _ = stream.read_to_end(&mut Vec::new());
+        });
+        let (caller, capture) = (
+            Caller::new(Ipv4Addr::LOCALHOST.into(), 0).unwrap(),
+            Capture::start(),
+        );
+        let (_, response) = invite(caller.phone(), node.ready().sip[0], "menu", AckRule::Same);
+        assert_eq!(response.status, 200);
+        capture.expect(EF, |packet| Some(packet.from) == caller.engine());
+    }
 }

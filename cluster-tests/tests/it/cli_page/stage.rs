@@ -20,8 +20,8 @@ use callring::trace::EntryKind;
 use serde::de::DeserializeOwned;
 
 use super::trunk;
-use crate::dns::{Server, ZONE};
-use crate::harness::{clean_command, kill};
+use crate::harness::dns_server::{Server, ZONE};
+use crate::harness::{Signal, clean_command, kill};
 
 /// The node that owns both calls, and that the last example kills.
 const OWNER: usize = 0;
@@ -63,7 +63,7 @@ pub(super) struct DocsCluster {
 
 impl DocsCluster {
     pub(super) fn start() -> Self {
-        let mut plan = Plan::new(env!("CARGO_BIN_EXE_callring").into());
+        let mut plan = Plan::new(crate::program());
         plan.copies = 3;
         // A busy machine must not cause a takeover.
         plan.silence = Some(Duration::from_secs(2));
@@ -184,7 +184,7 @@ impl DocsCluster {
         // The first line is printed once all members capture.
         stdout.read_line(&mut output).unwrap();
         self.dial("bob", QUERIED);
-        kill("-INT", child.id());
+        kill(Signal::INT, child.id());
         stdout.read_to_string(&mut output).unwrap();
         (child.wait().unwrap().success(), output)
     }

@@ -8,7 +8,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
-use super::fixture::{AppFixture, settings};
+use crate::app_fixture::{AppFixture, settings};
 
 /// The fields of an event that a test double must reproduce.
 const FIELDS: &str = "event leg legs bridged name why digits cause status value written";
@@ -143,6 +143,15 @@ impl Story {
 
 /// Returns the steps of a story, which may end before its call.
 pub(super) fn story(seed: u64) -> Vec<Value> {
+    play(seed).steps
+}
+
+/// Returns the events that the application receives during a story.
+pub(crate) fn events(seed: u64) -> Vec<Value> {
+    play(seed).app.events
+}
+
+fn play(seed: u64) -> Story {
     let mut story = Story {
         app: AppFixture::called(settings(true)),
         rng: Xoshiro256PlusPlus::seed_from_u64(seed),
@@ -161,5 +170,5 @@ pub(super) fn story(seed: u64) -> Vec<Value> {
         story.act();
     }
     story.steps.truncate(story.certain.0);
-    story.steps
+    story
 }

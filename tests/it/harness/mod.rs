@@ -1,5 +1,14 @@
 //! Runs the binary and the examples as child processes, and calls them with the demo's user agent.
+//!
+//! The tests in `cluster-tests` share this module. Each test crate locates the binary with its own
+//! `program()`.
 
+pub(crate) mod dns_server;
+pub(crate) mod examples;
+pub(crate) mod logging_node;
+pub(crate) mod site;
+
+use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Output, Stdio};
@@ -9,6 +18,8 @@ use std::time::{Duration, Instant};
 use callring::demo::cluster::TempDir;
 use callring::demo::phone::{AckRule, CallNo, FinalResponse, Phone};
 use callring::demo::process::ReadyLine;
+pub(crate) use rustix::process::Signal;
+use rustix::process::{Pid, kill_process};
 
 /// How long a test waits for an expected event.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -17,7 +28,7 @@ pub(crate) const LOOPBACK: &str = "--sip udp://127.0.0.1:0 --admin-listen 127.0.
 
 /// Returns a command for the binary, without this process's `CALLRING_*` variables.
 pub(crate) fn callring(args: &[&str]) -> Command {
-    let mut command = clean_command(env!("CARGO_BIN_EXE_callring"));
+    let mut command = clean_command(crate::program());
     command.args(args).stdin(Stdio::null());
     command
 }
@@ -28,7 +39,7 @@ pub(crate) fn command_line(line: &str) -> Command {
 }
 
 /// Returns a command for `program`, without this process's `CALLRING_*` variables.
-pub(crate) fn clean_command(program: &str) -> Command {
+pub(crate) fn clean_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     let names = std::env::vars_os().map(|(name, _)| name);
     for name in names.filter(|name| name.to_string_lossy().starts_with("CALLRING_")) {
@@ -49,12 +60,10 @@ pub(crate) fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }
 
-/// Sends a signal such as `-STOP`. Uses the shell's built-in `kill`, because a minimal Debian has
-/// no other.
-pub(crate) fn kill(signal: &str, pid: u32) {
-    let mut shell = Command::new("sh");
-    shell.args(["-c", "kill \"$0\" \"$1\"", signal, &pid.to_string()]);
-    assert!(shell.status().unwrap().success(), "kill {signal} {pid}");
+/// Sends a signal to a process.
+pub(crate) fn kill(signal: Signal, pid: u32) {
+    let pid = Pid::from_raw(pid.try_into().unwrap()).unwrap();
+    kill_process(pid, signal).unwrap();
 }
 
 /// Repeats `attempt` until it succeeds. After a timeout, panics with its first and last error.
