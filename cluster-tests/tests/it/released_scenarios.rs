@@ -9,7 +9,7 @@ use callring::demo::cluster::TempDir;
 use cluster_tests::binary;
 use cluster_tests::util::lock_machine;
 
-const RELEASE: &str = "46a28dd8";
+const RELEASE: &str = "2c442610";
 /// The scenarios that must fail, each followed by the reason.
 const DIFFERENCES: &str = include_str!("../../released-differences.txt");
 
@@ -24,19 +24,6 @@ fn extract_release(to: &Path) {
     assert!(git.wait().unwrap().success());
 }
 
-/// Gives the release's browser driver the current `click`. Its own misses an element that a redraw
-/// has moved.
-fn replace_click(release: &Path) {
-    fn click(script: &str) -> &str {
-        let (_, rest) = script.split_once("    def click(").expect("the method");
-        rest.split_once("    def ").expect("the next method").0
-    }
-    let path = release.join("cluster-tests/tests/site/screens.py");
-    let script = std::fs::read_to_string(&path).unwrap();
-    let current = click(include_str!("../site/screens.py"));
-    std::fs::write(path, script.replace(click(&script), current)).unwrap();
-}
-
 /// Returns the scenarios of the release's regular suite.
 fn scenarios(release: &Path) -> Vec<String> {
     let tests = std::fs::read_to_string(release.join("cluster-tests/tests/it/site.rs")).unwrap();
@@ -48,12 +35,11 @@ fn scenarios(release: &Path) -> Vec<String> {
 
 #[test]
 #[ignore = "long suite: the scenarios of the last release"]
-fn scenarios_of_46a28dd8_pass_with_this_build() {
+fn scenarios_of_the_last_release_pass_with_this_build() {
     let (dir, binary) = (TempDir::new().unwrap(), binary::callring());
     extract_release(dir.path());
-    replace_click(dir.path());
     let names = scenarios(dir.path());
-    assert!(names.len() > 80, "{names:?}");
+    assert!(names.len() > 140, "{names:?}");
     let _lock = lock_machine();
     let fails = |name: &&String| {
         let mut play = Command::new("python3");

@@ -233,13 +233,27 @@ fn upgrade_and_roll_back(commit: &str) {
     report.expect_clean();
 }
 
-#[test]
-fn no_call_fails_during_upgrade_and_rollback_with_46a28dd8() {
-    upgrade_and_roll_back("46a28dd8");
+mod release_2c442610 {
+    #[test]
+    fn no_call_fails_during_upgrade_and_rollback() {
+        crate::upgrade::upgrade_and_roll_back("2c442610");
+    }
 }
 
-#[test]
-#[ignore = "long suite: ./test.sh --long"]
-fn no_call_fails_during_upgrade_and_rollback_with_3bb3eee() {
-    upgrade_and_roll_back("3bb3eee");
+mod long {
+    mod release_46a28dd8 {
+        #[test]
+        #[ignore = "long suite: ./test.sh --long"]
+        fn no_call_fails_during_upgrade_and_rollback() {
+            crate::upgrade::upgrade_and_roll_back("46a28dd8");
+        }
+    }
+
+    mod release_3bb3eee {
+        #[test]
+        #[ignore = "long suite: ./test.sh --long"]
+        fn no_call_fails_during_upgrade_and_rollback() {
+            crate::upgrade::upgrade_and_roll_back("3bb3eee");
+        }
+    }
 }

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 HERE, VIRTUAL, PASSWORD = "10.9.0.100", "10.9.0.50", "wonder"
-RELEASES = "3bb3eee", "46a28dd8"
+RELEASES = "3bb3eee", "46a28dd8", "2c442610"
 PORTS = {"udp": 5060, "tcp": 5060, "tls": 5061, "wss": 8443}
 FAR = (HERE, 5080)
 # What anything may take where much else runs.
