@@ -115,54 +115,6 @@ fn both_legs_end_after_owner_failure() {
     cluster.finish();
 }
 
-// SIPp calls SIPp through an edge node and five members, one of which is killed halfway. Both SIPp
-// instances then stop, and test phones on their addresses each end half of the calls via the
-// surviving members.
-#[test]
-fn a_thousand_calls_between_two_sipps_outlive_an_owner() {
-    const CALLS: u32 = 1_000;
-    let dir = TempDir::new().expect("a directory");
-    let called = Sipp::answering(CALLS, dir.path());
-    let mut spec = NodeSpec::local(2).b2bua(&format!("sip:bob@{}", called.local()));
-    spec.when = Some("early");
-    let mut cluster = TestCluster::start([spec.times(5), vec![spec.edge()]].concat());
-    let calling = Sipp::start(cluster.sip(5), CALLS, 100, dir.path());
-    let half = wait_until(LONG, || {
-        let owned = |at| Some(cluster.admin(at).status()?.calls_owned);
-        let begun = owned(1)? + owned(2)?;
-        (begun >= u64::from(CALLS / 5)).then_some(())
-    });
-    assert!(half.is_some(), "call setup stalls");
-    cluster.kill(0);
-    let (address, dialogs) = calling.finish();
-    let caller = adopted(address, dialogs);
-    let (address, dialogs) = called.stop();
-    let callee = adopted(address, dialogs);
-    let [ours, theirs] = [&caller, &callee].map(|phone| calls_in_state(phone, is_answered).len());
-    print_note(&format!(
-        "answered: {ours} at the caller, {theirs} at the callee"
-    ));
-    assert!(ours >= CALLS as usize - 2, "{ours}");
-    let live = [1, 2, 3, 4];
-    end_by_halves([&caller, &callee], &cluster, &live);
-    cluster.wait_idle(LONG);
-    for phone in [&caller, &callee] {
-        let mut verdict = check_capture(&phone.capture(), &cluster.listeners());
-        // The capture starts after call setup, so it may hold a retransmitted 2xx and its ACK
-        // without the INVITE. No INVITE is sent after that.
-        let broken = &mut verdict.violations;
-        broken.retain(|one| !matches!(one.rule, Rule::Stray | Rule::AckCSeq));
-        verdict.expect_clean();
-    }
-    let gone = wait_until(LONG * 2, || {
-        let left = |at: &usize| Some(cluster.admin(*at).status()?.calls_owned);
-        let left: u64 = live.iter().map(left).sum::<Option<u64>>()?;
-        (left == 0 && cluster.calls().is_empty()).then_some(())
-    });
-    assert!(gone.is_some(), "{:?}", cluster.calls());
-    cluster.finish();
-}
-
 /// Returns a test phone on `address` that continues the given dialogs.
 fn adopted(address: SocketAddr, dialogs: Vec<AdoptedDialog>) -> Phone {
     let phone = Phone::bind(address).expect("SIPp has released its port");
@@ -197,18 +149,6 @@ fn delayed_offer_is_answered_after_owner_failure() {
     caller.expect("200 BYE", SOON);
     callee.expect("BYE", SOON);
     callee.respond("BYE", 200, "");
-    cluster.finish();
-}
-
-// SIPp fails a call if either end receives a message that its scenario does not expect.
-#[test]
-fn sipp_calls_sipp() {
-    let callee = ports::free();
-    let cluster = start_cluster(&format!("sip:bob@{callee}"), 3);
-    for (scene, calls) in [(ScenarioPair::BuiltIn, 50), (ScenarioPair::CallFlows, 20)] {
-        let played = between(scene, [cluster.sip(1), callee], calls, cluster.dir());
-        assert_eq!(played, Ok(()), "{scene:?}");
-    }
     cluster.finish();
 }
 
@@ -278,4 +218,73 @@ fn ringing_callee_is_redialled_after_owner_failure() {
     let called = second.listen(Duration::from_millis(200), |_| true);
     assert!(!called, "{:?}", second.summaries());
     cluster.finish();
+}
+
+mod sipp {
+    use super::*;
+
+    // SIPp fails a call if either end receives a message that its scenario does not expect.
+    #[test]
+    fn every_bridged_scenario_completes() {
+        let callee = ports::free();
+        let cluster = start_cluster(&format!("sip:bob@{callee}"), 3);
+        for (scene, calls) in [(ScenarioPair::BuiltIn, 50), (ScenarioPair::CallFlows, 20)] {
+            let played = between(scene, [cluster.sip(1), callee], calls, cluster.dir());
+            assert_eq!(played, Ok(()), "{scene:?}");
+        }
+        cluster.finish();
+    }
+
+    mod alone {
+        use super::*;
+
+        // SIPp calls SIPp through an edge node and five members, one of which is killed halfway.
+        // Both SIPp instances then stop, and test phones on their addresses each end half of the
+        // calls via the surviving members.
+        #[test]
+        fn a_thousand_calls_survive_owner_failure() {
+            const CALLS: u32 = 1_000;
+            let dir = TempDir::new().expect("a directory");
+            let called = Sipp::answering(CALLS, dir.path());
+            let mut spec = NodeSpec::local(2).b2bua(&format!("sip:bob@{}", called.local()));
+            spec.when = Some("early");
+            let mut cluster = TestCluster::start([spec.times(5), vec![spec.edge()]].concat());
+            let calling = Sipp::start(cluster.sip(5), CALLS, 100, dir.path());
+            let half = wait_until(LONG, || {
+                let owned = |at| Some(cluster.admin(at).status()?.calls_owned);
+                let begun = owned(1)? + owned(2)?;
+                (begun >= u64::from(CALLS / 5)).then_some(())
+            });
+            assert!(half.is_some(), "call setup stalls");
+            cluster.kill(0);
+            let (address, dialogs) = calling.finish();
+            let caller = adopted(address, dialogs);
+            let (address, dialogs) = called.stop();
+            let callee = adopted(address, dialogs);
+            let [ours, theirs] =
+                [&caller, &callee].map(|phone| calls_in_state(phone, is_answered).len());
+            print_note(&format!(
+                "answered: {ours} at the caller, {theirs} at the callee"
+            ));
+            assert!(ours >= CALLS as usize - 2, "{ours}");
+            let live = [1, 2, 3, 4];
+            end_by_halves([&caller, &callee], &cluster, &live);
+            cluster.wait_idle(LONG);
+            for phone in [&caller, &callee] {
+                let mut verdict = check_capture(&phone.capture(), &cluster.listeners());
+                // The capture starts after call setup, so it may hold a retransmitted 2xx and its
+                // ACK without the INVITE. No INVITE is sent after that.
+                let broken = &mut verdict.violations;
+                broken.retain(|one| !matches!(one.rule, Rule::Stray | Rule::AckCSeq));
+                verdict.expect_clean();
+            }
+            let gone = wait_until(LONG * 2, || {
+                let left = |at: &usize| Some(cluster.admin(*at).status()?.calls_owned);
+                let left: u64 = live.iter().map(left).sum::<Option<u64>>()?;
+                (left == 0 && cluster.calls().is_empty()).then_some(())
+            });
+            assert!(gone.is_some(), "{:?}", cluster.calls());
+            cluster.finish();
+        }
+    }
 }

@@ -41,12 +41,16 @@ fn heal_leaves_healthy_members_alone() {
     assert_clean(&scripted::healthy_members());
 }
 
-#[test]
-fn random_faults_with_keepalived_and_two_nodes() {
-    run_random(2, 1);
-}
+mod keepalived {
+    use super::*;
 
-#[test]
-fn random_faults_with_keepalived_and_three_nodes() {
-    run_random(3, 2);
+    #[test]
+    fn guarantees_hold_under_random_faults_with_two_nodes() {
+        run_random(2, 1);
+    }
+
+    #[test]
+    fn guarantees_hold_under_random_faults_with_three_nodes() {
+        run_random(3, 2);
+    }
 }

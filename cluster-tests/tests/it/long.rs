@@ -4,15 +4,17 @@ use std::process::Command;
 
 use cluster_tests::util::lock_machine;
 
+/// Defines a test for each `"arguments" => test_name,`. Modules of the same form may follow.
 macro_rules! long_runs {
-    ($($test:ident: $arguments:literal,)*) => {
+    ($($arguments:literal => $test:ident,)* $(mod $module:ident { $($body:tt)* })*) => {
         $(
             #[test]
             #[ignore = "long suite: ./test.sh --long"]
             fn $test() {
-                run($arguments);
+                crate::long::run($arguments);
             }
         )*
+        $(mod $module { long_runs! { $($body)* } })*
     };
 }
 
@@ -20,46 +22,114 @@ fn run(arguments: &str) {
     let _lock = lock_machine();
     let mut tools = Command::new(env!("CARGO_BIN_EXE_tools"));
     let status = tools.args(arguments.split(' ')).status();
-    assert!(status.expect("tools runs").success(), "tools {arguments}");
+    assert!(
+        status.expect("tools runs").success(),
+        "the run failed; repeat it with: cargo tools {arguments}"
+    );
 }
 
 long_runs! {
-    simulated_answered_calls: "sim --seeds 300",
-    simulated_b2bua_calls: "sim --joined --seeds 100",
-    simulated_media_changes: "sim --talks --seeds 200",
-    simulated_webhook_application: "sim --remote --seeds 100",
-    simulated_registrations: "sim --registered --seeds 200",
-    simulated_site_loss: "sim --sites --seeds 200",
-    simulated_store_faults_1: "sim --stores --from 0 --seeds 2000",
-    simulated_store_faults_2: "sim --stores --from 2000 --seeds 2000",
-    simulated_store_faults_3: "sim --stores --from 4000 --seeds 2000",
-    simulated_store_faults_4: "sim --stores --from 6000 --seeds 2000",
-    simulated_store_faults_5: "sim --stores --from 8000 --seeds 2000",
-    simulated_virtual_ip_answered_calls: "sim --virtual-ip --seeds 300",
-    simulated_virtual_ip_b2bua_calls: "sim --virtual-ip --joined --seeds 300",
-    simulated_virtual_ip_media_changes: "sim --virtual-ip --talks --seeds 200",
-    simulated_virtual_ip_webhook_application: "sim --virtual-ip --remote --seeds 100",
-    simulated_virtual_ip_registrations: "sim --virtual-ip --registered --seeds 200",
-    simulated_virtual_ip_site_loss: "sim --virtual-ip --sites --seeds 200",
-    simulated_virtual_ip_store_faults: "sim --virtual-ip --stores --seeds 300",
-    simulated_virtual_ip_trunk: "sim --virtual-ip --trunk --seeds 300",
-    simulated_combined_1: "sim --combined --from 0 --seeds 2500",
-    simulated_combined_2: "sim --combined --from 2500 --seeds 2500",
-    simulated_combined_3: "sim --combined --from 5000 --seeds 2500",
-    simulated_combined_4: "sim --combined --from 7500 --seeds 2500",
-    simulated_combined_reverts: "sim --combined --mutations --seeds 200",
-    soak_with_attackers_and_kills: "fire soak --lenient",
-    strict_rolling_restart: "fire rolling --rate 50",
-    strict_kills_under_held_calls: "fire hold --calls 1000 --rate 50 --repeats 3",
-    scripted_restarts_before_heal: "faults restarts-before-heal",
-    scripted_minority_of_five: "faults minority-of-five",
-    scripted_link_between_sites: "faults link-between-sites",
-    scripted_held_invite: "faults held-invite",
-    scripted_flapping_link: "faults flapping-link",
-    scripted_invite_at_kill: "faults invite-at-kill",
-    scripted_paused_replica: "faults paused-replica",
-    two_nodes_1_with_keepalived: "faults --nodes 2 --seed 11 --seconds 1800",
-    two_nodes_2_with_keepalived: "faults --nodes 2 --seed 12 --seconds 1800",
-    five_nodes_1_with_keepalived: "faults --nodes 5 --seed 13 --seconds 1800",
-    five_nodes_2_with_keepalived: "faults --nodes 5 --seed 14 --seconds 1800",
+    mod simulated {
+        mod workloads {
+            "sim --seeds 300" => answered_calls_survive_faults,
+            "sim --joined --seeds 100" => b2bua_calls_survive_faults,
+            "sim --talks --seeds 200" => offer_answer_stays_consistent_under_faults,
+            "sim --remote --seeds 100" => webhook_events_stay_consistent_under_faults,
+            "sim --registered --seeds 200" => registrations_survive_faults,
+            "sim --sites --seeds 200" => calls_survive_site_loss,
+        }
+
+        mod store_faults_1 {
+            "sim --stores --from 0 --seeds 2000" => calls_are_restored_despite_store_faults,
+        }
+
+        mod store_faults_2 {
+            "sim --stores --from 2000 --seeds 2000" => calls_are_restored_despite_store_faults,
+        }
+
+        mod store_faults_3 {
+            "sim --stores --from 4000 --seeds 2000" => calls_are_restored_despite_store_faults,
+        }
+
+        mod store_faults_4 {
+            "sim --stores --from 6000 --seeds 2000" => calls_are_restored_despite_store_faults,
+        }
+
+        mod store_faults_5 {
+            "sim --stores --from 8000 --seeds 2000" => calls_are_restored_despite_store_faults,
+        }
+
+        mod virtual_ip {
+            "sim --virtual-ip --seeds 300" => answered_calls_survive_faults,
+            "sim --virtual-ip --joined --seeds 300" => b2bua_calls_survive_faults,
+            "sim --virtual-ip --talks --seeds 200" => offer_answer_stays_consistent_under_faults,
+            "sim --virtual-ip --remote --seeds 100" => webhook_events_stay_consistent_under_faults,
+            "sim --virtual-ip --registered --seeds 200" => registrations_survive_faults,
+            "sim --virtual-ip --sites --seeds 200" => calls_survive_site_loss,
+            "sim --virtual-ip --stores --seeds 300" => calls_are_restored_despite_store_faults,
+            "sim --virtual-ip --trunk --seeds 300" => trunk_calls_survive_faults,
+        }
+
+        mod combined_1 {
+            "sim --combined --from 0 --seeds 2500"
+                => guarantees_hold_for_random_workloads_and_faults,
+        }
+
+        mod combined_2 {
+            "sim --combined --from 2500 --seeds 2500"
+                => guarantees_hold_for_random_workloads_and_faults,
+        }
+
+        mod combined_3 {
+            "sim --combined --from 5000 --seeds 2500"
+                => guarantees_hold_for_random_workloads_and_faults,
+        }
+
+        mod combined_4 {
+            "sim --combined --from 7500 --seeds 2500"
+                => guarantees_hold_for_random_workloads_and_faults,
+        }
+
+        mod reverts {
+            "sim --combined --mutations --seeds 200" => each_reverted_partition_rule_is_detected,
+        }
+    }
+
+    mod soak {
+        "fire soak --lenient" => calls_survive_floods_and_node_failures,
+    }
+
+    mod strict {
+        "fire rolling --rate 50" => rolling_restart_fails_no_call,
+        "fire hold --calls 1000 --rate 50 --repeats 3"
+            => established_calls_survive_repeated_node_failures,
+    }
+
+    mod scripted {
+        "faults restarts-before-heal" => guarantees_hold_when_nodes_restart_during_a_partition,
+        "faults minority-of-five" => guarantees_hold_when_a_minority_of_five_is_partitioned,
+        "faults link-between-sites" => guarantees_hold_when_the_link_between_sites_fails,
+        "faults held-invite" => guarantees_hold_when_an_invite_is_held,
+        "faults flapping-link" => guarantees_hold_when_a_link_flaps,
+        "faults invite-at-kill" => guarantees_hold_when_a_node_fails_during_an_invite,
+        "faults paused-replica" => guarantees_hold_when_a_replica_is_paused,
+    }
+
+    mod keepalived {
+        mod two_nodes_1 {
+            "faults --nodes 2 --seed 11 --seconds 1800" => guarantees_hold_under_random_faults,
+        }
+
+        mod two_nodes_2 {
+            "faults --nodes 2 --seed 12 --seconds 1800" => guarantees_hold_under_random_faults,
+        }
+
+        mod five_nodes_1 {
+            "faults --nodes 5 --seed 13 --seconds 1800" => guarantees_hold_under_random_faults,
+        }
+
+        mod five_nodes_2 {
+            "faults --nodes 5 --seed 14 --seconds 1800" => guarantees_hold_under_random_faults,
+        }
+    }
 }

@@ -52,16 +52,6 @@ fn challenged(node: SocketAddr, q: &str) -> (ManualUa, String) {
     (phone, text)
 }
 
-#[test]
-fn sipp_receives_each_rejection() {
-    let (cluster, dir) = start("sipp");
-    assert_eq!(sipp::play("register", cluster.sip(0), 1, &dir), Ok(()));
-    let users = cluster.admin(1).registrations();
-    let unbound = users.iter().all(|user| user.contacts.is_empty());
-    assert!(unbound, "{users:?}");
-    cluster.finish();
-}
-
 /// Three endpoints register at three members at once, and the owner of their record is killed.
 #[test]
 fn concurrent_bindings_ring_in_q_order_after_owner_failure() {
@@ -104,4 +94,18 @@ fn status_names_a_member_with_other_users() {
     let reported = eventually(TIMEOUT, || advice().iter().any(named));
     assert!(reported, "{:?}", status());
     cluster.finish();
+}
+
+mod sipp {
+    use super::*;
+
+    #[test]
+    fn sipp_receives_each_rejection() {
+        let (cluster, dir) = start("sipp");
+        assert_eq!(sipp::play("register", cluster.sip(0), 1, &dir), Ok(()));
+        let users = cluster.admin(1).registrations();
+        let unbound = users.iter().all(|user| user.contacts.is_empty());
+        assert!(unbound, "{users:?}");
+        cluster.finish();
+    }
 }

@@ -63,7 +63,7 @@ fn request_at_outsiders(cluster: &TestCluster, phone: &Phone, cases: &[Case], me
 }
 
 #[test]
-fn the_callers_bye_is_answered_elsewhere() {
+fn successor_answers_the_callers_bye() {
     let mut cluster = TestCluster::start_together(NodeSpec::default().times(5));
     let phone = new_phone();
     let cases = answered(&cluster, &phone, AckRule::Wait);
@@ -96,7 +96,7 @@ fn another_node_sends_the_bye() {
 }
 
 #[test]
-fn the_owner_dies_before_the_ack() {
+fn call_survives_owner_failure_before_the_ack() {
     let mut cluster = TestCluster::start_together(NodeSpec::default().times(5));
     let phone = new_phone();
     let cases = answered(&cluster, &phone, AckRule::Wait);

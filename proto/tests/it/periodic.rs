@@ -234,8 +234,12 @@ fn task_survives_partitions_pauses_drains_and_crashes() {
     (0..8).for_each(run_with_faults);
 }
 
-#[test]
-#[ignore = "long suite: ./test.sh --long"]
-fn task_survives_faults_with_many_seeds() {
-    (8..200).for_each(run_with_faults);
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long suite: ./test.sh --long"]
+    fn task_survives_faults_with_many_seeds() {
+        (8..200).for_each(run_with_faults);
+    }
 }

@@ -95,43 +95,6 @@ fn response_may_have_a_bom_and_gzip_within_the_size_limit() {
 }
 
 #[test]
-fn standard_webhooks_library_verifies_each_secret() {
-    const VERIFY: &str = r#"
-import json, sys
-from standardwebhooks import Webhook, WebhookVerificationError
-head, body = sys.stdin.buffer.read().split(b"\r\n\r\n", 1)
-headers = dict(line.split(": ", 1) for line in head.decode().split("\r\n")[1:])
-for secret in sys.argv[1], sys.argv[2].encode():
-    print(Webhook(secret).verify(body, headers)["id"] == headers["webhook-id"])
-try:
-    Webhook(sys.argv[1]).verify(body + b" ", headers)
-except WebhookVerificationError:
-    print("rejected")
-"#;
-    let secrets = [
-        "whsec_Y2FsbHJpbmcncyB0ZXN0IGtleSwgMzIgYnl0ZXMgLi4=",
-        "plain text",
-    ];
-    let (server, dir) = (WebhookServer::new(), TempDir::new().expect("a directory"));
-    write_secret(dir.path(), "secret", &secrets.join("\n"));
-    let settings = application(&format!("http://{}/", server.local)) + "secret_file = 'secret'\n";
-    let node = Standalone::start_in(dir, &settings, &[]);
-    let _caller = node.invite("one");
-    let (request, _unanswered) = server.next();
-    assert!(header(&request, "callring-signature").is_some());
-    let library = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("standardwebhooks");
-    let mut python = Command::new("python3");
-    python
-        .args(["-c", VERIFY])
-        .args(secrets)
-        .env("PYTHONPATH", library);
-    assert_eq!(
-        filter(&mut python, request.as_bytes()),
-        b"True\nTrue\nrejected\n"
-    );
-}
-
-#[test]
 fn every_kind_of_url_gets_its_own_authorization() {
     let (server, dir) = (WebhookServer::new(), TempDir::new().expect("a directory"));
     let url = format!("http://{}", server.local);
@@ -245,59 +208,106 @@ fn task(name: &str, url: &str) -> String {
     format!("[[task]]\nname = '{name}'\nevery_s = 1\nurl = '{url}'\n")
 }
 
-#[test]
-fn requests_use_the_proxy_except_for_loopback_and_exempt_hosts() {
-    isolated(|| {
-        add_address("192.0.2.51/32");
-        let (proxy, dir) = (Tinyproxy::start(), TempDir::new().expect("a directory"));
-        let tls = certificate(dir.path());
-        let secure = serve("192.0.2.50:8443", Some(tls.clone()));
-        let untrusted = serve("192.0.2.50:8444", Some(tls));
-        let plain = ["192.0.2.50:80", "192.0.2.51:80", "127.0.0.1:80"].map(|at| serve(at, None));
-        write_secret(dir.path(), "token", "Bearer token");
-        let settings = [
-            task("secure", "https://192.0.2.50:8443/secure"),
-            task("untrusted", "https://192.0.2.50:8444/"),
-            task("plain", "http://192.0.2.50/plain?a=1"),
-            task("exempt", "http://192.0.2.51/exempt"),
-            task("loopback", "http://127.0.0.1/loopback"),
-            "[[http]]\nurl = 'https://192.0.2.50:8443'\n".to_owned(),
-            "ca = 'ca.pem'\nauthorization_file = 'token'\n".to_owned(),
+mod standard_webhooks {
+    use super::*;
+
+    #[test]
+    fn library_verifies_each_secret() {
+        const VERIFY: &str = r#"
+import json, sys
+from standardwebhooks import Webhook, WebhookVerificationError
+head, body = sys.stdin.buffer.read().split(b"\r\n\r\n", 1)
+headers = dict(line.split(": ", 1) for line in head.decode().split("\r\n")[1:])
+for secret in sys.argv[1], sys.argv[2].encode():
+    print(Webhook(secret).verify(body, headers)["id"] == headers["webhook-id"])
+try:
+    Webhook(sys.argv[1]).verify(body + b" ", headers)
+except WebhookVerificationError:
+    print("rejected")
+"#;
+        let secrets = [
+            "whsec_Y2FsbHJpbmcncyB0ZXN0IGtleSwgMzIgYnl0ZXMgLi4=",
+            "plain text",
         ];
-        let url = "http://user:hunter2@127.0.0.1:3128";
-        let variables = [
-            ("HTTPS_PROXY", url),
-            ("http_proxy", url),
-            ("NO_PROXY", "example.com, 192.0.2.51"),
-        ];
-        let node = Standalone::start_in(dir, &settings.concat(), &variables);
-        let request = secure.recv_timeout(LONG).expect("a request");
-        assert_eq!(header(&request, "authorization"), Some("Bearer token"));
-        assert_eq!(header(&request, "proxy-authorization"), None);
-        wait_for_text("CONNECT 192.0.2.50:8443 HTTP/1.1", || proxy.log());
-        let requests = plain.map(|server| server.recv_timeout(LONG).expect("a request"));
-        let has_via = requests.each_ref().map(|one| header(one, "via").is_some());
-        assert_eq!(has_via, [true, false, false], "{requests:?}");
-        assert!(requests[0].starts_with("POST /plain?a=1 "));
-        assert!(requests.iter().all(|one| !one.contains("uthorization")));
-        wait_for_text("https://192.0.2.50:8444/: invalid peer certificate", || {
-            node.log()
-        });
-        assert!(untrusted.try_recv().is_err());
-        drop(proxy);
-        wait_for_text("proxy 127.0.0.1:3128: connection refused", || node.log());
-        assert!(!node.log().contains("hunter2"));
-    });
+        let (server, dir) = (WebhookServer::new(), TempDir::new().expect("a directory"));
+        write_secret(dir.path(), "secret", &secrets.join("\n"));
+        let settings =
+            application(&format!("http://{}/", server.local)) + "secret_file = 'secret'\n";
+        let node = Standalone::start_in(dir, &settings, &[]);
+        let _caller = node.invite("one");
+        let (request, _unanswered) = server.next();
+        assert!(header(&request, "callring-signature").is_some());
+        let library = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("standardwebhooks");
+        let mut python = Command::new("python3");
+        python
+            .args(["-c", VERIFY])
+            .args(secrets)
+            .env("PYTHONPATH", library);
+        assert_eq!(
+            filter(&mut python, request.as_bytes()),
+            b"True\nTrue\nrejected\n"
+        );
+    }
 }
 
-#[test]
-fn wrong_proxy_password_is_reported() {
-    isolated(|| {
-        let (_proxy, dir) = (Tinyproxy::start(), TempDir::new().expect("a directory"));
-        let variables = [("https_proxy", "user:wrong@127.0.0.1:3128")];
-        let node = Standalone::start_in(dir, &task("a", "https://192.0.2.50/"), &variables);
-        // Versions of tinyproxy differ in whether they return 401 or 407.
-        let text = "https://192.0.2.50/: proxy 127.0.0.1:3128: CONNECT returned 40";
-        node.expect_error("periodic_task", None, text);
-    });
+mod tinyproxy {
+    use super::*;
+
+    #[test]
+    fn requests_use_the_proxy_except_for_loopback_and_exempt_hosts() {
+        isolated(|| {
+            add_address("192.0.2.51/32");
+            let (proxy, dir) = (Tinyproxy::start(), TempDir::new().expect("a directory"));
+            let tls = certificate(dir.path());
+            let secure = serve("192.0.2.50:8443", Some(tls.clone()));
+            let untrusted = serve("192.0.2.50:8444", Some(tls));
+            let plain =
+                ["192.0.2.50:80", "192.0.2.51:80", "127.0.0.1:80"].map(|at| serve(at, None));
+            write_secret(dir.path(), "token", "Bearer token");
+            let settings = [
+                task("secure", "https://192.0.2.50:8443/secure"),
+                task("untrusted", "https://192.0.2.50:8444/"),
+                task("plain", "http://192.0.2.50/plain?a=1"),
+                task("exempt", "http://192.0.2.51/exempt"),
+                task("loopback", "http://127.0.0.1/loopback"),
+                "[[http]]\nurl = 'https://192.0.2.50:8443'\n".to_owned(),
+                "ca = 'ca.pem'\nauthorization_file = 'token'\n".to_owned(),
+            ];
+            let url = "http://user:hunter2@127.0.0.1:3128";
+            let variables = [
+                ("HTTPS_PROXY", url),
+                ("http_proxy", url),
+                ("NO_PROXY", "example.com, 192.0.2.51"),
+            ];
+            let node = Standalone::start_in(dir, &settings.concat(), &variables);
+            let request = secure.recv_timeout(LONG).expect("a request");
+            assert_eq!(header(&request, "authorization"), Some("Bearer token"));
+            assert_eq!(header(&request, "proxy-authorization"), None);
+            wait_for_text("CONNECT 192.0.2.50:8443 HTTP/1.1", || proxy.log());
+            let requests = plain.map(|server| server.recv_timeout(LONG).expect("a request"));
+            let has_via = requests.each_ref().map(|one| header(one, "via").is_some());
+            assert_eq!(has_via, [true, false, false], "{requests:?}");
+            assert!(requests[0].starts_with("POST /plain?a=1 "));
+            assert!(requests.iter().all(|one| !one.contains("uthorization")));
+            wait_for_text("https://192.0.2.50:8444/: invalid peer certificate", || {
+                node.log()
+            });
+            assert!(untrusted.try_recv().is_err());
+            drop(proxy);
+            wait_for_text("proxy 127.0.0.1:3128: connection refused", || node.log());
+            assert!(!node.log().contains("hunter2"));
+        });
+    }
+
+    #[test]
+    fn wrong_proxy_password_is_reported() {
+        isolated(|| {
+            let (_proxy, dir) = (Tinyproxy::start(), TempDir::new().expect("a directory"));
+            let variables = [("https_proxy", "user:wrong@127.0.0.1:3128")];
+            let node = Standalone::start_in(dir, &task("a", "https://192.0.2.50/"), &variables);
+            // Versions of tinyproxy differ in whether they return 401 or 407.
+            let text = "https://192.0.2.50/: proxy 127.0.0.1:3128: CONNECT returned 40";
+            node.expect_error("periodic_task", None, text);
+        });
+    }
 }

@@ -150,8 +150,12 @@ fn transfer_survives_faults() {
     simulate_all(0..100);
 }
 
-#[test]
-#[ignore = "long suite: ./test.sh --long"]
-fn transfer_survives_faults_with_2000_seeds() {
-    simulate_all(0..2_000);
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long suite: ./test.sh --long"]
+    fn transfer_survives_faults_with_2000_seeds() {
+        simulate_all(0..2_000);
+    }
 }

@@ -78,8 +78,12 @@ fn caller_stays_connected() {
     simulate_all(0..100);
 }
 
-#[test]
-#[ignore = "long suite: ./test.sh --long"]
-fn caller_stays_connected_with_10000_seeds() {
-    simulate_all(0..10_000);
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long suite: ./test.sh --long"]
+    fn caller_stays_connected_with_10000_seeds() {
+        simulate_all(0..10_000);
+    }
 }

@@ -1,0 +1,33 @@
+//! Audio streams to bots over WebSocket.
+
+scenarios! {
+    "stream-ends" => unreachable_or_closing_bot_ends_the_stream,
+    "stream-protocol" => bot_exchanges_every_message_type_over_tls,
+    "stream-full" => call_is_not_answered_without_stream_capacity,
+    "stream-limits" => capacity_message_size_and_timeout_are_enforced,
+    "stream-commands" => bot_transfers_the_caller_and_another_listens,
+
+    mod firewall {
+        "stream-slow-bot" => slow_bot_keeps_its_stream_and_dead_host_loses_it,
+        "stream-failover" => stream_survives_bot_engine_owner_and_host_failure,
+        "stream-partition-owner" => stream_survives_a_partition_of_the_owner,
+        "stream-partition-host" => stream_survives_a_partition_of_its_host,
+    }
+
+    mod long {
+        mod silent_failures {
+            "stream-vanished" => idle_streams_move_when_their_host_fails,
+            "stream-vanished-caller" => caller_without_rtp_is_probed_before_its_stream_ends,
+        }
+
+        mod pipecat {
+            mod chromium {
+                "stream-pipecat-chromium" => bot_echoes_audio_after_each_failure,
+            }
+
+            mod baresip {
+                "stream-pipecat-baresip" => bot_echoes_audio_after_each_failure,
+            }
+        }
+    }
+}

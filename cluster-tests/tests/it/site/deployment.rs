@@ -1,0 +1,34 @@
+//! The files in `deploy/`, and the commands of the guide to the example site.
+
+scenarios! {
+    "deploy-ca-certificates" => package_and_image_install_ca_certificates,
+
+    mod kubernetes {
+        "deploy-kubernetes" => manifest_starts_a_node_on_ipv4_and_ipv6,
+    }
+
+    mod systemd {
+        "deploy-unit" => unit_is_valid_binds_port_443_and_reloads,
+        "deploy-dns-search" => short_target_names_resolve_through_the_search_list,
+
+        mod rtpengine {
+            "deploy-recordings" => node_deletes_recordings_of_another_users_rtpengine,
+        }
+    }
+
+    mod keepalived {
+        mod jq {
+            "deploy-rolling-restart" => rolling_restart_script_keeps_calls_and_detects_failures,
+        }
+
+        mod load {
+            "example-site" => example_site_loses_no_call_when_each_node_fails,
+        }
+    }
+
+    mod long {
+        mod keepalived {
+            "full-billing" => cdr_durations_are_accurate_across_node_failures,
+        }
+    }
+}

@@ -1,0 +1,18 @@
+//! `callring status`, `why`, `trace` and `capture`.
+
+scenarios! {
+    "diagnosis-calls" => cause_of_a_failed_call_is_in_cdr_log_and_why,
+    "diagnosis-status" => status_gives_verdict_and_advice_for_each_fault,
+    "trace-why" => why_explains_a_call_that_dropped_after_failover,
+    "trace-unacked" => why_explains_a_missing_ack,
+    "trace-follow" => tracing_starts_with_follow_or_a_reload,
+    "capture-dropped" => replay_reproduces_a_dropped_call,
+    "capture-rolled" => capture_survives_member_stop_and_terminal_hangup,
+    "capture-phones" => capture_covers_selected_phones_at_an_edge,
+    "capture-application" => replay_needs_no_application_and_capture_omits_dtmf,
+    "capture-bounded" => capture_stops_at_its_size_limit,
+
+    mod sngrep {
+        "trace-ladder" => trace_shows_both_legs_across_failover,
+    }
+}

@@ -1,0 +1,17 @@
+//! The programs of the manual, as they are printed.
+
+scenarios! {
+    "docs-voicemail" => voicemail_survives_simultaneous_failures,
+    "docs-queue" => call_queue_survives_simultaneous_failures,
+
+    mod dev_command {
+        "development" => runs_a_menu_the_quick_start_and_a_bot,
+    }
+
+    mod long {
+        "full-docs-voicemail" => voicemail_survives_each_failure,
+        "full-docs-warm-transfer" => warm_transfer_survives_each_failure,
+        "full-docs-queue" => call_queue_survives_each_failure,
+        "full-docs-reminder" => spoken_reminder_survives_each_failure,
+    }
+}

@@ -1,0 +1,31 @@
+//! Prompts, DTMF and recordings of webhook applications, with rtpengine.
+
+scenarios! {
+    "sound-errors" => bad_prompt_and_rejected_upload_are_reported,
+    "sound-srtp" => srtp_audio_continues_on_another_engine,
+    "sound-moves" => recorded_call_survives_engine_drain_and_failure,
+    "sound-waits" => application_outage_leads_to_hold_music_and_fallback,
+    "sound-consultation" => consultation_call_has_speech_music_and_recordings,
+
+    mod baresip {
+        "sound-prompts" => prompts_and_dtmf_reach_the_phone,
+        "sound-phones" => phones_get_prompts_and_bridged_audio,
+
+        mod chromium {
+            "sound-examples" => examples_survive_node_application_and_engine_failure,
+        }
+    }
+
+    mod load {
+        "sound-crowd" => calls_keep_audio_and_dtmf_after_engine_and_node_failure,
+    }
+
+    mod long {
+        "full-sound-crowd" => calls_keep_audio_and_dtmf_after_repeated_failures,
+        "full-sound-waits" => long_application_outage_leads_to_hold_music_and_fallback,
+
+        mod baresip {
+            "full-sound-pacing" => rtp_packet_spacing_of_prompts_is_measured,
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! Members join, rotate their keys, fail and are partitioned.
+
+scenarios! {
+    "join-tokens" => node_joins_with_a_token_and_restarts_without_the_issuer,
+    "join-rotation" => key_rotation_waits_for_a_down_member_and_an_old_call,
+    "outage-issuer-backup" => issuer_recovers_from_a_backup_older_than_a_key_rotation,
+    "outage-blocked-log" => blocked_stderr_does_not_stall_a_member,
+    "outage-closed-ports" => last_member_refreshes_targets_once_other_ports_are_closed,
+    "outage-forget" => last_member_refreshes_targets_once_others_are_forgotten,
+    "outage-long-partition" => ended_calls_stay_ended_after_a_long_partition,
+
+    mod long {
+        "full-join-rotation" => key_rotation_under_load_fails_no_call,
+    }
+}

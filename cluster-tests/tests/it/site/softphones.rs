@@ -1,0 +1,17 @@
+//! Calls and transfers between softphones, with RTP.
+
+scenarios! {
+    mod all_pairs {
+        "phone-pairs-call" => call_keeps_its_audio_after_owner_failure,
+        "phone-pairs-blind-transfer" => blind_transfer_connects_the_target,
+        "phone-pairs-attended-transfer" => attended_transfer_replaces_a_call_at_another_node,
+
+        mod kamailio {
+            "phone-pairs-early-media" => calls_connect_after_early_media_and_redirect,
+        }
+    }
+
+    mod pjsip {
+        "phone-attended-transfer-pjsip" => attended_transfer_replaces_a_call_at_another_node,
+    }
+}

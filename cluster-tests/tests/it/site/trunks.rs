@@ -1,0 +1,17 @@
+//! Outbound TLS connections, and failover between SRV targets.
+
+scenarios! {
+    mod baresip {
+        "phone-tls-trusted" => tls_target_with_a_trusted_certificate_is_called,
+        "phone-tls-untrusted" => untrusted_certificate_is_rejected,
+        "phone-tls-other-name" => certificate_for_another_name_is_rejected,
+    }
+
+    mod long {
+        "c15-refuses" => next_srv_target_is_tried_after_a_refused_connection,
+        "c15-dies" => next_srv_target_is_tried_after_a_target_dies,
+        "c15-busy" => next_srv_target_is_tried_after_503,
+        "c15-owner" => owner_failure_between_srv_targets_yields_one_call,
+        "c16-script" => another_member_continues_options_over_mutual_tls,
+    }
+}

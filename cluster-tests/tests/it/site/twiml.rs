@@ -1,0 +1,18 @@
+//! Applications that are written with Twilio's SDKs.
+
+scenarios! {
+    "twiml-documents" => requests_match_twilio_and_errors_lead_to_the_fallback,
+
+    mod bot {
+        "twiml-failover" => call_survives_owner_failure_in_each_verb,
+    }
+
+    mod nodejs {
+        "twiml-rest" => sdks_control_calls_and_conferences_over_rest,
+    }
+
+    mod long {
+        "twiml-development" => dev_command_prints_the_verbs,
+        "twiml-takeover" => successor_can_be_set_not_to_repeat_a_request,
+    }
+}
