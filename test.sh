@@ -7,6 +7,8 @@
 #   ./test.sh --build                  only installs and builds
 #   ./test.sh OPTION...                passes all arguments to cargo test, as in -- --nocapture
 #
+# A test whose prerequisite cannot be installed is skipped, and listed at the end.
+#
 # Test names contain neither spaces nor wildcards, so lists of them are split into words.
 # shellcheck disable=SC2086
 set -euf
@@ -16,61 +18,72 @@ export PATH="$PATH:/usr/sbin:/sbin"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 parts=cluster-tests/long-parts.txt
 prerequisites=cluster-tests/prerequisites.txt
+schedule=.config/nextest.toml
+# .ci/run reads this file.
+skipped=$target/skipped-tests
 
-# keys FILE: prints the first word of each line, once.
-keys() {
-    awk '/^[a-z]/ && !seen[$1]++ { print $1 }' "$1"
+# build ARGUMENT...: builds with these arguments of cargo test. For each test binary, prints the
+# name of its package's directory, a slash and its path.
+build() {
+    built=$(cargo test --no-run --message-format=json-render-diagnostics "$@")
+    echo "$built" | grep '"profile":{[^}]*"test":true' |
+        sed -n 's|.*"manifest_path":"[^"]*/\([^/"]*/\)Cargo.toml".*"executable":"\([^"]*\)".*|\1\2|p'
 }
 
-# values FILE KEY: prints the other words of the lines that begin with KEY.
-values() {
-    awk -v key="$2" '$1 == key { for (at = 2; at <= NF; at++) print $at }' "$1"
-}
-
-# list_tests ARGUMENT...: prints the names of the tests that these arguments of libtest select.
+# list_tests BINARIES ARGUMENT...: prints the tests that these arguments of libtest select.
 list_tests() {
-    listed=$(cargo test --quiet --locked --workspace --profile suite --tests -- --list "$@")
+    listed=$(echo "$1" | {
+        shift
+        while read -r binary; do
+            [ -z "$binary" ] || "${binary#*/}" --list "$@" || exit
+        done
+    })
     echo "$listed" | sed -n 's/: test$//p'
 }
 
-# in_parts PART...: copies the names of the tests that are in one of the parts.
-in_parts() {
-    prefixes=$(for one in "$@"; do values $parts "$one"; done | paste -sd '|')
-    grep -E "(^|::)($prefixes)[^:]*\$" || true
+# Prints the tests of the package cluster-tests. No other test has a prerequisite.
+process_tests() {
+    list_tests "$(echo "$binaries" | grep '^cluster-tests/')"
 }
 
-# fetch NAME: runs a download. If it fails, the tests that need it are skipped.
-fetch() {
-    rm -f "$target/$1/missing"
-    "./cluster-tests/fetch-$1.sh" "$target/$1" && return
-    mkdir -p "$target/$1"
-    echo "cluster-tests/fetch-$1.sh failed" >"$target/$1/missing"
+# without NAMES: copies the lines that are not among NAMES.
+without() {
+    grep -vxF "$1" || true
 }
 
-# provide PREREQUISITE: fetches or builds what is too costly to provide unless a test needs it.
-provide() {
-    case $1 in
-    asterisk | pipecat) fetch "$1" ;;
-    released/*) ./cluster-tests/build-release.sh "${1#*/}" "$target" ;;
-    esac
-}
-
-# why_missing PREREQUISITE: prints nothing if this machine has it.
-why_missing() {
-    if [ "$1" != root ]; then
-        [ ! -e "$target/$1/missing" ] || cat "$target/$1/missing"
-    elif [ "$(id -u)" -ne 0 ] || ! grep -qx allow /proc/self/setgroups; then
-        echo "keepalived needs root, and not only in a user namespace"
-    fi
-}
-
-# Prints the arguments of libtest that skip the tests without their prerequisites.
-skip_arguments() {
-    for prerequisite in $(keys $prerequisites); do
-        [ -z "$(why_missing "$prerequisite")" ] ||
-            values $prerequisites "$prerequisite" | sed 's/^/--skip /'
+# Fails if a selector matches no test, as after a module was renamed.
+check_selectors() {
+    echo "$ignored" | cluster-tests/select.sh $parts --check
+    process_tests | cluster-tests/select.sh $prerequisites --check
+    all=$(list_tests "$binaries")
+    grep -o 'test(/[^/]*/)' $schedule | cut -d / -f 2 | while read -r pattern; do
+        echo "$all" | grep -E "$pattern" >/dev/null && continue
+        echo "$schedule: $pattern matches no test" >&2
+        exit 1
     done
 }
+
+# Provides the prerequisites of the selected tests. Writes "TEST: REASONS" to $skipped for each test
+# that lacks one.
+provide() {
+    needs=$(echo "$selected" | grep -xF "$(process_tests)" | cluster-tests/select.sh $prerequisites)
+    names=$(echo "$needs" | cut -d ' ' -f 1 | uniq)
+    reasons=$(cluster-tests/provide.sh $names)
+    mkdir -p "$target"
+    echo "$reasons" | while read -r name reason; do
+        echo "$needs" | awk -v name="$name" -v why="$reason" 'NF && $1 == name { print $2 "\t" why }'
+    done | awk -F '\t' '
+        { why[$1] = why[$1] "; " $2 }
+        END { for (test in why) print test ":" substr(why[test], 2) }
+    ' | sort >"$skipped"
+    skips=$(sed 's/: .*//' "$skipped")
+}
+
+report_skipped() {
+    sed 's/^/test.sh: SKIPPED /' "$skipped"
+    packages=$(echo "$reasons" | sed -n 's/.* needs the package //p' | sort -u | paste -sd ' ')
+    [ -z "$packages" ] || echo "test.sh: to skip fewer tests, run as root: apt-get install $packages"
+} >&2
 
 long=
 part=
@@ -79,7 +92,7 @@ case ${1:-} in
 --long) long=yes && shift ;;
 --build) only_build=yes && shift ;;
 esac
-if [ -n "$long" ] && keys $parts | grep -qxF -- "${1:-}"; then
+if [ -n "$long" ] && grep -o '^[a-z][^ ]*' $parts | grep -qxF -- "${1:-}"; then
     part=$1
     shift
 fi
@@ -98,74 +111,70 @@ if [ -n "$for_cargo" ] && [ -n "$long$only_build" ]; then
     exit 2
 fi
 filters=$*
-./cluster-tests/setup.sh ${long:+long}
+
 if [ -n "$for_cargo" ]; then
     # The process tests then build the binaries themselves, and run one at a time.
-    skips=$(skip_arguments | paste -sd ' ')
-    [ -z "$skips" ] || echo "test.sh: prerequisites are missing, so adding $skips" >&2
-    export TEST_SKIP_ARGUMENTS="$skips"
-    exec cargo test --workspace ${profile:+"$profile"} "$@" $separator $skips
+    set -- --workspace $profile "$@" $separator
+    case " $* " in
+    *" --doc "* | *" --no-run "* | *" --list "* | *" --help "* | *" -h "*) exec cargo test "$@" ;;
+    esac
+    binaries=$(build "$@")
+    selected=$(cargo test "$@" --list 2>/dev/null | sed -n 's/: test$//p')
+    case " $* " in
+    *" --ignored "* | *" --include-ignored "*) ;;
+    *) selected=$(echo "$selected" | without "$(list_tests "$binaries" --ignored)") ;;
+    esac
+    provide
+    trap report_skipped EXIT
+    for name in $skips; do set -- "$@" --skip "$name"; done
+    cargo test "$@"
+    exit
 fi
 
-# The engines are downloaded during the build.
-for release in trixie sid; do
-    ./cluster-tests/fetch-rtpengine.sh $release "$target/rtpengine-$release"
-done &
-engines=$!
-cargo test --locked --workspace --profile suite --no-run
-wait $engines
+if [ -z "$filters$part" ]; then
+    # The engines are downloaded during the build. `provide` reports a failure.
+    cluster-tests/provide.sh rtpengine-trixie rtpengine-sid >/dev/null &
+fi
+binaries=$(build --locked --workspace --profile suite)
+wait
+ignored=$(list_tests "$binaries" --ignored)
+check_selectors
 
-ignored=$(list_tests --ignored "$@")
-selected=
-if [ -z "$part" ]; then
-    all=$(list_tests "$@")
-    selected=$(echo "$all" | grep -vxF "$ignored" || true)
-fi
-if [ -n "$long" ]; then
-    chosen=${part:-$(keys $parts)}
-    selected=$(echo "$selected" && echo "$ignored" | in_parts $chosen)
-fi
+matching=$(list_tests "$binaries" "$@")
+selected=$(
+    [ -n "$part" ] || echo "$matching" | without "$ignored"
+    [ -z "$long" ] || echo "$matching" | grep -xF "$ignored" | cluster-tests/select.sh $parts |
+        awk -v part="$part" 'part == "" || $1 == part { print $2 }'
+)
 if [ -z "$selected" ]; then
     echo "test.sh: no test name${part:+ in part $part} contains: $filters" >&2
     exit 4
 fi
 
-# .ci/run reads this file.
-skipped=$target/skipped-tests
-: >"$skipped"
-for prerequisite in $(keys $prerequisites); do
-    patterns=$(values $prerequisites "$prerequisite")
-    users=$(echo "$selected" | grep -F "$patterns") || continue
-    provide "$prerequisite"
-    reason=$(why_missing "$prerequisite")
-    [ -n "$reason" ] || continue
-    for name in $users; do echo "$name: $reason"; done >>"$skipped"
-    selected=$(echo "$selected" | grep -vF "$patterns" || true)
-done
+provide
 [ -z "$only_build" ] || exit 0
-trap 'sed "s/^/test.sh: SKIPPED /" "$skipped" >&2' EXIT
+trap report_skipped EXIT
+selected=$(echo "$selected" | without "$skips")
 if [ -z "$selected" ]; then
     echo "test.sh: all selected tests are skipped" >&2
     exit 4
 fi
+
 export TEST_CALLRING_BINARY="$target/suite/callring"
-# For the tests that run other tests.
-TEST_SKIP_ARGUMENTS=$(skip_arguments)
-export TEST_SKIP_ARGUMENTS
-
-if ! ./cluster-tests/isolate.sh true; then
-    echo "test.sh: cannot create a network namespace. Run as root, or allow user namespaces." >&2
-    exit 1
-fi
-host=$(rustc -vV | sed -n 's/^host: //p')
-runner="target.$host.runner = ['$PWD/cluster-tests/isolate.sh']"
-
-set -- ${long:+--include-ignored} --exact $selected
-if cargo nextest --version >/dev/null 2>&1; then
-    cargo nextest run --config "$runner" --locked --workspace --cargo-profile suite \
-        ${long:+--profile long} -- "$@"
+set -- --locked --workspace -- ${long:+--include-ignored} --exact $selected
+why_serial=
+cargo nextest --version >/dev/null 2>&1 || why_serial="cargo-nextest is not installed"
+if cluster-tests/isolate.sh true 2>/dev/null; then
+    host=$(rustc -vV | sed -n 's/^host: //p')
+    set -- --config "target.$host.runner = ['$PWD/cluster-tests/isolate.sh']" "$@"
 else
-    echo "test.sh: cargo-nextest is not installed, so process tests run one at a time." >&2
-    cargo test --config "$runner" --locked --workspace --profile suite --tests -- "$@"
+    why_serial="network namespaces are not available"
+fi
+
+if [ -z "$why_serial" ]; then
+    cargo nextest run --cargo-profile suite ${long:+--profile long} "$@"
+else
+    echo "test.sh: $why_serial, so process tests run one at a time." >&2
+    cargo test --profile suite --tests "$@"
 fi
 [ -n "$filters$part" ] || cargo test --locked --workspace --profile suite --doc

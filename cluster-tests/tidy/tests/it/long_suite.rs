@@ -9,55 +9,104 @@ const PARTS: &str = "cluster-tests/long-parts.txt";
 const WORKFLOW: &str = ".github/workflows/long.yml";
 const MARK: &str = "#[ignore = \"long suite";
 
-/// Returns each prefix of a test function's name, after the name of its part.
-fn prefixes() -> Vec<(String, String)> {
+/// Returns each selector, after the name of its part.
+fn selectors() -> Vec<(String, String)> {
     let text = fs::read_to_string(root().join(PARTS)).expect(PARTS);
-    let mut prefixes = Vec::new();
+    let mut selectors = Vec::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let mut words = line.split_whitespace().map(str::to_owned);
         if let Some(part) = words.next() {
-            prefixes.extend(words.map(|prefix| (part.clone(), prefix)));
+            selectors.extend(words.map(|selector| (part.clone(), selector)));
         }
     }
-    prefixes
+    selectors
 }
 
-/// Returns the names of a file's long tests. If a macro defines them, they are the `name: "..."`
-/// entries that follow the mark.
-fn long_tests(source: &Source) -> Vec<&str> {
-    let is_name = |name: &&str| name.chars().all(|c| c.is_alphanumeric() || c == '_');
-    let mut names = Vec::new();
-    let mut lines = source.text.lines().map(str::trim);
-    while lines.any(|line| line.starts_with(MARK)) {
-        let item = lines.clone().find(|line| !line.starts_with("#["));
-        let function = item.and_then(|line| Some(line.split_once("fn ")?.1.split_once('(')?.0));
-        if let Some(name) = function.filter(is_name) {
-            names.push(name);
-            continue;
-        }
-        let entries = lines.by_ref().filter_map(|line| line.split_once(": \""));
-        let before = names.len();
-        names.extend(entries.map(|(name, _)| name).filter(is_name));
-        assert!(names.len() > before, "{}: no long test found", source.path);
+/// Whether the test is in the selector's module or below it. `*` stands for any number of modules.
+fn selects(selector: &str, test: &str) -> bool {
+    let Some((module, below)) = test.split_once("::") else {
+        return false;
+    };
+    match selector.split_once("::") {
+        Some(("*", rest)) => selects(rest, test) || selects(selector, below),
+        Some((first, rest)) => first == module && selects(rest, below),
+        None => selector == module,
     }
+}
+
+/// Returns the path of a file's module within its crate.
+fn file_modules(path: &str) -> Vec<&str> {
+    let below = path.rsplit_once("tests/it/").or(path.rsplit_once("src/"));
+    let below = below.map_or(path, |(_, below)| below);
+    let names = below.trim_end_matches(".rs").split('/');
     names
+        .filter(|name| !["lib", "main", "mod"].contains(name))
+        .collect()
+}
+
+/// Returns the paths of a file's long tests: the marked functions, and the `"..." => name,` entries
+/// of a macro below a module `long`.
+fn long_tests(source: &Source) -> Vec<String> {
+    let is_name = |name: &&str| name.chars().all(|c| c.is_alphanumeric() || c == '_');
+    let mut modules = file_modules(source.path);
+    // The line that closes each open inline module.
+    let mut ends = Vec::new();
+    let (mut tests, mut is_marked) = (Vec::new(), false);
+    for line in source.text.lines() {
+        let code = line.trim_start();
+        let mut name = None;
+        if let Some(module) = between(code, "mod ", " {").filter(is_name) {
+            modules.push(module);
+            ends.push(line.replace(code, "}"));
+        } else if ends.pop_if(|end| end == line).is_some() {
+            modules.pop();
+        } else if code.starts_with("#[") {
+            is_marked |= code.starts_with(MARK);
+        } else if std::mem::take(&mut is_marked) {
+            name = Some(between(code, "fn ", "(").expect(source.path));
+        } else if modules.contains(&"long") && code.starts_with(['"', '=']) {
+            name = between(code, "=> ", ",");
+        }
+
+        if let Some(name) = name.filter(is_name) {
+            tests.push(format!("{}::{name}", modules.join("::")));
+        }
+    }
+    tests
+}
+
+fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
+    Some(text.split_once(before)?.1.split_once(after)?.0)
+}
+
+#[test]
+fn selectors_match_whole_modules() {
+    let test = "site::media::long::plays";
+    for selector in ["site", "site::media", "*::long", "site::*::media::long"] {
+        assert!(selects(selector, test), "{selector}");
+    }
+    for selector in ["sit", "media", "site::long", "*::plays"] {
+        assert!(!selects(selector, test), "{selector}");
+    }
 }
 
 #[test]
 fn every_long_test_is_in_exactly_one_part() {
-    let prefixes = prefixes();
+    let selectors = selectors();
     let tests = Vec::from_iter(sources_ending_with(".rs").flat_map(long_tests));
     let mut findings = Vec::new();
     for test in &tests {
-        let matching = prefixes.iter().filter(|(_, one)| test.starts_with(one));
+        let matching = selectors
+            .iter()
+            .filter(|(_, selector)| selects(selector, test));
         let parts = BTreeSet::from_iter(matching.map(|(part, _)| part));
         if parts.len() != 1 {
             findings.push(format!("{PARTS}: {test} is in the parts {parts:?}"));
         }
     }
-    for (_, prefix) in &prefixes {
-        if !tests.iter().any(|test| test.starts_with(prefix)) {
-            findings.push(format!("{PARTS}: no long test begins with {prefix}"));
+    for (_, selector) in &selectors {
+        if !tests.iter().any(|test| selects(selector, test)) {
+            findings.push(format!("{PARTS}: no long test is in {selector}"));
         }
     }
     assert_none(&findings);
@@ -69,6 +118,6 @@ fn workflow_runs_every_part() {
     let (_, list) = workflow.split_once("part: [").expect("a matrix of parts");
     let (list, _) = list.split_once(']').expect("the end of the list");
     let scheduled = BTreeSet::from_iter(list.split(',').map(|part| part.trim().to_owned()));
-    let parts = BTreeSet::from_iter(prefixes().into_iter().map(|(part, _)| part));
+    let parts = BTreeSet::from_iter(selectors().into_iter().map(|(part, _)| part));
     assert_eq!(scheduled, parts);
 }
