@@ -1,24 +1,12 @@
 //! Tests the password prompt of `callring users` on a terminal.
 
 use std::fs;
-use std::io::{Read, Write as _};
+use std::io::Write as _;
 use std::process::Stdio;
 
 use callring::proto::sip::digest::Hash;
 
-use crate::harness::{Dir, clean_command, stdout};
-
-/// Returns the output up to and including `end`.
-fn read_until(output: &mut impl Read, end: &str) -> String {
-    let mut seen = Vec::new();
-    while !seen.ends_with(end.as_bytes()) {
-        let mut byte = [0];
-        let read = output.read_exact(&mut byte);
-        assert!(read.is_ok(), "{}", String::from_utf8_lossy(&seen));
-        seen.extend(byte);
-    }
-    String::from_utf8(seen).unwrap()
-}
+use crate::harness::{Dir, clean_command, read_until, stdout};
 
 /// `script` runs the command on a pseudo-terminal.
 #[test]

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use callring_proto::sip::digest::{DigestClient, Login, SignedRequest};
 use cluster_tests::domain::{PASSWORD, registrar};
 use cluster_tests::manual_ua::ManualUa;
-use cluster_tests::sipp;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, eventually, wait_until};
 
@@ -102,7 +101,10 @@ mod sipp {
     #[test]
     fn sipp_receives_each_rejection() {
         let (cluster, dir) = start("sipp");
-        assert_eq!(sipp::play("register", cluster.sip(0), 1, &dir), Ok(()));
+        assert_eq!(
+            cluster_tests::sipp::play("register", cluster.sip(0), 1, &dir),
+            Ok(())
+        );
         let users = cluster.admin(1).registrations();
         let unbound = users.iter().all(|user| user.contacts.is_empty());
         assert!(unbound, "{users:?}");

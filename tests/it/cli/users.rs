@@ -9,7 +9,9 @@ use callring::proto::sip::digest::{Hash, Login};
 use serde_json::json;
 
 use super::run_expecting;
-use crate::harness::{Dir, LOOPBACK, Process, TIMEOUT, command_line, new_phone, stderr, stdout};
+use crate::harness::{
+    Dir, LOOPBACK, Process, TIMEOUT, command_line, new_phone, read_until, stderr, stdout,
+};
 
 /// Starts `callring users LINE` with `password` on stdin.
 fn spawn(line: &str, password: &str) -> Child {

@@ -9,7 +9,7 @@ pub(crate) mod logging_node;
 pub(crate) mod site;
 
 use std::ffi::OsStr;
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Read};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
@@ -58,6 +58,18 @@ pub(crate) fn stdout(output: &Output) -> String {
 
 pub(crate) fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
+}
+
+/// Returns the output up to and including `end`.
+pub(crate) fn read_until(output: &mut impl Read, end: &str) -> String {
+    let mut seen = Vec::new();
+    while !seen.ends_with(end.as_bytes()) {
+        let mut byte = [0];
+        let read = output.read_exact(&mut byte);
+        assert!(read.is_ok(), "{}", String::from_utf8_lossy(&seen));
+        seen.extend(byte);
+    }
+    String::from_utf8(seen).unwrap()
 }
 
 /// Sends a signal to a process.

@@ -349,6 +349,7 @@ impl AppFixture {
     }
 
     /// Returns the call as the API shows it, or null.
+    #[allow(dead_code, reason = "the random stories in cluster-tests use it")]
     pub(super) fn snapshot(&mut self) -> Value {
         let key = self.key();
         match self.shard.world.control(0, ControlRequest::Call(key)) {
@@ -358,6 +359,7 @@ impl AppFixture {
     }
 
     /// Reports a digit of the caller as the engine would. `mark` tells it from the others.
+    #[allow(dead_code, reason = "the random stories in cluster-tests use it")]
     pub(super) fn press_rtp(&mut self, digit: char, mark: u64) -> String {
         self.media_event(&MediaEvent::Key(1, digit, mark))
     }
