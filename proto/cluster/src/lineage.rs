@@ -127,3 +127,40 @@ impl Lineage {
         self.absent.push(member);
     }
 }
+
+#[cfg(test)]
+mod golden_tests {
+    use super::*;
+    use crate::recovery::{Contents, encode_change};
+
+    /// A call that a node of 2c442610 has answered, and then restored from its store.
+    const ENTRY: &[u8] = include_bytes!("../../tests/golden/2c442610/store-record-lineage.bin");
+
+    #[test]
+    fn released_lineage_is_read_and_written_unchanged() {
+        let mut contents = Contents::parse(&[([1; 16], ENTRY.to_vec())]);
+        let mut stored = contents.records.remove(0);
+        let lineage = Lineage::of(&stored.record);
+
+        let restored = Step {
+            epoch: 1,
+            owner: 0,
+            version: 2,
+        };
+        let expected = Lineage {
+            history: [restored].into(),
+            served: Step {
+                owner: 1_040_867_202,
+                ..restored
+            },
+            absent: SmallVec::new(),
+            revision: 0,
+        };
+        assert_eq!(lineage, expected);
+
+        lineage.write(&mut stored.record);
+        let change = (stored.record.key, Some(stored.record));
+        let (_, written) = encode_change(&change, stored.current_at);
+        assert_eq!(written.unwrap(), ENTRY);
+    }
+}

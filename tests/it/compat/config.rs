@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use super::files::{RELEASES, path, read};
 use super::json::{difference, lines};
-use crate::harness::{Dir, callring, stderr};
+use super::ports::Ports;
+use crate::harness::{Dir, LOOPBACK, callring, command_line, run, stderr, stdout};
 
 fn show(file: &str) -> Command {
     let mut command = callring(&["config", "show", "--json"]);
@@ -39,7 +40,8 @@ fn released_keys_are_accepted_and_shown() {
 fn released_values_are_accepted_and_shown() {
     let dir = Dir::new();
     let file = dir.path("node.toml");
-    for case in lines(&read("3bb3eee/config/values.jsonl")) {
+    let cases = read("3bb3eee/config/values.jsonl") + &read("2c442610/config/values.jsonl");
+    for case in lines(&cases) {
         fs::write(&file, case["file"].as_str().unwrap()).unwrap();
         assert_shown(show(&file), [&case["setting"]]);
     }
@@ -63,30 +65,35 @@ fn released_variables_override_settings() {
 /// start a node use `CALLRING_ADMIN`, `CALLRING_ADMIN_TOKEN` and `CALLRING_STATE`.
 #[test]
 fn other_released_variables_are_read() {
+    let ports = Ports::reserve();
     // The missing directory ends a node that ignores the variable.
-    let node = ["node", "--name=sip-1", "--pki=/nonexistent/pki"];
-    let status = ["status", "--admin", "https://127.47.0.9:8060"];
-    for (args, variable, value, expected) in [
+    let node = &format!("node --name=sip-1 --pki=/nonexistent/pki {LOOPBACK}");
+    let status = &ports.map("status --admin https://127.47.0.1:8060");
+    for (line, variable, value, expected) in [
         (node, "CALLRING_LOG", "a=invalid", "invalid"),
         (node, "CALLRING_LOG_FORMAT", "invalid", "LOG_FORMAT"),
         (node, "CALLRING_TOKEN", "invalid", "join-"),
         (status, "CALLRING_ADMIN_CA", "/invalid.pem", "/invalid.pem"),
     ] {
-        let output = callring(&args).env(variable, value).output().unwrap();
+        let output = command_line(line).env(variable, value).output().unwrap();
         let error = stderr(&output);
         assert!(!output.status.success(), "{variable}");
         assert!(error.contains(expected), "{variable}: {error}");
     }
 }
 
-/// Nodes of 46a28dd8 report a member with another hash as misconfigured.
+/// Nodes compare this hash, and those of 46a28dd8 report a member with another as misconfigured.
 #[test]
 fn shared_settings_have_the_released_hash() {
-    let file = path("46a28dd8/config/all-keys.toml");
-    let output = crate::harness::run(&["config", "show", "--config", file.to_str().unwrap()]);
-    let (shown, hash) = (
-        crate::harness::stdout(&output),
-        read("46a28dd8/config/hash.txt"),
-    );
-    assert!(shown.trim_end().ends_with(hash.trim_end()), "{shown}");
+    for release in ["46a28dd8", "2c442610"] {
+        let file = path(&format!("{release}/config/all-keys.toml"));
+        let shown = stdout(&run(&[
+            "config",
+            "show",
+            "--config",
+            file.to_str().unwrap(),
+        ]));
+        let hash = read(&format!("{release}/config/hash.txt"));
+        assert!(shown.trim_end().ends_with(hash.trim_end()), "{shown}");
+    }
 }

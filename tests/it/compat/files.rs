@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime};
 
 /// The releases that have golden files.
-pub(crate) const RELEASES: [&str; 3] = ["caf3a55", "3bb3eee", "46a28dd8"];
+pub(crate) const RELEASES: [&str; 4] = ["caf3a55", "3bb3eee", "46a28dd8", "2c442610"];
 
 /// Returns whether a release has samples that were generated from its type definitions.
 pub(crate) fn has_samples(release: &str) -> bool {
@@ -17,8 +17,9 @@ pub(crate) fn has_samples(release: &str) -> bool {
 }
 
 pub(crate) fn path(name: &str) -> PathBuf {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    root.join("tests/golden").join(name)
+    let above = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
+    let mut candidates = above.map(|dir| dir.join("tests/golden"));
+    candidates.find(|dir| dir.is_dir()).unwrap().join(name)
 }
 
 pub(crate) fn read(name: &str) -> String {

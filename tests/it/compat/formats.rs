@@ -37,6 +37,14 @@ fn admin_responses_round_trip() {
     round_trip::<callring::RevocationReport>(release, "admin/revoke");
     round_trip::<api::SourcesResponse>(release, "admin/sources");
     round_trip::<api::TraceResponse>(release, "admin/trace");
+
+    let release = "2c442610";
+    round_trip::<api::ClusterReloaded>(release, "admin/reload-all");
+    round_trip::<api::ConferencesResponse>(release, "admin/conferences");
+    round_trip::<api::DetailedPeer>(release, "admin/detailed-peer");
+    round_trip::<api::DetailedStatus>(release, "admin/detailed-status");
+    round_trip::<api::PeerServersResponse>(release, "admin/servers");
+    round_trip::<api::SubscriptionsResponse>(release, "admin/subscriptions");
 }
 
 #[test]
@@ -66,6 +74,15 @@ fn application_signals_round_trip() {
         "signals/application",
     );
     round_trip::<callring::apps::media_commands::MediaEvent>("3bb3eee", "signals/media");
+    round_trip::<callring::apps::media_commands::StreamSignal>("2c442610", "signals/stream");
+    round_trip::<callring::apps::conference::ParticipantSignal>("2c442610", "signals/participant");
+}
+
+/// A successor delivers the CDRs and the TwiML callbacks that a call's previous owner has queued.
+#[test]
+fn queued_deliveries_round_trip() {
+    round_trip::<callring::proto::base::cdr::RevisedCdr>("2c442610", "members/cdrs");
+    round_trip::<callring_twiml::Queued>("2c442610", "members/twiml-effects");
 }
 
 /// A signal that the core does not recognise would be passed to the application without an error.

@@ -3,23 +3,27 @@
 //! Values depend on the run, so only field names and JSON types are compared. `formats` covers the
 //! values, and the fields and variants that one node does not produce.
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::BufRead as _;
 use std::mem::discriminant;
 use std::net::TcpStream;
-use std::time::Duration;
 
 use serde_json::Value;
 
 use super::files::read;
 use super::json::lines;
-use super::node::{ADMIN, API, RestoredNode, SIP, TOKEN};
+use super::node::{ADMIN, API, RestoredNode, SIP};
 use crate::harness::{stderr, wait_for};
 
 /// An engine is listed even if it is down.
 const MEDIA: &str = "\n[[media]]\nng = \"127.47.0.5:2223\"\nng_tcp = \"127.47.0.5:2224\"\n";
 
-/// The releases whose output was recorded.
-const RECORDED: [&str; 2] = ["3bb3eee", "46a28dd8"];
+/// Starts the node against which a release's output was recorded.
+fn start_node(release: &str) -> RestoredNode {
+    match release {
+        "3bb3eee" | "46a28dd8" => RestoredNode::start("3bb3eee", MEDIA),
+        _ => RestoredNode::start(release, ""),
+    }
+}
 
 /// Prints the actual output of a case, from which the golden file of a new release is made.
 #[expect(clippy::print_stdout, reason = "`--no-capture` shows it")]
@@ -31,7 +35,7 @@ fn print_output(case: &Value, key: &str, actual: &Value) {
 
 /// Requires the fields and types of `golden`. Null matches any type, and each item of a golden
 /// array must match some item of the actual one.
-fn check_shape(golden: &Value, actual: &Value) -> Result<(), String> {
+pub(super) fn check_shape(golden: &Value, actual: &Value) -> Result<(), String> {
     match (golden, actual) {
         (Value::Object(golden), Value::Object(actual)) => {
             golden.iter().try_for_each(|(key, golden)| {
@@ -52,13 +56,23 @@ fn check_shape(golden: &Value, actual: &Value) -> Result<(), String> {
 }
 
 #[test]
-fn commands_print_the_released_json() {
-    RECORDED.into_iter().for_each(replay_commands);
+fn commands_print_the_json_of_3bb3eee() {
+    replay_commands("3bb3eee");
+}
+
+#[test]
+fn commands_print_the_json_of_46a28dd8() {
+    replay_commands("46a28dd8");
+}
+
+#[test]
+fn commands_print_the_json_of_2c442610() {
+    replay_commands("2c442610");
 }
 
 fn replay_commands(release: &str) {
-    let node = RestoredNode::start(MEDIA);
-    let _flow = TcpStream::connect(SIP).unwrap();
+    let node = start_node(release);
+    let _flow = TcpStream::connect(node.ports.map(SIP)).unwrap();
     for case in lines(&read(&format!("{release}/cli/output.jsonl"))) {
         let line = case["command"].as_str().unwrap();
         wait_for(|| {
@@ -75,34 +89,25 @@ fn replay_commands(release: &str) {
     assert!(node.dir.0.join("state/revoked").exists(), "CALLRING_STATE");
 }
 
-/// Sends `METHOD TARGET [BODY]`. Returns the status, and a reader positioned at the body.
-fn request(address: &str, line: &str) -> (u64, BufReader<TcpStream>) {
-    let words: Vec<&str> = line.split(' ').collect();
-    let (method, target, body) = (words[0], words[1], words[2..].concat());
-    let length = body.len();
-    let text = format!(
-        "{method} {target} HTTP/1.0\r\nHost: {address}\r\nAuthorization: Bearer {TOKEN}\r\n\
-         Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
-    );
-    let mut stream = TcpStream::connect(address).unwrap();
-    let timeout = Duration::from_secs(30);
-    stream.set_read_timeout(Some(timeout)).unwrap();
-    stream.write_all(text.as_bytes()).unwrap();
-    let mut reader = BufReader::new(stream);
-    let lines = (&mut reader).lines().map(Result::unwrap);
-    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-    (head[0].split(' ').nth(1).unwrap().parse().unwrap(), reader)
+#[test]
+fn routes_return_the_json_of_3bb3eee() {
+    replay_requests("3bb3eee");
+}
+
+#[test]
+fn routes_return_the_json_of_46a28dd8() {
+    replay_requests("46a28dd8");
+}
+
+#[test]
+fn routes_return_the_json_of_2c442610() {
+    replay_requests("2c442610");
 }
 
 /// An unknown query parameter is rejected with 400, so the status covers parameter names.
-#[test]
-fn routes_return_the_released_json() {
-    RECORDED.into_iter().for_each(replay_requests);
-}
-
 fn replay_requests(release: &str) {
-    let _node = RestoredNode::start(MEDIA);
-    let _flow = TcpStream::connect(SIP).unwrap();
+    let node = start_node(release);
+    let _flow = TcpStream::connect(node.ports.map(SIP)).unwrap();
     for case in lines(&read(&format!("{release}/admin/routes.jsonl"))) {
         let line = case["request"].as_str().unwrap();
         let address = if case["listener"] == "api" {
@@ -111,7 +116,7 @@ fn replay_requests(release: &str) {
             ADMIN
         };
         wait_for(|| {
-            let (status, reader) = request(address, line);
+            let (status, reader) = node.request(address, line);
             if case["status"] != status {
                 return Err(format!("{line}: status {status}, was {}", case["status"]));
             }
@@ -130,11 +135,17 @@ fn replay_requests(release: &str) {
 /// Labels need samples of every metric; a unit test of the renderer covers them.
 #[test]
 fn node_exports_the_released_metrics() {
-    let _node = RestoredNode::start(MEDIA);
-    let (_, reader) = request(ADMIN, "GET /metrics");
-    let exported: Vec<String> = reader.lines().map(Result::unwrap).collect();
-    let golden = read("3bb3eee/metrics.txt");
-    for line in golden.lines().filter(|line| line.starts_with("TYPE ")) {
-        assert!(exported.contains(&format!("# {line}")), "missing: {line}");
+    for (release, file) in [
+        ("3bb3eee", "metrics.txt"),
+        ("2c442610", "node/metric-types.txt"),
+    ] {
+        let node = start_node(release);
+        let (_, reader) = node.request(ADMIN, "GET /metrics");
+        let exported: Vec<String> = reader.lines().map(Result::unwrap).collect();
+
+        let golden = read(&format!("{release}/{file}"));
+        for line in golden.lines().filter(|line| line.starts_with("TYPE ")) {
+            assert!(exported.contains(&format!("# {line}")), "missing: {line}");
+        }
     }
 }

@@ -1,46 +1,51 @@
-//! Starts a node from the configuration, cluster key and store that 3bb3eee left behind.
+//! Starts a node from the configuration, cluster key and store that a release left behind.
 
 use std::fs;
-use std::net::UdpSocket;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use serde_json::Value;
-use siphasher::sip::SipHasher13;
 
-use super::files::TempCopy;
-use crate::harness::{Process, command_line, stderr, wait_for};
+use super::files::{TempCopy, read};
+use super::ports::Ports;
+use super::store_file;
+use crate::harness::{Process, TIMEOUT, command_line, stderr, wait_for};
 
+// The addresses in the golden files. `Ports::map` returns those of a running node.
 pub(super) const SIP: &str = "127.47.0.1:5060";
 pub(super) const ADMIN: &str = "127.47.0.1:8060";
 pub(super) const API: &str = "127.47.0.1:8443";
-pub(super) const TOKEN: &str = "test-token-of-the-operator";
-const POLL: Duration = Duration::from_millis(50);
+const CALLER: &str = "127.47.0.2:5060";
+const CALLEE: &str = "127.47.0.3:5060";
 
-/// The stored dialogs fix all addresses, so one process can run only one such node at a time.
-static ADDRESSES: Mutex<()> = Mutex::new(());
+const TOKEN: &str = "test-token-of-the-operator";
+const POLL: Duration = Duration::from_millis(50);
 
 /// The node, and the user agents at the other end of its stored calls.
 pub(super) struct RestoredNode {
     _process: Process,
+    pub(super) release: String,
     pub(super) caller: UserAgent,
     pub(super) callee: UserAgent,
     pub(super) dir: TempCopy,
-    _addresses: MutexGuard<'static, ()>,
+    pub(super) ports: Ports,
 }
 
 impl RestoredNode {
     /// Appends `more_config` to the golden configuration, and waits until the store is restored.
-    pub(super) fn start(more_config: &str) -> Self {
-        let addresses = ADDRESSES.lock().unwrap_or_else(PoisonError::into_inner);
-        let dir = TempCopy::of("3bb3eee/node");
+    pub(super) fn start(release: &str, more_config: &str) -> Self {
+        let ports = Ports::reserve();
+        let dir = TempCopy::of(&format!("{release}/node"));
         let file = |name: &str| dir.0.join(name);
         let config = fs::read_to_string(file("node.toml")).unwrap() + more_config;
-        fs::write(file("node.toml"), config).unwrap();
+        fs::write(file("node.toml"), ports.map(&config)).unwrap();
+
         // Certificates expire, so they are new. Records and tags depend only on the cluster key.
         for line in [
             "pki init --dir pki --cluster golden",
@@ -51,29 +56,60 @@ impl RestoredNode {
         }
         fs::copy(file("cluster.key"), file("pki/cluster.key")).unwrap();
         fs::create_dir(file("state")).unwrap();
-        refresh_write_times(&file("store/records"));
-        let caller = UserAgent::bind("127.47.0.2");
-        let callee = UserAgent::bind("127.47.0.3");
+        fs::create_dir(file("spool")).unwrap();
+        store_file::adapt(&file("store/records"), &ports);
+
+        let caller = UserAgent::bind(CALLER, &ports);
+        let callee = UserAgent::bind(CALLEE, &ports);
         let mut node = command(&dir.0, "node --config node.toml --log-level warn");
         let process = Process::start(node.env("CALLRING_STATE", "state"));
         assert!(process.line().starts_with("ready "));
         let node = Self {
             _process: process,
+            release: release.to_owned(),
             caller,
             callee,
             dir,
-            _addresses: addresses,
+            ports,
         };
-        node.wait_for_count("calls", 3);
-        node.wait_for_count("registrations", 2);
+
+        for command in ["calls", "registrations"] {
+            let golden = read(&format!("{release}/node/{command}.jsonl"));
+            node.wait_for_count(command, golden.lines().count());
+        }
         node
     }
 
     /// Runs a command line against the node.
     pub(super) fn run(&self, line: &str) -> Output {
-        let mut command = command(&self.dir.0, line);
-        command.env("CALLRING_ADMIN", format!("http://{ADMIN}"));
+        let mut command = command(&self.dir.0, &self.ports.map(line));
+        command.env(
+            "CALLRING_ADMIN",
+            format!("http://{}", self.ports.map(ADMIN)),
+        );
         command.env("CALLRING_ADMIN_TOKEN", TOKEN).output().unwrap()
+    }
+
+    /// Sends `METHOD TARGET [BODY]`. Returns the status, and a reader positioned at the body.
+    pub(super) fn request(&self, listener: &str, line: &str) -> (u64, BufReader<TcpStream>) {
+        let address = self.ports.map(listener);
+        let line = self.ports.map(line);
+        let words: Vec<&str> = line.split(' ').collect();
+        let (method, target, body) = (words[0], words[1], words[2..].concat());
+        let length = body.len();
+        let text = format!(
+            "{method} {target} HTTP/1.0\r\nHost: {address}\r\nAuthorization: Bearer {TOKEN}\r\n\
+             Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
+        );
+
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.write_all(text.as_bytes()).unwrap();
+
+        let mut reader = BufReader::new(stream);
+        let lines = (&mut reader).lines().map(Result::unwrap);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        (head[0].split(' ').nth(1).unwrap().parse().unwrap(), reader)
     }
 
     /// Waits until a command lists `count` records that the node has taken over, and returns them.
@@ -96,40 +132,19 @@ fn command(dir: &Path, line: &str) -> Command {
     command
 }
 
-/// Sets the write time of each entry to now, because a node ignores records older than two days.
-///
-/// The file is a format line, a 16-byte checksum key, and entries: marker (4 bytes), body length
-/// (4), checksum (8), body. A body is the record's key (16) and, unless it is a deletion, a version
-/// (1), the write time in seconds (a 5-byte varint), and the rest, which is left as it is.
-fn refresh_write_times(file: &Path) {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let now = postcard::to_stdvec(&now).unwrap();
-    let mut bytes = fs::read(file).unwrap();
-    let (key, mut rest) = bytes["callring records 1\n".len()..].split_at_mut(16);
-    let hasher = SipHasher13::new_with_key(&(*key).try_into().unwrap());
-    while let Some((header, tail)) = rest.split_at_mut_checked(16) {
-        let length = u32::from_le_bytes(header[4..8].try_into().unwrap());
-        let (body, tail) = tail.split_at_mut(length as usize);
-        if let Some(seconds) = body.get_mut(17..22) {
-            seconds.copy_from_slice(&now);
-            header[8..].copy_from_slice(&hasher.hash(body).to_le_bytes());
-        }
-        rest = tail;
-    }
-    fs::write(file, bytes).unwrap();
-}
-
 /// Answers every request with 200. A restored call ends if its peer does not respond.
 pub(super) struct UserAgent {
     socket: UdpSocket,
+    node: String,
     received: mpsc::Receiver<String>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl UserAgent {
-    fn bind(ip: &'static str) -> Self {
-        let socket = UdpSocket::bind((ip, 5060)).unwrap();
+    fn bind(golden_address: &str, ports: &Ports) -> Self {
+        let address: SocketAddr = ports.map(golden_address).parse().unwrap();
+        let socket = UdpSocket::bind(address).unwrap();
         socket.set_read_timeout(Some(POLL)).unwrap();
         let (sender, received) = mpsc::channel();
         let stop = Arc::new(AtomicBool::new(false));
@@ -142,13 +157,16 @@ impl UserAgent {
                 };
                 let message = String::from_utf8_lossy(&buffer[..length]).into_owned();
                 if !message.starts_with("SIP/") && !message.starts_with("ACK ") {
-                    reader.send_to(ok(&message, ip).as_bytes(), from).unwrap();
+                    reader
+                        .send_to(ok(&message, address).as_bytes(), from)
+                        .unwrap();
                 }
                 sender.send(message).unwrap();
             }
         }));
         Self {
             socket,
+            node: ports.map(SIP),
             received,
             stop,
             thread,
@@ -156,7 +174,7 @@ impl UserAgent {
     }
 
     pub(super) fn send(&self, message: &str) {
-        self.socket.send_to(message.as_bytes(), SIP).unwrap();
+        self.socket.send_to(message.as_bytes(), &self.node).unwrap();
     }
 
     /// Discards received messages up to the first that contains all of `parts`.
@@ -178,7 +196,8 @@ impl Drop for UserAgent {
     }
 }
 
-fn ok(request: &str, ip: &str) -> String {
+fn ok(request: &str, address: SocketAddr) -> String {
+    let ip = address.ip();
     let copied = ["Via:", "From:", "To:", "Call-ID:", "CSeq:"];
     let lines = request.split_inclusive('\n');
     let mut headers: String = lines
@@ -194,7 +213,7 @@ fn ok(request: &str, ip: &str) -> String {
     }
     let length = body.len();
     format!(
-        "SIP/2.0 200 OK\r\n{headers}Contact: <sip:{ip}:5060>\r\n\
+        "SIP/2.0 200 OK\r\n{headers}Contact: <sip:{address}>\r\n\
          Content-Length: {length}\r\n\r\n{body}"
     )
 }

@@ -159,11 +159,14 @@ pub(crate) fn locate<S>(
 
 #[cfg(test)]
 mod tests {
-    /// The signals must equal those of release 3bb3eee exactly: the type rejects unknown fields, so
+    /// The signals must equal those of each release exactly: the type rejects unknown fields, so
     /// an addition breaks older members.
     #[test]
     fn dialog_lookup_signals_round_trip() {
-        let golden = include_str!("../../../../tests/golden/3bb3eee/signals/dialog-lookup.jsonl");
+        let golden = concat!(
+            include_str!("../../../../tests/golden/3bb3eee/signals/dialog-lookup.jsonl"),
+            include_str!("../../../../tests/golden/2c442610/signals/dialog-lookup.jsonl"),
+        );
         for line in golden.lines() {
             let signal: super::LookupSignal = serde_json::from_str(line).unwrap();
             let expected: serde_json::Value = serde_json::from_str(line).unwrap();
