@@ -29,9 +29,14 @@ fn golden(node: &RestoredNode, file: &str) -> String {
 fn assert_records_are_listed(node: &RestoredNode) {
     for (command, key) in [("calls", "key"), ("registrations", "aor")] {
         let expected = lines(&golden(node, &format!("{command}.jsonl")));
-        let mut listed = node.wait_for_count(command, expected.len());
-        listed.sort_by_key(|item| item[key].to_string());
-        assert_contains(command, &json!(expected), &json!(listed));
+
+        // The leg that a transfer has replaced is listed until its last transaction expires.
+        wait_for(|| {
+            let mut listed = node.wait_for_count(command, expected.len());
+            listed.sort_by_key(|item| item[key].to_string());
+            difference(&json!(expected), &json!(listed))
+                .map_or(Ok(()), |place| Err(format!("{command}: ${place}")))
+        });
     }
 }
 
