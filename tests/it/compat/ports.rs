@@ -1,7 +1,7 @@
 //! Replaces the ports in golden files with free ones.
 //!
-//! The files name ports such as 5060 on 127.47.0.0/24. A program that listens on all addresses would
-//! keep a test from binding them, or would receive its traffic.
+//! The files name ports such as 5060 on 127.47.0.0/24. A program that listens on all addresses
+//! would keep a test from binding them, or would receive its traffic.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
