@@ -1,32 +1,53 @@
 //! Passes the version, with the commit as its build metadata, to the compiler as `BUILD_VERSION`.
 //!
-//! The commit is that of the checkout when the sources last changed. `SOURCE_COMMIT` overrides it,
-//! and names it for a source tree without Git history.
+//! The commit is that of the checkout when the package's sources last changed. `SOURCE_COMMIT`
+//! overrides it, and names it for a source tree without Git history.
+//!
+//! `callring-runtime` uses this script too, for the version of an embedded node.
 
 use std::path::Path;
 use std::process::Command;
 
 const COMMIT_DIGITS: usize = 8;
 
-fn checked_out_commit() -> Option<String> {
+/// The crates that both packages depend on.
+const CORE: [&str; 5] = [
+    "proto",
+    "proto/app",
+    "proto/base",
+    "proto/cluster",
+    "proto/sip",
+];
+/// The crates that only the program depends on. An edit there must not rebuild the runtime.
+const APPLICATIONS: [&str; 4] = ["proto/apps", "proto/stream", "proto/test-ua", "proto/twiml"];
+
+fn checked_out_commit(root: &Path) -> Option<String> {
     // A copy of the sources may lie inside the repository of another project.
-    let mut git = Path::new(".git").exists().then(|| Command::new("git"))?;
+    let mut git = root.join(".git").exists().then(|| Command::new("git"))?;
     let output = git.args(["rev-parse", "--verify", "HEAD"]).output().ok()?;
     String::from_utf8(output.stdout).ok()
 }
 
 fn main() {
+    let (root, applications) = match env!("CARGO_PKG_NAME") {
+        "callring" => (Path::new("."), &APPLICATIONS[..]),
+        _ => (Path::new("../.."), &[][..]),
+    };
+
     println!("cargo::rerun-if-env-changed=SOURCE_COMMIT");
-    let crates = std::fs::read_dir("proto").into_iter().flatten().flatten();
-    let crates = crates.map(|entry| entry.path().join("src"));
-    for source in crates.chain(["src", "proto/src", "Cargo.lock"].map(Into::into)) {
+    let dependencies = CORE.iter().chain(applications);
+    let sources = dependencies.map(|dir| root.join(dir).join("src"));
+    for source in sources.chain(["src".into(), root.join("Cargo.lock")]) {
         if source.exists() {
             println!("cargo::rerun-if-changed={}", source.display());
         }
     }
+
     #[expect(clippy::disallowed_methods, reason = "this is not a setting of a node")]
     let given = std::env::var("SOURCE_COMMIT").ok();
-    let commit = given.or_else(checked_out_commit).unwrap_or_default();
+    let commit = given
+        .or_else(|| checked_out_commit(root))
+        .unwrap_or_default();
     let digits = commit.chars().take_while(char::is_ascii_hexdigit);
     let commit = String::from_iter(digits.take(COMMIT_DIGITS));
     let separator = if commit.is_empty() { "" } else { "+" };

@@ -1,6 +1,5 @@
 //! Paths of earlier releases for items that have moved.
 
-mod node_methods;
 mod sdp;
 
 #[doc(hidden)]

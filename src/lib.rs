@@ -29,32 +29,22 @@
 //!
 //! # Features
 //!
-//! Both are enabled by default.
+//! All are enabled by default.
 //!
 //! - `server`: the `callring` binary, and `run`, which gives your application the same command
 //!   line, configuration file, logging and admin interface. An embedded node does not need it:
 //!   `callring = { version = "0.1", default-features = false }`.
 //! - `rsip`: conversion to and from the types of the [rsip](https://docs.rs/rsip) crate
 //!   (`Message::to_rsip`, `Reply::typed`).
+//! - `redis`: a [`store`] in Redis.
+//! - `otlp`: the export of traced calls to OpenTelemetry.
 
 #[cfg(all(test, feature = "server"))]
 mod golden_tests;
-#[cfg(feature = "server")]
-mod http_client_config;
 mod legacy;
-// Public only for the paths `callring::node::*` of earlier releases.
-#[cfg(feature = "server")]
-mod config_reader;
-#[doc(hidden)]
-pub mod node;
-pub mod pki;
+mod reexports;
 #[cfg(feature = "server")]
 mod registrar;
-mod runtime;
-mod service_errors;
-pub mod store;
-pub mod tasks;
-mod util;
 
 // Modules of the server program. They are public for its tests and are not a stable API.
 #[cfg(feature = "server")]
@@ -73,25 +63,21 @@ pub mod config;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod demo;
-#[doc(hidden)]
-pub mod dns;
-#[doc(hidden)]
-pub mod http;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod media;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod preflight;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod remote;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod service;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod trace;
+
+#[cfg(feature = "server")]
+use callring_media::http_client_config;
+#[cfg(feature = "server")]
+use callring_runtime::{config_reader, service_errors};
+use callring_runtime::{runtime, util};
 
 pub use callring_proto as proto;
 #[doc(inline)]
@@ -112,6 +98,7 @@ pub use callring_proto::rsip;
 #[doc(inline)]
 pub use callring_proto::sip::sdp::{self, Media};
 pub use legacy::*;
+#[doc(inline)]
 pub use node::{
     AdminService, ClusterConfig, DrainTimeout, MembershipPreset, Node, NodeConfig, NodeFailed,
     Placement, RevocationReport, RevokeError, Scope, SipCertificate, SipLimits, SipListener,
@@ -119,6 +106,8 @@ pub use node::{
 };
 #[doc(inline)]
 pub use pki::Pki;
+pub use reexports::*;
+#[doc(inline)]
 pub use runtime::{
     ConnectionCounts, ConnectionInfo, DuplicateNodeName, FabricError, FabricStats, FabricTotals,
     LinkStats, NodeStats, StreamStats, TraceEvent, TraceEventKind,
@@ -127,11 +116,10 @@ pub use runtime::{
 pub use runtime::{RecordedEvent, Recording};
 #[cfg(feature = "server")]
 pub use service::{run, run_with};
+#[doc(inline)]
 pub use tasks::Tasks;
+#[doc(inline)]
 pub use util::Dscp;
-// Public for the binary, and not a stable API.
-#[doc(hidden)]
-pub use util::text_file;
 
 // The names of earlier releases.
 #[cfg(feature = "server")]

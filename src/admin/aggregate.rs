@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use callring_proto::base::ids::MemberId;
+use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::{FlowSummary, Histogram, OutcomeSummary, PeerSummary, Summary};
 
 /// The sum of `parts`.
@@ -124,7 +125,7 @@ fn add(sum: &mut Summary, part: &Summary) {
 
 fn add_to_set<T: Clone + Ord>(sum: &mut Vec<T>, part: &[T]) {
     sum.extend_from_slice(part);
-    sum.sort_unstable();
+    sum.dyn_sort();
     sum.dedup();
 }
 

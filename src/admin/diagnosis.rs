@@ -5,6 +5,7 @@ mod report;
 mod services;
 mod trunks;
 
+use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::DutySummary;
 
 pub(crate) use self::report::Finding;
@@ -275,7 +276,7 @@ fn check_packet_loss(observed: &Observations<'_>, report: &mut Report) {
     if links.is_empty() {
         return;
     }
-    links.sort_by_key(|(_, link)| std::cmp::Reverse(link.ppm));
+    links.dyn_sort_by_key(|(_, link)| std::cmp::Reverse(link.ppm));
     let named = links.iter().take(LINKS_NAMED_MAX);
     let named =
         named.map(|(from, link)| format!("{from} to {} ({}%)", link.member, link.ppm / 10_000));
@@ -518,7 +519,7 @@ mod tests {
     use super::State::{Alive, Down, Left, Suspect};
     use super::Verdict::{Critical, Degraded};
     use super::*;
-    use crate::util::testing::assert_starts_with;
+    use callring_testkit::text::assert_starts_with;
 
     fn member(name: &str, state: State) -> Member {
         Member {

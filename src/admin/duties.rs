@@ -32,7 +32,7 @@ pub(super) async fn list(State(handler): State<AdminHandler>) -> Json<DutiesResp
     }
     duties.sort_by_cached_key(|duty| (duty.name.clone(), duty.owner.is_none()));
     duties.dedup_by(|next, first| next.name == first.name && next.owner.is_none());
-    let unreachable = replies.unreachable;
+    let unreachable = replies.0.unreachable;
     Json(DutiesResponse {
         duties,
         unreachable,

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_proto::base::escape::Escaped;
 use callring_proto::base::ids::{CallId, NodeId};
+use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::MemberState;
 use callring_proto::io::{
     CallDetail, CallFilter, CallSummary, ControlRequest, ControlResponse, SourcesSummary, Summary,
@@ -176,7 +177,15 @@ impl NodeSummary {
 }
 
 /// Every member's summary.
-pub(super) type Summaries = Replies<Box<NodeSummary>>;
+pub(super) struct Summaries(pub(super) Replies<Box<NodeSummary>>);
+
+impl std::ops::Deref for Summaries {
+    type Target = Replies<Box<NodeSummary>>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
 
 impl Summaries {
     /// The sum over all members.
@@ -187,7 +196,7 @@ impl Summaries {
     /// Returns the peers, summed over all members and sorted by name.
     pub(super) fn peers(&self) -> Vec<Peer> {
         let mut peers: Vec<Peer> = self.total().peers.into_iter().map(peer_row).collect();
-        peers.sort_by(|one, other| one.name.cmp(&other.name));
+        peers.dyn_sort_by(|one, other| one.name.cmp(&other.name));
         peers
     }
 
@@ -239,7 +248,7 @@ impl Summaries {
         let all = self.by_node.iter();
         let mut all =
             Vec::from_iter(all.map(|(node, one)| (self.view.name(*node).to_string(), &**one)));
-        all.sort_by(|one, other| one.0.cmp(&other.0));
+        all.dyn_sort_by(|one, other| one.0.cmp(&other.0));
         all
     }
 
@@ -570,11 +579,11 @@ impl FanOut {
         let replies = self.query_all(MemberQuery::Summary).await;
         let mut summaries = replies.select(content_of!(MemberReply::Summary));
         self.compare_settings(&mut summaries).await;
-        summaries
+        Summaries(summaries)
     }
 
     /// Compares the settings of the members that run another build and have another hash.
-    async fn compare_settings(&self, summaries: &mut Summaries) {
+    async fn compare_settings(&self, summaries: &mut Replies<Box<NodeSummary>>) {
         let view = summaries.view.clone();
         let Some(own) = view.node(view.me.node).map(|me| &me.meta) else {
             return;
@@ -644,7 +653,7 @@ impl FanOut {
                 }
             }
         }
-        unreachable.sort();
+        unreachable.dyn_sort();
         Replies {
             view,
             by_node,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use callring_proto::app::SignalError;
-use callring_proto::base::ids::{CallId, MemberId, NodeId};
+use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::cluster::view::View;
 use callring_proto::io::{CallFilter, TraceRules, UserFilter, UserSummary};
 
@@ -17,10 +17,9 @@ use crate::capture::{Batch, Poll};
 use crate::media::EngineReport;
 use crate::media::admin::MediaCluster;
 use crate::media::stream::Streams;
-use crate::node::Node;
 use crate::node::replies::Replies;
-use crate::pki::issuer::{IssuerCluster, KeyUser, SecretFile};
-use crate::pki::{CredentialBundle, Identity};
+use crate::pki::CredentialBundle;
+use crate::pki::issuer::{IssuerCluster, SecretFile};
 use crate::registrar::admin::RegistrarCluster;
 use crate::service_errors::CallError;
 use crate::trace::admin::{MemberEntries, TraceCluster};
@@ -162,21 +161,5 @@ impl IssuerCluster for AdminHandler {
         let mut found = self.calls(filter).await;
         let is_complete = self.unresponsive_shards().await == 0 && found.unreachable.is_empty();
         (found.calls.pop().map(|call| call.key), is_complete)
-    }
-}
-
-#[async_trait]
-impl KeyUser for Node {
-    fn name(&self) -> &str {
-        Self::name(self)
-    }
-
-    fn me(&self) -> MemberId {
-        Self::member_id(self)
-    }
-
-    async fn renew_identity(&self, identity: Identity) -> Result<(), String> {
-        let renewed = Self::reload_identity(self, identity).await;
-        renewed.map_err(|error| error.to_string())
     }
 }

@@ -1,5 +1,6 @@
 //! Selects a member's connections from UAs and to peers, for `GET /v1/flows`.
 
+use callring_proto::base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use super::api::Flow;
@@ -20,7 +21,7 @@ impl FlowFilter {
     /// Filters one member's connections, newest first. Returns up to `limit + 1`, so that the
     /// caller can detect truncation.
     pub(super) fn select(&self, mut all: Vec<ConnectionInfo>) -> Vec<Flow> {
-        all.sort_by_key(|one| one.age);
+        all.dyn_sort_by_key(|one| one.age);
         let lines = all.iter().map(flow_row).filter(|flow| self.matches(flow));
         lines.take(self.limit.saturating_add(1)).collect()
     }
@@ -64,15 +65,14 @@ mod tests {
             node: NodeId::of("n1"),
             incarnation: Incarnation::default(),
         };
-        let to = |remote: &str, name: &str, seconds| ConnectionInfo {
-            flow: flow::Flow::ours(
+        let to = |remote: &str, name: &str, seconds| {
+            let flow = flow::Flow::ours(
                 member,
                 (0, Transport::Tls, Arc::from("sbc.example.com:5061")),
                 remote.parse().expect("an address"),
                 name,
-            ),
-            known: true,
-            age: Duration::from_secs(seconds),
+            );
+            ConnectionInfo::new(flow, true, Duration::from_secs(seconds))
         };
         let all = || {
             vec![

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use axum::Json;
 use axum::extract::State;
+use callring_proto::base::sort::DynSort as _;
 
 use super::api::{Certificate, ClusterReloaded, Reloaded};
 use super::fan_out::{FanOut, MemberQuery, MemberReply, content_of};
@@ -89,6 +90,6 @@ pub(super) async fn all_members(
     }
     response
         .reloaded
-        .sort_by(|one, other| one.name.cmp(&other.name));
+        .dyn_sort_by(|one, other| one.name.cmp(&other.name));
     Json(response)
 }

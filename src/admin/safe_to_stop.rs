@@ -97,7 +97,7 @@ fn covered(answered: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::util::testing::assert_starts_with;
+    use callring_testkit::text::assert_starts_with;
 
     #[test]
     fn unreplicated_records_block_only_if_replicable() {

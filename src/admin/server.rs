@@ -18,6 +18,7 @@ use axum::{Json, Router};
 use callring_apps::b2bua::routes::{DryRun, TestCall};
 use callring_proto::base::escape::Escaped;
 use callring_proto::base::ids::NodeId;
+use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::CallFilter;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -221,7 +222,7 @@ async fn peers(handler: Handler) -> Response {
     }
     let replies = handler.fan_out.summaries().await;
     let peers = with_registrations(replies.peers(), &replies.total().duties);
-    let unreachable = replies.unreachable;
+    let unreachable = replies.0.unreachable;
     Json(Body { peers, unreachable }).into_response()
 }
 
@@ -374,7 +375,7 @@ async fn flows(handler: Handler, mut params: Params) -> JsonResult<FlowsResponse
             ..flow
         }));
     }
-    flows.sort_by_key(|flow| flow.age_s);
+    flows.dyn_sort_by_key(|flow| flow.age_s);
     let more = flows.len() > limit;
     flows.truncate(limit);
     Ok(Json(FlowsResponse {

@@ -48,7 +48,7 @@ pub(super) async fn list(State(handler): State<AdminHandler>) -> Json<PeerServer
     }
     Json(PeerServersResponse {
         servers,
-        unreachable: response.unreachable,
+        unreachable: response.0.unreachable,
     })
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use callring_apps::b2bua::routes::{DryRun, TestCall};
 use callring_proto::app::SignalError;
 use callring_proto::base::ids::{CallId, NodeId};
+use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::{MemberState, Role, View};
 use callring_proto::io::{CallFilter, ControlRequest, ControlResponse, Summary};
 use tokio::sync::Mutex;
@@ -289,7 +290,7 @@ impl AdminHandler {
         let replies = self.fan_out.summaries().await;
         MembersResponse {
             members: self.members_of(&replies),
-            unreachable: replies.unreachable,
+            unreachable: replies.0.unreachable,
         }
     }
 
@@ -311,7 +312,7 @@ impl AdminHandler {
         let replies = self.fan_out.summaries().await;
         PeersResponse {
             peers: replies.peers(),
-            unreachable: replies.unreachable,
+            unreachable: replies.0.unreachable,
         }
     }
 
@@ -328,7 +329,7 @@ impl AdminHandler {
         let found = lists.into_values().flatten();
         let found = found.filter(|call| filter.takes(call));
         let mut calls = newest(found, |call| (call.key, (call.epoch, call.version)));
-        calls.sort_by_key(|call| (call.age_s, call.key));
+        calls.dyn_sort_by_key(|call| (call.age_s, call.key));
         let more = more && calls.len() >= limit || calls.len() > limit;
         calls.truncate(limit);
         CallsResponse {
@@ -349,7 +350,7 @@ impl AdminHandler {
         let details = details.select(|detail| detail);
         let (view, unreachable) = (details.view, details.unreachable);
         let mut found = Vec::from_iter(details.by_node);
-        found.sort_by_key(|(_, detail)| {
+        found.dyn_sort_by_key(|(_, detail)| {
             let summary = &detail.summary;
             (summary.epoch, detail.owned, summary.version)
         });
@@ -371,7 +372,7 @@ impl AdminHandler {
             return Err(format!("no member has a call with the key {key}{missing}"));
         };
         let mut timers = best.timers;
-        timers.sort_unstable_by_key(|(_, left)| *left);
+        timers.dyn_sort_by_key(|(_, left)| *left);
         let timers = timers.into_iter();
         let tasks = best.tasks.into_iter();
         Ok(CallResponse {
@@ -415,7 +416,7 @@ impl AdminHandler {
                 }
             })
             .collect();
-        shares.sort_by(|one, other| one.name.cmp(&other.name));
+        shares.dyn_sort_by(|one, other| one.name.cmp(&other.name));
         RingResponse {
             view_epoch: view.epoch,
             shares,
@@ -604,7 +605,7 @@ impl AdminHandler {
                 }
             })
             .collect();
-        members.sort_by(|one, other| one.name.cmp(&other.name));
+        members.dyn_sort_by(|one, other| one.name.cmp(&other.name));
         members
     }
 }
@@ -617,7 +618,7 @@ fn sum_matching(counts: &[(String, u64)], predicate: impl Fn(&str) -> bool) -> u
 
 fn names(view: &View, nodes: impl Iterator<Item = NodeId>) -> Vec<String> {
     let mut names: Vec<String> = nodes.map(|node| view.name(node).to_string()).collect();
-    names.sort();
+    names.dyn_sort();
     names.dedup();
     names
 }

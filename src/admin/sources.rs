@@ -7,6 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use callring_proto::base::quota::{BanStatus, Net, Quotas};
+use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::{ControlRequest, ControlResponse, SourcesSummary};
 use serde_json::{Value, json};
 
@@ -50,7 +51,9 @@ fn source_rows(shards: impl Iterator<Item = SourcesSummary>) -> Vec<Source> {
         ..row
     });
     let mut rows: Vec<Source> = named.collect();
-    rows.sort_by_key(|one| Reverse((one.banned_s.is_some(), one.rate, one.calls, one.messages)));
+    rows.dyn_sort_by_key(|one| {
+        Reverse((one.banned_s.is_some(), one.rate, one.calls, one.messages))
+    });
     rows
 }
 

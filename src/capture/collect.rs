@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use callring_proto::base::sort::DynSort as _;
+
 use super::Capture;
 use super::event::{CaptureEvent, CaptureEventKind};
 use super::mask::Mask;
@@ -105,7 +107,7 @@ impl Collector {
                 note(&batch.member, at_us, line.what);
             }
         }
-        lines.sort_by_key(|line| line.at_us);
+        lines.dyn_sort_by_key(|line| line.at_us);
         lines.into_iter().for_each(|line| self.keep(line));
     }
 
@@ -138,7 +140,7 @@ impl Collector {
     #[must_use]
     pub fn finish(mut self, key: [u8; 16]) -> Capture {
         let (began_us, ended_us) = self.span_us.unwrap_or_default();
-        self.lines.sort_by_key(|line| line.at_us);
+        self.lines.dyn_sort_by_key(|line| line.at_us);
         let members = self.lines.iter().filter_map(|line| match &line.what {
             CaptureEventKind::Member(member) => Some(&member.settings),
             _ => None,

@@ -1,6 +1,7 @@
 //! Turns a member's settings into a configuration for replay. Settings that affect calls are kept,
 //! users are masked as they are in messages, and all paths and URLs are replaced.
 
+use callring_proto::base::sort::DynSort as _;
 use regex_lite::Regex;
 use serde_json::{Value, json};
 
@@ -37,7 +38,7 @@ pub(super) fn patterns<'a>(settings: impl Iterator<Item = &'a Setting>) -> Patte
         }
     }
     for all in [&mut addresses, &mut fields] {
-        all.sort_unstable();
+        all.dyn_sort();
         all.dedup();
     }
     let address = |text: Option<&str>| Regex::new(text?).ok();

@@ -14,6 +14,7 @@ mod sip;
 #[cfg(test)]
 mod tests;
 
+use callring_proto::base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 pub use self::collect::Collector;
@@ -78,7 +79,7 @@ impl Capture {
                 .map_err(|reason| format!("line {number}: {reason}"))
         };
         let mut lines: Vec<CaptureEvent> = all.zip(2..).map(read).collect::<Result<_, _>>()?;
-        lines.sort_by_key(|line| line.at_us);
+        lines.dyn_sort_by_key(|line| line.at_us);
         let lasted_us = head.lasted_us;
         Ok(Self { lasted_us, lines })
     }

@@ -14,14 +14,14 @@ use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::CallId;
 use callring_proto::io::CdrSinkSummary;
 use hyper::Method;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 pub use self::config::CdrConfig;
 use crate::http::{Client, Url, describe_response};
 use crate::service_errors::{Service, ServiceErrors, ServiceKind};
 use crate::tasks::Tasks;
-use crate::util::{JoinSetExt as _, locked};
+use crate::util::{JoinSetExt as _, locked, spawn_blocking};
 
 /// The time limit for one HTTP request.
 const POST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -15,6 +15,7 @@ use callring::proto::base::ids::CallId;
 use callring::proto::io::Step;
 use callring::trace::explain::sentence;
 use callring::trace::{Entry, EntryKind, LEASE, pcap};
+use callring_proto::base::sort::DynSort as _;
 use time::OffsetDateTime;
 
 use super::table::{cut, escape_controls};
@@ -146,7 +147,7 @@ fn timeline(call: &TracedCall) -> Vec<(u64, &str, String)> {
         let description = sentence(entry).unwrap_or_default();
         lines.push((entry.at_us, &*entry.member, description));
     }
-    lines.sort_by_key(|(at_us, ..)| *at_us);
+    lines.dyn_sort_by_key(|(at_us, ..)| *at_us);
     lines
 }
 

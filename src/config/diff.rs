@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use callring_proto::base::sort::DynSort as _;
+
 use super::{Config, Setting};
 
 /// The result of comparing the two configurations.
@@ -99,7 +101,7 @@ impl ConfigDiff {
         let kept = running.iter().filter(|one| !is_applied(one));
         let applied = written.iter().filter(|one| is_applied(one));
         let mut settings: Vec<Setting> = kept.chain(applied).cloned().collect();
-        settings.sort_by_key(super::show::sort_key);
+        settings.dyn_sort_by_key(super::show::sort_key);
         Self {
             config,
             settings,

@@ -3,6 +3,7 @@
 
 use std::str::FromStr as _;
 
+use callring_proto::base::sort::DynSort as _;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use super::log_target_aliases::{MOVED, RENAMED};
@@ -44,7 +45,7 @@ pub(crate) fn targets(filter: &str) -> Result<Targets, String> {
 fn with_new_paths(filter: &Targets, paths: &[(&str, &str)]) -> Targets {
     let mut given: Vec<(&str, LevelFilter)> = filter.iter().collect();
     // A later entry for the same target replaces an earlier one, so the more specific one wins.
-    given.sort_by_key(|(target, _)| target.len());
+    given.dyn_sort_by_key(|(target, _)| target.len());
     let mut extended = filter.clone();
     for (target, level) in &given {
         for &(old, new) in paths {

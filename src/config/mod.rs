@@ -47,7 +47,6 @@ use crate::config_reader::toml_reader;
 use crate::http_client_config::HttpConfig;
 use crate::node::{ClusterConfig, MembershipPreset, NodeConfig, Placement, SipLimits, SipListener};
 use crate::pki::Identity;
-use crate::tasks::Tasks;
 use crate::trace::TraceConfig;
 use crate::util::Dscp;
 
@@ -310,40 +309,39 @@ impl Config {
         let cluster = match (&self.cluster, identity) {
             (None, _) => None,
             (Some(_), None) => return Err("a cluster node needs its certificate".into()),
-            (Some(cluster), Some(identity)) => Some(ClusterConfig {
-                listen: cluster.listen,
-                advertise: cluster.advertise,
-                seeds: cluster.seeds.clone(),
-                keys: identity.keys,
-                pki: identity.pki,
-                membership: cluster.membership,
-                wire_max: cluster.wire_max,
-            }),
+            (Some(given), Some(identity)) => {
+                let mut cluster = ClusterConfig::new(given.listen, identity);
+                cluster.advertise = given.advertise;
+                cluster.seeds = given.seeds.clone();
+                cluster.membership = given.membership;
+                cluster.wire_max = given.wire_max;
+                Some(cluster)
+            }
         };
-        Ok(NodeConfig {
-            name: self.name.clone(),
-            zone: self.zone.clone(),
-            placement: self.placement.clone(),
-            weight: self.weight,
-            role: self.role,
-            sip: self.listeners()?,
-            certificates: self.read_certificates().collect::<Result<_, _>>()?,
-            dscp: self.dscp,
-            limits: self.limits,
-            cluster,
-            shards: self.shards.unwrap_or_else(|| {
-                let cores = std::thread::available_parallelism().map_or(1, usize::from);
-                u16::try_from(cores)
-                    .unwrap_or(u16::MAX)
-                    .min(validate::SHARDS_MAX)
-            }),
-            replication: self.effective_replication(),
-            store: store.transpose()?,
-            config_hash: self.shared_hash(),
-            apps: self.apps()?,
-            tasks: Tasks::builtin(),
-            stop_timeout: self.stop_timeout,
-        })
+        let listeners = self.listeners()?;
+        let certificates = self.read_certificates().collect::<Result<_, _>>()?;
+        let store = store.transpose()?;
+
+        let mut node = NodeConfig::with_listeners(&self.name, listeners, self.apps()?);
+        node.zone = self.zone.clone();
+        node.placement = self.placement.clone();
+        node.weight = self.weight;
+        node.role = self.role;
+        node.certificates = certificates;
+        node.dscp = self.dscp;
+        node.limits = self.limits;
+        node.cluster = cluster;
+        node.shards = self.shards.unwrap_or_else(|| {
+            let cores = std::thread::available_parallelism().map_or(1, usize::from);
+            u16::try_from(cores)
+                .unwrap_or(u16::MAX)
+                .min(validate::SHARDS_MAX)
+        });
+        node.replication = self.effective_replication();
+        node.store = store;
+        node.config_hash = self.shared_hash();
+        node.stop_timeout = self.stop_timeout;
+        Ok(node)
     }
 }
 

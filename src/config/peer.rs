@@ -361,7 +361,7 @@ fn address(text: &str) -> Option<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::super::tests::load_file as load;
-    use crate::util::testing::assert_ends_with;
+    use callring_testkit::text::assert_ends_with;
 
     const PEER: &str = "[[peer]]\nname = \"x\"\nsources = [\"192.0.2.0/24\"]\n";
 

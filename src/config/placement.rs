@@ -28,7 +28,7 @@ pub(super) fn short_name(
 }
 
 pub(super) fn validate(check: &mut Validator, all: &RawConfig) -> Placement {
-    let (draft, default) = (&all.placement, Placement::default());
+    let draft = &all.placement;
     if let Some(label) = draft.labels.get(LABELS_MAX) {
         let text = format!("too many labels; the limit is {LABELS_MAX}");
         check.error(label, text);
@@ -46,13 +46,14 @@ pub(super) fn validate(check: &mut Validator, all: &RawConfig) -> Placement {
     let labels = draft.labels.iter();
     let flag = |given: &Option<Sourced<bool>>| given.as_ref().map(|one| one.value);
     let ramp_up_s = check.number(draft.ramp_up_s.as_ref(), 0, RAMP_UP_S_MAX, 0);
-    Placement {
-        site,
-        labels: labels
-            .map(|one| short_name(check, "label", Some(one)))
-            .collect(),
-        standby: flag(&draft.standby).unwrap_or(default.standby),
-        ramp_up: Duration::from_secs(ramp_up_s),
-        back_off: flag(&draft.back_off).unwrap_or(default.back_off),
-    }
+
+    let mut placement = Placement::default();
+    placement.site = site;
+    placement.labels = labels
+        .map(|label| short_name(check, "label", Some(label)))
+        .collect();
+    placement.standby = flag(&draft.standby).unwrap_or(placement.standby);
+    placement.ramp_up = Duration::from_secs(ramp_up_s);
+    placement.back_off = flag(&draft.back_off).unwrap_or(placement.back_off);
+    placement
 }

@@ -3,6 +3,7 @@
 //! A key in the file that this module does not know is listed as written, so a new key is never
 //! missing.
 
+use callring_proto::base::sort::DynSort as _;
 use callring_proto::base::time::millis;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -73,7 +74,7 @@ pub(super) fn list(
         }
     }
     // The sort is stable, so the order within a table is kept.
-    list.all.sort_by_key(sort_key);
+    list.all.dyn_sort_by_key(sort_key);
     list.all
 }
 

@@ -4,11 +4,14 @@ use callring_apps::AnswerOptions;
 use callring_proto::cluster::policy::{AckPolicy, MergedPolicy, ReplicateFrom};
 
 use super::*;
-use crate::util::testing::{assert_contains, assert_ends_with, assert_starts_with};
+use callring_testkit::text::{assert_contains, assert_ends_with, assert_starts_with};
 
 mod example;
+mod http_client;
+mod media;
 mod notation;
 mod pages;
+mod remote;
 mod routing;
 
 fn load(text: &str, env: &[(&str, &str)], flags: &Flags) -> Result<Config, Problems> {

@@ -306,14 +306,14 @@ fn sip_listener(check: &mut Validator, draft: &RawListener) -> Option<SipListene
             check.warn(given, text);
         }
     }
-    Some(SipListener {
-        advertise,
-        scope,
-        path: parsed.path,
-        origins,
-        proxies,
-        ..SipListener::over(transport, parsed.listen)
-    })
+
+    let mut listener = SipListener::over(transport, parsed.listen);
+    listener.advertise = advertise;
+    listener.scope = scope;
+    listener.path = parsed.path;
+    listener.origins = origins;
+    listener.proxies = proxies;
+    Some(listener)
 }
 
 /// Validates a web origin (RFC 6454 6.1).

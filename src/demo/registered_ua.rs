@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use callring_proto::base::sort::DynSort as _;
+
 use super::cluster::Cluster;
 use super::phone::{Agent, Call, CallNo, ClientTransaction, Phone, TransactionNo};
 use super::steps::TIMEOUT;
@@ -160,7 +162,7 @@ impl EventLog {
     }
 
     fn lines(mut self, killed: Instant) -> Vec<String> {
-        self.0.sort_by_key(|(at, _)| *at);
+        self.0.dyn_sort_by_key(|(at, _)| *at);
         let first = self.0.first().map_or(killed, |(at, _)| *at);
         let since = |at: Instant| at.saturating_duration_since(first);
         let moments = self.0.into_iter().map(|(at, text)| (since(at), text));

@@ -2,6 +2,8 @@
 
 use std::time::SystemTime;
 
+use callring_proto::base::sort::DynSort as _;
+
 use super::Finding;
 use crate::config::{Config, TlsFiles};
 use crate::http::server::access::host_of;
@@ -19,7 +21,7 @@ pub(super) fn check(config: &Config, now: SystemTime) -> Vec<Finding> {
     });
     let advertised: Vec<String> = advertised.collect();
     let mut hosts: Vec<&str> = advertised.iter().map(|one| host_of(one)).collect();
-    hosts.sort_unstable();
+    hosts.dyn_sort();
     hosts.dedup();
     let mut findings = Vec::new();
     let mut uncovered = hosts.clone();

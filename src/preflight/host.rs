@@ -108,7 +108,7 @@ fn buffer(what: &str, key: &str, bytes: usize) -> Finding {
 mod tests {
     use super::*;
     use crate::preflight::Level;
-    use crate::util::testing::assert_contains;
+    use callring_testkit::text::assert_contains;
 
     /// Checks each limit at its boundary, and the suggested remedy.
     #[test]

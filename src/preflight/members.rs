@@ -4,6 +4,7 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use callring_proto::base::sort::DynSort as _;
 use nix::sys::socket::{getsockopt, sockopt};
 use tokio::net::lookup_host;
 use tokio::task::JoinSet;
@@ -34,7 +35,7 @@ pub(super) async fn check(config: &Config, cluster: &Cluster, pki: &Pki) -> Vec<
         probes.spawn(async move { (index, check_seed(&seed, &name, &pki, own).await) });
     }
     let mut results = probes.join_all().await;
-    results.sort_by_key(|(index, _)| *index);
+    results.dyn_sort_by_key(|(index, _)| *index);
     let mut findings: Vec<Finding> = results.into_iter().filter_map(|(_, found)| found).collect();
     // One responding seed is enough to join.
     if findings.iter().any(|finding| finding.level == Level::Ok) {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use callring_proto::base::sort::DynSort as _;
 use rustix::fs::{Access, access};
 
 use super::Finding;
@@ -19,7 +20,7 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
     let mut dirs: Vec<&Path> = dirs
         .map(|dir| dir.unwrap_or(DEFAULT_DIR.as_ref()))
         .collect();
-    dirs.sort_unstable();
+    dirs.dyn_sort();
     dirs.dedup();
     dirs.into_iter().filter_map(check_dir).collect()
 }

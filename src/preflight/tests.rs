@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 
 use super::*;
 use crate::config::Flags;
-use crate::util::testing::assert_contains;
+use callring_testkit::text::assert_contains;
 
 async fn found(text: &str) -> Vec<Finding> {
     let config = Config::load(Some(("c", text)), &Env::default(), &Flags::default());

@@ -2,6 +2,7 @@
 
 use async_trait::async_trait;
 use callring_proto::app::SignalError;
+use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::{UserFilter, UserSummary};
 
 use crate::node::replies::{Replies, newest};
@@ -27,7 +28,7 @@ pub(super) fn merge(
     let lists = lists.inspect(|users| is_truncated |= users.len() >= limit);
     let recency = |user: &UserSummary| (user.key, (user.epoch, user.version));
     let mut users = newest(lists.flatten(), recency);
-    users.sort_by(|one, other| one.user.cmp(&other.user));
+    users.dyn_sort_by(|one, other| one.user.cmp(&other.user));
     let more = is_truncated && users.len() >= limit || users.len() > limit;
     users.truncate(limit);
     (users, more)

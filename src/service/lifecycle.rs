@@ -25,7 +25,7 @@ use crate::pki::Identity;
 use crate::pki::tokens::Token;
 use crate::tasks::Tasks;
 use crate::trace::Tracer;
-use crate::util::{fd_limit, log_queue, spawn};
+use crate::util::{fd_limit, log_queue, spawn, spawn_blocking};
 
 type Outcome = Result<(), String>;
 
@@ -181,7 +181,7 @@ async fn run_node(
         starting.map_err(|error| format!("cannot start the admin interface: {error}"))?;
     let node = tokio::select! {
         never = systemd::extend_start(store.as_deref()) => match never {},
-        started = Node::start(node_config) => started.map_err(|error| error.to_string())?,
+        started = Node::start_with_version(node_config, &about.version) => started.map_err(|error| error.to_string())?,
         () = stop.wait() => return Ok(()),
     };
     let limit_s = config.stop_timeout.as_secs();
@@ -295,7 +295,7 @@ fn node_config(
 
 /// Prints the line after the log lines that precede it. A blocked stdout only delays it.
 async fn print_ready(line: String) -> Outcome {
-    let printed = tokio::task::spawn_blocking(move || {
+    let printed = spawn_blocking(move || {
         log_queue::flush(LOG_FLUSH / 4);
         super::print_line(&line)
     });

@@ -86,7 +86,7 @@ mod tests {
     use tracing::Level;
 
     use super::*;
-    use crate::util::testing::CapturedLog;
+    use callring_testkit::text::CapturedLog;
 
     /// A bare level applies to callring only, a list applies as written, and anything else is
     /// rejected.

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use callring_proto::app::Users;
 use tokio::runtime::Handle;
 use tokio::signal::unix::Signal;
-use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::task::AbortHandle;
 use tracing::{info, warn};
 
 use super::flags::Settings;
@@ -22,7 +22,7 @@ use crate::cdr::CdrWriter;
 use crate::config::{Config, ConfigDiff, Env, Setting, UsersFile, without_secrets};
 use crate::node::Node;
 use crate::trace::Tracer;
-use crate::util::{fd_limit, locked, spawn};
+use crate::util::{fd_limit, locked, spawn, spawn_blocking};
 
 /// How often the files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);

@@ -13,6 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use callring_proto::base::ids::{CallId, NodeId};
+use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::{MemberState, View};
 use callring_proto::io::{CallFilter, TraceRules};
 use serde::{Deserialize, Serialize};
@@ -248,7 +249,7 @@ async fn entries(
         let offset = clocks.get(&entry.member).copied().unwrap_or_default();
         entry.at_us = entry.at_us.wrapping_add(offset);
     }
-    all.sort_by_key(|entry| entry.at_us);
+    all.dyn_sort_by_key(|entry| entry.at_us);
     let mut errors = merge_errors(errors, &clocks);
     errors.retain(|(_, one)| last_us.is_none_or(|span| one.at_us >= sent_us.saturating_sub(span)));
     let call = |known: CallId| {
@@ -286,7 +287,7 @@ fn merge_errors(
             all.push((position, error));
         }
     }
-    all.sort_by_key(|(_, error)| error.at_us);
+    all.dyn_sort_by_key(|(_, error)| error.at_us);
     all
 }
 

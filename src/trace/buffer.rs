@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use callring_proto::base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Entry, EntryKind};
@@ -110,7 +111,7 @@ pub fn latest(all: impl IntoIterator<Item = (u64, u64)>, limit: usize) -> Vec<(u
         *known = at_us.max(*known);
     }
     let mut all: Vec<(u64, u64)> = times.into_iter().collect();
-    all.sort_unstable_by_key(|(_, at_us)| *at_us);
+    all.dyn_sort_by_key(|(_, at_us)| *at_us);
     all.split_off(all.len().saturating_sub(limit))
 }
 
@@ -122,7 +123,7 @@ pub(super) fn entries(buffers: &[TraceBuffer], query: &EntryQuery) -> (Vec<Entry
     let all = buffers.iter().flat_map(TraceBuffer::latest_first);
     let mut all: Vec<&Entry> = all.filter(is_wanted).collect();
     // If the reply is too large, the oldest SIP messages are dropped first.
-    all.sort_by_key(|entry| matches!(entry.what, EntryKind::Message(_)));
+    all.dyn_sort_by_key(|entry| matches!(entry.what, EntryKind::Message(_)));
     let mut bytes = 0;
     let fitting = all.iter().take_while(|entry| {
         bytes += entry.weight();

@@ -151,6 +151,7 @@ impl Entry {
                     sip: bytes,
                 }))
             }
+            _ => unreachable!("the runtime of this version has no other kind of trace event"),
         };
         Self {
             at_us: micros(event.at),

@@ -1,6 +1,7 @@
 //! Explains trace entries in English sentences, for `callring why` and OTLP spans.
 
 use callring_proto::app::{Reason, RedialStage};
+use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::Step;
 
 use super::entry::{End, Entry, EntryKind, LegEnd};
@@ -135,7 +136,7 @@ fn describe_end(end: &End) -> String {
         .zip(roles)
         .filter(|(leg, _)| !is_replaced(leg));
     let mut legs: Vec<_> = legs.map(|(leg, role)| describe_leg(leg, role)).collect();
-    legs.sort_by_key(|(is_ours, _)| *is_ours); // the cause before its consequence
+    legs.dyn_sort_by_key(|(is_ours, _)| *is_ours); // the cause before its consequence
     let legs: Vec<String> = legs.into_iter().map(|(_, text)| text).collect();
     let lasted = span(end.duration_ms.saturating_mul(1_000));
     let codes = end.reason.zip(end.ended_by);

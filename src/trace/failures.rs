@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use callring_proto::app::{EndedBy, Reason};
+use callring_proto::base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Entry, EntryKind};
@@ -75,7 +76,7 @@ impl Failure {
 /// Keeps the latest `limit` calls and the latest `limit` requests, latest first. The limits are
 /// separate, so that a scanner's requests do not hide the calls.
 pub(super) fn latest(mut all: Vec<Failure>, limit: usize) -> Vec<Failure> {
-    all.sort_by(|one, other| (other.at_us, &other.key).cmp(&(one.at_us, &one.key)));
+    all.dyn_sort_by(|one, other| (other.at_us, &other.key).cmp(&(one.at_us, &one.key)));
     all.dedup(); // a traced call's entries are also on a second member
     let mut counts = [0, 0];
     all.retain(|one| {

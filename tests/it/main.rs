@@ -5,6 +5,7 @@
 mod admin;
 mod cli;
 mod compat;
+mod demo;
 mod dns;
 mod examples;
 mod harness;

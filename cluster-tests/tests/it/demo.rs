@@ -1,4 +1,4 @@
-//! Tests that `callring demo` and `callring rehearse` behave as the README describes.
+//! Tests of `callring rehearse`, and of the demos with audio.
 
 use std::process::Command;
 
@@ -6,45 +6,8 @@ use callring::demo::cluster::TempDir;
 use cluster_tests::binary;
 use cluster_tests::util::{lock_machine, print_note};
 
-#[test]
-fn the_demo_keeps_every_call_and_leaves_nothing() {
-    run_demo(
-        &["demo", "--nodes", "5", "--calls", "50"],
-        "50 of 50 answered calls survived",
-    );
-}
-
-/// Includes the phones that lost their connection when their node was killed.
-#[test]
-fn the_demo_reaches_every_registered_phone_and_leaves_nothing() {
-    let text = run_demo(
-        &["demo", "--nodes", "5", "--phones", "--calls", "60"],
-        "60 of 60 registered phones reached",
-    );
-    assert!(text.contains("; 12 waiting calls ring"), "{text}");
-}
-
-#[test]
-fn server_demo_redials_every_call() {
-    run_demo(
-        &["demo", "--server"],
-        "every call survived the failure of its server",
-    );
-}
-
 const SURVIVED: &str =
     "passed: every call survived the failure of its application, its node, its media engine";
-
-#[test]
-fn audio_demo_without_rtpengine_names_the_package() {
-    let output = Command::new(binary::callring())
-        .args(["demo", "--app"])
-        .env("PATH", "/nowhere")
-        .output()
-        .unwrap();
-    assert_eq!(output.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("rtpengine-daemon"));
-}
 
 fn run_live_rehearsal(args: &[&str], code: i32, result: &str) -> String {
     let output = Command::new(binary::callring())
@@ -60,34 +23,9 @@ fn run_live_rehearsal(args: &[&str], code: i32, result: &str) -> String {
     text
 }
 
-/// Runs `callring` with `args`, checks that it prints `result` and leaves no process or directory
-/// behind, and returns its output.
 fn run_demo(args: &[&str], result: &str) -> String {
     let _lock = lock_machine();
-    let dir = TempDir::new().unwrap();
-    let temp = dir.path();
-    let output = Command::new(binary::callring())
-        .args(args)
-        .env("TMPDIR", temp)
-        .output()
-        .expect("the demo runs");
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    print_note(&format!("\n{text}{errors}"));
-    assert!(output.status.success());
-    assert!(text.contains(result));
-    let left: Vec<_> = std::fs::read_dir(temp).unwrap().flatten().collect();
-    assert!(left.is_empty(), "{left:?}");
-    // Every node's command line names a configuration file in that directory.
-    let place = temp.display().to_string();
-    let processes = std::fs::read_dir("/proc").unwrap().flatten();
-    let commands = processes.filter_map(|one| std::fs::read(one.path().join("cmdline")).ok());
-    let left: Vec<_> = commands
-        .map(|command| String::from_utf8_lossy(&command).replace('\0', " "))
-        .filter(|command| command.contains(&place))
-        .collect();
-    assert!(left.is_empty(), "{left:?}");
-    text
+    crate::harness::demo::run_demo(args, result)
 }
 
 mod rtpengine {

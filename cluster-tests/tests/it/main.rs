@@ -20,6 +20,7 @@ mod fail2ban;
 mod faults;
 mod fencing;
 mod foreign_nodes;
+mod host_addresses;
 mod hostile;
 mod json_schema;
 mod legs;

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use callring_app::{Call, Command, Dial, HangupOptions, LegId, RedialStage};
+use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use crate::common::{Ms, is_among, ms};
@@ -88,7 +89,7 @@ impl Redial {
             not_before: now,
             attempts: 0,
         });
-        self.targets.sort_by_key(|one| one == lost);
+        self.targets.dyn_sort_by_key(|one| one == lost);
         call.push_command(Command::Redial(self.number, RedialStage::Started));
         true
     }

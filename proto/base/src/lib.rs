@@ -17,5 +17,7 @@ pub mod peer;
 pub mod quota;
 pub mod reason;
 pub mod rng;
+#[doc(hidden)]
+pub mod sort;
 pub mod task;
 pub mod time;

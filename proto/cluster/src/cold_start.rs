@@ -1,6 +1,7 @@
 //! The recovery state that a member publishes, and the members that it writes to its store's head
 //! (PROTOCOL.md rule 31).
 
+use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 pub use crate::view::ColdStartState;
@@ -59,7 +60,7 @@ impl LastMembership {
             members.extend(last.iter().filter(is_expected));
         }
         members.push(view.me);
-        members.sort_unstable();
+        members.dyn_sort();
         members.dedup();
         Self {
             me: view.me,

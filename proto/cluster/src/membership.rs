@@ -26,6 +26,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use callring_base::sort::DynSort as _;
 use foca::{Foca, Member, NoCustomBroadcast, State, Timer};
 
 pub use self::config::{GOSSIP_BYTES_MAX, MembershipConfig};
@@ -200,7 +201,7 @@ impl Membership {
         }
         // foca requires late timers in its own order. The stable sort keeps equal ones in deadline
         // order.
-        timers.sort();
+        timers.dyn_sort();
         for timer in timers {
             self.on_timer(timer, now);
         }

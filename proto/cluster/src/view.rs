@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
@@ -211,7 +212,7 @@ impl View {
     /// Builds a view, keeping only the newest incarnation of each node.
     #[must_use]
     pub fn new(epoch: u64, me: MemberId, mut members: Vec<MemberInfo>) -> Self {
-        members.sort_by(|one, other| {
+        members.dyn_sort_by(|one, other| {
             one.id
                 .node
                 .cmp(&other.id.node)

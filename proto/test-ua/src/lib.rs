@@ -15,7 +15,6 @@ mod agent;
 mod call;
 mod client;
 mod messages;
-#[cfg(feature = "scripted")]
 mod scripted;
 mod server;
 #[cfg(test)]
@@ -25,7 +24,7 @@ mod transaction;
 pub use addresses::UaAddresses;
 pub use agent::{Agent, Outgoing};
 pub use call::{AckRule, AdoptedDialog, Call, CallNo, CallState, End, Incoming};
-#[cfg(feature = "scripted")]
+#[cfg_attr(not(feature = "scripted"), doc(hidden))]
 pub use scripted::Content;
 pub use transaction::{
     ClientTransaction, FinalResponse, Outcome, T1, T2, TRANSACTION_TIMEOUT, TransactionNo,

@@ -42,6 +42,7 @@ impl Content {
     }
 }
 
+#[cfg_attr(not(feature = "scripted"), doc(hidden))]
 impl Agent {
     /// Creates a call without sending a request. Each 2xx waits for [`Self::ack_with`].
     pub fn open(&mut self, call_id: String, from: &str, to: &str, target: &str) -> CallNo {

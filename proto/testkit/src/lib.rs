@@ -15,6 +15,7 @@ mod message;
 mod node;
 mod scripted;
 mod strict_ua;
+pub mod text;
 mod uas;
 mod violations;
 mod world;

@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use callring_proto::base::sort::DynSort as _;
+
 use super::{Observations, Report, Verdict, pluralize};
 use crate::admin::fan_out::NodeSummary;
 
@@ -130,7 +132,7 @@ fn check_passwords(nodes: &[(String, &NodeSummary)], report: &mut Report) {
                 .into_values()
                 .map(|names| format!("({})", Vec::from_iter(names).join(", "))),
         );
-        groups.sort();
+        groups.dyn_sort();
         let text = format!(
             "the password of trunk {peer} differs between {}, so its calls depend on the node; \
              install the same `password_file` on all nodes, then run `callring reload --all`",

@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use callring_proto::base::sort::DynSort as _;
+
 use crate::admin::api::Verdict;
 
 /// The number of findings that are listed for each kind of problem.
@@ -53,7 +55,7 @@ impl Report {
 
     /// Returns the findings, worst first. Those of equal severity stay in the order of the checks.
     pub(super) fn finish(mut self) -> Vec<Finding> {
-        self.0.sort_by_key(|finding| Reverse(finding.verdict));
+        self.0.dyn_sort_by_key(|finding| Reverse(finding.verdict));
         let mut counts = BTreeMap::<_, usize>::new();
         self.0.retain(|finding| {
             let count = counts.entry(finding.problem).or_default();

@@ -1,5 +1,7 @@
 //! Reports the webhooks, prompts, uploads, exports and tasks whose last attempt failed.
 
+use callring_proto::base::sort::DynSort as _;
+
 use super::{Observations, Report, Verdict, pluralize};
 use crate::service_errors::{FailingService, ServiceKind};
 
@@ -21,7 +23,7 @@ pub(super) fn check_services(observed: &Observations<'_>, report: &mut Report) {
     let is_listed = |one: &&FailingService| one.service != ServiceKind::Cdr.name();
     for (member, services) in observed.services {
         let mut services = Vec::from_iter(services.iter().filter(is_listed));
-        services.sort_by_key(|one| std::cmp::Reverse(verdict(one)));
+        services.dyn_sort_by_key(|one| std::cmp::Reverse(verdict(one)));
         for service in services.iter().take(LISTED_MAX) {
             let errors = pluralize(service.errors, "error", "errors");
             let (text, ago_s) = (&service.text, service.ago_s);

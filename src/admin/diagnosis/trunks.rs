@@ -92,7 +92,7 @@ fn registration_failure(duty: &DutySummary) -> Option<String> {
 mod tests {
     use super::*;
     use crate::admin::api::Verdict;
-    use crate::util::testing::assert_starts_with;
+    use callring_testkit::text::assert_starts_with;
 
     /// Checks that there is one finding with this prefix, or none if it is empty.
     #[track_caller]

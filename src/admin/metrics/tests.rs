@@ -29,22 +29,22 @@ fn peers() -> Vec<PeerSummary> {
 }
 
 fn streams() -> StreamStats {
-    StreamStats {
-        connections: vec![ConnectionCounts {
-            transport: "tls",
-            proven: true,
-            count: 24,
-        }],
-        handshakes: vec![("full", 25), ("ok", 26)],
-        handshake_us: Histogram {
-            bounds: vec![500],
-            counts: vec![20, 6],
-            sum: 27_000,
-        },
-        woken: 27,
-        lost: vec![("closed", 2)],
-        certificates: vec![("sip.pem".into(), 86_400)],
-    }
+    let mut stats = StreamStats::default();
+    stats.connections = vec![ConnectionCounts {
+        transport: "tls",
+        proven: true,
+        count: 24,
+    }];
+    stats.handshakes = vec![("full", 25), ("ok", 26)];
+    stats.handshake_us = Histogram {
+        bounds: vec![500],
+        counts: vec![20, 6],
+        sum: 27_000,
+    };
+    stats.woken = 27;
+    stats.lost = vec![("closed", 2)];
+    stats.certificates = vec![("sip.pem".into(), 86_400)];
+    stats
 }
 
 fn labelled(pairs: &[(&str, u64)]) -> Vec<(String, u64)> {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::fake::{FakeNode, handler_of, key};
 use super::*;
 use crate::admin::{Access, Client, ClientError, Credentials, serve};
-use crate::util::testing::{assert_contains, assert_starts_with};
+use callring_testkit::text::{assert_contains, assert_starts_with};
 
 fn fields(value: &Value) -> Vec<&str> {
     value

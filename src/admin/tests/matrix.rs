@@ -5,7 +5,7 @@ use tower::ServiceExt as _;
 
 use super::super::service::fake::key;
 use super::*;
-use crate::util::testing::{CapturedLog, assert_ends_with};
+use callring_testkit::text::{CapturedLog, assert_ends_with};
 
 const OPEN: [&str; 2] = ["/healthz", "/readyz"];
 const READS: [&str; 9] = [
@@ -162,7 +162,7 @@ async fn no_route_that_changes_state_ignores_a_parameter() {
     let sources = [
         include_str!("../server.rs"),
         include_str!("../../capture/admin.rs"),
-        include_str!("../../media/admin.rs"),
+        include_str!("../../media/src/media/admin.rs"),
         include_str!("../../registrar/admin.rs"),
         include_str!("../../trace/admin.rs"),
     ];

@@ -74,7 +74,7 @@ fn from_asterisk(pattern: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::util::testing::assert_ends_with;
+    use callring_testkit::text::assert_ends_with;
 
     #[test]
     fn mistakes_get_a_corrected_pattern() {

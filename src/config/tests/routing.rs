@@ -2,7 +2,7 @@
 
 use super::load_file;
 use crate::config::{Config, Env, Flags};
-use crate::util::testing::assert_starts_with;
+use callring_testkit::text::assert_starts_with;
 
 /// Returns the first line of the error message.
 fn first_error(text: &str) -> String {

@@ -11,9 +11,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use axum::{Json, Router};
 use serde::Deserialize;
-use tokio::task::spawn_blocking;
 
 use crate::demo::output::Printer;
+use crate::util::spawn_blocking;
 
 pub(super) const ESPEAK_MISSING: &str =
     "`say` needs espeak-ng, which is not in PATH; on Debian and Ubuntu: apt install espeak-ng";

@@ -3,6 +3,7 @@
 //! The tests in `cluster-tests` share this module. Each test crate locates the binary with its own
 //! `program()`.
 
+pub(crate) mod demo;
 pub(crate) mod dns_server;
 pub(crate) mod examples;
 pub(crate) mod logging_node;

@@ -1,4 +1,4 @@
-//! The imports between the top-level modules of `src/`, and within some folders.
+//! The imports between the top-level modules of the crates in `src/`, and within some folders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,12 +48,33 @@ fn assert_no_cycle(folder: &str, root: &str, (from, to): (&str, &str)) {
 
 #[test]
 fn modules_of_the_shell_have_no_import_cycle() {
-    assert_no_cycle("src/", "crate::", ("media", "remote"));
+    assert_no_cycle("src/", "crate::", ("admin", "trace"));
+    assert_no_cycle("src/media/src/", "crate::", ("media", "remote"));
+    assert_no_cycle("src/runtime/src/", "crate::", ("node", "runtime"));
 }
 
 #[test]
 fn large_folders_have_no_import_cycle() {
     assert_no_cycle("src/config/", "super::", ("routing", "peer"));
-    assert_no_cycle("src/http/", "super::", ("client", "proxy"));
+    assert_no_cycle("src/runtime/src/http/", "super::", ("client", "proxy"));
     assert_no_cycle("proto/apps/src/remote/", "super::", ("legs", "party"));
+}
+
+/// The default target of a `tracing` macro would begin with the name of the crate.
+#[test]
+fn inner_crates_log_with_the_targets_of_callring() {
+    let is_inner = |path: &str| path.starts_with("src/runtime/") || path.starts_with("src/media/");
+    let mut findings = Vec::new();
+    for source in sources_ending_with(".rs").filter(|source| is_inner(&source.path)) {
+        let has_default_target = |level: &&str| {
+            let call = format!("tracing::{level}!(");
+            let mut arguments = source.text.split(&call).skip(1);
+            arguments.any(|arguments| !arguments.trim_start().starts_with("target:"))
+        };
+        let levels = ["error", "warn", "info", "debug", "trace"];
+        if source.text.contains("use tracing::") || levels.iter().any(has_default_target) {
+            findings.push(format!("{}: use the macros of `crate::log`", source.path));
+        }
+    }
+    assert_none(&findings);
 }

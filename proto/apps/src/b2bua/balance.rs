@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::hash::Hasher as _;
 
 use callring_app::{Call, Command};
+use callring_base::sort::DynSort as _;
 use callring_sip::digest::relay::server_id;
 use siphasher::sip::SipHasher13;
 
@@ -23,7 +24,7 @@ pub(super) fn order_by_hash(plan: &mut Plan, key: &str) {
         (Reverse(draws.take(weight.into()).max()), target)
     };
     let mut scored = Vec::from_iter(plan.targets.drain(..).map(score));
-    scored.sort_by_key(|(score, _)| *score);
+    scored.dyn_sort_by_key(|(score, _)| *score);
     plan.targets
         .extend(scored.into_iter().map(|(_, target)| target));
 }
@@ -64,7 +65,7 @@ pub(super) fn ordered_targets<S>(
         };
         up.iter().min_by_key(load).map(|(to, _)| *to)
     };
-    order.sort_by_key(|one| Some(one) != first);
+    order.dyn_sort_by_key(|one| Some(one) != first);
     order
 }
 

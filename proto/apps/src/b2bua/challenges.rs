@@ -2,6 +2,7 @@
 //! has asked for them (SIP.md S14).
 
 use callring_app::{Command, Dial, EndedBy, Message, Reason, Reply, Source};
+use callring_base::sort::DynSort as _;
 use callring_sip::digest::relay::{DigestRelay, is_challenge, rejects_login, server_id};
 use callring_sip::header::HeaderName;
 
@@ -44,7 +45,7 @@ pub(super) fn targets_of_retry(
     let credentials = credentials.filter(|one| one.is_retry || is_spread(farm, plan))?;
     let is_issuer = |target: &String| server_id(target) == credentials.server;
     let mut targets = plan.ordered_targets(call.id().nonce);
-    targets.sort_by_key(|one| !is_issuer(one));
+    targets.dyn_sort_by_key(|one| !is_issuer(one));
     Some(targets).filter(|all| all.first().is_some_and(is_issuer))
 }
 

@@ -2,6 +2,7 @@
 //! each address, each is tried once, and their number is limited.
 
 use callring_app::Message;
+use callring_base::sort::DynSort as _;
 use callring_sip::dialog::next_hop_of;
 use callring_sip::{HeaderName, NameAddr};
 use serde::{Deserialize, Serialize};
@@ -51,7 +52,7 @@ impl RedirectHistory {
             }
         }
         // Stable: ties keep their order.
-        found.sort_by_key(|(weight, _)| std::cmp::Reverse(*weight));
+        found.dyn_sort_by_key(|(weight, _)| std::cmp::Reverse(*weight));
         found.into_iter().map(|(_, target)| target).collect()
     }
 }

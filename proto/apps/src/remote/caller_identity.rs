@@ -2,6 +2,7 @@
 //! route (RFC 3323, RFC 3325). They are kept, because a `dial` may come long after the INVITE.
 
 use callring_app::{Dial, Message};
+use callring_base::sort::DynSort as _;
 use callring_sip::Uri;
 use serde::{Deserialize, Serialize};
 
@@ -58,7 +59,7 @@ impl CallerIdentity {
             let (from, to) = (caller, Party::new(trust));
             let mut fields = IdentityFilter { from, to }.initial_headers(&policy, invite, user);
             fields.retain(|(name, _)| rank(name).is_some());
-            fields.sort_by_key(|(name, _)| rank(name));
+            fields.dyn_sort_by_key(|(name, _)| rank(name));
             let mut bytes = 0;
             fields.retain(|(name, value)| {
                 bytes += name.len() + value.len();

@@ -10,6 +10,7 @@ use callring_app::{
     Call, Command as CoreCommand, EndCause, EndedBy, Event, Message, Method, Outcome, Reason,
     Reply, RequestId, Signal, SignalRejection, Task, TaskId, TaskOutcome, TimerId,
 };
+use callring_base::sort::DynSort as _;
 use callring_sip::leg::ALLOW;
 use serde_json::Value;
 
@@ -354,7 +355,7 @@ impl EventContext<'_> {
     fn queue_due_timers(&mut self) {
         let due = self.state.timers.extract_if(.., |_, at| *at <= self.now);
         let mut due: Vec<(String, Ms)> = due.collect();
-        due.sort_by_key(|(_, at)| *at);
+        due.dyn_sort_by_key(|(_, at)| *at);
         for (name, _) in due {
             self.state.events.inbox.push(InboxEntry::Timer(name));
         }

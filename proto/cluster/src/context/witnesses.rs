@@ -11,6 +11,7 @@ use crate::view::Role;
 use crate::wire::{self, Forwarded, Frame, Ping, Pong, Relay};
 use crate::work_queue::Work;
 use callring_base::ids::{CallId, MemberId};
+use callring_base::sort::DynSort as _;
 use callring_base::time::{Duration, Instant};
 
 /// How many witnesses a search asks first.
@@ -144,7 +145,7 @@ impl<H> WitnessHandler<'_, H> {
         }
         let paths = cx.paths.all.values().filter_map(|path| path.witness);
         let mut in_use: Vec<MemberId> = paths.chain(current).map(|one| one.member).collect();
-        in_use.sort_unstable();
+        in_use.dyn_sort();
         let site = |member| view.member(member).map(|info| &*info.meta.site);
         let ends = [site(cx.me()), site(subject.member)];
         let mut ranked = Vec::new();
@@ -168,7 +169,7 @@ impl<H> WitnessHandler<'_, H> {
                 ranked.push((rank, witness));
             }
         }
-        ranked.sort_unstable();
+        ranked.dyn_sort();
         ranked.into_iter().map(|(_, witness)| witness).collect()
     }
 

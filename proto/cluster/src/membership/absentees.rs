@@ -6,6 +6,7 @@
 use super::outbox::{KIND_ABSENTEES, datagram};
 use super::{Identity, Membership};
 use callring_base::ids::NodeId;
+use callring_base::sort::DynSort as _;
 use callring_base::time::{Duration, Instant};
 
 /// The most nodes in a report, so that it fits into one datagram.
@@ -19,7 +20,7 @@ impl Membership {
     pub(super) fn report_absentees(&mut self, to: &Identity, now: Instant) {
         let remaining = |(node, until): (NodeId, Instant)| (node, until.since(now).as_secs());
         let mut report: Report = self.roster.absentees().map(remaining).collect();
-        report.sort_by_key(|(_, seconds)| std::cmp::Reverse(*seconds));
+        report.dyn_sort_by_key(|(_, seconds)| std::cmp::Reverse(*seconds));
         report.truncate(REPORTED_MAX);
         if !report.is_empty() {
             let body = postcard::to_stdvec(&report).unwrap_or_default();

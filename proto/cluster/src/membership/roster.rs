@@ -8,6 +8,7 @@ use super::identity::Identity;
 use crate::context::stall::{ISOLATION_TIMEOUT, RECONNECT_TIME};
 use crate::view::{MemberInfo, MemberState, Metadata, View};
 use callring_base::ids::{Incarnation, MemberId, NodeId};
+use callring_base::sort::DynSort as _;
 use callring_base::time::{Duration, Instant};
 
 /// How long a node that is gone, and its highest incarnation, are remembered.
@@ -290,7 +291,7 @@ impl Roster {
             .values()
             .filter(|node| node.state == MemberState::Down)
             .collect();
-        down.sort_by_key(|node| std::cmp::Reverse(node.since));
+        down.dyn_sort_by_key(|node| std::cmp::Reverse(node.since));
         down.into_iter().map(|node| node.identity.clone()).collect()
     }
 
@@ -326,7 +327,7 @@ impl Roster {
             .filter(|(id, node)| **id != self.me && !node.state.is_live())
             .map(|(id, node)| (node.since, *id))
             .collect();
-        gone.sort_unstable();
+        gone.dyn_sort();
         let surplus = gone.len().saturating_sub(GONE_MAX);
         let old = gone
             .iter()

@@ -15,6 +15,7 @@ use crate::wire::{Batch, Frame, Keys, LocateResult, Members, MergeAck, Record, R
 use crate::work_queue::Work;
 use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::limits::{CSEQ_LEASE, T1_X64};
+use callring_base::sort::DynSort as _;
 use callring_base::time::{Duration, Instant};
 
 /// The first key of a `LocateAll` that asks about pending records. No call has it.
@@ -484,7 +485,7 @@ impl<H> RecoveryHandler<'_, H> {
     /// `lacking` have no replica, so they are listed last and are not waited for.
     pub(crate) fn insert_orphan(&mut self, record: Record, lacking: &[MemberId], now: Instant) {
         let mut record = as_orphan(record, self.cx);
-        record.members.sort_by_key(|one| lacking.contains(one));
+        record.members.dyn_sort_by_key(|one| lacking.contains(one));
         let entry = self.records.entry(record.key, now);
         entry.promise(record.ballot);
         entry.role = Role::Replica(Box::new(Replica { record, at: now }));

@@ -4,6 +4,7 @@
 //! calls. Witnesses reply from their own failure detectors, and one that still receives from the
 //! owner prevents the fallback response.
 
+use callring_base::sort::DynSort as _;
 use smallvec::SmallVec;
 
 use super::SetupHandler;
@@ -103,7 +104,7 @@ impl<H> SetupHandler<'_, H> {
     fn witnesses(&self, owner: MemberShard, key: CallId) -> Arbiters {
         let others = self.cx.topology.others();
         let mut able: Vec<_> = others.filter(|one| self.cx.is_present(*one, key)).collect();
-        able.sort_unstable_by_key(|member| (*member < owner.member, *member));
+        able.dyn_sort_by_key(|member| (*member < owner.member, *member));
         able.into_iter().take(WITNESSES).collect()
     }
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use callring_base::extension::Suffix;
+use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{CSeqTrailer, Contact, EXPIRY_SLACK_MS, Entry, Registered};
@@ -272,7 +273,7 @@ impl Bindings {
         let all =
             entries.flat_map(|entry| entry.live().map(move |(bound, one)| (entry, bound, one)));
         let mut all: Vec<_> = all.collect();
-        all.sort_by_key(|(_, _, contact)| (Reverse(contact.weight), Reverse(contact.left_ms)));
+        all.dyn_sort_by_key(|(_, _, contact)| (Reverse(contact.weight), Reverse(contact.left_ms)));
         all
     }
 

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use super::request::{same_uri, stable_hash, uri_of};
@@ -167,7 +168,7 @@ impl Registered {
                 None => self.contacts.push(other),
             }
         }
-        self.contacts.sort_by_key(|one| one.order);
+        self.contacts.dyn_sort_by_key(|one| one.order);
     }
 }
 

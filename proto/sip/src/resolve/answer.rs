@@ -10,6 +10,7 @@ use callring_base::flow::Transport;
 use callring_base::limits::{
     ADDRESSES_PER_NAME_MAX, ALIASES_MAX, DNS_RECORDS_MAX, DNS_TTL_MAX, DNS_TTL_MIN,
 };
+use callring_base::sort::DynSort as _;
 
 /// The usable records of one DNS response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -127,7 +128,7 @@ impl Records {
             }
         }
         if let Self::Naptr(records) = &mut found {
-            records.sort();
+            records.dyn_sort();
         }
         (found, ttl)
     }

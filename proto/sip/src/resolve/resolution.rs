@@ -25,6 +25,7 @@ use callring_base::dns::{Name, Question, RecordType};
 use callring_base::flow::Transport;
 use callring_base::limits::TARGETS_MAX;
 use callring_base::rng::{self, Rng, Seed};
+use callring_base::sort::DynSort as _;
 
 /// A URI being resolved and the DNS answers received so far.
 #[derive(Debug)]
@@ -96,7 +97,7 @@ impl Resolution {
             none.then(|| (question.clone(), records.is_some()))
         });
         let mut asked: Vec<(Question, bool)> = empty.collect();
-        asked.sort_by_key(|(question, _)| question.kind);
+        asked.dyn_sort_by_key(|(question, _)| question.kind);
         ResolveError::Nowhere {
             name: name.clone(),
             asked,

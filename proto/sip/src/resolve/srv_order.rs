@@ -1,6 +1,7 @@
 //! Orders SRV records by priority and weight (RFC 2782), and limits the number of addresses per
 //! host.
 
+use callring_base::sort::DynSort as _;
 use rand::RngExt as _;
 
 use callring_base::dns::Srv;
@@ -12,7 +13,7 @@ use callring_base::rng::Rng;
 pub(super) fn order_servers(records: &[Srv], rng: &mut Rng) -> Vec<Srv> {
     let mut left: Vec<&Srv> = records.iter().collect();
     // Records with weight 0 come first in each group, which gives them a small chance.
-    left.sort_by_key(|srv| (srv.priority, srv.weight != 0));
+    left.dyn_sort_by_key(|srv| (srv.priority, srv.weight != 0));
     let mut ordered = Vec::with_capacity(left.len());
     while let Some(priority) = left.first().map(|srv| srv.priority) {
         let group = || left.iter().take_while(move |srv| srv.priority == priority);

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 
+use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use callring_base::dns::{Name, Question};
@@ -95,7 +96,7 @@ impl TargetSet {
 
     /// Moves the targets that match `last` to the end.
     pub fn put_off(&mut self, last: impl Fn(&Target) -> bool) {
-        self.targets.sort_by_key(last); // stable
+        self.targets.dyn_sort_by_key(last); // stable
     }
 }
 

@@ -9,6 +9,7 @@ use crate::shard::transport::{AddressStatus, DnsResult, Reconnect, usable_first}
 use callring_app::Binding;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
+use callring_base::sort::DynSort as _;
 use callring_base::time::Instant;
 use callring_sip::call::SipCall;
 use callring_sip::dialog::{DialogState, is_session_refresh};
@@ -105,7 +106,7 @@ impl FlowRepair<'_> {
             target.transport == silent.transport() && !self.is_cluster(id, *target)
         });
         let mut all: Vec<_> = all.map(|target| target.address).collect();
-        all.sort_unstable();
+        all.dyn_sort();
         let host = silent.remote.ip().to_canonical();
         let at = all.iter().position(|one| *one == silent.remote);
         let at = at.or_else(|| all.iter().position(|one| one.ip() == host));

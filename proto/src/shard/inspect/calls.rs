@@ -10,6 +10,7 @@ use crate::shard::context::ShardContext;
 use callring_app::AnyApp;
 use callring_base::ids::{CallId, NodeId};
 use callring_base::limits::T1_X64;
+use callring_base::sort::DynSort as _;
 use callring_base::time::{Instant, millis};
 use callring_cluster::wire::Record;
 use callring_sip::dialog::{Dialog, DialogRole, DialogState};
@@ -144,7 +145,7 @@ impl Inspector<'_> {
 
 fn peer_names(peers: &[(LegId, String)]) -> Vec<String> {
     let mut names: Vec<String> = peers.iter().map(|(_, name)| name.clone()).collect();
-    names.sort_unstable();
+    names.dyn_sort();
     names.dedup();
     names
 }

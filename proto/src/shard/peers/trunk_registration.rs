@@ -12,6 +12,7 @@ use callring_base::error::SignalError;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::T1_X64;
+use callring_base::sort::DynSort as _;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::view::MemberState;
 use callring_sip::locator::Sealer;
@@ -74,7 +75,7 @@ fn advertised_addresses(cx: &ShardContext, counts: impl Fn(MemberState) -> bool)
         other => format!("{address};transport={other}"),
     });
     let mut addresses: Vec<String> = addresses.collect();
-    addresses.sort_unstable();
+    addresses.dyn_sort();
     addresses.dedup();
     addresses
 }
@@ -255,7 +256,7 @@ impl Trunk {
         let mut former = advertised_addresses(cx, |state| !state.is_live());
         former.extend(advertised_addresses(cx, MemberState::is_live));
         // A request removes only the first few, so those of the trunk's transport come first.
-        former.sort_by_key(|address| {
+        former.dyn_sort_by_key(|address| {
             let transport = address.split_once(";transport=").map(|(_, name)| name);
             transport.unwrap_or("udp") != called.target.transport.uri_name()
         });

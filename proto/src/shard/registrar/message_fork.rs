@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use super::pushes::{self, PushReason, push_task};
@@ -299,7 +300,7 @@ impl MessageForks {
     /// Returns a user's pending MESSAGEs, oldest first.
     fn of(&self, key: CallId) -> Vec<ForkKey> {
         let mut own: Vec<_> = self.forks.range((key, 0)..=(key, u128::MAX)).collect();
-        own.sort_by_key(|(_, fork)| fork.until);
+        own.dyn_sort_by_key(|(_, fork)| fork.until);
         own.into_iter().map(|(fork_id, _)| *fork_id).collect()
     }
 

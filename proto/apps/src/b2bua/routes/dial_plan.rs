@@ -8,6 +8,7 @@ use callring_app::{
     AppSelection, Choose, Message, Method, OutOfDialogRoute, PeerRules, PlacementHint, ProxyRoute,
     Reply, Source,
 };
+use callring_base::sort::DynSort as _;
 
 use super::dry_run::{self, DryRun};
 use super::index::RouteIndex;
@@ -57,7 +58,7 @@ impl DialPlan {
     /// table.
     #[must_use]
     pub fn with_farms(mut self, mut farms: Vec<FarmOptions>) -> Self {
-        farms.sort_by_key(|one| one.route);
+        farms.dyn_sort_by_key(|one| one.route);
         self.farms = farms.into();
         self
     }

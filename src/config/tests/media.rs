@@ -1,0 +1,46 @@
+//! Tests of the `[[media]]` tables.
+
+use super::load_file as load;
+
+const MEDIA: &str = "[[media]]\nng = \"10.0.0.5:2223\"\nng_tcp = \"10.0.0.5:2224\"\n";
+
+fn named(host: &str) -> String {
+    MEDIA.replace("10.0.0.5", host)
+}
+
+#[test]
+fn engines_are_named_by_their_host_names() {
+    let config = load(&(named("RTP-1.example.com") + &named("rtp-2") + MEDIA)).unwrap();
+    let names = Vec::from_iter(
+        config
+            .app
+            .media
+            .iter()
+            .map(crate::media::EngineConfig::name),
+    );
+    assert_eq!(
+        names,
+        ["rtp-1.example.com:2223", "rtp-2:2223", "10.0.0.5:2223"]
+    );
+}
+
+#[test]
+fn media_server_is_validated_and_part_of_shared_hash() {
+    for (text, expected) in [
+        (MEDIA.replace("ng_tcp", "#"), "needs `ng` and `ng_tcp`"),
+        (MEDIA.replace("2223", "0"), "a non-zero port"),
+        (MEDIA.repeat(2), "another media server"),
+        (
+            MEDIA.replace("10.0.0.5", "0.0.0.0"),
+            "a specific IP address",
+        ),
+        (MEDIA.replace("10.0.0.5", "a b"), "expected a host name"),
+        (MEDIA.replace("10.0.0.5:2223", "rtp"), "a non-zero port"),
+        (named("rtp") + &named("RTP"), "another media server"),
+    ] {
+        let problems = format!("{:?}", load(&text).expect_err(expected));
+        assert!(problems.contains(expected), "{problems}");
+    }
+    let hash = |text: &str| load(text).expect("the settings are valid").shared_hash();
+    assert_ne!(hash(MEDIA), hash(&MEDIA.replace(".5", ".6")));
+}

@@ -1,0 +1,70 @@
+//! Tests of the `[app.NAME]` tables.
+
+use super::load_file as load;
+
+#[test]
+fn invalid_settings_are_reported() {
+    for (text, expected) in [
+        ("[app.b2bua]", "built-in application"),
+        ("[app.kind]", "expected a string"),
+        ("[app.'a b']", "invalid application name"),
+        ("[app.a]\nurl = 'http://10.0.0.1/'", "allow_plain"),
+        ("[app.a]\ncdr = 'https://169.254.169.254/'", "link-local"),
+        ("[app.a]\nfallback = [{ hangop = {} }]", "hangop"),
+        ("[app.a]\ndial_to = ['(']", "invalid regular expression"),
+        ("[app.a]\nstream = 'wss://a/'", "add a [[media]]"),
+        ("[app.a]\nstream = 'https://a/'", "ws:// or wss://"),
+        (
+            "[app.a]\nstream = 'ws://a/'",
+            "use wss://, or set allow_plain",
+        ),
+        (
+            "[app.a]\nstream_parameters = { a = [] }",
+            "expected a string",
+        ),
+        ("[app.a]\nstream_parameters.callring_a = 1", "reserved"),
+        ("[app.a]\non_disconnect = 'stop'", "resume_once"),
+        ("[app.a]\nconference = 'sales'", "expected a table"),
+        ("[app.a]\nconference = {}", "add a [[media]]"),
+        ("[app.a]\npin = '1'", "needs `conference`"),
+        ("[app.a]\nstorage = '/tmp'", "needs `twiml_url`"),
+        ("[app.a]\ntwiml_url = 'http://a/'", "allow_plain"),
+        (
+            "[app.a]\ntwiml_url = 'https://a/'\naccount_sid = 'AC1'",
+            "32 hexadecimal",
+        ),
+        (
+            "[app.a]\ntwiml_url = 'https://a/'\non_takeover = 'x'",
+            "\"repeat\" or",
+        ),
+        (
+            "[app.a]\ntwiml_url = 'https://a/'\nstorage = '/tmp'",
+            "need `public_url`",
+        ),
+        (
+            "[app.a]\ntwiml_url = 'https://a/'\npublic_url = 'https://a/'\nstorage = 'https://a/'",
+            "HOST/BUCKET",
+        ),
+        ("[app.a]\nmax_asked = 0", "out of range"),
+        ("[app.menu]\n[[route]]\napp = 'meno'", "mean \"menu\""),
+        ("[api]\nlisten = '10.0.0.1:8443'", "[api] needs tls"),
+    ] {
+        let error = load(text).expect_err(text);
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn docs_example_loads_unchanged() {
+    let example = |page: &str| {
+        let (_, block) = page.split_once("```toml\n").unwrap();
+        load(block.split_once("```").unwrap().0).unwrap()
+    };
+    assert!(
+        example(include_str!("../../../docs/twiml.md")).app.remotes[0]
+            .twiml
+            .is_some()
+    );
+    let config = example(include_str!("../../../docs/api.md"));
+    assert!(config.node(None).unwrap().apps.named("menu").is_some());
+}

@@ -1,0 +1,16 @@
+//! The IO of media and remote applications: rtpengine, prompts, recordings, audio streams,
+//! conference rooms, webhooks and workers.
+//!
+//! This crate is an internal part of `callring`. Its items may change in any release, unless
+//! `callring` re-exports them.
+
+#![allow(
+    missing_docs,
+    reason = "no item of this crate is in the documented API"
+)]
+
+pub mod http_client_config;
+pub mod media;
+pub mod remote;
+
+use callring_runtime::{config_reader, http, log, node, pki, runtime, service_errors, tasks, util};

@@ -1,0 +1,175 @@
+//! The admin routes of media servers and conference rooms. Every media query carries the drain
+//! flags, so a member that missed a change catches up.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::extract::State;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use callring_proto::base::ids::NodeId;
+use callring_proto::cluster::view::View;
+use serde::{Deserialize, Serialize};
+
+use super::stream::Streams;
+use super::stream::conference::control::{self, ConferencesResponse, Control};
+use super::{Capacity, EngineReport};
+use crate::http::server::{JsonResult, Params, bad_request, not_found};
+use crate::node::replies::Replies;
+
+/// The interval between gossip exchanges, which go to the other members in turn.
+const GOSSIP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The response to `GET /v1/media`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MediaEnginesResponse {
+    /// The media servers, in configuration order.
+    pub engines: Vec<MediaEngine>,
+    /// Members that did not respond.
+    pub unreachable: Vec<String>,
+}
+
+/// The status of one `[[media]]` server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MediaEngine {
+    /// Its `ng` address.
+    pub engine: String,
+    /// `up`, `draining`, `full`, or `dead` if it responds to no member.
+    pub state: String,
+    /// Whether it is set to drain, even if it is dead.
+    pub draining: bool,
+    /// This cluster's calls on the server.
+    pub calls: u64,
+    /// Members that get no response from it on `ng` or `ng_tcp`.
+    #[serde(flatten, with = "unreachable_from")]
+    pub unheard_by: Vec<String>,
+}
+
+crate::util::former_key::with_former_key!(
+    unreachable_from,
+    Vec<String>,
+    unreachable_from,
+    unheard_by
+);
+
+/// The cluster operations that the routes and the gossip need.
+#[async_trait]
+pub trait MediaCluster: Clone + Send + Sync + 'static {
+    fn view(&self) -> Arc<View>;
+    /// Returns `None` on a node whose application is embedded.
+    fn streams(&self) -> Option<&Arc<Streams>>;
+    /// Merges the drain flags of `remote`, and returns this node's report on each media server.
+    fn merge(&self, remote: &[EngineReport]) -> Vec<EngineReport>;
+    /// Sends this node's reports to all members, and returns theirs.
+    async fn exchange_all(&self) -> Replies<Vec<EngineReport>>;
+    /// Does the same with one other member.
+    async fn exchange(&self, member: NodeId, time_limit: Duration) -> Option<Vec<EngineReport>>;
+}
+
+pub fn routes<C: MediaCluster>() -> Router<C> {
+    let show = async |State(cluster): State<C>| Json(list(&cluster).await);
+    Router::new()
+        .route("/v1/media", get(show))
+        .route("/v1/media/drain", post(drain::<C, true>))
+        .route("/v1/media/undrain", post(drain::<C, false>))
+        .route("/v1/conferences", get(conferences::<C>))
+        .route("/v1/conferences/control", post(control_room::<C>))
+}
+
+async fn conferences<C: MediaCluster>(
+    State(cluster): State<C>,
+    mut params: Params,
+) -> JsonResult<ConferencesResponse> {
+    let [app, name] = ["app", "name"].map(|one| params.take(one));
+    params.finish()?;
+    Ok(Json(match cluster.streams() {
+        Some(streams) => control::list(streams, app, name).await,
+        None => ConferencesResponse::default(),
+    }))
+}
+
+async fn control_room<C: MediaCluster>(
+    State(cluster): State<C>,
+    mut params: Params,
+) -> JsonResult<serde_json::Value> {
+    let name = params.require("name", "the name of a room")?;
+    let action = params.require("action", "mute, unmute, hold, unhold, remove or end")?;
+    let [app, call, leg] = ["app", "call", "leg"].map(|one| params.take(one));
+    params.finish()?;
+    let streams = cluster
+        .streams()
+        .ok_or_else(|| not_found("this node has no rooms"))?;
+    Control {
+        action,
+        call,
+        leg,
+        prompts: None,
+    }
+    .apply(streams, app, name.clone())
+    .await?;
+    Ok(Json(serde_json::json!({"conference": name})))
+}
+
+/// Exchanges reports with the other members for as long as there are media servers.
+pub async fn gossip(cluster: impl MediaCluster) {
+    for round in (0..usize::MAX).take_while(|_| !cluster.merge(&[]).is_empty()) {
+        let view = cluster.view();
+        let others: Vec<_> = view.live().filter(|one| one.id != view.me).collect();
+        if let Some(other) = round.checked_rem(others.len()).map(|at| others[at].id.node)
+            && let Some(remote) = cluster.exchange(other, GOSSIP_INTERVAL).await
+        {
+            cluster.merge(&remote);
+        }
+        tokio::time::sleep(GOSSIP_INTERVAL).await;
+    }
+}
+
+/// Returns the status of each media server, over all members.
+pub async fn list(cluster: &impl MediaCluster) -> MediaEnginesResponse {
+    let (replies, mut reports) = (cluster.exchange_all().await, Vec::new());
+    for (node, remote) in replies.by_node {
+        cluster.merge(&remote);
+        reports.extend(remote.into_iter().map(|one| (replies.view.name(node), one)));
+    }
+    let to_row = |own: EngineReport| {
+        let all = || reports.iter().filter(|(_, one)| one.engine == own.engine);
+        let has = |capacity| all().any(|(_, one)| one.capacity == capacity);
+        let state = match all().any(|(_, one)| one.up) {
+            false => "dead",
+            true if own.drain.draining || has(Capacity::Zero) => "draining",
+            true if has(Capacity::Full) => "full",
+            true => "up",
+        };
+        let failing = all().filter(|(_, one)| !(one.up && one.connected));
+        MediaEngine {
+            engine: own.engine.clone(),
+            state: state.to_owned(),
+            draining: own.drain.draining,
+            calls: all().map(|(_, one)| one.calls).fold(0, u64::saturating_add),
+            unheard_by: failing.map(|(name, _)| name.to_string()).collect(),
+        }
+    };
+    MediaEnginesResponse {
+        engines: cluster.merge(&[]).into_iter().map(to_row).collect(),
+        unreachable: replies.unreachable,
+    }
+}
+
+/// Starts or cancels the drain of a media server on all members.
+async fn drain<C: MediaCluster, const DRAINS: bool>(
+    State(cluster): State<C>,
+    mut params: Params,
+) -> JsonResult<MediaEnginesResponse> {
+    let engine = params.take("engine").unwrap_or_default();
+    params.finish()?;
+    list(&cluster).await; // catch up, so that the new number exceeds all earlier ones
+    let mut all = cluster.merge(&[]).into_iter();
+    let report = all.find(|one| one.engine.eq_ignore_ascii_case(&engine));
+    let unknown = "unknown media engine; expected the `ng` address of a [[media]] entry";
+    let mut report = report.ok_or_else(|| bad_request(unknown))?;
+    report.drain.number = report.drain.number.saturating_add(1);
+    report.drain.draining = DRAINS;
+    cluster.merge(&[report]);
+    Ok(Json(list(&cluster).await))
+}

@@ -1,0 +1,247 @@
+//! Forwards DTMF digits from the media engine to calls.
+//!
+//! The engine reports each digit to every member. The owner signals the call at once. A member with
+//! a replica does so a moment later, which makes it take over if the owner has failed. All members
+//! send the digits in order and with the same marks, so the call accepts each once. Digits are
+//! never logged.
+
+use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use callring_apps::media_commands::{DigitMark, LineId, MediaEvent};
+use callring_proto::base::ids::CallId;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, interval, sleep, timeout};
+
+use super::health::{CallRole, is_call_gone, role_for, signal_call};
+use super::{Engine, bencode, hash, locked};
+use crate::log;
+use crate::node::Node;
+use crate::util::spawn;
+
+/// The prefix of a UA's tag, followed by its line number. Digits from other tags are ignored.
+pub(super) const UA_TAG: &str = "phone";
+/// How long a digit is kept.
+const DIGIT_TTL: Duration = Duration::from_secs(10);
+/// The maximum number of digits kept per call; more are dropped. It is below the number of marks
+/// that a call remembers.
+const DIGITS_MAX: usize = 60;
+/// The delay before a non-owner signals the call, before a retry, and before reconnecting.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The ping interval on the TCP connection.
+const PING: Duration = Duration::from_secs(1);
+/// Larger than any message on this connection.
+const MESSAGE_MAX: usize = 65_536;
+
+#[derive(Clone, Copy, Debug)]
+struct DtmfEvent {
+    line: LineId,
+    digit: char,
+    mark: DigitMark,
+    at: Instant,
+    delivered: bool,
+}
+
+#[derive(Debug, Default)]
+struct CallDigits {
+    events: VecDeque<DtmfEvent>,
+    /// Whether a task is forwarding them.
+    forwarding: bool,
+}
+
+/// The recent DTMF digits reported by one engine.
+#[derive(Debug, Default)]
+pub(super) struct DtmfBuffer {
+    calls: Mutex<HashMap<CallId, CallDigits>>,
+    pub(super) received: AtomicU64,
+}
+
+impl DtmfBuffer {
+    /// Records a DTMF event. Returns true if a forwarding task must be started, and `None` if it is
+    /// ignored.
+    fn record(&self, call: CallId, data: &Value) -> Option<bool> {
+        let line: LineId = data["source_tag"]
+            .as_str()?
+            .strip_prefix(UA_TAG)?
+            .parse()
+            .ok()?;
+        let event = usize::try_from(data["event"].as_u64()?).ok()?;
+        let digit = "0123456789*#ABCD".chars().nth(event)?;
+        self.received.fetch_add(1, Relaxed);
+        let mut calls = locked(&self.calls);
+        let CallDigits { events, forwarding } = calls.entry(call).or_default();
+        // Events have no sequence numbers, only a timestamp in seconds, so equal ones within a
+        // second are counted. A member that connected during that second counts too few, and so
+        // creates no duplicate.
+        let mut mark = hash(&[data.to_string().as_bytes()]);
+        while events.iter().any(|press| press.mark == mark) {
+            mark = mark.wrapping_add(1);
+        }
+        if events.len() < DIGITS_MAX {
+            let (at, delivered) = (Instant::now(), false);
+            events.push_back(DtmfEvent {
+                line,
+                digit,
+                mark,
+                at,
+                delivered,
+            });
+        }
+        Some(!std::mem::replace(forwarding, true))
+    }
+
+    /// Records that the call has received all digits up to `mark`.
+    pub(super) fn acknowledge(&self, call: CallId, mark: DigitMark) {
+        if let Some(digits) = locked(&self.calls).get_mut(&call) {
+            let latest_first = digits.events.iter_mut().rev();
+            let taken = latest_first.skip_while(|press| press.mark != mark);
+            taken.for_each(|press| press.delivered = true);
+        }
+    }
+
+    /// Returns the next digit to forward. `None` ends the forwarding task.
+    fn next_pending(&self, call: CallId) -> Option<DtmfEvent> {
+        let mut calls = locked(&self.calls);
+        let digits = calls.get_mut(&call)?;
+        digits.events.retain(|press| press.at.elapsed() < DIGIT_TTL);
+        let next = digits.events.iter().find(|press| !press.delivered).copied();
+        digits.forwarding = next.is_some();
+        next
+    }
+
+    fn expire(&self) {
+        locked(&self.calls).retain(|_, digits| {
+            digits.events.retain(|press| press.at.elapsed() < DIGIT_TTL);
+            digits.forwarding || !digits.events.is_empty()
+        });
+    }
+}
+
+/// Forwards a call's digits. A member without a replica keeps them, as it may still become the
+/// owner.
+async fn forward_digits(engine: Arc<Engine>, node: Node, call: CallId) {
+    let is_own = || locked(&engine.own_calls).contains(&call);
+    let mut has_record = is_own();
+    if !has_record {
+        sleep(RETRY_DELAY).await;
+    }
+    let mut checked_at = None;
+    while let Some(press) = engine.dtmf.next_pending(call) {
+        if !has_record && checked_at.is_none_or(|at: Instant| at.elapsed() > PING) {
+            has_record = role_for(&node, call).await != CallRole::Absent;
+            checked_at = Some(Instant::now());
+        }
+        if has_record || is_own() {
+            let result = signal_call(
+                &node,
+                call,
+                &MediaEvent::Key(press.line, press.digit, press.mark),
+            )
+            .await;
+            if result.is_ok() || is_call_gone(&result) {
+                engine.dtmf.acknowledge(call, press.mark);
+                continue;
+            }
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Maintains the TCP connection on which the engine reports digits.
+pub(super) async fn listen(engine: Arc<Engine>, node: Node) {
+    loop {
+        let mut current = engine.ng_tcp.subscribe();
+        let address = *current.borrow();
+        if !address.ip().is_unspecified()
+            && let Ok(Ok(stream)) = timeout(PING, TcpStream::connect(address)).await
+        {
+            let ended = tokio::select! {
+                ended = read_events(stream, &engine, &node) => ended,
+                _ = current.wait_for(|one| *one != address) => Ok(()),
+            };
+            engine.connected.store(false, Relaxed);
+            log::debug!(
+                ?ended,
+                %address,
+                "the TCP connection to the media engine was closed"
+            );
+        }
+        engine.dtmf.expire();
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+async fn read_events(mut stream: TcpStream, engine: &Arc<Engine>, node: &Node) -> io::Result<()> {
+    let (mut buffer, mut pings, mut unanswered) = (Vec::with_capacity(4_096), interval(PING), 0);
+    pings.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    while buffer.len() < MESSAGE_MAX && unanswered < 10 {
+        tokio::select! {
+            read = stream.read_buf(&mut buffer) => if read? == 0 { break },
+            _ = pings.tick() => {
+                let ping = bencode::write(&engine.ng.new_cookie(), &json!({"command": "ping"}));
+                stream.write_all(&ping).await?;
+                unanswered += 1;
+                engine.dtmf.expire();
+            }
+        }
+        // The engine delays a digit until its previous segment is acknowledged.
+        #[cfg(target_os = "linux")]
+        socket2::SockRef::from(&stream).set_tcp_quickack(true)?;
+        let mut rest = &buffer[..];
+        while let Some((_, message, after)) = bencode::read(rest) {
+            (rest, unanswered) = (after, 0);
+            if !engine.connected.swap(true, Relaxed) {
+                engine.alarm.notify_one(); // It may have restarted between two pings.
+            }
+            if let Some(call) = engine.call_of(&message["data"]["callid"])
+                && engine.dtmf.record(call, &message["data"]) == Some(true)
+            {
+                spawn(forward_digits(engine.clone(), node.clone(), call));
+            }
+        }
+        buffer.drain(..buffer.len() - rest.len());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn marks(reported: &[(&str, u8, u64)]) -> Vec<DigitMark> {
+        let (buffer, call) = (DtmfBuffer::default(), CallId::from_bytes([1; 16]));
+        for (tag, event, second) in reported {
+            buffer.record(
+                call,
+                &json!({"source_tag": tag, "event": event, "timestamp": second}),
+            );
+        }
+        let pending = std::iter::from_fn(|| buffer.next_pending(call).map(|press| press.mark));
+        pending
+            .inspect(|mark| buffer.acknowledge(call, *mark))
+            .collect()
+    }
+
+    #[test]
+    fn member_that_connects_late_produces_no_new_marks() {
+        let reported =
+            [(1, 7), (1, 7), (2, 7), (1, 8)].map(|(digit, second)| ("phone0", digit, second));
+        let all = marks(&reported);
+        assert_eq!(all.len(), 4);
+        for late in 1..4 {
+            assert!(
+                marks(&reported[late..])
+                    .iter()
+                    .all(|mark| all.contains(mark))
+            );
+        }
+        assert!(marks(&[("inner0", 1, 7), ("phone0", 16, 7)]).is_empty());
+        assert_eq!(marks(&[reported[0]; 200]).len(), DIGITS_MAX);
+    }
+}

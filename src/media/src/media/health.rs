@@ -1,0 +1,223 @@
+//! Checks that a media engine is up and still has its calls, and signals the calls that it has
+//! lost, at a limited rate.
+
+use std::collections::HashSet;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use callring_apps::media_commands::MediaEvent;
+use callring_proto::app::SignalError;
+use callring_proto::base::ids::CallId;
+use callring_proto::io::{ControlRequest, ControlResponse};
+use serde_json::json;
+use tokio::io::Interest;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::{Engine, Engines, bencode, locked, ng};
+use crate::log;
+use crate::node::Node;
+use crate::util::JoinSetExt as _;
+
+const PING: Duration = Duration::from_millis(200);
+/// How often the engine's call list is compared with ours.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of calls that are checked individually in each round.
+const CHECKED_MAX: usize = 50;
+/// The batch size and the pause between batches: a thousand signals per second.
+const PACE: (usize, Duration) = (10, Duration::from_millis(10));
+/// The maximum number of signals in flight.
+const SIGNALS_MAX: usize = 256;
+/// The time that live owners get to signal their calls before other members do.
+const HEAD_START: Duration = Duration::from_millis(300);
+
+/// Pings an engine from a new connected socket, which reports a closed port as an error.
+pub(crate) async fn ping_once(to: SocketAddr, cookie: &str) -> io::Result<()> {
+    if to.ip().is_unspecified() {
+        return Err(ErrorKind::ConnectionRefused.into()); // The host name is not resolved yet.
+    }
+    let socket = ng::socket(to).await?;
+    socket.connect(to).await?;
+    let ping = bencode::write(cookie, &json!({"command": "ping"}));
+    // Retransmit: if the engine dies after receiving a ping, that ping causes no ICMP error.
+    loop {
+        socket.send(&ping).await?;
+        if let Ok(ready) = timeout(PING, socket.ready(Interest::READABLE | Interest::ERROR)).await {
+            ready?;
+            return socket.take_error()?.map_or(Ok(()), Err);
+        }
+    }
+}
+
+/// Returns an error once the engine's TCP port is closed. It starts after a ping's time. A host
+/// limits its ICMP errors, and the RTP of audio streams can use them all up.
+async fn tcp_refusal(engine: &Engine) -> io::Error {
+    loop {
+        sleep(PING).await;
+        if !engine.is_connected()
+            && let Err(error) = TcpStream::connect(engine.resolved_config().ng_tcp).await
+            && error.kind() == ErrorKind::ConnectionRefused
+        {
+            return error;
+        }
+    }
+}
+
+/// Pings the engine periodically and updates whether it is up.
+pub(super) async fn ping_loop(engine: Arc<Engine>) {
+    let (address, ping_timeout) = (engine.config.name(), engine.config.dead / 3);
+    let mut missed: u8 = if engine.is_up() { 0 } else { 3 };
+    let mut had_tcp = false;
+    loop {
+        let (began, responses) = (Instant::now(), engine.ng.responses.load(Relaxed));
+        let (to, cookie) = (engine.ng.address(), engine.ng.new_cookie());
+        let has_tcp = engine.is_connected();
+        let ping = async {
+            tokio::select! {
+                biased;
+                result = ping_once(to, &cookie) => result,
+                error = tcp_refusal(&engine), if had_tcp => Err(error),
+            }
+        };
+        missed = match timeout(ping_timeout, ping).await {
+            Ok(Ok(())) => {
+                had_tcp = has_tcp;
+                0
+            }
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => 3,
+            _ if engine.ng.responses.load(Relaxed) != responses => 0,
+            // A stall of our own does not count as a miss.
+            _ if began.elapsed() > ping_timeout * 3 / 2 => missed,
+            _ => missed.saturating_add(1),
+        };
+        let up = missed < 3;
+        if up != engine.is_up() {
+            engine.up.send_replace(up);
+            engine.alarm.notify_one();
+            if up {
+                log::info!(%address, "media engine is up again");
+            } else {
+                engine.deaths.fetch_add(1, Relaxed);
+                log::warn!(%address, "media engine is down; its calls move to other engines, if any");
+            }
+        }
+        sleep_until(began + PING.min(ping_timeout)).await;
+    }
+}
+
+/// This member's role for a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CallRole {
+    Owner,
+    Replica,
+    Absent,
+    /// The call's shard is too busy to respond.
+    Unknown,
+}
+
+pub(super) async fn role_for(node: &Node, key: CallId) -> CallRole {
+    match node.query_shards(ControlRequest::Call(key)).await.pop() {
+        Some(ControlResponse::Call(Some(call))) if call.owned => CallRole::Owner,
+        Some(ControlResponse::Call(Some(_))) => CallRole::Replica,
+        Some(ControlResponse::Call(None)) => CallRole::Absent,
+        _ => CallRole::Unknown,
+    }
+}
+
+/// Signals a media event to the call's owner. If the owner has failed, this causes a takeover.
+pub(super) async fn signal_call(
+    node: &Node,
+    key: CallId,
+    event: &MediaEvent,
+) -> Result<(), SignalError> {
+    node.signal(key, event.signal_body()).await
+}
+
+pub(super) fn is_call_gone(result: &Result<(), SignalError>) -> bool {
+    matches!(result, Err(SignalError::NoCall | SignalError::Ended))
+}
+
+/// Signals the calls that must move to another engine, repeatedly until they have moved.
+pub(super) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: Node) {
+    let mut offset = 0;
+    loop {
+        let alarmed = timeout(CHECK_INTERVAL, engine.alarm.notified())
+            .await
+            .is_ok();
+        let own = locked(&engine.own_calls).clone();
+        if engines.should_evacuate(&engine) || (alarmed && engine.is_up()) {
+            signal_lost(&engine, &node, own.iter().copied().collect()).await;
+            // Their owner may have failed together with the engine.
+            let mut others = std::mem::take(&mut *locked(&engine.listed));
+            others.retain(|key| !own.contains(key));
+            if !others.is_empty() {
+                sleep(HEAD_START).await;
+                signal_lost(&engine, &node, others.into_iter().collect()).await;
+            }
+            continue;
+        }
+        // A long response is fragmented, and some networks drop fragments, hence the timeout.
+        let listed = timeout(CHECK_INTERVAL, list(&engine)).await.ok().flatten();
+        let mut lost = Vec::new();
+        offset = if offset + CHECKED_MAX < own.len() {
+            offset + CHECKED_MAX
+        } else {
+            0
+        };
+        for key in own.into_iter().skip(offset).take(CHECKED_MAX) {
+            let is_listed = listed.as_ref().is_some_and(|all| all.contains(&key));
+            if matches!(
+                role_for(&node, key).await,
+                CallRole::Replica | CallRole::Absent
+            ) {
+                locked(&engine.own_calls).remove(&key);
+            } else if !is_listed && engine.is_up() && !engine.has(key).await {
+                lost.push(key); // An engine drops long-idle calls.
+            }
+        }
+        lost.retain(|key| locked(&engine.own_calls).contains(key));
+        signal_lost(&engine, &node, lost).await;
+        if let Some(listed) = listed {
+            *locked(&engine.listed) = listed;
+        }
+    }
+}
+
+/// Lists this cluster's calls on the engine, as many as fit in a datagram.
+pub(super) async fn list(engine: &Engine) -> Option<HashSet<CallId>> {
+    let limit = ng::DATAGRAM_MAX / (engine.prefix.len() + 48).max(64);
+    let command = json!({"command": "list", "limit": limit});
+    let response = engine
+        .request(&engine.ng.new_cookie(), &command)
+        .await
+        .ok()?;
+    let names = response["calls"].as_array()?.iter();
+    Some(names.filter_map(|name| engine.call_of(name)).collect())
+}
+
+async fn signal_lost(engine: &Arc<Engine>, node: &Node, calls: Vec<CallId>) {
+    let mut signals = JoinSet::new();
+    for batch in calls.chunks(PACE.0) {
+        for &key in batch {
+            let (engine, node) = (engine.clone(), node.clone());
+            signals.spawn_boxed(async move {
+                let role = role_for(&node, key).await;
+                if role == CallRole::Absent
+                    || is_call_gone(&signal_call(&node, key, &MediaEvent::Lost {}).await)
+                    || role_for(&node, key).await == CallRole::Replica
+                {
+                    locked(&engine.own_calls).remove(&key);
+                }
+            });
+        }
+        sleep(PACE.1).await;
+        while signals.len() > SIGNALS_MAX {
+            signals.join_next().await;
+        }
+    }
+    signals.detach_all(); // Each ends within seconds.
+}

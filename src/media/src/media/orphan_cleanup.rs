@@ -1,0 +1,82 @@
+//! Deletes orphaned sessions from a media engine. One member scans each engine.
+//!
+//! Calls delete their own sessions, so this covers calls that were lost with all their replicas.
+//! Other clusters' sessions are left alone.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use callring_apps::media_commands::MediaEvent;
+use callring_proto::base::ids::CallId;
+use callring_proto::io::{ControlRequest, ControlResponse};
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use super::health::{is_call_gone, list, signal_call};
+use super::{Engine, locked};
+use crate::log;
+use crate::node::Node;
+
+pub(super) async fn sweep(engine: Arc<Engine>, node: Node) {
+    let mut before = HashSet::new();
+    loop {
+        sleep(engine.config.sweep).await;
+        let orphans = find_orphans(&engine, &node).await.unwrap_or_default();
+        for key in orphans.intersection(&before) {
+            let delete = json!({"command": "delete", "delete-delay": 0});
+            if engine.request_uncached(*key, delete).await.is_ok() {
+                engine.swept.fetch_add(1, Relaxed);
+                log::info!(
+                    ?key,
+                    "deleted the media session of a call that no longer exists"
+                );
+            }
+        }
+        before = orphans;
+    }
+}
+
+/// Returns the engine's calls that no member knows. Returns `None` if another member is
+/// responsible, or if the result would be unreliable.
+async fn find_orphans(engine: &Engine, node: &Node) -> Option<HashSet<CallId>> {
+    let view = node.view();
+    let first = view
+        .places(u64::from(engine.id()) << 32, 1)
+        .first()
+        .copied();
+    if first.is_some_and(|first| first != view.me) || !reaches_all_members(node).await {
+        return None;
+    }
+    let mut orphans = HashSet::new();
+    for key in timeout(engine.config.sweep, list(engine)).await.ok()?? {
+        let is_ours = locked(&engine.own_calls).contains(&key);
+        // The signal is harmless to a live call, which finds that it can stay.
+        if !is_ours && is_call_gone(&signal_call(node, key, &MediaEvent::Lost {}).await) {
+            orphans.insert(key);
+        }
+    }
+    reaches_all_members(node).await.then_some(orphans)
+}
+
+/// Returns whether all members are reachable, so that no call can be on an unreachable one.
+async fn reaches_all_members(node: &Node) -> bool {
+    let view = node.view();
+    let others = view.live().map(|one| one.id).filter(|id| *id != view.me);
+    let others: Vec<_> = others.collect();
+    for other in &others {
+        if node
+            .query_member(other.node, Bytes::from_static(b"{}"))
+            .await
+            .is_err()
+        {
+            return false;
+        }
+    }
+    let shards = node.query_shards(ControlRequest::Summary).await;
+    let in_majority = |one: &ControlResponse| matches!(one, ControlResponse::Summary(shard) if shard.in_minority == 0);
+    // A member that started isolated regards itself as the whole cluster.
+    let is_alone = others.is_empty() && node.cluster_addr().is_some();
+    !is_alone && !shards.is_empty() && shards.iter().all(in_majority)
+}

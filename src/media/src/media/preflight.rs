@@ -1,0 +1,205 @@
+//! Checks that the media engines respond, that they can serve a call, and that their recordings are
+//! accessible.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use callring_apps::media_commands::MediaProfile;
+use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::{sleep, timeout};
+
+use super::health::ping_once;
+use super::line_table::LineTable;
+use super::lines::{Lines, ua_tag};
+use super::recording::{self, RecordingFile};
+use super::resolve::resolve;
+use super::sdp::{EndpointSdp, Law, event_payload_type, inner_sdp};
+use super::{DISCARD_ADDR, Engine, EngineConfig, EngineSession, MediaError, bencode, ng};
+use crate::util::Finding;
+
+const SUBJECT: &str = "media";
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The time limit for the whole test call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The telephone-event payload type of the test call's endpoints.
+const EVENTS: u8 = 101;
+/// The header of a Sun audio file with PCMU at 8 kHz, whose 256 samples follow.
+const PROMPT_HEADER: &str = ".snd\0\0\0\x18\0\0\x01\0\0\0\0\x01\0\0\x1f\x40\0\0\0\x01";
+
+/// Checks each engine. `records` is true if an application receives recordings.
+pub async fn check(engines: &[EngineConfig], records: bool) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for engine in engines {
+        let name = engine.name();
+        findings.push(match check_engine(engine, records).await {
+            Ok(()) => Finding::ok(SUBJECT, format!("{name} responds and served a test call")),
+            Err(Problem::Warning(text)) => Finding::warn(SUBJECT, format!("{name}: {text}")),
+            Err(Problem::Failure(text)) => Finding::fail(SUBJECT, format!("{name}: {text}")),
+        });
+    }
+    findings
+}
+
+enum Problem {
+    /// The engine may serve calls later, or serves them with a restriction.
+    Warning(String),
+    /// The engine lacks something that calls need.
+    Failure(String),
+}
+
+impl From<MediaError> for Problem {
+    fn from(error: MediaError) -> Self {
+        match error {
+            MediaError::Full(reason) => Self::Warning(format!(
+                "it rejects new calls ({reason}); check its --max-sessions, load limits and port \
+                 range"
+            )),
+            error => Self::Failure(format!(
+                "a test call failed: {error}; see \"Versions\" in media.md"
+            )),
+        }
+    }
+}
+
+fn warning(text: &(impl ToString + ?Sized)) -> Problem {
+    Problem::Warning(text.to_string())
+}
+
+async fn check_engine(config: &EngineConfig, records: bool) -> Result<(), Problem> {
+    let config = resolve(config).await.map_err(|error| warning(&error))?;
+    let ping = ping_once(config.ng, "preflight");
+    if !matches!(timeout(TIMEOUT, ping).await, Ok(Ok(()))) {
+        return Err(warning(
+            "no response; start rtpengine with --listen-ng on this address, and allow UDP to it",
+        ));
+    }
+    let Ok(Ok(mut reports)) = timeout(TIMEOUT, TcpStream::connect(config.ng_tcp)).await else {
+        return Err(warning(
+            "cannot connect to ng_tcp, so no DTMF; start rtpengine with --listen-tcp-ng and \
+             --dtmf-log-ng-tcp",
+        ));
+    };
+    let engine = Engine::open(&config, "preflight").await;
+    let engine = engine.map_err(|error| warning(&error))?;
+    tokio::select! {
+        () = engine.ng.listen() => {}
+        result = test_call(&engine, &mut reports, records) => result?,
+    }
+    Ok(())
+}
+
+/// Sets up a call with the commands that applications use, and deletes it whatever the result.
+async fn test_call(engine: &Engine, reports: &mut TcpStream, records: bool) -> Result<(), Problem> {
+    let mut lines = Lines {
+        session: EngineSession::for_test_call(engine),
+        table: &mut LineTable::default(),
+    };
+    let call = async {
+        set_up(&mut lines).await?;
+        if records {
+            check_recording(&mut lines).await?;
+        }
+        check_dtmf(&lines.session, reports).await
+    };
+    let result = timeout(CALL_TIMEOUT, call).await;
+    let _ = timeout(TIMEOUT, lines.session.free(0)).await;
+    let late = "it responds to pings, but not to the commands of a test call";
+    result.unwrap_or_else(|_| Err(Problem::Failure(late.into())))
+}
+
+/// Answers a caller, plays a prompt, dials a callee with the other G.711 law, and bridges the two.
+async fn set_up(lines: &mut Lines<'_>) -> Result<(), MediaError> {
+    let sdp = |law| EndpointSdp::parse(&inner_sdp(DISCARD_ADDR, law, &[EVENTS], "a=sendrecv"), &[]);
+    let answer = lines.answer(1, sdp(Law::Pcmu)?).await?;
+    if event_payload_type(&answer) != Some(EVENTS) {
+        let reason = "the media engine's answer lacks the offered telephone-event";
+        return Err(MediaError::Refused(reason.into()));
+    }
+    let prompt = PROMPT_HEADER.to_owned() + &"\x7f".repeat(256);
+    // From 12.5, the engine can crash if `stop media` arrives as it reads the end of a prompt. The
+    // repetitions take 32 s, which exceeds `CALL_TIMEOUT`.
+    let play = json!({"from-tag": ua_tag(1), "blob": prompt, "repeat-times": 1000});
+    lines.session.ask("play media", play).await?;
+    lines.stop(1).await?;
+    lines.offer(2, (MediaProfile::Rtp, false)).await?;
+    lines.accept(2, sdp(Law::Pcma)?).await?;
+    lines.join([1, 2], true).await?;
+    lines.hide(1, true).await
+}
+
+/// Makes an empty recording, and deletes it.
+async fn check_recording(lines: &mut Lines<'_>) -> Result<(), Problem> {
+    let started = RecordingFile::start(lines).await;
+    let file = started.map_err(|error| warning(&format!("calls cannot be recorded: {error}")))?;
+    lines.session.ask("stop recording", json!({})).await?;
+    let pcap = file.path(lines.session.engine).unwrap_or_default();
+    recording::remove(&pcap).map_err(|error| {
+        let pcap = pcap.display();
+        warning(&format!(
+            "cannot delete {pcap}, so delivered recordings stay: {error}"
+        ))
+    })
+}
+
+/// Sends a digit as the caller, and waits for the engine's report.
+async fn check_dtmf(session: &EngineSession<'_>, reports: &mut TcpStream) -> Result<(), Problem> {
+    let to = session.local_address(&ua_tag(1)).await?;
+    let socket = ng::socket(to).await.map_err(|error| warning(&error))?;
+    let is_reported = tokio::select! {
+        () = send_digits(&socket, to) => false,
+        is_reported = read_report(session, reports) => is_reported,
+    };
+    let stream = session.query_stream(&ua_tag(1)).await?;
+    if !is_reported && stream["stats"]["packets"].as_u64() <= Some(0) {
+        return Err(warning(&format!(
+            "RTP from this node does not reach {to}, so DTMF reports are not checked and the \
+             `dtmf` command has no effect"
+        )));
+    }
+    if !is_reported {
+        return Err(warning(
+            "it does not report DTMF, so applications get no digits; start rtpengine with \
+             --dtmf-log-ng-tcp",
+        ));
+    }
+    Ok(())
+}
+
+/// Sends audio and the end of digit 5 in turn, for two seconds.
+async fn send_digits(socket: &UdpSocket, to: SocketAddr) {
+    for sequence in 0..100_u16 {
+        let (payload_type, payload) = match sequence % 2 {
+            0 => (Law::Pcmu as u8, &[0xff; 160][..]),
+            _ => (EVENTS, &[5, 0x8a, 3, 32][..]),
+        };
+        let header = [[0x80, payload_type], sequence.to_be_bytes()].concat();
+        let timestamp = (u32::from(sequence) * 800 + 800).to_be_bytes();
+        let packet = [&header, &timestamp[..], b"ssrc", payload].concat();
+        let _ = socket.send_to(&packet, to).await; // A send error is treated as packet loss.
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Returns true when the engine reports a digit of this call, and false if the connection ends.
+async fn read_report(session: &EngineSession<'_>, reports: &mut TcpStream) -> bool {
+    let (engine, mut buffer) = (session.engine, Vec::new());
+    let ping = bencode::write(&engine.ng.new_cookie(), &json!({"command": "ping"}));
+    let _ = reports.write_all(&ping).await; // The read fails too.
+    while reports
+        .read_buf(&mut buffer)
+        .await
+        .is_ok_and(|read| read > 0)
+    {
+        let mut rest = &buffer[..];
+        while let Some((_, message, after)) = bencode::read(rest) {
+            if engine.call_of(&message["data"]["callid"]) == Some(session.key) {
+                return true;
+            }
+            rest = after;
+        }
+        buffer.drain(..buffer.len() - rest.len());
+    }
+    false
+}

@@ -1,0 +1,98 @@
+//! Checks that an application's configured prompts, and the files in `sounds`, can be played.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use callring_apps::media_commands::SAY_PREFIX;
+use serde_json::Value;
+
+use super::audio_file::AudioFile;
+use super::source::{RequestLimits, display_name, load};
+use crate::remote::WebhookClient;
+use crate::remote::config::RemoteConfig;
+use crate::util::{Finding, Level, spawn_blocking};
+
+/// The limits of the search in `sounds`.
+const FILES_MAX: usize = 1_000;
+const DEPTH_MAX: usize = 8;
+/// Formats that cannot be played are included, so that they get a warning.
+const AUDIO_EXTENSIONS: &str = "wav mp3 aac aif aiff alaw au flac gsm m4a ogg opus sln ulaw wma";
+
+/// Loads and converts each prompt as a call would. `what` is the subject of the findings.
+pub async fn check(what: &str, app: &RemoteConfig, client: &WebhookClient) -> Vec<Finding> {
+    let mut prompts = configured(app);
+    let mut files = Vec::new();
+    if let Some(dir) = &app.sounds {
+        find_files(dir, Path::new(""), &mut files);
+    }
+    let is_limited = files.len() >= FILES_MAX;
+    let known: BTreeSet<String> = prompts.iter().map(|(_, name)| name.clone()).collect();
+    files.retain(|name| !known.contains(name));
+    prompts.extend(files.into_iter().map(|name| ("sounds", name)));
+    let (mut findings, mut playable) = (Vec::new(), 0);
+    for (setting, name) in prompts {
+        let Err(error) = convert(app, client, &name).await else {
+            playable += 1;
+            continue;
+        };
+        // A server may be down for the moment, and a file in `sounds` may be unused.
+        let is_remote = name.contains("://") || name.starts_with(SAY_PREFIX);
+        let is_certain = setting != "sounds" && !is_remote;
+        let level = if is_certain { Level::Fail } else { Level::Warn };
+        let text = format!("a prompt in `{setting}` cannot be played: {error}");
+        findings.push(Finding::new(level, what, text));
+    }
+    if playable > 0 {
+        let mut text = format!("playable prompts: {playable}");
+        if is_limited {
+            text += &format!("; only the first {FILES_MAX} files in `sounds` were checked");
+        }
+        findings.push(Finding::ok(what, text));
+    }
+    findings
+}
+
+async fn convert(app: &RemoteConfig, client: &WebhookClient, name: &str) -> Result<(), String> {
+    let file = load(app, (client, &RequestLimits::default()), name).await?;
+    let converted = spawn_blocking(move || AudioFile::convert(&file, &|| true).map(drop)).await;
+    let converted = converted.map_err(|error| error.to_string()).flatten();
+    converted.map_err(|error| format!("{}: {error}", display_name(app, name)))
+}
+
+/// Returns the prompts of `hold` and `fallback`, each with the name of its setting.
+fn configured(app: &RemoteConfig) -> Vec<(&'static str, String)> {
+    let hold = app.settings.hold.iter();
+    let mut prompts: Vec<_> = hold.map(|name| ("hold", name.clone())).collect();
+    let fallback = app.settings.fallback.as_deref();
+    let commands: Option<Vec<Value>> = fallback.and_then(|json| serde_json::from_str(json).ok());
+    for command in commands.unwrap_or_default() {
+        for (verb, prefix) in [("play", ""), ("say", SAY_PREFIX)] {
+            let one = std::slice::from_ref(&command[verb]);
+            let list = command[verb].as_array().map_or(one, Vec::as_slice);
+            let names = list.iter().filter_map(Value::as_str);
+            prompts.extend(names.map(|name| ("fallback", format!("{prefix}{name}"))));
+        }
+    }
+    prompts.retain(|(_, name)| !name.starts_with("dtmf:"));
+    prompts
+}
+
+/// Adds the names of the audio files below `sounds/within`.
+fn find_files(sounds: &Path, within: &Path, names: &mut Vec<String>) {
+    let entries = fs::read_dir(sounds.join(within)).into_iter().flatten();
+    let entries = entries.flatten().map(|entry| entry.file_name());
+    // Hidden files include the metadata that macOS stores as `._NAME.wav`.
+    let visible = entries.filter(|name| !name.as_encoded_bytes().starts_with(b"."));
+    let paths: BTreeSet<PathBuf> = visible.map(|name| within.join(name)).collect();
+    for path in paths {
+        let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
+        if names.len() >= FILES_MAX {
+            return;
+        } else if AUDIO_EXTENSIONS.split(' ').any(|one| extension == one) {
+            names.push(path.to_string_lossy().into_owned());
+        } else if path.iter().count() < DEPTH_MAX {
+            find_files(sounds, &path, names);
+        }
+    }
+}

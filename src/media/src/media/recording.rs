@@ -1,0 +1,452 @@
+//! Delivers recordings: mixes the engine's pcaps from `recording_dir` into a WAV, posts it to the
+//! application, and deletes those that no other recording needs.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::{self, File};
+use std::io::{self, BufReader, ErrorKind, Read, Write as _};
+use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use callring_apps::b2bua::template::percent_encode;
+use callring_apps::conference::ROOM_SCHEME;
+use callring_apps::media_commands::{LineId, RecordingDelivery};
+use callring_proto::app::{BoxError, TaskRun};
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::lines::Lines;
+use super::pcap::{PcapReader, Selection};
+use super::pcm::{self, RATE};
+use super::stream::conference::recording::RoomFiles;
+use super::{Engine, EngineId, EngineSession, Engines, MediaError};
+use crate::http::describe_response;
+use crate::log;
+use crate::remote::RemoteApps;
+use crate::util::spawn_blocking;
+
+/// Four hours. Later audio is dropped.
+pub(super) const SAMPLES_MAX: usize = 4 * 3_600 * RATE as usize;
+/// A stream whose RTP timestamps deviate this far from the arrival times is resynchronised.
+const DRIFT_MAX: u64 = RATE as u64;
+/// The MiB of pcap that may be mixed in memory at once. A larger file is mixed alone.
+const MEMORY_MB: u32 = 256;
+const SOURCES_MAX: usize = 64;
+const RESPONSE_MAX: usize = 65_536;
+/// The time in which a room's host has written its last audio.
+const FLUSH_TIME: Duration = Duration::from_secs(1);
+/// The longest wait for the directory of an engine that does not respond, whose mount may hang.
+const LOOKUP_TIME: Duration = Duration::from_millis(200);
+
+/// The location of a recording, and the streams in it to mix.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct RecordingFile {
+    pub(super) engine: EngineId,
+    /// Its path on the engine's host.
+    file: String,
+    /// The addresses of the inner ends, which send their UAs' audio.
+    voices: Vec<SocketAddr>,
+    /// The inner end of each line when the file was started. The frozen layout lacks it.
+    #[serde(skip)]
+    pub(super) lines: BTreeMap<LineId, SocketAddr>,
+}
+
+/// The JSON of [`RecordingDelivery::place`].
+#[derive(Serialize, Deserialize)]
+struct Place {
+    #[serde(flatten)]
+    file: RecordingFile,
+    #[serde(default)]
+    lines: Vec<(LineId, SocketAddr)>,
+}
+
+impl RecordingFile {
+    pub(super) fn into_place(self) -> String {
+        let lines = self.lines.clone().into_iter().collect();
+        json!(Place { file: self, lines }).to_string()
+    }
+
+    fn from_place(place: &str) -> serde_json::Result<Self> {
+        let Place { file, lines } = serde_json::from_str(place)?;
+        let lines = lines.into_iter().collect();
+        Ok(Self { lines, ..file })
+    }
+
+    /// Selects the audio of one line, or of the whole call.
+    pub(super) fn selection(&self, line: Option<LineId>) -> Selection {
+        match line.map(|line| self.lines.get(&line)) {
+            None => Selection::Sources(self.voices.clone()),
+            Some(Some(inner)) => Selection::Line(*inner),
+            Some(None) => Selection::Sources(Vec::new()),
+        }
+    }
+
+    /// Starts a recording, and checks that this node can read its file.
+    pub(super) async fn start(lines: &mut Lines<'_>) -> Result<Self, MediaError> {
+        let engine = lines.session.engine;
+        let recording = Self {
+            engine: engine.id(),
+            file: lines.record().await?,
+            voices: Vec::new(),
+            lines: (lines.table.ends.iter())
+                .map(|(line, end)| (*line, end.inner))
+                .collect(),
+        };
+        let pcap = recording.path(engine);
+        let shown = pcap.clone().unwrap_or_else(|| (&recording.file).into());
+        let opened = spawn_blocking(move || File::open(pcap.ok_or(ErrorKind::InvalidFilename)?));
+        let Err(error) = opened.await.map_err(io::Error::other).flatten() else {
+            return Ok(recording);
+        };
+        lines.session.ask("stop recording", json!({})).await?;
+        Err(MediaError::Refused(format!(
+            "cannot read {}: {error}; recording_dir in [[media]] must be the engine's \
+             --recording-dir",
+            shown.display()
+        )))
+    }
+
+    /// Stops the recording and adds the number of this `task` to the file's name, because rtpengine
+    /// 12.5 writes all recordings of a call to one path. A successor may repeat the task.
+    pub(super) async fn stop(self, mut session: EngineSession<'_>, task: u32) -> Self {
+        let is_stopped = session.ask("stop recording", json!({})).await.is_ok();
+        let renamed = Self {
+            file: format!("{}-{task}.pcap", self.file.trim_end_matches(".pcap")),
+            ..self.clone()
+        };
+        let Some((from, to)) = self.path(session.engine).zip(renamed.path(session.engine)) else {
+            return self;
+        };
+        let is_renamed = if is_stopped {
+            let result = spawn_blocking(move || rename_once(&from, &to)).await;
+            let result = result.map_err(io::Error::other).flatten();
+            if let Err(error) = &result {
+                log::warn!(file = self.file, %error, "cannot rename a finished recording");
+            }
+            result.is_ok()
+        } else {
+            let found = timeout(LOOKUP_TIME, spawn_blocking(move || to.exists())).await;
+            matches!(found, Ok(Ok(true)))
+        };
+        if is_renamed { renamed } else { self }
+    }
+
+    pub(super) fn add_sources(&mut self, sources: impl Iterator<Item = SocketAddr>) {
+        for source in sources {
+            if self.voices.len() < SOURCES_MAX && !self.voices.contains(&source) {
+                self.voices.push(source);
+            }
+        }
+    }
+
+    /// Returns the pcap's path on this member. Returns `None` if the engine named any other kind of
+    /// file.
+    pub(super) fn path(&self, engine: &Engine) -> Option<PathBuf> {
+        let (theirs, name) = self.file.rsplit_once("/pcaps/")?;
+        let dir = engine
+            .config
+            .recording_dir
+            .as_deref()
+            .unwrap_or(Path::new(theirs));
+        let is_ours = name.starts_with(&engine.prefix) && name.ends_with(".pcap");
+        (is_ours && !name.contains('/')).then(|| dir.join("pcaps").join(name))
+    }
+}
+
+/// Returns the paths that a pcap's metadata can have. It stays in `tmp` if the engine has crashed.
+fn metadata(pcap: &Path) -> [PathBuf; 2] {
+    let stem = pcap.file_stem().unwrap_or_default().display();
+    [("metadata", "txt"), ("tmp", "tmp")]
+        .map(|(dir, end)| pcap.with_file_name(format!("../{dir}/rtpengine-meta-{stem}.{end}")))
+}
+
+/// Renames a pcap and its metadata, unless a previous owner has done so.
+fn rename_once(from: &Path, to: &Path) -> io::Result<()> {
+    if to.try_exists()? {
+        return Ok(());
+    }
+    fs::rename(from, to)?;
+    for (from, to) in metadata(from).iter().zip(metadata(to)) {
+        let _ = fs::rename(from, to);
+    }
+    Ok(())
+}
+
+/// Deletes a pcap and its metadata, which contains the SDP.
+pub(super) fn remove(pcap: &Path) -> io::Result<()> {
+    for path in metadata(pcap) {
+        let _ = fs::remove_file(path);
+    }
+    fs::remove_file(pcap)
+}
+
+/// Runs the task [`DELIVER`](callring_apps::media_commands::DELIVER).
+pub(super) struct RecordingUploader {
+    engines: Engines,
+    exchange: Arc<RemoteApps>,
+    memory: Semaphore,
+}
+
+impl RecordingUploader {
+    pub(super) const fn new(engines: Engines, exchange: Arc<RemoteApps>) -> Self {
+        Self {
+            engines,
+            exchange,
+            memory: Semaphore::const_new(MEMORY_MB as usize),
+        }
+    }
+
+    pub(super) async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
+        let (delivery, source) = RecordingDelivery::decode_with_source(&run.task.payload)?;
+        if let Some(ids) = delivery.place.strip_prefix(ROOM_SCHEME) {
+            self.upload_room(&run, &delivery, serde_json::from_str(ids)?)
+                .await?;
+            return Ok(postcard::to_stdvec(&0_u32)?);
+        }
+        let line = source.leg.map(|leg| leg.line);
+        let channels = 1 + u8::from(source.leg.is_some_and(|leg| leg.is_stereo));
+        let places = source.earlier.iter().chain([&delivery.place]);
+        let (mut pcaps, mut files, mut total_mb) = (Vec::new(), Vec::new(), 0_u32);
+        for place in places.filter(|place| !place.is_empty()) {
+            let recording = RecordingFile::from_place(place)?;
+            let engine = self.engines.by_id(recording.engine);
+            let pcap = engine.and_then(|engine| recording.path(engine));
+            let pcap = pcap.ok_or("the recording's engine is not in this node's [[media]]")?;
+            let path = pcap.clone();
+            let opened = spawn_blocking(move || open(&path)).await?;
+            let opened = opened.map_err(|error| format!("cannot read {}: {error}", pcap.display()));
+            let Some((file, mb)) = opened? else {
+                let file = pcap.display();
+                log::warn!(key = %run.key, %file, "the recording was already delivered or deleted");
+                return Ok(postcard::to_stdvec(&0_u32)?);
+            };
+            total_mb = total_mb.saturating_add(mb);
+            files.push((BufReader::new(file), recording.selection(line)));
+            pcaps.push(pcap);
+        }
+        let _permit = self.memory.acquire_many(total_mb.clamp(1, MEMORY_MB)).await;
+        let mixed =
+            move || mix(files, channels.into()).map(|all| pcm::interleaved_wav(&all, channels));
+        let wav = spawn_blocking(mixed).await?;
+        let wav = wav.map_err(|error| format!("cannot read {pcaps:?}: {error}"))?;
+        let ms = u32::try_from(wav.len() / 2 / usize::from(channels) / (RATE as usize / 1_000))?;
+        let last = pcaps.last().map(PathBuf::as_path);
+        let id = format!("{}-{}", run.key, delivery.number);
+        self.post((&run, &delivery), (&id, None), wav.into(), last)
+            .await?;
+        pcaps.truncate(pcaps.len().saturating_sub(source.kept));
+        let removed = spawn_blocking(move || pcaps.iter().try_for_each(|one| remove(one)));
+        if let Err(error) = removed.await? {
+            log::warn!(key = %run.key, %error, "cannot delete a delivered recording");
+        }
+        Ok(postcard::to_stdvec(&ms)?)
+    }
+
+    /// Uploads the recording of the conference with these IDs, unless it has no files.
+    async fn upload_room(
+        &self,
+        run: &TaskRun,
+        delivery: &RecordingDelivery,
+        ids: Vec<u64>,
+    ) -> Result<(), BoxError> {
+        let Some((dir, id)) = self.engines.recording_dir().zip(ids.iter().min()) else {
+            return Ok(()); // The host has reported that it cannot record.
+        };
+        tokio::time::sleep(FLUSH_TIME).await;
+        let (id, app) = (format!("{id:016x}"), delivery.app.clone());
+        let find = move || {
+            let files = RoomFiles::find(&dir, &app, &ids);
+            let files = files.map_err(|error| format!("cannot read {}: {error}", dir.display()))?;
+            Ok::<_, String>((files.size_mb(), Arc::new(files)))
+        };
+        let (mb, files) = spawn_blocking(find).await??;
+        let Some((start, first)) = files.0.first().cloned() else {
+            return Ok(());
+        };
+        let _permit = self
+            .memory
+            .acquire_many(mb.saturating_mul(2).clamp(1, MEMORY_MB))
+            .await;
+        let mixed = files.clone();
+        let wav = spawn_blocking(move || mixed.mix().map(|all| pcm::wav(&all))).await??;
+        self.post(
+            (run, delivery),
+            (&format!("{id}-{start}"), Some(&id)),
+            wav.into(),
+            Some(&first),
+        )
+        .await?;
+        let removed =
+            spawn_blocking(move || files.0.iter().try_for_each(|(_, one)| fs::remove_file(one)));
+        if let Err(error) = removed.await? {
+            log::warn!(key = %run.key, %error, "cannot delete a delivered recording");
+        }
+        Ok(())
+    }
+
+    /// Uploads one part. If the server rejects its size, the WAV file is saved next to `pcap`.
+    async fn post(
+        &self,
+        (run, delivery): (&TaskRun, &RecordingDelivery),
+        (id, conference): (&str, Option<&str>),
+        wav: Bytes,
+        pcap: Option<&Path>,
+    ) -> Result<(), BoxError> {
+        let app = self.exchange.app(&delivery.app);
+        let app = app.ok_or("no such application on this node")?;
+        match (&app.twiml, conference) {
+            (Some(twiml), Some(id)) => {
+                return Ok(twiml
+                    .put_room_recording(app, (&delivery.name, id), wav)
+                    .await?);
+            }
+            (Some(twiml), None) => {
+                let number = Some(delivery.number).filter(|_| !delivery.is_last);
+                return Ok(twiml
+                    .put_call_recording(app, (run.key, &delivery.name), number, wav)
+                    .await?);
+            }
+            (None, _) => {}
+        }
+        let url = app.config.recordings.as_ref();
+        let url = url.ok_or("the application has no `recordings` URL")?;
+        let name = percent_encode(&delivery.name.replace('%', "%25"), b"-_.");
+        let (call, is_last) = (run.key.to_string(), delivery.is_last.to_string());
+        let mut headers = vec![
+            ("content-type", "audio/wav"),
+            ("callring-call", &call),
+            ("callring-recording", &name),
+            ("callring-recording-last", &is_last),
+            ("idempotency-key", id),
+        ];
+        headers.extend(conference.map(|id| ("callring-conference", id)));
+        let response = app
+            .outlet
+            .post(url, &headers, wav.clone(), RESPONSE_MAX)
+            .await?;
+        if response.status().is_success() {
+            return Ok(());
+        }
+        let error = describe_response(url, &response);
+        let Some(pcap) = pcap.filter(|_| response.status() == StatusCode::PAYLOAD_TOO_LARGE) else {
+            return Err(error.into());
+        };
+        let (saved, size) = (pcap.with_file_name(format!("{id}.wav")), wav.len());
+        let file = saved.display().to_string();
+        let written = spawn_blocking(move || save(&saved, &wav)).await?;
+        written.map_err(|cause| format!("{error}; cannot save it as {file}: {cause}"))?;
+        let error = format!(
+            "the recording of {size} bytes is saved as {file} and is not sent again; raise the \
+             server's size limit: {error}"
+        );
+        app.recording_failed(run.key, &error);
+        Ok(())
+    }
+}
+
+fn save(path: &Path, wav: &[u8]) -> io::Result<()> {
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(0o640);
+    let mut file = options.open(path)?;
+    file.write_all(wav)?;
+    file.sync_all()
+}
+
+/// Opens the pcap and returns it with its size in MiB. `None` means that a previous owner delivered
+/// it.
+fn open(pcap: &Path) -> io::Result<Option<(File, u32)>> {
+    let is_mounted = pcap.parent().is_some_and(Path::is_dir);
+    match File::open(pcap) {
+        Err(error) if error.kind() == ErrorKind::NotFound && is_mounted => Ok(None),
+        Err(error) => Err(error),
+        Ok(file) => {
+            let mb = u32::try_from(file.metadata()?.len() >> 20).unwrap_or(u32::MAX);
+            Ok(Some((file, mb)))
+        }
+    }
+}
+
+/// Mixes the selected audio of consecutive files. With two channels, the samples alternate, and the
+/// second has the audio that goes to the selected line.
+fn mix(files: Vec<(impl Read, Selection)>, channels: usize) -> io::Result<Vec<i16>> {
+    let (mut mixed, mut first, mut shifts) = (Vec::<i16>::new(), None, HashMap::new());
+    for (file, selection) in files {
+        let mut pcap = PcapReader::new(file)?;
+        while let Some(packet) = pcap.next_from(&selection)? {
+            let timestamp = i64::from(packet.timestamp);
+            let now = packet.time - *first.get_or_insert(packet.time) - timestamp;
+            let shift: &mut i64 = shifts.entry(packet.source).or_insert(now);
+            if shift.abs_diff(now) > DRIFT_MAX {
+                *shift = now;
+            }
+            let start = usize::try_from(timestamp + *shift).unwrap_or(SAMPLES_MAX);
+            let channel = usize::from(packet.is_to_line) % channels;
+            for (index, sample) in (start..SAMPLES_MAX).zip(packet.samples) {
+                mixed.resize(mixed.len().max((index + 1) * channels), 0);
+                let sum = &mut mixed[index * channels + channel];
+                *sum = sum.saturating_add(sample);
+            }
+        }
+    }
+    Ok(mixed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::pcap::test_record as packet;
+    use super::*;
+
+    #[test]
+    fn streams_are_mixed_by_timestamp_even_if_truncated() {
+        let pcap = [
+            vec![0; 24],
+            packet(0, 1, 500, 0, 0x80),
+            packet(0, 2, 9, 8, 0x55),
+            packet(0, 3, 9, 0, 0x80),
+            packet(9_000, 1, 502, 0, 0x00),
+            packet(375, 2, 1 << 30, 8, 0xaa),
+        ];
+        let (pcap, sources) = (pcap.concat(), [1, 2].map(|port| ([0; 4], port).into()));
+        let mix = |pcap| mix(vec![(pcap, Selection::Sources(sources.into()))], 1).unwrap();
+        assert_eq!(mix(&pcap[..]), [32_116, 0, -32_124, 32_256]);
+        assert!((0..pcap.len()).all(|cut| mix(&pcap[..cut]).len() < 4));
+    }
+
+    #[test]
+    fn repeated_rename_keeps_the_finished_file_and_the_next_one() {
+        let dir = std::env::temp_dir().join(format!("callring-rename-{}", std::process::id()));
+        for folder in ["pcaps", "metadata"] {
+            fs::create_dir_all(dir.join(folder)).unwrap();
+        }
+        let [from, to] = ["pcaps/a.pcap", "pcaps/a-7.pcap"].map(|name| dir.join(name));
+        fs::write(&metadata(&from)[0], "SDP").unwrap();
+        for content in ["first", "second"] {
+            fs::write(&from, content).unwrap();
+            rename_once(&from, &to).unwrap();
+        }
+        let contents = [&to, &from].map(|path| fs::read_to_string(path).unwrap());
+        assert_eq!(contents, ["first", "second"]);
+        remove(&to).unwrap();
+        assert_eq!(dir.join("metadata").read_dir().unwrap().count(), 0);
+        fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn line_has_only_what_it_sends_and_receives() {
+        let file = |micros, timestamp| {
+            let samples = [(1, 0x00), (2, 0x80), (3, 0x80)];
+            let packets = samples.map(|(port, sample)| packet(micros, port, timestamp, 0, sample));
+            io::Cursor::new([vec![0; 24], packets.concat()].concat())
+        };
+        let files =
+            || [file(0, 7), file(125, 8)].map(|one| (one, Selection::Line(([0; 4], 2).into())));
+        assert_eq!(mix(files().into(), 2).unwrap(), [32_124, -32_124].repeat(2));
+        assert_eq!(mix(files().into(), 1).unwrap(), [0, 0]);
+    }
+}

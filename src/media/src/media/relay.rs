@@ -1,0 +1,432 @@
+//! The task of relayed calls: passes one UA's SDP through the engine and returns the SDP for the
+//! other. Codecs are not changed.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use callring_apps::b2bua::media_relay::{
+    CallSide, KeyExchange, LegProfile, RelayContext, RelayOp, RelayRequest, RelayedSdp, TASK,
+};
+use callring_apps::media_commands::{MediaResponse, StepResult};
+use callring_proto::app::TaskRun;
+use callring_proto::base::extension::Suffix;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::prompt::PromptCache;
+use super::{EngineId, EngineSession, Engines, MediaError, locked};
+use crate::service_errors::{Service, ServiceErrors, ServiceKind};
+use crate::tasks::Tasks;
+
+/// The SRTP suites that an engine adds to an SDES offer unless they are disabled. They take a
+/// kilobyte per stream, and two of them do not encrypt.
+const SUITES: &str = "AEAD_AES_256_GCM AEAD_AES_128_GCM AES_256_CM_HMAC_SHA1_80 \
+    AES_256_CM_HMAC_SHA1_32 AES_192_CM_HMAC_SHA1_80 AES_192_CM_HMAC_SHA1_32 \
+    AES_CM_128_HMAC_SHA1_32 F8_128_HMAC_SHA1_80 F8_128_HMAC_SHA1_32 NULL_HMAC_SHA1_80 \
+    NULL_HMAC_SHA1_32";
+
+/// The suite that every SDES endpoint supports (RFC 4568 6.2).
+const DEFAULT_SUITE: &str = "AES_CM_128_HMAC_SHA1_80";
+
+/// Locates a relay session: a pair of tags in the call's entry on an engine.
+#[derive(Clone, Copy, Serialize)]
+struct Memo {
+    engine: EngineId,
+    pair: u32,
+    /// Earlier releases omit and ignore it.
+    branch: Option<Branch>,
+}
+
+/// Makes a session a branch of a forked call on the engine. Branches share the caller's ports.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Branch {
+    /// The number in the caller's tag.
+    caller: u32,
+    /// Whether the engine knows the callee's tag. Until then, `via-branch` identifies the callee.
+    has_tag: bool,
+}
+
+impl Memo {
+    /// Returns `None` for the empty memo of a session that does not exist yet.
+    fn decode(bytes: &[u8]) -> postcard::Result<Option<Self>> {
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+        let ((engine, pair), mut suffix) = Suffix::split(bytes)?;
+        let branch = suffix.section()?.flatten();
+        suffix.finish()?;
+        Ok(Some(Self {
+            engine,
+            pair,
+            branch,
+        }))
+    }
+
+    fn new(engine: EngineId, pair: u32, sibling: Option<Self>) -> Self {
+        let sibling = sibling.filter(|one| one.engine == engine);
+        let caller = sibling
+            .and_then(|one| one.branch)
+            .map_or(pair, |one| one.caller);
+        let branch = Some(Branch {
+            caller,
+            has_tag: false,
+        });
+        Self {
+            engine,
+            pair,
+            branch,
+        }
+    }
+
+    fn caller_tag(self) -> String {
+        format!("caller-{}", self.branch.map_or(self.pair, |one| one.caller))
+    }
+
+    fn callee_tag(self) -> String {
+        format!("callee-{}", self.pair)
+    }
+
+    fn lacks_callee_tag(self) -> bool {
+        self.branch.is_some_and(|one| !one.has_tag)
+    }
+}
+
+/// Adds the task that executes a [`RelayRequest`].
+pub(super) fn add(tasks: Tasks, engines: &Engines, prompts: Arc<PromptCache>) -> Tasks {
+    let (engines, errors) = (engines.clone(), tasks.errors().clone());
+    let hold = Arc::new(HoldPlayer { prompts, errors });
+    tasks.with(TASK, move |one| run(engines.clone(), hold.clone(), one))
+}
+
+/// Plays a route's `hold` file during a redial.
+struct HoldPlayer {
+    prompts: Arc<PromptCache>,
+    errors: ServiceErrors,
+}
+
+impl HoldPlayer {
+    /// The time that a prompt must fill, which is the limit of a redial.
+    const DURATION_MS: u32 = 30_000;
+
+    /// Plays the file at `path` to `tag`, or stops it if `path` is empty. The call continues after
+    /// a failure.
+    async fn play(&self, mut session: EngineSession<'_>, tag: &str, path: &str) {
+        let (began, key) = (tokio::time::Instant::now(), session.key);
+        if path.is_empty() {
+            // This fails if nothing is playing.
+            let _ = session.ask("stop media", json!({"from-tag": tag})).await;
+            return;
+        }
+        let play = async {
+            let engine = session.engine.resolved_config();
+            let prompt = self.prompts.publish_file(path, &engine).await?;
+            let repeats = Self::DURATION_MS.div_ceil(prompt.duration_ms.max(100));
+            let fields = json!({"from-tag": tag, "file": prompt.url, "repeat-times": repeats});
+            session
+                .ask("play media", fields)
+                .await
+                .map_err(|error| error.to_string())
+        };
+        let service = Service::new(ServiceKind::Prompt, &path);
+        match play.await {
+            Ok(_) => self.errors.succeeded(&service, began),
+            Err(error) => self.errors.report(&service, Some(key), &error),
+        }
+    }
+}
+
+fn decode_payload(payload: &[u8]) -> postcard::Result<(RelayRequest, RelayContext)> {
+    let (request, mut suffix) = Suffix::split(payload)?;
+    let context = suffix.section()?.unwrap_or_default();
+    suffix.finish()?;
+    Ok((request, context))
+}
+
+async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard::Result<Vec<u8>> {
+    let (request, context) = decode_payload(&run.task.payload)?;
+    let sibling = Memo::decode(&context.sibling)?;
+    let (mut memo, result) = match Memo::decode(&request.memo)? {
+        Some(memo) => {
+            let profile = context.profile.as_ref();
+            (memo, execute(&engines, &run, &request, profile, memo).await)
+        }
+        None => match create(&engines, &run, &request, &context, sibling).await {
+            Some(created) => created,
+            None => {
+                return postcard::to_stdvec(&MediaResponse {
+                    memo: Vec::new(),
+                    done: StepResult::Lost,
+                });
+            }
+        },
+    };
+    if let Some(engine) = engines.by_id(memo.engine).filter(|_| result.is_ok()) {
+        locked(&engine.monitored).extend(context.is_monitored.then_some(run.key));
+        if let Some(path) = context.hold.filter(|_| !request.memo.is_empty()) {
+            let session = EngineSession::new(engine, &run, request.number);
+            hold.play(session, &memo.caller_tag(), &path).await;
+        }
+    }
+    let result = match result {
+        Ok(result) => result,
+        Err(MediaError::Lost | MediaError::Full(_)) => StepResult::Lost,
+        Err(MediaError::Refused(reason)) => StepResult::Refused(reason),
+    };
+    if let (RelayOp::Offer(sdp) | RelayOp::Answer(sdp), StepResult::Described(_), Some(branch)) =
+        (&request.deed, &result, &mut memo.branch)
+    {
+        branch.has_tag |= sdp.by == CallSide::Callee;
+    }
+    postcard::to_stdvec(&MediaResponse {
+        memo: postcard::to_stdvec(&memo)?,
+        done: result,
+    })
+}
+
+/// Executes the first request of a session on the first engine that is not full, if there is one.
+async fn create(
+    engines: &Engines,
+    run: &TaskRun,
+    request: &RelayRequest,
+    context: &RelayContext,
+    sibling_memo: Option<Memo>,
+) -> Option<(Memo, Result<StepResult, MediaError>)> {
+    let sibling = sibling_memo.map(|one| one.engine);
+    let mut candidates = engines.candidates(run.key, &[]);
+    // The caller keeps its port only if both sessions are on one engine.
+    candidates.sort_by_cached_key(|one| !(Some(one.id()) == sibling && one.accepts_calls()));
+    for engine in candidates {
+        let memo = Memo::new(engine.id(), request.number, sibling_memo);
+        match execute(engines, run, request, context.profile.as_ref(), memo).await {
+            // The call stays tracked, so that it is signalled if the sibling was deleted too.
+            Err(MediaError::Full(_)) if Some(engine.id()) == sibling => {}
+            Err(MediaError::Full(_)) => drop(locked(&engine.own_calls).remove(&run.key)),
+            result => return Some((memo, result)),
+        }
+    }
+    None
+}
+
+async fn execute(
+    engines: &Engines,
+    run: &TaskRun,
+    request: &RelayRequest,
+    profile: Option<&LegProfile>,
+    memo: Memo,
+) -> Result<StepResult, MediaError> {
+    let engine = engines.by_id(memo.engine).ok_or(MediaError::Lost)?;
+    if request.deed == RelayOp::Attend && request.memo.is_empty() {
+        return Ok(StepResult::Nothing);
+    }
+    if let RelayOp::Offer(sdp) | RelayOp::Answer(sdp) = &request.deed {
+        engines.may_send_to(targets(&sdp.description))?;
+    }
+    let mut session = EngineSession::new(engine, run, request.number);
+    let (command, fields) = match &request.deed {
+        RelayOp::Offer(sdp) => ("offer", offer(sdp, profile, memo)),
+        RelayOp::Answer(sdp) => ("answer", answer(sdp, profile, memo)),
+        RelayOp::Attend if engines.keeps(engine, run.key).await => return Ok(StepResult::Nothing),
+        RelayOp::Attend => return Err(MediaError::Lost),
+        RelayOp::Free { others } => {
+            free(session, memo, others).await?;
+            return Ok(StepResult::Nothing);
+        }
+    };
+    session
+        .describe(command, fields)
+        .await
+        .map(StepResult::Described)
+}
+
+/// Deletes the call on the engine, or only this session if one of the `others` continues there.
+async fn free(
+    mut session: EngineSession<'_>,
+    memo: Memo,
+    others: &[Vec<u8>],
+) -> Result<(), MediaError> {
+    let others = others
+        .iter()
+        .filter_map(|one| Memo::decode(one).transpose());
+    let others = others.collect::<Result<Vec<_>, _>>();
+    let others = others.map_err(|error| MediaError::Refused(format!("damaged memo: {error}")))?;
+    let here = Vec::from_iter(others.iter().filter(|one| one.engine == memo.engine));
+    if here.is_empty() {
+        session.free(0).await;
+    } else if here.iter().any(|one| one.caller_tag() == memo.caller_tag()) {
+        // The branch's ports would otherwise still forward to the caller.
+        let tag = memo.callee_tag();
+        let branch = json!({"from-tag": tag, "via-branch": tag, "delete-delay": 0});
+        session.ask("delete", branch).await?;
+    } else if memo.branch.is_some() {
+        // After a transfer, the transferee would otherwise still get the transferor's audio.
+        let pair = json!({"from-tag": memo.caller_tag(), "delete-delay": 0});
+        session.ask("delete", pair).await?;
+    }
+    Ok(())
+}
+
+/// Returns every combination of an address and a port in the SDP, since the engine decides how they
+/// pair.
+fn targets(description: &str) -> impl Iterator<Item = SocketAddr> {
+    let words = description.split([' ', '/', '\r', '\n']);
+    let hosts = words.filter_map(|word| word.parse::<IpAddr>().ok());
+    let lines = description.split(['\r', '\n']);
+    let lines = lines.filter(|line| line.starts_with("m=") || line.starts_with("a=rtcp:"));
+    let numbers = lines.flat_map(|line| line.split(|c: char| !c.is_ascii_digit()));
+    let ports = numbers.filter_map(|number| number.parse::<u16>().ok());
+    let ports: Vec<u16> = ports.flat_map(|rtp| [rtp, rtp.saturating_add(1)]).collect();
+    hosts.flat_map(move |host| {
+        ports
+            .clone()
+            .into_iter()
+            .map(move |port| (host, port).into())
+    })
+}
+
+fn fields(sdp: &RelayedSdp, memo: Memo, caller_offers: bool) -> Value {
+    let mut tags = [memo.caller_tag(), memo.callee_tag()];
+    if !caller_offers {
+        tags.reverse();
+    }
+    let (description, to_ipv6) = sdp.for_engine();
+    let mut fields = json!({
+        "sdp": description,
+        "from-tag": tags[0],
+        "replace": ["origin", "session-connection"],
+        // Keep the ports, so that one UA's address change does not affect the other.
+        "flags": ["port-latching"],
+        "ICE": if sdp.to_browser { "force" } else { "remove" },
+    });
+    if let Some(to_ipv6) = to_ipv6 {
+        fields["address-family"] = if to_ipv6 { "IP6" } else { "IP4" }.into();
+    }
+    // As in SIP, an initial offer has a branch and no To tag, and its answer has both.
+    let is_initial = caller_offers && memo.lacks_callee_tag();
+    if is_initial {
+        fields["via-branch"] = memo.callee_tag().into();
+    }
+    if !is_initial || sdp.by == CallSide::Callee {
+        fields["to-tag"] = tags[1].as_str().into();
+    }
+    fields
+}
+
+/// Returns whether the leg encrypts under a protocol that does not require it (RFC 8643).
+fn is_opportunistic(profile: &LegProfile) -> bool {
+    profile.keys != KeyExchange::None && !profile.protocol.contains("SAVP")
+}
+
+/// Builds the fields of an `answer` command. The engine derives the protocol from the offer.
+fn answer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: Memo) -> Value {
+    let mut fields = fields(sdp, memo, sdp.by == CallSide::Callee);
+    if profile.is_some_and(is_opportunistic) {
+        fields["OSRTP"] = json!(["accept"]);
+    }
+    fields
+}
+
+/// Returns towards whom the engine uses ICE lite, so that the browser is always the controlling
+/// agent. With full ICE, restarting one stream causes a role conflict that stops the others.
+fn ice_lite(offer: &RelayedSdp, recipient: Option<&LegProfile>) -> Option<&'static str> {
+    let backward = offer.is_browsers() && !offer.description.contains("\na=ice-lite");
+    let forward = offer.to_browser && !recipient.is_some_and(|one| one.is_ice_lite);
+    match (backward, forward) {
+        (true, true) => Some("both"),
+        (true, false) => Some("backward"),
+        (false, true) => Some("forward"),
+        (false, false) => None,
+    }
+}
+
+/// Builds the fields of an `offer` command for a recipient that must keep `profile`.
+fn offer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: Memo) -> Value {
+    let mut fields = fields(sdp, memo, sdp.by == CallSide::Caller);
+    let from_browser = sdp.is_browsers();
+    if from_browser && memo.branch.is_some() {
+        // A browser becomes the DTLS client of a stream that a later offer takes out of its BUNDLE
+        // group, so the engine must not have started a handshake there.
+        fields["DTLS-reverse"] = "passive".into();
+    }
+    if let Some(direction) = memo.branch.and_then(|_| ice_lite(sdp, profile)) {
+        fields["ICE-lite"] = direction.into();
+    }
+    if sdp.to_browser {
+        fields["transport-protocol"] = "UDP/TLS/RTP/SAVPF".into();
+        fields["rtcp-mux"] = json!(["require"]);
+        fields["SDES"] = json!(["off"]);
+        return fields;
+    }
+    if from_browser {
+        fields["transport-protocol"] = "RTP/AVP".into();
+        fields["rtcp-mux"] = json!(["demux"]);
+    }
+    if let Some(profile) = profile {
+        fields["transport-protocol"] = profile.protocol.as_str().into();
+        if is_opportunistic(profile) {
+            fields["OSRTP"] = json!(["offer"]);
+        }
+    }
+    let keys = profile.map(|one| one.keys);
+    if keys == Some(KeyExchange::Dtls) {
+        fields["SDES"] = json!(["off"]);
+    } else if keys == Some(KeyExchange::Sdes) || !sdp.description.contains("\na=fingerprint:") {
+        fields["DTLS"] = "off".into();
+        let kept = profile
+            .and_then(|one| one.suite.as_deref())
+            .unwrap_or(DEFAULT_SUITE);
+        let all = SUITES.split(' ').chain([DEFAULT_SUITE]);
+        let added = all.filter(|suite| *suite != kept && !sdp.description.contains(suite));
+        fields["SDES"] = added.map(|suite| format!("no-{suite}")).collect();
+    }
+    fields
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_memo_is_read_unless_it_is_damaged() {
+        let golden = include_bytes!("../../../../proto/tests/golden/46a28dd8/relay-memo.bin");
+        assert_eq!(postcard::to_stdvec(&Memo::new(7, 2, None)).unwrap(), golden);
+        let caller = |bytes| Memo::decode(bytes).map(|memo| Some(memo?.branch?.caller));
+        assert_eq!(caller(&golden[..]), Ok(Some(2)));
+        // Release 3bb3eee writes only the engine and the pair.
+        assert_eq!(caller(&golden[..2]), Ok(None));
+        for cut in [1, 3, 4] {
+            assert!(caller(&golden[..cut]).is_err(), "{cut} bytes");
+        }
+    }
+
+    #[test]
+    fn damaged_context_is_not_taken_for_an_absent_one() {
+        let request = RelayRequest {
+            memo: Vec::new(),
+            number: 1,
+            deed: RelayOp::Attend,
+        };
+        let context = RelayContext {
+            is_monitored: true,
+            ..RelayContext::default()
+        };
+        let original = postcard::to_stdvec(&request).unwrap().len();
+        let payload = postcard::to_stdvec(&(request, &context)).unwrap();
+        let read = |length| decode_payload(&payload[..length]).map(|(_, context)| context);
+        assert_eq!(read(payload.len()), Ok(context));
+        assert_eq!(read(original), Ok(RelayContext::default()));
+        for cut in original + 1..payload.len() {
+            assert!(read(cut).is_err(), "{cut} bytes");
+        }
+    }
+
+    #[test]
+    fn every_stream_and_its_rtcp_is_a_target() {
+        let is_target = |rest: &str| {
+            let text = format!("c=IN IP4 192.0.2.9\r\nm=audio 4000 RTP/AVP 0\r\n{rest}\r\n");
+            targets(&text).any(|one| one == ([10, 0, 0, 5], 2223).into())
+        };
+        assert!(is_target("m=video 2222 RTP/AVP 96\r\nc=IN IP4 10.0.0.5"));
+        assert!(is_target("a=rtcp:2223 IN IP4 10.0.0.5"));
+        assert!(!is_target("c=IN IP4 10.0.0.5\r\na=ssrc:2223"));
+    }
+}

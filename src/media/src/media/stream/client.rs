@@ -1,0 +1,331 @@
+//! The owner's side of a stream: selects its host, sends requests to it and detects its failure.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use callring_apps::media_commands::{LineId, Release, StreamSignal, signal_body};
+use callring_proto::app::{SignalError, SignalRejection};
+use callring_proto::base::ids::{CallId, MemberId, NodeId};
+use callring_proto::base::sort::DynSort as _;
+use callring_proto::cluster::view::MemberState;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::Streams;
+use super::host::{HostReply, HostRequest, HostStatus, NewStream, REQUEST_PREFIX, StreamUpdate};
+use crate::log;
+use crate::node::Node;
+use crate::remote::RemoteApp;
+use crate::runtime::is_port_closed;
+use crate::service_errors::{Service, ServiceKind};
+use crate::util::{locked, spawn};
+
+/// The interval between the checks of a host, and between retries.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// A host has failed after this many intervals without a reply to any request. A stall of this
+/// node counts as one.
+const SILENT_INTERVALS: u32 = 7;
+/// The same limit while the sides of a partition merge. Healthy members then take new incarnations
+/// and reconnect.
+const MERGE_INTERVALS: u32 = 50;
+/// For how long requests to a failed host fail without being sent.
+const FAILED_FOR: Duration = Duration::from_secs(2);
+/// The number of members that are asked to host a stream.
+pub(super) const CANDIDATES_MAX: usize = 8;
+/// The signal about a lost stream is tried this often at `INTERVAL`, and then ten times less often.
+const FAST_SIGNALS: u64 = 100;
+
+/// Identifies a stream at its host. It is stored in the call's record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StreamHandle {
+    pub(super) host: NodeId,
+    pub(super) token: u64,
+}
+
+/// The call and the line of each stream, by token.
+type Monitored = BTreeMap<u64, (CallId, LineId)>;
+
+/// This member's knowledge of the hosts of its calls' streams.
+#[derive(Default)]
+pub(super) struct HostMonitor {
+    /// A task checks each host that has an entry.
+    streams: Mutex<HashMap<NodeId, Monitored>>,
+    /// When the last request to each member ended, and whether it got a reply.
+    last: Mutex<HashMap<NodeId, (Instant, bool)>>,
+    last_reply: Mutex<Option<(Instant, MemberId)>>,
+}
+
+impl HostMonitor {
+    fn last_was(&self, host: NodeId, has_replied: bool, within: Duration) -> bool {
+        let last = locked(&self.last).get(&host).copied();
+        last.is_some_and(|(at, outcome)| outcome == has_replied && at.elapsed() < within)
+    }
+
+    /// Returns whether this member has taken a new incarnation since a recent reply.
+    fn has_reconnected(&self, me: MemberId) -> bool {
+        locked(&self.last_reply).is_some_and(|(at, then)| then != me && at.elapsed() < FAILED_FOR)
+    }
+
+    /// Sends a request to another member. Returns `None` if that has failed.
+    async fn ask(&self, node: &Node, host: NodeId, request: Bytes) -> Option<Bytes> {
+        let before = node.view();
+        let known = before
+            .node(host)
+            .filter(|one| one.state != MemberState::Left)?;
+        let (address, has_replied) = (known.cluster_addr, self.last_was(host, true, FAILED_FOR));
+        if !known.state.is_live() && !has_replied {
+            return None;
+        }
+        if self.last_was(host, false, FAILED_FOR) {
+            return None;
+        }
+        let reply = async {
+            loop {
+                match node.query_member(host, request.clone()).await {
+                    Ok(reply) => return reply,
+                    Err(_) => sleep(INTERVAL).await,
+                }
+            }
+        };
+        let silence = async {
+            let mut silent = 0;
+            let mut limit = SILENT_INTERVALS;
+            while silent < limit {
+                let view = node.view();
+                let has_changed = [known.id, before.me].iter().any(|one| view.is_gone(*one));
+                if has_changed || self.has_reconnected(view.me) {
+                    limit = MERGE_INTERVALS;
+                }
+                sleep(INTERVAL).await;
+                silent = if self.last_was(host, true, INTERVAL) {
+                    0
+                } else {
+                    silent + 1
+                };
+            }
+        };
+        let is_closed = async {
+            sleep(INTERVAL / 2).await;
+            is_port_closed(address, &[0]).await
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = reply => Some(reply),
+            () = silence => None,
+            true = is_closed => None,
+        };
+        if reply.is_some() {
+            *locked(&self.last_reply) = Some((Instant::now(), before.me));
+        }
+        let mut last = locked(&self.last);
+        last.retain(|_, (at, _)| at.elapsed() < FAILED_FOR);
+        last.insert(host, (Instant::now(), reply.is_some()));
+        reply
+    }
+}
+
+pub(super) async fn request(
+    streams: &Streams,
+    host: NodeId,
+    request: &HostRequest,
+) -> Option<HostReply> {
+    let node = streams.apps.node()?;
+    if host == node.member_id().node {
+        return Some(streams.host.handle(streams, request));
+    }
+    let request = [REQUEST_PREFIX, &serde_json::to_vec(request).ok()?].concat();
+    serde_json::from_slice(&streams.monitor.ask(node, host, request.into()).await?).ok()
+}
+
+/// Checks a host for as long as it has streams of this member's calls, and signals the calls whose
+/// streams are lost.
+async fn monitor(streams: Arc<Streams>, host: NodeId) {
+    loop {
+        sleep(2 * INTERVAL).await;
+        let tokens = match locked(&streams.monitor.streams).entry(host) {
+            Entry::Occupied(entry) if entry.get().is_empty() => return drop(entry.remove()),
+            entry => Vec::from_iter(entry.or_default().keys().copied()),
+        };
+        let lost = match request(&streams, host, &HostRequest::Check(tokens.clone())).await {
+            Some(HostReply::Missing(missing)) => missing,
+            _ => tokens,
+        };
+        lost.into_iter()
+            .for_each(|token| StreamHandle { host, token }.report_loss(&streams));
+    }
+}
+
+/// Returns the members that are asked to host a call's stream, in order.
+fn candidates(node: &Node, call: CallId) -> Vec<NodeId> {
+    let view = node.view();
+    let mut hosts = Vec::from_iter(
+        view.live()
+            .filter(|one| one.takes_calls() || one.id == view.me),
+    );
+    hosts.dyn_sort_by_key(|one| {
+        (
+            one.meta.draining,
+            one.id != view.me,
+            one.id.node.0 ^ call.position,
+        )
+    });
+    hosts
+        .iter()
+        .take(CANDIDATES_MAX)
+        .map(|one| one.id.node)
+        .collect()
+}
+
+pub(super) fn hosting_service(app: &RemoteApp) -> Service {
+    Service::new(
+        ServiceKind::Stream,
+        &format!("application {}", app.config.settings.name),
+    )
+}
+
+pub(super) fn report_refusal(app: &RemoteApp, call: CallId, reason: &str) -> String {
+    let error = format!("cannot open the stream: {reason}");
+    locked(&app.stream_counters).failed += 1;
+    app.errors.report(&hosting_service(app), Some(call), &error);
+    error
+}
+
+/// Checks that a member could host a stream for this call. It reserves nothing.
+pub(super) async fn check_capacity(
+    streams: &Streams,
+    app: &RemoteApp,
+    call: CallId,
+) -> Result<(), String> {
+    let Some(node) = streams.apps.node() else {
+        return Ok(());
+    };
+    let query = HostRequest::Capacity(app.config.settings.name.into());
+    for host in candidates(node, call) {
+        if let Some(HostReply::Capacity(1..)) = request(streams, host, &query).await {
+            return Ok(());
+        }
+    }
+    Err(report_refusal(
+        app,
+        call,
+        "the nodes have reached max_streams",
+    ))
+}
+
+impl StreamHandle {
+    /// Opens a stream at this member or, if that is full or draining, at another. Returns the
+    /// address at which `engine` reaches it.
+    pub(crate) async fn open(
+        streams: &Streams,
+        new: NewStream,
+        engine: SocketAddr,
+    ) -> Result<(Self, SocketAddr), String> {
+        let found = streams.apps.app(&new.app).zip(streams.apps.node());
+        let (app, node) = found.ok_or("this node does not have the application")?;
+        let (call, token, began) = (new.call, new.token, Instant::now());
+        let (open, mut error) = (
+            HostRequest::Open(new, engine),
+            "no member responds".to_owned(),
+        );
+        for host in candidates(node, call) {
+            match request(streams, host, &open).await {
+                Some(HostReply::Address(address)) => {
+                    app.errors.succeeded(&hosting_service(app), began);
+                    return Ok((Self { host, token }, address));
+                }
+                Some(HostReply::Refused(reason)) => error = reason,
+                _ => {}
+            }
+        }
+        Err(report_refusal(app, call, &error))
+    }
+
+    /// Returns the address at which `engine` reaches the stream, or `None` if the stream is lost.
+    pub(crate) async fn locate(self, streams: &Streams, engine: SocketAddr) -> Option<SocketAddr> {
+        match request(streams, self.host, &HostRequest::Locate(self.token, engine)).await? {
+            HostReply::Address(address) => Some(address),
+            _ => None,
+        }
+    }
+
+    /// Applies an update, and returns the stream's status. From now on, the call is signalled if
+    /// the stream is lost.
+    pub(crate) async fn update(
+        self,
+        streams: &Arc<Streams>,
+        line: (CallId, LineId),
+        update: StreamUpdate,
+    ) -> Option<HostStatus> {
+        let start = || {
+            spawn(monitor(streams.clone(), self.host));
+            Monitored::new()
+        };
+        locked(&streams.monitor.streams)
+            .entry(self.host)
+            .or_insert_with(start)
+            .insert(self.token, line);
+        if let Some(HostReply::Status(status)) = request(
+            streams,
+            self.host,
+            &HostRequest::Update(self.token, Box::new(update)),
+        )
+        .await
+        {
+            return Some(*status);
+        }
+        self.report_loss(streams);
+        None
+    }
+
+    /// Closes the stream in the background. A host that misses this finds out by itself.
+    pub(crate) fn close(self, streams: &Arc<Streams>, why: Release) {
+        self.stop_monitoring(streams);
+        let close = match why {
+            Release::Ended => HostRequest::Close(self.token),
+            Release::Superseded => HostRequest::Release(self.token),
+        };
+        let streams = streams.clone();
+        spawn(async move { drop(request(&streams, self.host, &close).await) });
+    }
+
+    fn stop_monitoring(self, streams: &Streams) -> Option<(CallId, LineId)> {
+        locked(&streams.monitor.streams)
+            .get_mut(&self.host)?
+            .remove(&self.token)
+    }
+
+    fn report_loss(self, streams: &Streams) {
+        let Some(((call, line), node)) = self
+            .stop_monitoring(streams)
+            .zip(streams.apps.node().cloned())
+        else {
+            return;
+        };
+        let signal = StreamSignal {
+            media_stream: (line, self.token),
+            has_changed: true,
+        };
+        spawn(async move {
+            for attempt in 0_u64.. {
+                match node.signal(call, signal_body(signal, false)).await {
+                    Ok(())
+                    | Err(
+                        SignalError::NoCall
+                        | SignalError::Ended
+                        | SignalError::Refused(SignalRejection::Forbidden),
+                    ) => return,
+                    Err(error) if attempt == FAST_SIGNALS => {
+                        log::warn!(key = %call, %error, "cannot notify a call that its stream is lost; retrying");
+                    }
+                    Err(SignalError::Mute) if attempt > FAST_SIGNALS => return,
+                    Err(_) if attempt > FAST_SIGNALS => sleep(10 * INTERVAL).await,
+                    Err(_) => sleep(INTERVAL).await,
+                }
+            }
+        });
+    }
+}

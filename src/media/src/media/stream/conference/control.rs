@@ -1,0 +1,290 @@
+//! Lists and controls the rooms of the whole cluster, for the API and the admin interface.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use callring_apps::conference::{ParticipantAction, ParticipantSignal, Room, RoomKey, Seat};
+use callring_apps::remote::check_commands;
+use callring_proto::app::{SignalError, SignalRejection};
+use callring_proto::base::ids::CallId;
+use callring_proto::base::sort::DynSort as _;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::client::ask_all;
+use super::host::{ID_RANDOM_BITS, RoomReply, RoomRequest};
+use crate::http::server::{HttpError, bad_request, not_found};
+use crate::media::stream::Streams;
+use crate::media::stream::host::HostReply;
+use crate::util::wall;
+
+/// The response to `GET /v1/conferences`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ConferencesResponse {
+    /// The rooms, by application and name.
+    pub conferences: Vec<Conference>,
+    /// Members that did not respond.
+    pub unreachable: Vec<String>,
+}
+
+/// A conference room at one host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Conference {
+    /// Its application.
+    pub app: String,
+    /// Its name.
+    pub name: String,
+    /// The `conference_id` of its events.
+    pub id: String,
+    /// The member that mixes it.
+    pub member: String,
+    /// The time since its first participant entered.
+    pub age_s: u64,
+    /// Whether it has started.
+    pub started: bool,
+    /// Whether it is recorded.
+    pub recorded: bool,
+    /// The number of its participants.
+    pub size: usize,
+    /// The participants, if the request has named the room.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub participants: Vec<ConferenceParticipant>,
+}
+
+/// A leg in a conference room.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ConferenceParticipant {
+    /// The key of its call.
+    pub call: String,
+    /// Its name.
+    pub leg: String,
+    /// Whether it is muted.
+    pub muted: bool,
+    /// Whether it is on hold.
+    pub hold: bool,
+    /// Whether it has brought a bot.
+    pub bot: bool,
+    /// The `call` and the `leg` that it coaches.
+    pub coach: Option<Value>,
+}
+
+impl Conference {
+    pub(super) fn new(
+        ((app, name, _), room): (&RoomKey, &Room),
+        member: &str,
+        is_detailed: bool,
+    ) -> Self {
+        let describe = |Seat {
+                            call,
+                            participant: one,
+                            ..
+                        }: &Seat| ConferenceParticipant {
+            call: call.to_string(),
+            leg: one.leg.clone(),
+            muted: one.is_muted,
+            hold: one.is_held,
+            bot: one.bot.is_some(),
+            coach: (one.coaches.as_ref())
+                .map(|(call, leg)| json!({"call": call.to_string(), "leg": leg})),
+        };
+        let mut participants =
+            Vec::from_iter(room.seats.values().filter(|_| is_detailed).map(describe));
+        participants
+            .dyn_sort_by(|one, other| (&one.call, &one.leg).cmp(&(&other.call, &other.leg)));
+        Self {
+            app: app.clone(),
+            name: name.clone(),
+            id: format!("{:016x}", room.state.id),
+            member: member.to_owned(),
+            age_s: wall()
+                .as_secs()
+                .saturating_sub((room.state.id >> ID_RANDOM_BITS) / 1_000),
+            started: room.state.has_started,
+            recorded: room.state.is_recorded,
+            size: room.seats.len(),
+            participants,
+        }
+    }
+}
+
+/// Lists the rooms of one application or all. With a name, it lists their participants too.
+pub async fn list(
+    streams: &Arc<Streams>,
+    app: Option<String>,
+    name: Option<String>,
+) -> ConferencesResponse {
+    let mut response = ConferencesResponse::default();
+    for (member, reply) in ask_all(streams, RoomRequest::List(app, name)).await {
+        match reply {
+            Some(HostReply::Room(RoomReply::Rooms(rooms))) => response.conferences.extend(rooms),
+            Some(_) => {}
+            None => response.unreachable.push(member),
+        }
+    }
+    response
+        .conferences
+        .dyn_sort_by(|one, other| (&one.app, &one.name).cmp(&(&other.app, &other.name)));
+    response.unreachable.dyn_sort();
+    response
+}
+
+/// A request to change a room or one of its participants.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Control {
+    pub action: String,
+    pub call: Option<String>,
+    pub leg: Option<String>,
+    pub prompts: Option<Value>,
+}
+
+fn unavailable(reason: impl std::fmt::Display) -> HttpError {
+    HttpError(StatusCode::SERVICE_UNAVAILABLE, reason.to_string())
+}
+
+/// Returns the room with this name at each of its hosts. Without `app`, the name must be unique.
+pub async fn find(
+    streams: &Arc<Streams>,
+    app: Option<String>,
+    name: &str,
+) -> Result<Vec<Conference>, HttpError> {
+    let found = list(streams, app, Some(name.to_owned())).await;
+    match &found.conferences[..] {
+        [] if found.unreachable.is_empty() => Err(not_found(format!("there is no room {name:?}"))),
+        [] => Err(unavailable(format!(
+            "no response from: {}",
+            found.unreachable.join(", ")
+        ))),
+        [first, .., last] if first.app != last.app => Err(bad_request(
+            "several applications have a room with this name; select one with `app`",
+        )),
+        _ => Ok(found.conferences),
+    }
+}
+
+/// Combines the parts of a room. One that is moving has participants at two hosts.
+pub fn merge(parts: Vec<Conference>) -> Option<Conference> {
+    parts.into_iter().reduce(|mut all, part| {
+        all.participants.extend(part.participants);
+        all.participants
+            .dyn_sort_by(|one, other| (&one.call, &one.leg).cmp(&(&other.call, &other.leg)));
+        all.participants
+            .dedup_by(|one, other| (&one.call, &one.leg) == (&other.call, &other.leg));
+        all.size = all.participants.len();
+        all
+    })
+}
+
+impl Control {
+    pub async fn apply(
+        self,
+        streams: &Arc<Streams>,
+        app: Option<String>,
+        name: String,
+    ) -> Result<(), HttpError> {
+        let action = serde_json::from_value::<ParticipantAction>(json!(self.action)).ok();
+        let is_valid = match (&*self.action, action) {
+            (_, Some(_)) => self.call.is_some() && self.prompts.is_none(),
+            (verb @ ("play" | "end"), _) => {
+                self.call.is_none()
+                    && self.leg.is_none()
+                    && self.prompts.is_some() == (verb == "play")
+            }
+            _ => false,
+        };
+        if !is_valid {
+            return Err(bad_request(
+                "expected the action mute, unmute, hold, unhold or remove with `call`, play with `prompts`, or end",
+            ));
+        }
+        // A participant's call has its state, so it can be changed while the room has no host.
+        let rooms = match (&app, action) {
+            (Some(_), Some(_)) => Vec::new(),
+            _ => find(streams, app.clone(), &name).await?,
+        };
+        let room = (
+            rooms
+                .first()
+                .map(|one| one.app.clone())
+                .or(app)
+                .unwrap_or_default(),
+            name,
+        );
+        if let Some((action, call)) = action.zip(self.call) {
+            let call = call
+                .parse()
+                .map_err(|error| bad_request(format!("call: {error}")))?;
+            return signal(
+                streams,
+                call,
+                &ParticipantSignal {
+                    media_room: room,
+                    leg: self.leg,
+                    action,
+                },
+            )
+            .await;
+        }
+        if let Some(prompts) = self.prompts {
+            return play(streams, room, &prompts).await;
+        }
+        for id in rooms
+            .iter()
+            .flat_map(|one| u64::from_str_radix(&one.id, 16))
+        {
+            ask_all(streams, RoomRequest::End(room.clone(), id)).await;
+        }
+        Ok(())
+    }
+}
+
+async fn signal(
+    streams: &Streams,
+    call: CallId,
+    signal: &ParticipantSignal,
+) -> Result<(), HttpError> {
+    let node = streams
+        .apps
+        .node()
+        .ok_or_else(|| unavailable("the node is starting"))?;
+    match node.signal(call, json!(signal).to_string()).await {
+        Ok(()) => Ok(()),
+        Err(
+            SignalError::NoCall
+            | SignalError::Ended
+            | SignalError::Refused(SignalRejection::Forbidden),
+        ) => Err(not_found(
+            "the room has no such participant; if the call has several, name one with `leg`",
+        )),
+        Err(error) => Err(unavailable(error)),
+    }
+}
+
+async fn play(
+    streams: &Arc<Streams>,
+    room: (String, String),
+    prompts: &Value,
+) -> Result<(), HttpError> {
+    let command = json!([{"conference": {"name": "room", "play": prompts}}]);
+    let reword =
+        |reason: String| bad_request(reason.replacen("do[0]: conference: play", "prompts", 1));
+    check_commands(&command.to_string()).map_err(reword)?;
+    let list = prompts
+        .as_array()
+        .map_or(std::slice::from_ref(prompts), Vec::as_slice);
+    let prompts = list
+        .iter()
+        .filter_map(Value::as_str)
+        .map(str::to_owned)
+        .collect();
+    let replies = ask_all(streams, RoomRequest::Play(room, prompts)).await;
+    let mut replies = replies.iter();
+    let is_queued =
+        replies.any(|(_, reply)| matches!(reply, Some(HostReply::Room(RoomReply::Done(true)))));
+    is_queued
+        .then_some(())
+        .ok_or_else(|| unavailable("the room has not accepted the prompts"))
+}

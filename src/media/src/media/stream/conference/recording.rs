@@ -1,0 +1,210 @@
+//! Records a room in `recording_dir`. Each host appends PCMU to a file of its own, whose name has
+//! the time of its first sample, so the files of a room that has moved add up to one recording.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use callring_proto::base::ids::CallId;
+use callring_proto::base::sort::DynSort as _;
+use tokio::sync::mpsc;
+
+use crate::log;
+use crate::media::pcm::{RATE, from_ulaw};
+use crate::media::recording::SAMPLES_MAX;
+use crate::remote::RemoteApp;
+use crate::util::{spawn, spawn_blocking, wall};
+
+const SAMPLES_PER_MS: usize = RATE as usize / 1_000;
+/// The samples that are written at once, and that the death of a host loses: 200 ms.
+const CHUNK: usize = 200 * SAMPLES_PER_MS;
+/// The chunks that may wait for the disk: 30 s.
+const QUEUE_MAX: usize = 150;
+/// Another file is started if the audio is this many ms behind the clock, as after a stall.
+const DRIFT_MAX: u64 = 500;
+
+fn prefix(app: &str, id: u64) -> String {
+    format!("conference-{app}-{id:016x}-")
+}
+
+/// Passes a room's audio to a task that writes it, so that a slow disk does not delay the mixer.
+pub(super) struct RoomRecorder {
+    chunk: Vec<u8>,
+    /// Each chunk, with the time of its end.
+    queue: mpsc::Sender<(u64, Vec<u8>)>,
+    samples: usize,
+}
+
+/// The file that is being written, and the time at which its audio ends.
+type Position = Option<(PathBuf, u64)>;
+
+fn append(stem: &Path, position: Position, (end, chunk): (u64, Vec<u8>)) -> io::Result<Position> {
+    let length = (chunk.len() / SAMPLES_PER_MS) as u64;
+    let current = position.filter(|(_, at)| end.abs_diff(at + length) <= DRIFT_MAX);
+    // The other side of a partition may have uploaded and deleted the file.
+    let opened = current
+        .and_then(|(path, at)| Some((File::options().append(true).open(&path).ok()?, path, at)));
+    let (mut file, path, at) = if let Some(opened) = opened {
+        opened
+    } else {
+        let at = end.saturating_sub(length);
+        let path = PathBuf::from(format!("{}{at}.ulaw", stem.display()));
+        (
+            File::options()
+                .append(true)
+                .create(true)
+                .mode(0o640)
+                .open(&path)?,
+            path,
+            at,
+        )
+    };
+    file.write_all(&chunk)?;
+    Ok(Some((path, at + length)))
+}
+
+impl RoomRecorder {
+    /// Starts to record the room with this ID. Errors are reported for `call`.
+    pub(super) fn start(
+        dir: Option<PathBuf>,
+        app: Arc<RemoteApp>,
+        (id, call): (u64, CallId),
+    ) -> Self {
+        let (queue, mut chunks) = mpsc::channel(QUEUE_MAX);
+        spawn(async move {
+            let Some(dir) = dir else {
+                return app.recording_failed(
+                    call,
+                    &"cannot record a room: set `recording_dir` in [[media]]",
+                );
+            };
+            let stem: Arc<Path> = dir.join(prefix(app.config.settings.name, id)).into();
+            let (mut position, mut has_failed) = (None, false);
+            while let Some(chunk) = chunks.recv().await {
+                let (stem, at) = (stem.clone(), position.take());
+                let written = spawn_blocking(move || append(&stem, at, chunk)).await;
+                match written.map_err(io::Error::other).flatten() {
+                    Ok(next) => position = next,
+                    Err(error) if !std::mem::replace(&mut has_failed, true) => {
+                        let error = format!("cannot record a room in {}: {error}", dir.display());
+                        app.recording_failed(call, &error);
+                    }
+                    Err(_) => {}
+                }
+            }
+        });
+        Self {
+            chunk: Vec::new(),
+            queue,
+            samples: 0,
+        }
+    }
+
+    pub(super) fn push(&mut self, frame: &[u8]) {
+        self.samples += frame.len();
+        if self.samples <= SAMPLES_MAX {
+            self.chunk.extend(frame);
+        }
+        if self.chunk.len() >= CHUNK {
+            self.flush();
+        }
+    }
+
+    fn flush(&mut self) {
+        let chunk = (wall().as_millis() as u64, std::mem::take(&mut self.chunk));
+        if !chunk.1.is_empty()
+            && matches!(
+                self.queue.try_send(chunk),
+                Err(mpsc::error::TrySendError::Full(_))
+            )
+        {
+            log::warn!("the disk is too slow; the recording of a room has a gap");
+        }
+    }
+}
+
+impl Drop for RoomRecorder {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}
+
+/// The files of one conference, each with its start in ms, oldest first.
+pub(in crate::media) struct RoomFiles(pub(in crate::media) Vec<(u64, PathBuf)>);
+
+impl RoomFiles {
+    pub(in crate::media) fn find(dir: &Path, app: &str, ids: &[u64]) -> io::Result<Self> {
+        let mut files = Vec::new();
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let start = |id: &u64| {
+                name.strip_prefix(&prefix(app, *id))?
+                    .strip_suffix(".ulaw")?
+                    .parse()
+                    .ok()
+            };
+            files.extend(
+                ids.iter()
+                    .find_map(start)
+                    .map(|start| (start, entry.path())),
+            );
+        }
+        files.dyn_sort();
+        Ok(Self(files))
+    }
+
+    /// Returns the size of the files in MiB.
+    pub(in crate::media) fn size_mb(&self) -> u32 {
+        let sizes = self
+            .0
+            .iter()
+            .flat_map(|(_, path)| path.metadata())
+            .map(|one| one.len());
+        u32::try_from(sizes.sum::<u64>() >> 20).unwrap_or(u32::MAX)
+    }
+
+    pub(in crate::media) fn mix(&self) -> io::Result<Vec<i16>> {
+        let mut mixed = Vec::<i16>::new();
+        for (start, path) in &self.0 {
+            let audio = match fs::read(path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                audio => audio?,
+            };
+            let offset = ((start - self.0[0].0) as usize)
+                .saturating_mul(SAMPLES_PER_MS)
+                .min(SAMPLES_MAX);
+            mixed.resize(mixed.len().max(offset + audio.len()).min(SAMPLES_MAX), 0);
+            for (sum, sample) in mixed[offset..].iter_mut().zip(audio) {
+                *sum = sum.saturating_add(from_ulaw(sample));
+            }
+        }
+        Ok(mixed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_several_hosts_are_placed_in_time() {
+        let dir = std::env::temp_dir().join(format!("callring-rooms-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        let write = |id, position, end| {
+            append(&dir.join(prefix("a", id)), position, (end, vec![0xfe; 8])).unwrap()
+        };
+        let position = write(1, None, 1_001);
+        let position = write(1, position, 1_100);
+        // The host has stalled, and another has had a part of the room under another ID.
+        write(1, position, 2_001);
+        write(2, None, 1_002);
+        write(3, None, 1_001);
+        let mixed = RoomFiles::find(&dir, "a", &[1, 2]).unwrap().mix().unwrap();
+        let levels = Vec::from_iter(mixed.into_iter().step_by(8));
+        assert_eq!(levels, [&[8, 16][..], &[0; 998], &[8]].concat());
+        fs::remove_dir_all(dir).unwrap();
+    }
+}

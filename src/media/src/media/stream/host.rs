@@ -1,0 +1,436 @@
+//! The streams that this member hosts, and the requests with which their calls control them.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Mutex, Weak};
+
+use callring_apps::conference::Participant;
+use callring_apps::media_commands::{
+    LineId, Release, StreamPhase, StreamReport, StreamSpec, StreamStatus, Tracks,
+};
+use callring_proto::base::ids::CallId;
+use callring_stream::Route;
+use serde::{Deserialize, Serialize};
+
+use super::Streams;
+use super::conference::host::{RoomHost, RoomReply, RoomRequest};
+use super::connect::Bots;
+use super::reporter::Reporter;
+use super::task::StreamTask;
+use super::threads::{Thread, Threads};
+use crate::node::Node;
+use crate::remote::BotUrl;
+use crate::remote::RemoteApp;
+use crate::util::{HandleExt as _, locked};
+
+/// The prefix of a [`HostRequest`] in JSON, among the requests between members.
+pub(super) const REQUEST_PREFIX: &[u8] = b"\0streams1";
+const NO_APP: &str = "the node does not have the application";
+
+/// The parameters with which a stream is opened.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct NewStream {
+    pub(crate) app: String,
+    pub(crate) call: CallId,
+    pub(crate) line: LineId,
+    /// A random number that identifies the stream at its host.
+    pub(crate) token: u64,
+    pub(crate) spec: StreamSpec,
+    /// The URL that a previous host was connected to. It is empty if that is unknown.
+    pub(crate) resumes: Option<String>,
+}
+
+/// A change that one media step makes to a stream.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct StreamUpdate {
+    /// The owner's epoch and the step's number. An update with a lower pair is ignored.
+    pub(crate) version: (u32, u32),
+    pub(crate) route: Route,
+    pub(crate) digits: String,
+    /// The membership, for a stream to a room.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) participant: Option<Participant>,
+}
+
+/// A request to a host. The numbers are tokens, and the addresses are those of the engine.
+#[derive(Serialize, Deserialize)]
+pub(super) enum HostRequest {
+    Open(NewStream, SocketAddr),
+    Locate(u64, SocketAddr),
+    Update(u64, Box<StreamUpdate>),
+    Close(u64),
+    Check(Vec<u64>),
+    /// Asks how many more streams of this application the member accepts.
+    Capacity(String),
+    /// Drops a stream that continues at another host.
+    Release(u64),
+    Room(RoomRequest),
+}
+
+/// All that a host knows of a stream. An earlier release sends and reads only `status`.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct HostStatus {
+    #[serde(flatten)]
+    pub(crate) status: StreamStatus,
+    #[serde(default)]
+    pub(crate) report: StreamReport,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum HostReply {
+    /// The address at which the engine reaches the stream.
+    Address(SocketAddr),
+    Status(Box<HostStatus>),
+    /// The requested streams that the host does not have.
+    Missing(Vec<u64>),
+    Capacity(usize),
+    Refused(String),
+    Room(RoomReply),
+}
+
+/// One audio stream of a call, as the admin API lists it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StreamRow {
+    /// The leg's name.
+    pub leg: String,
+    /// The member that hosts it.
+    pub member: String,
+    /// The URL of its latest connection, without the query. It is empty before the first.
+    pub url: String,
+    /// `connecting`, `connected` or `ending`.
+    pub state: String,
+    /// The tracks of a listen-only stream.
+    pub listen: Option<Tracks>,
+}
+
+/// The state that a stream's task exchanges with its call. The task reads it at each tick.
+#[derive(Default)]
+pub(super) struct SharedState {
+    pub(super) status: StreamStatus,
+    pub(super) report: StreamReport,
+    pub(super) route: Option<Route>,
+    pub(super) digits: String,
+    /// Set when the call no longer uses the stream.
+    pub(super) release: Option<Release>,
+    /// The number and the stream of a participant's bot, or why that could not be opened.
+    pub(super) bot: Option<(u32, Result<Weak<HostedStream>, String>)>,
+    /// The version of the last update.
+    pub(super) version: Option<(u32, u32)>,
+}
+
+type Table = Arc<Mutex<HashMap<u64, Weak<HostedStream>>>>;
+
+/// A stream at its host. It is listed for as long as its task runs.
+pub(super) struct HostedStream {
+    pub(super) new: NewStream,
+    pub(super) app: Arc<RemoteApp>,
+    pub(super) bots: Arc<Bots>,
+    pub(super) urls: Vec<BotUrl>,
+    pub(super) state: Mutex<SharedState>,
+    /// The bytes in the queues of all this node's streams.
+    pub(super) node_queues: Arc<AtomicUsize>,
+    node: Node,
+    port: u16,
+    table: Table,
+}
+
+impl Drop for HostedStream {
+    fn drop(&mut self) {
+        locked(&self.table).remove(&self.new.token);
+        locked(&self.app.stream_counters).open -= 1;
+    }
+}
+
+fn bind_for(engine: SocketAddr) -> io::Result<UdpSocket> {
+    let any: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    UdpSocket::bind((any[usize::from(engine.is_ipv6())], 0))
+}
+
+impl HostedStream {
+    /// Returns the source address of its packets to the engine.
+    pub(super) fn address_towards(&self, engine: SocketAddr) -> io::Result<SocketAddr> {
+        let socket = bind_for(engine)?;
+        socket.connect(engine)?;
+        Ok(SocketAddr::new(socket.local_addr()?.ip(), self.port))
+    }
+
+    /// Returns a reporter that signals its call about the stream with this token.
+    pub(super) fn reporter(&self, token: u64) -> Reporter {
+        Reporter::new(self.node.clone(), self.new.call, (self.new.line, token))
+    }
+
+    /// Applies an update to a participant. Returns `None` if it has lost its seat.
+    fn update_seat(
+        &self,
+        rooms: &RoomHost,
+        update: &StreamUpdate,
+        participant: &Participant,
+    ) -> Option<()> {
+        let (phase, mut report) = rooms.with(|rooms, _| {
+            rooms.update(self.new.token, update.version, participant);
+            rooms.status(self.new.token)
+        })?;
+        let bot = locked(&self.state).bot.clone();
+        report.bot = bot.map(|(number, stream)| {
+            let stream =
+                stream.and_then(|one| one.upgrade().ok_or_else(|| "the stream was dropped".into()));
+            (
+                number,
+                stream.map_or_else(StreamPhase::Failed, |one| {
+                    locked(&one.state).status.phase.clone()
+                }),
+            )
+        });
+        let mut state = locked(&self.state);
+        (state.status.phase, state.status.connections) = (phase, 1);
+        state.status.url = self.new.spec.urls.concat();
+        state.report.room = Some(report);
+        Some(())
+    }
+
+    fn update(&self, rooms: &RoomHost, update: &StreamUpdate) -> Option<HostStatus> {
+        if let Some(participant) = &update.participant {
+            self.update_seat(rooms, update, participant)?;
+        }
+        let mut state = locked(&self.state);
+        if Some(update.version) >= state.version {
+            // A successor repeats a step under the same number.
+            if state
+                .version
+                .is_none_or(|(_, step)| step != update.version.1)
+            {
+                state.digits += &update.digits;
+            }
+            (state.version, state.route) = (Some(update.version), Some(update.route.clone()));
+        }
+        Some(HostStatus {
+            status: state.status.clone(),
+            report: state.report.clone(),
+        })
+    }
+
+    fn row(&self) -> StreamRow {
+        let StreamStatus {
+            member, url, phase, ..
+        } = locked(&self.state).status.clone();
+        let state = match phase {
+            StreamPhase::Waiting if self.urls.is_empty() => "connected",
+            StreamPhase::Connecting | StreamPhase::Waiting => "connecting",
+            StreamPhase::Connected => "connected",
+            StreamPhase::Closed | StreamPhase::Failed(_) => "ending",
+        };
+        let leg = self
+            .new
+            .spec
+            .parameters
+            .get("callring_leg")
+            .cloned()
+            .unwrap_or_default();
+        StreamRow {
+            leg,
+            member,
+            url,
+            state: state.into(),
+            listen: self.new.spec.listen,
+        }
+    }
+}
+
+/// The streams that this member hosts.
+#[derive(Default)]
+pub struct Host {
+    table: Table,
+    threads: Mutex<Threads>,
+    queues: Arc<AtomicUsize>,
+}
+
+impl Host {
+    pub fn count(&self) -> usize {
+        locked(&self.table).len()
+    }
+
+    pub fn rows(&self) -> Vec<(CallId, StreamRow)> {
+        let all = Vec::from_iter(locked(&self.table).values().filter_map(Weak::upgrade));
+        all.iter().map(|one| (one.new.call, one.row())).collect()
+    }
+
+    /// Serves another member's request. Returns `None` if it is for another subsystem.
+    pub fn on_request(&self, streams: &Streams, request: &[u8]) -> Option<Vec<u8>> {
+        let reply = match serde_json::from_slice(request.strip_prefix(REQUEST_PREFIX)?) {
+            Ok(request) => self.handle(streams, &request),
+            Err(error) => HostReply::Refused(format!("cannot parse the request: {error}")),
+        };
+        serde_json::to_vec(&reply).ok()
+    }
+
+    pub(super) fn find(&self, token: u64) -> Option<Arc<HostedStream>> {
+        locked(&self.table).get(&token).and_then(Weak::upgrade)
+    }
+
+    /// Makes a stream's task drop it.
+    pub(super) fn release(&self, streams: &Streams, token: u64, why: Release) {
+        if let Some(stream) = self.find(token) {
+            locked(&stream.state).release.get_or_insert(why);
+            streams
+                .rooms
+                .with(|rooms, now| rooms.remove(token, why == Release::Ended, now));
+        }
+    }
+
+    pub(super) fn handle(&self, streams: &Streams, request: &HostRequest) -> HostReply {
+        let address = |stream: io::Result<Arc<HostedStream>>, engine: &SocketAddr| {
+            let address = stream.and_then(|stream| stream.address_towards(*engine));
+            address.map_or_else(
+                |error| HostReply::Refused(error.to_string()),
+                HostReply::Address,
+            )
+        };
+        let missing = |token: &u64| HostReply::Missing(vec![*token]);
+        match request {
+            HostRequest::Open(new, engine) => {
+                let open = || self.open(streams, new, *engine, new.token);
+                address(self.find(new.token).map_or_else(open, Ok), engine)
+            }
+            HostRequest::Locate(token, engine) => (self.find(*token))
+                .map_or_else(|| missing(token), |stream| address(Ok(stream), engine)),
+            HostRequest::Update(token, update) => {
+                let status = self
+                    .find(*token)
+                    .and_then(|one| one.update(&streams.rooms, update));
+                status.map_or_else(
+                    || missing(token),
+                    |status| HostReply::Status(Box::new(status)),
+                )
+            }
+            HostRequest::Capacity(app) => {
+                HostReply::Capacity(streams.apps.app(app).map_or(0, |app| {
+                    app.config
+                        .streams
+                        .max
+                        .saturating_sub(locked(&app.stream_counters).open)
+                }))
+            }
+            HostRequest::Close(token) => {
+                self.release(streams, *token, Release::Ended);
+                missing(token)
+            }
+            HostRequest::Release(token) => {
+                self.release(streams, *token, Release::Superseded);
+                missing(token)
+            }
+            HostRequest::Check(tokens) => {
+                let is_missing = |token: &u64| self.find(*token).is_none();
+                HostReply::Missing(tokens.iter().copied().filter(is_missing).collect())
+            }
+            HostRequest::Room(request) => streams.rooms.handle(streams, request),
+        }
+    }
+
+    pub(super) fn select_thread(&self) -> io::Result<Thread> {
+        locked(&self.threads).select()
+    }
+
+    /// Creates a stream and its socket. It is listed and counted until it is dropped.
+    pub(super) fn create(
+        &self,
+        streams: &Streams,
+        new: &NewStream,
+        engine: SocketAddr,
+        urls: Vec<BotUrl>,
+    ) -> io::Result<(Arc<HostedStream>, UdpSocket)> {
+        let found = streams.apps.app(&new.app).zip(streams.apps.node());
+        let (app, node) = found.ok_or_else(|| io::Error::other(NO_APP))?;
+        let socket = bind_for(engine)?;
+        socket.set_nonblocking(true)?;
+        let port = socket.local_addr()?.port();
+        let status = StreamStatus {
+            token: new.token,
+            member: node.name().to_owned(),
+            ..StreamStatus::default()
+        };
+        locked(&app.stream_counters).open += 1;
+        let stream = Arc::new(HostedStream {
+            new: new.clone(),
+            app: app.clone(),
+            bots: streams.bots.clone(),
+            urls,
+            state: Mutex::new(SharedState {
+                status,
+                ..SharedState::default()
+            }),
+            node_queues: self.queues.clone(),
+            node: node.clone(),
+            port,
+            table: self.table.clone(),
+        });
+        locked(&self.table).insert(new.token, Arc::downgrade(&stream));
+        Ok((stream, socket))
+    }
+
+    /// Opens a stream to a bot. Its signals to the call have the token `reports_as`.
+    pub(super) fn open(
+        &self,
+        streams: &Streams,
+        new: &NewStream,
+        engine: SocketAddr,
+        reports_as: u64,
+    ) -> io::Result<Arc<HostedStream>> {
+        let app = streams
+            .apps
+            .app(&new.app)
+            .ok_or_else(|| io::Error::other(NO_APP))?;
+        let urls = app
+            .config
+            .stream_urls(&new.spec.urls)
+            .map_err(io::Error::other)?;
+        let (stream, socket) = self.create(streams, new, engine, urls)?;
+        // A full cluster must survive the loss of a host.
+        let max = app.config.streams.max * (1 + usize::from(new.resumes.is_some()));
+        if locked(&app.stream_counters).open > max {
+            return Err(io::Error::other(format!(
+                "the node has reached max_streams ({max})"
+            )));
+        }
+        let thread = self.select_thread()?;
+        let _context = thread.runtime.enter();
+        let socket = tokio::net::UdpSocket::from_std(socket)?;
+        let (task, load) = (
+            StreamTask::new(stream.clone(), socket, stream.reporter(reports_as)),
+            thread.clone(),
+        );
+        thread.runtime.spawn_boxed(async move {
+            let Err(_release) = task.run().await;
+            drop(load);
+        });
+        Ok(stream)
+    }
+}
+
+#[cfg(test)]
+#[path = "../../../../../tests/it/compat/json.rs"]
+mod golden_json;
+
+#[cfg(test)]
+mod compat {
+    //! Stream and conference requests between members, compared with those of earlier releases.
+
+    use super::golden_json::assert_round_trip;
+    use super::{HostReply, HostRequest};
+
+    #[test]
+    fn host_requests_round_trip() {
+        let golden =
+            include_str!("../../../../../tests/golden/2c442610/members/stream-requests.jsonl");
+        assert_round_trip::<HostRequest>("stream-requests.jsonl", golden);
+    }
+
+    #[test]
+    fn host_replies_round_trip() {
+        let golden =
+            include_str!("../../../../../tests/golden/2c442610/members/stream-responses.jsonl");
+        assert_round_trip::<HostReply>("stream-responses.jsonl", golden);
+    }
+}

@@ -1,0 +1,66 @@
+//! Audio streams between calls and bots (SIP.md S12), or conference rooms (S15).
+//!
+//! A stream's *host* is the member that has its RTP socket and its WebSocket. `host` holds those
+//! streams, and runs one `task` for each on the `threads`. The call's owner uses `client` to reach
+//! the host, which may be another member, and to detect its failure.
+
+mod client;
+pub mod conference;
+mod connect;
+mod connection;
+mod host;
+mod reporter;
+pub(super) mod steps;
+mod task;
+mod threads;
+
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+use callring_proto::base::ids::CallId;
+
+use self::client::HostMonitor;
+pub(super) use self::conference::client::leave;
+use self::conference::host::RoomHost;
+use self::connect::Bots;
+pub(super) use self::connect::connect_early;
+pub use self::connection::check;
+use self::host::Host;
+pub use self::host::StreamRow;
+use super::Engines;
+use super::prompt::PromptCache;
+use crate::remote::{RemoteApp, RemoteApps, StreamCapacity};
+
+/// A node's part in audio streams, as their host and as the owner of their calls.
+pub struct Streams {
+    pub apps: Arc<RemoteApps>,
+    pub(super) prompts: Arc<PromptCache>,
+    pub host: Host,
+    monitor: HostMonitor,
+    bots: Arc<Bots>,
+    rooms: RoomHost,
+    me: Weak<Self>,
+}
+
+impl Streams {
+    pub fn new(apps: &Arc<RemoteApps>, engines: &Engines) -> Arc<Self> {
+        let streams = Arc::new_cyclic(|me| Self {
+            apps: apps.clone(),
+            prompts: Arc::default(),
+            host: Host::default(),
+            monitor: HostMonitor::default(),
+            bots: Arc::default(),
+            rooms: RoomHost::new(engines.recording_dir()),
+            me: me.clone(),
+        });
+        apps.set_stream_capacity(Arc::<Self>::downgrade(&streams));
+        streams
+    }
+}
+
+#[async_trait]
+impl StreamCapacity for Streams {
+    async fn check(&self, app: &RemoteApp, call: CallId) -> Result<(), String> {
+        client::check_capacity(self, app, call).await
+    }
+}

@@ -1,0 +1,35 @@
+//! The WebSocket URL of a bot.
+
+use std::fmt;
+
+use crate::http::Url;
+
+/// A `ws` or `wss` URL that the application may connect to.
+#[derive(Clone, Debug)]
+pub struct BotUrl {
+    /// The URL as written, which is what gets signed.
+    pub(crate) text: String,
+    /// The URL of the upgrade request.
+    pub(crate) http: Url,
+}
+
+impl BotUrl {
+    pub(crate) fn parse(text: &str, allow_plain: bool) -> Result<Self, String> {
+        let http = Url::of_websocket(text).ok_or("the URL must begin with ws:// or wss://")??;
+        let reword = |reason: &str| {
+            reason
+                .replace("plain HTTP", "ws://")
+                .replace("https:", "wss:")
+        };
+        http.allowed(allow_plain).map_err(reword)?;
+        let text = text.to_owned();
+        Ok(Self { text, http })
+    }
+}
+
+/// Omits the query, which may contain a secret.
+impl fmt::Display for BotUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.http.to_string().replacen("http", "ws", 1))
+    }
+}

@@ -1,0 +1,180 @@
+//! Shares workers and event watchers between members, by one-way messages that are sent in order
+//! and in batches over the fabric.
+//!
+//! Any message may be lost: events are retried, and each member re-advertises its workers and
+//! watchers periodically. Gossip is not used because it would take seconds to report a lost worker.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use callring_proto::base::ids::NodeId;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::health::AttemptOutcome;
+use super::pool::{EventKey, WorkerCapacity, WorkerCriteria, WorkerJob};
+use super::{RemoteApps, locked};
+use crate::log;
+use crate::node::Node;
+use crate::util::spawn;
+
+/// The prefix of every batch. An incompatible format needs a new number, but variants may be
+/// appended.
+const BATCH_PREFIX: &[u8] = b"\0exchange1";
+/// How often a member re-advertises, and how long an advertisement stays valid.
+const ADVERTISE_INTERVAL: Duration = Duration::from_millis(300);
+const ADVERTISEMENT_TTL: Duration = Duration::from_secs(1);
+/// A short delay that batches changes, and lets a departed worker's last responses be sent first.
+const DEBOUNCE: Duration = Duration::from_millis(2);
+/// How long another member's event waits for a worker's slot before that member tries another
+/// worker.
+pub(super) const SLOT_WAIT: Duration = Duration::from_millis(100);
+/// The queue length per member, and the size at which a batch is closed.
+const QUEUE_MAX: usize = 2_048;
+const BATCH_BYTES: usize = 128 * 1024;
+
+/// A message between members. Each variant starts with the application's name. Numbers are worker
+/// IDs.
+#[derive(Serialize, Deserialize)]
+pub(super) enum SyncMessage {
+    /// The sender's workers, and whether it has watchers.
+    Has(String, BTreeMap<u64, WorkerCapacity>, bool),
+    Lend(String, u64, WorkerJob),
+    Back(String, u64, EventKey, Option<AttemptOutcome>),
+    /// An event for watchers.
+    Seen(String, String),
+}
+
+/// The outgoing queues to the other members.
+#[derive(Default)]
+pub(super) struct ClusterSync {
+    node: OnceLock<Node>,
+    outboxes: Mutex<HashMap<NodeId, mpsc::Sender<Vec<u8>>>>,
+    /// Notified when a local worker or watcher connects or disconnects.
+    pub(super) changed: Notify,
+}
+
+/// For each member, the time of its last advertisement and whether it has watchers.
+pub(super) type Advertisements = HashMap<NodeId, (Instant, bool)>;
+
+impl ClusterSync {
+    pub(super) fn node(&self) -> Option<&Node> {
+        self.node.get()
+    }
+
+    /// Queues a message for a member. Returns false if it was dropped.
+    pub(super) fn send(&self, to: NodeId, message: &SyncMessage) -> bool {
+        let (Some(node), Ok(bytes)) = (self.node(), postcard::to_stdvec(message)) else {
+            return false;
+        };
+        let mut outboxes = locked(&self.outboxes);
+        let outbox = outboxes.entry(to).or_insert_with(|| {
+            let (outbox, messages) = mpsc::channel(QUEUE_MAX);
+            spawn(send_batches(node.clone(), to, messages));
+            outbox
+        });
+        let sheds = matches!(message, SyncMessage::Seen(..)) && outbox.capacity() < QUEUE_MAX / 2;
+        !sheds && outbox.try_send(bytes).is_ok()
+    }
+}
+
+async fn send_batches(node: Node, to: NodeId, mut messages: mpsc::Receiver<Vec<u8>>) {
+    while let Some(first) = messages.recv().await {
+        let mut batch = [BATCH_PREFIX, &first].concat();
+        while batch.len() < BATCH_BYTES
+            && let Ok(message) = messages.try_recv()
+        {
+            batch.extend(message);
+        }
+        if let Err(error) = node.query_member(to, batch.into()).await {
+            log::debug!(%error, "cannot send worker updates to a member");
+            // The events queued meanwhile have been retried elsewhere.
+            while messages.try_recv().is_ok() {}
+        }
+    }
+}
+
+impl RemoteApps {
+    /// Advertises this node's workers and watchers to the other members, for as long as it is
+    /// polled.
+    pub async fn serve(self: Arc<Self>, node: Node) {
+        let members = &self.members;
+        let node = members.node.get_or_init(|| node);
+        let mut had = vec![false; self.apps.len()];
+        while !self.apps.is_empty() {
+            let view = node.view();
+            let live = view.live().map(|member| member.id.node);
+            let others: Vec<NodeId> = live.filter(|one| *one != view.me.node).collect();
+            locked(&members.outboxes).retain(|member, _| others.contains(member));
+            for ((name, app), had) in self.apps.iter().zip(&mut had) {
+                let (offers, watched) = (app.pool.local_capacities(), app.watchers.count() > 0);
+                let has = watched || !offers.is_empty();
+                if std::mem::replace(had, has) || has {
+                    let message = SyncMessage::Has((*name).into(), offers, watched);
+                    for member in &others {
+                        members.send(*member, &message);
+                    }
+                }
+                let mut advertised = locked(&app.advertisements);
+                for (member, _) in
+                    advertised.extract_if(|_, (at, _)| at.elapsed() > ADVERTISEMENT_TTL)
+                {
+                    app.pool.set_remote_workers(member, BTreeMap::new());
+                }
+            }
+            let _ = timeout(ADVERTISE_INTERVAL, members.changed.notified()).await;
+            sleep(DEBOUNCE).await;
+        }
+    }
+
+    /// Handles a batch from another member. Returns false if the request is for another subsystem.
+    pub fn on_batch(self: &Arc<Self>, from: NodeId, request: &[u8]) -> bool {
+        let Some(mut batch) = request.strip_prefix(BATCH_PREFIX) else {
+            return false;
+        };
+        while let Ok((message, rest)) = postcard::take_from_bytes(batch) {
+            self.on_message(from, message);
+            batch = rest;
+        }
+        true
+    }
+
+    fn on_message(self: &Arc<Self>, from: NodeId, message: SyncMessage) -> Option<()> {
+        match message {
+            SyncMessage::Has(app, offers, watched) => {
+                let app = self.app(&app)?;
+                locked(&app.advertisements).insert(from, (Instant::now(), watched));
+                app.pool.set_remote_workers(from, offers);
+            }
+            SyncMessage::Lend(app, worker, job) => {
+                spawn(self.clone().relay(from, app, worker, job));
+            }
+            SyncMessage::Back(app, worker, key, attempt) => {
+                self.app(&app)?.pool.complete(worker, &key, attempt);
+            }
+            SyncMessage::Seen(app, text) => self.app(&app)?.watchers.broadcast(&text.into()),
+        }
+        Some(())
+    }
+
+    /// Delivers another member's event to a local worker.
+    async fn relay(self: Arc<Self>, from: NodeId, app: String, worker: u64, job: WorkerJob) {
+        let (key, now) = (job.key.clone(), Instant::now());
+        let criteria = WorkerCriteria {
+            version: job.version.clone(),
+            avoid_worker: None,
+            only: Some(worker),
+            since: now.checked_sub(job.waited).unwrap_or(now),
+        };
+        let attempt = async {
+            let wait = SLOT_WAIT * u32::from(job.queues);
+            let lease = timeout(wait, self.app(&app)?.pool.lease(criteria));
+            lease.await.ok()??.send(job, &self.members).await
+        };
+        let attempt = attempt.await;
+        self.members
+            .send(from, &SyncMessage::Back(app, worker, key, attempt));
+    }
+}

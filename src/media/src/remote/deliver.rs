@@ -1,0 +1,311 @@
+//! The runtime tasks of webhook applications: delivering one event with retries, and sending a
+//! signal to another call. They keep no durable state, because the call's record holds the event.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use callring_apps::remote::task_payloads::{
+    CallToCallSignal, DeliveryOutcome, DeliveryResult, EventDelivery,
+};
+use callring_proto::app::{BoxError, SignalError, SignalRejection, TaskRun};
+use callring_proto::base::ids::CallId;
+use callring_proto::base::time::millis;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use super::concurrency_limit::NextTry;
+use super::health::{AttemptOutcome, FailureKind, RetryHistory, STRIKES};
+use super::pool::{WorkerCriteria, WorkerJob};
+use super::{Destination, RemoteApp, RemoteApps, locked};
+use crate::log;
+use crate::service_errors::{Service, ServiceKind};
+use crate::util::wall;
+
+/// How much of a response is searched for credentials. An error quotes less than that.
+const QUOTED_BYTES: usize = 256;
+/// A signal to a call whose queue is full is sent this often by one task, about 100 ms apart.
+const SIGNAL_TRIES: u64 = 50;
+/// The log target of events and responses, at the level `trace`.
+pub const EXCHANGE_TARGET: &str = "callring::exchange";
+
+/// One run of the delivery task for one event.
+pub(super) struct DeliveryRun<'a> {
+    exchange: &'a RemoteApps,
+    pub(super) app: &'a RemoteApp,
+    destination: &'a Destination,
+    pub(super) call: CallId,
+    pub(super) delivery: &'a EventDelivery,
+    pub(super) history: RetryHistory,
+    pub(super) tries: u32,
+    next_try: NextTry,
+    is_outdated: Arc<AtomicBool>,
+    began: Instant,
+}
+
+pub(super) async fn deliver_event(
+    exchange: Arc<RemoteApps>,
+    task: TaskRun,
+) -> Result<Vec<u8>, BoxError> {
+    let (call, delivery): (_, EventDelivery) =
+        (task.key, postcard::from_bytes(&task.task.payload)?);
+    drop(task);
+    let app = exchange.app(&delivery.app).ok_or("no such application")?;
+    let cdr = app.cdr.as_ref().filter(|_| delivery.event == "over");
+    let destination = cdr.unwrap_or(&app.events);
+    let is_new = delivery.event == "incoming" && delivery.tries == 0;
+    let (outcome, tries) = match destination.lane.admit(call, is_new, &exchange.capacity) {
+        _ if cdr.is_none() && app.config.is_agent() => (
+            Box::pin(super::agent::respond(&exchange, app, call, &delivery)).await,
+            1,
+        ),
+        Ok(mut permit) if let (None, Some(twiml)) = (cdr, &app.twiml) => tokio::select! {
+            outcome = Box::pin(twiml.respond(app, call, &delivery)) => (outcome, delivery.tries + 1),
+            _ = &mut permit.replaced => return Err("superseded by a newer request".into()),
+        },
+        Ok(mut permit) => {
+            let mut run = DeliveryRun {
+                exchange: &exchange,
+                app,
+                destination,
+                call,
+                delivery: &delivery,
+                history: destination.lane.take_history(&delivery.id),
+                tries: permit.next_try.raise(delivery.n, delivery.tries),
+                next_try: permit.next_try.clone(),
+                is_outdated: permit.is_outdated.clone(),
+                began: Instant::now(),
+            };
+            let outcome = tokio::select! {
+                outcome = run.deliver() => outcome,
+                _ = &mut permit.replaced => return Err("superseded by a newer request".into()),
+            };
+            if matches!(outcome, DeliveryOutcome::Later(_)) {
+                destination.lane.store_history(&delivery.id, run.history);
+            }
+            (outcome, run.tries)
+        }
+        Err(outcome) => (outcome, delivery.tries),
+    };
+    if outcome == DeliveryOutcome::Overloaded {
+        let app = &delivery.app;
+        log::warn!(
+            app,
+            "rejecting a new call: too many events are queued for the application"
+        );
+    }
+    locked(&app.tally).record_outcome(&outcome);
+    log_exchange(call, &delivery, &outcome);
+    exchange.publish(app, call, &delivery, &outcome);
+    let clock_ms = u64::try_from(wall().as_millis()).unwrap_or_default();
+    Ok(postcard::to_stdvec(&DeliveryResult {
+        tries,
+        clock_ms,
+        verdict: outcome,
+    })?)
+}
+
+/// Logs an event and its response, or only the event's kind once the call has secret digits.
+fn log_exchange(call: CallId, delivery: &EventDelivery, outcome: &DeliveryOutcome) {
+    let response = match outcome {
+        DeliveryOutcome::Answered(text) => Some(&**text),
+        DeliveryOutcome::Bug(_) => None,
+        DeliveryOutcome::Later(_) | DeliveryOutcome::Overloaded => return,
+    };
+    let (body, response) = match delivery.secret {
+        true => (None, None),
+        false => (Some(&*delivery.body), response),
+    };
+    let event = &delivery.event;
+    tracing::trace!(target: EXCHANGE_TARGET, key = %call, event, body, response, "event delivered");
+}
+
+/// Runs the task [`REFRESH_EVENT`](callring_apps::remote::task_payloads::REFRESH_EVENT).
+pub(super) fn refresh_event(apps: &RemoteApps, task: &TaskRun) -> Result<Vec<u8>, BoxError> {
+    let app = apps.app(str::from_utf8(&task.task.payload)?);
+    let app = app.ok_or("no such application")?;
+    app.events.lane.mark_outdated(task.key);
+    Ok(Vec::new())
+}
+
+impl DeliveryRun<'_> {
+    /// Returns `None` if no further attempt may be made with this body.
+    fn check_current(&self) -> Option<()> {
+        (!self.is_outdated.load(Relaxed)).then_some(())
+    }
+
+    /// Returns the request body for the next attempt.
+    pub(super) fn body(&self) -> String {
+        self.next_try
+            .raise(self.delivery.n, self.tries.saturating_add(1));
+        let fields = self.delivery.body.get(1..).unwrap_or_default();
+        format!(r#"{{"try":{},{fields}"#, self.tries)
+    }
+
+    /// Masks the digits in text from the application, if it may repeat secret ones.
+    pub(super) fn masked(&self, text: &[u8]) -> Vec<u8> {
+        let is_secret = |byte: &u8| self.delivery.secret && byte.is_ascii_digit();
+        let mask = |byte: &u8| if is_secret(byte) { b'?' } else { *byte };
+        text.iter().map(mask).collect()
+    }
+
+    /// Reports an attempt at `target` that started at `began`. `error` describes a failure in more
+    /// detail than the outcome does.
+    pub(super) fn report(
+        &self,
+        target: &dyn Display,
+        (attempt, began): (&AttemptOutcome, Instant),
+        error: Option<&str>,
+    ) {
+        let (errors, service) = (
+            &self.app.errors,
+            Service::new(ServiceKind::Application, target),
+        );
+        match attempt {
+            AttemptOutcome::Answered(text) => {
+                errors.succeeded(&service, began);
+                let start = &text.as_bytes()[..text.len().min(QUOTED_BYTES)];
+                let start = self.masked(&self.app.outlet.client.settings().redact(start));
+                errors.keep_response(&service, self.call, &start);
+            }
+            // This is routine while the application is upgraded.
+            AttemptOutcome::Failed(FailureKind::Misdirected, _) => {}
+            AttemptOutcome::Failed(_, reason) | AttemptOutcome::Bug(reason) => {
+                errors.report(&service, Some(self.call), &error.unwrap_or(reason));
+            }
+        }
+    }
+
+    async fn deliver(&mut self) -> DeliveryOutcome {
+        let end = self.began + Duration::from_millis(self.delivery.span_ms.into());
+        let urls = self.destination.endpoints.count();
+        loop {
+            if self.check_current().is_none() {
+                return DeliveryOutcome::Later(0);
+            }
+            let pauses = (0..urls.max(1)).map(|endpoint| self.history.at(endpoint).1);
+            let now = Instant::now();
+            let next = pauses.min().flatten().unwrap_or(now).max(now);
+            if next >= end {
+                return DeliveryOutcome::Later(millis(next - now));
+            }
+            if next > now {
+                sleep_until(next).await;
+            }
+            let attempt = match urls {
+                0 => self.by_worker(end).await,
+                _ => self.by_url(end).await,
+            };
+            let Some((attempt, began)) = attempt else {
+                continue;
+            };
+            self.tries = self.tries.saturating_add(1);
+            locked(&self.app.tally).record_attempt(&attempt, began.elapsed());
+            match attempt {
+                AttemptOutcome::Answered(text) => return DeliveryOutcome::Answered(text),
+                AttemptOutcome::Bug(reason) => return DeliveryOutcome::Bug(reason),
+                AttemptOutcome::Failed(_, reason) if self.history.strikes >= STRIKES => {
+                    return DeliveryOutcome::Bug(format!(
+                        "{reason}, {STRIKES} times while other calls succeed"
+                    ));
+                }
+                AttemptOutcome::Failed(..) => {}
+            }
+        }
+    }
+
+    /// Makes one attempt by HTTP. Returns its outcome and start time, or `None` if nothing was
+    /// sent.
+    async fn by_url(&mut self, end: Instant) -> Option<(AttemptOutcome, Instant)> {
+        let Destination {
+            lane: limit,
+            endpoints,
+        } = self.destination;
+        let acquire = endpoints.acquire(&self.history, &limit.permits);
+        let (endpoint, _permit) = timeout_at(end, acquire).await.ok()??;
+        self.check_current()?;
+        let began = Instant::now();
+        Some((endpoints.send(endpoint, self).await, began))
+    }
+
+    async fn by_worker(&mut self, end: Instant) -> Option<(AttemptOutcome, Instant)> {
+        let (pool, settings) = (&self.app.pool, &self.app.config.settings);
+        let (app, version) = (settings.name, &self.delivery.state_version);
+        let workers = format!("the workers of {app}");
+        let criteria = WorkerCriteria {
+            version: version.clone(),
+            avoid_worker: self.history.avoid_worker,
+            only: None,
+            since: self.began,
+        };
+        // Lease first, so that an event whose state version no worker supports does not hold a
+        // permit.
+        let Ok(lease) = timeout_at(end, pool.lease(criteria)).await else {
+            let error = match version {
+                Some(version) => format!("none is free that supports state_version {version}"),
+                None => "none is connected and free".to_owned(),
+            };
+            let service = Service::new(ServiceKind::Application, &workers);
+            self.app.errors.report(&service, Some(self.call), &error);
+            return None;
+        };
+        let (lease, permits) = (lease?, &self.destination.lane.permits);
+        let _permit = timeout_at(end, permits.acquire()).await.ok()?;
+        self.check_current()?;
+        let began = Instant::now();
+        let job = WorkerJob {
+            key: (self.call, self.delivery.id.clone()),
+            version: version.clone(),
+            body: self.body(),
+            timeout: settings.timeout,
+            waited: began - self.began,
+            queues: false,
+        };
+        let worker = lease.worker;
+        let attempt = lease.send(job, &self.exchange.members).await?;
+        self.history.avoid_worker = Some(worker);
+        let (now, of) = (Instant::now(), (self.call, &mut self.history));
+        locked(&self.app.workers_health).record(of, &attempt, [began, now]);
+        if let AttemptOutcome::Failed(fault, _) = &attempt
+            && !matches!(fault, FailureKind::Gone | FailureKind::Late)
+        {
+            self.history.back_off(0, Duration::ZERO, now);
+        }
+        self.report(&workers, (&attempt, began), None);
+        Some((attempt, began))
+    }
+}
+
+pub(super) async fn send_signal(
+    exchange: Arc<RemoteApps>,
+    task: TaskRun,
+) -> Result<Vec<u8>, BoxError> {
+    let CallToCallSignal { to, word: signal } = postcard::from_bytes(&task.task.payload)?;
+    let node = exchange.members.node().ok_or("this node is starting")?;
+    let permit = exchange.signals.admit(task.key, false, &exchange.capacity);
+    let _permit = permit.map_err(|_| "too many `tell` messages are in flight")?;
+    let mut result = Ok(());
+    for attempt in 0..SIGNAL_TRIES {
+        result = node.signal(to, signal.clone()).await;
+        if result != Err(SignalError::Refused(SignalRejection::Full)) {
+            break;
+        }
+        // The senders of a burst must not all retry at the same time.
+        sleep(Duration::from_millis(
+            50 + task.key.nonce.rotate_left(attempt as u32) % 100,
+        ))
+        .await;
+    }
+    match result {
+        Ok(()) | Err(SignalError::NoCall | SignalError::Ended) => {}
+        Err(SignalError::Refused(SignalRejection::Forbidden)) => {
+            log::warn!(
+                key = ?task.key,
+                ?to,
+                "ignoring `tell` to a call of another application"
+            );
+        }
+        Err(reason) => return Err(reason.into()),
+    }
+    Ok(Vec::new())
+}

@@ -1,0 +1,162 @@
+//! Delivers events by HTTP: selects the next webhook URL and classifies its response.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Response;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::deliver::DeliveryRun;
+use super::health::{AttemptOutcome, CircuitBreaker, FailureKind, RetryHistory};
+use super::{RESPONSE_BYTES_MAX, locked};
+use crate::http::{HttpError, Url, describe_response, retry_after};
+use crate::log;
+use callring_proto::base::escape::Escaped;
+
+/// How often the first queued event checks for an available URL.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The longest Retry-After that is honoured.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
+
+/// Equivalent webhook URLs, in order of preference.
+pub(super) struct Endpoints {
+    urls: Vec<Url>,
+    health: Mutex<Vec<CircuitBreaker>>,
+    /// Events queue here while no URL is up, so that each probe comes from a different call.
+    queue: tokio::sync::Mutex<()>,
+}
+
+impl Endpoints {
+    pub(super) fn new(urls: &[Url]) -> Self {
+        Self {
+            urls: urls.to_vec(),
+            health: Mutex::new(urls.iter().map(|_| CircuitBreaker::default()).collect()),
+            queue: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.urls.len()
+    }
+
+    pub(super) fn down(&self) -> usize {
+        locked(&self.health)
+            .iter()
+            .filter(|one| !one.is_up())
+            .count()
+    }
+
+    /// Waits for a URL that this event may use, and for a concurrency permit.
+    pub(super) async fn acquire<'a>(
+        &self,
+        history: &RetryHistory,
+        permits: &'a Semaphore,
+    ) -> Option<(usize, SemaphorePermit<'a>)> {
+        let mut first = None;
+        loop {
+            let permit = permits.acquire().await.ok()?;
+            let now = Instant::now();
+            if let Some(endpoint) = self.pick(history, now) {
+                return Some((endpoint, permit));
+            }
+            drop(permit);
+            let pauses = (0..self.count()).filter_map(|endpoint| history.at(endpoint).1);
+            match pauses.filter(|end| *end > now).min() {
+                _ if first.is_some() => sleep(POLL_INTERVAL).await,
+                Some(end) => first = timeout_at(end, self.queue.lock()).await.ok(),
+                None => first = Some(self.queue.lock().await),
+            }
+        }
+    }
+
+    fn pick(&self, history: &RetryHistory, now: Instant) -> Option<usize> {
+        let mut health = locked(&self.health);
+        let is_available = |at: &usize| history.at(*at).1 <= Some(now) && health[*at].admits(now);
+        let endpoint = (0..self.count())
+            .filter(is_available)
+            .min_by_key(|at| history.at(*at).0)?;
+        health[endpoint].begin(now);
+        Some(endpoint)
+    }
+
+    /// Makes one delivery attempt to this endpoint.
+    pub(super) async fn send(&self, endpoint: usize, run: &mut DeliveryRun<'_>) -> AttemptOutcome {
+        let (url, began) = (&self.urls[endpoint], Instant::now());
+        let (application, delivery) = (run.app, run.delivery);
+        let headers = [
+            ("content-type", "application/json"),
+            ("idempotency-key", &delivery.id),
+        ];
+        let (settings, client) = (&application.config.settings, &application.outlet);
+        // The client sends the request again if a pooled connection turns out to be closed.
+        let mut is_resent = false;
+        let body = &mut || {
+            let resends = u32::from(std::mem::replace(&mut is_resent, true));
+            run.tries = run.tries.saturating_add(resends);
+            run.body().into()
+        };
+        let sent = client.post_each(url, &headers, body, RESPONSE_BYTES_MAX);
+        let result = timeout(settings.timeout, Box::pin(sent)).await;
+        let (mut pause, mut error) = (None, None);
+        let attempt = match result {
+            Ok(Ok(response)) if response.status().is_success() => classify_response(&response),
+            Ok(Ok(response)) => {
+                let response = response.map(|body| run.masked(&body).into());
+                (pause, error) = (
+                    retry_after(&response),
+                    Some(describe_response(url, &response)),
+                );
+                classify_response(&response)
+            }
+            Ok(Err(failed)) => classify_failure(&failed),
+            Err(_) => {
+                AttemptOutcome::Failed(FailureKind::Late, "no response within timeout_ms".into())
+            }
+        };
+        run.report(url, (&attempt, began), error.as_deref());
+        let (now, app) = (Instant::now(), settings.name);
+        if matches!(attempt, AttemptOutcome::Failed(..)) {
+            let pause = pause.unwrap_or_default().min(RETRY_AFTER_MAX);
+            run.history.back_off(endpoint, pause, now);
+        }
+        let health = &mut locked(&self.health)[endpoint];
+        let was_up = health.is_up();
+        health.record((run.call, &mut run.history), &attempt, [began, now]);
+        match (&attempt, was_up, health.is_up()) {
+            (_, false, true) => log::info!(app, %url, "the application's webhook is up again"),
+            (AttemptOutcome::Failed(_, reason), true, false) => log::warn!(
+                app, %url, why = %Escaped(reason),
+                "the application's webhook is failing for all calls; probing it until it responds"
+            ),
+            _ => {}
+        }
+        attempt
+    }
+}
+
+fn classify_response(response: &Response<Bytes>) -> AttemptOutcome {
+    let reason = || format!("HTTP status {}", response.status());
+    match response.status().as_u16() {
+        200..300 => match String::from_utf8(response.body().to_vec()) {
+            Ok(text) => AttemptOutcome::Answered(text),
+            Err(_) => AttemptOutcome::Bug("the response is not UTF-8".into()),
+        },
+        421 => AttemptOutcome::Failed(FailureKind::Misdirected, reason()),
+        // 408 means that the server did not receive the whole request (RFC 9110 15.5.9).
+        408 | 429 | 503 => AttemptOutcome::Failed(FailureKind::Away, reason()),
+        500.. => AttemptOutcome::Failed(FailureKind::Erred, reason()),
+        _ => AttemptOutcome::Bug(reason()),
+    }
+}
+
+fn classify_failure(failed: &HttpError) -> AttemptOutcome {
+    let reason = failed.to_string();
+    match failed {
+        HttpError::Refused => AttemptOutcome::Failed(FailureKind::Gone, reason),
+        HttpError::Unreached(_) => AttemptOutcome::Failed(FailureKind::Away, reason),
+        HttpError::Broken(_) => AttemptOutcome::Failed(FailureKind::Broke, reason),
+        HttpError::TooLarge(_) => AttemptOutcome::Bug(reason),
+    }
+}

@@ -1,0 +1,275 @@
+//! Delivers call events to webhook applications, by HTTP or to WebSocket workers on any member.
+//! Only the built-in `agent`, `conference` and `twiml` interpret events.
+
+mod agent;
+mod bot_url;
+mod cluster_sync;
+mod concurrency_limit;
+mod conference;
+pub mod config;
+mod deliver;
+mod endpoints;
+mod health;
+pub mod metrics;
+mod pool;
+mod signing;
+mod stats;
+pub(crate) mod stream_config;
+pub mod twiml;
+pub(crate) mod watchers;
+mod webhook_client;
+pub mod worker;
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use async_trait::async_trait;
+use callring_apps::media_commands::DELIVER_RECORDING;
+use callring_apps::remote::task_payloads::{
+    DELIVER_EVENT, REFRESH_EVENT, SEND_CALLBACK, SEND_SIGNAL,
+};
+use callring_proto::base::ids::CallId;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use self::cluster_sync::{Advertisements, ClusterSync};
+use self::concurrency_limit::{ConcurrencyLimit, RUNS_MAX};
+use self::config::RemoteConfig;
+use self::endpoints::Endpoints;
+use self::health::CircuitBreaker;
+use self::pool::WorkerPool;
+use self::signing::Secrets;
+use self::stats::{DeliveryCounters, StreamCounters};
+use self::twiml::Twiml;
+use self::watchers::Watchers;
+use crate::http::Url;
+use crate::node::Node;
+use crate::service_errors::{Service, ServiceErrors, ServiceKind};
+use crate::tasks::Tasks;
+use crate::util::locked;
+
+pub(crate) use self::bot_url::BotUrl;
+pub use self::deliver::EXCHANGE_TARGET;
+pub use self::stats::AppStats;
+pub use self::twiml::config::default_account_sid;
+pub use self::webhook_client::WebhookClient;
+
+/// The size limit for a response: state, commands and whitespace.
+const RESPONSE_BYTES_MAX: usize = 48 * 1024;
+
+/// A node's webhook applications, and the delivery of events to them.
+pub struct RemoteApps {
+    apps: BTreeMap<&'static str, Arc<RemoteApp>>,
+    members: ClusterSync,
+    /// The node-wide capacity for delivery runs.
+    capacity: Semaphore,
+    signals: ConcurrencyLimit,
+    stream_capacity: OnceLock<Weak<dyn StreamCapacity>>,
+}
+
+/// What the built-in `agent` needs of the members that host audio streams.
+#[async_trait]
+pub(crate) trait StreamCapacity: Send + Sync {
+    /// Checks that a member could host a stream for this call. It reserves nothing.
+    async fn check(&self, app: &RemoteApp, call: CallId) -> Result<(), String>;
+}
+
+/// One webhook application, with its endpoints, workers and watchers.
+pub struct RemoteApp {
+    /// Its `[app.NAME]` settings.
+    pub config: RemoteConfig,
+    /// The HTTP client for its URLs.
+    pub outlet: WebhookClient,
+    pub(crate) errors: ServiceErrors,
+    pub twiml: Option<Twiml>,
+    events: Destination,
+    /// Separate, so that an outage of the billing system causes no calls to be rejected.
+    cdr: Option<Destination>,
+    pool: WorkerPool,
+    workers_health: Mutex<CircuitBreaker>,
+    pub(crate) watchers: Watchers,
+    advertisements: Mutex<Advertisements>,
+    tally: Mutex<DeliveryCounters>,
+    pub(crate) stream_counters: Mutex<StreamCounters>,
+}
+
+/// A destination for events: webhook URLs, or workers if there are none.
+struct Destination {
+    lane: ConcurrencyLimit,
+    endpoints: Endpoints,
+}
+
+impl RemoteApp {
+    fn new(config: &RemoteConfig, tasks: &Tasks) -> Result<Self, String> {
+        let destination = |urls: &[Url]| Destination {
+            lane: ConcurrencyLimit::new(config.max_asked),
+            endpoints: Endpoints::new(urls),
+        };
+        let outlet = WebhookClient::with_settings(config, tasks.http_settings())?;
+        let twiml = config
+            .twiml
+            .as_ref()
+            .map(|one| Twiml::new(one, &outlet.client));
+        Ok(Self {
+            config: config.clone(),
+            twiml: twiml.transpose()?,
+            outlet,
+            errors: tasks.errors().clone(),
+            events: destination(&config.urls),
+            cdr: config
+                .cdr
+                .as_ref()
+                .map(std::slice::from_ref)
+                .map(destination),
+            pool: WorkerPool::new(config.settings.name),
+            workers_health: Mutex::default(),
+            watchers: Watchers::default(),
+            advertisements: Mutex::default(),
+            tally: Mutex::default(),
+            stream_counters: Mutex::default(),
+        })
+    }
+
+    /// Reports that a call's prompt cannot be loaded or played. `name` is its file or URL.
+    pub fn prompt_failed(&self, call: CallId, name: &str, error: &dyn Display) {
+        let service = Service::new(ServiceKind::Prompt, &name);
+        self.errors.report(&service, Some(call), error);
+    }
+
+    /// Reports that a prompt is playing, so that `callring status` no longer lists it as failing.
+    pub fn prompt_started(&self, name: &str) {
+        let service = Service::new(ServiceKind::Prompt, &name);
+        self.errors.succeeded(&service, Instant::now());
+    }
+
+    /// Reports a recording that will not be delivered, although its task returns no error.
+    pub fn recording_failed(&self, call: CallId, error: &dyn Display) {
+        self.errors
+            .report(&self.recording_service(), Some(call), error);
+    }
+
+    fn recording_service(&self) -> Service {
+        match &self.config.recordings {
+            Some(url) => Service::new(ServiceKind::Recording, url),
+            None => Service::new(ServiceKind::Recording, &self.config.settings.name),
+        }
+    }
+
+    pub fn stats(&self) -> AppStats {
+        let counters = locked(&self.tally).clone();
+        let mut stats = AppStats {
+            app: self.config.settings.name,
+            counters,
+            streams: locked(&self.stream_counters).clone(),
+            workers: self.pool.local_capacities().len(),
+            ..AppStats::default()
+        };
+        for destination in self.cdr.iter().chain([&self.events]) {
+            let (in_flight, waiting) = destination.lane.load();
+            stats.in_flight += in_flight;
+            stats.waiting += waiting;
+            stats.urls_down += destination.endpoints.down();
+        }
+        stats
+    }
+}
+
+impl RemoteApps {
+    /// Creates the applications and reads their CA and secret files.
+    ///
+    /// # Errors
+    /// The first file that is unusable.
+    pub fn new(configs: &[RemoteConfig]) -> Result<Arc<Self>, String> {
+        let tasks = Tasks::new();
+        if let Some(config) = configs.first() {
+            tasks.http_settings().replace(config.http.load()?);
+        }
+        Self::of_node(configs, &tasks)
+    }
+
+    /// Like [`RemoteApps::new`], with the service errors and HTTP settings of a node's `tasks`.
+    pub fn of_node(configs: &[RemoteConfig], tasks: &Tasks) -> Result<Arc<Self>, String> {
+        let mut apps = BTreeMap::new();
+        for config in configs {
+            let app = RemoteApp::new(config, tasks)?;
+            apps.insert(config.settings.name, Arc::new(app));
+        }
+        Ok(Arc::new(Self {
+            apps,
+            members: ClusterSync::default(),
+            capacity: Semaphore::new(RUNS_MAX),
+            signals: ConcurrencyLimit::new(RUNS_MAX),
+            stream_capacity: OnceLock::new(),
+        }))
+    }
+
+    /// Adds the tasks that the calls of webhook applications run to `tasks`.
+    #[must_use]
+    pub fn tasks(self: &Arc<Self>, tasks: Tasks) -> Tasks {
+        let (for_events, for_signals, for_uploads) = (self.clone(), self.clone(), self.clone());
+        let (for_refreshes, for_callbacks) = (self.clone(), self.clone());
+        tasks
+            .with_service(DELIVER_EVENT, |_| None)
+            .with_service(SEND_CALLBACK, |_| None)
+            .with(SEND_CALLBACK, move |run| {
+                twiml::send_callback(for_callbacks.clone(), run)
+            })
+            .with(REFRESH_EVENT, move |run| {
+                std::future::ready(deliver::refresh_event(&for_refreshes, &run))
+            })
+            .with_service(DELIVER_RECORDING, move |run| {
+                Some(for_uploads.recording_service(&run.task.payload))
+            })
+            .with(DELIVER_EVENT, move |run| {
+                deliver::deliver_event(for_events.clone(), run)
+            })
+            .with(SEND_SIGNAL, move |run| {
+                deliver::send_signal(for_signals.clone(), run)
+            })
+    }
+
+    /// Returns the service to which the upload task with this payload posts.
+    fn recording_service(&self, payload: &[u8]) -> Service {
+        // The application's name is the first field in every version of the payload.
+        let name = postcard::take_from_bytes::<&str>(payload).ok();
+        match name.and_then(|(name, _)| self.app(name)) {
+            Some(app) => app.recording_service(),
+            None => Service::new(ServiceKind::Task, &DELIVER_RECORDING),
+        }
+    }
+
+    /// Rereads all signing secrets. They take effect when the returned closure is called.
+    pub fn read_secrets(&self) -> Result<impl FnOnce(), String> {
+        let read = self.apps().map(|app| Secrets::read(&app.config));
+        let all = read.collect::<Result<Vec<_>, _>>()?;
+        Ok(move || {
+            for (app, secrets) in self.apps().zip(all) {
+                *locked(&app.outlet.secrets) = secrets;
+            }
+        })
+    }
+
+    pub(crate) fn set_stream_capacity(&self, capacity: Weak<dyn StreamCapacity>) {
+        self.stream_capacity.get_or_init(|| capacity);
+    }
+
+    /// Returns the node, once it has started.
+    pub(crate) fn node(&self) -> Option<&Node> {
+        self.members.node()
+    }
+
+    pub fn apps(&self) -> impl Iterator<Item = &Arc<RemoteApp>> {
+        self.apps.values()
+    }
+
+    /// Returns the application with this name.
+    #[must_use]
+    pub fn app(&self, name: &str) -> Option<&Arc<RemoteApp>> {
+        self.apps.get(name)
+    }
+}
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::{RemoteApp as Application, RemoteApps as Exchange, WebhookClient as Outlet};

@@ -1,0 +1,70 @@
+//! The delivery counters and gauges of one application on this member.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use callring_apps::remote::task_payloads::DeliveryOutcome;
+
+use super::health::{AttemptOutcome, FailureKind};
+
+#[derive(Clone, Debug, Default)]
+pub struct DeliveryCounters {
+    /// Counts by outcome.
+    pub tries: BTreeMap<&'static str, u64>,
+    pub events: BTreeMap<&'static str, u64>,
+    /// The total duration of the successful attempts.
+    pub(crate) response_time: Duration,
+}
+
+/// The metrics of one application's streams at this member.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StreamCounters {
+    pub(crate) open: usize,
+    /// First connections, those after the loss of a bot, and those after the loss of a host.
+    pub(crate) connections: [u64; 3],
+    pub(crate) failed: usize,
+    pub(crate) ignored: usize,
+    pub(crate) rooms: usize,
+    /// They are among the `open` streams.
+    pub(crate) participants: usize,
+    pub(crate) rejected_participants: usize,
+}
+
+/// The counters together with the current gauges.
+#[derive(Clone, Debug, Default)]
+pub struct AppStats {
+    pub app: &'static str,
+    pub counters: DeliveryCounters,
+    pub(crate) in_flight: usize,
+    pub(crate) waiting: usize,
+    pub urls_down: usize,
+    pub(crate) streams: StreamCounters,
+    pub(crate) workers: usize,
+}
+
+impl DeliveryCounters {
+    pub(super) fn record_attempt(&mut self, attempt: &AttemptOutcome, duration: Duration) {
+        let outcome = match attempt {
+            AttemptOutcome::Answered(_) => {
+                self.response_time += duration;
+                "answered"
+            }
+            AttemptOutcome::Bug(_) => "bug",
+            AttemptOutcome::Failed(FailureKind::Gone | FailureKind::Away, _) => "away",
+            AttemptOutcome::Failed(FailureKind::Broke | FailureKind::Erred, _) => "failed",
+            AttemptOutcome::Failed(FailureKind::Misdirected, _) => "misdirected",
+            AttemptOutcome::Failed(FailureKind::Late, _) => "late",
+        };
+        *self.tries.entry(outcome).or_default() += 1;
+    }
+
+    pub(super) fn record_outcome(&mut self, verdict: &DeliveryOutcome) {
+        let outcome = match verdict {
+            DeliveryOutcome::Answered(_) => "answered",
+            DeliveryOutcome::Bug(_) => "bug",
+            DeliveryOutcome::Later(_) => "postponed",
+            DeliveryOutcome::Overloaded => "overloaded",
+        };
+        *self.events.entry(outcome).or_default() += 1;
+    }
+}

@@ -1,0 +1,145 @@
+//! Parses and validates the stream settings in `[app.NAME]`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use callring_apps::remote::check_commands;
+use serde_json::{Value, json};
+
+use super::BotUrl;
+use crate::config_reader::{Section, Sourced, Validator};
+
+const URLS_MAX: usize = 16;
+const STREAMS_DEFAULT: u64 = 1_000;
+const STREAMS_MAX: u64 = 20_000;
+/// For how long a bot may send nothing, unless `timeout_ms` is set.
+const QUIET_DEFAULT: Duration = Duration::from_secs(60);
+
+/// What happens when a connection ends without a close frame, and its server keeps accepting.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum OnDisconnect {
+    Resume,
+    ResumeOnce,
+    End,
+}
+
+impl OnDisconnect {
+    fn validate(given: Option<&Sourced<String>>, check: &mut Validator) -> Self {
+        match given.map(|one| (one, &*one.value)) {
+            Some((_, "resume")) => Self::Resume,
+            Some((_, "end")) => Self::End,
+            None | Some((_, "resume_once")) => Self::ResumeOnce,
+            Some((given, _)) => {
+                check.error(given, r#"expected "resume", "resume_once" or "end""#);
+                Self::ResumeOnce
+            }
+        }
+    }
+}
+
+/// An application's stream settings, validated.
+#[derive(Clone, Debug)]
+pub struct StreamConfig {
+    pub urls: Vec<BotUrl>,
+    pub(crate) parameters: BTreeMap<String, String>,
+    /// The most streams that one member hosts.
+    pub(crate) max: usize,
+    pub(crate) on_disconnect: OnDisconnect,
+    /// The default of `connect_first` in `stream` commands.
+    pub connects_first: bool,
+    /// For how long a bot may send neither a message nor a pong.
+    pub(crate) quiet_max: Duration,
+}
+
+/// The same settings as written.
+#[derive(Clone, Debug)]
+pub(super) struct RawStreams {
+    pub(super) urls: Vec<Sourced<String>>,
+    parameters: Option<Sourced<Value>>,
+    max: Option<Sourced<u64>>,
+    on_disconnect: Option<Sourced<String>>,
+    connect_first: Option<Sourced<bool>>,
+}
+
+fn parameters(given: &Value) -> Result<BTreeMap<String, String>, String> {
+    let table = given
+        .as_object()
+        .ok_or(r#"expected a table, such as { language = "de" }"#)?;
+    let text = |(name, value): (&String, &Value)| match value {
+        _ if matches!(&**name, "from_number" | "to_number") => {
+            Err(format!("{name} is set from the call"))
+        }
+        Value::String(text) => Ok((name.clone(), text.clone())),
+        Value::Number(_) | Value::Bool(_) => Ok((name.clone(), value.to_string())),
+        _ => Err(format!("{name:?}: expected a string")),
+    };
+    let all = table.iter().map(text).collect::<Result<_, _>>()?;
+    let checked = check_commands(&json!([{"stream": {"parameters": all}}]).to_string());
+    checked
+        .map(|()| all)
+        .map_err(|reason| reason.rsplit(": ").take(1).collect())
+}
+
+impl RawStreams {
+    pub(super) fn read(app: &mut Section<'_, '_>) -> Self {
+        Self {
+            urls: app.one_or_more("stream"),
+            parameters: app.json("stream_parameters"),
+            max: app.number("max_streams"),
+            on_disconnect: app.string("on_disconnect"),
+            connect_first: app.boolean("connect_first"),
+        }
+    }
+
+    /// Returns the defaults of the keys that are not set.
+    pub(super) fn defaults(&self) -> impl Iterator<Item = (&'static str, Value)> {
+        let all = [
+            (self.max.is_none(), "max_streams", json!(STREAMS_DEFAULT)),
+            (
+                self.on_disconnect.is_none(),
+                "on_disconnect",
+                json!("resume_once"),
+            ),
+            (self.connect_first.is_none(), "connect_first", json!(false)),
+        ];
+        (all.into_iter()).filter_map(|(is_unset, key, value)| is_unset.then_some((key, value)))
+    }
+
+    /// `timeout` is `timeout_ms`, if that is set.
+    pub(super) fn validate(
+        &self,
+        check: &mut Validator,
+        allow_plain: bool,
+        has_media: bool,
+        timeout: Option<Duration>,
+    ) -> StreamConfig {
+        if let Some(over) = self.urls.get(URLS_MAX) {
+            check.error(over, format!("too many URLs; the limit is {URLS_MAX}"));
+        }
+        let parse = |given: &Sourced<String>| {
+            BotUrl::parse(given.value.trim(), allow_plain)
+                .map_err(|reason| check.error(given, reason))
+                .ok()
+        };
+        let urls = self.urls.iter().filter_map(parse).collect();
+        if let Some(first) = self.urls.first().filter(|_| !has_media) {
+            check.error(
+                first,
+                "a stream needs a media engine; add a [[media]] table",
+            );
+        }
+        let read = |given: &Sourced<Value>| {
+            parameters(&given.value)
+                .map_err(|reason| check.error(given, reason))
+                .ok()
+        };
+        StreamConfig {
+            urls,
+            parameters: self.parameters.as_ref().and_then(read).unwrap_or_default(),
+            max: check.number(self.max.as_ref(), 1, STREAMS_MAX, STREAMS_DEFAULT),
+            on_disconnect: OnDisconnect::validate(self.on_disconnect.as_ref(), check),
+            connects_first: self.connect_first.as_ref().is_some_and(|given| given.value),
+            quiet_max: timeout.unwrap_or(QUIET_DEFAULT),
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Streams events and their responses to watchers as server-sent events. A slow watcher misses
+//! events, and never delays a call. Application state and secret digits are never included.
+
+use std::sync::{Mutex, MutexGuard};
+
+use bytes::Bytes;
+use callring_apps::remote::task_payloads::{DeliveryOutcome, EventDelivery};
+use callring_proto::base::ids::CallId;
+use serde_json::{Map, Value, json};
+use tokio::sync::mpsc::{self, WeakSender};
+
+use super::cluster_sync::SyncMessage;
+use super::{RemoteApp, RemoteApps, locked};
+
+/// The maximum number of watchers per application and member, and the most events queued for each.
+const WATCHERS_MAX: usize = 32;
+const EVENTS_MAX: usize = 1_024;
+
+/// The watchers that are connected to this member.
+#[derive(Default)]
+pub(crate) struct Watchers(Mutex<Vec<WeakSender<Bytes>>>);
+
+impl Watchers {
+    fn all(&self) -> MutexGuard<'_, Vec<WeakSender<Bytes>>> {
+        let mut all = locked(&self.0);
+        all.retain(|one| one.strong_count() > 0);
+        all
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.all().len()
+    }
+
+    pub(super) fn broadcast(&self, text: &Bytes) {
+        for watcher in self.all().iter().filter_map(WeakSender::upgrade) {
+            let _ = watcher.try_send(text.clone());
+        }
+    }
+}
+
+impl RemoteApps {
+    /// Subscribes to the events of all members' calls for as long as the sender is kept. Returns
+    /// `None` if there are too many watchers.
+    pub fn watch(&self, app: &RemoteApp) -> Option<(mpsc::Sender<Bytes>, mpsc::Receiver<Bytes>)> {
+        let mut all = app.watchers.all();
+        if all.len() >= WATCHERS_MAX {
+            return None;
+        }
+        let (sender, events) = mpsc::channel(EVENTS_MAX);
+        all.push(sender.downgrade());
+        self.members.changed.notify_one();
+        Some((sender, events))
+    }
+
+    pub(super) fn publish(
+        &self,
+        app: &RemoteApp,
+        call: CallId,
+        delivery: &EventDelivery,
+        outcome: &DeliveryOutcome,
+    ) {
+        let advertised = locked(&app.advertisements);
+        let watched = advertised.iter().filter(|(_, (_, watched))| *watched);
+        let members: Vec<_> = watched.map(|(member, _)| *member).collect();
+        drop(advertised);
+        if (!members.is_empty() || app.watchers.count() > 0)
+            && let Some(data) = redacted_event(delivery, outcome)
+        {
+            let text = format!("id: {call}/{}\ndata: {data}\n\n", delivery.n);
+            app.watchers.broadcast(&text.clone().into());
+            let message = SyncMessage::Seen(delivery.app.clone(), text);
+            for member in members {
+                self.members.send(member, &message);
+            }
+        }
+    }
+}
+
+fn redacted_event(delivery: &EventDelivery, outcome: &DeliveryOutcome) -> Option<Value> {
+    let mut response: Map<String, Value> = match outcome {
+        DeliveryOutcome::Answered(text) => {
+            serde_json::from_slice(text.as_bytes()).unwrap_or_default()
+        }
+        DeliveryOutcome::Bug(_) => Map::new(),
+        DeliveryOutcome::Later(_) | DeliveryOutcome::Overloaded => return None,
+    };
+    let mut event: Map<String, Value> = serde_json::from_slice(delivery.body.as_bytes()).ok()?;
+    let commands = response.remove("do").map(serde_json::from_value);
+    let mut commands: Vec<Map<String, Value>> = commands.and_then(Result::ok).unwrap_or_default();
+    event.remove("state");
+    if delivery.secret {
+        // Command arguments may contain the secret digits too.
+        const SAFE_FIELDS: [&str; 10] = [
+            "call", "n", "id", "event", "leg", "legs", "bridged", "why", "status", "cause",
+        ];
+        event.retain(|name, _| SAFE_FIELDS.contains(&name.as_str()));
+        for command in &mut commands {
+            command.remove("leg");
+            command.values_mut().for_each(|value| *value = json!({}));
+        }
+    }
+    event.insert("do".into(), json!(commands));
+    Some(event.into())
+}

@@ -1,0 +1,173 @@
+//! The HTTP client of one application: its trusted CAs, its connections and its signing secrets.
+
+use std::sync::Mutex;
+
+use bytes::Bytes;
+use callring_twiml::{DOCUMENT_MAX, Request};
+use data_encoding::BASE64;
+use hyper::{Method, Response};
+
+use super::config::RemoteConfig;
+use super::locked;
+use super::signing::Secrets;
+use crate::http::{Client, Content, HttpError, SharedHttpSettings, Url};
+use crate::util::text_file::{PEM_MAX, read_bytes};
+use crate::util::wall;
+
+/// Sends HTTP requests on behalf of one application. The caller applies the timeout.
+pub struct WebhookClient {
+    /// The underlying client, for unsigned requests.
+    pub client: Client,
+    pub(super) secrets: Mutex<Secrets>,
+    /// The URLs in the application's settings.
+    own_urls: Vec<Url>,
+}
+
+impl WebhookClient {
+    /// Creates the client and reads the configured CA and secret files.
+    ///
+    /// # Errors
+    /// The first file that is missing, accessible to other users, or malformed.
+    pub fn new(config: &RemoteConfig) -> Result<Self, String> {
+        let settings = SharedHttpSettings::default();
+        settings.replace(config.http.load()?);
+        Self::with_settings(config, &settings)
+    }
+
+    /// Like [`WebhookClient::new`], with the HTTP settings of a running node.
+    pub(super) fn with_settings(
+        config: &RemoteConfig,
+        settings: &SharedHttpSettings,
+    ) -> Result<Self, String> {
+        let client = match &config.ca {
+            None => Client::new(config.allow_plain),
+            Some(path) => Client::trusting(&read_bytes(path, PEM_MAX)?, config.allow_plain)
+                .map_err(|reason| format!("{}: {reason}", path.display()))?,
+        };
+        let others = [&config.cdr, &config.recordings, &config.tts_url];
+        let own_urls = config.urls.iter().chain(others.into_iter().flatten());
+        let own_urls = own_urls.chain(config.streams.urls.iter().map(|one| &one.http));
+        let own_urls = own_urls.chain(config.twiml.iter().flat_map(|one| &one.urls));
+        Ok(Self {
+            client: client.with_settings(settings),
+            secrets: Mutex::new(Secrets::read(config)?),
+            own_urls: own_urls.cloned().collect(),
+        })
+    }
+
+    /// Returns the header fields of a WebSocket upgrade request to `url`, which is written `text`.
+    /// The rule of [`WebhookClient::get`] applies to Authorization.
+    pub(crate) fn upgrade_headers(&self, url: &Url, text: &str) -> Vec<(String, String)> {
+        let (secrets, settings) = (locked(&self.secrets).clone(), self.client.settings());
+        let mut headers = secrets.sign(None, wall().as_secs(), text.as_bytes());
+        headers.extend(secrets.sign_as_twilio(text));
+        let authorization = settings.authorization(url, Some(&self.own_urls));
+        headers.extend(authorization.map(|value| ("authorization".into(), value.into())));
+        headers.push((
+            "user-agent".into(),
+            concat!("callring/", env!("CARGO_PKG_VERSION")).into(),
+        ));
+        headers
+    }
+
+    /// Sends a request of a TwiML application to its `url`, at most once.
+    pub(super) async fn send_as_twilio(
+        &self,
+        url: &Url,
+        request: &Request,
+        token: &str,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let (body, login) = (request.body(), request.url().1);
+        let method = if body.is_some() {
+            Method::POST
+        } else {
+            Method::GET
+        };
+        let optional = [
+            (
+                "content-type",
+                body.as_ref()
+                    .map(|_| "application/x-www-form-urlencoded; charset=UTF-8".to_owned()),
+            ),
+            (
+                "cookie",
+                Some(request.cookie.clone()).filter(|one| !one.is_empty()),
+            ),
+            (
+                "authorization",
+                login.map(|login| format!("Basic {}", BASE64.encode(login.as_bytes()))),
+            ),
+            ("i-twilio-idempotency-token", Some(token.to_owned())),
+        ];
+        let mut headers = Vec::from_iter(
+            optional
+                .into_iter()
+                .filter_map(|(name, value)| Some((name.to_owned(), value?))),
+        );
+        headers.extend(locked(&self.secrets).sign_as_twilio(&request.signed_text()));
+        let content = Content {
+            headers,
+            body: body.unwrap_or_default().into(),
+        };
+        self.client
+            .exchange_once((method, url), &self.own_urls, content, DOCUMENT_MAX)
+            .await
+    }
+
+    /// Returns whether `password` is one of the application's secrets, or `None` if it has none.
+    pub fn has_secret(&self, password: &[u8]) -> Option<bool> {
+        locked(&self.secrets).contains(password)
+    }
+
+    pub(super) fn keyed_hash(&self, text: &str) -> u64 {
+        locked(&self.secrets).keyed_hash(text)
+    }
+
+    /// Sends a GET and reads up to `max_bytes` of the response body. The application may have
+    /// chosen `url`, so the request gets an Authorization header only if that is also the header of
+    /// a URL in the application's settings.
+    ///
+    /// # Errors
+    /// If no response was received. An HTTP error status is not an error here.
+    pub async fn get(&self, url: &Url, max_bytes: usize) -> Result<Response<Bytes>, HttpError> {
+        let (target, own) = ((Method::GET, url), Some(&*self.own_urls));
+        let content = &mut Content::default;
+        self.client.exchange(target, own, content, max_bytes).await
+    }
+
+    /// Sends a signed POST with these header fields.
+    ///
+    /// # Errors
+    /// As for [`WebhookClient::get`].
+    pub async fn post(
+        &self,
+        url: &Url,
+        headers: &[(&str, &str)],
+        body: Bytes,
+        max_bytes: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
+        self.post_each(url, headers, &mut || body.clone(), max_bytes)
+            .await
+    }
+
+    /// Like [`WebhookClient::post`], but calls `body` each time that the request is sent.
+    pub(super) async fn post_each(
+        &self,
+        url: &Url,
+        headers: &[(&str, &str)],
+        body: &mut (dyn FnMut() -> Bytes + Send),
+        max_bytes: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let secrets = locked(&self.secrets).clone();
+        let mut keys = headers.iter();
+        let id = keys.find_map(|(name, value)| (*name == "idempotency-key").then_some(*value));
+        let signed = &mut || {
+            let mut content = Content::new(headers, body());
+            let signatures = secrets.sign(id, wall().as_secs(), &content.body);
+            content.headers.extend(signatures);
+            content
+        };
+        let target = (Method::POST, url);
+        self.client.exchange(target, None, signed, max_bytes).await
+    }
+}

@@ -1,0 +1,212 @@
+//! The WebSocket connection of one worker, after the handshake. It sends events, and receives
+//! capacity advertisements and responses.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+use tungstenite::protocol::frame::coding::CloseCode;
+use tungstenite::protocol::{CloseFrame, Message, Role, WebSocket, WebSocketConfig};
+
+use super::health::{AttemptOutcome, FailureKind};
+use super::pool::WorkerCapacity;
+use super::{RESPONSE_BYTES_MAX, RemoteApp, RemoteApps};
+use crate::util::BufferIo;
+
+/// Advertised slots are capped at this number.
+const SLOTS_MAX: usize = 1_024;
+const VERSIONS_MAX: usize = 16;
+const VERSION_BYTES_MAX: usize = 64;
+/// A larger message closes the connection. A smaller but oversized response fails only its event.
+const MESSAGE_BYTES_MAX: usize = 256 * 1024;
+/// The read size, and the amount of unwritten data above which no event is added.
+const BUFFER_BYTES: usize = 16 * 1024;
+/// The ping interval, and how many pings may go unanswered.
+const PING: Duration = Duration::from_secs(5);
+const PINGS_MAX: u32 = 6;
+/// The time allowed for writing the close frame.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const SHAPE: &str = r#"expected {"slots":N,"versions":[TEXT]}, or an answer with "call" and "id""#;
+
+/// The fields of a worker's message that this module reads.
+#[derive(Deserialize)]
+struct WorkerMessage {
+    slots: Option<usize>,
+    versions: Option<Vec<String>>,
+    call: Option<String>,
+    id: Option<String>,
+    /// Its text may quote the state, so it is not logged.
+    error: Option<IgnoredAny>,
+}
+
+/// An admitted worker. Dropping it removes it from the pool.
+pub struct WorkerConnection {
+    exchange: Arc<RemoteApps>,
+    app: Arc<RemoteApp>,
+    id: u64,
+    capacity: WorkerCapacity,
+    events: mpsc::Receiver<String>,
+    socket: WebSocket<BufferIo>,
+}
+
+impl WorkerConnection {
+    /// Adds a worker to the application's pool. Returns `None` if there are too many.
+    pub fn join(exchange: Arc<RemoteApps>, app: Arc<RemoteApp>) -> Option<Self> {
+        let (sender, events) = mpsc::channel(SLOTS_MAX);
+        let config = WebSocketConfig::default()
+            .read_buffer_size(BUFFER_BYTES)
+            .write_buffer_size(0)
+            .max_message_size(Some(MESSAGE_BYTES_MAX))
+            .max_frame_size(Some(MESSAGE_BYTES_MAX));
+        Some(Self {
+            id: app.pool.join(sender)?,
+            exchange,
+            app,
+            events,
+            capacity: WorkerCapacity::default(),
+            socket: WebSocket::from_raw_socket(BufferIo::default(), Role::Server, Some(config)),
+        })
+    }
+
+    /// Serves the worker until it disconnects or `revoked` resolves. Returns the reason.
+    pub async fn serve(
+        mut self,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin,
+        revoked: impl Future<Output = ()>,
+    ) -> &'static str {
+        let reason = tokio::select! {
+            reason = self.run(&mut stream) => reason,
+            () = revoked => "the worker's token is no longer valid",
+        };
+        // If the worker closed first, this acknowledges its close frame instead.
+        let _ = self.socket.close(Some(CloseFrame {
+            code: CloseCode::Policy,
+            reason: reason.into(),
+        }));
+        let last = std::mem::take(&mut self.socket.get_mut().outgoing);
+        drop(self);
+        let close = async {
+            stream.write_all(&last).await?;
+            stream.shutdown().await
+        };
+        let _ = timeout(CLOSE_TIMEOUT, close).await;
+        reason
+    }
+
+    async fn run(&mut self, stream: impl AsyncRead + AsyncWrite) -> &'static str {
+        const BROKEN: &str = "connection lost";
+        let (mut reader, mut writer) = split(stream);
+        let mut ping = interval_at(Instant::now() + PING, PING);
+        ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut pings, mut unflushed) = (0, false);
+        loop {
+            let BufferIo {
+                incoming: came,
+                outgoing: goes,
+            } = self.socket.get_mut();
+            came.reserve(BUFFER_BYTES);
+            let waiting = goes.len();
+            let write = async {
+                match waiting {
+                    0 => writer.flush().await.map(|()| 0),
+                    _ => writer.write(goes).await,
+                }
+            };
+            tokio::select! {
+                // Stop reading from a worker that does not read, or `stale` replies would pile up.
+                read = reader.read_buf(came), if waiting < MESSAGE_BYTES_MAX => {
+                    pings = 0;
+                    let read = read.ok().filter(|count| *count > 0).ok_or(BROKEN);
+                    if let Err(reason) = read.and_then(|_| self.read()) {
+                        return reason;
+                    }
+                }
+                written = write, if waiting > 0 || unflushed => match written {
+                    Ok(count) if count > 0 || waiting == 0 => {
+                        self.socket.get_mut().outgoing.drain(..count);
+                        unflushed = count > 0;
+                    }
+                    _ => return BROKEN,
+                },
+                Some(event) = self.events.recv(), if waiting < BUFFER_BYTES => {
+                    self.send(event.into());
+                }
+                _ = ping.tick() => {
+                    if pings == PINGS_MAX {
+                        return "the worker does not respond to pings";
+                    }
+                    pings += 1;
+                    self.send(Message::Ping(Vec::new().into()));
+                }
+            }
+        }
+    }
+
+    fn send(&mut self, message: Message) {
+        let _ = self.socket.send(message); // Writing to the pipe cannot fail.
+    }
+
+    /// Processes all complete messages that have been received.
+    fn read(&mut self) -> Result<(), &'static str> {
+        loop {
+            match self.socket.read() {
+                Ok(Message::Close(_)) => return Err("closed by the worker"),
+                Ok(message @ (Message::Text(_) | Message::Binary(_))) => {
+                    self.on_message(message.to_text().map_err(|_| SHAPE)?)?;
+                }
+                Ok(_) => {}
+                Err(tungstenite::Error::Io(_)) => return Ok(()), // No more data.
+                Err(tungstenite::Error::Capacity(_)) => return Err("message too large"),
+                Err(_) => return Err("WebSocket protocol error"),
+            }
+        }
+    }
+
+    fn on_message(&mut self, text: &str) -> Result<(), &'static str> {
+        let message: WorkerMessage = serde_json::from_slice(text.as_bytes()).map_err(|_| SHAPE)?;
+        let (Some(call), Some(id)) = (message.call, message.id) else {
+            self.capacity.slots = message.slots.ok_or(SHAPE)?.min(SLOTS_MAX);
+            if let Some(versions) = message.versions {
+                let long = versions.iter().any(|one| one.len() > VERSION_BYTES_MAX);
+                if long || versions.len() > VERSIONS_MAX {
+                    return Err("versions: expected at most 16 entries of at most 64 bytes each");
+                }
+                self.capacity.versions = versions;
+            }
+            self.app.pool.set_capacity(self.id, self.capacity.clone());
+            self.exchange.members.changed.notify_one();
+            return Ok(());
+        };
+        let attempt = if message.error.is_some() {
+            AttemptOutcome::Failed(FailureKind::Erred, "the worker returned an error".into())
+        } else if text.len() > RESPONSE_BYTES_MAX {
+            AttemptOutcome::Bug(format!(
+                "the response is larger than {RESPONSE_BYTES_MAX} bytes"
+            ))
+        } else {
+            AttemptOutcome::Answered(text.to_owned())
+        };
+        let complete = |call| {
+            self.app
+                .pool
+                .complete(self.id, &(call, id.clone()), Some(attempt))
+        };
+        if !call.parse().is_ok_and(complete) {
+            self.send(json!({ "stale": id, "call": call }).to_string().into());
+        }
+        Ok(())
+    }
+}
+
+impl Drop for WorkerConnection {
+    fn drop(&mut self) {
+        self.app.pool.leave(self.id);
+        self.exchange.members.changed.notify_one();
+    }
+}

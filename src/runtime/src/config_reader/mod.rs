@@ -1,0 +1,36 @@
+//! Reads and validates TOML settings, and tracks the origin of each. The features use it for their
+//! own tables, and `config` assembles those.
+
+pub mod address;
+mod duration;
+pub mod networks;
+mod origin;
+mod syntax_hint;
+pub mod toml_reader;
+mod validator;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+pub use self::origin::{Place, Problem, Problems, first_of};
+pub use self::origin::{Sourced, nearest};
+pub use self::toml_reader::Section;
+pub use self::validator::{Validator, allowed_url, choice, in_range, pattern, url};
+
+/// One effective setting and its origin.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Setting {
+    /// Its table: `node`, `sip.listener`.
+    pub table: String,
+    /// The index within an array of tables, from 0.
+    pub item: Option<usize>,
+    /// Its key.
+    pub key: String,
+    /// Its value; null if it is unset.
+    pub value: Value,
+    /// Its origin: `default`, a flag, a variable, or `FILE:LINE`.
+    pub from: String,
+}
+
+/// The error for a planned setting that this version does not implement.
+pub const NOT_YET: &str = "not supported by this version of callring";

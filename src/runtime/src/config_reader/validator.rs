@@ -1,0 +1,133 @@
+//! Validates single values (ranges, keywords, URLs and patterns), and collects the errors.
+
+use std::net::SocketAddr;
+
+use regex_lite::Regex;
+
+use super::address::socket_addr;
+use super::origin::{Problem, Sourced, nearest, one_of};
+use crate::http::Url;
+
+/// Collects errors and warnings. After an error, each method returns a placeholder so that
+/// validation can continue.
+pub struct Validator {
+    pub problems: Vec<Problem>,
+    pub warnings: Vec<String>,
+}
+
+impl Validator {
+    pub fn error<T>(&mut self, given: &Sourced<T>, text: impl Into<String>) {
+        self.problems.push(given.problem(text));
+    }
+
+    pub fn warn<T>(&mut self, given: &Sourced<T>, text: impl Into<String>) {
+        self.warnings.push(given.problem(text).to_string());
+    }
+
+    pub fn socket_addr(
+        &mut self,
+        given: &Sourced<String>,
+        default_port: u16,
+    ) -> Option<SocketAddr> {
+        let parsed = socket_addr(given, Some(default_port));
+        parsed.map_err(|problem| self.problems.push(problem)).ok()
+    }
+
+    pub fn number<T: TryFrom<u64> + Default>(
+        &mut self,
+        given: Option<&Sourced<u64>>,
+        min: u64,
+        max: u64,
+        default: u64,
+    ) -> T {
+        let value = match given {
+            None => default,
+            Some(given) if (min..=max).contains(&given.value) => given.value,
+            Some(given) => {
+                let text = format!("{} is out of range: {min} to {max}", given.value);
+                self.problems.push(given.problem(text));
+                default
+            }
+        };
+        T::try_from(value).unwrap_or_default()
+    }
+
+    pub fn choice<T: Copy>(
+        &mut self,
+        given: Option<&Sourced<String>>,
+        choices: &[(&str, T)],
+        default: T,
+    ) -> T {
+        let Some(given) = given else {
+            return default;
+        };
+        choice(given, choices).unwrap_or_else(|problem| {
+            self.problems.push(problem);
+            default
+        })
+    }
+}
+
+/// Returns the value for a keyword, or an error that lists the valid keywords.
+pub fn choice<T: Copy>(given: &Sourced<String>, choices: &[(&str, T)]) -> Result<T, Problem> {
+    if let Some((_, value)) = choices.iter().find(|(word, _)| *word == given.value) {
+        return Ok(*value);
+    }
+    let known: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
+    let hint = nearest(&given.value, &known)
+        .map(|near| format!("; did you mean \"{near}\"?"))
+        .unwrap_or_default();
+    Err(given.problem(format!(
+        "invalid value \"{}\"; expected {}{hint}",
+        given.value.escape_debug(),
+        one_of(&known)
+    )))
+}
+
+pub fn in_range(
+    given: Option<&Sourced<u64>>,
+    max: u64,
+    problems: &mut Vec<Problem>,
+) -> Option<u32> {
+    let given = given?;
+    if !(1..=max).contains(&given.value) {
+        let text = format!("{} is out of range: 1 to {max}", given.value);
+        problems.push(given.problem(text));
+    }
+    u32::try_from(given.value).ok()
+}
+
+pub fn pattern(given: Option<&Sourced<String>>, problems: &mut Vec<Problem>) -> Option<Regex> {
+    let given = given?;
+    match Regex::new(&given.value) {
+        Ok(pattern) => Some(pattern),
+        Err(error) => {
+            problems.push(given.problem(format!("invalid regular expression: {error}")));
+            None
+        }
+    }
+}
+
+/// Validates a webhook URL, allowing plain HTTP.
+pub fn url(given: Option<&Sourced<String>>, problems: &mut Vec<Problem>) -> Option<String> {
+    let url = given?;
+    allowed_url(url, true, problems);
+    Some(url.value.clone())
+}
+
+pub fn allowed_url(
+    given: &Sourced<String>,
+    plain: bool,
+    problems: &mut Vec<Problem>,
+) -> Option<Url> {
+    let reason = match given.value.parse::<Url>() {
+        Ok(url) => match url.allowed(plain) {
+            Ok(()) => return Some(url),
+            Err(reason) => reason.to_owned(),
+        },
+        Err(reason) => format!("{reason}, e.g. http://127.0.0.1:9000/route"),
+    };
+    let shown = given.value.escape_debug();
+    problems.push(given.problem(format!("\"{shown}\" is not a usable URL: {reason}")));
+    None
+}

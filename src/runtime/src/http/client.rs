@@ -1,0 +1,424 @@
+//! HTTP/1.1 client with a keep-alive connection pool.
+//!
+//! It follows no redirects and sets no request timeout. Dropping a request closes its connection.
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{Builder, SendRequest};
+use hyper::header::{AUTHORIZATION, HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
+use hyper::{Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, RootCertStore};
+use tokio::time::{Instant, timeout};
+use tokio_rustls::TlsConnector;
+
+use super::body::read_body;
+use super::connect::connect;
+use super::error::{HttpError, broken, connect_error, tls_error};
+use super::proxy::Proxy;
+use super::settings::{HttpSettings, SharedHttpSettings};
+use super::url::{Origin, Url};
+use crate::util::{Stream, locked, pem, spawn};
+
+/// The maximum number of idle connections.
+const POOL_MAX: usize = 256;
+/// How long an idle connection is kept. This is shorter than typical firewall state timeouts.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A request that must not be repeated uses no connection that has been idle for longer. Its server
+/// could be closing it.
+#[cfg(feature = "server")]
+const FRESH_FOR: Duration = Duration::from_millis(900);
+/// An older connection is not reused, so that its host name is resolved again.
+const MAX_AGE: Duration = Duration::from_secs(300);
+/// The size of a connection's buffer, which also limits a response's head.
+const BUFFER_BYTES_MAX: usize = 64 * 1024;
+
+/// An HTTP client. Clones share its connection pool.
+#[derive(Clone)]
+pub struct Client(Arc<ClientInner>, SharedHttpSettings);
+
+/// The header fields and body of one request.
+#[derive(Default)]
+pub struct Content {
+    pub headers: Vec<(String, String)>,
+    pub body: Bytes,
+}
+
+impl Content {
+    pub fn new(headers: &[(&str, &str)], body: Bytes) -> Self {
+        let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+        let headers = headers.iter().map(owned).collect();
+        Self { headers, body }
+    }
+}
+
+struct ClientInner {
+    allow_plain: bool,
+    /// Initialised on first use, which loads the system's root certificates.
+    tls: OnceLock<Result<Arc<ClientConfig>, String>>,
+    /// Idle connections, least recently used first.
+    pool: Mutex<VecDeque<PooledConnection>>,
+}
+
+struct PooledConnection {
+    origin: Origin,
+    /// The TLS settings of the URL that it was opened for, if that has its own.
+    tls: Option<Arc<ClientConfig>>,
+    /// The proxy that receives its requests. A tunnel has none.
+    proxy: Option<Proxy>,
+    sender: SendRequest<Full<Bytes>>,
+    opened_at: Instant,
+    last_used: Instant,
+}
+
+impl PooledConnection {
+    /// Builds a request to be sent on this connection.
+    fn request(
+        &self,
+        (method, url): (&Method, &Url),
+        authorization: Option<&str>,
+        content: Content,
+    ) -> Result<Request<Full<Bytes>>, HttpError> {
+        let agent = concat!("callring/", env!("CARGO_PKG_VERSION"));
+        let mut request = Request::builder().method(method).uri(&url.path);
+        request = request.header(HOST, &url.authority);
+        request = request.header(USER_AGENT, HeaderValue::from_static(agent));
+        if let Some(proxy) = &self.proxy {
+            // A proxy needs the whole URL (RFC 9112 3.2.2).
+            request = request.uri(format!("http://{}{}", url.authority, url.path));
+            if let Some(authorization) = &proxy.authorization {
+                request = request.header(PROXY_AUTHORIZATION, authorization);
+            }
+        }
+        if let Some(authorization) = authorization {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        for (name, value) in content.headers {
+            request = request.header(name, value);
+        }
+        request.body(Full::new(content.body)).map_err(connect_error)
+    }
+}
+
+impl ClientInner {
+    /// Locks the pool and evicts closed, expired and surplus connections from its front.
+    fn lock_pool(&self) -> MutexGuard<'_, VecDeque<PooledConnection>> {
+        let mut pool = locked(&self.pool);
+        let stale = |one: &PooledConnection| {
+            one.sender.is_closed() || one.last_used.elapsed() > IDLE_TIMEOUT
+        };
+        while pool.len() > POOL_MAX || pool.front().is_some_and(stale) {
+            pool.pop_front();
+        }
+        pool
+    }
+}
+
+impl Client {
+    /// Creates a client that trusts the system's root certificates. Without `allow_plain`, `http`
+    /// URLs must resolve to loopback.
+    #[must_use]
+    pub fn new(allow_plain: bool) -> Self {
+        let inner = ClientInner {
+            allow_plain,
+            tls: OnceLock::new(),
+            pool: Mutex::default(),
+        };
+        Self(Arc::new(inner), SharedHttpSettings::default())
+    }
+
+    /// Returns the client with a node's proxies, credentials and CAs.
+    pub fn with_settings(self, settings: &SharedHttpSettings) -> Self {
+        Self(self.0, settings.clone())
+    }
+
+    /// Returns the settings in effect.
+    pub fn settings(&self) -> Arc<HttpSettings> {
+        self.1.current()
+    }
+
+    /// Creates a client that trusts only the CAs in `ca_pem`.
+    ///
+    /// # Errors
+    /// If `ca_pem` contains no PEM certificate.
+    pub fn trusting(ca_pem: &[u8], allow_plain: bool) -> Result<Self, String> {
+        let client = Self::new(allow_plain);
+        client
+            .0
+            .tls
+            .get_or_init(|| tls_config_trusting(ca_pem))
+            .clone()?;
+        Ok(client)
+    }
+
+    /// Sends a request and returns the response, whatever its status, with a body of up to `max`
+    /// bytes after decompression. A request that fails on a pooled connection is retried once on a
+    /// new one, because servers may close idle connections at any time.
+    ///
+    /// # Errors
+    /// [`HttpError`].
+    pub async fn send(
+        &self,
+        (method, url): (Method, &Url),
+        headers: &[(&str, &str)],
+        body: Bytes,
+        max: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let content = &mut || Content::new(headers, body.clone());
+        self.exchange((method, url), None, content, max).await
+    }
+
+    /// Like [`Client::send`], but calls `content` each time that the request is sent. With
+    /// `shared_with`, the URL's Authorization header is sent only if one of those URLs has it too.
+    pub async fn exchange(
+        &self,
+        (method, url): (Method, &Url),
+        shared_with: Option<&[Url]>,
+        content: &mut (dyn FnMut() -> Content + Send),
+        max: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let settings = self.settings();
+        let authorization = settings.authorization(url, shared_with);
+        let mut pooled = self.take_pooled(&url.origin, settings.tls(url)).await;
+        let (connection, response) = loop {
+            let (mut connection, is_new) = match pooled.take() {
+                Some(pooled) => (pooled, false),
+                None => (Box::pin(self.open(url, &settings)).await?, true),
+            };
+            let request = connection.request((&method, url), authorization, content())?;
+            match connection.sender.send_request(request).await {
+                Ok(response) => break (connection, response),
+                Err(error) if is_new || error.is_parse() => return Err(broken(&error)),
+                Err(_) => {}
+            }
+        };
+        self.read_response(connection, response, max).await
+    }
+
+    /// Like [`Client::exchange`], but the server never gets the request twice. The body of an audio
+    /// response is not read.
+    #[cfg(feature = "server")]
+    pub async fn exchange_once(
+        &self,
+        (method, url): (Method, &Url),
+        shared_with: &[Url],
+        content: Content,
+        max: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let settings = self.settings();
+        let mut connection = match self.take_pooled(&url.origin, settings.tls(url)).await {
+            Some(pooled) if pooled.last_used.elapsed() < FRESH_FOR => pooled,
+            _ => Box::pin(self.open(url, &settings)).await?,
+        };
+        let request = connection.request(
+            (&method, url),
+            settings.authorization(url, Some(shared_with)),
+            content,
+        )?;
+        let response = connection.sender.try_send_request(request).await;
+        let response = response.map_err(|mut failure| match failure.take_message() {
+            Some(_) => connect_error(failure.into_error()),
+            None => broken(&failure.into_error()),
+        })?;
+        let kind = response.headers().get(hyper::header::CONTENT_TYPE);
+        match kind.is_some_and(|kind| kind.as_bytes().starts_with(b"audio/")) {
+            true => Ok(response.map(|_| Bytes::new())),
+            false => self.read_response(connection, response, max).await,
+        }
+    }
+
+    /// Reads the body, and returns the connection to the pool.
+    async fn read_response(
+        &self,
+        mut connection: PooledConnection,
+        response: Response<Incoming>,
+        max: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let (head, body) = response.into_parts();
+        let (mut body, error) = read_body(&head.headers, body, max).await;
+        match error {
+            Some(error) if head.status.is_success() => return Err(error),
+            None if connection.opened_at.elapsed() < MAX_AGE => {
+                connection.last_used = Instant::now();
+                self.0.lock_pool().push_back(connection);
+            }
+            // An error status is still useful if its body is too long or unreadable.
+            _ => {}
+        }
+        if !head.status.is_success()
+            && let Cow::Owned(redacted) = self.settings().redact(&body)
+        {
+            body = redacted.into();
+        }
+        Ok(Response::from_parts(head, body))
+    }
+
+    /// Checks that a connection can be opened, including the TLS handshake. Sends no request.
+    ///
+    /// # Errors
+    /// [`HttpError`].
+    pub async fn reach(&self, url: &Url) -> Result<(), HttpError> {
+        self.open(url, &self.settings()).await.map(drop)
+    }
+
+    /// Takes the most recently used connection to `origin`, so that surplus ones expire.
+    async fn take_pooled(
+        &self,
+        origin: &Origin,
+        tls: Option<&Arc<ClientConfig>>,
+    ) -> Option<PooledConnection> {
+        let fits = |one: &PooledConnection| {
+            one.origin == *origin && one.tls.as_ref().map(Arc::as_ptr) == tls.map(Arc::as_ptr)
+        };
+        loop {
+            let mut found = {
+                let mut pool = self.0.lock_pool();
+                let index = pool.iter().rposition(fits)?;
+                pool.remove(index)?
+            };
+            if found.sender.ready().await.is_ok() {
+                return Some(found);
+            }
+        }
+    }
+
+    /// Opens a connection for a WebSocket, with TLS if the URL needs it.
+    #[cfg(feature = "server")]
+    pub async fn open_stream(
+        &self,
+        url: &Url,
+        ack_limit: Duration,
+    ) -> Result<Box<dyn Stream>, HttpError> {
+        let settings = self.settings();
+        let wrap = |one: super::connect::QuickAckStream| -> Box<dyn Stream> {
+            Box::new(super::ack_timeout::AckTimeout::new(one.stream, ack_limit))
+        };
+        let stream = match self.proxy(url, &settings).await? {
+            // A WebSocket always needs a tunnel (RFC 6455 4.1).
+            Some(proxy) => {
+                let origin = Origin {
+                    secure: true,
+                    ..url.origin.clone()
+                };
+                proxy.connect(&origin, wrap).await?
+            }
+            None => wrap(connect(&url.origin, self.0.allow_plain).await?),
+        };
+        self.secure(stream, url, &settings).await
+    }
+
+    async fn proxy<'a>(
+        &self,
+        url: &Url,
+        settings: &'a HttpSettings,
+    ) -> Result<Option<&'a Proxy>, HttpError> {
+        match settings.proxy_rule(url) {
+            Some(rule) => rule.select(url, self.0.allow_plain).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Makes the TLS handshake, if the URL needs one.
+    async fn secure(
+        &self,
+        stream: Box<dyn Stream>,
+        url: &Url,
+        settings: &HttpSettings,
+    ) -> Result<Box<dyn Stream>, HttpError> {
+        if !url.origin.secure {
+            return Ok(stream);
+        }
+        let default = || self.0.tls.get_or_init(|| tls_config(system_roots()?));
+        let tls = settings.tls(url).map_or_else(|| default().as_ref(), Ok);
+        let tls = TlsConnector::from(tls.map_err(connect_error)?.clone());
+        let name = ServerName::try_from(url.origin.host.clone()).map_err(connect_error)?;
+        Ok(Box::new(
+            tls.connect(name, stream).await.map_err(tls_error)?,
+        ))
+    }
+
+    async fn open(
+        &self,
+        url: &Url,
+        settings: &HttpSettings,
+    ) -> Result<PooledConnection, HttpError> {
+        let (origin, own_tls) = (&url.origin, settings.tls(url));
+        let proxy = self.proxy(url, settings).await?;
+        let stream: Box<dyn Stream> = match proxy {
+            Some(proxy) => proxy.connect(origin, |one| Box::new(one)).await?,
+            None => Box::new(connect(origin, self.0.allow_plain).await?),
+        };
+        let stream = self.secure(stream, url, settings).await?;
+        let (sender, now) = (self.handshake(stream).await?, Instant::now());
+        Ok(PooledConnection {
+            origin: origin.clone(),
+            tls: own_tls.cloned(),
+            proxy: proxy.filter(|_| !origin.secure).cloned(),
+            sender,
+            opened_at: now,
+            last_used: now,
+        })
+    }
+
+    async fn handshake(
+        &self,
+        stream: Box<dyn Stream>,
+    ) -> Result<SendRequest<Full<Bytes>>, HttpError> {
+        let mut builder = Builder::new();
+        builder.max_buf_size(BUFFER_BYTES_MAX);
+        let result = builder.handshake(TokioIo::new(stream)).await;
+        let (sender, mut connection) = result.map_err(connect_error)?;
+        let shared = Arc::downgrade(&self.0);
+        // The connection ends when its sender is dropped. Locking the pool periodically evicts idle
+        // senders.
+        spawn(async move {
+            while timeout(IDLE_TIMEOUT, &mut connection).await.is_err() {
+                if let Some(shared) = shared.upgrade() {
+                    drop(shared.lock_pool());
+                }
+            }
+        });
+        Ok(sender)
+    }
+}
+
+/// Returns TLS settings that trust only the CAs in `ca_pem`.
+pub fn tls_config_trusting(ca_pem: &[u8]) -> Result<Arc<ClientConfig>, String> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(pem::certificates(ca_pem)?);
+    if roots.is_empty() {
+        return Err("contains no certificate that can be used as a CA".into());
+    }
+    tls_config(roots)
+}
+
+fn tls_config(roots: RootCertStore) -> Result<Arc<ClientConfig>, String> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?
+        .with_root_certificates(roots);
+    Ok(Arc::new(config.with_no_client_auth()))
+}
+
+/// Loads the system's root certificates, or those in `SSL_CERT_FILE`.
+pub(crate) fn system_roots() -> Result<RootCertStore, String> {
+    let mut roots = RootCertStore::empty();
+    let found = rustls_native_certs::load_native_certs();
+    let (good, _) = roots.add_parsable_certificates(found.certs);
+    if good == 0 {
+        let why = found.errors.first().map(ToString::to_string);
+        let why = why.unwrap_or_else(|| "none found".into());
+        return Err(format!(
+            "cannot load the certificate authorities of this machine: {why}"
+        ));
+    }
+    Ok(roots)
+}

@@ -1,0 +1,37 @@
+//! HTTP/1.1 clients and servers, over plain TCP or TLS.
+
+#[cfg(feature = "server")]
+mod ack_timeout;
+mod body;
+mod client;
+mod connect;
+mod error;
+#[cfg(feature = "server")]
+mod one_shot;
+mod proxy;
+mod response;
+#[cfg(feature = "server")]
+pub mod server;
+mod settings;
+mod url;
+
+pub use self::client::Client;
+pub(crate) use self::client::system_roots;
+pub use self::error::HttpError;
+#[cfg(feature = "server")]
+pub use self::one_shot::{request, send};
+pub use self::response::describe_response;
+#[cfg(feature = "server")]
+pub use self::response::retry_after;
+pub use self::settings::SharedHttpSettings;
+pub use self::url::Url;
+#[cfg(feature = "server")]
+pub use self::{
+    client::{Content, tls_config_trusting},
+    proxy::ProxyRule,
+    settings::{HttpSettings, UrlSettings},
+};
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::HttpError as Failed;

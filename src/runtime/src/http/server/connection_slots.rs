@@ -1,0 +1,107 @@
+//! Per-source connection limits for the admin interface. Loopback and members' addresses have their
+//! own quotas.
+//!
+//! Local users cannot be distinguished by address, so a local connection is never rejected: the
+//! oldest idle one is evicted instead.
+
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use callring_proto::base::quota::Net;
+use tokio::sync::Notify;
+
+/// The limit for all remote non-members together. `SOURCE_MAX` limits each remote source.
+const EXTERNAL_MAX: usize = 128;
+const SOURCE_MAX: usize = 16;
+/// The limit for loopback connections.
+const LOCAL_MAX: usize = 128;
+/// The number of authenticated API connections that are exempt from the other limits.
+const AUTHENTICATED_MAX: usize = 512;
+
+/// The slots in use, oldest first.
+#[derive(Default)]
+pub struct ConnectionSlots(Vec<Weak<ConnectionPermit>>);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Local,
+    Member(IpAddr),
+    External(Net),
+}
+
+/// A permit for one connection. Dropping it frees the slot.
+pub struct ConnectionPermit {
+    source: Source,
+    busy: AtomicBool,
+    authenticated: AtomicBool,
+    evicted: Notify,
+}
+
+impl ConnectionPermit {
+    pub(crate) fn set_busy(&self, busy: bool) {
+        self.busy.store(busy, Ordering::Relaxed);
+    }
+
+    /// Exempts the connection from its source's limit and from the lifetime limit.
+    pub fn set_authenticated(&self) {
+        self.authenticated.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.authenticated.load(Ordering::Relaxed)
+    }
+
+    /// Completes when the connection is evicted for a newer one.
+    pub(crate) async fn evicted(&self) {
+        self.evicted.notified().await;
+    }
+}
+
+impl ConnectionSlots {
+    pub fn acquire(&mut self, remote: IpAddr, is_member: bool) -> Option<Arc<ConnectionPermit>> {
+        let is_local = remote.to_canonical().is_loopback();
+        let is_external = !is_member && !is_local;
+        let source = match (is_local, is_member) {
+            (true, _) => Source::Local,
+            (false, true) => Source::Member(remote),
+            (false, false) => Source::External(Net::source(remote)),
+        };
+        self.0.retain(|permit| permit.strong_count() > 0);
+        let taken = self.0.iter().filter_map(Weak::upgrade);
+        let is_full = taken
+            .clone()
+            .filter(|permit| permit.is_authenticated())
+            .count()
+            > AUTHENTICATED_MAX;
+        let taken = taken.filter(|permit| is_full || !permit.is_authenticated());
+        let own: Vec<_> = taken
+            .clone()
+            .filter(|permit| permit.source == source)
+            .collect();
+        if !is_local {
+            let crowded = taken
+                .filter(|permit| matches!(permit.source, Source::External(_)))
+                .count()
+                >= EXTERNAL_MAX;
+            if own.len() >= SOURCE_MAX || is_external && crowded {
+                return None;
+            }
+        } else if own.len() >= LOCAL_MAX {
+            let idlest = own
+                .iter()
+                .min_by_key(|permit| permit.busy.load(Ordering::Relaxed))?;
+            idlest.evicted.notify_one();
+            self.0
+                .retain(|permit| permit.as_ptr() != Arc::as_ptr(idlest));
+        }
+        let permit = Arc::new(ConnectionPermit {
+            source,
+            busy: AtomicBool::new(false),
+            authenticated: AtomicBool::new(false),
+            evicted: Notify::new(),
+        });
+        self.0.push(Arc::downgrade(&permit));
+        Some(permit)
+    }
+}

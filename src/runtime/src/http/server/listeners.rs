@@ -1,0 +1,98 @@
+//! The sockets of one HTTP server: its configured address, and optionally a loopback address on
+//! which local clients need neither TLS nor a token.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
+
+use tokio::net::{TcpListener, TcpStream};
+
+/// The first byte of a TLS handshake (RFC 8446 5.1).
+const TLS_HANDSHAKE: u8 = 22;
+
+/// A request extension: the client has connected to the loopback address without TLS.
+#[derive(Clone, Copy, Debug)]
+pub struct LocalClient;
+
+#[derive(Debug)]
+pub struct Listeners {
+    main: TcpListener,
+    /// The address for local clients, with its own socket unless `main` is a wildcard that has it.
+    loopback: Option<(SocketAddr, Option<TcpListener>)>,
+}
+
+impl From<TcpListener> for Listeners {
+    fn from(main: TcpListener) -> Self {
+        let loopback = None;
+        Self { main, loopback }
+    }
+}
+
+impl Listeners {
+    /// Also serves local clients at `address`.
+    pub async fn add_loopback(&mut self, address: SocketAddr) -> io::Result<()> {
+        let main = self.main.local_addr()?;
+        let is_covered = main.ip().is_unspecified() && main.port() == address.port();
+        let own = match TcpListener::bind(address).await {
+            Err(error) if is_covered && error.kind() == io::ErrorKind::AddrInUse => None,
+            bound => Some(bound?),
+        };
+        self.loopback = Some((address, own));
+        Ok(())
+    }
+
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.main.local_addr()
+    }
+
+    pub fn try_clone(&self) -> io::Result<Self> {
+        let duplicate =
+            |one: &TcpListener| TcpListener::from_std(one.as_fd().try_clone_to_owned()?.into());
+        let loopback = match &self.loopback {
+            Some((address, own)) => Some((*address, own.as_ref().map(duplicate).transpose()?)),
+            None => None,
+        };
+        let main = duplicate(&self.main)?;
+        Ok(Self { main, loopback })
+    }
+
+    /// Returns the next connection, its source, and whether it may be a local client's.
+    pub(super) async fn accept(&self) -> io::Result<(TcpStream, SocketAddr, bool)> {
+        let (stream, remote) = match &self.loopback {
+            Some((_, Some(own))) => tokio::select! {
+                accepted = own.accept() => accepted?,
+                accepted = self.main.accept() => accepted?,
+            },
+            _ => self.main.accept().await?,
+        };
+        let is_local = self.loopback.as_ref().is_some_and(|(address, _)| {
+            let is_target =
+                |own: SocketAddr| SocketAddr::new(own.ip().to_canonical(), own.port()) == *address;
+            remote.ip().to_canonical().is_loopback() && stream.local_addr().is_ok_and(is_target)
+        });
+        Ok((stream, remote, is_local))
+    }
+}
+
+/// Waits for the client's first byte, and returns whether it begins something other than TLS.
+pub(super) async fn is_plain(stream: &TcpStream) -> bool {
+    let mut first = [0];
+    matches!(stream.peek(&mut first).await, Ok(1)) && first != [TLS_HANDSHAKE]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_loopback_address_of_a_wildcard_has_local_clients() {
+        let mut listeners = Listeners::from(TcpListener::bind("0.0.0.0:0").await.unwrap());
+        let port = listeners.local_addr().unwrap().port();
+        let at = |last| SocketAddr::from(([127, 0, 0, last], port));
+        listeners.add_loopback(at(1)).await.unwrap();
+        for (last, is_local) in [(1, true), (2, false)] {
+            let _client = TcpStream::connect(at(last)).await.unwrap();
+            assert_eq!(listeners.accept().await.unwrap().2, is_local);
+        }
+    }
+}

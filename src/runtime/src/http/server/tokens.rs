@@ -1,0 +1,204 @@
+//! Bearer tokens and their rights, for the admin interface and the API. A token is never printed,
+//! logged or quoted in an error.
+
+use std::fmt;
+
+use subtle::ConstantTimeEq as _;
+
+/// Shorter tokens can be guessed; 16 characters of base64 are 96 bits.
+const TOKEN_CHARS_MIN: usize = 16;
+/// The maximum number of tokens in a file. More clients than this need something other than a file.
+const TOKENS_MAX: usize = 64;
+/// The name given to an unnamed token.
+const DEFAULT_NAME: &str = "admin";
+
+/// The accepted tokens. If there are none, every client that can connect has all rights.
+#[derive(Clone, Default)]
+pub struct Tokens(Vec<Token>);
+
+/// A bearer token and its rights.
+#[derive(Clone)]
+pub struct Token {
+    /// The client's name, for the log.
+    pub name: String,
+    secret: String,
+    /// Whether the token is read-only, as suits Prometheus.
+    pub read_only: bool,
+    /// The application that an API token and its `rights` apply to.
+    pub app: String,
+    pub rights: Vec<Right>,
+}
+
+/// A permission of an API token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Right {
+    Work,
+    Call,
+    Signal,
+    Read,
+}
+
+impl Right {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Work => "work",
+            Self::Call => "call",
+            Self::Signal => "signal",
+            Self::Read => "read",
+        }
+    }
+
+    fn parse(word: &str) -> Option<Self> {
+        let all = [Self::Work, Self::Call, Self::Signal, Self::Read];
+        all.into_iter().find(|right| right.as_str() == word)
+    }
+}
+
+impl Token {
+    fn new(name: &str, secret: &str, read_only: bool) -> Self {
+        Self {
+            name: name.to_owned(),
+            secret: secret.to_owned(),
+            read_only,
+            app: String::new(),
+            rights: Vec::new(),
+        }
+    }
+}
+
+impl Tokens {
+    /// Parses a token file. Each line is `TOKEN`, `NAME TOKEN` or `NAME TOKEN read`. Empty lines
+    /// and lines that begin with `#` are ignored.
+    ///
+    /// # Errors
+    /// If a line is invalid. The message gives its number, but not its content.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let shape = "`[NAME] TOKEN` or `NAME TOKEN read`";
+        Self::parse_lines(text, shape, |words| match words {
+            [secret] => Some(Token::new(DEFAULT_NAME, secret, false)),
+            [name, secret] => Some(Token::new(name, secret, false)),
+            [name, secret, "read"] => Some(Token::new(name, secret, true)),
+            _ => None,
+        })
+    }
+
+    /// Parses an API token file, whose lines are `NAME TOKEN APP RIGHTS`.
+    pub fn parse_api(text: &str) -> Result<Self, String> {
+        let shape = "`NAME TOKEN APP RIGHTS`, where RIGHTS is a subset of work,call,signal,read";
+        Self::parse_lines(text, shape, |words| {
+            let [name, secret, app, rights] = *words else {
+                return None;
+            };
+            Some(Token {
+                app: app.to_owned(),
+                rights: rights.split(',').map(Right::parse).collect::<Option<_>>()?,
+                ..Token::new(name, secret, true)
+            })
+        })
+    }
+
+    fn parse_lines(
+        text: &str,
+        shape: &str,
+        read: fn(&[&str]) -> Option<Token>,
+    ) -> Result<Self, String> {
+        let lines = (1..).zip(text.lines().map(str::trim));
+        let mut tokens: Vec<Token> = Vec::new();
+        for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
+            let words: Vec<&str> = line.split_ascii_whitespace().collect();
+            let token = read(&words).ok_or_else(|| format!("line {number}: expected {shape}"))?;
+            let Token { name, secret, .. } = &token;
+            if secret.len() < TOKEN_CHARS_MIN || !is_printable(secret) || !is_printable(name) {
+                return Err(format!(
+                    "line {number}: a token needs at least {TOKEN_CHARS_MIN} printable ASCII \
+                     characters; generate one with `openssl rand -base64 32`"
+                ));
+            }
+            tokens.push(token);
+        }
+        match tokens.len() {
+            0 => Err("contains no token".to_owned()),
+            1..=TOKENS_MAX => Ok(Self(tokens)),
+            _ => Err(format!("contains more than {TOKENS_MAX} tokens")),
+        }
+    }
+
+    /// Whether no token is required.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the first token's secret, for a client that reads the same file.
+    #[must_use]
+    pub fn first(&self) -> Option<&str> {
+        self.0.first().map(|token| token.secret.as_str())
+    }
+
+    /// Whether a token from before a reload still has `right`.
+    pub fn still_grants(&self, token: &Token, right: Right) -> bool {
+        let now = self.find(token.secret.as_bytes());
+        now.is_some_and(|now| now.app == token.app && now.rights.contains(&right))
+    }
+
+    /// Looks a token up in constant time, which reveals at most the token's length.
+    pub fn find(&self, presented: &[u8]) -> Option<&Token> {
+        self.0.iter().fold(None, |found, token| {
+            let same = bool::from(token.secret.as_bytes().ct_eq(presented));
+            if same { Some(token) } else { found }
+        })
+    }
+}
+
+impl fmt::Debug for Tokens {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = self.0.iter().map(|token| token.name.as_str());
+        f.debug_list().entries(names).finish()
+    }
+}
+
+fn is_printable(word: &str) -> bool {
+    word.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECRET: &str = "0123456789abcdef0123";
+
+    #[test]
+    fn every_line_format_is_parsed() {
+        let text = format!("# who\n\n{SECRET}\nann {SECRET}a\r\nprometheus {SECRET}b read\n");
+        let tokens = Tokens::parse(&text).unwrap();
+        assert_eq!(tokens.first(), Some(SECRET));
+        let holder = |end: &str| {
+            let presented = format!("{SECRET}{end}");
+            let holder = tokens.find(presented.as_bytes());
+            holder.map(|token| (token.name.as_str(), token.read_only))
+        };
+        assert_eq!(holder(""), Some(("admin", false)));
+        assert_eq!(holder("a"), Some(("ann", false)));
+        assert_eq!(holder("b"), Some(("prometheus", true)));
+        assert_eq!(holder("c"), None);
+        assert!(tokens.find(b"").is_none());
+    }
+
+    /// Neither an error message nor `Debug` output shows a token.
+    #[test]
+    fn tokens_stay_secret() {
+        for bad in [
+            "",
+            "# none\n",
+            "0123456789abcde",
+            &format!("a {SECRET} write"),
+            &format!("a {SECRET}\u{e4}"),
+            &format!("a {SECRET} read more"),
+        ] {
+            let reason = Tokens::parse(bad).unwrap_err();
+            assert!(!reason.contains("0123456789"), "{reason}");
+        }
+        let tokens = Tokens::parse(&format!("ann {SECRET}")).unwrap();
+        assert_eq!(format!("{tokens:?}"), "[\"ann\"]");
+    }
+}

@@ -1,0 +1,24 @@
+//! Lets the keyring renew the identity of a running node.
+
+use async_trait::async_trait;
+use callring_proto::base::ids::MemberId;
+
+use super::Node;
+use crate::pki::Identity;
+use crate::pki::issuer::KeyUser;
+
+#[async_trait]
+impl KeyUser for Node {
+    fn name(&self) -> &str {
+        Self::name(self)
+    }
+
+    fn me(&self) -> MemberId {
+        Self::member_id(self)
+    }
+
+    async fn renew_identity(&self, identity: Identity) -> Result<(), String> {
+        let renewed = Self::reload_identity(self, identity).await;
+        renewed.map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,52 @@
+//! The members' replies to an admin query, and the merging of the lists in them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use callring_proto::base::ids::{CallId, NodeId, Version};
+use callring_proto::cluster::view::View;
+
+/// The replies of the live members, and the names of those that did not reply.
+pub struct Replies<T> {
+    /// The membership view when the query was sent.
+    pub view: Arc<View>,
+    /// The reply of each member that replied.
+    pub by_node: BTreeMap<NodeId, T>,
+    /// The names of the other live members.
+    pub unreachable: Vec<String>,
+}
+
+impl<T> Replies<T> {
+    /// This node's reply.
+    pub fn own(&self) -> Option<&T> {
+        self.by_node.get(&self.view.me.node)
+    }
+
+    /// Converts the replies, and drops those for which `pick` returns `None`.
+    pub fn select<U>(self, pick: impl Fn(T) -> Option<U>) -> Replies<U> {
+        let all = self.by_node.into_iter();
+        let picked = all.filter_map(|(node, reply)| Some((node, pick(reply)?)));
+        Replies {
+            view: self.view,
+            by_node: picked.collect(),
+            unreachable: self.unreachable,
+        }
+    }
+}
+
+/// Keeps the newest record for each key. Both the owner and a successor that finds the owner silent
+/// can list the same call or user. `recency` returns an item's key, epoch and version.
+pub fn newest<T>(
+    all: impl IntoIterator<Item = T>,
+    recency: impl Fn(&T) -> (CallId, (u32, Version)),
+) -> Vec<T> {
+    let mut newest: BTreeMap<CallId, T> = BTreeMap::new();
+    for one in all {
+        let (key, new) = recency(&one);
+        let known = newest.get(&key).map(|known| recency(known).1);
+        if known.is_none_or(|known| known < new) {
+            newest.insert(key, one);
+        }
+    }
+    newest.into_values().collect()
+}

@@ -1,0 +1,203 @@
+//! The cluster's certificate authority, backed by files in a directory.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use callring_proto::base::sort::DynSort as _;
+use rcgen::{
+    CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose,
+    PublicKeyData, SubjectPublicKeyInfo,
+};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
+
+use super::bundle::CredentialBundle;
+use super::generate::{check_name, replace_file, valid_for};
+use super::{CA_KEY, CA_PEM, CLUSTER_KEY, PkiError, Revocations, Signer, read, read_secret};
+
+/// The validity period of a member's certificate.
+const NODE_DAYS: u32 = 730;
+/// A certificate is renewed when this much validity remains. The margin is large because the issuer
+/// may be offline for months.
+const RENEWAL_MARGIN: Duration = Duration::from_hours(240 * 24);
+
+/// The cluster's CA. It issues and renews members' certificates and signs their credential bundles.
+pub(crate) struct Authority {
+    pub(super) dir: PathBuf,
+    /// All CA certificates that members trust.
+    pub(super) ca_pem: String,
+    /// The CA certificate that matches `ca.key`.
+    pub(super) own_pem: String,
+    key_pem: String,
+    issuer: Issuer<'static, KeyPair>,
+    pub(super) revoked: Revocations,
+}
+
+/// Splits a PEM file into its certificates.
+pub(super) fn split_pem(pem: &str) -> impl Iterator<Item = &str> {
+    pem.split_inclusive("-----END CERTIFICATE-----\n")
+}
+
+/// Parses the first certificate in `pem` and applies `inspect` to it.
+fn with_certificate<T>(pem: &str, inspect: impl FnOnce(&X509Certificate<'_>) -> T) -> Option<T> {
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+    Some(inspect(&X509Certificate::from_der(&der).ok()?.1))
+}
+
+/// Whether the first certificate of `pem` is for this key.
+pub(super) fn matches_key(pem: &str, key: &impl PublicKeyData) -> bool {
+    with_certificate(pem, |one| {
+        one.public_key().raw == key.subject_public_key_info()
+    }) == Some(true)
+}
+
+/// Returns the subject alternative names after the first.
+fn extra_sans(certificate: &X509Certificate<'_>) -> Vec<String> {
+    let names = certificate.subject_alternative_name().ok().flatten();
+    let names = names.iter().flat_map(|names| &names.value.general_names);
+    let text = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(octets) => {
+            let four = <[u8; 4]>::try_from(octets).map(std::net::IpAddr::from);
+            let ip = four.or_else(|_| <[u8; 16]>::try_from(octets).map(std::net::IpAddr::from));
+            ip.ok().map(|ip| ip.to_string())
+        }
+        _ => None,
+    };
+    names.filter_map(text).skip(1).collect()
+}
+
+impl Authority {
+    pub(crate) fn read(dir: &Path) -> Result<Self, PkiError> {
+        let (ca_path, key_path) = (dir.join(CA_PEM), dir.join(CA_KEY));
+        let hint = match ca_path.exists() {
+            true => {
+                "it stays on the host where `callring pki init` was run; issue certificates there \
+                 and copy NAME.pem and NAME.key here"
+            }
+            false => "`callring pki init` creates it",
+        };
+        let ca_pem = read(&ca_path, hint)?;
+        let key_pem = read_secret(&key_path, hint)?;
+        let key = KeyPair::from_pem(&key_pem).map_err(|error| {
+            PkiError::new(&key_path, format!("is not a valid private key: {error}"))
+        })?;
+        let no_ca =
+            |error| PkiError::new(&ca_path, format!("is not a valid CA certificate: {error}"));
+        Issuer::from_ca_cert_pem(&ca_pem, &key).map_err(no_ca)?;
+        let own_pem = split_pem(&ca_pem).find(|one| matches_key(one, &key));
+        let foreign = || PkiError::new(&key_path, format!("is not the key of {CA_PEM}"));
+        let own_pem = own_pem.ok_or_else(foreign)?.to_owned();
+        let mut revoked = Revocations::default();
+        revoked.read(dir, ca_pem.as_bytes())?;
+        Ok(Self {
+            dir: dir.into(),
+            issuer: Issuer::from_ca_cert_pem(&own_pem, key).map_err(no_ca)?,
+            ca_pem,
+            own_pem,
+            key_pem,
+            revoked,
+        })
+    }
+
+    /// Issues a PEM certificate for node `name` and this public key.
+    pub(super) fn certify(
+        &self,
+        name: &str,
+        mut sans: Vec<String>,
+        key: &impl PublicKeyData,
+        now: SystemTime,
+    ) -> Result<String, PkiError> {
+        sans.insert(0, name.to_owned());
+        let failed = |error: rcgen::Error| PkiError::new(&self.dir, error.to_string());
+        let params = CertificateParams::new(sans).map_err(failed)?;
+        let mut params = valid_for(params, now, NODE_DAYS);
+        if let Some(time) = self.revoked.revoked_until(name) {
+            let after = UNIX_EPOCH + Duration::from_secs(time + 1);
+            params.not_before = params.not_before.max(after.into());
+        }
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
+        Ok(params.signed_by(key, &self.issuer).map_err(failed)?.pem())
+    }
+
+    /// Returns the certificate issued to `name` in this directory, unless it is revoked.
+    pub(super) fn issued(&self, name: &str) -> Option<String> {
+        check_name(&self.dir, name).ok()?;
+        let pem = read(&self.dir.join(format!("{name}.pem")), "").ok()?;
+        let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+        let parsed = webpki::EndEntityCert::try_from(&der).ok()?;
+        // The directory may also contain SIP certificates.
+        let issuer = with_certificate(&pem, |one| one.issuer().as_raw().to_vec())?;
+        let has_issued =
+            |ca| with_certificate(ca, |ca| ca.subject().as_raw() == issuer) == Some(true);
+        let is_ours = split_pem(&self.ca_pem).any(has_issued);
+        let name_matches = parsed.valid_dns_names().next() == Some(name);
+        (is_ours && name_matches && self.revoked.line_for(&der).is_none()).then_some(pem)
+    }
+
+    /// Returns the sorted names of all nodes with an unrevoked certificate.
+    pub(crate) fn roster(&self) -> Vec<String> {
+        let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let names = files.filter_map(|file| {
+            let file = file.file_name().into_string().ok()?;
+            Some(file.strip_suffix(".pem")?.to_owned())
+        });
+        let mut names: Vec<String> = names.filter(|name| self.issued(name).is_some()).collect();
+        names.dyn_sort();
+        names
+    }
+
+    /// Renews the certificate of `name` if it expires soon or was issued by a former CA. Returns
+    /// true if it did.
+    pub(crate) fn renew(&self, name: &str, now: SystemTime) -> Result<bool, PkiError> {
+        let own = with_certificate(&self.own_pem, |ca| ca.subject().as_raw().to_vec());
+        let soon = (now + RENEWAL_MARGIN).duration_since(UNIX_EPOCH);
+        let soon = i64::try_from(soon.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
+        let due = |old: &X509Certificate<'_>| {
+            let is_due = old.validity().not_after.timestamp() < soon
+                || Some(old.issuer().as_raw()) != own.as_deref();
+            let key = is_due.then(|| SubjectPublicKeyInfo::from_der(old.public_key().raw));
+            Some((key?.ok()?, extra_sans(old)))
+        };
+        let Some((key, sans)) = self
+            .issued(name)
+            .and_then(|pem| with_certificate(&pem, due)?)
+        else {
+            return Ok(false);
+        };
+        let renewed = self.certify(name, sans, &key, now)?;
+        replace_file(&self.dir.join(format!("{name}.pem")), &renewed)
+    }
+
+    /// Builds the unsigned credential bundle for node `name`.
+    pub(crate) fn bundle(&self, name: &str) -> Result<CredentialBundle, PkiError> {
+        let missing = || PkiError::new(&self.dir, format!("has no certificate for {name}"));
+        Ok(CredentialBundle {
+            ca_pem: self.ca_pem.clone(),
+            cert_pem: self.issued(name).ok_or_else(missing)?,
+            secrets: read_secret(&self.dir.join(CLUSTER_KEY), "`callring init` creates it")?,
+            revoked: self.revoked.text(),
+            signature: String::new(),
+        })
+    }
+
+    /// Signs the bundle for the process whose random boot ID is `boot`.
+    pub(crate) fn sign(&self, bundle: &mut CredentialBundle, boot: u32) {
+        bundle.signature = self.signature(&bundle.statement(boot));
+    }
+
+    /// The CA's signature. It is empty, and thus invalid, if signing fails.
+    pub(super) fn signature(&self, statement: &[u8]) -> String {
+        let signer = Signer::new(self.key_pem.as_bytes());
+        signer
+            .and_then(|signer| signer.sign(statement))
+            .unwrap_or_default()
+    }
+}

@@ -1,0 +1,91 @@
+//! The credential bundle that the issuer sends to a member.
+//!
+//! A running member accepts a bundle only with the CA's signature, so a stolen member key cannot be
+//! used to install another CA.
+
+use std::fmt;
+use std::path::Path;
+
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde::{Deserialize, Serialize};
+
+use super::generate::replace_file;
+use super::generation::{generation_of, read_cluster_key};
+use super::{CA_KEY, CA_PEM, CLUSTER_KEY, PkiError, REVOKED, Revocations, is_signed, read};
+
+/// Part of the error with which a member rejects outdated keys. The issuer matches on it, so it
+/// must not change.
+pub(crate) const OUTDATED: &str = "the issuer sent the older generation";
+
+/// The contents of all PKI files that a member needs, other than its private key.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CredentialBundle {
+    pub(super) ca_pem: String,
+    pub(super) cert_pem: String,
+    pub(super) secrets: String,
+    pub(super) revoked: String,
+    pub(super) signature: String,
+}
+
+impl fmt::Debug for CredentialBundle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Parcel")
+    }
+}
+
+impl CredentialBundle {
+    /// Returns the bytes that the CA signs.
+    pub(super) fn statement(&self, boot: u32) -> Vec<u8> {
+        let files = [&self.ca_pem, &self.cert_pem, &self.secrets, &self.revoked];
+        postcard::to_stdvec(&("callring parcel", boot, files)).unwrap_or_default()
+    }
+
+    /// Installs the bundle in the directory of the running node `name`, if a CA trusted there
+    /// signed it for this `boot` ID.
+    pub(crate) fn install(&self, dir: &Path, name: &str, boot: u32) -> Result<(), PkiError> {
+        let trusted = read(&dir.join(CA_PEM), "the node was started with it")?;
+        let mut trusted = CertificateDer::pem_slice_iter(trusted.as_bytes()).flatten();
+        if !trusted.any(|ca| is_signed(&ca, &self.statement(boot), &self.signature)) {
+            let text = "did not sign the keys that a member sent; ignoring them";
+            return Err(PkiError::new(&dir.join(CA_PEM), text));
+        }
+        if dir.join(CA_KEY).exists() && dir.join(super::tokens::TOKENS).exists() {
+            return Ok(()); // this is the issuer's own directory
+        }
+        let (offered, own) = (
+            generation_of(&self.secrets),
+            generation_of(&read_cluster_key(dir)?),
+        );
+        if offered < own {
+            let text = format!(
+                "has generation {own}, and {OUTDATED} {offered}: it was restored from an old backup"
+            );
+            return Err(PkiError::new(&dir.join(CLUSTER_KEY), text));
+        }
+        self.unpack(dir, name)
+    }
+
+    /// Writes the files, the certificate last. The node can start after any of the writes.
+    pub(crate) fn unpack(&self, dir: &Path, name: &str) -> Result<(), PkiError> {
+        if replace_file(&dir.join(CA_PEM), &self.ca_pem)? {
+            prune_revocations(dir, &self.revoked, &self.ca_pem)?;
+        }
+        replace_file(&dir.join(CLUSTER_KEY), &self.secrets)?;
+        replace_file(&dir.join(format!("{name}.pem")), &self.cert_pem).map(drop)
+    }
+}
+
+/// Merges `more` into the revocations in `dir`, keeping only those signed by a CA in `ca_pem`.
+pub(super) fn prune_revocations(dir: &Path, more: &str, ca_pem: &str) -> Result<(), PkiError> {
+    let mut all = Revocations::default();
+    all.read(dir, ca_pem.as_bytes())?;
+    for line in more.lines() {
+        all.add(line, ca_pem.as_bytes());
+    }
+    let path = dir.join(REVOKED);
+    match all.text() {
+        none if none.is_empty() && !path.exists() => Ok(()),
+        lines => replace_file(&path, &lines).map(drop),
+    }
+}

@@ -1,0 +1,208 @@
+//! Enrolment by join token, over HTTPS on the TCP port of the issuer's cluster address. The fabric
+//! itself never accepts a node without a certificate.
+//!
+//! The new node sends its token only to a server that authenticates as the token's issuer under the
+//! token's CA.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use axum::extract::{DefaultBodyLimit, State};
+use axum::{Extension, Json, Router, routing};
+use callring_proto::base::escape::Escaped;
+use callring_proto::base::ids::NodeId;
+use callring_proto::cluster::view::View;
+use hyper::Method;
+use rustls::CertificateError;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
+
+use super::tokens::{JoinRequest, Token, announce, fingerprint};
+use super::{Authority, CA_PEM, CredentialBundle};
+use crate::http;
+use crate::http::server::access::Access;
+use crate::http::server::guard::ClientAddr;
+use crate::http::server::listen::{accept, has_member_at};
+use crate::http::server::tokens::Tokens;
+use crate::http::server::{ErrorResponse, JsonResult, forbidden, with_fallbacks};
+use crate::log;
+use crate::util::blocking;
+use crate::util::pem;
+use crate::util::text_file::{PEM_MAX, read_bytes};
+use crate::util::tls::{ChainCheck, Verifier, provider, tls13_client};
+
+const PATH: &str = "/v1/join";
+const REQUEST_BYTES_MAX: usize = 4 << 10;
+const BUNDLE_BYTES_MAX: usize = 1 << 20;
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of attempts to connect to the issuer, since machines start in any order.
+const TRIES: u32 = 30;
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Returns the issuer's membership view.
+type CurrentView = Arc<dyn Fn() -> Arc<View> + Send + Sync>;
+
+/// Serves join requests until the future is dropped.
+pub(super) async fn serve(
+    view: CurrentView,
+    name: &str,
+    addresses: Option<(SocketAddr, SocketAddr)>,
+    dir: &Path,
+) {
+    let Some((bound, address)) = addresses else {
+        return;
+    };
+    let listener = TcpListener::bind(bound).await;
+    let announced = |one| announce(dir, name, &address.to_string()).map(|()| one);
+    let listener = listener.map_err(|error| format!("{bound} (TCP): {error}"));
+    let listener = match listener.and_then(|one| announced(one).map_err(|error| error.to_string()))
+    {
+        Ok(listener) => listener,
+        Err(reason) => {
+            return log::warn!(
+                why = reason,
+                "joining by token is unavailable until this node restarts"
+            );
+        }
+    };
+    log::info!(%address, "this node is the issuer and accepts joins by token over TCP");
+    let state = (view.clone(), Arc::new(Mutex::new(dir.to_owned())));
+    let app = with_fallbacks(Router::new().route(PATH, routing::post(admit)))
+        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
+        .with_state(state);
+    let Some(first) = server_tls_config(dir, name) else {
+        return log::warn!("joining by token is unavailable: cannot read this node's certificate");
+    };
+    // A rotation changes the files. Never return `None`, which would disable TLS.
+    let current = || server_tls_config(dir, name).or_else(|| Some(first.clone()));
+    let is_member = |ip| has_member_at(&view(), ip);
+    let never = Box::pin(std::future::pending());
+    accept(
+        ("issuer's", listener.into()),
+        app,
+        &is_member,
+        &current,
+        never,
+    )
+    .await;
+}
+
+/// Builds a TLS configuration from the node's certificate, followed by the CA certificates.
+fn server_tls_config(dir: &Path, name: &str) -> Option<Arc<rustls::ServerConfig>> {
+    let files = [format!("{name}.pem"), CA_PEM.into(), format!("{name}.key")];
+    let [own, ca, key] = files.map(|file| read_bytes(&dir.join(file), PEM_MAX).ok());
+    let [own, ca] = [own?, ca?].map(|file| pem::strict(&file).ok());
+    let access = Access::new(name, Tokens::default());
+    access
+        .with_tls(&[own?, ca?].concat().into_bytes(), &key?)
+        .ok()?
+        .tls()
+}
+
+async fn admit(
+    State((view, dir)): State<(CurrentView, Arc<Mutex<PathBuf>>)>,
+    Extension(ClientAddr(remote)): Extension<ClientAddr>,
+    Json(join_request): Json<JoinRequest>,
+) -> JsonResult<CredentialBundle> {
+    let (view, name) = (view(), join_request.name.clone());
+    let member = view.node(NodeId::of(&name));
+    let is_member = member.is_some_and(|member| member.state.is_live());
+    // The lock is held until the work finishes, even if the client disconnects.
+    let dir = dir.lock_owned().await;
+    let admitted = blocking(move || {
+        let authority = Authority::read(&dir).map_err(|_| "the issuer cannot read its CA")?;
+        authority.admit(&join_request, (remote.ip(), is_member), SystemTime::now())
+    });
+    let (admitted, node) = (admitted.await, Escaped(&name));
+    match &admitted {
+        Ok(_) => {
+            tracing::info!(target: "callring::audit", %remote, %node, "a node has joined by token")
+        }
+        Err(reason) => log::warn!(%remote, %node, why = %Escaped(reason), "join request rejected"),
+    }
+    admitted.map(Json).map_err(forbidden)
+}
+
+/// Enrols the node `name` with the issuer, and writes its certificate and keys to `dir`.
+pub async fn join(token: &Token, dir: &Path, name: &str) -> Result<(), String> {
+    let join_request = token
+        .join_request(dir, name)
+        .map_err(|error| error.to_string())?;
+    let body = serde_json::json!(join_request).to_string();
+    let (at, mut tries) = (&token.address, 0);
+    let stream = loop {
+        tries += 1;
+        let connected = timeout(PAUSE, TcpStream::connect(at)).await;
+        match connected.unwrap_or_else(|late| Err(late.into())) {
+            Ok(stream) => break stream,
+            Err(error) if tries == TRIES => {
+                return Err(format!(
+                    "cannot connect to the issuer at {at}: {error}; check that it is running and \
+                     that its TCP port is open"
+                ));
+            }
+            Err(error) if tries == 1 => log::warn!(at, %error, "waiting for the issuer"),
+            Err(_) => {}
+        }
+        sleep(PAUSE).await;
+    };
+    let result = timeout(TIMEOUT, request_bundle(token, stream, body)).await;
+    let bundle = result.map_err(|_| format!("the request to the issuer at {at} timed out"))??;
+    bundle.unpack(dir, name).map_err(|error| error.to_string())
+}
+
+async fn request_bundle(
+    token: &Token,
+    stream: TcpStream,
+    body: String,
+) -> Result<CredentialBundle, String> {
+    let at = &token.address;
+    let config = tls13_client()
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Verifier(PinnedCa(token.fingerprint))))
+        .with_no_client_auth();
+    let name = ServerName::try_from(token.issuer.clone()).map_err(|error| error.to_string())?;
+    let stream = TlsConnector::from(Arc::new(config)).connect(name, stream);
+    let stream = stream.await.map_err(|error| {
+        format!(
+            "cannot verify that {at} is the token's issuer, so the token was not sent: {error}; a \
+             token is invalid once its CA has been replaced"
+        )
+    })?;
+    let request = http::request(at, (Method::POST, PATH), body.into())?;
+    let (status, body) = http::send(Box::new(stream), request, BUNDLE_BYTES_MAX).await?;
+    serde_json::from_slice(&body).map_err(|_| match serde_json::from_slice(&body) {
+        Ok(ErrorResponse { error }) => format!("the issuer at {at} rejected the request: {error}"),
+        Err(_) => format!("the issuer at {at} responded with {status}"),
+    })
+}
+
+/// Trusts only the CA with this fingerprint, which the server includes in its chain.
+#[derive(Debug)]
+struct PinnedCa([u8; 32]);
+
+impl ChainCheck for PinnedCa {
+    fn check(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: Option<&ServerName<'_>>,
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        let mut roots = rustls::RootCertStore::empty();
+        let pinned = chain.iter().filter(|one| fingerprint(one) == self.0);
+        roots.add_parsable_certificates(pinned.cloned());
+        let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
+        let verifier = verifier.build().or(Err(CertificateError::UnknownIssuer))?;
+        let name = name.ok_or(CertificateError::NotValidForName)?;
+        verifier.verify_server_cert(leaf, &[], name, &[], now)?;
+        Ok(())
+    }
+}

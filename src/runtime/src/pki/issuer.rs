@@ -1,0 +1,350 @@
+//! Distributes certificates and keys to members. The issuer, the one member with the CA's key,
+//! renews expiring certificates, sends each member the files it lacks, and advances a rotation once
+//! all members have completed the current stage. Calls do not depend on the issuer: while it is
+//! down, the keys stay unchanged.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use async_trait::async_trait;
+use callring_proto::base::ids::{MemberId, NodeId};
+use callring_proto::base::limits::T1_X64;
+use callring_proto::cluster::view::View;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::generation::read_cluster_key;
+use super::rotation::{Rotation, Stage};
+use super::tokens::TOKENS;
+use super::{Authority, CA_KEY, CredentialBundle, Identity, OUTDATED, PkiError, enroll};
+use crate::log;
+use crate::util::validity::expiry;
+use crate::util::{JoinSetExt as _, blocking, locked, pem};
+
+/// The interval between the issuer's maintenance rounds.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// The uncertainty in the age of a call that has changed owner.
+const AGE_SLACK: Duration = Duration::from_secs(2);
+
+/// Reloads the node's identity from its key directory. Blocks.
+type ReadIdentity = dyn Fn() -> Result<Identity, String> + Send + Sync;
+
+/// The running node that uses a [`Keyring`]'s keys.
+#[async_trait]
+pub trait KeyUser: Send + Sync {
+    /// The node's name.
+    fn name(&self) -> &str;
+    /// The ID of the node's current incarnation.
+    fn me(&self) -> MemberId;
+    /// Replaces the node's certificate and secrets.
+    async fn renew_identity(&self, identity: Identity) -> Result<(), String>;
+}
+
+/// The cluster operations that the issuer needs.
+#[async_trait]
+pub trait IssuerCluster: Send + Sync {
+    /// The current membership view.
+    fn view(&self) -> Arc<View>;
+    /// Installs a signed bundle on a member, which may be this node.
+    async fn install(&self, member: NodeId, bundle: CredentialBundle) -> Result<(), String>;
+    /// Requests a member's `cluster.key`. Returns `None` if it replies with something else.
+    async fn cluster_key(&self, member: NodeId) -> Result<Option<SecretFile>, String>;
+    /// Drains this node.
+    async fn drain(&self);
+    /// Returns the key of a call that is older than `age`, and whether every shard was searched.
+    async fn call_older_than(&self, age: Duration) -> (Option<String>, bool);
+}
+
+/// Installs the key bundles that the issuer sends to this member.
+pub struct Keyring {
+    node: Arc<dyn KeyUser>,
+    dir: PathBuf,
+    read: Arc<ReadIdentity>,
+    /// Serialises the installation of bundles.
+    install_lock: Mutex<()>,
+    /// When and why keys were last rejected as outdated.
+    last_rejection: std::sync::Mutex<Option<(Instant, String)>>,
+    /// What the rotation in progress waited for in the issuer's latest round.
+    rotation_waits_for: std::sync::Mutex<Option<String>>,
+    /// When the certificates in use expire: see [`expiries`].
+    expiries: std::sync::Mutex<Vec<(&'static str, SystemTime)>>,
+}
+
+/// Returns when the node's certificate expires, and the latest of the CA's. There are two CAs
+/// during a rotation.
+fn expiries(identity: &Identity) -> Vec<(&'static str, SystemTime)> {
+    let chain = |pem: &[u8]| pem::certificates(pem).unwrap_or_default();
+    let own = expiry(&chain(&identity.pki.cert_pem));
+    let ca = chain(&identity.pki.ca_pem)
+        .chunks(1)
+        .filter_map(expiry)
+        .max();
+    let both = [("node", own), ("ca", ca)].into_iter();
+    both.filter_map(|(name, at)| Some((name, at?))).collect()
+}
+
+/// The contents of `cluster.key`, redacted in `Debug` output.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+pub struct SecretFile(String);
+
+impl std::fmt::Debug for SecretFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SecretFile")
+    }
+}
+
+impl Keyring {
+    /// Creates the keyring for the PKI directory `dir`. `read` loads the node's identity.
+    pub fn new(node: Arc<dyn KeyUser>, dir: &Path, read: Arc<ReadIdentity>) -> Self {
+        Self {
+            node,
+            dir: dir.into(),
+            expiries: read().map(|one| expiries(&one)).unwrap_or_default().into(),
+            read,
+            install_lock: Mutex::default(),
+            last_rejection: std::sync::Mutex::default(),
+            rotation_waits_for: std::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns the seconds until the certificates of this node and of the CA expire.
+    pub fn expiries(&self) -> Vec<(String, i64)> {
+        let seconds = |at: SystemTime| {
+            let since = at
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default();
+            i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
+        };
+        let now = seconds(SystemTime::now());
+        let left = |(name, at): &(&str, SystemTime)| ((*name).to_owned(), seconds(*at) - now);
+        locked(&self.expiries).iter().map(left).collect()
+    }
+
+    /// Returns the reason if this member has recently rejected the issuer's keys.
+    pub fn problem(&self) -> Option<String> {
+        let refused = locked(&self.last_rejection).clone();
+        refused
+            .filter(|(at, _)| at.elapsed() < 5 * ROUND_INTERVAL)
+            .map(|(_, reason)| reason)
+    }
+
+    /// Returns what the rotation in progress waits for, if this member is the issuer.
+    pub fn rotation_waits_for(&self) -> Option<String> {
+        locked(&self.rotation_waits_for).clone()
+    }
+
+    /// This member's `cluster.key`, for an issuer that was restored from an old backup.
+    pub async fn cluster_key(&self) -> Result<SecretFile, String> {
+        let dir = self.dir.clone();
+        blocking(move || read_cluster_key(&dir).map(SecretFile)).await
+    }
+
+    /// Installs a bundle that the issuer has sent.
+    pub async fn install(&self, bundle: CredentialBundle) -> Result<(), String> {
+        let _guard = self.install_lock.lock().await;
+        let (node, dir, read) = (self.node.clone(), self.dir.clone(), self.read.clone());
+        let identity = blocking(move || {
+            let installed = bundle.install(&dir, node.name(), node.me().incarnation.boot);
+            installed.map_err(|error| error.to_string())?;
+            read()
+        });
+        let identity = identity.await;
+        let outdated = identity
+            .as_ref()
+            .err()
+            .filter(|reason| reason.contains(OUTDATED));
+        if let Some(reason) = outdated.filter(|_| self.problem().is_none()) {
+            log::warn!(why = reason, "rejected keys from the issuer");
+        }
+        *locked(&self.last_rejection) = outdated.map(|reason| (Instant::now(), reason.clone()));
+        let identity = identity?;
+        let renewed = expiries(&identity);
+        self.node.renew_identity(identity).await?;
+        *locked(&self.expiries) = renewed;
+        Ok(())
+    }
+}
+
+/// If the directory holds the CA's key, acts as the issuer until the returned set is dropped.
+/// `addresses` are the bound and the advertised address of the fabric.
+pub fn spawn(
+    cluster: Arc<dyn IssuerCluster>,
+    keyring: Arc<Keyring>,
+    addresses: Option<(SocketAddr, SocketAddr)>,
+) -> JoinSet<()> {
+    let (mut tasks, dir) = (JoinSet::new(), keyring.dir.clone());
+    if !dir.join(CA_KEY).exists() {
+        return tasks;
+    }
+    tasks.spawn_boxed(async move {
+        // Several nodes on one machine may share the directory, and only one may be the issuer.
+        let _lock = loop {
+            match File::open(dir.join(TOKENS)) {
+                Ok(tokens) if tokens.try_lock().is_ok() => break tokens,
+                _ => sleep(ROUND_INTERVAL).await,
+            }
+        };
+        let issuer = Issuer {
+            cluster: cluster.clone(),
+            keyring: keyring.clone(),
+            sent: BTreeMap::new(),
+            used_since: None,
+            found_none: false,
+        };
+        let view = Arc::new(move || cluster.view());
+        let joins = enroll::serve(view, keyring.node.name(), addresses, &dir);
+        tokio::join!(issuer.run(), joins);
+    });
+    tasks
+}
+
+struct Issuer {
+    cluster: Arc<dyn IssuerCluster>,
+    keyring: Arc<Keyring>,
+    /// The bundle that each member has installed, and the incarnation that installed it.
+    sent: BTreeMap<String, (MemberId, CredentialBundle)>,
+    /// When all members began to use the new locator key.
+    used_since: Option<Instant>,
+    /// Whether the previous scan found no call that uses the old key.
+    found_none: bool,
+}
+
+/// The CA, the rotation in progress, and a bundle for each node that has a certificate.
+type IssuerFiles = (Authority, Option<Rotation>, Vec<(String, CredentialBundle)>);
+
+fn read_files(dir: &Path) -> Result<IssuerFiles, PkiError> {
+    let authority = Authority::read(dir)?;
+    let mut bundles = Vec::new();
+    for name in authority.roster() {
+        if authority.renew(&name, SystemTime::now())? {
+            log::info!(node = name, "a member's certificate was renewed");
+        }
+        let bundle = authority.bundle(&name)?;
+        bundles.push((name, bundle));
+    }
+    Ok((authority, Rotation::read(dir), bundles))
+}
+
+impl Issuer {
+    async fn run(mut self) {
+        let mut logged = None;
+        loop {
+            let fault = self.round().await.err();
+            if let Some(reason) = fault.as_ref().filter(|_| fault != logged) {
+                log::warn!(why = reason, "certificate and key maintenance failed");
+            }
+            logged = fault;
+            sleep(ROUND_INTERVAL).await;
+        }
+    }
+
+    async fn round(&mut self) -> Result<(), String> {
+        let dir = self.keyring.dir.clone();
+        let (authority, rotation, bundles) = blocking(move || read_files(&dir)).await?;
+        *locked(&self.keyring.rotation_waits_for) = rotation.as_ref().map(|one| one.waits.clone());
+        let view = self.cluster.view();
+        let is_listed = |name: &str| bundles.iter().any(|(listed, _)| listed == name);
+        self.sent.retain(|name, _| is_listed(name));
+        let unlisted = view.live().filter(|member| !is_listed(&member.name));
+        let unlisted =
+            unlisted.map(|one| format!("{} (the issuer does not have its .pem file)", one.name));
+        let mut missing: Vec<String> = unlisted.collect();
+        for (name, bundle) in bundles {
+            let member = view.node(NodeId::of(&name));
+            let sent = match member.filter(|member| member.state.is_live()) {
+                Some(member) => self.send(&authority, (&name, member.id), bundle).await,
+                None if self.sent.get(&name).is_some_and(|one| one.1 == bundle) => Ok(()),
+                None => Err("not running: start it, or revoke it".to_owned()),
+            };
+            if sent.as_ref().is_err_and(|reason| reason.contains(OUTDATED)) {
+                return self.catch_up(authority, &name).await;
+            }
+            missing.extend(sent.err().map(|reason| format!("{name} ({reason})")));
+        }
+        let Some(rotation) = rotation else {
+            return Ok(());
+        };
+        let waits = match missing.is_empty() {
+            true => self.old_key_users(&rotation).await,
+            false => Some(missing.join(", ")),
+        };
+        let dir = self.keyring.dir.clone();
+        let Some(waits) = waits else {
+            log::info!(stage = ?rotation.stage, "all members have the keys for this rotation stage");
+            (self.used_since, self.found_none) = (None, false);
+            return blocking(move || rotation.advance(&dir, SystemTime::now())).await;
+        };
+        blocking(move || Rotation { waits, ..rotation }.write(&dir)).await
+    }
+
+    /// Adopts the keys of a member that has newer ones, which means that this directory is an old
+    /// backup.
+    async fn catch_up(&mut self, authority: Authority, name: &str) -> Result<(), String> {
+        let Some(SecretFile(file)) = self.cluster.cluster_key(NodeId::of(name)).await? else {
+            return Err(format!("{name} has newer keys, but did not send them"));
+        };
+        let generation = match blocking(move || authority.adopt_later_generation(&file)).await {
+            Ok(generation) => generation,
+            Err(reason) => {
+                // Tags that this node sealed would be rejected by every other member.
+                self.cluster.drain().await;
+                return Err(format!("{reason}; this node accepts no calls"));
+            }
+        };
+        log::warn!(
+            generation,
+            member = name,
+            "this node's cluster.key was outdated, and was replaced by a member's"
+        );
+        let read = self.keyring.read.clone();
+        let identity = blocking(move || read()).await?;
+        self.keyring.node.renew_identity(identity).await
+    }
+
+    /// Sends a member its bundle, unless it already has it.
+    async fn send(
+        &mut self,
+        authority: &Authority,
+        (name, member): (&str, MemberId),
+        bundle: CredentialBundle,
+    ) -> Result<(), String> {
+        let has = |(recipient, installed): &(MemberId, CredentialBundle)| {
+            *recipient == member && *installed == bundle
+        };
+        if self.sent.get(name).is_some_and(has) {
+            return Ok(());
+        }
+        let mut signed = bundle.clone();
+        authority.sign(&mut signed, member.incarnation.boot);
+        self.cluster.install(member.node, signed).await?;
+        self.sent.insert(name.to_owned(), (member, bundle));
+        Ok(())
+    }
+
+    /// Describes what may still use the old locator key, or returns `None` if the key can be
+    /// retired.
+    async fn old_key_users(&mut self, rotation: &Rotation) -> Option<String> {
+        if rotation.stage != Stage::Used || rotation.locator.is_none() {
+            return None;
+        }
+        let since = self.used_since.get_or_insert_with(Instant::now).elapsed();
+        let waits = Some("calls and transactions that use the old locator key".to_owned());
+        if since < T1_X64 {
+            return waits;
+        }
+        let age = since.saturating_sub(AGE_SLACK);
+        let (call, is_complete) = self.cluster.call_older_than(age).await;
+        let none = call.is_none() && is_complete;
+        // Require two empty scans, because a call may be between two owners during one.
+        if std::mem::replace(&mut self.found_none, none) && none {
+            return None;
+        }
+        call.map(|key| format!("older calls to end, such as {key}"))
+            .or(waits)
+    }
+}

@@ -1,0 +1,292 @@
+//! Join tokens, with which new nodes enrol in a cluster.
+//!
+//! A token gives the new node the issuer's address and the CA's fingerprint, and proves to the
+//! issuer that the node may join. The issuer stores a hash of each token's secret in a file under
+//! `tokens/`.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use callring_proto::base::sort::DynSort as _;
+use data_encoding::BASE32_NOPAD_NOCASE as BASE32;
+use rcgen::{CertificateParams, CertificateSigningRequestParams, KeyPair};
+use ring::digest::{SHA256, digest};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde::{Deserialize, Serialize};
+
+use super::authority::{Authority, matches_key};
+use super::bundle::CredentialBundle;
+use super::generate::{check_name, new_key, private_dir, random, replace_file, write_new};
+use super::secrets::hex;
+use super::{PkiError, read_secret};
+
+/// The token directory. A node that has it next to `ca.key` is the cluster's issuer.
+pub(crate) const TOKENS: &str = "tokens";
+/// The file in the token directory that holds the issuer's name and cluster address.
+pub(crate) const ISSUER: &str = "issuer";
+const PREFIX: &str = "join-";
+
+/// A join token. Its text form is `join-FINGERPRINT_AND_SECRET.NAME@HOST:PORT`.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token {
+    /// SHA-256 of the CA's certificate.
+    pub(crate) fingerprint: [u8; 32],
+    secret: [u8; 16],
+    /// The issuer's node name.
+    pub(crate) issuer: String,
+    /// The issuer's cluster address.
+    pub address: String,
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Token {}", self.id())
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let bytes = BASE32.encode(&[&self.fingerprint[..], &self.secret].concat());
+        let bytes = bytes.to_ascii_lowercase();
+        write!(f, "{PREFIX}{bytes}.{}@{}", self.issuer, self.address)
+    }
+}
+
+impl FromStr for Token {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let read = || {
+            let (bytes, rest) = text.trim().strip_prefix(PREFIX)?.split_once('.')?;
+            let bytes = BASE32.decode(bytes.as_bytes()).ok()?;
+            let (fingerprint, secret) = bytes.split_first_chunk()?;
+            let (issuer, address) = rest.split_once('@')?;
+            Some(Self {
+                fingerprint: *fingerprint,
+                secret: secret.try_into().ok()?,
+                issuer: issuer.to_owned(),
+                address: address.to_owned(),
+            })
+        };
+        read().ok_or("expected join-....NAME@HOST:PORT, as printed by `callring token`")
+    }
+}
+
+/// The issuer's record of a token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenRecord {
+    /// A prefix of the token's hash, used to list and revoke it.
+    pub id: String,
+    hash: String,
+    /// The expiry time, in Unix seconds.
+    pub expires: u64,
+    /// How many nodes may join with the token, or `None` for any number.
+    pub uses: Option<u32>,
+    /// The names of the nodes that have joined with it.
+    pub joined: Vec<String>,
+}
+
+/// A node's request to join the cluster.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct JoinRequest {
+    secret: [u8; 16],
+    pub(crate) name: String,
+    /// A PKCS #10 request. Only its public key is used; its names are ignored.
+    request_pem: String,
+}
+
+fn seconds(at: SystemTime) -> u64 {
+    at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+fn hash_of(secret: &[u8; 16]) -> (String, String) {
+    let hash = digest(&SHA256, secret);
+    (hex(&hash.as_ref()[..4]), hex(hash.as_ref()))
+}
+
+fn file_of(dir: &Path, id: &str) -> PathBuf {
+    dir.join(TOKENS).join(format!("{id}.json"))
+}
+
+/// The SHA-256 fingerprint of a DER certificate.
+pub(crate) fn fingerprint(der: &[u8]) -> [u8; 32] {
+    digest(&SHA256, der).as_ref().try_into().unwrap_or_default()
+}
+
+impl TokenRecord {
+    fn read(path: &Path) -> Option<Self> {
+        serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+    }
+
+    fn write(&self, dir: &Path) -> Result<(), PkiError> {
+        replace_file(
+            &file_of(dir, &self.id),
+            &serde_json::json!(self).to_string(),
+        )
+        .map(drop)
+    }
+}
+
+/// Makes the node that uses `dir` the issuer. Returns its name and address once it has announced
+/// them.
+///
+/// # Errors
+/// If the CA is missing.
+pub fn open(dir: &Path) -> Result<Option<(String, String)>, PkiError> {
+    Authority::read(dir)?;
+    private_dir(&dir.join(TOKENS))?;
+    let announced = std::fs::read_to_string(dir.join(TOKENS).join(ISSUER)).unwrap_or_default();
+    let announced = announced.trim().split_once(' ');
+    Ok(announced.map(|(name, address)| (name.to_owned(), address.to_owned())))
+}
+
+/// Records the issuer's name and address.
+pub(crate) fn announce(dir: &Path, name: &str, address: &str) -> Result<(), PkiError> {
+    replace_file(
+        &dir.join(TOKENS).join(ISSUER),
+        &format!("{name} {address}\n"),
+    )
+    .map(drop)
+}
+
+/// Returns the unexpired tokens, and deletes the expired ones.
+#[must_use]
+pub fn list(dir: &Path, now: SystemTime) -> Vec<TokenRecord> {
+    let files = std::fs::read_dir(dir.join(TOKENS)).into_iter().flatten();
+    let all = files.filter_map(|file| TokenRecord::read(&file.ok()?.path()));
+    let (mut valid, expired): (Vec<_>, Vec<_>) = all.partition(|one| one.expires > seconds(now));
+    for one in expired {
+        let _ = revoke(dir, &one.id); // an expired token admits nobody anyway
+    }
+    valid.dyn_sort_by_key(|one| one.expires);
+    valid
+}
+
+/// Revokes a token. Nodes that joined with it remain members.
+///
+/// # Errors
+/// If no token has that ID.
+pub fn revoke(dir: &Path, id: &str) -> Result<(), PkiError> {
+    let is_id = id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if is_id && std::fs::remove_file(file_of(dir, id)).is_ok() {
+        return Ok(());
+    }
+    let text = "has no token with that ID; see `callring token list`";
+    Err(PkiError::new(dir, text))
+}
+
+impl Token {
+    /// Creates and records a token for the given issuer, number of uses and lifetime.
+    ///
+    /// # Errors
+    /// If the CA cannot be read or the token cannot be saved.
+    pub fn make(
+        dir: &Path,
+        (issuer, address): (String, String),
+        (uses, lifetime): (Option<u32>, Duration),
+        now: SystemTime,
+    ) -> Result<Self, PkiError> {
+        let ca = CertificateDer::from_pem_slice(Authority::read(dir)?.own_pem.as_bytes());
+        let ca = ca.map_err(|error| PkiError::new(dir, error.to_string()))?;
+        let secret = random().map_err(|why| PkiError::new(dir, why))?;
+        let (id, hash) = hash_of(&secret);
+        let issued = TokenRecord {
+            id,
+            hash,
+            expires: seconds(now).saturating_add(lifetime.as_secs()),
+            uses,
+            joined: Vec::new(),
+        };
+        issued.write(dir)?;
+        Ok(Self {
+            fingerprint: fingerprint(&ca),
+            secret: secret.into_array(),
+            issuer,
+            address,
+        })
+    }
+
+    /// The ID by which the token is listed and revoked. It is not secret.
+    #[must_use]
+    pub fn id(&self) -> String {
+        hash_of(&self.secret).0
+    }
+
+    /// Builds the join request of node `name`. Its private key is generated in `dir` and never
+    /// sent.
+    pub(crate) fn join_request(&self, dir: &Path, name: &str) -> Result<JoinRequest, PkiError> {
+        check_name(dir, name)?;
+        private_dir(dir)?;
+        let path = dir.join(format!("{name}.key"));
+        if !path.exists() {
+            write_new(&path, &new_key(dir)?.serialize_pem())?;
+        }
+        let failed = |error: rcgen::Error| PkiError::new(&path, error.to_string());
+        let key = KeyPair::from_pem(&read_secret(&path, "it was just created")?).map_err(failed)?;
+        let request = CertificateParams::default().serialize_request(&key);
+        Ok(JoinRequest {
+            secret: self.secret,
+            name: name.to_owned(),
+            request_pem: request.and_then(|one| one.pem()).map_err(failed)?,
+        })
+    }
+}
+
+impl Authority {
+    /// Admits the node whose request came from address `from`, or returns the reason for rejecting
+    /// it. `is_member` is true if a node of that name is running. Calls must not run concurrently.
+    pub(crate) fn admit(
+        &self,
+        join_request: &JoinRequest,
+        (from, is_member): (IpAddr, bool),
+        now: SystemTime,
+    ) -> Result<CredentialBundle, String> {
+        let (dir, name) = (&self.dir, &join_request.name);
+        let (id, hash) = hash_of(&join_request.secret);
+        let token = TokenRecord::read(&file_of(dir, &id)).filter(|token| token.hash == hash);
+        let token = token.filter(|token| token.expires > seconds(now));
+        let mut token = token.ok_or("the token is expired, revoked or unknown")?;
+        check_name(dir, name).map_err(|error| error.text)?;
+        let request = CertificateSigningRequestParams::from_pem(&join_request.request_pem);
+        let key = request.map_err(|error| error.to_string())?.public_key;
+        let describe = |error: PkiError| error.to_string();
+        // This may be a retry after a lost response.
+        let is_same = self.issued(name).is_some_and(|pem| matches_key(&pem, &key));
+        if is_same && token.joined.contains(name) {
+            return self.bundle(name).map_err(describe);
+        }
+        if token
+            .uses
+            .is_some_and(|uses| token.joined.len() >= uses as usize)
+        {
+            return Err("the token is used up; create another with `callring token`".to_owned());
+        }
+        let path = dir.join(format!("{name}.pem"));
+        // A revoked node stays in the membership view for a few seconds.
+        if is_member && self.revoked.revoked_until(name).is_none() || path.exists() {
+            return Err(format!(
+                "a node named \"{name}\" already exists; choose another name, or run `callring \
+                 pki revoke {name}` first"
+            ));
+        }
+        let stolen = super::read(&dir.join(format!("{name}.pem.revoked")), "");
+        if stolen.is_ok_and(|pem| matches_key(&pem, &key)) {
+            return Err(format!("this private key was revoked; remove {name}.key"));
+        }
+        // Include the IP address, so that the node's admin interface can be reached by it.
+        let sans = vec![from.to_canonical().to_string()];
+        let certificate = self.certify(name, sans, &key, now).map_err(describe)?;
+        token.joined.push(name.clone());
+        token.write(dir).map_err(describe)?;
+        write_new(&path, &certificate).map_err(describe)?;
+        self.bundle(name).map_err(describe)
+    }
+}
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::TokenRecord as Issued;

@@ -1,0 +1,140 @@
+//! Slow start and self-ejection: computes the percentage of its normal share of new calls that this
+//! member accepts.
+//!
+//! Each member evaluates itself and gossips the result, so all nodes that place calls agree without
+//! keeping statistics.
+
+use std::sync::Arc;
+
+use callring_proto::base::time::{Duration, Instant};
+use tokio::sync::mpsc;
+
+use super::config::Placement;
+use super::control::Command;
+use super::stats::NodeCounters;
+use crate::log;
+use crate::util::Clock;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The window over which responses are counted.
+const WINDOW: Duration = Duration::from_secs(10);
+/// The fewest calls in a window that are significant.
+const SAMPLE_MIN: u64 = 20;
+/// How long a failing member backs off.
+const BACK_OFF_TIME: Duration = Duration::from_secs(30);
+/// The percentage during back-off, which is enough to detect that the member is still failing.
+/// It is below [`STEP`], so other members can tell a back-off from a ramp-up.
+pub const BACK_OFF_PERCENT: u8 = 5;
+/// The step of the ramp, in percent. It is coarse because each step creates a new view on every
+/// member.
+const STEP: u8 = 10;
+
+/// Derives this member's admission weight from its uptime and its recent rate of 5xx responses.
+#[derive(Debug)]
+pub(super) struct AdmissionWeight {
+    placement: Placement,
+    /// When the ramp-up starts. It is in the future during a back-off.
+    ramp_start: Instant,
+    /// The window's start time, and the counts of offered and failed calls at that time.
+    window: (Instant, u64, u64),
+}
+
+impl AdmissionWeight {
+    pub(super) fn new(placement: &Placement) -> Self {
+        Self {
+            placement: placement.clone(),
+            ramp_start: Instant::START,
+            window: (Instant::START, 0, 0),
+        }
+    }
+
+    /// See [`callring_proto::cluster::view::Metadata::intake`].
+    pub(super) fn percent(&self, now: Instant) -> u8 {
+        if self.placement.standby {
+            return 0;
+        }
+        if now < self.ramp_start {
+            return BACK_OFF_PERCENT;
+        }
+        let steps = now.since(self.ramp_start).as_millis() * u128::from(100 / STEP - 1);
+        let steps = steps.checked_div(self.placement.ramp_up.as_millis());
+        let steps = steps.and_then(|steps| u8::try_from(steps).ok());
+        steps.map_or(100, |steps| steps.min(100 / STEP - 1) * STEP + STEP)
+    }
+
+    /// Evaluates the current counters. Returns true if a back-off has just started.
+    fn observe(&mut self, offered: u64, failed: u64, now: Instant) -> bool {
+        let (since, offered_before, failed_before) = self.window;
+        let sample = offered.saturating_sub(offered_before);
+        let fails = sample >= SAMPLE_MIN && failed.saturating_sub(failed_before) * 2 > sample;
+        if fails || now.since(since) >= WINDOW {
+            self.window = (now, offered, failed);
+        }
+        fails
+            && self.placement.back_off
+            && std::mem::replace(&mut self.ramp_start, now + BACK_OFF_TIME) <= now
+    }
+
+    /// Publishes each change through the control task, until that task ends.
+    pub(super) async fn run(
+        mut self,
+        (clock, counters): (Clock, Arc<NodeCounters>),
+        control: mpsc::WeakSender<Command>,
+    ) {
+        let mut published = self.percent(Instant::START);
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let Some(control) = control.upgrade().filter(|control| !control.is_closed()) else {
+                return;
+            };
+            let (offered, failed) = (counters.calls_offered.get(), counters.calls_failed.get());
+            if self.observe(offered, failed, clock.now()) {
+                log::info!(
+                    "most new calls fail with 5xx on this node; edge nodes will send it fewer \
+                     calls for a while"
+                );
+            }
+            let percent = self.percent(clock.now());
+            if std::mem::replace(&mut published, percent) != percent {
+                let update = Command::UpdateMetadata(Box::new(move |meta| meta.intake = percent));
+                // the next iteration detects a closed channel
+                let _ = control.send(update).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::START + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn weight_ramps_up_after_start_and_after_back_off() {
+        let mut weight = AdmissionWeight::new(&Placement {
+            ramp_up: Duration::from_secs(90),
+            ..Placement::default()
+        });
+        let percents = [0, 10, 89, 90, 90_000].map(|seconds| weight.percent(at(seconds)));
+        assert_eq!(percents, [10, 20, 90, 100, 100]);
+        assert!(!weight.observe(19, 19, at(100)), "too few to tell");
+        assert!(!weight.observe(119, 69, at(110)), "half are not most");
+        assert!(weight.observe(219, 120, at(120)));
+        assert!(!weight.observe(239, 140, at(130)), "it is spared already");
+        let percents = [159, 160, 250].map(|seconds| weight.percent(at(seconds)));
+        assert_eq!(percents, [5, 10, 100]);
+    }
+
+    #[test]
+    fn weight_stays_full_without_ramp_up_or_back_off() {
+        let mut weight = AdmissionWeight::new(&Placement {
+            back_off: false,
+            ..Placement::default()
+        });
+        assert!(!weight.observe(100, 100, at(0)));
+        assert_eq!(weight.percent(at(0)), 100);
+    }
+}

@@ -1,0 +1,186 @@
+//! Builds a node's components from its configuration: shard threads, fabric, keys and metadata.
+//!
+//! The fabric is started here, because the seeds must be queried before anything else can run.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use callring_proto::base::rng::Seed;
+use callring_proto::base::time::Instant;
+use callring_proto::cluster::membership::{Identity, MembershipConfig};
+use callring_proto::cluster::view::Metadata;
+use callring_proto::shard::Listener;
+use callring_proto::sip::locator::{SealKey, SealKeys, Sealer};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use super::admission_weight::AdmissionWeight;
+use super::config::{ClusterConfig, NodeConfig, StartError};
+use super::control::{self, ClusterParts};
+use super::join;
+use super::quic::{Fabric, FabricConfig};
+use super::shard_loop::{ShardMachine, ShardPort};
+use super::thread::ShardThread;
+use crate::log;
+use crate::store::Recovery;
+use crate::util::Clock;
+
+/// The capacity of the queue of incoming chitchat messages. A dropped message is made up for by the
+/// next gossip round.
+const METADATA_QUEUE: usize = 256;
+
+/// Starts one idle thread per shard.
+pub(super) fn threads<M: ShardMachine + 'static>(
+    shards: u16,
+) -> Result<Vec<ShardThread<M>>, StartError> {
+    let threads = (0..shards).map(ShardThread::start);
+    let threads: std::io::Result<_> = threads.collect();
+    threads.map_err(|source| system_error("a shard's thread", source))
+}
+
+/// Chooses the runtime for links. A single shard shares its thread with the fabric; with several
+/// shards, one thread would be a bottleneck.
+pub(super) fn link_runtime<M: ShardMachine + 'static>(threads: &[ShardThread<M>]) -> Handle {
+    match threads {
+        [only] => only.runtime().clone(),
+        _ => Handle::current(),
+    }
+}
+
+/// Starts the fabric and queries the seeds for this node's incarnation number. Returns the node's
+/// identity, whether a running member responded, and the cluster parts.
+pub(super) async fn join_cluster(
+    (config, recovery): (&NodeConfig, Option<&Recovery>),
+    ports: &Arc<[ShardPort]>,
+    clock: Clock,
+    runtime: Handle,
+) -> Result<(Identity, bool, Option<ClusterParts>), StartError> {
+    let mut life = join::new_incarnation(1).map_err(|source| system_error("randomness", source))?;
+    let identity = |addr, incarnation| Identity {
+        name: config.name.as_str().into(),
+        addr,
+        incarnation,
+    };
+    let Some(cluster) = &config.cluster else {
+        let unspecified = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+        return Ok((identity(unspecified, life), false, None));
+    };
+    let parts = start_fabric(&config.name, cluster, ports, clock, runtime)?;
+    let responses = join::query_seeds(&parts.fabric, &cluster.seeds).await;
+    if responses.count == 0 && !cluster.seeds.is_empty() {
+        log::warn!(seeds = ?cluster.seeds, "no seed responded; starting alone");
+    }
+    let known = responses
+        .known
+        .max(recovery.map_or(0, Recovery::incarnation));
+    life.number = known.saturating_add(1);
+    parts.fabric.set_incarnation(life);
+    let identity = identity(parts.fabric.address(), life);
+    Ok((identity, responses.members > 0, Some(parts)))
+}
+
+fn start_fabric(
+    name: &str,
+    cluster: &ClusterConfig,
+    ports: &Arc<[ShardPort]>,
+    clock: Clock,
+    runtime: Handle,
+) -> Result<ClusterParts, StartError> {
+    let (events, events_end) = mpsc::channel(control::EVENT_QUEUE);
+    let (metadata, inbound) = mpsc::channel(METADATA_QUEUE);
+    let fabric = Fabric::start(FabricConfig {
+        name,
+        listen: cluster.listen,
+        advertise: cluster.advertise,
+        pki: &cluster.pki,
+        wire_max: cluster.wire_max,
+        ports: ports.clone(),
+        clock,
+        events,
+        metadata,
+        link_runtime: runtime,
+    })?;
+    Ok(ClusterParts {
+        fabric,
+        events: events_end,
+        inbound: Arc::new(tokio::sync::Mutex::new(inbound)),
+        seeds: cluster.seeds.clone(),
+    })
+}
+
+pub(super) fn preset(cluster: Option<&ClusterConfig>) -> MembershipConfig {
+    cluster
+        .map(|one| one.membership)
+        .unwrap_or_default()
+        .timing()
+}
+
+/// Creates the sealer. A standalone node uses random keys, because no other node opens its
+/// locators.
+pub(super) fn sealer(config: &NodeConfig) -> Result<Arc<Sealer>, StartError> {
+    let keys = match &config.cluster {
+        Some(cluster) => cluster.keys.clone(),
+        None => random_keys()?,
+    };
+    Ok(Arc::new(Sealer::new(keys)?))
+}
+
+pub(super) fn random_keys() -> Result<SealKeys, StartError> {
+    let (key, secrets) = (seed()?, seed()?);
+    let (position, stateless) = secrets.split_at(16);
+    let half = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).unwrap_or_default();
+    Ok(SealKeys {
+        current: SealKey { id: 0, key },
+        previous: None,
+        position_secret: half(position),
+        stateless_secret: half(stateless),
+    })
+}
+
+pub(super) fn own_metadata(
+    config: &NodeConfig,
+    version: &str,
+    sip: &[Listener],
+    recovery: Option<&Recovery>,
+) -> Metadata {
+    let labels = config.placement.labels.iter();
+    Metadata {
+        zone: config.zone.as_str().into(),
+        site: config.placement.site.as_str().into(),
+        labels: labels.map(|label| label.as_str().into()).collect(),
+        intake: AdmissionWeight::new(&config.placement).percent(Instant::START),
+        weight: config.weight,
+        role: config.role,
+        draining: false,
+        sip: sip
+            .iter()
+            .map(|one| format!("{}://{}", one.transport.uri_name(), one.advertise).into())
+            .collect(),
+        version: version.into(),
+        wire: wire_max(config),
+        shards: config.shards,
+        config_hash: config.config_hash,
+        load: 0,
+        telling: false,
+        night: recovery.map(Recovery::first_state).unwrap_or_default(),
+    }
+}
+
+/// Highest wire version this node speaks.
+pub(super) fn wire_max(config: &NodeConfig) -> u8 {
+    config
+        .cluster
+        .as_ref()
+        .map_or(callring_proto::wire::VERSION, |cluster| cluster.wire_max)
+}
+
+pub(super) fn seed() -> Result<Seed, StartError> {
+    let mut seed = Seed::default();
+    getrandom::fill(&mut seed)
+        .map_err(|error| system_error("randomness", std::io::Error::other(error)))?;
+    Ok(seed)
+}
+
+pub(super) fn system_error(what: &'static str, source: std::io::Error) -> StartError {
+    StartError::System { what, source }
+}

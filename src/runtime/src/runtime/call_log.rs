@@ -1,0 +1,199 @@
+//! Logs one line for each ended call and each membership change.
+//!
+//! A separate task writes the call lines, so shards never wait for logging.
+
+use callring_proto::base::escape::Escaped;
+use callring_proto::cluster::view::{MemberState, View};
+use callring_proto::io::CallEnd;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::log;
+use crate::util::{batch_pause, spawn};
+
+/// The capacity of the queue of ended calls. Entries that do not fit are dropped and counted.
+const QUEUE_MAX: usize = 4_096;
+
+/// A shard's handle to its call log writer.
+#[derive(Debug)]
+pub(super) struct CallLog {
+    ends: mpsc::Sender<(Box<CallEnd>, u64)>,
+    dropped: u64,
+    /// Dropping this makes the writer flush the remaining entries immediately.
+    _open: oneshot::Sender<()>,
+}
+
+impl CallLog {
+    /// Starts the writer on the current runtime. Returns `None` if call logging is disabled.
+    pub(super) fn open() -> Option<Self> {
+        if !tracing::enabled!(target: "callring::calls", tracing::Level::INFO) {
+            return None;
+        }
+        let (ends, mut waiting) = mpsc::channel::<(Box<CallEnd>, u64)>(QUEUE_MAX);
+        let (open, mut closed) = oneshot::channel::<()>();
+        spawn(async move {
+            let (mut batch, mut is_open) = (Vec::new(), true);
+            while waiting.recv_many(&mut batch, QUEUE_MAX).await > 0 {
+                let pause = batch_pause(batch.len());
+                for (end, left_out) in batch.drain(..) {
+                    if left_out > 0 {
+                        log::warn!(
+                            left_out,
+                            "calls ended faster than they could be logged; some log lines are \
+                             missing"
+                        );
+                    }
+                    log_call_end(&end);
+                }
+                if is_open {
+                    is_open = tokio::time::timeout(pause, &mut closed).await.is_err();
+                }
+            }
+        });
+        Some(Self {
+            ends,
+            dropped: 0,
+            _open: open,
+        })
+    }
+
+    /// Queues an ended call for logging.
+    pub(super) fn push(&mut self, end: Box<CallEnd>) {
+        match self.ends.try_send((end, self.dropped)) {
+            Ok(()) => self.dropped = 0,
+            Err(_) => self.dropped += 1,
+        }
+    }
+}
+
+fn log_call_end(end: &CallEnd) {
+    macro_rules! tell {
+        ($target:literal, $text:literal) => {
+            tracing::info!(
+                target: $target,
+                key = %end.key,
+                call_id = %Escaped(&end.call_id),
+                from = %Escaped(&end.from),
+                to = %Escaped(&end.to),
+                user = end.user.as_deref(),
+                status = end.status,
+                reason = %end.outcome.reason.code(),
+                ended_by = %end.outcome.ended_by.code(),
+                why = end.outcome.reason.text(),
+                duration_ms = u64::try_from(end.duration.as_millis()).unwrap_or(u64::MAX),
+                owner = %end.owner,
+                takeovers = end.takeovers,
+                app = %Escaped(&end.app),
+                source = %end.source,
+                destination = end.destination.map(tracing::field::display),
+                $text
+            )
+        };
+    }
+    match end.status {
+        // Unauthenticated sources can cause any number of these, so they have their own log target,
+        // which may be rate-limited.
+        401 | 403 | 407 => tell!("callring::refused", "call refused"),
+        _ => tell!("callring::calls", "call ended"),
+    }
+}
+
+/// Logs the membership changes between two views.
+pub(super) fn log_member_changes(old: &View, new: &View) {
+    for (member, is) in changes(old, new) {
+        let live = new.live().count();
+        tracing::info!(target: "callring::members", member, is, live, "member changed");
+    }
+}
+
+/// Returns the name and new state of each member that changed.
+fn changes<'a>(old: &View, new: &'a View) -> Vec<(&'a str, &'static str)> {
+    let mut found = Vec::new();
+    for member in new.members() {
+        let before = old.member(member.id);
+        // This node's own state is not logged.
+        let known = before.is_some_and(|before| before.state == member.state);
+        if !known && member.id != new.me {
+            let is = match member.state {
+                MemberState::Alive => "alive",
+                MemberState::Suspect => "suspect",
+                MemberState::Down => "down",
+                MemberState::Left => "left",
+            };
+            found.push((&*member.name, is));
+        }
+        let drained = before.is_some_and(|before| before.meta.draining);
+        if member.meta.draining != drained && member.state.is_live() {
+            let is = if drained {
+                "taking calls again"
+            } else {
+                "draining"
+            };
+            found.push((&*member.name, is));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
+    use callring_proto::cluster::view::{MemberInfo, Metadata};
+
+    use super::*;
+
+    fn view(members: &[(&str, u64, MemberState, bool)]) -> View {
+        let id = |name: &str, number| MemberId {
+            node: NodeId::of(name),
+            incarnation: Incarnation { number, boot: 1 },
+        };
+        let info = |&(name, number, state, draining): &(&str, u64, MemberState, bool)| MemberInfo {
+            id: id(name, number.try_into().unwrap()),
+            name: name.into(),
+            state,
+            cluster_addr: ([10, 0, 0, 1], 7060).into(),
+            meta: Metadata {
+                draining,
+                ..Metadata::default()
+            },
+            known: true,
+        };
+        View::new(1, id("me", 1), members.iter().map(info).collect())
+    }
+
+    /// Each change of state or draining flag is reported once. A new incarnation counts as a new
+    /// member.
+    #[test]
+    fn member_changes_are_reported_once() {
+        use MemberState::{Alive, Down, Left, Suspect};
+        let me = ("me", 1, Alive, false);
+        let old = view(&[
+            me,
+            ("a", 1, Alive, false),
+            ("b", 1, Alive, true),
+            ("c", 1, Alive, false),
+        ]);
+        assert_eq!(
+            changes(&view(&[]), &old).len(),
+            4,
+            "three came, one of them draining"
+        );
+        assert_eq!(changes(&old, &old), []);
+        let new = view(&[
+            ("me", 1, Alive, true),
+            ("a", 1, Suspect, false),
+            ("b", 1, Left, true),
+            ("c", 2, Alive, false),
+            ("d", 1, Down, false),
+        ]);
+        let mut reported = changes(&old, &new);
+        reported.sort_unstable();
+        let expected = [
+            ("a", "suspect"),
+            ("b", "left"),
+            ("c", "alive"),
+            ("d", "down"),
+            ("me", "draining"),
+        ];
+        assert_eq!(reported, expected);
+    }
+}

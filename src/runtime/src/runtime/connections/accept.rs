@@ -1,0 +1,371 @@
+//! Accepts inbound SIP connections: reads the PROXY header, applies admission control, and performs
+//! the TLS and WebSocket handshakes.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use callring_proto::base::escape::Escaped;
+use callring_proto::base::flow::{Flow, TlsIdentity, Transport};
+use callring_proto::base::time::Instant;
+use callring_proto::cluster::view::View;
+use callring_proto::shard::Scope;
+use callring_proto::sip::framing::StreamFramer;
+use callring_proto::sip::locator::Sealer;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use super::admission::ConnectionPermit;
+use super::connection::{Halves, run_inbound};
+use super::framing::Framing;
+use super::handshakes::HANDSHAKE_TIMEOUT;
+use super::tls::{self, SipCertificates};
+use super::websocket::{HEAD_BYTES_MAX, SipWebSocket, UpgradePolicy};
+use super::{BoundStreamListener, ConnectionContext, all_support_connections, proxy_protocol};
+use crate::log;
+use crate::runtime::config::StartError;
+use crate::util::spawn;
+
+/// The idle time before TCP keep-alive probes start, and their interval.
+const KEEP_ALIVE: Duration = Duration::from_secs(20);
+/// The delay after a failed `accept`, which avoids a busy loop.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// The settings of a TCP, TLS or WebSocket listener.
+pub(super) struct StreamListener {
+    pub(super) index: u16,
+    pub(super) transport: Transport,
+    pub(super) advertise: Arc<str>,
+    /// The listener's IP address, if it is a virtual IP that can move between machines.
+    pub(super) virtual_ip: Option<IpAddr>,
+    tls: Option<TlsAcceptor>,
+    websocket: Option<UpgradePolicy>,
+    proxies: Vec<IpAddr>,
+}
+
+impl StreamListener {
+    pub(super) fn new(
+        bound: BoundStreamListener,
+        certificates: &Arc<SipCertificates>,
+        sealer: &watch::Receiver<Arc<Sealer>>,
+    ) -> Result<(Arc<Self>, std::net::TcpListener), StartError> {
+        let BoundStreamListener {
+            index,
+            advertise,
+            socket,
+            config,
+        } = bound;
+        let host = advertise
+            .rsplit_once(':')
+            .map_or(&*advertise, |(host, _)| host);
+        let clients = config.clients_pem.as_deref();
+        let secure = config.transport.is_secure();
+        let tls = secure.then(|| tls::acceptor(certificates, host, clients, sealer));
+        let bound = Some(config.listen.ip()).filter(|address| !address.is_unspecified());
+        let address = bound.or_else(|| host.trim_matches(['[', ']']).parse().ok());
+        let listener = Self {
+            virtual_ip: address.filter(|_| config.scope != Scope::Node),
+            index,
+            transport: config.transport,
+            tls: tls.transpose()?,
+            websocket: config.transport.is_web().then_some(UpgradePolicy {
+                path: config.path,
+                origins: config.origins,
+            }),
+            proxies: config.proxies,
+            advertise,
+        };
+        Ok((Arc::new(listener), socket))
+    }
+}
+
+/// Accepts connections, once all members support connection-oriented flows.
+pub(super) async fn serve(
+    context: Arc<ConnectionContext>,
+    listener: Arc<StreamListener>,
+    socket: std::net::TcpListener,
+    mut views: watch::Receiver<Arc<View>>,
+) {
+    let transport = listener.transport.uri_name();
+    let advertise = &*listener.advertise;
+    if !all_support_connections(&views.borrow()) {
+        log::warn!(
+            transport,
+            advertise,
+            "not accepting SIP connections until every member is known to support them; this lasts \
+             a moment when nodes start together, and until the upgrade if one runs an older release"
+        );
+        // An error means that the node is stopping.
+        if views
+            .wait_for(|view| all_support_connections(view))
+            .await
+            .is_err()
+        {
+            return;
+        }
+    }
+    let socket = match TcpListener::from_std(socket) {
+        Ok(socket) => socket,
+        Err(error) => {
+            log::error!(transport, advertise, %error, "cannot open a SIP listener");
+            return;
+        }
+    };
+    while let Ok(arrival) = context.pending_accepts.clone().acquire_owned().await {
+        match socket.accept().await {
+            Ok((stream, remote)) => {
+                let (context, listener) = (context.clone(), listener.clone());
+                spawn(set_up(context, listener, stream, remote, arrival));
+            }
+            Err(error) => {
+                log::warn!(
+                    transport,
+                    advertise,
+                    %error,
+                    "cannot accept a SIP connection; still listening"
+                );
+                sleep(ACCEPT_RETRY).await;
+            }
+        }
+    }
+}
+
+/// Sets up one connection. It then runs in a task of its own, which needs no memory for handshake
+/// state.
+async fn set_up(
+    context: Arc<ConnectionContext>,
+    listener: Arc<StreamListener>,
+    mut stream: TcpStream,
+    peer: SocketAddr,
+    arrival: OwnedSemaphorePermit,
+) {
+    let Ok(local) = configure_socket(&stream) else {
+        return; // already closed
+    };
+    let proxied = listener.proxies.contains(&peer.ip().to_canonical());
+    let mut remote = peer;
+    if proxied {
+        match timeout(HANDSHAKE_TIMEOUT, proxy_protocol::read_source(&mut stream)).await {
+            Ok(Ok(source)) => remote = source.unwrap_or(peer),
+            Ok(Err(error)) => return record_failure(&context, "proxy", peer, &error.to_string()),
+            Err(_) => {
+                return record_failure(
+                    &context,
+                    "proxy",
+                    peer,
+                    "timed out waiting for the PROXY header",
+                );
+            }
+        }
+    }
+    let Some(permit) = context.admission.admit(remote.ip()).map(Box::new) else {
+        let why = "[limits] `connections` is reached";
+        return record_failure(&context, "full", remote, why);
+    };
+    let mut arrival = Some(arrival);
+    if !permit.try_serve() {
+        arrival = None;
+        tokio::select! {
+            () = permit.wait() => {}
+            _ = permit.close_signal.wait() => return context.counters.failed("full"),
+        }
+    }
+    context.handshakes.queue().await;
+    drop(arrival);
+    let incoming = IncomingConnection {
+        context: context.clone(),
+        listener: listener.clone(),
+        permit,
+        addresses: [local, remote],
+        proxied,
+        started: context.clock.now(),
+    };
+    let Some(tls) = &listener.tls else {
+        return incoming.establish(stream, TlsIdentity::default()).await;
+    };
+    // Boxed, so that waiting and non-TLS connections do not pay for the handshake's state.
+    Box::pin(incoming.accept_tls(tls, stream)).await;
+}
+
+/// An admitted connection that is ready for its handshakes.
+struct IncomingConnection {
+    context: Arc<ConnectionContext>,
+    listener: Arc<StreamListener>,
+    permit: Box<ConnectionPermit>,
+    /// The local and remote addresses.
+    addresses: [SocketAddr; 2],
+    proxied: bool,
+    started: Instant,
+}
+
+impl IncomingConnection {
+    /// Performs the TLS handshake, then continues with `establish`.
+    async fn accept_tls(self, tls: &TlsAcceptor, stream: TcpStream) {
+        let (context, [_, remote]) = (&self.context, self.addresses);
+        // Move the socket to the handshake runtime and back. Otherwise each step would wake two
+        // threads.
+        let (tls, stream) = (tls.clone(), stream.into_std());
+        let work = async move {
+            let stream = TcpStream::from_std(stream?)?;
+            stream.readable().await?;
+            // Skip clients that have given up, or those after a flood would wait for useless
+            // signatures.
+            if is_half_closed(&stream) {
+                let why = "the client disconnected before the handshake started";
+                return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why));
+            }
+            tls.accept(stream).await
+        };
+        let result = tokio::select! {
+            result = context.handshakes.run(Box::pin(work)) => result,
+            _ = self.permit.close_signal.wait() => return context.counters.failed("full"),
+        };
+        match result {
+            Some(Ok(mut stream)) => {
+                if let Err(error) = reregister(stream.get_mut().0) {
+                    return record_failure(context, "full", remote, &error.to_string());
+                }
+                let tls_names = tls::names(stream.get_ref().1.peer_certificates());
+                self.establish(stream, TlsIdentity { tls_names }).await;
+            }
+            Some(Err(error)) => {
+                let why = format!("TLS handshake failed: {error}");
+                record_failure(context, "tls", remote, &why);
+            }
+            None => record_failure(context, "slow", remote, "TLS handshake timed out"),
+        }
+    }
+
+    /// Performs any WebSocket upgrade and spawns the connection's task.
+    async fn establish(
+        self,
+        mut stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        proven: TlsIdentity,
+    ) {
+        let (context, [_, remote]) = (&self.context, self.addresses);
+        let upgraded = tokio::select! {
+            upgraded = timeout(HANDSHAKE_TIMEOUT, self.upgrade(&mut stream)) => upgraded,
+            _ = self.permit.close_signal.wait() => return context.counters.failed("full"),
+        };
+        let framing = match upgraded {
+            Ok(Ok(framing)) => framing,
+            Ok(Err(why)) => return record_failure(context, "websocket", remote, &why),
+            Err(_) => {
+                return record_failure(
+                    context,
+                    "slow",
+                    remote,
+                    "timed out waiting for the WebSocket upgrade request",
+                );
+            }
+        };
+        let transport = self.listener.transport;
+        let flow = context.new_flow(&self.listener, self.addresses, self.proxied, proven);
+        context
+            .counters
+            .opened(transport, context.clock.now().since(self.started));
+        let halves = tokio::io::split(stream);
+        spawn(run_connection(
+            self.context,
+            (halves, framing),
+            self.permit,
+            flow,
+        ));
+    }
+
+    /// Performs the upgrade on a WebSocket listener, and returns the connection's framing.
+    async fn upgrade(
+        &self,
+        stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    ) -> Result<Framing, String> {
+        let Some(policy) = &self.listener.websocket else {
+            return Ok(Framing::Plain(StreamFramer::new(self.context.clock.now())));
+        };
+        let mut received = BytesMut::new();
+        let head = loop {
+            let searched = received.len().saturating_sub(3);
+            match stream.read_buf(&mut received).await {
+                Ok(0) => {
+                    return Err("closed before the WebSocket upgrade request was complete".into());
+                }
+                Ok(_) => {}
+                Err(error) => return Err(error.to_string()),
+            }
+            let mut ends = received[searched..].windows(4);
+            if let Some(at) = ends.position(|four| four == b"\r\n\r\n") {
+                break received.split_to(searched + at + 4);
+            }
+            if received.len() > HEAD_BYTES_MAX {
+                return Err("the headers of the WebSocket upgrade request are too large".into());
+            }
+        };
+        let (response, opened) = SipWebSocket::open(&head, policy);
+        let written = stream.write_all(&response).await;
+        written.map_err(|error| error.to_string())?;
+        stream.flush().await.map_err(|error| error.to_string())?;
+        let mut framing = Framing::websocket(opened?);
+        if !received.is_empty() {
+            framing.push(&received, self.context.clock.now());
+        }
+        Ok(framing)
+    }
+}
+
+/// Runs an established connection until it closes.
+async fn run_connection<S: AsyncRead + AsyncWrite + Send>(
+    context: Arc<ConnectionContext>,
+    stream: (Halves<S>, Framing),
+    permit: Box<ConnectionPermit>,
+    flow: Flow,
+) {
+    let (transport, remote) = (flow.transport(), flow.remote);
+    let why = run_inbound(&context, stream, &permit, flow).await;
+    context.counters.ended(transport, permit.is_known(), why);
+    let (transport, why) = (transport.uri_name(), why.as_str());
+    log::debug!(%remote, transport, why, "incoming SIP connection closed");
+}
+
+/// Sets the socket options and returns the local address.
+pub(super) fn configure_socket(stream: &TcpStream) -> io::Result<SocketAddr> {
+    stream.set_nodelay(true)?;
+    let keep_alive = TcpKeepalive::new()
+        .with_time(KEEP_ALIVE)
+        .with_interval(KEEP_ALIVE);
+    SockRef::from(stream).set_tcp_keepalive(&keep_alive)?;
+    stream.local_addr()
+}
+
+/// Returns true if the client has closed its sending side.
+fn is_half_closed(stream: &TcpStream) -> bool {
+    #[cfg(target_os = "linux")]
+    let ended = PollFlags::RDHUP;
+    #[cfg(not(target_os = "linux"))]
+    let ended = PollFlags::HUP;
+    let at_once = Timespec::default();
+    poll(&mut [PollFd::new(stream, ended)], Some(&at_once)) == Ok(1)
+}
+
+/// Registers the socket with the current runtime.
+fn reregister(stream: &mut TcpStream) -> io::Result<()> {
+    *stream = TcpStream::from_std(SockRef::from(&*stream).try_clone()?.into())?;
+    Ok(())
+}
+
+/// Counts and logs a connection that failed before it was established.
+fn record_failure(
+    context: &ConnectionContext,
+    outcome: &'static str,
+    remote: SocketAddr,
+    why: &str,
+) {
+    context.counters.failed(outcome);
+    let why = Escaped(why);
+    log::info!(%remote, %why, "incoming SIP connection failed");
+}

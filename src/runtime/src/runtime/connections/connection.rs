@@ -1,0 +1,339 @@
+//! Runs an established SIP connection: delivers received messages to its shard and writes the
+//! shard's messages (FLOWS.md F1.3, F9).
+//!
+//! The shard receives `Opened` first and `Ended` last. To keep idle connections small, they hold no
+//! buffers, and rarely awaited futures are boxed.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use callring_proto::base::flow::Flow;
+use callring_proto::io::FlowEnd;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, interval_at, timeout, timeout_at};
+
+use super::admission::ConnectionPermit;
+use super::framing::{FramedItem, Framing, FramingError, MESSAGE_TIMEOUT};
+use super::websocket;
+use super::writer::{ConnectionWriter, WriteCommand, WriteReceiver, write_queue};
+use super::{ConnectionContext, StreamInput};
+use crate::log;
+
+/// A connection that accepts no bytes for this long is considered broken.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long reading continues after a quiet (half) close by this node.
+const LINGER: Duration = Duration::from_secs(5);
+/// The maximum number of one connection's messages queued for its shard. Reading then pauses.
+const WAITING_MAX: usize = 8;
+/// The size of one read.
+const READ_BYTES: usize = 4 << 10;
+/// The total bytes of incomplete messages across all connections. Unknown connections are closed at
+/// three quarters of it.
+const UNFINISHED_MAX: usize = 64 << 20;
+/// The interval of WebSocket pings. The server sends them because browsers cannot.
+const PING_INTERVAL: Duration = Duration::from_secs(25);
+
+/// One connection's contribution to the total of incomplete bytes, released on drop.
+struct BufferUsage<'a>(&'a AtomicUsize, usize);
+
+impl BufferUsage<'_> {
+    /// Sets this connection's bytes and returns the new total.
+    fn set(&mut self, bytes: usize) -> usize {
+        let before = std::mem::replace(&mut self.1, bytes);
+        if bytes >= before {
+            let more = bytes - before;
+            self.0.fetch_add(more, Ordering::Relaxed) + more
+        } else {
+            let less = before - bytes;
+            self.0.fetch_sub(less, Ordering::Relaxed) - less
+        }
+    }
+}
+
+impl Drop for BufferUsage<'_> {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// The two halves of a stream. It is split beforehand because an async function keeps space for
+/// each argument until it returns, and connections last for hours.
+pub(super) type Halves<S> = (ReadHalf<S>, WriteHalf<S>);
+
+/// Runs an inbound connection until it closes, and returns the reason.
+pub(super) async fn run_inbound<S: AsyncRead + AsyncWrite + Send>(
+    context: &ConnectionContext,
+    stream: (Halves<S>, Framing),
+    permit: &ConnectionPermit,
+    flow: Flow,
+) -> FlowEnd {
+    let queue = write_queue(permit.close_signal.clone());
+    run_with_queue(context, stream, permit, flow, queue).await
+}
+
+/// Runs a connection whose write queue already exists.
+pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
+    context: &ConnectionContext,
+    ((reading, writing), framing): (Halves<S>, Framing),
+    permit: &ConnectionPermit,
+    flow: Flow,
+    (writer, commands): (ConnectionWriter, WriteReceiver),
+) -> FlowEnd {
+    let Some(port) = context.port(&flow) else {
+        return FlowEnd::Ours;
+    };
+    let opened = StreamInput::Opened {
+        flow: flow.clone(),
+        writer: writer.clone(),
+    };
+    if Box::pin(port.streams.send(opened)).await.is_err() {
+        return FlowEnd::Ours;
+    }
+    let is_websocket = matches!(framing, Framing::WebSocket { .. });
+    let mut reader = pin!(read(context, reading, framing, (permit, &flow, &writer)));
+    let now = context.clock.now();
+    let registration = context.standing.insert(&flow, permit, now);
+    let mut write_task = pin!(write(writing, commands, is_websocket, || {
+        registration.mark_known();
+        if permit.mark_known() {
+            context.counters.known(flow.transport());
+        }
+    }));
+    let why = tokio::select! {
+        (why, last) = &mut reader => {
+            // Still write any final response, and everything queued before it.
+            last.into_iter().for_each(|bytes| writer.send_raw(bytes));
+            writer.finish();
+            let _ = Box::pin(timeout(PROGRESS_TIMEOUT, &mut write_task)).await;
+            why
+        }
+        outcome = &mut write_task => match outcome {
+            WriteOutcome::Broken => FlowEnd::Broken,
+            WriteOutcome::Complete { quietly } => {
+                if quietly {
+                    let _ = Box::pin(timeout(LINGER, &mut reader)).await;
+                }
+                FlowEnd::Ours
+            }
+        },
+        why = permit.close_signal.wait() => why,
+        () = permit.preempted() => FlowEnd::Ours,
+        () = port.streams.closed() => FlowEnd::Ours,
+    };
+    let flow = flow.clone();
+    let _ = Box::pin(port.streams.send(StreamInput::Ended { flow, why })).await;
+    why
+}
+
+/// Reads until the connection must close. Returns the reason and any final bytes to send.
+async fn read(
+    context: &ConnectionContext,
+    mut stream: impl AsyncRead + Unpin,
+    mut framing: Framing,
+    (permit, flow, writer): (&ConnectionPermit, &Flow, &ConnectionWriter),
+) -> (FlowEnd, Option<Bytes>) {
+    let stalls = context.pulse.stalls();
+    let waiting = Arc::new(Semaphore::new(WAITING_MAX));
+    let mut usage = BufferUsage(&context.unfinished, 0);
+    // Only inbound connections must send a first message promptly.
+    let mut first = (!flow.is_ours()).then(|| context.clock.now() + MESSAGE_TIMEOUT);
+    let remote = flow.remote;
+    loop {
+        // Process buffered data first, including any left over from the handshake.
+        loop {
+            let item = match framing.poll() {
+                Ok(Some(item)) => item,
+                Ok(None) => break,
+                Err(FramingError(why, last)) => {
+                    log::info!(%remote, why, "closing a SIP connection: invalid data received");
+                    return (FlowEnd::Misused, last);
+                }
+            };
+            if context.pulse.stalls() != stalls {
+                return (FlowEnd::Ours, None); // buffered data is stale after a stall
+            }
+            match item {
+                FramedItem::Closed(last) => return (FlowEnd::Closed, last),
+                FramedItem::Ping(pong) => {
+                    first = None; // a keep-alive counts as activity (RFC 5626 4.4.1)
+                    writer.send_raw(pong);
+                }
+                FramedItem::Message(bytes) => {
+                    first = None;
+                    if Box::pin(deliver(context, (flow, bytes), &waiting))
+                        .await
+                        .is_none()
+                    {
+                        return (FlowEnd::Ours, None);
+                    }
+                }
+            }
+        }
+        let unfinished = framing.unfinished();
+        if usage.set(unfinished) > buffer_limit(permit) && unfinished > 0 {
+            log::warn!(
+                %remote,
+                "closing a SIP connection: too much memory is held by incomplete messages"
+            );
+            return (FlowEnd::Ours, None);
+        }
+        let deadline = framing.deadline().into_iter().chain(first).min();
+        let some = read_some(&mut stream, |bytes| {
+            framing.push(bytes, context.clock.now());
+        });
+        let result = match deadline {
+            Some(at) => Box::pin(timeout_at(context.clock.wake_at(at), some)).await,
+            None => Ok(some.await),
+        };
+        match result {
+            Ok(Ok(0)) => return (FlowEnd::Closed, None),
+            Ok(Ok(_)) => {}
+            // Treat a close without TLS `close_notify` as a normal close.
+            Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                return (FlowEnd::Closed, None);
+            }
+            Ok(Err(_)) => return (FlowEnd::Broken, None),
+            Err(_) => {
+                log::debug!(
+                    %remote,
+                    "closing a SIP connection: timed out waiting for a complete message"
+                );
+                return (FlowEnd::Misused, None);
+            }
+        }
+    }
+}
+
+/// The total of incomplete bytes above which this connection may not buffer any.
+fn buffer_limit(permit: &ConnectionPermit) -> usize {
+    if permit.is_known() {
+        UNFINISHED_MAX
+    } else {
+        UNFINISHED_MAX / 4 * 3
+    }
+}
+
+/// Queues a message for the shard, waiting for capacity. Returns `None` if the shard has stopped.
+async fn deliver(
+    context: &ConnectionContext,
+    (flow, bytes): (&Flow, Bytes),
+    waiting: &Arc<Semaphore>,
+) -> Option<()> {
+    let port = context.port(flow)?;
+    let permit = waiting.clone().acquire_owned().await.ok()?;
+    let flow = flow.clone();
+    let message = StreamInput::Message {
+        flow,
+        bytes,
+        permit,
+    };
+    port.streams.send(message).await.ok()
+}
+
+/// Reads once and passes the bytes to `take`. Holds no buffer while waiting.
+async fn read_some(
+    stream: &mut (impl AsyncRead + Unpin),
+    mut take: impl FnMut(&[u8]),
+) -> io::Result<usize> {
+    poll_fn(|cx| -> Poll<io::Result<usize>> {
+        let mut storage = [0; READ_BYTES];
+        let mut buffer = ReadBuf::new(&mut storage);
+        ready!(Pin::new(&mut *stream).poll_read(cx, &mut buffer))?;
+        take(buffer.filled());
+        Poll::Ready(Ok(buffer.filled().len()))
+    })
+    .await
+}
+
+/// How the write side of a connection ended.
+enum WriteOutcome {
+    /// Everything was written and the stream was shut down.
+    Complete { quietly: bool },
+    /// A write failed or timed out.
+    Broken,
+}
+
+/// Executes write commands until one closes the connection.
+async fn write(
+    mut stream: impl AsyncWrite + Unpin,
+    commands: WriteReceiver,
+    is_websocket: bool,
+    mut mark_known: impl FnMut(),
+) -> WriteOutcome {
+    let mut pings =
+        is_websocket.then(|| Box::new(interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL)));
+    loop {
+        let mut buffer = BytesMut::new();
+        let ping = poll_fn(|cx| {
+            pings
+                .as_mut()
+                .map_or(Poll::Pending, |one| one.poll_tick(cx))
+        });
+        let list = tokio::select! {
+            list = commands.take() => list,
+            _ = ping => {
+                buffer.extend_from_slice(websocket::PING);
+                Vec::new()
+            }
+        };
+        let (mut length, mut end) = (0, None);
+        for command in list {
+            match command {
+                WriteCommand::Message(bytes) => {
+                    length += bytes.len();
+                    if is_websocket {
+                        let mut framed = Vec::with_capacity(bytes.len() + 10);
+                        websocket::encode_frame(&bytes, &mut framed);
+                        buffer.extend_from_slice(&framed);
+                    } else {
+                        buffer.extend_from_slice(&bytes);
+                    }
+                }
+                WriteCommand::Raw(bytes) => {
+                    length += bytes.len();
+                    buffer.extend_from_slice(&bytes);
+                }
+                WriteCommand::MarkKnown => mark_known(),
+                WriteCommand::Finish => {
+                    end = Some(false);
+                    break;
+                }
+                WriteCommand::Close { quietly } => {
+                    if is_websocket {
+                        buffer.extend_from_slice(websocket::CLOSE_RESTART);
+                    }
+                    end = Some(quietly);
+                    break;
+                }
+            }
+        }
+        if Box::pin(write_all(&mut stream, &mut buffer)).await.is_err() {
+            return WriteOutcome::Broken;
+        }
+        commands.wrote(length);
+        if let Some(quietly) = end {
+            let _ = Box::pin(timeout(PROGRESS_TIMEOUT, stream.shutdown())).await;
+            return WriteOutcome::Complete { quietly };
+        }
+    }
+}
+
+/// Writes the whole buffer, failing if there is no progress.
+async fn write_all(
+    stream: &mut (impl AsyncWrite + Unpin),
+    buffer: &mut BytesMut,
+) -> io::Result<()> {
+    while buffer.has_remaining() {
+        if timeout(PROGRESS_TIMEOUT, stream.write_buf(buffer)).await?? == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+    }
+    timeout(PROGRESS_TIMEOUT, stream.flush()).await?
+}

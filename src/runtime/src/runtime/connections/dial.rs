@@ -1,0 +1,190 @@
+//! Opens outbound TCP and TLS connections on demand (FLOWS.md F6).
+//!
+//! With TLS, the server's certificate must match the name that was resolved (RFC 5922 7.2), and
+//! this node presents the certificate for its advertised name.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use callring_proto::base::escape::Escaped;
+use callring_proto::base::flow::Flow;
+use callring_proto::io::FlowEnd;
+use callring_proto::sip::framing::StreamFramer;
+use rustls::pki_types::ServerName;
+use tokio::io::split;
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use super::accept::configure_socket;
+use super::connection::run_with_queue;
+use super::framing::Framing;
+use super::handshakes::HANDSHAKE_TIMEOUT;
+use super::tcp_tickle::TcpTickler;
+use super::tls::{self, SipCertificates};
+use super::writer::{ConnectionWriter, WriteReceiver, write_queue};
+use super::{ConnectionContext, PendingListeners, StreamInput};
+use crate::log;
+use crate::util::{Dscp, HandleExt as _, Stream, locked};
+
+/// The TCP connect timeout.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Opens outbound connections for a node's shards.
+#[derive(Clone)]
+pub(crate) struct Dialer {
+    context: Arc<ConnectionContext>,
+    certificates: Arc<SipCertificates>,
+    dscp: Option<Dscp>,
+    /// The listeners' bound addresses, in order.
+    addresses: Arc<[SocketAddr]>,
+    /// TLS connectors, by advertised name.
+    connectors: Arc<Mutex<BTreeMap<Arc<str>, TlsConnector>>>,
+    runtime: Handle,
+    tickler: TcpTickler,
+}
+
+impl Dialer {
+    /// Creates a dialer that uses the current tokio runtime.
+    pub(crate) fn new(
+        context: &Arc<ConnectionContext>,
+        listeners: &PendingListeners,
+        addresses: Arc<[SocketAddr]>,
+    ) -> Self {
+        Self {
+            tickler: TcpTickler::new(
+                context.counters.clone(),
+                context.addresses.clone(),
+                context.move_rate,
+            ),
+            context: context.clone(),
+            certificates: listeners.certificates.clone(),
+            dscp: listeners.dscp,
+            addresses,
+            connectors: Arc::default(),
+            runtime: Handle::current(),
+        }
+    }
+
+    /// Sends a TCP tickle, so that a UA whose connection died with another member reconnects.
+    pub(crate) fn tickle(&self, flow: &Flow) {
+        self.tickler.tickle(flow);
+    }
+
+    /// Opens the connection for `flow`. Writes are queued until it is established. If that fails,
+    /// the shard receives `Ended`.
+    pub(crate) fn dial(&self, flow: Flow) -> ConnectionWriter {
+        let permit = self.context.admission.admit(flow.remote.ip());
+        let close_signal = permit.as_ref().map(|permit| permit.close_signal.clone());
+        let (writer, commands) = write_queue(close_signal.unwrap_or_default());
+        let (dialer, own) = (self.clone(), writer.clone());
+        self.runtime.spawn_boxed(async move {
+            let Some(permit) = permit else {
+                return dialer
+                    .fail(flow, "full", "[limits] `connections` is reached")
+                    .await;
+            };
+            permit.mark_known(); // outbound connections are always known
+            dialer.run(flow, &permit, (own, commands)).await;
+        });
+        writer
+    }
+
+    async fn run(
+        &self,
+        flow: Flow,
+        permit: &super::admission::ConnectionPermit,
+        queue: (ConnectionWriter, WriteReceiver),
+    ) {
+        let context = &self.context;
+        let started = context.clock.now();
+        let stream = match self.connect(&flow).await {
+            Ok(stream) => stream,
+            Err((outcome, why)) => return self.fail(flow, outcome, &why).await,
+        };
+        let transport = flow.transport();
+        context
+            .counters
+            .opened(transport, context.clock.now().since(started));
+        context.counters.known(transport);
+        let framing = Framing::Plain(StreamFramer::new(context.clock.now()));
+        let remote = flow.remote;
+        let why = run_with_queue(context, (split(stream), framing), permit, flow, queue).await;
+        context.counters.ended(transport, true, why);
+        let (transport, why) = (transport.uri_name(), why.as_str());
+        log::debug!(%remote, transport, why, "outgoing SIP connection closed");
+    }
+
+    async fn connect(&self, flow: &Flow) -> Result<Box<dyn Stream>, (&'static str, String)> {
+        let failed = |error: io::Error| ("refused", error.to_string());
+        let slow = |what: &str| ("slow", what.to_owned());
+        let stream = timeout(CONNECT_TIMEOUT, self.connect_tcp(flow)).await;
+        let stream = stream
+            .map_err(|_| slow("TCP connect timed out"))?
+            .map_err(failed)?;
+        configure_socket(&stream).map_err(failed)?;
+        if !flow.transport().is_secure() {
+            return Ok(Box::new(stream));
+        }
+        let insecure = |why: String| ("tls", why);
+        let proven = flow.connection.as_ref().map(|one| &one.proven.tls_names);
+        let name = proven.and_then(|names| names.first()).cloned();
+        let name = name.unwrap_or_default();
+        let name = ServerName::try_from(name).map_err(|error| insecure(error.to_string()))?;
+        let connector = self.connector(&flow.advertise).map_err(insecure)?;
+        let secure = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await;
+        let secure = secure.map_err(|_| slow("TLS handshake timed out"))?;
+        let secure = secure.map_err(|error| insecure(format!("TLS handshake failed: {error}")))?;
+        Ok(Box::new(secure))
+    }
+
+    /// Connects from the listener's address, which the remote end may allow-list. Uses any source
+    /// address if that one is not currently assigned to this host.
+    async fn connect_tcp(&self, flow: &Flow) -> io::Result<TcpStream> {
+        let own = self.addresses.get(usize::from(flow.listener)).copied();
+        let own =
+            own.filter(|own| !own.ip().is_unspecified() && own.is_ipv4() == flow.remote.is_ipv4());
+        let socket = match flow.remote {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        if let Some(dscp) = self.dscp {
+            dscp.mark(&socket)?;
+        }
+        if let Some(own) = own {
+            // This fails if the address is not assigned to this host.
+            let _ = socket.bind(SocketAddr::new(own.ip(), 0));
+        }
+        socket.connect(flow.remote).await
+    }
+
+    /// Returns the TLS connector for `advertise`. Connectors are cached because they hold sessions.
+    fn connector(&self, advertise: &Arc<str>) -> Result<TlsConnector, String> {
+        let mut all = locked(&self.connectors);
+        if let Some(known) = all.get(advertise) {
+            return Ok(known.clone());
+        }
+        let host = advertise.rsplit_once(':');
+        let host = host.map_or(&**advertise, |(host, _)| host);
+        let connector = tls::connector(&self.certificates, host)?;
+        all.insert(advertise.clone(), connector.clone());
+        Ok(connector)
+    }
+
+    /// Logs and counts a failed connection attempt, and notifies the shard.
+    async fn fail(&self, flow: Flow, outcome: &'static str, why: &str) {
+        let (remote, transport) = (flow.remote, flow.transport().uri_name());
+        let why = Escaped(why);
+        log::warn!(%remote, transport, %why, "outgoing SIP connection failed");
+        self.context.counters.failed(outcome);
+        if let Some(port) = self.context.port(&flow) {
+            let why = FlowEnd::Unreached;
+            // An error means that the node is stopping.
+            let _ = port.streams.send(StreamInput::Ended { flow, why }).await;
+        }
+    }
+}

@@ -1,0 +1,277 @@
+//! SIP connections over TCP, TLS and WebSocket (FLOWS.md F1, F9).
+//!
+//! Each connection is a task that runs off the shards' threads. Shards see only complete messages.
+
+mod accept;
+mod admission;
+mod connection;
+mod dial;
+mod framing;
+mod handshakes;
+mod host_addresses;
+mod proxy_protocol;
+mod registry;
+mod stall_detector;
+mod stats;
+mod tcp_tickle;
+mod tickets;
+mod tls;
+mod websocket;
+mod writer;
+
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+use callring_proto::base::flow::{Connection, Flow, TlsIdentity};
+use callring_proto::base::ids::MemberId;
+use callring_proto::cluster::view::View;
+use callring_proto::io::FlowEnd;
+use callring_proto::sip::locator::Sealer;
+use callring_proto::wire::NAMES_FLOWS;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::AbortHandle;
+
+use self::accept::StreamListener;
+use self::admission::Admission;
+use self::handshakes::HandshakePool;
+pub use self::host_addresses::AddressWatcher;
+#[cfg(feature = "server")]
+pub use self::host_addresses::is_unassigned;
+use self::stall_detector::StallDetector;
+use super::config::{NodeConfig, SipLimits, SipListener, StartError};
+use super::shard_loop::ShardPort;
+use crate::util::{Clock, Dscp, spawn};
+
+pub(crate) use self::dial::Dialer;
+pub use self::registry::ConnectionInfo;
+pub(crate) use self::stats::ConnectionCounters;
+pub use self::stats::{ConnectionCounts, StreamStats};
+#[cfg(feature = "server")]
+pub use self::tcp_tickle::can_tickle;
+pub(crate) use self::tls::SipCertificates;
+pub(crate) use self::writer::ConnectionWriter;
+
+/// The maximum number of accepted connections waiting for a handshake. The rest stay in the
+/// kernel's backlog.
+const PENDING_ACCEPTS: usize = 1_024;
+
+/// Input from a connection to its shard. [`StreamInput::Opened`] comes first and
+/// [`StreamInput::Ended`] last.
+#[derive(Debug)]
+pub(crate) enum StreamInput {
+    /// The connection is established, and `writer` writes to it.
+    Opened {
+        flow: Flow,
+        writer: ConnectionWriter,
+    },
+    /// A complete message. The shard drops `permit` when it dequeues the message.
+    Message {
+        flow: Flow,
+        bytes: bytes::Bytes,
+        permit: OwnedSemaphorePermit,
+    },
+    /// The connection has closed.
+    Ended { flow: Flow, why: FlowEnd },
+}
+
+/// State shared by all SIP connections of a node.
+pub(crate) struct ConnectionContext {
+    me: MemberId,
+    clock: Clock,
+    ports: Arc<[ShardPort]>,
+    admission: Arc<Admission>,
+    handshakes: HandshakePool,
+    pending_accepts: Arc<Semaphore>,
+    pulse: StallDetector,
+    addresses: AddressWatcher,
+    counters: Arc<ConnectionCounters>,
+    standing: registry::ConnectionRegistry,
+    /// How many connections are closed or reset per second to move UAs to other members.
+    move_rate: u32,
+    /// The number of inbound connections so far.
+    count: AtomicU64,
+    /// The total bytes of incomplete messages.
+    unfinished: AtomicUsize,
+}
+
+impl ConnectionContext {
+    pub(crate) fn new(parts: StreamParts) -> Self {
+        Self {
+            me: parts.me,
+            clock: parts.clock,
+            ports: parts.ports,
+            admission: Arc::new(Admission::new(parts.limits)),
+            handshakes: HandshakePool::new(),
+            pending_accepts: Arc::new(Semaphore::new(PENDING_ACCEPTS)),
+            pulse: StallDetector::new(parts.clock),
+            addresses: AddressWatcher::default(),
+            counters: parts.counters,
+            standing: registry::ConnectionRegistry::default(),
+            move_rate: parts.limits.move_rate,
+            count: AtomicU64::new(0),
+            unfinished: AtomicUsize::new(0),
+        }
+    }
+
+    /// Replaces the connection limits.
+    pub(crate) fn set_limits(&self, limits: SipLimits) {
+        self.admission.set_limits(limits);
+    }
+
+    /// Lists the established connections.
+    pub(crate) fn list(&self) -> Vec<ConnectionInfo> {
+        self.standing.list(self.clock.now())
+    }
+
+    /// The port of the shard that owns the flow's connection.
+    fn port(&self, flow: &Flow) -> Option<&ShardPort> {
+        let shards = u16::try_from(self.ports.len()).unwrap_or(u16::MAX);
+        let shard = flow.connection.as_ref()?.shard(shards);
+        self.ports.get(usize::from(shard))
+    }
+
+    /// Creates the flow of an inbound connection, assigning shards round-robin.
+    fn new_flow(
+        &self,
+        listener: &StreamListener,
+        addresses: [SocketAddr; 2],
+        proxied: bool,
+        proven: TlsIdentity,
+    ) -> Flow {
+        let count = self
+            .count
+            .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        let shards = u16::try_from(self.ports.len()).unwrap_or(u16::MAX).max(1);
+        let shard = u16::try_from(count % u64::from(shards)).unwrap_or_default();
+        let [local, remote] = addresses;
+        let connection = Connection {
+            transport: listener.transport,
+            life: self.me.incarnation,
+            number: Connection::number(count / u64::from(shards), (shard, shards), true),
+            local,
+            proxied,
+            proven,
+        };
+        Flow {
+            connection: Some(connection.into()),
+            ingress: self.me.node,
+            listener: listener.index,
+            remote,
+            advertise: listener.advertise.clone(),
+        }
+    }
+}
+
+/// A bound TCP socket and its listener's configuration.
+pub(crate) struct BoundStreamListener {
+    /// The index among the node's listeners.
+    pub(crate) index: u16,
+    /// The address used in Contact and Via.
+    pub(crate) advertise: Arc<str>,
+    pub(crate) socket: TcpListener,
+    pub(crate) config: SipListener,
+}
+
+/// The arguments of `ConnectionContext::new`.
+pub(crate) struct StreamParts {
+    pub(crate) me: MemberId,
+    pub(crate) clock: Clock,
+    pub(crate) ports: Arc<[ShardPort]>,
+    pub(crate) limits: SipLimits,
+    pub(crate) counters: Arc<ConnectionCounters>,
+}
+
+/// A listener that is not accepting yet.
+struct PendingListener {
+    listener: Arc<StreamListener>,
+    socket: TcpListener,
+}
+
+/// The listeners that are not accepting yet, and the node's SIP certificates.
+pub(crate) struct PendingListeners {
+    listeners: Vec<PendingListener>,
+    certificates: Arc<SipCertificates>,
+    /// The code point for outbound connections.
+    dscp: Option<Dscp>,
+}
+
+impl PendingListeners {
+    /// The certificates, for a later reload.
+    pub(crate) fn certificates(&self) -> Arc<SipCertificates> {
+        self.certificates.clone()
+    }
+}
+
+/// Loads the certificates and configures each listener.
+pub(crate) fn prepare(
+    bound: Vec<BoundStreamListener>,
+    config: &NodeConfig,
+    sealer: &watch::Receiver<Arc<Sealer>>,
+) -> Result<PendingListeners, StartError> {
+    let certificates = Arc::new(SipCertificates::read(&config.certificates)?);
+    let listeners = bound.into_iter().map(|one| {
+        let (listener, socket) = StreamListener::new(one, &certificates, sealer)?;
+        Ok(PendingListener { listener, socket })
+    });
+    let listeners: Result<_, StartError> = listeners.collect();
+    Ok(PendingListeners {
+        listeners: listeners?,
+        certificates,
+        dscp: config.dscp,
+    })
+}
+
+/// The accept tasks of a running node. Dropping this closes the listeners; connections end with
+/// their shards.
+pub(crate) struct ListenerTasks(Vec<AbortHandle>);
+
+impl ListenerTasks {
+    /// Starts the listeners. Each begins to accept once all members support connection-oriented
+    /// flows.
+    pub(crate) fn open(
+        pending: PendingListeners,
+        context: &Arc<ConnectionContext>,
+        views: &watch::Receiver<Arc<View>>,
+    ) -> Self {
+        if pending.listeners.is_empty() {
+            return Self(Vec::new());
+        }
+        let shared = context.clone();
+        let monitors = spawn(async move {
+            let watching = shared.standing.watch_addresses();
+            tokio::join!(shared.pulse.run(), shared.addresses.listen(), watching)
+        });
+        let mut tasks = vec![monitors.abort_handle()];
+        for PendingListener { listener, socket } in pending.listeners {
+            if let Some(address) = listener.virtual_ip {
+                let watching = registry::watch_arrival(context.clone(), listener.index, address);
+                tasks.push(spawn(watching).abort_handle());
+            }
+            let (context, views) = (context.clone(), views.clone());
+            let serving = spawn(accept::serve(context, listener, socket, views));
+            tasks.push(serving.abort_handle());
+        }
+        Self(tasks)
+    }
+
+    /// Stops accepting connections.
+    pub(crate) fn close(&self) {
+        for task in &self.0 {
+            task.abort();
+        }
+    }
+}
+
+impl Drop for ListenerTasks {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+/// Returns true if all other members support connection-oriented flows. Any of them may take over a
+/// call that uses one.
+fn all_support_connections(view: &View) -> bool {
+    let mut others = view.live().filter(|info| info.id != view.me);
+    others.all(|info| info.known && info.meta.wire >= NAMES_FLOWS)
+}

@@ -1,0 +1,159 @@
+//! The registry of established connections, and the tasks that react when a virtual IP leaves or
+//! arrives.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use callring_proto::base::flow::Flow;
+use callring_proto::base::time::Instant;
+use callring_proto::io::{FlowEnd, Input};
+
+use super::ConnectionContext;
+use super::admission::ConnectionPermit;
+use super::host_addresses::is_unassigned;
+use super::writer::CloseSignal;
+use crate::runtime::shard_loop::LocalInput;
+use crate::util::locked;
+
+/// How often to check that local addresses are still assigned.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval while waiting for an address to arrive. It is shorter because UAs are waiting.
+const ARRIVAL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A snapshot of an established SIP connection.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ConnectionInfo {
+    /// The connection's addresses, and what has been authenticated about the remote end.
+    pub flow: Flow,
+    /// True if the connection has carried a call or is outbound.
+    pub known: bool,
+    /// The time since it was established.
+    pub age: Duration,
+}
+
+impl ConnectionInfo {
+    #[doc(hidden)]
+    pub const fn new(flow: Flow, known: bool, age: Duration) -> Self {
+        Self { flow, known, age }
+    }
+}
+
+#[derive(Debug)]
+struct Entry {
+    flow: Flow,
+    known: AtomicBool,
+    since: Instant,
+    close_signal: Arc<CloseSignal>,
+}
+
+type Entries = BTreeMap<u64, Arc<Entry>>;
+
+/// All established connections of a node, by number.
+#[derive(Debug, Default)]
+pub(super) struct ConnectionRegistry(Mutex<Entries>);
+
+/// Removes a connection from the registry on drop.
+pub(super) struct RegistryGuard<'a> {
+    registry: &'a ConnectionRegistry,
+    number: u64,
+    entry: Arc<Entry>,
+}
+
+impl ConnectionRegistry {
+    pub(super) fn insert(
+        &self,
+        flow: &Flow,
+        permit: &ConnectionPermit,
+        now: Instant,
+    ) -> RegistryGuard<'_> {
+        let number = flow.connection.as_ref().map_or(0, |one| one.number);
+        let entry = Arc::new(Entry {
+            flow: flow.clone(),
+            known: permit.is_known().into(),
+            close_signal: permit.close_signal.clone(),
+            since: now,
+        });
+        locked(&self.0).insert(number, entry.clone());
+        RegistryGuard {
+            registry: self,
+            number,
+            entry,
+        }
+    }
+
+    /// Closes inbound connections whose local address has left this host (FLOWS.md F2.3). The
+    /// kernel would keep them open, and accept writes, for 15 minutes. Runs for as long as it is
+    /// polled.
+    pub(super) async fn watch_addresses(&self) {
+        loop {
+            // Ignore kernel notifications here, because reconfiguring a network removes its
+            // addresses briefly.
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let mut gone = BTreeMap::new();
+            for entry in locked(&self.0).values() {
+                let inbound = entry.flow.connection.as_ref().filter(|one| !one.is_ours());
+                if let Some(address) = inbound.map(|one| one.local.ip().to_canonical())
+                    && *gone
+                        .entry(address)
+                        .or_insert_with(|| is_unassigned(address))
+                {
+                    entry.close_signal.end(FlowEnd::Moved);
+                }
+            }
+        }
+    }
+
+    pub(super) fn list(&self, now: Instant) -> Vec<ConnectionInfo> {
+        let entries = locked(&self.0);
+        let all = entries.values().map(|entry| {
+            let known = entry.known.load(Ordering::Relaxed);
+            ConnectionInfo::new(entry.flow.clone(), known, now.since(entry.since))
+        });
+        all.collect()
+    }
+}
+
+/// Notifies the shards whenever a listener's address arrives at this host (FLOWS.md F4.6).
+pub(super) async fn watch_arrival(context: Arc<ConnectionContext>, listener: u16, address: IpAddr) {
+    let mut changes = context.addresses.changes();
+    let mut was_away = false;
+    loop {
+        let is_away = is_unassigned(address);
+        if was_away && !is_away {
+            for port in context.ports.iter() {
+                let arrived = LocalInput::Input(Input::Arrived(listener));
+                // fails if the shard has stopped
+                let _ = port.local.send(arrived).await;
+            }
+        }
+        was_away = is_away;
+        let max_wait = if is_away {
+            ARRIVAL_INTERVAL
+        } else {
+            CHECK_INTERVAL
+        };
+        changes.wait(max_wait).await;
+    }
+}
+
+impl RegistryGuard<'_> {
+    /// Marks the connection as having carried a call.
+    pub(super) fn mark_known(&self) {
+        self.entry.known.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Drop for RegistryGuard<'_> {
+    fn drop(&mut self) {
+        let mut entries = locked(&self.registry.0);
+        // An outbound connection may have been reopened under the same number.
+        let own = entries.get(&self.number);
+        if own.is_some_and(|own| Arc::ptr_eq(own, &self.entry)) {
+            entries.remove(&self.number);
+        }
+    }
+}

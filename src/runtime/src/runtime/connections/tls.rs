@@ -1,0 +1,216 @@
+//! TLS configuration and certificate selection for SIP connections (FLOWS.md F8.1).
+//!
+//! The certificate is chosen by SNI, then by the listener's advertised name, and otherwise is the
+//! first one. TLS 1.2 and 1.3 are enabled, and `ring` has no weak suites for either. The fabric
+//! uses separate certificates.
+
+use std::sync::{Arc, RwLock};
+use std::time::{Duration, SystemTime};
+
+use callring_proto::sip::locator::Sealer;
+use rustls::client::ResolvesClientCert;
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ClientHello, NoClientAuth, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConfig, ServerConfig, SignatureScheme};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use super::tickets::SessionTickets;
+use crate::log;
+use crate::runtime::config::{SipCertificate, StartError};
+use crate::util::validity::{expiry, out_of_date};
+use crate::util::{pem, read_locked, write_locked};
+
+/// The maximum number of names read from a client certificate.
+const NAMES_MAX: usize = 16;
+
+/// A parsed certificate with its matching key.
+#[derive(Debug)]
+struct LoadedCertificate {
+    name: String,
+    key: Arc<CertifiedKey>,
+    expires: SystemTime,
+}
+
+/// The node's SIP certificates. A reload does not affect established connections.
+#[derive(Debug)]
+pub(crate) struct SipCertificates(RwLock<Arc<[LoadedCertificate]>>);
+
+impl SipCertificates {
+    pub(super) fn read(all: &[SipCertificate]) -> Result<Self, StartError> {
+        let all = read(all)?;
+        for one in all.iter() {
+            if let Some(why) = out_of_date(&one.key.cert) {
+                let name = &one.name;
+                log::warn!(
+                    name,
+                    why,
+                    "the SIP certificate is outside its validity period; endpoints that verify it \
+                     will not connect"
+                );
+            }
+        }
+        Ok(Self(RwLock::new(all)))
+    }
+
+    /// Replaces all certificates. If any is unusable, nothing changes.
+    pub(crate) fn reload(&self, all: &[SipCertificate]) -> Result<(), StartError> {
+        let renewed = read(all)?;
+        for one in renewed.iter() {
+            if let Some(why) = out_of_date(&one.key.cert) {
+                return Err(StartError::Certificate(format!("{}: {why}", one.name)));
+            }
+        }
+        *write_locked(&self.0) = renewed;
+        Ok(())
+    }
+
+    fn all(&self) -> Arc<[LoadedCertificate]> {
+        let all = read_locked(&self.0);
+        Arc::clone(&all)
+    }
+
+    /// Returns each certificate's name and the seconds until it expires.
+    pub(crate) fn expiries(&self) -> Vec<(String, i64)> {
+        let (all, now) = (self.all(), SystemTime::now());
+        let seconds = |span: Duration| i64::try_from(span.as_secs()).unwrap_or(i64::MAX);
+        let left = |one: &LoadedCertificate| match one.expires.duration_since(now) {
+            Ok(left) => seconds(left),
+            Err(since) => -seconds(since.duration()),
+        };
+        all.iter()
+            .map(|one| (one.name.clone(), left(one)))
+            .collect()
+    }
+
+    /// Returns the first certificate valid for one of `names`, tried in order, or else the first
+    /// certificate.
+    fn best(&self, names: &[&str]) -> Option<Arc<CertifiedKey>> {
+        let all = self.all();
+        let named = names.iter().find_map(|name| find_by_name(&all, name));
+        named.or_else(|| all.first()).map(|one| one.key.clone())
+    }
+}
+
+fn read(all: &[SipCertificate]) -> Result<Arc<[LoadedCertificate]>, StartError> {
+    let read = all.iter().map(|one| {
+        let bad = |why: String| StartError::Certificate(format!("{}: {why}", one.name));
+        let certificate = certified(one).map_err(bad)?;
+        let expires = expiry(&certificate.cert)
+            .ok_or_else(|| bad("cannot read its validity dates".into()))?;
+        Ok(LoadedCertificate {
+            name: one.name.clone(),
+            key: Arc::new(certificate),
+            expires,
+        })
+    });
+    read.collect()
+}
+
+fn find_by_name<'a>(all: &'a [LoadedCertificate], name: &str) -> Option<&'a LoadedCertificate> {
+    let name = ServerName::try_from(name).ok()?;
+    let is_good = |one: &&LoadedCertificate| {
+        let leaf = one.key.cert.first().map(webpki::EndEntityCert::try_from);
+        leaf.is_some_and(|leaf| {
+            leaf.is_ok_and(|leaf| leaf.verify_is_valid_for_subject_name(&name).is_ok())
+        })
+    };
+    all.iter().find(is_good)
+}
+
+fn certified(one: &SipCertificate) -> Result<CertifiedKey, String> {
+    let chain = pem::certificates(&one.chain_pem)?;
+    let key = pem::private_key(&one.key_pem).map_err(|text| format!("its key file {text}"))?;
+    pem::certified_key(chain, key)
+}
+
+/// Selects the certificate for the SNI name, or else for `host`.
+#[derive(Debug)]
+struct CertificateResolver {
+    all: Arc<SipCertificates>,
+    host: String,
+}
+
+impl ResolvesClientCert for CertificateResolver {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.all.best(&[&self.host])
+    }
+
+    fn has_certs(&self) -> bool {
+        !self.all.all().is_empty()
+    }
+}
+
+impl ResolvesServerCert for CertificateResolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let sni = hello.server_name().unwrap_or_default();
+        self.all.best(&[sni, &self.host])
+    }
+}
+
+/// Builds the TLS acceptor for a listener advertised as `host`. It trusts client certificates
+/// signed by a CA in `clients`.
+pub(super) fn acceptor(
+    all: &Arc<SipCertificates>,
+    host: &str,
+    clients: Option<&[u8]>,
+    sealer: &tokio::sync::watch::Receiver<Arc<Sealer>>,
+) -> Result<TlsAcceptor, StartError> {
+    let bad = |why: String| StartError::Certificate(why);
+    if all.all().is_empty() {
+        return Err(bad("a TLS listener needs a certificate".into()));
+    }
+    let provider = Arc::new(ring::default_provider());
+    let verifier: Arc<dyn ClientCertVerifier> = match clients {
+        Some(ca_pem) => verifier(ca_pem, &provider).map_err(bad)?,
+        None => Arc::new(NoClientAuth),
+    };
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&TLS13, &TLS12])
+        .map_err(|error| bad(error.to_string()))?
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(Arc::new(CertificateResolver {
+            all: all.clone(),
+            host: host.to_owned(),
+        }));
+    config.max_early_data_size = 0;
+    config.ticketer = Arc::new(SessionTickets::new(sealer.clone(), clients));
+    Ok(TlsAcceptor::from(Arc::new(config)))
+}
+
+/// Builds the TLS connector for outbound connections from `host`. It trusts the system's root
+/// certificates, or those in `SSL_CERT_FILE`.
+pub(super) fn connector(all: &Arc<SipCertificates>, host: &str) -> Result<TlsConnector, String> {
+    let roots = crate::http::system_roots()?;
+    let provider = Arc::new(ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&TLS13, &TLS12])
+        .map_err(|error| error.to_string())?
+        .with_root_certificates(roots);
+    let host = host.to_owned();
+    let all = all.clone();
+    let config = config.with_client_cert_resolver(Arc::new(CertificateResolver { all, host }));
+    Ok(TlsConnector::from(Arc::new(config)))
+}
+
+fn verifier(
+    ca_pem: &[u8],
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<dyn ClientCertVerifier>, String> {
+    let roots = pem::roots(ca_pem).map_err(|text| format!("client CA certificates: {text}"))?;
+    WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone())
+        .allow_unauthenticated()
+        .build()
+        .map_err(|error| format!("client CA certificates: {error}"))
+}
+
+/// Returns the DNS names of a client's certificate, which the handshake has already verified.
+pub(super) fn names(certificate: Option<&[CertificateDer<'static>]>) -> Vec<String> {
+    let leaf = certificate.and_then(<[_]>::first);
+    let leaf = leaf.and_then(|leaf| webpki::EndEntityCert::try_from(leaf).ok());
+    let names = leaf.iter().flat_map(|leaf| leaf.valid_dns_names());
+    names.take(NAMES_MAX).map(str::to_ascii_lowercase).collect()
+}

@@ -1,0 +1,538 @@
+//! The control task, which drives the membership protocol.
+//!
+//! It feeds datagrams and gossiped metadata to the sans-IO `Membership`, and publishes the
+//! resulting views to the shards, the fabric and the node handle. It waits only on its own queues.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
+use callring_proto::base::rng;
+use callring_proto::base::time::Instant;
+use callring_proto::cluster::membership::{
+    Identity, Membership, MembershipConfig, MembershipEffect,
+};
+use callring_proto::cluster::view::{MemberState, Metadata, View};
+use callring_proto::io::Input;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{MissedTickBehavior, interval, sleep_until};
+
+use super::duplicate_name::DuplicateDetector;
+use super::metadata::{Inbound, MetadataGossip};
+use super::nonce_epoch::{EpochChange, NonceEpoch};
+use super::peer_gossip::{PeerReports, ReportTracker};
+use super::quic::{Fabric, FabricEvent};
+use super::shard_loop::{LocalInput, ShardPort};
+use super::stats::NodeCounters;
+use super::{call_log, join};
+use crate::log;
+use crate::util::{Clock, ceiling, spawn};
+
+/// The interval of link and metadata maintenance.
+const TICK: Duration = Duration::from_millis(100);
+/// The minimum time between rejoins. Two nodes with the same name would otherwise supersede each
+/// other in a tight loop.
+const REJOIN_INTERVAL: Duration = Duration::from_secs(10);
+/// Ticks between extra gossip rounds after a metadata change.
+const SPREAD_TICKS: u64 = 2;
+/// Ticks between gossip exchanges with members whose metadata is still unknown.
+const FETCH_TICKS: u64 = 5;
+/// Ticks between two checks whether the port of a member that is down is closed.
+const PORT_CHECK_TICKS: u64 = 5;
+/// Ticks between samples of the node's call load.
+const LOAD_TICKS: u64 = 20;
+/// Ticks between DNS lookups of the seeds.
+const SEED_TICKS: u64 = 50;
+/// Ticks between samples of the packet loss.
+const LOSS_TICKS: u64 = 10;
+/// The capacity of the fabric's event queue. Datagrams are dropped when it is full.
+pub(super) const EVENT_QUEUE: usize = 1_024;
+
+/// A command to the control task.
+pub(super) enum Command {
+    /// Sets the draining flag, publishes it to the members and the shards, and then replies.
+    Draining(bool, oneshot::Sender<()>),
+    /// Modifies and publishes this member's metadata.
+    UpdateMetadata(Box<dyn FnOnce(&mut Metadata) + Send>),
+    /// Treat a member that is down as one that has left. The reply is false if it is not down.
+    Forget(NodeId, oneshot::Sender<bool>),
+    /// Leaves the cluster and ends the control task.
+    Leave(oneshot::Sender<()>),
+}
+
+/// The parts that only a cluster member has.
+pub(super) struct ClusterParts {
+    pub(super) fabric: Arc<Fabric>,
+    pub(super) events: mpsc::Receiver<FabricEvent>,
+    pub(super) inbound: Inbound,
+    pub(super) seeds: Vec<String>,
+}
+
+/// The arguments for starting the control task.
+pub(super) struct ControlParts {
+    pub(super) identity: Identity,
+    pub(super) config: MembershipConfig,
+    pub(super) seed: rng::Seed,
+    pub(super) meta: Metadata,
+    pub(super) clock: Clock,
+    pub(super) ports: Arc<[ShardPort]>,
+    pub(super) views: watch::Sender<Arc<View>>,
+    pub(super) commands: mpsc::Receiver<Command>,
+    pub(super) counters: Arc<NodeCounters>,
+    pub(super) twins: Arc<DuplicateDetector>,
+    /// The shards' reports on peers.
+    pub(super) board: Arc<PeerReports>,
+    /// Whether digest authentication is enabled.
+    pub(super) uses_auth: bool,
+    pub(super) cluster: Option<ClusterParts>,
+}
+
+/// The state of the control task.
+pub(super) struct ControlTask {
+    membership: Membership,
+    config: MembershipConfig,
+    rng: rng::Rng,
+    meta: Metadata,
+    clock: Clock,
+    ports: Arc<[ShardPort]>,
+    views: watch::Sender<Arc<View>>,
+    /// Added to view epochs, so that they keep increasing after `membership` is replaced.
+    epoch_base: u64,
+    commands: mpsc::Receiver<Command>,
+    counters: Arc<NodeCounters>,
+    twins: Arc<DuplicateDetector>,
+    board: Arc<PeerReports>,
+    rounds: ReportTracker,
+    /// `None` if digest authentication is disabled.
+    nonce_epoch: Option<NonceEpoch>,
+    cluster: Option<ClusterParts>,
+    gossip: Option<MetadataGossip>,
+    /// The metadata last passed to `membership`, by member.
+    applied_metadata: BTreeMap<MemberId, Metadata>,
+    resolved: (
+        mpsc::Sender<Vec<SocketAddr>>,
+        mpsc::Receiver<Vec<SocketAddr>>,
+    ),
+    seeds: Vec<SocketAddr>,
+    /// When this node last rejoined because a later incarnation with its name was known.
+    last_rejoin: Option<Instant>,
+    ticks: u64,
+}
+
+enum Wakeup {
+    Event(FabricEvent),
+    Command(Option<Command>),
+    Seeds(Vec<SocketAddr>),
+    PeerReports,
+    Tick,
+    Deadline,
+}
+
+impl ControlTask {
+    /// Creates a membership that contains only this node, and sends its view to the shards.
+    pub(super) async fn start(parts: ControlParts) -> anyhow::Result<Self> {
+        let mut rng = rng::from_seed(parts.seed);
+        let now = parts.clock.now();
+        let own = rng::fork(&mut rng);
+        let membership = Membership::new(parts.identity, parts.config, own, now);
+        let mut control = Self {
+            membership,
+            config: parts.config,
+            rng,
+            meta: parts.meta,
+            clock: parts.clock,
+            ports: parts.ports,
+            views: parts.views,
+            epoch_base: 0,
+            commands: parts.commands,
+            counters: parts.counters,
+            twins: parts.twins,
+            board: parts.board,
+            rounds: ReportTracker::default(),
+            nonce_epoch: parts.uses_auth.then(|| NonceEpoch::new(now)),
+            cluster: parts.cluster,
+            gossip: None,
+            applied_metadata: BTreeMap::new(),
+            resolved: mpsc::channel(1),
+            seeds: Vec::new(),
+            last_rejoin: None,
+            ticks: 0,
+        };
+        control.start_gossip().await?;
+        control.apply_own_metadata();
+        control.apply_effects().await;
+        Ok(control)
+    }
+
+    /// Runs until it receives `Command::Leave` or all command senders are dropped.
+    pub(super) async fn run(mut self) {
+        self.resolve_seeds();
+        let mut tick = interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let distant = self.clock.now() + Duration::from_hours(1);
+            let deadline = self.membership.next_deadline().unwrap_or(distant);
+            let next = tokio::select! {
+                Some(event) = next_event(&mut self.cluster) => Wakeup::Event(event),
+                command = self.commands.recv() => Wakeup::Command(command),
+                Some(seeds) = self.resolved.1.recv() => Wakeup::Seeds(seeds),
+                () = self.board.urgent.notified() => Wakeup::PeerReports,
+                _ = tick.tick() => Wakeup::Tick,
+                () = sleep_until(self.clock.wake_at(deadline)) => Wakeup::Deadline,
+            };
+            let now = self.clock.now();
+            match next {
+                Wakeup::Event(event) => self.on_event(event).await,
+                Wakeup::Command(Some(Command::Leave(done))) => {
+                    self.leave().await;
+                    let _ = done.send(());
+                    return;
+                }
+                Wakeup::Command(None) => return self.leave().await,
+                Wakeup::Command(Some(Command::Draining(draining, done))) => {
+                    self.meta.draining = draining;
+                    self.publish_own().await;
+                    self.apply_effects().await;
+                    // The requester may have stopped waiting.
+                    let _ = done.send(());
+                }
+                Wakeup::Command(Some(Command::UpdateMetadata(change))) => {
+                    change(&mut self.meta);
+                    self.publish_own().await;
+                }
+                Wakeup::Command(Some(Command::Forget(node, done))) => {
+                    let is_forgotten = self.membership.mark_left(node, now);
+                    self.apply_effects().await;
+                    let _ = done.send(is_forgotten);
+                }
+                Wakeup::Seeds(seeds) => {
+                    if seeds != self.seeds {
+                        self.seeds = seeds;
+                        self.membership.join(&self.seeds, now);
+                    }
+                }
+                Wakeup::PeerReports => self.exchange_peer_reports().await,
+                Wakeup::Tick => self.on_tick().await,
+                Wakeup::Deadline => self.membership.handle_timeout(now),
+            }
+            self.apply_effects().await;
+        }
+    }
+
+    async fn on_event(&mut self, event: FabricEvent) {
+        let now = self.clock.now();
+        self.membership.set_ceiling(ceiling());
+        match event {
+            FabricEvent::Gossip(from, bytes) => self.membership.handle_gossip(from, &bytes, now),
+            FabricEvent::LinkUp(remote) => {
+                if let Some(gossip) = &mut self.gossip {
+                    gossip.on_link_up(&remote);
+                }
+                if !self.membership.view().is_live(remote.member) {
+                    let mut seeds = self.seeds.clone();
+                    seeds.push(remote.address);
+                    self.membership.join(&seeds, now);
+                }
+                self.membership.set_linked(remote.identity(), now);
+            }
+            FabricEvent::LinkDown(remote) => {
+                log::debug!(
+                    peer = %remote.name,
+                    "link lost; leaving failure detection to the membership protocol"
+                );
+            }
+            FabricEvent::Superseded(by) => self.rejoin(by).await,
+        }
+    }
+
+    async fn on_tick(&mut self) {
+        self.ticks += 1;
+        if let Some(gossip) = &mut self.gossip {
+            gossip
+                .refresh(self.membership.view(), self.clock.now())
+                .await;
+        }
+        self.exchange_peer_reports().await;
+        self.update_nonce_epoch().await;
+        let Some(cluster) = &self.cluster else {
+            return;
+        };
+        let now = self.clock.now();
+        let received = cluster.fabric.active_members();
+        if received.is_empty() {
+            cluster.fabric.check_all_ports();
+        }
+        for member in received {
+            self.membership.set_heard_as(member, now);
+        }
+        cluster.fabric.dial_due();
+        if self.ticks.is_multiple_of(LOSS_TICKS) {
+            cluster.fabric.sample_loss();
+        }
+        // A closed port proves that a member is dead. One member that is down is tried per turn.
+        if self.ticks.is_multiple_of(PORT_CHECK_TICKS) {
+            let members = self.membership.view().members().iter();
+            let down = Vec::from_iter(members.filter(|one| one.state == MemberState::Down));
+            let round = usize::try_from(self.ticks / PORT_CHECK_TICKS).unwrap_or_default();
+            if let Some(index) = round.checked_rem(down.len()) {
+                cluster
+                    .fabric
+                    .check_port(down[index].cluster_addr, down[index].id);
+            }
+        }
+        if let Some(gossip) = &mut self.gossip {
+            for (member, meta) in gossip.read() {
+                if self.applied_metadata.get(&member) != Some(&meta) {
+                    self.applied_metadata.insert(member, meta.clone());
+                    self.membership.set_metadata(member, meta);
+                    gossip.mark_changed(now);
+                }
+            }
+            if self.ticks.is_multiple_of(SPREAD_TICKS) {
+                let (me, view) = (self.membership.identity().addr, self.membership.view());
+                let others = view.live().map(|member| member.cluster_addr);
+                let others: Vec<SocketAddr> = others.filter(|one| *one != me).collect();
+                gossip.spread(&others, now);
+            }
+            if self.ticks.is_multiple_of(FETCH_TICKS) {
+                let view = self.membership.view();
+                for member in view.live().filter(|member| !member.known) {
+                    gossip.gossip_with(member.cluster_addr);
+                }
+            }
+        }
+        self.publish_activity().await;
+        if self.ticks.is_multiple_of(SEED_TICKS) {
+            let view = self.membership.view().clone();
+            self.applied_metadata
+                .retain(|member, _| view.member(*member).is_some());
+            self.resolve_seeds();
+        }
+    }
+
+    /// Publishes this node's load, and whether it is sending target refreshes, if either changed.
+    async fn publish_activity(&mut self) {
+        let telling = self.counters.is_refreshing_targets();
+        if telling != self.meta.telling {
+            self.meta.telling = telling;
+            self.publish_own().await;
+        }
+        if self.ticks.is_multiple_of(LOAD_TICKS) {
+            let load = quantise_load(self.counters.load());
+            if load != self.meta.load {
+                self.meta.load = load;
+                self.publish_own().await;
+            }
+        }
+    }
+
+    /// Exchanges peer reports among the local shards and the other members.
+    async fn exchange_peer_reports(&mut self) {
+        let now = self.clock.now();
+        let mut members = Vec::new();
+        if let Some(gossip) = &mut self.gossip {
+            if let Some(own) = self.rounds.own(&self.board) {
+                gossip.publish_peers(&own).await;
+                gossip.mark_changed(now);
+            }
+            members = gossip.read_peers();
+        }
+        let view = self.membership.view();
+        let is_live = |member| view.is_live(member);
+        let shards = self.ports.len();
+        let others = self.rounds.others(shards, &self.board, &members, is_live);
+        if let Some(gossip) = self.gossip.as_mut().filter(|_| !others.is_empty()) {
+            gossip.mark_changed(now);
+        }
+        for (shard, report) in others {
+            let input = LocalInput::Input(Input::Peers(report));
+            let _ = self.ports[shard].local.send(input).await; // see `send_to_shards`
+        }
+    }
+
+    async fn update_nonce_epoch(&mut self) {
+        let (Some(epoch), now) = (&mut self.nonce_epoch, self.clock.now()) else {
+            return;
+        };
+        let received = match &self.gossip {
+            Some(gossip) => gossip.read_nonce_epoch().await,
+            None => 0,
+        };
+        let Some(change) = epoch.update(received, now) else {
+            return;
+        };
+        if let (EpochChange::Raised(number), Some(gossip)) = (change, &mut self.gossip) {
+            gossip.publish_nonce_epoch(number).await;
+            gossip.mark_changed(now);
+        }
+        let (EpochChange::Received(number) | EpochChange::Raised(number)) = change;
+        self.send_to_shards(&Input::Era(number)).await;
+    }
+
+    /// Executes membership's pending effects.
+    async fn apply_effects(&mut self) {
+        while let Some(effect) = self.membership.poll() {
+            match effect {
+                MembershipEffect::Send { to, bytes } => {
+                    if let Some(cluster) = &self.cluster {
+                        cluster.fabric.send_gossip(to, bytes);
+                    }
+                }
+                MembershipEffect::View(view) => self.publish_view(view).await,
+                MembershipEffect::Renamed(me) => self.on_new_incarnation(me).await,
+            }
+        }
+    }
+
+    async fn publish_view(&mut self, view: Arc<View>) {
+        let view = if self.epoch_base == 0 {
+            view
+        } else {
+            let mut later = View::clone(&view);
+            later.epoch += self.epoch_base;
+            Arc::new(later)
+        };
+        if let Some(cluster) = &self.cluster {
+            cluster.fabric.set_view(&view);
+        }
+        log::debug!(epoch = view.epoch, live = view.live().count(), "view");
+        call_log::log_member_changes(&self.views.borrow(), &view);
+        self.twins.note_view(&view, self.clock.now());
+        self.views.send_replace(view.clone());
+        self.send_to_shards(&Input::View(view)).await;
+    }
+
+    async fn on_new_incarnation(&mut self, me: MemberId) {
+        log::warn!(
+            ?me,
+            "the other members declared this node down; rejoining with its calls"
+        );
+        self.send_to_shards(&Input::Renamed(me)).await;
+        if let Some(cluster) = &self.cluster {
+            cluster.fabric.set_incarnation(me.incarnation);
+        }
+        if let Some(gossip) = self.gossip.take() {
+            gossip.stop().await;
+        }
+        self.rounds.reset();
+        if let Err(error) = self.start_gossip().await {
+            log::error!(
+                %error,
+                "cannot restart metadata gossip; restart this node"
+            );
+        }
+        self.apply_own_metadata();
+    }
+
+    /// Rejoins with an incarnation above `by`. A member that knows that later incarnation has
+    /// rejected our link, so the membership protocol cannot resolve this itself.
+    async fn rejoin(&mut self, by: Incarnation) {
+        let now = self.clock.now();
+        let own = self.membership.identity();
+        if by > own.incarnation {
+            let node = own.member().node;
+            self.twins
+                .note_superseded(node, &own.name, own.addr, by, now);
+        }
+        let paused = |since| now.since(since) >= REJOIN_INTERVAL;
+        if !self.last_rejoin.is_none_or(paused) {
+            return;
+        }
+        let old = self.membership.identity().clone();
+        let Some(number) = by.number.checked_add(1).filter(|_| by > old.incarnation) else {
+            return;
+        };
+        log::warn!(
+            known = by.number,
+            "a member knows a later incarnation of this node, so it is rejoining; if this \
+             repeats, two nodes have the same name"
+        );
+        let Ok(incarnation) = join::new_incarnation(number) else {
+            return;
+        };
+        let identity = Identity { incarnation, ..old };
+        let me = identity.member();
+        let view = self.membership.view().clone();
+        self.epoch_base += view.epoch;
+        let others = view.live().map(|member| member.cluster_addr);
+        self.seeds.extend(others);
+        self.applied_metadata.clear();
+        self.last_rejoin = Some(now);
+        let own = rng::fork(&mut self.rng);
+        self.membership = Membership::new(identity, self.config, own, now);
+        self.on_new_incarnation(me).await;
+        self.membership.join(&self.seeds, now);
+    }
+
+    async fn send_to_shards(&self, input: &Input) {
+        for port in self.ports.iter() {
+            // A shard never waits for the control task, so this cannot deadlock.
+            let _ = port.local.send(LocalInput::Input(input.clone())).await;
+        }
+    }
+
+    async fn start_gossip(&mut self) -> anyhow::Result<()> {
+        if let Some(cluster) = &self.cluster {
+            let gossip = MetadataGossip::start(
+                self.membership.identity(),
+                &self.meta,
+                cluster.fabric.clone(),
+                cluster.inbound.clone(),
+            );
+            self.gossip = Some(gossip.await?);
+        }
+        Ok(())
+    }
+
+    async fn publish_own(&mut self) {
+        if let Some(gossip) = &mut self.gossip {
+            gossip.publish(&self.meta).await;
+            gossip.mark_changed(self.clock.now());
+        }
+        self.apply_own_metadata();
+    }
+
+    fn apply_own_metadata(&mut self) {
+        let me = self.membership.identity().member();
+        self.membership.set_metadata(me, self.meta.clone());
+    }
+
+    fn resolve_seeds(&self) {
+        if let Some(cluster) = &self.cluster
+            && !cluster.seeds.is_empty()
+        {
+            let (seeds, resolved) = (cluster.seeds.clone(), self.resolved.0.clone());
+            spawn(async move {
+                let addresses = join::resolve_all(seeds).await;
+                // If the queue is full, an equally good result is already waiting.
+                let _ = resolved.try_send(addresses);
+            });
+        }
+    }
+
+    async fn leave(&mut self) {
+        let now = self.clock.now();
+        self.membership.leave(now);
+        self.apply_effects().await;
+        if let Some(gossip) = self.gossip.take() {
+            gossip.stop().await;
+        }
+    }
+}
+
+/// Rounds the load for gossip. Every metadata change creates a new view on all members, so only
+/// changes of about a quarter are published, and loads below 16 count as 0.
+fn quantise_load(load: u32) -> u32 {
+    let spare = (u32::BITS - load.leading_zeros()).saturating_sub(3);
+    if load < 16 { 0 } else { load >> spare << spare }
+}
+
+/// Returns the fabric's next event. Never completes on a standalone node.
+async fn next_event(cluster: &mut Option<ClusterParts>) -> Option<FabricEvent> {
+    match cluster {
+        Some(cluster) => cluster.events.recv().await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,335 @@
+//! Draining: waits until the node has handed over its calls, registrations and connections.
+//!
+//! The shards do the handover. This module polls their progress, and hangs up calls that no member
+//! can take.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use callring_proto::base::ids::CallId;
+use callring_proto::cluster::view::{MemberInfo, View};
+use callring_proto::io::{CallFilter, CallState, ControlRequest, ControlResponse, Summary};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::NodeRuntime;
+use crate::log;
+
+/// How often drain progress is polled. Each poll visits every call.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a node without a successor spends hanging up its calls.
+const HANG_UP_TIME: Duration = Duration::from_secs(2);
+/// How long a stopping node waits for its CDRs to be delivered.
+const CDR_TIME: Duration = Duration::from_secs(2);
+/// How long a node that is to hang up waits to adopt restored calls.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The signal that ends a call. See [`callring_proto::app::Signal`].
+const HANG_UP: &[u8] = br#"{"hangup":{}}"#;
+/// Time for the members to learn that this node is draining, and for it to learn that they are
+/// sending target refreshes.
+const GOSSIP_DELAY: Duration = Duration::from_secs(1);
+
+/// The drain timed out with calls remaining. The node is still draining.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, thiserror::Error)]
+#[error("calls left: {calls} ({in_setup} still in setup)")]
+pub struct DrainTimeout {
+    /// The number of calls that the node still owns.
+    pub calls: u64,
+    /// How many of those calls are not yet answered.
+    pub in_setup: u64,
+    /// The number of unresponsive shards. Their calls are not counted.
+    pub shards_mute: usize,
+}
+
+impl NodeRuntime {
+    /// Whether calls that no member takes over are left in the store for the next start.
+    fn keeps_calls(&self) -> bool {
+        self.store.is_some() && !self.hangs_up.load(Ordering::Relaxed)
+    }
+
+    /// Whether another member may take this node's calls.
+    fn has_successor(&self) -> bool {
+        let view = self.view();
+        let may_take = |one: &MemberInfo| !one.known || one.takes_calls();
+        view.live().any(|one| one.id != view.me && may_take(one))
+    }
+
+    /// Drains before a stop. If no member can take its calls, a node waits for them to end only if
+    /// it neither keeps them nor has been asked to hang up.
+    pub(crate) async fn drain_to_stop(&self) -> Result<(), DrainTimeout> {
+        if self.hangs_up.load(Ordering::Relaxed) {
+            self.wait_for_recovery().await;
+        }
+        let no_successor = async {
+            loop {
+                // In the first pause, calls that are still ringing get a record.
+                sleep(POLL_INTERVAL).await;
+                let is_decided = self.store.is_some() || self.hangs_up.load(Ordering::Relaxed);
+                if is_decided && !self.has_successor() {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            drained = self.drain(self.stop_timeout) => {
+                // A drain ignores calls that were restored or orphaned and are not yet adopted.
+                if self.hangs_up.load(Ordering::Relaxed) && !self.has_successor() {
+                    self.hang_up().await;
+                }
+                drained
+            }
+            () = no_successor => {
+                if self.keeps_calls() {
+                    let calls = self.remaining_calls().await.calls;
+                    match self.store.as_ref().and_then(|store| store.problem()) {
+                        None => log::info!(calls, "the calls stay in the store for a restart"),
+                        Some(why) => log::warn!(calls, why, "these calls may not be restored"),
+                    }
+                } else {
+                    self.hang_up().await;
+                }
+                Ok(())
+            }
+        }
+    }
+
+    pub(crate) async fn drain(&self, limit: Duration) -> Result<(), DrainTimeout> {
+        let until = Instant::now() + limit;
+        // A handover can finish before the first poll.
+        let owned = u64::from(self.counters.load());
+        self.set_draining(true).await;
+        let first = self.remaining_calls().await;
+        let mut remaining = first;
+        while remaining != DrainTimeout::default() {
+            if Instant::now() >= until {
+                if self.keeps_calls() || !self.is_alone() {
+                    return Err(remaining);
+                }
+                self.hang_up().await;
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL.min(until - Instant::now())).await;
+            remaining = self.remaining_calls().await;
+        }
+        if first != remaining || owned > 0 {
+            log::info!(calls = first.calls.max(owned), "drained");
+            // Messages that have just arrived for those calls may still be in transit to their new
+            // owners.
+            sleep(POLL_INTERVAL.min(until - Instant::now())).await;
+            self.wait_for_target_refreshes(until).await;
+        }
+        self.hand_over_registrations(until).await;
+        self.move_connections(until).await;
+        Ok(())
+    }
+
+    /// Waits for registrations to be handed over. Any that remain would have only one replica,
+    /// possibly on the member that stops next.
+    async fn hand_over_registrations(&self, until: Instant) {
+        let users = self.wait_for_zero(Summary::registrations_left, until).await;
+        if users > 0 {
+            log::warn!(
+                users,
+                "stopping before all registrations were handed over; their replicas take over"
+            );
+        }
+    }
+
+    /// Waits while client connections are closed at a limited rate, which avoids a reconnection
+    /// storm on the other members.
+    async fn move_connections(&self, until: Instant) {
+        if !self.views.borrow().leads_elsewhere() {
+            return; // no other member to reconnect to
+        }
+        let connections = |summary: &Summary| summary.connections_left;
+        let remaining = self.count(connections).await;
+        if remaining == 0 {
+            return;
+        }
+        log::info!(
+            connections = remaining,
+            "closing client connections so that endpoints reconnect to other members"
+        );
+        let remaining = self.wait_for_zero(connections, until).await;
+        if remaining > 0 {
+            log::warn!(
+                connections = remaining,
+                "stopping before all client connections were moved; `stop_timeout_s` must be at \
+                 least 5 + connections / `move_rate`"
+            );
+        }
+        // their last messages are still being forwarded
+        sleep(POLL_INTERVAL.min(until - Instant::now())).await;
+    }
+
+    /// Waits until this node hosts no audio streams, because moving one resets its bot.
+    pub(crate) async fn wait_for_streams(
+        &self,
+        streams: &(dyn Fn() -> usize + Sync),
+        until: Instant,
+    ) {
+        let must_wait = || streams() > 0 && self.has_successor();
+        if must_wait() {
+            log::info!(streams = streams(), "waiting for the audio streams to end");
+        }
+        while must_wait() {
+            if Instant::now() >= until {
+                let text = "stopping with open audio streams; other members resume them";
+                return log::warn!(streams = streams(), "{text}");
+            }
+            sleep(POLL_INTERVAL.min(until - Instant::now())).await;
+        }
+    }
+
+    /// Waits briefly for the sinks that work to confirm their CDRs.
+    pub(crate) async fn wait_for_cdrs(&self) {
+        let pending = |summary: &Summary| {
+            let working = summary
+                .outcomes
+                .cdr_sinks
+                .iter()
+                .filter(|one| one.error.is_none());
+            working.map(|one| one.pending).sum()
+        };
+        self.wait_for_zero(pending, Instant::now() + CDR_TIME).await;
+    }
+
+    /// Waits until `gauge` is zero or the deadline passes. Returns its last value.
+    async fn wait_for_zero(&self, gauge: fn(&Summary) -> u64, until: Instant) -> u64 {
+        loop {
+            let remaining = self.count(gauge).await;
+            if remaining == 0 || Instant::now() >= until {
+                return remaining;
+            }
+            sleep(POLL_INTERVAL.min(until - Instant::now())).await;
+        }
+    }
+
+    async fn count(&self, gauge: fn(&Summary) -> u64) -> u64 {
+        let responses = self.ask(ControlRequest::Summary).await.into_iter();
+        let counts = responses.map(|answer| match answer {
+            ControlResponse::Summary(summary) => gauge(&summary),
+            _ => 0,
+        });
+        counts.sum()
+    }
+
+    fn is_alone(&self) -> bool {
+        self.views.borrow().live().count() < 2
+    }
+
+    /// Waits until this node owns the restored calls that fall to it. A drain ignores the others,
+    /// which would stay in the store.
+    async fn wait_for_recovery(&self) {
+        let until = Instant::now() + self.stop_timeout;
+        while self.is_recovering().await && Instant::now() < until {
+            sleep(POLL_INTERVAL).await;
+        }
+        // A minority adopts nothing, so this wait is short.
+        let until = until.min(Instant::now() + ADOPTION_TIMEOUT);
+        while self.live_calls().await.len() as u64 > self.remaining_calls().await.calls
+            && Instant::now() < until
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Ends the calls that no member takes over.
+    async fn hang_up(&self) {
+        let until = Instant::now() + HANG_UP_TIME;
+        let mut ended = BTreeSet::new();
+        loop {
+            // Calls can still arrive from members that are stopping too.
+            let mut keys = self.live_calls().await;
+            keys.retain(|key| ended.insert(*key));
+            if !keys.is_empty() {
+                log::warn!(
+                    calls = keys.len(),
+                    "no other node can take over the remaining calls, so they are hung up"
+                );
+            }
+            for key in keys {
+                let body = Bytes::from_static(HANG_UP);
+                let signal = self.ask(ControlRequest::Signal { key, body });
+                if timeout_at(until, signal).await.is_err() {
+                    break;
+                }
+            }
+            // Stay for the whole time: a BYE may need a retransmission, or another member may be
+            // sending its own BYEs through this node.
+            if ended.is_empty() || Instant::now() >= until {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        let calls = self.live_calls().await.len();
+        if calls > 0 || self.is_recovering().await {
+            log::warn!(calls, "stopping before every call has been hung up");
+        }
+    }
+
+    /// Whether the store has records that are neither restored nor dropped yet.
+    async fn is_recovering(&self) -> bool {
+        let Some(store) = &self.store else {
+            return false;
+        };
+        self.remaining_calls().await.shards_mute > 0 || store.pending() > 0
+    }
+
+    /// The calls that have not ended, and that this node owns or is next in line to own.
+    async fn live_calls(&self) -> Vec<CallId> {
+        let filter = CallFilter {
+            limit: usize::MAX,
+            ..CallFilter::default()
+        };
+        let calls = self.ask(ControlRequest::Calls(Box::new(filter))).await;
+        let calls = calls.into_iter().filter_map(|answer| match answer {
+            ControlResponse::Calls(calls) => Some(calls),
+            _ => None,
+        });
+        let live = calls
+            .flatten()
+            .filter(|call| call.state != CallState::Ending);
+        live.map(|call| call.key).collect()
+    }
+
+    /// Waits until the new owners have sent target refreshes to endpoints that know only this
+    /// node's address. Until then, this node forwards those endpoints' messages.
+    async fn wait_for_target_refreshes(&self, until: Instant) {
+        let mut views = self.views.clone();
+        let all_refreshed = |view: &Arc<View>| {
+            let mut others = view.live().filter(|info| info.id != view.me);
+            !others.any(|info| info.meta.telling)
+        };
+        if self.is_alone() || !self.has_node_scoped_address {
+            return;
+        }
+        sleep(GOSSIP_DELAY.min(until - Instant::now())).await;
+        if timeout_at(until, views.wait_for(all_refreshed))
+            .await
+            .is_err()
+        {
+            log::warn!(
+                "stopping before all endpoints in calls were sent their new owner's address"
+            );
+        }
+    }
+
+    /// Counts the calls that the node still owns.
+    async fn remaining_calls(&self) -> DrainTimeout {
+        let responses = self.ask(ControlRequest::Summary).await;
+        let mut remaining = DrainTimeout {
+            shards_mute: self.ports.len().saturating_sub(responses.len()),
+            ..DrainTimeout::default()
+        };
+        for answer in responses {
+            if let ControlResponse::Summary(summary) = answer {
+                remaining.calls += summary.calls_owned;
+                remaining.in_setup += summary.in_setup;
+            }
+        }
+        remaining
+    }
+}

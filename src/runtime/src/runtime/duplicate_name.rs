@@ -1,0 +1,194 @@
+//! Detects two running nodes with the same name, as after cloning a machine with its certificate.
+//!
+//! Each one repeatedly takes a higher incarnation and displaces the other. Other members see the
+//! name alternate between two addresses; the nodes themselves are superseded again and again.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Mutex;
+
+use callring_proto::base::ids::{Incarnation, NodeId};
+use callring_proto::base::sort::DynSort as _;
+use callring_proto::base::time::{Duration, Instant};
+use callring_proto::cluster::view::View;
+
+use crate::log;
+use crate::util::locked;
+
+/// The detection window. It is longer than two such nodes take to supersede each other.
+const WINDOW: Duration = Duration::from_secs(60);
+
+/// A node name that two running nodes share.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DuplicateNodeName {
+    /// The shared name.
+    pub name: String,
+    /// The nodes' cluster addresses, as far as this node has seen them.
+    pub addresses: Vec<SocketAddr>,
+}
+
+/// The recent addresses of one node name.
+#[derive(Debug)]
+struct NameHistory {
+    name: String,
+    current: SocketAddr,
+    /// The previous address, and when it was last used.
+    previous: Option<(SocketAddr, Instant)>,
+    /// When a duplicate was last detected.
+    detected_at: Option<Instant>,
+    /// For this node's own name, the incarnation that last superseded it.
+    superseded_by: Option<Incarnation>,
+}
+
+/// Detects duplicate node names. The control task updates it, and the admin interface reads it.
+#[derive(Debug, Default)]
+pub(crate) struct DuplicateDetector(Mutex<BTreeMap<NodeId, NameHistory>>);
+
+impl DuplicateDetector {
+    /// Records the members' current addresses.
+    pub(super) fn note_view(&self, view: &View, now: Instant) {
+        let mut histories = locked(&self.0);
+        histories.retain(|node, _| view.node(*node).is_some() || *node == view.me.node);
+        for info in view.live().filter(|info| info.id != view.me) {
+            let history = histories.entry(info.id.node);
+            let history =
+                history.or_insert_with(|| NameHistory::new(&info.name, info.cluster_addr));
+            if history.current == info.cluster_addr {
+                continue;
+            }
+            let back = |(before, until): (SocketAddr, Instant)| {
+                before == info.cluster_addr && now.since(until) < WINDOW
+            };
+            if history.previous.is_some_and(back) {
+                history.report(now);
+            }
+            history.previous = Some((history.current, now));
+            history.current = info.cluster_addr;
+        }
+    }
+
+    /// Records that a member rejected this node because it knows the later incarnation `by`.
+    pub(super) fn note_superseded(
+        &self,
+        me: NodeId,
+        name: &str,
+        own: SocketAddr,
+        by: Incarnation,
+        now: Instant,
+    ) {
+        let mut histories = locked(&self.0);
+        let history = histories
+            .entry(me)
+            .or_insert_with(|| NameHistory::new(name, own));
+        if history.superseded_by.replace(by) == Some(by) {
+            return; // every member reports the same one, repeatedly
+        }
+        let again = |(_, until): (SocketAddr, Instant)| now.since(until) < WINDOW;
+        if history.previous.is_some_and(again) {
+            history.report(now);
+        }
+        history.previous = Some((own, now));
+    }
+
+    /// Returns the duplicates detected within the window before `now`.
+    pub(crate) fn found(&self, now: Instant) -> Vec<DuplicateNodeName> {
+        let histories = locked(&self.0);
+        let lately =
+            |history: &&NameHistory| history.detected_at.is_some_and(|at| now.since(at) < WINDOW);
+        let duplicate = |history: &NameHistory| {
+            let before = history.previous.map(|(address, _)| address);
+            let mut addresses: Vec<_> = before.into_iter().chain([history.current]).collect();
+            addresses.dyn_sort();
+            addresses.dedup();
+            DuplicateNodeName {
+                name: history.name.clone(),
+                addresses,
+            }
+        };
+        histories.values().filter(lately).map(duplicate).collect()
+    }
+}
+
+impl NameHistory {
+    fn new(name: &str, current: SocketAddr) -> Self {
+        Self {
+            name: name.to_owned(),
+            current,
+            previous: None,
+            detected_at: None,
+            superseded_by: None,
+        }
+    }
+
+    fn report(&mut self, now: Instant) {
+        let known = self.detected_at.is_some_and(|at| now.since(at) < WINDOW);
+        if !known {
+            log::error!(
+                name = self.name,
+                "two nodes are running with this name and disconnect each other; stop one, or \
+                 give it its own name and certificate"
+            );
+        }
+        self.detected_at = Some(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use callring_proto::base::ids::MemberId;
+    use callring_proto::cluster::view::{MemberInfo, MemberState, Metadata};
+
+    use super::*;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::START + Duration::from_secs(seconds)
+    }
+
+    fn view(incarnation: u32, host: u8) -> View {
+        let info = |name: &str, number: u32, host: u8| MemberInfo {
+            id: MemberId {
+                node: NodeId::of(name),
+                incarnation: Incarnation { number, boot: 1 },
+            },
+            name: name.into(),
+            state: MemberState::Alive,
+            cluster_addr: ([10, 0, 0, host], 7060).into(),
+            meta: Metadata::default(),
+            known: true,
+        };
+        let me = info("me", 1, 9);
+        View::new(1, me.id, vec![me, info("a", incarnation, host)])
+    }
+
+    /// A node that moved once, or moved back much later, is not a duplicate.
+    #[test]
+    fn alternating_addresses_indicate_a_duplicate() {
+        let detector = DuplicateDetector::default();
+        detector.note_view(&view(1, 1), at(0));
+        detector.note_view(&view(2, 2), at(10));
+        assert_eq!(detector.found(at(10)), [], "it has moved");
+        detector.note_view(&view(3, 1), at(100));
+        assert_eq!(detector.found(at(100)), [], "and, much later, back");
+        detector.note_view(&view(4, 2), at(101));
+        let found = detector.found(at(102));
+        assert_eq!((found.len(), found[0].addresses.len()), (1, 2));
+        assert_eq!(found[0].name, "a");
+        assert_eq!(detector.found(at(200)), [], "one of them was stopped");
+    }
+
+    /// Being superseded once is not enough.
+    #[test]
+    fn being_superseded_twice_indicates_a_duplicate() {
+        let detector = DuplicateDetector::default();
+        let own = ([10, 0, 0, 1], 7060).into();
+        let supersede = |number, seconds| {
+            let by = Incarnation { number, boot: 1 };
+            detector.note_superseded(NodeId::of("me"), "me", own, by, at(seconds));
+        };
+        supersede(2, 0);
+        supersede(2, 1);
+        assert_eq!(detector.found(at(1)), []);
+        supersede(4, 10);
+        assert_eq!(detector.found(at(11)).len(), 1);
+    }
+}

@@ -1,0 +1,185 @@
+//! Binds the configured SIP listeners. This happens first at startup, so that a port conflict is
+//! reported immediately.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::sync::Arc;
+
+use callring_proto::shard::Listener;
+use callring_proto::sip::locator::Sealer;
+use socket2::{Domain, Protocol, Socket, Type};
+
+use super::config::{NodeConfig, SipListener, StartError};
+use super::connections::{self, BoundStreamListener};
+use super::udp;
+use crate::log;
+use crate::util::Dscp;
+
+/// The TCP listen backlog.
+const BACKLOG: i32 = 4_096;
+
+/// All bound SIP listeners of a node.
+pub(super) struct BoundListeners {
+    /// The listeners as the shards see them.
+    pub(super) descriptors: Vec<Listener>,
+    /// The bound and the advertised address of each listener.
+    pub(super) addresses: Vec<(SocketAddr, Arc<str>)>,
+    /// The bound address of each listener, as `TRANSPORT://ADDRESS`.
+    pub(super) urls: Vec<String>,
+    /// The UDP sockets of each shard.
+    pub(super) sockets: Vec<Sockets>,
+    /// The listeners for connection-oriented transports.
+    pub(super) streams: connections::PendingListeners,
+}
+
+/// A listener whose address has been bound.
+struct BoundListener {
+    address: SocketAddr,
+    descriptor: Listener,
+    sockets: ListenerSockets,
+    config: SipListener,
+}
+
+enum ListenerSockets {
+    /// One socket per shard.
+    Datagrams(Vec<UdpSocket>),
+    Connections(TcpListener),
+}
+
+impl ListenerSockets {
+    fn mark(&self, dscp: Dscp) -> io::Result<()> {
+        match self {
+            Self::Datagrams(sockets) => sockets.iter().try_for_each(|one| dscp.mark(one)),
+            Self::Connections(socket) => dscp.mark(socket),
+        }
+    }
+}
+
+/// One shard's UDP sockets, each with its listener's index and advertised address.
+pub(super) type Sockets = Vec<(u16, UdpSocket, Arc<str>)>;
+
+/// Binds all configured listeners.
+pub(super) fn listen(
+    config: &NodeConfig,
+    sealer: &tokio::sync::watch::Receiver<Arc<Sealer>>,
+) -> Result<BoundListeners, StartError> {
+    let shards = config.shards;
+    let bound = config.sip.iter().map(|listener| bind(listener, shards));
+    let bound: Vec<BoundListener> = bound.collect::<Result<_, _>>()?;
+    if let Some(dscp) = config.dscp {
+        let marked = bound.iter().try_for_each(|one| one.sockets.mark(dscp));
+        let what = "cannot set the DSCP of a SIP listener";
+        marked.map_err(|source| StartError::System { what, source })?;
+    }
+    let address = |one: &BoundListener| (one.address, one.descriptor.advertise.clone());
+    let url = |one: &BoundListener| {
+        let transport = one.descriptor.transport.uri_name();
+        format!("{transport}://{}", one.address)
+    };
+    let descriptors = bound.iter().map(|one| one.descriptor.clone()).collect();
+    let addresses = bound.iter().map(address).collect();
+    let urls = bound.iter().map(url).collect();
+    let (sockets, stream_listeners) = split_sockets(bound, shards);
+    Ok(BoundListeners {
+        descriptors,
+        addresses,
+        urls,
+        sockets,
+        streams: connections::prepare(stream_listeners, config, sealer)?,
+    })
+}
+
+fn bind(listener: &SipListener, shards: u16) -> Result<BoundListener, StartError> {
+    let listen = listener.listen;
+    let sockets = if listener.transport.is_stream() {
+        bind_tcp(listen).map(|(address, socket)| (address, ListenerSockets::Connections(socket)))
+    } else {
+        udp::bind(listen, shards).map(|(address, all)| (address, ListenerSockets::Datagrams(all)))
+    };
+    let (address, sockets) = sockets.map_err(|source| StartError::Bind {
+        address: listen,
+        source,
+    })?;
+    let advertise = match &listener.advertise {
+        Some(name) => name.as_str().into(),
+        None if address.ip().is_unspecified() => {
+            let what = "SIP listener";
+            return Err(StartError::NoAddress { what, address });
+        }
+        None => address.to_string().into(),
+    };
+    Ok(BoundListener {
+        address,
+        descriptor: Listener {
+            transport: listener.transport,
+            advertise,
+            scope: listener.scope,
+        },
+        sockets,
+        config: listener.clone(),
+    })
+}
+
+/// Binds a TCP listener. Connections wait in the kernel's backlog until accepting starts.
+fn bind_tcp(listen: SocketAddr) -> io::Result<(SocketAddr, TcpListener)> {
+    let bound = match open(listen, false) {
+        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
+            log::warn!(
+                address = %listen,
+                "the address is not assigned to this host yet; SIP is served on it once it is"
+            );
+            open(listen, true)
+        }
+        outcome => outcome,
+    };
+    let socket = bound?;
+    Ok((socket.local_addr()?, socket))
+}
+
+/// Opens a listening TCP socket. With `freebind`, the address need not be assigned to this host
+/// yet.
+pub fn open(listen: SocketAddr, freebind: bool) -> io::Result<TcpListener> {
+    let domain = Domain::for_address(listen);
+    let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
+    if listen.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    // Connections of a previous process may linger on the port. A second listener is still
+    // rejected.
+    socket.set_reuse_address(true)?;
+    if freebind && listen.is_ipv6() {
+        socket.set_freebind_v6(true)?;
+    } else if freebind {
+        socket.set_freebind_v4(true)?;
+    }
+    socket.set_nonblocking(true)?;
+    socket.bind(&listen.into())?;
+    socket.listen(BACKLOG)?;
+    Ok(socket.into())
+}
+
+/// Splits the listeners into each shard's UDP sockets and the connection-oriented listeners.
+fn split_sockets(
+    listeners: Vec<BoundListener>,
+    shards: u16,
+) -> (Vec<Sockets>, Vec<BoundStreamListener>) {
+    let mut rows: Vec<Sockets> = (0..shards).map(|_| Vec::new()).collect();
+    let mut streams = Vec::new();
+    for (index, listener) in (0..).zip(listeners) {
+        let advertise = listener.descriptor.advertise;
+        match listener.sockets {
+            ListenerSockets::Datagrams(sockets) => {
+                for (row, socket) in rows.iter_mut().zip(sockets) {
+                    row.push((index, socket, advertise.clone()));
+                }
+            }
+            ListenerSockets::Connections(socket) => streams.push(BoundStreamListener {
+                index,
+                advertise,
+                socket,
+                config: listener.config,
+            }),
+        }
+    }
+    (rows, streams)
+}

@@ -1,0 +1,464 @@
+//! Gossips each member's metadata as key-value pairs, using chitchat over the fabric.
+//!
+//! chitchat has its own clock and tasks, so it cannot be part of the sans-IO core. Its failure
+//! detector is ignored: all states are read, and matched to membership's members by name and
+//! incarnation.
+
+#[cfg(all(test, feature = "server"))]
+mod golden_tests;
+mod transport;
+mod verified;
+
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
+use callring_proto::base::peer::PeerReportMap;
+use callring_proto::base::time::Instant;
+use callring_proto::cluster::cold_start::ColdStartState;
+use callring_proto::cluster::membership::Identity;
+use callring_proto::cluster::view::{Metadata, Role, View};
+use chitchat::{
+    ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion,
+    spawn_chitchat,
+};
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::time::timeout;
+
+use self::transport::FabricTransport;
+use self::verified::{Keys, PROOF, VerifiedMetadata, proof};
+use super::peer_gossip;
+use super::quic::{Fabric, RemoteMember};
+use crate::log;
+use crate::pki::{Revocations, Signer};
+use crate::util::ceiling;
+
+/// The gossip interval while nothing changes. This is most of an idle node's work.
+const GOSSIP_INTERVAL: Duration = Duration::from_secs(1);
+/// How long extra gossip rounds continue after a change.
+const SPREAD_TIME: Duration = Duration::from_secs(2);
+/// How many members each extra round contacts.
+const FANOUT: usize = 3;
+/// How long a dead member's state is retained and gossiped.
+const DEAD_GRACE: Duration = Duration::from_mins(15);
+const DELETED_GRACE: Duration = Duration::from_mins(15);
+/// The minimum time between chitchat restarts. Each one leaves a stale state behind for a while.
+const RESTART_INTERVAL: Duration = Duration::from_secs(5);
+/// This key is written last, so its presence means that all other keys have arrived.
+const COMPLETE: &str = "complete";
+/// The key prefix for reports on named peers.
+const PEER: &str = "peer.";
+/// The key of the nonce epoch.
+const ERA: &str = "era";
+/// The maximum number of SIP listeners, and of labels, read from a member's metadata.
+const LISTED_MAX: usize = 16;
+
+/// chitchat messages from the fabric, with their sender's address. The receiver is shared because
+/// each new incarnation starts a new chitchat instance.
+pub(crate) type Inbound = Arc<Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>>;
+
+/// A running chitchat instance that publishes this node's metadata and verifies that of others.
+pub(crate) struct MetadataGossip {
+    pub(super) handle: ChitchatHandle,
+    transport: FabricTransport,
+    me: Identity,
+    signer: Signer,
+    /// This node's keys and values. `serial` counts their changes.
+    own: Keys,
+    serial: u64,
+    /// chitchat's versions of this node's state. An unexpected change means that another member
+    /// wrote to it.
+    versions: (u64, u64),
+    said: VerifiedMetadata,
+    revoked: watch::Receiver<Revocations>,
+    /// When chitchat was last restarted.
+    last_restart: Option<Instant>,
+    /// The time of the last change that other members may not have yet.
+    last_change: Option<Instant>,
+}
+
+/// Starts an empty chitchat instance in which this node's ID is `name`.
+async fn spawn(
+    me: &Identity,
+    name: &str,
+    transport: &FabricTransport,
+) -> anyhow::Result<ChitchatHandle> {
+    let config = ChitchatConfig {
+        chitchat_id: ChitchatId::new(name, generation(me.incarnation), me.addr),
+        cluster_id: transport.fabric.pki.cluster_id.clone(),
+        gossip_interval: GOSSIP_INTERVAL,
+        listen_addr: me.addr,
+        // The control task contacts members as membership discovers them.
+        seed_nodes: Vec::new(),
+        failure_detector_config: FailureDetectorConfig {
+            dead_node_grace_period: DEAD_GRACE,
+            ..FailureDetectorConfig::default()
+        },
+        marked_for_deletion_grace_period: DELETED_GRACE,
+        catchup_callback: None,
+        extra_liveness_predicate: None,
+        protocol_version: ProtocolVersion::V0,
+    };
+    spawn_chitchat(config, Vec::new(), transport).await
+}
+
+impl MetadataGossip {
+    /// Starts gossiping, and publishes `meta` for `me`.
+    pub(crate) async fn start(
+        me: &Identity,
+        meta: &Metadata,
+        fabric: Arc<Fabric>,
+        inbound: Inbound,
+    ) -> anyhow::Result<Self> {
+        let signer =
+            Signer::new(&fabric.pki.key_pem).context("cannot sign with the node's private key")?;
+        let revoked = fabric.revoked.subscribe();
+        let transport = FabricTransport { fabric, inbound };
+        let mut gossip = Self {
+            handle: spawn(me, &me.name, &transport).await?,
+            transport,
+            me: me.clone(),
+            signer,
+            own: Keys::new(),
+            serial: 0,
+            versions: (0, 0),
+            said: VerifiedMetadata::default(),
+            revoked,
+            last_restart: None,
+            last_change: None,
+        };
+        gossip.publish(meta).await;
+        Ok(gossip)
+    }
+
+    /// Adds or updates `keys` and signs the whole state. Only changed keys are gossiped.
+    async fn set_keys(&mut self, keys: impl IntoIterator<Item = (String, String)>) {
+        self.own.extend(keys);
+        self.serial += 1;
+        let proof = proof(&self.signer, self.me.incarnation, self.serial, &self.own);
+        let chitchat = self.handle.chitchat();
+        let mut chitchat = chitchat.lock().await;
+        let state = chitchat.self_node_state();
+        // A forged version may be the maximum, which cannot be incremented.
+        if state.monotonic_property() == self.versions {
+            let others = self.own.iter().filter(|(key, _)| *key != COMPLETE);
+            for (key, value) in others.chain(self.own.get_key_value(COMPLETE)) {
+                state.set(key, value);
+            }
+            state.set(PROOF, proof);
+            self.versions = state.monotonic_property();
+        }
+    }
+
+    /// Verifies the states received from the members of `view`, and restarts chitchat if necessary.
+    ///
+    /// A forged state is ignored, but it blocks genuine updates. Gossip also delivers it to its
+    /// victim, which then restarts under a fresh chitchat ID. All members do the same after a
+    /// revocation.
+    pub(crate) async fn refresh(&mut self, view: &View, now: Instant) {
+        let forged = self.handle.with_chitchat(|chitchat| {
+            self.said.refresh(chitchat.node_states(), view);
+            chitchat.self_node_state().monotonic_property() != self.versions
+        });
+        // chitchat panics on inconsistent input.
+        let corrupted = forged.await || self.has_ended();
+        let due = corrupted || self.revoked.has_changed().unwrap_or_default();
+        if !due
+            || self
+                .last_restart
+                .is_some_and(|at| now.since(at) < RESTART_INTERVAL)
+        {
+            return;
+        }
+        if corrupted {
+            log::warn!("a member forged this node's metadata; a private key may be stolen");
+        }
+        self.revoked.mark_unchanged();
+        self.last_restart = Some(now);
+        self.handle.abort();
+        let name = format!(
+            "{}/{:x}",
+            self.me.name,
+            getrandom::u64().unwrap_or(self.serial)
+        );
+        match spawn(&self.me, &name, &self.transport).await {
+            Ok(handle) => (self.handle, self.versions) = (handle, (0, 0)),
+            Err(error) => {
+                return log::warn!(%error, "cannot publish this node's metadata for now");
+            }
+        }
+        self.set_keys([]).await;
+        self.mark_changed(now);
+    }
+
+    fn has_ended(&self) -> bool {
+        let ended = pin!(self.handle.termination_watcher());
+        ended
+            .poll(&mut Context::from_waker(Waker::noop()))
+            .is_ready()
+    }
+
+    /// Records a new link's certificate for verifying the member's metadata, and gossips with the
+    /// member.
+    pub(crate) fn on_link_up(&mut self, remote: &RemoteMember) {
+        self.said.on_link_up(remote);
+        self.gossip_with(remote.address);
+    }
+
+    /// Publishes this node's metadata.
+    pub(crate) async fn publish(&mut self, meta: &Metadata) {
+        self.set_keys(write(meta)).await;
+    }
+
+    /// Returns the known metadata of every other member.
+    pub(crate) fn read(&self) -> Vec<(MemberId, Metadata)> {
+        let meta = |keys: &Keys| read(|key| keys.get(key).map(String::as_str));
+        self.said
+            .all()
+            .filter_map(|(id, keys)| Some((id, meta(keys)?)))
+            .collect()
+    }
+
+    /// Publishes this node's peer reports. Each peer has its own key, so only changes are gossiped.
+    pub(crate) async fn publish_peers(&mut self, reports: &PeerReportMap) {
+        let keys = reports
+            .iter()
+            .map(|(name, peer)| (format!("{PEER}{name}"), peer_gossip::write(peer)));
+        self.set_keys(keys.collect::<Keys>()).await;
+    }
+
+    /// Returns the other members' peer reports.
+    pub(crate) fn read_peers(&self) -> Vec<(MemberId, PeerReportMap)> {
+        let all = self.said.all().map(|(id, keys)| {
+            let reports = keys.iter().filter_map(|(key, value)| {
+                let name = key.strip_prefix(PEER)?;
+                let is_idle = value == peer_gossip::IDLE && peer_gossip::is_of_peer(name);
+                (!is_idle).then(|| (name.to_owned(), peer_gossip::read(value)))
+            });
+            (id, reports.collect::<PeerReportMap>())
+        });
+        all.filter(|(_, reports)| !reports.is_empty()).collect()
+    }
+
+    /// Publishes this node's nonce epoch.
+    pub(crate) async fn publish_nonce_epoch(&mut self, epoch: u32) {
+        self.set_keys([(ERA.to_owned(), epoch.to_string())]).await;
+    }
+
+    /// Returns the highest nonce epoch in gossip. Values above the ceiling are ignored, so that no
+    /// member can exhaust the counter.
+    pub(crate) async fn read_nonce_epoch(&self) -> u32 {
+        self.handle
+            .with_chitchat(|chitchat| {
+                let states = chitchat.node_states().values();
+                let epochs = states.filter_map(|state| state.get(ERA)?.parse().ok());
+                let max = ceiling();
+                epochs
+                    .filter(|epoch| *epoch <= max)
+                    .max()
+                    .unwrap_or_default()
+            })
+            .await
+    }
+
+    /// Starts extra gossip rounds, because this node has a change that others may lack.
+    pub(crate) fn mark_changed(&mut self, now: Instant) {
+        self.last_change = Some(now);
+    }
+
+    /// Gossips with a few of `members` if there was a recent change.
+    pub(crate) fn spread(&mut self, members: &[SocketAddr], now: Instant) {
+        self.last_change = self
+            .last_change
+            .filter(|since| now.since(*since) < SPREAD_TIME);
+        if self.last_change.is_some() {
+            // The random offset only keeps nodes from all contacting the same members.
+            let random = getrandom::u32()
+                .ok()
+                .and_then(|random| usize::try_from(random).ok());
+            let from = random
+                .unwrap_or_default()
+                .checked_rem(members.len())
+                .unwrap_or_default();
+            let targets = members.iter().cycle().skip(from);
+            for member in targets.take(members.len().min(FANOUT)) {
+                self.gossip_with(*member);
+            }
+        }
+    }
+
+    /// Starts one gossip exchange with `address`.
+    pub(crate) fn gossip_with(&self, address: SocketAddr) {
+        let _ = self.handle.gossip(address);
+    }
+
+    /// Shuts chitchat down, waiting at most one second.
+    pub(crate) async fn stop(self) {
+        let _ = timeout(Duration::from_secs(1), self.handle.shutdown()).await;
+    }
+}
+
+/// Encodes an incarnation as a chitchat generation, preserving order.
+fn generation(incarnation: Incarnation) -> u64 {
+    (u64::from(incarnation.number) << 32) | u64::from(incarnation.boot)
+}
+
+fn member(id: &ChitchatId) -> MemberId {
+    let low = |value: u64| u32::try_from(value & u64::from(u32::MAX)).unwrap_or_default();
+    MemberId {
+        node: NodeId::of(id.node_id.split('/').next().unwrap_or_default()),
+        incarnation: Incarnation {
+            number: low(id.generation_id >> 32),
+            boot: low(id.generation_id),
+        },
+    }
+}
+
+fn write(meta: &Metadata) -> Vec<(String, String)> {
+    let role = match meta.role {
+        Role::Member => "member",
+        Role::Edge => "edge",
+    };
+    // Release 3bb3eee would take the in-memory marker for a list of members.
+    let is_unread = meta.night.is_store_unread();
+    let night = if is_unread {
+        ColdStartState::Woke([].into())
+    } else {
+        meta.night.clone()
+    };
+    [
+        ("zone", meta.zone.to_string()),
+        ("site", meta.site.to_string()),
+        ("labels", meta.labels.join(" ")),
+        ("intake", meta.intake.to_string()),
+        ("weight", meta.weight.to_string()),
+        ("role", role.to_owned()),
+        ("draining", meta.draining.to_string()),
+        ("sip", meta.sip.join(" ")),
+        ("version", meta.version.to_string()),
+        ("wire", meta.wire.to_string()),
+        ("shards", meta.shards.to_string()),
+        ("config_hash", format!("{:016x}", meta.config_hash)),
+        ("load", meta.load.to_string()),
+        ("telling", meta.telling.to_string()),
+        ("night", serde_json::json!(night).to_string()),
+        ("store_unread", is_unread.to_string()),
+        (COMPLETE, "1".to_owned()),
+    ]
+    .map(|(key, value)| (key.to_owned(), value))
+    .into()
+}
+
+/// Parses metadata, using the default for any value that this build cannot read. Returns `None` if
+/// the keys are incomplete.
+fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
+    get(COMPLETE)?;
+    let default = Metadata::default();
+    let number = |key: &str| get(key).and_then(|value| value.parse::<u64>().ok());
+    let small = |key: &str| number(key).and_then(|value| u16::try_from(value).ok());
+    let sip = get("sip").unwrap_or_default().split_whitespace();
+    let labels = get("labels").unwrap_or_default().split_whitespace();
+    Some(Metadata {
+        zone: get("zone").unwrap_or_default().into(),
+        site: get("site").unwrap_or_default().into(),
+        labels: labels.take(LISTED_MAX).map(Into::into).collect(),
+        intake: number("intake")
+            .and_then(|percent| u8::try_from(percent.min(100)).ok())
+            .unwrap_or(default.intake),
+        weight: small("weight").unwrap_or(default.weight),
+        role: match get("role") {
+            Some("edge") => Role::Edge,
+            _ => Role::Member,
+        },
+        draining: get("draining") == Some("true"),
+        sip: sip.take(LISTED_MAX).map(Into::into).collect(),
+        version: get("version").unwrap_or_default().into(),
+        wire: small("wire")
+            .and_then(|wire| u8::try_from(wire).ok())
+            .unwrap_or(default.wire),
+        shards: small("shards").unwrap_or(default.shards),
+        config_hash: get("config_hash")
+            .and_then(|text| u64::from_str_radix(text, 16).ok())
+            .unwrap_or_default(),
+        load: number("load")
+            .and_then(|load| u32::try_from(load).ok())
+            .unwrap_or_default(),
+        telling: get("telling") == Some("true"),
+        night: match get("store_unread") {
+            Some("true") => ColdStartState::store_unread(),
+            _ => serde_json::from_str(get("night").unwrap_or_default()).unwrap_or_default(),
+        },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    fn round_trip(
+        meta: &Metadata,
+        change: impl Fn(&mut BTreeMap<String, String>),
+    ) -> Option<Metadata> {
+        let mut keys: BTreeMap<_, _> = write(meta).into_iter().collect();
+        change(&mut keys);
+        read(|key| keys.get(key).map(String::as_str))
+    }
+
+    /// Values that cannot be parsed fall back to their defaults.
+    #[test]
+    fn metadata_round_trips_through_keys() {
+        let meta = Metadata {
+            zone: "rack-a".into(),
+            site: "west".into(),
+            labels: vec!["gpu".into(), "tier=2".into()],
+            intake: 30,
+            weight: 250,
+            role: Role::Edge,
+            draining: true,
+            sip: vec!["udp://10.0.0.1:5060".into(), "udp://[::1]:5060".into()],
+            version: "1.2.3".into(),
+            wire: 2,
+            shards: 8,
+            config_hash: u64::MAX - 1,
+            load: 77,
+            telling: true,
+            night: ColdStartState::store_unread(),
+        };
+        assert_eq!(round_trip(&meta, |_| ()), Some(meta.clone()));
+        let strange = round_trip(&meta, |keys| {
+            for key in ["weight", "shards", "wire", "load", "config_hash", "role"] {
+                keys.insert(key.into(), "-99999999999999999999".into());
+            }
+        });
+        let strange = strange.unwrap();
+        assert_eq!(strange.weight, Metadata::default().weight);
+        assert_eq!((strange.role, strange.load), (Role::Member, 0));
+        let half = round_trip(&meta, |keys| {
+            keys.remove(COMPLETE);
+        });
+        assert_eq!(half, None);
+    }
+
+    #[test]
+    fn generation_preserves_incarnation_and_order() {
+        let incarnation = |number, boot| Incarnation { number, boot };
+        assert!(generation(incarnation(2, 0)) > generation(incarnation(1, u32::MAX)));
+        let id = ChitchatId::new(
+            "a",
+            generation(incarnation(7, 9)),
+            ([127, 0, 0, 1], 1).into(),
+        );
+        let expected = MemberId {
+            node: NodeId::of("a"),
+            incarnation: incarnation(7, 9),
+        };
+        assert_eq!(member(&id), expected);
+    }
+}

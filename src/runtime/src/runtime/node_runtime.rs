@@ -1,0 +1,438 @@
+//! Starts a node's components in order, and owns them while the node runs.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use callring_proto::base::ids::{MemberId, NodeId};
+use callring_proto::base::time::Instant;
+use callring_proto::cluster::membership::NAME_BYTES_MAX;
+use callring_proto::cluster::view::{Role, View};
+use callring_proto::shard::{Listener, Scope, ShardConfig};
+use callring_proto::sip::locator::Sealer;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+
+use super::admission_weight::AdmissionWeight;
+use super::assemble::{
+    join_cluster, link_runtime, own_metadata, preset, sealer, seed, system_error, threads, wire_max,
+};
+use super::config::{NodeConfig, SipLimits, StartError};
+use super::connections::{
+    ConnectionContext, ConnectionCounters, Dialer, ListenerTasks, PendingListeners,
+    SipCertificates, StreamParts,
+};
+use super::control::{Command, ControlParts, ControlTask};
+use super::dns_runner::DnsRunner;
+use super::duplicate_name::DuplicateDetector;
+use super::listeners::{Sockets, listen};
+use super::local_addresses::LocalAddresses;
+use super::peer_gossip::PeerReports;
+use super::quic::Fabric;
+use super::recorder::CaptureSink;
+use super::shard_loop::{LocalInput, ShardMachine, ShardParts, ShardPort, ShardQueues, port};
+use super::stats::NodeCounters;
+use super::store_host::StorePorts;
+use super::task_runner::TaskRunner;
+use super::thread::ShardThread;
+use crate::log;
+use crate::store::{Health, Recovery};
+use crate::tasks::Tasks;
+use crate::util::memory_limit::MemoryMonitor;
+use crate::util::{Clock, locked, spawn};
+
+/// How long startup waits for other members to appear after a seed has responded.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The capacity of the control task's command queue.
+const COMMAND_QUEUE: usize = 64;
+
+/// The components of a running node, behind the public `Node` handle.
+pub struct NodeRuntime {
+    pub(crate) name: String,
+    pub(crate) sip: Vec<(SocketAddr, Arc<str>)>,
+    /// The bound address of each listener, as `TRANSPORT://ADDRESS`.
+    pub(crate) urls: Vec<String>,
+    pub(crate) views: watch::Receiver<Arc<View>>,
+    pub(super) ports: Arc<[ShardPort]>,
+    pub(crate) counters: Arc<NodeCounters>,
+    /// The task functions, which hold the node's service errors and HTTP settings.
+    pub(crate) tasks: Tasks,
+    pub(crate) connection_counters: Arc<ConnectionCounters>,
+    /// The TLS certificates for SIP connections.
+    pub(crate) certificates: Arc<SipCertificates>,
+    /// State shared by all SIP connections. It is set before the shards start.
+    pub(crate) connection_context: OnceLock<Arc<ConnectionContext>>,
+    /// The connection listeners. They are started last.
+    pub(super) streams: OnceLock<ListenerTasks>,
+    pub peer_reports: Arc<PeerReports>,
+    pub(crate) duplicates: Arc<DuplicateDetector>,
+    /// The sink of the most recent capture.
+    pub(super) capture: Mutex<Option<CaptureSink>>,
+    pub(crate) clock: Clock,
+    /// `None` if the node has no store.
+    pub(crate) store: Option<Arc<Health>>,
+    /// Calls that no member takes over are hung up at a stop, although there is a store.
+    pub(crate) hangs_up: AtomicBool,
+    pub(crate) fabric: Option<Arc<Fabric>>,
+    pub(super) commands: mpsc::Sender<Command>,
+    pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
+    failed: watch::Receiver<Option<String>>,
+    pub(crate) stop_timeout: Duration,
+    pub(crate) stop_asked: watch::Sender<bool>,
+    pub(super) stopping: tokio::sync::Mutex<bool>,
+    pub(crate) sealer: watch::Sender<Arc<Sealer>>,
+    /// A round-robin counter that picks the shard for an originated call.
+    pub(super) next_shard: AtomicUsize,
+    /// Whether endpoints are given an address that does not outlive this node.
+    pub(super) has_node_scoped_address: bool,
+}
+
+impl NodeRuntime {
+    /// Starts the node with the given shard implementation.
+    pub(crate) async fn start<M: ShardMachine + 'static>(
+        config: NodeConfig,
+        version: &str,
+        build: impl Fn(ShardConfig) -> M + Clone + Send + 'static,
+    ) -> Result<Self, StartError> {
+        check(&config)?;
+        let clock = Clock::start();
+        let (sealer, keys) = watch::channel(sealer(&config)?);
+        let listening = listen(&config, &keys)?;
+        let (listeners, threads) = (&listening.descriptors, threads(config.shards)?);
+        let (ports, queues): (Vec<_>, Vec<_>) = (0..config.shards).map(|_| port()).unzip();
+        let ports: Arc<[ShardPort]> = ports.into();
+        let (counters, first_keys) = (Arc::<NodeCounters>::default(), keys.borrow().clone());
+        let recovery = read_store(&config, &first_keys, &counters).await;
+        let (settings, links) = ((&config, recovery.as_ref()), link_runtime(&threads));
+        let (identity, has_members, cluster) = join_cluster(settings, &ports, clock, links).await?;
+        let (me, (failed, failed_end)) = (identity.member(), watch::channel(None));
+        let (commands, commands_end) = mpsc::channel(COMMAND_QUEUE);
+        let (views, views_end) = watch::channel(Arc::new(View::new(0, me, Vec::new())));
+        let node = Self {
+            name: config.name.clone(),
+            sip: listening.addresses,
+            urls: listening.urls,
+            views: views_end,
+            ports: ports.clone(),
+            counters,
+            tasks: config.tasks.clone(),
+            store: recovery.as_ref().map(Recovery::health),
+            hangs_up: AtomicBool::new(false),
+            connection_counters: Arc::default(),
+            certificates: listening.streams.certificates(),
+            connection_context: OnceLock::new(),
+            streams: OnceLock::new(),
+            peer_reports: Arc::default(),
+            duplicates: Arc::default(),
+            capture: Mutex::default(),
+            clock,
+            fabric: cluster.as_ref().map(|parts| parts.fabric.clone()),
+            commands,
+            threads: Mutex::default(),
+            failed: failed_end,
+            stop_timeout: config.stop_timeout,
+            stop_asked: watch::Sender::new(false),
+            sealer,
+            next_shard: AtomicUsize::new(0),
+            has_node_scoped_address: listeners.iter().any(|one| one.scope == Scope::Node),
+            stopping: tokio::sync::Mutex::new(false),
+        };
+        let context = node.init_connection_context(me, config.limits);
+        let joined_by = (has_members || recovery.is_some()).then(|| clock.now() + JOIN_TIMEOUT);
+        let dialer = Dialer::new(&context, &listening.streams, node.bound());
+        let shards = node.shards(listeners, (me, joined_by), dialer);
+        let inputs = queues.into_iter().zip(listening.sockets);
+        shards.start(threads.into_iter().zip(inputs), &config, &build, &failed)?;
+        let parts = ControlParts {
+            identity,
+            config: preset(config.cluster.as_ref()),
+            seed: seed()?,
+            meta: own_metadata(&config, version, listeners, recovery.as_ref()),
+            clock,
+            ports,
+            views,
+            commands: commands_end,
+            counters: node.counters.clone(),
+            twins: node.duplicates.clone(),
+            board: node.peer_reports.clone(),
+            uses_auth: config.apps.has_users(),
+            cluster,
+        };
+        node.start_control(parts, &config, has_members).await?;
+        let streams = listening.streams;
+        node.start_accepting(recovery, streams, &context).await?;
+        Ok(node)
+    }
+
+    /// Restores calls from the store, if any, and then starts accepting connections.
+    async fn start_accepting(
+        &self,
+        recovery: Option<Recovery>,
+        listeners: PendingListeners,
+        context: &Arc<ConnectionContext>,
+    ) -> Result<(), StartError> {
+        if let Some(recovery) = recovery {
+            let host = Arc::new(StorePorts {
+                ports: self.ports.clone(),
+                counters: self.counters.clone(),
+                fabric: self.fabric.as_ref().map(Arc::downgrade).unwrap_or_default(),
+                commands: self.commands.downgrade(),
+            });
+            let ran = recovery.run(host, self.views.clone(), self.clock).await;
+            ran.map_err(|source| system_error("the store's thread", source))?;
+        }
+        // This runs only once.
+        let _ = self
+            .streams
+            .set(ListenerTasks::open(listeners, context, &self.views));
+        Ok(())
+    }
+
+    /// Collects what is needed to start the shards.
+    fn shards(
+        &self,
+        named: &[Listener],
+        (me, joined_by): (MemberId, Option<Instant>),
+        dialer: Dialer,
+    ) -> ShardLauncher<'_> {
+        let listeners = u16::try_from(named.len()).unwrap_or(u16::MAX);
+        ShardLauncher {
+            runtime: self,
+            tasks: TaskRunner::new(self.tasks.clone(), self.counters.clone()),
+            locals: Arc::new(LocalAddresses::new(listeners)),
+            dialer,
+            peer_reports: self.peer_reports.clone(),
+            me,
+            listeners: named.to_vec(),
+            joined_by,
+        }
+    }
+
+    /// Creates the state shared by all SIP connections.
+    fn init_connection_context(&self, me: MemberId, limits: SipLimits) -> Arc<ConnectionContext> {
+        let new = || {
+            Arc::new(ConnectionContext::new(StreamParts {
+                me,
+                clock: self.clock,
+                ports: self.ports.clone(),
+                limits,
+                counters: self.connection_counters.clone(),
+            }))
+        };
+        self.connection_context.get_or_init(new).clone()
+    }
+
+    /// Starts the control task, and with it the membership protocol.
+    async fn start_control(
+        &self,
+        parts: ControlParts,
+        config: &NodeConfig,
+        has_members: bool,
+    ) -> Result<(), StartError> {
+        let me = parts.identity.member();
+        let control = ControlTask::start(parts)
+            .await
+            .map_err(|error| system_error("metadata gossip", std::io::Error::other(error)))?;
+        spawn(control.run());
+        let (weight, own) = (
+            AdmissionWeight::new(&config.placement),
+            self.counters.clone(),
+        );
+        spawn(weight.run((self.clock, own), self.commands.downgrade()));
+        if has_members {
+            self.wait_for_members().await;
+        }
+        let shards = self.ports.len();
+        log::info!(name = self.name, ?me, shards, "node started");
+        Ok(())
+    }
+
+    /// Waits briefly for another member. Calls served before then would have no replica.
+    async fn wait_for_members(&self) {
+        let mut views = self.views.clone();
+        let has_members = |view: &Arc<View>| {
+            let mut live = view.live();
+            live.any(|member| member.id != view.me && member.known)
+        };
+        if timeout(JOIN_TIMEOUT, views.wait_for(has_members))
+            .await
+            .is_err()
+        {
+            log::warn!(
+                "a seed responded, but no member is known yet; starting alone, without replicas"
+            );
+        }
+    }
+
+    pub(crate) fn view(&self) -> Arc<View> {
+        self.views.borrow().clone()
+    }
+
+    /// The bound addresses of the SIP listeners.
+    pub(super) fn bound(&self) -> Arc<[SocketAddr]> {
+        self.sip.iter().map(|(address, _)| *address).collect()
+    }
+
+    pub(crate) async fn set_draining(&self, draining: bool) {
+        let (done, applied) = oneshot::channel();
+        let command = Command::Draining(draining, done);
+        if self.commands.send(command).await.is_ok() {
+            // An error means that the control task has ended.
+            let _ = applied.await;
+        }
+    }
+
+    pub(crate) async fn forget_member(&self, node: NodeId) -> bool {
+        let (done, forgotten) = oneshot::channel();
+        let _ = self.commands.send(Command::Forget(node, done)).await;
+        forgotten.await.unwrap_or_default()
+    }
+
+    pub(crate) async fn failed(&self) -> String {
+        let Some(fabric) = &self.fabric else {
+            return self.shard_failed().await;
+        };
+        tokio::select! {
+            reason = self.shard_failed() => reason,
+            reason = fabric.wait_until_revoked() => reason,
+        }
+    }
+
+    async fn shard_failed(&self) -> String {
+        let mut failed = self.failed.clone();
+        match failed.wait_for(Option::is_some).await {
+            Ok(reason) => reason.clone().unwrap_or_default(),
+            // Every shard stopped normally.
+            Err(_) => std::future::pending().await,
+        }
+    }
+}
+
+impl Drop for NodeRuntime {
+    fn drop(&mut self) {
+        // The control task ends when its command queue closes, and announces the leave if the
+        // fabric is still open.
+        for port in self.ports.iter() {
+            let _ = port.local.try_send(LocalInput::Stop);
+        }
+        if let Some(fabric) = &self.fabric {
+            fabric.abandon();
+        }
+    }
+}
+
+/// Reads the store, if the node has one and holds records.
+async fn read_store(
+    config: &NodeConfig,
+    sealer: &Sealer,
+    counters: &NodeCounters,
+) -> Option<Recovery> {
+    let holds_records = config.cluster.is_some() && config.role == Role::Member;
+    let options = config.store.clone().filter(|_| holds_records)?;
+    Some(Recovery::read(options, sealer, &|| counters.store_failures.one()).await)
+}
+
+fn check(config: &NodeConfig) -> Result<(), StartError> {
+    if config.name.is_empty() || config.name.len() > NAME_BYTES_MAX {
+        return Err(StartError::Name(config.name.clone()));
+    }
+    if config.sip.is_empty() || config.sip.len() > usize::from(u16::MAX) {
+        return Err(StartError::NoListener);
+    }
+    if config.shards == 0 {
+        return Err(StartError::NoShard);
+    }
+    Ok(())
+}
+
+/// Builds and starts a node's shards.
+struct ShardLauncher<'a> {
+    runtime: &'a NodeRuntime,
+    tasks: TaskRunner,
+    locals: Arc<LocalAddresses>,
+    dialer: Dialer,
+    peer_reports: Arc<PeerReports>,
+    me: MemberId,
+    listeners: Vec<Listener>,
+    joined_by: Option<Instant>,
+}
+
+impl ShardLauncher<'_> {
+    /// Starts one shard on each thread.
+    fn start<M: ShardMachine + 'static>(
+        &self,
+        threads: impl Iterator<Item = (ShardThread<M>, (ShardQueues, Sockets))>,
+        config: &NodeConfig,
+        build: &(impl Fn(ShardConfig) -> M + Clone + Send + 'static),
+        failed: &watch::Sender<Option<String>>,
+    ) -> Result<(), StartError> {
+        for (shard, (thread, own)) in (0..).zip(threads) {
+            let (parts, core) = (
+                self.parts(shard, own, config),
+                self.shard_config(shard, config)?,
+            );
+            let fabric = self.runtime.fabric.clone();
+            let colocated = fabric.filter(|_| config.shards == 1);
+            let build = build.clone();
+            let thread = thread.run(
+                parts,
+                move || build(core),
+                on_end(failed.clone()),
+                colocated,
+            );
+            locked(&self.runtime.threads).push(thread);
+        }
+        Ok(())
+    }
+
+    fn parts(
+        &self,
+        shard: u16,
+        (queues, sockets): (ShardQueues, Sockets),
+        config: &NodeConfig,
+    ) -> ShardParts {
+        ShardParts {
+            shard,
+            node: self.me.node,
+            clock: self.runtime.clock,
+            sockets,
+            queues,
+            ports: self.runtime.ports.clone(),
+            counters: self.runtime.counters.clone(),
+            locals: self.locals.clone(),
+            tasks: self.tasks.clone(),
+            dns: DnsRunner::new(self.runtime.counters.clone()),
+            dialer: self.dialer.clone(),
+            peer_reports: self.peer_reports.clone(),
+            memory: MemoryMonitor::new(config.apps.granted().and_then(|one| one.memory_mb)),
+        }
+    }
+
+    fn shard_config(&self, shard: u16, config: &NodeConfig) -> Result<ShardConfig, StartError> {
+        let quotas = config.apps.granted().cloned().unwrap_or_default();
+        Ok(ShardConfig {
+            shard,
+            shards: config.shards,
+            listeners: self.listeners.clone(),
+            replication: config.replication.clone(),
+            sealer: self.runtime.sealer.borrow().clone(),
+            apps: config.apps.clone().shares(quotas),
+            view: Arc::new(View::new(0, self.me, Vec::new())),
+            seed: seed()?,
+            wire_max: wire_max(config),
+            joined_by: self.joined_by,
+            move_rate: config.limits.move_rate / u32::from(config.shards.max(1)),
+        })
+    }
+}
+
+/// Returns a callback that marks the node as failed if a shard's thread ends with an error.
+fn on_end(failed: watch::Sender<Option<String>>) -> impl FnOnce(Option<String>) {
+    move |reason| {
+        if reason.is_some() {
+            failed.send_replace(reason);
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! Exchanges reports on SIP peers (call counts, rates and reachability) among shards and members.
+//! This module only aggregates and encodes them; the shards act on them.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+use callring_proto::base::ids::MemberId;
+#[cfg(feature = "server")]
+use callring_proto::base::peer::DrainMode;
+use callring_proto::base::peer::{
+    DrainSetting, OVERLOAD_REPORT, PeerReport, PeerReportMap, merge_reports,
+};
+use tokio::sync::Notify;
+
+use crate::util::locked;
+
+/// The maximum number of addresses, and of per-shard rates, parsed from one report.
+const ITEMS_MAX: usize = 256;
+
+/// The encoded report on a peer without calls or pings.
+pub(super) const IDLE: &str = "0 - -";
+
+/// Returns whether this is the name of a peer. The names of other reports begin with a tab.
+pub(super) fn is_of_peer(name: &str) -> bool {
+    !name.starts_with('\t')
+}
+
+/// The latest peer reports of each local shard.
+#[derive(Debug, Default)]
+pub struct PeerReports {
+    reports: Mutex<Vec<PeerReportMap>>,
+    /// The aggregate of the other live members.
+    members: Mutex<PeerReportMap>,
+    /// The latest known drain settings. Every member publishes them, so they outlive their source.
+    drains: Mutex<PeerReportMap>,
+    /// Notified when the overloaded servers change, which must not wait for the next tick.
+    pub(crate) urgent: Notify,
+}
+
+impl PeerReports {
+    fn of_node(&self) -> PeerReportMap {
+        merge_reports(locked(&self.reports).iter().chain([&*locked(&self.drains)]))
+    }
+
+    /// Returns the aggregate of all live members.
+    #[cfg(feature = "server")]
+    pub fn of_cluster(&self) -> PeerReportMap {
+        merge_reports([&self.of_node(), &*locked(&self.members)])
+    }
+
+    /// Changes a server's drain mode on all members.
+    #[cfg(feature = "server")]
+    pub fn set_drain(&self, server: SocketAddr, mode: DrainMode) {
+        let mut drains = locked(&self.drains);
+        let known = DrainSetting::all(&drains).find(|(one, _)| *one == server);
+        let version = known.map_or(0, |(_, one)| one.version) + 1;
+        drains.extend([DrainSetting { version, mode }.report(server)]);
+        self.urgent.notify_one();
+    }
+
+    /// Stores the aggregate of the other members, and returns it with the latest drain settings.
+    fn update_members(&self, members: &PeerReportMap) -> PeerReportMap {
+        locked(&self.members).clone_from(members);
+        let mut drains = locked(&self.drains);
+        let merged = merge_reports([members, &*drains]);
+        *drains = DrainSetting::all(&merged)
+            .map(|(server, one)| one.report(server))
+            .collect();
+        merged
+    }
+
+    /// Replaces a shard's report. Idle peers are left out, so that they cost nothing at each tick.
+    pub(crate) fn put(&self, shard: u16, mut report: PeerReportMap) {
+        report.retain(|name, one| !is_of_peer(name) || *one != PeerReport::default());
+        let shard = usize::from(shard);
+        let mut reports = locked(&self.reports);
+        if reports.len() <= shard {
+            reports.resize_with(shard + 1, PeerReportMap::new);
+        }
+        if reports[shard].get(OVERLOAD_REPORT) != report.get(OVERLOAD_REPORT) {
+            self.urgent.notify_one();
+        }
+        reports[shard] = report;
+    }
+}
+
+/// Remembers the reports already distributed, so that only changes are sent.
+#[derive(Debug, Default)]
+pub(crate) struct ReportTracker {
+    /// The aggregate last published to the members.
+    published: PeerReportMap,
+    /// The aggregate last sent to each shard.
+    sent: Vec<Arc<PeerReportMap>>,
+}
+
+impl ReportTracker {
+    /// Returns this node's aggregate if it has changed since it was last published.
+    /// A peer that has become idle has an empty report, which replaces the published one.
+    pub(crate) fn own(&mut self, board: &PeerReports) -> Option<PeerReportMap> {
+        let mut own = board.of_node();
+        if own == self.published {
+            return None;
+        }
+        let before = std::mem::replace(&mut self.published, own.clone());
+        for name in before.into_keys().filter(|name| is_of_peer(name)) {
+            own.entry(name).or_default();
+        }
+        Some(own)
+    }
+
+    /// Forgets what was published, because a new incarnation starts with empty metadata.
+    pub(crate) fn reset(&mut self) {
+        self.published.clear();
+    }
+
+    /// Returns, for each shard, the aggregate of all other shards and live members, if it has
+    /// changed.
+    pub(crate) fn others(
+        &mut self,
+        shards: usize,
+        board: &PeerReports,
+        members: &[(MemberId, PeerReportMap)],
+        is_live: impl Fn(MemberId) -> bool,
+    ) -> Vec<(usize, Arc<PeerReportMap>)> {
+        let reports = locked(&board.reports).clone();
+        let live = members.iter().filter(|(member, _)| is_live(*member));
+        let live = board.update_members(&merge_reports(live.map(|(_, report)| report)));
+        self.sent.resize_with(shards, Arc::default);
+        let mut new = Vec::new();
+        for (shard, sent) in self.sent.iter_mut().enumerate() {
+            let siblings = reports.iter().enumerate().filter(|(at, _)| *at != shard);
+            let siblings = siblings.map(|(_, report)| report);
+            let report = merge_reports(std::iter::once(&live).chain(siblings));
+            if report != **sent {
+                *sent = Arc::new(report);
+                new.push((shard, Arc::clone(sent)));
+            }
+        }
+        new
+    }
+}
+
+/// Encodes a report as a metadata value: calls, rates and unreachable addresses. In `12 5+7 -` the
+/// peer is not monitored from here; in `12 - =` all of its addresses respond.
+pub(super) fn write(report: &PeerReport) -> String {
+    let joined = |items: Vec<String>, none: &str, mark: &str| match items.as_slice() {
+        [] => none.to_owned(),
+        items => items.join(mark),
+    };
+    let rates = report.rates.iter().map(ToString::to_string).collect();
+    let down = report.down.as_ref().map_or_else(
+        || "-".to_owned(),
+        |down| joined(down.iter().map(ToString::to_string).collect(), "=", ","),
+    );
+    format!("{} {} {down}", report.calls, joined(rates, "-", "+"))
+}
+
+/// Decodes a report, ignoring any part that cannot be parsed.
+pub(super) fn read(text: &str) -> PeerReport {
+    let mut words = text.split(' ');
+    let calls = words.next().and_then(|word| word.parse().ok());
+    let rates = words.next().unwrap_or_default().split('+').take(ITEMS_MAX);
+    let rates = rates.filter_map(|rate| rate.parse().ok());
+    let down = words.next().filter(|word| !word.is_empty() && *word != "-");
+    let addresses = |word: &str| -> Vec<SocketAddr> {
+        let words = word.split(',').take(ITEMS_MAX);
+        words.filter_map(|address| address.parse().ok()).collect()
+    };
+    PeerReport {
+        calls: calls.unwrap_or_default(),
+        rates: rates.collect(),
+        down: down.map(addresses),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use callring_proto::base::ids::{Incarnation, NodeId};
+
+    use super::*;
+
+    #[test]
+    fn idle_peer_is_published_only_to_replace_its_report() {
+        let (board, mut tracker) = (PeerReports::default(), ReportTracker::default());
+        let mut publish = |calls| {
+            let reports = [("a", calls), ("b", 0)];
+            board.put(
+                0,
+                reports
+                    .map(|(name, calls)| (name.into(), PeerReport::counter(calls)))
+                    .into(),
+            );
+            let own = tracker.own(&board).unwrap_or_default();
+            Vec::from_iter(
+                own.iter()
+                    .map(|(name, one)| format!("{name} {}", write(one))),
+            )
+        };
+        assert_eq!(publish(0), [""; 0]);
+        assert_eq!(publish(1), ["a 1 - -"]);
+        assert_eq!(publish(0), [format!("a {IDLE}")]);
+        assert_eq!(publish(0), [""; 0]);
+    }
+
+    #[test]
+    fn report_round_trips_through_text() {
+        let down = |addresses: &[&str]| {
+            let addresses = addresses.iter().map(|one| one.parse().unwrap());
+            Some(addresses.collect::<Vec<SocketAddr>>())
+        };
+        for (calls, rates, down, text) in [
+            (0, vec![], None, "0 - -"),
+            (12, vec![5, 7], down(&[]), "12 5+7 ="),
+            (
+                1,
+                vec![],
+                down(&["192.0.2.1:5060", "[2001:db8::1]:5070"]),
+                "1 - 192.0.2.1:5060,[2001:db8::1]:5070",
+            ),
+        ] {
+            let report = PeerReport { calls, rates, down };
+            assert_eq!(write(&report), text);
+            assert_eq!(read(text), report);
+        }
+        for strange in ["", " ", "x", "-1 y z", "\u{0} 1+"] {
+            assert_eq!(read(strange).calls, 0, "{strange:?}");
+        }
+    }
+
+    fn calls(calls: u32) -> PeerReportMap {
+        let report = PeerReport {
+            calls,
+            ..PeerReport::default()
+        };
+        PeerReportMap::from([("trunk".to_owned(), report)])
+    }
+
+    #[test]
+    fn only_an_overload_report_is_urgent() {
+        let board = PeerReports::default();
+        let is_urgent = || std::pin::pin!(board.urgent.notified()).enable();
+        board.put(0, calls(2));
+        assert!(!is_urgent());
+        board.put(
+            0,
+            [(OVERLOAD_REPORT.to_owned(), PeerReport::default())].into(),
+        );
+        assert!(is_urgent());
+    }
+
+    /// Each change is sent once, and a shard's aggregate excludes itself and dead members.
+    #[test]
+    fn each_shard_receives_all_other_reports() {
+        let member = |name| MemberId {
+            node: NodeId::of(name),
+            incarnation: Incarnation { number: 1, boot: 1 },
+        };
+        let (board, mut tracker) = (PeerReports::default(), ReportTracker::default());
+        assert!(tracker.own(&board).is_none());
+        board.put(1, calls(2));
+        board.put(0, calls(1));
+        assert_eq!(tracker.own(&board), Some(calls(3)));
+        assert_eq!(tracker.own(&board), None);
+        let members = [(member("b"), calls(10)), (member("c"), calls(100))];
+        let mut received = |dead: Option<MemberId>| {
+            let new = tracker.others(2, &board, &members, |one| Some(one) != dead);
+            let counts = new
+                .iter()
+                .map(|(shard, report)| (*shard, report["trunk"].calls));
+            counts.collect::<Vec<_>>()
+        };
+        assert_eq!(received(None), [(0, 112), (1, 111)]);
+        assert_eq!(received(None), []);
+        assert_eq!(received(Some(member("c"))), [(0, 12), (1, 11)]);
+        board.put(0, calls(0));
+        assert_eq!(received(Some(member("c"))), [(1, 10)]);
+    }
+}

@@ -1,0 +1,237 @@
+//! Accepts incoming links: the QUIC handshake and the server side of the hello exchange.
+//!
+//! A client without a valid certificate fails in the handshake, which logs one line.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
+use callring_proto::wire::{Greeting, Hello, HelloRefusal, VERSION_MIN};
+use tokio::time::timeout;
+
+use super::fabric::{Fabric, FabricEvent, PendingLink};
+use super::handshake_slots::{HandshakeSlots, HandshakeSource};
+use super::hello::{self, HELLO_TIMEOUT, HelloError};
+use super::link::{self, CloseCode, RemoteMember};
+use super::tls;
+use crate::log;
+use crate::util::spawn;
+
+/// How long to wait for the remote end to close a finished connection.
+const LINGER: Duration = Duration::from_secs(2);
+
+/// Accepts connections until the endpoint closes.
+pub(super) async fn run(fabric: Arc<Fabric>) {
+    let mut slots = HandshakeSlots::default();
+    while let Some(incoming) = fabric.endpoint.accept().await {
+        let source = source(&fabric, &incoming);
+        let Some(slot) = slots.acquire(source, fabric.clock.now()) else {
+            if incoming.may_retry() {
+                let _ = incoming.retry();
+            } else {
+                incoming.ignore(); // the client retransmits its Initial packet
+            }
+            continue;
+        };
+        let fabric = fabric.clone();
+        spawn(async move {
+            let pending = tokio::select! {
+                pending = receive(&fabric, incoming) => pending,
+                _ = slot => None,
+            };
+            if let Some(pending) = pending {
+                fabric.establish(pending).await;
+            }
+        });
+    }
+}
+
+fn source(fabric: &Fabric, incoming: &quinn::Incoming) -> HandshakeSource {
+    let remote = incoming.remote_address();
+    let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+    if !incoming.remote_address_validated() {
+        HandshakeSource::Unvalidated
+    } else if fabric.table().member_addresses.contains(&remote) {
+        HandshakeSource::Member(remote)
+    } else {
+        HandshakeSource::other(remote)
+    }
+}
+
+/// Performs the handshake and hello exchange, during which the caller holds a slot.
+async fn receive(fabric: &Fabric, incoming: quinn::Incoming) -> Option<PendingLink> {
+    let remote = incoming.remote_address();
+    let connection = handshake(fabric, incoming).await?;
+    if fabric.close_if_revoked(&connection) {
+        log_rejection(fabric, remote, "its certificate is revoked");
+        return None;
+    }
+    match respond_to_hello(fabric, &connection).await {
+        Ok(Some(pending)) => return Some(pending),
+        Ok(None) => {
+            let _ = timeout(LINGER, connection.closed()).await;
+        }
+        Err(error) => {
+            fabric.check_close_reason(&connection);
+            log::debug!(%remote, %error, "hello rejected");
+            fabric.counters.hellos_refused.one();
+            link::close(&connection, CloseCode::Refused, "refused");
+        }
+    }
+    None
+}
+
+async fn handshake(fabric: &Fabric, incoming: quinn::Incoming) -> Option<quinn::Connection> {
+    let remote = incoming.remote_address();
+    let accepted = match incoming.accept() {
+        Ok(connecting) => timeout(HELLO_TIMEOUT, connecting).await.ok()?,
+        Err(error) => Err(error),
+    };
+    match accepted {
+        Ok(connection) => Some(connection),
+        Err(error) => {
+            match tls::auth_failure(&error) {
+                Some(reason) => log_rejection(fabric, remote, &reason),
+                // The remote end went away, or this node is stopping.
+                None => log::debug!(%remote, %error, "handshake not completed"),
+            }
+            None
+        }
+    }
+}
+
+fn log_rejection(fabric: &Fabric, remote: SocketAddr, reason: &str) {
+    fabric.counters.handshakes_refused.one();
+    let now = fabric.clock.now();
+    if let Some(suppressed) = fabric.table().permit_warning(now) {
+        log::warn!(
+            %remote,
+            reason,
+            passed_over = suppressed,
+            "rejected a connection to the cluster port: TLS authentication failed"
+        );
+    }
+}
+
+/// Responds to the dialling side's first message. Returns `None` if no link results, because it was
+/// only a query or was rejected.
+async fn respond_to_hello(
+    fabric: &Fabric,
+    connection: &quinn::Connection,
+) -> Result<Option<PendingLink>, HelloError> {
+    let name = tls::peer_name(connection).ok_or(HelloError::NoNodeName)?;
+    let node = NodeId::of(&name);
+    let (mut send, mut receive) = timeout(HELLO_TIMEOUT, connection.accept_bi())
+        .await
+        .map_err(|_| HelloError::Timeout)??;
+    match hello::read_from(&name, &mut receive).await? {
+        Greeting::WhoAmI => {
+            let response = {
+                let table = fabric.table();
+                Greeting::YouAre {
+                    known: table.used_number(node),
+                    me: table
+                        .incarnation
+                        .map(|incarnation| (incarnation, fabric.address)),
+                }
+            };
+            hello::write(&mut send, &response).await?;
+            let _ = send.finish();
+            Ok(None)
+        }
+        Greeting::Hello(remote_hello) => {
+            if let Some(by) = superseded_by(fabric, &remote_hello) {
+                let _ = fabric.events.send(FabricEvent::Superseded(by)).await;
+                let refusal = HelloRefusal::NotYet;
+                hello::write(&mut send, &Greeting::Refused(refusal)).await?;
+                let _ = send.finish();
+                return Ok(None);
+            }
+            let response = accept_hello(fabric, &name, &remote_hello);
+            let (greeting, incarnation) = match response {
+                Ok(welcome) => {
+                    let incarnation = welcome.incarnation;
+                    (Greeting::Welcome(welcome), incarnation)
+                }
+                Err(refusal) => {
+                    log::debug!(peer = name, ?refusal, "link rejected");
+                    hello::write(&mut send, &Greeting::Refused(refusal)).await?;
+                    let _ = send.finish();
+                    fabric.counters.hellos_refused.one();
+                    return Ok(None);
+                }
+            };
+            let Greeting::Welcome(welcome) = &greeting else {
+                return Err(HelloError::Unexpected);
+            };
+            let session = welcome.session;
+            hello::write(&mut send, &greeting).await?;
+            Ok(Some(PendingLink {
+                connection: connection.clone(),
+                remote: remote_member(connection, &name, &remote_hello),
+                incarnation,
+                session,
+                dialled: false,
+                streams: (send, receive),
+            }))
+        }
+        _ => Err(HelloError::Unexpected),
+    }
+}
+
+/// Returns a later incarnation of this node that the remote end knows, if any. This happens when
+/// the node reached no seed at startup.
+fn superseded_by(fabric: &Fabric, remote_hello: &Hello) -> Option<Incarnation> {
+    let own = fabric.table().incarnation?;
+    let (number, boot) = (remote_hello.known, 0);
+    (number > own.number).then_some(Incarnation { number, boot })
+}
+
+fn accept_hello(fabric: &Fabric, name: &str, remote_hello: &Hello) -> Result<Hello, HelloRefusal> {
+    let node = NodeId::of(name);
+    let mut table = fabric.table();
+    hello::check(remote_hello, name, fabric.node, table.latest(node))?;
+    let incarnation = table.incarnation.ok_or(HelloRefusal::NotYet)?;
+    let session = table.next_session(fabric.node, node, remote_hello.session);
+    let known = table.used_number(node);
+    Ok(own_hello(fabric, incarnation, session, known))
+}
+
+/// Builds this node's hello.
+pub(super) fn own_hello(
+    fabric: &Fabric,
+    incarnation: Incarnation,
+    session: u64,
+    known: u32,
+) -> Hello {
+    Hello {
+        name: fabric.name.to_string(),
+        incarnation,
+        address: fabric.address,
+        shards: u16::try_from(fabric.ports.len()).unwrap_or(u16::MAX),
+        wire_min: VERSION_MIN,
+        wire_max: fabric.wire_max,
+        session,
+        known,
+    }
+}
+
+/// Describes the remote end from its certificate and hello.
+pub(super) fn remote_member(
+    connection: &quinn::Connection,
+    name: &str,
+    hello: &Hello,
+) -> RemoteMember {
+    RemoteMember {
+        name: name.into(),
+        member: MemberId {
+            node: NodeId::of(name),
+            incarnation: hello.incarnation,
+        },
+        address: hello.address,
+        shards: hello.shards,
+        wire: hello.wire_max,
+        certificate: tls::peer_certificate(connection),
+    }
+}

@@ -1,0 +1,171 @@
+//! Dials outgoing links in the background: the QUIC handshake and the client side of the hello
+//! exchange.
+//!
+//! The remote node is identified by its certificate, never by the dialled address.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use callring_proto::base::ids::NodeId;
+use callring_proto::wire::{Greeting, HelloRefusal};
+use tokio::time::timeout;
+
+use super::accept::{own_hello, remote_member};
+use super::fabric::{Fabric, FabricEvent, PendingLink, SeedResponse, jitter};
+use super::hello::{self, HELLO_TIMEOUT, HelloError};
+use super::link::{self, CloseCode};
+use super::tls::{self, ANY_NAME};
+use crate::log;
+use crate::util::locked;
+
+/// Dials `address` and runs the resulting link until it ends.
+pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr) {
+    let result = open_link(&fabric, address).await;
+    let now = fabric.clock.now();
+    fabric
+        .table()
+        .end_dial(address, result.is_ok(), now, jitter());
+    match result {
+        Ok(result) => fabric.establish(result).await,
+        Err(HelloError::AlreadyLinked) => {}
+        Err(error) => {
+            fabric.counters.dials_failed.one();
+            log::debug!(%address, %error, "cannot connect to a member");
+            match error {
+                HelloError::Rejected(HelloRefusal::Superseded { by }) => {
+                    let _ = fabric.events.send(FabricEvent::Superseded(by)).await;
+                }
+                HelloError::TlsAuth(reason) => log_auth_failure(&fabric, address, &reason),
+                _ => {}
+            }
+        }
+    }
+}
+
+fn log_auth_failure(fabric: &Fabric, address: SocketAddr, reason: &str) {
+    let now = fabric.clock.now();
+    if let Some(suppressed) = fabric.table().permit_warning(now) {
+        log::warn!(
+            %address,
+            reason,
+            passed_over = suppressed,
+            "cannot link to this address: TLS authentication failed"
+        );
+    }
+}
+
+async fn connect(fabric: &Fabric, address: SocketAddr) -> Result<quinn::Connection, HelloError> {
+    let client = locked(&fabric.tls).client.clone();
+    let connecting = fabric
+        .endpoint
+        .connect_with(client, address, ANY_NAME)
+        .map_err(|error| HelloError::Connection(error.to_string()))?;
+    let connection = timeout(HELLO_TIMEOUT, connecting)
+        .await
+        .map_err(|_| HelloError::Timeout)??;
+    if fabric.close_if_revoked(&connection) {
+        return Err(HelloError::TlsAuth("its certificate is revoked".into()));
+    }
+    Ok(connection)
+}
+
+async fn open_link(fabric: &Fabric, address: SocketAddr) -> Result<PendingLink, HelloError> {
+    let connection = connect(fabric, address).await?;
+    let result = exchange_hellos(fabric, address, &connection).await;
+    result.map_err(|error| {
+        fabric.check_close_reason(&connection);
+        let error = explain(&connection, error);
+        link::close(&connection, CloseCode::Refused, "hello failed");
+        error
+    })
+}
+
+/// Replaces `error` with the TLS failure that closed the connection, if any. In TLS 1.3 the client
+/// finishes its handshake before the server has checked its certificate, so a rejection first
+/// appears as a failed hello.
+pub(super) fn explain(connection: &quinn::Connection, error: HelloError) -> HelloError {
+    let reason = connection.close_reason();
+    let distrust = reason.as_ref().and_then(tls::auth_failure);
+    distrust.map_or(error, HelloError::TlsAuth)
+}
+
+async fn exchange_hellos(
+    fabric: &Fabric,
+    address: SocketAddr,
+    connection: &quinn::Connection,
+) -> Result<PendingLink, HelloError> {
+    let name = tls::peer_name(connection).ok_or(HelloError::NoNodeName)?;
+    let node = NodeId::of(&name);
+    let (incarnation, own) = {
+        let mut table = fabric.table();
+        table.record_address(address, node);
+        if node == fabric.node {
+            return Err(HelloError::Rejected(HelloRefusal::Yourself));
+        }
+        if table.links.contains_key(&node) {
+            return Err(HelloError::AlreadyLinked);
+        }
+        let incarnation = table
+            .incarnation
+            .ok_or(HelloError::Rejected(HelloRefusal::NotYet))?;
+        let known = table.used_number(node);
+        (
+            incarnation,
+            own_hello(fabric, incarnation, table.floor(node), known),
+        )
+    };
+    let (mut send, mut receive) = connection.open_bi().await?;
+    hello::write(&mut send, &Greeting::Hello(own)).await?;
+    let remote_hello = match hello::read_from(&name, &mut receive).await? {
+        Greeting::Welcome(hello) => hello,
+        Greeting::Refused(refusal) => return Err(HelloError::Rejected(refusal)),
+        _ => return Err(HelloError::Unexpected),
+    };
+    let mut table = fabric.table();
+    match hello::check(&remote_hello, &name, fabric.node, table.latest(node)) {
+        // The next dial reports this to the node, which then takes a higher incarnation.
+        Err(HelloRefusal::Superseded { by }) => {
+            table.note_outdated(node);
+            return Err(HelloError::Outdated(by));
+        }
+        checked => checked.map_err(HelloError::Rejected)?,
+    }
+    if !table.raise_floor(node, remote_hello.session) {
+        return Err(HelloError::AlreadyLinked);
+    }
+    Ok(PendingLink {
+        connection: connection.clone(),
+        remote: remote_member(connection, &name, &remote_hello),
+        incarnation,
+        session: remote_hello.session,
+        dialled: true,
+        streams: (send, receive),
+    })
+}
+
+/// Queries the node at `address` for the highest incarnation number it knows for this node's name.
+pub(super) async fn query_incarnation(
+    fabric: &Fabric,
+    address: SocketAddr,
+) -> Result<SeedResponse, HelloError> {
+    let connection = connect(fabric, address).await?;
+    let exchange = async {
+        let name = tls::peer_name(&connection).ok_or(HelloError::NoNodeName)?;
+        if NodeId::of(&name) == fabric.node {
+            return Err(HelloError::Rejected(HelloRefusal::Yourself));
+        }
+        let (mut send, mut receive) = connection.open_bi().await?;
+        hello::write(&mut send, &Greeting::WhoAmI).await?;
+        match hello::read_from(&name, &mut receive).await? {
+            Greeting::YouAre { known, me } => Ok(SeedResponse {
+                known,
+                is_member: me.is_some(),
+            }),
+            _ => Err(HelloError::Unexpected),
+        }
+    };
+    let known = exchange.await.map_err(|error| explain(&connection, error));
+    fabric.check_close_reason(&connection);
+    link::close(&connection, CloseCode::Refused, "thanks");
+    known
+}

@@ -1,0 +1,169 @@
+//! The hello exchange on a connection's first stream, which identifies each node's incarnation and
+//! decides whether a link is established.
+
+use std::time::Duration;
+
+use callring_proto::base::ids::{Incarnation, NodeId};
+use callring_proto::wire::{Greeting, HELLO_HEAD_BYTES, Hello, HelloRefusal, VERSION, VERSION_MIN};
+use tokio::time::timeout;
+
+use super::tls;
+use crate::log;
+use crate::util::ceiling;
+
+/// The timeout for the handshake and for each step of the hello exchange.
+pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Why a handshake or hello exchange failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HelloError {
+    #[error("timed out waiting for the QUIC handshake or hello")]
+    Timeout,
+    #[error("cannot read its hello: {0}")]
+    Stream(String),
+    #[error("rejected: {0:?}")]
+    Rejected(HelloRefusal),
+    #[error("it has been superseded by a later incarnation: {0:?}")]
+    Outdated(Incarnation),
+    #[error("unexpected response to hello")]
+    Unexpected,
+    #[error("its certificate has no node name")]
+    NoNodeName,
+    #[error("its incarnation or session number is implausibly high")]
+    ImplausibleNumber,
+    #[error("a link already exists")]
+    AlreadyLinked,
+    #[error("connection failed: {0}")]
+    Connection(String),
+    #[error("TLS authentication failed: {0}")]
+    TlsAuth(String),
+}
+
+impl From<quinn::ConnectionError> for HelloError {
+    fn from(error: quinn::ConnectionError) -> Self {
+        match tls::auth_failure(&error) {
+            Some(reason) => Self::TlsAuth(reason),
+            None => Self::Connection(error.to_string()),
+        }
+    }
+}
+
+pub(super) async fn write(
+    stream: &mut quinn::SendStream,
+    greeting: &Greeting,
+) -> Result<(), HelloError> {
+    let bytes = greeting.encode();
+    match timeout(HELLO_TIMEOUT, stream.write_all(&bytes)).await {
+        Err(_) => Err(HelloError::Timeout),
+        Ok(result) => result.map_err(|error| HelloError::Stream(error.to_string())),
+    }
+}
+
+pub(super) async fn read(stream: &mut quinn::RecvStream) -> Result<Greeting, HelloError> {
+    let stream_error = |error: quinn::ReadExactError| HelloError::Stream(error.to_string());
+    let bad = |error: callring_proto::wire::DecodeError| HelloError::Stream(error.to_string());
+    timeout(HELLO_TIMEOUT, async {
+        let mut head = [0; HELLO_HEAD_BYTES];
+        stream.read_exact(&mut head).await.map_err(stream_error)?;
+        let mut body = vec![0; Greeting::body_length(&head).map_err(bad)?];
+        stream.read_exact(&mut body).await.map_err(stream_error)?;
+        Greeting::decode_body(&body).map_err(bad)
+    })
+    .await
+    .map_err(|_| HelloError::Timeout)?
+}
+
+/// Like [`read`], but rejects incarnation or session numbers so high that node `by` could exhaust
+/// them.
+pub(super) async fn read_from(
+    by: &str,
+    stream: &mut quinn::RecvStream,
+) -> Result<Greeting, HelloError> {
+    let greeting = read(stream).await?;
+    let number = match &greeting {
+        Greeting::Hello(hello) | Greeting::Welcome(hello) => {
+            // Sessions increase with every attempt, so they get more headroom.
+            u64::from(hello.incarnation.number.max(hello.known)).max(hello.session >> 16)
+        }
+        Greeting::YouAre { known, .. } => (*known).into(),
+        Greeting::Refused(HelloRefusal::Superseded { by }) => by.number.into(),
+        Greeting::WhoAmI | Greeting::Refused(_) => 0,
+    };
+    if number > ceiling().into() {
+        log::warn!(
+            by,
+            number,
+            "rejected a member's hello with an implausibly high number; its private key may be \
+             stolen"
+        );
+        return Err(HelloError::ImplausibleNumber);
+    }
+    Ok(greeting)
+}
+
+/// Checks whether node `me` may accept `hello`. `name` is the name in the sender's certificate, and
+/// `latest` is the sender's latest known incarnation.
+pub(super) fn check(
+    hello: &Hello,
+    name: &str,
+    me: NodeId,
+    latest: Option<Incarnation>,
+) -> Result<(), HelloRefusal> {
+    if hello.name != name || hello.incarnation.number == 0 || hello.shards == 0 {
+        return Err(HelloRefusal::Nonsense);
+    }
+    if NodeId::of(name) == me {
+        return Err(HelloRefusal::Yourself);
+    }
+    if !hello.speaks_with_us() {
+        return Err(HelloRefusal::Version {
+            min: VERSION_MIN,
+            max: VERSION,
+        });
+    }
+    match latest {
+        Some(by) if by > hello.incarnation => Err(HelloRefusal::Superseded { by }),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_hellos_are_rejected() {
+        let good = Hello {
+            name: "b".into(),
+            incarnation: Incarnation { number: 2, boot: 1 },
+            address: ([127, 0, 0, 1], 1).into(),
+            shards: 1,
+            wire_min: VERSION_MIN,
+            wire_max: VERSION,
+            session: 0,
+            known: 0,
+        };
+        let me = NodeId::of("a");
+        let check = |hello: &Hello, latest| check(hello, "b", me, latest);
+        assert_eq!(check(&good, None), Ok(()));
+        assert_eq!(check(&good, Some(good.incarnation)), Ok(()));
+        let by = Incarnation { number: 3, boot: 0 };
+        assert_eq!(check(&good, Some(by)), Err(HelloRefusal::Superseded { by }));
+        let renamed = Hello {
+            name: "c".into(),
+            ..good.clone()
+        };
+        assert_eq!(check(&renamed, None), Err(HelloRefusal::Nonsense));
+        let future = Hello {
+            wire_min: VERSION + 1,
+            wire_max: VERSION + 1,
+            ..good.clone()
+        };
+        assert!(matches!(
+            check(&future, None),
+            Err(HelloRefusal::Version { .. })
+        ));
+        let own = super::check(&good, "b", NodeId::of("b"), None);
+        assert_eq!(own, Err(HelloRefusal::Yourself));
+    }
+}

@@ -1,0 +1,38 @@
+//! The fabric: one QUIC endpoint per node, and one link per pair of members.
+//!
+//! It carries frames between shards, membership datagrams, metadata gossip and requests between
+//! members. The control task determines which nodes to link to.
+
+mod accept;
+mod congestion;
+mod dial;
+mod fabric;
+mod handshake_slots;
+mod hello;
+mod link;
+mod link_table;
+mod packet_loss;
+pub(super) mod port_check;
+#[cfg(feature = "server")]
+mod probe;
+mod reload;
+mod revoke;
+mod rpc;
+mod socket;
+mod store_report;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+pub(crate) use fabric::{Fabric, FabricConfig, FabricEvent, SeedResponse};
+pub(crate) use link::{LinkSender, RemoteMember};
+#[cfg(feature = "server")]
+pub use packet_loss::LinkLoss;
+#[cfg(feature = "server")]
+pub use probe::{ProbeError, probe};
+pub use revoke::{RevocationReport, RevokeError};
+pub use rpc::{AdminService, FabricError};
+#[cfg(feature = "server")]
+pub use tls::MTU_BYTES;
+#[cfg(test)]
+pub(crate) use tls::any_member;

@@ -1,0 +1,97 @@
+//! Detects a dead member by the ICMP port unreachable from its cluster port.
+//!
+//! A host whose process has died sends that error; a partition or a powered-off host sends nothing.
+//! Its calls are thus adopted at once, and the last surviving member need not wait (PROTOCOL.md
+//! rules 26 and 34).
+//!
+//! The packets of a link cause the error. A member without a link is probed with one byte, which
+//! QUIC discards.
+
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use callring_proto::base::ids::MemberId;
+use tokio::net::UdpSocket;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use super::fabric::Fabric;
+use super::socket::ERRORS_MAX;
+use crate::log;
+use crate::runtime::shard_loop::{FabricInput, ShardPort};
+
+/// How long to wait for the ICMP error.
+const ICMP_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time for a member's last frames to reach the shards. A later frame would revoke the report.
+const REPORT_DELAY: Duration = Duration::from_millis(20);
+
+/// Notifies the shards of each linked member whose address the endpoint's socket reports.
+pub(super) async fn watch_links(fabric: Weak<Fabric>, mut closed: mpsc::Receiver<SocketAddr>) {
+    let mut addresses = Vec::new();
+    while closed.recv_many(&mut addresses, ERRORS_MAX).await > 0
+        && let Some(fabric) = fabric.upgrade()
+    {
+        let mut members = Vec::new();
+        for link in fabric.table().links.values() {
+            if addresses.contains(&link.connection.remote_address()) {
+                members.push(link.remote.member);
+            }
+        }
+        addresses.clear();
+        // The task must not keep a stopped node's socket open.
+        let ports = fabric.ports.clone();
+        drop(fabric);
+        sleep(REPORT_DELAY).await;
+        for member in members {
+            report(&ports, member).await;
+        }
+    }
+}
+
+/// Notifies the shards if the member's port is closed.
+pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr, member: MemberId) {
+    if is_port_closed(address, &[0]).await {
+        report(&fabric.ports, member).await;
+    }
+}
+
+async fn report(ports: &[ShardPort], member: MemberId) {
+    log::debug!(?member, "the member's cluster port is closed");
+    for port in ports {
+        // A shard never waits for the fabric, so this cannot deadlock.
+        let _ = port.fabric.send(FabricInput::PortClosed(member)).await;
+    }
+}
+
+/// Sends `datagram`, and returns whether the host reports the port as unreachable.
+pub async fn is_port_closed(address: SocketAddr, datagram: &[u8]) -> bool {
+    let any: SocketAddr = if address.is_ipv4() {
+        (Ipv4Addr::UNSPECIFIED, 0).into()
+    } else {
+        (Ipv6Addr::UNSPECIFIED, 0).into()
+    };
+    let probe = async {
+        let socket = UdpSocket::bind(any).await?;
+        socket.connect(address).await?;
+        socket.send(datagram).await?;
+        socket.recv(&mut [0]).await
+    };
+    let result = timeout(ICMP_TIMEOUT, probe).await;
+    matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_closed_port_is_reported_closed() {
+        let open = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = open.local_addr().unwrap();
+        assert!(!is_port_closed(address, &[0]).await);
+        drop(open);
+        assert!(is_port_closed(address, &[0]).await);
+    }
+}

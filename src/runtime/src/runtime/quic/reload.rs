@@ -1,0 +1,62 @@
+//! Reloads the fabric's certificates. Existing links stay up while their certificates remain
+//! trusted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::fabric::Fabric;
+use super::link::{self, CloseCode};
+use super::tls::FabricTls;
+use crate::pki::Pki;
+use crate::runtime::config::StartError;
+use crate::util::{HandleExt as _, locked};
+
+/// The delay between closing two links, so that each reconnects before the next is closed.
+const CLOSE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Caps the initial delay. In a large cluster some nodes then close links at the same time, but few
+/// per member.
+const TURNS_MAX: u32 = 120;
+
+impl Fabric {
+    /// See [`crate::node::Node::reload_identity`].
+    pub(crate) fn reload(self: &Arc<Self>, pki: &Pki) -> Result<(), StartError> {
+        if (&pki.cluster_id, &pki.key_pem) != (&self.pki.cluster_id, &self.pki.key_pem) {
+            let why =
+                "the cluster ID or the node's private key has changed, which requires a restart";
+            return Err(StartError::Pki(why.to_owned()));
+        }
+        let tls = FabricTls::new(pki, &self.name)?;
+        self.endpoint.set_server_config(Some(tls.server.clone()));
+        *locked(&self.tls) = tls;
+        // A former CA's revocations apply only to certificates that it issued.
+        self.revoked
+            .send_if_modified(|all| all.remove_unsigned(&pki.ca_pem));
+        self.background
+            .spawn_boxed(self.clone().close_untrusted_links());
+        Ok(())
+    }
+
+    async fn close_untrusted_links(self: Arc<Self>) {
+        // All members reload at the same time, so they take turns in the order of their IDs.
+        let turns = {
+            let links = &self.table().links;
+            links.keys().filter(|node| **node < self.node).count() * links.len()
+        };
+        let turns = u32::try_from(turns).unwrap_or(u32::MAX);
+        tokio::time::sleep(CLOSE_INTERVAL * turns.min(TURNS_MAX)).await;
+        loop {
+            // This also lets the response that confirms the reload go out first.
+            tokio::time::sleep(CLOSE_INTERVAL).await;
+            let table = self.table();
+            let all = table.links.values().map(|entry| entry.connection.clone());
+            let all: Vec<_> = all.filter(|one| one.close_reason().is_none()).collect();
+            drop(table);
+            let tls = locked(&self.tls).clone();
+            match all.iter().find(|one| !tls.trusts(one)) {
+                Some(one) => link::close(one, CloseCode::Replaced, "CA changed"),
+                None => return,
+            }
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! The input side of a shard's loop: datagrams, connections, fabric frames and local messages.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use callring_proto::base::flow::Flow;
+use callring_proto::base::time::Instant;
+use callring_proto::io::{Input, has_stalled};
+use callring_proto::wire;
+
+use super::coalescing::count_messages;
+use super::outputs::trace;
+use super::overload::OverloadLevel;
+use super::{
+    DATAGRAMS_PER_TURN, DATAGRAMS_TO_BACKLOG, DROPPED_PER_TURN, FabricInput, LocalInput,
+    REQUESTS_MAX, STREAMS_PER_TURN, ShardLoop, ShardMachine, SipSocket, StreamInput,
+};
+use crate::log;
+use crate::util::memory_limit::MemoryMonitor;
+
+impl<M: ShardMachine> ShardLoop<M> {
+    /// Discards queued datagrams and closes all connections after a process stall, because their
+    /// contents are stale. Senders retransmit whatever still matters.
+    pub(super) fn discard_stale_input(&mut self, late: Duration) {
+        let forgotten: usize = self.sockets.iter_mut().map(SipSocket::discard).sum();
+        // Nothing is retransmitted over a connection, so the UA must see it close.
+        self.streams.drain().for_each(|(_, writer)| writer.end());
+        log::warn!(
+            ?late,
+            forgotten,
+            "the process stalled; dropping queued SIP datagrams (senders retransmit them) and \
+             closing SIP connections"
+        );
+    }
+
+    pub(super) fn take_locals(&mut self, now: Instant) {
+        for local in self.local_inputs.drain(..) {
+            match local {
+                LocalInput::Input(input) => {
+                    if matches!(
+                        input,
+                        Input::TaskDone { .. } | Input::Resolved { .. } | Input::View(_)
+                    ) {
+                        self.recorder.record_input(&input);
+                    }
+                    self.machine.handle(now, input);
+                }
+                LocalInput::Control(request, reply) => {
+                    if self.pending_requests.len() >= REQUESTS_MAX {
+                        self.pending_requests.retain(|_, reply| !reply.is_closed());
+                    }
+                    self.next_request += 1;
+                    let id = self.next_request;
+                    self.pending_requests.insert(id, reply);
+                    let input = Input::Ask { ask: id, request };
+                    self.recorder.record_input(&input);
+                    self.machine.handle(now, input);
+                }
+                LocalInput::ReloadApps(apps, done) => {
+                    self.memory = MemoryMonitor::new(apps.granted().and_then(|one| one.memory_mb));
+                    if let Some(shard) = self.machine.shard() {
+                        shard.renew(*apps, now);
+                    }
+                    let _ = done.send(()); // the requester may have gone
+                }
+                LocalInput::Rekey(sealer, done) => {
+                    if let Some(shard) = self.machine.shard() {
+                        shard.rekey(sealer);
+                    }
+                    let _ = done.send(()); // as above
+                }
+                LocalInput::Trace(rules, tap) => {
+                    self.machine.tell_ends();
+                    self.machine.handle(now, Input::Trace(rules));
+                    self.tap = Some(tap);
+                }
+                LocalInput::Record(head) => self.recorder.begin(head),
+                LocalInput::Store(input) => {
+                    if let Some(shard) = self.machine.shard() {
+                        input.apply(shard, &mut self.store, now);
+                    }
+                }
+                LocalInput::Stop => self.stopping = true,
+            }
+        }
+    }
+
+    /// Processes the fabric's inputs. Returns true if edge nodes sent so many new calls that more
+    /// are probably waiting.
+    pub(super) fn take_fabric(&mut self, now: Instant) -> bool {
+        let mut submits = 0;
+        for fabric in self.fabric_inputs.drain(..) {
+            let input = match fabric {
+                FabricInput::Frame {
+                    from,
+                    session,
+                    bytes,
+                } => {
+                    // A reader that was being shut down may have delivered one more frame.
+                    if self.links.get(&from).is_none_or(|link| link.0 != session) {
+                        continue;
+                    }
+                    submits += usize::from(wire::peek(&bytes).is_ok_and(|one| one.is_submit()));
+                    Input::Frame {
+                        from,
+                        session,
+                        bytes,
+                    }
+                }
+                FabricInput::Up {
+                    member,
+                    session,
+                    shards,
+                    wire,
+                    sender,
+                } => {
+                    self.links.insert(member, (session, sender));
+                    Input::LinkUp {
+                        member,
+                        session,
+                        shards,
+                        wire,
+                    }
+                }
+                FabricInput::PortClosed(member) => Input::Refused(member),
+                FabricInput::Down { member, session } => {
+                    if self
+                        .links
+                        .get(&member)
+                        .is_some_and(|link| link.0 == session)
+                    {
+                        self.links.remove(&member);
+                    }
+                    Input::LinkDown { member, session }
+                }
+            };
+            self.recorder.record_input(&input);
+            self.machine.handle(now, input);
+        }
+        submits >= DATAGRAMS_PER_TURN / 2
+    }
+
+    /// Processes input from connections, ignoring those that this shard has closed. Returns true if
+    /// more may be waiting.
+    pub(super) fn take_streams(&mut self, now: Instant) -> bool {
+        let more = self.stream_inputs.len() == STREAMS_PER_TURN;
+        count_messages(self.stream_inputs.len());
+        for stream in self.stream_inputs.drain(..) {
+            let input = match stream {
+                StreamInput::Opened { flow, writer } => {
+                    if let Some(connection) = &flow.connection {
+                        self.streams.insert(connection.number, writer);
+                    }
+                    Input::Opened(flow)
+                }
+                StreamInput::Message {
+                    flow,
+                    bytes,
+                    permit,
+                } => {
+                    let number = flow.connection.as_ref().map(|connection| connection.number);
+                    if !number.is_some_and(|number| self.streams.contains_key(&number)) {
+                        continue;
+                    }
+                    drop(permit);
+                    if !self.machine.admits(now, &flow, &bytes) {
+                        continue;
+                    }
+                    let tap = (self.tap.as_ref(), &*self.locals);
+                    trace(&mut self.machine, tap, false, (&flow, &bytes));
+                    Input::Sip { flow, bytes }
+                }
+                StreamInput::Ended { flow, why } => {
+                    if let Some(connection) = &flow.connection {
+                        self.streams.remove(&connection.number);
+                    }
+                    Input::Ended { flow, why }
+                }
+            };
+            self.recorder.record_input(&input);
+            self.machine.handle(now, input);
+        }
+        more
+    }
+
+    /// Reads and processes datagrams. `more` is true if other inputs are also backlogged.
+    pub(super) fn take_datagrams(&mut self, more: bool, now: Instant) {
+        let mut behind = more;
+        let max = if self.machine.has_backlog() {
+            DATAGRAMS_TO_BACKLOG
+        } else {
+            DATAGRAMS_PER_TURN
+        };
+        let mut stalled_for = None;
+        for socket in &mut self.sockets {
+            let (mut taken, mut dropped) = (0, 0);
+            while taken < max && dropped < DROPPED_PER_TURN {
+                let Some((remote, length, listener)) =
+                    socket.receive(&mut self.scratch, &self.counters)
+                else {
+                    break;
+                };
+                // The process may stall right here and then read datagrams that have become stale.
+                let read = self.clock.now();
+                if has_stalled(now, read) {
+                    stalled_for = Some(read.since(now));
+                    break;
+                }
+                let flow = Flow {
+                    connection: None,
+                    ingress: self.node,
+                    listener,
+                    remote,
+                    advertise: socket.advertise.clone(),
+                };
+                let bytes = self.scratch.get(..length).unwrap_or_default();
+                if !self.machine.admits(now, &flow, bytes) {
+                    dropped += 1;
+                    continue;
+                }
+                taken += 1;
+                let bytes = Bytes::copy_from_slice(bytes);
+                let tap = (self.tap.as_ref(), &*self.locals);
+                trace(&mut self.machine, tap, false, (&flow, &bytes));
+                let input = Input::Sip { flow, bytes };
+                self.recorder.record_input(&input);
+                self.machine.handle(now, input);
+            }
+            count_messages(taken);
+            behind |= taken == max || dropped == DROPPED_PER_TURN;
+        }
+        if let Some(late) = stalled_for {
+            self.discard_stale_input(late);
+        }
+        self.update_overload(behind, now);
+    }
+
+    /// Notifies the shard when an overload begins or ends.
+    fn update_overload(&mut self, behind: bool, now: Instant) {
+        let (is_throttling, before) = (self.machine.is_shedding(), self.overload.level);
+        let Some(level) = self.overload.update(behind, is_throttling, now) else {
+            return;
+        };
+        if let Some(shard) = self.machine.shard() {
+            shard.set_behind(level >= OverloadLevel::RejectCalls);
+        }
+        if level.max(before) == OverloadLevel::ThrottleSources {
+            self.machine.handle(now, Input::Overloaded(level > before));
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! The output side of a shard's loop. It executes each output without blocking.
+
+use bytes::Bytes;
+use callring_proto::base::flow::{Connection, Flow};
+use callring_proto::base::ids::MemberId;
+use callring_proto::base::time::Instant;
+use callring_proto::io::{Input, Output, Step};
+use callring_proto::shard::Shard;
+use callring_proto::wire;
+
+use super::{EXISTING_CALL_RESERVE, LocalInput, ShardLoop, ShardMachine};
+use crate::log;
+use crate::runtime::connections::ConnectionWriter;
+use crate::runtime::local_addresses::LocalAddresses;
+use crate::runtime::trace_tap::{TraceEventKind, TraceTap};
+use crate::runtime::udp::Datagram;
+use crate::store::StoreLink;
+
+/// Traces a received or `sent` message if it matches the shard's trace rules.
+pub(super) fn trace(
+    machine: &mut impl ShardMachine,
+    (tap, locals): (Option<&TraceTap>, &LocalAddresses),
+    sent: bool,
+    (flow, bytes): (&Flow, &Bytes),
+) {
+    if let Some(tap) = tap.filter(|tap| tap.messages)
+        && let Some(key) = machine.shard().and_then(|shard| shard.traced(flow, bytes))
+    {
+        tap.send_message((key, sent), (flow, bytes), locals);
+    }
+}
+
+impl<M: ShardMachine> ShardLoop<M> {
+    fn execute(&mut self, output: Output) {
+        match output {
+            Output::Sip { flow, bytes } => {
+                let tap = (self.tap.as_ref(), &*self.locals);
+                trace(&mut self.machine, tap, true, (&flow, &bytes));
+                self.recorder.record_sent(&flow, &bytes);
+                match &flow.connection {
+                    None => self.send_datagram(&flow, bytes),
+                    Some(connection) => self.write(&flow, connection, bytes),
+                }
+            }
+            Output::Wake(flow) => self.dialer.tickle(&flow),
+            Output::Known(flow) => self.with_stream(&flow, ConnectionWriter::mark_known),
+            Output::Close { flow, quietly } => {
+                self.with_stream(&flow, |writer| writer.close(quietly));
+            }
+            Output::Frame { to, bytes } => self.send_frame(to, bytes),
+            Output::Forward {
+                shard,
+                input,
+                fresh,
+            } => {
+                let port = self.ports.get(usize::from(shard));
+                debug_assert!(
+                    port.is_some() && shard != self.shard,
+                    "a shard of this node"
+                );
+                // Messages that may start a call leave capacity for those of existing calls.
+                let reserve = if fresh { EXISTING_CALL_RESERVE } else { 0 };
+                let port = port.filter(|port| port.local.capacity() > reserve);
+                if port.is_some_and(|port| port.local.try_send(LocalInput::Input(input)).is_ok()) {
+                    self.counters.forwarded.one();
+                } else {
+                    self.counters.forwards_dropped.one();
+                }
+            }
+            Output::Task(run) => {
+                if let Some(port) = self.ports.get(usize::from(self.shard)) {
+                    self.recorder.task_started(&run);
+                    self.tasks.begin(run, port);
+                }
+            }
+            Output::Resolve(query) => {
+                if let Some(port) = self.ports.get(usize::from(self.shard)) {
+                    self.dns.query(query, port);
+                }
+            }
+            Output::Step(key, step) => {
+                if let Step::InvalidResponse { error } = &*step {
+                    self.tasks.errors().report_invalid_response(key, error);
+                } else if let Step::Warning { text } = &*step {
+                    self.tasks.errors().add_warning(key, text);
+                } else if let Some(tap) = &self.tap {
+                    tap.send(key, TraceEventKind::Step(step));
+                }
+            }
+            Output::Ended(end) => {
+                if let Some(tap) = &self.tap {
+                    tap.send(end.key, TraceEventKind::End(end.clone()));
+                }
+                if let Some(call_log) = &mut self.call_log {
+                    call_log.push(end);
+                }
+            }
+            Output::Peers(reports) => self.peer_reports.put(self.shard, reports),
+            Output::Answer { ask, answer } => {
+                if let Some(reply) = self.pending_requests.remove(&ask) {
+                    // The requester may have timed out.
+                    let _ = reply.send(answer);
+                }
+            }
+        }
+    }
+
+    /// Executes the shard's outputs, and passes its changes to the store.
+    pub(super) fn drain(&mut self, now: Instant) {
+        loop {
+            while let Some(output) = self.machine.poll_output(now) {
+                self.execute(output);
+            }
+            let number = self.shard;
+            let store = self.store();
+            if !store.is_some_and(|(link, shard)| link.write((number, shard), now)) {
+                break;
+            }
+        }
+        for socket in &mut self.sockets {
+            socket.flush(&self.counters);
+        }
+    }
+
+    /// Returns the link to the store and its shard, if the node has a store.
+    pub(super) fn store(&mut self) -> Option<(&mut StoreLink, &mut Shard)> {
+        self.store.as_mut().zip(self.machine.shard())
+    }
+
+    fn write(&mut self, flow: &Flow, connection: &Connection, bytes: Bytes) {
+        let number = connection.number;
+        let mut writer = self.streams.get(&number);
+        if writer.is_none() && connection.is_ours() {
+            let opened = self.dialer.dial(flow.clone());
+            writer = Some(self.streams.entry(number).or_insert(opened));
+        }
+        match writer.filter(|writer| writer.send(bytes)) {
+            None => self.counters.stream_writes_lost.one(),
+            Some(writer) if writer.is_congested() && self.congested.insert(number) => {
+                let (choked, now) = (true, self.clock.now());
+                self.machine.handle(now, Input::Choked { number, choked });
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Notifies the shard of connections whose congestion has cleared.
+    pub(super) fn check_congested(&mut self, now: Instant) {
+        self.congested.retain(|&number| {
+            let choked = self
+                .streams
+                .get(&number)
+                .is_some_and(ConnectionWriter::is_congested);
+            if !choked {
+                self.machine.handle(now, Input::Choked { number, choked });
+            }
+            choked
+        });
+    }
+
+    fn with_stream(&self, flow: &Flow, action: impl FnOnce(&ConnectionWriter)) {
+        let number = flow.connection.as_ref().map(|connection| connection.number);
+        // The connection may have closed.
+        if let Some(writer) = number.and_then(|number| self.streams.get(&number)) {
+            action(writer);
+        }
+    }
+
+    fn send_datagram(&mut self, flow: &Flow, bytes: Bytes) {
+        let listener = self.locals.listener(flow.listener);
+        let named = self.sockets.iter().position(|one| one.belongs_to(listener));
+        debug_assert!(named.is_some(), "a datagram leaves by a listener over UDP");
+        // If a listener advertises a host name, the shard does not know its address family.
+        let fits = |index: &usize| self.sockets[*index].reaches(flow.remote);
+        let index = named.into_iter().chain(0..self.sockets.len()).find(fits);
+        let Some(socket) = index.or(named).map(|index| &mut self.sockets[index]) else {
+            return;
+        };
+        let local = self.locals.address(flow.listener);
+        let datagram = Datagram {
+            remote: flow.remote,
+            bytes,
+            local: local.filter(|_| index == named),
+        };
+        socket.send(datagram, &self.counters);
+    }
+
+    fn send_frame(&mut self, to: MemberId, bytes: Bytes) {
+        let Some((_, sender)) = self.links.get(&to) else {
+            self.counters.frames_unrouted.one();
+            return;
+        };
+        match wire::peek(&bytes) {
+            Ok(header) if header.is_lane() => sender.send_replication(bytes),
+            Ok(_) => sender.send_short(bytes),
+            Err(error) => {
+                log::error!(%error, "dropping a malformed outgoing message to a member");
+            }
+        }
+    }
+}

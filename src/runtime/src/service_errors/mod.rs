@@ -1,0 +1,295 @@
+//! Collects the errors of everything outside the node that it depends on: webhooks, prompts,
+//! uploads, exports and tasks. One report reaches the log, `callring why`, the metric
+//! `callring_service_errors_total` and `callring status`.
+
+mod service;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Display;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use callring_proto::base::ids::{CallId, KINDS};
+use callring_proto::base::sort::DynSort as _;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use self::service::printable;
+pub use self::service::{Service, ServiceKind};
+use crate::log;
+use crate::util::{locked, wall};
+
+/// The maximum number of failing services. The one that failed longest ago makes room.
+const FAILING_MAX: usize = 256;
+/// The number of errors of calls that are kept for `callring why`.
+const CALL_ERRORS_MAX: usize = 2_048;
+/// The number of responses that are kept until the core has validated them, which is the number of
+/// tasks that a node runs at once, and the bytes that are kept of each.
+const RESPONSES_MAX: usize = 4_096;
+const RESPONSE_BYTES: usize = 200;
+/// The length to which the text of an error is truncated.
+const ERROR_CHARS_MAX: usize = 800;
+/// A service that neither fails nor succeeds for this long no longer counts as failing.
+const FAILING_FOR: Duration = Duration::from_mins(5);
+/// Each service logs at most `LOG_LINES_MAX` different errors in one `LOG_WINDOW`.
+const LOG_WINDOW: Duration = Duration::from_secs(10);
+const LOG_LINES_MAX: usize = 3;
+
+/// A node's record of service errors. Clones share it.
+///
+/// Call [`report`](Self::report) after each failed attempt, and [`succeeded`](Self::succeeded)
+/// after each successful one. The task runner does both for task functions.
+#[derive(Clone, Debug, Default)]
+pub struct ServiceErrors(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<State>,
+    /// Whether `State::failing` has an entry, so that a success usually takes no lock.
+    is_any_failing: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    totals: BTreeMap<ServiceKind, u64>,
+    failing: BTreeMap<Service, Outage>,
+    /// Oldest first.
+    of_calls: VecDeque<(CallId, CallError)>,
+    /// The latest responses, oldest first: the task's key, the service and the start of the body.
+    responses: VecDeque<(CallId, Service, Box<[u8]>)>,
+    /// The purpose of each configured URL that calls post to.
+    webhook_kinds: BTreeMap<String, ServiceKind>,
+}
+
+/// The consecutive errors of one service.
+#[derive(Debug)]
+struct Outage {
+    errors: u64,
+    last_at: Instant,
+    last_error: String,
+    /// The start of the current log window, and the errors that were logged in it.
+    logged: (Instant, Vec<String>),
+}
+
+/// An error of a service that a call used, as `GET /v1/why` returns it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+#[cfg_attr(
+    not(feature = "server"),
+    expect(unreachable_pub, reason = "for the admin API")
+)]
+pub struct CallError {
+    /// The time of its first occurrence, in microseconds since 1970.
+    pub at_us: u64,
+    /// The member that observed it.
+    pub member: String,
+    /// The kind of service, as in the label of `callring_service_errors_total`.
+    pub service: String,
+    /// The URL without its query, the file or the task function.
+    pub target: String,
+    /// What failed and why, with the HTTP status and the start of the body if there were any.
+    pub text: String,
+    /// How often the call got this error.
+    pub count: u32,
+}
+
+/// A service whose last attempt failed.
+#[cfg(feature = "server")]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailingService {
+    /// The name of its [`ServiceKind`].
+    pub service: String,
+    /// The last error, as in [`CallError::text`].
+    pub text: String,
+    /// The number of consecutive errors.
+    pub errors: u64,
+    /// Seconds since the last of them.
+    pub ago_s: u64,
+}
+
+impl Outage {
+    /// Returns whether `error` is to be logged, and if so counts it against the limit.
+    fn admits_log_line(&mut self, error: &str, now: Instant) -> bool {
+        if now - self.logged.0 >= LOG_WINDOW {
+            self.logged = (now, Vec::new());
+        }
+        let lines = &mut self.logged.1;
+        let admits = lines.len() < LOG_LINES_MAX && !lines.iter().any(|line| line == error);
+        lines.extend(admits.then(|| error.to_owned()));
+        admits
+    }
+}
+
+impl State {
+    fn outage(&mut self, service: &Service, now: Instant) -> &mut Outage {
+        self.failing
+            .retain(|_, one| now - one.last_at < FAILING_FOR);
+        if self.failing.len() >= FAILING_MAX && !self.failing.contains_key(service) {
+            let oldest = self.failing.iter().min_by_key(|(_, one)| one.last_at);
+            if let Some(oldest) = oldest.map(|(service, _)| service.clone()) {
+                self.failing.remove(&oldest);
+            }
+        }
+        self.failing.entry(service.clone()).or_insert(Outage {
+            errors: 0,
+            last_at: now,
+            last_error: String::new(),
+            logged: (now, Vec::new()),
+        })
+    }
+
+    fn add_to_call(&mut self, call: CallId, service: &Service, text: String) {
+        let mut known = self.of_calls.iter_mut().rev();
+        if let Some((_, same)) = known.find(|(key, one)| *key == call && one.text == text) {
+            same.count = same.count.saturating_add(1);
+            return;
+        }
+        if self.of_calls.len() >= CALL_ERRORS_MAX {
+            self.of_calls.pop_front();
+        }
+        let error = CallError {
+            at_us: u64::try_from(wall().as_micros()).unwrap_or(u64::MAX),
+            member: String::new(),
+            service: service.kind.name().to_owned(),
+            target: service.target.to_string(),
+            text,
+            count: 1,
+        };
+        self.of_calls.push_back((call, error));
+    }
+}
+
+impl ServiceErrors {
+    /// Records a failed attempt, which belongs to `call` if there is one. `error` is escaped and
+    /// truncated here, but must contain no secret.
+    pub fn report(&self, service: &Service, call: Option<CallId>, error: &dyn Display) {
+        let error = printable(&error.to_string(), ERROR_CHARS_MAX);
+        let (mut state, now) = (locked(&self.0.state), Instant::now());
+        *state.totals.entry(service.kind).or_default() += 1;
+        if let Some(call) = call {
+            state.add_to_call(call, service, service.describe(&error));
+        }
+        let outage = state.outage(service, now);
+        outage.errors += 1;
+        outage.last_at = now;
+        outage.last_error.clone_from(&error);
+        let (errors, is_logged) = (outage.errors, outage.admits_log_line(&error, now));
+        self.0.is_any_failing.store(true, Ordering::Relaxed);
+        drop(state);
+        if is_logged {
+            let key = call.map(tracing::field::display);
+            let (text, service) = (service.describe(&error), service.kind.name());
+            log::warn!(service, key, errors, why = %text, "service error");
+        }
+    }
+
+    /// Records the success of an attempt that started at `began`. The service no longer counts as
+    /// failing, unless it has failed since then.
+    pub fn succeeded(&self, service: &Service, began: Instant) {
+        if !self.0.is_any_failing.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut state = locked(&self.0.state);
+        let outage = state.failing.get(service);
+        let Some(errors) = outage
+            .filter(|one| one.last_at <= began)
+            .map(|one| one.errors)
+        else {
+            return;
+        };
+        state.failing.remove(service);
+        let is_any_failing = !state.failing.is_empty();
+        self.0
+            .is_any_failing
+            .store(is_any_failing, Ordering::Relaxed);
+        drop(state);
+        let (target, service) = (&*service.target, service.kind.name());
+        log::info!(service, target, errors, "service works again");
+    }
+
+    /// Keeps the source and the start of a 2xx response to a task of `key`, in case the core finds
+    /// it invalid. Pass an empty `body` if it may contain a secret.
+    pub fn keep_response(&self, service: &Service, key: CallId, body: &[u8]) {
+        let start = body[..body.len().min(RESPONSE_BYTES)].into();
+        let responses = &mut locked(&self.0.state).responses;
+        if responses.len() >= RESPONSES_MAX {
+            responses.pop_front();
+        }
+        responses.push_back((key, service.clone(), start));
+    }
+
+    /// Reports that the latest response to a task of `key` is invalid.
+    pub(crate) fn report_invalid_response(&self, key: CallId, error: &str) {
+        let state = locked(&self.0.state);
+        let kept = state.responses.iter().rev().find(|one| one.0 == key);
+        let (service, body) = match kept {
+            Some((_, service, body)) => (service.clone(), String::from_utf8_lossy(body)),
+            None => (Service::new(ServiceKind::Task, &"a webhook"), "".into()),
+        };
+        let error = match Vec::from_iter(body.split_whitespace()).join(" ") {
+            body if body.is_empty() => error.to_owned(),
+            body => format!("{error}; the body begins: {body}"),
+        };
+        drop(state);
+        self.report(&service.invalid_responses(), call_of(key), &error);
+    }
+
+    /// Adds a problem that a call has already logged. Only `callring why` shows it.
+    pub(crate) fn add_warning(&self, call: CallId, text: &str) {
+        let service = Service::new(ServiceKind::Application, &"");
+        locked(&self.0.state).add_to_call(call, &service, printable(text, ERROR_CHARS_MAX));
+    }
+
+    /// Returns the purpose of a URL that a call posts to.
+    pub(crate) fn webhook_kind(&self, url: &str) -> ServiceKind {
+        let kinds = &locked(&self.0.state).webhook_kinds;
+        kinds.get(url).copied().unwrap_or(ServiceKind::Task)
+    }
+}
+
+/// Returns the key of a task if it is that of a call. The other tasks have a reserved nonce.
+pub(crate) fn call_of(key: CallId) -> Option<CallId> {
+    (key.nonce >= KINDS).then_some(key)
+}
+
+#[cfg(feature = "server")]
+impl ServiceErrors {
+    /// Sets the purposes of the configured URLs that calls post to.
+    pub fn set_webhook_kinds(&self, kinds: BTreeMap<String, ServiceKind>) {
+        locked(&self.0.state).webhook_kinds = kinds;
+    }
+
+    /// Returns the number of errors of each kind of service since the node started.
+    pub fn totals(&self) -> Vec<(&'static str, u64)> {
+        let state = locked(&self.0.state);
+        let total = |kind| state.totals.get(&kind).copied().unwrap_or_default();
+        Vec::from(ServiceKind::ALL.map(|kind| (kind.name(), total(kind))))
+    }
+
+    /// Returns the failing services, those with the most errors first.
+    pub fn failing(&self) -> Vec<FailingService> {
+        let (state, now) = (locked(&self.0.state), Instant::now());
+        let all = state.failing.iter();
+        let recent = all.filter(|(_, one)| now - one.last_at < FAILING_FOR);
+        let mut failing = Vec::from_iter(recent.map(|(service, one)| FailingService {
+            service: service.kind.name().to_owned(),
+            text: service.describe(&one.last_error),
+            errors: one.errors,
+            ago_s: (now - one.last_at).as_secs(),
+        }));
+        failing.dyn_sort_by_key(|one| std::cmp::Reverse(one.errors));
+        failing
+    }
+
+    /// Returns the errors of the calls at these ring positions, each with its position. Their
+    /// `member` is empty.
+    pub fn of_calls(&self, positions: &[u64]) -> Vec<(u64, CallError)> {
+        let state = locked(&self.0.state);
+        let all = state.of_calls.iter();
+        let wanted = all.filter(|(key, _)| positions.contains(&key.position));
+        Vec::from_iter(wanted.map(|(key, one)| (key.position, one.clone())))
+    }
+}

@@ -1,0 +1,72 @@
+//! The state of a store, shared by its writer, the shards and the admin interface.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::util::locked;
+
+/// Outputs wait for a write for at most this long.
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// No lock here is held during IO.
+#[derive(Debug, Default)]
+pub struct Health {
+    tracking: AtomicBool,
+    responsive: AtomicBool,
+    /// The loaded records that the shards have neither restored nor dropped yet.
+    pending: AtomicUsize,
+    problem: Mutex<Option<String>>,
+    writing_since: Mutex<Option<Instant>>,
+}
+
+impl Health {
+    /// Whether the writer takes changes. Otherwise they are dropped, and all records are written
+    /// again later.
+    pub(crate) fn is_tracking(&self) -> bool {
+        self.tracking.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_tracking(&self, tracking: bool) {
+        self.tracking.store(tracking, Ordering::SeqCst);
+    }
+
+    /// Whether outputs may wait for a write.
+    pub(crate) fn is_responsive(&self) -> bool {
+        self.responsive.load(Ordering::SeqCst) && self.is_tracking()
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set_responsive(&self, responsive: bool) -> bool {
+        self.responsive.swap(responsive, Ordering::SeqCst)
+    }
+
+    /// Replaces one shard's part of the pending records.
+    pub(crate) fn replace_pending(&self, before: usize, now: usize) {
+        self.pending.fetch_add(now, Ordering::SeqCst);
+        self.pending.fetch_sub(before, Ordering::SeqCst);
+    }
+
+    /// The number of changes that wait to be written.
+    pub fn pending(&self) -> usize {
+        self.pending.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_writing(&self, writing: bool) {
+        *locked(&self.writing_since) = writing.then(Instant::now);
+    }
+
+    /// Returns the previous problem.
+    pub(crate) fn set_problem(&self, problem: Option<String>) -> Option<String> {
+        std::mem::replace(&mut locked(&self.problem), problem)
+    }
+
+    /// Why the store does not hold the node's records, as a clause that begins with its subject.
+    pub fn problem(&self) -> Option<String> {
+        let writing = locked(&self.writing_since).map(|since| since.elapsed());
+        let stalled = writing.filter(|span| *span > WRITE_TIMEOUT);
+        let stalled =
+            stalled.map(|span| format!("a write has not finished in {} s", span.as_secs()));
+        locked(&self.problem).clone().or(stalled)
+    }
+}

@@ -1,0 +1,406 @@
+//! Starts a node that has a store: reads it, waits for the other members, collects their reports
+//! and passes the records to the shards (PROTOCOL.md rule 31). Afterwards it keeps the store's head
+//! up to date. The decisions are those of [`callring_proto::cluster::recovery`].
+
+use std::io;
+use std::sync::mpsc::SyncSender;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use callring_proto::base::ids::{CallId, NodeId};
+use callring_proto::cluster::cold_start::{ColdStartState, LastMembership};
+use callring_proto::cluster::recovery::{
+    Activity, AssessedRecord, Contents, Evidence, Head, LATE_JOIN, StoredRecord, missing_nodes,
+    others_serve,
+};
+use callring_proto::cluster::view::{MemberInfo, View};
+use callring_proto::sip::locator::Sealer;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+use super::shard_link::{StoreInput, StoreLink};
+use super::writer::{self, Batch, Job, Start};
+use super::{Archive, Health, StoreHost, StoreOptions, cluster_hash};
+use crate::log;
+use crate::util::{Clock, JoinSetExt as _, locked, spawn, spawn_blocking, wall};
+
+/// Records passed to the shards at a time.
+const LOAD_BATCH: usize = 256;
+/// The longest wait for the first write, and for other members to load their records.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest wait for the members' reports.
+const REPORTS_TIMEOUT: Duration = Duration::from_secs(3);
+const READ_RETRY: Duration = Duration::from_millis(500);
+const REQUEST_RETRY: Duration = Duration::from_millis(50);
+
+/// What was read from the store.
+#[derive(Default)]
+struct Loaded {
+    head: Head,
+    records: Vec<StoredRecord>,
+    keys: Vec<CallId>,
+    /// Some entries cannot be decoded.
+    is_damaged: bool,
+    /// The store belongs to another cluster.
+    is_foreign: bool,
+}
+
+async fn read(options: &StoreOptions, cluster: u64) -> io::Result<Loaded> {
+    let store = options.store.clone();
+    let listed = spawn_blocking(move || {
+        let entries = locked(&store).list()?;
+        io::Result::Ok((Contents::parse(&entries), Contents::keys(&entries)))
+    });
+    let (contents, keys) = listed.await.map_err(io::Error::other)??;
+    let mut loaded = Loaded {
+        keys,
+        ..Loaded::default()
+    };
+    let head = contents.head.as_ref();
+    if head.is_some_and(|head| head.cluster != cluster) {
+        log::warn!("the store was written by another cluster, so its records are not restored");
+        loaded.is_foreign = true;
+        return Ok(loaded);
+    }
+    if contents.undecodable > 0 {
+        let entries = contents.undecodable;
+        log::warn!(
+            entries,
+            "some entries of the store are damaged or have another format"
+        );
+        loaded.is_damaged = true;
+    }
+    (loaded.head, loaded.records) = (contents.head.unwrap_or_default(), contents.records);
+    Ok(loaded)
+}
+
+/// Reads the store, and reports a failure in the log, the metrics and the status.
+async fn try_read(
+    options: &StoreOptions,
+    cluster: u64,
+    on_failure: &(dyn Fn() + Sync),
+) -> Option<Loaded> {
+    let loaded = read(options, cluster).await;
+    if let Err(error) = &loaded {
+        on_failure();
+        let problem = Some(format!("the store can't be read: {error}"));
+        if options.health.set_problem(problem.clone()) != problem {
+            log::warn!(%error, "the store can't be read; the node keeps trying");
+        }
+    } else {
+        options.health.set_problem(None);
+    }
+    loaded.ok()
+}
+
+/// A node's store between the first read and the start of service.
+pub(crate) struct Recovery {
+    options: StoreOptions,
+    /// A keyed hash that identifies the cluster.
+    cluster: u64,
+    /// `None` if the store could not be read in time.
+    loaded: Option<Loaded>,
+}
+
+impl Recovery {
+    /// Reads the store, which may start later than the node.
+    pub(crate) async fn read(
+        options: StoreOptions,
+        sealer: &Sealer,
+        on_failure: &(dyn Fn() + Sync),
+    ) -> Self {
+        let (cluster, until) = (cluster_hash(sealer), Instant::now() + options.patience);
+        let mut loaded = try_read(&options, cluster, on_failure).await;
+        while loaded.is_none() && Instant::now() < until {
+            sleep(READ_RETRY).await;
+            loaded = try_read(&options, cluster, on_failure).await;
+        }
+        Self {
+            options,
+            cluster,
+            loaded,
+        }
+    }
+
+    pub(crate) fn health(&self) -> Arc<Health> {
+        self.options.health.clone()
+    }
+
+    fn last_members(&self) -> Option<&LastMembership> {
+        self.loaded.as_ref().map(|loaded| &loaded.head.members)
+    }
+
+    /// The number of the incarnation that wrote the store.
+    pub(crate) fn incarnation(&self) -> u32 {
+        self.last_members()
+            .map_or(0, |last| last.me.incarnation.number)
+    }
+
+    /// The recovery state that the node publishes first.
+    pub(crate) fn first_state(&self) -> ColdStartState {
+        ColdStartState::Waits(
+            self.last_members()
+                .map_or(&[][..], |last| &last.lives)
+                .into(),
+        )
+    }
+
+    /// Returns when the node can serve. Fails if the writer's thread cannot be started.
+    pub(crate) async fn run(
+        self,
+        host: Arc<dyn StoreHost>,
+        mut views: watch::Receiver<Arc<View>>,
+        clock: Clock,
+    ) -> io::Result<()> {
+        // fails only if the node is stopping
+        let _ = views.wait_for(|view| view.member(view.me).is_some()).await;
+        let head = Arc::new(Mutex::new(Head {
+            cluster: self.cluster,
+            ..Head::default()
+        }));
+        let node = RecoveryContext {
+            writer: writer::spawn(self.options.clone(), head.clone(), host.clone())?,
+            options: self.options,
+            head,
+            activity: Arc::default(),
+            views: views.clone(),
+            host,
+        };
+        let (health, waits) = (&node.options.health, node.options.waits);
+        for shard in 0..node.host.shards() {
+            let link = StoreLink::new(node.writer.clone(), health.clone(), waits);
+            node.host.send(shard, StoreInput::Attach(link)).await;
+        }
+        let served = self.loaded.as_ref().map(|loaded| &loaded.head.served);
+        served.inspect(|served| locked(&node.activity).extend(served));
+        let activity = node.activity.clone();
+        node.host
+            .set_reporter(Box::new(move || locked(&activity).report(wall())));
+        spawn(node.clone().update_head(clock));
+        if let Some(loaded) = self.loaded {
+            node.recover(loaded, true).await;
+        } else {
+            log::warn!(
+                "the node serves without its store, and restores its records once it can be read"
+            );
+            node.host.publish(ColdStartState::store_unread()).await;
+            spawn(node.recover_later(self.cluster));
+        }
+        let all_serve = |view: &Arc<View>| !view.live().any(|one| one.meta.night.waits());
+        // After a timeout, the shards go on waiting.
+        let _ = timeout(PROGRESS_TIMEOUT, views.wait_for(all_serve)).await;
+        Ok(())
+    }
+}
+
+/// The parts of a running node that recovery uses. They do not keep the node alive.
+#[derive(Clone)]
+struct RecoveryContext {
+    options: StoreOptions,
+    writer: SyncSender<Job>,
+    head: Arc<Mutex<Head>>,
+    activity: Arc<Mutex<Activity>>,
+    views: watch::Receiver<Arc<View>>,
+    host: Arc<dyn StoreHost>,
+}
+
+impl RecoveryContext {
+    fn view(&self) -> Arc<View> {
+        self.views.borrow().clone()
+    }
+
+    async fn recover_later(self, cluster: u64) {
+        while self.views.has_changed().is_ok() {
+            if let Some(loaded) =
+                try_read(&self.options, cluster, &|| self.host.count_failure()).await
+            {
+                log::info!("the store can be read now");
+                locked(&self.activity).extend(&loaded.head.served);
+                return self.recover(loaded, false).await;
+            }
+            sleep(READ_RETRY).await;
+        }
+    }
+
+    async fn recover(&self, loaded: Loaded, is_starting: bool) {
+        let (last, until) = (&loaded.head.members, Instant::now() + self.options.patience);
+        if is_starting {
+            self.wait_for_members(last, until).await;
+        }
+        let mut changes = Vec::new();
+        if loaded.is_foreign {
+            changes.extend(loaded.keys.iter().map(|key| (key.to_bytes(), None)));
+        }
+        if !loaded.records.is_empty() {
+            let evidence = self.collect_evidence(last).await;
+            locked(&self.activity).merge(&evidence);
+            let (view, mut outdated) = (self.view(), 0);
+            for chunk in loaded.records.chunks(LOAD_BATCH) {
+                let mut records = Vec::new();
+                for stored in chunk {
+                    if let Some(assessed) = evidence.assess(stored, &view, wall()) {
+                        changes.push(stored.pin(assessed.outdated));
+                        outdated += usize::from(assessed.outdated);
+                        records.push(assessed);
+                    }
+                }
+                self.load(records, until).await;
+            }
+            let (records, obsolete) = (changes.len(), loaded.records.len() - changes.len());
+            log::info!(
+                records,
+                outdated,
+                obsolete,
+                "records were loaded from the store"
+            );
+        }
+        let archive = match loaded.is_foreign || loaded.is_damaged {
+            true => Some(Archive::Unreadable),
+            false => (!loaded.keys.is_empty()).then_some(Archive::Previous),
+        };
+        let (done, attempted) = oneshot::channel();
+        let (writer, start) = (
+            self.writer.clone(),
+            Job::Start(Start {
+                archive,
+                changes,
+                current_at: loaded.head.current_at,
+                keys: Some(loaded.keys),
+                done: Some(done),
+            }),
+        );
+        drop(spawn_blocking(move || writer.send(start).is_ok()));
+        let _ = timeout(PROGRESS_TIMEOUT, attempted).await; // The writer reports its own failures.
+        let view = self.view();
+        let me = view.member(view.me);
+        if me.is_some_and(|me| me.meta.night != ColdStartState::Over) {
+            self.host
+                .publish(ColdStartState::Woke(last.lives.as_slice().into()))
+                .await;
+        }
+    }
+
+    async fn wait_for_members(&self, last: &LastMembership, until: Instant) {
+        let (mut views, mut logged) = (self.views.clone(), 0);
+        let (of, limit_s) = (last.lives.len(), self.options.patience.as_secs());
+        loop {
+            let view = views.borrow_and_update().clone();
+            let missing = missing_nodes(last, &view).len();
+            if missing == 0 || others_serve(last, &view) {
+                break;
+            }
+            if std::mem::replace(&mut logged, missing) != missing {
+                log::info!(
+                    missing,
+                    of,
+                    limit_s,
+                    "the node waits for members that may have calls in their stores"
+                );
+                let problem = format!(
+                    "it waits up to {limit_s} s for {missing} of {of} members with a store"
+                );
+                self.options.health.set_problem(Some(problem));
+            }
+            if !matches!(timeout_at(until, views.changed()).await, Ok(Ok(()))) {
+                log::warn!(
+                    missing,
+                    of,
+                    "some members have not come back; calls go on without them"
+                );
+                break;
+            }
+        }
+        self.options.health.set_problem(None);
+    }
+
+    async fn collect_evidence(&self, last: &LastMembership) -> Evidence {
+        let (mut evidence, until) = (Evidence::default(), Instant::now() + REPORTS_TIMEOUT);
+        evidence.add_own(self.view().me.node, locked(&self.activity).report(wall()));
+        while self.host.is_running() {
+            let (view, mut requests) = (self.view(), JoinSet::new());
+            let is_missing = |one: &&MemberInfo| one.known && !evidence.has(one.id.node);
+            for member in view.live().filter(is_missing) {
+                let (host, member) = (self.host.clone(), member.clone());
+                requests.spawn_boxed(async move {
+                    let report = match member.meta.night {
+                        ColdStartState::None => Ok(None),
+                        _ => host.request_report(member.id.node).await,
+                    };
+                    (member, report, wall())
+                });
+            }
+            while let Some(Ok((member, report, at))) = requests.join_next().await {
+                match report {
+                    Ok(Some(report)) => evidence.add(member.id.node, report, at),
+                    Ok(None) => evidence.add_silent(&member, last, at),
+                    Err(error) => log::debug!(member = %member.name, %error, "no store report"),
+                }
+            }
+            let view = self.view();
+            let silent = Vec::from_iter(view.live().filter(|one| !evidence.has(one.id.node)));
+            if silent.is_empty() || Instant::now() >= until {
+                silent
+                    .into_iter()
+                    .for_each(|one| evidence.add_silent(one, last, wall()));
+                break;
+            }
+            sleep(REQUEST_RETRY).await;
+        }
+        for (node, ahead_s) in evidence.clock_offsets() {
+            self.warn_of_clock(node, ahead_s);
+        }
+        evidence
+    }
+
+    fn warn_of_clock(&self, node: NodeId, ahead_s: f64) {
+        let (member, ahead_s) = (self.view().name(node), ahead_s.round());
+        log::warn!(%member, ahead_s, "a member's clock differs from this node's; check NTP on both");
+    }
+
+    async fn load(&self, records: Vec<AssessedRecord>, until: Instant) {
+        let shards = self.host.shards();
+        let mut by_shard = vec![Vec::new(); shards.into()];
+        for one in records {
+            by_shard[usize::from(one.record.key.shard(shards))].push(one);
+        }
+        for (shard, records) in (0..).zip(by_shard) {
+            let (done, loaded) = oneshot::channel();
+            let input = StoreInput::Load(records, until - Instant::now(), done);
+            self.host.send(shard, input).await;
+            let _ = loaded.await;
+        }
+    }
+
+    /// Tracks the members and their activity for as long as the node runs.
+    async fn update_head(mut self, clock: Clock) {
+        let mut serving_since = None;
+        loop {
+            let view = self.views.borrow_and_update().clone();
+            let served = {
+                let mut activity = locked(&self.activity);
+                activity.observe(&view, clock.now(), wall());
+                activity.report(wall()).served
+            };
+            let have_members_changed = {
+                let mut head = locked(&self.head);
+                let members = head.members.next(&view);
+                head.served = served;
+                std::mem::replace(&mut head.members, members) != head.members
+            };
+            if have_members_changed {
+                // This only wakes the writer. If its queue is full, it is awake.
+                let _ = self.writer.try_send(Job::Write(Batch::default()));
+            }
+            if let Some(ColdStartState::Woke(_)) = view.member(view.me).map(|me| &me.meta.night)
+                && serving_since.get_or_insert_with(Instant::now).elapsed() >= LATE_JOIN
+            {
+                self.host.publish(ColdStartState::Over).await;
+            }
+            tokio::select! {
+                changed = self.views.changed() => if changed.is_err() { return },
+                () = sleep_until(Instant::now() + Duration::from_secs(1)) => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,486 @@
+//! A store in Redis, with one hash per member.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+
+use percent_encoding::percent_decode_str;
+use redis::{
+    Client, Connection, ConnectionAddr, ErrorKind, IntoConnectionInfo as _, Pipeline,
+    RedisConnectionInfo, RedisError, TlsCertificates, Value,
+};
+
+use super::{Archive, EXPIRY, Key, Store, WRITE_TIMEOUT};
+use crate::log;
+use crate::pki::{self, PkiError};
+use crate::util::pem;
+use crate::util::text_file::{PEM_MAX, read_bytes};
+
+const URL_FORM: &str = "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] is expected, or rediss:// \
+                        for TLS";
+/// Release 3bb3eee expects this field in a hash that Redis has not dropped.
+const MARKER: &str = "whole";
+/// The prefix of the field that numbers the latest write. Each write replaces it, so its absence
+/// shows that Redis has lost some. That needs no command beyond those of release 3bb3eee.
+const LATEST_WRITE: &str = "latest write number ";
+/// Commands per pipeline, so that a large write does not time out.
+const PIPELINE_MAX: usize = 2_000;
+
+/// The fields of a hash, and their values.
+type Fields = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// A user and a password. Either may be empty.
+type Login = (String, String);
+
+/// The address and credentials of a server.
+#[derive(Clone, PartialEq, Eq)]
+struct Server {
+    tls: bool,
+    host: String,
+    port: u16,
+    /// The readings of the URL's credentials: with percent-escapes decoded, and as written.
+    logins: Vec<Login>,
+    /// The credentials have no colon. They are a password, or the user for a password file.
+    is_one_word: bool,
+    database: u16,
+}
+
+impl Server {
+    /// Unlike the `url` crate, and like `redis-cli`, this accepts an unescaped `/` in a password.
+    fn parse(url: &str, default_port: u16) -> Option<Self> {
+        let (scheme, rest) = url.split_once("://")?;
+        let tls = match scheme {
+            "redis" => false,
+            "rediss" => true,
+            _ => return None,
+        };
+        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (user, password) = login.split_once(':').unwrap_or(("", login));
+        let decode = |text| Some(percent_decode_str(text).decode_utf8().ok()?.into_owned());
+        let decoded = decode(user).zip(decode(password));
+        let written = (user.to_owned(), password.to_owned());
+        let mut logins = Vec::from_iter(decoded.into_iter().chain([written]));
+        logins.dedup();
+        let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
+        let (host, port) = match address.rsplit_once(':') {
+            Some((host, port)) if !address.ends_with(']') => (host, port.parse().ok()?),
+            _ => (address, default_port),
+        };
+        let database = match database {
+            "" => 0,
+            number => number.parse().ok()?,
+        };
+        (!host.is_empty()).then_some(Self {
+            tls,
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port,
+            logins,
+            is_one_word: !login.is_empty() && !login.contains(':'),
+            database,
+        })
+    }
+
+    fn connect(&self, ca: Option<&[u8]>) -> Result<Connection, RedisError> {
+        let mut result = Err((ErrorKind::AuthenticationFailed, "no credentials").into());
+        for login in &self.logins {
+            result = self.connect_as(login, ca);
+            let error = result.as_ref().err();
+            if error.is_none_or(|error| error.kind() != ErrorKind::AuthenticationFailed) {
+                break;
+            }
+        }
+        result
+    }
+
+    fn connect_as(&self, login: &Login, ca: Option<&[u8]>) -> Result<Connection, RedisError> {
+        let (user, password) = login;
+        let (host, port) = (self.host.clone(), self.port);
+        let address = if self.tls {
+            // The client uses the process's default provider. An error means that there is one.
+            let _ = rustls::crypto::ring::default_provider().install_default();
+            ConnectionAddr::TcpTls {
+                host,
+                port,
+                insecure: false,
+                tls_params: None,
+            }
+        } else {
+            ConnectionAddr::Tcp(host, port)
+        };
+        let mut settings = RedisConnectionInfo::default().set_skip_set_lib_name();
+        settings = settings.set_db(self.database.into());
+        if !user.is_empty() {
+            settings = settings.set_username(user);
+        }
+        if !password.is_empty() {
+            settings = settings.set_password(password);
+        }
+        let info = address.into_connection_info()?.set_redis_settings(settings);
+        let info = info.set_tcp_settings(redis::io::tcp::TcpSettings::default().set_nodelay(true));
+        let client = match ca.filter(|_| self.tls) {
+            Some(ca) => {
+                let certificates = TlsCertificates {
+                    client_tls: None,
+                    root_cert: Some(ca.to_vec()),
+                };
+                Client::build_with_tls(info, certificates)?
+            }
+            None => Client::open(info)?,
+        };
+        let connection = client.get_connection_with_timeout(WRITE_TIMEOUT)?;
+        connection.set_read_timeout(Some(WRITE_TIMEOUT))?;
+        connection.set_write_timeout(Some(WRITE_TIMEOUT))?;
+        Ok(connection)
+    }
+
+    fn error(&self, what: &str, error: &RedisError) -> io::Error {
+        let why = match error.is_timeout() {
+            true => format!("no response within {} s", WRITE_TIMEOUT.as_secs()),
+            false => error.to_string(),
+        };
+        let hint = if why.contains("NOAUTH") {
+            "; give the password in the URL or in `redis_password_file`"
+        } else if why.contains("certificate") {
+            "; `redis_ca` must hold the CA of a certificate that names this host"
+        } else if self.tls && (error.is_timeout() || why.contains("corrupt message")) {
+            "; if the server does not use TLS, the URL must begin with redis://"
+        } else if !self.tls && error.is_connection_dropped() && !error.is_connection_refusal() {
+            "; if the server uses TLS, the URL must begin with rediss://"
+        } else {
+            ""
+        };
+        let (host, port) = (&self.host, self.port);
+        io::Error::other(format!("{what} at {host}:{port}: {why}{hint}"))
+    }
+}
+
+/// A member's records in a Redis server. It connects on first use.
+pub struct Redis {
+    server: Server,
+    sentinels: Vec<Server>,
+    password_file: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
+    name: String,
+    connection: Option<(Server, Connection)>,
+    /// The numbers of the hash's [`LATEST_WRITE`] fields. A failed write can leave two.
+    latest_writes: BTreeSet<u64>,
+    /// Whether the user may copy keys, once that is known.
+    may_archive: Option<bool>,
+}
+
+impl Redis {
+    /// Uses the hash `name` at `redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`. With
+    /// `rediss://` the connection uses TLS. The user and the password may have percent-escapes.
+    /// If the server rejects them, they are sent as written.
+    ///
+    /// # Errors
+    /// If the URL has another form.
+    pub fn new(url: &str, name: &str) -> Result<Self, &'static str> {
+        Ok(Self {
+            server: Server::parse(url, 6379).ok_or(URL_FORM)?,
+            sentinels: Vec::new(),
+            password_file: None,
+            ca_file: None,
+            name: name.to_owned(),
+            connection: None,
+            latest_writes: BTreeSet::new(),
+            may_archive: None,
+        })
+    }
+
+    /// Adds a Sentinel, by a URL of the same form. The host in the store's own URL is then the name
+    /// of the master.
+    ///
+    /// # Errors
+    /// If the URL has another form.
+    pub fn sentinel(mut self, url: &str) -> Result<Self, &'static str> {
+        self.sentinels
+            .push(Server::parse(url, 26379).ok_or(URL_FORM)?);
+        Ok(self)
+    }
+
+    /// Reads the password from the first line of this file, at each connection.
+    #[must_use]
+    pub fn password_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.password_file = Some(path.into());
+        self
+    }
+
+    /// Trusts the CA certificates in this PEM file instead of the system's.
+    #[must_use]
+    pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.ca_file = Some(path.into());
+        self
+    }
+
+    /// Runs each command that the store needs on a separate hash, and returns the address of the
+    /// server.
+    ///
+    /// # Errors
+    /// If the server cannot be reached, or rejects the credentials or a command.
+    pub fn check(&mut self) -> io::Result<String> {
+        let scratch = format!("{}:check", self.name);
+        let name = std::mem::replace(&mut self.name, scratch);
+        let latest_writes = std::mem::take(&mut self.latest_writes);
+        let checked = self.list().and_then(|_| {
+            self.write(&[])?;
+            self.write(&[])?; // Only a second write deletes a field.
+            self.clear()
+        });
+        (self.name, self.latest_writes) = (name, latest_writes);
+        checked?;
+        let server = self
+            .connection
+            .as_ref()
+            .map_or(&self.server, |(server, _)| server);
+        Ok(format!("{}:{}", server.host, server.port))
+    }
+
+    /// Returns the CA certificates and the password, from the files that are configured.
+    pub(super) fn read_files(&self) -> Result<(Option<Vec<u8>>, Option<String>), PkiError> {
+        let ca = self.ca_file.as_deref().map(|path| {
+            let content = read_bytes(path, PEM_MAX)?;
+            let strict = pem::certificates(&content).and_then(|_| pem::strict(&content));
+            let wrong =
+                |why| PkiError::new(path, format!("{why}; a certificate in PEM is expected"));
+            strict.map(String::into_bytes).map_err(wrong)
+        });
+        let password = self.password_file.as_deref().map(|path| {
+            let text = pki::secret(path)?;
+            let line = text
+                .trim()
+                .lines()
+                .next()
+                .map(|line| line.trim_end().to_owned());
+            line.ok_or_else(|| PkiError::new(path, "the password is missing"))
+        });
+        Ok((ca.transpose()?, password.transpose()?))
+    }
+
+    fn connect(&self) -> io::Result<(Server, Connection)> {
+        let (ca, password) = self.read_files().map_err(io::Error::other)?;
+        let mut server = self.server.clone();
+        if let Some(password) = password {
+            if server.is_one_word {
+                // The default user is tried last, because the word may be an outdated password.
+                let as_user = |(_, word): &Login| (word.clone(), String::new());
+                server
+                    .logins
+                    .splice(..0, self.server.logins.iter().map(as_user));
+            }
+            for login in &mut server.logins {
+                login.1.clone_from(&password);
+            }
+            server.logins.dedup();
+        }
+        if self.sentinels.is_empty() {
+            let connection = server.connect(ca.as_deref());
+            return Ok((
+                server.clone(),
+                connection.map_err(|error| server.error("Redis", &error))?,
+            ));
+        }
+        let mut errors = Vec::new();
+        for sentinel in &self.sentinels {
+            match connect_to_master(sentinel, server.clone(), ca.as_deref()) {
+                Ok(connected) => return Ok(connected),
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+        Err(io::Error::other(errors.join("; ")))
+    }
+
+    /// Returns whether the user may run the commands of an archive, and warns once if not.
+    fn may_archive(&mut self) -> io::Result<bool> {
+        if let Some(known) = self.may_archive {
+            return Ok(known);
+        }
+        // Neither command changes anything: the key does not exist, and the payload is invalid.
+        let (mut commands, key) = (redis::pipe(), format!("{}:check", self.name));
+        commands.cmd("DUMP").arg(&key);
+        commands.cmd("RESTORE").arg(&key).arg(1).arg("");
+        let replies: Vec<Value> = self.query(commands.ignore_errors())?;
+        let is_denied = |one: &Value| matches!(one, Value::ServerError(e) if e.code() == "NOPERM");
+        let may_archive = !replies.iter().any(is_denied);
+        if !may_archive {
+            log::warn!(
+                "the Redis user may not run DUMP and RESTORE, so the store keeps no archive of \
+                 its previous or unreadable contents; allow both commands to get one"
+            );
+        }
+        Ok(*self.may_archive.insert(may_archive))
+    }
+
+    /// Sends the commands. A connection is not used again after an error.
+    fn query<T: redis::FromRedisValue>(&mut self, commands: &Pipeline) -> io::Result<T> {
+        let (server, mut connection) = self.connection.take().map_or_else(|| self.connect(), Ok)?;
+        let reply = commands.query(&mut connection);
+        let reply = reply.map_err(|error| server.error("Redis", &error))?;
+        self.connection = Some((server, connection));
+        Ok(reply)
+    }
+}
+
+/// Follows the Sentinel client specification. The crate's own lookup has no timeout, so a Sentinel
+/// whose machine has died would block the store.
+fn connect_to_master(
+    sentinel: &Server,
+    mut server: Server,
+    ca: Option<&[u8]>,
+) -> io::Result<(Server, Connection)> {
+    let mut lookup = redis::cmd("SENTINEL");
+    lookup.arg("get-master-addr-by-name").arg(&server.host);
+    let address = sentinel
+        .connect(ca)
+        .and_then(|mut one| lookup.query(&mut one));
+    let address: Option<(String, u16)> =
+        address.map_err(|error| sentinel.error("Sentinel", &error))?;
+    let (name, host, port) = (&server.host, &sentinel.host, sentinel.port);
+    let unknown = || io::Error::other(format!("Sentinel at {host}:{port} has no master {name}"));
+    (server.host, server.port) = address.ok_or_else(unknown)?;
+    let connected = server.connect(ca).and_then(|mut connection| {
+        let role: Vec<Value> = redis::cmd("ROLE").query(&mut connection)?;
+        Ok((role, connection))
+    });
+    let (role, connection) = connected.map_err(|error| server.error("Redis", &error))?;
+    if role.first() != Some(&Value::BulkString(b"master".to_vec())) {
+        let (host, port) = (server.host, server.port);
+        return Err(io::Error::other(format!(
+            "Redis at {host}:{port} is not the master"
+        )));
+    }
+    Ok((server, connection))
+}
+
+impl Store for Redis {
+    fn list(&mut self) -> io::Result<Vec<(Key, Vec<u8>)>> {
+        let (mut cursor, mut entries) = (0_u64, BTreeMap::new());
+        self.may_archive()?;
+        self.latest_writes.clear();
+        loop {
+            let mut scan = redis::pipe();
+            scan.cmd("HSCAN")
+                .arg(&self.name)
+                .arg(cursor)
+                .arg("COUNT")
+                .arg(1_000);
+            let ((next, fields),): ((u64, Fields),) = self.query(&scan)?;
+            for (field, value) in fields {
+                if let Some(number) = field.strip_prefix(LATEST_WRITE.as_bytes()) {
+                    let number = String::from_utf8_lossy(number).parse::<u64>();
+                    self.latest_writes.extend(number.ok());
+                } else if let Ok(key) = Key::try_from(field) {
+                    entries.insert(key, value);
+                }
+            }
+            if next == 0 {
+                return Ok(entries.into_iter().collect());
+            }
+            cursor = next;
+        }
+    }
+
+    fn write(&mut self, changes: &[(Key, Option<Vec<u8>>)]) -> io::Result<()> {
+        let mut chunks = changes.chunks(PIPELINE_MAX);
+        for chunk in std::iter::once(chunks.next().unwrap_or_default()).chain(chunks) {
+            let (mut commands, name) = (redis::pipe(), &self.name);
+            for (key, value) in chunk {
+                match value {
+                    Some(value) => commands.cmd("HSET").arg(name).arg(&key[..]).arg(value),
+                    None => commands.cmd("HDEL").arg(name).arg(&key[..]),
+                }
+                .ignore();
+            }
+            let next = self
+                .latest_writes
+                .last()
+                .map_or(0, |last| last.wrapping_add(1));
+            let field = |number: &u64| format!("{LATEST_WRITE}{number}");
+            commands.hset(name, MARKER, "").ignore();
+            commands.hset(name, field(&next), "").ignore();
+            for earlier in &self.latest_writes {
+                commands.hdel(name, field(earlier));
+            }
+            commands
+                .cmd("EXPIRE")
+                .arg(name)
+                .arg(EXPIRY.as_secs())
+                .ignore();
+            let deleted: Vec<u8> = self.query(&commands)?;
+            self.latest_writes = BTreeSet::from([next]);
+            if deleted.contains(&0) {
+                return Err(io::Error::other("Redis has lost earlier writes"));
+            }
+        }
+        Ok(())
+    }
+
+    fn clear(&mut self) -> io::Result<()> {
+        self.latest_writes.clear();
+        self.query(redis::pipe().del(&self.name).ignore())
+    }
+
+    fn repair(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn archive(&mut self, kind: Archive) -> io::Result<Option<String>> {
+        if !self.may_archive()? {
+            return Ok(None);
+        }
+        // COPY would need Redis 6.2.
+        let (dump,): (Option<Vec<u8>>,) = self.query(redis::pipe().cmd("DUMP").arg(&self.name))?;
+        let Some(dump) = dump else { return Ok(None) };
+        let (mut restore, key) = (redis::pipe(), format!("{}:{}", self.name, kind.name()));
+        restore
+            .cmd("RESTORE")
+            .arg(&key)
+            .arg(EXPIRY.as_secs() * 1_000);
+        self.query::<()>(restore.arg(dump).arg("REPLACE").ignore())?;
+        Ok(Some(format!("Redis key {key}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_are_read_as_redis_cli_reads_them() {
+        for (url, expected) in [
+            ("redis://db", "false db 6379 : 0"),
+            ("rediss://[::1]/2", "true ::1 6379 : 2"),
+            ("redis://:p@ss@db:7", "false db 7 :p@ss 0"),
+            ("redis://me:p/w@[::1]:7/", "false ::1 7 me:p/w 0"),
+            (
+                "redis://m%65:a%2Bb%2F+100%@db",
+                "false db 6379 me:a+b/+100% 0",
+            ),
+            ("redis://:%ff@db", "false db 6379 :%ff 0"),
+            ("redis://secret@db", "false db 6379 :secret 0"),
+        ] {
+            let Server {
+                tls,
+                host,
+                port,
+                logins,
+                database,
+                ..
+            } = Server::parse(url, 6379).unwrap();
+            let (user, password) = &logins[0];
+            assert_eq!(
+                format!("{tls} {host} {port} {user}:{password} {database}"),
+                expected
+            );
+        }
+        for url in [
+            "db",
+            "http://db",
+            "redis://",
+            "redis://db:x",
+            "redis://db/x",
+        ] {
+            assert!(Redis::new(url, "n").is_err(), "{url}");
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Passes a shard's changes to the store's writer. While the writer is slow, only the keys of
+//! changed records are kept, and after [`BACKLOG_MAX`] not even those.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, TrySendError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use callring_proto::base::ids::CallId;
+use callring_proto::base::time::Instant;
+use callring_proto::cluster::recovery::{AssessedRecord, encode_change};
+use callring_proto::shard::Shard;
+use callring_proto::wire::Record;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::writer::{Batch, Job};
+use super::{Health, WRITE_TIMEOUT};
+use crate::log;
+use crate::util::wall;
+
+/// A change waits this long for others, so that one flush serves them all.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// The number of calls scanned per turn, and the pause before the next scan.
+const SCAN_BATCH: usize = 1_024;
+const PAUSE: Duration = Duration::from_millis(2);
+/// If the writer takes nothing for this long, changes are dropped until it resynchronises.
+const BACKLOG_MAX: Duration = Duration::from_secs(10);
+
+/// A message to a shard about its store.
+#[derive(Debug)]
+pub(crate) enum StoreInput {
+    Attach(StoreLink),
+    /// Records from the store, and for how long they wait for the nodes that they list.
+    Load(Vec<AssessedRecord>, Duration, oneshot::Sender<()>),
+    /// The number of a resynchronisation, and this shard's keys in the store.
+    Resync(u64, Vec<CallId>),
+}
+
+/// A shard's connection to the writer.
+#[derive(Debug)]
+pub(crate) struct StoreLink {
+    writer: SyncSender<Job>,
+    health: Arc<Health>,
+    /// Whether `ack` is `"disk"`.
+    waits: bool,
+    /// The write that commits and acks wait for.
+    awaited: Option<AwaitedWrite>,
+    /// A batch that the writer had no room for, and since when.
+    unsent: Option<(Batch, Instant)>,
+    /// A batch has been sent that nothing has waited for.
+    is_behind: bool,
+    /// The resynchronisation under way.
+    resync: Option<u64>,
+    /// The number of pending records that was last reported to `health`.
+    pending: usize,
+    next: Instant,
+}
+
+#[derive(Debug)]
+struct AwaitedWrite {
+    /// `None` once the write has ended. If it has failed, the writer has reported that.
+    written: Option<oneshot::Receiver<()>>,
+    deadline: Instant,
+}
+
+impl StoreInput {
+    pub(crate) fn apply(self, shard: &mut Shard, link: &mut Option<StoreLink>, now: Instant) {
+        match self {
+            Self::Attach(attached) => {
+                shard.store_all();
+                *link = Some(attached);
+            }
+            Self::Load(records, max_wait, _loaded) => {
+                for record in records {
+                    shard.load_record(record, max_wait, now);
+                }
+            }
+            Self::Resync(number, keys) => {
+                shard.resync_store(&keys);
+                if let Some(link) = link {
+                    (link.unsent, link.resync) = (None, Some(number));
+                }
+            }
+        }
+    }
+}
+
+impl StoreLink {
+    pub(super) fn new(writer: SyncSender<Job>, health: Arc<Health>, waits: bool) -> Self {
+        Self {
+            writer,
+            health,
+            waits,
+            awaited: None,
+            unsent: None,
+            is_behind: false,
+            resync: None,
+            pending: 0,
+            next: Instant::START,
+        }
+    }
+
+    /// When changes are to be sent next, or the awaited write times out.
+    pub(crate) fn due(&self, shard: &Shard) -> Option<Instant> {
+        let is_pending = self.unsent.is_some() || self.resync.is_some();
+        let next = (is_pending || shard.has_unstored()).then_some(self.next);
+        let timeout = self.awaited.as_ref().map(|write| write.deadline);
+        next.into_iter().chain(timeout).min()
+    }
+
+    /// Is ready once the awaited write has ended.
+    pub(crate) fn poll_written(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(write) = &mut self.awaited else {
+            return Poll::Pending;
+        };
+        let has_ended = |written: &mut oneshot::Receiver<()>| Pin::new(written).poll(cx).is_ready();
+        write.written.take_if(has_ended);
+        write
+            .written
+            .as_ref()
+            .map_or(Poll::Ready(()), |_| Poll::Pending)
+    }
+
+    /// Tells the shard the outcome of the awaited write, and whether it is to wait for further
+    /// ones.
+    pub(crate) fn update(&mut self, shard: &mut Shard, now: Instant) {
+        if self.awaited.take_if(|one| one.written.is_none()).is_some() {
+            shard.end_durable_write(now);
+        } else if self.awaited.as_ref().is_some_and(|one| one.deadline <= now)
+            && self.health.set_responsive(false)
+        {
+            let problem = format!("a write took more than {} s", WRITE_TIMEOUT.as_secs());
+            log::warn!("{problem}; outputs no longer wait for the store");
+            self.health.set_problem(Some(problem));
+        }
+        let waits = self.waits && self.health.is_responsive();
+        if !waits && self.awaited.take().is_some() {
+            self.is_behind = true;
+        }
+        shard.wait_for_store(waits, now);
+    }
+
+    /// Sends the changes that are due, without waiting. Returns whether the shard may have new
+    /// outputs, because the store already had what they waited for.
+    pub(crate) fn write(&mut self, (number, shard): (u16, &mut Shard), now: Instant) -> bool {
+        let pending = shard.recovery_counts().pending;
+        if pending != self.pending {
+            self.health.replace_pending(self.pending, pending);
+            self.pending = pending;
+        }
+        if let Some(changes) = shard.begin_durable_write(now) {
+            if changes.is_empty() && !self.is_behind {
+                shard.end_durable_write(now);
+                return true;
+            }
+            self.awaited = Some(AwaitedWrite {
+                written: Some(self.queue_durable(&changes, now)),
+                deadline: now + WRITE_TIMEOUT,
+            });
+            self.send_unsent(now);
+        }
+        if now >= self.next {
+            self.send_some(number, shard, now);
+        }
+        false
+    }
+
+    /// Writes the last changes before the shard ends.
+    pub(crate) async fn close(&mut self, (number, shard): (u16, &mut Shard), now: Instant) {
+        self.queue_unstored((number, shard), usize::MAX, now);
+        let is_needed = self.is_behind || self.awaited.is_some();
+        let written = self.queue_durable(&[], now);
+        let is_tracking = self.health.is_tracking();
+        let write = async {
+            while !self.send_unsent(now) {
+                sleep(PAUSE).await;
+            }
+            written.await
+        };
+        if !is_tracking || is_needed && !matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(()))) {
+            log::warn!("the node stops, and its latest changes could not be stored");
+        }
+    }
+
+    /// Adds changes to the unsent batch.
+    fn queue(&mut self, changes: &[(CallId, Option<Record>)], now: Instant) -> &mut Batch {
+        let (batch, _) = self.unsent.get_or_insert_with(|| (Batch::default(), now));
+        let wall = wall();
+        let encoded = changes.iter().map(|change| encode_change(change, wall));
+        batch.changes.extend(encoded);
+        batch
+    }
+
+    /// Adds changes to the unsent batch. The result completes when they and all earlier ones are
+    /// durable.
+    fn queue_durable(
+        &mut self,
+        changes: &[(CallId, Option<Record>)],
+        now: Instant,
+    ) -> oneshot::Receiver<()> {
+        let (durable, written) = oneshot::channel();
+        self.queue(changes, now).durable = Some(durable);
+        self.is_behind = false;
+        written
+    }
+
+    /// Adds the changes of up to `max` calls to the unsent batch.
+    fn queue_unstored(&mut self, (number, shard): (u16, &mut Shard), max: usize, now: Instant) {
+        let changes = shard.take_unstored(max, now);
+        let completes = self.resync.take_if(|_| !shard.has_unstored());
+        if !changes.is_empty() || completes.is_some() {
+            let batch = self.queue(&changes, now);
+            batch.completes = completes.map(|resync| (number, resync)).or(batch.completes);
+            self.is_behind = true;
+        }
+    }
+
+    /// Passes the unsent batch to the writer, and returns whether it had room.
+    fn send_unsent(&mut self, now: Instant) -> bool {
+        if let Some((batch, since)) = self.unsent.take()
+            && let Err(TrySendError::Full(Job::Write(batch))) =
+                self.writer.try_send(Job::Write(batch))
+        {
+            let pause = batch.durable.as_ref().map_or(BATCH_DELAY, |_| PAUSE);
+            (self.unsent, self.next) = (Some((batch, since)), now + pause);
+            if now.since(since) > BACKLOG_MAX {
+                self.health.set_tracking(false);
+            }
+        }
+        self.unsent.is_none()
+    }
+
+    /// Sends some of the changes that nothing waits for.
+    fn send_some(&mut self, number: u16, shard: &mut Shard, now: Instant) {
+        if !self.health.is_tracking() {
+            shard.take_unstored(SCAN_BATCH, now);
+            (self.unsent, self.resync) = (None, None);
+        } else if self.unsent.is_none() {
+            self.queue_unstored((number, shard), SCAN_BATCH, now);
+        }
+        if self.send_unsent(now) {
+            self.next = now
+                + if shard.has_unstored() {
+                    PAUSE
+                } else {
+                    BATCH_DELAY
+                };
+        }
+    }
+}

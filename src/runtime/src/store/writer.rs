@@ -1,0 +1,243 @@
+//! The thread that writes to the store (PROTOCOL.md rule 31).
+//!
+//! At the start, and after a failure, it *resynchronises* the store: it passes the stored keys to
+//! the shards, which send every record and a deletion for each obsolete key. Nothing is cleared,
+//! and the head is not marked as current until every shard has finished.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use callring_proto::base::ids::CallId;
+use callring_proto::cluster::recovery::{Change, Contents, Head};
+use tokio::sync::oneshot;
+
+use super::shard_link::StoreInput;
+use super::{Archive, StoreHost, StoreOptions, WRITE_TIMEOUT};
+use crate::log;
+use crate::util::{locked, wall};
+
+/// The longest pause between two writes, and the shortest after a failure.
+const TICK: Duration = Duration::from_secs(1);
+/// The longest pause between two writes of the head.
+const HEAD_INTERVAL: Duration = Duration::from_secs(4);
+/// After a larger step of the wall clock, all records are written with the new time.
+const CLOCK_STEP: Duration = Duration::from_secs(5);
+
+/// Work for the writer.
+#[derive(Debug)]
+pub(crate) enum Job {
+    /// The store has been read, and its records are with the shards.
+    Start(Start),
+    Write(Batch),
+}
+
+/// What precedes the first resynchronisation.
+#[derive(Debug)]
+pub(crate) struct Start {
+    pub(super) archive: Option<Archive>,
+    /// Written before the first head.
+    pub(super) changes: Vec<Change>,
+    /// The `current_at` of the head that was read.
+    pub(super) current_at: Duration,
+    /// The keys in the store, until an attempt has failed.
+    pub(super) keys: Option<Vec<CallId>>,
+    /// Dropped after the first attempt.
+    pub(super) done: Option<oneshot::Sender<()>>,
+}
+
+/// Changes from one shard.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    pub(super) changes: Vec<Change>,
+    /// With this batch, the shard has completed the resynchronisation of this number.
+    pub(super) completes: Option<(u16, u64)>,
+    /// Receives a value once the changes are durable. Otherwise it is dropped.
+    pub(super) durable: Option<oneshot::Sender<()>>,
+}
+
+struct StoreWriter {
+    options: StoreOptions,
+    host: Arc<dyn StoreHost>,
+    /// The head, apart from `current_at`.
+    head: Arc<Mutex<Head>>,
+    written_head: Option<(Instant, Head)>,
+    /// `None` until the store has been read.
+    start: Option<Start>,
+    resync: u64,
+    /// The shards that have not completed it.
+    incomplete: BTreeSet<u16>,
+    /// After a failure, when the next attempt is due.
+    retry_at: Option<Instant>,
+    clocks: (Instant, Duration),
+}
+
+/// Starts the thread. It ends when all senders are dropped.
+pub(super) fn spawn(
+    options: StoreOptions,
+    head: Arc<Mutex<Head>>,
+    host: Arc<dyn StoreHost>,
+) -> io::Result<SyncSender<Job>> {
+    let (sender, jobs) = sync_channel(2 * usize::from(host.shards()) + 2);
+    let writer = StoreWriter {
+        options,
+        host,
+        head,
+        written_head: None,
+        start: None,
+        resync: 0,
+        incomplete: BTreeSet::new(),
+        retry_at: None,
+        clocks: (Instant::now(), wall()),
+    };
+    let thread = std::thread::Builder::new().name("store".into());
+    thread.spawn(move || writer.run(&jobs)).map(|_| sender)
+}
+
+impl StoreWriter {
+    fn run(mut self, jobs: &Receiver<Job>) {
+        loop {
+            let first = match jobs.recv_timeout(TICK) {
+                Err(RecvTimeoutError::Disconnected) => return,
+                first => first.ok(),
+            };
+            let mut batches = Vec::new();
+            let more = jobs.try_iter().take(2 * usize::from(self.host.shards()));
+            for job in first.into_iter().chain(more) {
+                match job {
+                    Job::Start(start) => self.start = Some(start),
+                    Job::Write(batch) => batches.push(batch),
+                }
+            }
+            let (health, began) = (self.options.health.clone(), Instant::now());
+            health.set_writing(true);
+            let outcome = if health.is_tracking() && !self.has_clock_stepped() {
+                self.write(batches)
+            } else {
+                drop(batches);
+                self.resynchronise()
+            };
+            health.set_writing(false);
+            if let Err(error) = outcome {
+                self.on_failure(&error, began);
+            }
+            if let Some(start) = &mut self.start {
+                start.done = None;
+            }
+        }
+    }
+
+    fn has_clock_stepped(&mut self) -> bool {
+        let (then, wall_then) = std::mem::replace(&mut self.clocks, (Instant::now(), wall()));
+        let expected = wall_then + self.clocks.0.duration_since(then);
+        expected.abs_diff(self.clocks.1) > CLOCK_STEP
+    }
+
+    fn on_failure(&mut self, error: &io::Error, began: Instant) {
+        let health = &self.options.health;
+        health.set_tracking(false);
+        health.set_responsive(false);
+        self.host.count_failure();
+        // An attempt reads the whole store, which must not keep a core busy.
+        let pause = (began.elapsed() * 2).clamp(TICK, 3 * TICK);
+        self.retry_at = Some(Instant::now() + pause);
+        let problem = format!("records can't be stored: {error}");
+        if health.set_problem(Some(problem)).is_none() {
+            log::warn!(%error, "records can't be stored; calls go on, but would not survive a power cut");
+        }
+    }
+
+    fn write(&mut self, batches: Vec<Batch>) -> io::Result<()> {
+        let (mut changes, mut waiting) = (Vec::new(), Vec::new());
+        for batch in batches {
+            changes.extend(batch.changes);
+            waiting.extend(batch.durable);
+            if let Some((shard, _)) = batch.completes.filter(|(_, number)| *number == self.resync) {
+                self.incomplete.remove(&shard);
+                self.written_head = None;
+            }
+        }
+        let is_complete = self.incomplete.is_empty();
+        if let Some(start) = self.start.as_mut().filter(|_| is_complete) {
+            start.current_at = wall();
+        }
+        changes.extend(self.due_head());
+        let (health, began) = (&self.options.health, Instant::now());
+        locked(&self.options.store).write(&changes)?;
+        for shard in waiting {
+            let _ = shard.send(()); // The shard may have stopped waiting.
+        }
+        if is_complete && !changes.is_empty() && began.elapsed() < WRITE_TIMEOUT / 2 {
+            health.set_responsive(true);
+        }
+        if is_complete && (health.is_responsive() || !self.options.waits) {
+            self.retry_at = None;
+            if health.set_problem(None).is_some() {
+                log::info!("records are stored again");
+            }
+        }
+        Ok(())
+    }
+
+    /// The head, if the members have changed or the last one is old.
+    fn due_head(&mut self) -> Option<Change> {
+        let latest = locked(&self.head);
+        let is_fresh = |(at, written): &(Instant, Head)| {
+            at.elapsed() < HEAD_INTERVAL && written.members == latest.members
+        };
+        if self.written_head.as_ref().is_some_and(is_fresh) {
+            return None;
+        }
+        let head = Head {
+            current_at: self.start.as_ref()?.current_at,
+            ..latest.clone()
+        };
+        let change = head.encode();
+        self.written_head = Some((Instant::now(), head));
+        Some(change)
+    }
+
+    fn resynchronise(&mut self) -> io::Result<()> {
+        let has_failed = self.retry_at.is_some();
+        let is_due = self.retry_at.is_none_or(|at| at <= Instant::now());
+        let Some(start) = self.start.as_mut().filter(|_| is_due) else {
+            return Ok(());
+        };
+        let (options, known_keys) = (self.options.clone(), start.keys.take());
+        let mut store = locked(&options.store);
+        if let Some(kind) = start.archive {
+            match store.archive(kind) {
+                Ok(None) => {}
+                Ok(Some(archive)) => log::info!(archive, "the store's contents were archived"),
+                Err(error) if kind == Archive::Unreadable => return Err(error),
+                Err(error) => log::warn!(%error, "the store's previous contents can't be archived"),
+            }
+            start.archive = None;
+        }
+        if has_failed {
+            store.repair()?;
+        }
+        let keys = known_keys.map_or_else(|| store.list().map(|all| Contents::keys(&all)), Ok)?;
+        store.write(&start.changes)?;
+        start.changes = Vec::new();
+        self.written_head = None;
+        store.write(self.due_head().as_slice())?;
+        drop(store);
+
+        self.resync += 1;
+        options.health.set_tracking(true);
+        // After a failure, outputs are not held while all records are written again.
+        options.health.set_responsive(!has_failed);
+        let shards = self.host.shards();
+        self.incomplete = (0..shards).collect();
+        for shard in 0..shards {
+            let keys = keys.iter().filter(|key| key.shard(shards) == shard);
+            let input = StoreInput::Resync(self.resync, keys.copied().collect());
+            // A shard that waits for this thread times out.
+            self.host.blocking_send(shard, input);
+        }
+        Ok(())
+    }
+}

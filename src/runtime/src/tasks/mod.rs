@@ -1,0 +1,147 @@
+//! The registry of functions that durable tasks run, both built-in and an embedder's. Unlike the
+//! core, they may wait, open connections and read clocks. Results return to the core as bytes.
+
+pub mod post;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use callring_proto::app::{BoxError, TaskRun};
+use callring_proto::base::sort::DynSort as _;
+
+use crate::http::{Client, SharedHttpSettings};
+use crate::service_errors::{Service, ServiceErrors, ServiceKind};
+
+/// The result of a run: bytes for [`callring_proto::app::Event::Task`], or an error message.
+#[doc(hidden)] // public in earlier releases
+pub type TaskResult = Result<Bytes, String>;
+
+type Function = dyn Fn(TaskRun) -> Pin<Box<dyn Future<Output = TaskResult> + Send>> + Send + Sync;
+
+/// Returns the service that a run uses, or `None` if the function reports its errors itself.
+type ServiceOf = dyn Fn(&TaskRun) -> Option<Service> + Send + Sync;
+
+/// The task functions, by name.
+#[derive(Clone, Default)]
+pub struct Tasks {
+    functions: HashMap<String, Arc<Function>>,
+    /// The functions whose errors are not reported under their own name.
+    services: HashMap<&'static str, Arc<ServiceOf>>,
+    errors: ServiceErrors,
+    http: SharedHttpSettings,
+}
+
+impl Tasks {
+    /// Creates an empty registry.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Creates a registry with the function that the built-in applications use: [`post`].
+    #[must_use]
+    pub fn builtin() -> Self {
+        let tasks = Self::new();
+        let (client, errors) = (tasks.http_client(), tasks.errors.clone());
+        tasks
+            .with(post::NAME, move |run| post::run(client.clone(), run))
+            .with_service(post::NAME, move |run| Some(post::service(run, &errors)))
+    }
+
+    /// Adds a function, replacing any with the same name.
+    ///
+    /// Each run is spawned on the node's runtime and aborted at its timeout. A durable task runs at
+    /// least once and sometimes twice: [`TaskRun::number`] and [`TaskRun::epoch`] tell the runs
+    /// apart. The application receives an error as text.
+    ///
+    /// ```
+    /// # mod callring { pub use {callring_proto::app::TaskRun, callring_runtime::tasks::Tasks}; }
+    /// use callring::{TaskRun, Tasks};
+    ///
+    /// async fn read(run: TaskRun) -> std::io::Result<Vec<u8>> {
+    ///     std::fs::read(String::from_utf8_lossy(&run.task.payload).as_ref())
+    /// }
+    ///
+    /// let tasks = Tasks::builtin().with("read", read);
+    /// ```
+    #[must_use]
+    pub fn with<R, B, E>(
+        mut self,
+        name: &str,
+        function: impl Fn(TaskRun) -> R + Send + Sync + 'static,
+    ) -> Self
+    where
+        R: Future<Output = Result<B, E>> + Send + 'static,
+        B: Into<Bytes>,
+        E: Into<BoxError>,
+    {
+        let function: Arc<Function> = Arc::new(move |run| {
+            let done = function(run);
+            Box::pin(async move {
+                let done = done.await;
+                done.map(Into::into)
+                    .map_err(|reason| reason.into().to_string())
+            })
+        });
+        self.functions.insert(name.to_owned(), function);
+        self
+    }
+
+    /// Sets the service under which the errors of the function `name` are reported.
+    #[doc(hidden)]
+    pub fn with_service(
+        mut self,
+        name: &'static str,
+        service: impl Fn(&TaskRun) -> Option<Service> + Send + Sync + 'static,
+    ) -> Self {
+        self.services.insert(name, Arc::new(service));
+        self
+    }
+
+    /// Returns the service that a run uses, or `None` if its function reports its errors itself.
+    pub(crate) fn service(&self, run: &TaskRun) -> Option<Service> {
+        match self.services.get(&*run.task.name) {
+            Some(service) => service(run),
+            None => Some(Service::new(ServiceKind::Task, &run.task.name)),
+        }
+    }
+
+    /// Returns the record of service errors of the node that runs these tasks.
+    #[doc(hidden)]
+    pub const fn errors(&self) -> &ServiceErrors {
+        &self.errors
+    }
+
+    /// Returns the HTTP settings of the node that runs these tasks.
+    #[doc(hidden)]
+    pub const fn http_settings(&self) -> &SharedHttpSettings {
+        &self.http
+    }
+
+    /// Creates a client with those settings, which allows plain HTTP.
+    #[doc(hidden)]
+    pub fn http_client(&self) -> Client {
+        Client::new(true).with_settings(&self.http)
+    }
+
+    /// Returns the future of one run, or `None` if no function has the task's name.
+    pub(crate) fn begin(
+        &self,
+        run: TaskRun,
+    ) -> Option<impl Future<Output = TaskResult> + Send + use<>> {
+        let function = self.functions.get(&run.task.name)?;
+        Some(function(run))
+    }
+}
+
+impl fmt::Debug for Tasks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut names: Vec<&String> = self.functions.keys().collect();
+        names.dyn_sort();
+        f.debug_list().entries(names).finish()
+    }
+}
