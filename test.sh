@@ -4,7 +4,8 @@
 #   ./test.sh [FILTER]...              the regular suite, or its tests whose names contain a FILTER
 #   ./test.sh --long PART [FILTER]...  one part of the long suite: see cluster-tests/long-parts.txt
 #   ./test.sh --long [FILTER]...       the regular suite and all parts of the long suite
-#   ./test.sh --build                  only installs and builds
+#   ./test.sh --optimised [FILTER]...  only the regular tests that `cargo test --workspace` omits
+#   ./test.sh --build [--optimised]    only installs and builds
 #   ./test.sh OPTION...                passes all arguments to cargo test, as in -- --nocapture
 #
 # A test whose prerequisite cannot be installed is skipped, and listed at the end.
@@ -46,14 +47,24 @@ process_tests() {
     list_tests "$(echo "$binaries" | grep '^cluster-tests/')"
 }
 
+# Prints the tests that `cargo test` ignores only because they are slow without optimisation.
+slow_tests() {
+    marked=$(list_tests "$(echo "$binaries" | grep -E '^(proto|apps)/.*/it-[^/]*$')" --ignored)
+    echo "$marked" | without "$(echo "$marked" | cluster-tests/select.sh $parts | cut -d ' ' -f 2)"
+}
+
+# Prints the tests that are not in the regular suite.
+ignored_tests() {
+    list_tests "$binaries" --ignored | without "$(slow_tests)"
+}
+
 # without NAMES: copies the lines that are not among NAMES.
 without() {
     grep -vxF "$1" || true
 }
 
-# Fails if a selector matches no test, as after a module was renamed.
+# Fails if a selector matches no test, as after a module was renamed. tidy checks the long parts.
 check_selectors() {
-    echo "$ignored" | cluster-tests/select.sh $parts --check
     process_tests | cluster-tests/select.sh $prerequisites --check
     all=$(list_tests "$binaries")
     grep -o 'test(/[^/]*/)' $schedule | cut -d / -f 2 | while read -r pattern; do
@@ -85,6 +96,27 @@ report_skipped() {
     [ -z "$packages" ] || echo "test.sh: to skip fewer tests, run as root: apt-get install $packages"
 } >&2
 
+# Runs the selected tests of the profile `suite`, side by side if this machine allows it.
+run_optimised() {
+    export TEST_CALLRING_BINARY="$target/suite/callring"
+    set -- $optimised -- --include-ignored --exact $selected
+    why_serial=
+    cargo nextest --version >/dev/null 2>&1 || why_serial="cargo-nextest is not installed"
+    if cluster-tests/isolate.sh true 2>/dev/null; then
+        host=$(rustc -vV | sed -n 's/^host: //p')
+        set -- --config "target.$host.runner = ['$PWD/cluster-tests/isolate.sh']" "$@"
+    else
+        why_serial="network namespaces are not available"
+    fi
+
+    if [ -z "$why_serial" ]; then
+        cargo nextest run --cargo-profile suite ${long:+--profile long} "$@"
+    else
+        echo "test.sh: $why_serial, so process tests run one at a time." >&2
+        cargo test --profile suite "$@"
+    fi
+}
+
 long=
 part=
 only_build=
@@ -92,6 +124,11 @@ case ${1:-} in
 --long) long=yes && shift ;;
 --build) only_build=yes && shift ;;
 esac
+only_optimised=
+if [ -z "$long" ] && [ "${1:-}" = --optimised ]; then
+    only_optimised=yes
+    shift
+fi
 if [ -n "$long" ] && grep -o '^[a-z][^ ]*' $parts | grep -qxF -- "${1:-}"; then
     part=$1
     shift
@@ -101,20 +138,20 @@ separator=--
 profile=--profile=suite
 for argument in "$@"; do
     case $argument in
-    -r | --release | --profile | --profile=*) for_cargo=yes profile= ;;
+    -r | --release | --profile | --profile=*) for_cargo=yes profile=--features=sabotage ;;
     --) for_cargo=yes separator= ;;
     -*) for_cargo=yes ;;
     esac
 done
-if [ -n "$for_cargo" ] && [ -n "$long$only_build" ]; then
-    echo "test.sh: --long and --build take no other option, but got: $*" >&2
+if [ -n "$for_cargo" ] && [ -n "$long$only_build$only_optimised" ]; then
+    echo "test.sh: --long, --build and --optimised take no other option, but got: $*" >&2
     exit 2
 fi
 filters=$*
 
 if [ -n "$for_cargo" ]; then
     # The process tests then build the binaries themselves, and run one at a time.
-    set -- --workspace $profile "$@" $separator
+    set -- --workspace --features suite $profile "$@" $separator
     case " $* " in
     *" --doc "* | *" --no-run "* | *" --list "* | *" --help "* | *" -h "*) exec cargo test "$@" ;;
     esac
@@ -122,7 +159,12 @@ if [ -n "$for_cargo" ]; then
     selected=$(cargo test "$@" --list 2>/dev/null | sed -n 's/: test$//p')
     case " $* " in
     *" --ignored "* | *" --include-ignored "*) ;;
-    *) selected=$(echo "$selected" | without "$(list_tests "$binaries" --ignored)") ;;
+    *)
+        ignored=$(ignored_tests)
+        selected=$(echo "$selected" | without "$ignored")
+        set -- "$@" --include-ignored
+        for name in $ignored; do set -- "$@" --skip "$name"; done
+        ;;
     esac
     provide
     trap report_skipped EXIT
@@ -135,18 +177,53 @@ if [ -z "$filters$part" ]; then
     # The engines are downloaded during the build. `provide` reports a failure.
     cluster-tests/provide.sh rtpengine-trixie rtpengine-sid >/dev/null &
 fi
-binaries=$(build --locked --workspace --profile suite)
+
+# Chooses what to build in the profile `suite`.
+processes="--locked --features suite -p cluster-tests --test it"
+simulations="-p callring-sim -p callring-proto -p callring-apps"
+case $long:$part in
+# These include long tests of other packages.
+yes: | yes:random-faults) optimised="--locked --features suite --workspace --tests" ;;
+yes:*) optimised=$processes ;;
+*)
+    optimised="$processes $simulations"
+    if [ -n "$filters" ]; then
+        # Filters that are the full names of process tests need no other build.
+        binaries=$(build --profile suite $processes)
+        if [ -z "$(printf '%s\n' "$@" | without "$(process_tests)")" ]; then
+            optimised=$processes only_optimised=yes
+        fi
+    fi
+    ;;
+esac
+binaries=$(build --profile suite $optimised)
+cargo build --locked --profile suite --bin callring --example digest
 wait
-ignored=$(list_tests "$binaries" --ignored)
+ignored=$(ignored_tests)
 check_selectors
 
 matching=$(list_tests "$binaries" "$@")
-selected=$(
-    [ -n "$part" ] || echo "$matching" | without "$ignored"
-    [ -z "$long" ] || echo "$matching" | grep -xF "$ignored" | cluster-tests/select.sh $parts |
-        awk -v part="$part" 'part == "" || $1 == part { print $2 }'
-)
-if [ -z "$selected" ]; then
+if [ -n "$long" ]; then
+    selected=$(
+        [ -n "$part" ] || echo "$matching" | without "$ignored"
+        echo "$matching" | grep -xF "$ignored" | cluster-tests/select.sh $parts |
+            awk -v part="$part" 'part == "" || $1 == part { print $2 }'
+    )
+else
+    need_optimisation=$(
+        list_tests "$(echo "$binaries" | grep -E '^(cluster-tests|sim)/')"
+        slow_tests
+    )
+    selected=$(echo "$matching" | grep -xF "$need_optimisation" | without "$ignored")
+fi
+
+# The other regular tests are those of `cargo test --workspace`.
+unoptimised=
+if [ -z "$long$only_optimised" ]; then
+    others=$(build --locked --workspace)
+    unoptimised=$(list_tests "$others" "$@" | without "$(list_tests "$others" --ignored)")
+fi
+if [ -z "$selected$unoptimised" ]; then
     echo "test.sh: no test name${part:+ in part $part} contains: $filters" >&2
     exit 4
 fi
@@ -155,26 +232,15 @@ provide
 [ -z "$only_build" ] || exit 0
 trap report_skipped EXIT
 selected=$(echo "$selected" | without "$skips")
-if [ -z "$selected" ]; then
+if [ -z "$selected$unoptimised" ]; then
     echo "test.sh: all selected tests are skipped" >&2
     exit 4
 fi
 
-export TEST_CALLRING_BINARY="$target/suite/callring"
-set -- --locked --workspace -- ${long:+--include-ignored} --exact $selected
-why_serial=
-cargo nextest --version >/dev/null 2>&1 || why_serial="cargo-nextest is not installed"
-if cluster-tests/isolate.sh true 2>/dev/null; then
-    host=$(rustc -vV | sed -n 's/^host: //p')
-    set -- --config "target.$host.runner = ['$PWD/cluster-tests/isolate.sh']" "$@"
-else
-    why_serial="network namespaces are not available"
+status=0
+[ -z "$unoptimised" ] || cargo test --locked --workspace --no-fail-fast -- "$@" || status=$?
+[ -z "$selected" ] || run_optimised || status=$?
+if [ -n "$long" ] && [ -z "$filters$part" ]; then
+    cargo test --locked --workspace --features suite --profile suite --doc || status=$?
 fi
-
-if [ -z "$why_serial" ]; then
-    cargo nextest run --cargo-profile suite ${long:+--profile long} "$@"
-else
-    echo "test.sh: $why_serial, so process tests run one at a time." >&2
-    cargo test --profile suite --tests "$@"
-fi
-[ -n "$filters$part" ] || cargo test --locked --workspace --profile suite --doc
+exit $status

@@ -23,6 +23,8 @@ rm -f "$dir/missing"
 echo "build-release: building $commit in $dir" >&2
 # The files get the current time, so that cargo reuses no crate of another release.
 git archive "$commit" | tar -xm -C "$dir/source"
+sed -n '/^\[profile\./,$p' Cargo.toml >"$dir/profiles.toml"
+cp .cargo/config.toml "$dir/cargo.toml"
 cd "$dir/source"
 
 if grep -qx '\[profile.suite\]' Cargo.toml; then
@@ -30,9 +32,11 @@ if grep -qx '\[profile.suite\]' Cargo.toml; then
     # without optimisation. That also keeps their files apart from those of this build. The example
     # makes cargo select the same features as for tests.
     set -- --profile suite --workspace --example lookup
+    set -- "$@" --config "$dir/profiles.toml" --config "$dir/cargo.toml"
     for crate in $(cargo tree --locked --workspace --depth 0 --prefix none | cut -d ' ' -f 1); do
         set -- "$@" --config "profile.suite.package.$crate.opt-level=0" \
-            --config "profile.suite.package.$crate.codegen-units=16"
+            --config "profile.suite.package.$crate.codegen-units=16" \
+            --config "profile.suite.package.$crate.incremental=false"
     done
     export CARGO_BUILD_BUILD_DIR="$target"
     built=suite
@@ -44,4 +48,4 @@ fi
 cargo build --locked --bin callring --target-dir "$dir/target" "$@"
 cp "$dir/target/$built/callring" "$dir/callring.new"
 mv "$dir/callring.new" "$dir/callring"
-rm -r "$dir/source" "$dir/target"
+rm -r "$dir/source" "$dir/target" "$dir/profiles.toml" "$dir/cargo.toml"

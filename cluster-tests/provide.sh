@@ -27,7 +27,7 @@ fetch() {
 packaged=
 for name in "$@"; do
     case $name in
-    asterisk | pipecat | rtpengine-* | released/* | namespaces | root) ;;
+    asterisk | fuzzer | pipecat | rtpengine-* | released/* | namespaces | root) ;;
     *) packaged="$packaged $name" ;;
     esac
 done
@@ -41,6 +41,11 @@ for name in "$@"; do
     released/*)
         cluster-tests/build-release.sh "${name#*/}" "$target" >&2
         report "$name"
+        ;;
+    fuzzer)
+        # The test builds it in a namespace, from which cargo cannot download.
+        cargo fetch --locked --manifest-path proto/fuzz/Cargo.toml ||
+            echo "$name cargo could not fetch the fuzzer's dependencies"
         ;;
     namespaces)
         cluster-tests/isolate.sh true ||

@@ -23,6 +23,7 @@ dnsmasq     dnsmasq-base        dnsmasq
 espeak      espeak-ng           espeak-ng
 fail2ban    fail2ban            fail2ban-regex
 faketime    faketime            faketime
+g++         g++                 c++
 ip          iproute2            ip
 jq          jq                  jq
 jsonschema  python3-jsonschema  jsonschema
@@ -56,7 +57,7 @@ strict=yes
 case ${1:-} in
 only) shift && strict= ;;
 long | sipjs) set -- $known ;;
-*) set -- $(echo "$known" | grep -vx -e nmap -e sipjs) ;;
+*) set -- $(echo "$known" | grep -vx -e g++ -e nmap -e sipjs) ;;
 esac
 wanted=" $* "
 if unknown=$(printf '%s\n' "$@" | grep -vxF "$known"); then

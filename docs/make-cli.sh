@@ -3,4 +3,4 @@
 # output differs only in values such as ports and times, the page is left as it is. Needs rtpengine.
 set -eu
 cd "$(dirname "$0")/.."
-CALLRING_WRITE_PAGE=1 cargo test --locked -p cluster-tests --test it cli_page::the_page_is_current
+CALLRING_WRITE_PAGE=1 cargo test --locked -p cluster-tests --features suite --test it cli_page::the_page_is_current

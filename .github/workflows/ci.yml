@@ -15,6 +15,7 @@ jobs:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0} # the upgrade test builds the last release
       - uses: taiki-e/install-action@nextest
+      - uses: Swatinem/rust-cache@v2 # the compiled dependencies
       # Each test runs in a network namespace of its own.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run

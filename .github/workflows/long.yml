@@ -16,7 +16,7 @@ jobs:
           combined-1, combined-2, combined-3, combined-4, reverts,
           simulator, virtual-ip, store-faults-1, store-faults-2, store-faults-3, store-faults-4,
           store-faults-5, random-faults, interop, releases, last-release, engines,
-          connections-1, connections-2,
+          fuzz, features, connections-1, connections-2,
           crowds, applications, power-cuts, soak, capacity, schedules, two-nodes-1, two-nodes-2,
           five-nodes-1, five-nodes-2
         ]
@@ -25,6 +25,8 @@ jobs:
         with: {fetch-depth: 0} # the upgrade tests build an earlier release
       - uses: taiki-e/install-action@nextest
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      # ./test.sh would skip the tests of a package that it cannot install.
+      - run: cluster-tests/setup.sh long
       - run: ./test.sh --long ${{ matrix.part }}
         if: ${{ !contains(matrix.part, '-nodes-') }}
       # keepalived needs root.

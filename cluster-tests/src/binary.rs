@@ -30,7 +30,8 @@ pub fn released(files: &Path, commit: &str) -> PathBuf {
 
 /// Returns a command without the variables that cargo set for this test's package. Build scripts
 /// that watch them would run again and rebuild half of the dependencies.
-fn build_command(program: impl AsRef<OsStr>) -> Command {
+#[must_use]
+pub fn build_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
@@ -57,8 +58,7 @@ fn build() -> PathBuf {
             "--workspace",
             "--bin",
             "callring",
-            // A test runs this example. It also makes cargo select the same features as for tests,
-            // so that it reuses the artefacts of `cargo test`.
+            // A test runs this example.
             "--example",
             "digest",
         ])

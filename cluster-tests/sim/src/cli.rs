@@ -93,7 +93,10 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
                 args.seeds = 1;
             }
             "-v" | "--verbose" => args.verbose = true,
-            "--mutations" => args.mutations = true,
+            "--mutations" => {
+                rules()?;
+                args.mutations = true;
+            }
             "--replay" => args.replay = Some(words.next().ok_or("--replay requires a file")?),
             "--combined" => is_combined = true,
             "--workload" => fixed.workload = dimension(&flag, words.next())?,
@@ -110,7 +113,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
             "--registered" => args.calls = Scenario::Registered,
             "--break" => {
                 let name = words.next().unwrap_or_default();
-                let known = rules().find(|rule| rule.label.1 == name);
+                let known = rules()?.into_iter().find(|rule| rule.label.1 == name);
                 let known = known.ok_or(format!("unknown rule {name}"))?;
                 args.sabotage = known.sabotage;
             }
@@ -343,7 +346,8 @@ fn mutations(args: &Args) -> ExitCode {
     let started = Instant::now();
     let seeds = args.from..args.from.saturating_add(args.seeds);
     let is_combined = matches!(args.calls, Scenario::Combined(_));
-    let rules = Vec::from_iter(rules().filter(|rule| rule.needs_combined == is_combined));
+    let mut rules = rules().expect("checked with the arguments");
+    rules.retain(|rule| rule.needs_combined == is_combined);
     let table = on_all_cores(&rules, |rule| {
         sim::test_mutation(args.calls, rule.sabotage, seeds.clone())
     });

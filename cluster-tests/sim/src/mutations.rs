@@ -1,7 +1,7 @@
 //! Mutation testing, which disables a protocol rule and runs seeds until an invariant fails, and
 //! the list of regression seeds.
 
-use callring_proto::cluster::{Break, Revert, Sabotage};
+use callring_proto::cluster::Sabotage;
 
 use crate::invariants::Invariant;
 use crate::scenario::{Scenario, run_scenario};
@@ -16,18 +16,28 @@ pub(crate) struct Rule {
     pub(crate) needs_combined: bool,
 }
 
+/// Fails, because this build cannot disable a rule.
+#[cfg(not(any(debug_assertions, feature = "sabotage")))]
+pub(crate) fn rules() -> Result<Vec<Rule>, String> {
+    Err("this build cannot break a rule: add --features sabotage to cargo's arguments".to_owned())
+}
+
 /// Returns all rules that can be disabled.
-pub(crate) fn rules() -> impl Iterator<Item = Rule> {
+#[cfg(any(debug_assertions, feature = "sabotage"))]
+pub(crate) fn rules() -> Result<Vec<Rule>, String> {
+    use callring_proto::cluster::{Break, Revert};
+
     let breaks = Break::ALL.into_iter().map(|rule| Rule {
         label: rule.label(),
         sabotage: Sabotage::breaking(rule),
         needs_combined: false,
     });
-    breaks.chain(Revert::ALL.iter().map(|rule| Rule {
+    let reverts = Revert::ALL.iter().map(|rule| Rule {
         label: rule.label(),
         sabotage: Sabotage::reverting(*rule),
         needs_combined: true,
-    }))
+    });
+    Ok(breaks.chain(reverts).collect())
 }
 
 /// Runs seeds with a rule disabled, until one violates an invariant that holds with the rule

@@ -26,6 +26,7 @@ mod json_schema;
 mod legs;
 mod load;
 mod long;
+mod long_checks;
 mod media_relay;
 mod members;
 mod nat;

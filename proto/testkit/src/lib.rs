@@ -14,6 +14,7 @@ mod media;
 mod message;
 mod node;
 mod scripted;
+mod shards;
 mod strict_ua;
 pub mod text;
 mod uas;

@@ -28,12 +28,13 @@ use crate::message::{Sent, crlf, request, response};
 use crate::node::{
     address, cluster_config, link_up, member, member_info, replication, sealer, udp_flow,
 };
+use crate::shards::Shards;
 use crate::violations::violations;
 use crate::{CALLER, MS, SECOND};
 
 struct Node {
     /// Inputs go to the first shard.
-    shards: Vec<Shard>,
+    shards: Shards,
     info: MemberInfo,
     /// The address of the first listener.
     advertise: Arc<str>,
@@ -46,7 +47,7 @@ impl Node {
     fn new(info: MemberInfo, configs: Vec<ShardConfig>) -> Self {
         Self {
             advertise: Arc::clone(&configs[0].listeners[0].advertise),
-            shards: configs.into_iter().map(Shard::new).collect(),
+            shards: Shards::new(configs),
             info,
             up: true,
             frozen: None,
@@ -62,8 +63,7 @@ impl Node {
 
     fn deadline(&self) -> Option<Instant> {
         let runs = self.up && self.frozen.is_none();
-        let deadlines = self.shards.iter().filter_map(Shard::next_deadline);
-        deadlines.min().filter(|_| runs)
+        self.shards.next_deadline().filter(|_| runs)
     }
 
     fn handle_timeout(&mut self, now: Instant) {
@@ -197,8 +197,9 @@ impl World {
     #[must_use]
     pub fn with_view(mut self) -> Self {
         let view = Arc::new(View::new(1, member(1), self.infos()));
-        for shard in &mut self.nodes[0].shards {
-            shard.handle(self.now, Input::View(Arc::clone(&view)));
+        let now = self.now;
+        for shard in self.shards_mut(0) {
+            shard.handle(now, Input::View(Arc::clone(&view)));
         }
         self
     }

@@ -276,6 +276,7 @@ fn all(scenario: Scenario, scope: Scope, when: ReplicateFrom) {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn both_legs_end_whenever_the_owner_dies_and_its_address_lives() {
     for scenario in SCENARIOS {
         all(scenario, Scope::Cluster, ReplicateFrom::Early);
@@ -284,6 +285,7 @@ fn both_legs_end_whenever_the_owner_dies_and_its_address_lives() {
 
 /// A call is replicated as soon as it dials, regardless of `when`.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn outgoing_leg_is_replicated_before_it_rings() {
     for scenario in [Scenario::CallerCancels, Scenario::CallerEnds] {
         all(scenario, Scope::Cluster, ReplicateFrom::Confirmed);
@@ -291,6 +293,7 @@ fn outgoing_leg_is_replicated_before_it_rings() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn both_legs_end_whenever_the_owner_dies_with_its_address() {
     for scenario in SCENARIOS {
         all(scenario, Scope::Node, ReplicateFrom::Early);

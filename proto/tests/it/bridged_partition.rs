@@ -94,6 +94,7 @@ fn signal_from_the_other_site_gets_its_result() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn one_invite_at_both_sites_starts_one_call() {
     for (n, delay) in (0..12).zip([0, 40, 2_000].into_iter().cycle()) {
         let mut world = sites();

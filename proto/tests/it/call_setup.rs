@@ -175,6 +175,7 @@ fn assert_single_call(answer: impl Fn(&mut World, usize, usize)) {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn stalled_arbiter_learns_of_the_call() {
     assert_single_call(|world, away, at| {
         world.freeze(away);
@@ -185,6 +186,7 @@ fn stalled_arbiter_learns_of_the_call() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn absent_arbiter_learns_of_the_call() {
     assert_single_call(|world, away, at| {
         world.kill(away);
@@ -273,6 +275,7 @@ fn failing_over_from_a_dead_node_is_a_new_attempt() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn caller_gets_500_when_owner_dies_during_setup() {
     // The caller has a 180 and does not retransmit. If the owner dies at once, the arbiters cannot
     // know that, and wait for retransmissions first.
@@ -297,6 +300,7 @@ fn caller_gets_500_when_owner_dies_during_setup() {
 /// The arbiters have the reservation, the caller has no response, and its retransmissions reach a
 /// surviving node only after the address has moved.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn retransmitting_caller_is_served_however_late_the_address_moves() {
     for (nodes, is_down) in [(2, true), (3, false), (3, true), (5, true)] {
         for moved in [3, 15, 31] {
@@ -365,6 +369,7 @@ fn ringing_caller_gets_500_before_a_stalled_owner_gives_up() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn owner_unreachable_from_one_member_keeps_ringing() {
     // In some cases the isolated node holds the reservation. The link fails in one or both
     // directions.
@@ -409,6 +414,7 @@ fn a_retransmission_to_another_node_survives_the_owner() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn early_call_keeps_ringing_at_successor() {
     // The owner dies during ringing. The successor answers on time or handles the CANCEL.
     for cancel in [false, true] {

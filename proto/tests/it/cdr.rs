@@ -84,6 +84,7 @@ fn confirmed_cdr_is_not_repeated_by_a_successor() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn cdr_is_delivered_whenever_the_owner_dies_during_the_bye() {
     for ms in 0..12 {
         let mut site = Site::new(3);
@@ -107,6 +108,7 @@ fn cdr_is_delivered_whenever_the_owner_dies_during_the_bye() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn cdr_outlasts_a_long_sink_outage_and_two_owners() {
     for extra in ["", "X-Refuse: 403\n"] {
         let mut site = Site::new(4);

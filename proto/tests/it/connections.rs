@@ -34,6 +34,7 @@ fn field<'m>(message: &'m Message, name: &str) -> &'m str {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn a_call_over_tcp_is_answered_and_ended() {
     for seed in 0..50 {
         let (mut world, mut conn) = invited(seed, "");
@@ -151,6 +152,7 @@ fn the_call_goes_on_over_another_connection() {
 /// A request waits indefinitely for the UA's next connection without ending the call (FLOWS.md
 /// F4.4). The connection closes or its member dies, with the call active or hibernated.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn request_waits_for_next_connection() {
     for case in 0..4 {
         let (mut world, conn, tag) = established("");

@@ -125,6 +125,7 @@ fn replay(world: &mut World, field: &str, when: &str) {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn credentials_are_valid_for_one_call() {
     for (owner, dies) in (0..5).flat_map(|owner| [(owner, false), (owner, true)]) {
         let mut world = World::early(5);

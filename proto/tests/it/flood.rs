@@ -39,6 +39,7 @@ const NEAR: &str = "192.0.2.9";
 const RING: &str = "X-Ring: 1\r\n";
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn source_exhausts_only_its_own_quota() {
     let mut uas = ShardFixture::default();
     for number in 0..SETUPS_PER_SOURCE_MAX {
@@ -85,6 +86,7 @@ fn one_call_holds_a_bounded_number_of_outputs() {
 
 // A replica hangs, and responses in established calls fill the gate at once.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn full_gate_rejects_new_calls_and_serves_existing_ones() {
     let mut world = World::with_copies(2, 2);
     let calls = HELD_OUTPUTS_MAX / HELD_OUTPUTS_PER_CALL_MAX + 1;
@@ -173,6 +175,7 @@ fn over_slow_link(count: usize, delay: Duration, build: impl Fn(&str) -> Request
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn unanswered_reservations_do_not_congest_the_link() {
     let responses = over_slow_link(1_000, 2 * SECOND, |call| {
         request("INVITE", call, 1, call, RING)

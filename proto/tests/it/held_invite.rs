@@ -126,6 +126,7 @@ fn invite_that_could_not_be_forwarded_is_not_served() {
 
 /// The owner absorbs the copy without a response, so the ingress keeps it (SIP.md S3.6).
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn minority_starts_no_call_from_a_copy_that_it_has_relayed() {
     // The Call-ID determines whether the minority has a replica.
     for (nth, other) in (0..8).flat_map(|nth| (1..4).map(move |other| (nth, other))) {
@@ -356,6 +357,7 @@ fn late_objection_ends_the_callee_unless_it_names_a_withdrawn_call() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn late_copy_starts_no_call_after_an_arbiter_has_joined() {
     // The Call-ID determines the arbiters. The copy reaches the former owner or another member.
     for (nth, ingress) in (0..24).flat_map(|nth| [(nth, 0), (nth, 1)]) {
@@ -386,6 +388,7 @@ fn late_copy_starts_no_call_after_an_arbiter_has_joined() {
 
 /// The call has no owner yet that could send its reservation to the new arbiter.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn arbiter_that_joins_before_the_takeover_starts_no_second_call() {
     for (nth, ingress) in (0..8).flat_map(|nth| [(nth, 2), (nth, 3), (nth, 4)]) {
         let (mut world, call) = (World::new(5), format!("c{nth}"));

@@ -157,6 +157,7 @@ fn one_of_two_adopts_once_an_endpoint_responds() {
 /// A request reaches one of two nodes just as both lose the others. They serve it only if its
 /// retransmission shows that they still reach the caller.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn minority_takes_no_call_over_for_a_request_from_before_the_cut() {
     let mut served = 0;
     for pair in [[1, 2], [2, 1], [3, 4], [4, 3], [1, 3], [4, 2]] {
@@ -227,6 +228,7 @@ fn owner_that_detects_the_partition_late_does_not_relay_the_487() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn unplugged_owner_neither_ends_nor_bills_a_call_that_was_answered_elsewhere() {
     for nodes in [2, 3, 5] {
         let mut site = Site::ringing(nodes);
@@ -611,6 +613,7 @@ fn fenced_owner_that_is_asked_to_take_over_does_not_find_itself_silent() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn owner_that_is_fenced_while_it_awaits_a_new_verdict_sends_no_500() {
     // For one of these, the links fail again between the late ack and the verdict.
     for healed_ms in 1..8 {

@@ -230,6 +230,7 @@ fn run_with_faults(seed: u16) {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn task_survives_partitions_pauses_drains_and_crashes() {
     (0..8).for_each(run_with_faults);
 }

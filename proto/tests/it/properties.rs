@@ -16,6 +16,7 @@ fn choices(seed: u8) -> [u8; 400] {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn any_snapshot_restores_the_same_call() {
     for seed in 0..200 {
         let choices = choices(seed);

@@ -193,6 +193,7 @@ fn immediate_reconnect_finds_call() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn a_bye_waits_for_a_minute_and_a_half_and_no_longer() {
     for (away, output) in [(90, "200 REGISTER, BYE"), (140, "200 REGISTER")] {
         for dies in [true, false] {

@@ -176,6 +176,7 @@ fn notify_is_retried_after_491() {
 
 // The call ends and its owner dies while the transfer target rings.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn subscription_outlives_bye_and_owner() {
     for owner_dies in [false, true] {
         let mut world = call();

@@ -161,6 +161,7 @@ impl World {
 
 /// Each lookup ends once, on time, with one to eight usable targets or an error.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn lookups_end_despite_arbitrary_responses() {
     let (mut found, mut most) = (0, 0);
     for seed in 0..300_u64 {

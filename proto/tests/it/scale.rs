@@ -8,6 +8,7 @@ use callring_testkit::{MS, SECOND, World};
 const CALLS: usize = 5_000;
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn calls_are_counted_found_and_adopted_incrementally() {
     let mut world = World::with_copies(2, 2);
     let last = fill(&mut world);
@@ -68,6 +69,7 @@ fn fill_at(world: &mut World, node: usize, numbers: Range<usize>) -> String {
 /// Two of three members own thousands of calls and one dies. Adoption must not be slowed by the
 /// other calls that had replicas there.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn adoption_does_not_wait_for_dead_member() {
     let mut world = World::with_copies(3, 2);
     fill_at(&mut world, 0, 0..2 * CALLS);
@@ -86,6 +88,7 @@ fn adoption_does_not_wait_for_dead_member() {
 
 /// A summary stays cached for a multiple of the time it took, so frequent polling is cheap.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn expensive_summary_is_cached() {
     let mut world = World::new(1);
     fill(&mut world);
@@ -104,6 +107,7 @@ fn expensive_summary_is_cached() {
 /// All replicas on a partitioned member were replaced. On its return, updates are paced to its
 /// link.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn a_member_that_comes_back_is_not_flooded() {
     let mut world = World::with_copies(3, 2);
     fill(&mut world);

@@ -94,6 +94,7 @@ fn incoming_calls_keep_invariants() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn outgoing_calls_terminate() {
     check(bodies::dialled, &files("fuzz/seeds/dialled"));
 }

@@ -135,6 +135,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn value_is_visible_until_removed_or_expired() {
     let mut fixture = Fixture::of(4);
     assert_eq!(fixture.run(0, "get desk"), "none");
@@ -185,6 +186,7 @@ fn confirmed_write_survives_any_member() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn concurrent_increments_apply_exactly_once() {
     for seed in 0..40 {
         let mut rng = from_seed([seed; 32]);
@@ -232,6 +234,7 @@ fn partition_converges_and_keeps_removals() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn isolated_member_does_not_report_absence() {
     let mut lacking = 0;
     for alone in 0..5 {

@@ -116,6 +116,7 @@ fn exercise(message: &Message, whole: bool) {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn mutated_messages_never_panic() {
     let mut rng = rng::from_seed([7; 32]);
     let seeds: Vec<Bytes> = rows().into_iter().map(|row| row.bytes).collect();

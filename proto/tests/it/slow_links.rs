@@ -79,6 +79,7 @@ fn assert_heals(nodes: usize, delay_ms: u32, per_frame_ms: u32) {
 
 /// The two owners claim the same epoch, and reject each other's claims at the same time.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn heal_completes_between_distant_sites() {
     for nodes in [2, 3, 4] {
         for delay_ms in [10, 40, 60, 100, 150] {
@@ -88,6 +89,7 @@ fn heal_completes_between_distant_sites() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn heal_completes_when_a_round_trip_has_grown_to_seconds() {
     for (nodes, delay_ms, per_frame_ms) in [
         (2, 500, 0),
@@ -104,6 +106,7 @@ fn heal_completes_when_a_round_trip_has_grown_to_seconds() {
 
 /// Retransmitted claims and reports would arrive faster than the nodes handle them.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn heal_completes_while_nodes_handle_few_frames() {
     for (nodes, delay_ms) in [(2, 0), (3, 0), (2, 200), (3, 200)] {
         assert_heals(nodes, delay_ms, 10);
@@ -111,6 +114,7 @@ fn heal_completes_while_nodes_handle_few_frames() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn takeover_completes_over_slow_links() {
     for (delay_ms, per_frame_ms) in [(100, 0), (500, 0), (2_200, 0), (0, 20), (200, 10)] {
         let mut world = established(3);
@@ -123,6 +127,7 @@ fn takeover_completes_over_slow_links() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn drain_completes_over_slow_links() {
     for delay_ms in [100, 300, 700] {
         let mut world = established(3);

@@ -79,6 +79,7 @@ fn run(seed: u8) {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn resumed_owner_sends_nothing_new() {
     (0..=255).for_each(run);
 }

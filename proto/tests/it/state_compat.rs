@@ -146,6 +146,7 @@ fn call_is_restored_from_golden_state() {
 
 /// A corrupted state is rejected or runs, but never crashes the shard.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn corrupted_state_never_panics() {
     let mut rng = rng::from_seed([44; 32]);
     for version in [2, 3] {

@@ -182,6 +182,7 @@ fn copies_of_one_subscribe_at_three_nodes_are_one_subscription() {
 
 // The owner dies shortly after the SUBSCRIBE, which the subscriber retransmits to another node.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn an_owner_may_die_at_any_step() {
     for at in 0..40 {
         let what = format!("killed after {at} quarters of a ms");

@@ -78,6 +78,7 @@ fn one_call_despite_any_node_failure() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn id_is_remembered_for_an_hour_across_takeover() {
     let world = &mut world_with(|_| {});
     assert_eq!(

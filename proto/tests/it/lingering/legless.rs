@@ -58,6 +58,7 @@ fn successor_answers_pending_invite() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn redialling_call_stays_small_and_counts_against_quota() {
     let world = &mut world_with(|quotas| quotas.calls_per_source = Some(1));
     let key = legless(world);

@@ -12,6 +12,7 @@ const BOTH: [&str; 2] = ["sip:b@192.0.2.21", "sip:b@192.0.2.22"];
 const REJECTED: &str = "503 INVITE to 192.0.2.9:5070 by udp";
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn server_is_skipped_until_the_period_ends() {
     for targets in [&BOTH[..], &["sip:b@carrier.example"]] {
         for (value, seconds) in [("60 (busy);duration=9", 60), ("99999999999", 300)] {

@@ -9,6 +9,7 @@ use callring_testkit::{MS, SECOND, UaConnection, World, request};
 use super::device::Device;
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn registered_connection_authenticates_calls() {
     let proxy = "Via: SIP/2.0/UDP h;branch=z9hG4bKp\n";
     for case in [

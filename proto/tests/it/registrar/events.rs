@@ -25,6 +25,7 @@ fn accept_events(world: &mut World, seconds: u32) -> String {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn binding_changes_and_expiry_are_posted() {
     let mut world = world();
     let mut desk = Device::new("desk", 4_000, 0);
@@ -43,6 +44,7 @@ fn binding_changes_and_expiry_are_posted() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn successor_posts_only_undelivered_events() {
     for delivered in [false, true] {
         let mut world = world();
@@ -67,6 +69,7 @@ fn successor_posts_only_undelivered_events() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn push_reminder_precedes_expiry() {
     let mut world = super::with_webhook(|urls| &mut urls.push);
     let mut mobile = Device::new("mobile", 4_001, 1);

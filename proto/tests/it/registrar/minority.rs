@@ -28,6 +28,7 @@ fn cluster() -> World {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn bindings_make_no_minority_take_a_call_over() {
     for delay in 0..12 {
         let mut world = cluster();
@@ -50,6 +51,7 @@ fn bindings_make_no_minority_take_a_call_over() {
 
 /// The majority's state still rings, and learns of the new binding at the heal.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn binding_from_the_other_side_does_not_ring_for_an_answered_call() {
     for owner in 0..5 {
         let mut world = cluster();

@@ -160,6 +160,7 @@ const LOSSES: [fn(&mut Site); 3] = [
 ];
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn final_response_on_a_new_connection_is_acknowledged_there() {
     for (nth, lose) in LOSSES.iter().enumerate() {
         for status in [200, 488] {
@@ -187,6 +188,7 @@ fn response_from_another_host_does_not_move_the_leg() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn ack_that_was_lost_with_its_connection_is_repeated() {
     for (nth, lose) in LOSSES.iter().enumerate() {
         for registers in [false, true] {
@@ -217,6 +219,7 @@ fn reinvite_that_gets_491_establishes_the_new_connection() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn call_rings_on_through_a_partition_if_both_phones_stay_connected() {
     for seconds in [5, 9, 15, 40] {
         let mut site = Site::new(true);
@@ -230,6 +233,7 @@ fn call_rings_on_through_a_partition_if_both_phones_stay_connected() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn answer_prevails_over_the_side_that_has_lost_the_caller() {
     for (is_connected, seconds) in [(true, 15), (true, 50), (false, 15), (false, 50)] {
         let mut site = Site::new(is_connected);
@@ -255,6 +259,7 @@ fn answer_prevails_over_the_side_that_has_lost_the_caller() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn answer_from_the_other_side_reaches_the_caller_after_a_long_partition() {
     for seconds in [20, 40, 70] {
         let mut site = Site::new(false);
@@ -302,6 +307,7 @@ fn connection_is_used_again_after_its_node_has_returned() {
 
 /// The first record reaches the other side, and the one with the callee's leg does not.
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn spare_leg_is_cancelled_on_the_new_connection() {
     let mut spares = 0;
     for step in 0..20 {

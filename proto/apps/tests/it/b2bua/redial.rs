@@ -13,6 +13,7 @@ use super::endpoint::Health;
 use super::relayed::sdp;
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn lost_server_is_replaced() {
     for (health, seconds) in [
         (Health::Killed, 2),
@@ -156,6 +157,7 @@ fn short_outage_changes_nothing() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn server_that_was_cut_off_gets_its_bye() {
     for seconds in [10, 30, 33, 34, 35, 36, 120] {
         let mut farm = Farm::with_call(Setup::default());

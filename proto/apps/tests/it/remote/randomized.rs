@@ -78,6 +78,7 @@ fn first_invalid_step(steps: &str) -> Option<&str> {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn random_commands_keep_the_invariants() {
     let mut joins = 0;
     for seed in 0..100 {

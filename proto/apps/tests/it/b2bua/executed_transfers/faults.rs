@@ -146,6 +146,7 @@ fn simulate_all(seeds: Range<u32>) {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn transfer_survives_faults() {
     simulate_all(0..100);
 }

@@ -74,6 +74,7 @@ fn simulate_all(seeds: Range<u32>) {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn caller_stays_connected() {
     simulate_all(0..100);
 }
