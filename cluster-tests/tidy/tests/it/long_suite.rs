@@ -1,4 +1,4 @@
-//! Every test of the long suite is in exactly one part, and every part is scheduled.
+//! Every test is in a tier, every long test is in exactly one part, and every part is scheduled.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -120,4 +120,27 @@ fn workflow_runs_every_part() {
     let scheduled = BTreeSet::from_iter(list.split(',').map(|part| part.trim().to_owned()));
     let parts = BTreeSet::from_iter(selectors().into_iter().map(|(part, _)| part));
     assert_eq!(scheduled, parts);
+}
+
+/// `./test.sh` looks for slow tests in two test crates only.
+#[test]
+fn every_ignored_test_is_long_slow_or_manual() {
+    const MAY_BE_SLOW: [&str; 2] = ["proto/tests/it/", "proto/apps/tests/it/"];
+
+    let mut findings = Vec::new();
+    for Source { path, text } in sources_ending_with(".rs") {
+        let may_be_slow = MAY_BE_SLOW.iter().any(|folder| path.starts_with(folder));
+        let other = if may_be_slow { "slow: " } else { "manual: " };
+        for line in text.lines() {
+            if let Some(reason) = line.trim().strip_prefix("#[ignore = \"")
+                && !reason.starts_with("long suite: ")
+                && !reason.starts_with(other)
+            {
+                findings.push(format!(
+                    "{path}: begin the reason with `long suite: ` or `{other}`"
+                ));
+            }
+        }
+    }
+    assert_none(&findings);
 }

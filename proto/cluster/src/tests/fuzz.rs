@@ -85,7 +85,7 @@ fn broken_rules_are_noticed() {
 /// Prints how many seeds fail in each way, as an aid to working on the protocol. It asserts
 /// nothing.
 #[test]
-#[ignore = "prints a report and asserts nothing"]
+#[ignore = "manual: prints a report and asserts nothing"]
 fn survey() {
     let mut kinds = std::collections::BTreeMap::<String, (u64, u64)>::new();
     let mut sum = RunResult::default();

@@ -6,7 +6,7 @@ use crate::log;
 /// Measures the replication stream's throughput and latency: `cargo test --release -p callring
 /// --lib speed -- --ignored --nocapture`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a measurement"]
+#[ignore = "manual: a measurement"]
 async fn speed_of_a_lane() {
     let (a, mut b, to_b, _to_a, session) = linked().await;
     let record = Record {
