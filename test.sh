@@ -99,6 +99,8 @@ report_skipped() {
 # Runs the selected tests of the profile `suite`, side by side if this machine allows it.
 run_optimised() {
     export TEST_CALLRING_BINARY="$target/suite/callring"
+    # Each site scenario would otherwise compile all their Python modules again.
+    export PYTHONPYCACHEPREFIX="$target/pycache" PYTHONDONTWRITEBYTECODE=
     set -- $optimised -- --include-ignored --exact $selected
     why_serial=
     cargo nextest --version >/dev/null 2>&1 || why_serial="cargo-nextest is not installed"

@@ -83,25 +83,29 @@ fn early_call_is_answered_by_successor() {
     cluster.finish();
 }
 
-#[test]
-fn flood_with_one_call_id_does_not_starve_other_calls() {
-    let cluster = TestCluster::start(ringing("confirmed", 60_000));
-    let mut flooder = ManualUa::new();
-    for n in 0..1_000 {
-        let text = flooder.request("INVITE", "same", n + 1, &format!("i{n}"), "");
-        flooder.send(cluster.sip(0), &text);
-        if n % 20 == 19 {
-            // Pause so that no socket buffer overflows.
-            flooder.listen(Duration::from_millis(5), |_| false);
+mod load {
+    use super::*;
+
+    #[test]
+    fn flood_with_one_call_id_does_not_starve_other_calls() {
+        let cluster = TestCluster::start(ringing("confirmed", 60_000));
+        let mut flooder = ManualUa::new();
+        for n in 0..1_000 {
+            let text = flooder.request("INVITE", "same", n + 1, &format!("i{n}"), "");
+            flooder.send(cluster.sip(0), &text);
+            if n % 20 == 19 {
+                // Pause so that no socket buffer overflows.
+                flooder.listen(Duration::from_millis(5), |_| false);
+            }
         }
+        let mut ua = ManualUa::new();
+        let began = Instant::now();
+        ua.send_request(cluster.sip(0), "INVITE", "other", 1, "x", "");
+        ua.expect("180 INVITE", SOON);
+        print_note(&format!("other Call-ID: 180 after {:?}", began.elapsed()));
+        flooder.listen(Duration::from_secs(2), |_| false);
+        assert_eq!(flooder.count("180 INVITE"), 64);
+        assert!(flooder.count("503 INVITE") > 0);
+        cluster.finish();
     }
-    let mut ua = ManualUa::new();
-    let began = Instant::now();
-    ua.send_request(cluster.sip(0), "INVITE", "other", 1, "x", "");
-    ua.expect("180 INVITE", SOON);
-    print_note(&format!("other Call-ID: 180 after {:?}", began.elapsed()));
-    flooder.listen(Duration::from_secs(2), |_| false);
-    assert_eq!(flooder.count("180 INVITE"), 64);
-    assert!(flooder.count("503 INVITE") > 0);
-    cluster.finish();
 }
