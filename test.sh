@@ -90,6 +90,7 @@ provide() {
     skips=$(sed 's/: .*//' "$skipped")
 }
 
+# shellcheck disable=SC2317 # A trap calls it.
 report_skipped() {
     sed 's/^/test.sh: SKIPPED /' "$skipped"
     packages=$(echo "$reasons" | sed -n 's/.* needs the package //p' | sort -u | paste -sd ' ')

@@ -33,7 +33,7 @@ pub mod pki {
 }
 
 /// Durable storage for a member's records, from which the cluster recovers after all members were
-/// down: a file, Redis, or your own [`Store`].
+/// down: a file, Redis, or your own [`Store`](store::Store).
 pub mod store {
     #[cfg(feature = "redis")]
     #[doc(inline)]

@@ -1,4 +1,4 @@
-//! The checks of the long suite that need a build of their own: the fuzzer and the sets of features.
+//! The long checks that need a build of their own: the fuzzer and the sets of features.
 
 use cluster_tests::binary::build_command;
 

@@ -3,6 +3,14 @@
 //! This crate is an internal part of `callring`, which re-exports the stable items. Everything else
 //! is public only for the crates above this one, and may change in any release.
 
+#![cfg_attr(
+    not(feature = "server"),
+    allow(
+        unreachable_pub,
+        reason = "some items are exported only to the program"
+    )
+)]
+
 #[cfg(feature = "server")]
 #[allow(missing_docs, reason = "internal")]
 pub mod config_reader;

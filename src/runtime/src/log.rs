@@ -1,7 +1,7 @@
 //! Logging macros whose target is `callring::MODULE`, whichever crate contains the module.
 //!
-//! Users' log filters and JSON pipelines name targets such as `callring::store::writer`. The default
-//! target of `tracing` would begin with `callring_runtime` or `callring_media` instead.
+//! Users' log filters and JSON pipelines name targets such as `callring::store::writer`. The
+//! default target of `tracing` would begin with `callring_runtime` or `callring_media` instead.
 
 pub use crate::{debug, error, info, trace, warn};
 

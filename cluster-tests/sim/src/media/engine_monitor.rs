@@ -1,5 +1,5 @@
-//! One node's monitor of the media engines, which models `src/media/src/media/health.rs`. It signals the
-//! calls whose sessions may be lost.
+//! One node's monitor of the media engines, which models `src/media/src/media/health.rs`. It
+//! signals the calls whose sessions may be lost.
 
 use std::collections::BTreeSet;
 

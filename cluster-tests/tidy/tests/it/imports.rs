@@ -31,11 +31,17 @@ fn find_cycle<'a>(graph: &Graph<'a>, path: &[&'a str]) -> Option<Vec<&'a str>> {
     })
 }
 
+fn is_in_inner_crate(path: &str) -> bool {
+    path.starts_with("src/runtime/") || path.starts_with("src/media/")
+}
+
 /// Asserts that the modules of `folder`, which name each other after `root`, import in no cycle.
 fn assert_no_cycle(folder: &str, root: &str, (from, to): (&str, &str)) {
     let mut graph = Graph::new();
     for source in sources_ending_with(".rs").filter(|one| !one.path.contains("/test")) {
-        if let Some(path) = source.path.strip_prefix(folder) {
+        if let Some(path) = source.path.strip_prefix(folder)
+            && is_in_inner_crate(source.path) == is_in_inner_crate(folder)
+        {
             let module = path.split(['/', '.']).next().unwrap();
             let imports = imports(&source.text, root);
             graph.entry(module).or_default().extend(imports);
@@ -63,9 +69,8 @@ fn large_folders_have_no_import_cycle() {
 /// The default target of a `tracing` macro would begin with the name of the crate.
 #[test]
 fn inner_crates_log_with_the_targets_of_callring() {
-    let is_inner = |path: &str| path.starts_with("src/runtime/") || path.starts_with("src/media/");
     let mut findings = Vec::new();
-    for source in sources_ending_with(".rs").filter(|source| is_inner(&source.path)) {
+    for source in sources_ending_with(".rs").filter(|source| is_in_inner_crate(source.path)) {
         let has_default_target = |level: &&str| {
             let call = format!("tracing::{level}!(");
             let mut arguments = source.text.split(&call).skip(1);

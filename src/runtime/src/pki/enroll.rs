@@ -123,7 +123,7 @@ async fn admit(
     let (admitted, node) = (admitted.await, Escaped(&name));
     match &admitted {
         Ok(_) => {
-            tracing::info!(target: "callring::audit", %remote, %node, "a node has joined by token")
+            tracing::info!(target: "callring::audit", %remote, %node, "a node has joined by token");
         }
         Err(reason) => log::warn!(%remote, %node, why = %Escaped(reason), "join request rejected"),
     }

@@ -18,8 +18,8 @@ use crate::util::Dscp;
 
 pub use callring_proto::base::flow::Transport;
 
-/// The configuration of a node. [`Node::start`](crate::node::Node::start) checks what depends on the
-/// machine, such as whether addresses can be bound and certificates are usable.
+/// The configuration of a node. [`Node::start`](crate::node::Node::start) checks what depends on
+/// the machine, such as whether addresses can be bound and certificates are usable.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct NodeConfig {
@@ -217,7 +217,8 @@ pub struct Placement {
     /// A location that may fail as a whole, or empty for none. Each call has a replica at another
     /// site.
     pub site: String,
-    /// Labels, without spaces, that new calls can require with [`callring_proto::app::PlacementHint::label`].
+    /// Labels, without spaces, that new calls can require with
+    /// [`PlacementHint::label`](callring_proto::app::PlacementHint::label).
     pub labels: Vec<String>,
     /// If true, the member holds replicas and takes calls over, but serves new calls only while no
     /// other member does.

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_proto::base::ids::{CallId, KINDS};
+#[cfg(feature = "server")]
 use callring_proto::base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -77,10 +78,6 @@ struct Outage {
 /// An error of a service that a call used, as `GET /v1/why` returns it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-#[cfg_attr(
-    not(feature = "server"),
-    expect(unreachable_pub, reason = "for the admin API")
-)]
 pub struct CallError {
     /// The time of its first occurrence, in microseconds since 1970.
     pub at_us: u64,

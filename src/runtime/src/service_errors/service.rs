@@ -8,7 +8,6 @@ const TARGET_CHARS_MAX: usize = 200;
 
 /// The purpose for which the node uses a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(not(feature = "server"), expect(dead_code, reason = "for the server"))]
 pub enum ServiceKind {
     Application,
     Routing,

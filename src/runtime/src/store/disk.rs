@@ -291,7 +291,7 @@ impl Disk {
                     log::warn!(%archive, bytes, "the store's file is damaged; a copy was archived");
                 }
                 Err(error) => {
-                    log::warn!(%error, bytes, "the store's file is damaged; no copy was made")
+                    log::warn!(%error, bytes, "the store's file is damaged; no copy was made");
                 }
             }
         }
