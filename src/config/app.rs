@@ -142,6 +142,9 @@ impl AppConfig {
             text += &format!(" {:?}", remote.settings);
             text.extend(remote.cuts_prompts.then_some(" cut_prompts"));
             text.extend(remote.twiml.as_ref().map(|one| &*one.settings.account_sid));
+            for peer in remote.twiml.iter().flat_map(|twiml| &twiml.refer_from) {
+                text += &format!(" REFER from {peer:?}");
+            }
         }
         for engine in &self.media {
             text += &format!(" {}", engine.name());
@@ -189,9 +192,11 @@ impl AppConfig {
         let relay = Relay(b2bua.clone());
         let router = Arc::new(dial_plan.clone());
         let remote = |one: &RemoteConfig| {
+            let refer_from = one.twiml.as_ref().map(|twiml| twiml.refer_from.clone());
             Remote::new(one.settings.clone(), router.clone())
                 .cut_prompts(one.cuts_prompts)
                 .twiml(one.twiml.is_some())
+                .refer_from(refer_from.unwrap_or_default())
                 .connect_first(one.streams.connects_first)
         };
         let is_first = |one: &&RemoteConfig| one.settings.name == self.kind.name();

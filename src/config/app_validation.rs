@@ -28,9 +28,11 @@ const SESSION_EXPIRES_S_MAX: u64 = 86_400;
 const FLOW_WAIT_S_MAX: u64 = 150;
 
 pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> AppConfig {
+    let peers = draft.peers.iter().filter_map(|peer| peer.name.as_ref());
     let node = NodeFeatures {
         api: draft.api.listen.as_ref().map(|one| &*one.value),
         has_media: !draft.media.is_empty(),
+        peers: &Vec::from_iter(peers.map(|name| &*name.value)),
     };
     let remotes = remote::config::validate(check, &draft.remotes, node);
     let names = remotes.iter().map(|remote| remote.settings.name);

@@ -28,6 +28,7 @@ fn is_shared(setting: &Setting) -> bool {
                 "fallback",
                 "hold",
                 "dial_to",
+                "refer_from",
                 "cut_prompts",
             ];
             table.starts_with("app.") && keys.contains(&key)

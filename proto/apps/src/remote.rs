@@ -64,6 +64,7 @@ pub struct Remote {
     cuts_prompts: bool,
     connects_first: bool,
     is_twiml: bool,
+    refer_from: Vec<String>,
     router: Arc<dyn Router>,
 }
 
@@ -82,6 +83,7 @@ impl Remote {
             cuts_prompts: false,
             connects_first: false,
             is_twiml: false,
+            refer_from: Vec::new(),
             router,
         }
     }
@@ -109,6 +111,13 @@ impl Remote {
     #[must_use]
     pub fn twiml(self, is_twiml: bool) -> Self {
         Self { is_twiml, ..self }
+    }
+
+    /// Sets the peers whose parties may transfer a TwiML call. `*` stands for every party.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refer_from(self, refer_from: Vec<String>) -> Self {
+        Self { refer_from, ..self }
     }
 }
 
@@ -172,6 +181,7 @@ impl App for Remote {
             cuts_prompts: self.cuts_prompts,
             connects_first: self.connects_first,
             is_twiml: self.is_twiml,
+            refer_from: &self.refer_from,
             router: &*self.router,
             call: call.with_state(stateless),
         };

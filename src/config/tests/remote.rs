@@ -45,6 +45,11 @@ fn invalid_settings_are_reported() {
             "[app.a]\ntwiml_url = 'https://a/'\npublic_url = 'https://a/'\nstorage = 'https://a/'",
             "HOST/BUCKET",
         ),
+        ("[app.a]\nrefer_from = '*'", "needs `twiml_url`"),
+        (
+            "[app.a]\ntwiml_url = 'https://a/'\nrefer_from = 'pbx'",
+            "name of a [[peer]]",
+        ),
         ("[app.a]\nmax_asked = 0", "out of range"),
         ("[app.menu]\n[[route]]\napp = 'meno'", "mean \"menu\""),
         ("[api]\nlisten = '10.0.0.1:8443'", "[api] needs tls"),

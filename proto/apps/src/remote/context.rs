@@ -64,6 +64,7 @@ pub(super) struct EventContext<'a> {
     pub(super) cuts_prompts: bool,
     pub(super) connects_first: bool,
     pub(super) is_twiml: bool,
+    pub(super) refer_from: &'a [String],
     pub(super) router: &'a dyn Router,
     pub(super) now: Ms,
 }
@@ -205,7 +206,7 @@ impl EventContext<'_> {
                             .inbox
                             .push(InboxEntry::Timer("start".to_owned()));
                     }
-                    self.setup().dial(request.dial);
+                    self.dial(request.dial);
                 }
             }
             Event::Adopted => self.on_adopted(),

@@ -5,14 +5,14 @@ use callring_app::Reply;
 use callring_base::ids::CallId;
 use serde_json::Value;
 
-use super::arguments::Name;
-use super::commands::{Command, Record, Verb, parse_commands};
+use super::arguments::{Name, ROUTE_PREFIX};
+use super::commands::{Command, Dial, Record, Verb, parse_commands};
 use super::context::{APP_FAILED, EventContext};
 use super::delivery::InFlightEvent;
 use super::inbox::InboxEntry;
 use super::party::{Parties, Party};
 use super::task_payloads::{CallToCallSignal, RemoteSignal};
-use super::{conference, streams};
+use super::{conference, routed, streams};
 use crate::common::unavailable;
 
 /// The most recordings that run at once.
@@ -220,6 +220,21 @@ impl EventContext<'_> {
         self.legs().warn(&reason, message);
     }
 
+    /// Adds the party of a `dial` command or of an originate request.
+    pub(super) fn dial(&mut self, mut dial: Dial) {
+        if !self.is_twiml {
+            return self.setup().dial(dial);
+        }
+
+        // A caller ID in TwiML can be a number without a host, whatever the target is.
+        routed::complete_from(&mut dial);
+        let is_number = dial.to.0.iter().any(|to| to.starts_with(ROUTE_PREFIX));
+        self.setup().dial(dial);
+        if let Some(dialled) = self.state.parties.iter_mut().next_back() {
+            dialled.ext.is_dialled_by_number = is_number;
+        }
+    }
+
     fn execute_verb(&mut self, verb: Verb, target: Option<usize>) {
         let present = target.filter(|at| self.state.parties[*at].is_present());
         let mut legs = self.legs();
@@ -230,7 +245,7 @@ impl EventContext<'_> {
                 headers: headers.0,
                 ..Reply::new(status.unwrap_or(603))
             }),
-            (Verb::Dial(dial), _) => self.setup().dial(dial),
+            (Verb::Dial(dial), _) => self.dial(dial),
             (Verb::Timer(changes), _) => {
                 for (Name(name), after) in changes {
                     // The timer may have fired while the application was handling the event.

@@ -160,6 +160,9 @@ pub(super) struct PartyExtension {
     /// Until when its endpoint may still be playing the end of the last prompt.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) audible_until: Option<Ms>,
+    /// Whether a TwiML application has dialled it through the dial plan.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) is_dialled_by_number: bool,
 }
 
 impl Party {

@@ -20,7 +20,11 @@ use crate::common::{Headers, header_uri, ms, retry_later};
 
 impl EventContext<'_> {
     pub(super) fn on_refer(&mut self, at: usize, id: RequestId, refer: &Message) {
-        if self.state.parties[at].ext.referral.is_some() {
+        if !self.may_refer(at) {
+            let reason = "the party is not a dialled agent, and `refer_from` does not allow it";
+            self.legs().warn(reason, "REFER declined");
+            self.call.respond(id, Reply::new(603));
+        } else if self.state.parties[at].ext.referral.is_some() {
             self.call.respond(id, retry_later());
         } else if self.settings.dial_to.is_empty() || !self.start_lookup(at, id, refer) {
             let reply = self.transfer(at, refer, None);

@@ -23,6 +23,7 @@ pub(super) fn expand(
     seed: u64,
 ) -> Result<(), String> {
     let (mut result, from) = (Ok(()), dial.from.clone());
+    let mut is_routed = false;
     for target in std::mem::take(&mut dial.to.0) {
         let Some(number) = target.strip_prefix(ROUTE_PREFIX) else {
             dial.to.0.push(target);
@@ -30,6 +31,7 @@ pub(super) fn expand(
         };
         match router.route_number(number, from.as_deref().or(caller)) {
             Ok(plan) => {
+                is_routed = true;
                 dial.to.0.extend(plan.ordered_targets(seed));
                 if let Some(address) = plan.rules.address(AddressField::From) {
                     dial.from = Some(uri_of(address).to_owned());
@@ -40,7 +42,16 @@ pub(super) fn expand(
             Err(reason) => result = Err(format!("to: {target}: {reason}")),
         }
     }
-    // A trunk may reject a From whose host does not exist.
+
+    if is_routed {
+        complete_from(dial);
+    }
+    result
+}
+
+/// Gives a `from` that is only a number the host of the first target, because a trunk may reject a
+/// From whose host does not exist.
+pub(super) fn complete_from(dial: &mut Dial) {
     let first = dial
         .to
         .0
@@ -51,5 +62,4 @@ pub(super) fn expand(
     if let Some((user, target)) = user.zip(first) {
         dial.from = Some(format!("{user}@{}", target.host));
     }
-    result
 }

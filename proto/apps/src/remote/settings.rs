@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use callring_app::Callee;
 use regex_lite::Regex;
 
 /// The part of `[app.NAME]` that affects calls. It must be the same on every member.
@@ -29,6 +30,9 @@ pub struct Settings {
 
 impl Settings {
     pub(super) fn may_dial(&self, target: &str) -> bool {
-        self.dial_to.is_empty() || self.dial_to.iter().any(|one| one.is_match(target))
+        // The host follows the first `@`, but a pattern for the host also matches after another.
+        let is_ambiguous = Callee::of(target).is_none() && target.matches('@').count() > 1;
+        let is_listed = self.dial_to.iter().any(|pattern| pattern.is_match(target));
+        self.dial_to.is_empty() || is_listed && !is_ambiguous
     }
 }

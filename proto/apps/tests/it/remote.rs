@@ -17,6 +17,7 @@ mod randomized;
 mod recordings;
 mod schema;
 mod streams;
+mod twiml;
 mod validator;
 
 use callring_apps::remote::Settings;

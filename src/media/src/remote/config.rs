@@ -92,6 +92,8 @@ pub struct NodeFeatures<'a> {
     /// The address of the API listener.
     pub api: Option<&'a str>,
     pub has_media: bool,
+    /// The names of the peers.
+    pub peers: &'a [&'a str],
 }
 
 /// An `[app.NAME]` as written.
@@ -282,7 +284,7 @@ fn remote(check: &mut Validator, draft: &RawRemote, node: NodeFeatures<'_>) -> R
             .streams
             .validate(check, allow_plain, media, explicit_timeout),
         room: None,
-        twiml: (draft.twiml).validate(check, (&draft.name.value, allow_plain), node.api),
+        twiml: (draft.twiml).validate(check, (&draft.name.value, allow_plain), node),
     };
     config.room = draft.room.validate(check, &config);
     if let Some(url) = draft.twiml.url() {

@@ -7,21 +7,10 @@ use callring_twiml::{Settings, Target};
 
 use crate::config_reader::{Section, Sourced, Validator, allowed_url};
 use crate::http::Url;
+use crate::remote::config::NodeFeatures;
 
 /// The default `timeout_ms`, which is Twilio's.
 pub(in crate::remote) const TIMEOUT_MS: u64 = 15_000;
-const KEYS: [&str; 10] = [
-    "twiml_url",
-    "twiml_fallback_url",
-    "status_callback",
-    "twiml_method",
-    "account_sid",
-    "public_url",
-    "on_takeover",
-    "storage",
-    "storage_key_file",
-    "storage_region",
-];
 
 /// Where recordings and ended calls are kept.
 #[derive(Clone, Debug)]
@@ -48,14 +37,28 @@ pub struct TwimlConfig {
     pub settings: Settings,
     /// The URLs that the settings name.
     pub urls: Vec<Url>,
+    /// The peers whose parties may transfer a call, or `*`.
+    pub refer_from: Vec<String>,
     /// Whether a request that a previous owner may have sent is sent again.
     pub(super) repeats: bool,
     pub(super) storage: Option<StorageConfig>,
 }
 
-/// The same settings as written, in the order of [`KEYS`].
+/// The same settings as written.
 #[derive(Clone, Debug)]
-pub(in crate::remote) struct RawTwiml([Option<Sourced<String>>; 10]);
+pub(in crate::remote) struct RawTwiml {
+    url: Option<Sourced<String>>,
+    fallback_url: Option<Sourced<String>>,
+    status_callback: Option<Sourced<String>>,
+    method: Option<Sourced<String>>,
+    account_sid: Option<Sourced<String>>,
+    public_url: Option<Sourced<String>>,
+    on_takeover: Option<Sourced<String>>,
+    storage: Option<Sourced<String>>,
+    storage_key_file: Option<Sourced<String>>,
+    storage_region: Option<Sourced<String>>,
+    refer_from: Vec<Sourced<String>>,
+}
 
 /// Returns the `AccountSid` of an application that sets none.
 pub fn default_account_sid(app: &str) -> String {
@@ -76,15 +79,59 @@ fn is_second(
 
 impl RawTwiml {
     pub(in crate::remote) fn read(app: &mut Section<'_, '_>) -> Self {
-        Self(KEYS.map(|key| app.string(key)))
+        Self {
+            url: app.string("twiml_url"),
+            fallback_url: app.string("twiml_fallback_url"),
+            status_callback: app.string("status_callback"),
+            method: app.string("twiml_method"),
+            account_sid: app.string("account_sid"),
+            public_url: app.string("public_url"),
+            on_takeover: app.string("on_takeover"),
+            storage: app.string("storage"),
+            storage_key_file: app.string("storage_key_file"),
+            storage_region: app.string("storage_region"),
+            refer_from: app.strings("refer_from"),
+        }
     }
 
     pub(in crate::remote) const fn url(&self) -> Option<&Sourced<String>> {
-        self.0[0].as_ref()
+        self.url.as_ref()
+    }
+
+    /// Reports each setting, for an application without `twiml_url`.
+    fn reject_all(&self, check: &mut Validator) {
+        let settings = [
+            &self.fallback_url,
+            &self.status_callback,
+            &self.method,
+            &self.account_sid,
+            &self.public_url,
+            &self.on_takeover,
+            &self.storage,
+            &self.storage_key_file,
+            &self.storage_region,
+        ];
+        for given in settings
+            .into_iter()
+            .flatten()
+            .chain(self.refer_from.first())
+        {
+            check.error(given, "this setting needs `twiml_url`");
+        }
+    }
+
+    fn refer_from(&self, check: &mut Validator, peers: &[&str]) -> Vec<String> {
+        for given in &self.refer_from {
+            if given.value != "*" && !peers.contains(&&*given.value) {
+                check.error(given, "expected the name of a [[peer]], or \"*\"");
+            }
+        }
+        Vec::from_iter(self.refer_from.iter().map(|given| given.value.clone()))
     }
 
     fn storage(&self, check: &mut Validator, allow_plain: bool) -> Option<StorageConfig> {
-        let [.., storage, key_file, region] = &self.0;
+        let (storage, key_file, region) =
+            (&self.storage, &self.storage_key_file, &self.storage_region);
         let Some(given) = storage.as_ref().filter(|one| one.value.contains("://")) else {
             for given in key_file.iter().chain(region) {
                 check.error(given, "this setting needs the URL of a bucket in `storage`");
@@ -120,33 +167,26 @@ impl RawTwiml {
         }))
     }
 
-    /// `api` is the address of the node's API listener.
     pub(in crate::remote) fn validate(
         &self,
         check: &mut Validator,
         (name, allow_plain): (&str, bool),
-        api: Option<&str>,
+        node: NodeFeatures<'_>,
     ) -> Option<TwimlConfig> {
-        let [
-            voice,
-            fallback,
-            status,
-            method,
-            account,
-            public,
-            on_takeover,
-            storage,
-            ..,
-        ] = self.0.each_ref().map(Option::as_ref);
-        if voice.is_none() {
-            self.0
-                .iter()
-                .flatten()
-                .for_each(|given| check.error(given, "this setting needs `twiml_url`"));
+        if self.url.is_none() {
+            self.reject_all(check);
             return None;
         }
-        let (is_get, mut urls) = (is_second(check, method, ["POST", "GET"]), Vec::new());
-        let [voice, fallback, status] = [voice, fallback, status].map(|given| {
+
+        let account = self.account_sid.as_ref();
+        let public = self.public_url.as_ref();
+        let storage = self.storage.as_ref();
+        let (is_get, mut urls) = (
+            is_second(check, self.method.as_ref(), ["POST", "GET"]),
+            Vec::new(),
+        );
+        let targets = [&self.url, &self.fallback_url, &self.status_callback];
+        let [voice, fallback, status] = targets.map(Option::as_ref).map(|given| {
             urls.push(allowed_url(given?, allow_plain, &mut check.problems)?);
             Some(Target {
                 url: given?.value.clone(),
@@ -162,7 +202,8 @@ impl RawTwiml {
             check.error(given, "expected AC and 32 hexadecimal digits");
         }
         public.and_then(|given| allowed_url(given, true, &mut check.problems));
-        let local = api
+        let local = node
+            .api
             .filter(|at| at.starts_with("127.") || at.starts_with("[::1]"))
             .map(|at| format!("http://{at}"));
         let api_url = public
@@ -184,10 +225,11 @@ impl RawTwiml {
             domain: None,
             has_storage: storage.is_some(),
         };
-        let repeats = !is_second(check, on_takeover, ["repeat", "fallback"]);
+        let repeats = !is_second(check, self.on_takeover.as_ref(), ["repeat", "fallback"]);
         Some(TwimlConfig {
             settings,
             urls,
+            refer_from: self.refer_from(check, node.peers),
             repeats,
             storage: self.storage(check, allow_plain),
         })
