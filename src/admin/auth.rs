@@ -4,7 +4,7 @@
 //! rebinding), and cross-origin requests are rejected. A mutating request needs a JSON content type
 //! or an `X-Callring` header, neither of which a foreign page can send without a CORS preflight. If
 //! tokens are configured, everything except the probes and the web UI's files requires one,
-//! unless it is a local client's.
+//! unless it comes from a trusted local user.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -95,15 +95,19 @@ fn authorize<'a>(access: &'a Access, request: &Request) -> Result<&'a str, HttpE
     Ok(by)
 }
 
-fn authenticate<'a>(access: &'a Access, request: &Request) -> Result<&'a str, HttpError> {
+pub(super) fn authenticate<'a>(
+    access: &'a Access,
+    request: &Request,
+) -> Result<&'a str, HttpError> {
     // Probes carry no credentials, and reveal only one bit.
     let open = matches!(request.uri().path(), "/healthz" | "/readyz");
-    let is_local = request.extensions().get::<LocalClient>().is_some();
-    if access.tokens.is_empty() || is_local || open && is_read_only(request.method()) {
+    let local = request.extensions().get::<LocalClient>();
+    let is_trusted = matches!(local, Some(LocalClient::Trusted));
+    if access.tokens.is_empty() || is_trusted || open && is_read_only(request.method()) {
         return Ok(ANONYMOUS);
     }
     let token = bearer(request.headers()).and_then(|presented| access.tokens.find(presented));
-    let token = token.ok_or_else(no_token)?;
+    let token = token.ok_or_else(|| token_required(local))?;
     if token.read_only && !is_read_only(request.method()) {
         return Err(forbidden("this token is read-only"));
     }
@@ -112,4 +116,23 @@ fn authenticate<'a>(access: &'a Access, request: &Request) -> Result<&'a str, Ht
         return Err(forbidden(text));
     }
     Ok(&token.name)
+}
+
+/// Returns the 401 for a client without a valid token, with the reason why a local one needs it.
+fn token_required(local: Option<&LocalClient>) -> HttpError {
+    let reason = match local {
+        None | Some(LocalClient::Trusted) => return no_token(),
+        Some(LocalClient::OtherUser(uid)) => {
+            format!("user {uid} is neither root nor the node's user. Run this as one of them")
+        }
+        Some(LocalClient::Unknown(error)) => format!(
+            "the node cannot determine the local user: {error}. Allow it to use AF_NETLINK and \
+             the kernel's tcp_diag"
+        ),
+    };
+    let text = format!(
+        "missing or invalid token, and {reason}, or send a token (--token-file FILE, or \
+         Authorization: Bearer TOKEN)"
+    );
+    HttpError(StatusCode::UNAUTHORIZED, text)
 }

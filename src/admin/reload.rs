@@ -10,7 +10,7 @@ use callring_proto::base::sort::DynSort as _;
 use super::api::{Certificate, ClusterReloaded, Reloaded};
 use super::fan_out::{FanOut, MemberQuery, MemberReply, content_of};
 use super::service::{AdminHandler, Reload};
-use crate::http::server::{JsonResult, NoParams, conflict};
+use crate::http::server::{JsonResult, Params, conflict};
 use crate::node::Node;
 use crate::util::{blocking, locked};
 
@@ -62,16 +62,17 @@ impl FanOut {
 }
 
 /// `POST /v1/reload`
-pub(super) async fn this_node(handler: State<AdminHandler>, _: NoParams) -> JsonResult<Reloaded> {
+pub(super) async fn this_node(
+    handler: State<AdminHandler>,
+    params: Params,
+) -> JsonResult<Reloaded> {
+    params.forbid("all", "/v1/members/reload reloads all members")?;
     let reloaded = handler.fan_out.reload_in_background().await;
     reloaded.map(Json).map_err(conflict)
 }
 
 /// `POST /v1/members/reload`
-pub(super) async fn all_members(
-    handler: State<AdminHandler>,
-    _: NoParams,
-) -> Json<ClusterReloaded> {
+pub(super) async fn all_members(handler: State<AdminHandler>) -> Json<ClusterReloaded> {
     let replies = handler.fan_out.query_all(MemberQuery::Reload).await;
     let replies = replies.select(content_of!(MemberReply::Reloaded));
     let mut response = ClusterReloaded {

@@ -4,14 +4,11 @@ use std::io;
 use std::sync::Arc;
 
 use axum::body::Bytes;
-use axum::body::to_bytes;
-use axum::extract::Request;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, State};
-use axum::http::Method;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -38,8 +35,8 @@ use crate::http::server::access::Access;
 use crate::http::server::listen::{accept, has_member_at};
 use crate::http::server::listeners::Listeners;
 use crate::http::server::{
-    HttpError, JsonResult, NoParams, Params, PathParam, bad_request, conflict, not_found,
-    parse_path_key, sse, with_fallbacks,
+    HttpError, JsonResult, Params, PathParam, bad_request, conflict, not_found, parse_path_key,
+    sse, with_fallbacks,
 };
 use crate::node::{Node, RevocationReport, RevokeError};
 use crate::util::blocking;
@@ -133,26 +130,8 @@ pub(super) fn router(handler: AdminHandler, access: Arc<Access>) -> Router {
         .route("/v1/calls/{key}/signal", post(signal));
     with_fallbacks(router)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .layer(from_fn(reject_body_parameters))
         .layer(from_fn_with_state(access, guard))
         .with_state(handler)
-}
-
-/// Rejects a POST with named values in its body, unless its route reads the body.
-async fn reject_body_parameters(request: Request, next: Next) -> Response {
-    let path = request.uri().path();
-    if request.method() != Method::POST || path == "/v1/capture" || path.ends_with("/signal") {
-        return next.run(request).await;
-    }
-    let (parts, body) = request.into_parts();
-    let body = to_bytes(body, BODY_BYTES_MAX).await.unwrap_or_default();
-    let fields: serde_json::Map<_, _> = serde_json::from_slice(&body).unwrap_or_default();
-    if let Some(name) = fields.keys().next() {
-        let name = name.escape_debug();
-        let text = format!("the body has the field {name}; parameters go in the query string");
-        return bad_request(text).into_response();
-    }
-    next.run(Request::from_parts(parts, body.into())).await
 }
 
 async fn healthz(handler: Handler) -> Response {
@@ -238,8 +217,15 @@ async fn drain_state(handler: Handler) -> Json<Draining> {
     Json(handler.drain_state().await)
 }
 
-async fn set_draining<const DRAINS: bool>(handler: Handler, _: NoParams) -> Json<Draining> {
-    Json(handler.set_draining(DRAINS).await)
+async fn set_draining<const DRAINS: bool>(
+    handler: Handler,
+    params: Params,
+) -> JsonResult<Draining> {
+    params.forbid("address", "it belongs to the routes below /v1/peers")?;
+    params.forbid("move", "it belongs to /v1/peers/drain")?;
+    params.forbid("engine", "it belongs to the routes below /v1/media")?;
+    params.forbid("hang_up", "it belongs to /v1/leave")?;
+    Ok(Json(handler.set_draining(DRAINS).await))
 }
 
 async fn leave(handler: Handler, mut params: Params) -> JsonResult<Draining> {
@@ -257,8 +243,7 @@ async fn leave(handler: Handler, mut params: Params) -> JsonResult<Draining> {
 /// Removes a dead member from every member's majority. Responds with the members, and names as
 /// `unreachable` those that have not forgotten it.
 async fn forget(handler: Handler, mut params: Params) -> JsonResult<MembersResponse> {
-    let name = params.take("name");
-    let name = name.ok_or_else(|| bad_request("the parameter name is missing"))?;
+    let name = params.require("name", "the name of a member")?;
     params.finish()?;
     let (view, shown) = (handler.fan_out.node_api.view(), Escaped(&name));
     let member = view.node(NodeId::of(&name));
@@ -334,20 +319,13 @@ async fn call(handler: Handler, key: PathParam) -> JsonResult<CallResponse> {
     call.map(Json).map_err(not_found)
 }
 
-async fn hangup(handler: Handler, key: PathParam, none: NoParams) -> JsonResult<Value> {
-    signal(
-        handler,
-        key,
-        none,
-        Ok(Bytes::from_static(b"{\"hangup\":{}}")),
-    )
-    .await
+async fn hangup(handler: Handler, key: PathParam) -> JsonResult<Value> {
+    signal(handler, key, Ok(Bytes::from_static(b"{\"hangup\":{}}"))).await
 }
 
 async fn signal(
     handler: Handler,
     key: PathParam,
-    _: NoParams,
     body: Result<Bytes, BytesRejection>,
 ) -> JsonResult<Value> {
     let body = body.map_err(|error| HttpError(error.status(), error.body_text()))?;

@@ -78,7 +78,8 @@ pub(super) async fn list(
 
 pub(super) async fn ban(handler: State<AdminHandler>, mut params: Params) -> JsonResult<Value> {
     let max = Quotas::BAN_MAX.as_secs();
-    let seconds = params.take("seconds").and_then(|text| text.parse().ok());
+    let seconds = params.require("seconds", "the duration of the ban")?;
+    let seconds = seconds.parse().ok();
     match seconds.filter(|seconds: &u32| (1..=max).contains(&u64::from(*seconds))) {
         Some(seconds) => ban_for(&handler, params, seconds).await,
         None => Err(bad_request(format!(

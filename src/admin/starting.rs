@@ -13,6 +13,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::auth::authenticate;
 use super::server::router;
 use super::service::AdminHandler;
 use crate::http::server::HttpError;
@@ -42,7 +43,8 @@ impl Starting {
         let listener = listener.try_clone()?;
         let (started, mut receiver) = watch::channel(None);
         let (waiting, tls_source) = (receiver.clone(), access.clone());
-        let app = Router::new().fallback(move |request| respond(waiting, store, request));
+        let rules = Arc::new(access.clone());
+        let app = Router::new().fallback(move |request| respond(waiting, store, rules, request));
         spawn(async move {
             // Also completes when the sender is dropped.
             let stop = Box::pin(async move { drop(receiver.changed().await) });
@@ -69,6 +71,7 @@ impl Starting {
 async fn respond(
     mut started: watch::Receiver<Option<Router>>,
     store: Option<Arc<Health>>,
+    access: Arc<Access>,
     request: Request,
 ) -> Response {
     let unavailable = StatusCode::SERVICE_UNAVAILABLE;
@@ -84,11 +87,11 @@ async fn respond(
         let Ok(response) = TowerToHyperService::new(app).call(request).await;
         return response;
     }
-    // The request is not authenticated, so only a local client gets the details.
+    // Only a local client that could also read the status gets the details.
     let remote = request.extensions().get::<ClientAddr>();
     let is_local = remote.is_some_and(|remote| remote.0.ip().to_canonical().is_loopback());
     let reason = store
-        .filter(|_| is_local)
+        .filter(|_| is_local && authenticate(&access, &request).is_ok())
         .and_then(|health| health.problem());
     let reason = reason
         .map(|reason| format!(": {reason}"))

@@ -3,7 +3,9 @@
 
 mod connections;
 mod fuzz;
+mod local_users;
 mod matrix;
+mod parameters;
 
 use std::sync::Arc;
 

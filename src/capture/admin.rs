@@ -10,7 +10,7 @@ use axum::{Extension, Json, Router};
 
 use super::session::{Batch, Poll};
 use crate::http::server::guard::SkipAudit;
-use crate::http::server::{HttpError, NoParams, bad_request, conflict};
+use crate::http::server::{HttpError, bad_request, conflict};
 
 pub(crate) const BUSY: &str =
     "another capture is running or was active in the last 3 s; only one can run at a time";
@@ -26,11 +26,7 @@ pub(crate) fn routes<C: CaptureCluster>() -> Router<C> {
     Router::new().route("/v1/capture", post(poll::<C>))
 }
 
-async fn poll<C: CaptureCluster>(
-    cluster: State<C>,
-    _: NoParams,
-    body: Bytes,
-) -> Result<Response, HttpError> {
+async fn poll<C: CaptureCluster>(cluster: State<C>, body: Bytes) -> Result<Response, HttpError> {
     let poll = serde_json::from_slice(&body).map_err(bad_request)?;
     let batches = cluster.poll(poll).await.map_err(conflict)?;
     // Clients poll many times a second, so only a poll that starts a recording is logged.

@@ -7,6 +7,7 @@ use super::certificates::{RawTlsFiles, TlsFiles};
 use crate::config_reader::address::socket_addr;
 use crate::config_reader::{Problem, Section, Sourced};
 use crate::http::server::access::Access;
+use crate::http::server::listeners::{Loopback, TrustedUsers};
 use crate::http::server::tokens::Tokens;
 use crate::pki::{self, PkiError};
 
@@ -87,11 +88,17 @@ impl RawAdmin {
     }
 
     /// Returns the default address if it must be served beside that of `admin`.
-    pub(super) fn loopback(&self, admin: &Admin) -> Option<SocketAddr> {
-        let is_wanted = self.loopback.as_ref().is_none_or(|given| given.value);
+    pub(super) fn loopback(&self, admin: &Admin) -> Option<Loopback> {
+        let trusted = match self.loopback.as_ref().map(|given| given.value) {
+            None => TrustedUsers::root_and_own(),
+            Some(true) => TrustedUsers::All,
+            Some(false) => return None,
+        };
+        let address = LISTEN_DEFAULT.into();
+
         // No local client relies on a node whose port the system chooses.
         let is_needed = !admin.listen.ip().is_loopback() && admin.listen.port() != 0;
-        (is_wanted && is_needed).then(|| LISTEN_DEFAULT.into())
+        is_needed.then_some(Loopback { address, trusted })
     }
 
     /// Reads the keys that both tables have.

@@ -44,6 +44,7 @@ use siphasher::sip::SipHasher24;
 
 use self::raw::RawConfig;
 use crate::config_reader::toml_reader;
+use crate::http::server::listeners::Loopback;
 use crate::http_client_config::HttpConfig;
 use crate::node::{ClusterConfig, MembershipPreset, NodeConfig, Placement, SipLimits, SipListener};
 use crate::pki::Identity;
@@ -125,7 +126,7 @@ pub struct Config {
     /// disables it.
     pub api: Option<Admin>,
     /// The address on which an admin interface on a network also serves local clients.
-    pub(crate) admin_loopback: Option<SocketAddr>,
+    pub(crate) admin_loopback: Option<Loopback>,
     /// The applications.
     pub app: AppConfig,
     /// One line for each setting that is valid but probably unintended.

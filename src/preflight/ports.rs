@@ -11,6 +11,7 @@ use super::Finding;
 use crate::admin::Client;
 use crate::admin::api::Draining;
 use crate::config::Config;
+use crate::http::server::listeners::Loopback;
 use crate::pki;
 use crate::runtime::{BindOptions, open, open_tcp, probe};
 
@@ -43,7 +44,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
             config,
         ));
     }
-    if let Some(address) = config.admin_loopback.filter(|_| !running)
+    if let Some(Loopback { address, .. }) = config.admin_loopback.as_ref().filter(|_| !running)
         && let Err(error) = TcpListener::bind(address)
     {
         let text = format!(

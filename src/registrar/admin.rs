@@ -140,6 +140,10 @@ async fn unregister<C: RegistrarCluster>(
 ) -> JsonResult<Value> {
     let user = params.require("user", "user=NAME@DOMAIN")?;
     let uri = params.take("contact");
+    if uri.is_none() {
+        // To ignore a `contact` under another name, such as `uri`, would remove all bindings.
+        params.forbid_unknown_in_query()?;
+    }
     params.finish()?;
     let mut result = cluster.unregister(&user, uri.as_deref()).await;
     if result == Err(SignalError::NoCall) {

@@ -248,11 +248,11 @@ async fn admin_listener(config: &Config, access: &Access) -> Result<(Listeners, 
     let admin_address = admin.local_addr().map_err(|error| error.to_string())?;
     let mut admin = Listeners::from(admin);
     // Another node on this machine may have the address.
-    if let Some(address) = config.admin_loopback
-        && let Err(error) = admin.add_loopback(address).await
+    if let Some(loopback) = &config.admin_loopback
+        && let Err(error) = admin.add_loopback(loopback.clone()).await
     {
         warn!(
-            %address,
+            address = %loopback.address,
             %error,
             "cannot listen on the admin interface's loopback address; local commands and health \
              checks must use [admin] `listen`"

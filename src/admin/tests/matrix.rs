@@ -155,29 +155,3 @@ async fn changes_are_logged() {
     );
     assert!(!text.contains("0123456789"), "{text}");
 }
-
-/// The routes are read from the source, so that a new one is covered too.
-#[tokio::test]
-async fn no_route_that_changes_state_ignores_a_parameter() {
-    let sources = [
-        include_str!("../server.rs"),
-        include_str!("../../capture/admin.rs"),
-        include_str!("../../media/src/media/admin.rs"),
-        include_str!("../../registrar/admin.rs"),
-        include_str!("../../trace/admin.rs"),
-    ];
-    let routes = sources
-        .iter()
-        .flat_map(|text| text.split(".route(\"").skip(1));
-    let posts = routes.filter(|rest| rest.lines().next().is_some_and(|one| one.contains("post(")));
-    let paths = Vec::from_iter(posts.filter_map(|rest| rest.split('"').next()));
-    assert!(paths.len() >= 19, "{paths:?}");
-    for path in paths {
-        let route = format!("{}?mistyped=true", path.replace("{key}", "KEY"));
-        assert_eq!(status("POST", &route, &[], "{}").await, 400, "{route}");
-    }
-    let body = r#"{"hang_up":true}"#;
-    assert_eq!(status("POST", "/v1/leave", &[], body).await, 400);
-    let twice = "/v1/leave?hang_up=true&hang_up=false";
-    assert_eq!(status("POST", twice, &[], "{}").await, 400);
-}

@@ -64,7 +64,7 @@ pub async fn accept(
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, remote, is_local)) => {
+            Ok((stream, remote, local)) => {
                 let ip = remote.ip().to_canonical();
                 let Some(permit) = slots.acquire(ip, is_member(ip)) else {
                     log::warn!(%remote, "{what} connection refused: too many are open");
@@ -76,7 +76,7 @@ pub async fn accept(
                 let _ = stream.set_nodelay(true); // a failure only adds latency
                 connections.spawn_boxed(async move {
                     tokio::select! {
-                        () = connection((what, stream, remote), (tls, is_local), app, ended, &permit) => {}
+                        () = connection((what, stream, remote), (tls, local), app, ended, &permit) => {}
                         () = permit.evicted() => {}
                     }
                 });
@@ -95,15 +95,15 @@ pub async fn accept(
 
 async fn connection(
     (what, stream, remote): (&str, TcpStream, SocketAddr),
-    (tls, is_local): (Option<TlsAcceptor>, bool),
+    (tls, local): (Option<TlsAcceptor>, Option<LocalClient>),
     app: Router,
     ended: watch::Receiver<()>,
     permit: &ConnectionPermit,
 ) {
-    if is_local {
+    if let Some(client) = local {
         match timeout(HEAD_TIMEOUT, is_plain(&stream)).await {
             Ok(true) => {
-                let app = app.layer(Extension(LocalClient));
+                let app = app.layer(Extension(client));
                 return serve_http(Box::new(stream), app, ended, Some(permit)).await;
             }
             Ok(false) => {}

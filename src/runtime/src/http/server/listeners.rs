@@ -1,5 +1,5 @@
 //! The sockets of one HTTP server: its configured address, and optionally a loopback address on
-//! which local clients need neither TLS nor a token.
+//! which local clients need no TLS, and some users no token.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,18 +7,61 @@ use std::os::fd::AsFd as _;
 
 use tokio::net::{TcpListener, TcpStream};
 
+use super::client_uid::client_uid;
+
 /// The first byte of a TLS handshake (RFC 8446 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
 /// A request extension: the client has connected to the loopback address without TLS.
-#[derive(Clone, Copy, Debug)]
-pub struct LocalClient;
+#[derive(Clone, Debug)]
+pub enum LocalClient {
+    /// Its user needs no token.
+    Trusted,
+    /// It runs as another user, with this ID.
+    OtherUser(u32),
+    /// Its user could not be determined, for this reason.
+    Unknown(String),
+}
+
+/// The users that need no token on the loopback address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TrustedUsers {
+    All,
+    /// Those with these user IDs.
+    Only(Vec<u32>),
+}
+
+impl TrustedUsers {
+    /// Root and the user of this process, both of which can read the token file.
+    #[must_use]
+    pub fn root_and_own() -> Self {
+        Self::Only(vec![0, rustix::process::geteuid().as_raw()])
+    }
+
+    fn classify(&self, stream: &TcpStream) -> LocalClient {
+        let Self::Only(trusted) = self else {
+            return LocalClient::Trusted;
+        };
+        match client_uid(stream) {
+            Ok(uid) if trusted.contains(&uid) => LocalClient::Trusted,
+            Ok(uid) => LocalClient::OtherUser(uid),
+            Err(error) => LocalClient::Unknown(error.to_string()),
+        }
+    }
+}
+
+/// The settings of the address for local clients.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loopback {
+    pub address: SocketAddr,
+    pub trusted: TrustedUsers,
+}
 
 #[derive(Debug)]
 pub struct Listeners {
     main: TcpListener,
     /// The address for local clients, with its own socket unless `main` is a wildcard that has it.
-    loopback: Option<(SocketAddr, Option<TcpListener>)>,
+    loopback: Option<(Loopback, Option<TcpListener>)>,
 }
 
 impl From<TcpListener> for Listeners {
@@ -29,15 +72,16 @@ impl From<TcpListener> for Listeners {
 }
 
 impl Listeners {
-    /// Also serves local clients at `address`.
-    pub async fn add_loopback(&mut self, address: SocketAddr) -> io::Result<()> {
+    /// Also serves local clients.
+    pub async fn add_loopback(&mut self, loopback: Loopback) -> io::Result<()> {
+        let address = loopback.address;
         let main = self.main.local_addr()?;
         let is_covered = main.ip().is_unspecified() && main.port() == address.port();
         let own = match TcpListener::bind(address).await {
             Err(error) if is_covered && error.kind() == io::ErrorKind::AddrInUse => None,
             bound => Some(bound?),
         };
-        self.loopback = Some((address, own));
+        self.loopback = Some((loopback, own));
         Ok(())
     }
 
@@ -49,15 +93,17 @@ impl Listeners {
         let duplicate =
             |one: &TcpListener| TcpListener::from_std(one.as_fd().try_clone_to_owned()?.into());
         let loopback = match &self.loopback {
-            Some((address, own)) => Some((*address, own.as_ref().map(duplicate).transpose()?)),
+            Some((loopback, own)) => {
+                Some((loopback.clone(), own.as_ref().map(duplicate).transpose()?))
+            }
             None => None,
         };
         let main = duplicate(&self.main)?;
         Ok(Self { main, loopback })
     }
 
-    /// Returns the next connection, its source, and whether it may be a local client's.
-    pub(super) async fn accept(&self) -> io::Result<(TcpStream, SocketAddr, bool)> {
+    /// Returns the next connection, its source, and its client if that is a local one.
+    pub(super) async fn accept(&self) -> io::Result<(TcpStream, SocketAddr, Option<LocalClient>)> {
         let (stream, remote) = match &self.loopback {
             Some((_, Some(own))) => tokio::select! {
                 accepted = own.accept() => accepted?,
@@ -65,12 +111,14 @@ impl Listeners {
             },
             _ => self.main.accept().await?,
         };
-        let is_local = self.loopback.as_ref().is_some_and(|(address, _)| {
-            let is_target =
-                |own: SocketAddr| SocketAddr::new(own.ip().to_canonical(), own.port()) == *address;
+        let loopback = self.loopback.as_ref().filter(|(loopback, _)| {
+            let is_target = |own: SocketAddr| {
+                SocketAddr::new(own.ip().to_canonical(), own.port()) == loopback.address
+            };
             remote.ip().to_canonical().is_loopback() && stream.local_addr().is_ok_and(is_target)
         });
-        Ok((stream, remote, is_local))
+        let local = loopback.map(|(loopback, _)| loopback.trusted.classify(&stream));
+        Ok((stream, remote, local))
     }
 }
 
@@ -89,10 +137,14 @@ mod tests {
         let mut listeners = Listeners::from(TcpListener::bind("0.0.0.0:0").await.unwrap());
         let port = listeners.local_addr().unwrap().port();
         let at = |last| SocketAddr::from(([127, 0, 0, last], port));
-        listeners.add_loopback(at(1)).await.unwrap();
+        let loopback = Loopback {
+            address: at(1),
+            trusted: TrustedUsers::All,
+        };
+        listeners.add_loopback(loopback).await.unwrap();
         for (last, is_local) in [(1, true), (2, false)] {
             let _client = TcpStream::connect(at(last)).await.unwrap();
-            assert_eq!(listeners.accept().await.unwrap().2, is_local);
+            assert_eq!(listeners.accept().await.unwrap().2.is_some(), is_local);
         }
     }
 }

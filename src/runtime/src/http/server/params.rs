@@ -1,61 +1,126 @@
 //! The parameters of a request, in its query and its path.
+//!
+//! A GET may have no unknown parameter. A POST may have extra fields, such as a script's `reason`,
+//! unless one looks like a mistyped or misplaced parameter: without it, the request would make
+//! another change than the client intends.
 
-use std::collections::HashMap;
-
+use axum::body::Bytes;
 use axum::extract::rejection::PathRejection;
-use axum::extract::{FromRequestParts, Path, Query};
-use axum::http::Method;
-use axum::http::request::Parts;
+use axum::extract::{FromRequest, Path, Query, Request};
+use axum::http::{Method, Uri};
 use callring_proto::base::ids::CallId;
+use serde_json::{Map, Value};
 
 use super::error::{HttpError, bad_request};
 
 /// The number of rows in a list if no limit is given.
 const DEFAULT_LIMIT: usize = 100;
 
-/// The query parameters that a route has not taken yet.
-pub struct Params(HashMap<String, String>);
+/// Names and their values.
+type Fields = Vec<(String, String)>;
 
-impl<S: Sync> FromRequestParts<S> for Params {
+/// The parameters of a route that does not read the body.
+pub struct Params {
+    is_post: bool,
+    query: Fields,
+    /// The fields in the body of a POST. They are checked, and never used.
+    body: Fields,
+    /// The route's parameters, whether or not the request has them.
+    taken: Vec<&'static str>,
+}
+
+impl<S: Send + Sync> FromRequest<S> for Params {
     type Rejection = HttpError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
-        let query = Query::<Vec<(String, String)>>::try_from_uri(&parts.uri);
-        let mut params = HashMap::new();
-        for (name, value) in query.map_err(|why| bad_request(why.body_text()))?.0 {
-            let is_changed = params.get(&name).is_some_and(|first| *first != value);
-            if is_changed && parts.method == Method::POST {
-                let name = name.escape_debug();
-                return Err(bad_request(format!("the parameter {name} has two values")));
-            }
-            params.insert(name, value);
-        }
-        Ok(Self(params))
+    async fn from_request(request: Request, state: &S) -> Result<Self, HttpError> {
+        let query = Query::try_from_uri(request.uri());
+        let Query(query) = query.map_err(|why| bad_request(why.body_text()))?;
+        let is_post = request.method() == Method::POST;
+        let body = match is_post {
+            true => Bytes::from_request(request, state).await.ok(),
+            false => None,
+        };
+        Ok(Self {
+            is_post,
+            query,
+            body: body.as_deref().and_then(body_fields).unwrap_or_default(),
+            taken: Vec::new(),
+        })
     }
 }
 
-/// Rejects a request with any query parameter. A route that changes state takes this or [`Params`],
-/// so that a mistyped parameter is never ignored.
-pub struct NoParams;
-
-impl<S: Sync> FromRequestParts<S> for NoParams {
-    type Rejection = HttpError;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, HttpError> {
-        Params::from_request_parts(parts, state).await?.finish()?;
-        Ok(Self)
+/// Parses a JSON object or a form. The content type is no guide, since `curl -d` sends both as
+/// forms.
+fn body_fields(body: &[u8]) -> Option<Fields> {
+    if let Ok(object) = serde_json::from_slice::<Map<_, _>>(body) {
+        let fields = object.into_iter().filter_map(|(name, value)| match value {
+            Value::Null => None,
+            Value::String(text) => Some((name, text)),
+            other => Some((name, other.to_string())),
+        });
+        return Some(fields.collect());
     }
+
+    let form = str::from_utf8(body)
+        .ok()
+        .filter(|form| form.contains('='))?;
+    let uri: Uri = format!("/?{}", form.trim().replace(' ', "+"))
+        .parse()
+        .ok()?;
+    Some(Query::try_from_uri(&uri).ok()?.0)
+}
+
+/// Whether `given` is probably meant as `parameter`. A match rejects the request, so this is
+/// stricter than the suggestions for settings, which would take `note` for `move`.
+fn resembles(given: &str, parameter: &str) -> bool {
+    let [given, parameter] =
+        [given, parameter].map(|name| name.to_ascii_lowercase().replace(['_', '-'], ""));
+    let shorter = given.len().min(parameter.len());
+    let is_prefix = given.starts_with(&parameter) || parameter.starts_with(&given);
+
+    given == parameter
+        || shorter >= 4 && is_prefix
+        || shorter >= 3 && strsim::osa_distance(&given, &parameter) == 1
+}
+
+fn in_body(name: &str) -> HttpError {
+    bad_request(format!(
+        "the body has the field {name}; parameters go in the query string"
+    ))
 }
 
 impl Params {
-    pub fn take(&mut self, name: &str) -> Option<String> {
-        self.0.remove(name)
+    fn value(&self, name: &str) -> Option<&String> {
+        let field = self.query.iter().rfind(|(given, _)| given == name);
+        field.map(|(_, value)| value)
+    }
+
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.query.iter().chain(&self.body).map(|(name, _)| &**name)
+    }
+
+    pub fn take(&mut self, name: &'static str) -> Option<String> {
+        self.taken.push(name);
+        self.value(name).cloned()
     }
 
     /// Takes a required parameter. `expected` describes it in the error.
-    pub fn require(&mut self, name: &str, expected: &str) -> Result<String, HttpError> {
-        let text = format!("the parameter {name} is missing; expected {expected}");
-        self.take(name).ok_or_else(|| bad_request(text))
+    pub fn require(&mut self, name: &'static str, expected: &str) -> Result<String, HttpError> {
+        match self.take(name) {
+            Some(value) => Ok(value),
+            None if self.names().any(|given| given == name) => Err(in_body(name)),
+            None => Err(bad_request(format!(
+                "the parameter {name} is missing; expected {expected}"
+            ))),
+        }
+    }
+
+    /// Rejects a field that is easily mistaken for a parameter of this route.
+    pub fn forbid(&self, name: &str, advice: &str) -> Result<(), HttpError> {
+        match self.names().any(|given| given == name) {
+            true => Err(bad_request(format!("unknown parameter {name}; {advice}"))),
+            false => Ok(()),
+        }
     }
 
     /// Takes `limit`, which may be at most `max`.
@@ -73,11 +138,45 @@ impl Params {
         key.transpose().map_err(bad_request)
     }
 
-    /// Rejects the parameters that were not taken.
+    /// Checks the rest of the request, once the route has taken all its parameters.
     pub fn finish(self) -> Result<(), HttpError> {
-        let unknown = |name: &String| format!("unknown parameter {}", name.escape_debug());
-        let text = self.0.keys().min().map(unknown);
-        text.map_or(Ok(()), |text| Err(bad_request(text)))
+        if self.is_post {
+            return self.taken.iter().try_for_each(|name| self.check(name));
+        }
+        self.forbid_unknown_in_query()
+    }
+
+    /// Rejects any query parameter that was not taken.
+    pub fn forbid_unknown_in_query(&self) -> Result<(), HttpError> {
+        let names = self.query.iter().map(|(name, _)| &**name);
+        match names.filter(|name| !self.taken.contains(name)).min() {
+            Some(name) => Err(bad_request(format!(
+                "unknown parameter {}",
+                name.escape_debug()
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Rejects a POST in which another field seems to set the parameter `name`.
+    fn check(&self, name: &str) -> Result<(), HttpError> {
+        let used = self.value(name);
+        let differs = |(given, value): &(String, String)| given == name && Some(value) != used;
+        if self.query.iter().any(differs) {
+            return Err(bad_request(format!("the parameter {name} has two values")));
+        }
+        if self.body.iter().any(differs) {
+            return Err(in_body(name));
+        }
+
+        let mut unknown = self.names().filter(|given| !self.taken.contains(given));
+        match unknown.find(|given| used.is_none() && resembles(given, name)) {
+            Some(given) => Err(bad_request(format!(
+                "unknown parameter {}; did you mean {name}, in the query string?",
+                given.escape_debug()
+            ))),
+            None => Ok(()),
+        }
     }
 }
 
