@@ -21,7 +21,7 @@ export interface Cdr {
 
 /** What each event says. */
 export interface Events {
-  incoming: { leg: string, from: string, from_name: string | null, to: string, uri: string, call_id: string, peer: string | null, user: string | null, headers: Headers }
+  incoming: { leg: string, from: string, from_name: string | null, to: string, uri: string, call_id: string, source?: string, peer: string | null, user: string | null, headers: Headers }
   ringing: { leg: string, status: number }
   answered: { leg: string, status: number, to: string }
   redialled: { leg: string, number: number, to: string }

@@ -45,7 +45,7 @@ class FakeCall {
     call.#cutPrompts = cutPrompts
     call.shared = shared
     call.#add('caller', 'ringing', from, to)
-    await call.send('incoming', { leg: 'caller', from, from_name: null, to, uri: to, call_id: call.#key, peer: null, user: null, headers: {}, ...more })
+    await call.send('incoming', { leg: 'caller', from, from_name: null, to, uri: to, call_id: call.#key, source: '192.0.2.9:5060', peer: null, user: null, headers: {}, ...more })
     return call
   }
 

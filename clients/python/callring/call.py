@@ -29,6 +29,7 @@ class Call:
     to: str
     uri: str
     call_id: str
+    source: str | None = None
     peer: str | None
     user: str | None
     headers: dict[str, str]

@@ -64,6 +64,7 @@ FIELDS: dict[str, dict[str, _Values]] = {
         "to": _TEXT,
         "uri": _TEXT,
         "call_id": _TEXT,
+        "source": _TEXT,
         "peer": _optional(_TEXT),
         "user": _optional(_TEXT),
         "headers": _OBJECT,

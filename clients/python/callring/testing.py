@@ -85,7 +85,8 @@ class FakeCall:
             self._add("caller", "ringing", from_, to)
             self._tell("incoming", "caller", **{
                 "from": from_, "to": to, "uri": to, "call_id": self._key, "peer": None,
-                "from_name": None, "user": None, "headers": {}, **incoming})
+                "from_name": None, "user": None, "headers": {}, "source": "192.0.2.9:5060",
+                **incoming})
         self._run()
 
     @property

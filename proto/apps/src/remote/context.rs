@@ -478,7 +478,11 @@ impl EventContext<'_> {
         }
     }
 
-    fn deliver(&mut self, event: StoredEvent) {
+    fn deliver(&mut self, mut event: StoredEvent) {
+        // A call's first event is delivered in the step that handles its INVITE.
+        if event.kind() == "incoming" {
+            event.add_source(self.call.dialog().flow.remote);
+        }
         let State { events, cdr, .. } = &mut self.state;
         events.put_in_flight(event, &self.call, cdr, self.settings);
         start_delivery(&mut self.call, &mut self.state.parties, self.settings);

@@ -2,6 +2,7 @@
 //! `docs/api/exchange.schema.json` describes the same format, and tests keep the two consistent.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -162,6 +163,11 @@ impl StoredEvent {
             self.fields.extend([r#","prompt_failed":"#, &json]);
         }
         self
+    }
+
+    /// Adds the address from which the INVITE of an `incoming` event came.
+    pub(super) fn add_source(&mut self, source: SocketAddr) {
+        self.fields += &format!(r#","source":"{source}""#);
     }
 
     /// The value of `event`, which serde writes first.

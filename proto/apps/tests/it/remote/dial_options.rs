@@ -24,13 +24,14 @@ fn response_to_caller(app: &AppFixture, status: u16) -> Message {
 }
 
 #[test]
-fn incoming_has_the_display_name() {
+fn incoming_has_the_display_name_and_the_source() {
     let mut app = AppFixture::idle(settings(false));
     let invite = app.shard.request("INVITE", 1, "").body(OFFER).bytes();
     let invite = String::from_utf8_lossy(&invite).replace(r#""A""#, r#""J. \"Jo\" Doe""#);
     app.shard.receive(CALLER, invite.into());
     assert_eq!(app.event()["from_name"], r#"J. "Jo" Doe"#);
     assert_eq!(app.event()["from"], "sip:a@192.0.2.9");
+    assert_eq!(app.event()["source"], json!(CALLER));
 }
 
 #[test]
