@@ -67,7 +67,11 @@ pub(crate) fn close(shard: &mut B2buaFixture, flow: &Flow) {
     shard.input(Input::Ended { flow, why });
 }
 
-fn receive_on(shard: &mut B2buaFixture, flow: &Flow, bytes: impl Into<bytes::Bytes>) -> String {
+pub(crate) fn receive_on(
+    shard: &mut B2buaFixture,
+    flow: &Flow,
+    bytes: impl Into<bytes::Bytes>,
+) -> String {
     let (flow, bytes) = (flow.clone(), bytes.into());
     shard.input(Input::Sip { flow, bytes })
 }

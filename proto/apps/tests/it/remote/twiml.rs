@@ -5,12 +5,18 @@ use std::sync::Arc;
 
 use callring_apps::b2bua::{Plan, Router};
 use callring_apps::remote::{Remote, Settings};
-use callring_proto::app::Method::Invite;
+use callring_proto::app::Method::{Ack, Invite};
 use callring_proto::app::{Message, Reply, Source};
-use callring_testkit::{ANSWER, CALLEE, OFFER, OTHER};
+use callring_proto::base::flow::Transport;
+use callring_testkit::{ANSWER, CALLEE, OFFER, OTHER, Request};
 use serde_json::json;
 
 use super::fixture::{AppFixture, settings};
+use crate::b2bua::registered::{connect, receive_on, register_with, respond};
+
+const USER: &str = "b@example.com";
+/// A peer that only [`USER`] belongs to.
+const GATEWAY: &str = "gateway";
 
 /// Routes every number to [`CALLEE`].
 struct Network {
@@ -30,11 +36,22 @@ impl Router for Network {
     fn peer_at(&self, _: IpAddr) -> Option<&str> {
         self.peer
     }
+
+    fn peer_from<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
+        match self.peer {
+            Some(GATEWAY) if source.user != Some(USER) => None,
+            peer => peer,
+        }
+    }
 }
 
 fn application(peer: Option<&'static str>) -> Remote {
     let settings = Settings {
-        dial_to: vec![format!("@({CALLEE}|{OTHER})$").parse().unwrap()],
+        dial_to: vec![
+            format!("^registered:|@({CALLEE}|{OTHER})$")
+                .parse()
+                .unwrap(),
+        ],
         ..settings(false)
     };
     Remote::new(settings, Arc::new(Network { peer }))
@@ -74,6 +91,28 @@ fn only_agents_and_listed_peers_may_transfer() {
             assert!(sent.contains(&format!("{status} REFER")), "{case}");
             assert_eq!(sent.contains("INVITE"), status == 202, "{case}");
         }
+    }
+}
+
+#[test]
+fn dialled_user_may_transfer_unless_it_is_a_peer_of_its_own() {
+    for (peer, expected) in [("phones", "202 REFER"), (GATEWAY, "603 REFER")] {
+        let mut app = AppFixture::running(application(Some(peer)).twiml(true).into());
+        let flow = connect(&mut app.shard, (1, 5060), Transport::Tcp, CALLEE);
+        register_with(&mut app.shard, &flow, 0, |text| text);
+
+        app.shard.caller("INVITE", 1, "", OFFER);
+        let dial = json!({"to": format!("registered:{USER}"), "join": "caller"});
+        app.on("incoming", json!([{ "dial": dial }]));
+        let invite = app.shard.last_request(CALLEE, &Invite);
+        respond(&mut app.shard, &flow, &invite, 200);
+        app.shard.caller("ACK", 1, "", "");
+
+        let ack = app.shard.last_request(CALLEE, &Ack);
+        let refer = Request::from_callee(CALLEE, &ack, "REFER", 1)
+            .headers(&format!("Refer-To: <sip:900@{OTHER}>\n"));
+        let sent = receive_on(&mut app.shard, &flow, refer.bytes());
+        assert!(sent.contains(expected), "{peer}: {sent}");
     }
 }
 
