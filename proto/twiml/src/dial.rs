@@ -11,6 +11,8 @@ use crate::webhook::{Params, params};
 
 /// The host of a caller ID that is only a number. A route replaces it with its target's host.
 const NO_HOST: &str = "callring.invalid";
+/// The characters with which a user name could add a password, a host, parameters or headers.
+const URI_DELIMITERS: [char; 4] = [':', '@', ';', '?'];
 /// For how long `hangupOnStar` waits for a digit, in seconds.
 pub(crate) const STAR_WAIT: u64 = 86_400;
 
@@ -38,7 +40,7 @@ pub(crate) fn caller_uri(settings: &Settings, id: &str) -> Result<String, String
     let user = number(id).unwrap_or_else(|| id.trim_start_matches("client:").to_owned());
     let is_plain = |one: char| one.is_ascii_alphanumeric() || "+-_.".contains(one);
     match id.split_once(':') {
-        Some(("sip" | "sips", _)) if is_uri(id) => Ok(id.to_owned()),
+        Some(("sip" | "sips", _)) if is_uri(id) && !id.contains('?') => Ok(id.to_owned()),
         Some(("client", _)) if user.chars().all(is_plain) => Ok(format!(
             "sip:{user}@{}",
             settings.domain.as_deref().unwrap_or(NO_HOST)
@@ -47,7 +49,7 @@ pub(crate) fn caller_uri(settings: &Settings, id: &str) -> Result<String, String
             Ok(format!("sip:{user}@{NO_HOST}"))
         }
         _ => Err(format!(
-            "the caller ID {id:?} is not a number, a client or a SIP URI"
+            "the caller ID {id:?} is not a number, a client or a SIP URI without headers"
         )),
     }
 }
@@ -55,6 +57,19 @@ pub(crate) fn caller_uri(settings: &Settings, id: &str) -> Result<String, String
 fn is_uri(text: &str) -> bool {
     text.chars()
         .all(|one| one.is_ascii_graphic() && !"<>\"".contains(one))
+}
+
+/// Returns whether a header has only an application's own data.
+fn is_custom_header(name: &str) -> bool {
+    name.starts_with("x-") || name.starts_with("X-") || name.eq_ignore_ascii_case("user-to-user")
+}
+
+/// Returns the text before a `?`, and the decoded pairs after it. A `+` is not a space.
+fn split_query(text: &str) -> (&str, Params) {
+    let (start, query) = text.split_once('?').unwrap_or((text, ""));
+    let query = query.replace('+', "%2B");
+    let pairs = form_urlencoded::parse(query.as_bytes()).into_owned();
+    (start, pairs.collect())
 }
 
 /// What a noun dials.
@@ -67,45 +82,79 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    /// Reads a number, `client:NAME` or a SIP URI, each with optional headers after a `?`.
-    pub(crate) fn parse(settings: &Settings, text: &str) -> Result<Self, String> {
-        let (name, query) = text.split_once('?').unwrap_or((text, ""));
-        let mut headers = Map::new();
-        for (key, value) in form_urlencoded::parse(query.replace('+', "%2B").as_bytes()) {
-            let key = if name.starts_with("client:") {
-                format!("X-{key}")
-            } else {
-                key.into_owned()
-            };
-            headers.insert(key, json!(value));
-        }
-        let (name, target) = match (name.split_once(':'), number(name), &settings.domain) {
-            (Some(("sip" | "sips", _)), ..) if is_uri(name) => (name.to_owned(), name.to_owned()),
-            (Some(("client", user)), _, Some(domain)) if is_uri(user) => {
-                (name.to_owned(), format!("registered:{user}@{domain}"))
-            }
-            (Some(("client", _)), _, None) => {
-                return Err("a client needs a [registrar] with `domains`".to_owned());
-            }
-            (_, Some(number), _) => (number.clone(), format!("route:{number}")),
-            _ => return Err(format!("{name:?} is not a number, a client or a SIP URI")),
-        };
+    fn number(text: &str) -> Result<Self, String> {
+        let name = number(text).ok_or_else(|| format!("{text:?} is not a number"))?;
         Ok(Self {
+            target: format!("route:{name}"),
             name,
-            target,
-            headers,
+            headers: Map::new(),
         })
     }
 
+    /// Each parameter becomes an `X-` header.
+    fn client(settings: &Settings, user: &str, parameters: Params) -> Result<Self, String> {
+        let domain = settings.domain.as_ref();
+        let domain = domain.ok_or("a client needs a [registrar] with `domains`")?;
+        if user.is_empty() || !is_uri(user) || user.contains(URI_DELIMITERS) {
+            return Err(format!("{user:?} is not the name of a client"));
+        }
+
+        let header = |(name, value)| (format!("X-{name}"), Value::String(value));
+        Ok(Self {
+            name: format!("client:{user}"),
+            target: format!("registered:{user}@{domain}"),
+            headers: parameters.into_iter().map(header).collect(),
+        })
+    }
+
+    /// Reads a SIP URI with optional headers after a `?`.
+    fn sip(text: &str) -> Result<Self, String> {
+        let (uri, headers) = split_query(text);
+        if !is_uri(uri) {
+            return Err(format!("{uri:?} is not a SIP URI"));
+        }
+
+        let header = |(name, value)| (name, Value::String(value));
+        Ok(Self {
+            name: uri.to_owned(),
+            target: uri.to_owned(),
+            headers: headers.into_iter().map(header).collect(),
+        })
+    }
+
+    /// Reads the REST API's `To`: a number, `client:NAME` or a SIP URI.
+    pub(crate) fn parse(settings: &Settings, text: &str) -> Result<Self, String> {
+        let destination = match text.split_once(':') {
+            Some(("sip" | "sips", _)) => Self::sip(text)?,
+            Some(("client", rest)) => {
+                let (user, parameters) = split_query(rest);
+                Self::client(settings, user, parameters)?
+            }
+            _ => Self::number(text).map_err(|reason| reason + ", a client or a SIP URI")?,
+        };
+
+        // The text selects its own kind, and a visitor may have typed it in place of a number.
+        match destination
+            .headers
+            .keys()
+            .find(|name| !is_custom_header(name))
+        {
+            Some(name) => Err(format!("{name:?} is not an X- header or User-to-User")),
+            None => Ok(destination),
+        }
+    }
+
+    /// Reads a noun. Its name selects the kind, whatever its text looks like.
     pub(crate) fn of(settings: &Settings, noun: &Element) -> Result<Self, String> {
-        let prefix = if noun.name == "Client" { "client:" } else { "" };
-        let mut destination = Self::parse(settings, &format!("{prefix}{}", noun.text))?;
-        let headers = noun
-            .parameters()
-            .into_iter()
-            .map(|(name, value)| (format!("X-{name}"), json!(value)));
-        destination.headers.extend(headers);
-        Ok(destination)
+        match &*noun.name {
+            "Sip" => Self::sip(&noun.text),
+            "Client" => {
+                let parameters = noun.parameters().into_iter();
+                let parameters = parameters.map(|(name, value)| (name.into(), value.into()));
+                Self::client(settings, &noun.text, parameters.collect())
+            }
+            _ => Self::number(&noun.text),
+        }
     }
 }
 
@@ -149,7 +198,7 @@ fn details(event: &Value) -> Params {
                 })
                 .collect::<String>()
         };
-        if name.starts_with("x-") || name == "user-to-user" {
+        if is_custom_header(name) {
             let name = Vec::from_iter(name.split('-').map(capitalise))
                 .join("-")
                 .replace("-To-User", "-to-User");
