@@ -11,6 +11,7 @@ use axum::{Extension, Json};
 use callring_apps::remote::task_payloads::RemoteSignal;
 use callring_proto::app::{OriginateError, SignalError, SignalRejection};
 use callring_proto::base::ids::CallId;
+use callring_twiml::Form;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -79,6 +80,11 @@ pub(super) async fn signal(
         let reason = format!("a signal must not exceed {SIGNAL_BYTES_MAX} bytes");
         return Err(HttpError(StatusCode::PAYLOAD_TOO_LARGE, reason));
     }
+    let is_twiml = apps.iter().any(|app| app.twiml.is_some());
+    if is_twiml && Form::of_signal(&body).is_some_and(|form| form.updates_call()) {
+        client.apps(&api.apps, None, Right::Call)?;
+    }
+
     let mut envelope = RemoteSignal {
         app: String::new(),
         signal_id: idempotency_key(&headers)?,

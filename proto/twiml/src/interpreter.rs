@@ -290,7 +290,7 @@ impl<'a> Interpreter<'a> {
         match kind {
             "incoming" => return self.on_incoming(),
             "timer" => return self.on_timer(self.text("name")),
-            "signal" => return self.on_signal(&self.event["body"]["twilio"]),
+            "signal" => return self.on_signal(&self.event["body"]),
             "shared" => return self.on_shared(),
             "conference_ended" => return self.on_conference_ended(),
             "recorded" => self.report_recording(),

@@ -12,12 +12,15 @@ use crate::session::{Activity, Callback, Leg, Program, Room, Session};
 use crate::sid::{FIRST_LEG, call_sid, leg_number};
 use crate::webhook::{API_VERSION, Params, Target, date};
 
-/// The parameters of a new call that have an effect, and those of an update.
+/// The parameters of a new call that have an effect.
 const CREATE: &str = "To From Url Method Twiml ApplicationSid FallbackUrl FallbackMethod StatusCallback \
                       StatusCallbackMethod StatusCallbackEvent Timeout TimeLimit SendDigits CallerId Record \
                       RecordingChannels RecordingStatusCallback RecordingStatusCallbackMethod RecordingStatusCallbackEvent";
-const UPDATE: &str = "Url Method Twiml Status FallbackUrl FallbackMethod StatusCallback StatusCallbackMethod TimeLimit \
-                      Muted Hold HoldUrl HoldMethod AnnounceUrl AnnounceMethod Coaching CallSidToCoach EndConferenceOnExit";
+/// Those that update a call, and those that update a participant.
+const UPDATE_CALL: &str = "Url Method Twiml Status FallbackUrl FallbackMethod StatusCallback \
+                           StatusCallbackMethod TimeLimit";
+const UPDATE_PARTICIPANT: &str = "Muted Hold HoldUrl HoldMethod AnnounceUrl AnnounceMethod \
+                                  Coaching CallSidToCoach EndConferenceOnExit";
 /// The parameters of a new participant, each with the attribute of `Conference` that it sets.
 const PARTICIPANT: [(&str, &str); 16] = [
     ("Muted", "muted"),
@@ -59,6 +62,21 @@ impl Form {
     #[must_use]
     pub fn parse(encoded: &[u8]) -> Self {
         Self(form_urlencoded::parse(encoded).into_owned().collect())
+    }
+
+    /// Returns the update in the body of a signal, if it has one.
+    #[must_use]
+    pub fn of_signal(body: &Value) -> Option<Self> {
+        Self::deserialize(&body["twilio"]["form"]).ok()
+    }
+
+    /// Returns whether this update changes more than a participant. It can then give the call a
+    /// document, which can dial.
+    #[must_use]
+    pub fn updates_call(&self) -> bool {
+        UPDATE_CALL
+            .split_whitespace()
+            .any(|name| self.get(name).is_some())
     }
 
     /// Returns the first value of a parameter, unless it is empty.
@@ -370,20 +388,16 @@ pub fn participant_resource(
 
 impl Interpreter<'_> {
     /// Applies an update from the REST API.
-    pub(crate) fn on_signal(&mut self, update: &Value) {
-        let (name, form) = (
-            update["leg"].as_str().unwrap_or_default(),
-            Form::deserialize(&update["form"]),
-        );
-        let Some(form) = form
-            .ok()
+    pub(crate) fn on_signal(&mut self, body: &Value) {
+        let name = body["twilio"]["leg"].as_str().unwrap_or_default();
+        let Some(form) = Form::of_signal(body)
             .filter(|_| self.is_present(name) && self.session.legs.contains_key(name))
         else {
             return self
                 .warn("a signal is not an update of a leg that exists, and is ignored".to_owned());
         };
         self.note(name, "updated through the REST API");
-        let mut warnings = form.ignored(UPDATE);
+        let mut warnings = form.ignored(&format!("{UPDATE_CALL} {UPDATE_PARTICIPANT}"));
         let verbs = form.verbs(&mut warnings).unwrap_or_default();
         warnings.into_iter().for_each(|one| self.warn(one));
         if let Ok(Some(seconds)) = form.number("TimeLimit", 86_400) {

@@ -5,6 +5,7 @@ mod calls;
 mod conferences;
 mod recordings;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::body::to_bytes;
@@ -217,6 +218,16 @@ fn authenticate(access: &Access, app: &RemoteApp, headers: &HeaderMap, right: Ri
     }
 }
 
+/// Logs a request that lacks this right, and returns its response.
+fn refuse(remote: SocketAddr, right: Right) -> Failure {
+    tracing::warn!(
+        %remote,
+        right = right.as_str(),
+        "API request refused: wrong account SID or password, or a token without the right"
+    );
+    Failure(StatusCode::UNAUTHORIZED, 20_003, "Authenticate".to_owned())
+}
+
 async fn handle(
     State((api, access)): State<(Api, watch::Receiver<Access>)>,
     Extension(ClientAddr(remote)): Extension<ClientAddr>,
@@ -252,16 +263,12 @@ async fn handle(
         ("POST", ["Calls", ..] | [.., "Participants"]) => Right::Call,
         _ => Right::Signal,
     };
-    let Some((app, twiml)) = found
-        .filter(|(app, _)| authenticate(&access.borrow(), app, &head.headers, right).is_some())
-    else {
-        tracing::warn!(%remote, "API request refused: wrong account SID or password");
-        return Err(Failure(
-            StatusCode::UNAUTHORIZED,
-            20_003,
-            "Authenticate".to_owned(),
-        ));
+    let authorise = |right| {
+        found
+            .filter(|(app, _)| authenticate(&access.borrow(), app, &head.headers, right).is_some())
+            .ok_or_else(|| refuse(remote, right))
     };
+    let (app, twiml) = authorise(right)?;
     permit.set_authenticated();
     let body = to_bytes(body, BODY_BYTES_MAX).await;
     let body = body.map_err(|_| {
@@ -273,6 +280,11 @@ async fn handle(
     let mut form = Form::parse(&body);
     form.0
         .extend(Form::parse(head.uri.query().unwrap_or_default().as_bytes()).0);
+    // The form of a participant goes to its call.
+    if method == "POST" && matches!(segments[..], [.., "Participants", _]) && form.updates_call() {
+        authorise(Right::Call)?;
+    }
+
     if method != "GET" {
         let (app, path) = (app.config.settings.name, head.uri.path());
         tracing::info!(target: "callring::audit", %remote, app, method, path, "REST request");
