@@ -73,3 +73,22 @@ fn docs_example_loads_unchanged() {
     let config = example(include_str!("../../../docs/api.md"));
     assert!(config.node(None).unwrap().apps.named("menu").is_some());
 }
+
+#[test]
+fn dial_to_that_allows_any_host_is_a_warning_and_is_not_in_the_manual() {
+    let warns = |line: &str| {
+        let config = load(&format!("[app.a]\n{line}")).unwrap();
+        config.warnings.concat().contains("allows any host")
+    };
+    assert!(warns(r"dial_to = ['^registered:', '^sip:\+49']"));
+
+    for page in [
+        include_str!("../../../docs/twiml.md"),
+        include_str!("../../../docs/api.md"),
+        &super::example::full(),
+    ] {
+        for line in page.lines().filter(|line| line.starts_with("dial_to")) {
+            assert!(!warns(line), "{line}");
+        }
+    }
+}

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use callring_apps::remote::{Settings, check_commands};
+use regex_lite::Regex;
 use serde_json::{Value, json};
 
 use super::BotUrl;
 use super::agent;
 use super::conference::{RawRoom, RoomConfig};
+use super::dial_to_lint;
 use super::stream_config::{RawStreams, StreamConfig};
 use super::twiml::config::{RawTwiml, TIMEOUT_MS, TwimlConfig};
 use crate::config_reader::{Section, Sourced, Validator, allowed_url, pattern};
@@ -247,7 +249,7 @@ fn remote(check: &mut Validator, draft: &RawRemote, node: NodeFeatures<'_>) -> R
         .map(|given| url(given.as_ref()?));
     let path = |given: &Option<Sourced<String>>| Some(PathBuf::from(&given.as_ref()?.value));
     let [secret_file, sounds, ca] = draft.files.each_ref().map(path);
-    let compile = |given| pattern(Some(given), &mut check.problems);
+    let compile = |given| dial_pattern(check, given);
     let dial_to = draft.dial_to.iter().filter_map(compile).collect();
     if let Some(given) = &draft.fallback
         && let Err(reason) = check_commands(&given.value.to_string())
@@ -297,6 +299,14 @@ fn remote(check: &mut Validator, draft: &RawRemote, node: NodeFeatures<'_>) -> R
             .get_or_insert_with(|| agent::FALLBACK.into());
     }
     config
+}
+
+fn dial_pattern(check: &mut Validator, given: &Sourced<String>) -> Option<Regex> {
+    let pattern = pattern(Some(given), &mut check.problems)?;
+    if let Some(warning) = dial_to_lint::check(&pattern) {
+        check.warn(given, warning);
+    }
+    Some(pattern)
 }
 
 fn app_name(check: &mut Validator, given: &Sourced<String>) -> &'static str {

@@ -8,6 +8,7 @@ mod concurrency_limit;
 mod conference;
 pub mod config;
 mod deliver;
+mod dial_to_lint;
 mod endpoints;
 mod health;
 pub mod metrics;
