@@ -173,6 +173,10 @@ impl Reloader {
         let applied = self.node.reload_certificates(&certificates);
         applied.map_err(|error| error.to_string())?;
         apply_remotes();
+        let remotes = config.app.remotes.iter();
+        for warning in remotes.filter_map(crate::remote::auth_token_warning) {
+            warn!("{warning}");
+        }
         self.node.tasks().http_settings().replace(http);
         self.source.tracer.set_hep_password(hep_password);
         let files = remote_files(config).map(|file| file.display().to_string());

@@ -9,7 +9,7 @@ use std::net::{SocketAddr, UdpSocket};
 use super::credentials;
 use crate::config::{Config, Env, PeerLogin, UsersFile};
 use crate::pki;
-use crate::remote::WebhookClient;
+use crate::remote::{WebhookClient, auth_token_warning};
 
 /// The result of [`check_startup`]. Each line begins with the file or setting concerned.
 #[derive(Debug, Default)]
@@ -122,6 +122,7 @@ pub(super) fn file_warnings(config: &Config) -> Vec<String> {
         .map(|error| error.to_string())
         .chain(passwords)
         .chain(users)
+        .chain(config.app.remotes.iter().filter_map(auth_token_warning))
         .collect()
 }
 

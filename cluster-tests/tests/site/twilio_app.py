@@ -17,6 +17,7 @@ from studio import Studio, sound
 
 ACCOUNT, BASE, API = "AC" + "1" * 32, f"http://{HERE}:9000", "https://d0.example.com:8444"
 KEY = "a-key-that-only-reads"
+SIGNAL_KEY = "a-key-that-only-signals"
 TRUNK = (HERE, 5070)
 
 
@@ -48,7 +49,7 @@ class Application:
     async def open(self, settings=""):
         site = self.site
         certificate("api", "d0.example.com")
-        secret("tokens", f"reader {KEY} menu read")
+        secret("tokens", f"reader {KEY} menu read\ndashboard {SIGNAL_KEY} menu signal")
         os.environ.update(REQUESTS_CA_BUNDLE="api.pem", no_proxy="*")
         Path("storage").mkdir()
         tls = 'tls = { cert = "api.pem", key = "api.key" }'
@@ -61,7 +62,7 @@ class Application:
             f'twiml_url = "{BASE}/voice", status_callback = "{BASE}/status", allow_plain = true, '
             f'account_sid = "{ACCOUNT}", public_url = "{API}", storage = "storage", '
             f'tts_url = "{BASE}/speech", hold = "hold.wav", '
-            f'dial_to = ["^sip:5[0-8][0-9]*@", "^registered:"]{settings}'
+            f'dial_to = ["^sip:5[0-8][0-9]*@{HERE}:5070$", "^registered:"]{settings}'
         )
         self.studio = await Studio(site).open(table, {"hold": (300, 5)})
         self.trunk = await self.studio.phone(TRUNK, hz=600)

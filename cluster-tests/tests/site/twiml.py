@@ -1,19 +1,23 @@
 """Applications that were written for Twilio (docs/twiml.md)."""
 
 import asyncio
+import hmac
 import io
 import json
 import ssl
+import urllib.error
 import urllib.request
 import wave
+from base64 import b64encode
 from pathlib import Path
+from urllib.parse import urlencode
 
 from conferences import all_receive, each_other, receives
 from development import place_call, start, stop
 from hosts import HERE, PASSWORD, VIRTUAL, spawn, until, written
 from streams import Bot, echoes
 from studio import share
-from twilio_app import ACCOUNT, API, BASE, KEY, Application, say, sdk
+from twilio_app import ACCOUNT, API, BASE, KEY, SIGNAL_KEY, Application, say, sdk
 
 EVENTS = "initiated ringing answered completed"
 LONG_PAUSE = '<Pause length="600"/>'
@@ -260,6 +264,38 @@ async def calls(site, app):
     assert await rest(client.calls(created.sid).update, url=f"{BASE}/moved") == (400, 21220)
 
 
+async def status_of_post(path, body, authorization):
+    def post():
+        fields = {"Authorization": authorization}
+        request = urllib.request.Request(API + path, body.encode(), fields)
+        context = ssl.create_default_context(cafile="api.pem")
+        try:
+            return urllib.request.urlopen(request, context=context).status
+        except urllib.error.HTTPError as error:
+            return error.code
+
+    return await asyncio.to_thread(post)
+
+
+async def signal_right_gives_no_document(room, sid):
+    participant = f"/2010-04-01/Accounts/{ACCOUNT}/Conferences/{room}/Participants/{sid}.json"
+    basic = "Basic " + b64encode(f"{ACCOUNT}:{SIGNAL_KEY}".encode()).decode()
+    for parameter, expected in [
+        (("Muted", "false"), [200, 200, 202]),
+        (("Twiml", "<Response><Dial>+1522</Dial></Response>"), [401, 401, 403]),
+        (("Url", f"{BASE}/out"), [401, 401, 403]),
+        (("FallbackUrl", f"{BASE}/out"), [401, 401, 403]),
+    ]:
+        form = urlencode([parameter])
+        signal = json.dumps({"twilio": {"leg": "caller", "form": [parameter]}})
+        statuses = [
+            await status_of_post(participant, form, basic),
+            await status_of_post(f"{participant}?{form}", "", basic),
+            await status_of_post(f"/v1/calls/{sid[2:]}/signal", signal, f"Bearer {SIGNAL_KEY}"),
+        ]
+        assert statuses == expected, (parameter, statuses)
+
+
 async def conference(app):
     client, rest = app.client, app.rest
     options = (
@@ -274,6 +310,7 @@ async def conference(app):
     added = await rest(participants.create, to="+1520", from_="+4940", label="agent", beep="false")
     agent = await app.trunk.call_for("520")
     await all_receive(each_other(caller, agent))
+    await signal_right_gives_no_document(room.sid, added.call_sid)
     await rest(
         participants.create,
         to="+1521",
@@ -321,11 +358,21 @@ async def with_node_sdk(site, app):
     assert (await app.rest(app.client.calls(sid).fetch)).to == "client:bob"
 
 
+async def transfer_by_caller(app):
+    caller = await app.call("<Dial>+1530</Dial>")
+    await caller.gets(600)
+    response = await caller.ask("REFER", "sendrecv", [f"Refer-To: <sip:531@{HERE}:5070>"])
+    assert response.status == 202, response.head
+    await app.trunk.call_for("531")
+
+
 async def rest(site):
-    app = await Application(site).open()
+    app = await Application(site).open(', refer_from = "*"')
+    assert "the auth token of [app.menu] is shorter" in written(site.nodes[0].name)
     await calls(site, app)
     await conference(app)
     await with_node_sdk(site, app)
+    await transfer_by_caller(app)
 
 
 async def development(site):
@@ -336,6 +383,16 @@ async def development(site):
     await place_call(6000)
     assert share((await download((await app.gets("/taken"))["RecordingUrl"]))[0], 400) > 0.5
     await until("it prints the verbs", lambda: "<Record> in line 2" in written("dev"))
+
+    # The SID of a recording has a key, although the application has no auth token.
+    options = 'record="true" recordingStatusCallback="/stored" beep="false"'
+    app.pages["/"] = f"<Dial><Conference {options}>a</Conference></Dial>"
+    callers = [await place_call(port) for port in (6002, 6004)]
+    await asyncio.gather(*(caller.gets(400) for caller in callers))
+    await asyncio.gather(*(caller.end() for caller in callers))
+    stored = await app.gets("/stored", RecordingStatus="completed")
+    unkeyed = hmac.digest(b"", f"sid.{stored['ConferenceSid'][2:18]}".encode(), "sha256")
+    assert stored["RecordingSid"][18:] != unkeyed[:8].hex()
     assert "warning" not in written("dev")
     await stop(process)
 

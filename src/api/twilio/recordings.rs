@@ -30,18 +30,13 @@ impl Account<'_> {
     pub(super) async fn list_recordings(&self, owner: Option<&str>) -> Outcome {
         let (mut all, (start, size)) = (Vec::new(), self.window());
         if let Some(storage) = &self.twiml.storage {
-            for (index, sid) in storage.recordings(owner).await?.iter().enumerate() {
-                // Only those of the page are read.
-                match (start..start + size).contains(&index) {
-                    true => all.extend(
-                        storage
-                            .recording(sid)
-                            .await?
-                            .map(|one| self.with_media_url(one)),
-                    ),
-                    false => all.push(Value::Null),
-                }
-            }
+            // One more shows whether there is a next page.
+            let recordings = storage.recordings(owner, start + size + 1).await?;
+            all.extend(
+                recordings
+                    .into_iter()
+                    .map(|recording| self.with_media_url(recording)),
+            );
         }
         self.page("recordings", all)
     }
@@ -53,14 +48,14 @@ impl Account<'_> {
             .as_ref()
             .filter(|_| is_sid(sid, "RE"))
             .ok_or_else(|| self.not_found())?;
-        let recording = storage
-            .await_recording(sid)
-            .await?
-            .ok_or_else(|| self.not_found())?;
         if method == "GET" {
-            return respond(self.with_media_url(recording));
+            let recording = storage.await_recording(sid).await?;
+            return respond(self.with_media_url(recording.ok_or_else(|| self.not_found())?));
         }
-        storage.delete_recording(sid).await?;
-        Ok(StatusCode::NO_CONTENT.into_response())
+
+        match storage.delete_recording(sid).await? {
+            true => Ok(StatusCode::NO_CONTENT.into_response()),
+            false => Err(self.not_found()),
+        }
     }
 }

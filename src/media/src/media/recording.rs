@@ -303,13 +303,13 @@ impl RecordingUploader {
         match (&app.twiml, conference) {
             (Some(twiml), Some(id)) => {
                 return Ok(twiml
-                    .put_room_recording(app, (&delivery.name, id), wav)
+                    .put_room_recording(&self.exchange, app, (&delivery.name, id), wav)
                     .await?);
             }
             (Some(twiml), None) => {
                 let number = Some(delivery.number).filter(|_| !delivery.is_last);
                 return Ok(twiml
-                    .put_call_recording(app, (run.key, &delivery.name), number, wav)
+                    .put_call_recording(&self.exchange, app, (run.key, &delivery.name), number, wav)
                     .await?);
             }
             (None, _) => {}

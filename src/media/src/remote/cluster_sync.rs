@@ -5,12 +5,12 @@
 //! watchers periodically. Gossip is not used because it would take seconds to report a lost worker.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_proto::base::ids::NodeId;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, SetOnce, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::health::AttemptOutcome;
@@ -50,7 +50,7 @@ pub(super) enum SyncMessage {
 /// The outgoing queues to the other members.
 #[derive(Default)]
 pub(super) struct ClusterSync {
-    node: OnceLock<Node>,
+    node: SetOnce<Node>,
     outboxes: Mutex<HashMap<NodeId, mpsc::Sender<Vec<u8>>>>,
     /// Notified when a local worker or watcher connects or disconnects.
     pub(super) changed: Notify,
@@ -97,11 +97,17 @@ async fn send_batches(node: Node, to: NodeId, mut messages: mpsc::Receiver<Vec<u
 }
 
 impl RemoteApps {
+    /// Waits for the node, whose recovered calls can run tasks before [`Self::serve`] is called.
+    pub(super) async fn started_node(&self) -> &Node {
+        self.members.node.wait().await
+    }
+
     /// Advertises this node's workers and watchers to the other members, for as long as it is
     /// polled.
     pub async fn serve(self: Arc<Self>, node: Node) {
         let members = &self.members;
-        let node = members.node.get_or_init(|| node);
+        drop(members.node.set(node)); // A repeated call keeps the first node.
+        let node = self.started_node().await;
         let mut had = vec![false; self.apps.len()];
         while !self.apps.is_empty() {
             let view = node.view();

@@ -60,7 +60,7 @@ pub(super) async fn deliver_event(
             1,
         ),
         Ok(mut permit) if let (None, Some(twiml)) = (cdr, &app.twiml) => tokio::select! {
-            outcome = Box::pin(twiml.respond(app, call, &delivery)) => (outcome, delivery.tries + 1),
+            outcome = Box::pin(twiml.respond(&exchange, app, call, &delivery)) => (outcome, delivery.tries + 1),
             _ = &mut permit.replaced => return Err("superseded by a newer request".into()),
         },
         Ok(mut permit) => {

@@ -52,6 +52,7 @@ use crate::util::locked;
 
 pub(crate) use self::bot_url::BotUrl;
 pub use self::deliver::EXCHANGE_TARGET;
+pub use self::signing::auth_token_warning;
 pub use self::stats::AppStats;
 pub use self::twiml::config::default_account_sid;
 pub use self::webhook_client::WebhookClient;

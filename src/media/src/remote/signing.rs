@@ -9,6 +9,7 @@ use ring::hmac::{Context, HMAC_SHA1_FOR_LEGACY_USE_ONLY, HMAC_SHA256, Key, Tag};
 use subtle::ConstantTimeEq as _;
 
 use super::config::RemoteConfig;
+use crate::http::server::tokens::TOKEN_CHARS_MIN;
 use crate::log;
 use crate::pki;
 
@@ -60,6 +61,21 @@ fn mac(key: &Key, head: &str, body: &[u8]) -> Tag {
     context.sign()
 }
 
+/// Returns a warning if the secret of a TwiML application is short enough to guess.
+pub fn auth_token_warning(config: &RemoteConfig) -> Option<String> {
+    let path = config.twiml.as_ref().and(config.secret_file.as_ref())?;
+    let Secrets(secrets) = Secrets::read(config).ok()?;
+    let is_short = |secret: &Secret| secret.line.chars().count() < TOKEN_CHARS_MIN;
+    secrets.iter().any(is_short).then(|| {
+        format!(
+            "{}: the auth token of [app.{}] is shorter than {TOKEN_CHARS_MIN} characters, and a \
+             client that guesses it can place calls; create one with `openssl rand -hex 16`",
+            path.display(),
+            config.settings.name
+        )
+    })
+}
+
 impl Secrets {
     pub(super) fn read(config: &RemoteConfig) -> Result<Self, String> {
         let Some(path) = &config.secret_file else {
@@ -91,14 +107,10 @@ impl Secrets {
             .reduce(|one, other| one | other)
     }
 
-    /// Returns a hash of `text` that only those can compute who have the first secret.
-    pub(super) fn keyed_hash(&self, text: &str) -> u64 {
-        let key = self
-            .0
-            .first()
-            .map_or_else(|| Key::new(HMAC_SHA256, b""), |one| one.text.clone());
-        let tag = mac(&key, "sid.", text.as_bytes());
-        u64::from_be_bytes(tag.as_ref().first_chunk().copied().unwrap_or_default())
+    /// Returns a hash of `text` that requires the first secret, or `None` if there is no secret.
+    pub(super) fn keyed_hash(&self, text: &str) -> Option<u64> {
+        let tag = mac(&self.0.first()?.text, "sid.", text.as_bytes());
+        tag.as_ref().first_chunk().copied().map(u64::from_be_bytes)
     }
 
     /// Returns the signature headers of a request at this Unix time; none if there is no secret.

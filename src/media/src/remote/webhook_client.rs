@@ -119,7 +119,7 @@ impl WebhookClient {
         locked(&self.secrets).contains(password)
     }
 
-    pub(super) fn keyed_hash(&self, text: &str) -> u64 {
+    pub(super) fn keyed_hash(&self, text: &str) -> Option<u64> {
         locked(&self.secrets).keyed_hash(text)
     }
 

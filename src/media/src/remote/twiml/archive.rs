@@ -2,7 +2,10 @@
 //!
 //! `calls/SID.json` is a call's resource. `recordings/PREFIX/SID.json` is a recording's, and is
 //! written after its `.wav`. All recordings of one call or conference have the same prefix.
+//!
+//! Accounts can share a storage. The keys do not name the account, but each resource does.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +14,8 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::storage::Storage;
-use crate::util::wall;
+use crate::log;
+use crate::util::{spawn, wall};
 
 const WAV_HEADER: usize = 44;
 const BYTES_PER_SECOND: usize = 16_000;
@@ -19,6 +23,16 @@ const BYTES_PER_SECOND: usize = 16_000;
 const UPLOAD_TIME: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PREFIX_LENGTH: usize = 18;
+/// The most recordings in all pages of a list.
+const LISTED_MAX: usize = 500;
+const CONCURRENT_READS: usize = 32;
+
+/// What one account has in a storage.
+#[derive(Clone)]
+pub struct Archive {
+    storage: Arc<Storage>,
+    account_sid: String,
+}
 
 /// One part of a recording.
 pub(crate) struct Upload<'a> {
@@ -59,33 +73,70 @@ fn concatenate(parts: &[Bytes]) -> Vec<u8> {
     wav
 }
 
-impl Storage {
+impl Archive {
+    pub(super) fn new(storage: Storage, account_sid: &str) -> Self {
+        Self {
+            storage: Arc::new(storage),
+            account_sid: account_sid.to_owned(),
+        }
+    }
+
+    /// Reads a resource, if it belongs to this account. A damaged one belongs to none.
+    async fn resource(&self, key: &str) -> Result<Option<Value>, String> {
+        let Some(bytes) = self.storage.get(key).await? else {
+            return Ok(None);
+        };
+        let resource = serde_json::from_slice::<Value>(&bytes).inspect_err(
+            |error| log::warn!(file = key, %error, "ignoring a damaged file in `storage`"),
+        );
+        Ok(resource
+            .ok()
+            .filter(|resource| resource["account_sid"] == self.account_sid))
+    }
+
+    /// Reads resources concurrently, and returns those of this account.
+    async fn resources(&self, keys: &[String]) -> Result<Vec<Value>, String> {
+        let reads = Vec::from_iter(keys.iter().map(|key| {
+            let (archive, key) = (self.clone(), key.clone());
+            spawn(async move { archive.resource(&key).await })
+        }));
+
+        let mut found = Vec::new();
+        for read in reads {
+            let resource = read.await.map_err(|error| error.to_string())?;
+            // The error has a SID, which may give access to the audio of another account.
+            found.extend(resource.map_err(|error| {
+                log::warn!(error, "cannot list the recordings");
+                "cannot read a recording; the node's log has the reason"
+            })?);
+        }
+        Ok(found)
+    }
+
     pub(super) async fn put_call(&self, call: &Value) -> Result<(), String> {
         let key = format!("calls/{}.json", call["sid"].as_str().unwrap_or_default());
-        self.put(&key, call.to_string().into()).await
+        self.storage.put(&key, call.to_string().into()).await
     }
 
     pub async fn call(&self, sid: &str) -> Result<Option<Value>, String> {
-        self.get_json(&format!("calls/{sid}.json")).await
+        self.resource(&format!("calls/{sid}.json")).await
     }
 
     /// Stores a part. The last completes the recording. It is safe to repeat this.
-    pub(super) async fn put_recording(
-        &self,
-        account_sid: &str,
-        upload: Upload<'_>,
-    ) -> Result<(), String> {
+    pub(super) async fn put_recording(&self, upload: Upload<'_>) -> Result<(), String> {
         let (sid, owner, directory) = (upload.sid, upload.owner, format!("parts/{}", upload.sid));
         if let Some(number) = upload.number {
             return self
+                .storage
                 .put(&format!("{directory}/{number:010}.wav"), upload.wav)
                 .await;
         }
-        let keys = self.list(&directory).await?;
-        if self.recording(sid).await?.is_none() {
+        let keys = self.storage.list(&directory, "").await?;
+        if self.storage.get(&key_of(sid, "json")).await?.is_none() {
+            let account_sid = &self.account_sid;
             let mut parts = Vec::new();
             for key in keys.iter().filter(|key| key.ends_with(".wav")) {
-                parts.extend(self.get(key).await?);
+                parts.extend(self.storage.get(key).await?);
             }
             parts.push(upload.wav);
             let wav = concatenate(&parts);
@@ -101,21 +152,22 @@ impl Storage {
                 "price": null, "price_unit": "USD", "error_code": null, "encryption_details": null, "subresource_uris": {},
                 "uri": format!("/{API_VERSION}/Accounts/{account_sid}/Recordings/{sid}.json"),
             });
-            self.put(&key_of(sid, "wav"), wav.into()).await?;
-            self.put(&key_of(sid, "json"), resource.to_string().into())
+            self.storage.put(&key_of(sid, "wav"), wav.into()).await?;
+            self.storage
+                .put(&key_of(sid, "json"), resource.to_string().into())
                 .await?;
         }
         for key in keys {
-            self.delete(&key).await?;
+            self.storage.delete(&key).await?;
         }
         Ok(())
     }
 
-    pub async fn recording(&self, sid: &str) -> Result<Option<Value>, String> {
-        self.get_json(&key_of(sid, "json")).await
+    async fn recording(&self, sid: &str) -> Result<Option<Value>, String> {
+        self.resource(&key_of(sid, "json")).await
     }
 
-    /// Like [`Self::recording`], but waits for one that is about to be stored.
+    /// Returns a recording's resource, and waits for one that is about to be stored.
     pub async fn await_recording(&self, sid: &str) -> Result<Option<Value>, String> {
         let end = Instant::now() + UPLOAD_TIME;
         loop {
@@ -127,34 +179,135 @@ impl Storage {
     }
 
     pub async fn audio(&self, sid: &str) -> Result<Option<Bytes>, String> {
-        self.await_recording(sid).await?;
-        self.get(&key_of(sid, "wav")).await
+        match self.await_recording(sid).await? {
+            Some(_) => self.storage.get(&key_of(sid, "wav")).await,
+            None => Ok(None),
+        }
     }
 
-    /// Returns the SIDs of the recordings of a call or a conference, or else of all.
-    pub async fn recordings(&self, owner: Option<&str>) -> Result<Vec<String>, String> {
+    /// Returns the first `count` recordings of a call or a conference, or else of the account.
+    pub async fn recordings(
+        &self,
+        owner: Option<&str>,
+        count: usize,
+    ) -> Result<Vec<Value>, String> {
         let directory = owner.map_or("recordings".to_owned(), |owner| {
             format!("recordings/{}", recording_prefix(owner))
         });
-        let sid = |key: &String| Some(key.rsplit('/').next()?.strip_suffix(".json")?.to_owned());
-        Ok(self
-            .list(&directory)
-            .await?
-            .iter()
-            .filter_map(sid)
-            .collect())
+        let count = count.min(LISTED_MAX);
+
+        let (mut found, mut after) = (Vec::new(), String::new());
+        loop {
+            let mut keys = self.storage.list(&directory, &after).await?;
+            let Some(last) = keys.last() else {
+                return Ok(found);
+            };
+            after.clone_from(last);
+
+            keys.retain(|key| key.ends_with(".json"));
+            for keys in keys.chunks(CONCURRENT_READS) {
+                found.extend(self.resources(keys).await?);
+                if found.len() >= count {
+                    found.truncate(count);
+                    return Ok(found);
+                }
+            }
+        }
     }
 
-    pub async fn delete_recording(&self, sid: &str) -> Result<(), String> {
-        self.delete(&key_of(sid, "wav")).await?;
-        self.delete(&key_of(sid, "json")).await
+    /// Returns false if the account has no such recording.
+    pub async fn delete_recording(&self, sid: &str) -> Result<bool, String> {
+        if self.await_recording(sid).await?.is_none() {
+            return Ok(false);
+        }
+
+        self.storage.delete(&key_of(sid, "wav")).await?;
+        self.storage.delete(&key_of(sid, "json")).await?;
+        Ok(true)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::path::PathBuf;
+
+    use callring_twiml::recording_sid;
+
+    use super::super::config::StorageConfig;
     use super::*;
+    use crate::http::Client;
     use crate::media::pcm::wav;
+
+    struct SharedDirectory(PathBuf);
+
+    impl SharedDirectory {
+        fn new(name: &str) -> Self {
+            let path = std::env::temp_dir().join(format!("callring-{name}-{}", std::process::id()));
+            fs::create_dir_all(&path).unwrap();
+            Self(path)
+        }
+
+        fn archive(&self, account_sid: &str) -> Archive {
+            let config = StorageConfig::Directory(self.0.clone());
+            Archive::new(
+                Storage::new(&config, Client::new(false)).unwrap(),
+                account_sid,
+            )
+        }
+    }
+
+    impl Drop for SharedDirectory {
+        fn drop(&mut self) {
+            drop(fs::remove_dir_all(&self.0));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn accounts_in_one_storage_stay_apart() {
+        let directory = SharedDirectory::new("accounts");
+        let (shop, clinic) = (directory.archive("AC1"), directory.archive("AC2"));
+        let sid = &recording_sid("CA1", 7);
+        let upload = Upload {
+            sid,
+            owner: "CA1",
+            source: "RecordVerb",
+            number: None,
+            wav: wav(&[1]).into(),
+        };
+        shop.put_recording(upload).await.unwrap();
+        let call = json!({"sid": "CA1", "account_sid": "AC1"});
+        shop.put_call(&call).await.unwrap();
+
+        for (archive, is_own) in [(clinic, false), (shop, true)] {
+            let has_access = [
+                archive.call("CA1").await.unwrap().is_some(),
+                archive.recordings(None, 9).await.unwrap().len() == 1,
+                archive.recordings(Some("CA1"), 9).await.unwrap().len() == 1,
+                archive.await_recording(sid).await.unwrap().is_some(),
+                archive.audio(sid).await.unwrap().is_some(),
+                archive.delete_recording(sid).await.unwrap(),
+            ];
+            assert_eq!(has_access, [is_own; 6]);
+        }
+    }
+
+    #[tokio::test]
+    async fn files_of_another_account_do_not_shorten_a_list() {
+        let directory = SharedDirectory::new("long-list");
+        for number in 0..1_004 {
+            let account_sid = if number < 997 { "AC2" } else { "AC1" };
+            let resource = json!({"sid": number, "account_sid": account_sid});
+            let call = directory.0.join(format!("recordings/RE{:04}", number / 7));
+            fs::create_dir_all(&call).unwrap();
+            fs::write(call.join(format!("{number:04}.json")), resource.to_string()).unwrap();
+        }
+        fs::write(directory.0.join("recordings/RE0000/damaged.json"), "{").unwrap();
+
+        let listed = directory.archive("AC1").recordings(None, 6).await.unwrap();
+        let sids = Value::from_iter(listed.iter().map(|recording| recording["sid"].clone()));
+        assert_eq!(sids, Value::from_iter(997..1_003));
+    }
 
     #[test]
     fn parts_become_one_file() {

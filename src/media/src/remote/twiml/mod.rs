@@ -24,10 +24,10 @@ use hyper::header::{CONTENT_TYPE, LOCATION, SET_COOKIE};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::archive::Upload;
 pub use self::archive::is_sid;
+use self::archive::{Archive, Upload};
 use self::config::TwimlConfig;
-pub(crate) use self::storage::Storage;
+use self::storage::Storage;
 use super::health::{AttemptOutcome, FailureKind};
 use super::{RemoteApp, RemoteApps, locked};
 use crate::http::{Client, HttpError, Url, describe_response};
@@ -46,7 +46,7 @@ const UPLOAD_TIME: u64 = 60_000;
 /// What a node has for an application with `twiml_url`.
 pub struct Twiml {
     pub config: TwimlConfig,
-    pub storage: Option<Storage>,
+    pub storage: Option<Archive>,
 }
 
 fn now() -> u64 {
@@ -113,6 +113,19 @@ async fn send(
     result.unwrap_or(Err(late)).map(reply_of)
 }
 
+/// Returns the function that computes the secret half of a recording's SID, alike on all members.
+/// Its key is the application's auth token, or else the cluster's key.
+async fn sid_hasher(apps: &RemoteApps, app: &RemoteApp) -> impl Fn(&str) -> u64 {
+    let node = apps.started_node().await;
+    move |text| {
+        app.outlet.keyed_hash(text).unwrap_or_else(|| {
+            // No Call-ID has a line break, so no caller can learn this hash from a call's key.
+            let text = format!("recording\n{}\n{text}", app.config.settings.name);
+            node.keyed_hash(text.as_bytes())
+        })
+    }
+}
+
 impl Twiml {
     pub(super) fn new(config: &TwimlConfig, client: &Client) -> Result<Self, String> {
         let storage = config
@@ -121,7 +134,9 @@ impl Twiml {
             .map(|one| Storage::new(one, client.clone()));
         Ok(Self {
             config: config.clone(),
-            storage: storage.transpose()?,
+            storage: storage
+                .transpose()?
+                .map(|storage| Archive::new(storage, &config.settings.account_sid)),
         })
     }
 
@@ -153,6 +168,7 @@ impl Twiml {
     /// Responds to an event.
     pub(super) async fn respond(
         &self,
+        apps: &RemoteApps,
         app: &RemoteApp,
         call: CallId,
         delivery: &EventDelivery,
@@ -161,7 +177,7 @@ impl Twiml {
             return DeliveryOutcome::Answered(r#"{"twiml":{"notes":[]}}"#.to_owned());
         }
         let event: Value = serde_json::from_str(&delivery.body).unwrap_or_default();
-        let keyed_hash = |text: &str| app.outlet.keyed_hash(text);
+        let keyed_hash = sid_hasher(apps, app).await;
         let mut interpreter = Interpreter::new(&self.config.settings, &keyed_hash, &event, now());
         if let Some(request) = interpreter.request() {
             interpreter.on_reply(self.fetch(app, call, &request, delivery).await, now());
@@ -171,7 +187,7 @@ impl Twiml {
             .map_or_else(DeliveryOutcome::Bug, DeliveryOutcome::Answered)
     }
 
-    fn storage(&self) -> Result<&Storage, String> {
+    fn storage(&self) -> Result<&Archive, String> {
         self.storage
             .as_ref()
             .ok_or_else(|| "the application has no `storage`".to_owned())
@@ -181,15 +197,17 @@ impl Twiml {
     /// the last.
     pub(crate) async fn put_call_recording(
         &self,
+        apps: &RemoteApps,
         app: &RemoteApp,
         (call, name): (CallId, &str),
         number: Option<u32>,
         wav: Bytes,
     ) -> Result<(), String> {
+        let keyed_hash = sid_hasher(apps, app).await;
         // The `fallback` commands may record under any name.
         let RecordingName { sid, leg, source } = RecordingName::parse(name).unwrap_or_else(|| {
             // The audio needs no password, so its SID must not follow from the CallSid.
-            let secret = app.outlet.keyed_hash(&format!("{call} {name}"));
+            let secret = keyed_hash(&format!("{call} {name}"));
             let sid = recording_sid(&call_sid(&call.to_string(), 0), secret);
             RecordingName {
                 sid,
@@ -204,20 +222,20 @@ impl Twiml {
             number,
             wav,
         };
-        self.storage()?
-            .put_recording(&self.config.settings.account_sid, upload)
-            .await
+        self.storage()?.put_recording(upload).await
     }
 
     /// Stores the recording of the room with this name and ID.
     pub(crate) async fn put_room_recording(
         &self,
+        apps: &RemoteApps,
         app: &RemoteApp,
         (room, id): (&str, &str),
         wav: Bytes,
     ) -> Result<(), String> {
+        let keyed_hash = sid_hasher(apps, app).await;
         let owner = &conference_sid(room, id);
-        let sid = &recording_sid(owner, app.outlet.keyed_hash(id));
+        let sid = &recording_sid(owner, keyed_hash(id));
         let upload = Upload {
             sid,
             owner,
@@ -225,9 +243,7 @@ impl Twiml {
             number: None,
             wav,
         };
-        self.storage()?
-            .put_recording(&self.config.settings.account_sid, upload)
-            .await
+        self.storage()?.put_recording(upload).await
     }
 
     /// Returns the audio of a prompt, if that is the URL of one of the application's recordings.

@@ -147,13 +147,16 @@ impl S3 {
             .await
     }
 
-    /// Returns the first 1,000 keys in a directory. Those of callring need no XML escapes.
-    pub(super) async fn list(&self, directory: &str) -> Result<Vec<String>, String> {
+    /// Returns up to 1,000 keys in a directory that follow `after`. Those of callring need no XML
+    /// escapes.
+    pub(super) async fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, String> {
         let own = &self.bucket.prefix;
-        let query = format!(
-            "list-type=2&prefix={}",
-            percent_encode(&format!("{own}{directory}/"), b"-_.")
-        );
+        let encode = |key: &str| percent_encode(&format!("{own}{key}"), b"-_.");
+        let mut query = format!("list-type=2&prefix={}", encode(&format!("{directory}/")));
+        if !after.is_empty() {
+            query += &format!("&start-after={}", encode(after));
+        }
+
         let body = self
             .request(Method::GET, ("", &query), Bytes::new())
             .await?

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use callring_proto::base::sort::DynSort as _;
 use hyper::Method;
-use serde_json::Value;
 
 use super::config::StorageConfig;
 use super::s3::S3;
@@ -18,7 +17,7 @@ use crate::util::spawn_blocking;
 /// The most keys of one listing, as in a bucket.
 const KEYS_MAX: usize = 1_000;
 
-pub struct Storage(Backend);
+pub(super) struct Storage(Backend);
 
 enum Backend {
     Directory(PathBuf),
@@ -60,14 +59,25 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     written.inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
-fn walk(directory: &Path, key: &str, keys: &mut Vec<String>) -> io::Result<()> {
+/// Adds the keys below a directory that follow `after`, in order.
+fn walk(directory: &Path, key: &str, after: &str, keys: &mut Vec<String>) -> io::Result<()> {
+    let mut entries = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        let key = format!("{key}/{}", entry.file_name().display());
-        match entry.file_type()?.is_dir() {
-            _ if keys.len() == KEYS_MAX => break,
-            true => walk(&entry.path(), &key, keys)?,
-            false => keys.push(key),
+        let slash = if entry.file_type()?.is_dir() { "/" } else { "" };
+        entries.push(format!("{}{slash}", entry.file_name().display()));
+    }
+    entries.dyn_sort();
+
+    for name in entries {
+        let key = format!("{key}{name}");
+        let is_later = key.as_str() > after;
+        if keys.len() == KEYS_MAX {
+            break;
+        } else if name.ends_with('/') && (is_later || after.starts_with(&key)) {
+            walk(&directory.join(name), &key, after, keys)?;
+        } else if is_later {
+            keys.push(key);
         }
     }
     Ok(())
@@ -103,13 +113,6 @@ impl Storage {
         }
     }
 
-    pub(super) async fn get_json(&self, key: &str) -> Result<Option<Value>, String> {
-        let parse = |bytes: Bytes| {
-            serde_json::from_slice(&bytes).map_err(|error| format!("{key}: {error}"))
-        };
-        self.get(key).await?.map(parse).transpose()
-    }
-
     pub(super) async fn delete(&self, key: &str) -> Result<(), String> {
         match &self.0 {
             Backend::Directory(root) => on_file(root.join(key), |path| fs::remove_file(path))
@@ -122,18 +125,21 @@ impl Storage {
         }
     }
 
-    /// Returns up to 1,000 keys below a directory, in order.
-    pub(super) async fn list(&self, directory: &str) -> Result<Vec<String>, String> {
-        let (key, mut keys) = (directory.to_owned(), Vec::new());
+    /// Returns up to 1,000 keys below a directory that follow `after`, in order.
+    pub(super) async fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, String> {
+        let (key, mut keys) = (format!("{directory}/"), Vec::new());
         let mut keys = match &self.0 {
-            Backend::S3(bucket) => bucket.list(directory).await?,
+            Backend::S3(bucket) => bucket.list(directory, after).await?,
             Backend::Directory(root) => {
-                let list = move |path: &Path| walk(path, &key, &mut keys).map(|()| keys);
+                let after = after.to_owned();
+                let list = move |path: &Path| walk(path, &key, &after, &mut keys).map(|()| keys);
                 on_file(root.join(directory), list)
                     .await?
                     .unwrap_or_default()
             }
         };
+        // A store that ignores `after` must not make its reader loop.
+        keys.retain(|key| key.as_str() > after);
         keys.dyn_sort();
         Ok(keys)
     }

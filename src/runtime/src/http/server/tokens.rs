@@ -6,7 +6,7 @@ use std::fmt;
 use subtle::ConstantTimeEq as _;
 
 /// Shorter tokens can be guessed; 16 characters of base64 are 96 bits.
-const TOKEN_CHARS_MIN: usize = 16;
+pub const TOKEN_CHARS_MIN: usize = 16;
 /// The maximum number of tokens in a file. More clients than this need something other than a file.
 const TOKENS_MAX: usize = 64;
 /// The name given to an unnamed token.
