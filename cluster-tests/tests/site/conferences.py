@@ -295,6 +295,43 @@ async def without_code(site):
     assert [one["name"] for one in await rooms(node)] == ["b"]
 
 
+async def wrong_pins(site):
+    """Parallel calls through all nodes share one caller's limit, and its peer stays usable."""
+    studio = await Studio(site).open('conference = {}, pin = "42", hold = "hold.wav"', SOUNDS)
+
+    async def dial(user, room):
+        agent = await studio.phone()
+        agent.user = user
+        return agent.dial(f"sip:{room}@{VIRTUAL}")
+
+    async def try_pin(user, *digits):
+        call = await dial(user, "a")
+        await call.does("INVITE")
+        await until("the prompt plays", lambda: 1000 in heard(call))
+        for digit in digits:
+            await call.press(digit)
+        return call
+
+    def log():
+        return "".join(written(node.name) for node in site.nodes)
+
+    calls = []
+    for node in site.nodes:
+        site.move_to(node)
+        calls += await asyncio.gather(*(try_pin("eve", 1, 11) for _ in range(4)))
+    await until("two are refused", lambda: log().count('limit="caller"') == 2)
+    await until("they are hung up", lambda: sum(call.count("BYE") for call in calls) >= 2)
+
+    site.move_to(site.nodes[0])
+    final = await (await dial("eve", "b")).ask("INVITE")
+    assert final.status == 603, final.head
+    await receives(await try_pin("ann", 4, 2, 11), HOLD)
+
+    assert re.search(r'conference PIN source=[\d.:]+ peer="phones".* room=a from=sip:eve@', log())
+    assert [node.metric("app_conference_wrong_pins_total") for node in site.nodes] == [4, 4, 4]
+    assert site.metric("app_conference_pin_refusals_total") == 3
+
+
 async def contact_centre(site):
     """examples/contact_centre.py, with kills during the three-way call."""
     deployment = Deployment(site, False)
@@ -443,6 +480,7 @@ SCENES = {
     "conference-failover": failover,
     "conference-options": options,
     "conference-without-code": without_code,
+    "conference-wrong-pins": wrong_pins,
     "conference-example": contact_centre,
     "conference-partition": partition,
     "conference-two-nodes": two_nodes,

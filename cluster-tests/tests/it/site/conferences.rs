@@ -3,6 +3,7 @@
 scenarios! {
     "conference-failover" => recorded_room_survives_a_drain_and_each_failure,
     "conference-without-code" => dialled_user_selects_a_room_with_a_pin,
+    "conference-wrong-pins" => wrong_pins_are_limited_across_calls_and_nodes,
 
     mod bot {
         "conference-options" => room_and_participant_options_take_effect,

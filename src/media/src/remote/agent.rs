@@ -7,6 +7,7 @@ use callring_proto::base::ids::CallId;
 use serde_json::Value;
 
 use super::{RemoteApp, RemoteApps};
+use crate::util::wall;
 use std::sync::Weak;
 
 /// The default `fallback` of such an application.
@@ -30,8 +31,8 @@ pub(super) async fn respond(
     let has_one_leg = event["legs"]
         .as_object()
         .is_some_and(|legs| legs.len() == 1);
-    let room = app.config.room.as_ref().filter(|_| has_one_leg);
-    match room.and_then(|room| room.respond(&event)) {
+    let room = app.config.room.as_ref();
+    match room.and_then(|room| room.respond(&event, &app.pins, wall().as_secs())) {
         Some(Ok(response)) => return DeliveryOutcome::Answered(response.to_string()),
         Some(Err(error)) => return DeliveryOutcome::Bug(error),
         None => {}

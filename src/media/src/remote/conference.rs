@@ -1,21 +1,27 @@
 //! Responds to the events of an application that has `conference` and no `url`. It puts each caller
 //! into a room, after an optional PIN, and hangs up when the caller is no longer in it.
 
+mod pin_entry;
+mod pin_limits;
+#[cfg(test)]
+mod tests;
+
 use callring_apps::media_commands::BEEP;
 use callring_apps::remote::check_commands;
 use callring_proto::sip::Uri;
 use serde_json::{Value, json};
 
+use self::pin_entry::PinEntry;
+pub(super) use self::pin_entry::PinTally;
 use crate::config_reader::{Section, Sourced, Validator};
 
 const PIN_DIGITS_MAX: usize = 32;
-/// The caller is hung up after this many wrong or missing PINs.
-const TRIES_MAX: u64 = 3;
 const SPOKEN_PROMPT: &str = "say:Please enter the PIN, and then press the hash key.";
 
 /// The settings of such an application, validated.
 #[derive(Clone)]
 pub(crate) struct RoomConfig {
+    app: &'static str,
     /// The arguments of the `conference` command.
     options: Value,
     pin: Option<String>,
@@ -103,6 +109,7 @@ impl RawRoom {
         }
         let default = app.tts_url.as_ref().map_or(BEEP, |_| SPOKEN_PROMPT);
         Some(RoomConfig {
+            app: app.settings.name,
             options: given.value.clone(),
             pin: self.pin.as_ref().map(|one| one.value.clone()),
             pin_prompt: self
@@ -116,7 +123,12 @@ impl RawRoom {
 
 impl RoomConfig {
     /// Returns the response to an event that concerns the room, or why the call needs its fallback.
-    pub(super) fn respond(&self, event: &Value) -> Option<Result<Value, String>> {
+    pub(super) fn respond(
+        &self,
+        event: &Value,
+        tally: &PinTally,
+        now_s: u64,
+    ) -> Option<Result<Value, String>> {
         let dialled = || Uri::parse(event["uri"].as_str()?).ok()?.user_text();
         let named = self.options["name"]
             .as_str()
@@ -124,32 +136,41 @@ impl RoomConfig {
         let room = named.map(str::to_owned).or_else(dialled);
         let mut options = self.options.clone();
         options["name"] = json!(room);
-        let (enter, tries) = (
-            json!({"conference": options}),
-            event["state"]["tries"].as_u64(),
-        );
-        let ask = |tries: u64| {
-            let collect = json!({"collect": {"max": PIN_DIGITS_MAX + 1, "secret": true}});
-            json!({"state": {"room": room, "tries": tries}, "do": [{"play": self.pin_prompt}, collect]})
-        };
-        Some(Ok(match (event["event"].as_str()?, &self.pin) {
-            ("incoming" | "answered", _) if check_command(&enter).is_err() => {
-                return Some(Err("expected a room's name of 1 to 64 bytes".into()));
+        let enter = json!({"conference": options});
+
+        let (kind, legs) = (event["event"].as_str()?, event["legs"].as_object()?.len());
+        let is_arrival = matches!(kind, "incoming" | "answered");
+        if is_arrival && legs == 1 && check_command(&enter).is_err() {
+            return Some(Err("expected a room's name of 1 to 64 bytes".into()));
+        }
+
+        // A wrong PIN also counts if its caller has left. Only the fallback adds a second leg.
+        if let Some(pin) = self.pin.as_ref().filter(|_| legs <= 1) {
+            let entry = PinEntry {
+                app: self.app,
+                pin,
+                prompt: &self.pin_prompt,
+                enter: &enter,
+                tally,
+                event,
+                now_s,
+            };
+            if let Some(response) = entry.respond() {
+                return Some(Ok(response));
             }
-            ("incoming", Some(_)) => ask(1),
-            ("incoming" | "answered", _) => json!({"do": [enter]}),
-            ("digits", Some(pin)) if tries.is_some() && event["digits"] == **pin => {
-                json!({"state": {}, "do": [enter]})
-            }
-            ("digits", Some(_)) => ask(tries.filter(|tries| *tries < TRIES_MAX)? + 1),
-            ("conference_left", _) => match (event["why"].as_str(), event["error"].as_str()) {
+        }
+
+        Some(Ok(match kind {
+            _ if legs != 1 => return None,
+            _ if is_arrival => json!({"do": [enter]}),
+            "conference_left" => match (event["why"].as_str(), event["error"].as_str()) {
                 (_, Some(error)) => return Some(Err(error.to_owned())),
                 (Some("full"), _) => return Some(Err("the room is full".into())),
                 (Some("joined"), _) => json!({}),
                 _ => json!({"do": [{"hangup": {}}]}),
             },
             // The room continues without its bot.
-            ("streamed", _) => json!({}),
+            "streamed" => json!({}),
             _ => return None,
         }))
     }

@@ -37,6 +37,14 @@ pub fn render(text: &mut MetricsWriter, apps: &[AppStats]) {
     gauge("app_conference_rejections_total", help, |app| {
         app.streams.rejected_participants
     });
+    let help = "Wrong conference PINs.";
+    gauge("app_conference_wrong_pins_total", help, |app| {
+        app.wrong_pins
+    });
+    let help = "Calls that were rejected or hung up by a limit for wrong PINs.";
+    gauge("app_conference_pin_refusals_total", help, |app| {
+        app.pin_refusals
+    });
     text.metric(
         "app_stream_connections_total",
         "Connections to bots, by cause.",
@@ -49,6 +57,10 @@ pub fn render(text: &mut MetricsWriter, apps: &[AppStats]) {
             text.sample(&[("app", app), ("cause", cause)], count);
         }
     }
+    render_deliveries(text, apps);
+}
+
+fn render_deliveries(text: &mut MetricsWriter, apps: &[AppStats]) {
     for (name, help, of_tries) in [
         ("app_tries_total", "Delivery attempts, by outcome.", true),
         ("app_events_total", "Events, by outcome.", false),

@@ -23,6 +23,7 @@ pub mod worker;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use async_trait::async_trait;
@@ -36,6 +37,7 @@ use tokio::time::Instant;
 
 use self::cluster_sync::{Advertisements, ClusterSync};
 use self::concurrency_limit::{ConcurrencyLimit, RUNS_MAX};
+use self::conference::PinTally;
 use self::config::RemoteConfig;
 use self::endpoints::Endpoints;
 use self::health::CircuitBreaker;
@@ -93,6 +95,7 @@ pub struct RemoteApp {
     pub(crate) watchers: Watchers,
     advertisements: Mutex<Advertisements>,
     tally: Mutex<DeliveryCounters>,
+    pins: PinTally,
     pub(crate) stream_counters: Mutex<StreamCounters>,
 }
 
@@ -129,6 +132,7 @@ impl RemoteApp {
             watchers: Watchers::default(),
             advertisements: Mutex::default(),
             tally: Mutex::default(),
+            pins: PinTally::default(),
             stream_counters: Mutex::default(),
         })
     }
@@ -165,6 +169,8 @@ impl RemoteApp {
             counters,
             streams: locked(&self.stream_counters).clone(),
             workers: self.pool.local_capacities().len(),
+            wrong_pins: self.pins.wrong.load(Relaxed),
+            pin_refusals: self.pins.refused.load(Relaxed),
             ..AppStats::default()
         };
         for destination in self.cdr.iter().chain([&self.events]) {

@@ -40,6 +40,8 @@ pub struct AppStats {
     pub urls_down: usize,
     pub(crate) streams: StreamCounters,
     pub(crate) workers: usize,
+    pub(crate) wrong_pins: usize,
+    pub(crate) pin_refusals: usize,
 }
 
 impl DeliveryCounters {
