@@ -8,6 +8,8 @@ mod application;
 mod call;
 mod erased;
 mod event;
+#[doc(hidden)]
+pub mod internal_dialog;
 mod legacy;
 mod peer_table;
 mod registry;

@@ -60,6 +60,9 @@ pub struct PeerTable {
     /// The challenges of servers that the shard has passed on.
     #[doc(hidden)]
     pub challenges: RecentChallenges,
+    /// Whether every live member can continue an internal dialog (SIP.md S7.2).
+    #[doc(hidden)]
+    pub allows_internal_dialogs: bool,
     /// The registrar's domains, in lower case.
     local_domains: Vec<String>,
     /// See [`PeerTable::has_egress_rules`].
@@ -314,6 +317,7 @@ impl PeerTable {
             overloaded: TimedAddresses::default(),
             servers: Servers::default(),
             challenges: RecentChallenges::default(),
+            allows_internal_dialogs: true,
             local_domains: Vec::new(),
             peers: rules.into_iter().map(PeerEntry::new).collect(),
             unlisted: BTreeMap::new(),

@@ -28,6 +28,7 @@ mod redirect;
 mod refer;
 mod reinvite;
 mod relay_queue;
+mod replacement;
 mod replaces;
 pub mod route_webhook;
 mod router;
@@ -53,7 +54,7 @@ pub use crate::dialler::FailoverPolicy;
 use crate::dialler::forking::log_push_failure;
 
 /// The timer IDs that the submodules use.
-const TIMERS: std::ops::RangeInclusive<TimerId> = reinvite::RETRY_TIMER..=transfer::RELEASE_TIMER;
+const TIMERS: std::ops::RangeInclusive<TimerId> = reinvite::RETRY_TIMER..=replacement::RETRY_TIMER;
 
 /// A back-to-back user agent that routes each incoming call and bridges the two legs.
 #[derive(Clone)]
@@ -79,7 +80,7 @@ impl B2bua {
 
     fn handle_event(&self, call: &mut Call<'_, State>, event: Event) {
         let router = &*self.router;
-        if redial::on_event(router, call, &event) {
+        if replacement::on_event(router, call, &event) || redial::on_event(router, call, &event) {
             return;
         }
         match event {
@@ -120,7 +121,7 @@ impl B2bua {
             Event::Ack { message } => in_dialog::on_ack(call, &message),
             Event::Task { id, outcome } => on_task(router, call, id, outcome),
             Event::Cancelled(id) => in_dialog::on_cancelled(call, id),
-            Event::Signal(body) => match replaces::on_signal(call, &body) {
+            Event::Signal(body) => match replaces::on_signal(router, call, &body) {
                 Some(found) => on_dialog_found(router, call, found),
                 None => reinvite::on_signal(call, &body),
             },
@@ -129,7 +130,7 @@ impl B2bua {
                 phones,
                 is_user,
             } => {
-                let has_failed = forking::on_bindings(call, (&user, is_user), &phones);
+                let has_failed = forking::on_bindings(router, call, (&user, is_user), &phones);
                 if has_failed {
                     attempt::try_next(router, call);
                 }
@@ -186,9 +187,11 @@ fn on_dialog_found(router: &dyn Router, call: &mut Call<'_, State>, found: Looku
     if *message.method() == Method::Refer && transfer::executes_refer(router, &call) {
         return transfer::on_refer(router, &mut call, (id, &message), dialog);
     }
-    let dialog = dialog.map(|one| one.location);
     match message.method() {
-        Method::Refer => in_dialog::forward(&mut call, id, &message, dialog.as_ref()),
+        Method::Refer => {
+            let location = dialog.map(|found| found.location);
+            in_dialog::forward(&mut call, id, &message, location.as_ref());
+        }
         _ => attempt::dial_dialog(router, &mut call, (id, &message), dialog),
     }
 }
@@ -226,6 +229,7 @@ impl App for B2bua {
     fn on_event(&self, call: &mut Call<'_, State>, event: Event) {
         self.handle_event(call, event);
         attempt::dial_transfer(&*self.router, call);
+        replacement::advance(call);
         reinvite::sync_sdp(call, None);
     }
 }

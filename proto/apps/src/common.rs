@@ -1,14 +1,13 @@
 //! Helpers that several applications use: deadlines, SIP messages, peer limits and peer health.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_app::{
-    Call, Dial, EndedBy, InDialogRequest, LegId, Message, Method, PeerLimitExceeded, Reason, Reply,
-};
+use callring_app::{Call, InDialogRequest, Message, Method, PeerLimitExceeded, Reply};
 use callring_base::flow::Flow;
-use callring_sip::dialog::{next_hop_of, next_hop_uri};
+use callring_sip::dialog::next_hop_of;
 use callring_sip::{HeaderName, NameAddr};
 use serde::Deserialize;
 
@@ -40,11 +39,11 @@ pub(crate) fn header_uri<'m>(message: &'m Message, name: &str) -> &'m str {
 }
 
 /// Returns whether a UA is reached over IPv6: on the flow `way`, or else at the address in `uri`.
-/// Returns `None` for a host name.
+/// Returns `None` for a host name, and for an internal dialog, which has the broadcast address.
 pub(crate) fn is_ipv6_target(way: Option<&Flow>, uri: &str) -> Option<bool> {
     let address = way.map(|flow| flow.remote);
     let address = address.or_else(|| next_hop_of(uri, &[]).address())?;
-    Some(address.ip().to_canonical().is_ipv6())
+    (address.ip() != Ipv4Addr::BROADCAST).then(|| address.ip().to_canonical().is_ipv6())
 }
 
 /// A Content-Type and a body.
@@ -136,27 +135,6 @@ pub(crate) fn check_limits<S>(call: &mut Call<'_, S>, peer: Option<&str>) -> Opt
         // available" (RFC 3326, 6432).
         PeerLimitExceeded::Calls => Some(Reply::new(503).header("Reason", "Q.850;cause=34")),
         PeerLimitExceeded::Rate => Some(Reply::new(503).header("Retry-After", "1")),
-    }
-}
-
-/// Starts a leg that counts as a call of `peer`, if any. Returns `None` if the peer is down or at a
-/// limit.
-pub(crate) fn start_leg<S>(
-    call: &mut Call<'_, S>,
-    peer: Option<&str>,
-    dial: Dial,
-) -> Option<LegId> {
-    match peer {
-        Some(peer) => {
-            // The parameter selects the outbound proxy, if several peers share the host.
-            let hop = format!("{};peer={peer}", next_hop_uri(&dial.target, &dial.routes));
-            if dial.way.is_none() && call.is_target_down(&hop) {
-                call.explain_failure(503, Reason::PeerDown.by(EndedBy::Callring));
-                return None;
-            }
-            call.dial_peer(peer, dial).ok()
-        }
-        None => Some(call.dial(dial)),
     }
 }
 

@@ -3,6 +3,7 @@
 //! [`relay_session`], and `remote::media_control` drives a [`line_session`] and the [`ivr`] state.
 
 mod bundle;
+pub(crate) mod codecs;
 pub mod commands;
 pub mod conference;
 pub(crate) mod interworking;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use callring_app::{Call, Command, Dial, HangupOptions, LegId, RedialStage};
+use callring_app::{Call, Command, Dial, HangupOptions, RedialStage};
 use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
@@ -180,23 +180,6 @@ impl Redial {
             dial.others = true;
         }
     }
-}
-
-/// Starts the leg of a redial, unless `peer` has reached a limit since [`Redial::step`].
-pub(crate) fn start_redial_leg<S>(
-    call: &mut Call<'_, S>,
-    peer: Option<&str>,
-    dial: Dial,
-) -> Option<LegId> {
-    let context = call.context();
-    if peer.is_some_and(|peer| context.books.room(peer, 0, context.now).is_err()) {
-        return None;
-    }
-    let leg = call.dial(dial);
-    if let Some(peer) = peer {
-        call.at(leg).push_command(Command::Enter(peer.to_owned()));
-    }
-    Some(leg)
 }
 
 /// The options of the caller's BYE. Q.850 cause 41 is "temporary failure" (RFC 3326).

@@ -31,6 +31,7 @@ mod party_stream;
 mod prompt_loads;
 mod redial;
 mod referral;
+mod replacement;
 mod routed;
 mod settings;
 mod setup;
@@ -151,11 +152,11 @@ impl App for Remote {
     fn check_order(&self, order: &[u8]) -> Result<(), BoxError> {
         let mut order = commands::OriginateRequest::parse(order)?;
         routed::expand(&mut order.dial, None, &*self.router, 0)?;
-        let mut targets = order.dial.to.0.iter();
-        match targets.find(|to| !self.settings.may_dial(to)) {
-            Some(to) => Err(format!("to: {to} matches no pattern of dial_to").into()),
-            None => Ok(()),
+        for to in &order.dial.to.0 {
+            let checked = self.settings.target(to).check(&*self.router);
+            checked.map_err(|denial| format!("to: {to} {denial}"))?;
         }
+        Ok(())
     }
 
     fn payload(&self, key: CallId, state: &State, id: TaskId) -> Bytes {

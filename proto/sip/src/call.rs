@@ -187,6 +187,15 @@ impl SipCall {
         self.add(id, || Leg::outgoing_unresolved(dial, names, flow))
     }
 
+    /// Adds the incoming leg of a further initial INVITE.
+    ///
+    /// # Errors
+    /// As for [`SipCall::dial`].
+    #[doc(hidden)]
+    pub fn add_incoming(&mut self, leg: Leg) -> Result<(), CallError> {
+        self.add(self.next_leg(), || Ok(leg))
+    }
+
     fn add(
         &mut self,
         id: LegId,

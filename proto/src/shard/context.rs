@@ -226,6 +226,9 @@ impl ShardContext {
         let transports = self.transport.supported_transports(&view);
         self.dns.set_transports(transports);
         self.transport.on_view(&view);
+        self.peers.allows_internal_dialogs = !view
+            .live()
+            .any(|member| lacks_internal_dialogs(&member.meta.version));
         self.cluster.on_view(Arc::clone(&view), now);
         let before = self.node.set_view(view, now);
         self.on_wire_change();
@@ -321,4 +324,10 @@ impl ShardContext {
         self.outbox
             .push(forward(shard, Input::Ask { ask, request }));
     }
+}
+
+/// Returns whether a member's software version is older than internal dialogs (SIP.md S7.2).
+fn lacks_internal_dialogs(version: &str) -> bool {
+    let number = version.split('+').next();
+    matches!(number, Some("0.1.0" | "0.1.1"))
 }

@@ -49,6 +49,21 @@ fn no_paths_outside_the_repository() {
     assert_none(&occurrences(&OUTSIDE_PATHS, advice));
 }
 
+#[test]
+fn built_in_applications_start_legs_only_through_the_check_of_rights() {
+    let mut findings = Vec::new();
+    let sources = SOURCES
+        .iter()
+        .filter(|source| source.path.starts_with("proto/apps/src/"));
+    for source in sources.filter(|source| !source.path.ends_with("dialler/rights.rs")) {
+        let dials = |line: &str| line.contains("call.dial(") || line.contains(".dial_peer(");
+        for (number, _) in source.lines().filter(|(_, line)| dials(line)) {
+            findings.push(format!("{}:{number}: use `Target::start_leg`", source.path));
+        }
+    }
+    assert_none(&findings);
+}
+
 fn occurrences(patterns: &[&str], advice: &str) -> Vec<String> {
     let mut findings = Vec::new();
     for source in SOURCES.iter() {

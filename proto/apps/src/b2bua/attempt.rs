@@ -13,7 +13,8 @@ use super::bridge::{
     body_of, caller_invite, complete_invite, forwarded_headers, forwarded_reply, respond_to_caller,
     setup_invite,
 };
-use super::dialog_id::DialogLocation;
+use super::dialog_id::USER_TO_USER;
+use super::dialog_lookup::FoundDialog;
 use super::identity::{Party, Trust};
 use super::plan::{self, ROUTE_TASK};
 use super::router::Router;
@@ -22,7 +23,9 @@ use super::transfer::{self, TransferStage};
 use super::{
     challenges, delayed_offer, forking, forwarding, peers, redial, replaces, route_webhook,
 };
-use crate::common::{check_limits, is_among, start_leg, uri_of};
+use crate::common::{check_limits, is_among, uri_of};
+use crate::dialler::internal::{InternalTarget, NOT_REPLACEABLE};
+use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::dialler::{FailoverPolicy, resolve_local, take_target};
 
 /// How often a target is redialled because the call's owner failed while it was ringing.
@@ -94,29 +97,111 @@ pub(super) fn dial_transfer(router: &dyn Router, call: &mut Call<'_>) {
     }
 }
 
-/// Dials the UA of the dialog that the INVITE `id` replaces or joins, if the lookup found it.
+/// Continues the INVITE `id` after the lookup of the dialog that it names (SIP.md S7.1).
 pub(super) fn dial_dialog(
     router: &dyn Router,
     call: &mut Call<'_>,
     (id, invite): (RequestId, &Message),
-    dialog: Option<DialogLocation>,
+    found: Option<FoundDialog>,
 ) {
-    // A caller that only the route's servers authenticate must reach nothing else.
-    let targets = &call.state.targets;
-    let is_server = |one: &DialogLocation| {
-        let id = server_id(&one.target);
-        one.routes.is_empty() && targets.iter().any(|target| server_id(target) == id)
-    };
-    if !dialog.as_ref().is_some_and(is_server) && challenges::is_unverified(router, call, invite) {
-        return dial_next(router, call, invite);
-    }
-    let Some(dialog) = dialog else {
+    let task = router
+        .route(invite, call.source())
+        .ok()
+        .and_then(|plan| plan.ask);
+    let is_unverified = challenges::is_unverified(router, call, invite);
+    let Some(found) = found else {
+        if is_unverified {
+            return start_route(router, call, invite, task);
+        }
         explain(call, 481, Reason::UnknownDialog);
         return call.respond(id, Reply::new(481)); // RFC 3891 3
     };
-    call.state.replace_dialog(dialog);
-    call.state.ring_ms = call.state.ring_ms.max(1_000);
-    dial_next(router, call, invite);
+
+    let server = server_id(&found.location.target);
+    let mut targets = call.state.targets.iter();
+    let routed = targets.find(|target| server_id(target) == server).cloned();
+    let is_callable = !is_unverified && found.is_callable(call, router);
+    let is_executed = found.executes_transfers || transfer::executes_refer(router, call);
+    let is_forwarded = !is_executed && (is_callable || routed.is_some());
+    // A caller that only the route's servers authenticate must reach nothing else.
+    let internal = found
+        .internal_target(invite)
+        .filter(|_| !is_unverified && !is_forwarded);
+
+    if let Some(internal) = internal {
+        call.state.targets.clear();
+        call.state.set_internal_target(internal);
+        dial_next(router, call, invite);
+    } else if is_callable {
+        call.state.replace_dialog(found.location);
+        call.state.ring_ms = call.state.ring_ms.max(1_000);
+        dial_next(router, call, invite);
+    } else if call.state.targets.is_empty() && task.is_none() {
+        let target = &found.location.target;
+        transfer::warn(call, &format!("the caller has no route to {target}"));
+        explain(call, 403, Reason::Forbidden);
+        call.respond(id, Reply::new(403));
+    } else {
+        if routed.is_some() || !is_unverified {
+            call.state.pass_dialog_id(found.location.name);
+        }
+        if let Some(routed) = routed {
+            call.state.targets = vec![routed];
+        }
+        start_route(router, call, invite, task);
+    }
+}
+
+/// Dials the call that replaces one of its own dialogs with the caller.
+fn dial_internal(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    invite: &Message,
+    internal: &InternalTarget,
+) {
+    let (caller, is_executed) = (
+        call.state.caller,
+        call.state.tail.extension().executes_transfers,
+    );
+    let mut dial = internal.invite(call, caller, is_executed);
+    dial.body = body_of(invite);
+    let fields = call.state.rules.passed(invite).into_iter();
+    dial.headers
+        .extend(fields.filter(|(name, _)| is_among(name, &[USER_TO_USER])));
+    if call.state.parties.caller.hides_name() {
+        dial = dial.header("Privacy", "id");
+    }
+
+    call.state.parties.callee = Party::new(Trust::User);
+    let target = Target::new(&internal.uri, ChosenBy::OtherCall);
+    call.state.callee = target.start_leg(call, router, dial, Priority::NewCall).ok();
+}
+
+/// Handles the failure of an internal leg. Returns false if another kind of leg has failed.
+fn on_internal_failure(call: &mut Call<'_>, status: u16) -> bool {
+    if call.state.tail.extension().internal_target.is_none() {
+        return false;
+    }
+    call.state
+        .tail
+        .update(|extension| extension.internal_target = None);
+    if status != NOT_REPLACEABLE || call.state.targets.is_empty() {
+        call.state.targets.clear();
+        call.state.record_failure(Reply::new(status));
+    }
+    true
+}
+
+/// Tries no further target, because the current leg has taken the call.
+pub(super) fn stop_dialling(call: &mut Call<'_>) {
+    call.state.answered = true;
+    call.state.targets.clear();
+    forking::on_answered(call);
+    stop_progress_timer(call);
+    call.state.tail.update(|extension| {
+        (extension.failover, extension.internal_target) = (FailoverPolicy::default(), None);
+        (extension.has_rung, extension.forwards) = (false, 0);
+    });
 }
 
 /// Applies the routing webhook's response and starts dialling.
@@ -173,6 +258,9 @@ pub(super) fn try_next(router: &dyn Router, call: &mut Call<'_>) {
 
 /// Dials the next target. If none is left, sends the caller the best failure response.
 fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
+    if let Some(internal) = call.state.tail.extension().internal_target.clone() {
+        return dial_internal(router, call, invite, &internal);
+    }
     stop_progress_timer(call);
     if call.state.tail.extension().has_rung {
         call.state.targets.clear();
@@ -187,25 +275,30 @@ fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
         if call.state.replaces.iter().all(|one| one.routes.is_empty()) {
             target = resolve_local(call, target);
         }
-        if try_target(router, call, invite, &target) {
-            return;
+        match try_target(router, call, invite, &target) {
+            Ok(()) => return,
+            Err(status) => call.state.record_failure(Reply::new(status)),
         }
-        call.state.record_failure(Reply::new(503)); // Treat it as a 503 from the target.
     }
     let rejection = call.state.refusal.take();
     call.state.callee = None;
     respond_to_caller(call, rejection.unwrap_or_else(|| Reply::new(480)));
 }
 
-/// Dials `target`. Returns false if its peer is at a limit, so that the next target is tried.
-fn try_target(router: &dyn Router, call: &mut Call<'_>, invite: &Message, target: &str) -> bool {
+/// Dials `target`. The error is the status of an attempt that could not start.
+fn try_target(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    invite: &Message,
+    target: &str,
+) -> Result<(), u16> {
     let (uri, _) = peers::split(target);
     if call.state.came_back && uri == invite.request_uri() {
         // RFC 3261 16.3: the Request-URI is unchanged, so this is a loop.
         call.state.targets.clear();
         explain(call, 482, Reason::Loop);
         respond_to_caller(call, Reply::new(482));
-        return true;
+        return Ok(());
     }
     call.state.trail.record(target);
     target.clone_into(&mut call.state.trying);
@@ -218,7 +311,7 @@ fn try_target(router: &dyn Router, call: &mut Call<'_>, invite: &Message, target
     transfer::advertise_to_target(router, call, target, invite);
     if let Some(callee) = Callee::of(target) {
         forking::begin(call, callee.user);
-        return true;
+        return Ok(());
     }
     let dial = Dial::new(uri, &call.at(call.state.caller).dialog().remote_uri);
     let dial = complete_invite(call, dial, invite);
@@ -227,13 +320,21 @@ fn try_target(router: &dyn Router, call: &mut Call<'_>, invite: &Message, target
     if let Some(redial) = &call.state.tail.redial {
         redial.schedule.complete(call, &mut dial);
     }
-    let leg = start_leg(call, router.peer_of(target), dial);
-    call.state.callee = leg.or(call.state.callee);
+
+    let dialog = call.state.replaces.clone();
+    let chosen_by = match &dialog {
+        Some(dialog) if !dialog.target.is_empty() => ChosenBy::Dialog {
+            routes: &dialog.routes,
+        },
+        _ => ChosenBy::Route,
+    };
+    let leg = Target::new(target, chosen_by).start_leg(call, router, dial, Priority::NewCall)?;
+    call.state.callee = Some(leg);
     let timeout = call.state.tail.extension().failover.progress_timeout;
-    if let Some(timeout) = timeout.filter(|_| leg.is_some() && !call.state.targets.is_empty()) {
+    if let Some(timeout) = timeout.filter(|_| !call.state.targets.is_empty()) {
         call.set_timer(PROGRESS_TIMER, timeout);
     }
-    leg.is_some()
+    Ok(())
 }
 
 fn stop_progress_timer(call: &mut Call<'_>) {
@@ -261,8 +362,7 @@ pub(super) fn on_progress_timeout(router: &dyn Router, call: &mut Call<'_>) {
 
 /// Returns whether the event belongs to a current, unanswered INVITE, in any of its early dialogs.
 pub(super) fn is_current_attempt(call: &Call<'_>) -> bool {
-    let dialled = call.dialled();
-    (call.state.callee == Some(dialled) || call.state.is_fork(dialled)) && !call.state.answered
+    call.state.is_callee(call.dialled()) && !call.state.answered
 }
 
 pub(super) fn on_progress(call: &mut Call<'_>, message: &Message) {
@@ -296,15 +396,10 @@ pub(super) fn on_final_response(
     if let Some(message) = message
         && status < 300
     {
-        call.state.answered = true;
-        forking::on_answered(call);
-        stop_progress_timer(call);
-        call.state.tail.update(|one| {
-            (one.failover, one.has_rung, one.forwards) = (FailoverPolicy::default(), false, 0);
-        });
+        stop_dialling(call);
         delayed_offer::on_answered(call, message);
         call.state.callee = Some(call.leg());
-        call.state.targets.clear();
+        transfer::on_bridged(router, call);
         let mut reply = forwarded_reply(call, message);
         transfer::advertise_to_caller(router, call, &mut reply);
         if let Some((_, invite)) = caller_invite(call) {
@@ -324,7 +419,9 @@ pub(super) fn on_final_response(
     let Some(invite) = setup_invite(call) else {
         return; // The INVITE was cancelled.
     };
-    if !call.state.is_fork(leg) && transfer::retries_without_replaces(call.state, status) {
+    if on_internal_failure(call, status)
+        || !call.state.is_fork(leg) && transfer::retries_without_replaces(call.state, status)
+    {
         return dial_next(router, call, &invite);
     }
     let forwarded = message.and_then(|one| forwarding::on_redirect(router, call, one, &invite));
@@ -407,6 +504,8 @@ pub(super) fn on_ended(
                 .hang_up_with(crate::redial::server_lost());
         } else if call.state.answered {
             call.at(call.state.caller).hang_up_with(options);
+        } else if on_internal_failure(call, 503) {
+            try_next(router, call);
         } else if cause == EndCause::Lost && call.state.again < REDIALS_MAX {
             // The owner failed. Redial the same target, unnoticed by the caller.
             call.state.again += 1;

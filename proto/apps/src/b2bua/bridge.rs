@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_app::internal_dialog::is_internal;
 use callring_app::{Callee, Dial, Leg, LegId, Message, Reply, RequestId};
 use callring_sip::HeaderName;
 use callring_sip::dialog::has_sdp;
@@ -12,11 +13,18 @@ use super::identity::IdentityFilter;
 use super::state::Call;
 use super::{header_policy, transfer};
 use crate::common::{Body, Fields};
+use crate::dialler::internal::REQUEST_FIELD;
 
 /// Returns the leg that is bridged to the current one, if it still exists.
 pub(super) fn bridged_leg<'a>(call: &Call<'a>) -> Option<(LegId, &'a Leg)> {
     let id = call.state.other_leg(call.leg())?;
     Some((id, call.context().legs.leg(id)?))
+}
+
+/// Returns whether a leg has neither ended nor been hung up.
+pub(super) fn is_present(call: &Call<'_>, leg: LegId) -> bool {
+    let leg = call.context().legs.leg(leg);
+    leg.is_some_and(|leg| leg.ended().is_none() && !leg.is_ending())
 }
 
 /// Returns the caller's INVITE, unless it was cancelled or has its final response.
@@ -37,7 +45,10 @@ pub(super) fn respond_to_caller(call: &mut Call<'_>, reply: Reply) {
     if call.state.transfer().is_some() {
         transfer::on_response(call, reply.status);
     } else if let Some((id, _)) = caller_invite(call) {
-        call.at(call.state.caller).respond(id, reply);
+        // The targets have got the offer of a replaced caller, so their SDP is no answer.
+        if reply.status >= 300 || call.state.replacement().is_none() {
+            call.at(call.state.caller).respond(id, reply);
+        }
     }
 }
 
@@ -56,12 +67,23 @@ pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message)
         .header_named("To")
         .filter(|_| call.state.transfer().is_some());
     let filter = call.state.parties.filter_for(true, invite);
-    let (rules, ours) = (&call.state.rules, &dialog.flow.advertise);
+    let flows = call.legs().map(|(_, leg)| &leg.dialog().flow);
+    let external = [&dialog.flow]
+        .into_iter()
+        .chain(flows)
+        .find(|flow| !is_internal(flow));
+    let (rules, ours) = (
+        &call.state.rules,
+        &external.unwrap_or(&dialog.flow).advertise,
+    );
     let received = [dial.from, to.unwrap_or(&dialog.local_uri).to_owned()];
     let target = (dial.target.as_str(), Callee::of(&call.state.trying));
     let [from, to] = filter.routed_addresses((rules, invite), received, target, ours);
     let mut headers = filter.initial_headers(rules, invite, user.as_deref());
     headers.extend(header_policy::required(invite));
+    if is_internal(&dialog.flow) {
+        headers.retain(|(name, _)| name != REQUEST_FIELD);
+    }
     // The core offers 100rel without SDP only on request, because an offer in a reliable
     // provisional response must be answered in the PRACK (RFC 3262 5).
     let lists_100rel = |name| invite.lists(name, "100rel");

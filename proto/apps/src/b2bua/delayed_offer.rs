@@ -13,7 +13,8 @@ use crate::media::sdp::answer_for;
 fn has_offer(call: &Call<'_>, response: &Message) -> bool {
     has_sdp(response)
         && call.dialog().session.local.is_empty()
-        && caller_invite(call).is_some_and(|(_, invite)| !has_sdp(&invite))
+        && (call.state.replacement().is_some()
+            || caller_invite(call).is_some_and(|(_, invite)| !has_sdp(&invite)))
 }
 
 /// Answers the current leg's offer from the caller's SDP, or waits until the caller has sent that.

@@ -9,6 +9,8 @@ use crate::common::{Fields, is_among};
 
 /// The header fields whose value is a dialog ID.
 const FIELDS: [&str; 2] = ["Replaces", "Join"];
+/// The header field that a transferor may pass to the target (RFC 7433 4.1).
+pub(crate) const USER_TO_USER: &str = "User-to-User";
 /// The characters that need no escaping in a URI header (RFC 3261 25.1, hnv-unreserved).
 const HNV_UNRESERVED: &[u8] = b"-_.!~*'()[]/?:+$";
 
@@ -59,6 +61,12 @@ impl DialogRef {
         format!("{};to-tag={to};from-tag={from}{}", self.call_id, self.rest)
     }
 
+    pub(crate) fn is_early_only(&self) -> bool {
+        self.rest
+            .split(';')
+            .any(|param| is_among(param, &["early-only"]))
+    }
+
     /// Returns the dialog ID in the request's Replaces, Join or Refer-To, if any.
     pub(crate) fn named_by(request: &Message) -> Option<Self> {
         match FIELDS.iter().find_map(|name| request.header_named(name)) {
@@ -66,6 +74,25 @@ impl DialogRef {
             None => Some(dialog_in_refer_to(request.header_named("Refer-To")?)?.1),
         }
     }
+}
+
+/// Returns whether the request has Replaces, itself or in its Refer-To, and not only Join.
+pub(crate) fn has_replaces(request: &Message) -> bool {
+    request.header_named("Replaces").is_some() || !refer_to_fields(request, "Replaces").is_empty()
+}
+
+/// Returns the header fields with this name in the URI of a request's Refer-To.
+pub(crate) fn refer_to_fields(request: &Message, name: &str) -> Fields {
+    let Some(Ok(refer_to)) = request.header_named("Refer-To").map(NameAddr::parse) else {
+        return Vec::new();
+    };
+    let fields = refer_to
+        .uri
+        .headers()
+        .filter(|(key, _)| is_among(key, &[name]));
+    fields
+        .map(|(_, value)| (name.to_owned(), unescape(value).to_string()))
+        .collect()
 }
 
 /// Finds a dialog ID in the headers of a Refer-To URI. Returns its raw text and its parsed form.

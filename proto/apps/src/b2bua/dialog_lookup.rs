@@ -4,13 +4,17 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use callring_app::{Call, LegId};
+use callring_app::{Call, LegId, Message, internal_dialog};
 use callring_base::ids::CallId;
-use callring_sip::dialog::DialogState;
+use callring_sip::dialog::{DialogState, next_hop_of};
 use serde::{Deserialize, Serialize};
 
-use super::dialog_id::{DialogLocation, DialogRef};
+use super::dialog_id::{DialogLocation, DialogRef, has_replaces};
+use super::router::Router;
 use crate::common::uri_of;
+use crate::dialler::internal::InternalTarget;
+use crate::dialler::resolve_local;
+use crate::dialler::rights::{ChosenBy, Target};
 
 /// The timeout of a lookup. It is longer than a takeover of the queried call.
 pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,6 +50,33 @@ pub(crate) struct FoundDialog {
     pub(crate) user: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_early: bool,
+    /// Whether the location leads to another host than the one with which the dialog is held.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_elsewhere: bool,
+    /// Set if the call can replace the named dialog itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) internal: Option<Box<InternalTarget>>,
+    /// Whether callring executes the transfers of the named dialog's UA.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) executes_transfers: bool,
+}
+
+impl FoundDialog {
+    /// Returns the internal target that can serve `request`.
+    pub(crate) fn internal_target(&self, request: &Message) -> Option<InternalTarget> {
+        self.internal
+            .as_deref()
+            .filter(|_| has_replaces(request))
+            .cloned()
+    }
+
+    /// Returns whether the location may be called without a route to it.
+    pub(crate) fn is_callable<S>(&self, call: &Call<'_, S>, router: &dyn Router) -> bool {
+        let DialogLocation { target, routes, .. } = &self.location;
+        let uri = resolve_local(call, target.clone());
+        let target = Target::new(&uri, ChosenBy::Dialog { routes });
+        !self.is_elsewhere && target.check(router).is_ok()
+    }
 }
 
 /// The JSON signals that calls exchange for a dialog lookup.
@@ -97,17 +128,21 @@ pub(crate) fn request<S>(call: &mut Call<'_, S>, owner: CallId, dialog: DialogQu
 pub(crate) fn respond<S>(
     call: &mut Call<'_, S>,
     (asker, mark): (&str, u32),
-    place: Option<FoundDialog>,
+    mut place: Option<FoundDialog>,
 ) {
     if let Ok(asker) = asker.parse() {
+        if let Some(found) = place.as_mut().filter(|_| asker == call.id()) {
+            found.internal = None; // A call cannot have both ends of a dialog.
+        }
         send(call, asker, &LookupSignal::Has { place, mark });
     }
 }
 
 /// Returns whether one of the call's UAs has this address.
 pub(crate) fn is_participant<S>(call: &Call<'_, S>, address: IpAddr) -> bool {
-    let mut ends = call.legs().map(|(_, leg)| leg.dialog().flow.remote.ip());
-    ends.any(|end| end.to_canonical() == address.to_canonical())
+    let flows = call.legs().map(|(_, leg)| &leg.dialog().flow);
+    let mut flows = flows.filter(|flow| !internal_dialog::is_internal(flow));
+    flows.any(|flow| flow.remote.ip().to_canonical() == address.to_canonical())
 }
 
 /// Finds the dialog that `name` is meant for, and its leg. `other_leg` returns a leg's partner.
@@ -139,6 +174,20 @@ pub(crate) fn locate<S>(
     } else {
         vec![format!("<sip:{};lr>", dialog.flow.remote)]
     };
+    let hop = next_hop_of(&dialog.remote_target, &routes).address();
+    let is_at_source =
+        hop.is_some_and(|hop| hop.ip().to_canonical() == dialog.flow.remote.ip().to_canonical());
+
+    let party = party.map(|address| uri_of(address).to_owned());
+    let internal = party
+        .clone()
+        .filter(|_| call.context().books.allows_internal_dialogs);
+    let internal = internal.map(|party| InternalTarget {
+        uri: internal_dialog::uri_for(call.id()),
+        party,
+        tag: name.to_tag.clone(),
+        is_early_only: name.is_early_only(),
+    });
     let found = FoundDialog {
         location: DialogLocation {
             name: DialogRef {
@@ -150,7 +199,10 @@ pub(crate) fn locate<S>(
             target: dialog.remote_target.clone(),
             routes,
         },
-        party: party.map(|one| uri_of(one).to_owned()),
+        party,
+        is_elsewhere: !is_at_source || internal_dialog::is_internal(&dialog.flow),
+        internal: internal.map(Box::new),
+        executes_transfers: false,
         user: None,
         is_early: dialog.stage == DialogState::Early,
     };

@@ -8,8 +8,10 @@ use callring_app::{
 
 use super::bridge::{complete_invite, setup_invite};
 use super::replaces;
+use super::router::Router;
 use super::state::{Call, explain};
 use crate::dialler::forking::{ForkDialler, ForkDriver, ForkTimer, Forking, ForkingEnd};
+use crate::dialler::rights::{ChosenBy, Priority, Target};
 
 /// The first task ID for push notifications.
 pub(super) const PUSH_TASK: TaskId = 2;
@@ -21,8 +23,8 @@ const TIMERS: [(TimerId, ForkTimer); 3] = [
 
 pub(super) struct Driver<'a> {
     call: Call<'a>,
-    /// The INVITE that the forks repeat. It is needed only to dial.
-    invite: Option<Message>,
+    /// The INVITE that the forks repeat, and the router. They are needed only to dial.
+    invite: Option<(Message, &'a dyn Router)>,
 }
 
 impl ForkDriver<LegId> for Driver<'_> {
@@ -58,20 +60,23 @@ impl ForkDriver<LegId> for Driver<'_> {
 }
 
 impl ForkDialler<LegId> for Driver<'_> {
-    fn dial(&mut self, binding: &Binding, is_direct: bool) -> LegId {
-        let call = &mut self.call;
+    fn dial(&mut self, binding: &Binding, is_direct: bool) -> Option<LegId> {
+        let (call, (invite, router)) = (&mut self.call, self.invite.as_ref()?);
         let from = &call.at(call.state.caller).dialog().remote_uri;
         let mut dial = match is_direct {
             true => Dial::new(&binding.uri, from),
             false => Dial::to_phone(binding, from),
         };
-        if let Some(invite) = &self.invite {
-            dial = complete_invite(call, dial, invite);
-            dial = replaces::direct_to_dialog(call, dial, invite);
-        }
+        dial = complete_invite(call, dial, invite);
+        dial = replaces::direct_to_dialog(call, dial, invite);
         // Waking takes longer than the failover timeout.
         dial.others &= binding.wake.is_none();
-        call.dial(dial)
+
+        let user = call.state.trying.clone();
+        let target = Target::new(&user, ChosenBy::Registration(binding));
+        target
+            .start_leg(call, *router, dial, Priority::NewCall)
+            .ok()
     }
 }
 
@@ -111,14 +116,20 @@ pub(super) fn step(
 }
 
 /// Handles the result of a location lookup. Returns true if the next target is due.
-pub(super) fn on_bindings(call: &mut Call<'_>, user: (&str, bool), bindings: &[Binding]) -> bool {
+pub(super) fn on_bindings(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    user: (&str, bool),
+    bindings: &[Binding],
+) -> bool {
     let Some(invite) = setup_invite(call) else {
         return false; // The call was cancelled or answered.
     };
     let target = call.state.trying.clone();
     step(call, |forking, driver| {
-        driver.invite = Some(invite);
-        forking.on_bindings(driver, &target, user, bindings)
+        let call = driver.call.at(driver.call.leg());
+        let invite = Some((invite, router));
+        forking.on_bindings(&mut Driver { call, invite }, &target, user, bindings)
     })
 }
 

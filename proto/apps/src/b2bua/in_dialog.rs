@@ -12,8 +12,9 @@ use super::bridge::{
 };
 use super::dialog_id::{DialogLocation, rewrite_dialog_ids};
 use super::state::{Call, ForwardedRequest};
-use super::{header_policy, refer, reinvite};
+use super::{header_policy, refer, reinvite, transfer};
 use crate::common::{in_dialog_request, retry_later};
+use crate::dialler::internal::is_internal_leg;
 use crate::media::sdp::{SDP, answer_for};
 
 /// The maximum number of in-dialog requests that may be pending on the other leg. More are rejected
@@ -103,6 +104,13 @@ pub(super) fn forward(
     if !triage(call, id, message) {
         return;
     }
+    if call.state.replacement().is_some() {
+        return match method {
+            Method::Update if !call.state.answered => answer_early(call, id, message),
+            Method::Invite => call.respond(id, Reply::new(491)),
+            _ => call.respond(id, retry_later()),
+        };
+    }
     let bridged = bridged_leg(call);
     // Of several forks, only one may change the caller's session.
     let is_free = |(other, leg): (_, &Leg)| {
@@ -134,6 +142,21 @@ pub(super) fn forward(
     if is_glare(call, (other, leg), message) {
         return call.respond(id, Reply::new(491));
     }
+    if is_internal_leg(call, call.leg()) {
+        transfer::remember_codecs(call, message.sdp());
+    }
+    send_copy(call, id, message, other, method, dialog);
+}
+
+/// Sends the current leg's request `id` on the leg `other`, and notes that it awaits the response.
+fn send_copy(
+    call: &mut Call<'_>,
+    id: RequestId,
+    message: &Message,
+    other: LegId,
+    method: Method,
+    dialog: Option<&DialogLocation>,
+) {
     call.state.conversation.reset();
     let (mark, from) = (call.state.next_mark(), call.leg());
     let refer = (method == Method::Refer).then(|| message.cseq_number());

@@ -18,8 +18,9 @@ use super::plan::ROUTE_TASK;
 pub use super::relay_queue::Relayed;
 use super::relay_queue::{self, CalleeKind, DeferredEvent, NeededOp, with_inner};
 use super::transfer::{self, TransferStage};
-use super::{B2bua, State, attempt, reinvite, route_webhook};
+use super::{B2bua, State, attempt, reinvite, replacement, route_webhook};
 use crate::common::unavailable;
+use crate::dialler::internal::is_internal_leg;
 use crate::media::commands::STEPS_SKIPPED;
 use crate::media::commands::{MediaEvent, MediaResponse, StepResult};
 use crate::media::interworking::{self, Offerer};
@@ -67,6 +68,7 @@ impl Relay {
     fn handle_event(&self, call: &mut Call<'_, Relayed>, event: Event) {
         let (leg, looped) = (call.leg(), call.is_looped_back());
         let session = &call.dialog().session;
+        let is_internal = is_internal_leg(call, leg);
         let state = &mut *call.state;
         match &event {
             // A redial offers the engine's ports that the lost callee had.
@@ -82,7 +84,7 @@ impl Relay {
                 message,
                 initial: true,
                 ..
-            } => {
+            } if !is_internal => {
                 (state.joined.caller, state.callee_offered) = (leg, !has_sdp(message));
                 if !self.try_reject(call, event) {
                     call.state.waits = Some(DeferredEvent::Invite { came_back: looped });
@@ -199,12 +201,10 @@ impl Relay {
         };
         let invite = transfer.invite.clone();
         if transfer.stage == TransferStage::Accepted {
-            relay_queue::abandon(call);
-            let state = &mut *call.state;
-            state.retire_session(0);
-            state.retire_session(1);
-            (state.offers, state.callee_offered) = ([None, None], false);
-            transfer::update(&mut state.joined, |one| one.stage = TransferStage::Offering);
+            retire_sessions(call);
+            transfer::update(&mut call.state.joined, |one| {
+                one.stage = TransferStage::Offering
+            });
         }
         let targets = call.state.joined.targets.clone();
         prepare_offers(call.state, &invite, &targets)?;
@@ -229,10 +229,25 @@ impl Relay {
             return Err((index, RelayOp::Attend.into()));
         }
         self.start_transfer(call)?;
+        if replacement::is_starting(&call.state.joined) {
+            relay_queue::release(call)?;
+            retire_sessions(call);
+        }
+        with_inner(call, replacement::advance);
         self.deliver_deferred(call)?;
         relay_queue::release(call)?;
         resync(call)
     }
+}
+
+/// Leaves the sessions of two parties of which one is replaced. The new party may need another
+/// profile or address family.
+fn retire_sessions(call: &mut Call<'_, Relayed>) {
+    relay_queue::abandon(call);
+    let state = &mut *call.state;
+    state.retire_session(0);
+    state.retire_session(1);
+    (state.offers, state.waits, state.callee_offered) = ([None, None], None, false);
 }
 
 /// Returns whether one of the targets has another address family than the only offer.
@@ -285,7 +300,7 @@ fn prepare_offers(
 /// new offer.
 fn resync(call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
     let joined = &call.state.joined;
-    let is_due = joined.answered && !call.state.paused;
+    let is_due = joined.answered && !call.state.paused && joined.replacement().is_none();
     let Some(callee) = joined.callee.filter(|_| is_due) else {
         return Ok(());
     };

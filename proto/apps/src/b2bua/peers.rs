@@ -3,7 +3,7 @@
 //! Several peers can share an address, such as two accounts with one carrier. An incoming call then
 //! names its account, and an outgoing target ends in `;peer=NAME`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use callring_app::{Message, PeerName, PeerRules, Source};
 use callring_sip::Uri;
@@ -100,6 +100,21 @@ pub fn peer_for_target<'p>(peers: &'p [Peer], target: &str) -> Option<&'p Peer> 
         let exact = address.is_some_and(|address| peer.rules.addresses.contains(&address));
         (named != Some(&peer.rules.name), !exact)
     })
+}
+
+/// Returns whether `target` is at a peer that is called, or at one of the `routed` hosts.
+pub(super) fn is_server(
+    peers: &[Peer],
+    mut routed: impl Iterator<Item = SocketAddr>,
+    target: &str,
+) -> bool {
+    if let Some(peer) = peer_for_target(peers, target) {
+        return !peer.rules.addresses.is_empty()
+            || peer.rules.names.iter().any(|name| name.called)
+            || routed.any(|address| peer.is_at(address.ip()));
+    }
+    let own = next_hop_of(target, &[]).address();
+    own.is_some_and(|own| routed.any(|address| address.ip() == own.ip().to_canonical()))
 }
 
 /// Returns the peer that a registered user belongs to, regardless of the source address.

@@ -16,7 +16,8 @@ use super::peers;
 use super::router::{FarmOptions, Router};
 use super::state::{Call, RedialState};
 use crate::common::{ms, retry_later};
-use crate::redial::{HEADERS, Redial, RedialStep, server_lost, start_redial_leg};
+use crate::dialler::rights::{ChosenBy, Priority, Target};
+use crate::redial::{HEADERS, Redial, RedialStep, server_lost};
 
 /// Fires when the next attempt is due.
 const REDIAL_TIMER: TimerId = 7;
@@ -182,7 +183,8 @@ fn advance(router: &dyn Router, call: &mut Call<'_>, redial: &mut RedialState) {
             let mut dial = complete_invite(call, dial, &redial.invite).offer(dialog.session.remote);
             redial.schedule.complete(call, &mut dial);
             super::challenges::select_credentials(router, call, &redial.invite, &mut dial);
-            redial.leg = start_redial_leg(call, router.peer_of(&target), dial);
+            let target = Target::new(&target, ChosenBy::Route);
+            redial.leg = target.start_leg(call, router, dial, Priority::Redial).ok();
         }
         RedialStep::WaitUntil(at) => {
             let wait = at.saturating_sub(ms(call.age()));

@@ -3,11 +3,11 @@
 
 use callring_app::Message;
 use callring_base::sort::DynSort as _;
-use callring_sip::dialog::next_hop_of;
 use callring_sip::{HeaderName, NameAddr};
 use serde::{Deserialize, Serialize};
 
 use super::router::{Redirects, Router};
+use crate::dialler::rights::{ChosenBy, Target};
 
 /// The maximum number of targets, including those already tried, up to which a call follows
 /// redirects.
@@ -44,8 +44,9 @@ impl RedirectHistory {
             let known = found.iter().any(|(_, other)| other == target);
             let tried = self.been.iter().any(|other| other == target);
             let left = self.been.len() + found.len() < FOLLOWED_MAX;
-            let address = next_hop_of(target, &[]).address();
-            let allowed = address.is_some_and(|address| router.may_call(target, address));
+            let allowed = Target::new(target, ChosenBy::Redirect)
+                .check(router)
+                .is_ok();
             if left && allowed && !known && !tried {
                 let q = contact.params.get("q").map(|param| param.text());
                 found.push((weight(q.as_deref()), target.to_owned()));

@@ -42,7 +42,9 @@ type IsCurrent<'a> = &'a dyn Fn(CallSide, &[u8]) -> bool;
 
 /// Sends an offer to a side whose copy of the other side's SDP is stale.
 pub(super) fn sync_sdp(call: &mut Call<'_>, is_current: Option<IsCurrent<'_>>) {
-    let free = call.state.pending.is_empty() && call.state.renewal.is_none();
+    let free = call.state.pending.is_empty()
+        && call.state.renewal.is_none()
+        && call.state.replacement().is_none();
     let (caller, callee) = (call.state.caller, call.state.callee);
     let Some(callee) = callee.filter(|_| call.state.answered && free) else {
         return;

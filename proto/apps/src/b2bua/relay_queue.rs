@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use super::bridge::respond_to_caller;
 use super::state::State;
 use super::transfer::TransferStage;
-use super::{forking, in_dialog};
+use super::{forking, in_dialog, replacement};
 use crate::common::{Body, Fields, in_dialog_request, is_ipv6_target, retry_later};
 use crate::media::commands::MediaProfile;
 use crate::media::interworking::{self, Offerer};
@@ -428,6 +428,9 @@ pub(super) fn fail_first(call: &mut Call<'_, Relayed>, rejection: &Reply) -> boo
         QueuedContent::Request { mark, .. } => with_inner(&mut call.at(to), |call| {
             match call.state.take_pending(|one| one.mark == mark) {
                 Some(request) => call.at(request.from).respond(request.id, rejection.clone()),
+                None if call.state.replacement().is_some() => {
+                    replacement::fail(call, rejection.status)
+                }
                 None => in_dialog::on_response(call, (mark, &Method::Invite), None),
             }
         }),

@@ -16,7 +16,7 @@
 
 use std::time::Duration;
 
-use callring_app::{Dial, LegId, Message, Method, RequestId, TimerId};
+use callring_app::{Callee, Dial, LegId, Message, Method, RequestId, TimerId};
 use callring_sip::HeaderName;
 
 use super::dialog_id::{DialogRef, rewrite_dialog_ids};
@@ -74,14 +74,18 @@ pub(super) type LookupResult = (LegId, RequestId, Option<FoundDialog>);
 
 /// Handles a lookup signal from another call. Returns the result if it completes one of our
 /// lookups.
-pub(super) fn on_signal(call: &mut Call<'_>, body: &[u8]) -> Option<LookupResult> {
+pub(super) fn on_signal(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    body: &[u8],
+) -> Option<LookupResult> {
     match serde_json::from_slice(body).ok()? {
         LookupSignal::WhoHas {
             dialog,
             asker,
             mark,
         } => {
-            let place = locate(call, dialog.name).filter(|_| admits(call, dialog.by));
+            let place = locate(router, call, dialog.name).filter(|_| admits(call, dialog.by));
             dialog_lookup::respond(call, (&asker, mark), place);
             None
         }
@@ -135,11 +139,29 @@ pub(super) fn direct_to_dialog(call: &Call<'_>, mut dial: Dial, invite: &Message
     dial
 }
 
-fn locate(call: &Call<'_>, name: DialogRef) -> Option<FoundDialog> {
-    let state = &*call.state;
-    let any_fork = |leg| state.forks().next().filter(|_| leg == state.caller);
-    let other_leg = |leg| state.other_leg(leg).or_else(|| any_fork(leg));
-    let (leg, found) = dialog_lookup::locate(call, name, other_leg)?;
-    let user = transfer::user_of(call, leg);
-    Some(FoundDialog { user, ..found })
+fn locate(router: &dyn Router, call: &mut Call<'_>, name: DialogRef) -> Option<FoundDialog> {
+    let (state, mut named) = (&*call.state, None);
+    let other_leg = |leg| {
+        named = Some(leg);
+        match leg == state.caller {
+            true if state.transfer().is_some() => None,
+            true => state.other_leg(leg).or_else(|| state.forks().next()),
+            false => state.is_callee(leg).then_some(state.caller),
+        }
+    };
+    let (leg, mut found) = dialog_lookup::locate(call, name, other_leg)?;
+    found.user = transfer::user_of(call, leg);
+    found.executes_transfers =
+        named.is_some_and(|leg| transfer::executes_refer(router, &call.at(leg)));
+
+    // A UA's own GRUU leads to that UA.
+    let registered = call
+        .context()
+        .books
+        .registered_target(&found.location.target);
+    if let Some(callee) = registered.as_deref().and_then(Callee::of) {
+        let is_own = found.user.as_deref() == Some(callee.user);
+        found.is_elsewhere &= !(is_own && found.location.routes.is_empty());
+    }
+    Some(found)
 }

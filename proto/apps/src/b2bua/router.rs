@@ -205,6 +205,12 @@ pub trait Router: Send + Sync + 'static {
         self.peer_at(address.ip()).is_some()
     }
 
+    /// Returns whether calls are routed to the host of `target`, or to its peer.
+    #[doc(hidden)]
+    fn is_server(&self, target: &str) -> bool {
+        self.peer_of(target).is_some()
+    }
+
     /// Returns the name of the peer at this source or target address.
     fn peer_at(&self, address: IpAddr) -> Option<&str> {
         let _ = address;

@@ -167,6 +167,10 @@ impl Router for Routes {
         self.peer_at(address.ip()).is_some() || self.target_addresses().any(|one| one == address)
     }
 
+    fn is_server(&self, target: &str) -> bool {
+        peers::is_server(&self.peers, self.target_addresses(), target)
+    }
+
     fn user_at(&self, target: &str) -> Option<String> {
         let uri = Uri::parse(target).ok().filter(|uri| uri.port.is_none())?;
         let host = uri.host.as_str().to_ascii_lowercase();

@@ -8,14 +8,18 @@ use callring_base::extension::{ExtensionError, Extensions};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use super::dialog_id::DialogLocation;
+use super::dialog_id::{DialogLocation, DialogRef};
 use super::header_policy::HeaderPolicy;
 use super::identity::Parties;
 use super::offer_answer::SdpSync;
 use super::redirect::RedirectHistory;
+use super::replacement::Replacement;
+use super::router::Redirects;
 use super::transfer::Transfer;
 use crate::dialler::forking::Forking;
+use crate::dialler::internal::InternalTarget;
 use crate::dialler::{FailoverPolicy, is_better};
+use crate::media::codecs::Codecs;
 use crate::redial::Redial;
 
 /// The handle on a B2BUA call.
@@ -66,7 +70,7 @@ pub struct State {
     pub(super) trail: RedirectHistory,
     /// Requests that refer to another call's dialog and wait for its lookup.
     pub(super) asked: Vec<PendingLookup>,
-    /// The dialog that this call replaces or joins.
+    /// The dialog that this call replaces or joins. It has no target if the route's are dialled.
     pub(super) replaces: Option<DialogLocation>,
     /// The forking state while a registered user's contacts ring.
     pub(super) ringing: Option<Forking<LegId>>,
@@ -105,6 +109,11 @@ pub(super) struct StateExtension {
     /// The user whose dialog the current transfer replaces.
     pub(super) replaced_user: Option<String>,
     pub(super) transfer: Option<Box<Transfer>>,
+    /// The call that is dialled in place of the targets, until it sends a final response.
+    pub(super) internal_target: Option<Box<InternalTarget>>,
+    pub(super) replacement: Option<Replacement>,
+    /// The codecs of the parties, if callring executes the transfers of one of them.
+    pub(super) codecs: Vec<(LegId, Codecs)>,
 }
 
 static NO_EXTENSION: LazyLock<StateExtension> = LazyLock::new(StateExtension::default);
@@ -144,7 +153,8 @@ macro_rules! extension_fields {
 
 extension_fields!(
     1 => failover, 2 => has_rung, 3 => executes_transfers, 4 => transfers, 5 => forwards,
-    6 => users, 7 => replaced_user, 8 => transfer
+    6 => users, 7 => replaced_user, 8 => transfer, 9 => internal_target, 10 => replacement,
+    11 => codecs
 );
 
 /// The first two variants have the encoding of a `bool`, which release 3bb3eee reads here.
@@ -226,6 +236,27 @@ impl State {
         self.targets = vec![dialog.target.clone()];
         self.replaces = Some(dialog);
         self.tail.redial = None; // No other server has the dialog that is replaced.
+        self.trail.redirects = Redirects::Pass; // The route trusts only its own targets.
+    }
+
+    /// Keeps the targets of the route, and sends them the ID of this dialog.
+    pub(super) fn pass_dialog_id(&mut self, name: DialogRef) {
+        self.replaces = Some(DialogLocation {
+            name,
+            ..DialogLocation::default()
+        });
+        self.tail.redial = None;
+    }
+
+    /// Dials another call. The targets remain for the case that it declines.
+    pub(super) fn set_internal_target(&mut self, target: InternalTarget) {
+        self.tail
+            .update(|extension| extension.internal_target = Some(Box::new(target)));
+        self.tail.redial = None;
+    }
+
+    pub(super) fn replacement(&self) -> Option<Replacement> {
+        self.tail.extension().replacement
     }
 
     pub(super) fn transfer(&self) -> Option<&Transfer> {
@@ -241,8 +272,13 @@ impl State {
         let forking = self.ringing.as_ref();
         match leg == self.caller {
             true => self.callee.or_else(|| forking?.early_fork()),
-            false => (Some(leg) == self.callee || self.is_fork(leg)).then_some(self.caller),
+            false => self.is_callee(leg).then_some(self.caller),
         }
+    }
+
+    /// Returns whether `leg` is the callee or a ringing fork.
+    pub(super) fn is_callee(&self, leg: LegId) -> bool {
+        self.callee == Some(leg) || self.is_fork(leg)
     }
 
     /// Returns whether `leg` is a ringing fork.

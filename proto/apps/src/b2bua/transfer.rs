@@ -12,15 +12,18 @@ use callring_sip::uri::user_address;
 use callring_sip::{HeaderName, NameAddr, status};
 use serde::{Deserialize, Serialize};
 
-use super::dialog_id::DialogRef;
+use super::bridge::is_present;
+use super::dialog_id::{DialogRef, USER_TO_USER, refer_to_fields};
 use super::dialog_lookup::{self, FoundDialog};
 use super::identity::Parties;
 use super::plan;
 use super::relay_queue::ack_with_previous_sdp;
+use super::replacement::Replacement;
 use super::router::Router;
 use super::state::{Call, State};
 use crate::common::{retry_later, uri_of};
-use crate::media::sdp::without_hold;
+use crate::dialler::internal::is_internal_leg;
+use crate::media::codecs::Codecs;
 
 /// The maximum number of REFERs of one call that are executed or rejected by the dial plan.
 const TRANSFERS_MAX: u8 = 16;
@@ -54,9 +57,11 @@ pub(super) enum TransferStage {
     Dialling,
 }
 
-/// Returns whether callring executes the REFERs and redirects of the UA at `source`.
+/// Returns whether callring executes the REFERs and redirects of the current leg's UA, which is at
+/// `source`. Only the call at the other end of an internal leg knows the rights of its UA.
 pub(super) fn is_executed(router: &dyn Router, call: &Call<'_>, source: Source<'_>) -> bool {
-    call.state.tail.extension().executes_transfers || router.executes_transfers(source)
+    (call.state.tail.extension().executes_transfers || router.executes_transfers(source))
+        && !is_internal_leg(call, call.leg())
 }
 
 /// Returns the user at the end of `leg`: the one that has authenticated, or that was dialled.
@@ -64,7 +69,7 @@ pub(super) fn user_of(call: &Call<'_>, leg: LegId) -> Option<String> {
     let authenticated = call.context().user.filter(|(one, _)| *one == leg);
     let mut known = call.state.tail.extension().users.iter();
     let known = authenticated.or_else(|| known.find(|(one, _)| *one == leg));
-    let is_dialled = call.state.callee == Some(leg) || call.state.is_fork(leg);
+    let is_dialled = call.state.is_callee(leg) && !is_internal_leg(call, leg);
     let dialled = Callee::of(&call.state.trying).filter(|_| is_dialled);
     let dialled = dialled.map(|one| one.user.to_owned());
     known.map(|(_, user)| user.clone()).or(dialled)
@@ -113,9 +118,45 @@ pub(super) fn warn(call: &mut Call<'_>, text: &str) {
     call.push_command(Command::Warning(text.to_owned()));
 }
 
-fn is_present(call: &Call<'_>, leg: LegId) -> bool {
-    let leg = call.context().legs.leg(leg);
-    leg.is_some_and(|leg| leg.ended().is_none() && !leg.is_ending())
+/// Counts a transfer, or returns the status of its rejection.
+pub(super) fn count(call: &mut Call<'_>) -> Result<(), u16> {
+    if call.state.tail.extension().transfers >= TRANSFERS_MAX {
+        warn(call, &format!("the call has had {TRANSFERS_MAX} transfers"));
+        return Err(403);
+    }
+    call.state.tail.update(|extension| extension.transfers += 1);
+    Ok(())
+}
+
+/// Remembers the codecs of the caller and of the current leg, if either may transfer the call.
+pub(super) fn on_bridged(router: &dyn Router, call: &mut Call<'_>) {
+    let legs = [call.state.caller, call.leg()];
+    if !legs
+        .iter()
+        .any(|leg| executes_refer(router, &call.at(*leg)))
+        && call.state.tail.extension().transfers == 0
+    {
+        return;
+    }
+    for leg in legs {
+        // The first SDP of an internal leg may be a placeholder.
+        if !is_internal_leg(call, leg) {
+            let call = &mut call.at(leg);
+            remember_codecs(call, &call.dialog().session.remote);
+        }
+    }
+}
+
+/// Remembers the codecs in the first SDP of the current leg's UA.
+pub(super) fn remember_codecs(call: &mut Call<'_>, sdp: &[u8]) {
+    let (own, legs) = (call.leg(), call.context().legs);
+    call.state.tail.update(|extension| {
+        let codecs = &mut extension.codecs;
+        codecs.retain(|(leg, _)| legs.leg(*leg).is_some());
+        if !sdp.is_empty() && codecs.iter().all(|(leg, _)| *leg != own) {
+            codecs.push((own, Codecs::of(sdp)));
+        }
+    });
 }
 
 /// Responds to the current leg's REFER, and prepares the transfer. `found` is the dialog that its
@@ -134,11 +175,9 @@ pub(super) fn on_refer(
     let Some(transferee) = transferee.filter(|_| is_set_up) else {
         return call.respond(id, retry_later());
     };
-    if call.state.tail.extension().transfers >= TRANSFERS_MAX {
-        warn(call, &format!("the call has had {TRANSFERS_MAX} transfers"));
-        return call.respond(id, Reply::new(403));
+    if let Err(status) = count(call) {
+        return call.respond(id, Reply::new(status));
     }
-    call.state.tail.update(|extension| extension.transfers += 1);
     let refer_to = NameAddr::parse(refer.header_named("Refer-To").unwrap_or_default());
     let refer_to = refer_to
         .as_ref()
@@ -222,6 +261,8 @@ fn successor(call: &Call<'_>, transferee: LegId) -> State {
     next.tail.update(|extension| {
         extension.executes_transfers = state.tail.extension().executes_transfers;
         extension.transfers = state.tail.extension().transfers;
+        extension.codecs.clone_from(&state.tail.extension().codecs);
+        extension.codecs.retain(|(leg, _)| *leg == transferee);
         extension.users = Vec::from_iter(user_of(call, transferee).map(|one| (transferee, one)));
     });
     next
@@ -237,19 +278,25 @@ fn route(
     user: Option<String>,
     found: Option<FoundDialog>,
 ) -> Result<(Message, Option<Task>), Reply> {
+    let internal = found
+        .as_ref()
+        .and_then(|found| found.internal_target(refer));
     // A UA does not let anyone replace an early dialog that it has not initiated (RFC 3891 3).
-    let found = found.filter(|one| !one.is_early);
+    let found = found.filter(|found| !found.is_early && internal.is_none());
     let named = DialogRef::named_by(refer);
     let replaces = found.as_ref().map(|one| one.location.name.clone());
     let replaces = replaces.or(named.filter(|name| dialog_lookup::is_foreign(call, name)));
     let mut fields = vec![("Referred-By".to_owned(), by.to_owned())];
     fields.extend(replaces.map(|name| ("Replaces".to_owned(), name.text())));
+    fields.extend(refer_to_fields(refer, USER_TO_USER));
     let request = plan::invite_for(to, by, &fields, &[]);
     if call.state.parties.caller.hides_name() {
         fields.push(("Privacy".to_owned(), "id".to_owned()));
     }
+    let codecs = call.state.tail.extension().codecs.first();
+    let codecs = codecs.map(|(_, codecs)| codecs.clone()).unwrap_or_default();
     let dialog = call.at(call.state.caller).dialog();
-    let offer = without_hold(&dialog.session.remote);
+    let offer = codecs.transfer_offer(&dialog.session.remote);
     let invite = plan::invite_for(to, &dialog.remote_uri, &fields, &offer);
     let (request, invite) = request.zip(invite).ok_or_else(|| Reply::new(400))?;
     let source = Source {
@@ -257,14 +304,22 @@ fn route(
         ..call.source()
     };
     let routed = plan::apply(router, call, (&request, source), &invite);
-    let Some(found) = found else {
+
+    // The transferor is connected to the consulted party, so it needs no route to it.
+    if let Some(internal) = internal {
+        if matches!(routed, Ok(Some(_))) {
+            call.state.targets.clear(); // The route's webhook has not allowed them.
+        }
+        call.state.set_internal_target(internal);
+        return Ok((invite, None));
+    }
+    let Some(found) = found.filter(|found| found.is_callable(call, router)) else {
         let task = routed?;
         let has_target = task.is_some() || !call.state.targets.is_empty();
         return has_target
             .then_some((invite, task))
             .ok_or_else(|| Reply::new(480));
     };
-    // The transferor is connected to that party, so it needs no route to it.
     call.state.ring_ms = call.state.ring_ms.max(10_000);
     call.state.tail.update(|one| one.replaced_user = found.user);
     call.state.replace_dialog(found.location);
@@ -278,7 +333,7 @@ pub(super) fn update(state: &mut State, change: impl FnOnce(&mut Transfer)) {
 }
 
 /// Ends the exchanges between the two legs that are in progress.
-fn detach(call: &mut Call<'_>) {
+pub(super) fn detach(call: &mut Call<'_>) {
     for request in std::mem::take(&mut call.state.pending) {
         call.at(request.from).respond(request.id, retry_later());
     }
@@ -368,7 +423,13 @@ pub(super) fn on_release_timer(call: &mut Call<'_>) {
     }
     let transfer = call.state.tail.extension().transfer.as_ref();
     let waiting = transfer.map(|one| one.transferor.0);
-    let needed = [Some(call.state.caller), call.state.callee, waiting];
+    let replaced = call.state.replacement().and_then(Replacement::replaced_leg);
+    let needed = [
+        Some(call.state.caller),
+        call.state.callee,
+        waiting,
+        replaced,
+    ];
     let is_spare = |(id, leg): &(LegId, &Leg)| {
         let is_answered = leg.has_received_2xx() || !leg.is_outgoing();
         is_answered && !needed.contains(&Some(*id))

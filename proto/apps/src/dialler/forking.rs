@@ -50,7 +50,8 @@ pub(crate) trait ForkDriver<Id> {
 /// A driver that can start INVITEs.
 pub(crate) trait ForkDialler<Id>: ForkDriver<Id> {
     /// Dials a binding over the flow on which it registered or, if `is_direct`, at its Contact.
-    fn dial(&mut self, binding: &Binding, is_direct: bool) -> Id;
+    /// Returns `None` if the binding may not be called.
+    fn dial(&mut self, binding: &Binding, is_direct: bool) -> Option<Id>;
 }
 
 /// Why forking has ended without an answer. No fork is left, and the failure has been recorded.
@@ -239,7 +240,9 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
 
     /// Dials a binding over the flow on which it registered.
     fn ring(&mut self, driver: &mut impl ForkDialler<Id>, binding: &Binding) {
-        self.add(driver.dial(binding, false), binding);
+        if let Some(leg) = driver.dial(binding, false) {
+            self.add(leg, binding);
+        }
         driver.set_timer(ForkTimer::Probe, PROBE_DELAY);
         self.called.push(binding.id);
         if binding.wake.is_some() && !self.sleepers.contains(&binding.phone) {
@@ -253,8 +256,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             && self.sought.len() < FORKS_MAX
             && self.sought.iter().all(|(_, id)| *id != binding.id)
             && self.legs.iter().all(|one| one.phone != binding.phone)
+            && let Some(leg) = driver.dial(binding, true)
         {
-            let leg = driver.dial(binding, true);
             self.add(leg, binding);
             self.sought.push((leg, binding.id));
         }

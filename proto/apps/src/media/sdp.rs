@@ -1,5 +1,8 @@
 //! Reads and compares the SDP of UAs (RFC 3264), and answers an offer from known SDP.
 
+use std::net::Ipv4Addr;
+
+use callring_sip::sdp::Media;
 use callring_sip::sdp::description::{DIRECTIONS, Description, Stream, direction};
 
 pub(crate) const SDP: &str = "application/sdp";
@@ -83,6 +86,44 @@ pub(crate) fn without_hold(sdp: &[u8]) -> Vec<u8> {
     sdp.split_inclusive(|byte| *byte == b'\n')
         .flat_map(line)
         .collect()
+}
+
+/// Returns media at the discard port. It is not marked inactive, because the UA's answer is later
+/// offered to its partner.
+pub(crate) fn discard_media() -> Media {
+    Media::at((Ipv4Addr::LOCALHOST, 9))
+}
+
+/// Answers `offer` with its own formats and the discard port, until a re-INVITE follows.
+pub(crate) fn placeholder_answer(offer: &[u8]) -> String {
+    let mut answer = Description::parse(without_hold(offer));
+    for line in answer
+        .session
+        .iter_mut()
+        .filter(|line| line.starts_with("o="))
+    {
+        "o=- 1 1 IN IP4 127.0.0.1".clone_into(line);
+    }
+
+    for stream in answer
+        .streams
+        .iter_mut()
+        .filter(|stream| stream.is_enabled())
+    {
+        let key = stream
+            .value("a=crypto:")
+            .map(|key| format!("a=crypto:{key}"));
+        let role = stream
+            .value("a=setup:")
+            .map(|_| "a=setup:passive".to_owned());
+        let dropped = ["a=candidate:", "a=crypto:", "a=rtcp:", "a=setup:", "a=ssrc"];
+        stream
+            .lines
+            .retain(|line| !dropped.iter().any(|start| line.starts_with(start)));
+        stream.lines.extend(key.into_iter().chain(role));
+        "9".clone_into(&mut stream.port);
+    }
+    answer.to_string()
 }
 
 /// Returns whether the SDP's first media address is IPv6, or `None` if it has none.

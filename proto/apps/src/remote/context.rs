@@ -33,10 +33,11 @@ use super::task_payloads::{
     SIGNAL_TASK, push_task,
 };
 use super::uploads::Uploads;
-use super::{conference, prompt_loads, redial, streams};
+use super::{conference, prompt_loads, redial, replacement, streams};
 use crate::b2bua::Router;
 use crate::common::{Ms, is_due, ms, unavailable};
 use crate::dialler::forking::log_push_failure;
+use crate::dialler::internal::is_internal_leg;
 use crate::media::commands::{DELIVER_RECORDING, MediaEvent};
 use crate::media::conference::LEAVE_ROOM;
 use crate::media::profile::drops_encryption;
@@ -81,13 +82,13 @@ impl EventContext<'_> {
             cdr: &mut state.cdr,
             numbers: &mut state.numbers,
             settings: self.settings,
+            router: self.router,
             now: self.now,
         };
         let setup = LegSetup {
             legs,
             origin: &mut state.origin,
             engine: &mut state.engine,
-            router: self.router,
         };
         let uploads = Uploads {
             outbox: &mut state.uploads,
@@ -151,6 +152,9 @@ impl EventContext<'_> {
                 message,
                 initial,
             } => match party {
+                _ if initial && is_internal_leg(&self.call, self.call.leg()) => {
+                    replacement::on_invite(&mut self.setup(), id, &message);
+                }
                 _ if initial => self.setup().on_incoming(id, &message),
                 Some(at) => self.on_request(at, id, &message),
                 None => self.call.respond(id, Reply::new(200)), // From a fork that still rings.

@@ -112,13 +112,13 @@ impl<Lines> ForkDriver<LineId> for Driver<'_, '_, '_, Lines> {
 }
 
 impl ForkDialler<LineId> for Driver<'_, '_, '_, &mut LineSession> {
-    fn dial(&mut self, binding: &Binding, _: bool) -> LineId {
+    fn dial(&mut self, binding: &Binding, _: bool) -> Option<LineId> {
         let line = self.lines.new_line();
         self.dialing.add_fork(line, Some(binding));
         let lookup = self.dialing.lookup.get_or_insert_default();
         lookup.called.retain(|one| *one != binding.phone);
         lookup.called.push(binding.phone);
-        line
+        Some(line)
     }
 }
 
@@ -179,6 +179,10 @@ impl Dialing {
 
     pub(super) fn add_target(&mut self, target: String) {
         self.untried.push(target);
+    }
+
+    pub(super) fn drop_targets(&mut self) {
+        self.untried.clear();
     }
 
     pub(super) fn new(dial: commands::Dial) -> Self {

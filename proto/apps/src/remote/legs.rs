@@ -4,8 +4,6 @@
 //! With media engines, each UA negotiates with its own line on the engine. Without them, joined UAs
 //! receive each other's SDP (RFC 3725), and a lone UA receives SDP for the discard port.
 
-use std::net::Ipv4Addr;
-
 use bytes::Bytes;
 use callring_app::{
     Call, Command, EndCause, HangupOptions, Leg, Message, Method, RedialStage, Reply, RequestId,
@@ -13,7 +11,6 @@ use callring_app::{
 use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::dialog::Session;
 use callring_sip::dialog::origin::same_except_origin;
-use callring_sip::sdp::Media;
 use serde_json::Value;
 
 use super::arguments::BODY_MAX;
@@ -29,12 +26,15 @@ use super::party::{Counter, Parties, Party, PartyStage, PendingRequest, Referrer
 use super::party_stream::Membership;
 use super::settings::Settings;
 use super::task_payloads::{CONNECT_TASK, push_task};
+use crate::b2bua::Router;
 use crate::common::{Fields, Ms, in_dialog_request, retry_later};
+use crate::dialler::internal::is_internal_leg;
+use crate::media::codecs::Codecs;
 use crate::media::commands::LineId;
 use crate::media::conference::{Exit, Participant, ROOM_FULL};
 use crate::media::ivr::Recording;
 use crate::media::payload_types::renumbered_offer;
-use crate::media::sdp::{SDP, answer_for};
+use crate::media::sdp::{SDP, answer_for, discard_media, placeholder_answer, without_hold};
 
 /// The maximum number of outstanding application requests per leg.
 const PENDING_MAX: usize = 8;
@@ -42,12 +42,6 @@ const PENDING_MAX: usize = 8;
 const OUTCOME_TIMEOUT: Ms = 120_000;
 /// The size limit for an SDP answer that is stored in the state.
 pub(super) const ANSWER_MAX: usize = 8 * 1024;
-
-/// Returns media at the discard port. It is not marked inactive, because the UA's answer is later
-/// offered to its partner.
-fn discard_media() -> Media {
-    Media::at((Ipv4Addr::LOCALHOST, 9))
-}
 
 /// Sends the SIP messages of the call's parties, and queues the events that result. A party is
 /// addressed by its index in `parties`.
@@ -62,6 +56,7 @@ pub(super) struct Legs<'a> {
     pub(super) cdr: &'a mut Cdr,
     pub(super) numbers: &'a mut Counter,
     pub(super) settings: &'a Settings,
+    pub(super) router: &'a dyn Router,
     pub(super) now: Ms,
 }
 
@@ -184,7 +179,7 @@ impl<'a> Legs<'a> {
 
     pub(super) fn transfer(&mut self, at: usize, to: &str, mut headers: Fields) {
         headers.push(("Refer-To".to_owned(), format!("<{to}>")));
-        let is_allowed = self.settings.may_dial(to);
+        let is_allowed = self.settings.target(to).check(self.router).is_ok();
         self.send(at, (Method::Refer, headers, None), is_allowed);
     }
 
@@ -378,9 +373,9 @@ impl<'a> Legs<'a> {
             ..300 => 487,
             status => status,
         };
-        let kind = match party.ext.replaces.take() {
-            Some(_) => TransferKind::Attended,
-            None => TransferKind::Blind,
+        let kind = match (party.ext.replaces.take(), party.ext.internal_target.take()) {
+            (None, None) => TransferKind::Blind,
+            _ => TransferKind::Attended,
         };
         let Some(Referrer {
             party: number,
@@ -420,6 +415,7 @@ impl<'a> Legs<'a> {
         self.parties.unjoin(other);
         for (at, partner) in pairs {
             self.answer_call(at);
+            self.remember_codecs(at);
             if self.parties[at].two_way_stream().is_some() {
                 self.end_stream(at, "joined", None);
             }
@@ -431,6 +427,15 @@ impl<'a> Legs<'a> {
             let party = &mut self.parties[at];
             (party.partner, party.is_held) = (Some(number), party.is_held && waits);
             party.sdp.mark_stale();
+        }
+    }
+
+    /// Remembers the codecs of a party that may be transferred. An engine would offer its own.
+    pub(super) fn remember_codecs(&mut self, at: usize) {
+        let is_needed = !self.settings.media && !self.settings.dial_to.is_empty();
+        if let Some(session) = self.session(at).filter(|_| is_needed) {
+            let codecs = &mut self.parties[at].ext.codecs;
+            codecs.get_or_insert_with(|| Codecs::of(&session.remote));
         }
     }
 
@@ -583,8 +588,14 @@ impl<'a> Legs<'a> {
 
     /// Returns the offer for a party when there are no engines.
     pub(super) fn direct_offer(&self, at: usize) -> Bytes {
-        let sdp = self.partner_sdp(at);
-        sdp.unwrap_or_else(|| discard_media().offer().into())
+        let Some((sdp, partner)) = self.partner_sdp(at).zip(self.parties.partner_of(at)) else {
+            return discard_media().offer().into();
+        };
+        if self.parties[at].referrer.is_none() {
+            return sdp;
+        }
+        let codecs = self.parties[partner].ext.codecs.clone();
+        codecs.unwrap_or_default().transfer_offer(&sdp).into()
     }
 
     /// Answers from the partner's last SDP, and updates the partner afterwards.
@@ -592,9 +603,21 @@ impl<'a> Legs<'a> {
         let Some(known) = self.partner_sdp(at) else {
             return self.reply_to_offer(at, Reply::accept(request, &discard_media()));
         };
+        // After a replacement, the partner's SDP is still the one for the replaced endpoint.
+        let party = &self.parties[at];
+        let is_replacement = party.is_ringing()
+            && party
+                .leg
+                .is_some_and(|leg| is_internal_leg(&self.call, leg));
+        let known = if is_replacement {
+            without_hold(&known).into()
+        } else {
+            known
+        };
         match answer_for(&known, request.sdp()) {
             Some(answer) => self.respond_with_sdp(at, answer),
             None if request.sdp().is_empty() => return self.respond_with_sdp(at, known),
+            None if is_replacement => self.respond_with_sdp(at, placeholder_answer(request.sdp())),
             None => return self.reply_to_offer(at, Reply::new(488)),
         }
         if let Some(partner) = self.parties.partner_of(at) {

@@ -12,8 +12,12 @@ use super::events::{AppEvent, LegCdr, PromptFailure, StoredEvent};
 use super::inbox::{Inbox, InboxEntry};
 use super::negotiation::Negotiation;
 use super::party_stream::{Membership, Stream};
+use super::settings::Settings;
 use crate::b2bua::dialog_id::DialogLocation;
 use crate::common::{Body, Fields, Ms, is_default};
+use crate::dialler::internal::InternalTarget;
+use crate::dialler::rights::{ChosenBy, Target};
+use crate::media::codecs::Codecs;
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::ivr::{DigitCollector, Playback};
 
@@ -142,6 +146,12 @@ pub(super) struct PartyExtension {
     /// The dialog that it is dialled to replace, in an attended transfer.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) replaces: Option<DialogLocation>,
+    /// The call that is dialled as its first target, in an attended transfer.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) internal_target: Option<InternalTarget>,
+    /// The codecs that its UA had when it was first bridged without an engine.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) codecs: Option<Codecs>,
     /// The URIs of the party that has transferred a call to it, and of that REFER's target.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) referral_uris: Option<[String; 2]>,
@@ -230,6 +240,18 @@ impl Party {
 
     pub(super) fn membership_mut(&mut self) -> Option<&mut Membership> {
         self.ext.stream.as_mut()?.room.as_deref_mut()
+    }
+
+    /// Returns one of its targets, with the party that has chosen it.
+    pub(super) fn target<'a>(&'a self, uri: &'a str, settings: &'a Settings) -> Target<'a> {
+        let dial_to = &settings.dial_to;
+        let chosen_by = match (&self.ext.internal_target, &self.ext.replaces) {
+            (Some(_), _) => ChosenBy::OtherCall,
+            (None, Some(DialogLocation { routes, .. })) => ChosenBy::Dialog { routes },
+            (None, None) if self.referrer.is_some() => ChosenBy::Transferor { dial_to },
+            (None, None) => ChosenBy::Application { dial_to },
+        };
+        Target::new(uri, chosen_by)
     }
 
     pub(super) fn forks(&self) -> impl Iterator<Item = &Fork> {

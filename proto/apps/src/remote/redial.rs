@@ -6,7 +6,6 @@ use super::dialing::Dialing;
 use super::legs::Legs;
 use super::negotiation::Negotiation;
 use super::party::PartyStage;
-use crate::b2bua::Router;
 use crate::redial::RedialStep;
 
 /// Starts the redial of a party whose leg has ended. Returns false if it has none.
@@ -36,7 +35,7 @@ pub(super) fn start(legs: &mut Legs<'_>, at: usize) -> bool {
 
 /// Selects the next target if the party is being redialled. Returns false if it is, and has none
 /// now.
-pub(super) fn select_target(legs: &mut Legs<'_>, router: &dyn Router, at: usize) -> bool {
+pub(super) fn select_target(legs: &mut Legs<'_>, at: usize) -> bool {
     let party = &mut legs.parties[at];
     let redial = party.ext.redial.as_mut();
     let redial = redial.filter(|one| one.schedule.is_running());
@@ -46,7 +45,7 @@ pub(super) fn select_target(legs: &mut Legs<'_>, router: &dyn Router, at: usize)
     redial.wait = None;
     match redial
         .schedule
-        .step(&mut legs.call, |to| router.peer_of(to))
+        .step(&mut legs.call, |to| legs.router.peer_of(to))
     {
         RedialStep::Dial(target) => {
             dialing.add_target(target);

@@ -1,8 +1,8 @@
 //! A transfer by a bridged UA (RFC 3515, RFC 5589). Its partner is separated from it, and the
 //! target is dialled for the partner. If that fails, the two are bridged again.
 //!
-//! In an attended transfer, the target is the UA of the dialog that Replaces names. That dialog is
-//! looked up first, in whichever call of the cluster has it.
+//! In an attended transfer, the target is the call that has the dialog that Replaces names. That
+//! dialog is looked up first (SIP.md S7).
 
 use callring_app::{Message, Reply, RequestId};
 
@@ -12,11 +12,24 @@ use super::context::EventContext;
 use super::events::{AppEvent, truncate};
 use super::inbox::InboxEntry;
 use super::party::{PendingReferral, Referrer};
-use crate::b2bua::dialog_id::DialogRef;
+use super::replacement;
+use crate::b2bua::dialog_id::{DialogLocation, DialogRef, USER_TO_USER, refer_to_fields};
 use crate::b2bua::dialog_lookup::{
     self, DialogQuery, FoundDialog, LOOKUP_TIMEOUT, LookupSignal, Requester, is_participant,
 };
-use crate::common::{Headers, header_uri, ms, retry_later};
+use crate::common::{Fields, Headers, header_uri, ms, retry_later};
+use crate::dialler::internal::InternalTarget;
+use crate::dialler::rights::{ChosenBy, Target};
+
+/// What is dialled for a REFER.
+struct Destination {
+    /// The URI that the application and the CDR show.
+    to: String,
+    targets: Vec<String>,
+    headers: Fields,
+    internal: Option<InternalTarget>,
+    dialog: Option<DialogLocation>,
+}
 
 impl EventContext<'_> {
     pub(super) fn on_refer(&mut self, at: usize, id: RequestId, refer: &Message) {
@@ -89,8 +102,7 @@ impl EventContext<'_> {
                 asker,
                 mark,
             } => {
-                let parties = &self.state.parties;
-                let partner = |leg| parties[parties.partner_of(parties.on_leg(leg)?)?].leg;
+                let partner = |leg| replacement::other_leg(&self.state.parties, leg);
                 let found = dialog_lookup::locate(&self.call, dialog.name, partner);
                 // Only a UA of this call may take a party out of the application's control.
                 let found = found.filter(|_| match dialog.by {
@@ -103,28 +115,56 @@ impl EventContext<'_> {
         }
     }
 
+    /// Returns the destination of a REFER, unless it is invalid or its sender may not call it.
+    fn destination(&self, refer: &Message, found: Option<FoundDialog>) -> Option<Destination> {
+        let named = DialogRef::named_by(refer);
+        let mut headers = refer_to_fields(refer, USER_TO_USER);
+        let refer_to = header_uri(refer, "Refer-To");
+        let to = match found.as_ref().and_then(|found| found.party.clone()) {
+            Some(consulted) => consulted,
+            None if named.is_none() && headers.is_empty() => refer_to.to_owned(),
+            None => refer_to.split('?').next()?.to_owned(),
+        };
+
+        let internal = found
+            .as_ref()
+            .and_then(|found| found.internal_target(refer));
+        // A UA does not let anyone replace an early dialog that it has not initiated.
+        let found = found.filter(|found| !found.is_early && internal.is_none());
+        let is_foreign = |name: &DialogRef| dialog_lookup::is_foreign(&self.call, name);
+        let replaces = found.as_ref().map(|found| found.location.name.clone());
+        let replaces = replaces.or(named.filter(is_foreign));
+        headers.extend(replaces.map(|name| ("Replaces".to_owned(), name.text())));
+        let dialog = found.filter(|found| found.is_callable(&self.call, self.router));
+        let dialog = dialog.map(|found| found.location);
+
+        let dial_to = &self.settings.dial_to;
+        let is_allowed = Target::new(&to, ChosenBy::Transferor { dial_to })
+            .check(self.router)
+            .is_ok();
+        let mut targets = Vec::from_iter(internal.as_ref().map(|target| target.uri.clone()));
+        match &dialog {
+            Some(dialog) => targets.push(dialog.target.clone()),
+            None => targets.extend(is_allowed.then(|| to.clone())),
+        }
+
+        let is_plain = headers
+            .iter()
+            .all(|(_, value)| !value.contains(char::is_control));
+        let is_valid = is_uri(&to) && !to.contains('?') && truncate(&to) == to && is_plain;
+        (is_valid && !targets.is_empty()).then_some(Destination {
+            to,
+            targets,
+            headers,
+            internal,
+            dialog,
+        })
+    }
+
     /// Dials the target of a REFER for the party's partner, and returns the response to the REFER.
     fn transfer(&mut self, at: usize, refer: &Message, found: Option<FoundDialog>) -> Reply {
-        let named = DialogRef::named_by(refer);
-        let refer_to = header_uri(refer, "Refer-To");
-        let consulted = found.as_ref().and_then(|one| one.party.clone());
-        let to = match &named {
-            Some(_) => consulted.as_deref().or(refer_to.split('?').next()),
-            None => Some(refer_to),
-        };
-        let to = to.unwrap_or_default();
-        // A UA does not let anyone replace an early dialog that it has not initiated.
-        let dialog = found.filter(|one| !one.is_early).map(|one| one.location);
-        let is_foreign = |name: &DialogRef| dialog_lookup::is_foreign(&self.call, name);
-        let replaces = dialog.as_ref().map(|one| one.name.clone());
-        let replaces = replaces.or(named.filter(is_foreign)).map(|one| one.text());
-        // The UA chooses the target and the operator pays, so `dial_to` must be configured.
-        let is_allowed = dialog.is_some() || self.settings.may_dial(to);
-        let is_allowed = is_allowed && !self.settings.dial_to.is_empty();
-        let is_plain = replaces.iter().all(|one| !one.contains(char::is_control));
-        let is_valid = is_uri(to) && !to.contains('?') && truncate(to) == to && is_plain;
         let partner = self.state.parties.partner_of(at);
-        let Some(partner) = partner.filter(|_| is_allowed && is_valid) else {
+        let Some((partner, destination)) = partner.zip(self.destination(refer, found)) else {
             let reason = "a transfer requires a bridged leg and a target that matches dial_to";
             self.legs().warn(reason, "REFER declined");
             return Reply::new(603);
@@ -132,16 +172,15 @@ impl EventContext<'_> {
         let (referrer, partner) = (self.state.parties[at].number, &self.state.parties[partner]);
         // A partner that would survive the referrer also survives the target.
         let is_kept = partner.ext.survives.contains(&referrer);
-        let target = dialog.as_ref().map_or(to, |one| &one.target);
+        let to = destination.to.as_str();
         let verb = Verb::Dial(Dial {
-            to: StringList(vec![target.to_owned()]),
+            to: StringList(destination.targets),
             join: Some(Name(partner.name().to_owned())),
             keep: StringList(Vec::from_iter(is_kept.then(|| partner.name().to_owned()))),
-            headers: Headers(Vec::from_iter(
-                replaces.map(|one| ("Replaces".to_owned(), one)),
-            )),
+            headers: Headers(destination.headers),
             ..Dial::default()
         });
+
         let mut commands = vec![Command { verb, leg: None }];
         let event = self.state.parties[at].event(&AppEvent::Request {
             method: "REFER",
@@ -159,7 +198,9 @@ impl EventContext<'_> {
         let by = truncate(header_uri(refer, "From"));
         if let Some(dialled) = self.state.parties.iter_mut().next_back() {
             dialled.ext.referral_uris = Some([by, to].map(str::to_owned));
-            (dialled.referrer, dialled.ext.replaces) = (Some(Referrer { party, cseq }), dialog);
+            dialled.referrer = Some(Referrer { party, cseq });
+            dialled.ext.replaces = destination.dialog;
+            dialled.ext.internal_target = destination.internal;
         }
         Reply::new(202)
     }

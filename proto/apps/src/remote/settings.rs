@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use callring_app::Callee;
 use regex_lite::Regex;
+
+use crate::dialler::rights::{ChosenBy, Target};
 
 /// The part of `[app.NAME]` that affects calls. It must be the same on every member.
 #[derive(Clone, Debug)]
@@ -29,10 +30,9 @@ pub struct Settings {
 }
 
 impl Settings {
-    pub(super) fn may_dial(&self, target: &str) -> bool {
-        // The host follows the first `@`, but a pattern for the host also matches after another.
-        let is_ambiguous = Callee::of(target).is_none() && target.matches('@').count() > 1;
-        let is_listed = self.dial_to.iter().any(|pattern| pattern.is_match(target));
-        self.dial_to.is_empty() || is_listed && !is_ambiguous
+    /// Returns a target that the application has chosen.
+    pub(super) fn target<'a>(&'a self, uri: &'a str) -> Target<'a> {
+        let dial_to = &self.dial_to;
+        Target::new(uri, ChosenBy::Application { dial_to })
     }
 }

@@ -11,18 +11,19 @@ use serde::{Deserialize, Serialize};
 
 use super::arguments::is_uri;
 use super::caller_identity::CallerIdentity;
-use super::dialing::{Dialing, PartyRedial};
+use super::dialing::{Dialing, Fork, PartyRedial};
 use super::display_name::{display_name, with_display_name};
 use super::events::{AppEvent, LegCdr, truncate};
 use super::legs::Legs;
 use super::party::{FAILED, Party, PartyExtension, PartyStage};
 use super::{commands, redial, routed};
 use crate::b2bua::identity::{self, IdentityFilter, Trust};
-use crate::b2bua::{HeaderPolicy, Router, peers};
-use crate::common::{check_limits, header_uri, start_leg, uri_of};
+use crate::b2bua::{HeaderPolicy, peers};
+use crate::common::{check_limits, header_uri, uri_of};
+use crate::dialler::internal::NOT_REPLACEABLE;
+use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::media::commands::LineId;
 use crate::media::line_session::LineSession;
-use crate::redial::start_redial_leg;
 
 /// How long an answered callee may wait for its partner's prompt without a warning.
 const WAIT_WARNING_MS: crate::common::Ms = 5_000;
@@ -69,7 +70,6 @@ pub(super) struct LegSetup<'a> {
     pub(super) origin: &'a mut Option<CallOrigin>,
     /// Issues the media lines.
     pub(super) engine: &'a mut LineSession,
-    pub(super) router: &'a dyn Router,
 }
 
 impl LegSetup<'_> {
@@ -81,7 +81,7 @@ impl LegSetup<'_> {
 
     pub(super) fn on_incoming(&mut self, id: RequestId, invite: &Message) {
         let source = self.legs.call.source();
-        let peer = self.router.caller(invite, source);
+        let peer = self.legs.router.caller(invite, source);
         let rejection = match invite.max_forwards() {
             Some(0) => Some(Reply::new(483)),
             _ => check_limits(&mut self.legs.call, peer),
@@ -104,7 +104,7 @@ impl LegSetup<'_> {
             },
             ..Party::default()
         });
-        let caller = identity::Party::from_request(self.router, invite, source);
+        let caller = identity::Party::from_request(self.legs.router, invite, source);
         let origin = self.origin.insert(CallOrigin {
             caller,
             identity: CallerIdentity::of(invite, caller, source.user),
@@ -135,7 +135,7 @@ impl LegSetup<'_> {
         });
         let caller = self.legs.parties.iter().find(|one| one.cdr.incoming);
         let (caller, seed) = (caller.map(|one| &*one.cdr.from), self.legs.call.random(0));
-        if let Err(reason) = routed::expand(&mut dial, caller, self.router, seed) {
+        if let Err(reason) = routed::expand(&mut dial, caller, self.legs.router, seed) {
             self.legs.warn(&reason, "target skipped");
         }
         let (name, keep) = (dial.name.take(), std::mem::take(&mut dial.keep));
@@ -170,9 +170,7 @@ impl LegSetup<'_> {
                 let unsent = dialing.forks.iter().find(|fork| fork.leg.is_none());
                 if let Some(fork) = unsent.filter(|_| !self.legs.settings.media) {
                     self.invite(fork.line, self.legs.direct_offer(at));
-                } else if dialing.needs_target()
-                    && redial::select_target(&mut self.legs, self.router, at)
-                {
+                } else if dialing.needs_target() && redial::select_target(&mut self.legs, at) {
                     self.next_target(at);
                 } else {
                     break;
@@ -187,22 +185,32 @@ impl LegSetup<'_> {
         let Some(dialing) = &mut party.dialing else {
             return;
         };
+        if party.ext.internal_target.is_some() && !dialing.target.is_empty() {
+            match dialing.status {
+                NOT_REPLACEABLE => party.ext.internal_target = None,
+                _ => dialing.drop_targets(),
+            }
+        }
         if !dialing.next_target(&legs.call) {
             party.cdr.status = dialing.status;
             return legs.end_party(at, FAILED);
         }
-        party.cdr.to = truncate(&dialing.target).to_owned();
-        let may_dial = party.ext.replaces.is_some() || legs.settings.may_dial(&dialing.target);
+
+        let uri = dialing.target.clone();
+        let internal = party.ext.internal_target.as_ref();
+        party.cdr.to = truncate(internal.map_or(&uri, |target| &target.party)).to_owned();
         // This lets a callback to the caller's From URI reach a registered user as well.
-        if let Some(user) = self.router.user_at(&dialing.target) {
+        if let Some(user) = legs.router.user_at(&uri) {
             dialing.target = format!("registered:{user}");
         }
-        if may_dial {
-            legs.with_dialing(at, |dialing, cx| dialing.start(cx, self.engine));
-        } else {
-            dialing.status = 403;
-            let reason = format!("{} matches no pattern of dial_to", party.cdr.to);
-            legs.warn(&reason, "target skipped");
+
+        match party.target(&uri, legs.settings).check(legs.router) {
+            Ok(()) => legs.with_dialing(at, |dialing, cx| dialing.start(cx, self.engine)),
+            Err(denial) => {
+                let reason = format!("{} {denial}", party.cdr.to);
+                legs.with_dialing(at, |dialing, _| dialing.status = 403);
+                legs.warn(&reason, "target skipped");
+            }
         }
     }
 
@@ -220,7 +228,7 @@ impl LegSetup<'_> {
         let dialog = self.legs.parties[at].ext.replaces.as_ref();
         let route = dialog.and_then(|dialog| dialog.routes.first());
         Trust::of_target(
-            self.router,
+            self.legs.router,
             route.map_or(&dialing.target, |one| uri_of(one)),
         )
     }
@@ -254,6 +262,54 @@ impl LegSetup<'_> {
         [from, to]
     }
 
+    /// Returns the INVITE of a fork that leaves the cluster, without its body.
+    fn external_invite(&mut self, at: usize, dialing: &Dialing, fork: &Fork) -> Dial {
+        let dial = dialing.invite(fork, peers::split(&dialing.target).0);
+        let [from, to] = self.addresses(at, dialing, &dial.target);
+        let mut dial = Dial {
+            from: match &self.legs.parties[at].ext.from_name {
+                Some(name) => with_display_name(&from, name),
+                None => from,
+            },
+            to,
+            max_forwards: self.origin.as_ref().map_or(70, |origin| origin.hops),
+            ..dial
+        };
+        if let Some(origin) = &*self.origin {
+            let presents_caller = match &dialing.from {
+                Some(from) => origin.identity.withholds(from),
+                None => self.caller_of(at).is_some(),
+            };
+            if presents_caller {
+                let trust = self.trust_of(at, dialing);
+                let filter = origin.filter_towards(trust);
+                origin.identity.complete(&mut dial, filter, trust);
+            }
+        }
+
+        let replaced = self.legs.parties[at].ext.replaces.as_ref();
+        if let Some(dialog) = replaced.filter(|dialog| !dialog.routes.is_empty()) {
+            dial.routes.clone_from(&dialog.routes);
+        }
+        dial
+    }
+
+    /// Returns the INVITE for another call, without its body, if that is the party's target.
+    fn internal_invite(&mut self, at: usize, dialing: &Dialing, fork: &Fork) -> Option<Dial> {
+        let parties = &*self.legs.parties;
+        let internal = parties[at].ext.internal_target.as_ref()?;
+        let partner = &parties[parties.partner_of(at)?];
+        let mut dial = internal.invite(&mut self.legs.call, partner.leg?, true);
+        dial.headers
+            .extend(dialing.invite(fork, &internal.uri).headers);
+
+        let origin = self.origin.as_ref().filter(|_| partner.cdr.incoming);
+        if origin.is_some_and(|origin| origin.caller.hides_name()) {
+            identity::ANONYMOUS.clone_into(&mut dial.from);
+        }
+        Some(dial)
+    }
+
     /// Sends the INVITE of the fork on `line`, whose offer is ready.
     pub(super) fn invite(&mut self, line: LineId, offer: Bytes) {
         let Some((at, fork)) = self.legs.parties.find_fork(|fork| fork.line == line) else {
@@ -262,54 +318,33 @@ impl LegSetup<'_> {
         let Some(mut dialing) = self.legs.parties[at].dialing.take() else {
             return;
         };
-        let dial = dialing.invite(&fork, peers::split(&dialing.target).0);
-        let [from, to] = self.addresses(at, &dialing, &dial.target);
-        let peer = self.router.peer_of(&dialing.target);
-        let mut dial = Dial {
-            from: match &self.legs.parties[at].ext.from_name {
-                Some(name) => with_display_name(&from, name),
-                None => from,
-            },
-            to,
-            max_forwards: self.origin.as_ref().map_or(70, |origin| origin.hops),
-            ..dial.offer(offer)
-        };
-        if let Some(origin) = &*self.origin {
-            let presents_caller = match &dialing.from {
-                Some(from) => origin.identity.withholds(from),
-                None => self.caller_of(at).is_some(),
-            };
-            if presents_caller {
-                let trust = self.trust_of(at, &dialing);
-                let filter = origin.filter_towards(trust);
-                origin.identity.complete(&mut dial, filter, trust);
+        let dial = self.internal_invite(at, &dialing, &fork);
+        let dial = dial.unwrap_or_else(|| self.external_invite(at, &dialing, &fork));
+        let mut dial = dial.offer(offer);
+
+        let legs = &mut self.legs;
+        let party = &mut legs.parties[at];
+        party.cdr.from = truncate(uri_of(&dial.from)).to_owned();
+        party.cdr.peer = legs.router.peer_of(&dialing.target).map(str::to_owned);
+        let mut priority = Priority::NewCall;
+        if let Some(redial) = &party.ext.redial {
+            redial.schedule.complete(&legs.call, &mut dial);
+            if redial.schedule.is_running() {
+                priority = Priority::Redial;
             }
         }
-        let party = &mut self.legs.parties[at];
-        party.cdr.from = truncate(uri_of(&dial.from)).to_owned();
-        party.cdr.peer = peer.map(str::to_owned);
-        if let Some(dialog) = party
-            .ext
-            .replaces
-            .as_ref()
-            .filter(|one| !one.routes.is_empty())
-        {
-            dial.routes.clone_from(&dialog.routes);
-        }
-        let (call, redial) = (&mut self.legs.call, party.ext.redial.as_ref());
-        if let Some(redial) = redial {
-            redial.schedule.complete(call, &mut dial);
-        }
-        let leg = match redial.is_some_and(|one| one.schedule.is_running()) {
-            true => start_redial_leg(call, peer, dial),
-            false => start_leg(call, peer, dial),
+
+        let target = match &fork.binding {
+            Some(binding) => Target::new(&dialing.target, ChosenBy::Registration(binding)),
+            None => party.target(&dialing.target, legs.settings),
         };
+        let started = target.start_leg(&mut legs.call, legs.router, dial, priority);
         if let Some(fork) = dialing.forks.iter_mut().find(|fork| fork.line == line) {
-            fork.leg = leg;
+            fork.leg = started.ok();
         }
         party.dialing = Some(dialing);
-        if leg.is_none() {
-            self.legs.on_fork_failed(line, Some(503)); // The peer is down or at its limit.
+        if let Err(status) = started {
+            legs.on_fork_failed(line, Some(status));
         }
     }
 

@@ -7,6 +7,7 @@ use super::commands::TwimlOutput;
 use super::context::EventContext;
 use super::legs::Legs;
 use super::outbox::Outbox;
+use crate::dialler::internal::is_internal_leg;
 
 /// The bytes of the callbacks that may wait in a call's record.
 const CALLBACK_BYTES_MAX: usize = 24 * 1024;
@@ -38,6 +39,12 @@ impl EventContext<'_> {
         }
 
         let party = &self.state.parties[at];
+        if party
+            .leg
+            .is_some_and(|leg| is_internal_leg(&self.call, leg))
+        {
+            return false; // Only the other call knows which party that is.
+        }
         let Some(leg) = party.leg.filter(|_| !party.cdr.incoming) else {
             return party.cdr.peer.as_deref().is_some_and(is_listed);
         };

@@ -7,7 +7,7 @@ mod conferences;
 mod conversations;
 mod dial_options;
 mod dialler;
-mod fixture;
+pub(crate) mod fixture;
 mod legs;
 mod loading;
 mod media;

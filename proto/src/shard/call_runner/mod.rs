@@ -4,6 +4,7 @@
 mod after_takeover;
 mod app_events;
 mod call_end;
+mod credentials;
 mod dial;
 mod in_dialog_auth;
 mod reconnect;
@@ -23,12 +24,14 @@ use super::call_state::ActiveCall;
 use super::common::{GatedOutput, earliest};
 use super::context::ShardContext;
 use callring_app::Event;
+use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::{PEERS_PER_CALL_MAX, T1_X64};
 use callring_base::time::{Duration, Instant, micros};
 use callring_sip::effect::{Class, Effect, Event as SipEvent, LegId, Outgoing};
 use callring_sip::leg::Leg;
+use callring_sip::message::Message;
 
 /// The maximum number of iterations in one run of a call. Each sends a message or delivers an
 /// event.
@@ -140,6 +143,24 @@ impl CallRunner<'_> {
         (ready, faulty)
     }
 
+    /// Adds the leg of an internal dialog (SIP.md S7.2). Returns false if the call cannot take it.
+    pub(crate) fn add_internal_leg(&mut self, invite: &Message, flow: &Flow, now: Instant) -> bool {
+        let sip = &mut self.call.sip;
+        if sip
+            .find(|leg| leg.dialog().call_id == invite.call_id())
+            .is_some()
+        {
+            return false; // The INVITE is a late copy.
+        }
+
+        let tag = self.cx.ids.seal_tag(self.key, invite.call_id());
+        let added = sip.add_incoming(Leg::incoming(invite.clone(), flow, &tag, now));
+        if added.is_err() {
+            self.cx.sender().respond(invite, flow, 481);
+        }
+        added.is_ok()
+    }
+
     /// Executes an effect of the SIP layer. Returns an output that must pass through the gate.
     fn apply_effect(&mut self, leg: LegId, effect: Effect, now: Instant) -> Option<GatedOutput> {
         match effect {
@@ -151,7 +172,14 @@ impl CallRunner<'_> {
                 }
             }
             Effect::Send { flow, bytes } => self.send(leg, flow, bytes, now),
-            Effect::Ready(outgoing) => {
+            Effect::Ready(mut outgoing) => {
+                // SIP.md S7.2: no arbiter responds to an internal INVITE that a successor lacks.
+                let is_internal = |leg: &Leg| is_internal(&leg.dialog().flow);
+                if outgoing.class == Class::Provisional
+                    && self.call.sip.leg(leg).is_some_and(is_internal)
+                {
+                    outgoing.class = Class::Reliable;
+                }
                 if self.cx.peers.has_egress_rules() {
                     self.requests().apply_udp_limit(leg, &outgoing);
                 }

@@ -332,7 +332,7 @@ impl Accounting {
         }
         self.main = Some(id);
         self.causes.clear();
-        if let Some(cdr) = &self.cdr {
+        if let Some(cdr) = self.cdr.as_ref().filter(|_| self.answered_ms.is_some()) {
             let original = &mut self.transfers.get_or_insert_default().original;
             *original = original.take().or_else(|| cdr.outgoing().cloned());
         }

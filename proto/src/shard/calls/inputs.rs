@@ -11,6 +11,7 @@ use crate::shard::call_state::ActiveCall;
 use crate::shard::common::{GatedOutput, Requester};
 use crate::shard::trace::reason_step;
 use crate::shard::transport::DnsResult;
+use callring_app::internal_dialog::is_internal;
 use callring_app::{Event, Signal};
 use callring_base::error::{SignalError, SignalRejection};
 use callring_base::flow::Flow;
@@ -21,7 +22,6 @@ use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::Instant;
 use callring_sip::call::ResponseDisposition;
 use callring_sip::dialog::{DialogState, has_sdp};
-use callring_sip::digest::ChallengeOutcome;
 use callring_sip::effect::LegId;
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
@@ -46,10 +46,13 @@ impl CallsHandler<'_> {
         let ends = matches!(request.method(), Method::Ack | Method::Cancel | Method::Bye);
         let fresh = !ends && !call.sip.has_transaction(&request);
         let is_initial = *request.method() == Method::Invite && request.to_tag().is_none();
+        if fresh && is_initial && is_internal(flow) {
+            return CallRunner { key, call, cx }.add_internal_leg(&request, flow, now);
+        }
         if fresh && is_initial && call.accounting.answered_ms.is_some() {
             return false; // A member has forwarded its copy of the INVITE again (SIP.md S3.8).
         }
-        if is_initial && !fresh {
+        if is_initial && !fresh && !is_internal(flow) {
             cx.cluster.on_invite_retransmitted(key, now);
         }
         if *request.method() == Method::Ack
@@ -127,28 +130,8 @@ impl CallsHandler<'_> {
             runner.repair().on_stream_response(response, flow, now);
         }
         if matches!(response.status(), Some(401 | 407)) {
-            let (apps, table) = (&self.cx.apps, &self.cx.peers);
-            let mut peers = call.peers.iter().chain(&call.ended_peers);
-            let peer = peers.find_map(|(leg, peer)| {
-                let own = call.sip.leg(*leg)?.dialog().call_id == response.call_id();
-                own.then_some(peer.as_str())
-            });
-            let login = |out_flow: &Flow| apps.login(table.source_as(peer, out_flow.remote.ip()));
-            match call.sip.on_challenge(response, &login) {
-                None | Some(ChallengeOutcome::Asked) => {}
-                Some(ChallengeOutcome::Refused) => tracing::warn!(
-                    ?key,
-                    method = %response.method(),
-                    "a peer rejected our credentials, so the request failed; check `login` and \
-                     `password_file` in its [[peer]]"
-                ),
-                Some(ChallengeOutcome::Unanswerable) => tracing::warn!(
-                    ?key,
-                    method = %response.method(),
-                    "a peer sent an unsupported challenge, so the request failed; only MD5 and \
-                     SHA-2 digest authentication is supported"
-                ),
-            }
+            let (call, cx) = (&mut *call, &mut *self.cx);
+            CallRunner { key, call, cx }.on_challenge(response);
         }
         if response.status() >= Some(300)
             && let Some(step) = reason_step(response, flow)

@@ -18,6 +18,7 @@ use crate::shard::subscriptions::is_subscription;
 use crate::shard::trace::released_step;
 use crate::shard::{incoming_call, registrar};
 use callring_app::Signal;
+use callring_app::internal_dialog::is_internal;
 use callring_base::error::SignalError;
 use callring_base::flow::Flow;
 use callring_base::ids::{Ballot, CallId, MemberId, SHARED};
@@ -29,6 +30,13 @@ use callring_cluster::wire::{Ending, Record, RelayPayload, ReservationResult, Su
 use callring_sip::locator::owner_hint;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+
+/// Returns whether a message is the initial request of a call. That of an internal dialog belongs
+/// to a call that exists.
+fn starts_call(message: &Message, flow: &Flow) -> bool {
+    let is_initial = message.is_request() && message.to_tag().is_none();
+    is_initial && message.method().may_begin() && !is_internal(flow)
+}
 
 impl Shard {
     pub(super) fn on_effect(&mut self, effect: Effect<GatedOutput>, now: Instant) {
@@ -292,7 +300,7 @@ impl Shard {
                     self.cx.input_wait = Duration::ZERO;
                 } else if self.calls.ended.contains(key) {
                     self.ingress().on_ended_call(key, &message, &flow, now);
-                } else if message.method().may_begin() && message.to_tag().is_none() {
+                } else if starts_call(&message, &flow) {
                     // A retransmission for a call whose reservation was denied. The original
                     // request was forwarded to the winning call, and a 481 would end that one.
                 } else if message.is_request() {
@@ -466,8 +474,7 @@ impl Shard {
         if self.calls.ended.contains(key) {
             return self.ingress().on_ended_call(key, &message, &flow, now);
         }
-        let begins = message.is_request() && message.method().may_begin();
-        if begins && message.to_tag().is_none() {
+        if starts_call(&message, &flow) {
             let route = self.ingress().replace_lost_call(key, flow, message, now);
             return self.dispatch(route, now);
         }

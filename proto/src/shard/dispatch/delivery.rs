@@ -3,6 +3,7 @@
 use super::Shard;
 use crate::shard::call_runner::note_overload;
 use crate::shard::orphan_dialogs::OrphanDialogs;
+use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::time::Instant;
@@ -16,6 +17,9 @@ impl Shard {
     /// Returns whether a request belongs to a leg that the other side of a partition may have
     /// dialled. A 481 would end it.
     fn is_foreign_leg(&self, key: CallId, request: &Message, flow: &Flow, now: Instant) -> bool {
+        if request.to_tag().is_none() && is_internal(flow) {
+            return false;
+        }
         let is_known = |sip: &SipCall| {
             let mut legs = sip.legs().map(|(_, leg)| leg);
             let has_call_id = |leg: &Leg| leg.dialog().call_id == request.call_id();

@@ -39,6 +39,7 @@ use super::startup_hold::StartupHold;
 use super::subscriptions::Subscriptions;
 use super::transport::{DnsRequester, DnsResult, UNSPECIFIED};
 use crate::io::{FlowEnd, Input, Output};
+use callring_app::internal_dialog::is_internal;
 use callring_app::{Apps, PeerRules, Source, shared_record};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
@@ -459,6 +460,10 @@ impl Shard {
                         None => continue,
                         output => return output,
                     }
+                }
+                Some(Output::Sip { flow, bytes }) if is_internal(&flow) => {
+                    self.on_sip(flow, bytes, now);
+                    continue;
                 }
                 Some(Output::Task(run)) if run.task.name == shared_record::FUNCTION => {
                     self.start_shared_op(&run, now);

@@ -22,6 +22,7 @@ use super::registrar::RegisterQueue;
 use super::startup_hold::StartupHold;
 use super::transport::{InboundRequest, NO_FIELDS};
 use crate::io::Output;
+use callring_app::internal_dialog::{self, is_internal};
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::reason::Reason;
@@ -125,6 +126,11 @@ impl IngressHandler<'_> {
             return self.on_response(flow, bytes, message, now);
         }
         let Some(tag) = message.to_tag() else {
+            if is_internal(&flow) {
+                let call = internal_dialog::call_in(message.request_uri())?;
+                let hint = owner_hint(self.cx.node.me().node);
+                return self.on_located(Locator { call, hint }, flow, bytes, message, now);
+            }
             let (cx, logins) = (&*self.cx, self.logins);
             let asserted =
                 logins.assert_identity(&cx.auth, &cx.ids, &cx.node, &message, &flow, now);
@@ -235,7 +241,6 @@ impl IngressHandler<'_> {
         response: Message,
         now: Instant,
     ) -> Option<IngressRoute> {
-        self.cx.cluster.on_endpoint_contact(now);
         if *response.method() == Method::Bye {
             self.orphans.on_response(self.cx, &response, now);
             return None;
@@ -252,6 +257,7 @@ impl IngressHandler<'_> {
     ) -> Option<IngressRoute> {
         let (call_id, branch) = (response.call_id().as_bytes(), response.branch()?);
         if let Some(locator) = self.cx.ids.sealer.open_branch(call_id, branch) {
+            self.cx.cluster.on_endpoint_contact(now);
             return self.on_own_response(locator.call.position, response, now);
         }
         self.proxy().on_response(flow, &response, true, now);
@@ -283,7 +289,9 @@ impl IngressHandler<'_> {
         now: Instant,
     ) -> Option<IngressRoute> {
         let key = locator.call;
-        self.cx.cluster.on_endpoint_contact(now);
+        if !is_internal(&flow) {
+            self.cx.cluster.on_endpoint_contact(now);
+        }
         if let Some(shard) = self.cx.node.other_shard(key.position) {
             self.cx.forward_sip(shard, flow, bytes, false);
         } else if key.nonce == 0 {

@@ -4,6 +4,7 @@
 //! The probe is an out-of-dialog OPTIONS request to the next hop of a call, so it changes no
 //! dialog. Any response is proof.
 
+use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
 use callring_base::time::Instant;
 use callring_cluster::wire::Record;
@@ -33,7 +34,7 @@ fn next_hops(cx: &ShardContext, record: &Record, now: Instant) -> Vec<Flow> {
     };
     let call = SipCall::restore(state.base.sip, state.more, state.legs, now);
     let dialogs = call.legs().map(|(_, leg)| leg.dialog());
-    let dialogs = dialogs.filter(|dialog| !dialog.call_id.is_empty());
+    let dialogs = dialogs.filter(|dialog| !dialog.call_id.is_empty() && !is_internal(&dialog.flow));
     let hops = dialogs.filter_map(|dialog| {
         let flow = cx.flows(record.key).dialog_flow(dialog)?;
         let routed = request_in(dialog, Method::Options, &flow, "z9hG4bK");

@@ -13,6 +13,7 @@ use super::layer::{ConnectTarget, TransportLayer, UNSPECIFIED, has_host, matches
 use super::own_addresses::host_in;
 use crate::shard::common::{GatedCluster, Identifiers, LocalNode};
 use crate::shard::config::Scope;
+use callring_app::internal_dialog::{self, is_internal};
 use callring_app::{Apps, PeerRules, PeerTable, PeerTarget};
 use callring_base::flow::{Flow, Transport, host_of};
 use callring_base::ids::{CallId, MemberId, NodeId};
@@ -95,6 +96,9 @@ impl<'a> FlowSelector<'a> {
     /// Returns the flow for a new message to the remote end of `like`: its connection, or the edge
     /// that it arrived at, or else our own socket.
     pub(crate) fn reply_path(&self, like: &Flow) -> Option<Flow> {
+        if is_internal(like) {
+            return Some(internal_dialog::flow(self.node.view.me.node));
+        }
         if like.is_ours() {
             return self.equivalent_connection(like);
         }
@@ -131,7 +135,7 @@ impl<'a> FlowSelector<'a> {
             let ingress = self.node.view.node(like.ingress).filter(edge);
             let at_edge = ingress.and_then(|edge| udp_flow_at(edge, remote, None));
             at_edge.or_else(own)?
-        } else if like.remote.is_ipv4() != remote.is_ipv4() {
+        } else if like.remote.is_ipv4() != remote.is_ipv4() || is_internal(like) {
             own()?
         } else {
             let mut like = like.clone();
@@ -177,6 +181,9 @@ impl<'a> FlowSelector<'a> {
     /// Returns the same advertised address on another live member, or else a flow from a local
     /// listener.
     pub(super) fn same_address(&self, like: &Flow) -> Option<Flow> {
+        if is_internal(like) {
+            return self.reply_path(like);
+        }
         let url = format!("{}://{}", like.transport().uri_name(), like.advertise);
         let other = self.node.view.live().find_map(|info| {
             let node = info.id.node;
@@ -562,6 +569,9 @@ impl<'a> FlowSelector<'a> {
 
     /// Returns the status of the address that the UA was given.
     pub(crate) fn address_status(&self, dialog: &Dialog) -> AddressStatus {
+        if is_internal(&dialog.flow) {
+            return AddressStatus::Live;
+        }
         self.best_address_status(|transport, advertise| dialog.names(transport, advertise))
     }
 
@@ -569,6 +579,7 @@ impl<'a> FlowSelector<'a> {
     /// pending that is its sent-by, even if the UA has been given another address since.
     pub(crate) fn response_address_status(&self, leg: &Leg) -> AddressStatus {
         match leg.response_address() {
+            _ if is_internal(&leg.dialog().flow) => AddressStatus::Live,
             Some((by, at)) => self.best_address_status(|transport, advertise| {
                 (by.as_str(), at.as_str()) == (transport, advertise)
             }),
@@ -594,7 +605,9 @@ impl<'a> FlowSelector<'a> {
 
     /// Returns the flow to the UA, if it uses a node-scoped address of this member.
     pub(crate) fn node_scoped_flow(&self, dialog: &Dialog) -> Option<Flow> {
-        let flow = self.reply_path(&dialog.flow)?;
+        let flow = self
+            .reply_path(&dialog.flow)
+            .filter(|flow| !is_internal(flow))?;
         let scope = self.transport.listener(flow.listener)?.scope;
         (flow.ingress == self.node.view.me.node && scope == Scope::Node).then_some(flow)
     }

@@ -13,6 +13,7 @@ use super::stateless_response::{build_stateless, retry_after};
 use crate::io::Output;
 use crate::shard::allow::without_refer;
 use crate::shard::common::{GatedCluster, Identifiers, LocalNode, Outbox, ShardStats, label};
+use callring_app::internal_dialog::is_internal;
 use callring_app::{Apps, PeerTable};
 use callring_base::flow::{Flow, Transport};
 use callring_base::ids::{CallId, NodeId};
@@ -170,8 +171,8 @@ impl Sender<'_> {
             Method::Ack => {}
             // RFC 3261 9.2: the request existed and already has its final response.
             Method::Bye | Method::Cancel => self.respond(message, flow, 200),
-            _ if message.to_tag().is_none() => {} // RFC 6026 7.1: absorbed
-            _ if self.cluster.is_in_grace_period() => {} // the UA will retransmit
+            _ if message.to_tag().is_none() && !is_internal(flow) => {} // RFC 6026 7.1: absorbed
+            _ if self.cluster.is_in_grace_period() => {}                // the UA will retransmit
             _ => self.respond(message, flow, 481),
         }
     }

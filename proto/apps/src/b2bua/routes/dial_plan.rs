@@ -236,6 +236,11 @@ impl Router for DialPlan {
         self.table.peer_at(address)
     }
 
+    fn is_server(&self, target: &str) -> bool {
+        let routed = self.index.target_addresses.iter().copied();
+        crate::b2bua::peers::is_server(&self.table.peers, routed, target)
+    }
+
     fn user_at(&self, target: &str) -> Option<String> {
         self.table.user_at(target)
     }

@@ -35,6 +35,10 @@ pub(super) struct Endpoint {
     pub(super) rejects: Option<u16>,
     /// The Contact of its rejections.
     pub(super) forwards_to: Option<&'static str>,
+    /// The Contact of its other responses, if that is not its own address.
+    pub(super) contact: Option<String>,
+    /// The status with which it rejects re-INVITEs.
+    pub(super) rejects_offers: Option<u16>,
     /// The host that it sends media to, by Call-ID.
     pub(super) dialogs: BTreeMap<String, String>,
     /// The initial INVITEs, without retransmissions.
@@ -74,7 +78,10 @@ impl Endpoint {
         } else {
             ""
         };
-        let own = format!("sip:b@{}", self.address);
+        let own = self
+            .contact
+            .clone()
+            .unwrap_or_else(|| format!("sip:b@{}", self.address));
         let contact = self.forwards_to.filter(|_| status >= 300).unwrap_or(&own);
         let extra = format!("{tag}Contact: <{contact}>\n");
         self.outbox.push((
@@ -88,6 +95,12 @@ impl Endpoint {
         if *request.method() == Method::Notify {
             self.requests.push(request.clone());
             return self.respond(sent, 200); // The subscription outlives the call.
+        }
+        if let Some(status) = self.rejects_offers
+            && *request.method() == Method::Invite
+            && request.to_tag().is_some()
+        {
+            return self.respond(sent, status);
         }
         if let Some(remote) = self
             .dialogs

@@ -1,14 +1,18 @@
 //! Transfers and call forwarding that callring executes itself (SIP.md S13).
 
+mod application;
 mod faults;
+mod joined_calls;
 mod office;
+mod rights;
 
 use callring_proto::app::{EndedBy, Message, Method};
 use callring_proto::base::cdr::TransferKind;
 use callring_proto::sip::HeaderName;
 use callring_testkit::SECOND;
 
-use self::office::{CARRIER, COLLEAGUE, DESK, Office, Setup, THIRD};
+use self::application::EXTENSIONS;
+use self::office::{ADDRESSES, CARRIER, COLLEAGUE, DESK, Office, Setup, THIRD};
 use super::relayed::sdp;
 
 /// Runs a test with and without a media relay, for an inbound and an outbound call.
@@ -26,9 +30,7 @@ fn in_each_office(test: impl Fn(Office, bool)) {
 fn blind_transfer_connects_the_target_and_is_billed_to_its_end() {
     in_each_office(|mut office, is_outbound| {
         let [_, desk] = office.connect(is_outbound);
-        let hold = sdp(office.uas[DESK].host(), "a=sendonly\r\n");
-        office.send(&desk, "INVITE", "", &hold.replace("- 1 1", "- 1 2"));
-        office.run(SECOND);
+        office.hold(&desk);
         office.uas[COLLEAGUE].answer_delay = SECOND;
         office.refer(&desk, "201", None);
         office.run(SECOND * 20);
@@ -99,38 +101,9 @@ fn transferee_that_hangs_up_ends_the_transfer() {
 }
 
 #[test]
-fn attended_transfer_replaces_the_consultation() {
-    in_each_office(|mut office, is_outbound| {
-        let [_, desk] = office.connect(is_outbound);
-        let consultation = office.dial(DESK, "201", "");
-        // Many phones name our Contact, which has no route.
-        office.refer(&desk, "contact", Some(&consultation));
-        office.run(SECOND * 10);
-        assert_eq!(office.connected(), Some([CARRIER, COLLEAGUE]));
-        let replaces = office.uas[COLLEAGUE].invites[1].header_named("Replaces");
-        assert!(replaces.unwrap().starts_with(invite_id(&office, COLLEAGUE)));
-        assert_eq!(office.notified(DESK).last(), Some(&200));
-    });
-}
-
-#[test]
-fn attended_transfer_to_a_ringing_phone_calls_it_again() {
-    let mut office = Office::new(Setup::default());
-    let [_, desk] = office.connect(false);
-    office.uas[COLLEAGUE].answer_delay = SECOND * 15;
-    let consultation = office.dial(DESK, "201", "");
-    office.refer(&desk, "contact", Some(&consultation));
-    office.run(SECOND);
-    assert_eq!(
-        office.uas[COLLEAGUE].invites[1].header_named("Replaces"),
-        None
-    );
-}
-
-#[test]
 fn target_is_routed_with_the_rights_of_the_transferor() {
     let mut office = Office::new(Setup {
-        carrier_transfers: true,
+        transferring: Some(&["phones", "carrier"]),
         ..Setup::default()
     });
     let [carrier, desk] = office.connect(false);
@@ -284,12 +257,29 @@ fn redirect_that_loops_or_has_no_route_fails_without_a_3xx() {
 }
 
 #[test]
-fn ringing_call_can_be_picked_up() {
-    let mut office = Office::new(Setup::default());
-    office.uas[DESK].answer_delay = SECOND * 15;
-    let [carrier, desk] = office.connect(false);
-    let replaces = format!("Replaces: {};early-only\n", office.replaces(&desk));
-    office.dial(COLLEAGUE, "200", &replaces);
-    let replaces = office.uas[CARRIER].invites[0].header_named("Replaces");
-    assert!(replaces.unwrap().starts_with(&carrier.call_id));
+fn target_gets_all_codecs_after_a_hold_and_the_user_to_user_of_the_refer() {
+    for (relays, dial_to) in [(false, None), (true, None), (false, Some(EXTENSIONS))] {
+        let mut office = Office::new(Setup {
+            relays,
+            dial_to,
+            ..Setup::default()
+        });
+        office.formats = "0 9 8";
+        let [_, desk] = office.connect(false);
+        office.hold(&desk);
+
+        let target = format!(
+            "sip:201@{}?user-to-user=56a3%3Bencoding%3Dhex",
+            ADDRESSES[COLLEAGUE]
+        );
+        office.send(&desk, "REFER", &format!("Refer-To: <{target}>\n"), "");
+        office.run(SECOND);
+        let invite = &office.uas[COLLEAGUE].invites[0];
+        let offer = str::from_utf8(invite.body()).unwrap();
+        assert!(offer.contains("RTP/AVP 0 9 8\r\n"), "{offer}");
+        assert_eq!(
+            invite.header_named("User-to-User"),
+            Some("56a3;encoding=hex")
+        );
+    }
 }

@@ -289,45 +289,6 @@ fn hold_music_continues_while_the_partner_gets_a_prompt() {
 }
 
 #[test]
-fn attended_transfer_dials_the_party_of_the_other_dialog() {
-    let dial_to = vec!["^sip:b@".parse().unwrap()];
-    let mut app = AppFixture::called(Settings {
-        dial_to,
-        ..settings(false)
-    });
-    let dial = json!({"dial": {"to": format!("sip:b@{CALLEE}"), "join": "caller"}});
-    app.on("incoming", json!([dial]));
-    app.ua_responds(CALLEE, &Invite, 200, ANSWER);
-    app.shard.caller("ACK", 1, "", "");
-    app.expect_event("answered");
-    // The agent consults in a second call of the application.
-    let invite = callring_testkit::request("INVITE", "second", 1, "second", "").sent_by(CALLEE);
-    let first_ack = app
-        .shard
-        .last_request(CALLEE, &callring_proto::app::Method::Ack);
-    app.shard.receive(CALLEE, invite.sdp(OFFER).bytes());
-    let dial = json!({"dial": {"to": format!("sip:b@{OTHER}"), "join": "caller"}});
-    app.on("incoming", json!([dial]));
-    app.ua_responds(OTHER, &Invite, 200, ANSWER);
-    app.expect_event("answered");
-    let consulted = app.shard.last_request(OTHER, &Invite);
-    let tag = app.shard.world.tag_of("second");
-    let refer_to = format!(
-        "Refer-To: <sip:192.0.2.1?Replaces=second%3Bto-tag%3D{tag}%3Bfrom-tag%3Dfsecond>\n"
-    );
-    let refer = callring_testkit::Request::from_callee(CALLEE, &first_ack, "REFER", 1);
-    let sent = app.shard.receive(CALLEE, refer.headers(&refer_to).bytes());
-    assert!(sent.contains("202 REFER"), "{sent}");
-    let invite = app.shard.last_request(OTHER, &Invite);
-    assert!(
-        invite
-            .header_named("Replaces")
-            .unwrap()
-            .starts_with(consulted.call_id())
-    );
-}
-
-#[test]
 fn transferor_and_cdr_get_the_status_of_a_failed_transfer() {
     let dial_to = vec!["^sip:b@".parse().unwrap()];
     let mut app = AppFixture::with_cdrs(Settings {

@@ -25,7 +25,7 @@ use crate::registrar_fixture::with_registrar;
 pub(super) const ROOM_ID: u64 = 7;
 const GUEST: u64 = 100;
 
-pub(super) fn settings(media: bool) -> Settings {
+pub(crate) fn settings(media: bool) -> Settings {
     Settings {
         name: "menu",
         timeout: SECOND * 3,
@@ -42,7 +42,7 @@ pub(super) fn settings(media: bool) -> Settings {
 /// A host whose streams all have the same status, whether it has lost them, and its rooms. A seat's
 /// token is its line.
 #[derive(Default)]
-struct OneStream(StreamStatus, bool, Rooms, Option<RoomReport>);
+pub(crate) struct OneStream(StreamStatus, bool, Rooms, Option<RoomReport>);
 
 impl StreamHosts for OneStream {
     fn open(&mut self, _: LineId) -> u64 {

@@ -7,13 +7,14 @@ use callring_proto::base::rng;
 use callring_testkit::{MS, SECOND};
 use rand::RngExt as _;
 
+use super::application::EXTENSIONS;
 use super::office::{CARRIER, COLLEAGUE, DESK, Dialog, Office, Setup, THIRD};
 use crate::b2bua::relayed::LOST;
 
 /// A relayed transfer whose target answers at once takes fewer steps than this.
 const STEPS: u32 = 40;
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 enum Fault {
     Kill {
         loses_frames: bool,
@@ -21,6 +22,7 @@ enum Fault {
     Pause,
     /// The endpoints reach both sides.
     Partition,
+    Unplug,
 }
 
 impl Fault {
@@ -34,6 +36,10 @@ impl Fault {
             }
             Self::Pause => office.world.freeze(owner),
             Self::Partition => office.world.split(&[owner]),
+            Self::Unplug => {
+                office.world.split(&[owner]);
+                office.unplugged = Some(owner);
+            }
         }
     }
 
@@ -42,6 +48,10 @@ impl Fault {
             Self::Kill { .. } => office.world.declare_down(owner),
             Self::Pause => office.world.thaw(owner, (0, 1), |_| {}),
             Self::Partition => office.world.heal(),
+            Self::Unplug => {
+                office.world.heal();
+                office.unplugged = None;
+            }
         }
     }
 }
@@ -140,7 +150,97 @@ fn simulate(seed: u32) {
     assert_eq!(cdr.unwrap().transfers.last().unwrap().status, outcome);
 }
 
-fn simulate_all(seeds: Range<u32>) {
+/// The ways in which two calls are joined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Joining {
+    Answered,
+    Ringing,
+    Pickup,
+}
+
+/// Fails the owner of either call, or the third node, while they are joined or afterwards.
+fn simulate_joining(seed: u32) {
+    let mut rng = rng::from_seed(std::array::from_fn(|at| seed.to_le_bytes()[at % 4]));
+    let kind = [Joining::Answered, Joining::Ringing, Joining::Pickup][seed as usize % 3];
+    let (relays, virtual_ip, loses_frames, has_application): (_, _, _, bool) = rng.random();
+    let dial_to = (has_application && kind != Joining::Pickup).then_some(EXTENSIONS);
+    let setup = Setup {
+        relays,
+        virtual_ip,
+        dial_to,
+        ..Setup::default()
+    };
+    let kill = Fault::Kill { loses_frames };
+    let fault = [kill, kill, Fault::Pause, Fault::Unplug][seed as usize % 4];
+    let (victim, steps) = (rng.random_range(0..3), rng.random_range(0..STEPS));
+    let (ingress, loses_engine) = (rng.random_range(0..2), relays && rng.random_ratio(1, 3));
+    println!(
+        "{seed}: {kind:?} at {ingress}, {fault:?} of {victim} at {steps}, {loses_engine}, {setup:?}"
+    );
+
+    let mut office = Office::new(setup);
+    match kind {
+        Joining::Answered => {}
+        Joining::Ringing => office.uas[COLLEAGUE].answer_delay = MS * 1_500,
+        Joining::Pickup => office.uas[DESK].answer_delay = SECOND * 600,
+    }
+    let [carrier, desk] = office.connect(false);
+    office.ingress = ingress;
+    let second = match kind {
+        Joining::Pickup => office.pick_up(COLLEAGUE, &desk),
+        _ => office.dial(DESK, "201", ""),
+    };
+    if kind != Joining::Pickup {
+        office.refer(&desk, "201", Some(&second));
+    }
+
+    (0..steps).for_each(|_| office.step());
+    fault.begin(&mut office, victim);
+    office.run(MS * rng.random_range(0..4_000));
+    fault.end(&mut office, victim);
+    office.run(SECOND * 10);
+    // The new owner rejects a REFER that the old one had received and not accepted.
+    if office.refer_status() == Some(500) {
+        office.refer(&desk, "201", Some(&second));
+    }
+    // docs/transfers.md: a phone that is called again has another dialog.
+    if office.uas[DESK].invites.len() > 1 && office.status_of(&second) == Some(481) {
+        office.pick_up(COLLEAGUE, &office.incoming(DESK));
+    }
+    office.run(SECOND * 40);
+
+    if loses_engine {
+        let calls = Vec::from_iter(office.engines.calls());
+        office.engines.live += 1;
+        for call in calls {
+            office.world.signal_call(office.reachable()[0], call, LOST);
+        }
+    }
+    if kind != Joining::Pickup {
+        assert_eq!(
+            office.notified(DESK).last(),
+            Some(&200),
+            "{:#?}",
+            office.history()
+        );
+        office.send(&desk, "BYE", "", "");
+    }
+    office.run(SECOND * 15);
+    assert_eq!(
+        office.connected(),
+        Some([CARRIER, COLLEAGUE]),
+        "{:#?}",
+        office.history()
+    );
+    assert!(office.uas[CARRIER].invites.is_empty());
+    if kind == Joining::Answered {
+        assert_eq!(office.uas[COLLEAGUE].invites.len(), 1);
+    }
+    office.send(&carrier, "BYE", "", "");
+    office.assert_idle();
+}
+
+fn simulate_all(seeds: Range<u32>, simulate: fn(u32)) {
     let fails = |seed: &u32| std::panic::catch_unwind(|| simulate(*seed)).is_err();
     assert_eq!(Vec::from_iter(seeds.filter(fails)), [0; 0]);
 }
@@ -148,7 +248,13 @@ fn simulate_all(seeds: Range<u32>) {
 #[test]
 #[ignore = "slow: ./test.sh runs it with optimisation"]
 fn transfer_survives_faults() {
-    simulate_all(0..100);
+    simulate_all(0..100, simulate);
+}
+
+#[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
+fn joining_of_calls_survives_faults() {
+    simulate_all(0..120, simulate_joining);
 }
 
 mod long {
@@ -157,6 +263,12 @@ mod long {
     #[test]
     #[ignore = "long suite: ./test.sh --long"]
     fn transfer_survives_faults_with_2000_seeds() {
-        simulate_all(0..2_000);
+        simulate_all(0..2_000, simulate);
+    }
+
+    #[test]
+    #[ignore = "long suite: ./test.sh --long"]
+    fn joining_of_calls_survives_faults_with_2000_seeds() {
+        simulate_all(0..2_000, simulate_joining);
     }
 }

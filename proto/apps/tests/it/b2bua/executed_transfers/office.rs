@@ -1,17 +1,24 @@
-//! Three nodes between a carrier and three extensions. Only the extensions may dial the carrier.
+//! Three nodes between a carrier and three extensions. Only the first two may dial the carrier.
+//! None of the UAs supports Replaces.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use callring_apps::b2bua::B2bua;
 use callring_apps::b2bua::media_relay::Relay;
 use callring_apps::b2bua::routes::{DialPlan, Peer, Routes};
-use callring_proto::app::{Apps, CdrSink, Message, Method};
+use callring_apps::b2bua::{B2bua, Redirects};
+use callring_proto::app::{Apps, CdrSink, Login, Message, Method};
 use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
+use callring_proto::base::ids::CallId;
 use callring_proto::cluster::policy::Replication;
 use callring_testkit::{
-    CALLEE, CALLER, MS, MediaEngines, OTHER, Request, SECOND, Sent, World, request, response,
+    AudioPath, CALLEE, CALLER, MS, MediaAddress, MediaEngines, OTHER, Request, SECOND, Sent, World,
+    request, response,
 };
 
+use super::application;
 use crate::b2bua::endpoint::Endpoint;
 use crate::b2bua::peers::route_to;
 use crate::b2bua::relayed::{execute, host, sdp};
@@ -21,15 +28,18 @@ pub(super) const CARRIER: usize = 0;
 pub(super) const DESK: usize = 1;
 pub(super) const COLLEAGUE: usize = 2;
 pub(super) const THIRD: usize = 3;
-const ADDRESSES: [&str; 4] = [CALLER, CALLEE, OTHER, "192.0.2.40:5060"];
+pub(super) const ADDRESSES: [&str; 4] = [CALLER, CALLEE, OTHER, "192.0.2.40:5060"];
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Setup {
     pub(super) relays: bool,
     /// Whether a dead node's address moves to another node.
     pub(super) virtual_ip: bool,
-    /// Whether the carrier's transfers are executed too.
-    pub(super) carrier_transfers: bool,
+    /// The peers whose transfers are executed, if they are not those of the extensions.
+    pub(super) transferring: Option<&'static [&'static str]>,
+    pub(super) redirects: Redirects,
+    /// If set, a webhook application with these patterns serves the calls.
+    pub(super) dial_to: Option<&'static [&'static str]>,
 }
 
 impl Setup {
@@ -49,20 +59,34 @@ impl Setup {
                 .map_or("0".to_owned(), |one| format!("20{one}"));
             route.matches.uri = Some(format!("^sip:{user}").parse().unwrap());
             route.matches.peer = (at == CARRIER).then(|| "phones".to_owned());
+            (route.redirects, route.ring_timeout) = (self.redirects, SECOND * 50);
             route
         });
         let table = Routes {
             routes: routes.collect(),
-            peers: vec![peer("carrier", &[CALLER]), peer("phones", &ADDRESSES[1..])],
+            peers: vec![
+                peer("carrier", &[CALLER]),
+                peer("phones", &ADDRESSES[DESK..THIRD]),
+                peer("guests", &ADDRESSES[THIRD..]),
+            ],
             ..Routes::default()
         };
-        let names = ["phones", "carrier"].map(str::to_owned).into_iter();
-        let names = names.take(1 + usize::from(self.carrier_transfers));
-        let app = B2bua::new(DialPlan::new(table).with_transferring_peers(names.collect()));
-        let apps = match self.relays {
-            true => Apps::from(Relay(app.clone())).with(app),
-            false => app.into(),
+        let names = self.transferring.unwrap_or(&["phones", "guests"]);
+        let names = names.iter().copied().map(str::to_owned);
+        let plan = DialPlan::new(table).with_transferring_peers(names.collect());
+        let apps = match self.dial_to {
+            Some(dial_to) => application::new(plan, dial_to, self.relays),
+            None if self.relays => {
+                let app = B2bua::new(plan);
+                Apps::from(Relay(app.clone())).with(app)
+            }
+            None => B2bua::new(plan).into(),
         };
+
+        let login = Arc::new(Login::new("office", "secret").unwrap());
+        let carrier: SocketAddr = CALLER.parse().unwrap();
+        let apps =
+            apps.logins(move |source| (source.address == carrier.ip()).then(|| login.clone()));
         apps.cdrs([CdrSink::File])
     }
 }
@@ -81,6 +105,14 @@ pub(super) struct Office {
     pub(super) uas: [Endpoint; 4],
     pub(super) engines: MediaEngines,
     pub(super) cdrs: Vec<RevisedCdr>,
+    /// The node to which the UAs send their requests while they reach it.
+    pub(super) ingress: usize,
+    /// A node that exchanges no SIP messages.
+    pub(super) unplugged: Option<usize>,
+    /// The payload types that the UAs offer in their calls.
+    pub(super) formats: &'static str,
+    /// The address to which the UA of each dialog sends its audio, by Call-ID.
+    media: BTreeMap<String, MediaAddress>,
     setup: Setup,
     delivered: usize,
     cseq: u32,
@@ -104,6 +136,10 @@ impl Office {
             uas: ADDRESSES.map(Endpoint::new),
             engines: MediaEngines::default(),
             cdrs: Vec::new(),
+            ingress: 0,
+            unplugged: None,
+            formats: "0",
+            media: BTreeMap::new(),
             setup,
             cseq: 1,
             open: Vec::new(),
@@ -114,14 +150,29 @@ impl Office {
         office
     }
 
+    /// Returns the nodes that the UAs reach, starting with the one that they prefer.
+    pub(super) fn reachable(&self) -> Vec<usize> {
+        let mut nodes = self.world.live();
+        nodes.retain(|node| Some(*node) != self.unplugged);
+        nodes.sort_by_key(|node| *node != self.ingress);
+        nodes
+    }
+
     fn transmit(&mut self, ua: usize, request: &Request) {
-        let node = self.world.live()[0];
+        let node = self.reachable()[0];
         self.world.packet_from(ADDRESSES[ua], node, request.bytes());
         self.open.push((ua, request.parsed()));
     }
 
     /// Places a call, and runs for a second.
     pub(super) fn dial(&mut self, ua: usize, user: &str, extra: &str) -> Dialog {
+        let dialog = self.invite(ua, user, extra);
+        self.run(SECOND);
+        dialog
+    }
+
+    /// Sends the INVITE of a new call.
+    pub(super) fn invite(&mut self, ua: usize, user: &str, extra: &str) -> Dialog {
         self.cseq += 1;
         let call_id = format!("call{}", self.cseq);
         let (uri, own) = (format!("sip:{user}@192.0.2.1"), self.uas[ua].host());
@@ -131,9 +182,8 @@ impl Office {
             ua,
             &invite
                 .from(&format!("<sip:ua{ua}@{own}>"))
-                .sdp(&sdp(own, "")),
+                .sdp(&sdp(own, "").replace("AVP 0", &format!("AVP {}", self.formats))),
         );
-        self.run(SECOND);
         let invite = None;
         Dialog {
             ua,
@@ -187,6 +237,19 @@ impl Office {
         }
     }
 
+    /// Puts a call on hold, and runs for a second.
+    pub(super) fn hold(&mut self, dialog: &Dialog) {
+        let hold = sdp(self.uas[dialog.ua].host(), "a=sendonly\r\n");
+        self.send(dialog, "INVITE", "", &hold.replace("- 1 1", "- 1 2"));
+        self.run(SECOND);
+    }
+
+    /// Sends the INVITE by which a UA picks up a ringing dialog.
+    pub(super) fn pick_up(&mut self, ua: usize, ringing: &Dialog) -> Dialog {
+        let replaces = format!("Replaces: {};early-only\n", self.replaces(ringing));
+        self.invite(ua, "200", &replaces)
+    }
+
     /// Sends a REFER to `user`, or with `replaced` to the party of that dialog.
     pub(super) fn refer(&mut self, dialog: &Dialog, user: &str, replaced: Option<&Dialog>) {
         let name = replaced.map(|one| self.replaces(one).replace(';', "%3B").replace('=', "%3D"));
@@ -202,6 +265,13 @@ impl Office {
         let mut responses = self.world.sent.iter().map(|one| &one.message);
         let is_final = |one: &&Message| *one.method() == Method::Refer && one.status() >= Some(200);
         responses.rfind(is_final)?.status()
+    }
+
+    /// Returns the final status of the INVITE by which a UA has started a dialog.
+    pub(super) fn status_of(&self, dialog: &Dialog) -> Option<u16> {
+        let messages = self.world.sent.iter().map(|sent| &sent.message);
+        let mut own = messages.filter(|message| message.call_id() == dialog.call_id);
+        own.find_map(|message| message.status().filter(|status| *status >= 200))
     }
 
     /// Returns the status codes in the NOTIFYs that a UA has received.
@@ -222,23 +292,48 @@ impl Office {
     pub(super) fn connected(&self) -> Option<[usize; 2]> {
         let dialogs = self.uas.iter().enumerate();
         let dialogs: Vec<_> = dialogs
-            .flat_map(|(at, ua)| ua.dialogs.values().map(move |to| (at, to)))
+            .flat_map(|(at, ua)| ua.dialogs.keys().map(move |call| (at, &self.media[call])))
             .collect();
         let [(one, one_to), (other, other_to)] = dialogs[..] else {
             assert_eq!(dialogs, [], "{:#?}", self.history());
             return None;
         };
-        let hosts = [one, other].map(|at| self.uas[at].host());
-        if self.setup.relays {
-            let engine = format!("e{}", self.engines.live);
-            assert_eq!([one_to, other_to], [&engine; 2], "{:#?}", self.history());
-            let is_theirs = |relay: &[&str; 2]| hosts.iter().all(|one| relay.contains(one));
-            let is_relayed = self.engines.relayed_hosts().iter().any(is_theirs);
-            assert!(is_relayed, "{:#?}", self.history());
-        } else {
-            assert_eq!([other_to, one_to], hosts, "{:#?}", self.history());
+        let calls = Vec::from_iter(self.engines.calls());
+        for (address, ua) in [(one_to, other), (other_to, one)] {
+            let host = self.uas[ua].host();
+            assert_eq!(
+                address.host != host,
+                self.setup.relays,
+                "{address:?} {:#?}",
+                self.history()
+            );
+            assert!(
+                self.leads_to(address, host, &calls),
+                "{address:?} {:#?}",
+                self.history()
+            );
         }
         Some([one, other])
+    }
+
+    /// Returns whether audio for `address` reaches `host`, through the sessions of these calls.
+    fn leads_to(&self, address: &MediaAddress, host: &str, calls: &[CallId]) -> bool {
+        let is_on_path = |call: &CallId| {
+            let others = Vec::from_iter(calls.iter().copied().filter(|other| other != call));
+            match self.engines.path(*call, address) {
+                Some(AudioPath::Endpoint(next)) => self.leads_to(&next, host, &others),
+                _ => false,
+            }
+        };
+        address.host == host && address.port != 9 || calls.iter().any(is_on_path)
+    }
+
+    /// Asserts that no UA and no node has a call left.
+    #[track_caller]
+    pub(super) fn assert_idle(&mut self) {
+        self.run(SECOND * 40);
+        assert_eq!(self.connected(), None);
+        assert_eq!(self.world.owners(), [0; 0], "{:#?}", self.history());
     }
 
     pub(super) fn history(&self) -> Vec<String> {
@@ -264,7 +359,7 @@ impl Office {
         let sent = self.world.sent[self.delivered..].to_vec();
         self.delivered += sent.len();
         sent.iter().for_each(|one| self.deliver(one));
-        let live = self.world.live();
+        let live = self.reachable();
         if self.elapsed >= self.next_retransmission {
             self.next_retransmission = self.elapsed + SECOND;
             for (ua, request) in &self.open {
@@ -278,14 +373,21 @@ impl Office {
             for (node, bytes) in one.outbox.drain(..) {
                 let has_moved = self.setup.virtual_ip && !live.contains(&node);
                 let node = if has_moved { live[0] } else { node };
-                self.world.packet_from(one.address, node, bytes);
+                if Some(node) != self.unplugged {
+                    self.world.packet_from(one.address, node, bytes);
+                }
             }
         }
         for task in std::mem::take(&mut self.world.tasks) {
+            if Some(task.0) == self.unplugged {
+                continue;
+            }
             let outcome = if task.1.task.name == CdrSink::File.function() {
                 let cdrs: Vec<RevisedCdr> = serde_json::from_slice(&task.1.task.payload).unwrap();
                 self.cdrs.extend(cdrs);
                 Ok(serde_json::to_vec(&CdrReceipt::default()).unwrap().into())
+            } else if self.setup.dial_to.is_some() {
+                Ok(application::execute(&mut self.engines, &task.1).into())
             } else {
                 execute(&mut self.engines, &task.1)
             };
@@ -299,6 +401,9 @@ impl Office {
     }
 
     fn deliver(&mut self, sent: &Sent) {
+        if Some(sent.node) == self.unplugged {
+            return;
+        }
         let (message, call) = (&sent.message, sent.message.call_id());
         let Some(ua) = self
             .uas
@@ -314,41 +419,13 @@ impl Office {
             if *message.method() == Method::Invite && ua.requests.iter().any(is_later) {
                 return ua.outbox.push((sent.node, response(message, 500, "", "")));
             }
-            // A UA hangs up the dialog that an INVITE replaces (RFC 3891 3).
-            let replaced = message
-                .header_named("Replaces")
-                .and_then(|one| one.split(';').next());
-            let replaced = ua
-                .invites
-                .iter()
-                .find(|one| Some(one.call_id()) == replaced)
-                .cloned();
-            let is_new = ua.invites.iter().all(|one| one.call_id() != call);
-            if is_new
-                && replaced
-                    .iter()
-                    .any(|one| !ua.dialogs.contains_key(one.call_id()))
-            {
-                return ua
-                    .outbox
-                    .push((sent.node, response(message, 481, "To-tag: b", "")));
+            if !message.sdp().is_empty() && ua.rejects_offers.is_none() {
+                let (call, address) = (call.to_owned(), MediaAddress::of(message.sdp()));
+                if message.to_tag().is_some() || !self.media.contains_key(&call) {
+                    self.media.insert(call, address);
+                }
             }
-            ua.on_request(sent, self.world.now);
-            if let Some(invite) = replaced.filter(|one| ua.dialogs.contains_key(one.call_id())) {
-                let at = ADDRESSES.iter().position(|one| *one == ua.address).unwrap();
-                let (call_id, invite) = (invite.call_id().to_owned(), Some(invite));
-                self.send(
-                    &Dialog {
-                        ua: at,
-                        call_id,
-                        invite,
-                    },
-                    "BYE",
-                    "",
-                    "",
-                );
-            }
-            return;
+            return ua.on_request(sent, self.world.now);
         }
         let is_answered = |one: &(usize, Message)| one.1.branch() == message.branch();
         let was_open = self.open.iter().any(is_answered);
@@ -357,6 +434,8 @@ impl Office {
         if (message.method(), message.status()) == (&Method::Invite, Some(200)) {
             if was_open {
                 ua.dialogs.insert(call.to_owned(), host(message.body()));
+                self.media
+                    .insert(call.to_owned(), MediaAddress::of(message.body()));
             }
             let ack = request("ACK", call, message.cseq_number(), "ack", "").sent_by(ua.address);
             let ack = ack

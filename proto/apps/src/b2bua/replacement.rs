@@ -1,0 +1,302 @@
+//! Lets another call take the place of one of this call's parties, through an internal dialog
+//! (SIP.md S7.2). The remaining party keeps its dialog, so it needs no support for Replaces.
+//!
+//! | replaced leg | use | the INVITE that waits | its offer goes, in a re-INVITE, to |
+//! |---|---|---|---|
+//! | answered | attended transfer | the internal one | the remaining party |
+//! | ringing caller | transfer while ringing | the internal one | the callee, once it answers |
+//! | ringing callee | pickup | the caller's | the other call |
+
+use std::time::Duration;
+
+use callring_app::{
+    Command, Event, HangupOptions, LegId, Message, Method, Reply, RequestId, TimerId,
+};
+use callring_sip::dialog::has_sdp;
+use serde::{Deserialize, Serialize};
+
+use super::bridge::{forwarded_reply, is_present, was_sent};
+use super::dialog_id::USER_TO_USER;
+use super::identity::{Party, Trust};
+use super::router::Router;
+use super::state::{Call, State};
+use super::{attempt, plan, transfer};
+use crate::common::{in_dialog_request, is_among};
+use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, is_internal_leg};
+use crate::media::sdp::{SDP, discard_media, placeholder_answer};
+
+/// Fires when the re-INVITE is to be repeated.
+pub(super) const RETRY_TIMER: TimerId = 12;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The attempts outlast a UA's transaction with a failed node, which blocks offers for 32 s.
+const TRIES_MAX: u8 = 40;
+
+/// A replacement whose two parties have yet to agree on a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Replacement {
+    /// The leg whose initial INVITE waits for an SDP answer.
+    waiting: LegId,
+    /// The replaced party, if it has answered. It gets the call back if the replacement fails.
+    replaced: Option<(LegId, Party)>,
+    stage: Stage,
+    tries: u8,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Stage {
+    /// The re-INVITE is due as soon as the call is answered.
+    Due,
+    /// The re-INVITE with this mark is outstanding.
+    Sent(u32),
+    /// The retry timer is running.
+    Paused,
+}
+
+impl Replacement {
+    pub(super) fn replaced_leg(self) -> Option<LegId> {
+        self.replaced.map(|(leg, _)| leg)
+    }
+}
+
+fn store(state: &mut State, replacement: Option<Replacement>) {
+    state
+        .tail
+        .update(|extension| extension.replacement = replacement);
+}
+
+fn set_stage(state: &mut State, stage: Stage) {
+    let changed = state.replacement().map(|replacement| Replacement {
+        stage,
+        ..replacement
+    });
+    store(state, changed);
+}
+
+/// Gives the leg `new` the role of `old`. Returns the party that had it.
+fn substitute(state: &mut State, old: LegId, new: LegId, party: Party) -> Party {
+    if old == state.caller {
+        state.caller = new;
+        std::mem::replace(&mut state.parties.caller, party)
+    } else {
+        (state.callee, state.tail.redial) = (Some(new), None);
+        std::mem::replace(&mut state.parties.callee, party)
+    }
+}
+
+/// Handles an event if it belongs to a replacement, and returns whether it does.
+pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) -> bool {
+    if let Event::Request {
+        id,
+        message,
+        initial: true,
+    } = event
+        && is_internal_leg(call, call.leg())
+    {
+        if let Err(status) = accept(call, *id, message) {
+            call.respond(*id, Reply::new(status));
+        }
+        return true;
+    }
+    let Some(replacement) = call.state.replacement() else {
+        return false;
+    };
+
+    match (event, replacement.stage) {
+        (Event::Response { mark, message, .. }, Stage::Sent(sent)) if *mark == sent => {
+            on_response(router, call, replacement, message.as_ref());
+        }
+        (Event::Timer(RETRY_TIMER), Stage::Paused) => set_stage(call.state, Stage::Due),
+        (Event::Ended { .. }, _) if call.leg() == replacement.waiting => {
+            store(call.state, None);
+            return restore(call, replacement);
+        }
+        (Event::Adopted, Stage::Sent(mark)) if !was_sent(call, mark) => {
+            set_stage(call.state, Stage::Due);
+            return false;
+        }
+        _ => return false,
+    }
+    true
+}
+
+/// Returns the leg that the request replaces, or the status of its rejection.
+fn replaced_leg(call: &mut Call<'_>, request: &ReplacementRequest) -> Result<LegId, u16> {
+    let leg = request.leg(call).ok_or(NOT_REPLACEABLE)?;
+    let dialled = call.at(leg).dialled();
+    let state = &*call.state;
+    let other = match leg == state.caller {
+        true if state.transfer().is_none() => state.callee,
+        false if state.is_callee(leg) || state.is_callee(dialled) => Some(state.caller),
+        _ => return Err(NOT_REPLACEABLE),
+    };
+
+    let has_left = other.map_or(state.answered, |other| !is_present(call, other));
+    if has_left || request.may_close_cycle(call, other) {
+        Err(NOT_REPLACEABLE)
+    } else if state
+        .replacement()
+        .is_some_and(|_| state.answered || leg == state.caller)
+        || state.answered && request.is_early_only
+    {
+        Err(486)
+    } else {
+        Ok(leg)
+    }
+}
+
+/// Puts the current leg, which is internal, in the place of the leg that its INVITE names.
+fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u16> {
+    let request = ReplacementRequest::of(invite).ok_or(400_u16)?;
+    let (old, new) = (replaced_leg(call, &request)?, call.leg());
+    transfer::count(call)?;
+    transfer::detach(call);
+
+    let is_caller = old == call.state.caller;
+    let party = substitute(call.state, old, new, Party::new(Trust::User));
+    call.state.parties.filter_for(is_caller, invite);
+    call.state.tail.update(|extension| {
+        extension.executes_transfers |= request.executes_transfers;
+    });
+    transfer::remember_codecs(call, invite.sdp());
+    let text = format!(
+        "the call with {} replaces a party",
+        call.dialog().remote_uri
+    );
+    call.push_command(Command::Note(text));
+
+    let mut replacement = Replacement {
+        waiting: new,
+        replaced: None,
+        stage: Stage::Due,
+        tries: 0,
+    };
+    if call.state.answered {
+        replacement.replaced = Some((old, party));
+        let remaining = call.state.other_leg(new).unwrap_or(new);
+        call.at(remaining).push_command(Command::ContinueCall);
+    } else if is_caller {
+        call.push_command(Command::ContinueCall);
+        call.respond(id, Reply::new(180));
+        respond(call, old, Reply::new(487)); // RFC 3891 3
+    } else {
+        replacement.waiting = pick_up(call, old, id, invite);
+    }
+    store(call.state, Some(replacement));
+    Ok(())
+}
+
+/// Stops the ringing, because the current leg takes the call. Returns the leg whose INVITE waits.
+fn pick_up(call: &mut Call<'_>, ringing: LegId, id: RequestId, invite: &Message) -> LegId {
+    call.at(ringing).hang_up_with(HangupOptions::elsewhere());
+    call.cancel_task(plan::ROUTE_TASK);
+    attempt::stop_dialling(call);
+    if call.state.transfer().is_some() {
+        transfer::report(call, 200);
+        return call.leg();
+    }
+
+    // Both INVITEs have an offer, and only a confirmed dialog can take another one.
+    let reply = match has_sdp(invite) {
+        true => Reply::new(200).body(SDP, placeholder_answer(invite.sdp())),
+        false => Reply::accept(invite, &discard_media()),
+    };
+    call.respond(id, reply);
+    call.state.caller
+}
+
+fn respond(call: &mut Call<'_>, leg: LegId, reply: Reply) {
+    if let Some((id, _)) = call.at(leg).open_invite() {
+        call.at(leg).respond(id, reply);
+    }
+}
+
+/// Returns whether [`advance`] is about to send the first re-INVITE.
+pub(super) fn is_starting(state: &State) -> bool {
+    state.answered
+        && state
+            .replacement()
+            .is_some_and(|replacement| replacement.tries == 0)
+}
+
+/// Sends the offer of the waiting INVITE to the other leg, if that is due.
+pub(super) fn advance(call: &mut Call<'_>) {
+    let is_due = |replacement: &Replacement| call.state.answered && replacement.stage == Stage::Due;
+    let Some(mut replacement) = call.state.replacement().filter(is_due) else {
+        return;
+    };
+    let other = call.state.other_leg(replacement.waiting);
+    let Some((other, (_, invite))) = other.zip(call.at(replacement.waiting).open_invite()) else {
+        return fail(call, 480);
+    };
+
+    let offer = call.at(replacement.waiting).dialog().session.remote.clone();
+    let body = (!offer.is_empty()).then(|| (SDP.to_owned(), offer));
+    let mut headers = call.state.rules.passed(&invite);
+    headers.retain(|(name, _)| is_among(name, &[USER_TO_USER]));
+    let mark = call.state.next_mark();
+    call.at(other)
+        .request_marked(mark, in_dialog_request(Method::Invite, headers, body));
+
+    (replacement.stage, replacement.tries) =
+        (Stage::Sent(mark), replacement.tries.saturating_add(1));
+    store(call.state, Some(replacement));
+}
+
+fn on_response(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    replacement: Replacement,
+    response: Option<&Message>,
+) {
+    let response = match (response, response.and_then(Message::status)) {
+        (Some(response), Some(..300)) => response,
+        (_, None | Some(491 | 500 | 503 | 504)) if replacement.tries < TRIES_MAX => {
+            call.set_timer(RETRY_TIMER, RETRY_DELAY);
+            return set_stage(call.state, Stage::Paused);
+        }
+        (_, Some(488 | 606)) => return fail(call, 488),
+        _ => return fail(call, 480),
+    };
+
+    if call
+        .at(replacement.waiting)
+        .dialog()
+        .session
+        .remote
+        .is_empty()
+    {
+        call.await_answer();
+    }
+    let mut reply = forwarded_reply(call, response);
+    transfer::advertise_to_caller(router, call, &mut reply);
+    transfer::on_bridged(router, call);
+    respond(call, replacement.waiting, reply);
+    if let Some((replaced, _)) = replacement.replaced {
+        call.at(replaced).hang_up();
+    }
+    store(call.state, None);
+}
+
+/// Rejects the waiting INVITE. The end of its leg then ends the replacement.
+pub(super) fn fail(call: &mut Call<'_>, status: u16) {
+    if let Some(replacement) = call.state.replacement() {
+        let text = format!("the parties of two joined calls have agreed on no session: {status}");
+        transfer::warn(call, &text);
+        respond(call, replacement.waiting, Reply::new(status));
+        set_stage(call.state, Stage::Paused);
+    }
+}
+
+/// Gives the call back to the replaced party. Returns false if that had not answered.
+fn restore(call: &mut Call<'_>, replacement: Replacement) -> bool {
+    let Some((replaced, party)) = replacement.replaced else {
+        return false;
+    };
+    substitute(call.state, replacement.waiting, replaced, party);
+
+    let other = call.state.other_leg(replaced);
+    if !is_present(call, replaced) || !other.is_some_and(|other| is_present(call, other)) {
+        call.hang_up_all();
+    }
+    true
+}

@@ -1,0 +1,88 @@
+//! The INVITE by which one call takes the place of a party in another call (SIP.md S7.2).
+
+use std::time::Duration;
+
+use callring_app::internal_dialog::is_internal;
+use callring_app::{Call, Dial, LegId, Message};
+use serde::{Deserialize, Serialize};
+
+/// The other call has its own ring timeouts, and may try several targets.
+const RING_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// The status with which a call declines to replace a dialog, so that the party is called again.
+pub(crate) const NOT_REPLACEABLE: u16 = 481;
+
+/// The header field that has the [`ReplacementRequest`], in JSON.
+pub(crate) const REQUEST_FIELD: &str = "Callring-Replaces";
+
+/// A call's offer to replace one of its dialogs with an internal dialog.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct InternalTarget {
+    pub(crate) uri: String,
+    /// The URI under which the UA of the dialog knows its other party.
+    pub(crate) party: String,
+    /// The local tag of the dialog.
+    pub(crate) tag: String,
+    /// Whether the dialog may be replaced only while it is early (RFC 3891 3).
+    pub(crate) is_early_only: bool,
+}
+
+impl InternalTarget {
+    /// Returns the INVITE, without its body, for the UA at the end of `leg`.
+    pub(crate) fn invite<S>(
+        &self,
+        call: &mut Call<'_, S>,
+        leg: LegId,
+        executes_transfers: bool,
+    ) -> Dial {
+        let dialog = call.at(leg).dialog();
+        let request = ReplacementRequest {
+            tag: self.tag.clone(),
+            is_early_only: self.is_early_only,
+            is_for_internal_leg: is_internal(&dialog.flow),
+            executes_transfers,
+        };
+        let request = serde_json::to_string(&request).unwrap_or_default();
+        Dial {
+            to: format!("<{}>", self.party),
+            ring_timeout: RING_TIMEOUT,
+            ..Dial::new(&self.uri, &dialog.remote_uri).header(REQUEST_FIELD, &request)
+        }
+    }
+}
+
+/// What the INVITE of an internal dialog requests.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ReplacementRequest {
+    tag: String,
+    pub(crate) is_early_only: bool,
+    is_for_internal_leg: bool,
+    /// Whether the sending call executes the transfers of both parties.
+    pub(crate) executes_transfers: bool,
+}
+
+impl ReplacementRequest {
+    pub(crate) fn of(invite: &Message) -> Option<Self> {
+        serde_json::from_str(invite.header_named(REQUEST_FIELD)?).ok()
+    }
+
+    /// Returns the leg to replace, unless it has ended.
+    pub(crate) fn leg<S>(&self, call: &Call<'_, S>) -> Option<LegId> {
+        call.context().legs.find(|leg| {
+            let is_present = leg.ended().is_none() && !leg.is_ending() && !leg.is_cancelled();
+            is_present && leg.dialog().local_tag.eq_ignore_ascii_case(&self.tag)
+        })
+    }
+
+    /// Returns whether a bridge to `other` could close a cycle of calls, which no endpoint would
+    /// ever end.
+    pub(crate) fn may_close_cycle<S>(&self, call: &Call<'_, S>, other: Option<LegId>) -> bool {
+        self.is_for_internal_leg && other.is_some_and(|leg| is_internal_leg(call, leg))
+    }
+}
+
+pub(crate) fn is_internal_leg<S>(call: &Call<'_, S>, leg: LegId) -> bool {
+    let leg = call.context().legs.leg(leg);
+    leg.is_some_and(|leg| is_internal(&leg.dialog().flow))
+}

@@ -1,0 +1,176 @@
+//! Starts every outgoing leg of the built-in applications, and checks it against the rights of the
+//! party that has asked for it. docs/security.md has the table of these rights.
+
+use std::fmt;
+
+use callring_app::{Binding, Call, Callee, Command, Dial, EndedBy, LegId, Reason, internal_dialog};
+use callring_sip::dialog::{next_hop_of, next_hop_uri};
+use regex_lite::Regex;
+
+use crate::b2bua::Router;
+use crate::common::uri_of;
+
+/// The party that has chosen a target, with the source of its rights.
+#[derive(Clone, Copy)]
+pub(crate) enum ChosenBy<'a> {
+    /// The dial plan or its webhook, for the party that has dialled, transferred or forwarded.
+    Route,
+    /// A server's 3xx, on a route that follows redirects.
+    Redirect,
+    /// An application, which may dial anything if it has no patterns.
+    Application { dial_to: &'a [Regex] },
+    /// An endpoint that transfers an application's call. The operator pays for the new leg, so a
+    /// pattern must allow it.
+    Transferor { dial_to: &'a [Regex] },
+    /// The UA that has registered this binding of a user whom the party may call.
+    Registration(&'a Binding),
+    /// The UA of a dialog that is replaced or joined, in its Contact and Record-Route.
+    Dialog { routes: &'a [String] },
+    /// Another call, which has offered an internal dialog. The leg does not leave the cluster.
+    OtherCall,
+}
+
+/// Why a party may not call a target.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Denial {
+    NoPattern,
+    UnknownAddress,
+    NeedsRoute,
+}
+
+impl fmt::Display for Denial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NoPattern => "matches no pattern of dial_to",
+            Self::UnknownAddress => "is neither at a peer nor the target of a route",
+            Self::NeedsRoute => "was chosen by an endpoint, and leads to a peer or a server",
+        })
+    }
+}
+
+/// A target, together with the party that has chosen it.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    /// A SIP URI, which may end in `;peer=NAME`, or a `registered:` user.
+    pub(crate) uri: &'a str,
+    pub(crate) chosen_by: ChosenBy<'a>,
+}
+
+/// The rank of a leg when its peer is at a limit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    NewCall,
+    /// It precedes new calls.
+    Redial,
+}
+
+impl<'a> Target<'a> {
+    pub(crate) const fn new(uri: &'a str, chosen_by: ChosenBy<'a>) -> Self {
+        Self { uri, chosen_by }
+    }
+
+    /// Applies the party's rights.
+    pub(crate) fn check(self, router: &dyn Router) -> Result<(), Denial> {
+        let (is_allowed, denial) = match self.chosen_by {
+            ChosenBy::Route | ChosenBy::OtherCall | ChosenBy::Application { dial_to: [] } => {
+                return Ok(());
+            }
+            ChosenBy::Application { dial_to } | ChosenBy::Transferor { dial_to } => {
+                (is_listed(dial_to, self.uri), Denial::NoPattern)
+            }
+            ChosenBy::Redirect => {
+                let address = next_hop_of(self.uri, &[]).address();
+                let is_known = address.is_some_and(|address| router.may_call(self.uri, address));
+                (is_known, Denial::UnknownAddress)
+            }
+            ChosenBy::Registration(binding) => {
+                (!has_foreign_server(router, binding), Denial::NeedsRoute)
+            }
+            ChosenBy::Dialog { routes } => {
+                (is_endpoint(router, self.uri, routes), Denial::NeedsRoute)
+            }
+        };
+        is_allowed.then_some(()).ok_or(denial)
+    }
+
+    /// Starts a leg to the target, which counts as a call of its peer.
+    ///
+    /// # Errors
+    /// The status of the attempt: 403 without the right, or 503 if the peer is down or at a limit.
+    pub(crate) fn start_leg<S>(
+        self,
+        call: &mut Call<'_, S>,
+        router: &dyn Router,
+        mut dial: Dial,
+        priority: Priority,
+    ) -> Result<LegId, u16> {
+        if let Err(denial) = self.check(router) {
+            let text = format!("target skipped: {} {denial}", dial.target);
+            tracing::warn!(key = ?call.id(), "{text}");
+            call.push_command(Command::Warning(text));
+            return Err(403);
+        }
+
+        let context = call.context();
+        let peer = match self.chosen_by {
+            ChosenBy::OtherCall => {
+                dial.way = Some(Box::new(internal_dialog::flow(context.owner.node)));
+                None
+            }
+            _ => router.peer_of(self.uri),
+        };
+        let Some(peer) = peer else {
+            return Ok(call.dial(dial));
+        };
+
+        if priority == Priority::Redial {
+            context.books.room(peer, 0, context.now).or(Err(503_u16))?;
+            let leg = call.dial(dial);
+            call.at(leg).push_command(Command::Enter(peer.to_owned()));
+            return Ok(leg);
+        }
+
+        // The parameter selects the outbound proxy, if several peers share the host.
+        let hop = format!("{};peer={peer}", next_hop_uri(&dial.target, &dial.routes));
+        if dial.way.is_none() && call.is_target_down(&hop) {
+            call.explain_failure(503, Reason::PeerDown.by(EndedBy::Callring));
+            return Err(503);
+        }
+        call.dial_peer(peer, dial).or(Err(503))
+    }
+}
+
+fn is_listed(patterns: &[Regex], target: &str) -> bool {
+    // The host follows the first `@`, but a pattern for the host also matches after another.
+    let is_ambiguous = Callee::of(target).is_none() && target.matches('@').count() > 1;
+    !is_ambiguous && patterns.iter().any(|pattern| pattern.is_match(target))
+}
+
+/// Returns every URI that a request passes: its routes, and then its target.
+fn hops<'a>(target: &'a str, routes: &'a [String]) -> impl Iterator<Item = &'a str> {
+    let routes = routes.iter().map(|route| uri_of(route));
+    routes.chain([target])
+}
+
+/// Returns whether a binding's Path leads to a server other than the one that has sent its
+/// REGISTER. Without a Path, the INVITE goes to the source of the REGISTER.
+fn has_foreign_server(router: &dyn Router, binding: &Binding) -> bool {
+    let source = binding.flow.remote.ip().to_canonical();
+    let is_foreign = |hop: &str| {
+        let address = next_hop_of(hop, &[]).address();
+        let is_source = address.is_some_and(|address| address.ip().to_canonical() == source);
+        let peer = router.peer_of(hop);
+        let is_same_peer = peer.is_some() && peer == router.peer_at(source);
+        !is_source && !is_same_peer && router.is_server(hop)
+    };
+    !binding.routes.is_empty() && hops(&binding.uri, &binding.routes).any(is_foreign)
+}
+
+/// Returns whether a dialog's remote target is a mere endpoint. A trunk that ignores Replaces would
+/// place a new call to the number in it, and a host name may resolve to a trunk.
+fn is_endpoint(router: &dyn Router, target: &str, routes: &[String]) -> bool {
+    let is_user = Callee::of(target).is_some();
+    let has_address = next_hop_of(target, routes).address().is_some();
+    let is_trunk = |hop| router.peer_of(hop).is_some() || router.is_server(hop);
+    (has_address || is_user && routes.is_empty()) && !hops(target, routes).any(is_trunk)
+}

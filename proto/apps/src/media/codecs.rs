@@ -1,0 +1,92 @@
+//! Remembers the audio codecs of a UA for a transfer. Its latest SDP may be the answer to a hold or
+//! a refresh, which often has only the codec in use.
+
+use callring_sip::sdp::description::{Description, Stream};
+use serde::{Deserialize, Serialize};
+
+use super::sdp::without_hold;
+
+/// The maximum number of codecs that are remembered for one UA.
+const CODECS_MAX: usize = 32;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Codec {
+    payload_type: String,
+    rtpmap: Option<String>,
+    fmtp: Option<String>,
+}
+
+/// The audio codecs in a UA's SDP, in its order of preference.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Codecs(Vec<Codec>);
+
+fn audio_of(description: &mut Description) -> Option<&mut Stream> {
+    let mut streams = description.streams.iter_mut();
+    streams.find(|stream| stream.kind == "audio" && stream.is_enabled())
+}
+
+impl Codecs {
+    pub(crate) fn of(sdp: &[u8]) -> Self {
+        let mut description = Description::parse(sdp);
+        let Some(audio) = audio_of(&mut description) else {
+            return Self::default();
+        };
+
+        let codecs = audio.formats.iter().take(CODECS_MAX).map(|payload_type| {
+            let value = |name| audio.value(&format!("a={name}:{payload_type} "));
+            Codec {
+                payload_type: payload_type.clone(),
+                rtpmap: value("rtpmap").map(str::to_owned),
+                fmtp: value("fmtp").map(str::to_owned),
+            }
+        });
+        Self(codecs.collect())
+    }
+
+    /// Returns the offer for the target of a transfer: the UA's `latest` SDP, without a hold and
+    /// with these codecs after its own.
+    pub(crate) fn transfer_offer(&self, latest: &[u8]) -> Vec<u8> {
+        let mut offer = Description::parse(without_hold(latest));
+        let Some(audio) = audio_of(&mut offer) else {
+            return without_hold(latest);
+        };
+
+        let present = Self::of(latest).0;
+        let is_missing = |codec: &&Codec| {
+            let is_same = |other: &Codec| codec.rtpmap.is_some() && other.rtpmap == codec.rtpmap;
+            !present
+                .iter()
+                .any(|other| other.payload_type == codec.payload_type || is_same(other))
+        };
+        for codec in self.0.iter().filter(is_missing) {
+            let number = &codec.payload_type;
+            audio.formats.push(number.clone());
+            for (name, value) in [("rtpmap", &codec.rtpmap), ("fmtp", &codec.fmtp)] {
+                let line = value
+                    .as_ref()
+                    .map(|value| format!("a={name}:{number} {value}"));
+                audio.lines.extend(line);
+            }
+        }
+        offer.to_string().into_bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offer_has_the_latest_address_and_each_codec_once() {
+        let sdp = |text: &str| format!("v=0|{text}|").replace('|', "\r\n").into_bytes();
+        let first = "m=audio 1 RTP/AVP 96 9 0 101|a=rtpmap:96 opus/48000/2|a=fmtp:96 stereo=1|\
+                     a=rtpmap:101 telephone-event/8000";
+        let held = "m=audio 2 RTP/AVP 9 100|a=rtpmap:100 telephone-event/8000|a=recvonly";
+        let offer = "m=audio 2 RTP/AVP 9 100 96 0|a=rtpmap:100 telephone-event/8000|a=sendrecv|\
+                     a=rtpmap:96 opus/48000/2|a=fmtp:96 stereo=1";
+        assert_eq!(
+            Codecs::of(&sdp(first)).transfer_offer(&sdp(held)),
+            sdp(offer)
+        );
+    }
+}

@@ -1,0 +1,79 @@
+//! Lets another call take the place of a party's endpoint, through an internal dialog (SIP.md
+//! S7.2). The party keeps its name and its partner, so the application continues unchanged.
+
+use callring_app::{Command, LegId, Message, Reply, RequestId};
+
+use super::legs::Legs;
+use super::negotiation::Negotiation;
+use super::party::{Parties, PartyStage};
+use super::setup::LegSetup;
+use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest};
+use crate::media::commands::MediaProfile;
+
+/// Returns the leg that is bridged to `leg`, or one that is being dialled for it.
+pub(super) fn other_leg(parties: &Parties, leg: LegId) -> Option<LegId> {
+    let bound = parties.bound_to(parties.on_leg(leg)?);
+    bound.into_iter().find_map(|at| {
+        let party = &parties[at];
+        party
+            .leg
+            .or_else(|| party.forks().find_map(|fork| fork.leg))
+    })
+}
+
+/// Returns the party whose endpoint `invite` replaces, and its leg.
+fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(usize, LegId), u16> {
+    let request = ReplacementRequest::of(invite).ok_or(400_u16)?;
+    let leg = request.leg(&legs.call).ok_or(NOT_REPLACEABLE)?;
+    let at = legs.parties.on_leg(leg).ok_or(NOT_REPLACEABLE)?;
+    let (party, other) = (&legs.parties[at], other_leg(legs.parties, leg));
+
+    if other.is_none() || party.is_leaving || request.may_close_cycle(&legs.call, other) {
+        Err(NOT_REPLACEABLE)
+    } else if request.is_early_only && party.is_up() {
+        Err(486)
+    } else {
+        Ok((at, leg))
+    }
+}
+
+/// Handles the initial INVITE of the current leg, which is internal.
+pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Message) {
+    let legs = &mut setup.legs;
+    let (at, old) = match replaced_party(legs, invite) {
+        Ok(replaced) => replaced,
+        Err(status) => return legs.call.respond(id, Reply::new(status)),
+    };
+    legs.ivr()
+        .end_recordings(at, "left", |recording| recording.ext.leg.is_some());
+    legs.complete_requests(at, None, |_| true);
+
+    let (party, call) = (&mut legs.parties[at], &mut legs.call);
+    if party.cdr.incoming || setup.origin.is_none() {
+        call.push_command(Command::ContinueCall);
+    }
+    let text = format!(
+        "the call with {} replaces {}",
+        call.dialog().remote_uri,
+        party.name()
+    );
+    call.push_command(Command::Note(text));
+    match call.at(old).open_invite().filter(|_| party.is_ringing()) {
+        Some((old_id, _)) => call.at(old).respond(old_id, Reply::new(487)), // RFC 3891 3
+        None => call.at(old).hang_up(),
+    }
+
+    let is_answered = party.is_up() || party.sdp.request.is_some();
+    (party.stage, party.leg) = (PartyStage::Ringing, Some(call.leg()));
+    (party.line, party.profile) = (setup.engine.new_line(), MediaProfile::default());
+    party.sdp = Negotiation::default();
+    party.playing.take_if(|playing| !playing.is_prompt());
+    (party.ext.early_answer, party.ext.referral) = (None, None);
+    (party.ext.redial, party.ext.codecs) = (None, None);
+    if is_answered {
+        party.sdp.request = Some(id);
+    } else {
+        call.respond(id, Reply::new(180));
+    }
+    legs.remember_codecs(at);
+}

@@ -1,0 +1,52 @@
+//! Selects the credentials with which a call responds to a peer's challenge.
+
+use callring_base::flow::Flow;
+use callring_sip::digest::ChallengeOutcome;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+
+use super::CallRunner;
+
+impl CallRunner<'_> {
+    /// Handles a 401 or 407. Any UA can name a trunk in its Contact or Record-Route, so only a leg
+    /// that came from the trunk, or was dialled there, gets the trunk's credentials. A BYE can only
+    /// end a call, and always gets them.
+    pub(crate) fn on_challenge(&mut self, response: &Message) {
+        let (key, call) = (self.key, &mut *self.call);
+        let (apps, table) = (&self.cx.apps, &self.cx.peers);
+        let mut peers = call.peers.iter().chain(&call.ended_peers);
+        let peer = peers.find_map(|(leg, peer)| {
+            let is_own = call.sip.leg(*leg)?.dialog().call_id == response.call_id();
+            is_own.then_some(peer.as_str())
+        });
+        let source_at = |flow: &Flow| table.source_as(peer, flow.remote.ip());
+
+        let leg = call.sip.find(|leg| leg.matches_response(response));
+        let leg = leg.and_then(|id| call.sip.leg(id));
+        // A host name in a callee's Contact moves the leg's flow.
+        let leg = leg.filter(|leg| leg.resolved_flow().is_none());
+        let own_login = leg.and_then(|leg| apps.login(source_at(&leg.dialog().flow)));
+        let login = |flow: &Flow| {
+            let (source, is_bye) = (source_at(flow), *response.method() == Method::Bye);
+            let is_own_peer = peer.is_some() && source.peer.or(apps.peer(source)) == peer;
+            let login = apps.login(source);
+            login.filter(|login| is_bye || is_own_peer || own_login.as_ref() == Some(login))
+        };
+
+        match call.sip.on_challenge(response, &login) {
+            None | Some(ChallengeOutcome::Asked) => {}
+            Some(ChallengeOutcome::Refused) => tracing::warn!(
+                ?key,
+                method = %response.method(),
+                "a peer rejected our credentials, so the request failed; check `login` and \
+                 `password_file` in its [[peer]]"
+            ),
+            Some(ChallengeOutcome::Unanswerable) => tracing::warn!(
+                ?key,
+                method = %response.method(),
+                "a peer sent an unsupported challenge, so the request failed; only MD5 and \
+                 SHA-2 digest authentication is supported"
+            ),
+        }
+    }
+}
