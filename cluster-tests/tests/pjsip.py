@@ -87,6 +87,13 @@ def obey(order, of):
         account.call.makeCall(of, pj.CallOpParam(True))
     elif order == "transfer":
         account.first.xferReplaces(account.call, pj.CallOpParam(True))
+    elif order == "pickup":
+        how, header = pj.CallOpParam(True), pj.SipHeader()
+        uri, header.hValue = of.split()
+        header.hName = "Replaces"
+        how.txOption.headers.append(header)
+        account.call = Call(account)
+        account.call.makeCall(uri, how)
     elif order == "watch":
         watched = pj.BuddyConfig()
         watched.uri, watched.subscribe = of, True

@@ -8,10 +8,7 @@ from hosts import PASSWORD, run, until, written
 from office import DOMAIN, Extension, Office
 
 ASTERISK = "10.9.0.30"
-# Asterisk looks up the user of an INVITE with Replaces too, which is that of its Contact. Only the
-# application Dial lets that INVITE answer a ringing call.
 ROUTES = """
-exten => asterisk,1,Hangup()
 exten => _2XX,1,Dial(PJSIP/+4930555${EXTEN}@49305550)
 """
 ACCOUNT = f"""

@@ -5,6 +5,11 @@ scenarios! {
         "phone-pairs-call" => call_keeps_its_audio_after_owner_failure,
         "phone-pairs-blind-transfer" => blind_transfer_connects_the_target,
         "phone-pairs-attended-transfer" => attended_transfer_replaces_a_call_at_another_node,
+        "phone-joined-calls" => transfer_and_pickup_need_no_replaces,
+
+        mod rtpengine {
+            "phone-joined-calls-relayed" => transfer_and_pickup_need_no_replaces,
+        }
 
         mod kamailio {
             "phone-pairs-early-media" => calls_connect_after_early_media_and_redirect,
