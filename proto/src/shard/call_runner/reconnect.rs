@@ -124,14 +124,16 @@ impl FlowRepair<'_> {
         leg.is_some_and(|leg| flows.resolves_to_cluster(leg.dialog(), target.address))
     }
 
-    /// Keeps the requests of each leg whose Contact names the cluster on the leg's flow (SIP.md
-    /// S6). An inbound connection is used in any case.
-    fn ignore_own_contacts(&mut self) {
+    /// Keeps the requests of each leg whose Contact names the cluster, or a trunk that is not its
+    /// own, on the leg's flow (SIP.md S6). An inbound connection is used in any case.
+    fn ignore_unusable_contacts(&mut self) {
         let flows = self.cx.flows(self.key);
         for leg in self.sip.legs_mut() {
             let dialog = leg.dialog();
             let is_inbound = dialog.flow.is_stream() && !dialog.flow.is_ours();
-            if !is_inbound && dialog.route_set.is_empty() && flows.contact_names_cluster(dialog) {
+            let names_cluster =
+                || dialog.route_set.is_empty() && flows.contact_names_cluster(dialog);
+            if !is_inbound && (names_cluster() || flows.next_hop_is_foreign_trunk(dialog)) {
                 leg.keep_flow();
             }
         }
@@ -140,7 +142,7 @@ impl FlowRepair<'_> {
     /// Finds a new flow for each leg that has just lost its connection, or whose Contact would lead
     /// back to the cluster.
     pub(super) fn reconnect_legs(&mut self, now: Instant) {
-        self.ignore_own_contacts();
+        self.ignore_unusable_contacts();
         let wants = |leg: &Leg| leg.next_reconnect_at().is_some_and(|at| at <= now);
         while let Some(id) = self.sip.find(wants) {
             let Some(leg) = self.sip.leg_mut(id) else {

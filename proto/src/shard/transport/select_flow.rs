@@ -236,6 +236,29 @@ impl<'a> FlowSelector<'a> {
         })
     }
 
+    /// Returns whether a UA that is not at a peer has named a trunk as its dialog's next hop. A
+    /// trunk may take a re-INVITE for a new call to the number in that Contact.
+    pub(crate) fn next_hop_is_foreign_trunk(&self, dialog: &Dialog) -> bool {
+        if self.peers.all().next().is_none() || !dialog.is_established() || dialog.is_behind_nat() {
+            return false;
+        }
+        let hop = next_hop_uri(&dialog.remote_target, &dialog.route_set);
+        let host = host_in(&hop).trim_matches(['[', ']']);
+        let address = host.parse().ok();
+        if address == Some(dialog.flow.remote.ip().to_canonical()) {
+            return false;
+        }
+
+        let source = self.peers.source_of(&dialog.flow);
+        let address = address.map_or(UNSPECIFIED, |ip| SocketAddr::new(ip, 5060));
+        let is_trunk = |peer: &PeerRules| {
+            // The legs of a peer with an outbound proxy have the proxy as their source.
+            (!peer.addresses.is_empty() || !peer.names.is_empty()) && peer.route_to(&hop).is_none()
+        };
+        self.apps.peer(source).or(source.peer).is_none()
+            && self.peer_at(host, address).is_some_and(is_trunk)
+    }
+
     fn identity_at(&self, host: &str, address: SocketAddr) -> Option<&'a str> {
         let peer = self
             .peers

@@ -6,11 +6,11 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use callring_apps::b2bua::routes::{DialPlan, Peer, Routes};
 use callring_apps::b2bua::{B2bua, Redirects};
-use callring_proto::app::Apps;
+use callring_proto::app::{Apps, Method};
 use callring_proto::base::flow::Transport;
 use callring_proto::base::ids::CallId;
 use callring_proto::io::ControlRequest;
-use callring_testkit::{CALLEE, CALLER, OFFER, OTHER, SECOND, response};
+use callring_testkit::{B2buaFixture, CALLEE, CALLER, OFFER, OTHER, SECOND, response};
 
 use super::application::EXTENSIONS;
 use super::office::{ADDRESSES, CARRIER, COLLEAGUE, DESK, Dialog, Office, Setup, THIRD};
@@ -256,5 +256,30 @@ fn only_the_legs_of_the_carrier_get_its_credentials() {
         office.world.advance(SECOND / 10);
         let last = office.world.latest("MESSAGE").message;
         assert_eq!(last.header_named("Authorization").is_some(), expected);
+    }
+}
+
+#[test]
+fn requests_in_the_dialog_of_an_endpoint_do_not_follow_its_contact_to_a_trunk() {
+    let (mut phones, mut trunk) = (Peer::default(), Peer::default());
+    phones.rules.name = "phones".into();
+    phones.sources = vec![CALLER.parse::<SocketAddr>().unwrap().ip().into()];
+    trunk.rules.name = "trunk".into();
+    trunk.rules.addresses = vec![OTHER.parse().unwrap()];
+    let table = Routes {
+        routes: vec![route_to(vec![format!("sip:b@{CALLEE}")])],
+        peers: vec![phones, trunk],
+        ..Routes::default()
+    };
+
+    for field in ["Contact", "Record-Route"] {
+        let apps = Apps::from(B2bua::new(table.clone())).chosen_by(table.clone());
+        let mut shard = B2buaFixture::running(apps);
+        shard.caller("INVITE", 1, "", OFFER);
+        let invite = shard.last_request(CALLEE, &Method::Invite);
+        let fields = format!("To-tag: b\n{field}: <sip:0900@{OTHER};lr>\n");
+        shard.receive(CALLEE, response(&invite, 200, &fields, OFFER));
+        shard.caller("ACK", 1, "", "");
+        assert_eq!(shard.caller("INVITE", 2, "", OFFER), "INVITE to callee");
     }
 }
